@@ -1,13 +1,15 @@
-// The Jest reporter that ends the whole output with `N passed, N failed, N skipped`, which CI and
-// people read. It is written when the process exits, so nothing Jest still has to say comes after it.
+// A Jest reporter that ends the output with the line `N passed, N failed, N skipped`. The line is
+// written when the process exits, so that none of Jest's own messages can follow it.
 
-/** The part of Jest's AggregatedResult that is counted. */
+/** The counters of Jest's AggregatedResult that the closing line uses. */
 export interface RunResults {
   readonly numPassedTests: number;
   readonly numFailedTests: number;
   readonly numPendingTests: number;
   readonly numTodoTests: number;
-  /** Files that failed as files: they did not load, held no test, or an afterAll threw. */
+  /**
+   * Test files that failed as a whole: the file did not load, had no test, or threw in afterAll.
+   */
   readonly numRuntimeErrorTestSuites: number;
 }
 
@@ -16,7 +18,10 @@ export interface RunSummary {
   readonly ok: boolean;
 }
 
-/** A file that failed as a file counts as one failed test; a run in which nothing ran is not a success. */
+/**
+ * Returns the closing line and whether the run succeeded. A file that failed as a whole counts as
+ * one failed test. A run in which no test passed is a failure.
+ */
 export function summarizeRun(results: RunResults): RunSummary {
   const passed = results.numPassedTests;
   const failed = results.numFailedTests + results.numRuntimeErrorTestSuites;
@@ -27,7 +32,7 @@ export function summarizeRun(results: RunResults): RunSummary {
   };
 }
 
-/** Before onRunComplete nothing has run; an exit at that point must say so. */
+/** The results before onRunComplete, so that an early exit is reported as a failed run. */
 const EMPTY_RESULTS: RunResults = {
   numPassedTests: 0,
   numFailedTests: 0,
@@ -50,7 +55,9 @@ export default class ClosingLineReporter {
     this.summary = summarizeRun(results);
   }
 
-  /** Jest asks every reporter at the end; an Error here makes the run a failure. */
+  /**
+   * Returns an Error if the run failed. Jest calls this method at the end and then fails the run.
+   */
   getLastError(): Error | undefined {
     return this.summary.ok ? undefined : new Error(this.summary.line);
   }

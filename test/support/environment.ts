@@ -1,3 +1,8 @@
+/*
+ * The Jest environment of every test file (`testEnvironment` in jest.config.js). It extends Jest's
+ * Node environment with a per-file `process` object and with the removal of temporary directories.
+ */
+
 import { rmSync } from 'node:fs';
 import vm from 'node:vm';
 
@@ -5,37 +10,43 @@ import { TestEnvironment } from 'jest-environment-node';
 
 import { exitImmediately } from '../../daemon/uring/syscall.ts';
 
-/** Something killed may write for a moment after the hook that killed it. */
+/** Removal is retried because a killed process may still write for a moment after the kill. */
 const RM_OPTIONS = { recursive: true, force: true, maxRetries: 20, retryDelay: 10 } as const;
 
-// Threads that sleep in the kernel would keep the process (daemon/worker/threads.ts says the same of a daemon). Where
-// Jest itself runs the closing-line reporter has heard of the end before, and said how the run went.
+// Exit without waiting for worker threads, because a thread that is blocked in the kernel would
+// keep the process alive (see daemon/worker/threads.ts). In Jest's main process, the exit listener
+// of the closing-line reporter was registered earlier and has already printed the result.
 process.once('exit', (code) => exitImmediately(Number(process.exitCode ?? code)));
 
 const REAL_PROCESS = process;
 const { stdout, stderr } = Object.getOwnPropertyDescriptors(process);
 
-/** What packages import from `node:process` by name: of an object Jest exports its own properties only. */
+/**
+ * The properties that packages import by name from `node:process`. They must be own properties of
+ * the test's `process` object, because Jest does not export inherited ones.
+ */
 const STDIO_DESCRIPTORS: PropertyDescriptorMap = {
   stdin: { get: () => REAL_PROCESS.stdin, enumerable: true, configurable: true },
   stdout: { get: () => REAL_PROCESS.stdout, enumerable: true, configurable: true },
 };
 
-// Jest would put its globals behind a proxy: each look at `Math` or `Infinity` would leave compiled code, and the
-// simulator take twice as long. It has no setting for the plain kind of context, so it is given no other.
+// By default, Jest's context puts the globals behind a proxy. Every access to `Math` or `Infinity`
+// then leaves optimized code, which doubles the run time of the simulator. Jest has no option for a
+// plain context, so vm.createContext is replaced.
 const { createContext } = vm;
 vm.createContext = () => createContext(vm.constants.DONT_CONTEXTIFY);
 
 /**
- * Every test file's: Node's own, and it removes the folders of createTempDir. No hook could: Jest calls them in
- * the order they are written, and a daemon that a later one stops would write into what is being removed.
+ * Removes the directories of `createTempDir` at teardown. An afterAll hook cannot do that, because
+ * Jest calls hooks in the order of their definition, and a daemon that a later hook stops would
+ * still write into the directory during the removal.
  */
 export default class Environment extends TestEnvironment {
   private readonly tempDirs: string[] = [];
 
   constructor(...args: ConstructorParameters<typeof TestEnvironment>) {
     super(...args);
-    // What a test puts in it goes with the file.
+    // A derived object, so that a test's changes to `process` are discarded with the test file.
     this.global.process = Object.create(REAL_PROCESS, STDIO_DESCRIPTORS) as NodeJS.Process;
     globalThis.process = this.global.process;
   }

@@ -1,5 +1,6 @@
-// The programs the tests run, and the Debian package each comes in. A missing one is never a silent
-// skip: as root it is installed, otherwise the run stops with the apt-get line to type.
+// Lists the external programs that the tests need, and checks for them before a test run. A missing
+// program never causes a silently skipped test. As root, the check installs the Debian package. For
+// other users, the check fails and prints the apt-get command to run.
 import { spawnSync } from 'node:child_process';
 import { accessSync, constants, statSync } from 'node:fs';
 import { join } from 'node:path';
@@ -10,6 +11,7 @@ export interface Requirement {
   readonly reason: string;
 }
 
+/** The programs that `npm test` requires. */
 export const REQUIREMENTS: readonly Requirement[] = [
   {
     command: 'nbdinfo',
@@ -81,7 +83,7 @@ export const REQUIREMENTS: readonly Requirement[] = [
   { command: 'fusermount3', debianPackage: 'fuse3', reason: 'nbdfuse mounts through it' },
 ];
 
-/** test/cluster */
+/** The additional programs that test/cluster requires. */
 export const CLUSTER_REQUIREMENTS: readonly Requirement[] = [
   {
     command: 'corosync',
@@ -99,7 +101,7 @@ export const CLUSTER_REQUIREMENTS: readonly Requirement[] = [
   { command: 'jq', debianPackage: 'jq', reason: 'our agent parses the device status with it' },
 ];
 
-/** What only `npm run test:integration` runs. */
+/** The additional programs that `npm run test:integration` requires. */
 const FULL_SUITE_REQUIREMENTS: readonly Requirement[] = [
   ...CLUSTER_REQUIREMENTS,
   { command: 'cockpit-ws', debianPackage: 'cockpit-ws', reason: 'serves our page to a browser' },
@@ -107,7 +109,10 @@ const FULL_SUITE_REQUIREMENTS: readonly Requirement[] = [
   { command: 'chromium', debianPackage: 'chromium', reason: 'the browser' },
 ];
 
-/** Where Debian keeps programs; sbin is not on every user's PATH, and the tests call mke2fs by name. */
+/**
+ * Returns the directories of `path` followed by Debian's standard program directories, because an
+ * ordinary user's PATH does not include sbin, where programs such as mke2fs are.
+ */
 export function buildSearchPath(path: string | undefined): readonly string[] {
   const dirs = (path ?? '').split(':').filter((dir) => dir !== '');
   return [
@@ -123,6 +128,7 @@ export function buildSearchPath(path: string | undefined): readonly string[] {
   ];
 }
 
+/** Returns the path of the first executable file named `command` in `dirs`, if any. */
 export function findExecutable(command: string, dirs: readonly string[]): string | undefined {
   return dirs.map((dir) => join(dir, command)).find(isExecutable);
 }
@@ -148,14 +154,17 @@ export type InstallPlan =
   | { readonly kind: 'install'; readonly message: string; readonly commands: readonly string[][] }
   | { readonly kind: 'stop'; readonly message: string };
 
-/** Who asks, in the two sentences of a plan. */
+/** The parts of a plan's message that depend on the caller. */
 interface PlanWording {
   readonly subject: string;
   readonly retryHint: string;
 }
 const TEST_WORDING: PlanWording = { subject: 'The tests need', retryHint: 'run the tests again' };
 
-/** What to do about the missing programs. Nothing is run here, so a test can read the whole answer. */
+/**
+ * Decides what to do about missing programs. This function runs nothing, so that it is easy to
+ * test.
+ */
 export function planInstall(
   missing: readonly Requirement[],
   isRoot: boolean,
@@ -181,7 +190,10 @@ export function planInstall(
   };
 }
 
-/** Makes every requirement present, or says why not. True when the tests may run. */
+/**
+ * Installs missing programs if running as root, or prints how to install them. Returns true if all
+ * programs are present afterward.
+ */
 export function ensureRequirements(
   requirements: readonly Requirement[],
   wording: PlanWording = TEST_WORDING,
@@ -206,7 +218,7 @@ export function ensureRequirements(
 
 function aptGet(args: readonly string[]): boolean {
   const env = { ...process.env, DEBIAN_FRONTEND: 'noninteractive' };
-  // Debian's own talk goes to stderr too: stdout belongs to the tests.
+  // Send apt-get's stdout to stderr, because stdout is reserved for the test results.
   const { status, error } = spawnSync('apt-get', args, { stdio: ['ignore', 2, 2], env });
   if (status === 0) return true;
   console.error(`apt-get ${args.join(' ')} failed: ${error?.message ?? `exit ${String(status)}`}`);
@@ -221,8 +233,7 @@ function verifyInstalled(requirements: readonly Requirement[], dirs: readonly st
   return stillMissing.length === 0;
 }
 
-// `node dist/test/support/requirements.js`: the step of `npm test` before everything that runs a test; with `all`, of
-// `npm run test:integration`.
+// `npm test` runs this file as a program before Jest. `npm run test:integration` passes `all`.
 if (process.argv[1] === import.meta.filename) {
   const extraArgs = process.argv[2] === 'all' ? FULL_SUITE_REQUIREMENTS : [];
   if (!ensureRequirements([...REQUIREMENTS, ...extraArgs])) process.exitCode = 1;

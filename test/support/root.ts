@@ -1,4 +1,8 @@
+// Locates the repository, so that tests can find its files from any working directory.
+
 import { join } from 'node:path';
 
-/** The repository. Compiled, this file is dist/test/support/root.js. */
+/**
+ * The repository's root directory. This file runs as dist/test/support/root.js, three levels down.
+ */
 export const ROOT = join(import.meta.dirname, '../../..');

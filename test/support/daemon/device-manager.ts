@@ -1,3 +1,9 @@
+/*
+ * Fixtures for unit tests of the daemon's DeviceManager, which creates, restores and removes
+ * devices. The manager runs in the test process and uses real files, but has no control socket and
+ * no NBD listener.
+ */
+
 import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -17,10 +23,12 @@ import { StateStore } from '../../../daemon/state/store.ts';
 import { allocateAligned } from '../../../daemon/os/aligned-memory.ts';
 import { createTempDir } from '../util/temp-dir.ts';
 
-/** No leg is tried again behind the back of a test, however slow the machine is. */
+/**
+ * Delays the automatic re-add of failed legs by an hour, so that it never interferes with a test.
+ */
 const DELAYED_RE_ADD = { isAutomatic: true, delayMs: 3_600_000 };
 
-/** A daemon's devices on Node's engine, without listeners. `store` null: no state directory. */
+/** Creates a DeviceManager on the node engine. If `store` is null, there is no state directory. */
 export function createDeviceManager(
   store: StateStore | null,
   log: Log = SILENT_LOG,
@@ -42,18 +50,24 @@ export function createDeviceManager(
   });
 }
 
-/** As the config file asks for a device. */
+/** Returns the request that the daemon would derive from this section of the configuration file. */
 export function toDeviceRequest(name: string, config: DeviceConfig): DeviceRequest {
   return resolveStartSource(name, config, undefined) as DeviceRequest;
 }
 
-/** What its clients read and write. */
+/**
+ * Returns the block device that the clients of this device read and write.
+ * @throws Error if a worker thread serves the device.
+ */
 export function getBlockDevice({ exported }: Device): Export['device'] {
   if (exported instanceof Export) return exported.device;
   throw new Error('the device lives in another thread');
 }
 
-/** For each test of a file: a new folder, and a daemon's devices with their state directory in it. */
+/**
+ * Gives each test of a file a new temporary directory and a running DeviceManager whose state
+ * directory is inside that directory. The constructor registers the beforeEach and afterEach hooks.
+ */
 export class TestHost {
   store!: StateStore;
   manager!: DeviceManager;
@@ -72,13 +86,13 @@ export class TestHost {
     return join(this.dir, name);
   }
 
-  /** Makes a file of zeros; its path. */
+  /** Creates a zero-filled file in the test's directory and returns its path. */
   createZeroFile(name: string, bytes = 2 ** 20): string {
     writeFileSync(this.path(name), Buffer.alloc(bytes));
     return this.path(name);
   }
 
-  /** The next daemon, without any device yet; the one before has ended. */
+  /** Stops the current manager and starts a new one, without restoring any device. */
   async start(log?: Log): Promise<void> {
     await this.stop();
     this.store = StateStore.open(this.path('state'));
@@ -86,6 +100,7 @@ export class TestHost {
     this.isRunning = true;
   }
 
+  /** Stops all devices and closes the state directory. Does nothing if already stopped. */
   async stop(): Promise<void> {
     if (!this.isRunning) return;
     this.isRunning = false;
@@ -93,16 +108,18 @@ export class TestHost {
     this.store.close();
   }
 
-  /** The next daemon; only these devices start. */
+  /** Simulates a daemon restart that restores only the named devices. */
   async restart(...names: readonly string[]): Promise<void> {
     await this.start();
     for (const name of names) await this.restore(name);
   }
 
+  /** Starts a device from its record in the state directory. */
   restore(name: string): Promise<void> {
     return this.manager.restore(this.store.find(name)?.record as never);
   }
 
+  /** Creates a device from a configuration section. `overrides` replaces fields of the request. */
   async create(
     name: string,
     config: DeviceConfig,
@@ -124,6 +141,7 @@ export class TestHost {
     return status as DeviceStatus;
   }
 
+  /** Waits until all legs of the device are in sync. */
   async waitForSync(name: string): Promise<void> {
     await this.manager.wait(name, {}, new AbortController().signal);
   }

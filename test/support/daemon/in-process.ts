@@ -1,6 +1,10 @@
-// A daemon in the test's own process, and who uses it: the same commands, config file, sockets and files as a real one
-// has, without the start of a program. What only a process can show is test/integration's.
-// Each test stands in a folder of its own, so that `a.img` is a file there for `dmio` and for the test.
+// Runs the daemon and the `dmio` command inside the test process. The commands, configuration file,
+// sockets and leg files are real, but no process has to start, which makes these tests fast.
+// Behavior that needs a real process is tested in test/integration.
+//
+// Importing this module registers Jest hooks. Each test runs with a new working directory, so a
+// relative path such as `a.img` means the same file to `dmio` and to the test. The daemon is
+// stopped after each test. Most helpers default to the mirror `data` that `create` builds.
 import { AsyncLocalStorage } from 'node:async_hooks';
 import {
   closeSync,
@@ -35,12 +39,12 @@ import { createTempDir } from '../util/temp-dir.ts';
 export { createSparseFile } from '../process/nbd-servers.ts';
 
 export const MIB = 2 ** 20;
-/** Of the device `data`, as `create` makes it. */
+/** The size of the mirror `data` that `create` builds. */
 export const DEVICE_BYTES = 16 * MIB;
-/** One request's, of a client of ours. */
+/** The largest NBD request that `runIo` sends. Larger commands are split. */
 const MAX_REQUEST_BYTES = 4 * MIB;
 
-/** What a daemon adds to them goes with it. */
+/** The process listeners from before any daemon started, so that `stop` can remove the daemon's. */
 const originalListeners = (['SIGTERM', 'SIGINT', 'SIGHUP', 'uncaughtException'] as const).map(
   (name) => [name, process.listeners(name as 'SIGTERM')] as const,
 );
@@ -64,7 +68,7 @@ afterEach(async () => {
   process.chdir(originalCwd);
 });
 
-/** The daemon's log since the test began. */
+/** Collects the daemon's log lines since the start of the current test. */
 class CapturingLog implements DaemonLog {
   lines = '';
   private onLine: () => void = () => undefined;
@@ -74,6 +78,7 @@ class CapturingLog implements DaemonLog {
   readonly error = this.info;
   readonly setLevel = (): void => undefined;
 
+  /** Waits until the log contains `text` at or after the character index `from`. */
   async waitFor(text: string, from = 0): Promise<void> {
     while (!this.lines.includes(text, from)) {
       await new Promise<void>((onLine) => (this.onLine = onLine));
@@ -88,10 +93,12 @@ class CapturingLog implements DaemonLog {
 
 export const log = new CapturingLog();
 
-/** The whole path of a file of this test. */
+/** Returns the absolute path of a file in the current test's directory. */
 export const path = (name: string): string => join(testDir, name);
 
-/** A daemon as `dmiod --config dmiod.toml` is one, with that text in the file from now on. */
+/**
+ * Starts a daemon like `dmiod --config dmiod.toml`. If given, `config` replaces the file's content.
+ */
 export async function start(config?: string): Promise<void> {
   if (config !== undefined || !existsSync('dmiod.toml')) writeFileSync('dmiod.toml', config ?? '');
   const loaded = loadConfig(path('dmiod.toml'), false);
@@ -99,23 +106,26 @@ export async function start(config?: string): Promise<void> {
     control: path('control.sock'),
     stateDir: path('state'),
     listen: [{ kind: 'unix', path: path('nbd.sock') } as const],
-    // It begins in no time; who wants to see the threads of the other one says so in the config file.
+    // The node engine starts fastest. A test that needs io_uring selects it in the configuration.
     engine: loaded.engine ?? ('node' as const),
   };
   daemon = await Daemon.start(resolveSettings(options, loaded), log);
 }
 
-/** `dmio serve`, which has no state directory, until `stop`: `serve('--mirror a b --create --size 4M')`. */
+/**
+ * Runs `dmio serve`, a daemon without a state directory, until `stop` is called. For example:
+ * `serve('--mirror a b --create --size 4M')`.
+ */
 export async function serve(...[line = '', ...extraArgs]: readonly string[]): Promise<void> {
   const command = `serve --socket nbd.sock --engine node ${line}`;
   let failure: RunResult | undefined;
   serving = dmio(command, ...extraArgs).then((result) => (failure = result));
-  // It is there when all else is.
+  // The control socket is created last, so its existence means that the server is ready.
   await pollUntil(() => existsSync('control.sock') || failure !== undefined, { intervalMs: 1 });
   expect(failure).toBeUndefined();
 }
 
-/** As SIGTERM: everything is flushed and on record. */
+/** Stops the daemon cleanly, as SIGTERM does: all data is flushed and all metadata is written. */
 export async function stop(): Promise<void> {
   await daemon?.stop();
   daemon = null;
@@ -133,7 +143,10 @@ export async function restart(config?: string): Promise<void> {
   await start(config);
 }
 
-/** As SIGKILL: the next daemon finds all files as they were at this moment. */
+/**
+ * Simulates SIGKILL. Saves the content of every file, stops the daemon, and then restores the
+ * files, so that the next daemon sees nothing of the clean shutdown.
+ */
 export async function kill(): Promise<void> {
   const files = readdirSync('.', { recursive: true, encoding: 'utf8' });
   const regularFiles = files.filter((name) => statSync(name).isFile());
@@ -144,13 +157,15 @@ export async function kill(): Promise<void> {
   }
 }
 
-/** As SIGHUP, with this text in the file. */
+/** Writes `config` to the configuration file and reloads it, as SIGHUP does. */
 export async function reload(config: string): Promise<void> {
   writeFileSync('dmiod.toml', config);
   await daemon?.reload(loadConfig(path('dmiod.toml'), false));
 }
 
-/** What `dmio` has said, each command for itself: several may be under way. */
+/**
+ * The exit code and output of the current `dmio` command. Several commands can run concurrently.
+ */
 const currentCommand = new AsyncLocalStorage<{ code: number; stdout: string; stderr: string }>();
 
 for (const name of ['stdout', 'stderr'] as const) {
@@ -160,7 +175,9 @@ for (const name of ['stdout', 'stderr'] as const) {
     return true;
   };
   const stream = Object.assign(new EventEmitter(), { write, isTTY: false, fd: 2 });
-  // Commander asks Node for the process. (Jest's own output goes another way; environment.ts puts them back.)
+  // Commander imports the real process object, which is the prototype of the test's `process`, so
+  // the streams are replaced there. Jest's own output is unaffected, and ../environment.ts restores
+  // the streams after the test file.
   Object.defineProperty(Object.getPrototypeOf(process), name, {
     value: stream,
     configurable: true,
@@ -174,7 +191,11 @@ Object.defineProperty(process, 'exitCode', { set: setExitCode, configurable: tru
 process.exit = setExitCode as never;
 process.setMaxListeners(0);
 
-/** `dmio WORDS...`: the first of them may be a line as a shell takes it, `create t --table '0 8 zero'`. */
+/**
+ * Runs a `dmio` command and returns its exit code and output. The first argument is split at spaces
+ * and may use single quotes, as in `create t --table '0 8 zero'`. Further arguments are passed
+ * unchanged.
+ */
 export async function dmio(...[line = '', ...extraArgs]: readonly string[]): Promise<RunResult> {
   const result = { code: 0, stdout: '', stderr: '' };
   const parsed = [...line.matchAll(/'([^']*)'|\S+/g)].map(([word, quoted = word]) => quoted);
@@ -185,14 +206,14 @@ export async function dmio(...[line = '', ...extraArgs]: readonly string[]): Pro
   return result;
 }
 
-/** What it prints; it must succeed without a word on stderr. */
+/** Runs a `dmio` command, expects exit code 0 and an empty stderr, and returns stdout. */
 export async function ok(...args: readonly string[]): Promise<string> {
   const { code, stdout, stderr } = await dmio(...args);
   expect([stderr, code]).toEqual(['', 0]);
   return stdout;
 }
 
-/** It must fail with this exit code, and say why in one line. */
+/** Runs a `dmio` command and expects this exit code, a matching one-line error and no stdout. */
 export async function expectRefused(
   code: number,
   expectedError: string | RegExp,
@@ -204,13 +225,15 @@ export async function expectRefused(
   expect([result.code, result.stdout]).toEqual([code, '']);
 }
 
-/** Two legs that it makes, `a.img` and `b.img`, and waits until they are equal. */
+/**
+ * Creates the mirror `data` on the new files `a.img` and `b.img`, and waits until it is in sync.
+ */
 export async function create(...extraArgs: readonly string[]): Promise<void> {
   await ok('create data --mirror a.img b.img --size 16M --region-size 64K', ...extraArgs);
   await waitForSync();
 }
 
-/** The same, of a new daemon. */
+/** Starts a daemon and creates the mirror `data`. */
 export async function startMirror(...extraArgs: readonly string[]): Promise<void> {
   await start();
   await create(...extraArgs);
@@ -226,7 +249,7 @@ export async function status(name = 'data'): Promise<DeviceStatus> {
   return devices[0] as DeviceStatus;
 }
 
-/** `a.img in-sync`, and so on. */
+/** Returns the path and state of each leg, for example `a.img in-sync`. */
 export async function legStates(name = 'data'): Promise<readonly string[]> {
   const { legs } = await status(name);
   return legs.map(({ leg, state }) => `${leg.replace(`${testDir}/`, '')} ${state}`);
@@ -243,7 +266,10 @@ export async function examine(
   return JSON.parse(await ok('examine', leg, ...extraArgs, '--json')) as LegDescription;
 }
 
-/** Until it is so: asked again after each event of the device. */
+/**
+ * Polls until `condition` is true. Between checks it runs a `dmio wait` of 20 ms on the device
+ * `name`, for an event number that is never reached.
+ */
 export function waitUntil(
   condition: () => boolean | Promise<boolean>,
   name = 'data',
@@ -256,12 +282,18 @@ export function waitUntil(
   return pollUntil(check, { description: String(condition), intervalMs: 1 });
 }
 
-/** What a client does, in the words of qemu-io: `write -P 7 1M 64k`, `read -P 7 0 512`, `flush`. */
+/**
+ * Runs I/O commands on the export `name` and expects all of them to succeed. The syntax is that of
+ * qemu-io: `write -P 7 1M 64k`, `read -P 7 0 512`, `flush`.
+ */
 export async function expectIo(name: string, ...commands: readonly string[]): Promise<void> {
   expect(await runIo(name, ...commands)).toEqual([]);
 }
 
-/** The same, where some go wrong: which, and with what errno of NBD; `other bytes` were read. */
+/**
+ * Runs I/O commands like `expectIo`, and returns one line for each command that failed. The line
+ * ends with the NBD error number, or with `other bytes` if a read returned the wrong data.
+ */
 export async function runIo(
   name: string,
   ...commands: readonly string[]
@@ -275,19 +307,20 @@ export async function runIo(
   }
   client.send(encodeRequest({ type: COMMAND.DISC }));
   await client.closed;
-  // A device is in use until the daemon has seen that its client has gone.
+  // The device counts as in use until the daemon has noticed the disconnect.
   await pollUntil(async () => (await countConnections(name)) <= otherConnections, {
     intervalMs: 1,
   });
   return errors;
 }
 
-/** 0: the device has gone, too. */
+/** Returns the number of client connections of a device, or 0 if the device no longer exists. */
 async function countConnections(name: string): Promise<number> {
   const { code, stdout } = await dmio('status', name, '--json');
   return code === 0 ? ((JSON.parse(stdout) as StatusReport).devices[0]?.connections ?? 0) : 0;
 }
 
+/** Runs one command. Returns 0, an NBD error number, or a text if a read returned wrong data. */
 async function runIoCommand(client: RawClient, command: string): Promise<number | string> {
   if (command === 'flush') return sendRequest(client, { type: COMMAND.FLUSH });
   const [, verb, byte, offsetText = '', size = ''] =
@@ -317,33 +350,40 @@ async function sendRequest(
   return (await client.readReply()).error;
 }
 
-/** A client fills a part of the device `data` with a byte, durably. */
+/** Fills a range of the device `data` with `byte`, and flushes. */
 export function write(byte: number, offsetMib: number, lengthMib: number): Promise<void> {
   return expectIo('data', `write -P ${byte} ${offsetMib}M ${lengthMib}M`, 'flush');
 }
 
+/** Expects a range of the device `data` to be filled with `byte`. */
 export function expectPattern(byte: number, offsetMib: number, lengthMib: number): Promise<void> {
   return expectIo('data', `read -P ${byte} ${offsetMib}M ${lengthMib}M`);
 }
 
-/** Writes into a file as no daemon would. */
+/** Writes `text` directly into a file, bypassing the daemon, in order to simulate corruption. */
 export function overwrite(file: string, offset: number, text: string): void {
   const fd = openSync(file, 'r+');
   writeSync(fd, text, offset);
   closeSync(fd);
 }
 
+/** Returns the data area of a leg file, without the metadata that follows it. */
 export const readLegData = (leg: string, bytes = DEVICE_BYTES): Buffer => startOf(leg, bytes);
 
+/** Expects the data areas of the leg files to be identical. */
 export function expectEqualData(...legs: readonly string[]): void {
   const [first, ...otherConnections] = legs.map((leg) => readLegData(leg));
   for (const other of otherConnections) expect(first?.equals(other)).toBe(true);
 }
 
-/** No record of the device can be written until the folder that this returns is removed. */
+/**
+ * Makes every write of the device's record in the state directory fail, by creating a directory at
+ * the path of the record's temporary file. Returns that path. Removing the directory ends the
+ * fault.
+ */
 export async function blockRecordWrites(name: string): Promise<string> {
   const blockerPath = `state/devices/${name}.json.tmp`;
-  // The daemon may be writing one just now.
+  // The daemon may be writing the temporary file at this moment.
   await pollUntil(() => {
     if (existsSync(blockerPath)) return false;
     mkdirSync(blockerPath);

@@ -1,3 +1,8 @@
+/*
+ * Builders of the status objects that the daemon reports, for tests of code that formats or
+ * evaluates a status without a running daemon.
+ */
+
 import {
   NO_LEG_ERRORS,
   type DeviceStatus,
@@ -5,7 +10,7 @@ import {
   type ScrubStatus,
 } from '../../../core/control/status.ts';
 
-/** A leg in sync, but for what `more` says. */
+/** Returns the status of an in-sync leg, with `overrides` applied. */
 export function makeLegStatus(index: number, overrides: Partial<LegStatus> = {}): LegStatus {
   return {
     index,
@@ -27,7 +32,7 @@ export function makeLegStatus(index: number, overrides: Partial<LegStatus> = {})
   };
 }
 
-/** The status of a healthy mirror of two legs, but for what `more` says. */
+/** Returns the status of a healthy mirror with two legs, with `overrides` applied. */
 export function makeDeviceStatus(overrides: Partial<DeviceStatus> = {}): DeviceStatus {
   return {
     name: 'data',
@@ -52,7 +57,9 @@ export function makeDeviceStatus(overrides: Partial<DeviceStatus> = {}): DeviceS
   };
 }
 
-/** A scrub has found a MiB in which legs differ. */
+/**
+ * The status of a completed scrub that found 1 MiB on which the legs differ, and repaired nothing.
+ */
 export const SCRUB_WITH_MISMATCH: ScrubStatus = {
   state: 'done',
   reason: null,

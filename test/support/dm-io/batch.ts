@@ -1,5 +1,7 @@
-// Runs batches of random requests against the model: several at once, over few bios, some started from
-// the completion of others.
+// The driver of the randomized dm-io test. dm-io splits a request for one or more regions (sector
+// ranges on devices) into bios. A batch runs several random requests ("cases", see cases.ts)
+// concurrently on fake disks, often with a very small bio pool, and then checks the outcome against
+// model.ts.
 import { Prng } from '../../../core/base/prng.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { Loop } from '../../../core/block/loop.ts';
@@ -15,14 +17,17 @@ import { checkBatch, assignLogEntries, copyDisks, markExplicitRequest } from './
 
 const MAX_CASES = 12;
 
-/** One world, one reserve, up to a dozen requests. @returns how many @throws what went wrong */
+/**
+ * Runs the batch that `seed` determines, and returns its number of requests.
+ * @throws Error if dm-io's behavior differs from the model.
+ */
 export function runBatch(seed: number): number {
   const batch = new Batch(new Prng(seed));
   batch.run();
   return batch.cases.length;
 }
 
-/** Over few bios. */
+/** DmIoServices with a given bio pool size, so that requests have to wait for free bios. */
 class SmallPoolServices extends DmIoServices {
   private readonly poolSize: readonly [reserve: number, limit: number];
 
@@ -59,6 +64,7 @@ class Batch {
     this.services = new SmallPoolServices(reserve, limit);
   }
 
+  /** Starts all cases in random bursts, completes their I/O, and checks the results. */
   run(): void {
     this.services.get(1, this.scheduler.loop);
     while (this.startedCount < this.cases.length) {
@@ -72,6 +78,9 @@ class Batch {
     checkBatch(this.cases, this.scheduler, this.entryOwners, this.initialContents);
   }
 
+  /**
+   * Starts the next case, if any. A synchronous case is left for later unless `mayBlock` is true.
+   */
   private startNext(mayBlock: boolean): void {
     const testCase = this.cases[this.startedCount];
     if (testCase === undefined || (testCase.isSync && !mayBlock)) return;
@@ -81,7 +90,10 @@ class Batch {
     else this.startRequest(testCase);
   }
 
-  /** The end of any case; some start the next one from here. */
+  /**
+   * Records the result of a case. Sometimes starts the next case from within the completion
+   * callback. `isInsideCall` is true if the call that submitted the case has not returned yet.
+   */
   private onCaseComplete(testCase: DmIoCase, request: DmIoRequest, isInsideCall: boolean): void {
     testCase.completionCount += 1;
     testCase.completedInline ||= isInsideCall && !testCase.isSync;
@@ -92,6 +104,7 @@ class Batch {
     if (this.scheduler.loop.isRunning && this.prng.ratio(1, 2)) this.startNext(false);
   }
 
+  /** Submits a case through the DmIoServices method that matches its mode and memory type. */
   private startService(testCase: DmIoCase): void {
     const { regions, memory } = testCase;
     const { services } = this;
@@ -122,6 +135,7 @@ class Batch {
     assignLogEntries(this.scheduler, this.entryOwners, testCase);
   }
 
+  /** Submits a case with an explicit request object, through `dmIo` or `client.submit`. */
   private startRequest(testCase: DmIoCase): void {
     const request = makeRequest(testCase);
     markExplicitRequest(request);

@@ -1,5 +1,9 @@
-// Random requests for dm-io, of every kind a caller can make: the services, `dmIo` and `client.submit`,
-// over memory of all three shapes. What they should do is in model.ts.
+// Generates the disks and requests of the randomized dm-io test (batch.ts). A "case" is one request
+// with its recorded outcome. A region is a range of sectors on one disk.
+//
+// Cases cover the three APIs (DmIoServices, `dmIo` and `client.submit`) and the three types of
+// memory: a page list (`pages`), an array of BioVecs (`vecs`) and a contiguous buffer (`vm`).
+// model.ts defines the expected outcome.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import { MAX_SECTORS, SECTOR_SIZE } from '../../../core/base/units.ts';
@@ -13,18 +17,21 @@ import { FakeDisk, type BioLogEntry } from './fake-disk.ts';
 
 type Api = 'services' | 'dmIo' | 'submit';
 
-/** Memory of one request: all of it lies in `backing`, so that a stray byte anywhere is seen. */
+/**
+ * The memory of one request. All segments lie in `backing`, separated by guard bytes, so that one
+ * comparison detects any stray write.
+ */
 interface CaseMemory {
   readonly shape: 'none' | 'pages' | 'vecs' | 'vm';
   readonly backing: Uint8Array;
-  /** What `backing` held at the start. */
+  /** A copy of `backing` from before the request. */
   readonly initialBytes: Uint8Array;
-  /** Byte in `backing` of each sector of the memory. */
+  /** The byte offset in `backing` of each sector of the request's memory. */
   readonly sectorOffsets: readonly number[];
   readonly list: PageList | null;
   readonly vecs: readonly BioVec[];
   readonly data: Uint8Array;
-  /** Page list: into the first page. Contiguous, by `dmIo`: into the buffer. */
+  /** The byte offset at which the data starts in the first page (`pages`) or in `data` (`vm`). */
   readonly offset: number;
 }
 
@@ -42,7 +49,7 @@ export interface DmIoCase {
   readonly flags: number;
   readonly regions: readonly TestRegion[];
   readonly memory: CaseMemory;
-  // What became of it.
+  // The remaining fields record the outcome. batch.ts and model.ts fill them in.
   completionCount: number;
   completedInline: boolean;
   ret: number;
@@ -74,7 +81,10 @@ function randomSlice(prng: Prng, bytes: number): Uint8Array {
   return RANDOM_POOL.subarray(start, start + bytes);
 }
 
-/** `count` disks with limits, content and faults of their own; the same objects every time. */
+/**
+ * Returns `count` disks with random sizes, limits, content and faults. Every call reuses the same
+ * FakeDisk objects, so the disks of an earlier call become invalid.
+ */
 export function makeDisks(
   prng: Prng,
   scheduler: DiskScheduler,
@@ -124,6 +134,7 @@ function addFaults(prng: Prng, disk: FakeDisk): void {
   }
 }
 
+/** Returns a random request for regions on the disks in `candidates`. */
 export function makeCase(prng: Prng, candidates: readonly FakeDisk[]): DmIoCase {
   const api = prng.pick<Api>(['services', 'services', 'dmIo', 'submit']);
   const op = api === 'services' || prng.ratio(3, 5) ? prng.pick(DATA_OPS) : prng.pick(OTHER_OPS);
@@ -161,6 +172,7 @@ function makeFlags(prng: Prng): number {
   return flags;
 }
 
+/** Returns 0 to 64. A read occasionally gets several regions, which dm-io must reject. */
 function pickRegionCount(prng: Prng, op: ReqOp, api: Api): number {
   const roll = prng.below(100);
   if (roll < 2) return 0;
@@ -171,6 +183,10 @@ function pickRegionCount(prng: Prng, op: ReqOp, api: Api): number {
   return roll < 95 ? prng.between(17, 63) : 64;
 }
 
+/**
+ * Returns random regions. Usually all of them map to the start of the memory, but sometimes they
+ * map to consecutive or to random parts of it.
+ */
 function makeRegions(
   prng: Prng,
   candidates: readonly FakeDisk[],
@@ -194,7 +210,7 @@ function makeRegion(prng: Prng, device: FakeDisk, maxSectors: number): TestRegio
   const blockSectors = device.limits.logicalBlockSize / SECTOR_SIZE;
   const blocks = device.sectors / blockSectors;
   const sector = prng.below(blocks + 1) * blockSectors;
-  // Some end behind the device (R14), some are empty (R5).
+  // Some regions extend past the end of the device, and some are empty.
   const availableSectors = Math.min(
     device.sectors - sector + (prng.ratio(1, 20) ? blockSectors : 0),
     maxSectors,
@@ -239,7 +255,10 @@ function makeMemory(prng: Prng, op: ReqOp, neededSectors: number, api: Api): Cas
   };
 }
 
-/** Cuts `needed` sectors or more into pieces of 1..8, each with a guard before it. */
+/**
+ * Allocates random bytes for at least `sectors` sectors, in segments of 1 to 8 sectors with guard
+ * bytes between them. Each entry of `pieces` is the byte offset and byte length of a segment.
+ */
 function makeBacking(prng: Prng, sectors: number): { backing: Uint8Array; pieces: number[][] } {
   const pieces: number[][] = [];
   let used = 0;
@@ -253,6 +272,9 @@ function makeBacking(prng: Prng, sectors: number): { backing: Uint8Array; pieces
   return { backing: randomSlice(prng, used + 32).slice(), pieces };
 }
 
+/**
+ * Returns memory as a page list. The list of a write is sometimes circular, so its data repeats.
+ */
 function makePages(prng: Prng, op: ReqOp, neededSectors: number): CaseMemory {
   const isCyclic = op === REQ_OP.WRITE && prng.ratio(1, 6);
   const spare = prng.between(0, 8);
@@ -293,6 +315,7 @@ function makePages(prng: Prng, op: ReqOp, neededSectors: number): CaseMemory {
   };
 }
 
+/** Returns memory as BioVecs that start at random offsets in their pages. */
 function makeVecs(prng: Prng, neededSectors: number): CaseMemory {
   const { backing, pieces } = makeBacking(prng, neededSectors);
   const sectorOffsets: number[] = [];

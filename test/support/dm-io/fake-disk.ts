@@ -1,5 +1,6 @@
-// A world for dm-io: a loop driven by hand, and disks that fail where they are told to, end their bios
-// in an order drawn from the seed, hold the caller to every limit, and write down what they did.
+// Fake disks for dm-io tests. The disks fail on configured sector ranges and reject any bio that
+// exceeds their queue limits. A shared scheduler completes the bios in a reproducible order and
+// logs each of them.
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Prng } from '../../../core/base/prng.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
@@ -10,7 +11,10 @@ import { Loop } from '../../../core/block/loop.ts';
 import { hasData, isWriteOp, REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import type { DmIoRequest } from '../../../core/dm-io/request.ts';
 
-/** One bio as its device saw it, from submit to end. */
+/**
+ * The log entry of one bio. The times are values of `DiskScheduler.clock`, and `completedAt` is 0
+ * while the bio is in flight. `tag` is the index of the bio's region in its request.
+ */
 export interface BioLogEntry {
   readonly disk: FakeDisk;
   readonly request: DmIoRequest | null;
@@ -22,11 +26,13 @@ export interface BioLogEntry {
   readonly submittedAt: number;
   completedAt: number;
   error: number;
-  /** Sectors whose data moved: all of a good bio, of a bad one those before the fault. */
+  /** The number of sectors transferred: all on success, otherwise those before the fault. */
   transferredSectors: number;
 }
 
-/** Bios of `op` that touch sectors [start, end) fail with `errno`; a FLUSH has no range. */
+/**
+ * Makes bios of type `op` that overlap the sectors [start, end) fail. A FLUSH ignores the range.
+ */
 export interface Fault {
   readonly op: ReqOp;
   readonly start: number;
@@ -39,11 +45,15 @@ interface PendingBio {
   readonly entry: BioLogEntry;
 }
 
-/** A loop and what is under way on it. `prng` null: bios end first in, first out. */
+/**
+ * Holds the in-flight bios of all disks, and completes them in random order, or in submission order
+ * if `prng` is null. A synchronous request that blocks on the loop also completes bios.
+ */
 export class DiskScheduler {
   readonly loop: Loop;
   readonly prng: Prng | null;
   readonly log: BioLogEntry[] = [];
+  /** A logical clock that advances at every submission and completion. */
   clock = 0;
   private readonly pending: PendingBio[] = [];
 
@@ -76,7 +86,9 @@ export class DiskScheduler {
     this.pending.push({ bio, entry });
   }
 
-  /** Ends one bio; false when there is none. */
+  /**
+   * Executes one bio and queues its completion on the loop. Returns false if no bio is in flight.
+   */
   completeOne(): boolean {
     if (this.pending.length === 0) return false;
     const index = this.prng === null ? 0 : this.prng.below(this.pending.length);
@@ -88,7 +100,7 @@ export class DiskScheduler {
     return true;
   }
 
-  /** Until nothing is under way and nothing waits to be told. */
+  /** Completes bios and runs the loop until no bio is in flight and no callback is queued. */
   drain(): void {
     for (;;) {
       const burst = this.prng === null ? 1 : this.prng.between(1, 4);
@@ -124,6 +136,7 @@ export class FakeDisk implements BlockDevice {
     return this.scheduler.loop;
   }
 
+  /** Adds a fault, by default EIO on the whole disk. */
   fail(op: ReqOp, start = 0, end = Infinity, errno: number = ERRNO.EIO): this {
     this.faults.push({ op, start, end, errno });
     return this;
@@ -134,6 +147,7 @@ export class FakeDisk implements BlockDevice {
     this.scheduler.enqueue(bio, this);
   }
 
+  /** Performs the bio's I/O, and records the result in the bio and in its log entry. */
   execute(bio: Bio, entry: BioLogEntry): void {
     const validationError = bioError(this, bio);
     const fault = validationError === 0 ? this.findFirstFault(bio) : undefined;
@@ -143,7 +157,7 @@ export class FakeDisk implements BlockDevice {
     if (fault !== undefined) entry.transferredSectors = Math.max(fault.start - bio.sector, 0);
     if (validationError !== 0) entry.transferredSectors = 0;
     if (bio.op === REQ_OP.READ && bio.error !== 0) {
-      // A failed read may leave anything in its memory.
+      // A failed read may leave garbage in its buffer, which dm-io must then overwrite with zeros.
       this.forEachSegment(bio, bio.sectors, (memory, from, to) => memory.fill(0xee, from, to));
     } else if (hasData(bio.op)) {
       this.forEachSegment(bio, entry.transferredSectors, (memory, from, to, offset) => {
@@ -158,7 +172,7 @@ export class FakeDisk implements BlockDevice {
     }
   }
 
-  /** The fault whose first sector the bio meets first. */
+  /** Returns the fault with the lowest start sector among those that affect the bio, if any. */
   findFirstFault(bio: { readonly op: ReqOp; readonly sector: number; readonly sectors: number }) {
     let first: Fault | undefined;
     for (const fault of this.faults) {
@@ -170,6 +184,10 @@ export class FakeDisk implements BlockDevice {
     return first;
   }
 
+  /**
+   * Calls `visit` for each memory segment of the bio's first `sectors` sectors. `offset` is the
+   * segment's byte offset on the disk.
+   */
   private forEachSegment(
     bio: Bio,
     sectors: number,
@@ -187,7 +205,10 @@ export class FakeDisk implements BlockDevice {
     }
   }
 
-  /** R20: what dm-io must never send. */
+  /**
+   * Throws if the bio is malformed or exceeds the disk's queue limits. dm-io must never send such a
+   * bio.
+   */
   private checkLimits(bio: Bio): void {
     const { logicalBlockSize, maxSectors, maxSegments } = this.limits;
     const { maxDiscardSectors, maxWriteZeroesSectors } = this.limits;
@@ -216,7 +237,10 @@ export class FakeDisk implements BlockDevice {
   }
 }
 
-/** What a bio of this kind to this range may fail with on this disk, whatever it is cut into. */
+/**
+ * Returns the errnos with which an operation on this range may fail, depending on how dm-io splits
+ * the range into bios. An empty result means that the operation must succeed.
+ */
 export function possibleErrnos(
   disk: FakeDisk,
   op: ReqOp,

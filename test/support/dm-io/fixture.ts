@@ -1,4 +1,4 @@
-// What the rule tests of dm-io share: a world with one reserve, disks, patterns, and what was sent.
+// The fixture and data builders for the unit tests of dm-io.
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import type { PageList } from '../../../core/dm-io/memory.ts';
@@ -9,9 +9,10 @@ import { FakeDisk, DiskScheduler } from './fake-disk.ts';
 
 export const SECTOR = 512;
 
+/** The dm-io services on fake disks that complete their bios in submission order. */
 export class DmIoFixture {
   readonly scheduler = new DiskScheduler();
-  /** The smallest reserve. */
+  /** The constructor reserves the smallest possible bio pool for these services. */
   readonly services = new DmIoServices();
 
   constructor() {
@@ -29,7 +30,7 @@ export class DmIoFixture {
     return new FakeDisk(this.scheduler, sectors, {}, 'disk0');
   }
 
-  /** A request of one's own for `dmIo`: synchronous until it is given an owner. */
+  /** Creates a request for `dmIo`. The request is synchronous unless the test assigns an owner. */
   createRequest(op: DmIoCall['op'], flags: number, data?: Uint8Array): DmIoCall {
     const call = new DmIoCall();
     call.op = op;
@@ -39,7 +40,7 @@ export class DmIoFixture {
     return call;
   }
 
-  /** Every bio sent, as `disk op sector+sectors`. */
+  /** Returns all bios submitted so far, each formatted as `disk op sector+sectors`. */
   submittedBios(): string[] {
     return this.scheduler.log.map(({ disk, op, sector, sectors }) => {
       return `${disk.name} ${op} ${sector}+${sectors}`;
@@ -51,13 +52,14 @@ export function wholeDeviceRegion(device: BlockDevice): IoRegionSpec {
   return { device, sector: 0, count: device.sectors };
 }
 
-/** Sector i is filled with `first + i`. */
+/** Returns a buffer in which sector i is filled with the byte `first + i`. */
 export function makePattern(sectors: number, first = 1): Uint8Array {
   const bytes = new Uint8Array(sectors * SECTOR);
   for (let i = 0; i < sectors; i += 1) bytes.fill(first + i, i * SECTOR, (i + 1) * SECTOR);
   return bytes;
 }
 
+/** Links the buffers into a page list. `list` must not be empty. */
 export function makePageList(list: readonly Uint8Array[]): PageList {
   return list.reduceRight<PageList | null>((next, page) => ({ page, next }), null) as PageList;
 }

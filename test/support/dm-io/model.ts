@@ -1,5 +1,9 @@
-// What dm-io promises, as plainly as it can be said: checked against what a batch of requests did.
-// The model knows regions, faults and bytes; it does not know how dm-io cuts, queues or counts.
+// The reference model of the randomized dm-io test (batch.ts). A "case" is one request, and a
+// region is a range of sectors on one disk. The model derives each case's expected result from its
+// regions and the disks' faults, and compares that result with the recorded outcome and the log of
+// bios. The model is independent of how dm-io queues and counts bios.
+//
+// Labels such as R6 in the messages identify the rule of dm-io that was violated.
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { hasData, REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import type { DmIoCase, TestRegion } from './cases.ts';
@@ -20,12 +24,15 @@ function assertModel(condition: boolean, message: () => string): void {
   if (!condition) throw new ModelError(message());
 }
 
-/** The disks' bytes before a batch. */
+/** Returns a copy of each disk's content, to be passed to `checkBatch` after the batch. */
 export function copyDisks(disks: readonly FakeDisk[]): Map<FakeDisk, Uint8Array> {
   return new Map(disks.map((d) => [d, d.bytes.slice()]));
 }
 
-/** Called when a case has ended: what its request sent, before the record is used again. */
+/**
+ * Assigns the logged bios of a case's request to that case, and checks that they have all
+ * completed. Call this when the case completes, because dm-io reuses the request object afterward.
+ */
 export function assignLogEntries(
   scheduler: DiskScheduler,
   entryOwners: Map<BioLogEntry, DmIoCase>,
@@ -35,7 +42,8 @@ export function assignLogEntries(
     const entry = scheduler.log[i] as BioLogEntry;
     if (entryOwners.has(entry)) continue;
     if (testCase.request === null) {
-      // A synchronous service hides its record; it is the only one whose bios carry SYNC then.
+      // A synchronous service call does not expose its request object. Its bios are those that have
+      // the SYNC flag and do not belong to a request that the test created.
       const { request, flags } = entry;
       if ((flags & REQ_FLAG.SYNC) === 0 || request === null || explicitRequests.has(request))
         continue;
@@ -48,12 +56,16 @@ export function assignLogEntries(
 
 const explicitRequests = new WeakSet<object>();
 
-/** Marks a request a test made itself, so that it is not taken for a hidden one. */
+/** Marks a request as created by the test, so that its bios are not assigned to a service call. */
 export function markExplicitRequest(request: object): void {
   explicitRequests.add(request);
 }
 
-/** Everything a batch must have left behind. @throws ModelError saying what differs, and where */
+/**
+ * Checks the outcome of every case, and the final content of all buffers and disks. `bytes` holds
+ * the disks' initial content and is modified.
+ * @throws ModelError that describes the first difference.
+ */
 export function checkBatch(
   cases: readonly DmIoCase[],
   scheduler: DiskScheduler,
@@ -82,7 +94,9 @@ function isMultiRegionRead(testCase: DmIoCase): boolean {
   return testCase.op === REQ_OP.READ && testCase.regions.length > 1;
 }
 
-/** Bits, errnos, return value and calls of one case, from its regions and the disks' faults alone. */
+/**
+ * Checks one case's number of completions, error bits, per-region errnos, return value and bios.
+ */
 function checkOutcome(testCase: DmIoCase, name: string): void {
   assertModel(
     testCase.completionCount === 1,
@@ -129,6 +143,7 @@ function hasFlush(testCase: DmIoCase): boolean {
   return testCase.op === REQ_OP.FLUSH || (testCase.flags & REQ_FLAG.PREFLUSH) !== 0;
 }
 
+/** Returns the errnos that the region may report. An empty result means that it must succeed. */
 function expectedErrnos(
   testCase: DmIoCase,
   { device, sector, count }: TestRegion,
@@ -138,7 +153,11 @@ function expectedErrnos(
   return possibleErrnos(device, testCase.op, sector, count);
 }
 
-/** R5, R18, R19, R20: the bios of a region cover it exactly once, in order, and no more of them. */
+/**
+ * Checks that a region received one flush if the request asked for it, and that the data bios cover
+ * the region exactly once, in order. A failed flush must suppress the data bios. Unless the memory
+ * is segmented, the number of bios must also be minimal.
+ */
 function checkRegionEntries(
   testCase: DmIoCase,
   index: number,
@@ -179,6 +198,7 @@ function checkRegionEntries(
   );
 }
 
+/** Returns the disk's size limit for one bio of this operation, or 0 if it is unsupported. */
 function maxBioSectors({ op }: DmIoCase, { limits }: FakeDisk): number {
   const blockSectors = limits.logicalBlockSize / SECTOR_SIZE;
   if (hasData(op)) return limits.maxSectors;
@@ -187,7 +207,10 @@ function maxBioSectors({ op }: DmIoCase, { limits }: FakeDisk): number {
   return Math.floor(limits.maxWriteZeroesSectors / blockSectors) * blockSectors;
 }
 
-/** Flags of every bio, and no data before the last flush has ended (R12, R18, R27). */
+/**
+ * Checks the flags of every bio, and that no data bio was submitted before the last flush
+ * completed.
+ */
 function checkPhases(testCase: DmIoCase, name: string): void {
   const sync = testCase.isSync ? REQ_FLAG.SYNC : 0;
   let lastFlush = 0;
@@ -203,7 +226,10 @@ function checkPhases(testCase: DmIoCase, name: string): void {
   }
 }
 
-/** Does to the model's bytes what the bios did, in the order in which they ended. */
+/**
+ * Applies the logged bios, in completion order, to the disk copies in `bytes`. Returns the expected
+ * content of each case's memory.
+ */
 function replay(
   scheduler: DiskScheduler,
   entryOwners: ReadonlyMap<BioLogEntry, DmIoCase>,
@@ -226,6 +252,7 @@ function replay(
   return memories;
 }
 
+/** Applies one bio to the expected memory and disk content. A failed read must zero its memory. */
 function applyEntry(
   entry: BioLogEntry,
   testCase: DmIoCase,

@@ -1,5 +1,6 @@
-// Bugs, planted into the client one at a time, to see that the model of model.ts catches each: a
-// checker that never complains looks like a program without bugs.
+// Bugs ("mutants") that a test injects into dm-io one at a time, by patching its methods, to prove
+// that the model in model.ts detects each of them. Without this test, a model that checks nothing
+// would be indistinguishable from correct code.
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import { DmIoMemory } from '../../../core/dm-io/memory.ts';
@@ -11,25 +12,27 @@ type CompletedBio = Parameters<DmIoClient['onBioCompleted']>[0];
 
 interface DmIoMutant {
   readonly inject: () => void;
-  /** What the model says about it. */
+  /** Matches the error with which the model must report this bug. */
   readonly expectedError: RegExp;
 }
 
-/** At the start of each request. */
+/** Returns an injector that runs `bug` before each request is submitted. */
 const beforeSubmit = (bug: (request: DmIoRequest) => void) => (): void =>
   patchMethod<DmIoClient, [DmIoRequest]>(DmIoClient.prototype, 'submit', (_, call, [request]) => {
     bug(request);
     return call();
   });
 
-/** After it was handed to the client. */
+/** Returns an injector that runs `bug` after each request has been submitted. */
 const afterSubmit = (bug: (request: DmIoRequest) => void) => (): void =>
   patchMethod<DmIoClient, [DmIoRequest]>(DmIoClient.prototype, 'submit', (_, call, [request]) => {
     call();
     bug(request);
   });
 
-/** Before the client hears of an end. */
+/**
+ * Returns an injector that runs `bug` before the dm-io client handles the completion of each bio.
+ */
 const beforeCompletion = (bug: (bio: CompletedBio, request: DmIoRequest) => void) => (): void =>
   patchMethod<DmIoClient, [CompletedBio]>(
     DmIoClient.prototype,

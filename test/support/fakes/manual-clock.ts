@@ -1,3 +1,5 @@
+// A fake Clock for unit tests of timeouts and periodic work.
+
 import type { Clock, Timer } from '../../../core/base/ports.ts';
 
 interface PendingTimer {
@@ -5,7 +7,7 @@ interface PendingTimer {
   fire: (() => void) | null;
 }
 
-/** Time that stands still until a test moves it. */
+/** A clock that starts at 0 and moves only when the test advances it. */
 export class ManualClock implements Clock {
   private now = 0;
   private pending: PendingTimer[] = [];
@@ -14,7 +16,7 @@ export class ManualClock implements Clock {
     return this.now;
   }
 
-  /** Timers that are armed. */
+  /** The number of timers that have neither fired nor been canceled. */
   get armedCount(): number {
     return this.pending.filter(({ fire }) => fire !== null).length;
   }
@@ -29,12 +31,15 @@ export class ManualClock implements Clock {
     };
   }
 
-  /** Nobody looks at it for so long: what is due fires at the next `advance`. */
+  /**
+   * Moves the time forward without firing timers, as if the process had been paused. Overdue timers
+   * fire at the next `advance`.
+   */
   skipWithoutFiring(ms: number): void {
     this.now += ms;
   }
 
-  /** Fires what is due on the way, in order. */
+  /** Moves the time forward by `ms` and fires the timers that become due, earliest first. */
   advance(ms: number): void {
     const endMs = this.now + ms;
     for (;;) {

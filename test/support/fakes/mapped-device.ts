@@ -1,3 +1,8 @@
+/*
+ * Builds a MappedDevice (a block device defined by a device-mapper table) on top of fake devices,
+ * for unit tests of targets.
+ */
+
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import type { Clock } from '../../../core/base/ports.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
@@ -9,7 +14,7 @@ import { parseTable } from '../../../core/dm/parse.ts';
 import { targetTypes } from '../../../core/dm/target-types.ts';
 import type { TargetType } from '../../../core/dm/target.ts';
 
-/** For targets that never ask for the time. */
+/** The default clock, for targets that use no timers. Starting a timer fails the test. */
 const STOPPED_CLOCK: Clock = {
   nowMs: () => 0,
   after: () => {
@@ -19,15 +24,18 @@ const STOPPED_CLOCK: Clock = {
 
 export interface MappedDeviceOptions {
   readonly loop: Loop;
-  /** What the paths of the table mean. */
+  /** The device that each path in the table refers to. */
   readonly devices: Readonly<Record<string, BlockDevice>>;
   readonly types?: readonly TargetType[];
   readonly pools?: MappedDevicePools;
-  /** Without one, a target that sets a timer fails the test. */
+  /** Required if a target starts a timer. */
   readonly clock?: Clock;
 }
 
-/** A mapped device of a table's text, its paths looked up in `devices`. */
+/**
+ * Creates a mapped device from the text of a table.
+ * @throws Error if the table contains a path that is not in `options.devices`.
+ */
 export function createMappedDevice(table: string, options: MappedDeviceOptions): MappedDevice {
   const { loop, devices, types = targetTypes, pools, clock = STOPPED_CLOCK } = options;
   const spec = parseTable(table, types);

@@ -1,3 +1,7 @@
+/*
+ * An in-memory block device with fault injection, which unit tests use as a leg or as an export.
+ */
+
 import type { Prng } from '../../../core/base/prng.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import type { Bio } from '../../../core/block/bio.ts';
@@ -12,15 +16,15 @@ export interface MemoryDeviceOptions {
   readonly name?: string;
   readonly limits?: Partial<QueueLimits>;
   /**
-   * With both, each bio takes effect and ends after its own 0..maxDelayTurns further runs of the
-   * loop: out of order, as a real device may. Without, it takes effect in submit and ends in the
-   * next run.
+   * If `prng` and `maxDelayTurns` are both given, each bio takes effect after a random delay of 0
+   * to `maxDelayTurns` extra runs of the loop, so bios complete out of order as on a real device.
+   * Otherwise a bio takes effect in `submit` and completes in the next run of the loop.
    */
   readonly prng?: Prng;
   readonly maxDelayTurns?: number;
 }
 
-/** A bio as a test sees it later: the fields of the record, copied. */
+/** A copy of a bio's fields. The bio itself cannot be kept, because its owner reuses it. */
 export interface RecordedBio {
   readonly op: ReqOp;
   readonly flags: number;
@@ -34,21 +38,21 @@ interface DelayedBio {
 }
 
 /**
- * A disk of plain memory that keeps the contract of core/block/device.ts, and can be slow, out of
- * order or broken. A failed bio changes nothing.
+ * A block device (see core/block/device.ts) that stores its data in memory. A test can make the
+ * device delay, reorder, stall or fail bios. A failed bio changes no data.
  */
 export class MemoryDevice implements BlockDevice {
   readonly name: string;
   readonly sectors: number;
   readonly limits: QueueLimits;
   readonly loop: Loop;
-  /** The content. Tests may look and poke. */
+  /** The device's content. Tests may read and modify it directly. */
   readonly bytes: Uint8Array;
-  /** Bios submitted and not yet ended. */
+  /** The number of submitted bios that the device has not completed yet. */
   inFlight = 0;
-  /** Every bio submitted, when a test sets it to an array first. */
+  /** If a test assigns an array, every submitted bio is appended to the array. */
   recorded: RecordedBio[] | undefined;
-  /** Decides how a bio ends: 0 is well, else an errno. Asked in submit. */
+  /** Called in `submit` for each valid bio. Returns the errno to fail the bio with, or 0. */
   fault: (bio: Bio) => number = () => 0;
 
   private readonly prng: Prng | undefined;
@@ -83,7 +87,7 @@ export class MemoryDevice implements BlockDevice {
     }
   }
 
-  /** From now on bios neither take effect nor end, until `release`. */
+  /** Stalls the device: new bios neither take effect nor complete until `release` is called. */
   stall(): void {
     this.stalled ??= [];
   }
@@ -92,14 +96,16 @@ export class MemoryDevice implements BlockDevice {
     return this.stalled?.length ?? 0;
   }
 
-  /** Lets `count` of the held bios go, the oldest first; all of them end the holding. */
+  /**
+   * Completes the `count` oldest stalled bios. Without `count`, completes all and ends the stall.
+   */
   release(count = Infinity): void {
     const stalled = this.stalled ?? [];
     for (const bio of stalled.splice(0, Math.min(count, stalled.length))) this.finish(bio);
     if (count === Infinity) this.stalled = undefined;
   }
 
-  /** All held bios end with an error, and the holding is over. */
+  /** Fails all stalled bios with `errno` and ends the stall. */
   failStalled(errno: number): void {
     for (const bio of this.stalled ?? []) bio.error = errno;
     this.release();
@@ -111,6 +117,7 @@ export class MemoryDevice implements BlockDevice {
     this.loop.defer(bio);
   }
 
+  /** Applies a bio to the device's content, or copies the content into the buffers of a read. */
   private transfer(bio: Bio): void {
     const start = sectorsToBytes(bio.sector);
     const end = start + sectorsToBytes(bio.sectors);
@@ -140,6 +147,7 @@ export class MemoryDevice implements BlockDevice {
     this.loop.defer(this.tick);
   }
 
+  /** Completes the delayed bios that are due, in random order, and counts down the others. */
   private runTurn(): void {
     this.ticking = false;
     const due = this.pending.filter(({ turns }) => turns === 0);

@@ -1,3 +1,8 @@
+/*
+ * Helpers that build a real MirrorDevice on fake legs and submit requests to it. The mirror stores
+ * no metadata and runs on the legs' loop, which the test drives.
+ */
+
 import { SILENT_LOG, type Clock } from '../../../core/base/ports.ts';
 import { Bio } from '../../../core/block/bio.ts';
 import { bioError, type BlockDevice } from '../../../core/block/device.ts';
@@ -9,10 +14,12 @@ import { NullSuperblockStore } from '../../../core/mirror/superblock/store.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { runUntilIdle } from './manual-loop.ts';
 
-/** Time that stands still: nothing a healthy mirror does waits for it. */
+/** A clock whose timers never fire. A healthy mirror needs no timer to complete I/O. */
 const STOPPED_CLOCK: Clock = { nowMs: () => 0, after: () => ({ cancel: () => undefined }) };
 
-/** Whole devices as the legs of a set, in sync where no other state is given. */
+/**
+ * Returns one leg per device, starting at sector 0. A leg without an entry in `states` is in sync.
+ */
 export function makeLegOptions(
   devices: readonly BlockDevice[],
   states: readonly LegState[] = [],
@@ -25,7 +32,10 @@ export function makeLegOptions(
   }));
 }
 
-/** A set on whole devices that has not started. Of what `options` leave out: equal members, no record, read in turn. */
+/**
+ * Creates a mirror with one leg per device, but does not start it. By default, all legs are in
+ * sync, no superblocks are written, and reads use round-robin.
+ */
 export function createMirror(
   devices: readonly BlockDevice[],
   options: Partial<MirrorOptions> = {},
@@ -52,18 +62,21 @@ export function createMirror(
 interface RequestOptions {
   readonly sector?: number;
   readonly flags?: number;
-  /** Whole sectors; left out: one of zeros, and none for a FLUSH. */
+  /**
+   * The data buffer, in whole sectors. Defaults to one zeroed sector, or to no data for a FLUSH.
+   */
   readonly bytes?: Uint8Array;
   readonly issuer?: IoOrigin;
 }
 
-/** A request of a client, as far as it gets before the loop is at rest. */
+/** The state of a submitted request. `errno` is updated if the request completes later. */
 export interface RequestResult {
-  /** -1: it has not ended. */
+  /** 0 for success, a positive errno for failure, or -1 while the request is in flight. */
   errno: number;
   readonly bytes: Uint8Array;
 }
 
+/** Submits one request to the mirror and runs the loop until the loop is idle. */
 export function submitToMirror(
   mirror: MirrorDevice,
   op: ReqOp,
@@ -85,7 +98,9 @@ export function submitToMirror(
   return result;
 }
 
-/** A mirror of equal legs as a block device, read from one after another. */
+/**
+ * Creates and starts a mirror with the defaults of `createMirror`, and wraps it as a BlockDevice.
+ */
 export function createMirrorBlockDevice(
   legs: readonly BlockDevice[],
   regionSectors = 64,
@@ -98,7 +113,7 @@ export function createMirrorBlockDevice(
     loop,
     sectors,
     limits,
-    // As a mapped device does for its targets: they get no bio that lies outside.
+    // Reject invalid bios here, as a mapped device does, because a target does not check bounds.
     submit: (bio) => {
       bio.error = bioError(device, bio);
       if (bio.error === 0) mirror.map(bio);

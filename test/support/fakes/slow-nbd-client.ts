@@ -1,19 +1,23 @@
-// An nbd-client that has connected its device and is not done yet: the kernel reads the partitions meanwhile.
+// A fake `nbd-client` program that connects its device and then keeps running until the test lets
+// it exit. The real program behaves like this while the kernel scans the device's partitions.
 import { chmodSync, existsSync, mkdirSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { pollUntil } from '../util/poll.ts';
 
 export interface SlowNbdClient {
-  /** Fulfilled when the device is connected. */
+  /** Resolves once the device appears as connected in the fake sysfs. */
   waitForConnect(): Promise<void>;
-  /** Lets it end. */
+  /** Lets the program exit. */
   resume(): void;
-  /** Away with it, and with the connection. */
+  /** Restores PATH and makes the device appear disconnected. */
   remove(): void;
 }
 
-/** The one that is found on PATH from now on; it connects /dev/nbdN of the machine planted at `root`. */
+/**
+ * Puts the fake program first on PATH. The program "connects" /dev/nbd`index` by writing `pid` to
+ * the device's pid file in the fake sysfs below `root`.
+ */
 export function installSlowNbdClient(root: string, index: number, pid: number): SlowNbdClient {
   const originalPath = process.env['PATH'];
   const bin = join(root, 'bin');

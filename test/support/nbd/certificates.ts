@@ -1,16 +1,21 @@
+/* Generates X.509 certificates and revocation lists for TLS tests, with openssl and certtool. */
+
 import { existsSync, mkdirSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { runSync } from '../process/run.ts';
 
 interface CertificateOptions {
-  /** As OpenSSL writes alternative names. */
+  /**
+   * The subject alternative names in OpenSSL's syntax, for example `DNS:localhost,IP:127.0.0.1`.
+   */
   readonly hosts?: string;
   readonly days?: number;
 }
 
 /**
- * Folders as libnbd, qemu and nbdkit have them: `server` (server-cert.pem, server-key.pem,
- * ca-cert.pem), and one for each client (client-cert.pem, client-key.pem, ca-cert.pem).
+ * A certificate authority in `dir`. Each issued certificate gets a subdirectory in the layout that
+ * libnbd, QEMU and nbdkit expect: ROLE-cert.pem, ROLE-key.pem and ca-cert.pem, where ROLE is
+ * `server` or `client`.
  */
 export class TestCa {
   readonly dir: string;
@@ -25,8 +30,8 @@ export class TestCa {
   }
 
   /**
-   * A folder with a key and a certificate; `role` is the first part of their file names. `days` below
-   * 0: it expired so long ago.
+   * Issues a key and a certificate into the subdirectory `name`, and returns that directory's path.
+   * A negative `days` produces a certificate that expired that many days ago.
    */
   issue(
     name: string,
@@ -56,7 +61,10 @@ export class TestCa {
     return dir;
   }
 
-  /** A list of revoked certificates, those of the folders `issue` gave. Returns its file. */
+  /**
+   * Writes a revocation list for the certificates in `dirs`, which `issue` returned. Returns its
+   * path.
+   */
   createCrl(tool: 'openssl' | 'certtool', dirs: readonly string[]): string {
     const file = join(this.dir, 'list.pem');
     const certificates = dirs.flatMap((dir) =>

@@ -1,4 +1,5 @@
-// A client in the negotiation, without a socket, and exports to negotiate about.
+// Drives the server side of the NBD handshake (ServerHandshake) directly, without a socket, and
+// provides fake exports to negotiate.
 import { ALLOW_ALL_POLICY } from '../../../core/nbd/directory.ts';
 import type {
   ClientPolicy,
@@ -20,6 +21,10 @@ export const DEFAULT_CLIENT_FLAGS = encodeClientFlags(
   CLIENT_FLAG.FIXED_NEWSTYLE | CLIENT_FLAG.NO_ZEROES,
 );
 
+/**
+ * Returns a writable 1 MiB export. The flags 0x16d are HAS_FLAGS, SEND_FLUSH, SEND_FUA, SEND_TRIM,
+ * SEND_WRITE_ZEROES and CAN_MULTI_CONN.
+ */
 export function makeExport(
   name: string,
   overrides: Partial<NegotiableExport> = {},
@@ -36,6 +41,7 @@ export function makeExport(
   };
 }
 
+/** A fixed list of exports. The empty name selects the export if there is exactly one. */
 export class FakeExportDirectory implements ExportDirectory<NegotiableExport> {
   isShuttingDown = false;
   private readonly exports: readonly NegotiableExport[];
@@ -56,7 +62,7 @@ export class FakeExportDirectory implements ExportDirectory<NegotiableExport> {
 
 export class HandshakeClient {
   readonly handshake: ServerHandshake<NegotiableExport>;
-  /** All that the server has said. */
+  /** All bytes that the server has sent, including the greeting. */
   received: Uint8Array = new Uint8Array(0);
   private readOffset = SIZE.GREETING;
 
@@ -67,12 +73,15 @@ export class HandshakeClient {
     this.handshake = new ServerHandshake(exports, { write }, rules);
   }
 
-  /** The number of bytes taken. */
+  /** Passes bytes to the server and returns how many of them the server consumed. */
   send(bytes: Uint8Array): number {
     return this.handshake.consume(bytes, 0, bytes.length);
   }
 
-  /** Option replies said since the last call, as `GO ERR_UNKNOWN text`; data not text as hex. */
+  /**
+   * Returns the option replies since the last call, for example `GO ERR_UNKNOWN text`. The payload
+   * is shown as text for errors and in hexadecimal otherwise.
+   */
   replies(): string[] {
     const replies: string[] = [];
     const view = new DataView(this.received.buffer);
@@ -90,6 +99,7 @@ export class HandshakeClient {
   }
 }
 
+/** Returns a client that has sent its flags and can now send options. */
 export function startHandshake(...exports: readonly NegotiableExport[]): HandshakeClient {
   const client = new HandshakeClient(new FakeExportDirectory(exports));
   client.send(DEFAULT_CLIENT_FLAGS);

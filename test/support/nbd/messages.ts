@@ -1,3 +1,8 @@
+/*
+ * Encoders for the messages that an NBD client sends. They validate nothing, so that tests can also
+ * build invalid messages.
+ */
+
 import { SIZE } from '../../../core/nbd/proto.ts';
 import {
   RequestHeader,
@@ -7,12 +12,13 @@ import {
 } from '../../../core/nbd/wire.ts';
 import { concatBytes } from '../util/hex.ts';
 
-/** What a client sends, built from parts; data and payload follow the header. */
+/** Encodes the client's reply to the server's greeting. */
 
 export function encodeClientFlags(flags: number): Uint8Array {
   return encodeUint32s(flags);
 }
 
+/** Encodes an option header followed by `data`. */
 export function encodeOption(type: number, data: Uint8Array | string = ''): Uint8Array {
   const bytes = typeof data === 'string' ? new TextEncoder().encode(data) : data;
   const header = new Uint8Array(SIZE.OPTION);
@@ -20,7 +26,7 @@ export function encodeOption(type: number, data: Uint8Array | string = ''): Uint
   return concatBytes(header, bytes);
 }
 
-/** The data of INFO and GO. */
+/** Encodes the data of NBD_OPT_INFO or NBD_OPT_GO: the export name and the requested info types. */
 export function encodeInfoData(name: string, infos: readonly number[] = []): Uint8Array {
   const nameBytes = new TextEncoder().encode(name);
   const data = new Uint8Array(6 + nameBytes.length + 2 * infos.length);
@@ -40,6 +46,7 @@ export interface RequestFields {
   readonly length?: number;
 }
 
+/** Encodes a request header followed by `payload`. The length defaults to that of the payload. */
 export function encodeRequest(
   fields: RequestFields,
   payload: Uint8Array = new Uint8Array(0),
@@ -49,7 +56,10 @@ export function encodeRequest(
   return concatBytes(bytes, payload);
 }
 
-/** The same with extended headers; what has a payload has its flag only if `flags` has it. */
+/**
+ * Like `encodeRequest`, with an extended header. The caller must set NBD_CMD_FLAG_PAYLOAD_LEN if
+ * needed.
+ */
 export function encodeExtendedRequest(
   fields: RequestFields,
   payload: Uint8Array = new Uint8Array(0),
@@ -59,7 +69,7 @@ export function encodeExtendedRequest(
   return concatBytes(bytes, payload);
 }
 
-/** The data of LIST_META_CONTEXT and SET_META_CONTEXT. */
+/** Encodes the data of NBD_OPT_LIST_META_CONTEXT or NBD_OPT_SET_META_CONTEXT. */
 export function encodeMetaContextData(name: string, queries: readonly string[] = []): Uint8Array {
   const encodeString = (value: string): Uint8Array => {
     const bytes = new TextEncoder().encode(value);
@@ -72,7 +82,7 @@ export function encodeMetaContextData(name: string, queries: readonly string[] =
   );
 }
 
-/** Of 32 bits each, in the order of the network. */
+/** Encodes 32-bit unsigned integers in network byte order. */
 export function encodeUint32s(...values: readonly number[]): Uint8Array {
   const view = new DataView(new ArrayBuffer(4 * values.length));
   for (const [i, value] of values.entries()) view.setUint32(4 * i, value);

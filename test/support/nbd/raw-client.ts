@@ -1,3 +1,5 @@
+/* A minimal NBD client on a real socket, for tests that control every byte sent and received. */
+
 import { once } from 'node:events';
 import { connect, type Socket } from 'node:net';
 
@@ -6,12 +8,14 @@ import type { ListenAddress } from '../../../daemon/net/address.ts';
 import { encodeClientFlags, encodeInfoData, encodeOption } from './messages.ts';
 import { readSimpleReply, SimpleReplyHeader } from './simple-reply.ts';
 
-/** A socket that reads exactly as many bytes as the test asks for. */
+/** A connection from which the test reads exact numbers of bytes. */
 export class RawClient {
   readonly socket: Socket;
-  /** Fulfilled when the connection is closed, by whomever. */
+  /** Resolves when either side has closed the connection. */
   readonly closed: Promise<unknown>;
-  /** What nobody has read, as it came: long answers come in many pieces. */
+  /**
+   * Received bytes that the test has not read yet. They are joined only when a read can complete.
+   */
   private chunks: Buffer[] = [];
   private unreadBytes = 0;
   private wake: () => void = () => undefined;
@@ -28,6 +32,7 @@ export class RawClient {
     socket.on('close', () => this.wake());
   }
 
+  /** Connects without starting the handshake. */
   static async connect(address: ListenAddress): Promise<RawClient> {
     if (address.kind === 'fd') throw new Error('a descriptor cannot be connected to');
     const socket =
@@ -38,7 +43,11 @@ export class RawClient {
     return new RawClient(socket);
   }
 
-  /** In transmission on the export; nothing of the handshake unread. @throws when it is refused */
+  /**
+   * Connects and negotiates the export with NBD_OPT_GO, so that requests can be sent. The client
+   * flags (3) are FIXED_NEWSTYLE and NO_ZEROES.
+   * @throws Error if the server refuses the export.
+   */
   static async open(address: ListenAddress, exportName: string): Promise<RawClient> {
     const client = await RawClient.connect(address);
     await client.read(SIZE.GREETING);
@@ -59,7 +68,10 @@ export class RawClient {
     this.socket.write(bytes);
   }
 
-  /** @throws when the connection closes first */
+  /**
+   * Waits for exactly `count` bytes and returns them.
+   * @throws Error if the connection closes first.
+   */
   async read(count: number): Promise<Buffer> {
     while (this.unreadBytes < count) {
       if (this.socket.destroyed) throw new Error(`closed with ${this.unreadBytes} bytes unread`);
@@ -74,6 +86,7 @@ export class RawClient {
     return received.subarray(0, count);
   }
 
+  /** Reads the header of a simple reply. The caller must read any data that follows. */
   async readReply(): Promise<SimpleReplyHeader> {
     const bytes = await this.read(16);
     const header = new SimpleReplyHeader();

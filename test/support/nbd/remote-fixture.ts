@@ -1,4 +1,9 @@
-// A remote device without a network: links whose bytes a test moves by hand, a clock it turns.
+// A fixture for RemoteDevice, the NBD client behind a remote leg, without a network or real time.
+// The test plays the server: it takes the requests that the device sent, and feeds replies back.
+//
+// A link is one connection of the device, and a slot is the index of a link. To fence a link means
+// to make sure that the server can no longer execute its requests. Before using a new link, the
+// device verifies with READs that the server still has the expected content.
 import type { Timer } from '../../../core/base/ports.ts';
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { Bio } from '../../../core/block/bio.ts';
@@ -25,7 +30,7 @@ export const DEFAULT_SERVER_INFO: ServerInfo = {
   allocationId: null,
 };
 
-/** Sends everything at once into `sent`. */
+/** The transport of one link. It appends all outgoing bytes to `sent` immediately. */
 export class FakeTransport implements LinkTransport, SegmentSink {
   readonly link: RemoteLink;
   sent: number[] = [];
@@ -33,7 +38,7 @@ export class FakeTransport implements LinkTransport, SegmentSink {
   private readonly content: Uint8Array;
   private readonly payloads = new Map<RequestHeader, Uint8Array>();
 
-  /** `content`: what the server holds. A write that is answered well is there. */
+  /** `content` is the server's data. `reply` applies each successful write to it. */
   constructor(link: RemoteLink, content: Uint8Array) {
     this.link = link;
     this.content = content;
@@ -54,7 +59,10 @@ export class FakeTransport implements LinkTransport, SegmentSink {
     this.link.onReleased();
   }
 
-  /** Requests sent and not taken yet, without their payload; `from`: but for so many bytes, which stay. */
+  /**
+   * Removes the requests from `sent` and returns their headers. The first `from` bytes stay in
+   * `sent`.
+   */
   takeRequests(from = 0): readonly RequestHeader[] {
     const bytes = Uint8Array.from(this.sent.splice(from));
     const view = new DataView(bytes.buffer);
@@ -71,12 +79,12 @@ export class FakeTransport implements LinkTransport, SegmentSink {
     return headers;
   }
 
-  /** The commands of those. */
+  /** Like `takeRequests`, but returns only the command types. */
   takeRequestTypes(): readonly number[] {
     return this.takeRequests().map(({ type }) => type);
   }
 
-  /** The only one. */
+  /** Takes all requests and returns the first. Throws if there is none. */
   takeRequest(): RequestHeader {
     const [first] = this.takeRequests();
     if (first === undefined) throw new Error('nothing was sent');
@@ -89,11 +97,12 @@ export class FakeTransport implements LinkTransport, SegmentSink {
     return [first, second];
   }
 
+  /** Delivers raw bytes from the server to the link. */
   feed(...parts: readonly Uint8Array[]): void {
     for (const part of parts) this.link.consume(part, 0, part.length);
   }
 
-  /** Answers with a simple reply, and data. */
+  /** Answers a request with a simple reply, followed by `data`. */
   reply(request: RequestHeader, error = 0, data: Uint8Array = new Uint8Array(0)): void {
     const { offset, lengthBytes, type } = request;
     if (error === 0 && type === COMMAND.WRITE)
@@ -109,19 +118,26 @@ export class FakeTransport implements LinkTransport, SegmentSink {
 }
 
 export class RemoteFixture {
-  /** What the server holds, and shows to who looks at it before a connection is used. */
+  /** The server's data, from which the verification READs are answered. */
   readonly content: Uint8Array;
   readonly loop = createManualLoop();
   readonly device: RemoteDevice;
   readonly transports: (FakeTransport | undefined)[] = [];
-  /** What the host was asked for and has not done: `connect 0`, `fence 1`. */
+  /**
+   * The device's calls to its connector that the test has not completed yet: `connect 0`, `fence
+   * 1`.
+   */
   hostCalls: string[] = [];
-  /** Why the device was given up, each time. */
+  /** The reason (`why`) of each error that the device logged. */
   readonly loggedErrors: string[] = [];
   private timers: { readonly fire: () => void }[] = [];
   private readonly serverInfo: ServerInfo;
 
-  /** `fill`: what the server holds before. */
+  /**
+   * Creates the device and connects all of its links.
+   * @param ackInitialFlush Whether to answer the FLUSH that the device sends on its first link.
+   * @param fill Initializes the server's data.
+   */
   constructor(
     serverInfo: Partial<ServerInfo> = {},
     links = 1,
@@ -151,13 +167,17 @@ export class RemoteFixture {
       },
     });
     this.connect(0);
-    // What was there before is kept: a test has nothing to do with the FLUSH that asks for it.
+    // The device first flushes the data that the server already has. Most tests do not care about
+    // that.
     if (ackInitialFlush)
       for (const flush of this.transport().takeRequests()) this.transport().reply(flush);
     for (let slot = 1; slot < links; slot += 1) this.connect(slot);
   }
 
-  /** `looks` false: the test answers what the device asks to see who is there, on this link and on an elder. */
+  /**
+   * Connects a new link in `slot`. With `autoVerify`, this also answers the verification requests:
+   * FLUSHes on the older links and READs on the new link. Otherwise the test must answer them.
+   */
   connect(slot: number, autoVerify = true): FakeTransport {
     const { isStructured, allocationId = null } = this.serverInfo;
     const link = new RemoteLink(slot, this.device, isStructured, allocationId);
@@ -176,7 +196,7 @@ export class RemoteFixture {
     return transport;
   }
 
-  /** Answers the next READ with which the device looks at a new connection. */
+  /** Answers the next READ with which the device verifies a new link. */
   answerVerifyRead(transport: FakeTransport): void {
     const request = transport.takeRequest();
     if (request.type !== COMMAND.READ) throw new Error('a connection is not looked at by READs');
@@ -190,6 +210,7 @@ export class RemoteFixture {
     transport.feed(encodeChunk(request, CHUNK.OFFSET_DATA, true, payload));
   }
 
+  /** Reports to the device that the old link in `slot` has been fenced. */
   fenced(slot: number): void {
     this.hostCalls = this.hostCalls.filter((one) => one !== `fence ${slot}`);
     this.device.onFenced(slot);
@@ -201,7 +222,10 @@ export class RemoteFixture {
     return transport;
   }
 
-  /** The errno of the bio's end; undefined while it is under way. */
+  /**
+   * Submits a bio whose buffer is filled with `byte`. The result's `errno` is undefined until
+   * completion.
+   */
   submit(
     op: ReqOp,
     sector = 0,
@@ -225,7 +249,10 @@ export class RemoteFixture {
     runUntilIdle(this.loop);
   }
 
-  /** Turns the clock by a part of the time-out; nine parts are more than all of it. */
+  /**
+   * Fires all pending timers `times` times, and then runs the loop. Nine ticks exceed the request
+   * timeout.
+   */
   tick(times: number): void {
     for (let i = 0; i < times; i += 1) {
       const due = this.timers.splice(0);

@@ -1,3 +1,9 @@
+/*
+ * Parses the replies of an NBD server for tests, in all three styles: simple, structured and
+ * extended. A structured or extended reply consists of chunks, which the reader combines into one
+ * result.
+ */
+
 import {
   chunkHeaderBytes,
   ChunkHeader,
@@ -18,7 +24,7 @@ export interface ParsedChunk {
   readonly type: number;
   readonly isDone: boolean;
   readonly cookie: number;
-  /** Extended replies: the request's offset, copied back. */
+  /** The offset of the request, which only extended replies echo. */
   readonly requestOffset: number;
   readonly payload: Uint8Array;
 }
@@ -28,31 +34,38 @@ interface ParsedExtent {
   readonly flags: number;
 }
 
-/** What a request was answered: of a simple reply `chunks` is empty. */
+/**
+ * The complete reply to one request. `text` is the error message. A simple reply has no `chunks`.
+ */
 export interface ParsedReply {
   readonly cookie: number;
   readonly error: number;
   readonly text: string;
-  /** -1: the error has no place. */
+  /** The offset from an ERROR_OFFSET chunk, or -1 if there was none. */
   readonly errorOffset: number;
-  /** A READ's bytes, holes filled with zeros, in the order of the chunks. */
+  /** The data of a READ in the order of the chunks, with holes expanded to zeros. */
   readonly data: Uint8Array;
   readonly chunks: readonly ParsedChunk[];
-  /** Extents by the context's id. */
+  /** The extents of a BLOCK_STATUS reply, by metadata context ID. */
   readonly status: ReadonlyMap<number, readonly ParsedExtent[]>;
 }
 
-/** How many bytes of simple data follow, by cookie: only the client knows. */
+/**
+ * Returns how many data bytes follow a simple reply, because the reply's header does not say so.
+ */
 export type DataLengthLookup = (cookie: number) => number;
 
-/** Cuts replies off a stream of bytes, of every style. Any wrong byte throws. */
+/** Parses a byte stream into `replies`. */
 export class ReplyReader {
   readonly replies: ParsedReply[] = [];
   private readonly style: ReplyStyle;
   private readonly dataLength: DataLengthLookup;
   private readonly partialReplies = new Map<number, ParsedChunk[]>();
   private buffer: Uint8Array = new Uint8Array(0);
-  /** Bytes behind `rest`, joined when they make `needed`: large replies come in small pieces. */
+  /**
+   * Bytes that follow `buffer`. They are appended only when `neededBytes` are available, so that a
+   * large reply that arrives in small pieces is not copied repeatedly.
+   */
   private queued: Uint8Array[] = [];
   private queuedBytes = 0;
   private neededBytes = 16;
@@ -62,11 +75,15 @@ export class ReplyReader {
     this.dataLength = dataLength;
   }
 
-  /** Bytes of a reply that has not ended. */
+  /** The number of buffered bytes that do not form a complete reply or chunk yet. */
   get unreadBytes(): number {
     return this.buffer.length + this.queuedBytes;
   }
 
+  /**
+   * Adds received bytes and parses every reply that is now complete.
+   * @throws Error if a message is malformed or not allowed in the negotiated style.
+   */
   feed(bytes: Uint8Array): void {
     this.queued.push(bytes);
     this.queuedBytes += bytes.length;
@@ -77,18 +94,22 @@ export class ReplyReader {
     while (this.parseNext());
   }
 
-  /** Simple replies: data that comes behind what was taken for the whole reply. */
+  /**
+   * Appends data to the last reply, for a simple reply whose data is delivered in several parts.
+   */
   appendData(data: Uint8Array): void {
     const last = this.replies.pop();
     if (last === undefined) throw new Error('data of no reply');
     this.replies.push({ ...last, data: concatBytes(last.data, data) });
   }
 
+  /** Returns whether `buffer` has this many bytes, and records the number for `feed`. */
   private hasBytes(bytes: number): boolean {
     this.neededBytes = bytes;
     return this.buffer.length >= bytes;
   }
 
+  /** Parses one simple reply or chunk. Returns false if more bytes are needed. */
   private parseNext(): boolean {
     const view = new DataView(this.buffer.buffer, this.buffer.byteOffset, this.buffer.length);
     if (!this.hasBytes(16)) return false;
@@ -139,11 +160,12 @@ export class ReplyReader {
 
 type Cookie = Readonly<Pick<ChunkHeader, 'cookieHigh' | 'cookieLow'>>;
 
-/** Whole as long as the client's has at most 53 bits. */
+/** Combines the halves of a cookie. The result is exact for cookies of up to 53 bits. */
 export function joinCookie({ cookieHigh, cookieLow }: Cookie): number {
   return cookieHigh * 2 ** 32 + cookieLow;
 }
 
+/** Combines all chunks of one reply. */
 function assembleReply(
   cookie: number,
   chunks: readonly ParsedChunk[],

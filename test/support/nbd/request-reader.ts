@@ -1,18 +1,23 @@
+// Parses the requests of an NBD client, for tests that play the server.
+
 import { COMMAND, SIZE } from '../../../core/nbd/proto.ts';
 import { readRequest, RequestHeader } from '../../../core/nbd/wire.ts';
 import { concatBytes } from '../util/hex.ts';
 
-/** A request with its payload, as a server has got it. */
+/** A complete request. Only a WRITE has a payload. */
 export interface ReceivedRequest {
   readonly header: RequestHeader;
   readonly payload: Uint8Array;
 }
 
-/** Cuts requests off a stream of bytes. */
+/** Splits a byte stream into requests. Extended headers are not supported. */
 export class RequestReader {
   private buffer: Uint8Array = new Uint8Array(0);
 
-  /** Those that are whole with these bytes. @throws at a wrong magic */
+  /**
+   * Adds received bytes and returns the requests that they complete.
+   * @throws Error if a request has the wrong magic number.
+   */
   feed(bytes: Uint8Array): readonly ReceivedRequest[] {
     const combined = concatBytes(this.buffer, bytes);
     const view = new DataView(combined.buffer, combined.byteOffset, combined.length);

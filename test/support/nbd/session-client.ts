@@ -1,3 +1,8 @@
+/*
+ * A fake NBD client for unit tests of Session, the server's state for one connection after the
+ * handshake. Request and reply payloads are in the arena, the buffer memory that sessions share.
+ */
+
 import type { Arena } from '../../../core/block/arena.ts';
 import type { Export } from '../../../core/export/export.ts';
 import { Session } from '../../../core/export/session.ts';
@@ -8,24 +13,30 @@ import { ReplyReader, type ParsedReply } from './reply-reader.ts';
 import { concatBytes } from '../util/hex.ts';
 
 /**
- * A client and its stream in one, without a network: what `send` is given goes in as far as the
- * session takes it, the rest waits; replies are taken at once unless `reading` is false.
+ * Plays both the client and the session's stream, without a socket. Sent bytes are queued until the
+ * session accepts them. Replies are collected in the next run of the loop, unless `isReading` is
+ * false.
  */
 export class SessionClient implements SessionStream {
   readonly session: Session;
-  /** Replies taken, in the order sent. */
+  /** The replies collected so far, in the order in which the session sent them. */
   readonly replies: ParsedReply[];
-  /** False: a client that sends, and never reads. */
+  /** Set to false to simulate a client that sends requests but does not read the replies. */
   isReading = true;
-  /** Closed both ways: seen by who looks, or reads to the end. */
+  /**
+   * Set to true to make the session see a connection that the client has closed in both directions.
+   */
   hasClientHungUp = false;
-  /** What the session said last; undefined while it lives. */
+  /** The reason that the session gave for ending, or undefined while the session is open. */
   endReason: string | undefined;
 
   private readonly arena: Arena;
   private backlog: Uint8Array[] = [];
   private isFeeding = false;
-  /** Simple replies say nothing of their data: it ends where the session says it does. */
+  /**
+   * The payload length of the current reply, from the session, because a simple reply has no
+   * length.
+   */
   private payloadBytes = 0;
   private readonly reader: ReplyReader;
 
@@ -43,7 +54,7 @@ export class SessionClient implements SessionStream {
     this.feed();
   }
 
-  /** Takes what waits; also what came while `reading` was false. */
+  /** Collects all queued replies, including those queued while `isReading` was false. */
   takeReplies(): void {
     const { replies } = this.session;
     const count = replies.length;
@@ -63,7 +74,7 @@ export class SessionClient implements SessionStream {
 
   onRepliesReady(): void {
     if (!this.isReading) return;
-    // Not from inside the call that made it ready: a stream never sends there either.
+    // Defer, because a real stream never sends from within this callback either.
     this.session.target.device.loop.defer({ complete: () => this.takeReplies() });
   }
 
@@ -75,6 +86,7 @@ export class SessionClient implements SessionStream {
     this.endReason = failure;
   }
 
+  /** Delivers queued bytes until the session stops accepting input. Ignores reentrant calls. */
   private feed(): void {
     if (this.isFeeding) return;
     this.isFeeding = true;
@@ -88,6 +100,10 @@ export class SessionClient implements SessionStream {
     this.isFeeding = false;
   }
 
+  /**
+   * Passes header bytes to the session, or copies payload into the arena. Returns the bytes
+   * consumed.
+   */
   private deliver(chunk: Uint8Array): number {
     const wanted = this.session.payloadWanted;
     if (wanted === 0) return this.session.consume(chunk, 0, chunk.length);

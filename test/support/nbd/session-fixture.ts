@@ -1,3 +1,8 @@
+/*
+ * The fixture for unit tests of NBD sessions (connections after the handshake). It needs no
+ * sockets, and makes progress only when the test calls `run`.
+ */
+
 import { Arena, SPARE_SLOT_BYTES } from '../../../core/block/arena.ts';
 import type { Loop } from '../../../core/block/loop.ts';
 import { Export, type ExportOptions } from '../../../core/export/export.ts';
@@ -11,11 +16,14 @@ export interface SessionFixtureOptions {
   readonly device?: Partial<Omit<MemoryDeviceOptions, 'loop'>>;
   readonly target?: Partial<Omit<ExportOptions, 'device'>>;
   readonly arenaBytes?: number;
-  /** Spare slots beside them. */
+  /** The number of spare buffer slots that the arena has in addition to `arenaBytes`. */
   readonly spares?: number;
 }
 
-/** A memory device, an export of it, an arena, and any number of clients on one manual loop. */
+/**
+ * An export of a memory device and an arena (the memory for request payloads), shared by any number
+ * of clients on one manually driven loop.
+ */
 export class SessionFixture {
   readonly loop: Loop = createManualLoop();
   readonly device: MemoryDevice;
@@ -38,7 +46,7 @@ export class SessionFixture {
     runUntilIdle(this.loop);
   }
 
-  /** All that can be left behind, when nothing should be. */
+  /** Returns the counters that reveal leaks. All are 0 after every client has disconnected. */
   resourcesInUse(): Readonly<Record<string, number>> {
     return {
       arenaBytes: this.arena.usedBytes,
@@ -60,13 +68,16 @@ export const NO_RESOURCES_IN_USE = {
   connections: 0,
 } as const;
 
-/** The replies so far, as `cookie ERROR`. */
+/**
+ * Returns the client's replies so far, each formatted as its cookie and the name of its error code.
+ */
 export function formatReplies(client: SessionClient): string[] {
   return client.replies.map(
     ({ cookie, error }) => `${cookie} ${getConstantName(NBD_ERROR, error)}`,
   );
 }
 
+/** Expects every resource counter to be 0, except for those given in `overrides`. */
 export function expectResourcesInUse(fixture: SessionFixture, overrides: object = {}): void {
   expect(fixture.resourcesInUse()).toEqual({ ...NO_RESOURCES_IN_USE, ...overrides });
 }

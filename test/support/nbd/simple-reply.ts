@@ -1,14 +1,18 @@
-// The client's half of simple replies. Product code reads them by `ReplyFramer`, from any pieces.
+// Decodes the 16-byte header of an NBD simple reply for tests. The product uses ReplyFramer
+// instead, which also handles headers that arrive in pieces.
 import { SIMPLE_REPLY_MAGIC } from '../../../core/nbd/proto.ts';
 
-/** Its header, decoded. */
+/** The NBD error number and the two 32-bit halves of the request's cookie. */
 export class SimpleReplyHeader {
   error = 0;
   cookieHigh = 0;
   cookieLow = 0;
 }
 
-/** False: the magic is wrong, and `into` is unchanged. */
+/**
+ * Decodes the reply at `offset` into `header`. Returns false, changing nothing, if the magic is
+ * wrong.
+ */
 export function readSimpleReply(
   view: DataView,
   offset: number,

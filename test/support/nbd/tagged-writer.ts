@@ -1,14 +1,20 @@
-// A client that knows what it was told: every write carries a tag of its own, and of each place it is
-// known which tags may be there: the acknowledged one, and those that went out after it.
+// Detects lost writes across daemon crashes and leg failures. The device is divided into slots.
+// Each write fills one slot with a unique 32-bit number, its tag. Tag 0 stands for zeros.
+//
+// The oracle tracks which tags each slot may contain: the tag of the last acknowledged write, and
+// the tags of later writes that failed or were never answered. Any other content is a violation.
 import type { Prng } from '../../../core/base/prng.ts';
 import { COMMAND, COMMAND_FLAG } from '../../../core/nbd/proto.ts';
 import { encodeRequest } from './messages.ts';
 import { RawClient } from './raw-client.ts';
 
-/** No multiple of a sector: neighbours share sectors, and must not lose each other's bytes. */
+/**
+ * Deliberately not a multiple of the sector size, so that neighboring slots share sectors and a
+ * faulty read-modify-write destroys a neighbor's bytes.
+ */
 const SLOT_BYTES = 1500;
 
-/** Requests under way at once. */
+/** The number of requests that each writer keeps in flight. */
 const QUEUE_DEPTH = 16;
 
 interface PendingWrite {
@@ -16,12 +22,14 @@ interface PendingWrite {
   readonly tag: number;
 }
 
-/** What may be on the device, over all clients and daemons that wrote to it. */
+/**
+ * Tracks the allowed content of an initially zeroed device, across all writers and daemon restarts.
+ */
 export class WriteOracle {
   readonly slotCount: number;
   /**
-   * Slots that some writer has a request under way for. Of two requests at once only the device knows
-   * which came last: answers on two connections may be read the other way round.
+   * The slots with a write in flight. Writers avoid these slots, because the order of the replies
+   * on two connections does not reveal which of two concurrent writes reached the device last.
    */
   readonly busySlots = new Set<number>();
   private readonly allowedTags: Set<number>[];
@@ -45,7 +53,10 @@ export class WriteOracle {
     this.allowedTags[slot] = new Set([tag]);
   }
 
-  /** What a client was shown is what the next one must see: where two tags were possible, one is left. */
+  /**
+   * Records an image of the device that a client has read. If a slot held one of several allowed
+   * tags, only that tag remains allowed, because later reads must return the same data.
+   */
   observe(image: Buffer): void {
     for (let slot = 0; slot < this.slotCount; slot += 1) {
       const offset = slot * SLOT_BYTES;
@@ -56,7 +67,7 @@ export class WriteOracle {
     }
   }
 
-  /** The slots of an image that hold what they must not, in words. Empty is good. */
+  /** Returns one message for each slot of the image that contains a tag that is not allowed. */
   findViolations(image: Buffer): readonly string[] {
     const violations: string[] = [];
     this.allowedTags.forEach((tags, slot) => {
@@ -71,10 +82,10 @@ export class WriteOracle {
   }
 }
 
-/** Writes until the connection ends, or `stop`; one request a slot at a time. */
+/** An NBD client that writes to random slots until `stop` is called or the connection closes. */
 export class TaggedWriter {
   acknowledged = 0;
-  /** Errors the server answered with, by NBD number. */
+  /** The number of error replies for each NBD error number. */
   readonly errors = new Map<number, number>();
   private readonly client: RawClient;
   private readonly oracle: WriteOracle;
@@ -91,6 +102,7 @@ export class TaggedWriter {
     this.prng = prng;
   }
 
+  /** Connects to the export `name` on a Unix socket and starts writing. */
   static async start(
     socket: string,
     name: string,
@@ -105,16 +117,19 @@ export class TaggedWriter {
     return writer;
   }
 
-  /** The server is gone, or all is answered after `stop`. */
+  /** True once the connection has closed, or all requests have been answered after `stop`. */
   get isFinished(): boolean {
     return this.hasFinished;
   }
 
-  /** Fulfilled when every request is answered, or the server is gone. */
+  /**
+   * Stops writing, waits for the remaining replies or the end of the connection, and disconnects.
+   */
   async stop(): Promise<void> {
     this.isStopping = true;
     await this.runPromise;
-    // What was under way with a server that is gone is there or not, and others may try again.
+    // Release the slots of unanswered writes for other writers. The tags of those writes stay
+    // allowed.
     for (const { slot } of this.inFlight.values()) this.oracle.busySlots.delete(slot);
     this.client.socket.destroy();
   }
@@ -126,12 +141,13 @@ export class TaggedWriter {
         const { error, cookieLow } = await this.client.readReply();
         this.onReply(cookieLow, error);
       } catch {
-        return; // The connection has ended; what was in flight may be there or not.
+        return; // The connection has closed.
       }
       if (!this.isStopping) this.sendOne();
     }
   }
 
+  /** Sends a WRITE, or sometimes a WRITE_ZEROES, to a random slot that is not busy. */
   private sendOne(): void {
     let slot = this.prng.below(this.oracle.slotCount);
     while (this.oracle.busySlots.has(slot)) slot = this.prng.below(this.oracle.slotCount);

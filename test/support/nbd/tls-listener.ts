@@ -1,4 +1,5 @@
-// Where clients of TLS terminators come in, on loopback. To be called at the top of a test file.
+// A loopback listener for tests of TLS terminators. A terminator takes over an accepted socket,
+// performs the server side of the TLS handshake, and then relays the decrypted data.
 import { once } from 'node:events';
 import { connect, createServer, type AddressInfo, type Socket } from 'node:net';
 
@@ -6,15 +7,19 @@ import { getStreamFds } from '../../../daemon/net/socket-handoff.ts';
 import type { TlsAttempt, TlsTerminator } from '../../../daemon/tls/terminator.ts';
 
 interface TlsTestClient {
-  /** The client's end, in the clear; it stays open until the client himself closes it. */
+  /** The client's TCP socket, without TLS. It stays half-open until the test closes it. */
   readonly socket: Socket;
-  /** What the terminator makes of him. */
+  /** The terminator's handshake attempt for this connection. */
   readonly attempt: TlsAttempt;
 }
 
 type ConnectTlsClient = (terminator: TlsTerminator, timeoutMs: number) => Promise<TlsTestClient>;
 
-/** Lets clients in until the tests of the file have ended; then the terminators end too. */
+/**
+ * Registers hooks that run the listener during the test file and close the terminators afterward.
+ * Call this at the top level of the file. Returns a function that connects a new client to a
+ * terminator.
+ */
 export function useTlsListener(terminators: readonly TlsTerminator[]): ConnectTlsClient {
   const listener = createServer({ pauseOnConnect: true });
   beforeAll(async () => {

@@ -1,6 +1,7 @@
 /**
- * A machine of one folder, where dpkg itself runs the package's scripts. Debian's helpers are the real ones,
- * systemctl is a stand-in that knows what runs and notes what it is told.
+ * Tests the maintainer scripts of the Debian package in a temporary root directory. dpkg and
+ * Debian's helper programs are real. systemctl is a fake that logs its arguments and tracks each
+ * running unit with a marker file.
  */
 import {
   chmodSync,
@@ -39,6 +40,7 @@ for unit in $units; do
 done
 `;
 
+/** A root directory with an empty dpkg database. All commands throw if they fail. */
 export class DpkgSandbox {
   readonly root: string;
   private readonly toolsDir: string;
@@ -64,11 +66,12 @@ export class DpkgSandbox {
     writeFileSync(this.path(path), text);
   }
 
+  /** Whether the fake systemctl considers dmiod.service active. */
   get isRunning(): boolean {
     return existsSync(this.path('running-dmiod.service'));
   }
 
-  /** What systemctl has been told so far, a line each. */
+  /** The arguments of all systemctl calls so far, one line per call. */
   get systemctlLog(): string {
     return existsSync(this.path('told')) ? readFileSync(this.path('told'), 'utf8') : '';
   }
@@ -77,12 +80,14 @@ export class DpkgSandbox {
     this.runChecked('systemctl', ...args);
   }
 
-  /** As `systemctl disable dmiod` does. */
+  /** Removes the links that enable the units, as `systemctl disable dmiod` does. */
   disable(): void {
     for (const link of WANTS_LINKS) rmSync(this.path(link));
   }
 
-  /** `dpkg -i` of a package with our scripts and units, and nothing to run. */
+  /**
+   * Builds and installs a package that has the real maintainer scripts and units, but no daemon.
+   */
   install(version: string): RunResult {
     const tree = join(this.toolsDir, version);
     for (const dir of ['DEBIAN', 'etc/dmiod', 'usr/lib/dmiod', 'usr/lib/systemd/system']) {

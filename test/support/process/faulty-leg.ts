@@ -1,4 +1,6 @@
-// Legs that go bad while they are in use: nbdkit's error filter behind nbdfuse, and a full file system.
+// Legs that fail while a real daemon uses them. A faulty leg is an nbdkit export that nbdfuse
+// presents as a regular file. A small tmpfs provides a filesystem that fills up. All servers and
+// mounts are removed after each test.
 import { spawnSync } from 'node:child_process';
 import { existsSync, mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
@@ -7,15 +9,15 @@ import { runSync } from './run.ts';
 import { pauseProcess } from './test-process.ts';
 import { pollUntil } from '../util/poll.ts';
 
-/** A file whose writes (or reads, or flushes) fail once `break` was called. */
+/** A file on which one kind of operation fails with EIO between `injectFault` and `clearFault`. */
 export interface FaultyLeg {
   readonly path: string;
   injectFault(): void;
   clearFault(): void;
-  /** Its server stops, and nothing is answered; then it goes on. */
+  /** Stops nbdkit with SIGSTOP, so that I/O on the file hangs until `resumeServer`. */
   pauseServer(): void;
   resumeServer(): void;
-  /** Its file system stops: whoever asks anything about the file waits, until `thaw`. */
+  /** Stops nbdfuse with SIGSTOP, so that every access, even open or stat, hangs until `thaw`. */
   freeze(): void;
   thaw(): void;
 }
@@ -26,7 +28,11 @@ afterEach(() => {
   for (const cleanup of cleanups.splice(0).reverse()) cleanup();
 });
 
-/** The error filter of Debian 12 knows no flush: nbdkit's eval plugin over a file is a leg of shell. */
+/**
+ * Returns the nbdkit arguments for an export on which `operation` fails while the file `trigger`
+ * exists. Flush errors use the eval plugin, because the error filter in Debian 12 cannot fail a
+ * flush.
+ */
 function buildNbdkitArgs(
   operation: string,
   trigger: string,
@@ -52,7 +58,10 @@ function buildNbdkitArgs(
   ];
 }
 
-/** `operation`: what fails once the leg is broken. It has room behind for a mirror's metadata. */
+/**
+ * Creates a leg in `dir` on which `operation` can be made to fail. The file is 1 MiB larger than
+ * `sizeMib`, to leave space for the mirror's metadata.
+ */
 export async function createFaultyLeg(
   dir: string,
   name: string,
@@ -72,7 +81,7 @@ export async function createFaultyLeg(
   cleanups.push(() => spawnSync('sh', ['-c', `kill -CONT $(cat ${pid}); kill $(cat ${pid})`]));
   mkdirSync(mount);
   const fuse = join(mount, 'nbd');
-  // nbdfuse stays in the foreground; the shell puts it behind, and the unmount ends it.
+  // nbdfuse does not daemonize, so the shell runs it in the background. Unmounting makes it exit.
   spawnSync('sh', ['-c', `nbdfuse -P ${fusePid} ${fuse} --unix ${socket} >/dev/null 2>&1 &`]);
   cleanups.push(() => spawnSync('fusermount3', ['-uz', mount]));
   await pollUntil(() => existsSync(fuse) && isNonEmpty(fusePid), {
@@ -80,7 +89,7 @@ export async function createFaultyLeg(
     timeoutMs: 60_000,
     intervalMs: 20,
   });
-  // It has ended where the test has unmounted it.
+  // Thaw nbdfuse before the unmount. The kill fails harmlessly if nbdfuse has already exited.
   cleanups.push(() => spawnSync('sh', ['-c', `kill -CONT $(cat ${fusePid})`]));
   return {
     path: fuse,
@@ -99,7 +108,7 @@ function isNonEmpty(path: string): boolean {
 
 const readPidFile = (file: string): number => Number(readFileSync(file, 'utf8'));
 
-/** A folder on a file system of its own with room for `megabytes` MiB; needs root. */
+/** Mounts a tmpfs of `sizeMib` MiB below `dir` and returns the mount point. Requires root. */
 export function mountSmallTmpfs(dir: string, sizeMib: number): string {
   const mount = join(dir, 'small');
   mkdirSync(mount);

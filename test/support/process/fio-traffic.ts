@@ -1,12 +1,16 @@
-// Verified traffic that goes on until the test has seen what it waits for: no run is too short for a busy machine.
+// Background I/O with data verification. The traffic continues until the test stops it, because a
+// fixed duration could be too short on a busy machine.
 import { runAsync } from './run.ts';
 
 export interface FioTraffic {
-  /** Lets the run that is under way end; the exit code of each. */
+  /** Waits for the current fio run to finish, and returns the exit codes of all runs. */
   stop(): Promise<readonly (number | null)[]>;
 }
 
-/** Runs fio of two seconds, one after the other until one fails, on the export; `more`: how much it does, and where. */
+/**
+ * Repeats two-second fio runs of random 4 KiB reads and writes on the export `uri`, until a run
+ * fails or `stop` is called. `extraArgs` are further fio options, such as the offset and size.
+ */
 export function startFioTraffic(
   dir: string,
   uri: string,

@@ -1,4 +1,4 @@
-// Servers of other people, and ours, that serve one file: what a remote leg stands on.
+// Starts NBD servers (nbdkit, qemu-nbd, nbd-server and dmiod) that tests use as remote legs.
 import { spawn, type ChildProcess } from 'node:child_process';
 import { existsSync, readFileSync, rmSync, truncateSync, writeFileSync } from 'node:fs';
 import { connect, createServer } from 'node:net';
@@ -11,7 +11,10 @@ import { DMIO, pauseProcess } from './test-process.ts';
 
 const START_TIMEOUT_MS = 60_000;
 
-/** A program behind a unix socket, or a port of this machine, started and stopped as often as a test wants. */
+/**
+ * A server program that a test can start and kill repeatedly. `socket` is the path of the Unix
+ * socket, or the loopback TCP port, on which the program will listen.
+ */
 export class ServerProcess {
   private child: ChildProcess | undefined;
   private readonly dir: string;
@@ -26,12 +29,16 @@ export class ServerProcess {
     this.args = args;
   }
 
+  /**
+   * Starts the program and waits until it accepts connections.
+   * @throws Error if the program exits first or the wait times out.
+   */
   async start(): Promise<this> {
     if (typeof this.socket === 'string') rmSync(this.socket, { force: true });
     const options = { cwd: this.dir, env: CHILD_ENV, stdio: 'ignore' } as const;
     this.child = spawn(this.command, this.args, options);
     const { child } = this;
-    // qemu's socket is there a moment before it listens.
+    // Probe by connecting, because qemu-nbd creates its socket file before it listens.
     const description = `${this.command} ${this.args.join(' ')} accepts connections`;
     const isServing = async (): Promise<boolean> => {
       if (await isListening(this.socket)) return true;
@@ -43,21 +50,23 @@ export class ServerProcess {
     return this;
   }
 
-  /** Of the one that was started last. */
+  /** The PID of the most recently started process. */
   get pid(): string {
     return String(this.child?.pid);
   }
 
-  /** Its threads, and those to come, run on this processor only. */
+  /** Restricts all current and future threads of the server to one CPU. */
   async pinToCpu(cpu: number): Promise<void> {
     await runOrThrow('taskset', ['--all-tasks', '--cpu-list', '--pid', String(cpu), this.pid]);
   }
 
+  /** Sends a signal. For SIGSTOP, returns only when all threads have stopped. */
   signal(signal: NodeJS.Signals): void {
     if (signal === 'SIGSTOP') pauseProcess(Number(this.pid));
     else this.child?.kill(signal);
   }
 
+  /** Kills the server, if it is running, and waits for its exit. */
   async kill(): Promise<void> {
     const { child } = this;
     if (child === undefined || child.exitCode !== null || child.signalCode !== null) return;
@@ -68,12 +77,15 @@ export class ServerProcess {
   }
 }
 
-/** nbdkit over `args` behind a socket called NAME.sock. */
+/**
+ * Returns an nbdkit server for the socket `NAME.sock` in `dir`. The caller must start the server.
+ */
 export function createNbdkit(dir: string, name: string, ...args: readonly string[]): ServerProcess {
   const socket = join(dir, `${name}.sock`);
   return new ServerProcess(dir, socket, 'nbdkit', '-f', '-U', socket, ...args);
 }
 
+/** A running server that exports one file. */
 export interface FileServer {
   readonly uri: string;
   stop(): Promise<void>;
@@ -100,7 +112,9 @@ const qemuNbdArgv = (
   ...[...extraArgs, `--socket=${socket}`, file],
 ];
 
-/** Every server we know, over a file. */
+/**
+ * Functions that export a file, one for each server and configuration that dmiod is tested against.
+ */
 export const FILE_SERVERS: Readonly<Record<string, FileServerFactory>> = {
   nbdkit: nbdkitFactory(),
   'nbdkit without structured replies and zeroes': nbdkitFactory(['--no-sr', '--filter=nozero']),
@@ -136,6 +150,7 @@ export const FILE_SERVERS: Readonly<Record<string, FileServerFactory>> = {
     ]),
 };
 
+/** Starts a server on a Unix socket. A nonempty `query` holds the TLS parameters of the URI. */
 async function serveOnSocket(
   dir: string,
   name: string,
@@ -152,7 +167,10 @@ async function serveOnSocket(
   return { uri, stop: () => server.kill() };
 }
 
-/** It makes itself a daemon: its -d serves one connection and ends. */
+/**
+ * Starts nbd-server on a free port. The server daemonizes and is tracked by its PID file, because
+ * its foreground mode (-d) exits after one connection.
+ */
 async function startNbdServer(
   dir: string,
   file: string,
@@ -172,7 +190,7 @@ async function startNbdServer(
     description: 'nbd-server writes its PID file',
     timeoutMs: START_TIMEOUT_MS,
   });
-  // It writes that file before it listens.
+  // nbd-server writes the PID file before it listens.
   await pollUntil(() => isListening(port), {
     description: 'nbd-server listens',
     timeoutMs: START_TIMEOUT_MS,
@@ -190,7 +208,10 @@ async function startNbdServer(
   };
 }
 
-/** Zeros, whoever has it open. */
+/**
+ * Creates a sparse file of zeros. An existing file keeps its inode, so open descriptors see the
+ * zeros.
+ */
 export function createSparseFile(file: string, sizeBytes: number): void {
   writeFileSync(file, '', { flag: 'a' });
   truncateSync(file, 0);
@@ -209,6 +230,7 @@ function isListening(endpoint: string | number): Promise<boolean> {
   });
 }
 
+/** Returns a loopback TCP port that was unused at the time of the call. */
 export function findFreePort(): Promise<number> {
   return new Promise((done) => {
     const server = createServer().listen(0, '127.0.0.1', () => {

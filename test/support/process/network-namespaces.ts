@@ -1,8 +1,11 @@
-// The daemon's host and another one, in network namespaces, and the cable between them. Nothing of the machine's own
-// network is touched, so addresses are fixed.
+// Simulates two hosts, the daemon's and a remote one, as network namespaces joined by a veth pair.
+// The addresses can be fixed because the machine's own network is not involved.
 import { runSync } from './run.ts';
 
-/** @throws Error with one line when the machine cannot have namespaces */
+/**
+ * Runs ip(8).
+ * @throws Error if the command fails, typically because the test is not running as root.
+ */
 function ip(...args: readonly string[]): void {
   const { code, stderr } = runSync('/', 'ip', ...args);
   if (code === 0) return;
@@ -12,15 +15,16 @@ function ip(...args: readonly string[]): void {
 
 export interface RemoteHost {
   readonly address: string;
-  /** What runs a program on the daemon's host, and on the other one. */
+  /** Command prefixes that run a program on the daemon's host and on the remote host. */
   readonly localExec: readonly string[];
   readonly remoteExec: readonly string[];
-  /** No carrier at either end. */
+  /** Takes the link down, so that both ends lose their carrier. */
   linkDown(): void;
   linkUp(): void;
   close(): void;
 }
 
+/** Creates both namespaces and the link. The caller must call `close` to delete them. */
 export function createRemoteHost(): RemoteHost {
   const [localNs, remoteNs] = [`dmiod-${process.pid}-home`, `dmiod-${process.pid}-far`];
   ip('netns', 'add', localNs);

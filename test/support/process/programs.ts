@@ -1,34 +1,34 @@
-// The programs as a user starts them: `dmio` to its end, `dmiod` and `dmio serve` until stopped.
-// Whatever a test started and did not stop is killed after it.
+// Runs `dmio`, `dmiod` and `dmio serve` as real processes. Importing this module registers a hook
+// that kills any remaining process after each test.
 import { probeRing } from '../../../daemon/uring/probe.ts';
 import { runSync } from './run.ts';
 import type { RunResult } from './run.ts';
 import { DMIO, DMIOD, TestProcess } from './test-process.ts';
 
-/** Of the project of jest.config.js: these tests are played on the engine that `auto` finds, and again on Node's. */
+/** The I/O engine that the current Jest project selects (see jest.config.js): `auto` or `node`. */
 export const TEST_ENGINE = readTestEngine();
 const ENGINE_ARGS = ['--engine', TEST_ENGINE];
 
 function readTestEngine(): string {
   const chosen: unknown = Reflect.get(globalThis, 'TEST_ENGINE');
-  // Were it lost on its way, half of the tests would be played on the wrong engine.
+  // There is no default, because a lost setting would silently run tests on the wrong engine.
   if (typeof chosen !== 'string') throw new Error('jest.config.js names no TEST_ENGINE');
   return chosen;
 }
 
-/** The engine such a daemon says it has. */
+/** Returns the engine that a test daemon reports, with `auto` resolved for this machine. */
 export function effectiveEngine(): string {
   if (TEST_ENGINE !== 'auto') return TEST_ENGINE;
   const { errno, missingFeature } = probeRing();
   return errno === 0 && missingFeature === '' ? 'uring' : 'node';
 }
 
-/** `dmio ARGS...` in a folder; the daemon of `startDaemon` is found by its control socket there. */
+/** Runs `dmio` in `dir` to completion, against the daemon that `startDaemon` started there. */
 export function dmio(dir: string, ...args: readonly string[]): RunResult {
   return runSync(dir, process.execPath, DMIO, '--control', 'control.sock', ...args);
 }
 
-/** `dmiod ARGS...`, expected to end by itself. */
+/** Runs `dmiod` to completion, for cases in which the daemon is expected to exit by itself. */
 export function dmiod(dir: string, ...args: readonly string[]): RunResult {
   return runSync(dir, process.execPath, DMIOD, ...args);
 }
@@ -40,12 +40,14 @@ afterEach(async () => {
   started.clear();
 });
 
-/** A Node program of ours, killed after the test if it still runs. */
+/**
+ * Starts Node with `args` in `dir`. The process is killed after the test if it is still running.
+ */
 export function startProgram(dir: string, ...args: readonly string[]): TestProcess {
   return startWithWrapper([], dir, ...args);
 }
 
-/** The same; `before` is a program that becomes ours, as `sh -c 'exec "$@"' sh` does. */
+/** Like `startProgram`, but through a `wrapper` that execs Node, such as `sh -c 'exec "$@"' sh`. */
 export function startWithWrapper(
   wrapper: readonly string[],
   dir: string,
@@ -56,18 +58,18 @@ export function startWithWrapper(
   return child;
 }
 
-/** What `dmiod` is started with when its everything is in its working folder. */
+/** Node's arguments for a daemon that keeps its sockets and state in its working directory. */
 export const DAEMON_ARGS: readonly string[] = [
   ...[DMIOD, '--control', 'control.sock', '--state-dir', 'state', '--listen', 'unix:nbd.sock'],
   ...ENGINE_ARGS,
 ];
 
-/** Its log says that it serves. */
+/** Returns whether the daemon has logged that it is ready. */
 export function isReady(daemon: TestProcess): boolean {
   return daemon.stderr.includes('"msg":"ready"');
 }
 
-/** A daemon whose everything is in `folder`: control.sock, nbd.sock, state/. */
+/** Starts a daemon with control.sock, nbd.sock and state/ in `dir`, and waits until it is ready. */
 export async function startDaemon(
   dir: string,
   ...extraArgs: readonly string[]
@@ -76,7 +78,7 @@ export async function startDaemon(
   return daemon.waitUntil(() => isReady(daemon));
 }
 
-/** `dmio serve ARGS...`, ready. */
+/** Starts `dmio serve` and waits until it prints its address. */
 export async function startServe(dir: string, ...args: readonly string[]): Promise<TestProcess> {
   const serve = startProgram(dir, DMIO, 'serve', ...args, ...ENGINE_ARGS);
   return serve.waitUntil(() => /^serving .* at .*\n/.test(serve.stdout));

@@ -1,9 +1,12 @@
+// Runs external programs to completion and captures their output.
+
 import { execFile, spawnSync } from 'node:child_process';
 import { tmpdir } from 'node:os';
 
 /**
- * What every program of the tests is given. Debian's tools want Debian's Python (nbdsh does), whatever
- * else comes first on the user's PATH; Jest's own flags are not for children.
+ * The environment of every child process. The system directories come first on PATH because
+ * Debian's tools, such as nbdsh, need Debian's Python. NODE_OPTIONS is cleared because it holds
+ * Jest's flags.
  */
 export const CHILD_ENV = {
   ...process.env,
@@ -13,18 +16,24 @@ export const CHILD_ENV = {
 };
 
 const SYNC_TIMEOUT_MS = 120_000;
-/** Nobody stands still meanwhile: whoever waits has a limit of his own. */
+/**
+ * This limit can be long because the event loop keeps running, so the caller's own timeout still
+ * works.
+ */
 const ASYNC_TIMEOUT_MS = 900_000;
 const MAX_OUTPUT_BYTES = 64 * 1024 * 1024;
 
 export interface RunResult {
-  /** Null when a signal ended it. */
+  /** The exit code, or null if a signal terminated the program. */
   readonly code: number | null;
   readonly stdout: string;
   readonly stderr: string;
 }
 
-/** Any program, to its end, in `folder`. The test's own event loop stands still. */
+/**
+ * Runs a program in `dir` and blocks the event loop until the program exits.
+ * @throws Error if the program cannot start, times out or prints too much.
+ */
 export function runSync(dir: string, command: string, ...args: readonly string[]): RunResult {
   const { status, stdout, stderr, error } = spawnSync(command, args, {
     cwd: dir,
@@ -37,7 +46,10 @@ export function runSync(dir: string, command: string, ...args: readonly string[]
   return { code: status, stdout, stderr };
 }
 
-/** As `run`, beside the test's own event loop: for a client of a server in this process. */
+/**
+ * Runs a program in `dir` without blocking the event loop, which a client of a server in the test
+ * process requires. Never rejects: a failure to start is reported in `stderr`.
+ */
 export function runAsync(
   dir: string,
   command: string,
@@ -47,14 +59,18 @@ export function runAsync(
     const limits = { timeout: ASYNC_TIMEOUT_MS, maxBuffer: MAX_OUTPUT_BYTES };
     const options = { ...limits, cwd: dir, env: CHILD_ENV };
     const child = execFile(command, args, options, (error, stdout, stderr) => {
-      // ENOENT and the like have no exit code, and no process either.
+      // A spawn error such as ENOENT has no process, and therefore no stderr of its own.
       const spawnError = error !== null && child.pid === undefined ? `${error.message}\n` : '';
       resolve({ code: child.exitCode, stdout, stderr: `${spawnError}${stderr}` });
     });
   });
 }
 
-/** As `runAsync`, for programs that must succeed: what they printed. Litter goes to tmp. */
+/**
+ * Runs a program and returns its stdout. The working directory is the system's temporary directory,
+ * so that stray files do not end up in the repository.
+ * @throws Error if the exit code is not 0.
+ */
 export async function runOrThrow(command: string, args: readonly string[]): Promise<string> {
   const { code, stdout, stderr } = await runAsync(tmpdir(), command, ...args);
   if (code === 0) return stdout;

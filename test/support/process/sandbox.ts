@@ -1,4 +1,5 @@
-// A folder of its own for each test of a file, and what a user does who stands in it.
+// A fixture for tests with real processes: a new directory for each test, and helpers that run
+// `dmio` against the daemon in that directory.
 import { closeSync, mkdirSync, openSync, readSync } from 'node:fs';
 import { resolve, join } from 'node:path';
 
@@ -7,10 +8,10 @@ import { isLegNotReady } from './leg-not-ready.ts';
 import { dmio } from './programs.ts';
 import { createTempDir } from '../util/temp-dir.ts';
 
-/** Against what never ends, not a measure of speed. */
+/** Only catches hangs, so it is generous enough for a busy machine. */
 const RETRY_TIMEOUT_MS = 60_000;
 
-/** What a leg holds of a device so long; behind it the leg may carry metadata of its own. */
+/** Returns the first `bytes` bytes of a leg. This excludes the metadata at the end of the leg. */
 export function readLegData(leg: string, bytes: number): Buffer {
   const data = Buffer.alloc(bytes);
   const fd = openSync(leg, 'r');
@@ -19,8 +20,9 @@ export function readLegData(leg: string, bytes: number): Buffer {
   return data;
 }
 
+/** Create one instance per test file. The constructor registers a beforeEach hook. */
 export class Sandbox {
-  /** Of the test that runs now. */
+  /** The directory of the current test. */
   dir = '';
   private readonly root = createTempDir();
   private testCount = 0;
@@ -63,6 +65,7 @@ export class Sandbox {
     return devices[0] as DeviceStatus;
   }
 
+  /** Returns the NBD URI of a device of the daemon in the current directory. */
   exportUri(name: string): string {
     return `nbd+unix:///${name}?socket=${this.dir}/nbd.sock`;
   }

@@ -1,4 +1,5 @@
-// A program that runs until it is stopped, and where ours are.
+// Controls long-running Node processes such as dmiod. Unlike programs.ts, this module does not
+// depend on Jest, so the benchmarks and the stress test can use it.
 import { spawn, type ChildProcess } from 'node:child_process';
 import { readdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
@@ -11,18 +12,23 @@ import { CHILD_ENV } from './run.ts';
 export const DMIO = join(ROOT, 'dist/bin/dmio.js');
 export const DMIOD = join(ROOT, 'dist/bin/dmiod.js');
 
-/** Against what never comes, not a measure of speed: machines may have other work. */
+/** These timeouts only catch hangs, so they are generous enough for a busy machine. */
 const START_TIMEOUT_MS = 60_000;
 const STOP_TIMEOUT_MS = 60_000;
 
-/** A Node program of ours, started with `args` in `folder`. */
+/** A running Node program whose output is collected in `stdout` and `stderr`. */
 export class TestProcess {
   stdout = '';
   stderr = '';
+  /** Resolves to the exit code, or to the name of the signal that terminated the process. */
   readonly exited: Promise<number | string>;
   private readonly child: ChildProcess;
 
-  /** `before`: a program that becomes ours, as `ip netns exec NAME` does. `child`: it has been started. */
+  /**
+   * Starts Node with `args` in `dir`.
+   * @param wrapper A command that execs Node, such as `ip netns exec NAME`.
+   * @param child An already started process to adopt instead.
+   */
   constructor(
     dir: string,
     args: readonly string[],
@@ -41,7 +47,7 @@ export class TestProcess {
     return this.child.pid ?? 0;
   }
 
-  /** Sends the signal and waits for the end: its exit code, or the signal that ended it. */
+  /** Sends the signal and returns the value of `exited`, or 'still running' after a timeout. */
   async stop(signal: NodeJS.Signals = 'SIGTERM'): Promise<number | string> {
     this.child.kill(signal);
     const timeout = sleep(STOP_TIMEOUT_MS, 'still running', { ref: false });
@@ -52,7 +58,10 @@ export class TestProcess {
     this.child.kill(signal);
   }
 
-  /** Waits until `isReady`; an early end or too long a wait is the caller's failure. */
+  /**
+   * Polls until `isReady` returns true.
+   * @throws Error with the program's output if the program exits first or the wait times out.
+   */
   async waitUntil(isReady: () => boolean, timeoutMs = START_TIMEOUT_MS): Promise<this> {
     let code: number | string | undefined;
     void this.exited.then((value) => (code = value));
@@ -76,10 +85,11 @@ function spawnNode(dir: string, args: readonly string[], wrapper: readonly strin
   });
 }
 
-/** SIGSTOP, and back when all its threads stand still. */
+/** Sends SIGSTOP and busy-waits until all threads of the process have stopped. */
 export function pauseProcess(pid: number): void {
   process.kill(pid, 'SIGSTOP');
-  // A thread on another CPU may still answer one request, and a "not supported" would hold for all later ones.
+  // Signals are asynchronous, so a thread on another CPU could still answer one request. If that
+  // answer were "not supported", the client would remember it for all later requests.
   while (!isStopped(pid));
 }
 
@@ -87,10 +97,10 @@ function isStopped(pid: number): boolean {
   const states = readdirSync(`/proc/${pid}/task`).map((thread) => {
     try {
       const stat = readFileSync(`/proc/${pid}/task/${thread}/stat`, 'latin1');
-      // The name before the state may have brackets and blanks itself.
+      // The state follows the command name, which may itself contain parentheses and spaces.
       return stat.charAt(stat.lastIndexOf(')') + 2);
     } catch {
-      return 'T'; // It has ended meanwhile.
+      return 'T'; // The thread has exited.
     }
   });
   return states.every((state) => state === 'T');

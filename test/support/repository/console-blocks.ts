@@ -1,13 +1,18 @@
-// The commands of a page of the documentation, and what it says they print: blocks that begin with ```console.
-// `$ COMMAND`, with its further lines if it ends in a backslash, then its output. "..." there stands for anything.
+// Extracts shell commands from the Markdown documentation, so that tests can run the commands and
+// compare the real output with the documented output.
+//
+// In a code block of type `console`, a command starts with `$ ` and continues on the next line
+// after a backslash. The lines up to the next command are its expected output, in which "..."
+// matches any text within a line.
 
 export interface DocCommand {
-  /** `FILE:LINE`, for who has to mend it. */
+  /** The position of the command as `FILE:LINE`, for failure messages. */
   readonly location: string;
   readonly text: string;
   readonly output: readonly string[];
 }
 
+/** Returns the commands of all `console` blocks of a page. `path` is only used for `location`. */
 export function parseDocCommands(path: string, markdown: string): readonly DocCommand[] {
   const commands: { location: string; text: string; output: string[] }[] = [];
   let inBlock = false;
@@ -23,7 +28,12 @@ export function parseDocCommands(path: string, markdown: string): readonly DocCo
   return commands;
 }
 
-/** The blocks of a section that show no output, as a script: commands are run, TOML goes into the configuration. */
+/**
+ * Returns a shell script made of the code blocks in the section `## title`. Blocks without a type
+ * are copied as commands, TOML blocks are appended to the daemon's configuration, and other blocks
+ * are ignored.
+ * @throws Error if there is no such section.
+ */
 export function sectionToScript(markdown: string, title: string): string {
   const section = markdown.split('\n## ').find((candidate) => candidate.startsWith(`${title}\n`));
   if (section === undefined) throw new Error(`the page has no section "${title}"`);
@@ -38,18 +48,24 @@ export function sectionToScript(markdown: string, title: string): string {
 
 const SEPARATOR = '\u001e';
 
-/** One bash script that runs them all, one after the other, and ends with 0. */
+/**
+ * Returns a script that runs the commands in order, prints a separator before each, and exits with
+ * 0.
+ */
 export function commandsToScript(commands: readonly DocCommand[]): string {
   return commands.map(({ text }) => `printf '${SEPARATOR}\\n'\n${text}\n`).join('') + 'true\n';
 }
 
-/** What each command of the script has printed, in lines. */
+/** Splits the output of a script from `commandsToScript` into the output lines of each command. */
 export function splitOutputs(actual: string): readonly (readonly string[])[] {
   const parts = actual.replaceAll('\r', '').split(`${SEPARATOR}\n`).slice(1);
   return parts.map((part) => part.split('\n').slice(0, -1));
 }
 
-/** Null: it printed what is shown. Else what was printed, so that the page can be mended. */
+/**
+ * Returns null if `actual` matches the documented output. Otherwise returns the command's location
+ * and its actual output, from which the page can be corrected.
+ */
 export function diffOutput(command: DocCommand, actual: readonly string[]): string | null {
   const { location, text, output } = command;
   const isMatch =

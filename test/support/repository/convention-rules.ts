@@ -1,5 +1,5 @@
-// The repository's own lint: what eslint and prettier cannot see. Each rule takes a file and answers
-// with its complaints, one line each; repository/conventions.test.ts runs them all and plants a violation for each.
+// Lint rules for the repository's documentation that ESLint and Prettier do not cover. Each rule
+// returns one message per violation. test/repository/conventions.test.ts applies the rules.
 import { existsSync, readFileSync } from 'node:fs';
 import { dirname, join } from 'node:path';
 
@@ -8,6 +8,7 @@ import type { SourceFile } from './sources.ts';
 
 export type Violations = readonly string[];
 
+/** Reports a Markdown page that does not have exactly one first-level heading. */
 export function checkSingleTitle({ path, text }: SourceFile): Violations {
   const titles = stripCodeBlocks(text).filter((line) => /^# /.test(line)).length;
   return titles === 1 ? [] : [`${path}: ${titles} first-level headings, one expected`];
@@ -53,7 +54,9 @@ function splitLines(text: string): string[] {
   return text.replace(/\n$/, '').split('\n');
 }
 
-/** The lines of a page outside fenced code, where a `#` is a heading. */
+/**
+ * Returns the lines outside fenced code blocks, so that a shell comment is not taken for a heading.
+ */
 function stripCodeBlocks(text: string): string[] {
   let isInFence = false;
   return splitLines(text).filter((line) => {

@@ -1,18 +1,21 @@
-// The files of the repository as the repo's own rules read them: repository/conventions.test.ts and repository/layers.test.ts.
+// Reads the repository's files for the checks in test/repository.
 import { readdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { ROOT } from '../root.ts';
 
 export interface SourceFile {
-  /** From the root, with forward slashes: `core/base/assert.ts`. */
+  /** The path relative to the repository root, for example `core/base/assert.ts`. */
   readonly path: string;
   readonly text: string;
 }
 
 const GENERATED_DIRS = new Set(['node_modules', 'dist', 'var', 'coverage']);
 
-/** Every file under the root whose name ends so, generated and hidden folders left out. */
+/**
+ * Returns all files whose names end in `suffix`, sorted by path. Skips generated and hidden
+ * directories.
+ */
 export function readSourceFiles(suffix: string): readonly SourceFile[] {
   const files: SourceFile[] = [];
   const walk = (dir: string): void => {

@@ -1,3 +1,8 @@
+/*
+ * Runs a DataPlane, the io_uring event loop that serves client sockets and legs, in the test's own
+ * thread. The daemon runs each data plane in a worker thread.
+ */
+
 import { setImmediate as turn } from 'node:timers/promises';
 
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
@@ -8,12 +13,14 @@ import type { RingProfile } from '../../../daemon/uring/setup.ts';
 import { eventfd } from '../../../daemon/uring/syscall.ts';
 import { socketPair } from './socket-pair.ts';
 
-/** A data plane in the test's own thread, which moves when the test polls it. */
+/** Creates a data plane that makes progress only when the test calls `poll`. */
 export function createDataPlane(maxConnections = 2, ringProfile: RingProfile = 'local'): DataPlane {
   return new DataPlane({ arenaBytes: 2 ** 26, maxConnections, ringProfile }, eventfd());
 }
 
-/** The same, polled by Node's loop instead of sleeping. */
+/**
+ * Creates a data plane that is polled on every turn of Node's event loop until `stop` closes it.
+ */
 export function startPollingPlane(use: RingProfile = 'local'): {
   readonly plane: DataPlane;
   stop(): Promise<void>;
@@ -36,7 +43,7 @@ export function startPollingPlane(use: RingProfile = 'local'): {
   };
 }
 
-/** A leg on an open file of so many bytes. */
+/** Returns a block device that accesses the open file `fd`, of size `bytes`, through the ring. */
 export function createUringFile(
   plane: DataPlane,
   fd: number,
@@ -47,7 +54,10 @@ export function createUringFile(
   return new UringDevice(plane.engine, { fd, ...info, ...overrides });
 }
 
-/** A client of the export: his end of the connection. `ended` hears why the other one was closed. */
+/**
+ * Connects a client to the export over a socket pair, skipping the NBD handshake, and returns the
+ * client's descriptor. `onClose` receives the reason when the data plane closes the connection.
+ */
 export function connectClient(
   plane: DataPlane,
   target: Export,
@@ -61,7 +71,10 @@ export function connectClient(
 
 type SqeArgs = Parameters<DataPlane['ring']['prepare']>;
 
-/** Shows each operation before it goes into the ring; what `look` returns goes there in its place. */
+/**
+ * Calls `intercept` for each submission queue entry (SQE) before the entry is prepared. If
+ * `intercept` returns arguments, they replace the original ones.
+ */
 export function interceptRing(
   { ring }: DataPlane,
   intercept: (...sqe: SqeArgs) => SqeArgs | undefined,

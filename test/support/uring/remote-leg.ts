@@ -1,3 +1,9 @@
+/*
+ * Opens a remote leg (an NBD export) the way the io_uring engine does, but within one thread. In
+ * the daemon, the main thread connects and negotiates, and then hands each socket to a worker
+ * thread, which performs the I/O.
+ */
+
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { NODE_CLOCK } from '../../../daemon/os/clock.ts';
@@ -17,7 +23,9 @@ interface OpenedLeg {
   close(): Promise<void>;
 }
 
-/** A remote leg on a data plane of its own, in the test's thread. */
+/**
+ * Opens a remote leg on a new, automatically polled data plane. Closing the leg closes the plane.
+ */
 export async function openLegOnNewPlane(uri: string, readOnly: boolean): Promise<OpenedLeg> {
   const polling = startPollingPlane('remote');
   const leg = await openLegOnPlane(polling.plane, uri, readOnly);
@@ -30,7 +38,7 @@ export async function openLegOnNewPlane(uri: string, readOnly: boolean): Promise
   };
 }
 
-/** What threads say to each other is called. */
+/** Opens a remote leg on `plane`. Direct calls replace the messages between the two threads. */
 export async function openLegOnPlane(
   plane: DataPlane,
   uri: string,
@@ -58,12 +66,12 @@ export async function openLegOnPlane(
     reconnectAll: () => workerLeg.onMessage({ kind: 'leg-renew', id }),
     onClosed: () => workerLeg.onMessage({ kind: 'leg-closed', id }),
   });
-  // Its own FLUSH, when it has connected: what is in flight at the end is somebody else's.
+  // Wait for the FLUSH that the leg sends after connecting, so that tests see only their own I/O.
   await pollUntil(() => workerLeg.device.inFlight === 0);
   return {
     device: workerLeg.device,
     close: async () => {
-      // Its second connection may be looked at only now.
+      // The leg may still be verifying its second connection.
       const deadlineMs = performance.now() + DRAIN_TIMEOUT_MS;
       await pollUntil(() => workerLeg.device.inFlight === 0 || performance.now() > deadlineMs, {
         intervalMs: 1,

@@ -1,3 +1,8 @@
+/*
+ * Socket I/O for a test client that shares its thread with the data plane. The calls neither block
+ * nor allocate, so they also suit tests that measure allocations.
+ */
+
 import type { ScratchBuffer } from '../../../daemon/uring/memory.ts';
 import type { DataPlane } from '../../../daemon/uring/event-loop.ts';
 import { recvmsg, sendmsg } from '../../../daemon/uring/syscall.ts';
@@ -5,7 +10,11 @@ import { recvmsg, sendmsg } from '../../../daemon/uring/syscall.ts';
 const MSG_DONTWAIT = 0x40;
 const TWO_POW_32 = 2 ** 32;
 
-/** A message header with one piece of memory behind it: a client's half of a test in the plane's own thread. */
+/**
+ * A reusable buffer for sendmsg(2) and recvmsg(2). The memory holds a struct msghdr at byte 0, one
+ * struct iovec at byte 64, and the data (`bytes`) at byte 80. The constructor fills in msg_iov,
+ * msg_iovlen, iov_base and iov_len as 32-bit words.
+ */
 export class SocketMessage {
   readonly bytes: Uint8Array;
   private readonly memory: ScratchBuffer;
@@ -22,12 +31,15 @@ export class SocketMessage {
     this.bytes = new Uint8Array(words.buffer, words.byteOffset + 80, length);
   }
 
-  /** Bytes sent, or minus the errno; never waits. */
+  /** Sends `bytes` without blocking. Returns the number of bytes sent, or a negative errno. */
   send(fd: number): number {
     return sendmsg(fd, this.memory.words, MSG_DONTWAIT);
   }
 
-  /** Bytes received, or minus the errno; never waits. */
+  /**
+   * Receives into `bytes` without blocking. Returns the number of bytes received, or a negative
+   * errno.
+   */
   receive(fd: number): number {
     return recvmsg(fd, this.memory.words, MSG_DONTWAIT);
   }

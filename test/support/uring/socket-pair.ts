@@ -1,6 +1,8 @@
+// A wrapper of socketpair(2), for tests that need raw descriptors instead of Node sockets.
+
 import { systemCalls } from '../../../daemon/os/syscalls.ts';
 
-/** Both ends of a connection. */
+/** Returns the descriptors of two connected Unix sockets. The caller must close them. */
 export function socketPair(): readonly [mine: number, theirs: number] {
   const pair = systemCalls().socketPair();
   if (pair === undefined) throw new Error('no file descriptors left');

@@ -1,9 +1,10 @@
-// Bytes of garbage a piece of code leaves behind, measured on the heap between two collections.
+// Measures how many bytes a piece of code allocates on the JavaScript heap. The tests in test/perf
+// use this to check that the I/O path does not allocate per request.
 import { setFlagsFromString } from 'node:v8';
 import { runInNewContext } from 'node:vm';
 
 setFlagsFromString('--expose-gc');
-/** `minor`: the young generation only, which is where garbage is counted, and takes no time. */
+/** Runs the garbage collector. A `minor` collection covers only new objects and is much faster. */
 export const collectGarbage = runInNewContext('gc') as (options?: { type: 'minor' }) => void;
 
 const ROUNDS = 7;
@@ -11,20 +12,27 @@ const WARM_UP_STEPS = 2000;
 const WARM_UP_MS = 200;
 const SHORT_STEPS = 500;
 const LONG_STEPS = 2000;
-/** What a round may leave whatever its length: the measurement's own, code compiled meanwhile. */
+/** The allowance per round for allocations by the measurement itself and by the compiler. */
 const FIXED_OVERHEAD_BYTES = 16384;
 
-/** Numbers are boxed until the path is optimised: that is a thread's work, and may take long beside others. */
+/**
+ * Retries are needed because V8 allocates numbers on the heap until a background thread has
+ * optimized the code, which can take long on a busy machine.
+ */
 const MAX_ATTEMPTS = 20;
-/** No garbage, as far as this can measure. */
+/** A result below this number of bytes per step means that the code does not allocate. */
 export const NO_ALLOC_LIMIT_BYTES = 2;
 
 /**
- * Bytes per call of `step` after a warm-up: what the longer of two rounds leaves beyond the shorter.
- * The young generation begins at about 1 MiB, and when it fills up in the middle of a round the
- * garbage is gone before it is counted; so rounds are short, and a short one that leaves much is
- * believed whatever the long one says. Others (the compiler's threads) can only add, so the lowest
- * of some attempts counts, or the first that is below `enough`.
+ * Returns the number of bytes that one call of `step` allocates, after a warm-up.
+ *
+ * The result is the difference in heap growth between a long and a short round, which cancels the
+ * fixed overhead. If V8's young generation (initially about 1 MiB) fills up during a round, a
+ * collection hides the garbage. The rounds are therefore short, and large growth in the short round
+ * counts even if the long round shows none.
+ *
+ * Noise can only increase the result, so the function returns the lowest of several attempts, and
+ * stops at the first attempt below `targetBytes`.
  */
 export function measureAllocPerStep(step: () => void, targetBytes = NO_ALLOC_LIMIT_BYTES): number {
   const deadlineMs = Date.now() + WARM_UP_MS;
@@ -44,6 +52,7 @@ export function measureAllocPerStep(step: () => void, targetBytes = NO_ALLOC_LIM
   return lowest;
 }
 
+/** Returns the median heap growth, in bytes, over several rounds of `steps` calls. */
 function measureMedianAlloc(step: () => void, steps: number): number {
   const bytes: number[] = [];
   for (let round = 0; round < ROUNDS; round += 1) {

@@ -1,9 +1,11 @@
-/** `hex('00 ff')`: bytes written as the specification prints them; spaces are for the eye. */
+// Helpers for writing and comparing the bytes of protocol messages in tests.
+
+/** Parses hexadecimal text such as `00 ff` into bytes. Whitespace is ignored. */
 export function hex(text: string): Uint8Array {
   return Uint8Array.from(Buffer.from(text.replace(/\s+/g, ''), 'hex'));
 }
 
-/** The other way, for messages that differ: `00ff`. */
+/** Formats bytes as hexadecimal text such as `00ff`, which gives readable assertion failures. */
 export function toHex(bytes: Uint8Array): string {
   return Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length).toString('hex');
 }

@@ -1,6 +1,6 @@
-// The order in which Jest takes the files: those that take longest first, so that none runs alone at the end.
+// Makes Jest start the slowest test files first, so that no slow file runs alone at the end.
 
-/** By what they need of a processor, most first; all others come after them. */
+/** The slow test files in descending order of CPU time. All other files run after these. */
 const SLOWEST_TESTS: readonly string[] = [
   // npm test
   'test/repository/static-checks',
@@ -10,7 +10,7 @@ const SLOWEST_TESTS: readonly string[] = [
   'sim/swarm',
   'sim/exhaustive',
   'cluster/cluster',
-  // npm run test:vm, each of them a machine
+  // npm run test:vm, where each file boots a virtual machine
   'vm/attach',
   'vm/restart',
   'vm/dm-mirror',
@@ -34,7 +34,10 @@ function getRank({ path }: TestFile): number {
   return index < 0 ? SLOWEST_TESTS.length : index;
 }
 
-/** What jest asks of a `testSequencer`. It knows nothing of former runs: a fresh clone has none. */
+/**
+ * Implements Jest's `testSequencer` interface. Unlike Jest's default sequencer, this one does not
+ * use the timings of earlier runs, because a fresh clone has none.
+ */
 export default class LongestFirstSequencer {
   sort<T extends TestFile>(files: readonly T[]): T[] {
     return files.toSorted((a, b) => getRank(a) - getRank(b));
@@ -49,6 +52,6 @@ export default class LongestFirstSequencer {
   }
 
   cacheResults(): void {
-    // The list above says it all.
+    // The order is fixed, so there is nothing to cache.
   }
 }

@@ -1,3 +1,5 @@
+// Helpers that submit a single bio (block I/O request) to a block device.
+
 import { Bio } from '../../../core/block/bio.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import type { ReqOp } from '../../../core/block/op.ts';
@@ -5,11 +7,13 @@ import type { ReqOp } from '../../../core/block/op.ts';
 interface BioParams {
   readonly flags?: number;
   readonly sector?: number;
-  /** Whole sectors; a FLUSH has none. */
+  /**
+   * The data buffer, whose length in whole sectors is also the bio's length. Omit it for a FLUSH.
+   */
   readonly bytes?: Uint8Array;
 }
 
-/** Sends one request; `ended` is told its errno. */
+/** Submits a bio and calls `onComplete` with its errno, which is 0 on success. */
 export function sendBio(
   device: BlockDevice,
   op: ReqOp,
@@ -23,7 +27,7 @@ export function sendBio(
   device.submit(bio);
 }
 
-/** The same; its errno when it has ended. */
+/** Submits a bio and resolves to its errno, which is 0 on success. */
 export function submitBio(
   device: BlockDevice,
   op: ReqOp,

@@ -1,17 +1,22 @@
+// Temporary directories for Jest tests.
+
 import { mkdtempSync, statfsSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 
 const TMPFS_MAGIC = 0x01021994;
 
-/** Legs belong on a disk: tmpfs, which is /tmp from Debian 13 on, cannot say that a read would wait. */
+/**
+ * Returns a temporary directory on a disk. /tmp is a tmpfs from Debian 13 on, which is unsuitable
+ * for legs because tmpfs cannot report that a read would block.
+ */
 function pickTempRoot(): string {
   return statfsSync(tmpdir()).type === TMPFS_MAGIC ? '/var/tmp' : tmpdir();
 }
 
 /**
- * A directory of this test file's own, gone after its last hook (environment.ts). Its path is short, as a socket's
- * must be.
+ * Creates a directory that ../environment.ts removes after the last hook of the test file. The path
+ * is short, because the length of a Unix socket's path is limited.
  */
 export function createTempDir(): string {
   const dirs: unknown = Reflect.get(globalThis, 'TEST_FOLDERS');
