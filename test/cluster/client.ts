@@ -1,4 +1,7 @@
-// A client that tries both hosts all the time, writes and reads where it is let in, and knows what it was told.
+// The NBD client of the cluster test (README.md). The client keeps trying to connect to both hosts,
+// and reads and writes random blocks on whichever host accepts. Each write fills a block with a
+// unique number, its tag. The client reports a violation if an acknowledged write is lost or if
+// both hosts serve at the same time.
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import type { Prng } from '../../core/base/prng.ts';
@@ -8,7 +11,7 @@ import { RawClient } from '../support/nbd/raw-client.ts';
 import { waitUntil } from './host.ts';
 
 const BLOCK_BYTES = 4096;
-/** The client uses so much at the start of the device. */
+/** The client accesses only this many bytes at the start of the device. */
 const USED_BYTES = 2 * 2 ** 20;
 const BLOCKS = USED_BYTES / BLOCK_BYTES;
 
@@ -22,19 +25,21 @@ interface HostEndpoint {
 
 export interface AckedWrite {
   readonly host: string;
-  /** Counts the connections of the client, to both hosts. */
+  /** The sequence number of the connection, counted across both hosts. */
   readonly connection: number;
   readonly sentMs: number;
   readonly ackedMs: number;
 }
 
 export class FailoverClient {
-  /** Every write that was acknowledged, in order. */
+  /** All acknowledged writes, in the order of their acknowledgment. */
   readonly ackedWrites: AckedWrite[] = [];
   readonly violations: string[] = [];
-  /** For each block the tags it may hold: the last that was acknowledged, and those sent since. */
+  /**
+   * The tags that each block may contain: that of the last acknowledged write, and any sent later.
+   */
   private readonly allowedTags = Array.from({ length: BLOCKS }, () => [0]);
-  /** Blocks with a request under way, on either host. */
+  /** The blocks with a request in flight to either host. */
   private readonly busyBlocks = new Set<number>();
   private readonly servers: readonly HostEndpoint[];
   private readonly prng: Prng;
@@ -56,7 +61,7 @@ export class FailoverClient {
     this.isClosed = true;
   }
 
-  /** Runs `look` while no request is under way. */
+  /** Pauses new requests, waits for those in flight, and runs `action`. */
   async whilePaused(action: () => Promise<void>): Promise<void> {
     this.isPaused = true;
     try {
@@ -71,7 +76,7 @@ export class FailoverClient {
     }
   }
 
-  /** Reads all that it has ever written. */
+  /** Reads all blocks from `server` and records a violation for each block with wrong content. */
   verifyAll(server: HostEndpoint): Promise<void> {
     return this.whilePaused(async () => {
       const client = await open(server);
@@ -93,7 +98,7 @@ export class FailoverClient {
     }
   }
 
-  /** Until a request fails. */
+  /** Sends one random request at a time until a request fails or the client is closed. */
   private async runIo(server: HostEndpoint, client: RawClient): Promise<void> {
     this.connections += 1;
     const connection = this.connections;
@@ -118,6 +123,7 @@ export class FailoverClient {
     return true;
   }
 
+  /** Writes a new tag to the block. Returns false if the server replies with an error. */
   private async write(
     server: HostEndpoint,
     client: RawClient,
@@ -142,7 +148,10 @@ export class FailoverClient {
     return true;
   }
 
-  /** The other host has acknowledged a write that was sent after this connection's first, before this one was sent. */
+  /**
+   * Returns whether both hosts served at once. That is proven if a write to the other host was sent
+   * and acknowledged entirely between the first write of this connection and `write`.
+   */
   private isInterleaved(write: AckedWrite): boolean {
     const first = this.ackedWrites.find(({ connection }) => connection === write.connection);
     const other = this.ackedWrites.findLast(
@@ -161,7 +170,10 @@ export class FailoverClient {
   }
 }
 
-/** @throws if the host is off, or does not have the device */
+/**
+ * Connects to the export `data` on a host.
+ * @throws Error if the host is off or does not serve the device.
+ */
 function open({ socket }: HostEndpoint): Promise<RawClient> {
   return RawClient.open({ kind: 'unix', path: socket }, 'data');
 }

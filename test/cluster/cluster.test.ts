@@ -1,4 +1,6 @@
-// A short round of `npm run test:cluster`, and the agent by itself. Times are not judged: the machine may have other work.
+// Tests the OCF resource agent alone, and then runs two rounds of the cluster test (README.md), on
+// two hosts made of namespaces. Outage durations are not checked here, because the machine may be
+// busy.
 import { describeAsRoot } from '../support/process/root-only.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 import { Cluster } from './cluster.ts';
@@ -8,7 +10,10 @@ import { CLUSTER_FAULTS } from './faults.ts';
 
 const SEED = Date.now() % 2 ** 31;
 const TOKEN_MS = 5000;
-/** A round is many waits, and each has a limit of its own that says what did not come (host.ts). */
+/**
+ * A round consists of many waits. This limit is long so that their own timeouts (host.ts), which
+ * name the missing event, fire first.
+ */
 const ROUND_TIMEOUT_MS = 900_000;
 
 const [NOT_RUNNING, FAILED, NOT_CONFIGURED] = [7, 1, 6];
@@ -16,7 +21,7 @@ const [NOT_RUNNING, FAILED, NOT_CONFIGURED] = [7, 1, 6];
 describeAsRoot('two hosts', () => {
   let pair: HostPair;
   let host: ClusterHost;
-  // Before the folder goes.
+  // Power off the hosts before their directory is removed.
   afterAll(() => pair.close());
   const dir = createTempDir();
 
@@ -26,7 +31,7 @@ describeAsRoot('two hosts', () => {
     await pair.setUp(TOKEN_MS);
   });
 
-  describe('the agent, before Pacemaker runs', () => {
+  describe('the resource agent without Pacemaker', () => {
     const runAgent = (action: string, extraArgs = ''): ReturnType<ClusterHost['run']> =>
       host.run(`OCF_RESKEY_name=data OCF_RESKEY_legs='${LEGS}' ${extraArgs} ${AGENT} ${action}`);
 
@@ -35,7 +40,7 @@ describeAsRoot('two hosts', () => {
       expect(output).toContain('passed all tests');
     });
 
-    it('says what is wrong with its parameters', async () => {
+    it('reports invalid parameters', async () => {
       expect(await runAgent('validate-all', 'OCF_RESKEY_legs=nbd://node-a/disk')).toMatchObject({
         code: NOT_CONFIGURED,
         stderr: 'ocf-exit-reason:parameter legs must list two NBD URIs, one for each node\n',
@@ -48,7 +53,7 @@ describeAsRoot('two hosts', () => {
       expect(await runAgent('validate-all', named)).toMatchObject({ code: 0, stderr: '' });
     });
 
-    it('does not adopt a mirror that was assembled by hand, and stops it', async () => {
+    it('reports a manually assembled mirror as failed, and can stop it', async () => {
       await host.sh(`dmio assemble ${QUOTED_LEGS}`);
       expect(await runAgent('monitor')).toMatchObject({
         code: FAILED,
@@ -86,7 +91,7 @@ describeAsRoot('two hosts', () => {
     }, ROUND_TIMEOUT_MS);
 
     it.each(['disk failing', 'the old one comes back alone'] as const)(
-      '%s: one host serves, nothing acknowledged is lost, a delta heals',
+      '%s: one host serves, no acknowledged write is lost, and a bitmap resync suffices',
       async (name) => {
         expect((await cluster.runRound(CLUSTER_FAULTS[name])).violations).toEqual([]);
       },

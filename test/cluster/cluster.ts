@@ -1,4 +1,6 @@
-// A pair with a client on it, and the judge of each round.
+// Runs the rounds of the cluster test (README.md). Two hosts under Pacemaker share a mirror with
+// one leg on each host, while a client writes continuously. A round injects a fault (faults.ts),
+// waits for recovery, and checks the data.
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Prng } from '../../core/base/prng.ts';
@@ -6,13 +8,20 @@ import { FailoverClient, type AckedWrite } from './client.ts';
 import { waitUntil, type ClusterHost } from './host.ts';
 import { SIZE_BYTES, UNTOUCHED_OFFSET, type HostPair } from './pair.ts';
 
-/** A whole copy reads all of it on one disk, and writes or reads it on the other. */
+/**
+ * The most I/O that a round may cause in the area that the client never writes. A full resync
+ * exceeds this limit, because it reads the whole area on one disk and reads or writes it on the
+ * other.
+ */
 const MAX_BITMAP_RESYNC_BYTES = (SIZE_BYTES - UNTOUCHED_OFFSET) / 4;
 
-/** From a trouble to the first write that was acknowledged again. */
+/** The time from a fault to the next acknowledged write. */
 export interface Outage {
   readonly totalMs: number;
-  /** Until Pacemaker had fenced, and had called the action of the agent that ended the outage. */
+  /**
+   * Pacemaker's share: the time until it had fenced and had called the agent action that ended the
+   * outage.
+   */
   readonly pacemakerMs: number;
 }
 
@@ -21,6 +30,7 @@ export interface RoundResult {
   readonly outages: readonly Outage[];
 }
 
+/** Injects one fault. The scenario may leave hosts powered off. */
 export type FaultScenario = (cluster: Cluster) => Promise<void>;
 
 export class Cluster {
@@ -42,6 +52,11 @@ export class Cluster {
     return this.client.ackedWrites.at(-1)?.host === first.name ? first : second;
   }
 
+  /**
+   * Starts Pacemaker and the client, and waits until the cluster is healthy. First confirms that
+   * the initial full resync was visible in the disk logs, because otherwise the resync check would
+   * prove nothing.
+   */
   async start(): Promise<void> {
     if (this.pair.takeCopiedBytes() <= MAX_BITMAP_RESYNC_BYTES)
       throw new Error('the first copy did not show');
@@ -52,10 +67,11 @@ export class Cluster {
     this.pair.takeCopiedBytes();
   }
 
+  /** Runs one round. Exceptions are returned as violations. */
   async runRound(fault: FaultScenario): Promise<RoundResult> {
     [this.violations, this.outages] = [[], []];
     try {
-      // Any moment between two monitors.
+      // Vary the timing of the fault relative to Pacemaker's periodic monitor action.
       await sleep(this.prng.below(2000));
       await fault(this);
       await this.waitUntilHealthy();
@@ -67,11 +83,15 @@ export class Cluster {
     return { violations, outages: this.outages };
   }
 
+  /** Records `message` as a violation of the current round if `condition` is false. */
   check(condition: boolean, message: string): void {
     if (!condition) this.violations.push(message);
   }
 
-  /** Does something, and measures how long it takes until a write is acknowledged: by `host`, if one is named. */
+  /**
+   * Runs `cause` and records the time until a write is acknowledged again, by `host` if given. Then
+   * verifies the client's data.
+   */
   async measureOutage(cause: () => Promise<unknown>, host?: ClusterHost): Promise<void> {
     const fromMs = Date.now();
     await cause();
@@ -83,7 +103,10 @@ export class Cluster {
     await this.client.verifyAll(this.activeHost);
   }
 
-  /** When the first write was acknowledged that was sent after `afterMs`. */
+  /**
+   * Waits until a write sent after `afterMs` is acknowledged, by `expectedHost` if given. Returns
+   * the time of the acknowledgment.
+   */
   async waitForService(afterMs: number, expectedHost?: ClusterHost): Promise<number> {
     const isLater = ({ sentMs, host }: AckedWrite): boolean =>
       sentMs > afterMs && host === (expectedHost?.name ?? host);
@@ -93,7 +116,7 @@ export class Cluster {
     return this.client.ackedWrites.find(isLater)?.ackedMs ?? NaN;
   }
 
-  /** Lets the client write so many blocks. */
+  /** Waits until `count` more writes have been acknowledged. */
   async waitForWrites(count: number): Promise<void> {
     const goal = this.client.ackedWrites.length + count;
     await waitUntil(
@@ -102,14 +125,14 @@ export class Cluster {
     );
   }
 
-  /** Waits until `crm_mon` on the host shows this. */
+  /** Waits until the output of `crm_mon` on the host matches `pattern`. */
   async waitForCrmStatus(host: ClusterHost, pattern: RegExp): Promise<void> {
     const isMatch = async (): Promise<boolean> =>
       pattern.test((await host.run('crm_mon -1')).stdout);
     await waitUntil(`crm_mon on ${host.name} shows ${String(pattern)}`, isMatch, 1000);
   }
 
-  /** Boots what is off, and waits until either host could take over. */
+  /** Boots any host that is off, and waits until either host could take over. */
   private async waitUntilHealthy(): Promise<void> {
     const { pair } = this;
     await Promise.all(pair.hosts.filter(({ isOn }) => !isOn).map((host) => pair.boot(host)));
@@ -124,6 +147,10 @@ export class Cluster {
     await this.waitForWrites(10);
   }
 
+  /**
+   * Checks that the client's data is intact, only one host has the mirror, the legs are identical,
+   * and no full resync took place.
+   */
   private async checkInvariants(): Promise<void> {
     const { pair, client, activeHost } = this;
     await client.verifyAll(activeHost);

@@ -1,25 +1,28 @@
-// What happens to a pair. A trouble leaves hosts off, and the judge boots them (cluster.ts).
+// The fault scenarios of the cluster test (README.md). The active host is the one that serves the
+// mirror, and the other host is the standby. A scenario may leave hosts powered off, because
+// Cluster.runRound boots them afterward.
 import type { Cluster, FaultScenario } from './cluster.ts';
 import { waitUntil, type ClusterHost } from './host.ts';
 
-/** Two times of three the one that serves. */
+/** Returns the active host with a probability of 2/3, and otherwise the standby. */
 function pickHost({ pair, prng, activeHost }: Cluster): ClusterHost {
   return prng.ratio(2, 3) ? activeHost : pair.peer(activeHost);
 }
 
+/** Powers off a host, and waits until the other host has acknowledged writes on its own. */
 async function killHost(cluster: Cluster, host: ClusterHost): Promise<void> {
   await cluster.measureOutage(() => host.powerOff(), cluster.pair.peer(host));
   await cluster.waitForWrites(40);
 }
 
-/** For troubles that are no reason to fence anybody. */
+/** Runs `fault` and records a violation if a host was fenced meanwhile. */
 async function expectNoFencing(cluster: Cluster, fault: () => Promise<void>): Promise<void> {
   const before = cluster.pair.fencings.length;
   await fault();
   cluster.check(cluster.pair.fencings.length === before, 'a host was fenced');
 }
 
-/** Nothing may be acknowledged meanwhile. */
+/** Runs `action` and records a violation if a write sent meanwhile was acknowledged. */
 async function expectNoService(cluster: Cluster, action: () => Promise<void>): Promise<void> {
   const fromMs = Date.now();
   await action();
@@ -27,7 +30,10 @@ async function expectNoService(cluster: Cluster, action: () => Promise<void>): P
   cluster.check(write === undefined, `${write?.host ?? ''} has served, and must not`);
 }
 
-/** The survivor has written alone and dies. The other one comes back, with old data. */
+/**
+ * One host fails, and the survivor accepts writes alone before it fails too. The first host then
+ * boots with stale data, and must not serve until the survivor is back.
+ */
 async function bootStaleHostAlone(cluster: Cluster): Promise<void> {
   const staleHost = pickHost(cluster);
   const survivor = cluster.pair.peer(staleHost);
@@ -41,7 +47,7 @@ async function bootStaleHostAlone(cluster: Cluster): Promise<void> {
     );
     const output = await staleHost.sh('dmio pair');
     cluster.check(output.includes(`Waiting for ${survivor.name},`), `dmio pair: ${output}`);
-    // Somebody loses patience. Now only the agent is in the way.
+    // An impatient administrator overrides the quorum rule. The resource agent must still refuse.
     await staleHost.sh('corosync-cmapctl -s quorum.cancel_wait_for_all u8 1');
     await cluster.waitForCrmStatus(
       staleHost,
@@ -51,6 +57,7 @@ async function bootStaleHostAlone(cluster: Cluster): Promise<void> {
   await cluster.measureOutage(() => cluster.pair.boot(survivor));
 }
 
+/** The scenarios by name, as accepted by `--only`. */
 export const CLUSTER_FAULTS = {
   'node killed': (cluster) => killHost(cluster, pickHost(cluster)),
 
@@ -87,7 +94,7 @@ export const CLUSTER_FAULTS = {
     await cluster.measureOutage(() => Promise.all(pair.hosts.map((host) => pair.boot(host))));
   },
 
-  // Shut down in good order, and away for longer than any time-out.
+  // A host shuts down cleanly and stays off for longer than any timeout.
   'one away for long': (cluster) =>
     expectNoFencing(cluster, async () => {
       const host = pickHost(cluster);
@@ -119,7 +126,7 @@ export const CLUSTER_FAULTS = {
         new RegExp(`waiting for ${activeHost.name}: fencing is not configured`),
       );
     });
-    // The way out that the refusal names.
+    // Recover with the steps that the agent's error message recommends.
     await standby.powerOff();
     await activeHost.sh('dmio confirm-fenced data');
     await cluster.waitForWrites(40);

@@ -1,5 +1,9 @@
-// The hosts' fence_ipmilan: `fence-agent.js SOCKET`, with Pacemaker's KEY=VALUE lines on stdin. It names its victim to
-// the power switch behind SOCKET (pair.ts), which answers when all processes of that host are gone.
+// The fence agent that the simulated hosts have in place of fence_ipmilan. Usage: `fence-agent.js
+// SOCKET`, with Pacemaker's KEY=VALUE lines on stdin.
+//
+// To fence a host, the agent sends its own hostname and that of the target to the test's power
+// switch, which listens on SOCKET (pair.ts). The switch replies once the target is off, and only
+// then does the agent exit with 0.
 import { readFileSync } from 'node:fs';
 import { connect } from 'node:net';
 import { hostname } from 'node:os';

@@ -1,5 +1,6 @@
-// A host made of namespaces: its own processes, network, name, /run, /var/lib and disk. No namespace has a name, and
-// each ends with the process that made it.
+// Simulates the hosts and the network of the cluster test with Linux namespaces. Each host has its
+// own processes, network, hostname, /run, /var/lib and disk (see boot.sh). The namespaces are
+// anonymous, so they disappear with their processes and a killed test leaves nothing behind.
 import { spawn, type ChildProcessWithoutNullStreams } from 'node:child_process';
 import { once } from 'node:events';
 import { chmodSync, mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
@@ -11,9 +12,10 @@ import { ROOT } from '../support/root.ts';
 import { CHILD_ENV, runAsync, runOrThrow, type RunResult } from '../support/process/run.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
-/** Against what never comes, not a measure of speed. */
+/** Only catches hangs, so it is generous enough for a busy machine. */
 const TIMEOUT_MS = 120_000;
 
+/** Polls `condition` with the cluster test's timeout. `description` names the awaited state. */
 export function waitUntil(
   description: string,
   condition: () => boolean | Promise<boolean>,
@@ -22,10 +24,12 @@ export function waitUntil(
   return pollUntil(condition, { description, timeoutMs: TIMEOUT_MS, intervalMs });
 }
 
-/** `unshare ARGS...`, and what it has printed before the line `booted`. */
+/**
+ * Starts unshare(1) and waits for the line `booted`. Returns the process and its earlier output.
+ */
 async function unshare(...args: string[]): Promise<[ChildProcessWithoutNullStreams, string]> {
   const child = spawn('unshare', args, { env: CHILD_ENV });
-  child.stdin.on('error', () => undefined); // It has been switched off.
+  child.stdin.on('error', () => undefined); // Writes fail once the host is powered off.
   let [stdout, stderr] = ['', ''];
   child.stderr.on('data', (part: Buffer) => (stderr += part.toString()));
   for await (const line of createInterface(child.stdout)) {
@@ -35,7 +39,7 @@ async function unshare(...args: string[]): Promise<[ChildProcessWithoutNullStrea
   throw new Error(`hosts need root and a kernel with namespaces, overlayfs and FUSE: ${stderr}`);
 }
 
-/** A bridge in a network namespace of its own. Nothing of the machine's network is touched. */
+/** A bridge in a network namespace of its own, which leaves the machine's network untouched. */
 export class NetworkSwitch {
   private readonly holder: ChildProcessWithoutNullStreams;
 
@@ -49,6 +53,7 @@ export class NetworkSwitch {
     return new NetworkSwitch(holder);
   }
 
+  /** Runs an ip(8) command in the switch's namespace. */
   async ip(command: string): Promise<void> {
     await runOrThrow('nsenter', ['-t', String(this.holder.pid), '-n', 'ip', ...command.split(' ')]);
   }
@@ -58,6 +63,7 @@ export class NetworkSwitch {
   }
 }
 
+/** One simulated host. Its files in `dir` survive power cycles. */
 export class ClusterHost {
   readonly name: string;
   readonly address: string;
@@ -79,12 +85,15 @@ export class ClusterHost {
     return this.init !== null;
   }
 
-  /** Its NBD socket, seen from outside. */
+  /** The path through which the test can reach the NBD socket of the host's daemon. */
   get socket(): string {
     return `/proc/${this.init?.pid ?? 0}/root/run/dmiod/nbd.sock`;
   }
 
-  /** A file of its folder. usr/ and etc/ lie over the machine's; lib/ and log/ are its /var/lib and /var/log. */
+  /**
+   * Writes a file in the host's directory. The subdirectories usr/ and etc/ overlay the machine's
+   * /usr and /etc, and lib/ and log/ become the host's /var/lib and /var/log.
+   */
   putFile(path: string, content: string | Uint8Array, mode = 0o644): void {
     const fullPath = join(this.dir, path);
     mkdirSync(dirname(fullPath), { recursive: true });
@@ -96,6 +105,7 @@ export class ClusterHost {
     return readFileSync(join(this.dir, path));
   }
 
+  /** Boots the host and connects it to the switch. No services are started. */
   async powerOn(): Promise<void> {
     await this.poweringOff;
     const namespaces = ['--net', '--mount', '--uts', '--ipc', '--pid', '--kill-child'];
@@ -108,7 +118,7 @@ export class ClusterHost {
     await this.sh(`ip addr add ${this.address}/24 dev eth0 && ip link set eth0 up`);
   }
 
-  /** As when the plug is pulled: no connection is closed in a way that the other host could hear. */
+  /** Simulates a power loss. The network is cut first, so the other host sees no TCP FIN or RST. */
   powerOff(): Promise<void> {
     const { init } = this;
     if (init === null) return this.poweringOff;
@@ -122,7 +132,7 @@ export class ClusterHost {
     return this.poweringOff;
   }
 
-  /** Both hosts keep their carrier: packets are just lost. */
+  /** Detaches the host from the bridge. Packets are lost, but both hosts keep their carrier. */
   disconnectNetwork(): Promise<void> {
     return this.network.ip(`link set ${this.switchPort} nomaster`);
   }
@@ -131,6 +141,7 @@ export class ClusterHost {
     return this.network.ip(`link set ${this.switchPort} master switch`);
   }
 
+  /** Makes all I/O on the host's disk fail with EIO until `repairDisk` is called. */
   failDisk(): Promise<void> {
     return writeFile(join(this.dir, 'broken'), '');
   }
@@ -139,24 +150,28 @@ export class ClusterHost {
     rmSync(join(this.dir, 'broken'), { force: true });
   }
 
-  /** Starts a program that goes on running. */
+  /** Has the host's init process start a shell command in the background. */
   startInBackground(command: string): void {
     this.init?.child.stdin.write(`${command}\n`);
   }
 
+  /** Runs a shell command on the host to completion. */
   run(command: string): Promise<RunResult> {
     const nsenterArgs = ['-t', String(this.init?.pid ?? 0), '-n', '-m', '-u', '-i', '-p'];
     return runAsync('/', 'nsenter', ...nsenterArgs, 'sh', '-c', command);
   }
 
-  /** What a command prints that must succeed. */
+  /** Runs a shell command on the host and returns its stdout. Throws if the command fails. */
   async sh(command: string): Promise<string> {
     const { code, stdout, stderr } = await this.run(command);
     if (code === 0) return stdout;
     throw new Error(`${this.name}: ${command}: exit ${String(code)}\n${stdout}${stderr}`);
   }
 
-  /** The kernel takes its time to remove that of the boot before. */
+  /**
+   * The name of the host's veth port on the switch. The name changes at each boot, because the
+   * kernel removes the previous port asynchronously.
+   */
   private get switchPort(): string {
     return `${this.name}-${this.bootCount}`;
   }

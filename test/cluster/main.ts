@@ -1,4 +1,6 @@
-// `npm run test:cluster -- --rounds 50`: see README.md.
+// The entry point of `npm run test:cluster` (see README.md for the options). It sets up two hosts
+// under Pacemaker, injects one fault per round, and prints statistics of the outages. The run stops
+// at the first failed round, exits with 1 and keeps its directory.
 import { mkdtempSync, rmSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
@@ -29,7 +31,7 @@ if (unknown !== undefined) {
 }
 if (!ensureRequirements([...REQUIREMENTS, ...CLUSTER_REQUIREMENTS])) process.exit(1);
 
-/** Like cards: each trouble comes once before any comes again. */
+/** Returns one fault per round in random order. Every fault occurs once before any is repeated. */
 function drawFaults(rounds: number, prng: Prng): typeof faults {
   const drawn: typeof faults = [];
   while (drawn.length < rounds) {

@@ -1,4 +1,6 @@
-// Two hosts, set up as docs/pair.md says and from the files of systemd/pair, and the switch for their power.
+// Sets up the two hosts of the cluster test as docs/pair.md describes, from the configuration files
+// in systemd/pair. Each host exports its disk as one leg of the mirror `data`. This module also
+// provides the power switch that the fence agent uses.
 import { randomBytes } from 'node:crypto';
 import { chmodSync, mkdirSync, readFileSync } from 'node:fs';
 import { createServer, type Server } from 'node:net';
@@ -10,11 +12,14 @@ import { DMIO, DMIOD } from '../support/process/test-process.ts';
 import { ClusterHost, NetworkSwitch, waitUntil } from './host.ts';
 
 export const SIZE_BYTES = 24 * 2 ** 20;
-/** From here on only a whole copy touches the disks. */
+/** The client never accesses the data beyond this offset, so I/O there indicates a full resync. */
 export const UNTOUCHED_OFFSET = 16 * 2 ** 20;
-/** A burst of writes marks up to 496 regions around it, which are copied after a crash: these end below that. */
+/**
+ * A burst of writes marks up to 496 neighboring regions dirty, and those are resynced after a
+ * crash. Regions are small so that this range ends below UNTOUCHED_OFFSET.
+ */
 const REGION_BYTES = 32 * 2 ** 10;
-/** Behind the data: for the mirror's metadata. */
+/** The space after the data on each disk, for the mirror's metadata. */
 const METADATA_BYTES = 4 * 2 ** 20;
 
 export const AGENT = '/usr/lib/ocf/resource.d/dmiod/device';
@@ -23,13 +28,16 @@ function readShippedFile(file: string): string {
   return readFileSync(join(ROOT, 'systemd/pair', file), 'utf8');
 }
 
-/** As cluster.xml has them. */
+/** The space-separated NBD URIs of the two legs, taken from cluster.xml. */
 export const LEGS =
   /name="legs" value="(.*)"/.exec(readShippedFile('cluster.xml'))?.[1]?.replaceAll('&amp;', '&') ??
   '';
 export const QUOTED_LEGS = LEGS.replaceAll(/\S+/g, "'$&'");
 
-/** Logs who calls it: Pacemaker gives each action of an agent a process group of its own. */
+/**
+ * A wrapper of `dmio` that logs the time, process group and arguments of each call. The process
+ * group identifies the agent action, because Pacemaker starts each action in a new group.
+ */
 const DMIO_SCRIPT = `#!/bin/sh
 unset NODE_EXTRA_CA_CERTS
 read -r _ _ _ _ group _ </proc/self/stat
@@ -47,13 +55,13 @@ export class HostPair {
   private constructor(dir: string, network: NetworkSwitch) {
     this.dir = dir;
     this.network = network;
-    // The addresses of corosync.conf. They exist behind `network` only.
+    // These addresses match corosync.conf, and exist only inside the test's namespaces.
     this.hosts = [
       new ClusterHost(dir, 'node-a', '192.0.2.1', network),
       new ClusterHost(dir, 'node-b', '192.0.2.2', network),
     ];
     this.powerSwitch = createServer((agent) => {
-      agent.on('error', () => undefined); // Its own host was switched off.
+      agent.on('error', () => undefined); // The fence agent's own host may have been powered off.
       agent.once(
         'data',
         (message) => void this.fence(message.toString()).then(() => agent.end('off')),
@@ -65,7 +73,10 @@ export class HostPair {
     return new HostPair(dir, await NetworkSwitch.start());
   }
 
-  /** Both run dmiod, and their disks are a mirror that nobody serves. */
+  /**
+   * Boots both hosts with dmiod, creates and syncs the mirror, and stops the mirror again.
+   * `tokenMs` overrides Corosync's token timeout, and null keeps the shipped value.
+   */
   async setUp(tokenMs: number | null): Promise<void> {
     const [first] = this.hosts;
     const key = `pair:${randomBytes(32).toString('hex')}\n`;
@@ -96,9 +107,11 @@ export class HostPair {
     await first.sh('dmio wait data --in-sync && dmio remove data');
   }
 
+  /** Loads the cluster configuration and starts Corosync and Pacemaker on both hosts. */
   async startCluster(): Promise<void> {
     for (const host of this.hosts) {
-      // The command of the docs, but on the file: a new cluster would look for a leader for 20 s.
+      // Apply the documented command to the configuration file before Pacemaker starts, because a
+      // new cluster would spend 20 s electing a leader.
       const cib = '/var/lib/pacemaker/cib/cib.xml';
       await host.sh(`cibadmin --empty >${cib} && CIB_file=${cib} ${cibLoadCommand('cluster.xml')}`);
       await host.sh('chown -R hacluster:haclient /var/lib/pacemaker /var/log/pacemaker');
@@ -106,7 +119,7 @@ export class HostPair {
     for (const host of this.hosts) this.startPacemaker(host);
   }
 
-  /** What systemd does on a real one. */
+  /** Powers on a host and starts dmiod, Corosync and Pacemaker, as systemd would. */
   async boot(host: ClusterHost): Promise<void> {
     await this.startDaemon(host);
     this.startPacemaker(host);
@@ -124,13 +137,16 @@ export class HostPair {
     return this.hosts[host === this.hosts[0] ? 1 : 0];
   }
 
-  /** Null: the host does not have the mirror. */
+  /** Returns the mirror's status on the host, or null if the host does not run the mirror. */
   async status(host: ClusterHost): Promise<DeviceStatus | null> {
     const { code, stdout } = await host.run('dmio --json status data');
     return code === 0 ? ((JSON.parse(stdout) as StatusReport).devices[0] ?? null) : null;
   }
 
-  /** Bytes that were read or written on both disks from `UNTOUCHED_OFFSET` on, since the last call. */
+  /**
+   * Returns the number of data bytes beyond UNTOUCHED_OFFSET that were read, written or zeroed on
+   * both disks since the last call. Clears the disks' request logs.
+   */
   takeCopiedBytes(): number {
     const requests = /(?:Read|Write|Zero) id=\d+ offset=(0x\w+) count=(0x\w+)/g;
     let bytes = 0;
@@ -144,7 +160,10 @@ export class HostPair {
     return bytes;
   }
 
-  /** When the last action of the agent began that assembled the mirror or let it go on alone; 0: none did. */
+  /**
+   * Returns the start time of the last agent action between `fromMs` and `toMs` that ran `dmio
+   * assemble` or `dmio confirm-fenced`, or 0 if there was none.
+   */
   findActionStartMs(host: ClusterHost, fromMs: number, toMs: number): number {
     const calls = host
       .getFile('log/dmio.log')
@@ -174,12 +193,13 @@ export class HostPair {
     await waitUntil(`dmiod runs on ${host.name}`, () => countReadyLines() > before);
   }
 
+  /** Installs the fence agent, `dmio`, the resource agent and the directories that they need. */
   private install(host: ClusterHost): void {
     const fence = join(ROOT, 'dist/test/cluster/fence-agent.js');
     const powerSwitch = join(this.dir, 'power.sock');
     const script = `#!/bin/sh\nexec ${process.execPath} ${fence} ${powerSwitch}\n`;
     host.putFile('usr/sbin/fence_ipmilan', script, 0o755);
-    // The agent looks there first.
+    // The resource agent searches /usr/local/bin first.
     host.putFile('usr/local/bin/dmio', DMIO_SCRIPT, 0o755);
     host.putFile('usr/bin/dmio', DMIO_SCRIPT, 0o755);
     host.putFile(AGENT, readShippedFile('device'), 0o755);
@@ -195,7 +215,10 @@ export class HostPair {
     chmodSync(host.dir, 0o755);
   }
 
-  /** A host that is off stays off until the test boots it. */
+  /**
+   * Handles the message "REQUESTER VICTIM" from the fence agent by powering off the victim, which
+   * stays off until the test boots it. A request from a host that is itself off is ignored.
+   */
   private async fence(message: string): Promise<void> {
     const [requester, victim] = message
       .split(' ')
@@ -207,7 +230,7 @@ export class HostPair {
   }
 }
 
-/** The command that stands at the top of a file of systemd/pair. */
+/** Returns the `cibadmin` command that a file in systemd/pair documents for loading that file. */
 export function cibLoadCommand(file: string): string {
   const [, command = 'false'] = /(cibadmin .*) -->/.exec(readShippedFile(file)) ?? [];
   return `sh -c 'cd ${join(ROOT, 'systemd/pair')} && ${command}'`;

@@ -1,5 +1,5 @@
-// The examples run, on real files, on the library alone: what they copy is equal, and a destination that
-// fails is named with its place while the others go on.
+// Tests the two copy programs in examples/, which use only the dm-io library to copy one source to
+// several destinations. The programs run as real processes on files in a temporary directory.
 import { randomBytes } from 'node:crypto';
 import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
@@ -32,19 +32,19 @@ describe.each(['mirrored-copy.js', 'sync-copy.js'])('%s', (tool) => {
     for (const name of ['a', 'b', 'c']) expect(readFileSync(path(name)).equals(content)).toBe(true);
   });
 
-  it('keeps the size of an image, and what lies behind', () => {
+  it('keeps the size of a larger destination, and its data beyond the copy', () => {
     const content = createRandomFile('src', 1000);
     const image = createRandomFile('image', 5001);
     createRandomFile('same', 1000);
     expect(runCopy(tool, 'src', 'image', 'same')).toEqual({ code: 0, stderr: '' });
     const actual = readFileSync(path('image'));
     expect(actual.subarray(0, 1000).equals(content)).toBe(true);
-    // The last sector of a copy is whole: SRC's odd end is filled up with zeros.
+    // Bytes 1000 to 1023 are not compared, because the copy pads its last sector with zeros.
     expect(actual.subarray(1024).equals(image.subarray(1024))).toBe(true);
     expect(readFileSync(path('same')).equals(content)).toBe(true);
   });
 
-  it('names each destination that fails, and where; the others are whole', () => {
+  it('reports each failed destination with its offset, and completes the others', () => {
     const content = createRandomFile('src', 400_000);
     createRandomFile('small', 300_000);
     const { code, stderr } = runCopy(
@@ -66,7 +66,7 @@ describe.each(['mirrored-copy.js', 'sync-copy.js'])('%s', (tool) => {
     expect(readFileSync(path('good')).equals(content)).toBe(true);
   });
 
-  it('exits with 2 for a source that is not there, and for usage', () => {
+  it('exits with 2 for a missing source and for a usage error', () => {
     expect(runCopy(tool, 'src', 'a', 'b')).toEqual({ code: 2, stderr: 'src: ENOENT\n' });
     const { code, stderr } = runCopy(tool, 'src');
     expect(code).toBe(2);

@@ -1,3 +1,8 @@
+/*
+ * Runs the first JavaScript block of README.md and compares its output with the text block after
+ * it.
+ */
+
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 

@@ -1,4 +1,4 @@
-// A write of a mirror that keeps checksums allocates nothing for them.
+// Checks that the checksum work of a mirror write allocates nothing on the JavaScript heap.
 import { allocateHashableMemory } from '../../core/base/nh.ts';
 import { BioVec } from '../../core/block/bio.ts';
 import { CHECKSUM_BLOCK_BYTES } from '../../core/mirror/checksums/block-checksum.ts';
@@ -6,7 +6,7 @@ import { PayloadChecksummer } from '../../core/mirror/checksums/payload.ts';
 import { ChecksumTable } from '../../core/mirror/checksums/table.ts';
 import { NO_ALLOC_LIMIT_BYTES, measureAllocPerStep } from '../support/util/allocations.ts';
 
-it('the sum of a block costs no garbage', () => {
+it('computes and stores the checksum of a block without allocating', () => {
   const arena = allocateHashableMemory(256 * CHECKSUM_BLOCK_BYTES);
   for (let i = 0; i < arena.length; i += 1) arena[i] = i * 7 + 1;
   const vec = new BioVec(arena, 0, CHECKSUM_BLOCK_BYTES);

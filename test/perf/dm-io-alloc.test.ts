@@ -1,5 +1,6 @@
-// The per-request path allocates nothing: bytes of garbage per request after warm-up, through the client
-// and through the services, near and far on the device. A planted object is seen.
+// Checks that dm-io allocates nothing on the JavaScript heap per request, through both DmIoClient
+// and DmIoServices. The requests go to a device that does no work. A region is one range of sectors
+// that a request writes.
 import { BioVec, type Bio } from '../../core/block/bio.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
@@ -14,10 +15,12 @@ import { NullDevice } from '../support/fakes/null-device.ts';
 
 const LOW_SECTOR = 8;
 const DATA = makePattern(8);
-/** Past 2^31 sectors, 1 TiB, a number no longer fits a machine word of V8's. */
+/**
+ * A sector number above 2^31 (1 TiB), which no longer fits V8's small integers and may be boxed.
+ */
 const HIGH_SECTOR = 2 ** 40;
 
-/** One that does what a hot path must not. */
+/** Allocates one object per bio, to prove that the measurement detects allocations. */
 class AllocatingDevice extends NullDevice {
   garbage: { readonly sector: number } | null = null;
 
@@ -35,6 +38,7 @@ class Counter implements DmIoOwner {
   }
 }
 
+/** Returns the bytes allocated per `client.submit` of a 4 KiB write to `count` regions. */
 function measureClientAlloc(
   device: BlockDevice,
   count: number,
@@ -84,6 +88,7 @@ const SERVICES: readonly (readonly [name: string, Submit])[] = [
   ],
 ];
 
+/** Returns the bytes allocated per call of `submit` with 64 regions. */
 function measureServiceAlloc(submit: Submit): number {
   const loop = createManualLoop();
   const device = new NullDevice(loop);
@@ -101,22 +106,22 @@ function measureServiceAlloc(submit: Submit): number {
   return bytes;
 }
 
-describe('garbage per request', () => {
+describe('a dm-io request', () => {
   it.each([
     ['one region', 1, LOW_SECTOR, 0],
     ['64 regions', 64, LOW_SECTOR, 0],
     ['64 regions, with PREFLUSH', 64, LOW_SECTOR, REQ_FLAG.PREFLUSH],
     ['64 regions behind 1 TiB', 64, HIGH_SECTOR, 0],
-  ])('%s, client.submit', (_, count, sector, flags) => {
+  ])('to %s allocates nothing in client.submit', (_, count, sector, flags) => {
     const device = new NullDevice(createManualLoop());
     expect(measureClientAlloc(device, count, sector, flags)).toBeLessThan(NO_ALLOC_LIMIT_BYTES);
   });
 
-  it.each(SERVICES)('64 regions, %s', (_, submit) => {
+  it.each(SERVICES)('to 64 regions allocates nothing in %s', (_, submit) => {
     expect(measureServiceAlloc(submit)).toBeLessThan(NO_ALLOC_LIMIT_BYTES);
   });
 
-  it('is seen when it is there', () => {
+  it('is measured as allocating if the device allocates', () => {
     const allocatedBytes = measureClientAlloc(
       new AllocatingDevice(createManualLoop()),
       2,

@@ -1,5 +1,5 @@
-// The data path allocates nothing: bytes of heap per request, measured over many of them, through
-// framer, validation, arena, range claim, device and reply.
+// Checks that an NBD session allocates no objects per request. The measurement covers parsing,
+// validation, buffer management, range locking and the reply, on a device that does no work.
 import { Arena } from '../../core/block/arena.ts';
 import { Export } from '../../core/export/export.ts';
 import { Session } from '../../core/export/session.ts';
@@ -14,11 +14,12 @@ const DEPTH = 16;
 const WARM_UP_REQUESTS = 20_000;
 const MEASURED_REQUESTS = 20_000;
 /**
- * A number above 2^31 that crosses a call that was not inlined is boxed in 16 bytes; whether there
- * is one such call depends on when the engine optimises what. The smallest object has more.
+ * The allowance for one boxed number. V8 allocates 16 bytes for a number above 2^31 that is passed
+ * to a function that was not inlined, and inlining depends on timing. The smallest object exceeds
+ * this allowance.
  */
 const BOXED_NUMBER_BYTES = 20;
-/** Offsets the engine keeps in a register, and offsets it must put into boxes of 16 bytes. */
+/** An offset that fits V8's small integers, and one that V8 may have to box. */
 const LOW_OFFSET = 4096;
 const HIGH_OFFSET = 2 ** 40;
 
@@ -29,12 +30,12 @@ class IdleStream implements SessionStream {
   onSessionEnded(): void {}
 }
 
-/** What a request may leave, by its offset. */
+/** Returns the limit, in bytes per request, for requests at this offset. */
 const maxBytesAt = (offset: number): number =>
   offset === LOW_OFFSET ? BOXED_NUMBER_BYTES : 8 * BOXED_NUMBER_BYTES;
 const ROUNDS = 30;
 
-/** Heap bytes per request, for requests of one kind sent DEPTH at a time. */
+/** Returns the bytes allocated per request, for identical requests sent in batches of DEPTH. */
 function bytesPerRequest(type: number, offset: number, length: number, payload = 0): number {
   const loop = createManualLoop();
   const target = new Export({ name: 'idle', device: new NullDevice(loop) });
@@ -51,8 +52,8 @@ function bytesPerRequest(type: number, offset: number, length: number, payload =
   };
   runRequests(WARM_UP_REQUESTS);
   let minBytes = Infinity;
-  // The engine itself allocates, and boxes more until it has optimised the path: that is a thread's work, and may take
-  // long beside others. The least of some runs is the path's.
+  // Take the minimum of several rounds, because V8 itself allocates, and boxes more numbers until a
+  // background thread has optimized the code. That can take long on a busy machine.
   for (let round = 0; round < ROUNDS && minBytes >= maxBytesAt(offset); round += 1) {
     collectGarbage();
     const before = process.memoryUsage().heapUsed;
@@ -62,7 +63,7 @@ function bytesPerRequest(type: number, offset: number, length: number, payload =
   return minBytes;
 }
 
-describe('a request', () => {
+describe('an NBD request', () => {
   const kinds = [
     ['READ', COMMAND.READ, 4096, 0],
     ['WRITE', COMMAND.WRITE, 4096, 4096],
@@ -72,13 +73,13 @@ describe('a request', () => {
     ['unaligned WRITE', COMMAND.WRITE, 100, 100],
   ] as const;
 
-  // In this order: once the engine has seen far offsets it boxes near ones too.
+  // Low offsets must come first, because V8 boxes all offsets once it has seen high ones.
   it.each(kinds)('%s allocates no object', (_, type, length, payload) => {
     expect(bytesPerRequest(type, LOW_OFFSET, length, payload)).toBeLessThan(maxBytesAt(LOW_OFFSET));
   });
 
   it.each(kinds)(
-    '%s at 1 TiB allocates no object, but some boxed numbers',
+    '%s at 1 TiB allocates at most a few boxed numbers',
     (_, type, length, payload) => {
       expect(bytesPerRequest(type, HIGH_OFFSET, length, payload)).toBeLessThan(
         maxBytesAt(HIGH_OFFSET),

@@ -1,5 +1,6 @@
-// The data plane on io_uring allocates nothing per request: bytes of heap a request, measured over
-// many of them, from the client's socket to the file's page cache and back.
+// Checks that the io_uring engine allocates no objects per request, on the whole path from the
+// client's socket to the leg files and back. The data plane and the client both run in the test's
+// thread.
 import { closeSync, openSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -17,9 +18,9 @@ import { connectClient, createDataPlane } from '../support/uring/data-plane.ts';
 
 const DEPTH = 4;
 /**
- * Measured are 0 bytes, and 4 where the engine boxes one number a turn of four requests. A number
- * above 2^31 that crosses a call that was not inlined is boxed in 16 bytes, and what is inlined
- * depends on when the engine optimises what: so there is room for one box a request, not for two.
+ * The limit per request and leg, which allows one boxed number but not two. V8 allocates 16 bytes
+ * for a number above 2^31 that is passed to a function that was not inlined, and inlining depends
+ * on timing. Typical results are 0 bytes, or 4 if one number is boxed per batch of four requests.
  */
 const MAX_ALLOC_BYTES = 24;
 const FILE_BYTES = 2 ** 20;
@@ -30,11 +31,17 @@ interface RequestKind {
   readonly payload?: number;
   readonly reply?: number;
   readonly flags?: number;
-  /** Requests that are asked together. */
+  /**
+   * The number of requests sent together. `payload` and `reply` are the data bytes in each
+   * direction.
+   */
   readonly depth?: number;
 }
 
-/** How the legs are opened; a sync of a file in memory takes no time, so that it can be asked often. */
+/**
+ * Where the leg files are, and whether the engine treats them as O_DIRECT. Tests that sync use
+ * files in memory, because the measurement needs thousands of syncs.
+ */
 interface LegStorage {
   readonly dir: string;
   readonly direct: boolean;
@@ -42,6 +49,10 @@ interface LegStorage {
 const ON_DISK: LegStorage = { dir: createTempDir(), direct: false };
 const IN_MEMORY: LegStorage = { dir: '/dev/shm', direct: false };
 
+/**
+ * Returns the bytes allocated per request, on a plain file if `legs` is 1 and otherwise on a
+ * mirror.
+ */
 function bytesPerRequest(kind: RequestKind, legs: number, storage: LegStorage): number {
   const plane = createDataPlane();
   const files = Array.from({ length: legs }, (_, i) => {
@@ -87,7 +98,7 @@ const WRITE = { type: COMMAND.WRITE, length: 4096, payload: 4096 };
 const WRITE_FUA = { ...WRITE, flags: COMMAND_FLAG.FUA };
 const FLUSH = { type: COMMAND.FLUSH, length: 0 };
 
-describe('a request through the ring', () => {
+describe('a request on the io_uring engine', () => {
   it.each([
     ['READ', READ, 1, ON_DISK],
     ['READ of a client that waits for each', { ...READ, depth: 1 }, 1, ON_DISK],

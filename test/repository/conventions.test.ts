@@ -1,5 +1,6 @@
-// Repository lint, after TigerBeetle's: the rules of repository/convention-rules.ts over every file, and each
-// rule on a planted violation, since a rule that finds nothing looks like a rule that holds.
+// Applies the documentation rules of support/repository/convention-rules.ts to the whole
+// repository. Each rule is also tested on a deliberate violation, because a broken rule would
+// otherwise pass unnoticed.
 import { readSourceFiles } from '../support/repository/sources.ts';
 import {
   findBrokenLinks,
@@ -11,13 +12,13 @@ const sources = [...readSourceFiles('.ts'), ...readSourceFiles('.tsx')];
 const markdownFiles = readSourceFiles('.md');
 
 describe('the repository', () => {
-  it('was read', () => {
+  it('is scanned completely, except for generated directories', () => {
     expect(sources.map(({ path }) => path)).toContain('test/repository/conventions.test.ts');
     expect(markdownFiles.map(({ path }) => path)).toContain('README.md');
     expect(sources.filter(({ path }) => /node_modules|dist/.test(path))).toEqual([]);
   });
 
-  it('has one title in every page', () => {
+  it('has exactly one title on every Markdown page', () => {
     expect(markdownFiles.flatMap(checkSingleTitle)).toEqual([]);
   });
 
@@ -32,15 +33,15 @@ describe('the repository', () => {
 
 const markdownFile = (text: string) => ({ path: 'core/base/README.md', text });
 
-describe('oneTitle', () => {
-  it('finds none and two, and does not count fenced code', () => {
+describe('checkSingleTitle', () => {
+  it('reports a missing or second title, and ignores code blocks', () => {
     expect(checkSingleTitle(markdownFile('## Owns\n'))).toHaveLength(1);
     expect(checkSingleTitle(markdownFile('# a\n\n# b\n'))).toHaveLength(1);
     expect(checkSingleTitle(markdownFile('# a\n```\n# a comment\n```\n'))).toEqual([]);
   });
 });
 
-describe('layerReadmes', () => {
+describe('checkLayerReadmes', () => {
   const source = { path: 'core/base/bits.ts', text: '' };
 
   it('reports a missing README once', () => {

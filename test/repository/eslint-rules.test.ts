@@ -1,5 +1,9 @@
-// eslint.config.js bans by selector, and a selector with a slip matches nothing and stays green. So each
-// ban is shown one line it must refuse, and what it must let pass is the repository itself.
+// Tests the project's ESLint restrictions (scripts/eslint-rules.js). "Hot files" are on the
+// per-request I/O path and must not use syntax that allocates. Code in core/ must not use Node's
+// APIs, real time or randomness.
+//
+// A mistyped selector matches nothing and fails silently, so each restriction is tested on a line
+// that it must reject. Linting the repository covers the code that must be accepted.
 import { join } from 'node:path';
 import { pathToFileURL } from 'node:url';
 
@@ -25,7 +29,7 @@ function countLintErrors(code: string, rules: Linter.RulesRecord): number {
   return messages.length;
 }
 
-describe('a hot file', () => {
+describe('the rules for hot files', () => {
   const rules: Linter.RulesRecord = {
     'no-restricted-syntax': ['error', ...eslintConfig.hotSyntax()],
   };
@@ -49,13 +53,13 @@ describe('a hot file', () => {
     ...['subarray', 'slice', 'map', 'filter', 'bind'].map(
       (call) => `function f() { a.${call}(b); }`,
     ),
-    // A closure made in a constructor is a hot body again.
+    // A constructor may allocate, but the body of a closure that it creates may not.
     'class A { constructor() { this.done = () => { this.list = [1]; }; } }',
-  ])('refuses %s', (code) => {
+  ])('reject %s', (code) => {
     expect(countLintErrors(code, rules)).toBeGreaterThan(0);
   });
 
-  it('may call target.map(bio) in a table, and nothing else of the list', () => {
+  it('can exempt target.map(bio) without allowing the other banned calls', () => {
     const table: Linter.RulesRecord = {
       'no-restricted-syntax': ['error', ...eslintConfig.hotSyntax('subarray|slice|filter|bind')],
     };
@@ -63,14 +67,14 @@ describe('a hot file', () => {
     expect(countLintErrors('function f() { a.slice(1); }', table)).toBe(1);
   });
 
-  it('is named by a path in core/ or daemon/, once', () => {
+  it('list each file once, by its path in core/ or daemon/', () => {
     expect(new Set(eslintConfig.HOT_FILES).size).toBe(eslintConfig.HOT_FILES.length);
     for (const path of eslintConfig.HOT_FILES)
       expect(path).toMatch(/^(core|daemon)\/(?:[a-z-]+\/)+[a-z-]+\.ts$/);
   });
 });
 
-describe('core/', () => {
+describe('the rules for core/', () => {
   it.each([
     "import fs from 'node:fs';",
     "import type { Stats } from 'fs';",
@@ -87,7 +91,7 @@ describe('core/', () => {
     'globalThis.a = 1;',
     'const a = Math.random();',
     'const { random } = Math;',
-  ])('refuses %s', (code) => {
+  ])('reject %s', (code) => {
     expect(countLintErrors(code, eslintConfig.coreRules)).toBeGreaterThan(0);
   });
 });

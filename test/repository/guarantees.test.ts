@@ -1,3 +1,8 @@
+/*
+ * Keeps the table in guarantees.ts accurate: every test that the table refers to must exist, and
+ * every `dmio` command must have a row. The referenced tests are not run here.
+ */
+
 import { existsSync, readdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -6,21 +11,26 @@ import { GUARANTEES } from './guarantees.ts';
 import { ROOT } from '../support/root.ts';
 
 const rows = Object.entries(GUARANTEES).flatMap(([chapter, guarantees]) =>
-  Object.entries(guarantees).map(([promise, [file, name]]) => ({ chapter, promise, file, name })),
+  Object.entries(guarantees).map(([guarantee, [file, name]]) => ({
+    chapter,
+    guarantee,
+    file,
+    name,
+  })),
 );
 
-it.each(rows)('$chapter: $promise', ({ file, name }) => {
+it.each(rows)('$chapter: $guarantee', ({ file, name }) => {
   const path = join(ROOT, 'test', `${file}.test.ts`);
   expect(existsSync(path)).toBe(true);
   expect(readFileSync(path, 'utf8').includes(name)).toBe(true);
 });
 
-it('every command of dmio is promised something', () => {
+it('lists a test for every dmio command', () => {
   const names = makeProgram().commands.map((command) => command.name());
   expect(Object.keys(GUARANTEES['commands'] ?? {}).sort()).toEqual(names.sort());
 });
 
-it('every invariant has a checker in the simulator', () => {
+it('has a simulator checker for each of the invariants I1 to I18', () => {
   const checkers = readdirSync(join(ROOT, 'test/sim/checkers')).join(' ');
   const numbers = Array.from({ length: 18 }, (_, i) => String(i + 1).padStart(2, '0'));
   expect(numbers.filter((number) => !checkers.includes(`i${number}-`))).toEqual([]);

@@ -1,70 +1,93 @@
-// What dmiod promises, and the test that speaks for it: where to look first when one is doubted, and what may not be
-// lost when a test goes. A sentence a promise; guarantees.test.ts keeps the names true.
+/*
+ * An index from dmiod's guarantees to the tests that cover them. Use it to find the test for a
+ * behavior, and to see what coverage would be lost by deleting a test. guarantees.test.ts checks
+ * that every referenced test exists.
+ */
 
-/** A file below test/, without `.test.ts`, and the name of a test in it, or a part of that. */
+/** A test file's path below test/ without `.test.ts`, and a part of a test title in that file. */
 type TestReference = readonly [file: string, name: string];
 
+/** The guarantees by topic. Each key is a guarantee, and its value refers to the test. */
 export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestReference>>>> = {
   'a fresh machine': {
-    '`npm start` serves a demo mirror, and finds its data again': ['integration/demo', 'the demo'],
-    'a missing Debian package is installed, or named in an apt-get line': [
+    '`npm start` serves a demo mirror whose data survives a restart': [
+      'integration/demo',
+      'the demo',
+    ],
+    'a missing Debian package is installed, or the apt-get command for it is printed': [
       'repository/requirements',
-      'stops with the exact line to type',
+      'prints the missing programs and the apt-get command',
     ],
     'tests end with `N passed, N failed, N skipped`': [
       'repository/jest-run',
       'counts passed, failed',
     ],
-    'the core is a library': ['examples/copy', 'copies %d bytes to new files'],
+    'the core can be used as a library without the daemon': [
+      'examples/copy',
+      'copies %d bytes to new files',
+    ],
   },
 
   daemon: {
-    'devices come back at the next start': ['commands/restart', 'devices come back as they were'],
-    'a device that cannot start is `failed`, with the reason; the others serve': [
+    'devices are restored when the daemon restarts': [
       'commands/restart',
-      'is listed as failed, the others serve, and it can be removed',
+      'devices come back as they were',
     ],
-    'SIGTERM finishes and flushes, marks mirrors clean, exits 0': [
+    'a device that cannot start is reported as `failed` with the reason, and other devices still start':
+      ['commands/restart', 'is listed as failed, the others serve, and it can be removed'],
+    'SIGTERM completes requests, flushes, marks mirrors clean and exits with 0': [
       'integration/crash',
       'ends well, with everything acknowledged on each leg',
     ],
-    'a second SIGTERM ends it at once': ['integration/forced-shutdown', 'obeys a second SIGTERM'],
-    'SIGHUP reads the config file again': [
+    'a second SIGTERM stops the daemon immediately': [
+      'integration/forced-shutdown',
+      'obeys a second SIGTERM',
+    ],
+    'SIGHUP reloads the configuration file': [
       'commands/network',
       'follows the file; who is in keeps what he has',
     ],
-    'SIGKILL loses nothing acknowledged': [
+    'SIGKILL loses no acknowledged write': [
       'integration/stress',
       'no client error, no wrong byte, equal legs',
     ],
-    'sockets of LISTEN_FDS are used': ['integration/activation', 'are all served, unix and TCP'],
-    'a mistake in the config file is one line with file, line and key': [
+    'sockets passed by systemd (LISTEN_FDS) are served': [
+      'integration/activation',
+      'are all served, unix and TCP',
+    ],
+    'a configuration error is reported in one line with the file, line number and key': [
       'integration/bad-input',
       'refuses unknown config keys and bad values',
     ],
-    'two daemons never have one state directory': [
+    'two daemons never share a state directory': [
       'integration/bad-input',
       'refuses the control socket and the state directory of a live daemon',
     ],
-    'where io_uring is not to be had, `auto` takes Node': [
+    'the engine `auto` falls back to `node` if io_uring is unavailable': [
       'integration/engine',
       'where a thread could not lock its memory, auto takes Node',
     ],
-    'a leg that dmiod serves has one mirror host at a time': [
+    'a leg exported by dmiod accepts writes from one mirror host at a time': [
       'unit/net/owners',
       'hangs up on the older writer',
     ],
-    'hooks are run for events': ['commands/maintenance', 'are run once for each event'],
-    'a Prometheus page': ['unit/daemon/metrics-server', 'is read by its own names only'],
-    'alerts and a dashboard that go with it': [
+    'hooks run once for each event': ['commands/maintenance', 'are run once for each event'],
+    'Prometheus metrics are served over HTTP': [
+      'unit/daemon/metrics-server',
+      'is read by its own names only',
+    ],
+    'the shipped alerts and dashboard work with the metrics': [
       'integration/prometheus',
       'has an answer to every query of the dashboard',
     ],
-    'a page in Cockpit, where a leg is seen to break and replaced by clicking': [
+    'the Cockpit page shows a leg failure and can replace the leg': [
       'page/page',
       'a leg that breaks under traffic is seen at once',
     ],
-    'an idle daemon sleeps': ['integration/idle', 'costs no CPU while nobody asks for anything'],
+    'an idle daemon uses no CPU time': [
+      'integration/idle',
+      'costs no CPU while nobody asks for anything',
+    ],
   },
 
   // Every command of `dmio` has a row here, under its name.
@@ -112,83 +135,101 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
   },
 
   'command line': {
-    'exit codes': ['unit/control/messages', 'have the exit codes of the contract'],
-    '--help has an example': ['commands/cli', '--help has an example'],
-    '--json': ['commands/cli', 'completion is of the shell'],
-    'status --check': ['unit/cli/format', 'exits %d'],
-    'bad input is refused in one line, and changes nothing': [
+    'each kind of error has its documented exit code': [
+      'unit/control/messages',
+      'have the exit codes of the contract',
+    ],
+    '--help shows an example': ['commands/cli', '--help has an example'],
+    '--json prints machine-readable output': ['commands/cli', 'completion is of the shell'],
+    'status --check reports health through its exit code': ['unit/cli/format', 'exits %d'],
+    'invalid input is rejected with a one-line error and changes nothing': [
       'commands/bad-input',
       'refuses every bad input in one line, and changes nothing',
     ],
   },
 
   NBD: {
-    'every MUST and SHOULD of the protocol': ['interop/conformance', 'dmiod has every row'],
-    'the tools people use see every feature': ['interop/table', 'README.md has this very table'],
-    'FLUSH and FUA are true on every leg in sync': [
+    'the server meets every MUST and SHOULD of the protocol': [
+      'interop/conformance',
+      'dmiod has every row',
+    ],
+    'the common NBD tools detect every feature': ['interop/table', 'README.md has this very table'],
+    'FLUSH and FUA make data durable on every in-sync leg': [
       'sim/swarm',
       'keeps its invariants in %s scenarios with %i seeds',
     ],
-    'one bad client disturbs no other': ['integration/bad-client', 'disturb no other'],
-    'clients get alike': ['unit/daemon/uring/fairness', 'are served alike'],
-    'TLS, and who may connect': ['interop/tls', 'gets nothing in the clear where TLS is required'],
+    'a misbehaving client does not affect other clients': [
+      'integration/bad-client',
+      'disturb no other',
+    ],
+    'clients are served fairly': ['unit/daemon/uring/fairness', 'are served alike'],
+    'TLS and access rules are enforced': [
+      'interop/tls',
+      'gets nothing in the clear where TLS is required',
+    ],
   },
 
   mirror: {
-    'a leg that fails is out, and no client notices': [
+    'a faulty leg is marked as failed without any client seeing an error': [
       'integration/bad-leg',
       'is dropped without a word to the client, and named by status',
     ],
-    'a leg that does not answer is given up on in time': [
+    'an unresponsive leg is failed after its timeout': [
       'integration/stuck-leg',
       'is given up on in time',
     ],
-    'a leg that was away gets what it missed, and no more': [
+    'a returning leg is resynced only in the regions that it missed': [
       'commands/legs',
       'gets the regions that it missed, and no others',
     ],
-    'legs alone are enough to start the mirror again': [
+    'a mirror can be assembled from its legs alone': [
       'commands/assemble',
       'comes from the legs: after a clean stop',
     ],
-    'legs that were written apart are never merged': [
+    'legs that diverged (split brain) are never merged automatically': [
       'commands/assemble',
       'refuses what would lose writes: stale legs, two halves started apart',
     ],
-    "the kernel's dm-mirror takes the set, and gives it back": [
+    'a mirror can be moved to the kernel dm-mirror target and back': [
       'vm/dm-mirror',
       'to dm-mirror and back',
     ],
-    'a leg on another server is a leg like any other': [
+    'a remote leg fails and recovers like a local leg': [
       'commands/remote-legs',
       'goes on without a server that dies, and takes it in again with a delta',
     ],
-    'a server that comes back with another content is not believed': [
+    'a remote leg that returns with different content is not read from': [
       'commands/remote-legs',
       'reads no byte of a server that comes back with',
     ],
-    'a new write is not undone by an old one of a killed daemon': [
+    'a delayed write from a killed daemon never overwrites a newer write': [
       'integration/killed-daemon',
       'an old write does not land on a newer one',
     ],
-    'a scrub knows which of two legs is right': ['commands/bit-rot', 'names the right leg of two'],
-    'with --verify-reads no client reads a wrong byte': [
+    'with checksums, a scrub identifies the correct one of two legs': [
+      'commands/bit-rot',
+      'names the right leg of two',
+    ],
+    'with --verify-reads, clients never receive corrupt data': [
       'commands/checksums',
       'lets no wrong byte out to clients',
     ],
-    'ext4 and xfs live on it': ['integration/mounted', 'fsck is clean, the legs are identical'],
+    'ext4 and XFS work on a mirror': [
+      'integration/mounted',
+      'fsck is clean, the legs are identical',
+    ],
   },
 
-  'faults that people met': {
-    'what was mounted by hand is whole after a reboot': [
+  regressions: {
+    'a manually mounted filesystem is intact after a reboot': [
       'vm/boot',
       'attached and mounted by hand: a reboot unmounts it before the daemon ends',
     ],
-    "what stands in a leg's place is not overwritten": [
+    'a different file at the path of a leg is not overwritten': [
       'unit/daemon/leg-identity',
       'a link to another file in the place of a leg',
     ],
-    'legs that only metadata names are not touched': [
+    'a leg whose path is known only from metadata is not accessed': [
       'unit/daemon/leg-identity',
       'what only the metadata of an image names',
     ],
@@ -196,141 +237,144 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
       'unit/daemon/fsio/open',
       'what the symbolic link of another user leads to',
     ],
-    'a leg that was mounted or restored meanwhile is copied from the others': [
+    'a leg that was mounted or restored outside the mirror is resynced': [
       'unit/daemon/leg-identity',
       'leg %d is copied from the other',
     ],
-    'a leg that lacks what this host has acknowledged is not started': [
+    'a mirror does not start from legs that are missing writes acknowledged by this host': [
       'unit/mirror/rollback-guard',
       'refuses exactly the legs that are missing writes which this host acknowledged',
     ],
-    'a daemon refuses a leg alone that lacks what it has acknowledged': [
+    'the daemon refuses to start from a single leg that is missing writes it acknowledged': [
       'unit/daemon/two-hosts',
       'refuses a leg alone that another host has written',
     ],
-    'a leg put back from a copy of the running mirror is copied whole': [
+    'a leg restored from a copy of the running mirror gets a full resync': [
       'unit/mirror/rolled-back-leg',
       'gets a full resync and loses no data',
     ],
-    'two hosts do not go on writing the same legs': [
+    'two hosts do not keep writing to the same legs': [
       'unit/mirror/takeover',
       'stops writing and reports a takeover',
     ],
-    'with --on-peer-loss wait-for-fence or wait clients are held without the other host': [
+    '--on-peer-loss wait and wait-for-fence suspend I/O while the other host is unreachable': [
       'commands/on-peer-loss',
       'goes on as soon as the leg is back',
     ],
-    'copies of a bad leg do not outvote the good one': [
+    'in a scrub, copies of a corrupt leg do not outvote the good leg': [
       'unit/mirror/scrub-votes',
       'does not let a copy of a corrupt leg outvote the good leg',
     ],
-    'a scrub reads no holes': ['unit/mirror/scrub-holes', 'but compares a hole with data'],
-    'a missing disk does not become a file in memory': [
+    'a scrub skips ranges that are holes on all legs': [
+      'unit/mirror/scrub-holes',
+      'but compares a hole with data',
+    ],
+    'the path of a missing disk is not created as a file on an in-memory filesystem': [
       'unit/daemon/fsio/open',
       'a new file below a folder that is in memory',
     ],
-    'the address of a server does not become a file': [
+    'a mistyped server address is not created as a file': [
       'unit/daemon/fsio/open',
       'which was to be a server',
     ],
-    'clients do not wait for a copy to a slow disk': [
+    'a resync to a slow disk does not delay clients': [
       'sim/swarm',
       'keeps its invariants in %s scenarios with %i seeds',
     ],
-    'a leg that gets on is not late': [
+    'a leg does not time out while its disk makes progress': [
       'unit/mirror/leg-timeout',
       'is kept while its disk makes progress',
     ],
-    'whether a disk gets on is asked through the legs of a mirror': [
+    'the progress of a disk is detected through the legs of a mirror': [
       'unit/daemon/fsio/disk-writes',
       'is asked through the legs of a mirror, on both engines',
     ],
-    'metadata does not wait until all of a leg is written': [
+    'a metadata write does not wait for the writeback of the whole leg': [
       'unit/daemon/uring/metadata-sync',
       'what comes together is synced as one range',
     ],
-    'a copy that is cut short goes on where it was': [
+    'an interrupted resync resumes where it stopped': [
       'unit/mirror/resync-flush',
       'keeps all but the last few seconds of progress',
     ],
-    'a copy goes on where it was when the daemon was killed': [
+    'a resync resumes where it stopped after the daemon was killed': [
       'sim/swarm',
       'keeps its invariants in %s scenarios with %i seeds',
     ],
-    'while all servers are silent clients wait': [
+    'client I/O waits while all remote legs are unresponsive': [
       'unit/mirror/unresponsive-legs',
       'keeps requests waiting while both legs hang',
     ],
-    'a connection does not give up what its mirror waits for': [
+    'a remote leg does not time out a request that its mirror is still waiting for': [
       'unit/remote/device',
       'waits for as long as its user wants',
     ],
-    'paused clients hold nobody up': ['unit/export/stalled-clients', 'hold nobody up'],
-    'a client with one request does not wait for busy ones': [
+    'stalled clients do not block other clients': ['unit/export/stalled-clients', 'hold nobody up'],
+    'busy clients do not starve a client with one request (uring engine)': [
       'unit/daemon/uring/fairness',
       'does not wait for all that 16 others ask for',
     ],
-    'a client with one request does not wait for busy ones, engine node': [
+    'busy clients do not starve a client with one request (node engine)': [
       'unit/net/server',
       'that asks for much at once does not stand before one that asks for little',
     ],
-    'a slow leg costs readers nothing, and writers no longer than the operator wants': [
+    'a slow leg does not delay reads, and delays writes only up to the configured limit': [
       'commands/remote-legs',
       'a leg that reads slowly',
     ],
-    'a stop waits for a slow disk': [
+    'shutdown waits for a slow disk': [
       'unit/daemon/stop',
       'waits for a leg that gets on, longer than for one that does not answer',
     ],
-    'a stop waits for the FLUSH of a client': [
+    'shutdown waits for a FLUSH that is in flight': [
       'unit/daemon/close',
       'is waited for as long as its legs get on',
     ],
-    'a leg that is missing at a start is told of': [
+    'a leg that is missing at startup is reported': [
       'unit/daemon/restore',
       'tells of a leg that is out as if that had happened now, once',
     ],
-    'a server that is gone is told of, also when nobody asks': [
+    'an unreachable remote leg is reported even if the mirror is idle': [
       'unit/mirror/unresponsive-legs',
       'ejects and reports a hung or disconnected leg of an idle mirror',
     ],
-    'a busy device hides no event of another': [
+    'a device with many events does not delay the hooks of other devices': [
       'unit/daemon/hooks',
       'a device that has much to say delays no other',
     ],
-    'the log of events forgets those of a busy device first': [
+    'the event log drops the events of the busiest device first': [
       'unit/daemon/event-log',
       'of a device that has much to say hide none of another',
     ],
-    'a resync that can copy nothing is told of once': [
+    'a resync that cannot make progress is reported only once': [
       'unit/mirror/unreachable-legs',
       'emits no further events for client retries while all legs are unreachable',
     ],
-    'idle connections to the metrics port keep nobody out': [
+    'idle connections to the metrics port do not lock out other clients': [
       'unit/daemon/metrics-server',
       'idle connections keep nobody out',
     ],
-    'web sites of strangers do not read the metrics': [
+    'foreign websites cannot read the metrics through a browser': [
       'unit/daemon/metrics-server',
       'is read by its own names only',
     ],
-    'refused connections do not fill the log': [
+    'refused connections do not flood the log': [
       'unit/daemon/log-rate-limit',
       'a burst of lines becomes a few',
     ],
-    'a name is listened on at all its addresses': [
+    'the daemon listens on all addresses of a hostname': [
       'unit/net/all-addresses',
       'is listened on at all of them, on one port',
     ],
-    'legs that come back under other names': [
+    'if the paths of legs change, the error shows the command that starts the mirror': [
       'unit/daemon/renamed-legs',
       'every message names the one command that starts the mirror from there',
     ],
-    'a leg that was out does not keep its mirror from starting': [
+    'a previously failed leg does not prevent its mirror from starting': [
       'unit/daemon/restore',
       'and was started alone elsewhere, does not keep it from starting',
     ],
-    'a disk with longer blocks takes the place of a leg': [
+    'a disk with a larger block size can replace a leg': [
       'unit/daemon/large-block-size',
       'takes the place of a leg',
     ],
@@ -338,15 +382,15 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
       'unit/daemon/read-only-mirror',
       'does not read a leg that its metadata calls stale',
     ],
-    'a client for whom there is no place is told so': [
+    'a client beyond the connection limit receives an error': [
       'unit/net/server',
       'too many is turned away',
     ],
-    'keys are enough where clients are verified': [
+    'pre-shared keys alone are sufficient for client verification': [
       'unit/net/tls-files',
       'clients that are verified by their keys alone',
     ],
-    'long names of metadata contexts': [
+    'metadata context names of the maximum length are accepted': [
       'unit/nbd/handshake-features',
       'among many others with names as long as names can be',
     ],
@@ -354,37 +398,47 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
 
   'two machines': {
     '`ocf:dmiod:device` is an OCF agent': ['cluster/cluster', 'passes ocf-tester'],
-    'the ready configuration has a file system or a machine on top': [
+    'the shipped configurations start a filesystem or a virtual machine on the device': [
       'cluster/cluster',
       'is valid, and starts %s after the device',
     ],
-    'the other node takes over, unless its data is old': [
+    'the other node takes over unless its data is stale': [
       'cluster/cluster',
-      'one host serves, nothing acknowledged is lost, a delta heals',
+      'one host serves, no acknowledged write is lost',
     ],
   },
 
-  // Rules D1-D9, invariants I1-I18 and the sentences of clients C1-C6 are checkers, judged in each seed.
+  // In every run, the simulator checks the durability rules D1-D9 and the invariants I1-I18 (see
+  // core/mirror/invariants.md), and the guarantees to clients C1-C6.
   simulator: {
-    'every law, in every kind of story': [
+    'every invariant holds in every kind of random scenario': [
       'sim/swarm',
       'keeps its invariants in %s scenarios with %i seeds',
     ],
-    'every small story': [
+    'every invariant holds in all small scenarios': [
       'sim/exhaustive',
       'keeps its invariants with up to %i requests and %i faults',
     ],
-    'every bug that was found once': ['sim/sim', 'which once exposed'],
-    'planted bugs are found': ['sim/mutants', 'detects every injected bug of the %s suite'],
-    'clients over connections': ['sim/swarm', 'keeps its invariants in %s scenarios with %i seeds'],
-    'damaged and random bytes, of clients and of servers': [
+    'the scenarios that once revealed a bug still pass': ['sim/sim', 'which once exposed'],
+    'the checkers detect injected bugs': [
+      'sim/mutants',
+      'detects every injected bug of the %s suite',
+    ],
+    'the guarantees to clients hold across NBD connections': [
+      'sim/swarm',
+      'keeps its invariants in %s scenarios with %i seeds',
+    ],
+    'corrupt and random input from clients and servers causes no crash': [
       'fuzz/fuzz',
       'handles every generated byte stream without a failure',
     ],
   },
 
-  'a request': {
-    'allocates nothing': ['perf/session-alloc', 'allocates no object'],
-    'of a remote leg ends in time': ['unit/remote/device', 'ends what is overdue with ETIMEDOUT'],
+  requests: {
+    'a request allocates no objects': ['perf/session-alloc', 'allocates no object'],
+    'a request to a remote leg completes or times out': [
+      'unit/remote/device',
+      'ends what is overdue with ETIMEDOUT',
+    ],
   },
 };

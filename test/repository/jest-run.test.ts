@@ -1,3 +1,8 @@
+/*
+ * Tests the project's Jest setup: the reporter that prints the closing line `N passed, N failed, N
+ * skipped`, and the environment that removes temporary directories.
+ */
+
 import { spawnSync } from 'node:child_process';
 import { existsSync, readFileSync, writeFileSync } from 'node:fs';
 import { dirname, join } from 'node:path';
@@ -31,7 +36,7 @@ describe('the closing line', () => {
   });
 });
 
-// A whole Jest run over planted test files, in a folder of its own: what a shell and CI would see.
+// These tests run Jest as a child process on generated test files, and check what CI would see.
 describe('a run of Jest', () => {
   let dir = '';
   beforeEach(() => {
@@ -53,7 +58,7 @@ describe('a run of Jest', () => {
       reporters: ['default', join(ROOT, 'dist/test/support/closing-line-reporter.js')],
     };
     const jest = join(ROOT, 'node_modules/jest/bin/jest.js');
-    // stderr joins stdout as in a terminal: the line must be the last of both.
+    // Merge stderr into stdout, because the closing line must come last in the combined output.
     const { stdout, status } = spawnSync(
       'sh',
       ['-c', 'exec node "$0" --runInBand --config "$1" 2>&1', jest, JSON.stringify(config)],
@@ -71,9 +76,9 @@ describe('a run of Jest', () => {
     expect(runJest(files)).toEqual({ lastLine: '1 passed, 2 failed, 1 skipped', status: 1 });
   });
 
-  it('exits 0 when all passed, with the line last; it keeps a folder for every hook, and then removes it', () => {
-    // The last hook may stop a daemon there. The timer keeps the process alive, so Jest complains "did not exit"
-    // after onRunComplete.
+  it('exits with 0 after the closing line, and removes temporary directories after the last hook', () => {
+    // The afterAll hook proves that the directory still exists. The timer keeps the process alive,
+    // so that Jest prints its "did not exit" warning after onRunComplete.
     const files = {
       'some.test.js': `
         import { writeFileSync } from 'node:fs';

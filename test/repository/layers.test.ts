@@ -1,6 +1,7 @@
-// The import rule: base <- block <- {dm-io, stats} <- mirror <- dm;  base <- nbd;  {block, dm, nbd, stats} <- export;
-// core/control <- base (and zod);  core/* <- daemon;  core/{base,control} <- cli;  all <- test.
-// A layer that is not in a row's list may not be imported there, not even for a type.
+// Enforces the project's layering by parsing the imports of every source file. A layer is a
+// directory of core/, or one of daemon/, cli/ and test/. LAYERS lists what each layer may import,
+// and type-only imports count too. This file also rejects import cycles, checks the order of the
+// directories in daemon/, and inspects the bundle that worker threads load.
 import { readFileSync } from 'node:fs';
 import { posix } from 'node:path';
 import ts from 'typescript';
@@ -12,9 +13,9 @@ import type { SourceFile } from '../support/repository/sources.ts';
 const SOURCES = [...readSourceFiles('.ts'), ...readSourceFiles('.tsx')];
 
 interface LayerRule {
-  /** Other layers it may import; a trailing `*` stands for any rest. Its own layer is always allowed. */
+  /** The other layers that this layer may import. A trailing `*` matches any suffix. */
   readonly layers: readonly string[];
-  /** `node:*` and packages it may import. */
+  /** The packages and `node:*` modules that this layer may import. */
   readonly packages: readonly string[];
 }
 
@@ -32,16 +33,21 @@ const LAYERS: Readonly<Record<string, LayerRule>> = {
     packages: [],
   },
   'core/control': { layers: ['core/base'], packages: ['zod'] },
-  // The library's front door (core/index.ts) re-exports; nothing in core/ may come back through it.
+  // core/index.ts, the library's entry point. It re-exports the layers, and no layer may import it.
   core: { layers: ['core/*'], packages: [] },
   daemon: { layers: ['core', 'core/*'], packages: ['*'] },
   cli: { layers: ['core/base', 'core/control'], packages: ['*'] },
   test: { layers: ['*'], packages: ['*'] },
 };
 
-/** In daemon/, the system-call layer only: everyone else asks it. */
+/**
+ * The directories that may import koffi, the library through which the daemon makes system calls.
+ */
 const KOFFI_DIRS = ['daemon/os/', 'daemon/uring/', 'test/'];
-/** From cli to daemon, opened when needed: `dmio serve` is a daemon, the others have its eyes. */
+/**
+ * The only imports from cli/ to daemon/. These commands run daemon code in the CLI's own process,
+ * and must import it dynamically so that other commands do not load it.
+ */
 const DYNAMIC_IMPORT_EXCEPTIONS = [
   { from: 'cli/commands/serve.ts', to: 'daemon/serve.ts' },
   { from: 'cli/commands/doctor.ts', to: 'daemon/tools/doctor.ts' },
@@ -49,7 +55,10 @@ const DYNAMIC_IMPORT_EXCEPTIONS = [
   { from: 'cli/commands/verify.ts', to: 'daemon/tools/verify.ts' },
 ];
 
-/** In daemon a folder imports from those before it. All others there are below these, and import none of them. */
+/**
+ * The ordered directories of daemon/. Each may import only from earlier ones. Directories that are
+ * not listed rank lowest, and may not import from any listed directory.
+ */
 const DAEMON_LAYERS = [
   'state',
   'legs',
@@ -68,7 +77,7 @@ interface Import {
   readonly dynamic: boolean;
 }
 
-/** Three rules look at each file. */
+/** Caches the parsed imports, because three rules examine each file. */
 const importCache = new WeakMap<SourceFile, readonly Import[]>();
 
 function getImports(file: SourceFile): readonly Import[] {
@@ -77,7 +86,10 @@ function getImports(file: SourceFile): readonly Import[] {
   return imports;
 }
 
-/** Every module a file names: import, export from, import(), import type, require. */
+/**
+ * Returns every module that a file refers to with import, export from, import() or require. A
+ * specifier that is not a string literal is returned with the prefix `computed: `.
+ */
 function parseImports({ path, text }: SourceFile): readonly Import[] {
   const imports: Import[] = [];
   const visit = (node: ts.Node): void => {
@@ -105,7 +117,10 @@ function parseImports({ path, text }: SourceFile): readonly Import[] {
   return imports;
 }
 
-/** `core/dm-io/io.ts` is of layer `core/dm-io`, `core/index.ts` of `core`, `daemon/...` of `daemon`. */
+/**
+ * Returns a file's layer: `core/dm-io` for core/dm-io/io.ts, `core` for core/index.ts, and
+ * otherwise the top-level directory.
+ */
 function getLayer(path: string): string {
   const [top = '', second] = path.split('/').slice(0, -1);
   return top === 'core' && second !== undefined ? `core/${second}` : top;
@@ -115,6 +130,7 @@ function matchesAny(patterns: readonly string[], name: string): boolean {
   return patterns.some((p) => (p.endsWith('*') ? name.startsWith(p.slice(0, -1)) : name === p));
 }
 
+/** Returns one message for each import of the file that LAYERS does not allow. */
 function findViolations(file: SourceFile): readonly string[] {
   const from = getLayer(file.path);
   const rule = LAYERS[from];
@@ -128,7 +144,7 @@ function isAllowed(path: string, from: string, rule: LayerRule, imported: Import
   const { specifier, dynamic } = imported;
   if (specifier.startsWith('computed: ')) return from === 'test';
   if (specifier === 'koffi') return KOFFI_DIRS.some((dir) => path.startsWith(dir));
-  // Our own name from inside would walk around the rows.
+  // Importing the package by its own name would bypass the layer rules.
   if (specifier === 'dmiod' || specifier.startsWith('dmiod/')) return from === 'test';
   if (!specifier.startsWith('.')) return matchesAny(rule.packages, specifier);
 
@@ -144,7 +160,7 @@ function isAllowed(path: string, from: string, rule: LayerRule, imported: Import
   return to === from || (to in LAYERS && matchesAny(rule.layers, to));
 }
 
-/** Files of core, daemon and cli that come back to themselves by what they import. */
+/** Returns the files in core/, daemon/ and cli/ that import themselves, directly or indirectly. */
 function findImportCycles(sources: readonly SourceFile[]): readonly string[] {
   const product = sources.filter(({ path }) => /^(core|daemon|cli)\//.test(path));
   const imports = new Map(
@@ -166,12 +182,12 @@ function findImportCycles(sources: readonly SourceFile[]): readonly string[] {
   return [...imports.keys()].filter(isInCycle);
 }
 
-describe('imports in a circle', () => {
-  it('are not there, not even of types', () => {
+describe('import cycles', () => {
+  it('do not exist, even among type-only imports', () => {
     expect(findImportCycles(SOURCES)).toEqual([]);
   });
 
-  it('are found over several files, also for a type', () => {
+  it('are detected across several files and through type-only imports', () => {
     const sources = [
       { path: 'core/mirror/a.ts', text: "import { b } from './b.ts';" },
       { path: 'core/mirror/b.ts', text: "import type { C } from '../dm/c.ts';" },
@@ -186,7 +202,7 @@ describe('imports in a circle', () => {
   });
 });
 
-/** Where a file of a folder of daemon imports from a later one. */
+/** Returns one message for each import from a directory that comes later in DAEMON_LAYERS. */
 function findUpwardImports(file: SourceFile): readonly string[] {
   const getRank = (path: string): number => {
     const [top, dir = '', name] = path.split('/');
@@ -200,27 +216,28 @@ function findUpwardImports(file: SourceFile): readonly string[] {
     .map((target) => `${file.path}: may not import ${target}`);
 }
 
-describe('the folders of daemon', () => {
-  it('import one way', () => {
+describe('the directory order in daemon/', () => {
+  it('holds in every file', () => {
     expect(SOURCES.flatMap(findUpwardImports)).toEqual([]);
   });
 
   it.each([
     ['daemon/legs/a.ts', "import type { A } from '../devices/a.ts';"],
     ['daemon/fsio/a.ts', "import { a } from '../state/a.ts';"],
-  ])('refuses %s: %s', (path, text) => {
+  ])('rejects %s: %s', (path, text) => {
     expect(findUpwardImports({ path, text })).toHaveLength(1);
   });
 });
 
-describe('the import rule', () => {
+describe('the layer rule', () => {
   it('holds in every file', () => {
     const sources = SOURCES.filter(({ path }) => path.includes('/'));
     expect(sources.length).toBeGreaterThan(0);
     expect(sources.flatMap(findViolations)).toEqual([]);
   });
 
-  // The rule would be as green with a broken checker: planted imports, one a row.
+  // A broken checker would also pass the test above, so each row is an import that must be
+  // rejected.
   it.each([
     ['core/base/assert.ts', "import { a } from '../block/bio.ts';"],
     ['core/block/bio.ts', "import type { Io } from '../dm-io/io.ts';"],
@@ -240,25 +257,25 @@ describe('the import rule', () => {
     ['cli/main.ts', "const a = await import('../../daemon/serve.ts');"],
     ['cli/commands/serve.ts', "const a = await import('../../daemon/doctor.ts');"],
     ['cli/commands/serve.ts', "import { serve } from '../../daemon/serve.ts';"],
-  ])('refuses %s: %s', (path, text) => {
+  ])('rejects %s: %s', (path, text) => {
     expect(findViolations({ path, text })).toHaveLength(1);
   });
 });
 
-describe('a thread of the data plane', () => {
+describe("the bundle of the data plane's worker thread", () => {
   const bundle = readFileSync(posix.join(ROOT, 'dist/bin/plane-main.js'), 'utf8');
 
-  it('is one file, with no package in it: each would add to its start', () => {
-    // esbuild names each file that it takes in.
+  it('is a single file without packages, so that the thread starts quickly', () => {
+    // esbuild writes a comment with the path of each bundled file.
     expect(bundle).toContain('// daemon/uring/event-loop.js');
     expect(bundle.match(/^ *\/\/ .*node_modules\/.*|from "\.\/.*|require\("\.\/.*/gm)).toBeNull();
   });
 
-  it('has constants that V8 can fold: each request would pay for reading them', () => {
+  it('declares constants in a form that V8 can fold into the I/O path', () => {
     expect(bundle.match(/^(var|function) .*/m)).toBeNull();
-    // What an `import()` reaches is declared first, and assigned later.
+    // esbuild wraps a dynamically imported module in __esm, and assigns its constants only later.
     expect(bundle.match(/.*__esm\(.*/)).toBeNull();
-    // So would the fields be (core/tsconfig.json).
+    // Class fields must likewise not be declared before their assignment (see core/tsconfig.json).
     expect(/Session = class \{\s+(\w+)/.exec(bundle)?.[1]).toBe('constructor');
   });
 });

@@ -1,3 +1,8 @@
+/*
+ * Tests the check for the external programs that the test suite needs (support/requirements.ts). No
+ * package is installed, because the tests only inspect the installation plan.
+ */
+
 import { chmodSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -15,7 +20,7 @@ const mke2fs = { command: 'mke2fs', debianPackage: 'e2fsprogs', reason: 'make' }
 const e2fsck = { command: 'e2fsck', debianPackage: 'e2fsprogs', reason: 'check' };
 
 describe('requirements', () => {
-  it('finds an executable file only: not a plain file, not a folder, not an absent name', () => {
+  it('finds an executable file, but not a directory or a missing file', () => {
     const dir = createTempDir();
     writeFileSync(join(dir, 'fio'), '#!/bin/sh\n');
     chmodSync(join(dir, 'fio'), 0o755);
@@ -25,7 +30,7 @@ describe('requirements', () => {
     expect(findMissing([fio, mke2fs, e2fsck], [dir])).toEqual([mke2fs, e2fsck]);
   });
 
-  it('looks in sbin too when the PATH of a plain user does not', () => {
+  it("searches sbin even if the user's PATH does not include it", () => {
     expect(buildSearchPath('/home/me/bin::/usr/bin')).toEqual([
       '/home/me/bin',
       '/usr/bin',
@@ -38,7 +43,7 @@ describe('requirements', () => {
     expect(buildSearchPath(undefined)).toContain('/usr/sbin');
   });
 
-  it('installs exactly the missing packages, each once, when root', () => {
+  it('installs each missing package once when run as root', () => {
     const plan = planInstall([mke2fs, e2fsck, fio], true);
     expect(plan).toMatchObject({
       kind: 'install',
@@ -46,7 +51,7 @@ describe('requirements', () => {
     });
   });
 
-  it('stops with the exact line to type, and why, when not root', () => {
+  it('prints the missing programs and the apt-get command when not run as root', () => {
     expect(planInstall([mke2fs, fio], false)).toEqual({
       kind: 'stop',
       message: [
@@ -59,7 +64,7 @@ describe('requirements', () => {
     });
   });
 
-  it('names each command once, with a Debian package name and a reason', () => {
+  it('lists each command once, with a Debian package name and a reason', () => {
     const commands = REQUIREMENTS.map(({ command }) => command);
     expect(new Set(commands).size).toBe(commands.length);
     for (const { debianPackage, reason } of REQUIREMENTS) {

@@ -1,13 +1,13 @@
-// What `npm run check` asks of the sources, beside the other tests instead of before them.
+// Runs ESLint, Prettier and knip as Jest tests, so that they run in parallel with the other tests.
 import { spawnSync } from 'node:child_process';
 
 import { ROOT } from '../support/root.ts';
 
-/** Against what never ends, not a measure of speed. */
+/** Only catches hangs, so it is generous enough for a busy machine. */
 const TIMEOUT_MS = 900_000;
 
 it.each(['lint', 'format:check', 'knip'])(
-  'npm run %s finds nothing',
+  'npm run %s reports no problems',
   (script) => {
     const env = { ...process.env, NODE_OPTIONS: '' };
     const options = { cwd: ROOT, env, encoding: 'utf8' } as const;

@@ -1,5 +1,7 @@
-// Clients that live through the death of the daemon: fio behind nbdkit's retry filter, which opens the
-// connection again and sends again, and writers that know for each place what they were told.
+// The clients of the stress test (README.md), which keep running across daemon restarts. fio
+// connects through nbdkit's retry filter, which reconnects and resends requests. Tagged writers
+// (../support/nbd/tagged-writer.ts) stamp each write with a unique number, so that lost writes can
+// be detected.
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
@@ -11,7 +13,10 @@ import { WriteOracle, TaggedWriter } from '../support/nbd/tagged-writer.ts';
 import { pollUntil } from '../support/util/poll.ts';
 import { TIMEOUT_SECONDS } from './legs.ts';
 
-/** The device: the tagged writers have the first part, fio's verified job the next one, and its trims the last. */
+/**
+ * The device has three areas, in this order: for the tagged writers, fio's verified writes, and
+ * trims.
+ */
 const TAGGED_MIB = 16;
 const FIO_MIB = 32;
 const TRIM_MIB = 8;
@@ -20,9 +25,9 @@ export const DEVICE_MIB = TAGGED_MIB + FIO_MIB + TRIM_MIB;
 export class StressClients {
   readonly oracle = new WriteOracle(TAGGED_MIB * 2 ** 20);
   acknowledged = 0;
-  /** What went wrong, in words. */
+  /** One message for each error that a client has seen. */
   readonly violations: string[] = [];
-  /** The retrying server in front of ours, once for all rounds. */
+  /** The nbdkit process between fio and the daemon. It runs for the whole test. */
   readonly retryProxy: ServerProcess;
   private readonly dir: string;
   private readonly prng: Prng;
@@ -38,18 +43,19 @@ export class StressClients {
     );
   }
 
-  /** Traffic for `seconds`. */
+  /** Runs fio and two tagged writers for `seconds`. */
   async run(seconds: number): Promise<void> {
     const runFio = this.runFio(seconds);
     await Promise.all([this.writeDuring(runFio), this.writeDuring(runFio)]);
   }
 
-  /** One tagged writer, until `work` has ended. */
+  /** Runs one tagged writer until `work` settles. */
   async writeDuring(work: Promise<void>): Promise<void> {
     let isDone = false;
     await Promise.all([work.finally(() => (isDone = true)), this.writeUntil(() => isDone)]);
   }
 
+  /** Runs one job that trims and one that writes and verifies. Records a violation if fio fails. */
   private async runFio(seconds: number): Promise<void> {
     const { code, stdout, stderr } = await runAsync(
       this.dir,
@@ -66,7 +72,10 @@ export class StressClients {
     if (code !== 0) this.violations.push(`fio ended with ${String(code)}: ${stderr}${stdout}`);
   }
 
-  /** A new connection whenever the last one ended, which only a daemon's end may do. */
+  /**
+   * Writes until `isDone`, and reconnects whenever the connection closes. Any error reply other
+   * than ESHUTDOWN, which a stopping daemon sends, is a violation.
+   */
   private async writeUntil(isDone: () => boolean): Promise<void> {
     const socket = join(this.dir, 'nbd.sock');
     while (!isDone()) {

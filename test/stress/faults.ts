@@ -1,5 +1,6 @@
-// What can happen to a mirror in a round. Each trouble makes it happen and, when it ends, has put
-// everything back so that the mirror can be in sync again by its own means or its operator's.
+// The fault scenarios of the stress test (README.md), which run while clients use a mirror of three
+// legs. Each scenario injects a fault and then removes it, taking any step that an operator would
+// take, so that the mirror can return to being in sync.
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { TIMEOUT_SECONDS, waitUntil, type StressLeg } from './legs.ts';
@@ -10,6 +11,7 @@ type FaultScenario = (stress: StressTest) => Promise<void>;
 const DEVICE_NAME = 'data';
 const TIMEOUT_ARGS = ['--timeout', String(TIMEOUT_SECONDS)];
 
+/** The scenarios by name, as accepted by `--only`. */
 export const STRESS_FAULTS: Readonly<Record<string, FaultScenario>> = {
   nothing: () => Promise.resolve(),
   'a client killed': (stress) => stress.killClient(),
@@ -58,7 +60,7 @@ export const STRESS_FAULTS: Readonly<Record<string, FaultScenario>> = {
     await stress.dmio('leg', 'replace', DEVICE_NAME, old.path, stress.spare.path, '--force');
     stress.legs[stress.legs.indexOf(old)] = stress.spare;
     stress.spare = old;
-    // It leaves when the new one is in sync.
+    // The mirror drops the old leg once the new leg is in sync.
     const isGone = async (): Promise<boolean> =>
       (await stress.status()).legs.every(({ leg }) => leg !== old.path);
     await waitUntil(isGone, `the mirror has dropped ${old.path}`);
@@ -84,7 +86,9 @@ function pickLeg({ prng, legs }: StressTest): StressLeg {
   return prng.pick(legs);
 }
 
-/** A leg is bad until the mirror has put it out, and a while longer. */
+/**
+ * Returns a scenario that keeps a leg faulty until shortly after the mirror has failed that leg.
+ */
 function failAndRestore(injectFault: (leg: StressLeg) => Promise<void> | void): FaultScenario {
   return async (stress) => {
     const leg = pickLeg(stress);
@@ -96,7 +100,7 @@ function failAndRestore(injectFault: (leg: StressLeg) => Promise<void> | void): 
   };
 }
 
-/** By the daemon itself, or else by hand; one that is in is left alone. */
+/** Re-adds the leg manually, unless the leg is already active. */
 async function ensureReAdded(stress: StressTest, leg: StressLeg): Promise<void> {
   if (!(await stress.isLegActive(leg)))
     await stress.dmio('--json', 'leg', 're-add', DEVICE_NAME, leg.path);

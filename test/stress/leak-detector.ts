@@ -1,9 +1,17 @@
+/*
+ * Detects leaks of memory, file descriptors and threads in the daemon during a long stress test, by
+ * comparing the usage in early and late rounds.
+ */
+
 import { readdirSync, readFileSync } from 'node:fs';
 
 import { median } from '../bench/stats.ts';
 import { runSync } from '../support/process/run.ts';
 
-/** What may not grow, and what growth is no leak: pages the allocator keeps, one more slab. */
+/**
+ * For each resource, the highest late usage that is acceptable for a given early usage. Memory has
+ * some slack, because the allocator retains pages and may add a slab.
+ */
 const MAX_AFTER_GROWTH = {
   'MiB of memory': (before: number) => before * 1.1 + 8,
   descriptors: (before: number) => before,
@@ -12,12 +20,15 @@ const MAX_AFTER_GROWTH = {
 type Resource = keyof typeof MAX_AFTER_GROWTH;
 const RESOURCES = Object.keys(MAX_AFTER_GROWTH) as readonly Resource[];
 
-/** Buffers of a first client, compiled code: what comes once. */
+/** The share of samples to ignore because of one-time costs, such as buffers and compiled code. */
 const WARM_UP_FRACTION = 0.1;
-/** With fewer nothing can be said. */
+/** Fewer samples do not show a reliable trend. */
 const MIN_SAMPLES = 30;
 
-/** Without the workers of io_uring: the kernel starts and ends them as legs are slow. */
+/**
+ * Counts the threads of a process, except io_uring workers, which the kernel starts and stops on
+ * demand.
+ */
 function countThreads(pid: number): number {
   const result = runSync('/', 'ps', '-L', '-o', 'comm=', '-p', String(pid));
   return result.stdout
@@ -26,11 +37,12 @@ function countThreads(pid: number): number {
     .filter((name) => !name.startsWith('iou-')).length;
 }
 
-/** What the kernel says of a daemon after each round, for as long as it is the same process. */
+/** Collects one sample of the daemon's resource usage per round. */
 export class LeakDetector {
   private pid = 0;
   private samples: Readonly<Record<Resource, number>>[] = [];
 
+  /** Takes a sample. If the daemon has restarted, the earlier samples are discarded. */
   sample(pid: number): void {
     if (pid !== this.pid) this.samples = [];
     this.pid = pid;
@@ -42,7 +54,11 @@ export class LeakDetector {
     });
   }
 
-  /** The last third needs no more than the first one after the warm-up. */
+  /**
+   * Compares the medians of the first and last third of the samples after the warm-up, and prints
+   * them. Returns one message per resource that grew too much, or nothing if there are too few
+   * samples.
+   */
   findLeaks(): readonly string[] {
     if (this.samples.length < MIN_SAMPLES) return [];
     const warm = this.samples.slice(this.samples.length * WARM_UP_FRACTION);

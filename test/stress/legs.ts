@@ -1,5 +1,7 @@
-// A leg that can be made bad and good again while it is in use: a file behind nbdkit (error and rate
-// filters) behind nbdfuse, so that the daemon sees a file.
+// The legs of the stress test, which can fail and recover while in use. nbdkit exports a backing
+// file through its error and rate filters, and nbdfuse presents that export to the daemon as a
+// regular file. The error filter fails reads while the file `gone` exists, and writes while the
+// file `full` exists.
 import { spawn, spawnSync, type ChildProcess } from 'node:child_process';
 import { once } from 'node:events';
 import { existsSync, mkdirSync, renameSync, rmSync, writeFileSync } from 'node:fs';
@@ -13,16 +15,16 @@ import {
 import { CHILD_ENV } from '../support/process/run.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
-/** Against what never comes: a machine with much other work takes minutes to start a program. */
+/** Only catches hangs. On a heavily loaded machine, starting a program can take minutes. */
 export const TIMEOUT_SECONDS = 600;
-/** A slow leg's rate, in bits a second: about a hundredth of what the others do. */
+/** The bandwidth of a throttled leg in bits per second, about a hundredth of a normal leg's. */
 const SLOW_RATE = '24M';
 const FULL_RATE = '100G';
 
 export class StressLeg {
-  /** What the mirror is given. */
+  /** The file that the mirror uses as its leg. */
   readonly path: string;
-  /** What is really there, for comparing. */
+  /** The file that stores the data. The test reads this file directly to compare the legs. */
   readonly backingFile: string;
   private readonly dir: string;
   private readonly server: ServerProcess;
@@ -54,7 +56,7 @@ export class StressLeg {
     );
   }
 
-  /** The leg's machine comes up. */
+  /** Starts nbdkit and nbdfuse, and waits until `path` exists. */
   async start(): Promise<void> {
     this.setRate(FULL_RATE);
     await this.server.start();
@@ -63,7 +65,7 @@ export class StressLeg {
     await waitUntil(() => existsSync(this.path), 'nbdfuse has mounted the leg');
   }
 
-  /** Its machine vanishes: the open file gives errors for ever, and the path is gone. */
+  /** Simulates the loss of the disk: `path` disappears, and open descriptors fail permanently. */
   async kill(): Promise<void> {
     await this.server.kill();
     spawnSync('fusermount3', ['-uz', this.filePath('d')]);
@@ -71,7 +73,7 @@ export class StressLeg {
     this.fuse = null;
   }
 
-  /** Reads and writes fail, but it stays open. */
+  /** Makes reads fail with EIO and writes with ENOSPC. Open descriptors stay valid. */
   injectIoErrors(): void {
     writeFileSync(this.filePath('gone'), '');
     writeFileSync(this.filePath('full'), '');
@@ -85,7 +87,7 @@ export class StressLeg {
     this.setRate(SLOW_RATE);
   }
 
-  /** Good again, and up. */
+  /** Removes all faults, and restarts the leg if it was killed. */
   async restore(): Promise<void> {
     rmSync(this.filePath('gone'), { force: true });
     rmSync(this.filePath('full'), { force: true });
@@ -97,13 +99,14 @@ export class StressLeg {
     return join(this.dir, name);
   }
 
-  /** As nbdkit wants it: never half a number. */
+  /** Replaces the rate file atomically, so that nbdkit never reads a partly written number. */
   private setRate(rate: string): void {
     writeFileSync(this.filePath('rate.new'), rate);
     renameSync(this.filePath('rate.new'), this.filePath('rate'));
   }
 }
 
+/** Polls `condition` with the stress test's timeout. `description` names the awaited state. */
 export function waitUntil(
   condition: () => boolean | Promise<boolean>,
   description: string,

@@ -1,4 +1,6 @@
-// `npm run test:stress -- --rounds 200`: see README.md.
+// The entry point of `npm run test:stress` (see README.md for the options). It injects one random
+// fault per round into a real daemon under load, and finally checks the daemon for resource leaks.
+// The run stops at the first failed round, exits with 1 and keeps its directory.
 import { mkdtempSync, rmSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';

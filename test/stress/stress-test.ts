@@ -1,5 +1,7 @@
-// Rounds of trouble: a daemon and its mirror of three legs under verified traffic, one trouble after
-// the other, and after each round a mirror in sync whose legs are proven identical.
+// The fixture of the stress test (README.md): a real daemon with a three-leg mirror named `data`.
+// Each round runs verified client traffic (clients.ts) and injects one fault (faults.ts). Afterward
+// the mirror must return to being in sync, with identical legs that contain every acknowledged
+// write.
 import { mkdirSync, readFileSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -18,22 +20,25 @@ export interface StressOptions {
   readonly dir: string;
   readonly seed: number;
   readonly engine: string;
+  /**
+   * The mirror's metadata type: `native`, `core`, `disk`, or `external` for a metadata directory.
+   */
   readonly log: string;
-  /** Traffic of a round lasts at least this long. */
+  /** The minimum duration of the traffic in each round. */
   readonly seconds: number;
-  /** Names of the troubles to draw from; all of them when empty. */
+  /** The names of the faults to choose from. If empty, all faults are used. */
   readonly only: readonly string[];
 }
 
-/** Room for the metadata of the native log behind the data. */
+/** Legs are larger than the device, to leave space for the metadata. */
 const LEG_MIB = DEVICE_MIB + 16;
 const LEG_NAMES = ['a', 'b', 'c'];
-/** Connections when all are there: two writers, and the two of fio through the retry filter. */
+/** Two tagged writers, and two fio jobs through the retry filter. */
 const EXPECTED_CONNECTIONS = 4;
 
 export class StressTest {
   readonly prng: Prng;
-  /** The legs of the mirror, in its order, and one that is none. */
+  /** The mirror's current legs. `spare` is not part of the mirror, and is used to replace a leg. */
   readonly legs: StressLeg[];
   spare: StressLeg;
   private readonly faultNames: readonly string[];
@@ -53,15 +58,17 @@ export class StressTest {
     if (unknown !== undefined) throw new Error(`no trouble is called ${unknown}`);
   }
 
+  /** The number of acknowledged tagged writes so far. */
   get acknowledged(): number {
     return this.clients.acknowledged;
   }
 
-  /** Of the daemon. */
+  /** The daemon's PID, or 0 before the first start. */
   get pid(): number {
     return this.daemon?.pid ?? 0;
   }
 
+  /** Starts the legs and the daemon, and creates the mirror. */
   async open(): Promise<void> {
     for (const leg of [...this.legs, this.spare]) await leg.start();
     await this.startDaemon();
@@ -79,14 +86,14 @@ export class StressTest {
     return ['--metadata', `external:${join(dir, 'metadata')}`];
   }
 
-  /** Takes everything down. */
+  /** Kills the retry proxy, the daemon and the legs. */
   async close(): Promise<void> {
     await this.clients.retryProxy.kill();
     await this.daemon?.stop('SIGKILL');
     for (const leg of [...this.legs, this.spare]) await leg.kill();
   }
 
-  /** One round with the trouble of that name; what went wrong, in words. */
+  /** Runs one round with the named fault. Returns one message per violation. */
   async runRound(name: string): Promise<readonly string[]> {
     const fault = STRESS_FAULTS[name];
     if (fault === undefined) throw new Error(`no trouble is called ${name}`);
@@ -96,7 +103,7 @@ export class StressTest {
       isTrafficDone = true;
     });
     try {
-      // The retry filter asks again for requests, not for a connection that was never there.
+      // Wait for all clients, because the retry filter does not retry a failed initial connection.
       const hasStarted = async (): Promise<boolean> =>
         isTrafficDone || (await this.status()).connections >= EXPECTED_CONNECTIONS;
       await waitUntil(hasStarted, 'the traffic has started');
@@ -137,18 +144,23 @@ export class StressTest {
     return device;
   }
 
+  /** Returns whether the leg receives writes, that is, whether it is in sync or resyncing. */
   async isLegActive({ path }: StressLeg): Promise<boolean> {
     const legStatus = (await this.status()).legs.find(({ leg }) => leg === path);
     if (legStatus === undefined) throw new Error(`${path} is no leg any more`);
     return legStatus.state === 'in-sync' || legStatus.state === 'resyncing';
   }
 
-  /** Only a write shows that a leg is bad, and on a busy machine the round's traffic may be over by now. */
+  /**
+   * Writes until the mirror has failed the leg. The mirror needs a write to notice the fault, and
+   * on a busy machine the round's own traffic may already have finished.
+   */
   writeUntilFailed(leg: StressLeg): Promise<void> {
     const isInactive = async (): Promise<boolean> => !(await this.isLegActive(leg));
     return this.clients.writeDuring(waitUntil(isInactive, `${leg.path} is inactive`));
   }
 
+  /** Signals the daemon and waits for its exit. After SIGTERM, the exit code must be 0. */
   async killDaemon(signal: 'SIGKILL' | 'SIGTERM'): Promise<void> {
     const code = await this.daemon?.stop(signal);
     if (signal === 'SIGTERM' && code !== 0) {
@@ -156,7 +168,7 @@ export class StressTest {
     }
   }
 
-  /** One more client reads, and is killed in mid-traffic. */
+  /** Starts an extra client that reads, and kills that client with SIGKILL after one second. */
   async killClient(): Promise<void> {
     const uri = `--uri=nbd+unix:///data?socket=${this.options.dir}/nbd.sock`;
     const load = ['--rw=randread', '--bsrange=4k-1m', '--iodepth=32', `--size=${DEVICE_MIB}M`];
@@ -173,7 +185,10 @@ export class StressTest {
     await daemon.waitUntil(() => daemon.stderr.includes('"msg":"ready"'), TIMEOUT_SECONDS * 1000);
   }
 
-  /** In sync, what clients were told is there, and the legs are the same to the last byte. */
+  /**
+   * Waits until the mirror is in sync, and checks that every acknowledged write is present and that
+   * all legs are identical. Returns the violations.
+   */
   private async checkInvariants(): Promise<readonly string[]> {
     try {
       await this.dmio('wait', 'data', '--in-sync', '--timeout', String(TIMEOUT_SECONDS));

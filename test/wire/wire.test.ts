@@ -1,4 +1,6 @@
-// Every fixed message against bytes typed by hand from proto.md, in both directions.
+// Tests the encoders and decoders of the fixed-size NBD messages. The expected bytes were typed
+// manually from the NBD specification (proto.md), so they are independent of the product's
+// constants.
 import {
   U64_OVERFLOW,
   isOption,
@@ -57,21 +59,21 @@ it.each<[string, string, (view: DataView, offset: number) => void]>([
   ['INFO_BLOCK_SIZE', BLOCK_SIZE, (v, offset) => writeInfoBlockSize(v, offset, 1, 4096, 2 ** 25)],
   ['a request', REQUEST, (v, offset) => writeRequest(v, offset, request)],
   ['a reply', SIMPLE_REPLY, (v, offset) => writeSimpleReply(v, offset, 28, 0xfedcba98, 0x76543210)],
-])('%s is written', (_, text, write) => {
+])('encodes %s', (_, text, write) => {
   const expected = `aaaaaa${toHex(hex(text))}aaaaaa`;
   const bytes = new Uint8Array(expected.length / 2).fill(0xaa);
-  // At 3, to see that `at` counts.
+  // Write at offset 3 between guard bytes (0xaa), to detect an ignored offset or an overrun.
   write(new DataView(bytes.buffer), 3);
   expect(toHex(bytes)).toBe(expected);
 });
 
-it('the greeting is read, and refused with another magic in either half', () => {
+it('decodes the greeting, and rejects it if either magic number is wrong', () => {
   const others = [GREETING.replace('4943', '4944'), GREETING.replace('5054', '5055')];
   const read = [GREETING, ...others].map((text) => readGreeting(hexToView(text), 0));
   expect(read).toEqual([3, undefined, undefined]);
 });
 
-it('options and their replies are read', () => {
+it('decodes an option and an option reply', () => {
   const option = hexToView(GO);
   expect([readOptionType(option, 0), readOptionLength(option, 0)]).toEqual([OPTION.GO, 6]);
   const reply = hexToView(GO_REPLY);
@@ -82,7 +84,7 @@ it('options and their replies are read', () => {
   expect([isOptionReply(option, 0), isOptionReply(reply, 0)]).toEqual([false, true]);
 });
 
-it('a request is read, and refused with another magic', () => {
+it('decodes a request, and rejects one with a wrong magic number', () => {
   expect(request).toMatchObject({
     flags: COMMAND_FLAG.FUA | COMMAND_FLAG.NO_HOLE,
     type: 6,
@@ -101,19 +103,20 @@ describe('64-bit numbers', () => {
     ['001fffffffffffff', Number.MAX_SAFE_INTEGER],
     ['0020000000000000', U64_OVERFLOW],
     ['ffffffffffffffff', U64_OVERFLOW],
-  ])('%s is %d', (bytes, value) => {
+  ])('%s decodes to %d', (bytes, value) => {
     expect(readU64(hexToView(bytes), 0)).toBe(value);
   });
 
-  it('are not written beyond 2^53 - 1 or below 0', () => {
+  it('cannot be encoded above 2^53 - 1 or below 0', () => {
     const view = new DataView(new ArrayBuffer(8));
     expect(() => writeU64(view, 0, 2 ** 53)).toThrow('outside');
     expect(() => writeU64(view, 0, -1)).toThrow('outside');
   });
 });
 
-// No tool that people have speaks extended headers: nobody else would find a wrong number of theirs.
-it('flags and magics are those of proto.md', () => {
+// The common NBD tools do not use extended headers, so no interoperability test would catch a wrong
+// constant for them. Each flag table must list consecutive bits, starting at bit 0.
+it('defines the flags and magic numbers as in proto.md', () => {
   const { ALLOCATION, CHUNK_FLAG, CLIENT_FLAG, HANDSHAKE_FLAG, TRANSMISSION_FLAG } = proto;
   const flags = { ALLOCATION, CHUNK_FLAG, CLIENT_FLAG, COMMAND_FLAG, HANDSHAKE_FLAG };
   for (const table of Object.values({ ...flags, TRANSMISSION_FLAG })) {
