@@ -66,7 +66,7 @@ export class FailoverClient {
     this.isPaused = true;
     try {
       await waitUntil(
-        'each request of the client is answered',
+        'all requests of the client have completed',
         () => this.busyBlocks.size === 0,
         10,
       );

@@ -90,7 +90,7 @@ describeAsRoot('two hosts', () => {
       await cluster.start();
     }, ROUND_TIMEOUT_MS);
 
-    it.each(['disk failing', 'the old one comes back alone'] as const)(
+    it.each(['disk failing', 'stale host boots alone'] as const)(
       '%s: one host serves, no acknowledged write is lost, and a bitmap resync suffices',
       async (name) => {
         expect((await cluster.runRound(CLUSTER_FAULTS[name])).violations).toEqual([]);

@@ -59,7 +59,7 @@ export class Cluster {
    */
   async start(): Promise<void> {
     if (this.pair.takeCopiedBytes() <= MAX_BITMAP_RESYNC_BYTES)
-      throw new Error('the first copy did not show');
+      throw new Error('the initial full resync did not appear in the disk logs');
     await this.pair.startCluster();
     this.client.start();
     await this.waitForService(Date.now());
@@ -143,7 +143,7 @@ export class Cluster {
       if (!isStable || stdout.match(/dmiod-data-current\s*: yes/g)?.length !== 2) return false;
       return (await pair.status(this.activeHost))?.state === 'in-sync';
     };
-    await waitUntil('both hosts are members, and their legs in sync', isReady, 1000);
+    await waitUntil('both hosts are online and their legs are in sync', isReady, 1000);
     await this.waitForWrites(10);
   }
 
@@ -155,7 +155,7 @@ export class Cluster {
     const { pair, client, activeHost } = this;
     await client.verifyAll(activeHost);
     const standby = pair.peer(activeHost);
-    this.check((await pair.status(standby)) === null, `${standby.name} has the device, too`);
+    this.check((await pair.status(standby)) === null, `${standby.name} also runs the device`);
     await client.whilePaused(() => {
       const readData = (host: ClusterHost): Buffer =>
         host.getFile('disk.img').subarray(0, SIZE_BYTES);
@@ -172,7 +172,7 @@ export class Cluster {
     );
     this.check(
       copied <= MAX_BITMAP_RESYNC_BYTES,
-      `no delta: ${copied} bytes were moved in vain ${reasons.join(' ')}`,
+      `expected a bitmap resync, but ${copied} unchanged bytes were transferred ${reasons.join(' ')}`,
     );
   }
 }

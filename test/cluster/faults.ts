@@ -27,7 +27,10 @@ async function expectNoService(cluster: Cluster, action: () => Promise<void>): P
   const fromMs = Date.now();
   await action();
   const write = cluster.client.ackedWrites.find(({ sentMs }) => sentMs > fromMs);
-  cluster.check(write === undefined, `${write?.host ?? ''} has served, and must not`);
+  cluster.check(
+    write === undefined,
+    `${write?.host ?? ''} acknowledged a write while no host was allowed to serve`,
+  );
 }
 
 /**
@@ -65,7 +68,10 @@ export const CLUSTER_FAULTS = {
     const host = pickHost(cluster);
     await cluster.measureOutage(() => host.disconnectNetwork());
     const alive = cluster.pair.hosts.filter(({ isOn }) => isOn);
-    cluster.check(alive.length === 1, `${alive.length} hosts live after the cut`);
+    cluster.check(
+      alive.length === 1,
+      `${alive.length} hosts are running after the link was cut, expected 1`,
+    );
     await cluster.waitForWrites(40);
     if (host.isOn) await host.reconnectNetwork();
   },
@@ -95,7 +101,7 @@ export const CLUSTER_FAULTS = {
   },
 
   // A host shuts down cleanly and stays off for longer than any timeout.
-  'one away for long': (cluster) =>
+  'long shutdown': (cluster) =>
     expectNoFencing(cluster, async () => {
       const host = pickHost(cluster);
       const other = cluster.pair.peer(host);
@@ -106,7 +112,7 @@ export const CLUSTER_FAULTS = {
       await cluster.waitForWrites(400);
     }),
 
-  'the old one comes back alone': bootStaleHostAlone,
+  'stale host boots alone': bootStaleHostAlone,
 
   'link cut without fencing': async (cluster) => {
     const { activeHost, pair } = cluster;

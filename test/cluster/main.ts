@@ -26,7 +26,9 @@ const { values } = parseArgs({
 
 const unknown = values.only.find((name) => !(name in CLUSTER_FAULTS));
 if (unknown !== undefined) {
-  console.error(`no trouble "${unknown}", only: ${Object.keys(CLUSTER_FAULTS).join(', ')}`);
+  console.error(
+    `unknown fault "${unknown}"; choose from: ${Object.keys(CLUSTER_FAULTS).join(', ')}`,
+  );
   process.exit(2);
 }
 if (!ensureRequirements([...REQUIREMENTS, ...CLUSTER_REQUIREMENTS])) process.exit(1);

@@ -97,7 +97,7 @@ export class HostPair {
       );
       host.putFile('etc/dmiod/dmiod.toml', config);
       const disk = Buffer.alloc(SIZE_BYTES + METADATA_BYTES);
-      // Holes are not copied: only with data does a whole copy show.
+      // A resync skips holes, so the area needs data for a full resync to show in the disk logs.
       if (host === first) randomBytes(SIZE_BYTES - UNTOUCHED_OFFSET).copy(disk, UNTOUCHED_OFFSET);
       host.putFile('disk.img', disk);
     }
@@ -223,7 +223,7 @@ export class HostPair {
     const [requester, victim] = message
       .split(' ')
       .map((n) => this.hosts.find(({ name }) => name === n));
-    if (victim === undefined) throw new Error(`a fence agent says: ${message}`);
+    if (victim === undefined) throw new Error(`the fence agent named an unknown host: ${message}`);
     if (requester?.isOn !== true) return;
     await victim.powerOff();
     this.fencings.push({ host: victim, atMs: Date.now() });

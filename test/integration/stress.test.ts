@@ -9,7 +9,7 @@ const SEED = Date.now() % 2 ** 32;
 /** `npm run test:stress` has these; so have commands/legs and commands/reload, under traffic too. */
 const SKIPPED_FAULTS = [
   'nothing',
-  'a leg failed by hand',
+  'a leg failed manually',
   'a leg removed and added',
   'suspend and resume',
 ];

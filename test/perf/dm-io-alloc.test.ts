@@ -110,8 +110,8 @@ describe('a dm-io request', () => {
   it.each([
     ['one region', 1, LOW_SECTOR, 0],
     ['64 regions', 64, LOW_SECTOR, 0],
-    ['64 regions, with PREFLUSH', 64, LOW_SECTOR, REQ_FLAG.PREFLUSH],
-    ['64 regions behind 1 TiB', 64, HIGH_SECTOR, 0],
+    ['64 regions with PREFLUSH', 64, LOW_SECTOR, REQ_FLAG.PREFLUSH],
+    ['64 regions beyond 1 TiB', 64, HIGH_SECTOR, 0],
   ])('to %s allocates nothing in client.submit', (_, count, sector, flags) => {
     const device = new NullDevice(createManualLoop());
     expect(measureClientAlloc(device, count, sector, flags)).toBeLessThan(NO_ALLOC_LIMIT_BYTES);

@@ -78,7 +78,7 @@ function bytesPerRequest(kind: RequestKind, legs: number, storage: LegStorage): 
   const replies = new SocketMessage(plane, depth * (SIZE.SIMPLE_REPLY + reply));
   const step = (): void => {
     if (requests.send(clientFd) !== requests.bytes.length)
-      throw new Error('the socket did not take all');
+      throw new Error('the socket accepted only part of the requests');
     let remaining = replies.bytes.length;
     while (remaining > 0) {
       plane.poll();
@@ -101,13 +101,13 @@ const FLUSH = { type: COMMAND.FLUSH, length: 0 };
 describe('a request on the io_uring engine', () => {
   it.each([
     ['READ', READ, 1, ON_DISK],
-    ['READ of a client that waits for each', { ...READ, depth: 1 }, 1, ON_DISK],
+    ['READ at queue depth 1', { ...READ, depth: 1 }, 1, ON_DISK],
     ['WRITE', WRITE, 1, ON_DISK],
-    ['READ of a mirror', READ, 2, ON_DISK],
-    ['WRITE of a mirror', WRITE, 2, ON_DISK],
-    ['FUA on the page cache', WRITE_FUA, 1, IN_MEMORY],
-    ['FUA without it', WRITE_FUA, 1, { ...IN_MEMORY, direct: true }],
-    ['FUA of a mirror', WRITE_FUA, 2, IN_MEMORY],
+    ['READ on a mirror', READ, 2, ON_DISK],
+    ['WRITE on a mirror', WRITE, 2, ON_DISK],
+    ['buffered FUA', WRITE_FUA, 1, IN_MEMORY],
+    ['direct FUA', WRITE_FUA, 1, { ...IN_MEMORY, direct: true }],
+    ['FUA on a mirror', WRITE_FUA, 2, IN_MEMORY],
     ['FLUSH', FLUSH, 1, IN_MEMORY],
   ] as const)('%s allocates no object', (_, kind, legs, storage) => {
     expect(bytesPerRequest(kind, legs, storage)).toBeLessThan(MAX_ALLOC_BYTES * legs);

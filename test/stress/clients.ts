@@ -45,8 +45,8 @@ export class StressClients {
 
   /** Runs fio and two tagged writers for `seconds`. */
   async run(seconds: number): Promise<void> {
-    const runFio = this.runFio(seconds);
-    await Promise.all([this.writeDuring(runFio), this.writeDuring(runFio)]);
+    const fioRun = this.runFio(seconds);
+    await Promise.all([this.writeDuring(fioRun), this.writeDuring(fioRun)]);
   }
 
   /** Runs one tagged writer until `work` settles. */

@@ -43,7 +43,7 @@ export const STRESS_FAULTS: Readonly<Record<string, FaultScenario>> = {
     await sleep(1000);
     await leg.restore();
   },
-  'a leg failed by hand': async (stress) => {
+  'a leg failed manually': async (stress) => {
     const leg = pickLeg(stress);
     await stress.dmio('leg', 'fail', DEVICE_NAME, leg.path);
     await sleep(stress.prng.below(500));

@@ -21,7 +21,7 @@ const { values } = parseArgs({
   },
 });
 
-const dir = mkdtempSync(join(tmpdir(), 'dmiod-ordeal-'));
+const dir = mkdtempSync(join(tmpdir(), 'dmiod-stress-'));
 const stress = new StressTest({
   dir,
   seed: Number(values.seed),
@@ -35,26 +35,26 @@ console.log(`seed ${values.seed}, engine ${values.engine}, ${values.log} log, in
 const rounds = Number(values.rounds);
 const counts = new Map<string, number>();
 let failures: readonly string[] = [];
-const samples = new LeakDetector();
+const leakDetector = new LeakDetector();
 const startMs = Date.now();
 try {
   await stress.open();
   for (let round = 1; round <= rounds && failures.length === 0; round += 1) {
     const name = stress.pickFault();
     failures = await stress.runRound(name);
-    samples.sample(stress.pid);
+    leakDetector.sample(stress.pid);
     counts.set(name, (counts.get(name) ?? 0) + 1);
     const seconds = Math.round((Date.now() - startMs) / 1000);
     const status = failures.length === 0 ? 'ok' : 'FAILED';
     console.log(`${round}/${rounds} ${status} ${name} (${seconds} s)`);
   }
-  if (failures.length === 0) failures = samples.findLeaks();
+  if (failures.length === 0) failures = leakDetector.findLeaks();
 } finally {
   await stress.close();
 }
 console.log([...counts].map(([name, count]) => `${count} x ${name}`).join(', '));
 console.log(`${stress.acknowledged} tagged writes acknowledged`);
 for (const failure of failures) console.log(`FAILED: ${failure}`);
-console.log(failures.length === 0 ? 'ordeal: passed' : 'ordeal: failed');
+console.log(failures.length === 0 ? 'stress test: passed' : 'stress test: failed');
 if (failures.length === 0 && !values.keep) rmSync(dir, { recursive: true, force: true });
 process.exitCode = failures.length === 0 ? 0 : 1;

@@ -55,7 +55,7 @@ export class StressTest {
     this.clients = new StressClients(dir, this.prng);
     this.faultNames = options.only.length > 0 ? options.only : Object.keys(STRESS_FAULTS);
     const unknown = this.faultNames.find((name) => STRESS_FAULTS[name] === undefined);
-    if (unknown !== undefined) throw new Error(`no trouble is called ${unknown}`);
+    if (unknown !== undefined) throw new Error(`unknown fault "${unknown}"`);
   }
 
   /** The number of acknowledged tagged writes so far. */
@@ -81,7 +81,7 @@ export class StressTest {
   private logArgs(): readonly string[] {
     const { log, dir } = this.options;
     if (log === 'disk') return ['--log', `disk=${join(dir, 'log')}`];
-    if (log !== 'folder') return ['--log', log];
+    if (log !== 'external') return ['--log', log];
     mkdirSync(join(dir, 'metadata'));
     return ['--metadata', `external:${join(dir, 'metadata')}`];
   }
@@ -96,7 +96,7 @@ export class StressTest {
   /** Runs one round with the named fault. Returns one message per violation. */
   async runRound(name: string): Promise<readonly string[]> {
     const fault = STRESS_FAULTS[name];
-    if (fault === undefined) throw new Error(`no trouble is called ${name}`);
+    if (fault === undefined) throw new Error(`unknown fault "${name}"`);
     const violations: string[] = [];
     let isTrafficDone = false;
     const traffic = this.clients.run(this.options.seconds).finally(() => {
@@ -147,7 +147,7 @@ export class StressTest {
   /** Returns whether the leg receives writes, that is, whether it is in sync or resyncing. */
   async isLegActive({ path }: StressLeg): Promise<boolean> {
     const legStatus = (await this.status()).legs.find(({ leg }) => leg === path);
-    if (legStatus === undefined) throw new Error(`${path} is no leg any more`);
+    if (legStatus === undefined) throw new Error(`${path} is no longer a leg of the mirror`);
     return legStatus.state === 'in-sync' || legStatus.state === 'resyncing';
   }
 
@@ -217,12 +217,12 @@ export class StressTest {
   private async checkLegsEqual(image: Buffer): Promise<readonly string[]> {
     const { legs } = await this.status();
     if (legs.length !== this.legs.length)
-      return [`${legs.length} legs, ${this.legs.length} wanted`];
+      return [`the mirror has ${legs.length} legs, expected ${this.legs.length}`];
     return this.legs.flatMap(({ backingFile }) => {
       const data = readFileSync(backingFile).subarray(0, DEVICE_MIB * 2 ** 20);
       if (data.equals(image)) return [];
       const offset = data.findIndex((byte, i) => byte !== image[i]);
-      return [`${backingFile} differs from what clients read, first in byte ${offset}`];
+      return [`${backingFile} differs from what clients read, starting at byte ${offset}`];
     });
   }
 }

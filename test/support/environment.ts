@@ -53,7 +53,7 @@ export default class Environment extends TestEnvironment {
 
   override async setup(): Promise<void> {
     await super.setup();
-    this.global['TEST_FOLDERS'] = this.tempDirs;
+    this.global['TEST_TEMP_DIRS'] = this.tempDirs;
   }
 
   override async teardown(): Promise<void> {

@@ -16,60 +16,64 @@ export const REQUIREMENTS: readonly Requirement[] = [
   {
     command: 'nbdinfo',
     debianPackage: 'libnbd-bin',
-    reason: 'reads our handshake as a second opinion',
+    reason: 'checks the handshake with an independent client',
   },
   {
     command: 'nbdcopy',
     debianPackage: 'libnbd-bin',
-    reason: 'copies whole exports, many requests in flight',
+    reason: 'copies whole exports with many requests in flight',
   },
   {
     command: 'nbdfuse',
     debianPackage: 'libnbd-bin',
-    reason: 'an export as a file, without kernel NBD',
+    reason: 'presents an export as a file without the nbd driver',
   },
   {
     command: 'nbdsh',
     debianPackage: 'python3-libnbd',
-    reason: 'single NBD commands with chosen flags',
+    reason: 'sends single NBD commands with specific flags',
   },
   {
     command: 'nbdkit',
     debianPackage: 'nbdkit',
-    reason: 'a remote leg, and legs with injected errors',
+    reason: 'serves remote legs and injects errors',
   },
   {
     command: 'qemu-img',
     debianPackage: 'qemu-utils',
     reason: 'maps, compares and converts exports',
   },
-  { command: 'qemu-io', debianPackage: 'qemu-utils', reason: 'pattern writes and verified reads' },
-  { command: 'qemu-nbd', debianPackage: 'qemu-utils', reason: 'a second NBD server to mirror to' },
-  { command: 'nbd-server', debianPackage: 'nbd-server', reason: 'a third, as a remote leg' },
+  { command: 'qemu-io', debianPackage: 'qemu-utils', reason: 'writes and verifies data patterns' },
+  { command: 'qemu-nbd', debianPackage: 'qemu-utils', reason: 'serves remote legs' },
+  { command: 'nbd-server', debianPackage: 'nbd-server', reason: 'serves remote legs' },
   {
     command: 'nbd-client',
     debianPackage: 'nbd-client',
-    reason: 'the handshake that /dev/nbdN is made with',
+    reason: 'performs the handshake for /dev/nbdN',
   },
   {
     command: 'openssl',
     debianPackage: 'openssl',
-    reason: 'certificates, and a TLS client that knows no NBD',
+    reason: 'creates certificates and acts as a plain TLS client',
   },
   {
     command: 'certtool',
     debianPackage: 'gnutls-bin',
-    reason: "lists of revoked certificates, GnuTLS's",
+    reason: 'creates certificate revocation lists with GnuTLS',
   },
-  { command: 'fio', debianPackage: 'fio', reason: 'load with verification, and the benchmark' },
-  { command: 'mke2fs', debianPackage: 'e2fsprogs', reason: 'a real file system on a mirror' },
-  { command: 'e2fsck', debianPackage: 'e2fsprogs', reason: 'and the proof that it survived' },
-  { command: 'mkfs.xfs', debianPackage: 'xfsprogs', reason: 'another real file system' },
+  {
+    command: 'fio',
+    debianPackage: 'fio',
+    reason: 'generates verified load and runs the benchmarks',
+  },
+  { command: 'mke2fs', debianPackage: 'e2fsprogs', reason: 'creates ext4 filesystems' },
+  { command: 'e2fsck', debianPackage: 'e2fsprogs', reason: 'checks ext4 filesystems' },
+  { command: 'mkfs.xfs', debianPackage: 'xfsprogs', reason: 'creates XFS filesystems' },
   { command: 'blkid', debianPackage: 'util-linux', reason: 'recognizes existing data on a leg' },
-  { command: 'sfdisk', debianPackage: 'fdisk', reason: 'real partition tables on a leg' },
-  { command: 'losetup', debianPackage: 'mount', reason: 'mounts it as a block device' },
-  { command: 'ip', debianPackage: 'iproute2', reason: 'hosts of their own, in network namespaces' },
-  { command: 'tc', debianPackage: 'iproute2', reason: 'packets that are lost on the way to them' },
+  { command: 'sfdisk', debianPackage: 'fdisk', reason: 'creates partition tables on legs' },
+  { command: 'losetup', debianPackage: 'mount', reason: 'creates loop devices' },
+  { command: 'ip', debianPackage: 'iproute2', reason: 'creates network namespaces' },
+  { command: 'tc', debianPackage: 'iproute2', reason: 'simulates packet loss' },
   {
     command: 'promtool',
     debianPackage: 'prometheus',
@@ -80,7 +84,7 @@ export const REQUIREMENTS: readonly Requirement[] = [
     debianPackage: 'prometheus',
     reason: 'answers the queries of our dashboard',
   },
-  { command: 'fusermount3', debianPackage: 'fuse3', reason: 'nbdfuse mounts through it' },
+  { command: 'fusermount3', debianPackage: 'fuse3', reason: 'mounts and unmounts nbdfuse' },
 ];
 
 /** The additional programs that test/cluster requires. */
@@ -88,25 +92,37 @@ export const CLUSTER_REQUIREMENTS: readonly Requirement[] = [
   {
     command: 'corosync',
     debianPackage: 'corosync',
-    reason: 'tells two hosts whether the other one lives',
+    reason: 'provides cluster membership',
   },
-  { command: 'pacemakerd', debianPackage: 'pacemaker', reason: 'fences one, and calls our agent' },
+  {
+    command: 'pacemakerd',
+    debianPackage: 'pacemaker',
+    reason: 'fences hosts and runs the resource agent',
+  },
   {
     command: 'crm_mon',
     debianPackage: 'pacemaker-cli-utils',
-    reason: 'shows what Pacemaker thinks',
+    reason: 'shows the cluster state',
   },
-  { command: 'ocf-tester', debianPackage: 'resource-agents', reason: 'checks our agent' },
-  { command: 'xmllint', debianPackage: 'libxml2-utils', reason: 'and its meta-data' },
-  { command: 'jq', debianPackage: 'jq', reason: 'our agent parses the device status with it' },
+  { command: 'ocf-tester', debianPackage: 'resource-agents', reason: 'checks the resource agent' },
+  {
+    command: 'xmllint',
+    debianPackage: 'libxml2-utils',
+    reason: 'validates the metadata of the resource agent',
+  },
+  { command: 'jq', debianPackage: 'jq', reason: 'parses the device status for the resource agent' },
 ];
 
 /** The additional programs that `npm run test:integration` requires. */
 const FULL_SUITE_REQUIREMENTS: readonly Requirement[] = [
   ...CLUSTER_REQUIREMENTS,
-  { command: 'cockpit-ws', debianPackage: 'cockpit-ws', reason: 'serves our page to a browser' },
-  { command: 'cockpit-bridge', debianPackage: 'cockpit-bridge', reason: 'and runs its commands' },
-  { command: 'chromium', debianPackage: 'chromium', reason: 'the browser' },
+  { command: 'cockpit-ws', debianPackage: 'cockpit-ws', reason: 'serves the Cockpit page' },
+  {
+    command: 'cockpit-bridge',
+    debianPackage: 'cockpit-bridge',
+    reason: 'runs the commands of the Cockpit page',
+  },
+  { command: 'chromium', debianPackage: 'chromium', reason: 'displays the Cockpit page' },
 ];
 
 /**

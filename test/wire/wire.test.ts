@@ -50,15 +50,19 @@ it.each<[string, string, (view: DataView, offset: number) => void]>([
   ['the greeting', GREETING, (v, offset) => writeGreeting(v, offset, 3)],
   ['an option', GO, (v, offset) => writeOption(v, offset, OPTION.GO, 6)],
   [
-    'its reply',
+    'an option reply',
     GO_REPLY,
     (v, offset) => writeOptionReply(v, offset, OPTION.GO, REPLY.ERR_UNKNOWN, 16),
   ],
-  ['an export', EXPORT, (v, offset) => writeExportNameReply(v, offset, SIZE, 0x16d)],
+  ['the reply to EXPORT_NAME', EXPORT, (v, offset) => writeExportNameReply(v, offset, SIZE, 0x16d)],
   ['INFO_EXPORT', `0000 ${EXPORT}`, (v, offset) => writeInfoExport(v, offset, SIZE, 0x16d)],
   ['INFO_BLOCK_SIZE', BLOCK_SIZE, (v, offset) => writeInfoBlockSize(v, offset, 1, 4096, 2 ** 25)],
   ['a request', REQUEST, (v, offset) => writeRequest(v, offset, request)],
-  ['a reply', SIMPLE_REPLY, (v, offset) => writeSimpleReply(v, offset, 28, 0xfedcba98, 0x76543210)],
+  [
+    'a simple reply',
+    SIMPLE_REPLY,
+    (v, offset) => writeSimpleReply(v, offset, 28, 0xfedcba98, 0x76543210),
+  ],
 ])('encodes %s', (_, text, write) => {
   const expected = `aaaaaa${toHex(hex(text))}aaaaaa`;
   const bytes = new Uint8Array(expected.length / 2).fill(0xaa);
@@ -75,13 +79,16 @@ it('decodes the greeting, and rejects it if either magic number is wrong', () =>
 
 it('decodes an option and an option reply', () => {
   const option = hexToView(GO);
-  expect([readOptionType(option, 0), readOptionLength(option, 0)]).toEqual([OPTION.GO, 6]);
+  expect(readOptionType(option, 0)).toBe(OPTION.GO);
+  expect(readOptionLength(option, 0)).toBe(6);
   const reply = hexToView(GO_REPLY);
-  const type = readOptionReplyType(reply, 0);
-  expect([readOptionReplyOption(reply, 0), type]).toEqual([OPTION.GO, REPLY.ERR_UNKNOWN]);
+  expect(readOptionReplyOption(reply, 0)).toBe(OPTION.GO);
+  expect(readOptionReplyType(reply, 0)).toBe(REPLY.ERR_UNKNOWN);
   expect(readOptionReplyLength(reply, 0)).toBe(16);
-  expect([isOption(option, 0), isOption(reply, 0)]).toEqual([true, false]);
-  expect([isOptionReply(option, 0), isOptionReply(reply, 0)]).toEqual([false, true]);
+  expect(isOption(option, 0)).toBe(true);
+  expect(isOption(reply, 0)).toBe(false);
+  expect(isOptionReply(option, 0)).toBe(false);
+  expect(isOptionReply(reply, 0)).toBe(true);
 });
 
 it('decodes a request, and rejects one with a wrong magic number', () => {

@@ -30,7 +30,7 @@ import { Daemon } from '../../../daemon/service/daemon.ts';
 import { resolveSettings } from '../../../daemon/service/command-line.ts';
 import type { DaemonLog } from '../../../daemon/log/log.ts';
 import { encodeRequest, type RequestFields } from '../nbd/messages.ts';
-import { readLegData as startOf } from '../process/sandbox.ts';
+import { readLegData as readFileStart } from '../process/sandbox.ts';
 import { RawClient } from '../nbd/raw-client.ts';
 import type { RunResult } from '../process/run.ts';
 import { pollUntil } from '../util/poll.ts';
@@ -209,7 +209,7 @@ export async function dmio(...[line = '', ...extraArgs]: readonly string[]): Pro
 /** Runs a `dmio` command, expects exit code 0 and an empty stderr, and returns stdout. */
 export async function ok(...args: readonly string[]): Promise<string> {
   const { code, stdout, stderr } = await dmio(...args);
-  expect([stderr, code]).toEqual(['', 0]);
+  expect({ stderr, code }).toEqual({ stderr: '', code: 0 });
   return stdout;
 }
 
@@ -222,7 +222,7 @@ export async function expectRefused(
   const result = await dmio(...args);
   expect(result.stderr).toMatch(expectedError);
   expect(result.stderr.split('\n')).toHaveLength(2);
-  expect([result.code, result.stdout]).toEqual([code, '']);
+  expect(result).toMatchObject({ code, stdout: '' });
 }
 
 /**
@@ -325,7 +325,7 @@ async function runIoCommand(client: RawClient, command: string): Promise<number 
   if (command === 'flush') return sendRequest(client, { type: COMMAND.FLUSH });
   const [, verb, byte, offsetText = '', size = ''] =
     /^(read|write) -P (\d+) (\w+) (\w+)$/.exec(command) ?? [];
-  if (verb === undefined) throw new Error(`no client knows ${command}`);
+  if (verb === undefined) throw new Error(`unsupported I/O command: ${command}`);
   const [start = 0, bytes = 0] = [parseSize(offsetText), parseSize(size)];
   for (let done = 0; done < bytes; done += MAX_REQUEST_BYTES) {
     const length = Math.min(MAX_REQUEST_BYTES, bytes - done);
@@ -368,12 +368,12 @@ export function overwrite(file: string, offset: number, text: string): void {
 }
 
 /** Returns the data area of a leg file, without the metadata that follows it. */
-export const readLegData = (leg: string, bytes = DEVICE_BYTES): Buffer => startOf(leg, bytes);
+export const readLegData = (leg: string, bytes = DEVICE_BYTES): Buffer => readFileStart(leg, bytes);
 
 /** Expects the data areas of the leg files to be identical. */
 export function expectEqualData(...legs: readonly string[]): void {
-  const [first, ...otherConnections] = legs.map((leg) => readLegData(leg));
-  for (const other of otherConnections) expect(first?.equals(other)).toBe(true);
+  const [first, ...others] = legs.map((leg) => readLegData(leg));
+  for (const other of others) expect(first?.equals(other)).toBe(true);
 }
 
 /**

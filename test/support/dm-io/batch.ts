@@ -74,7 +74,8 @@ class Batch {
     this.scheduler.drain();
     this.services.put(1);
     if (!this.services.isTornDown) throw new Error('the services are not torn down');
-    if (this.client.biosInFlight + this.client.requestsWaiting > 0) throw new Error('client busy');
+    if (this.client.biosInFlight + this.client.requestsWaiting > 0)
+      throw new Error('the client still has bios or requests');
     checkBatch(this.cases, this.scheduler, this.entryOwners, this.initialContents);
   }
 
@@ -170,6 +171,6 @@ function makeRequest({ op, flags, memory }: DmIoCase): DmIoCall {
   if (memory.shape === 'vecs') request.memory.setVecs(memory.vecs, memory.vecs.length);
   if (memory.shape === 'vm') request.memory.setBytes(memory.data, memory.offset);
   if (memory.shape === 'none' && request.memory.kind !== MEMORY_KIND.NONE)
-    throw new Error('memory');
+    throw new Error('a request without data has memory attached');
   return request;
 }

@@ -217,20 +217,23 @@ export class FakeDisk implements BlockDevice {
     };
     if ((bio.flags & REQ_FLAG.PREFLUSH) !== 0) reject('with PREFLUSH');
     if (bio.error !== 0) reject('with an error');
-    if (!hasData(bio.op) && bio.vecCount !== 0) reject('with memory it has no use for');
+    if (!hasData(bio.op) && bio.vecCount !== 0) reject('with memory but no data');
     if (bio.op === REQ_OP.FLUSH) return;
     if (bio.sectors <= 0) reject('without sectors');
-    if ((bio.sectors * SECTOR_SIZE) % logicalBlockSize !== 0) reject('of part of a logical block');
-    if (bio.op === REQ_OP.DISCARD && bio.sectors > maxDiscardSectors) reject('over maxDiscard');
-    if (bio.op === REQ_OP.WRITE_ZEROES && bio.sectors > maxWriteZeroesSectors) reject('over maxWZ');
+    if ((bio.sectors * SECTOR_SIZE) % logicalBlockSize !== 0)
+      reject('with a partial logical block');
+    if (bio.op === REQ_OP.DISCARD && bio.sectors > maxDiscardSectors)
+      reject('over maxDiscardSectors');
+    if (bio.op === REQ_OP.WRITE_ZEROES && bio.sectors > maxWriteZeroesSectors)
+      reject('over maxWriteZeroesSectors');
     if (!hasData(bio.op)) return;
     if (bio.sectors > maxSectors) reject('over maxSectors');
     if (bio.vecCount > maxSegments) reject('over maxSegments');
     let bytes = 0;
     for (let i = 0; i < bio.vecCount; i += 1) {
       const vec = bio.vecs[i];
-      if (vec === undefined || vec.length <= 0) return reject('with an empty piece');
-      if (vec.offset + vec.length > vec.page.length) reject('with a piece outside its page');
+      if (vec === undefined || vec.length <= 0) return reject('with an empty segment');
+      if (vec.offset + vec.length > vec.page.length) reject('with a segment outside its page');
       bytes += vec.length;
     }
     if (bytes < bio.sectors * SECTOR_SIZE) reject('with too little memory');

@@ -3,7 +3,7 @@
 // regions and the disks' faults, and compares that result with the recorded outcome and the log of
 // bios. The model is independent of how dm-io queues and counts bios.
 //
-// Labels such as R6 in the messages identify the rule of dm-io that was violated.
+// Labels such as R6 in the messages refer to the numbered rules in core/dm-io/README.md.
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { hasData, REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import type { DmIoCase, TestRegion } from './cases.ts';
@@ -48,7 +48,10 @@ export function assignLogEntries(
       if ((flags & REQ_FLAG.SYNC) === 0 || request === null || explicitRequests.has(request))
         continue;
     } else if (entry.request !== testCase.request) continue;
-    assertModel(entry.completedAt > 0, () => `told before ${describeEntry(entry)} had ended (R7)`);
+    assertModel(
+      entry.completedAt > 0,
+      () => `request completed before its bio ${describeEntry(entry)} (R7)`,
+    );
     entryOwners.set(entry, testCase);
     testCase.entries.push(entry);
   }
@@ -74,8 +77,11 @@ export function checkBatch(
 ): void {
   cases.forEach((testCase, i) => checkOutcome(testCase, `case ${i} (${describeCase(testCase)})`));
   for (const entry of scheduler.log) {
-    assertModel(entryOwners.has(entry), () => `a bio of nobody: ${describeEntry(entry)}`);
-    assertModel(entry.completedAt > 0, () => `a bio never ended: ${describeEntry(entry)}`);
+    assertModel(
+      entryOwners.has(entry),
+      () => `a bio belongs to no request: ${describeEntry(entry)}`,
+    );
+    assertModel(entry.completedAt > 0, () => `a bio never completed: ${describeEntry(entry)}`);
   }
   const memories = replay(scheduler, entryOwners, bytes);
   for (const [testCase, expected] of memories) {
@@ -100,9 +106,9 @@ function isMultiRegionRead(testCase: DmIoCase): boolean {
 function checkOutcome(testCase: DmIoCase, name: string): void {
   assertModel(
     testCase.completionCount === 1,
-    () => `${name}: told ${testCase.completionCount} times`,
+    () => `${name}: completed ${testCase.completionCount} times`,
   );
-  assertModel(!testCase.completedInline, () => `${name}: told from inside the call`);
+  assertModel(!testCase.completedInline, () => `${name}: completed inside the submitting call`);
   if (isMultiRegionRead(testCase)) {
     assertModel(
       testCase.entries.length === 0,
@@ -184,7 +190,7 @@ function checkRegionEntries(
       entry.disk === disk && entry.op === testCase.op,
       () => `${label}: ${describeEntry(entry)}`,
     );
-    assertModel(entry.sector === next, () => `${label} goes on at ${entry.sector}, not ${next}`);
+    assertModel(entry.sector === next, () => `${label} continues at ${entry.sector}, not ${next}`);
     next += entry.sectors;
   }
   const end = region.sector + (expectsNoData ? 0 : region.count);
@@ -194,7 +200,7 @@ function checkRegionEntries(
   const bios = Math.ceil(region.count / limit);
   assertModel(
     data.length === bios,
-    () => `${label} in ${data.length} bios, ${bios} would do (R20)`,
+    () => `${label} in ${data.length} bios, ${bios} would suffice (R20)`,
   );
 }
 
@@ -222,7 +228,7 @@ function checkPhases(testCase: DmIoCase, name: string): void {
   }
   for (const { op, submittedAt } of testCase.entries) {
     const isEarly = op !== REQ_OP.FLUSH && submittedAt < lastFlush;
-    assertModel(!isEarly, () => `${name}: data sent before the last flush ended (R18)`);
+    assertModel(!isEarly, () => `${name}: data sent before the last flush completed (R18)`);
   }
 }
 

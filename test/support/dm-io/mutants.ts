@@ -46,25 +46,25 @@ const beforeCompletion = (bug: (bio: CompletedBio, request: DmIoRequest) => void
 type FillArgs = Parameters<DmIoMemory['fill']>;
 
 export const DM_IO_MUTANTS: Readonly<Record<string, DmIoMutant>> = {
-  'smears a bit onto the next region': {
+  'also sets the error bit of the next region': {
     inject: beforeCompletion((bio, request) => {
       if (bio.error !== 0) request.errorBits.set((bio.tag + 1) % 64);
     }),
     expectedError: /bits \d+, expected \d+ \(R6\)/,
   },
-  'loses region 63': {
+  'loses the error of region 63': {
     inject: beforeCompletion((bio) => {
       if (bio.tag === 63) bio.error = 0;
     }),
     expectedError: /region 63 errno 0, expected/,
   },
-  'forgets the errno': {
+  'reports the wrong errno': {
     inject: beforeCompletion((bio) => {
       if (bio.error !== 0) bio.error = 99;
     }),
     expectedError: /errno 99, expected/,
   },
-  'tells the owner twice': {
+  'completes a request twice': {
     inject: beforeSubmit((request) => {
       const owner = request.owner;
       request.owner = {
@@ -75,23 +75,23 @@ export const DM_IO_MUTANTS: Readonly<Record<string, DmIoMutant>> = {
         },
       };
     }),
-    expectedError: /told 2 times/,
+    expectedError: /completed 2 times/,
   },
-  'tells the owner before the last bio': {
+  'completes a request before its last bio': {
     inject: afterSubmit((request) => {
       if (request.references > 2 && !request.isInPreflush) request.references -= 1;
     }),
-    expectedError: /told before .* had ended/,
+    expectedError: /request completed before its bio/,
   },
-  'tells the owner inside the call': {
+  'completes a request inside the submitting call': {
     inject: afterSubmit((request) => {
       if (request.references > 0 || !request.inFlight) return;
       request.complete();
       request.complete = () => Reflect.deleteProperty(request, 'complete');
     }),
-    expectedError: /told from inside the call/,
+    expectedError: /completed inside the submitting call/,
   },
-  'leaves a failed read as it is': {
+  'does not zero the buffer of a failed read': {
     inject: () =>
       patchMethod<DmIoClient, [CompletedBio]>(
         DmIoClient.prototype,
@@ -108,7 +108,7 @@ export const DM_IO_MUTANTS: Readonly<Record<string, DmIoMutant>> = {
       ),
     expectedError: /memory of .* differs/,
   },
-  'scribbles on memory that is written': {
+  'modifies the buffer of a write': {
     inject: beforeCompletion((bio) => {
       const vec = bio.vecs[0];
       if (bio.op === REQ_OP.WRITE && vec !== undefined) vec.page[vec.offset] = 0xaa;
@@ -122,7 +122,7 @@ export const DM_IO_MUTANTS: Readonly<Record<string, DmIoMutant>> = {
     }),
     expectedError: /region \d+ (?:ends at|errno)/,
   },
-  'does not rewind between regions': {
+  'does not rewind the memory between regions': {
     inject: beforeSubmit(({ regions, regionCount }) => {
       const [first, second] = regions;
       if (regionCount < 2 || first === undefined || second === undefined) return;
@@ -130,20 +130,20 @@ export const DM_IO_MUTANTS: Readonly<Record<string, DmIoMutant>> = {
     }),
     expectedError: /disk\d+ differs at sector/,
   },
-  'writes one sector further': {
+  'writes at the wrong sector': {
     inject: beforeSubmit(({ op, regions, regionCount }) => {
       const region = regions[0];
       if (op === REQ_OP.WRITE && regionCount > 0 && region !== undefined) region.sector += 8;
     }),
-    expectedError: /region 0 (?:goes on at|errno)|bits/,
+    expectedError: /region 0 (?:continues at|errno)|bits/,
   },
-  'forgets PREFLUSH': {
+  'drops PREFLUSH': {
     inject: beforeSubmit((request) => {
       request.flags &= ~REQ_FLAG.PREFLUSH;
     }),
     expectedError: /got 0 flushes|errno 0/,
   },
-  'sends data before the flush has ended': {
+  'sends data before the flush has completed': {
     inject: () =>
       patchMethod<
         { dispatchRegion: (request: DmIoRequest, region: IoRegion) => boolean },
@@ -169,13 +169,13 @@ export const DM_IO_MUTANTS: Readonly<Record<string, DmIoMutant>> = {
       ),
     expectedError: /region \d+ ends at|bits/,
   },
-  'forgets FUA': {
+  'drops FUA': {
     inject: beforeSubmit((request) => {
       request.flags &= ~REQ_FLAG.FUA;
     }),
     expectedError: /a bio with flags/,
   },
-  'cuts into single sectors': {
+  'splits requests into single sectors': {
     inject: () =>
       patchMethod<DmIoMemory, FillArgs>(
         DmIoMemory.prototype,
@@ -183,9 +183,9 @@ export const DM_IO_MUTANTS: Readonly<Record<string, DmIoMutant>> = {
         (_, call, [bio, maxSectors, segments, block]) =>
           call(bio, block === 1 ? 1 : maxSectors, segments, block),
       ),
-    expectedError: /would do \(R20\)/,
+    expectedError: /would suffice \(R20\)/,
   },
-  'goes over the segments of a device': {
+  'exceeds the segment limit of a device': {
     inject: () =>
       patchMethod<DmIoMemory, FillArgs>(
         DmIoMemory.prototype,

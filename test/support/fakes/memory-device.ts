@@ -130,10 +130,10 @@ export class MemoryDevice implements BlockDevice {
     let offset = start;
     for (let i = 0; i < bio.vecCount && offset < end; i += 1) {
       const vec = bio.vecs[i];
-      if (vec === undefined) throw new Error('a bio has fewer pieces than it says');
+      if (vec === undefined) throw new Error('a bio has fewer segments than its vecCount');
       const length = Math.min(vec.length, end - offset);
       const memory = vec.page.subarray(vec.offset, vec.offset + length);
-      if (memory.length !== length) throw new Error('a piece of a bio ends outside its page');
+      if (memory.length !== length) throw new Error('a segment of a bio ends outside its page');
       if (bio.op === REQ_OP.READ) memory.set(this.bytes.subarray(offset, offset + length));
       else this.bytes.set(memory, offset);
       offset += length;

@@ -41,7 +41,7 @@ export function createMirror(
   options: Partial<MirrorOptions> = {},
 ): MirrorDevice {
   const [first] = devices;
-  if (first === undefined) throw new Error('a mirror of nothing');
+  if (first === undefined) throw new Error('a mirror needs at least one device');
   const { loop, sectors } = first;
   return new MirrorDevice({
     name: 'm',

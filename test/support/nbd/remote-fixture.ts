@@ -183,13 +183,13 @@ export class RemoteFixture {
     const link = new RemoteLink(slot, this.device, isStructured, allocationId);
     const transport = new FakeTransport(link, this.content);
     this.transports[slot] = transport;
-    this.hostCalls = this.hostCalls.filter((one) => one !== `connect ${slot}`);
+    this.hostCalls = this.hostCalls.filter((call) => call !== `connect ${slot}`);
     const olderLinks = this.transports.flatMap((older) =>
-      older === undefined || older === transport ? [] : [{ elder: older, sent: older.sent.length }],
+      older === undefined || older === transport ? [] : [{ older, sent: older.sent.length }],
     );
     this.device.onConnected(transport.link);
     if (!autoVerify) return transport;
-    for (const { elder: older, sent } of olderLinks) {
+    for (const { older, sent } of olderLinks) {
       for (const flush of older.takeRequests(sent)) older.reply(flush);
     }
     while (this.device.isVerifying(slot)) this.answerVerifyRead(transport);
@@ -199,7 +199,8 @@ export class RemoteFixture {
   /** Answers the next READ with which the device verifies a new link. */
   answerVerifyRead(transport: FakeTransport): void {
     const request = transport.takeRequest();
-    if (request.type !== COMMAND.READ) throw new Error('a connection is not looked at by READs');
+    if (request.type !== COMMAND.READ)
+      throw new Error('expected a READ that verifies the new link');
     const { offset, lengthBytes } = request;
     const data = this.content.slice(offset, offset + lengthBytes);
     if (!this.serverInfo.isStructured) {
@@ -212,7 +213,7 @@ export class RemoteFixture {
 
   /** Reports to the device that the old link in `slot` has been fenced. */
   fenced(slot: number): void {
-    this.hostCalls = this.hostCalls.filter((one) => one !== `fence ${slot}`);
+    this.hostCalls = this.hostCalls.filter((call) => call !== `fence ${slot}`);
     this.device.onFenced(slot);
   }
 
@@ -264,6 +265,6 @@ export class RemoteFixture {
   private after(fire: () => void): Timer {
     const timer = { fire };
     this.timers.push(timer);
-    return { cancel: () => (this.timers = this.timers.filter((one) => one !== timer)) };
+    return { cancel: () => (this.timers = this.timers.filter((other) => other !== timer)) };
   }
 }

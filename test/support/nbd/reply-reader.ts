@@ -99,7 +99,7 @@ export class ReplyReader {
    */
   appendData(data: Uint8Array): void {
     const last = this.replies.pop();
-    if (last === undefined) throw new Error('data of no reply');
+    if (last === undefined) throw new Error('received data before any reply');
     this.replies.push({ ...last, data: concatBytes(last.data, data) });
   }
 
@@ -115,7 +115,7 @@ export class ReplyReader {
     if (!this.hasBytes(16)) return false;
     const isSimple = view.getUint32(0) === SIMPLE_REPLY_MAGIC;
     if (isSimple && this.style === REPLY_STYLE.EXTENDED)
-      throw new Error('a simple reply, extended');
+      throw new Error('received a simple reply despite extended headers');
     return isSimple ? this.parseSimpleReply(view) : this.parseChunk(view);
   }
 
@@ -124,7 +124,8 @@ export class ReplyReader {
     if (!readSimpleReply(view, 0, header)) throw new Error('a bad reply magic');
     const cookie = joinCookie(header);
     const length = header.error === 0 ? this.dataLength(cookie) : 0;
-    if (length > 0 && this.style !== REPLY_STYLE.SIMPLE) throw new Error('simple data, structured');
+    if (length > 0 && this.style !== REPLY_STYLE.SIMPLE)
+      throw new Error('received data in a simple reply despite structured replies');
     if (!this.hasBytes(16 + length)) return false;
     const data = this.buffer.slice(16, 16 + length);
     this.buffer = this.buffer.subarray(16 + length);
@@ -187,7 +188,7 @@ function assembleReply(
       if (type === CHUNK.ERROR_OFFSET) errorOffset = readU64(view, end);
     } else if (type === CHUNK.BLOCK_STATUS || type === CHUNK.BLOCK_STATUS_EXT) {
       status.set(view.getUint32(0), parseExtents(view, style));
-    } else if (type !== CHUNK.NONE) throw new Error(`chunk type ${type}`);
+    } else if (type !== CHUNK.NONE) throw new Error(`unknown chunk type ${type}`);
   }
   return { cookie, error, text, errorOffset, data: concatBytes(...data), chunks, status };
 }

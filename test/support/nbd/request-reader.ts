@@ -26,7 +26,7 @@ export class RequestReader {
     while (combined.length - offset >= SIZE.REQUEST) {
       const header = new RequestHeader();
       if (!readRequest(view, offset, header))
-        throw new Error('a request without its magic was sent');
+        throw new Error('received a request with a wrong magic number');
       const end = offset + SIZE.REQUEST + (header.type === COMMAND.WRITE ? header.lengthBytes : 0);
       if (end > combined.length) break;
       requests.push({ header, payload: combined.slice(offset + SIZE.REQUEST, end) });

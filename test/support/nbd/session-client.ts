@@ -67,7 +67,7 @@ export class SessionClient implements SessionStream {
       const data = this.arena.bytes.slice(payloadOffset, payloadOffset + this.payloadBytes);
       if (header.length === 0) this.reader.appendData(data);
       else this.reader.feed(concatBytes(header, data));
-      if (this.reader.unreadBytes > 0) throw new Error('a piece that is no whole message');
+      if (this.reader.unreadBytes > 0) throw new Error('the session queued an incomplete reply');
     }
     this.session.onRepliesSent(count);
   }

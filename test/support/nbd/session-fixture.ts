@@ -51,7 +51,7 @@ export class SessionFixture {
     return {
       arenaBytes: this.arena.usedBytes,
       arenaWaiters: this.arena.waiters,
-      claims: this.target.writeLock.length,
+      rangeLocks: this.target.writeLock.length,
       biosInFlight: this.device.inFlight,
       requestsInFlight: this.target.requestsInFlight,
       connections: this.target.connections,
@@ -62,7 +62,7 @@ export class SessionFixture {
 export const NO_RESOURCES_IN_USE = {
   arenaBytes: 0,
   arenaWaiters: 0,
-  claims: 0,
+  rangeLocks: 0,
   biosInFlight: 0,
   requestsInFlight: 0,
   connections: 0,
@@ -78,7 +78,10 @@ export function formatReplies(client: SessionClient): string[] {
 }
 
 /** Expects every resource counter to be 0, except for those given in `overrides`. */
-export function expectResourcesInUse(fixture: SessionFixture, overrides: object = {}): void {
+export function expectResourcesInUse(
+  fixture: SessionFixture,
+  overrides: Partial<Record<keyof typeof NO_RESOURCES_IN_USE, number>> = {},
+): void {
   expect(fixture.resourcesInUse()).toEqual({ ...NO_RESOURCES_IN_USE, ...overrides });
 }
 

@@ -171,7 +171,8 @@ export class TaggedWriter {
 
   private onReply(cookie: number, error: number): void {
     const pending = this.inFlight.get(cookie);
-    if (pending === undefined) throw new Error(`a reply to nothing: ${cookie}`);
+    if (pending === undefined)
+      throw new Error(`received a reply with the unknown cookie ${cookie}`);
     this.inFlight.delete(cookie);
     this.oracle.busySlots.delete(pending.slot);
     if (error !== 0) {

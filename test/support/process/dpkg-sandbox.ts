@@ -26,7 +26,7 @@ const WANTS_LINKS = [
 ].map((link) => `etc/systemd/system/${link}`);
 
 const FAKE_SYSTEMCTL = `#!/bin/sh
-echo "$*" >> "$DPKG_ROOT/told"
+echo "$*" >> "$DPKG_ROOT/systemctl.log"
 verb= units=
 for word; do case $word in -*) ;; *) if [ -z "$verb" ]; then verb=$word; else units="$units $word"; fi ;; esac; done
 for unit in $units; do
@@ -73,7 +73,9 @@ export class DpkgSandbox {
 
   /** The arguments of all systemctl calls so far, one line per call. */
   get systemctlLog(): string {
-    return existsSync(this.path('told')) ? readFileSync(this.path('told'), 'utf8') : '';
+    return existsSync(this.path('systemctl.log'))
+      ? readFileSync(this.path('systemctl.log'), 'utf8')
+      : '';
   }
 
   systemctl(...args: readonly string[]): void {

@@ -26,7 +26,7 @@ export interface RemoteHost {
 
 /** Creates both namespaces and the link. The caller must call `close` to delete them. */
 export function createRemoteHost(): RemoteHost {
-  const [localNs, remoteNs] = [`dmiod-${process.pid}-home`, `dmiod-${process.pid}-far`];
+  const [localNs, remoteNs] = [`dmiod-${process.pid}-local`, `dmiod-${process.pid}-remote`];
   ip('netns', 'add', localNs);
   ip('netns', 'add', remoteNs);
   ip(

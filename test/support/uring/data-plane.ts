@@ -21,11 +21,11 @@ export function createDataPlane(maxConnections = 2, ringProfile: RingProfile = '
 /**
  * Creates a data plane that is polled on every turn of Node's event loop until `stop` closes it.
  */
-export function startPollingPlane(use: RingProfile = 'local'): {
+export function startPollingPlane(ringProfile: RingProfile = 'local'): {
   readonly plane: DataPlane;
   stop(): Promise<void>;
 } {
-  const plane = createDataPlane(4, use);
+  const plane = createDataPlane(4, ringProfile);
   let stopped = false;
   const running = (async () => {
     while (!stopped) {

@@ -3,9 +3,9 @@
 /** The slow test files in descending order of CPU time. All other files run after these. */
 const SLOWEST_TESTS: readonly string[] = [
   // npm test
-  'test/repository/static-checks',
   'sim/sim',
   // npm run test:integration
+  'repository/static-checks',
   'sim/mutants',
   'sim/swarm',
   'sim/exhaustive',

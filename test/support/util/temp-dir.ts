@@ -19,8 +19,9 @@ function pickTempRoot(): string {
  * is short, because the length of a Unix socket's path is limited.
  */
 export function createTempDir(): string {
-  const dirs: unknown = Reflect.get(globalThis, 'TEST_FOLDERS');
-  if (!Array.isArray(dirs)) throw new Error('jest.config.js names no environment of ours');
+  const dirs: unknown = Reflect.get(globalThis, 'TEST_TEMP_DIRS');
+  if (!Array.isArray(dirs))
+    throw new Error('createTempDir needs the Jest environment test/support/environment.ts');
   const path = mkdtempSync(join(pickTempRoot(), 'dmio-test-'));
   dirs.push(path);
   return path;
