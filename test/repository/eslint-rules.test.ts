@@ -4,6 +4,7 @@
 //
 // A mistyped selector matches nothing and fails silently, so each restriction is tested on a line
 // that it must reject. Linting the repository covers the code that must be accepted.
+import { existsSync } from 'node:fs';
 import { join } from 'node:path';
 import { pathToFileURL } from 'node:url';
 
@@ -71,6 +72,11 @@ describe('the rules for hot files', () => {
     expect(new Set(eslintConfig.HOT_FILES).size).toBe(eslintConfig.HOT_FILES.length);
     for (const path of eslintConfig.HOT_FILES)
       expect(path).toMatch(/^(core|daemon)\/(?:[a-z-]+\/)+[a-z-]+\.ts$/);
+  });
+
+  // ESLint silently ignores a pattern without a match, so a moved file would lose its restrictions.
+  it('list only files that exist', () => {
+    expect(eslintConfig.HOT_FILES.filter((path) => !existsSync(join(ROOT, path)))).toEqual([]);
   });
 });
 
