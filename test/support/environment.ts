@@ -15,7 +15,7 @@ const RM_OPTIONS = { recursive: true, force: true, maxRetries: 20, retryDelay: 1
 
 // Exit without waiting for worker threads, because a thread that is blocked in the kernel would
 // keep the process alive (see daemon/worker/threads.ts). In Jest's main process, the exit listener
-// of the closing-line reporter was registered earlier and has already printed the result.
+// of closing-line-reporter.ts was registered earlier and has already printed the result.
 process.once('exit', (code) => exitImmediately(Number(process.exitCode ?? code)));
 
 const REAL_PROCESS = process;

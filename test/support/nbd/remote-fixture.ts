@@ -1,5 +1,5 @@
 // A fixture for RemoteDevice, the NBD client behind a remote leg, without a network or real time.
-// The test plays the server: it takes the requests that the device sent, and feeds replies back.
+// The test acts as the server: it takes the requests that the device sent, and feeds replies back.
 //
 // A link is one connection of the device, and a slot is the index of a link. To fence a link means
 // to make sure that the server can no longer execute its requests. Before using a new link, the

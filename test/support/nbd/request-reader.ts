@@ -1,4 +1,4 @@
-// Parses the requests of an NBD client, for tests that play the server.
+// Parses the requests of an NBD client, for tests that act as the server.
 
 import { COMMAND, SIZE } from '../../../core/nbd/proto.ts';
 import { readRequest, RequestHeader } from '../../../core/nbd/wire.ts';

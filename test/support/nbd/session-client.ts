@@ -13,7 +13,7 @@ import { ReplyReader, type ParsedReply } from './reply-reader.ts';
 import { concatBytes } from '../util/hex.ts';
 
 /**
- * Plays both the client and the session's stream, without a socket. Sent bytes are queued until the
+ * Acts as both the client and the stream of a session, with no socket. Sent bytes are queued until the
  * session accepts them. Replies are collected in the next run of the loop, unless `isReading` is
  * false.
  */
