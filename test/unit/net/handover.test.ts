@@ -192,4 +192,5 @@ it('clients that send before STARTTLS is acknowledged leave no descriptor behind
   for (const _ of [1, 2, 3, 4]) await connectOnce();
   // The last ones may be on their way out; the test's own limit ends it.
   await pollUntil(() => listOpenFds().length <= first, { intervalMs: 20 });
+  expect(listOpenFds().length).toBeLessThanOrEqual(first);
 });
