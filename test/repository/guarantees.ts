@@ -74,7 +74,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     'hooks run once for each event': ['commands/maintenance', 'are run once for each event'],
     'Prometheus metrics are served over HTTP': [
       'unit/daemon/metrics-server',
-      'is read by its own names only',
+      'accepts only Host headers that name this host',
     ],
     'the shipped alerts and dashboard work with the metrics': [
       'integration/prometheus',
@@ -97,7 +97,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     assemble: ['commands/assemble', 'starts a set from its legs in any order'],
     remove: ['commands/cli', 'with clients is removed by force only'],
     ls: ['commands/cli', 'is made, seen, used, broken, removed'],
-    status: ['unit/cli/format', 'of a healthy mirror'],
+    status: ['unit/cli/format', 'describes a healthy mirror'],
     table: ['commands/cli', 'is made of lines, its relative paths of the user'],
     suspend: ['commands/reload', 'hold clients back without an error'],
     reload: ['commands/reload', 'makes a mirror of a disk and a disk of a mirror'],
@@ -105,7 +105,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     resume: ['commands/recreate', 'when they are back, as the device that it was'],
     clear: ['commands/reload', 'is forgotten by clear and by a restart'],
     message: ['commands/reload', 'reaches the target of a sector'],
-    info: ['unit/cli/format', 'informs'],
+    info: ['unit/cli/format', 'format the output of dmio info'],
     deps: ['commands/legs', 'come and go without a word to the client'],
     wait: ['commands/cli', 'waits for events, and gives up when told'],
     monitor: ['commands/monitor', 'tells what is wrong when it starts'],
@@ -137,7 +137,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
   'command line': {
     'each kind of error has its documented exit code': [
       'unit/control/messages',
-      'have the exit codes of the contract',
+      'have the documented exit codes',
     ],
     '--help shows an example': ['commands/cli', '--help has an example'],
     '--json prints machine-readable output': ['commands/cli', 'completion is of the shell'],
@@ -162,7 +162,10 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
       'integration/bad-client',
       'disturb no other',
     ],
-    'clients are served fairly': ['unit/daemon/uring/fairness', 'are served alike'],
+    'clients are served fairly': [
+      'unit/daemon/uring/fairness',
+      'serves 64 clients of 64 devices evenly',
+    ],
     'TLS and access rules are enforced': [
       'interop/tls',
       'gets nothing in the clear where TLS is required',
@@ -227,19 +230,19 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'a different file at the path of a leg is not overwritten': [
       'unit/daemon/leg-identity',
-      'a link to another file in the place of a leg',
+      'does not overwrite another file that is symlinked in place of a leg',
     ],
     'a leg whose path is known only from metadata is not accessed': [
       'unit/daemon/leg-identity',
-      'what only the metadata of an image names',
+      'does not open a path that only a superblock names',
     ],
     'symbolic links of other users are not followed': [
       'unit/daemon/fsio/open',
-      'what the symbolic link of another user leads to',
+      'refuses to follow a symbolic link that another user owns',
     ],
     'a leg that was mounted or restored outside the mirror is resynced': [
       'unit/daemon/leg-identity',
-      'leg %d is copied from the other',
+      'are resynced from the other leg if only leg %d was modified',
     ],
     'a mirror does not start from legs that are missing writes acknowledged by this host': [
       'unit/mirror/rollback-guard',
@@ -247,7 +250,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'the daemon refuses to start from a single leg that is missing writes it acknowledged': [
       'unit/daemon/two-hosts',
-      'refuses a leg alone that another host has written',
+      'refuses a leg that another host used alone',
     ],
     'a leg restored from a copy of the running mirror gets a full resync': [
       'unit/mirror/rolled-back-leg',
@@ -356,7 +359,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'foreign websites cannot read the metrics through a browser': [
       'unit/daemon/metrics-server',
-      'is read by its own names only',
+      'accepts only Host headers that name this host',
     ],
     'refused connections do not flood the log': [
       'unit/daemon/log-rate-limit',

@@ -1,4 +1,6 @@
-// What is attached, with planted /sys and a kernel that only listens.
+// Tests Attachments, which connects the daemon's devices to /dev/nbdN. The NBD server is real, /sys
+// and /proc are fake, and netlink reconfigure requests are recorded instead of being sent to the
+// kernel.
 import { join } from 'node:path';
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
@@ -35,7 +37,10 @@ afterEach(async () => {
   }
 });
 
-/** A daemon's, with a device `data` of SIZE_BYTES; what the kernel hears goes to `heard`. */
+/**
+ * Returns an Attachments object that serves one device, `data`, of SIZE_BYTES. Netlink requests are
+ * appended to `reconfigures`, and logged errors to `errors`.
+ */
 function createAttachments(reconfigures: NbdReconfigure[], errors: string[] = []): Attachments {
   const loop = createNodeLoop();
   const exports = new ExportTable();
@@ -58,7 +63,7 @@ function createAttachments(reconfigures: NbdReconfigure[], errors: string[] = []
   return attachments;
 }
 
-/** As a daemon before has left it: `data` is /dev/nbd0. */
+/** Writes the state file of a previous daemon that left `data` attached as /dev/nbd0. */
 function writeRecordWithSize(sizeBytes: number): void {
   const timeouts = { timeoutSeconds: 10, deadSeconds: 300 };
   writeAttachState(statePath, BOOT_ID, [
@@ -70,7 +75,7 @@ const readRecordedSize = (): number | undefined =>
   readAttachState(statePath, BOOT_ID)[0]?.sizeBytes;
 
 describe('after a restart', () => {
-  it('a device that has grown is connected, and then the kernel hears its size', async () => {
+  it('reconnects a device that has grown, and then sends its new size to the kernel', async () => {
     writeRecordWithSize(SIZE_BYTES / 2);
     const reconfigures: NbdReconfigure[] = [];
     const attachments = createAttachments(reconfigures);
@@ -82,7 +87,7 @@ describe('after a restart', () => {
     expect(grown).toEqual({ index: 0, sizeBytes: SIZE_BYTES });
   });
 
-  it('a device that is smaller is not connected', async () => {
+  it('does not reconnect a device that has shrunk', async () => {
     writeRecordWithSize(2 * SIZE_BYTES);
     const reconfigures: NbdReconfigure[] = [];
     const errors: string[] = [];
@@ -96,7 +101,7 @@ describe('after a restart', () => {
   });
 });
 
-it('of two attaches of a device at once the second is refused, whatever becomes of the first', async () => {
+it('refuses a concurrent second attach of a device, even if the first attach fails', async () => {
   const attachments = createAttachments([]);
   const request = { name: 'data', connections: 1 };
   const [first, second] = await Promise.allSettled([

@@ -1,4 +1,5 @@
-// What /sys and /proc say of nbd devices, planted.
+// Tests how the daemon reads the state of nbd devices from a fake /sys and /proc, and the helpers
+// that prepare a call of nbd-client.
 import { mkdirSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -14,7 +15,7 @@ import {
 } from '../../../daemon/attach/nbd-client.ts';
 import { writeFakeFile, root } from './fake-sysfs.ts';
 
-const blocks = new NbdSysfs(root);
+const sysfs = new NbdSysfs(root);
 
 beforeAll(() => {
   for (const index of [0, 1, 10]) writeFakeFile(`sys/block/nbd${index}/dev`, `43:${16 * index}\n`);
@@ -36,31 +37,31 @@ beforeAll(() => {
   writeFakeFile('proc/swaps', 'Filename Type Size Used Priority\n/dev/nbd1 partition 1024 0 -2\n');
 });
 
-it('lists nbd devices in the order of their numbers, and who has connected them', () => {
-  expect(blocks.listIndexes()).toEqual([0, 1, 10, 11]);
-  expect([0, 1, 10].map((index) => blocks.readPid(index))).toEqual([812, null, 900]);
-  expect(blocks.readSizeBytes(0)).toBe(1048576);
+it('lists nbd devices in numeric order, with the PID that connected each one', () => {
+  expect(sysfs.listIndexes()).toEqual([0, 1, 10, 11]);
+  expect([0, 1, 10].map((index) => sysfs.readPid(index))).toEqual([812, null, 900]);
+  expect(sysfs.readSizeBytes(0)).toBe(1048576);
   expect(new NbdSysfs(join(root, 'nothing')).isLoaded).toBe(false);
 });
 
-it('finds mounts of the device and of its partitions, by number and by name', () => {
-  expect(blocks.listMounts(0)).toEqual(['/srv/with blank', '/srv/btrfs']);
-  expect(blocks.listMounts(1)).toEqual([]);
+it('finds mounts of a device and its partitions by device number and by name', () => {
+  expect(sysfs.listMounts(0)).toEqual(['/srv/with blank', '/srv/btrfs']);
+  expect(sysfs.listMounts(1)).toEqual([]);
 });
 
-it('finds everything that would lose the device', () => {
-  expect(blocks.listUsers(0)).toEqual(['mounted on /srv/with blank', 'mounted on /srv/btrfs']);
-  expect(blocks.listUsers(1)).toEqual(['swap on /dev/nbd1']);
-  expect(blocks.listUsers(10)).toEqual(['used by dm-3']);
+it('lists the mounts, swap areas and holders that use a device', () => {
+  expect(sysfs.listUsers(0)).toEqual(['mounted on /srv/with blank', 'mounted on /srv/btrfs']);
+  expect(sysfs.listUsers(1)).toEqual(['swap on /dev/nbd1']);
+  expect(sysfs.listUsers(10)).toEqual(['used by dm-3']);
 });
 
-it('finds those that somebody has connected to us, and not our own nor those of other servers', () => {
+it('finds manual attachments to this server, but not managed ones or those of other servers', () => {
   const exports = new Map([
     [812, ['ours']],
     [900, ['data', 'data']],
   ]);
   const server = { listExportsForPid: (pid: number) => exports.get(pid) ?? [] };
-  const found = findManualAttachments(blocks, server, (index) => index === 0);
+  const found = findManualAttachments(sysfs, server, (index) => index === 0);
   expect(found).toEqual([{ index: 10, name: 'data', connections: 2 }]);
   expect(found.map(formatManualAttachment)).toEqual([
     'device data was attached manually as /dev/nbd10. To detach it, run: nbd-client -d /dev/nbd10',
@@ -75,24 +76,24 @@ it.each([
   ['/dev/nbd', undefined],
   ['/dev/sda', undefined],
   ['data', undefined],
-])('%s is number %s', (text, index) => {
+])('parses %s as device index %s', (text, index) => {
   expect(parseNbdIndex(text)).toBe(index);
 });
 
-it('reads the capability to administer, bit 21', () => {
+it('reads CAP_SYS_ADMIN from bit 21 of the effective capabilities', () => {
   expect(hasCapSysAdmin('CapEff:\t0000000000200000\n')).toBe(true);
   expect(hasCapSysAdmin('CapPrm:\t0000000000200000\nCapEff:\t00000000ffdfffff\n')).toBe(false);
   expect(hasCapSysAdmin('')).toBe(false);
 });
 
-it('tells nbd-client all it must know', () => {
+it('passes every attachment parameter to nbd-client', () => {
   const plan = { index: 2, exportName: 'data', socketPath: '/run/s', connections: 3 };
   expect(buildConnectArgs({ ...plan, timeoutSeconds: 10, blockBytes: 4096 }).join(' ')).toBe(
     '-unix /run/s -name data -connections 3 -timeout 10 -block-size 4096 /dev/nbd2',
   );
 });
 
-it('finds programs in sbin, too', () => {
+it('finds a program in the standard directories when PATH is empty', () => {
   expect(findProgram('sh', '')).toMatch(/bin\/sh$/);
   expect(findProgram('no-such-program-here', '/usr/bin')).toBeUndefined();
 });

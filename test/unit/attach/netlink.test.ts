@@ -1,4 +1,5 @@
-// The bytes of generic netlink, against linux/netlink.h, genetlink.h and nbd-netlink.h.
+// Tests the generic netlink encoder and parser against byte strings that follow linux/netlink.h,
+// linux/genetlink.h and linux/nbd-netlink.h.
 import {
   encodeGetFamily,
   parseNetlinkReply,
@@ -7,23 +8,23 @@ import {
 
 it.each<[string, Uint8Array, string]>([
   [
-    'asks for the number of a family',
+    'encodes a request for the ID of a family',
     encodeGetFamily('nbd'),
     // Length 28, GENL_ID_CTRL, REQUEST|ACK, sequence 1, pid 0; GETFAMILY v1; FAMILY_NAME "nbd\0".
     '1c000000 1000 0500 01000000 00000000 03010000 08000200 6e626400',
   ],
   [
-    'reconfigures: index, time-outs',
+    'encodes a reconfigure request with an index and timeouts',
     encodeReconfigure(0x1d, { index: 3, timeoutSeconds: 10, deadSeconds: 300 }),
     '34000000 1d00 0500 01000000 00000000 03010000 08000100 03000000 0c000400 0a00000000000000 0c000800 2c01000000000000',
   ],
   [
-    'gives sockets in their nest, SOCKETS { ITEM { FD 20 } ITEM { FD 21 } }',
+    'nests sockets as SOCKETS { ITEM { FD 20 } ITEM { FD 21 } }',
     encodeReconfigure(1, { index: 3, sockets: [20, 21] }),
     '38000000 0100 0500 01000000 00000000 03010000 08000100 03000000 1c000780 0c000180 08000100 14000000 0c000180 08000100 15000000',
   ],
   [
-    'tells a new size, as a u64 behind the index',
+    'encodes a new size as a u64 after the index',
     encodeReconfigure(1, { index: 2, sizeBytes: 2 ** 33 }),
     '28000000 0100 0500 01000000 00000000 03010000 08000100 02000000 0c000200 0000000002000000',
   ],
@@ -31,7 +32,7 @@ it.each<[string, Uint8Array, string]>([
   expect(Buffer.from(message).toString('hex')).toBe(bytes.replaceAll(' ', ''));
 });
 
-it('reads an answer: the errno, the family, several messages in one datagram', () => {
+it('parses the errno and the family ID, also from several messages in one datagram', () => {
   const errorMessage = (errno: number): string => {
     const code = Buffer.alloc(4);
     code.writeInt32LE(-errno);
@@ -50,7 +51,7 @@ it('reads an answer: the errno, the family, several messages in one datagram', (
   expect(parseNetlinkReply(Buffer.from(family, 'hex'))).toEqual({ errno: undefined, family: 0x1d });
 });
 
-it('does not read beyond a message that is cut short or lies about its length', () => {
+it('does not read past a message that is truncated or has a wrong length field', () => {
   for (const text of [
     '',
     '24',

@@ -1,3 +1,8 @@
+/*
+ * Tests Reconnector, which gives the kernel new sockets when connections of /dev/nbdN die. A fake
+ * `reconfigure` callback plays the kernel.
+ */
+
 import { once } from 'node:events';
 import { Socket } from 'node:net';
 
@@ -16,7 +21,10 @@ import { pollUntil } from '../../support/util/poll.ts';
 
 const ATTACHED = { index: 0, name: 'data', sizeBytes: 4096, pid: 812 };
 
-/** A server of the device `data`, and what a keeper has besides. */
+/**
+ * Returns an NBD server that exports the memory device `data`, and the other services that a
+ * Reconnector needs.
+ */
 function serveData() {
   const loop = createNodeLoop();
   const exports = new ExportTable();
@@ -27,20 +35,21 @@ function serveData() {
   return { device, server: new NbdServer({ exports, loop }), services };
 }
 
-it('a connection that is lost while another is replaced is replaced, too', async () => {
+it('replaces a connection that is lost while another one is being replaced', async () => {
   const { server: realServer, services } = serveData();
-  // Of two connections one has died.
+  // One of the two connections has died.
   let liveConnections = 1;
   const server: Pick<NbdServer, 'countConnectionsFrom' | 'serve'> = {
     countConnectionsFrom: () => liveConnections,
     serve: async (...client) => {
       void realServer.serve(...client);
-      // Whoever ends does not call for the keeper: he was heard when it had no time.
+      // Never resolve, so that no closing connection triggers another reconnect. The only
+      // notification is the one that arrives while the Reconnector is busy.
       await new Promise(() => undefined);
     },
   };
   const socketCounts: number[] = [];
-  const keeper = new Reconnector(
+  const reconnector = new Reconnector(
     { ...ATTACHED, connections: 2, timeoutSeconds: 10, deadSeconds: 300 },
     {
       ...services,
@@ -50,24 +59,24 @@ it('a connection that is lost while another is replaced is replaced, too', async
         liveConnections = 2;
         if (socketCounts.length === 1) {
           liveConnections = 1;
-          keeper.scheduleReconnect();
+          reconnector.scheduleReconnect();
         }
         return 0;
       },
     },
   );
-  keeper.scheduleReconnect();
+  reconnector.scheduleReconnect();
   await pollUntil(() => socketCounts.length >= 2);
-  keeper.stop();
+  reconnector.stop();
   await realServer.close(0);
   expect(socketCounts).toEqual([1, 1]);
 });
 
-it('a connection that the kernel gave up on is replaced while its requests are still with the device', async () => {
+it('replaces a connection that the kernel timed out while its requests are still in flight', async () => {
   const { device, server, services } = serveData();
   const calls = systemCalls();
   const kernelSockets: Socket[] = [];
-  const keeper = new Reconnector(
+  const reconnector = new Reconnector(
     { ...ATTACHED, connections: 1, timeoutSeconds: 1, deadSeconds: 1 },
     {
       ...services,
@@ -78,14 +87,14 @@ it('a connection that the kernel gave up on is replaced while its requests are s
       },
     },
   );
-  // As a suspended device does.
+  // Hold all requests, as a suspended device does.
   device.stall();
-  keeper.scheduleReconnect();
+  reconnector.scheduleReconnect();
   for (let round = 0; round < 3; round += 1) {
     await pollUntil(() => kernelSockets.length !== round);
     kernelSockets[round]?.write(encodeRequest({ type: COMMAND.READ, length: 512 }));
     await pollUntil(() => device.stalledCount !== round);
-    // Its time-out.
+    // The kernel closes the socket when the request times out.
     kernelSockets[round]?.destroy();
   }
   await pollUntil(() => kernelSockets.length !== 3);
@@ -94,7 +103,7 @@ it('a connection that the kernel gave up on is replaced while its requests are s
   kernelSockets[3]?.write(encodeRequest({ type: COMMAND.READ, length: 512 }));
   const [reply] = (await once(kernelSockets[3] as Socket, 'data')) as [Buffer];
   expect(reply.readUInt32BE(4)).toBe(0);
-  keeper.stop();
+  reconnector.stop();
   await server.close(0);
   kernelSockets[3]?.destroy();
 });

@@ -1,3 +1,8 @@
+/*
+ * Tests attached.json, the state file that lists the devices attached as /dev/nbdN, and the
+ * left-attached script that reads this file.
+ */
+
 import { existsSync, mkdirSync, writeFileSync } from 'node:fs';
 import { dirname, join } from 'node:path';
 
@@ -23,13 +28,13 @@ const attachment = {
   pid: 812,
 };
 
-it('is read back in the same boot, and is past in another', () => {
+it('reads the attachments back in the same boot, and ignores them in another boot', () => {
   writeAttachState(path, 'boot-1', [attachment]);
   expect(readAttachState(path, 'boot-1')).toEqual([attachment]);
   expect(readAttachState(path, 'boot-2')).toEqual([]);
 });
 
-it('goes when nothing is attached, also twice', () => {
+it('removes the file when nothing is attached, even if it is already gone', () => {
   writeAttachState(path, 'boot-1', [attachment]);
   writeAttachState(path, 'boot-1', []);
   writeAttachState(path, 'boot-1', []);
@@ -38,7 +43,7 @@ it('goes when nothing is attached, also twice', () => {
 });
 
 it.each(['', '{', '[]', '{"format":2,"bootId":"boot-1","attached":[]}', '{"format":1}'])(
-  'that cannot be read is none: %s',
+  'treats an unreadable file as empty: %s',
   (text) => {
     writeFileSync(path, text);
     expect(readAttachState(path, 'boot-1')).toEqual([]);
@@ -47,7 +52,10 @@ it.each(['', '{', '[]', '{"format":2,"bootId":"boot-1","attached":[]}', '{"forma
 
 const recordPath = join(root, 'var/lib/dmiod/attached.json');
 
-/** Before dmiod is uninstalled: what a stopped daemon has left attached, by its own record. */
+/**
+ * Runs the left-attached script and returns its output. The script runs before dmiod is
+ * uninstalled, and lists the devices that a stopped daemon has left attached.
+ */
 function runLeftAttached(): string {
   const { code, stdout, stderr } = runSync(
     root,
@@ -59,7 +67,7 @@ function runLeftAttached(): string {
   return stdout;
 }
 
-it('left-attached names what the kernel still has connected, in this boot only', () => {
+it('left-attached lists the devices that are still connected, for the current boot only', () => {
   expect(runLeftAttached()).toBe('');
   writeFakeFile('proc/sys/kernel/random/boot_id', 'boot-1\n');
   for (const index of [2, 13]) writeFakeFile(`sys/block/nbd${index}/pid`, '812\n');
@@ -71,7 +79,8 @@ it('left-attached names what the kernel still has connected, in this boot only',
   writeAttachState(recordPath, 'boot-0', attached);
   expect(runLeftAttached()).toBe('');
 
-  // The state directory is another; the daemon is told its runtime directory by systemd.
+  // With a non-default state directory, the script follows the link that the daemon creates in its
+  // runtime directory.
   const runtimeDir = join(root, 'run/dmiod');
   mkdirSync(runtimeDir, { recursive: true });
   for (const dir of ['before', 'elsewhere']) {

@@ -1,3 +1,8 @@
+/*
+ * Tests the statistics of the benchmark suite. A cell holds the results of one contender on one
+ * workload, with one sample per round.
+ */
+
 import {
   confidenceInterval,
   median,
@@ -8,7 +13,7 @@ import {
 import { EMPTY_METRICS } from '../../bench/trial.ts';
 import type { Cell } from '../../bench/types.ts';
 
-/** A cell with `requestsPerSecond` by round. */
+/** Returns a cell whose samples have the given `requestsPerSecond`, keyed by round number. */
 function makeCell(
   label: string,
   byRound: Readonly<Record<number, number>>,
@@ -24,7 +29,7 @@ function makeCell(
 }
 
 describe('median', () => {
-  it('is the middle one, or the mean of the two middle ones, whatever the order', () => {
+  it('returns the middle value, or the mean of the two middle values, for unsorted input', () => {
     expect(median([3, 1, 2])).toBe(2);
     expect(median([4, 1, 3, 2])).toBe(2.5);
     expect(median([7])).toBe(7);
@@ -33,7 +38,7 @@ describe('median', () => {
 });
 
 describe('percentile', () => {
-  it('is the nearest rank', () => {
+  it('uses the nearest-rank method', () => {
     const sorted = Float64Array.from({ length: 1000 }, (_, i) => i + 1);
     expect(percentile(sorted, 50)).toBe(500);
     expect(percentile(sorted, 99)).toBe(990);
@@ -43,27 +48,27 @@ describe('percentile', () => {
   });
 });
 
-describe('unevennessOf', () => {
-  it('is the most as times the least, and nothing of one connection or of idle ones', () => {
+describe('computeUnevenness', () => {
+  it('returns the ratio of maximum to minimum, or null for a single connection or idle ones', () => {
     expect(computeUnevenness([10, 40, 20])).toBe(4);
     expect(computeUnevenness([7, 7])).toBe(1);
     expect(computeUnevenness([7])).toBeNull();
     expect(computeUnevenness([0, 0])).toBeNull();
   });
 
-  it('takes a connection without an answer beside others for a failure', () => {
+  it('throws if one connection received no replies while others did', () => {
     expect(() => computeUnevenness([5, 0])).toThrow('got no answer');
   });
 });
 
-describe('ratioOf', () => {
-  it('divides within a round, so a slow minute cancels out', () => {
+describe('medianRatio', () => {
+  it('computes ratios per round, so that a slow round cancels out', () => {
     const ours = makeCell('ours', { 1: 20, 2: 2, 3: 40 });
     const other = makeCell('other', { 1: 10, 2: 1, 3: 10 });
     expect(medianRatio(ours, other, 'requestsPerSecond')).toBe(2);
   });
 
-  it('uses only rounds both have', () => {
+  it('uses only the rounds that both cells have', () => {
     const ours = makeCell('ours', { 1: 20, 3: 50 });
     const other = makeCell('other', { 2: 1, 3: 10 });
     expect(medianRatio(ours, other, 'requestsPerSecond')).toBe(5);
@@ -71,17 +76,17 @@ describe('ratioOf', () => {
   });
 });
 
-describe('marginsOf', () => {
+describe('confidenceInterval', () => {
   const cell = (label: string, values: readonly number[]) =>
     makeCell(label, Object.fromEntries(values.map((value, i) => [i + 1, value])));
   const ones = (count: number) => cell('other', new Array<number>(count).fill(1));
 
-  it('leaves out what is likely to be chance: of 20 rounds the first and last five', () => {
+  it('excludes the five lowest and five highest ratios of 20 rounds', () => {
     const ours = Array.from({ length: 20 }, (_, i) => 20 - i);
     expect(confidenceInterval(cell('mine', ours), ones(20), 'requestsPerSecond')).toEqual([6, 15]);
   });
 
-  it('leaves out nothing of a few', () => {
+  it('spans all ratios if there are only a few rounds', () => {
     expect(confidenceInterval(cell('mine', [3, 1, 2]), ones(3), 'requestsPerSecond')).toEqual([
       1, 3,
     ]);

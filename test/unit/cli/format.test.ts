@@ -1,3 +1,8 @@
+/*
+ * Tests the text that `dmio status`, `ls`, `table` and `info` print, and the exit codes of `dmio
+ * status --check`, using hand-built status objects.
+ */
+
 import {
   getCheckExitCode,
   formatCheck,
@@ -26,8 +31,8 @@ const HEALTHY = makeDeviceStatus({
   regions: { sizeBytes: 524288, total: 2048, dirty: 1, outOfSync: 0 },
 });
 
-describe('status for people', () => {
-  it('of a healthy mirror', () => {
+describe('the human-readable status', () => {
+  it('describes a healthy mirror', () => {
     expect(statusText([HEALTHY], false)).toEqual([
       'data is HEALTHY: all 2 legs are in sync.',
       '',
@@ -42,7 +47,7 @@ describe('status for people', () => {
     ]);
   });
 
-  it('of one whose legs are made alike in new room, and of a leg that is being replaced', () => {
+  it('describes a resync with all legs active, and a leg that is being replaced', () => {
     const resync = {
       doneBytes: 0,
       totalBytes: 2 ** 30,
@@ -61,11 +66,11 @@ describe('status for people', () => {
     const replaced = statusText([{ ...HEALTHY, state: 'resyncing', legs }], false).join('\n');
     expect(replaced).toMatch(/\/srv\/a\.img .*will be removed when \/srv\/c\.img is in sync$/m);
     expect(replaced).not.toContain('retrying');
-    // By number, in whatever order they have come.
+    // Legs are listed by number, regardless of their order in the status object.
     expect(replaced).toMatch(/\[FUr\][^]* leg 0 [^]* leg 1 [^]* leg 2 /);
   });
 
-  it('of one that is being copied, and of one with a broken leg', () => {
+  it('describes a resyncing mirror and a mirror with a failed leg', () => {
     const resyncing: DeviceStatus = {
       ...HEALTHY,
       state: 'resyncing',
@@ -119,7 +124,7 @@ describe('status for people', () => {
     ]);
   });
 
-  it('of one that could not be assembled, and of none', () => {
+  it('describes a device that failed to start, and an empty device list', () => {
     const failed: DeviceStatus = {
       ...HEALTHY,
       state: 'failed',
@@ -145,13 +150,13 @@ describe('status for people', () => {
   });
 });
 
-describe('small things', () => {
+describe('the formatting helpers', () => {
   it.each([
     [0, '[>...................]'],
     [0.5, '[==========>.........]'],
     [0.999, '[===================>]'],
     [1, '[====================]'],
-  ])('a bar at %d', (ratio, bar) => {
+  ])('draw a progress bar for the ratio %d', (ratio, bar) => {
     expect(formatProgressBar(ratio)).toBe(bar);
   });
 
@@ -160,11 +165,11 @@ describe('small things', () => {
     [4.2, '5 s'],
     [90, '1 min 30 s'],
     [7300, '2 h 1 min'],
-  ])('%d seconds', (seconds, text) => {
+  ])('format a duration of %d seconds', (seconds, text) => {
     expect(formatDuration(seconds)).toBe(text);
   });
 
-  it('lists, and table lines as dmsetup prints them', () => {
+  it('format the device list, and table lines in the style of dmsetup', () => {
     expect(formatDeviceList({ devices: [] })).toEqual(['no devices']);
     expect(formatDeviceList({ devices: [HEALTHY] }).map(plainText)).toEqual([
       'NAME  SIZE   TARGET  STATE    URI',
@@ -175,7 +180,7 @@ describe('small things', () => {
     expect(formatDmLines(report, false)).toEqual(['x: 0 8 zero', 'x: 8 8 error']);
   });
 
-  it('informs', () => {
+  it('format the output of dmio info', () => {
     expect(
       formatInfo([
         {
@@ -219,7 +224,7 @@ describe('status --check', () => {
     expect(getCheckExitCode(states.map((state) => ({ ...HEALTHY, state })))).toBe(code);
   });
 
-  it('exits 13 while legs are known to differ and nothing is worse', () => {
+  it('exits 13 if legs are known to differ and no device is in a worse state', () => {
     const differing = { ...HEALTHY, scrub: SCRUB_WITH_MISMATCH };
     expect(getCheckExitCode([HEALTHY, differing])).toBe(13);
     expect(getCheckExitCode([{ ...HEALTHY, state: 'degraded' }, differing])).toBe(10);
@@ -233,7 +238,7 @@ describe('status --check', () => {
   });
 });
 
-describe('legs that differ', () => {
+describe('the advice for legs that differ', () => {
   it.each([
     [
       2,
@@ -249,14 +254,17 @@ describe('legs that differ', () => {
       'none',
       'and dmiod cannot tell which copy is correct (/srv/1, /srv/2 cannot vote until a scrub finds all legs identical). To overwrite',
     ],
-  ] as const)('%d of them, %j have a vote, repair %s: %s', (count, voters, repair, advice) => {
-    const legs = Array.from({ length: count }, (_, index) =>
-      makeLegStatus(index, { leg: `/srv/${index}` }),
-    );
-    const status = { ...HEALTHY, legs, scrub: { ...SCRUB_WITH_MISMATCH, voters, repair } };
-    const [sentence] = statusText([status], false);
-    expect(sentence).toMatch(/^data is INCONSISTENT: the legs differ in 1 MiB/);
-    expect(sentence).toContain(advice);
-    expect(isRedundant(status)).toBe(false);
-  });
+  ] as const)(
+    'with %d legs, voters %j and repair mode %s is: %s',
+    (count, voters, repair, advice) => {
+      const legs = Array.from({ length: count }, (_, index) =>
+        makeLegStatus(index, { leg: `/srv/${index}` }),
+      );
+      const status = { ...HEALTHY, legs, scrub: { ...SCRUB_WITH_MISMATCH, voters, repair } };
+      const [sentence] = statusText([status], false);
+      expect(sentence).toMatch(/^data is INCONSISTENT: the legs differ in 1 MiB/);
+      expect(sentence).toContain(advice);
+      expect(isRedundant(status)).toBe(false);
+    },
+  );
 });

@@ -1,4 +1,6 @@
-// The wording of the first line of `dmio status`: the health, and the next command.
+// Tests the first line of `dmio status`, which states the health of a device and suggests the next
+// command. Each table row has the expected line, the status, and whether the device can survive the
+// loss of a leg.
 import { formatHealthLines, formatHealth } from '../../../cli/format/health.ts';
 import { plainText } from '../../../cli/format/text.ts';
 import { deviceReasonFields } from '../../../core/control/device-text.ts';
@@ -11,6 +13,7 @@ const failed = {
   state: 'failed',
   cause: { code: 'io-error', operation: 'write', errno: 'EIO' },
 } as const;
+/** Returns the status of a degraded two-leg mirror, with `second` applied to leg 1. */
 const degraded = (second: Partial<LegStatus>): DeviceStatus =>
   makeDeviceStatus({
     state: 'degraded',
@@ -138,9 +141,9 @@ it.each<[string, DeviceStatus, boolean]>([
     makeDeviceStatus({ target: 'linear', legs: [] }),
     false,
   ],
-])('%s', (sentence, status, safe) => {
+])('%s', (sentence, status, canLoseLeg) => {
   expect(formatHealth(status)).toBe(sentence);
-  expect(isRedundant(status)).toBe(safe);
+  expect(isRedundant(status)).toBe(canLoseLeg);
 });
 
 describe('with several devices', () => {

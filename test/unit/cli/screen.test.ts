@@ -1,4 +1,5 @@
-// What is done to lines before a terminal gets them, and what it says back.
+// Tests the terminal helpers of the CLI: clipping, wrapping, key parsing, sparklines and progress
+// bars.
 import {
   clipToSize,
   parseKeys,
@@ -8,7 +9,7 @@ import {
 } from '../../../cli/terminal/screen.ts';
 import { plainText, formatProgress, formatSparkline } from '../../../cli/format/text.ts';
 
-it('what does not fit is cut, and that is said', () => {
+it('clips lines to the terminal size and marks what was omitted', () => {
   const lines = ['one', 'two', 'three', 'four'];
   expect(clipToSize({ rows: 4, columns: 5 }, lines)).toEqual(lines);
   expect(clipToSize({ rows: 4, columns: 3 }, lines)).toEqual(['one', 'two', 'th>', 'fo>']);
@@ -19,7 +20,7 @@ it('what does not fit is cut, and that is said', () => {
   expect(getTerminalSize({ rows: 0, columns: 0 })).toEqual({ rows: 24, columns: 80 });
 });
 
-it('sentences are wrapped, not cut', () => {
+it('wraps long sentences without losing text', () => {
   expect(wrapLine(20, 'nothing to do')).toEqual(['nothing to do']);
   expect(wrapLine(20, 'Bring it back: dmio leg re-add data b.img')).toEqual([
     'Bring it back: dmio',
@@ -33,12 +34,12 @@ it('sentences are wrapped, not cut', () => {
     expect(wrapLine(columns, 'a word or two').length).toBeLessThan(20);
 });
 
-it('keys have names', () => {
+it('translates terminal input into key names', () => {
   expect(parseKeys('q\u001b[A\u001bOB\r\u001b')).toEqual(['q', 'up', 'down', 'enter', 'escape']);
   expect(parseKeys('\u001b[15~\u0003')).toEqual(['\u001b[15~', 'SIGINT']);
 });
 
-it('a sparkline ends with the latest value', () => {
+it('draws a sparkline that ends with the latest value', () => {
   const options = { width: 5, highest: 100, ramp: pickSparklineRamp({ LANG: 'de_DE.UTF-8' }) };
   expect(formatSparkline([0, 1, 50, 100], options)).toBe('  ▁▄█');
   expect(formatSparkline([100, 0, 0, 0, 0, 0], options)).toBe('     ');
@@ -47,7 +48,7 @@ it('a sparkline ends with the latest value', () => {
   );
 });
 
-it('a bar gives up its bytes first', () => {
+it('omits the byte counts from a progress line that is too wide', () => {
   const progress = { doneBytes: 1, totalBytes: 4, bytesPerSecond: 1, etaSeconds: 3 };
   expect(formatProgress(progress, 80)).toContain('1 B of 4 B');
   const short = '[=====>..............]  25.0 %  1 B/s  about 3 s left';

@@ -1,4 +1,5 @@
-// The screen of `dmio top`, line by line, on terminals of all sizes.
+// Tests the screen of `dmio top` line by line, for several terminal sizes, using made-up I/O
+// counters.
 import { diffStats, formatTopBatch } from '../../../cli/format/stats.ts';
 import type { TopModel, TopView } from '../../../cli/format/top.ts';
 import { INITIAL_VIEW, handleKey, appendHistory, renderTopFrame } from '../../../cli/format/top.ts';
@@ -11,7 +12,7 @@ import { plainText } from '../../../cli/format/text.ts';
 const WRITE = 1;
 const MIB_SECTORS = 2048;
 
-/** A device whose clients write, and two legs. */
+/** The I/O counters of a two-leg mirror that receives 1 MiB writes. */
 class FakeDeviceStats {
   private readonly clients = new IoStats();
   private readonly legs = [new IoStats(), new IoStats()];
@@ -32,7 +33,10 @@ class FakeDeviceStats {
   }
 }
 
-/** Two seconds of 100 quick writes, after slow ones long ago. */
+/**
+ * Returns the counters of a two-second interval with 99 writes of 0.1 ms and one of 20 ms. The 1000
+ * slow writes before the interval must not affect the result.
+ */
 function sampleCounts(): readonly DeviceCounts[] {
   const disk = new FakeDeviceStats();
   disk.write(1000, 500);
@@ -57,7 +61,7 @@ const renderFrame = (
   columns = 80,
 ): readonly string[] => renderTopFrame(sample, view, { rows, columns, ramp: RAMP }).map(plainText);
 
-it('latencies are those of the interval, not since the start', () => {
+it('computes latencies over the last interval, not since the device started', () => {
   const write = COUNTS[0]?.io.write;
   expect(write).toMatchObject({ requests: 100, bytes: 100 * 2 ** 20 });
   expect(write?.p50Us).toBeLessThan(120);
@@ -65,7 +69,7 @@ it('latencies are those of the interval, not since the start', () => {
   expect(write?.maxUs).toBeGreaterThanOrEqual(20_000);
 });
 
-it('a healthy mirror in 80 columns', () => {
+it('renders a healthy mirror in 80 columns', () => {
   expect(renderFrame(SAMPLE)).toEqual([
     'data is HEALTHY: all 2 legs are in sync.',
     '',
@@ -78,7 +82,7 @@ it('a healthy mirror in 80 columns', () => {
   ]);
 });
 
-it('a leg that failed or is slow has a mark and a word, a resync its bar', () => {
+it('marks and labels failed and slow legs, and shows a progress bar for a resync', () => {
   const legs = [
     makeLegStatus(0, { slow: true }),
     makeLegStatus(1, { state: 'failed', reason: 'write error EIO' }),
@@ -100,7 +104,7 @@ it.each([
   [8, 60],
   [3, 20],
   [1, 1],
-])('%i rows, %i columns hold what fits, whatever is shown', (rows, columns) => {
+])('fits every view into %i rows and %i columns', (rows, columns) => {
   const manyDevices = Array.from({ length: 20 }, (_, i) =>
     makeDeviceStatus({ name: `a-device-with-name-${i}` }),
   );
@@ -113,7 +117,7 @@ it.each([
   }
 });
 
-it('what is hidden is said, and the chosen device is never', () => {
+it('reports hidden lines, and keeps the selected device visible', () => {
   const devices = ['a', 'b', 'c', 'd', 'e', 'f'].map((name) => makeDeviceStatus({ name }));
   const sample = { ...SAMPLE, devices };
   expect(renderFrame(sample)).toContain('  (11 more lines do not fit)');
@@ -122,7 +126,7 @@ it('what is hidden is said, and the chosen device is never', () => {
   expect(lines.some((line) => line.startsWith('>5 e '))).toBe(true);
 });
 
-it('keys choose, sort, show one device and go back', () => {
+it('handles the keys that select, sort, open the detail view and go back', () => {
   const degraded = makeDeviceStatus({
     name: 'vm',
     state: 'degraded',
@@ -140,13 +144,13 @@ it('keys choose, sort, show one device and go back', () => {
   expect(pressKeys('2')).toMatchObject({ selected: 'data', isDetailView: true });
   expect(pressKeys('2', 'escape').isDetailView).toBe(false);
   expect(pressKeys('9')).toEqual(INITIAL_VIEW);
-  // By throughput, latency, state, and by name again.
+  // The `s` key cycles through the sort orders: throughput, latency, state, name.
   expect(pressKeys('s', '1').selected).toBe('data');
   expect(pressKeys('s', 's', 's', '1').selected).toBe('vm');
   expect(pressKeys('s', 's', 's', 's')).toEqual(INITIAL_VIEW);
 });
 
-it('one device has its status, its past, and each operation', () => {
+it('shows the status, history and per-operation counters in the detail view', () => {
   const lines = renderFrame(SAMPLE, { ...INITIAL_VIEW, selected: 'data', isDetailView: true }, 24);
   expect(lines).toContain('  leg 1  in-sync  /srv/b.img');
   expect(lines).toContain('throughput, last 2 min 18 s, peak 50M/s');
@@ -154,7 +158,7 @@ it('one device has its status, its past, and each operation', () => {
   expect(lines.at(-1)).toContain('Esc back');
 });
 
-it('legs are listed by number, in whatever order they have come', () => {
+it('lists legs by number, regardless of their order in the input', () => {
   const reverseLegs = <T extends { readonly legs: readonly unknown[] }>(
     items: readonly T[],
   ): readonly T[] => items.map((item) => ({ ...item, legs: item.legs.toReversed() }));
@@ -171,7 +175,7 @@ it('legs are listed by number, in whatever order they have come', () => {
   );
 });
 
-it('in a pipe it is a table', () => {
+it('prints a plain table in batch mode', () => {
   const lines = formatTopBatch(COUNTS, 2, [
     makeDeviceStatus({ legs: [makeLegStatus(0), makeLegStatus(1, { slow: true })] }),
   ]);

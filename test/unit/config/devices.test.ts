@@ -1,4 +1,6 @@
-// The config file makes a device; what that has become since is on record, and the file is only compared with it.
+// Tests how a [device.NAME] section of the config file relates to the stored device record. The
+// config file only creates a device. After that, the record determines the legs and the size, and a
+// difference (drift) causes only a warning.
 import {
   describeConfigDrift,
   needsRestart,
@@ -8,6 +10,7 @@ import type { DeviceConfig } from '../../../daemon/config/schema.ts';
 import type { DeviceRecord } from '../../../daemon/state/device-record.ts';
 import type { LoadedRecord } from '../../../daemon/state/store.ts';
 
+/** Returns the stored record of a device `d` that the config file created with `table`. */
 function makeFoundRecord(table: string, overrides: Partial<DeviceRecord> = {}): LoadedRecord {
   const defaults = {
     readOnly: false,
@@ -27,50 +30,59 @@ function makeFoundRecord(table: string, overrides: Partial<DeviceRecord> = {}): 
 const MIRROR = '0 4096 mirror core 1 64 2 /a 0 /b 0 1 handle_errors';
 const LEGS = { mirror: ['/a', '/b'] };
 
-describe('a device that the config file describes otherwise', () => {
+describe('a device that differs from the config file', () => {
   it.each<[string, string, DeviceConfig, string, string]>([
-    ['longer', MIRROR, { ...LEGS, size: 2 ** 22 }, 'size = 4194304', 'size = 2097152'],
+    ['a larger size', MIRROR, { ...LEGS, size: 2 ** 22 }, 'size = 4194304', 'size = 2097152'],
     [
-      'of another leg',
+      'a different leg',
       MIRROR,
       { mirror: ['/a', '/c'] },
       'mirror = ["/a","/c"]',
       'mirror = ["/a","/b"]',
     ],
     [
-      'of the legs it had before it was down to one',
+      'a leg that was removed',
       '0 4096 mirror core 1 64 1 /b 0 1 handle_errors',
       LEGS,
       'mirror = ["/a","/b"]',
       'mirror = ["/b"]',
     ],
-    ['with another log', MIRROR, { ...LEGS, log: 'native' }, 'log = "native"', 'log = "core"'],
+    ['a different log', MIRROR, { ...LEGS, log: 'native' }, 'log = "native"', 'log = "core"'],
     [
-      'with metadata elsewhere',
+      'a different metadata location',
       '0 4096 mirror native 2 64 external:/m 2 /a 0 /b 0',
       { ...LEGS, metadata: 'internal' },
       'metadata = "internal"',
       'metadata = "external:/m"',
     ],
-    ['on another disk', '0 8 linear /a 0', { linear: '/b' }, 'linear = "/b"', 'linear = "/a"'],
-    ['as a mirror', '0 8 linear /a 0', LEGS, 'mirror = ["/a","/b"]', 'linear = "/a"'],
+    ['a different disk', '0 8 linear /a 0', { linear: '/b' }, 'linear = "/b"', 'linear = "/a"'],
     [
-      'by another table',
+      'a mirror instead of a linear device',
+      '0 8 linear /a 0',
+      LEGS,
+      'mirror = ["/a","/b"]',
+      'linear = "/a"',
+    ],
+    [
+      'a different table',
       '0 8 zero',
       { table: '0 8 linear /a 0' },
       'table = "0 8 linear /a 0"',
       'table = "0 8 zero"',
     ],
-  ])('%s is started as it is, with a word', (_, table, config, configured, actual) => {
-    const found = makeFoundRecord(table);
-    expect(resolveStartSource('d', config, found)).toMatchObject({ table: [table] });
-    expect(describeConfigDrift(config, found)).toBe(
-      `the config file specifies ${configured}, but the device has ${actual}. These settings apply only when the ` +
-        'device is created. To change an existing device, use dmio leg, dmio resize or dmio reload',
-    );
-  });
+  ])(
+    'starts unchanged, with a warning, if the file specifies %s',
+    (_, table, config, configured, actual) => {
+      const found = makeFoundRecord(table);
+      expect(resolveStartSource('d', config, found)).toMatchObject({ table: [table] });
+      expect(describeConfigDrift(config, found)).toBe(
+        `the config file specifies ${configured}, but the device has ${actual}. These settings apply only when the ` +
+          'device is created. To change an existing device, use dmio leg, dmio resize or dmio reload',
+      );
+    },
+  );
 
-  it('as it will be when a leg has been replaced needs no word', () => {
+  it('causes no warning if the file lists the legs that will remain after a replacement', () => {
     const errors = { read: 0, write: 0, flush: 0, resync: 0 };
     const leg = { startSector: 0, writeMostly: false, failedByHand: false, reason: null, errors };
     const legs = [
@@ -87,26 +99,26 @@ describe('a device that the config file describes otherwise', () => {
   });
 });
 
-describe('the same device', () => {
+describe('a device that matches the config file', () => {
   it.each<[string, string, DeviceConfig]>([
-    ['with legs in another order: who is in sync is on record', MIRROR, { mirror: ['/b', '/a'] }],
-    ['with more blanks', '0 8 linear /a 0', { table: '  0  8 linear /a 0\n' }],
+    ['with the legs in a different order', MIRROR, { mirror: ['/b', '/a'] }],
+    ['with extra whitespace', '0 8 linear /a 0', { table: '  0  8 linear /a 0\n' }],
     [
-      'by a table that says who is in sync, with features in another order',
+      'with nosync and reordered features in the table',
       '0 4096 mirror core 1 64 2 /a 0 /b 0 2 handle_errors keep_log',
       { table: '0 4096 mirror core 2 64 nosync 2 /a 0 /b 0 2 keep_log handle_errors' },
     ],
     [
-      'by a table with the native log, whose legs say the rest',
+      'with a native-log table that differs only in what the superblocks record',
       '0 4096 mirror native 1 64 2 /a 0 /b 0 1 handle_errors',
       { table: '0 4096 mirror native 2 64 nosync 2 /b 0 /a 0' },
     ],
-  ])('%s', (_, table, config) => {
+  ])('causes no warning %s', (_, table, config) => {
     expect(describeConfigDrift(config, makeFoundRecord(table))).toBeUndefined();
   });
 });
 
-it('how a device is served is as the file says, from the next start on', () => {
+it('applies read-only, read-policy and cache from the file at the next start', () => {
   const config = { ...LEGS, 'read-only': true, 'read-policy': 'round-robin', cache: ['/a=none'] };
   const found = makeFoundRecord(MIRROR);
   const served = { readOnly: true, readPolicy: 'round-robin', cache: { '/a': 'none' } };
@@ -116,7 +128,7 @@ it('how a device is served is as the file says, from the next start on', () => {
   expect(needsRestart(LEGS, found)).toBe(false);
 });
 
-it('a device that dmio has made is none of the file’s', () => {
+it('ignores the config file for a device that was created with dmio', () => {
   const found = makeFoundRecord(MIRROR, { source: 'create' });
   const config = { linear: '/x', 'read-only': true };
   expect(resolveStartSource('d', config, found)).toBe(found.record);

@@ -1,3 +1,8 @@
+/*
+ * Tests parsing and validation of dmiod.toml. Each error message must name the file, the line and
+ * the key.
+ */
+
 import { mkdirSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -9,7 +14,7 @@ import { createTempDir } from '../../support/util/temp-dir.ts';
 const FILE = '/etc/dmiod/dmiod.toml';
 
 describe('a config file', () => {
-  it('is read whole, its relative paths against its own folder', () => {
+  it('is parsed completely, with relative paths resolved against its directory', () => {
     const text = `
 control = "/run/x/control.sock"
 state-dir = "state"
@@ -93,7 +98,7 @@ const NBD_SYNTAX_ERROR =
   'invalid leg nbd:x:1: for an NBD server, use nbd://HOST:PORT/NAME or ' +
   'nbd+unix:///NAME?socket=PATH. For a file with this name, use ./nbd:x:1';
 
-/** A key with a value that it cannot have, and what is said of it. */
+/** A line that assigns an invalid value to a key, and the expected error message. */
 type BadValue = readonly [line: string, message: string];
 
 const BAD_VALUES: readonly BadValue[] = [
@@ -111,7 +116,7 @@ const BAD_VALUES: readonly BadValue[] = [
   ['mirror = 1', `unknown key (allowed: ${KEYS})`],
 ];
 
-/** The same, of a mirror of /a and /b. */
+/** Invalid lines in the section of a mirror with the legs /a and /b. */
 const BAD_MIRROR_VALUES: readonly BadValue[] = [
   ['size = "12Q"', `expected ${SIZE_FORMAT}`],
   ['size = 1000', 'expected a positive multiple of 512 bytes'],
@@ -128,7 +133,7 @@ const BAD_MIRROR_VALUES: readonly BadValue[] = [
   ['mirorr = 1', `unknown key (allowed: ${DEVICE_KEYS})`],
 ];
 
-/** What is wrong with more than one line, or not with the first: the text, the line, the rest of the message. */
+/** Invalid files as [text, line number of the error, message after the line number]. */
 const BAD_CONFIGS: readonly (readonly [string, number, string])[] = [
   [
     '\nengine = # auto\n\n# more\ncontrol = "c"\n',
@@ -223,7 +228,7 @@ const BAD_CONFIGS: readonly (readonly [string, number, string])[] = [
     3,
     'key "device.x.size": not valid with a table, which defines its own size',
   ],
-  // A misspelt key is named, not what is missing or wrong for want of it.
+  // The error names a misspelled key, not the other errors that the misspelling causes.
   [
     '[device.a]\ncache = "/a=none"\nmirrorr = ["/a", "/b"]',
     3,
@@ -247,22 +252,22 @@ describe('a bad config file', () => {
     );
   }
 
-  it.each(BAD_VALUES)('%s', (line, message) => {
+  it.each(BAD_VALUES)('is rejected for the line %s', (line, message) => {
     const [key = ''] = line.split(' ');
     expectRefused(line, `1: key "${key}": ${message}`);
   });
 
-  it.each(BAD_MIRROR_VALUES)('of a mirror: %s', (line, message) => {
+  it.each(BAD_MIRROR_VALUES)('is rejected for the mirror setting %s', (line, message) => {
     const [key = ''] = line.split(' ');
     const text = `[device.x]\nmirror = ["/a", "/b"]\n${line}`;
     expectRefused(text, `3: key "device.x.${key}": ${message}`);
   });
 
-  it.each(BAD_CONFIGS)('%j', (text, line, message) => {
+  it.each(BAD_CONFIGS)('is rejected for the text %j', (text, line, message) => {
     expectRefused(text, `${line}: ${message}`);
   });
 
-  it('that is named must be there; the default need not', () => {
+  it('is reported if its path does not exist or is a directory', () => {
     expect(() => loadConfig(join(dir, 'none.toml'))).toThrow(
       `${dir}/none.toml: no such file or directory`,
     );
@@ -273,7 +278,7 @@ describe('a bad config file', () => {
   });
 });
 
-it('names of devices are those of the file, not what every object has', () => {
+it('does not confuse device names with properties of Object.prototype', () => {
   const text = '[device.toString]\nlinear = "/x"';
   for (const { device } of [NO_CONFIG, parseConfig('x.toml', text)]) {
     expect('constructor' in device).toBe(false);
@@ -282,10 +287,10 @@ it('names of devices are those of the file, not what every object has', () => {
 });
 
 describe('hooks', () => {
-  it('are a program with its whole path, kinds of events, a time-out', () => {
-    const text = '[hooks]\nrun = ["/bin/told", "x"]\nevents = ["leg-failed"]\ntimeout = 5';
+  it('accept a program with an absolute path, a list of events and a timeout', () => {
+    const text = '[hooks]\nrun = ["/bin/notify", "x"]\nevents = ["leg-failed"]\ntimeout = 5';
     expect(parseConfig('x.toml', text).hooks).toEqual({
-      run: ['/bin/told', 'x'],
+      run: ['/bin/notify', 'x'],
       events: ['leg-failed'],
       timeout: 5,
     });
@@ -293,7 +298,7 @@ describe('hooks', () => {
 
   it.each([
     ['run = []', 'x.toml:2: key "hooks.run": expected a program and its arguments'],
-    ['run = ["told"]', 'x.toml:2: key "hooks.run": the program must be an absolute path'],
+    ['run = ["notify"]', 'x.toml:2: key "hooks.run": the program must be an absolute path'],
     ['run = ["/x"]\ntimeout = 0', 'x.toml:3: key "hooks.timeout": expected 1 to 3600 seconds'],
     [
       'run = ["/x"]\nevents = ["leg-lost"]',

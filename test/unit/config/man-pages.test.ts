@@ -1,4 +1,5 @@
-// dmiod.toml(5) and dmiod(8) are all that an installed package says of keys and options.
+// Checks dmiod.toml(5) and dmiod(8) against the code, because these man pages are the installed
+// reference for config keys and daemon options.
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -7,11 +8,11 @@ import { configSchema } from '../../../daemon/config/schema.ts';
 import { makeProgram } from '../../../daemon/service/command-line.ts';
 import { ROOT } from '../../support/root.ts';
 
-/** Without roff's escapes of hyphens. */
+/** Returns the roff source of a man page, with escaped hyphens unescaped. */
 const readManPage = (name: string): string =>
   readFileSync(join(ROOT, 'systemd/man', name), 'utf8').replaceAll('\\-', '-');
 
-/** What stands above a text of its own. */
+/** Returns the tags of the page's tagged paragraphs (.TP and .TQ). */
 const parseEntries = (page: string): readonly string[] =>
   [...page.matchAll(/^\.T[PQ]\n\.B (.+)$/gm)].map(([, entry = '']) => entry);
 
@@ -41,11 +42,11 @@ describe('dmiod.toml(5)', () => {
       const roff = new RegExp(`^\\.B (?:\\[device\\.NAME\\] )?${key}\\n([^]*?)^\\.`, 'm');
       return roff.exec(page)?.[1]?.includes(`Default: ${value}`) !== true;
     });
-    // What has no default, and is said to be an example.
+    // These keys have no default, so the sample file shows example values.
     expect(withoutDefault.map(([, key]) => key)).toEqual(['mirror', 'run', 'events']);
   });
 
-  it('has an example that is read', () => {
+  it('has an example that parses', () => {
     const [, example = ''] = /^\.SH EXAMPLE\n\.nf\n([^]*?)^\.fi$/m.exec(page) ?? [];
     expect(Object.keys(parseConfig('/etc/dmiod/dmiod.toml', example).device)).toEqual(['data']);
   });

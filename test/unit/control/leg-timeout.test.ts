@@ -1,8 +1,11 @@
+// Tests how the I/O timeout of a leg is derived from `--leg-timeout` and the leg's URI.
+
 import { resolveLegTimeoutMs } from '../../../core/control/leg-timeout.ts';
 
 const REMOTE_URI = 'nbd://far/a';
 
-// The word of the leg, its URI, the word of all legs, what is usual.
+// In order of precedence: `--leg-timeout LEG=N`, the `timeout` parameter of the URI, `--leg-timeout
+// N`, and the default for the kind of leg.
 it.each([
   [[], '/a', undefined],
   [[], 'dm:low', 90_000],
@@ -11,6 +14,6 @@ it.each([
   [['120'], `${REMOTE_URI}?connections=1&timeout=5`, 5000],
   [['120', `${REMOTE_URI}?timeout=5=7`], `${REMOTE_URI}?timeout=5`, 7000],
   [['120'], '/a?timeout=5', 120_000],
-])('with --leg-timeout %j the leg %s has %s ms', (args, leg, ms) => {
+])('with --leg-timeout %j, leg %s has a timeout of %s ms', (args, leg, ms) => {
   expect(resolveLegTimeoutMs(args, leg)).toBe(ms);
 });

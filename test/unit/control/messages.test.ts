@@ -1,3 +1,8 @@
+/*
+ * Tests the control protocol between dmio and the daemon (one JSON object per line): requests,
+ * replies, error codes and device names.
+ */
+
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -14,7 +19,7 @@ import { VERSION } from '../../../core/control/version.ts';
 import { ROOT } from '../../support/root.ts';
 
 describe('a request', () => {
-  it('is read, and its arguments by their command', () => {
+  it('is parsed, and its arguments are parsed with the schema of its command', () => {
     const request = parseRequest('{"id":7,"command":"status","args":{"name":"data"}}');
     expect(request).toEqual({ id: 7, command: 'status', args: { name: 'data' } });
     expect(parseArgs('status', request.args)).toEqual({ name: 'data' });
@@ -25,11 +30,11 @@ describe('a request', () => {
     ['', 'invalid request: expected object, received undefined'],
     ['{"id":1.5,"command":"ls"}', 'invalid request: id: expected int, received number'],
     ['{"id":1,"command":"ls","more":1}', 'invalid request: Unrecognized key: "more"'],
-  ])('that is none is refused: %s', (line, message) => {
+  ])('is refused if it is malformed: %s', (line, message) => {
     expect(() => parseRequest(line)).toThrow(message);
   });
 
-  it('with an unknown command is told the known ones', () => {
+  it('with an unknown command is refused with a list of the known commands', () => {
     expect(() => parseRequest('{"id":1,"command":"toString"}')).toThrow(
       /^unknown command "toString" \(known: create, assemble, remove, .*leg-replace\)$/,
     );
@@ -42,7 +47,7 @@ describe('a request', () => {
     expect(() => parseArgs(command, args)).toThrow(message);
   });
 
-  it('tells its id even when it is broken otherwise', () => {
+  it('yields its id even if the rest is invalid', () => {
     expect(extractRequestId('{"id":3,"command":9}')).toBe(3);
     expect(extractRequestId('{"id":"3"}')).toBeNull();
     expect(extractRequestId('nonsense')).toBeNull();
@@ -50,7 +55,7 @@ describe('a request', () => {
 });
 
 describe('a reply', () => {
-  it('goes over the wire and back', () => {
+  it('survives encoding and parsing unchanged', () => {
     for (const reply of [
       { id: 1, result: { devices: [] } },
       { id: 3, error: toReplyError(new ControlError('no-device', 'no device x')) },
@@ -69,11 +74,11 @@ describe('a reply', () => {
     '{"id":1,"error":{}}',
     '{"result":1}',
     'HTTP/1.1 400',
-  ])('that is none is not taken for one: %s', (line) => {
+  ])('is not recognized in the malformed line %s', (line) => {
     expect(parseReply(line)).toBeUndefined();
   });
 
-  it('carries an error with its exit code; an unknown code is internal', () => {
+  it('carries an error with its exit code, and an unknown code becomes "internal"', () => {
     const error = fromReplyError({ code: 'no-leg', exit: 4, message: 'no leg' });
     expect([error.code, error.exit, error.message]).toEqual(['no-leg', 4, 'no leg']);
     expect(fromReplyError({ code: 'new', exit: 9, message: 'm' }).code).toBe('internal');
@@ -81,7 +86,7 @@ describe('a reply', () => {
 });
 
 describe('errors', () => {
-  it('have the exit codes of the contract', () => {
+  it('have the documented exit codes', () => {
     const codes = Object.values(ERROR_EXIT);
     expect(new Set(codes)).toEqual(new Set([1, 2, 3, 4, 5, 13]));
     expect(ERROR_EXIT).toMatchObject({
@@ -95,7 +100,7 @@ describe('errors', () => {
     });
   });
 
-  it('are one line, whatever a file is called', () => {
+  it('escape control characters, so that a message is always one line', () => {
     expect(new ControlError('bad-leg', 'leg a\nb\u001b[2J').message).toBe(
       'leg a\\u000ab\\u001b[2J',
     );
@@ -105,7 +110,7 @@ describe('errors', () => {
 
 describe('a device name', () => {
   it.each(['data', 'Data 1', 'a.b', '.hidden', 'größe', '0', 'x'.repeat(127)])(
-    '%s is one',
+    'may be %s',
     (name) => {
       expect(validateDeviceName(name)).toBeUndefined();
     },
@@ -122,14 +127,14 @@ describe('a device name', () => {
     ['x'.repeat(128), '128 bytes (maximum 127)'],
     ['ö'.repeat(64), '128 bytes (maximum 127)'],
     ['\ud800', 'well-formed'],
-  ])('%j is none', (name, message) => {
+  ])('may not be %j', (name, message) => {
     expect(validateDeviceName(name)).toContain(message);
     expect(validateDeviceName(name)).not.toMatch(/[\n\0]/);
   });
 });
 
 describe('VERSION', () => {
-  it('is that of package.json', () => {
+  it('matches package.json', () => {
     const text = readFileSync(join(ROOT, 'package.json'), 'utf8');
     expect((JSON.parse(text) as { version: string }).version).toBe(VERSION);
   });

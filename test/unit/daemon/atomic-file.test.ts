@@ -1,4 +1,5 @@
-// What a full disk, and a crash in mid-write, may do to the record of a device.
+// Tests AtomicFile, which stores device records, on a full 1 MiB tmpfs. AtomicFile keeps a
+// preallocated spare file, so that a record can be replaced when the filesystem has no free space.
 import {
   existsSync,
   mkdirSync,
@@ -42,7 +43,7 @@ describeAsRoot('a file on a full disk', () => {
     await file.replace(makeText(0), onReplaced);
   });
 
-  it('is replaced again and again, also by a daemon that has just started', async () => {
+  it('can be replaced repeatedly, also by a newly started daemon', async () => {
     fillDisk();
     for (let i = 1; i < 20; i += 1) await file.replace(makeText(i), onReplaced);
     expect(readFileSync(path, 'utf8')).toBe(makeText(19));
@@ -51,7 +52,7 @@ describeAsRoot('a file on a full disk', () => {
     expect(replaceCount).toBe(21);
   });
 
-  it('is whole where a part of it finds room', async () => {
+  it('is written completely if the free space holds only a part of it', async () => {
     fillDisk();
     const filler = join(mountPoint, 'filler');
     truncateSync(filler, statSync(filler).size - PAGE_BYTES);
@@ -61,7 +62,7 @@ describeAsRoot('a file on a full disk', () => {
     }
   });
 
-  it('keeps what it held where even that room is taken', async () => {
+  it('keeps its old contents if the spare file is gone too', async () => {
     rmSync(join(mountPoint, 'spare'), { recursive: true });
     fillDisk();
     await expect(file.replace(makeText(1), onReplaced)).rejects.toThrow('ENOSPC');
@@ -71,7 +72,7 @@ describeAsRoot('a file on a full disk', () => {
     expect(readFileSync(path, 'utf8')).toBe(makeText(2));
   });
 
-  it('leaves no spare one when it is removed', async () => {
+  it('leaves no spare file behind when it is removed', async () => {
     expect(existsSync(join(mountPoint, 'spare/d.json'))).toBe(true);
     await removeFileDurably(path);
     expect(

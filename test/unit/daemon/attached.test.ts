@@ -1,4 +1,5 @@
-// A daemon starts, and ends, while the kernel has a device of it.
+// Tests a daemon that starts or stops while one of its devices is attached as /dev/nbdN. The daemon
+// runs in this process, with a fake /sys.
 import { mkdirSync, writeFileSync } from 'node:fs';
 import { dirname, join } from 'node:path';
 
@@ -13,7 +14,7 @@ import { installSlowNbdClient } from '../../support/fakes/slow-nbd-client.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 
 const PID = 812;
-/** No machine has it: nothing of the kernel's is touched. */
+/** An nbd device index that no machine has, so that the tests cannot affect a real device. */
 const INDEX = 9999;
 
 const dir = createTempDir();
@@ -43,9 +44,9 @@ function startDaemon(
 }
 
 it.each([
-  ['may be written to stays with who has it', '0', 'failed'],
-  ['may only be read, as a device below others, is lent', '1', 'in-sync'],
-])('attached before: what %s', async (_, readOnly, expectedState) => {
+  ['writable cannot become a leg', '0', 'failed'],
+  ['read-only can become a leg', '1', 'in-sync'],
+])('a device that a previous daemon attached %s', async (_, readOnly, expectedState) => {
   const root = join(dir, expectedState);
   const stateDir = join(root, 'state');
   writeFakeFile(join(root, 'proc/sys/kernel/random/boot_id'), 'boot-1\n');
@@ -67,7 +68,7 @@ it.each([
 });
 
 describeAsRoot('a stop in the middle of an attach', () => {
-  it('comes after it: it is told, and on record for the next daemon', async () => {
+  it('waits for the attach, which is acknowledged and recorded for the next daemon', async () => {
     const root = join(dir, 'stop');
     const control = join(root, 'control');
     writeFakeFile(join(root, `sys/block/nbd${INDEX}/size`), '0\n');

@@ -1,4 +1,5 @@
-// When a leg that is out is tried again, and when no more.
+// Tests when AutoReAdd retries an inactive (failed, missing or stale) leg and when it gives up. The
+// mirror is a fake that reports one leg and refuses every re-add.
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -10,7 +11,7 @@ import { pollUntil } from '../../support/util/poll.ts';
 
 const FAILED_LEG: LegStatus = {
   index: 1,
-  // It is there: this very program.
+  // Any path that exists will do.
   leg: process.execPath,
   state: 'failed',
   errors: { read: 0, write: 1, flush: 0, resync: 0 },
@@ -32,14 +33,20 @@ interface RetryState {
   readonly recovery: LegRecovery | null;
 }
 
-/** After so many more looks a leg that is to be tried again would have been. */
+/** The number of further status polls within which any pending retry would have happened. */
 const EXTRA_POLLS = 4;
 
-/** Lives with one leg as given until that `isDone`, and for some looks at the legs more; every try is refused. */
+/**
+ * Runs AutoReAdd on `leg` until `isDone` holds, and then for EXTRA_POLLS more polls. Returns the
+ * final number of attempts, and the recovery state at the moment when `isDone` held.
+ *
+ * `isInitiallyOpen` means that the daemon still has the leg open. `loaded` is the reason why a loaded table
+ * blocks the re-add, or null.
+ */
 async function runUntil(
   leg: LegStatus,
   isDone: (state: RetryState) => boolean,
-  { isAutomatic = true, isHeld = false, loaded = null as string | null } = {},
+  { isAutomatic = true, isInitiallyOpen = false, loaded = null as string | null } = {},
 ): Promise<RetryState> {
   let attempts = 0;
   let polls = 0;
@@ -50,8 +57,8 @@ async function runUntil(
     },
     drainAndStop: () => Promise.resolve(0),
   } as unknown as Runner;
-  let isOpen = isHeld;
-  const changes = {
+  let isOpen = isInitiallyOpen;
+  const legManager = {
     isOpen: () => isOpen,
     isUnconfirmed: () => false,
     isServing: () => false,
@@ -63,12 +70,12 @@ async function runUntil(
     },
   } as unknown as LegManager;
   const policy = { isAutomatic, delayMs: 2 };
-  const autoReadd = new AutoReAdd('data', runner, changes, policy, SILENT_LOG);
+  const autoReadd = new AutoReAdd('data', runner, legManager, policy, SILENT_LOG);
   const getState = (): RetryState => ({ attempts, recovery: autoReadd.recoveryOf(leg) });
   autoReadd.schedule();
   await pollUntil(() => isDone(getState()));
   const stateAtDone = getState();
-  // Where nobody looks any more nothing will happen.
+  // Once AutoReAdd has stopped polling, no further attempt can happen.
   const isPolling = (): boolean => (autoReadd as unknown as { timer: unknown }).timer !== null;
   const end = polls + EXTRA_POLLS;
   await pollUntil(() => polls >= end || !isPolling());
@@ -82,8 +89,8 @@ const isRefused = ({ recovery }: RetryState): boolean =>
   recovery?.code === 'retrying' && recovery.lastError !== null;
 const hasGivenUp = ({ recovery }: RetryState): boolean => recovery?.code === 'gave-up';
 
-describe('a leg that is out', () => {
-  it('is tried again, later each time, and then stays out with the reason', async () => {
+describe('an inactive leg', () => {
+  it('is retried eight times, and then stays inactive with the last error recorded', async () => {
     const { attempts, recovery } = await runUntil(FAILED_LEG, hasGivenUp);
     expect(attempts).toBe(8);
     expect(recovery).toEqual({
@@ -93,32 +100,32 @@ describe('a leg that is out', () => {
     });
   });
 
-  it('is tried at first after the delay, and the note says when next', async () => {
+  it('is reported as retrying, with the error of the last attempt', async () => {
     const { attempts, recovery } = await runUntil(FAILED_LEG, isRefused);
     expect(attempts).toBeGreaterThan(0);
     expect(recovery).toMatchObject({ code: 'retrying', lastError: { code: 'bad-leg' } });
   });
 
-  it('is tried once when it has gone, and is let go by that', async () => {
+  it('is tried once if its file has disappeared, which closes the leg', async () => {
     const missingLeg = { ...FAILED_LEG, leg: '/nowhere/at/all' };
-    expect((await runUntil(missingLeg, wasAttempted, { isHeld: true })).attempts).toBe(1);
+    expect((await runUntil(missingLeg, wasAttempted, { isInitiallyOpen: true })).attempts).toBe(1);
   });
 
   it.each([
-    ['a loaded table has it', FAILED_LEG, 'a table has it'],
+    ['a loaded table uses it', FAILED_LEG, 'a table has it'],
     ['it is slow', { ...FAILED_LEG, slow: true }, null],
-  ])('costs no try while %s, and the note says so', async (_, leg, loaded) => {
+  ])('uses up no attempt while %s, and is reported as busy', async (_, leg, loaded) => {
     const { attempts, recovery } = await runUntil(leg, isRefused, { loaded });
     expect(attempts).toBe(0);
     expect(recovery).toMatchObject({ code: 'retrying', attempts: 0, lastError: { code: 'busy' } });
   });
 
   it.each<[string, LegStatus, boolean]>([
-    ['it was failed by hand', { ...FAILED_LEG, failedByHand: true }, true],
-    ['its file is not there', { ...FAILED_LEG, leg: '/nowhere/at/all', state: 'missing' }, true],
+    ['it was failed manually', { ...FAILED_LEG, failedByHand: true }, true],
+    ['its file does not exist', { ...FAILED_LEG, leg: '/nowhere/at/all', state: 'missing' }, true],
     ['its device is failed', { ...FAILED_LEG, leg: 'dm:failed', state: 'missing' }, true],
-    ['it is in', { ...FAILED_LEG, state: 'resyncing' }, true],
-    ['the operator has said so', FAILED_LEG, false],
+    ['it is already resyncing', { ...FAILED_LEG, state: 'resyncing' }, true],
+    ['automatic re-add is disabled', FAILED_LEG, false],
   ])('is not tried when %s', async (_, leg, isAutomatic) => {
     expect((await runUntil(leg, immediately, { isAutomatic })).attempts).toBe(0);
   });

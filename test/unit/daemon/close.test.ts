@@ -1,12 +1,17 @@
-// A device that goes while a client's request is under way at its legs, as a FLUSH that takes minutes.
+// Tests closing a device while a client request is still in flight on its legs, such as a FLUSH
+// that takes minutes. The device is a fake.
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import type { Device } from '../../../daemon/devices/device.ts';
 import { ClosingDevices } from '../../../daemon/devices/close.ts';
 
-/** How often its legs were looked at, and whether it was settled when it had been seen off. */
+/**
+ * Closes a device whose flush completes at the fifth progress poll, and whose progress counter
+ * advances for the first `progressPolls` polls. Returns the number of polls, and whether the flush
+ * had completed when `close` returned.
+ */
 async function closeBusyDevice(
   progressPolls: number,
-): Promise<readonly [looks: number, isSettled: boolean]> {
+): Promise<readonly [polls: number, isFlushed: boolean]> {
   let polls = 0;
   let isFlushed = false;
   let completeFlush: () => void = () => undefined;
@@ -34,11 +39,11 @@ async function closeBusyDevice(
   return [polls, isFlushed];
 }
 
-it('is waited for as long as its legs get on', async () => {
+it('waits for the device as long as its legs make progress', async () => {
   expect(await closeBusyDevice(Infinity)).toEqual([5, true]);
 });
 
-it('is left behind when they do not, or nobody can tell', async () => {
+it('abandons the device if its legs stop making progress or report none', async () => {
   expect(await closeBusyDevice(2)).toEqual([3, false]);
   expect(await closeBusyDevice(0)).toEqual([1, false]);
 });

@@ -1,4 +1,6 @@
-// What commands do beside the device itself.
+// Tests how control commands interact with attachments (/dev/nbdN) and the statistics history. The
+// device manager is real, and the attachments are a fake in which only the device `low` is
+// attached.
 import { EXIT } from '../../../core/control/error.ts';
 import type { CommandName, ControlRequest } from '../../../core/control/messages.ts';
 import type { OverviewReport } from '../../../core/control/status.ts';
@@ -32,7 +34,7 @@ const handler = createCommandHandler({
 const sendCommand = (command: CommandName, args: ControlRequest['args']): Promise<unknown> =>
   handler({ id: 1, command, args }, new AbortController().signal);
 
-it('resume: who has attached the device hears that it has grown, and nothing when it has not', async () => {
+it('resume propagates the size to attachments only if the device has grown', async () => {
   await sendCommand('create', { name: 'data', table: '0 8 zero' });
   for (const sectors of [8, 16]) {
     await sendCommand('reload', { name: 'data', table: `0 ${sectors} zero` });
@@ -41,7 +43,7 @@ it('resume: who has attached the device hears that it has grown, and nothing whe
   expect(sizeUpdates).toEqual([['data', 8192]]);
 });
 
-it('attach of a failed device says why it is failed, and what to do', async () => {
+it('attach of a failed device reports the reason and the next command', async () => {
   manager.addFailed('broken', 'create', 'no leg is there', null, false);
   await expect(sendCommand('attach', { name: 'broken', connections: 1 })).rejects.toMatchObject({
     exit: EXIT.FAILED,
@@ -52,7 +54,7 @@ it('attach of a failed device says why it is failed, and what to do', async () =
   });
 });
 
-it('overview has every device, and more of the open ones that are there', async () => {
+it('overview lists every device, with details for the requested devices that exist', async () => {
   await sendCommand('create', { name: 'open', table: '0 8 zero' });
   manager.addFailed('open-failed', 'create', 'no leg is there', null, false);
   const overview = await sendCommand('overview', { open: ['open', 'removed', 'open-failed'] });
@@ -64,7 +66,7 @@ it('overview has every device, and more of the open ones that are there', async 
   ]);
 });
 
-it('remove: an attached device needs force, also while the kernel has no connection to it', async () => {
+it('remove requires force for an attached device, even without a kernel connection', async () => {
   await sendCommand('create', { name: 'low', table: '0 2048 zero' });
   await expect(sendCommand('remove', { name: 'low' })).rejects.toMatchObject({
     code: 'busy',
@@ -72,7 +74,7 @@ it('remove: an attached device needs force, also while the kernel has no connect
   });
 });
 
-it('remove leaves it attached when it refuses by force, too', async () => {
+it('remove leaves a device attached if it refuses despite force', async () => {
   await sendCommand('create', { name: 'top', table: '0 2048 linear dm:low 0' });
   await expect(sendCommand('remove', { name: 'low', force: true })).rejects.toMatchObject({
     message: 'device low is in use as a leg of top',

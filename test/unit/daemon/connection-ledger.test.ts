@@ -1,4 +1,7 @@
-// What is known of the connections of a daemon that was killed: by the kernel's tables, and by its own record.
+// Tests how a new daemon learns the fate of the remote-leg connections of a killed daemon. Writes
+// on such a connection may still take effect until the server closes it, and until then the
+// connection is "unfenced". The sources are the kernel's socket tables and the ledger file
+// connections.json.
 import { existsSync, readFileSync, readlinkSync, renameSync, writeFileSync } from 'node:fs';
 import { createConnection, createServer, type AddressInfo, type Socket } from 'node:net';
 import { join } from 'node:path';
@@ -39,7 +42,7 @@ async function waitForState(trace: SocketTrace, state: string): Promise<void> {
   await pollUntil(() => getSocketState(trace) === state);
 }
 
-/** Two ends of a connection. */
+/** Connects to a Unix socket path or a loopback port, and returns the client and server ends. */
 async function connectPair(address: string | number): Promise<readonly [Socket, Socket]> {
   accepted.length = 0;
   const options =
@@ -49,11 +52,11 @@ async function connectPair(address: string | number): Promise<readonly [Socket, 
   return [client, accepted[0] as Socket];
 }
 
-describe('what the kernel shows', () => {
-  it('of a unix socket: under way until the server has closed its end', async () => {
+describe("the kernel's socket tables", () => {
+  it('show an orphaned Unix connection as open until the server closes its end', async () => {
     const path = join(dir, 'far socket');
     await new Promise<void>((done) => servers[0]?.listen(path, done));
-    // A server's socket may have been moved since.
+    // The server's socket file may have been renamed after it was bound.
     const moved = join(dir, 'moved');
     renameSync(path, moved);
     const [client, server] = await connectPair(moved);
@@ -67,34 +70,37 @@ describe('what the kernel shows', () => {
   });
 
   it.each([
-    ['its end', (server: Socket) => server.end(), 'closed by the server'],
-    ['a reply, which is reset', (server: Socket) => server.write('late'), 'unobservable'],
-  ])('of TCP: under way until the server sends %s', async (_, action, state) => {
-    const server = servers[1];
-    if (server?.listening === false) {
-      await new Promise<void>((done) => server.listen(0, '127.0.0.1', done));
-    }
-    const [client, other] = await connectPair((server?.address() as AddressInfo).port);
-    const trace = traceSocket(getSocketFd(client) ?? -1);
-    expect(trace?.table).toBe('tcp');
-    if (trace === undefined) return;
-    // In use by a process, and not by one that is gone.
-    expect(getSocketState(trace)).toBe('unobservable');
-    client.destroy();
-    await waitForState(trace, 'open');
-    action(other);
-    await waitForState(trace, state);
-  });
+    ['a FIN', (server: Socket) => server.end(), 'closed by the server'],
+    ['a reply, which causes a reset', (server: Socket) => server.write('late'), 'unobservable'],
+  ])(
+    'show an orphaned TCP connection as open until the server sends %s',
+    async (_, action, state) => {
+      const server = servers[1];
+      if (server?.listening === false) {
+        await new Promise<void>((done) => server.listen(0, '127.0.0.1', done));
+      }
+      const [client, other] = await connectPair((server?.address() as AddressInfo).port);
+      const trace = traceSocket(getSocketFd(client) ?? -1);
+      expect(trace?.table).toBe('tcp');
+      if (trace === undefined) return;
+      // The socket still belongs to a live process, so it is not an orphan.
+      expect(getSocketState(trace)).toBe('unobservable');
+      client.destroy();
+      await waitForState(trace, 'open');
+      action(other);
+      await waitForState(trace, state);
+    },
+  );
 });
 
-describe('the record', () => {
+describe('the ledger file', () => {
   const path = join(dir, 'connections.json');
   const bootId = readFileSync('/proc/sys/kernel/random/boot_id', 'utf8').trim();
   const network = readlinkSync('/proc/self/ns/net');
   const trace = { table: 'tcp', name: '0100007F:0001 0100007F:0002' } as const;
   const unix = { table: 'unix', name: '/x.sock' } as const;
 
-  it('has what is in use, and is no more when nothing is', () => {
+  it('lists the open connections, and is removed when there are none', () => {
     openConnectionLedger(dir, SILENT_LOG);
     const removers = ['a', 'b'].map((key) =>
       recordConnection({ keys: [key], timeoutMs: 1000, trace }),
@@ -110,7 +116,7 @@ describe('the record', () => {
     expect(existsSync(path)).toBe(false);
   });
 
-  /** A daemon starts after one that had a connection to the export `key`. */
+  /** Simulates the start of a daemon whose predecessor had a connection to the export `key`. */
   function startWithRecord(
     key: string,
     boot: string,
@@ -122,7 +128,7 @@ describe('the record', () => {
     openConnectionLedger(dir, SILENT_LOG);
   }
 
-  it('counts what is out of sight as not fenced for its time-out, and then strikes it out', async () => {
+  it('counts an unobservable connection as unfenced until its timeout, and then drops it', async () => {
     const keys = ['brief'];
     const startMs = performance.now();
     startWithRecord('brief', bootId, trace, 300);
@@ -133,15 +139,18 @@ describe('the record', () => {
   });
 
   it.each([
-    ['of this boot, out of sight', bootId, trace, 1e12, 1],
-    ['of another boot, which was longer ago: not at all', 'other', trace, 300, 0],
-    ['of another boot, which was a moment ago', 'other', trace, 1e12, 1],
-    ['of a unix socket, whose server has gone with its boot', 'other', unix, 1e12, 0],
-  ])('counts as not fenced %s', async (name, boot, connectionTrace, timeoutMs, count) => {
-    startWithRecord(name, boot, connectionTrace, timeoutMs);
-    await sleep(1);
-    expect(countUnfenced([name])).toBe(count);
-    expect(getFenceWaitStartMs([name]) === undefined).toBe(count === 0);
-    if (count > 0) expect(wasUsedByPreviousDaemon([name])).toBe(true);
-  });
+    ['yes, if it is unobservable and from this boot', bootId, trace, 1e12, 1],
+    ['no, if the reboot was longer ago than its timeout', 'other', trace, 300, 0],
+    ['yes, if the reboot was within its timeout', 'other', trace, 1e12, 1],
+    ['no, for a Unix socket from an earlier boot', 'other', unix, 1e12, 0],
+  ])(
+    'decides whether a connection is unfenced: %s',
+    async (name, boot, connectionTrace, timeoutMs, count) => {
+      startWithRecord(name, boot, connectionTrace, timeoutMs);
+      await sleep(1);
+      expect(countUnfenced([name])).toBe(count);
+      expect(getFenceWaitStartMs([name]) === undefined).toBe(count === 0);
+      if (count > 0) expect(wasUsedByPreviousDaemon([name])).toBe(true);
+    },
+  );
 });

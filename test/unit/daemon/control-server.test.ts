@@ -1,3 +1,5 @@
+/* Tests the control server on a real Unix socket: framing, limits, backpressure and shutdown. */
+
 import { statSync } from 'node:fs';
 import { connect } from 'node:net';
 import type { Socket } from 'node:net';
@@ -19,6 +21,11 @@ let path = '';
 let count = 0;
 let server: ControlServer;
 
+/**
+ * A fake command handler. `ls` succeeds, `targets` returns 1 MB, `deps` fails with a ControlError,
+ * `create` waits for `finishCreate`, `wait` blocks until it is aborted, and any other command
+ * throws an unexpected error.
+ */
 const handler: CommandHandler = async ({ command }, signal) => {
   if (command === 'ls') return { devices: [] };
   if (command === 'targets') {
@@ -38,7 +45,7 @@ const handler: CommandHandler = async ({ command }, signal) => {
     aborted += 1;
     return {};
   }
-  throw new Error('a defect');
+  throw new Error('injected bug');
 };
 let largeReplyCount = 0;
 let aborted = 0;
@@ -55,7 +62,10 @@ afterEach(() => {
   return server.drain();
 });
 
-/** Sends the text, in pieces if there are several, and collects what comes until `replies` lines did or the end. */
+/**
+ * Sends `chunks` on a new connection. Returns the reply lines once `replyCount` lines have arrived
+ * or the connection has closed.
+ */
 function exchange(chunks: readonly string[], replyCount: number): Promise<string[]> {
   return new Promise((resolve) => {
     let text = '';
@@ -75,11 +85,11 @@ function exchange(chunks: readonly string[], replyCount: number): Promise<string
 }
 
 describe('the control socket', () => {
-  it('is for root and its group', () => {
+  it('is accessible only to its owner and group', () => {
     expect(statSync(path).mode & 0o777).toBe(0o660);
   });
 
-  it('answers requests that come in pieces, or several at once', async () => {
+  it('answers requests that are split across writes or share one write', async () => {
     const lines = [
       '{"id":1,"comm',
       'and":"ls"}\n\n{"id":2,"command":"deps","args":{"name":"x"}}\n',
@@ -90,7 +100,7 @@ describe('the control socket', () => {
     ]);
   });
 
-  it('answers nonsense with an error, and goes on', async () => {
+  it('answers malformed requests with an error and keeps the connection open', async () => {
     const replies = await exchange(
       ['nonsense\n{"id":5,"command":"fly"}\n{"id":6,"command":"ls"}\n'],
       3,
@@ -100,19 +110,19 @@ describe('the control socket', () => {
     expect(replies[2]).toContain('"id":6,"result"');
   });
 
-  it('tells of a defect without its stack', async () => {
+  it('reports an internal error without the stack trace', async () => {
     const [reply] = await exchange(['{"id":1,"command":"version"}\n'], 1);
     expect(reply).toBe(
-      '{"id":1,"error":{"code":"internal","exit":1,"message":"internal error: a defect; see the daemon\'s log"}}',
+      '{"id":1,"error":{"code":"internal","exit":1,"message":"internal error: injected bug; see the daemon\'s log"}}',
     );
   });
 
-  it('hangs up on a line that does not end', async () => {
+  it('closes the connection if a request line is too long', async () => {
     const [reply] = await exchange(['x'.repeat(MAX_REQUEST_BYTES), 'y'], 100);
     expect(reply).toContain('the request is too long (maximum 524288 bytes)');
   });
 
-  it('takes 32 requests of one client at once, and lets go of them when it goes', async () => {
+  it('accepts 32 concurrent requests per client, and aborts them when the client disconnects', async () => {
     const requests = Array.from(
       { length: 33 },
       (_, id) => `{"id":${id},"command":"wait","args":{"name":"x"}}\n`,
@@ -125,7 +135,7 @@ describe('the control socket', () => {
     await pollUntil(() => aborted >= 32);
   });
 
-  it('answers who asks no more, whole line or not, and lets go of him when he has left', async () => {
+  it('answers a half-closed client, and aborts its requests only when it disconnects', async () => {
     for (const line of ['{"id":1,"command":"version"}\n', '{"id":1,"command":"version"}']) {
       const socket = connect({ path, allowHalfOpen: true });
       socket.end(line);
@@ -135,14 +145,14 @@ describe('the control socket', () => {
     const waiter = connect({ path, allowHalfOpen: true });
     waiter.end('{"id":1,"command":"wait","args":{"name":"x"}}\n');
     await pollUntil(() => waiting !== before.waiting);
-    // Who comes later is answered after all that he has caused.
+    // The reply on a later connection proves that the server has processed the half-close.
     await exchange(['{"id":1,"command":"ls"}\n'], 1);
     expect(aborted).toBe(before.aborted);
     waiter.destroy();
     await pollUntil(() => aborted !== before.aborted);
   });
 
-  it('tells the 65th client that it is busy', async () => {
+  it('refuses the 65th client as busy', async () => {
     const others = Array.from({ length: 64 }, () => connect(path));
     await Promise.all(others.map((socket) => once(socket, 'connect')));
     const busy = `the daemon is busy: 64 clients are connected to ${path}`;
@@ -152,20 +162,20 @@ describe('the control socket', () => {
     for (const socket of others) socket.destroy();
   });
 
-  it('takes no more requests of a client that does not read', async () => {
+  it('stops reading requests from a client that does not read its replies', async () => {
     const socket = connect(path).pause();
     for (let id = 0; id < 20; id += 1) {
       socket.write(`{"id":${id},"command":"targets"}\n`);
       await exchange(['{"id":1,"command":"ls"}\n'], 1);
     }
     expect(largeReplyCount).toBeLessThan(5);
-    // He is answered when he does.
+    // The client receives all replies once it starts reading.
     socket.end();
     expect((await text(socket)).match(/\n/g)).toHaveLength(20);
     expect(largeReplyCount).toBe(20);
   });
 
-  it('ends when who has changed something is told, and who waits is let go', async () => {
+  it('drains by completing modifying commands and aborting waiting ones', async () => {
     const idle = exchange([], 1);
     const before = waiting;
     const waiter = exchange(['{"id":1,"command":"wait","args":{"name":"x"}}\n'], 1);

@@ -1,4 +1,5 @@
-// A thread of the data plane and its end: whatever ends it, its clients are told and the ring is given back.
+// Tests the life cycle of the worker threads that run the io_uring data plane. However a thread
+// ends, its clients must be disconnected, and its ring and payload memory (arena) must be released.
 import {
   closeSync,
   openSync,
@@ -29,7 +30,7 @@ import { pollUntil } from '../../support/util/poll.ts';
 
 const LEG_BYTES = 2 ** 20;
 const path = join(createTempDir(), 'leg');
-/** The rig has one next table: half as long. */
+/** A placeholder. The harness ignores the plan and always swaps to a table of half the size. */
 const NO_PLAN = {} as SwapPlan;
 
 interface TestClient {
@@ -38,7 +39,7 @@ interface TestClient {
   readonly taken: HandedOffClient | undefined;
 }
 
-/** A device of one file, in a thread of its own. */
+/** A linear device on one file, served by a real worker thread. */
 class Harness {
   readonly host: WorkerRunner;
   readonly failures: string[];
@@ -89,7 +90,10 @@ class Harness {
     return new Harness(host, workerExport, fd, failures);
   }
 
-  /** A client in transmission, and what the control thread hears of its end. */
+  /**
+   * Hands a client in the NBD transmission phase to the worker. `closeReason` resolves with the
+   * reason that the control thread receives when the connection ends.
+   */
   connect(): TestClient {
     const [clientFd, serverFd] = socketPair();
     let taken: HandedOffClient | undefined;
@@ -106,8 +110,9 @@ class Harness {
   }
 
   /**
-   * The thread has looked at its ring so often, however late it is: each time a client that has left is seen to be
-   * gone. (Calls would not do: many may be answered in one turn.)
+   * Waits until the worker has polled its ring at least `count` times, by connecting and
+   * disconnecting one client at a time. Control calls would not prove this, because one loop
+   * iteration may answer many calls.
    */
   async waitTurns(count: number): Promise<void> {
     for (let turn = 0; turn < count; turn += 1) {
@@ -128,7 +133,7 @@ class Harness {
   }
 }
 
-/** Of this process. */
+/** Returns the number of io_uring instances that this process has open. */
 function countRings(): number {
   const links = readdirSync('/proc/self/fd').map((fd) => {
     try {
@@ -140,7 +145,10 @@ function countRings(): number {
   return links.filter((link) => link.includes('io_uring')).length;
 }
 
-/** Payload memories of this process: nobody else has pieces as large. What lies beside one may be counted with it. */
+/**
+ * Returns the number of arenas mapped in this process. No other anonymous mapping is as large as an
+ * arena. The kernel may merge adjacent mappings, so the sizes are divided and rounded down.
+ */
 function countArenas(): number {
   const mappings = readFileSync('/proc/self/maps', 'utf8').matchAll(/^(\w+)-(\w+) rw-p .* 0 *$/gm);
   return [...mappings]
@@ -148,7 +156,7 @@ function countArenas(): number {
     .reduce((sum, bytes) => sum + Math.floor(bytes / DEFAULT_SERVER_LIMITS.arenaBytes), 0);
 }
 
-/** Ends the threads without a device. */
+/** Stops the threads that serve no device, by changing the thread limits and restoring them. */
 function retireIdleThreads(): void {
   const { maxConnections } = DEFAULT_SERVER_LIMITS;
   setThreadLimits({ ...DEFAULT_SERVER_LIMITS, maxConnections: maxConnections + 1 });
@@ -157,8 +165,8 @@ function retireIdleThreads(): void {
 
 afterAll(retireIdleThreads);
 
-it('a thread whose last device has ended takes the next one, and gives ring and memory back at other limits', async () => {
-  const before = { rings: countRings(), payloads: countArenas() };
+it('reuses an idle thread for the next device, and frees its ring and arena when limits change', async () => {
+  const before = { rings: countRings(), arenas: countArenas() };
   const first = await Harness.start();
   const thread = first.host.getLowerInfo().placement?.thread;
   await first.stop();
@@ -167,17 +175,17 @@ it('a thread whose last device has ended takes the next one, and gives ring and 
   const { socket } = harness.connect();
   socket.write(encodeRequest({ type: COMMAND.READ, length: 4096 }));
   await once(socket, 'data');
-  expect(countArenas()).toBeGreaterThan(before.payloads);
+  expect(countArenas()).toBeGreaterThan(before.arenas);
   const closed = once(socket, 'close');
   await harness.stop();
   await closed;
-  expect(countArenas()).toBeGreaterThan(before.payloads);
+  expect(countArenas()).toBeGreaterThan(before.arenas);
   retireIdleThreads();
-  // Less is left where a thread of earlier tests has ended meanwhile.
-  await pollUntil(() => countRings() <= before.rings && countArenas() <= before.payloads);
+  // The counts may end up lower than before, if a thread of an earlier test has exited.
+  await pollUntil(() => countRings() <= before.rings && countArenas() <= before.arenas);
 });
 
-it('a thread that breaks a promise hangs up on its clients, also on one that was on its way', async () => {
+it('disconnects existing and arriving clients when a thread fails with an internal error', async () => {
   const before = countRings();
   const harness = await Harness.start();
   const existing = harness.connect();
@@ -193,7 +201,7 @@ it('a thread that breaks a promise hangs up on its clients, also on one that was
     await once(socket.resume(), 'close');
     expect(await closeReason).toBe('the I/O thread of the device has failed');
   };
-  // Together: either may be closed first.
+  // Wait for both at once, because either may be closed first.
   await Promise.all([existing, harness.connect()].map(expectHungUp));
   await expectHungUp(harness.connect());
   expect(harness.failures).toEqual([
@@ -203,23 +211,23 @@ it('a thread that breaks a promise hangs up on its clients, also on one that was
   harness.close();
 });
 
-it('a thread that is full of clients has places for the connections of /dev/nbdN', async () => {
+it('reserves slots for /dev/nbdN connections beyond the client limit', async () => {
   const harness = await Harness.start();
   const clients = Array.from({ length: DEFAULT_SERVER_LIMITS.maxConnections }, () =>
     harness.connect(),
   );
-  const invited = Array.from({ length: INTERNAL_CONNECTIONS }, () => harness.connect());
-  for (const { socket } of [...clients, ...invited]) {
+  const internal = Array.from({ length: INTERNAL_CONNECTIONS }, () => harness.connect());
+  for (const { socket } of [...clients, ...internal]) {
     socket.write(encodeRequest({ type: COMMAND.READ, length: 512 }));
   }
-  const all = [...clients, ...invited].map(async ({ socket, closeReason }) =>
+  const all = [...clients, ...internal].map(async ({ socket, closeReason }) =>
     Promise.race([once(socket, 'data').then(() => 'served'), closeReason]),
   );
   expect(new Set(await Promise.all(all))).toEqual(new Set(['served']));
   await harness.stop();
 });
 
-it('a client that has given up on a suspended device is seen, and can be dropped before the device goes on', async () => {
+it('detects a client that disconnects from a suspended device, and can drop it before resume', async () => {
   const harness = await Harness.start();
   const calls = systemCalls();
   const { socket, closeReason, taken } = harness.connect();
@@ -229,7 +237,7 @@ it('a client that has given up on a suspended device is seen, and can be dropped
   socket.write(encodeRequest({ type: COMMAND.READ, length: 512 }));
   const fd = taken?.fd ?? -1;
   expect(calls.isHungUp(fd)).toBe(false);
-  // The thread hears of the end of its requests, and from then on of nothing.
+  // The thread reads the half-close, and receives no further events from this socket.
   await new Promise<void>((done) => socket.end(done));
   await harness.waitTurns(5);
   expect(calls.isHungUp(fd)).toBe(false);
@@ -241,7 +249,7 @@ it('a client that has given up on a suspended device is seen, and can be dropped
   await harness.stop();
 });
 
-it('a client that comes while a shorter table is on its way is told the shorter size', async () => {
+it('reports the smaller size to new clients while a swap to a smaller table is pending', async () => {
   const harness = await Harness.start();
   const { socket, closeReason } = harness.connect();
   await harness.host.call('suspend', { flush: true });

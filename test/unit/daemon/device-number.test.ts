@@ -1,3 +1,5 @@
+// Tests how MAJOR:MINOR device numbers in a table are resolved to paths through sysfs.
+
 import { mkdirSync, writeFileSync } from 'node:fs';
 
 import { resolveDeviceNumber } from '../../../daemon/legs/device-number.ts';
@@ -6,7 +8,7 @@ import { withAbsolutePaths } from '../../../daemon/table/table.ts';
 
 const sandbox = new Sandbox();
 
-/** What sysfs has of a disk, and of a device that device mapper has made. */
+/** Creates a fake /sys/dev/block with a disk and a device-mapper device, and returns its path. */
 function createFakeSysfs(): string {
   const sys = sandbox.path('block');
   mkdirSync(`${sys}/98:16`, { recursive: true });
@@ -17,17 +19,17 @@ function createFakeSysfs(): string {
   return sys;
 }
 
-it('finds the name of a device by its number, as dmsetup prints it', () => {
+it('resolves a device number, as printed by dmsetup, to a path', () => {
   const sys = createFakeSysfs();
   expect(resolveDeviceNumber('98:16', sys)).toBe('/dev/ubdb');
-  // Numbers of device mapper are given anew at each boot, and dm-0 with them.
+  // Device-mapper numbers and dm-N names change at each boot, so the mapper name is used.
   expect(resolveDeviceNumber('254:0', sys)).toBe('/dev/mapper/vg-leg');
   for (const word of ['/dev/sda', 'a:1', '8:', '8', './98:16', '98:16:0']) {
     expect(resolveDeviceNumber(word, sys)).toBeUndefined();
   }
 });
 
-it('refuses a number that no device has, in words', () => {
+it('explains why it refuses a number that no device has', () => {
   const line = '0 2048 mirror core 1 1024 2 4095:1 0 /srv/b.img 0';
   expect(() => withAbsolutePaths(line, '/srv')).toThrow(
     'no block device has the number 4095:1. For a file with this name, use ./4095:1',

@@ -1,3 +1,5 @@
+// Tests the kernel version check of `dmio doctor`.
+
 import { checkKernelVersion } from '../../../daemon/tools/doctor.ts';
 
 it.each([
@@ -7,7 +9,7 @@ it.each([
   ['5.6.19', 'warn'],
   ['4.19.0-26-amd64', 'warn'],
   ['unknown', 'warn'],
-])('Linux %s: %s', (release, verdict) => {
+])('rates Linux %s as %s', (release, verdict) => {
   expect(checkKernelVersion(release)).toMatchObject({
     name: 'kernel',
     verdict,

@@ -1,8 +1,8 @@
-// What `dmio events` is told of devices that cannot say it, or have much to say.
+// Tests the event log behind `dmio events`, for failed devices and for devices with many events.
 import { createDeviceManager } from '../../support/daemon/device-manager.ts';
 import { EventLog } from '../../../daemon/monitoring/event-log.ts';
 
-it('are told of a failed device, too, when it is removed', async () => {
+it('records the failure and the removal of a device that never started', async () => {
   const manager = createDeviceManager(null);
   manager.addFailed('bad', 'create', new Error('no legs'), null, false);
   await manager.remove('bad', false, () => Promise.resolve());
@@ -10,7 +10,7 @@ it('are told of a failed device, too, when it is removed', async () => {
   expect(events.map(({ kind }) => kind)).toEqual(['device-failed', 'device-removed']);
 });
 
-it('of a device that has much to say hide none of another', () => {
+it('does not let the events of a noisy device evict those of another device', () => {
   const log = new EventLog();
   const add = (device: string): void => {
     log.add({ device, eventNr: 0, kind: 'leg-failed', leg: null, message: '', details: {} });

@@ -1,4 +1,5 @@
-// Legs that are of a mirror with the native log already, in a request for a new device.
+// Tests creating a device on legs that already have the superblock of a mirror. TestHost runs a
+// real device manager on temporary files.
 import { randomUUID } from 'node:crypto';
 import { renameSync } from 'node:fs';
 
@@ -12,7 +13,7 @@ const host = new TestHost();
 const create = (name: string, mirror: string[]): Promise<unknown> =>
   host.create(name, { mirror, 'assume-clean': true });
 
-it('is refused while the mirror is a device that has failed', async () => {
+it('refuses the legs of a mirror that exists as a failed device', async () => {
   const legs = [host.createZeroFile('p'), host.createZeroFile('q')];
   await create('data', legs);
   await host.stop();
@@ -27,8 +28,8 @@ it('is refused while the mirror is a device that has failed', async () => {
   });
 });
 
-describe('a mirror whose making was cut short by a crash', () => {
-  /** The first superblock has come to the first leg only. */
+describe('a mirror whose creation was interrupted by a crash', () => {
+  /** Returns two legs, of which only the first has received the initial superblock. */
   async function createHalfFormatted(): Promise<readonly [string, string]> {
     const loop = createNodeLoop();
     const options = { loop, readOnly: false, exclusive: true };
@@ -49,14 +50,14 @@ describe('a mirror whose making was cut short by a crash', () => {
     return [first, host.createZeroFile('second')];
   }
 
-  it('is made anew of the same legs', async () => {
+  it('can be created again on the same legs', async () => {
     const [first, second] = await createHalfFormatted();
     await create('other', [first, second]);
     const status = await host.getStatus('other');
     expect(status.legs.map(({ state }) => state)).toEqual(['in-sync', 'in-sync']);
   });
 
-  it('is not taken for one when it has ever been started, nor with another leg', async () => {
+  it('cannot be created again with a different leg, or after it has been started', async () => {
     const [first, second] = await createHalfFormatted();
     const blank = host.createZeroFile('blank');
     const expectedError = {

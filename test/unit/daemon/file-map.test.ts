@@ -1,5 +1,6 @@
-// Where a file has holes is asked of the kernel once a run of data, not once a region: on tmpfs each
-// question about the end of data looks at every page up to the next hole.
+// Tests HoleMap, which finds the holes of a leg file with lseek(2). HoleMap caches each data extent
+// instead of querying once per region, because on tmpfs every SEEK_HOLE scans all pages up to the
+// next hole.
 import { REQ_OP } from '../../../core/block/op.ts';
 import { Extent, EXTENT_FLAG } from '../../../core/block/extent.ts';
 import { HoleMap } from '../../../daemon/os/hole-map.ts';
@@ -7,7 +8,7 @@ import { SEEK, type SystemCalls } from '../../../daemon/os/syscalls.ts';
 
 const FILE_BYTES = 1000 * 512;
 
-/** A file with one hole; counts the questions. */
+/** Implements lseek(2) for a file with one hole, and counts the calls. */
 class FakeKernel {
   lseekCalls = 0;
   hole = { from: 600 * 512, to: 700 * 512 };
@@ -24,6 +25,7 @@ class FakeKernel {
   } as unknown as SystemCalls;
 }
 
+/** Returns the length in sectors and the flags of the extent that starts at `sector`. */
 function queryAllocation(
   map: HoleMap,
   kernel: FakeKernel,
@@ -37,7 +39,7 @@ function queryAllocation(
 
 const HOLE = EXTENT_FLAG.HOLE | EXTENT_FLAG.ZERO;
 
-it('a run of data is asked for once, and ends where it ends', () => {
+it('queries a data extent once, and reports where each extent ends', () => {
   const [map, kernel] = [new HoleMap(), new FakeKernel()];
   for (let sector = 0; sector < 600; sector += 8) {
     expect(queryAllocation(map, kernel, sector, 8)).toEqual([8, EXTENT_FLAG.DATA]);
@@ -49,7 +51,7 @@ it('a run of data is asked for once, and ends where it ends', () => {
   expect(queryAllocation(map, kernel, 700, 300)).toEqual([300, EXTENT_FLAG.DATA]);
 });
 
-it('holes are asked for each time: a write fills them without a word', () => {
+it('does not cache holes, because any write may fill them', () => {
   const [map, kernel] = [new HoleMap(), new FakeKernel()];
   expect(queryAllocation(map, kernel, 600, 8)).toEqual([8, HOLE]);
   kernel.hole = { from: 608 * 512, to: 700 * 512 };
@@ -57,10 +59,13 @@ it('holes are asked for each time: a write fills them without a word', () => {
   expect(queryAllocation(map, kernel, 600, 8)).toEqual([8, EXTENT_FLAG.DATA]);
 });
 
-it.each([REQ_OP.DISCARD, REQ_OP.WRITE_ZEROES])('operation %i may have made a hole', (op) => {
-  const [map, kernel] = [new HoleMap(), new FakeKernel()];
-  expect(queryAllocation(map, kernel, 0, 8)).toEqual([8, EXTENT_FLAG.DATA]);
-  kernel.hole = { from: 0, to: 8 * 512 };
-  map.invalidateFor(op);
-  expect(queryAllocation(map, kernel, 0, 8)).toEqual([8, HOLE]);
-});
+it.each([REQ_OP.DISCARD, REQ_OP.WRITE_ZEROES])(
+  'drops the cached data extent after operation %i, which may punch a hole',
+  (op) => {
+    const [map, kernel] = [new HoleMap(), new FakeKernel()];
+    expect(queryAllocation(map, kernel, 0, 8)).toEqual([8, EXTENT_FLAG.DATA]);
+    kernel.hole = { from: 0, to: 8 * 512 };
+    map.invalidateFor(op);
+    expect(queryAllocation(map, kernel, 0, 8)).toEqual([8, HOLE]);
+  },
+);

@@ -1,3 +1,8 @@
+/*
+ * Tests FolioSplitter, which splits large page-cache folios of a leg file before small writes,
+ * because small writes into a large folio are slow.
+ */
+
 import { closeSync, ftruncateSync, openSync, readFileSync, writeFileSync } from 'node:fs';
 import { randomBytes } from 'node:crypto';
 import { join } from 'node:path';
@@ -11,7 +16,7 @@ const KIB = 1024;
 const MIB = 1024 * KIB;
 const directory = createTempDir();
 
-it('a folio is split once for each 256 KiB that small writes come to', () => {
+it('splits once for each 256 KiB range that receives small writes', () => {
   const splitOffsets: number[] = [];
   const splitter = new FolioSplitter(7, 64 * MIB, (_, offset) => splitOffsets.push(offset));
   for (const offset of [0, 4096, 255 * KIB, 256 * KIB, 300 * KIB, 64 * MIB - 4096, 0]) {
@@ -20,7 +25,7 @@ it('a folio is split once for each 256 KiB that small writes come to', () => {
   expect(splitOffsets).toEqual([0, 256 * KIB, 64 * MIB - 4096]);
 });
 
-describe('splitting', () => {
+describe('splitCachedFolio', () => {
   const contents = randomBytes(4 * MIB + 100);
   const open = (): number => {
     const path = join(directory, 'leg');
@@ -28,7 +33,7 @@ describe('splitting', () => {
     return openSync(path, 'r+');
   };
 
-  it('changes no byte, and leaves nothing mapped', () => {
+  it('changes no data and leaves no mapping behind', () => {
     const fd = open();
     for (let offset = 0; offset < contents.length; offset += 64 * KIB) splitCachedFolio(fd, offset);
     splitCachedFolio(fd, contents.length - 1);
@@ -37,7 +42,7 @@ describe('splitting', () => {
     closeSync(fd);
   });
 
-  it('does nothing behind the end of a file that has shrunk, or without a file', () => {
+  it('does nothing past the end of a truncated file or with an invalid descriptor', () => {
     const fd = open();
     ftruncateSync(fd, 4096);
     for (const offset of [4096, 2 * MIB, 2 ** 40]) splitCachedFolio(fd, offset);
@@ -58,11 +63,11 @@ it.each([
   ['6.15.9', false],
   ['5.19.0', false],
   ['', false],
-])('kernel %s keeps ext4 in large folios: %s', (kernel, expected) => {
+])('knows whether kernel %s uses large folios for ext4: %s', (kernel, expected) => {
   expect(hasExt4LargeFolios(kernel)).toBe(expected);
 });
 
-it('a file in memory needs no splitter', () => {
+it('creates no splitter for a file on tmpfs', () => {
   const fd = openSync('/dev/shm', 'r');
   expect(createFolioSplitter(fd, MIB)).toBeNull();
   closeSync(fd);

@@ -1,21 +1,24 @@
-// How many regions a mirror may have, whatever its log.
+// Tests the limit on the number of regions of a mirror, and the default region size.
 import { checkRegionCount } from '../../../daemon/table/geometry.ts';
 import { chooseRegionSectors } from '../../../daemon/devices/create/spec.ts';
 
-const TIB_SECTORS = 2 ** 31; // in sectors
+const TIB_SECTORS = 2 ** 31;
 
 function mirrorTable(sectors: number, regionSectors: number, log = 'core 1'): string {
   return `0 ${sectors} mirror ${log} ${regionSectors} 2 /a 0 /b 0`;
 }
 
-it.each(['core 1', 'native 1', 'disk 2 /log'])('%s: 2^26 regions and no more', (log) => {
-  expect(() => checkRegionCount(mirrorTable(2 ** 27, 2, log))).not.toThrow();
-  expect(() => checkRegionCount(mirrorTable(2 ** 27 + 1, 2, log))).toThrow(
-    'region size 1024: too small for a mirror of 68719477248 bytes (minimum 2048)',
-  );
-});
+it.each(['core 1', 'native 1', 'disk 2 /log'])(
+  'allows at most 2^26 regions with the log %s',
+  (log) => {
+    expect(() => checkRegionCount(mirrorTable(2 ** 27, 2, log))).not.toThrow();
+    expect(() => checkRegionCount(mirrorTable(2 ** 27 + 1, 2, log))).toThrow(
+      'region size 1024: too small for a mirror of 68719477248 bytes (minimum 2048)',
+    );
+  },
+);
 
-it('the default region is as long as the length of the mirror asks for', () => {
+it('scales the default region size with the size of the mirror', () => {
   expect(chooseRegionSectors(undefined, 100)).toBe(64);
   expect(chooseRegionSectors(undefined, 32 * TIB_SECTORS)).toBe(1024);
   expect(chooseRegionSectors(undefined, 32 * TIB_SECTORS + 8)).toBe(2048);

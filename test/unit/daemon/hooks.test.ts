@@ -1,4 +1,5 @@
-// [hooks]: a program that cannot be started, or not now, is a line in the log, and nobody waits for it.
+// Tests HookRunner, which runs the program configured in [hooks] for each event. A hook that cannot
+// start or that hangs must cause only a warning, and must never block the daemon.
 import { existsSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { setTimeout as delay } from 'node:timers/promises';
@@ -15,7 +16,7 @@ const dir = createTempDir();
 const HOOKS_MODULE_URL = new URL('../../../daemon/monitoring/hooks.js', import.meta.url).href;
 const event = { kind: 'leg-failed', device: 'data' } as EventStatus;
 
-/** What the log says of each of `events` told to `program`. */
+/** Fires `eventCount` events at the hook `program`, and returns the logged warnings. */
 async function collectWarnings(program: string, eventCount: number): Promise<readonly LogFields[]> {
   const warnings: LogFields[] = [];
   await new Promise<void>((done) => {
@@ -30,21 +31,21 @@ async function collectWarnings(program: string, eventCount: number): Promise<rea
 }
 
 function fail(): never {
-  throw new Error('the log has something else to say');
+  throw new Error('unexpected log message');
 }
 
 it.each([
   ['/no/such/hook', 'not found'],
   ['/etc/passwd/hook', 'not found'],
   ['/etc/passwd', 'Permission denied'],
-])('%s cannot be started: %s', async (program, reason) => {
+])('logs a warning if %s cannot be started: %s', async (program, reason) => {
   const [first, second] = await collectWarnings(program, 2);
   const why = `cannot be started: ${reason}`;
   expect(first).toEqual({ program, event: 'leg-failed', why, words: '' });
   expect(second).toEqual(first);
 });
 
-it('without descriptors left there are no streams, and still only a line in the log', () => {
+it('logs a warning instead of crashing when no file descriptors are left', () => {
   const program = `
     import { openSync } from 'node:fs';
     import { HookRunner } from '${HOOKS_MODULE_URL}';
@@ -56,8 +57,8 @@ it('without descriptors left there are no streams, and still only a line in the 
   expect(result).toEqual({ code: 0, stdout: 'spawn /bin/sh EMFILE', stderr: '' });
 });
 
-it('a device that has much to say delays no other', async () => {
-  const outputFile = join(dir, 'told');
+it('does not let the events of a noisy device delay those of another device', async () => {
+  const outputFile = join(dir, 'output');
   const command = ['/bin/sh', '-c', 'echo "$DMIOD_DEVICE" >>"$0"', outputFile];
   const hooks = new HookRunner(
     { run: [...command] as [string, ...string[]] },
@@ -73,17 +74,17 @@ it('a device that has much to say delays no other', async () => {
   hooks.setConfig(undefined);
 });
 
-it('a program on storage that hangs keeps nobody waiting', async () => {
+it('does not block if the hook program is on storage that hangs', async () => {
   const leg = await createFaultyLeg(dir, 'hook', 'pread', 1);
   leg.freeze();
-  // What the kernel knows of the file is good for a second.
+  // Wait until the kernel's cached attributes of the file expire, which takes one second.
   await delay(1500);
   const program = `
     import { HookRunner } from '${HOOKS_MODULE_URL}';
     const log = { warn: ({ why }) => console.log(why) };
     new HookRunner({ run: ['${leg.path}'], timeout: 1 }, log).fire({ kind: 'leg-failed', device: 'data' });
-    console.log('goes on');`;
+    console.log('continued');`;
   const args = ['120', process.execPath, '--input-type=module', '--eval', program];
   const result = await runAsync(dir, 'timeout', '--signal=KILL', ...args);
-  expect(result).toEqual({ code: 0, stdout: 'goes on\nSIGKILL\n', stderr: '' });
+  expect(result).toEqual({ code: 0, stdout: 'continued\nSIGKILL\n', stderr: '' });
 });

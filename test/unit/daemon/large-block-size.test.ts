@@ -1,4 +1,5 @@
-// A disk with longer blocks than a mirror's clients were told.
+// Tests a leg whose logical block size is larger than the block size that the mirror advertises to
+// clients. The leg is a loop device, so the test needs root.
 import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -9,7 +10,7 @@ import { TestHost } from '../../support/daemon/device-manager.ts';
 import { describeAsRoot, runProgram } from '../../support/process/root-only.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 
-describeAsRoot('a disk with blocks of 4096 in a mirror of 512', () => {
+describeAsRoot('a disk with 4096-byte blocks in a mirror with 512-byte blocks', () => {
   const host = new TestHost();
   const image = join(createTempDir(), 'image');
   const ADD_OPTIONS = { writeMostly: false, force: false, create: false };
@@ -24,11 +25,13 @@ describeAsRoot('a disk with blocks of 4096 in a mirror of 512', () => {
     runProgram('losetup', '-d', disk);
   });
 
-  /** The block that clients are told; a sector of it is written. */
+  /**
+   * Checks that a 512-byte write succeeds, and returns the block size that the export advertises.
+   */
   async function probeBlockSize(): Promise<number> {
     let blockBytes = 0;
     await host.manager.modify('m', async ({ exported }) => {
-      if (!(exported instanceof Export)) throw new Error('it lives in another thread');
+      if (!(exported instanceof Export)) throw new Error('the device runs in a worker thread');
       blockBytes = exported.logicalBlockBytes;
       expect(await submitAlone(exported.device, REQ_OP.WRITE, 9, new Uint8Array(512))).toBe(0);
     });
@@ -36,12 +39,12 @@ describeAsRoot('a disk with blocks of 4096 in a mirror of 512', () => {
     return blockBytes;
   }
 
-  it.each(['native', 'core'])('takes the place of a leg, log %s', async (log) => {
+  it.each(['native', 'core'])('can replace a leg, with the %s log', async (log) => {
     const [a, b] = [host.createZeroFile('a', 2 ** 21), host.createZeroFile('b', 2 ** 21)];
     await host.create('m', { mirror: [a, b], size: 2 ** 20, log, 'assume-clean': true });
     await host.manager.getLegManager('m').add(disk, { ...ADD_OPTIONS, force: true, replaces: b });
     expect(await probeBlockSize()).toBe(512);
-    // The mirror's last disk of 512 may be away by then.
+    // The block size must survive a restart, when the mirror may have no 512-byte leg left.
     await host.restart('m');
     expect(await probeBlockSize()).toBe(512);
   });

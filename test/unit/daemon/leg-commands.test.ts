@@ -1,4 +1,5 @@
-// A leg that could not be added is closed, unless the set has it; what nobody waits for any more is not begun.
+// Tests error handling in the leg commands. A leg that could not be added is closed unless the
+// mirror already uses it, and a queued command is canceled if its client disconnects.
 import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -25,9 +26,9 @@ const RUNTIME_STATUS = {
 const ioError = new ControlError('io', 'input/output error');
 
 it.each([
-  ['before the set was asked: it is closed', false, []],
-  ['by the set, which could not record it: it stays open', true, ['new.img']],
-])('io %s', async (_, reachesMirror, expectedOpen) => {
+  ['closes the leg after an I/O error before the mirror received it', false, []],
+  ['keeps the leg open if the mirror received it but could not record it', true, ['new.img']],
+])('leg add %s', async (_, reachesMirror, expectedOpen) => {
   const path = join(dir, 'new.img');
   const getCurrentLegs = OpenLegs.empty(createNodeLoop());
   if (!reachesMirror) {
@@ -69,7 +70,7 @@ it.each([
   await getCurrentLegs.close();
 });
 
-it('a change is not begun when who wanted it has gone before its turn', async () => {
+it('cancels a queued change if its client disconnects first', async () => {
   const mirror = ['a', 'b'].map((name) => join(dir, name));
   for (const leg of mirror) writeFileSync(leg, Buffer.alloc(2 ** 20));
   const manager = createDeviceManager(null);

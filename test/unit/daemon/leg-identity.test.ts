@@ -1,5 +1,6 @@
-// A leg is written to only if it shows who it is, or an operator names it; it is believed only if nobody else has
-// written there.
+// Tests two safety rules with a real device manager (TestHost). The daemon writes to a leg only if
+// the leg's identity is verified or an operator confirms it. The daemon trusts a leg's data only if
+// no other program has written to the leg.
 import { readFileSync, renameSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs';
 
 import { TestHost } from '../../support/daemon/device-manager.ts';
@@ -25,7 +26,7 @@ const autoReadd = (): Promise<unknown> =>
   host.manager.getLegManager('data').reAdd(legs[1], 'itself');
 
 it.each(['native', 'core'])(
-  'a link to another file in the place of a leg (log %s)',
+  'does not overwrite another file that is symlinked in place of a leg (log %s)',
   async (log) => {
     await create(log);
     await host.stop();
@@ -35,7 +36,7 @@ it.each(['native', 'core'])(
     symlinkSync(victim, legs[1]);
     await host.restart('data');
 
-    // Nor does a refusal make it the leg, or another start.
+    // Neither a refused re-add nor a restart may make the daemon accept the file as its leg.
     for (let i = 0; i < 2; i += 1) {
       await expect(autoReadd()).rejects.toThrow(
         log === 'core' ? /failed manually/ : /To overwrite it, run: dmio leg re-add .* --force/,
@@ -48,7 +49,7 @@ it.each(['native', 'core'])(
   },
 );
 
-it('what only the metadata of an image names', async () => {
+it('does not open a path that only a superblock names until the operator confirms it', async () => {
   await create('native');
   await host.remove('data');
   writeFileSync(legs[1], FOREIGN_BYTES);
@@ -76,7 +77,7 @@ describe.each(['native', 'core', 'disk'])(
   (log) => {
     const readData = (leg: string): Buffer => readFileSync(leg).subarray(0, MIB);
 
-    /** As who puts a leg back from a backup, with its time. */
+    /** Modifies a leg and sets an old modification time, as a restore from a backup would. */
     function writeExternally(leg: string, byte: number): void {
       const contents = readFileSync(leg);
       writeFileSync(leg, contents.fill(byte, 4096, 8192));
@@ -92,23 +93,23 @@ describe.each(['native', 'core', 'disk'])(
       await host.restart('data');
     }
 
-    it.each([0, 1])('leg %d is copied from the other', async (i) => {
+    it.each([0, 1])('are resynced from the other leg if only leg %d was modified', async (i) => {
       await restartAfterWrites(i);
       await host.waitForSync('data');
       for (const leg of legs) expect(readData(leg).equals(Buffer.alloc(MIB))).toBe(true);
-      // What it was copied from is on record, too.
+      // The state after the resync is recorded too, so the next start needs no resync.
       await host.restart('data');
       expect((await host.getStatus('data')).state).toBe('in-sync');
     });
 
-    it('all: the first leg counts, everywhere', async () => {
+    it('are resynced from the first leg if all were modified', async () => {
       await restartAfterWrites(0, 1);
       await host.waitForSync('data');
       const expected = Buffer.alloc(MIB).fill(1, 4096, 8192);
       for (const leg of legs) expect(readData(leg).equals(expected)).toBe(true);
     });
 
-    it('after a kill their times tell nothing: a copy or a repair writes to one leg only', async () => {
+    it('are not detected by mtime after a crash, because a resync or repair writes to one leg only', async () => {
       await create(log);
       await host.stop();
       utimesSync(legs[1], 1, 1);
@@ -121,7 +122,7 @@ describe.each(['native', 'core', 'disk'])(
   },
 );
 
-it('of a mirror that is only read a leg that was written to since is not read', async () => {
+it('marks an externally modified leg of a read-only mirror as stale', async () => {
   const config = { mirror: legs, log: 'core', size: MIB, 'assume-clean': true, 'read-only': true };
   await host.create('data', config, { source: 'create' });
   await host.stop();

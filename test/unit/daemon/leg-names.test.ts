@@ -1,4 +1,5 @@
-// A leg is found by whatever name leads to it.
+// Tests that commands find a leg under any path that leads to the same file. matchLegName returns
+// the mirror's own name for the leg, or the query itself if no single leg matches.
 import { linkSync, mkdirSync, rmSync, symlinkSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -10,7 +11,7 @@ import { createTempDir } from '../../support/util/temp-dir.ts';
 const dir = createTempDir();
 const tempPath = (name: string): string => join(dir, name);
 
-it('is called as the set has it, also when what is behind the names is gone', async () => {
+it('resolves hard and symbolic links to the name of the leg, even if the file is gone', async () => {
   mkdirSync(tempPath('disks'));
   for (const name of ['a', 'b', 'other']) writeFileSync(tempPath(`disks/${name}`), '');
   symlinkSync('disks', tempPath('by-id'));
@@ -37,7 +38,7 @@ it('is called as the set has it, also when what is behind the names is gone', as
   }
 });
 
-it('is nobody where two are meant, or links lead nowhere', async () => {
+it('matches no leg if the path is ambiguous or the links form a loop', async () => {
   writeFileSync(tempPath('one'), '');
   for (const name of ['x', 'y']) symlinkSync('one', tempPath(name));
   expect(await matchLegName([tempPath('x'), tempPath('y')], tempPath('one'))).toBe(tempPath('one'));
@@ -45,7 +46,7 @@ it('is nobody where two are meant, or links lead nowhere', async () => {
   expect(await matchLegName([tempPath('x')], tempPath('round'))).toBe(tempPath('round'));
 });
 
-it('is the source of a scrub that repairs, too', async () => {
+it('resolves the source leg of a repairing scrub', async () => {
   for (const [i, name] of ['left', 'right'].entries()) {
     writeFileSync(tempPath(name), Buffer.alloc(2 ** 20, i));
   }

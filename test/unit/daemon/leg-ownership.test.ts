@@ -1,5 +1,6 @@
-// A leg that was another device's is what its new owner says: whoever had it before neither takes it back nor
-// believes it, whatever way it went.
+// Tests legs that move from one mirror to another within a daemon. The previous mirror (`x`) must
+// neither re-add nor trust a leg that the new mirror (`y`) has taken. The mirrors use the core log,
+// so the legs have no superblocks and only the state directory records their owner.
 import { renameSync } from 'node:fs';
 
 import { loadTable, resumeDevice } from '../../../daemon/devices/reconfigure/reload.ts';
@@ -15,7 +16,7 @@ beforeEach(() => {
   for (const leg of ['a', 'b', 'c', 'd']) host.createZeroFile(leg, SECTORS * 512);
 });
 
-/** As `dmio create`. */
+/** Creates a mirror as `dmio create` does, and waits until it is in sync. */
 async function create(name: string, legs: readonly string[]): Promise<void> {
   await host.create(name, { mirror: legs.map(legPath), log: 'core' }, { source: 'create' });
   await host.waitForSync(name);
@@ -24,15 +25,15 @@ async function create(name: string, legs: readonly string[]): Promise<void> {
 async function getLegStates(name: string): Promise<readonly string[]> {
   const status = await host.getStatus(name);
   return status.legs.map(({ leg, state, failedByHand }) => {
-    return `${leg.slice(-1)} ${state}${failedByHand ? ' by hand' : ''}`;
+    return `${leg.slice(-1)} ${state}${failedByHand ? ' manually' : ''}`;
   });
 }
 
-/** As if it had failed: of a device that does not run. */
+/** Marks a leg as failed in the state file of a mirror that is not running. */
 async function markFailed(name: string, leg: string): Promise<void> {
   const { setUuid, mirror } = host.store.find(name)?.record ?? {};
   const stateFile = host.store.stateFiles.read(setUuid ?? '');
-  if (stateFile === null) throw new Error(`${name} has no set file`);
+  if (stateFile === null) throw new Error(`${name} has no mirror state file`);
   const recordedLeg = mirror?.legs.find(({ path }) => path === legPath(leg));
   const legs = stateFile.legs.map((entry) => {
     return entry.uuid === recordedLeg?.uuid ? { ...entry, state: 'failed' as const } : entry;
@@ -43,7 +44,7 @@ async function markFailed(name: string, leg: string): Promise<void> {
 const createLinear = (name: string, leg: string): Promise<unknown> =>
   host.create(name, { table: `0 ${SECTORS} linear ${legPath(leg)} 0` }, { source: 'create' });
 
-/** Ways of the device y to the leg b. */
+/** The ways in which device y can take leg b. */
 const TAKEOVER_METHODS: Readonly<Record<string, () => Promise<void>>> = {
   create: () => create('y', ['c', 'b']),
   'leg add': async () => {
@@ -70,24 +71,27 @@ const TAKEOVER_METHODS: Readonly<Record<string, () => Promise<void>>> = {
 };
 
 describe.each(Object.keys(TAKEOVER_METHODS))(
-  'a leg that another device has got by %s',
+  'a leg that another device has taken with %s',
   (method) => {
-    it.each(['in sync', 'out'])('is let go by the one where it was %s', async (legState) => {
-      await create('x', ['a', 'b']);
-      await host.restart();
-      // Not by hand: it would come back by itself.
-      if (legState === 'out') await markFailed('x', 'b');
-      await TAKEOVER_METHODS[method]?.();
-      for (const _ of ['once', 'again']) {
-        await host.restart('x', 'y');
-        expect(await getLegStates('x')).toEqual(['a in-sync', 'b missing by hand']);
-        expect((await host.getStatus('y')).state).not.toBe('failed');
-      }
-    });
+    it.each(['in sync', 'failed'])(
+      'is released by the previous mirror, where it was %s',
+      async (legState) => {
+        await create('x', ['a', 'b']);
+        await host.restart();
+        // The leg was not failed manually, so it would be re-added automatically.
+        if (legState === 'failed') await markFailed('x', 'b');
+        await TAKEOVER_METHODS[method]?.();
+        for (const _ of ['once', 'again']) {
+          await host.restart('x', 'y');
+          expect(await getLegStates('x')).toEqual(['a in-sync', 'b missing manually']);
+          expect((await host.getStatus('y')).state).not.toBe('failed');
+        }
+      },
+    );
   },
 );
 
-it('is still the one it was, when somebody has looked at it through a linear device', async () => {
+it('keeps the leg states if a linear device has only been created on the legs', async () => {
   await create('x', ['a', 'b']);
   await host.restart();
   await markFailed('x', 'b');
@@ -97,10 +101,10 @@ it('is still the one it was, when somebody has looked at it through a linear dev
   }
   await host.restart('x');
   expect((await getLegStates('x'))[0]).toBe('a in-sync');
-  expect((await getLegStates('x'))[1]).not.toMatch(/in-sync|by hand/);
+  expect((await getLegStates('x'))[1]).not.toMatch(/in-sync|manually/);
 });
 
-it('is a leg of the mirror that a linear device becomes, which had looked at it', async () => {
+it('transfers a leg when a linear device on that leg is reloaded as a mirror', async () => {
   await create('x', ['a', 'b']);
   await host.restart();
   await createLinear('y', 'b');
@@ -118,23 +122,23 @@ it('is a leg of the mirror that a linear device becomes, which had looked at it'
   await host.manager.modify('y', resumeDevice);
   for (const _ of ['once', 'again']) {
     await host.restart('x', 'y');
-    expect(await getLegStates('x')).toEqual(['a in-sync', 'b missing by hand']);
+    expect(await getLegStates('x')).toEqual(['a in-sync', 'b missing manually']);
     expect((await getLegStates('y'))[0]).toBe('b in-sync');
   }
 });
 
-it('is let go by a device that runs without it', async () => {
+it('releases a leg from a mirror that is running without it', async () => {
   await create('x', ['a', 'b']);
   renameSync(legPath('b'), legPath('away'));
   await host.restart('x');
   renameSync(legPath('away'), legPath('b'));
   await create('y', ['c', 'b']);
   await host.restart('x', 'y');
-  expect(await getLegStates('x')).toEqual(['a in-sync', 'b missing by hand']);
+  expect(await getLegStates('x')).toEqual(['a in-sync', 'b missing manually']);
   expect(await getLegStates('y')).toEqual(['c in-sync', 'b in-sync']);
 });
 
-it('is not started from when all others have gone, nor is a mirror made of what is left', async () => {
+it('neither starts nor creates a mirror from a failed leg after the in-sync leg was taken', async () => {
   await create('x', ['a', 'b']);
   await host.restart();
   await markFailed('x', 'b');

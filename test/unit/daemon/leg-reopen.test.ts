@@ -1,5 +1,6 @@
-// Legs that come and go, as a device's thread hears of them. One that was closed and opened again has its old
-// descriptor's number, but is not the same device; one that the set refuses is none.
+// Tests how a worker thread handles legs that are opened and closed. A reopened leg may reuse its
+// old descriptor number but is a different device. A remote leg that the mirror refused must be
+// ignored.
 import { closeSync, openSync, truncateSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { setImmediate as turn } from 'node:timers/promises';
@@ -33,13 +34,13 @@ function createDevice(
   return new WorkerDevice(table, thread);
 }
 
-it('a leg that is back is synced by its own descriptors, whoever has its old ones', async () => {
+it('syncs a reopened leg through its new descriptors, not its old ones', async () => {
   const path = join(createTempDir(), 'leg');
   writeFileSync(path, '');
   truncateSync(path, SECTORS * 512);
   const fds = [1, 2, 3, 4, 5].map(() => openSync(path, 'r+'));
   const [fd = -1, ...others] = fds;
-  /** The last descriptor is for metadata. */
+  /** Returns a linear table on the leg. The last of `syncFds` is reserved for metadata. */
   const makeTable = (openId: number, syncFds: readonly number[]): WorkerTable => {
     const info = { direct: false, sectors: SECTORS, limits: DEFAULT_LIMITS, remote: null };
     const legs = [{ path, openId, fd, syncFds, ...info }];
@@ -65,7 +66,7 @@ it('a leg that is back is synced by its own descriptors, whoever has its old one
   });
   const { bytes } = plane.memory.allocatePages(4096);
   const writes: Promise<number>[] = [];
-  // Two syncs of a file run beside each other.
+  // Keep writing until two syncs run concurrently, so that both data descriptors are used.
   for (let i = 0; i < 5000 && synced.size < 2; i += 1) {
     const write = { flags: REQ_FLAG.FUA, sector: (i * 8) % SECTORS, bytes };
     writes.push(submitBio(device.mapped, REQ_OP.WRITE, write));
@@ -77,10 +78,10 @@ it('a leg that is back is synced by its own descriptors, whoever has its old one
   for (const item of fds) closeSync(item);
 });
 
-it('the connections of a remote leg that the set has refused are not touched', async () => {
+it('ignores the connections of a remote leg that the mirror has refused', async () => {
   const { plane, stop } = startPollingPlane();
   const device = createDevice(plane, ZERO_TABLE);
-  // They were on their way.
+  // These messages were already queued when the mirror refused the leg.
   const link = { id: 7, slot: 0, fd: -1, isStructured: true, allocationId: null };
   device.handle({ kind: 'leg-link', ...link });
   device.handle({ kind: 'leg-closed', id: 7 });

@@ -1,3 +1,8 @@
+/*
+ * Tests listen addresses (`unix:PATH`, `tcp:HOST:PORT`), the client URIs derived from them, and
+ * systemd socket activation.
+ */
+
 import {
   formatClientUri,
   parseListenAddress,
@@ -13,7 +18,7 @@ describe('a listen address', () => {
     ['tcp:127.0.0.1:10809', { kind: 'tcp', host: '127.0.0.1', port: 10809 }],
     ['tcp:host.example:0', { kind: 'tcp', host: 'host.example', port: 0 }],
     ['tcp:[::1]:65535', { kind: 'tcp', host: '::1', port: 65535 }],
-  ])('%s', (text, address) => {
+  ])('is parsed from %s', (text, address) => {
     expect(parseListenAddress(text)).toEqual(address);
   });
 
@@ -31,11 +36,11 @@ describe('a listen address', () => {
     'tcp:h:1x',
     `unix:/${'x'.repeat(107)}`,
     'unix:/a\0b',
-  ])('is not: %j', (text) => {
+  ])('is rejected: %j', (text) => {
     expect(parseListenAddress(text)).toBeUndefined();
   });
 
-  it('gives clients a place to go', () => {
+  it('is converted to a URI that clients can connect to', () => {
     expect(formatClientUri({ kind: 'unix', path: '/run/x.sock' }, 'a b')).toBe(
       'nbd+unix:///a%20b?socket=/run/x.sock',
     );
@@ -54,7 +59,7 @@ describe('a listen address', () => {
     expect(formatClientUri({ kind: 'fd', fd: 3 }, 'x')).toBeNull();
   });
 
-  it('fits into sun_path', () => {
+  it('must fit into sun_path', () => {
     expect(validateSocketPath('x'.repeat(107))).toBeUndefined();
     expect(validateSocketPath('ö'.repeat(54))).toContain('108 bytes');
   });
@@ -74,7 +79,7 @@ describe('LISTEN_FDS', () => {
     [{ LISTEN_FDS: '2', LISTEN_PID: '41' }, []],
     [{ LISTEN_FDS: 'x', LISTEN_PID: '42' }, []],
     [{ LISTEN_FDS: '0', LISTEN_PID: '42' }, []],
-  ] as const)('%j is %j, and gone from the environment', (variables, fds) => {
+  ] as const)('%j yields %j and is removed from the environment', (variables, fds) => {
     const environment: NodeJS.ProcessEnv = { ...variables };
     const expected = fds.map((entry) => ({ kind: 'fd', ...entry }));
     expect(takeListenFds(environment, 42)).toEqual(expected);

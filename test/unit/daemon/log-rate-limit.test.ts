@@ -1,8 +1,10 @@
+/* Tests RateLimitedLog, which keeps repeated messages from flooding the log, on a manual clock. */
+
 import type { LogFields } from '../../../core/base/ports.ts';
 import { RateLimitedLog } from '../../../daemon/log/rate-limit.ts';
 import { ManualClock } from '../../support/fakes/manual-clock.ts';
 
-it('a burst of lines becomes a few, and one with a count', () => {
+it('logs the first five messages of a burst, and then one summary with a count per interval', () => {
   const clock = new ManualClock();
   const lines: string[] = [];
   const write = ({ peer, count }: LogFields, message: string): void => {
@@ -16,11 +18,11 @@ it('a burst of lines becomes a few, and one with a count', () => {
   expect(lines.splice(0)).toEqual([1, 2, 3, 4, 5].map((peer) => `${peer} undefined refused`));
   clock.advance(10_000);
   expect(lines.splice(0)).toEqual(['100 95 refused']);
-  // It goes on: no line is logged as it comes.
+  // While the burst continues, only the summary is logged.
   for (let i = 1; i <= 7; i += 1) log.info({ peer: i }, 'refused');
   clock.advance(10_000);
   expect(lines.splice(0)).toEqual(['7 7 refused']);
-  // It is over.
+  // A quiet interval ends the burst.
   clock.advance(10_000);
   log.warn({ peer: 1 }, 'refused');
   expect(lines).toEqual(['1 undefined refused']);

@@ -1,4 +1,5 @@
-// A log that nobody reads: whoever writes to it goes on, and what was kept is there when somebody reads again.
+// Tests that logging never blocks the daemon when the destination accepts no data, and that
+// buffered lines are delivered once the destination recovers.
 import { mkdirSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -9,8 +10,10 @@ import { createTempDir } from '../../support/util/temp-dir.ts';
 const dir = createTempDir();
 
 /**
- * Runs the program in Python, which has pipes and datagram sockets; `node(TEXT)` there runs a module of ours. One that
- * hangs ends after a time that a busy machine does not need.
+ * Runs a Python program and returns its output. Python is used because it can create pipes,
+ * terminals and datagram sockets. In the program, `node(TEXT)` starts Node.js on the module TEXT,
+ * with `DAEMON/` replaced by the daemon's directory. A program that hangs is killed after 90
+ * seconds.
  */
 function runPython(text: string): string {
   const modules = new URL('../../../daemon/', import.meta.url).href;
@@ -29,13 +32,15 @@ const loggingScript = (lines: number): string => `
 import { openLog } from 'DAEMON/log/log.js';
 const log = openLog('info');
 for (let line = 0; line < ${lines}; line += 1) log.info({ line }, 'a line');
-process.stdout.write('goes on');`;
+process.stdout.write('running');`;
 
 it.each([
   ['a pipe', 'reader, writer = os.pipe()'],
   ['a socket', 'a, b = socket.socketpair(); reader, writer = a.fileno(), b.fileno()'],
-])('%s: writing goes on, the lines are read later, and lost ones are counted', (_, setup) => {
-  const output = runPython(`
+])(
+  'does not block on %s that is full, delivers buffered lines later, and reports dropped ones',
+  (_, setup) => {
+    const output = runPython(`
 ${setup}
 child = node('''${loggingScript(20_000)}
 process.stdin.resume().on('end', () => log.info({}, 'last'));''', stdin=subprocess.PIPE, stderr=writer)
@@ -48,10 +53,11 @@ while part := os.read(reader, 65536):
 lines = text.decode().splitlines()
 print('"line":0,' in lines[0], [line[-30:] for line in lines if 'a line' not in line])
 os._exit(0)`);
-  expect(output).toMatch(/^goes on\nTrue /);
-  expect(output).toContain('written fast enough"}');
-  expect(output).toContain('"msg":"last"}');
-});
+    expect(output).toMatch(/^running\nTrue /);
+    expect(output).toContain('written fast enough"}');
+    expect(output).toContain('"msg":"last"}');
+  },
+);
 
 describeAsRoot('a file on a full disk', () => {
   const disk = join(dir, 'disk');
@@ -59,7 +65,7 @@ describeAsRoot('a file on a full disk', () => {
     runSync(dir, 'umount', disk);
   });
 
-  it('has every line when there is room again', () => {
+  it('receives every line once there is free space again', () => {
     mkdirSync(disk);
     expect(runSync(dir, 'mount', '-t', 'tmpfs', '-o', 'size=64k', 'none', disk).code).toBe(0);
     const output = runPython(`
@@ -82,16 +88,16 @@ print(len(lines), all(line.startswith('{"level":') and line.endswith('"}') for l
   });
 });
 
-it('a terminal that is stopped: writing goes on', () => {
+it('does not block on a stopped terminal', () => {
   const output = runPython(`
 reader, writer = pty.openpty()
 termios.tcflow(writer, termios.TCOOFF)
 child = node('''${loggingScript(2000)} process.exit();''', stderr=writer)
 print(child.stdout.read(7).decode(), child.wait())`);
-  expect(output).toBe('goes on 0\n');
+  expect(output).toBe('running 0\n');
 });
 
-it('the journal: an entry that finds no room is not taken', () => {
+it('rejects a journal entry instead of blocking when the socket is full', () => {
   const output = runPython(`
 path = '${dir}/journal'
 journal = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)

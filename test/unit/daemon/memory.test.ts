@@ -1,4 +1,4 @@
-// The memory that the kernel reads into.
+// Tests the allocation of I/O buffers that are passed to the kernel.
 import { readFileSync } from 'node:fs';
 
 import { allocateAligned } from '../../../daemon/os/aligned-memory.ts';
@@ -8,7 +8,7 @@ import { mapAnonymous, unmap } from '../../../daemon/uring/syscall.ts';
 const calls = systemCalls();
 
 it.each([512, 4096, 65_536, 2 ** 19, 2 ** 26])(
-  '%i bytes begin at a page, and are zero',
+  'allocates %i bytes page-aligned and zeroed',
   (length) => {
     const bytes = allocateAligned(length);
     expect(bytes).toHaveLength(length);
@@ -17,7 +17,7 @@ it.each([512, 4096, 65_536, 2 ** 19, 2 ** 26])(
   },
 );
 
-/** The flags of the mapping that `address` is in, in the kernel's two letters. */
+/** Returns the two-letter VmFlags (see proc(5)) of the mapping that contains `address`. */
 function readVmFlags(address: number): readonly string[] {
   for (const mapping of readFileSync('/proc/self/smaps', 'utf8').split(/^(?=[0-9a-f]+-)/m)) {
     const [begin = 0, end = 0] = (mapping.split(' ', 1)[0] ?? '')
@@ -29,7 +29,7 @@ function readVmFlags(address: number): readonly string[] {
   return [];
 }
 
-it('the memory of requests stays here when a process is started', () => {
+it('excludes request memory from child processes (MADV_DONTFORK)', () => {
   const memory = mapAnonymous(2 ** 20);
   expect(readVmFlags(memory.address)).toContain('dc');
   unmap(memory);

@@ -1,4 +1,5 @@
-// The metrics page on a socket: what strangers may hold of the daemon, and who is answered.
+// Tests the HTTP server for the metrics page: its connection limit, and the Host header check that
+// prevents DNS rebinding.
 import { once } from 'node:events';
 import { request } from 'node:http';
 import { connect, type Socket } from 'node:net';
@@ -37,7 +38,7 @@ async function fetchStatus(host: string): Promise<number | undefined> {
   return response.statusCode;
 }
 
-it('idle connections keep nobody out, and no more than a few are held', async () => {
+it('evicts idle connections, so that they cannot lock out new clients', async () => {
   const idle: Socket[] = [];
   let closed = 0;
   const excess = 10;
@@ -49,12 +50,12 @@ it('idle connections keep nobody out, and no more than a few are held', async ()
   expect(await fetchStatus('localhost')).toBe(200);
   while (closed <= excess) await new Promise((done) => setImmediate(done));
   expect(closed).toBe(excess + 1);
-  // Of all these refusals a few lines.
+  // The log messages about evicted connections are rate-limited to five.
   expect(lines).toHaveLength(5);
   for (const socket of idle) socket.destroy();
 });
 
-it('is read by its own names only', async () => {
+it('accepts only Host headers that name this host', async () => {
   expect(await fetchStatus(`127.0.0.1:${port}`)).toBe(200);
   expect(await fetchStatus(`rebound.example:${port}`)).toBe(403);
   for (const name of ['10.0.0.1', '[::1]:9100', 'LOCALHOST:9100', 'mine.lan:1', hostname()]) {

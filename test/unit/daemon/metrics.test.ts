@@ -1,4 +1,5 @@
-// What the page says. That it is Prometheus's own format is judged by its own tool: unit/system/monitoring.
+// Tests the contents of the Prometheus metrics page. test/unit/system/monitoring.test.ts validates
+// the format with promtool.
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { DeviceCounts } from '../../../core/control/status.ts';
 import { NO_LEG_ERRORS } from '../../../core/control/status.ts';
@@ -20,7 +21,7 @@ const DEVICE = makeDeviceStatus({
 });
 
 describe('the metrics page', () => {
-  it('says state and counters in the words of Prometheus', () => {
+  it('reports states and counters in the Prometheus text format', () => {
     const stats = new IoStats();
     stats.record(REQ_OP.READ, 8, 2, 0);
     const io = toIoReport(stats, true);
@@ -36,7 +37,7 @@ describe('the metrics page', () => {
       `dmiod_leg_request_seconds{device="data",${label},op="read",quantile="0.99"} 0.002`,
     );
     expect(lines).toContain('dmiod_device_request_seconds_count{device="data",op="read"} 1');
-    // Two milliseconds are in the bucket up to 2.048, and in all above it.
+    // A latency of 2 ms is counted in the 2.048 ms bucket and in all larger buckets.
     const bucket = 'dmiod_device_latency_seconds_bucket{device="data",op="read"';
     expect(lines).toContain(`${bucket},le="0.001024"} 0`);
     expect(lines).toContain(`${bucket},le="0.002048"} 1`);
@@ -45,7 +46,7 @@ describe('the metrics page', () => {
     expect(lines).toContain(`dmiod_leg_latency_seconds_count{device="data",${label},op="read"} 1`);
   });
 
-  it('has no histogram of operations that nobody has asked for', () => {
+  it('omits the histograms of operations that have never occurred', () => {
     const stats = new IoStats();
     stats.record(REQ_OP.FLUSH, 0, 2, 0);
     const page = renderMetricsPage([], [{ name: 'data', io: toIoReport(stats, true), legs: [] }]);
@@ -53,7 +54,7 @@ describe('the metrics page', () => {
     expect(ops.map(([, op]) => op)).toEqual(['flush']);
   });
 
-  it('says whether a mirror can lose a leg, how long a resync takes and what legs differ in', () => {
+  it('reports redundancy, the remaining resync time and mismatched bytes', () => {
     const resync = { doneBytes: 1, totalBytes: 4, bytesPerSecond: 1, etaSeconds: 3, paused: false };
     const page = renderMetricsPage(
       [
@@ -71,7 +72,7 @@ describe('the metrics page', () => {
     ]);
   });
 
-  it('has an address that can be written down', () => {
+  it('has a listen address of the form [HOST]:PORT', () => {
     expect(parseMetricsAddress('127.0.0.1:9100')).toEqual({ host: '127.0.0.1', port: 9100 });
     expect(parseMetricsAddress('[::1]:9100')).toEqual({ host: '::1', port: 9100 });
     expect(parseMetricsAddress(':9100')).toEqual({ host: '127.0.0.1', port: 9100 });

@@ -1,4 +1,5 @@
-// Servers of remote legs that do not answer are waited for together.
+// Tests that remote legs are opened in parallel, so that the timeouts of unresponsive servers
+// overlap.
 import { createServer, type Socket } from 'node:net';
 import { join } from 'node:path';
 
@@ -11,16 +12,18 @@ import { createTempDir } from '../../support/util/temp-dir.ts';
 const path = join(createTempDir(), 'dead.sock');
 const LEGS = ['a', 'b', 'c'].map((name) => `nbd+unix:///${name}?socket=${path}`);
 
-it('all are asked before the first has failed to answer', async () => {
+it('connects to all servers before the first connection times out', async () => {
   const clients: Socket[] = [];
   let timedOut = 0;
-  /** When each was asked: who asks one after the other gives up on the first before. */
+  /**
+   * How many connections had timed out when each one arrived. Sequential opens would give 0, 1, 2.
+   */
   const timedOutAtConnect: number[] = [];
   const server = createServer((client) => {
     client.once('end', () => (timedOut += 1)).resume();
     clients.push(client);
     timedOutAtConnect.push(timedOut);
-    // Only when all have come is there an end.
+    // Fail the connections only after all have arrived.
     if (clients.length === LEGS.length) clients.forEach((socket) => socket.destroy());
   });
   await new Promise<void>((listening) => server.listen(path, listening));

@@ -1,4 +1,4 @@
-// `--read-only`: a mirror that leaves its legs as they are.
+// Tests mirrors created with `--read-only`, which must never modify their legs.
 import { readFileSync, renameSync } from 'node:fs';
 
 import { REQ_OP } from '../../../core/block/op.ts';
@@ -20,6 +20,10 @@ async function write(bytes: Uint8Array): Promise<void> {
   });
 }
 
+/**
+ * Asserts that the device `ro` is read-only, that repeated reads all return `expected`, and that
+ * the legs have the given states.
+ */
 async function expectRead(
   manager: DeviceManager,
   expected: Uint8Array,
@@ -36,7 +40,7 @@ async function expectRead(
   expect(ro?.legs.map(({ state }) => state)).toEqual(states);
 }
 
-it('does not read a leg that its metadata calls stale, also after a restart', async () => {
+it('does not read from a leg that the superblocks mark as stale, even after a restart', async () => {
   const [a, b] = [host.createZeroFile('a'), host.createZeroFile('b')];
   await host.create(
     'm',
@@ -69,7 +73,7 @@ it.each([
   [true, ['in-sync', 'in-sync']],
   [false, ['in-sync', 'stale']],
 ])(
-  'reads legs without metadata as far as they are said to be equal: %s',
+  'treats legs without metadata as in sync only with assume-clean: %s',
   async (assumeClean, states) => {
     const manager = createDeviceManager(null);
     const request = toDeviceRequest('ro', {

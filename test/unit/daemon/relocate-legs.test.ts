@@ -1,6 +1,9 @@
-// Which leg of a record is at a place now: names of files and disks may have changed.
+// Tests locateLegs, which works out which recorded leg is at each path after files or disks may
+// have been renamed. A key identifies a file or disk, for example by serial number. An empty key
+// means that the identity is unknown.
 import { locateLegs } from '../../../daemon/legs/relocate.ts';
 
+/** Yields every sequence of `length` items from `alphabet`. */
 function* sequences<T>(alphabet: readonly T[], length: number): Generator<readonly T[]> {
   if (length === 0) yield [];
   else
@@ -9,15 +12,18 @@ function* sequences<T>(alphabet: readonly T[], length: number): Generator<readon
 }
 
 describe('locateLegs', () => {
-  /** A disk at each place, none of them twice; -1: none, the highest: a stranger. */
+  /**
+   * Returns every assignment of distinct disks to the paths. -1 means no disk, and the highest
+   * number is a foreign disk.
+   */
   const listArrangements = (legs: number): readonly (readonly number[])[] =>
     [...sequences([-1, 0, 1, 2, 3].slice(0, legs + 2), legs)].filter((disks) =>
       disks.every((disk, i) => disk === -1 || disks.indexOf(disk) === i),
     );
 
-  it('never takes a disk for a leg that it is not, where both have a key', () => {
+  it('never mistakes a disk for another leg if both the record and the disk have a key', () => {
     let moves = 0;
-    // Of each leg: whether the record has its key, and whether the disk has one now.
+    // For each leg, vary whether the record has a key and whether the disk has one now.
     for (const hasRecordedKey of sequences([true, false], 3)) {
       for (const hasDiskKey of sequences([true, false], 3)) {
         for (const disks of listArrangements(3)) {

@@ -1,4 +1,5 @@
-// One export by two names: held once, and not opened while writes to it may be under way.
+// Tests remote legs with several URIs for one export. The daemon must open an export only once, and
+// must not reopen it while writes on an old connection may still take effect.
 import { createConnection, createServer, type AddressInfo, type Socket } from 'node:net';
 import { symlinkSync } from 'node:fs';
 import { join } from 'node:path';
@@ -19,7 +20,10 @@ const loop = createNodeLoop();
 const exports = new ExportTable();
 exports.add(new Export({ name: 'x', device: new MemoryDevice({ loop, sectors: 64 }) }));
 const server = new NbdServer({ exports, loop });
-/** Carries bytes to the server, and keeps a connection open that its client has given up. */
+/**
+ * The sockets of `proxy`, which forwards to the server but never closes a connection that its
+ * client has abandoned.
+ */
 const sockets: Socket[] = [];
 const proxy = createServer({ allowHalfOpen: true }, (downstream) => {
   const upstream = createConnection({ path, allowHalfOpen: true });
@@ -44,7 +48,7 @@ afterAll(async () => {
 const open = (uri: string): Promise<RemoteLeg> =>
   openRemoteLeg(uri, { loop, clock: NODE_CLOCK, log: SILENT_LOG, readOnly: false });
 
-it('an export of a unix socket is not opened again as the default that it is', async () => {
+it('refuses to open an export a second time as the default export or through a symlink', async () => {
   const named = `nbd+unix:///x?socket=${path}`;
   const leg = await open(named);
   const busy = `is already in use by this daemon as ${named}`;
@@ -54,14 +58,14 @@ it('an export of a unix socket is not opened again as the default that it is', a
   await (await open(`nbd+unix:///?socket=${path}`)).close();
 });
 
-it('an export whose connection the server has not closed is not opened by another name', async () => {
+it('refuses every alias of an export while the server keeps an old connection open', async () => {
   const leg = await open(`nbd://127.0.0.1:${port}/x?connections=1`);
   const [downstream] = sockets;
   const abandoned = new Promise((done) => downstream?.once('end', done));
   downstream?.write('this is no reply of a server');
   await abandoned;
   await leg.close();
-  // Together: each waits for the old connection for some seconds.
+  // Open them in parallel, because each waits several seconds for the old connection.
   const names = [`127.0.0.1:${port}/x`, `127.0.0.1:${port}/`, `localhost:${port}/x`];
   const expectRefused = (name: string): Promise<void> =>
     expect(open(`nbd://${name}`)).rejects.toThrow('has not closed 1 earlier connection');

@@ -1,4 +1,6 @@
-// A leg's connections go to a device's thread, or away, when nothing that the leg asks by itself is left.
+// Tests handing the connections of a remote leg to a worker thread, and closing the leg, while the
+// leg still has a request of its own in flight. Such a request is the FLUSH that a new connection
+// waits for before it is verified.
 import { createConnection, createServer, type Socket } from 'node:net';
 import { join } from 'node:path';
 import { setImmediate as turn } from 'node:timers/promises';
@@ -22,14 +24,16 @@ import { pollUntil } from '../../support/util/poll.ts';
 
 const dir = createTempDir();
 const path = join(dir, 'nbd.sock');
-const proxyPath = join(dir, 'door.sock');
+const proxyPath = join(dir, 'proxy.sock');
 const TIMEOUT_MS = 10_000;
 const loop = createNodeLoop();
 const memory = new MemoryDevice({ loop, sectors: 64 });
 const exports = new ExportTable();
 exports.add(new Export({ name: 'x', device: memory }));
 const server = new NbdServer({ exports, loop });
-/** In the order in which they came; the second of a leg waits for `forward`. */
+/**
+ * The proxy's connections in order of arrival. The second one is held until `forward` is called.
+ */
 let clients: Socket[] = [];
 const proxy = createServer((downstream) => {
   clients.push(downstream);
@@ -52,7 +56,7 @@ afterAll(async () => {
   await server.close();
 });
 
-/** Its second connection has come late, and waits for an answer on the first. */
+/** Opens a leg whose second connection arrived late and is waiting for a reply on the first. */
 async function openWithPendingLink(clock: ManualClock): Promise<RemoteLeg> {
   clients = [];
   const uri = `nbd+unix:///x?socket=${proxyPath}`;
@@ -64,11 +68,11 @@ async function openWithPendingLink(clock: ManualClock): Promise<RemoteLeg> {
   return leg;
 }
 
-it('a connection that waits for an answer on another goes to the thread after it', async () => {
+it('hands the connections to the thread only after the pending request has completed', async () => {
   const clock = new ManualClock();
   const leg = await openWithPendingLink(clock);
   const taken: number[] = [];
-  const taker: LinkHandoffTarget = {
+  const handoffTarget: LinkHandoffTarget = {
     take: (slot, { socket }) => {
       taken.push(slot);
       const fd = dup(getSocketFd(socket) ?? -1);
@@ -81,19 +85,19 @@ it('a connection that waits for an answer on another goes to the thread after it
     reconnectAll: () => undefined,
     onClosed: () => undefined,
   };
-  leg.handOffTo(taker);
-  // All that need not wait for anything has happened.
+  leg.handOffTo(handoffTarget);
+  // Let everything run that does not depend on the stalled request.
   for (let i = 0; i < 100; i += 1) await turn();
   expect(taken).toEqual([]);
   memory.release();
   await pollUntil(() => taken.length === 2);
-  // Nothing that was asked here is left to be late.
+  // No request may be left on this thread that could time out.
   clock.advance(2 * TIMEOUT_MS);
   expect(taken).toEqual([0, 1]);
   await leg.close();
 });
 
-it('a leg is closed while what it asked on a lost connection waits to be asked again', async () => {
+it('closes a leg whose own request on a lost connection is waiting to be resent', async () => {
   const clock = new ManualClock();
   const leg = await openWithPendingLink(clock);
   clients[0]?.destroy();

@@ -1,4 +1,4 @@
-// Legs go away below a running mirror, and are back under other names.
+// Tests disks that disappear under a running mirror and come back under other names.
 import { copyFileSync } from 'node:fs';
 
 import { ERRNO } from '../../../core/base/errno.ts';
@@ -19,7 +19,10 @@ beforeEach(async () => {
   expect(await submitAlone(getBlockDevice(device), REQ_OP.WRITE, 0, DATA)).toBe(0);
 });
 
-/** The disk of a leg is pulled, and is there again under another name. */
+/**
+ * Simulates replugging a disk: I/O to the open leg fails with EIO, and a copy of the leg appears
+ * under a new path. Returns the new path.
+ */
 function simulateReplug(leg: string): string {
   const name = `${leg}.new`;
   copyFileSync(leg, name);
@@ -32,7 +35,7 @@ function simulateReplug(leg: string): string {
   return name;
 }
 
-it('one of them: it is taken in from there, though nobody had missed it yet', async () => {
+it('re-adds a leg from its new path before the mirror has noticed the failure', async () => {
   const newB = simulateReplug(b);
   expect(await host.manager.status('m')).toMatchObject([{ state: 'in-sync' }]);
   expect(await host.manager.getLegManager('m').reAdd(newB, 'operator')).toMatchObject({
@@ -41,7 +44,7 @@ it('one of them: it is taken in from there, though nobody had missed it yet', as
   await host.waitForSync('m');
 });
 
-it('all of them: every message names the one command that starts the mirror from there', async () => {
+it('suggests dmio assemble if all legs were renamed, and assembles from the new paths', async () => {
   const [newA, newB] = [simulateReplug(a), simulateReplug(b)];
   const expectedError = {
     code: 'io',

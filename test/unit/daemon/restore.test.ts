@@ -1,4 +1,5 @@
-// Devices on record when the daemon starts again.
+// Tests how a restarted daemon restores devices from their records. TestHost runs a real device
+// manager on temporary files.
 import {
   closeSync,
   copyFileSync,
@@ -26,10 +27,10 @@ import {
 const host = new TestHost();
 
 it.each([
-  ['a mirror whose legs say who is in sync', 'native'],
-  ['a device that is no mirror', null],
-  ['a mirror whose set file says it', 'core'],
-])('with no room for records there starts %s', async (_, log) => {
+  ['a mirror with superblocks', 'native'],
+  ['a linear device', null],
+  ['a mirror with only a state file', 'core'],
+])('starts %s even if the device record cannot be written', async (_, log) => {
   const name = 'data';
   const [a, b] = [host.createZeroFile('a'), host.createZeroFile('b')];
   await host.create(
@@ -39,7 +40,7 @@ it.each([
 
   await host.start();
   const record = host.store.find(name)?.record;
-  // Whoever is root may write everywhere, but not a file where a folder is.
+  // Permissions do not stop root, but a directory in place of the temporary file does.
   const blockingDir = host.path(`state/devices/${name}.json.tmp`);
   mkdirSync(blockingDir);
   await host.restore(name);
@@ -47,11 +48,11 @@ it.each([
   const recordAfter = host.store.find(name)?.record;
   rmdirSync(blockingDir);
   expect(status.state).toBe('in-sync');
-  // The set file has room, and says what has become of it.
+  // The mirror state file is still writable, so the `mirror` field may have changed.
   expect({ ...recordAfter, mirror: null }).toEqual({ ...record, mirror: null });
 });
 
-describe('a leg that was out when its mirror was last here', () => {
+describe('a mirror with a leg that was missing at the last stop', () => {
   let [a, b] = ['', ''];
   const write = async (device: Device): Promise<void> => {
     expect(await submitAlone(getBlockDevice(device), REQ_OP.WRITE, 0, new Uint8Array(4096))).toBe(
@@ -59,7 +60,7 @@ describe('a leg that was out when its mirror was last here', () => {
     );
   };
 
-  /** The mirror `m` goes on with `a`, which nobody could tell `b`. */
+  /** Creates the mirror `m`, writes to it while leg `b` is missing, stops it, and puts `b` back. */
   async function writeWithoutLegB(log: string): Promise<void> {
     [a, b] = [host.createZeroFile('a'), host.createZeroFile('b')];
     await host.create('m', { mirror: [a, b], size: 2 ** 19, log, 'assume-clean': true });
@@ -78,7 +79,7 @@ describe('a leg that was out when its mirror was last here', () => {
     expect(status.legs[1]?.reason).toMatch(reason);
   }
 
-  it('and was started alone elsewhere, does not keep it from starting', async () => {
+  it('starts degraded if that leg was since assembled alone on another host', async () => {
     await writeWithoutLegB('native');
     const otherHost = createDeviceManager(null);
     const options = { force: false, metadataDir: null, moved: false };
@@ -92,23 +93,26 @@ describe('a leg that was out when its mirror was last here', () => {
     await host.waitForSync('m');
   });
 
-  it('and was made a copy of the other, does not either', async () => {
+  it('starts degraded if that leg was overwritten with a copy of the other leg', async () => {
     await writeWithoutLegB('native');
     copyFileSync(a, b);
     await expectDegradedStart(/modified while it was out/);
     await host.manager.getLegManager('m').reAdd(b, 'force');
   });
 
-  it.each(['native', 'core'])('and is used by others, does not either: log %s', async (log) => {
-    await writeWithoutLegB(log);
-    const options = { loop: createNodeLoop(), readOnly: false, exclusive: true };
-    const otherUser = await openFileDevice(b, options);
-    await expectDegradedStart(/in use/).finally(() => otherUser.close());
-  });
+  it.each(['native', 'core'])(
+    'starts degraded if that leg is in use elsewhere (log %s)',
+    async (log) => {
+      await writeWithoutLegB(log);
+      const options = { loop: createNodeLoop(), readOnly: false, exclusive: true };
+      const otherUser = await openFileDevice(b, options);
+      await expectDegradedStart(/in use/).finally(() => otherUser.close());
+    },
+  );
 });
 
 it.each(['native', 'core', 'disk'])(
-  'legs that a scrub has found to differ are known to, with the %s log',
+  'remembers the mismatches that a scrub found across a restart, with the %s log',
   async (log) => {
     const name = 'data';
     const legs = ['a', 'b', 'c'].map((leg) => host.createZeroFile(leg));
@@ -135,7 +139,7 @@ it.each(['native', 'core', 'disk'])(
   },
 );
 
-it('tells of a leg that is out as if that had happened now, once', async () => {
+it('reports a leg that is missing at startup with exactly one leg-failed event', async () => {
   const legs = [host.createZeroFile('here'), host.createZeroFile('gone')];
   await host.create('less', { mirror: legs, log: 'core', 'assume-clean': true });
 

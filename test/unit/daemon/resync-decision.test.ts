@@ -1,4 +1,7 @@
-// A leg that comes back to a running set: what its own metadata says of who is behind whom.
+// Tests decideResync, which classifies a leg that returns to a running mirror. `same` is the
+// mirror's leg with unchanged data, `changed` may have been modified externally, `other` is a
+// different file or disk, and `unknown` cannot be identified. NativeFixture is an in-memory mirror
+// with superblocks.
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import { failLeg } from '../../../core/mirror/legs/membership.ts';
 import type { LegMetadata } from '../../../core/mirror/format/superblock.ts';
@@ -24,7 +27,10 @@ function readSuperblock(
   return metadata;
 }
 
-/** Of a file that is the same, on which nothing says so. */
+/**
+ * The probe result for a leg without metadata that is the same file as before, but has no proof
+ * that its data is unchanged.
+ */
 const UNPROVEN: ProbeResult = {
   history: null,
   onDisk: null,
@@ -50,11 +56,11 @@ it.each([
   ['changed', { keys: { previous: '', current: '' } }],
   ['other', { keys: { previous: 'one', current: 'two' } }],
   ['unknown', { keys: { previous: 'one', current: '' } }],
-])('without metadata: %s for %j', (expected, overrides) => {
+])('classifies a leg without metadata as %s for %j', (expected, overrides) => {
   expect(decideResync('leg', { ...UNPROVEN, ...overrides }, false)).toBe(expected);
 });
 
-it('with metadata that tells who it is, and not whether somebody has written there', () => {
+it('identifies a leg by its superblock, and detects external writes separately', () => {
   const fixture = new NativeFixture(10);
   const own = { ...probeLeg(fixture, 0), keys: { previous: '', current: '' } };
   expect(decideResync('leg', own, false)).toBe('same');
@@ -64,10 +70,10 @@ it('with metadata that tells who it is, and not whether somebody has written the
   expect(() => decideResync('leg', otherLeg, false)).toThrow('is a different leg of this mirror');
 });
 
-it('one that was only the first to take a record comes back', () => {
+it('accepts a leg that was the only one to receive the last superblock update', () => {
   const fixture = new NativeFixture(10);
   fixture.write(3, 1);
-  // The next superblock reaches leg 0, and the host dies.
+  // The next superblock update reaches only leg 0, and then the host crashes.
   at(fixture.legs, 1).heldArea = 'superblock';
   fixture.mirror.updateQueue.requestBackgroundUpdate({
     requiredVersion: 0,
@@ -97,7 +103,7 @@ it('refuses a leg that continued alone after the state from which the mirror was
   );
 });
 
-it('one that has missed that the set has grown is copied whole, at its new end', () => {
+it('requires a full resync of a leg whose superblock predates a resize', () => {
   const fixture = new NativeFixture(10);
   const metadata = readSuperblock(fixture, 1);
   const leg = at(fixture.mirror.legs, 1);

@@ -1,4 +1,5 @@
-// What systemd and the journal are told, heard by a datagram socket of our own (python3: Node has none).
+// Tests the messages that the daemon sends to systemd (sd_notify) and to the journal. The receiver
+// is a Python program, because Node.js has no Unix datagram sockets.
 import { spawn } from 'node:child_process';
 import { existsSync } from 'node:fs';
 import { join } from 'node:path';
@@ -19,7 +20,10 @@ for i in range(int(sys.argv[2])):
     print(repr(s.recv(4096).decode()), flush=True)
 `;
 
-/** Hears \`count\` datagrams while \`speak\` speaks. */
+/**
+ * Calls `send` with the path of a datagram socket, and returns the Python repr of the first `count`
+ * datagrams.
+ */
 async function captureDatagrams(count: number, send: (path: string) => void): Promise<string[]> {
   const path = join(dir, 'notify');
   const child = spawn('python3', ['-c', LISTENER, path, String(count)], {
@@ -34,7 +38,7 @@ async function captureDatagrams(count: number, send: (path: string) => void): Pr
   return text.trim().split('\n');
 }
 
-it('says whose turn it is, ready, reloading, stopping, and proves that the loop turns', async () => {
+it('notifies systemd of starting, ready, reloading and stopping, and pings the watchdog', async () => {
   const lines = await captureDatagrams(5, (path) => {
     const environment: NodeJS.ProcessEnv = { NOTIFY_SOCKET: path, WATCHDOG_USEC: '200000' };
     const notifier = openNotifier(environment, 7);
@@ -51,7 +55,7 @@ it('says whose turn it is, ready, reloading, stopping, and proves that the loop 
   expect(lines[4]).toBe("'WATCHDOG=1'");
 });
 
-it('keeps silent without a socket, and leaves a watchdog meant for another process', () => {
+it('does nothing without NOTIFY_SOCKET, and ignores a watchdog for another process', () => {
   const environment: NodeJS.ProcessEnv = { WATCHDOG_USEC: '1000', WATCHDOG_PID: '8' };
   openNotifier(environment, 7).ready();
   expect(environment).toEqual({});
@@ -71,7 +75,7 @@ it('shows the contents of an object field in a journal line', () => {
   expect(toJournalLine(line)).toBe('<4>client refused (subject: {"CN":["eve"]})\n');
 });
 
-it('makes an entry of an event only, a field a line, whatever a name holds', () => {
+it('creates journal entries only for events, and keeps a leg name from injecting fields', () => {
   const fields = { event: 'leg-failed', device: 'data', eventNr: 3, leg: '/a\nMESSAGE=forged' };
   expect(formatJournalEntry(4, fields, 'leg failed')).toBe(
     `MESSAGE=data: leg failed\nMESSAGE_ID=${JOURNAL_MESSAGE_IDS['leg-failed']}\nPRIORITY=4\nSYSLOG_IDENTIFIER=dmiod\n` +

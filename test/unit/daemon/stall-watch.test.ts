@@ -1,8 +1,13 @@
-// Who holds memory that others wait for, and stands still, is dropped: one after the other, as long as somebody waits.
+// Tests StallWatch, which disconnects clients that pin payload memory without making progress. It
+// drops one client per periodic check, and only while other clients are waiting for memory.
 import { StallWatch } from '../../../daemon/uring/stall-watch.ts';
 import type { UringStream } from '../../../daemon/uring/stream.ts';
 
-/** Of two clients that stand still, who has been dropped after so many looks. */
+/**
+ * Runs `checks` periodic checks on two stalled clients, `a` and `b`, and returns the names of those
+ * dropped. `countWaiters` gives the number of clients waiting for memory. `sparedPerCheck` is the
+ * number of requests per check that had to use a small spare slot instead of the arena.
+ */
 function runStallChecks(
   checks: number,
   countWaiters: (dropped: number) => number,
@@ -22,7 +27,7 @@ function runStallChecks(
           return sparedPerCheck;
         },
         set spareAllocations(_: number) {
-          // As many again by the next look.
+          // Ignore the reset, so that every check sees the same count.
         },
         get waiters() {
           return countWaiters(dropped.length);
@@ -44,17 +49,17 @@ function runStallChecks(
   return dropped;
 }
 
-it('one client a look is dropped', () => {
+it('drops one client per check once the stall timeout has passed', () => {
   const stallChecks = 5;
   expect(runStallChecks(stallChecks - 1, () => 1)).toEqual([]);
   expect(runStallChecks(stallChecks, () => 1)).toEqual(['a']);
 });
 
-it('nobody is dropped when that was enough', () => {
+it('drops no further client once no client is waiting', () => {
   expect(runStallChecks(20, (dropped) => (dropped === 0 ? 1 : 0))).toEqual(['a']);
 });
 
-it('who has to make do with spare slots counts as one who waits', () => {
+it('counts requests that had to use spare slots as waiting', () => {
   expect(runStallChecks(5, () => 0, 1)).toEqual(['a']);
   expect(runStallChecks(20, () => 0)).toEqual([]);
 });

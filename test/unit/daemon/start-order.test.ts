@@ -1,6 +1,10 @@
+/*
+ * Tests startConcurrently, which starts the recorded devices in parallel when the daemon starts.
+ */
+
 import { startConcurrently } from '../../../daemon/devices/assemble/start-order.ts';
 
-/** Starts that end when the test says so. */
+/** Records device starts, each of which completes only when the test calls `finish`. */
 class FakeStarts {
   readonly started: string[] = [];
   readonly waitedFor: string[] = [];
@@ -25,7 +29,7 @@ class FakeStarts {
   }
 }
 
-it('a device that takes long holds up no other', async () => {
+it('does not let a slow device delay the others', async () => {
   const starts = new FakeStarts();
   const allStarted = starts.startAll({ slow: ['nbd://away/a'], data: ['/a'], more: ['/b'] });
   await starts.flush();
@@ -37,7 +41,7 @@ it('a device that takes long holds up no other', async () => {
   await allStarted;
 });
 
-it('who names the same leg comes in turn, and a device before the one that stands on it', async () => {
+it('serializes devices that share a leg, and starts a lower device before the one stacked on it', async () => {
   const starts = new FakeStarts();
   const allStarted = starts.startAll({
     upper: ['dm:lower', '/c'],
@@ -53,7 +57,7 @@ it('who names the same leg comes in turn, and a device before the one that stand
   await allStarted;
 });
 
-it('of many some begin, and the others as these end', async () => {
+it('starts at most four devices at a time', async () => {
   const starts = new FakeStarts();
   const names = Array.from({ length: 6 }, (_, i) => `d${i}`);
   const allStarted = starts.startAll(Object.fromEntries(names.map((name) => [name, [`/${name}`]])));

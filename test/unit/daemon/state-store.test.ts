@@ -1,4 +1,5 @@
-// What a state directory may be like that nobody made so. What it keeps is shown by test/commands/restart.
+// Tests StateStore on a state directory that is damaged or cannot be locked. test/commands/restart
+// covers what the directory stores in normal operation.
 import {
   existsSync,
   mkdirSync,
@@ -29,13 +30,13 @@ const IDENTITY: DeviceDefinition = {
 const legExtent = { startSector: 0, deviceSectors: 0 };
 const LEGS = ['/a', '/b'].map((path, slot) => ({ uuid: makeUuid(slot), path, ...legExtent }));
 
-/** As the n-th of its records. */
+/** Writes a device record, using the `blockBytes` field as a version marker. */
 function writeRecordVersion(
-  recorder: DeviceRecordWriter,
+  writer: DeviceRecordWriter,
   version: number,
   { name } = IDENTITY,
 ): Promise<void> {
-  return recorder.replace({ ...IDENTITY, name, blockBytes: version }, LEGS);
+  return writer.replace({ ...IDENTITY, name, blockBytes: version }, LEGS);
 }
 
 const getVersion = (found: LoadedRecord | undefined): number | undefined =>
@@ -58,7 +59,7 @@ afterEach(() => {
 });
 
 describe('the state directory', () => {
-  it('that cannot be locked says why: not every failure is another daemon', () => {
+  it('reports the errno if locking fails for a reason other than another daemon', () => {
     const calls = systemCalls();
     const noLocks = { ...calls, flock: () => ERRNO.ENOSYS };
     expect(() => StateStore.open(join(root, 'no-locks'), noLocks)).toThrow(
@@ -66,7 +67,7 @@ describe('the state directory', () => {
     );
   });
 
-  it('survives a crash before the rename: the old record holds, the leftover goes', async () => {
+  it('keeps the old record and removes the temporary file after a crash before the rename', async () => {
     await writeRecordVersion(store.createWriter(IDENTITY, []), 5);
     store.close();
     writeFileSync(`${file}.tmp`, '{"format":1,"na');
@@ -75,7 +76,7 @@ describe('the state directory', () => {
     expect(existsSync(`${file}.tmp`)).toBe(false);
   });
 
-  it('is read without a trace: what a recorder is writing stays', () => {
+  it('keeps the temporary file of a write in progress when records are loaded', () => {
     writeFileSync(`${file}.tmp`, '{"format":1,"na');
     expect(store.loadAll()).toEqual([]);
     expect(existsSync(`${file}.tmp`)).toBe(true);
@@ -87,8 +88,8 @@ describe('the state directory', () => {
 
   it.each<[string, () => void, RegExp]>([
     ['empty', () => truncateSync(file, 0), /^device record .*data\.json is not valid JSON$/],
-    ['of a later format', () => replace('"format": 2', '"format": 3'), /is invalid: format: /],
-    ['of another device', () => replace('"data"', '"atad"'), /belongs to another device, "atad"/],
+    ['in a newer format', () => replace('"format": 2', '"format": 3'), /is invalid: format: /],
+    ['for another device', () => replace('"data"', '"atad"'), /belongs to another device, "atad"/],
     [
       'not a file',
       () => {
@@ -97,7 +98,7 @@ describe('the state directory', () => {
       },
       /: is a directory$/,
     ],
-  ])('tells of a record that is %s, and reads the others', async (_, damage, message) => {
+  ])('reports a record that is %s, and loads the others', async (_, damage, message) => {
     await writeRecordVersion(store.createWriter(IDENTITY, []), 5);
     const other = { ...IDENTITY, name: 'other' };
     await writeRecordVersion(store.createWriter(other, []), 6, other);

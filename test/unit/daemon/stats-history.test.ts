@@ -1,3 +1,8 @@
+/*
+ * Tests StatsHistory, which keeps one hour of throughput and latency samples at 15-second
+ * intervals.
+ */
+
 import type { IoCounts, OpCounts, StatsReport } from '../../../core/control/status.ts';
 import { StatsHistory } from '../../../daemon/monitoring/stats-history.ts';
 
@@ -17,7 +22,7 @@ function makeReport(seconds: number, deviceIo: IoCounts, legIo: IoCounts): Stats
   return { timeMs: NOW_MS + seconds * 1000, devices: [{ name: 'data', io: deviceIo, legs }] };
 }
 
-it('has for each device and leg what was done in each quarter of a minute, the latest last', async () => {
+it('records throughput and latency per interval for each device and leg, newest last', async () => {
   const first = makeReport(0, makeIoCounts(zeroCounts), makeIoCounts(zeroCounts));
   const history = new StatsHistory(() => Promise.resolve(first));
   history.add(first);
@@ -28,7 +33,7 @@ it('has for each device and leg what was done in each quarter of a minute, the l
       makeIoCounts(zeroCounts),
     ),
   );
-  // It was started anew, and counts from nothing.
+  // The device was restarted, so its counters start from zero again.
   history.add(makeReport(20, makeIoCounts(zeroCounts), makeIoCounts(makeOpCounts(1, 40, 7))));
   const { everyMs, io: deviceIo, legs } = await history.getReport('data');
   expect([everyMs, deviceIo.bytesPerSecond.length]).toEqual([15_000, 240]);
@@ -38,7 +43,7 @@ it('has for each device and leg what was done in each quarter of a minute, the l
   expect(legs[0]?.io.bytesPerSecond.at(-1)).toBe(4);
 });
 
-it('begins where it is asked, and with who is there', async () => {
+it('starts the history of a device on demand, and rejects an unknown device', async () => {
   const history = new StatsHistory((name) =>
     name === 'data'
       ? Promise.resolve(makeReport(0, makeIoCounts(zeroCounts), makeIoCounts(zeroCounts)))

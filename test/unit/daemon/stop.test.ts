@@ -1,4 +1,4 @@
-// What signals do, and how long a daemon that is told to end waits for its legs.
+// Tests the daemon's signal handling, and how long a stopping daemon waits for its legs.
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { runUntilStopped, SignalHandlers } from '../../../daemon/service/process.ts';
@@ -9,8 +9,14 @@ const SIGNALS = ['SIGHUP', 'SIGINT', 'SIGTERM'] as const;
 
 afterEach(() => SIGNALS.forEach((name) => process.removeAllListeners(name)));
 
-/** Its exit code, and how often systemd was asked for more time. `works`: looks at which a leg has got on. */
-async function runStop(progressPolls: number): Promise<readonly [code: number, asked: number]> {
+/**
+ * Stops a fake daemon whose final flush completes at the 40th progress poll, and whose legs make
+ * progress for the first `progressPolls` polls. Returns the exit code, and how often systemd was
+ * asked to extend the stop timeout.
+ */
+async function runStop(
+  progressPolls: number,
+): Promise<readonly [code: number, extensions: number]> {
   const log = { info: () => undefined, error: () => undefined } as unknown as DaemonLog;
   let polls = 0;
   let extensions = 0;
@@ -31,15 +37,15 @@ async function runStop(progressPolls: number): Promise<readonly [code: number, a
   return [await runUntilStopped(daemon, options), extensions];
 }
 
-it('waits for a leg that gets on, longer than for one that does not answer', async () => {
+it('waits beyond the stop timeout while a leg makes progress', async () => {
   expect(await runStop(Infinity)).toEqual([0, 40]);
 });
 
-it('gives up when no leg gets on any more', async () => {
+it('exits with 1 once no leg makes progress', async () => {
   expect(await runStop(5)).toEqual([1, 5]);
 });
 
-it('somebody listens for SIGHUP at every moment: where nobody does, it ends the process', () => {
+it('never leaves SIGHUP without a listener, because the default action kills the process', () => {
   const listenerCounts: number[] = [];
   const onRemoveListener = (name: string): void => {
     if (name === 'SIGHUP') listenerCounts.push(process.listenerCount('SIGHUP'));
@@ -55,9 +61,9 @@ it('somebody listens for SIGHUP at every moment: where nobody does, it ends the 
 });
 
 it.each([
-  ['with nothing to reload ends the daemon', null, 'SIGHUP'],
-  ['reloads', () => Promise.resolve(), 'SIGTERM'],
-])('a SIGHUP that came before %s', async (_, reload, reason) => {
+  ['stops the daemon if there is nothing to reload', null, 'SIGHUP'],
+  ['triggers a reload', () => Promise.resolve(), 'SIGTERM'],
+])('a SIGHUP that arrives before the handler is set %s', async (_, reload, reason) => {
   let reloads = 0;
   const signals = new SignalHandlers();
   process.emit('SIGHUP', 'SIGHUP');
@@ -73,7 +79,7 @@ it.each([
   expect(reloads).toBe(reload === null ? 0 : 1);
 });
 
-it('reloads one at a time, and once more for all that come meanwhile', async () => {
+it('runs one reload at a time, and merges the signals that arrive meanwhile into one reload', async () => {
   const resolvers: (() => void)[] = [];
   new SignalHandlers().setSighupHandler(
     () =>

@@ -1,23 +1,23 @@
-// The legs of a mirror with the native log are started by two daemons, each with a state directory of its own.
+// Tests a mirror with superblocks whose legs are started by two daemons, each with its own state.
 import { renameSync } from 'node:fs';
 
 import { createDeviceManager, TestHost } from '../../support/daemon/device-manager.ts';
 
 const host = new TestHost();
 
-it('refuses a leg alone that another host has written, while this one wrote the other', async () => {
+it('refuses a leg that another host used alone while this host used the other leg', async () => {
   const [a, b] = [host.createZeroFile('a'), host.createZeroFile('b')];
   await host.create('data', { mirror: [a, b], 'assume-clean': true });
   await host.stop();
 
-  // As many starts as it takes for its generation to be higher than any this host has seen.
+  // Assemble leg `a` often enough that its generation exceeds any that the first host has seen.
   const otherHost = createDeviceManager(null);
   for (let i = 0; i < 3; i += 1) {
     await otherHost.assemble([a], 'data', { force: false, metadataDir: null });
     await otherHost.remove('data', false, () => Promise.resolve());
   }
 
-  /** A start of the daemon at home, with one leg out of reach. */
+  /** Restarts the first host while `leg` is missing. */
   const startWithout = async (leg: string): Promise<void> => {
     await host.stop();
     renameSync(leg, `${leg}.away`);

@@ -1,39 +1,44 @@
+/*
+ * Tests ZeroingThrottle, which chooses the size of the bios into which a long zeroing request is
+ * split, so that each bio completes well within the leg timeout.
+ */
+
 import { ZeroingThrottle } from '../../../core/export/bio-sizing.ts';
 import { ManualClock } from '../../support/fakes/manual-clock.ts';
 
 const MIB_SECTORS = 2048;
 
-/** One after the other; returns their lengths in MiB. */
+/** Runs six bios in sequence on a device that needs `msPerMiB`, and returns their sizes in MiB. */
 function runZeroing(
-  rate: ZeroingThrottle,
+  throttle: ZeroingThrottle,
   clock: ManualClock,
   msPerMiB: number,
 ): readonly number[] {
   return Array.from({ length: 6 }, () => {
-    const sectors = rate.nextBioSectors;
-    const startMs = rate.onSubmit(sectors);
+    const sectors = throttle.nextBioSectors;
+    const startMs = throttle.onSubmit(sectors);
     clock.advance((sectors / MIB_SECTORS) * msPerMiB);
-    rate.onComplete(sectors, startMs);
+    throttle.onComplete(sectors, startMs);
     return sectors / MIB_SECTORS;
   });
 }
 
-describe('pieces of a long zeroing', () => {
-  it('are what the device does in a second, and never long: it may only have taken note', () => {
+describe('the bios of a long zeroing request', () => {
+  it('shrink to about a second of work on a slow device, and never exceed 32 MiB', () => {
     const clock = new ManualClock();
-    const rate = new ZeroingThrottle(clock);
-    expect(runZeroing(rate, clock, 0)).toEqual([32, 32, 32, 32, 32, 32]);
-    expect(runZeroing(rate, clock, 100)).toEqual([32, 16, 8, 8, 8, 8]);
-    expect(runZeroing(rate, clock, 1000)).toEqual([8, 4, 4, 4, 4, 4]);
-    expect(runZeroing(rate, clock, 0)).toEqual([4, 8, 16, 32, 32, 32]);
+    const throttle = new ZeroingThrottle(clock);
+    expect(runZeroing(throttle, clock, 0)).toEqual([32, 32, 32, 32, 32, 32]);
+    expect(runZeroing(throttle, clock, 100)).toEqual([32, 16, 8, 8, 8, 8]);
+    expect(runZeroing(throttle, clock, 1000)).toEqual([8, 4, 4, 4, 4, 4]);
+    expect(runZeroing(throttle, clock, 0)).toEqual([4, 8, 16, 32, 32, 32]);
   });
 
-  it('are short where many are under way, so that all together are in time', () => {
+  it('are small while many are in flight, so that all of them complete in time', () => {
     const clock = new ManualClock();
-    const rate = new ZeroingThrottle(clock);
+    const throttle = new ZeroingThrottle(clock);
     const sizes = Array.from({ length: 128 }, () => {
-      const sectors = rate.nextBioSectors;
-      rate.onSubmit(sectors);
+      const sectors = throttle.nextBioSectors;
+      throttle.onSubmit(sectors);
       return sectors / MIB_SECTORS;
     });
     expect(sizes).toEqual([32, ...new Array<number>(127).fill(1)]);

@@ -1,4 +1,5 @@
-// Exports and their table: names, sizes, flags, and what they say while they shut down.
+// Tests Export, which offers a block device over NBD, and ExportTable: names, sizes, transmission
+// flags and shutdown.
 import { Export, ExportError } from '../../../core/export/export.ts';
 import { ExportTable } from '../../../core/export/export-table.ts';
 import { TRANSMISSION_FLAG } from '../../../core/nbd/proto.ts';
@@ -10,7 +11,7 @@ const device = new MemoryDevice({ loop, sectors: 2048 });
 const createExport = (name: string): Export => new Export({ name, device });
 
 describe('an export', () => {
-  it('offers what is true of every device', () => {
+  it('advertises the same features for every device, plus READ_ONLY if requested', () => {
     const listFlags = ({ transmissionFlags }: Export): readonly string[] =>
       Object.entries(TRANSMISSION_FLAG).flatMap(([flag, bit]) =>
         (transmissionFlags & bit) === 0 ? [] : [flag],
@@ -22,7 +23,7 @@ describe('an export', () => {
     expect(listFlags(readOnly)).toContain('READ_ONLY');
   });
 
-  it('is as long as its device, in whole blocks, and prefers 4096 or more', () => {
+  it('rounds its size down to whole blocks, and prefers blocks of at least 4096 bytes', () => {
     expect(createExport('a').sizeBytes).toBe(2 ** 20);
     expect(createExport('a').preferredBlockBytes).toBe(4096);
     const limits = { logicalBlockSize: 65_536 };
@@ -43,13 +44,13 @@ describe('an export', () => {
     expect(() => createExport(name)).toThrow(message);
   });
 
-  it('cannot have a description that is no text', () => {
+  it('cannot have a description that contains NUL', () => {
     expect(() => new Export({ name: 'a', device, description: '\0' })).toThrow('the description');
   });
 });
 
 describe('a table of exports', () => {
-  it('finds by name, and by none when there is one', () => {
+  it('finds exports by name, and by the empty name if there is exactly one', () => {
     const table = new ExportTable();
     expect(table.find('')).toBeUndefined();
     const [a, b] = [createExport('a'), createExport('b')];
@@ -65,7 +66,7 @@ describe('a table of exports', () => {
     expect(table.find('')).toBe(b);
   });
 
-  it('shuts all of them down', async () => {
+  it('shuts down all exports and waits for their requests', async () => {
     const table = new ExportTable();
     const [a, b] = [createExport('a'), createExport('b')];
     table.add(a);

@@ -1,4 +1,6 @@
-// One connection in transmission: requests to bios to replies.
+// Tests the session, which turns the NBD requests of one connection into bios and replies.
+// SessionFixture provides a 1 MiB memory device, an arena (the shared payload memory) and a manual
+// event loop.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { DEFAULT_NEGOTIATED } from '../../../core/nbd/negotiated.ts';
@@ -17,7 +19,7 @@ const { FUA, NO_HOLE } = COMMAND_FLAG;
 const SIZE = 2 ** 20;
 
 describe('commands', () => {
-  it('write, flush, read back, trim, zero, disconnect', () => {
+  it('are translated to bios for WRITE, FLUSH, READ, WRITE_ZEROES and TRIM, and DISC ends the session', () => {
     const fixture = new SessionFixture();
     const client = fixture.connect();
     fixture.device.recorded = [];
@@ -46,7 +48,7 @@ describe('commands', () => {
     expectResourcesInUse(fixture);
   });
 
-  it('are cut to what the device takes at once, between its blocks', () => {
+  it('are split at block boundaries to fit the limits of the device', () => {
     const limits = { maxSectors: 24, maxDiscardSectors: 20, maxWriteZeroesSectors: 17 };
     const fixture = new SessionFixture({
       device: { limits: { ...limits, logicalBlockSize: 4096 } },
@@ -73,9 +75,9 @@ describe('commands', () => {
     ['of a read-only export', { target: { readOnly: true } }, DEFAULT_NEGOTIATED],
     ['of a read-only device', { device: { limits: { readOnly: true } } }, DEFAULT_NEGOTIATED],
     ['of a client that may only read', {}, { ...DEFAULT_NEGOTIATED, readOnly: true }],
-  ])('%s: what writes is EPERM, the others are not', (_, options, agreement) => {
+  ])('%s fail with EPERM if they write, and succeed otherwise', (_, options, negotiated) => {
     const fixture = new SessionFixture(options);
-    const client = fixture.connect(agreement);
+    const client = fixture.connect(negotiated);
     client.send(encodeRequest({ type: WRITE, cookie: 1 }, filledBytes(512, 9)));
     client.send(encodeRequest({ type: WRITE_ZEROES, cookie: 2, length: 512 }));
     client.send(encodeRequest({ type: TRIM, cookie: 3, length: 512 }));
@@ -86,9 +88,10 @@ describe('commands', () => {
   });
 });
 
-// Those that every server has to answer are in test/nbd-conformance, their words in structured-replies.test.ts.
-describe('mistakes', () => {
-  it('with a payload above 32 MiB are read to the end, above 128 MiB not at all', () => {
+// test/nbd-conformance covers the errors that the specification requires of every server, and
+// structured-replies.test.ts covers error messages.
+describe('oversized requests', () => {
+  it('have a payload above 32 MiB skipped, and close the connection above 128 MiB', () => {
     const fixture = new SessionFixture();
     const client = fixture.connect();
     const length = LIMIT.PAYLOAD_BYTES + 1;
@@ -107,7 +110,7 @@ describe('mistakes', () => {
     expectResourcesInUse(fixture);
   });
 
-  it('that need more memory than there is are ENOMEM', () => {
+  it('fail with ENOMEM if they are larger than the arena', () => {
     const fixture = new SessionFixture({ arenaBytes: 2 ** 16 });
     const client = fixture.connect();
     client.send(encodeRequest({ type: READ, cookie: 1, length: 2 ** 16 + 1 }));
@@ -119,7 +122,7 @@ describe('mistakes', () => {
 });
 
 describe('a device that', () => {
-  it('reads again what its device was given up on for, also where the device has ended by now', () => {
+  it('times out on a READ gets the READ again, even if it has already released the buffer', () => {
     const fixture = new SessionFixture();
     const client = fixture.connect();
     fixture.device.bytes.fill(0x5a);
@@ -136,7 +139,8 @@ describe('a device that', () => {
     expect(formatReplies(client)).toEqual(['1 OK']);
     expect(client.replies[0]?.data).toEqual(filledBytes(4096, 0x5a));
     expect(attempts).toBe(2);
-    // The next request of the record is asked once.
+    // The retry state is reset, so the next request that reuses the request object is submitted
+    // once.
     fixture.device.fault = () => ERRNO.EIO;
     fixture.device.recorded = [];
     client.send(encodeRequest({ type: READ, cookie: 2, length: 4096 }));
@@ -145,7 +149,7 @@ describe('a device that', () => {
     expect(fixture.device.recorded).toHaveLength(1);
   });
 
-  it.each(['has no', 'refuses'])('%s WRITE_ZEROES is given zeros to write', (kind) => {
+  it.each(['has no', 'refuses'])('%s WRITE_ZEROES receives writes of zeros instead', (kind) => {
     const limits = kind === 'has no' ? { maxWriteZeroesSectors: 0 } : {};
     const fixture = new SessionFixture({ device: { limits } });
     const client = fixture.connect();
@@ -167,20 +171,23 @@ describe('a device that', () => {
     expect(writes.every((bio) => bio.flags === REQ_FLAG.FUA)).toBe(true);
   });
 
-  it.each(['has no', 'refuses'])('%s DISCARD is not asked twice: TRIM is a hint', (kind) => {
-    const limits = kind === 'has no' ? { maxDiscardSectors: 0 } : {};
-    const fixture = new SessionFixture({ device: { limits } });
-    const client = fixture.connect();
-    fixture.device.fault = () => ERRNO.EOPNOTSUPP;
-    client.send(encodeRequest({ type: TRIM, cookie: 1, length: 4096 }));
-    fixture.run();
-    expect(formatReplies(client)).toEqual(['1 OK']);
-  });
+  it.each(['has no', 'refuses'])(
+    '%s DISCARD still lets TRIM succeed, because TRIM is only a hint',
+    (kind) => {
+      const limits = kind === 'has no' ? { maxDiscardSectors: 0 } : {};
+      const fixture = new SessionFixture({ device: { limits } });
+      const client = fixture.connect();
+      fixture.device.fault = () => ERRNO.EOPNOTSUPP;
+      client.send(encodeRequest({ type: TRIM, cookie: 1, length: 4096 }));
+      fixture.run();
+      expect(formatReplies(client)).toEqual(['1 OK']);
+    },
+  );
 });
 
 describe('ranges up to 4 GiB - 1', () => {
-  it('are trimmed and zeroed whole, in pieces that a slow device ends in time', () => {
-    // A device that is as large as it says, and holds nothing.
+  it('are trimmed and zeroed completely, in bios of at most 32 MiB', () => {
+    // Fake an 8 GiB device that stores nothing.
     const fixture = new SessionFixture({ device: { sectors: 0 } });
     Object.defineProperty(fixture.device, 'sectors', { value: 2 ** 24 });
     Object.assign(fixture.device, { bytes: { fill: () => undefined } });
@@ -196,8 +203,8 @@ describe('ranges up to 4 GiB - 1', () => {
   });
 });
 
-describe('a client that leaves while it waits for memory', () => {
-  it('leaves the line', () => {
+describe('a client that disconnects while it waits for memory', () => {
+  it('is removed from the wait queue', () => {
     const fixture = new SessionFixture({ arenaBytes: 2 ** 16 });
     const [holder, waiter] = [fixture.connect(), fixture.connect()];
     fixture.device.stall();
@@ -211,7 +218,7 @@ describe('a client that leaves while it waits for memory', () => {
     expectResourcesInUse(fixture, { connections: 1 });
   });
 
-  it('gives back what it was granted and has not heard of', () => {
+  it('releases memory that was granted but not yet delivered to it', () => {
     const fixture = new SessionFixture({ arenaBytes: 2 ** 16 });
     const [holder, waiter] = [fixture.connect(), fixture.connect()];
     holder.isReading = false;
@@ -226,7 +233,7 @@ describe('a client that leaves while it waits for memory', () => {
   });
 });
 
-it('who sends no more, and a shutdown, let requests of an ordinary length end, in however many pieces', () => {
+it('completes a split request of ordinary length despite a half-close and a shutdown', () => {
   const limits = { maxSectors: 8, maxWriteZeroesSectors: 0 };
   const fixture = new SessionFixture({ device: { limits } });
   const client = fixture.connect();

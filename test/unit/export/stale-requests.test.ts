@@ -1,5 +1,7 @@
-// Requests that had to wait, of clients that have left meanwhile: Linux's nbd hangs up after its time-out and
-// asks again on another connection. What it has been answered there must not be overwritten by the first copy.
+// Tests queued requests of clients that have since disconnected. After a timeout, the Linux nbd
+// driver closes the connection and resends the request on another one. The first copy must not run
+// later and overwrite newer acknowledged data. The arena is the payload memory that all connections
+// share, and spare slots are small buffers that are used when the arena is full.
 import { Arena, SPARE_SLOT_BYTES } from '../../../core/block/arena.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Bio } from '../../../core/block/bio.ts';
@@ -21,13 +23,16 @@ const { READ, WRITE, WRITE_ZEROES, TRIM, CACHE, FLUSH } = COMMAND;
 const ARENA_BYTES = 2 ** 20;
 const SECTORS = 2 ** 11;
 const LENGTH = 4096;
-/** What the request that is sent twice writes, and what comes after it. */
+/** The fill bytes of the write that is sent twice, and of the newer write that follows. */
 const OLD = 1;
 const NEW = 2;
 
 let loop: Loop;
 let arena: Arena;
-/** The device's first half, where all is written; and the second, which may hold what is asked of it. */
+/**
+ * The first half of the device, which receives the writes. `slow` is the second half, which tests
+ * can stall.
+ */
 let disk: MemoryDevice;
 let slow: MemoryDevice;
 let mapped: MappedDevice;
@@ -51,9 +56,12 @@ afterEach(() => {
   expect(target.requestsInFlight).toBe(0);
 });
 
-const newClient = (agreement?: NegotiatedOptions): SessionClient =>
-  new SessionClient(target, arena, agreement);
-/** For more than a spare slot, and all in one chunk: it waits for memory. */
+const newClient = (negotiated?: NegotiatedOptions): SessionClient =>
+  new SessionClient(target, arena, negotiated);
+/**
+ * Returns a READ that must wait for the arena, because it exceeds a spare slot and DF forbids
+ * splitting it.
+ */
 const longRead = (): Uint8Array =>
   encodeRequest({ type: READ, cookie: 1, flags: COMMAND_FLAG.DF, length: 160 * 1024 });
 const STRUCTURED = { ...DEFAULT_NEGOTIATED, style: REPLY_STYLE.STRUCTURED };
@@ -61,7 +69,7 @@ const STRUCTURED = { ...DEFAULT_NEGOTIATED, style: REPLY_STYLE.STRUCTURED };
 const write = (byte: number, offset = 0): Uint8Array =>
   encodeRequest({ type: WRITE, cookie: byte, offset }, filledBytes(LENGTH, byte));
 
-/** Two clients of another device announce WRITEs as long as all memory, and stand still. */
+/** Fills the arena with two clients of another export that send WRITE headers but no payloads. */
 function stallArena(): void {
   const other = new Export({ name: 'other', device: new MemoryDevice({ loop, sectors: SECTORS }) });
   stalled = [1, 2].map(() => new SessionClient(other, arena));
@@ -75,7 +83,10 @@ function disconnectStalled(): void {
   runUntilIdle(loop);
 }
 
-/** The client hangs up on `first`, asks again elsewhere, and then for something newer. */
+/**
+ * Closes the client's end of `first`, then resends the OLD write and sends the NEW one on a new
+ * connection.
+ */
 function retryOnNewConnection(first: SessionClient): void {
   first.hasClientHungUp = true;
   const second = newClient();
@@ -91,8 +102,8 @@ function expectNewest(first: SessionClient): void {
   expect(first.replies).toEqual([]);
 }
 
-describe('a WRITE whose client has left is not begun', () => {
-  it('behind a request that waits in the line for memory', () => {
+describe('a WRITE of a disconnected client is not started', () => {
+  it('if it was queued behind a request that waits for memory', () => {
     stallArena();
     const first = newClient(STRUCTURED);
     first.send(longRead());
@@ -104,8 +115,8 @@ describe('a WRITE whose client has left is not begun', () => {
   });
 
   it.each([
-    ['has all memory it may have', READ, 4],
-    ['has asked for as much as it may', FLUSH, MAX_REQUESTS + 1],
+    ['has reached its memory limit', READ, 4],
+    ['has reached its request limit', FLUSH, MAX_REQUESTS + 1],
   ])('on a connection that %s', (_, type, count) => {
     const first = newClient();
     first.isReading = false;
@@ -125,9 +136,9 @@ describe('a WRITE whose client has left is not begun', () => {
   });
 
   it.each([
-    ['came', 0],
-    ['was half here', 1000],
-  ])('when its device is resumed that was suspended before it %s', (_, bytesBeforeSuspend) => {
+    ['had not arrived yet', 0],
+    ['had partly arrived', 1000],
+  ])('on resume, if the device was suspended when the WRITE %s', (_, bytesBeforeSuspend) => {
     const first = newClient();
     first.send(write(OLD).subarray(0, bytesBeforeSuspend));
     mapped.suspendIo({ complete: () => undefined });
@@ -142,7 +153,7 @@ describe('a WRITE whose client has left is not begun', () => {
   });
 });
 
-it('who only sends no more is answered, however long he waited', () => {
+it('answers a half-closed client, however long its requests have waited', () => {
   stallArena();
   const client = newClient(STRUCTURED);
   client.send(longRead());
@@ -153,10 +164,10 @@ it('who only sends no more is answered, however long he waited', () => {
   expect(formatReplies(client).sort()).toEqual(['1 OK', `${OLD} OK`].sort());
 });
 
-it('short requests that a suspension met half-way wait for nobody who stands still', () => {
+it('resumes short requests that a suspend interrupted without waiting for stalled clients', () => {
   const client = newClient();
   slow.stall();
-  // Parts of one block: the second and third wait for the first.
+  // These writes share one block, so the second and third wait for the first.
   for (const cookie of [1, 2, 3])
     client.send(
       encodeRequest({ type: WRITE, cookie, offset: ARENA_BYTES + cookie }, filledBytes(1, cookie)),
@@ -172,13 +183,13 @@ it('short requests that a suspension met half-way wait for nobody who stands sti
   disconnectStalled();
 });
 
-it('who lost his memory to a device that does not answer keeps nobody from his blocks while he waits for more', () => {
+it('releases the range lock of a write that needs a new buffer after a device timeout', () => {
   const half = ARENA_BYTES / 2;
   let bufferRef: Bio['bufferRef'] | undefined;
-  disk.fault = ({ bufferRef: loan }) => {
+  disk.fault = (bio) => {
     if (bufferRef !== undefined) return 0;
-    bufferRef = loan;
-    loan?.pin();
+    bufferRef = bio.bufferRef;
+    bufferRef?.pin();
     return ERRNO.ETIMEDOUT;
   };
   disk.stall();
@@ -189,7 +200,8 @@ it('who lost his memory to a device that does not answer keeps nobody from his b
   second.send(encodeRequest({ type: WRITE, cookie: 2 }, filledBytes(half, NEW)));
   disk.release();
   runUntilIdle(loop);
-  // The other half is with the device: who has the rest goes first, and sets it free.
+  // The device still pins half of the arena. The second write has the other half, so it must go
+  // first and free it.
   expect(formatReplies(second)).toEqual(['2 OK']);
   expect(formatReplies(first)).toEqual(['1 OK']);
   expect(disk.bytes.subarray(0, 101)).toEqual(Uint8Array.of(...filledBytes(100, NEW), OLD));
@@ -199,20 +211,20 @@ it('who lost his memory to a device that does not answer keeps nobody from his b
 it.each<[string, (client: SessionClient, largeExport: Export) => void]>([
   ['has hung up', ({ session }) => session.abandon()],
   [
-    'is gone, which nobody has read yet',
+    'has disconnected unnoticed',
     (client) => {
       client.session.endInput();
       client.hasClientHungUp = true;
     },
   ],
   [
-    'sends no more when the export shuts down',
+    'half-closes while the export shuts down',
     ({ session }, largeExport) => {
       session.endInput();
       largeExport.shutDown(() => undefined);
     },
   ],
-])('a request of the whole device ends between two pieces when its client %s', (_, disconnect) => {
+])('stops a whole-device request between two bios when its client %s', (_, disconnect) => {
   const limits = { maxSectors: 2048, maxDiscardSectors: 2048, maxWriteZeroesSectors: 2048 };
   for (const type of [CACHE, WRITE_ZEROES, TRIM]) {
     const device = new MemoryDevice({ loop, sectors: 2 ** 17, limits });
@@ -228,7 +240,7 @@ it.each<[string, (client: SessionClient, largeExport: Export) => void]>([
   }
 });
 
-describe('what changes the same blocks', () => {
+describe('an overlapping write', () => {
   const zeroes = encodeRequest({ type: WRITE_ZEROES, cookie: 7, length: 2 * LENGTH });
   const trim = encodeRequest({ type: TRIM, cookie: 7, offset: 100, length: 2 * LENGTH });
 
@@ -236,13 +248,13 @@ describe('what changes the same blocks', () => {
     ['a WRITE', write(7)],
     ['a WRITE_ZEROES', zeroes],
     ['a TRIM', trim],
-  ])('as %s goes to the device in the order it came in, on whatever connection', (_, message) => {
+  ])('waits for %s that arrived earlier on another connection', (_, message) => {
     const [first, second, third] = [newClient(), newClient(), newClient()];
     disk.stall();
     first.send(message);
     second.send(write(OLD, 512));
     third.send(write(NEW, 512));
-    // What does not overlap waits for nobody.
+    // A write that does not overlap is not delayed.
     first.send(write(9, 4 * LENGTH));
     const order: (readonly string[])[] = [];
     while (disk.stalledCount > 0) {
@@ -258,7 +270,7 @@ describe('what changes the same blocks', () => {
     ]);
   });
 
-  it('waits for a piece of a long request, not for all of it', () => {
+  it('waits for one bio of a long request, not for the whole request', () => {
     const pieceSectors = 2048;
     const limits = { maxDiscardSectors: pieceSectors };
     const device = new MemoryDevice({ loop, sectors: 40 * pieceSectors, limits });

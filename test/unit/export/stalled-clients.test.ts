@@ -1,4 +1,6 @@
-// Clients that hold all memory and stand still, however many: no request of anybody else waits for them.
+// Tests that stalled clients cannot block other clients, even if they hold the whole arena (the
+// shared payload memory). Other requests then use small spare slots, and a request that is larger
+// than a slot is served in parts.
 import { SPARE_SLOT_BYTES } from '../../../core/block/arena.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
 import { DEFAULT_NEGOTIATED, type NegotiatedOptions } from '../../../core/nbd/negotiated.ts';
@@ -18,7 +20,10 @@ const ARENA_BYTES = 2 ** 20;
 const STALLED_CLIENTS = 24;
 const STRUCTURED: NegotiatedOptions = { ...DEFAULT_NEGOTIATED, style: REPLY_STYLE.STRUCTURED };
 
-/** All memory is theirs, and as many spare slots as they can get. */
+/**
+ * Returns a fixture in which stalled clients hold the whole arena and as many spare slots as they
+ * can get.
+ */
 function createStalledFixture(type: number, spares = STALLED_CLIENTS + 1) {
   const fixture = new SessionFixture({ arenaBytes: ARENA_BYTES, spares });
   const stalled = Array.from({ length: STALLED_CLIENTS }, () => fixture.connect());
@@ -40,19 +45,19 @@ function disconnectAll(fixture: SessionFixture, clients: readonly SessionClient[
   expect(fixture.arena.hasSpareSlot(SPARE_SLOT_BYTES)).toBe(true);
 }
 
-/** Jest takes seconds for so many. */
+/** Compares two buffers. Jest's toEqual takes seconds for buffers of this size. */
 const areEqual = (a: Uint8Array | undefined, b: Uint8Array): boolean =>
   a !== undefined && Buffer.compare(a, b) === 0;
 
-/** Bytes that differ from block to block. */
+/** Returns bytes that differ from block to block. */
 const pattern = (length: number): Uint8Array =>
   new Uint8Array(length).map((_, i) => (i + Math.floor(i / 512)) % 251);
 
 describe.each([
   ['do not finish their WRITEs', WRITE],
   ['do not read their replies', READ],
-])('clients that %s hold nobody up', (_, type) => {
-  it('who asks for little', () => {
+])('clients that %s do not block', (_, type) => {
+  it('a client with small requests', () => {
     const { fixture, stalled } = createStalledFixture(type);
     const client = fixture.connect();
     client.send(encodeRequest({ type: WRITE, cookie: 1, offset: 5 }, filledBytes(3000, 7)));
@@ -70,13 +75,13 @@ describe.each([
   it.each([
     ['simple replies', DEFAULT_NEGOTIATED],
     ['chunks', STRUCTURED],
-  ])('who asks for much, and gets it in parts: %s', (_name, agreement) => {
+  ])('a client with large requests, which are served in parts: %s', (_name, negotiated) => {
     const { fixture, stalled } = createStalledFixture(type);
-    const client = fixture.connect(agreement);
+    const client = fixture.connect(negotiated);
     const data = pattern(700_001);
     for (const offset of [0, 4096, 77]) {
       const length = data.length;
-      // All in one go: nothing of what follows may come among the parts.
+      // Send everything at once, because no later reply may be interleaved with the parts.
       client.send(encodeRequest({ type: WRITE, cookie: 1, offset }, data));
       client.send(encodeRequest({ type: READ, cookie: 2, offset, length }));
       client.send(encodeRequest({ type: READ, cookie: 3, offset: offset + 600_000, length: 512 }));
@@ -92,16 +97,16 @@ describe.each([
   });
 });
 
-describe('a request in parts', () => {
+describe('a request that is served in parts', () => {
   const LENGTH = 5 * SPARE_SLOT_BYTES;
 
-  /** The third bio of the next request fails. */
+  /** Makes the third bio from now on fail with EIO. */
   function failThirdBio(fixture: SessionFixture): void {
     let bios = 0;
     fixture.device.fault = () => ((bios += 1) === 3 ? ERRNO.EIO : 0);
   }
 
-  it('that fails half-way is answered with the error, and the next one well', () => {
+  it('returns an error if a part fails, and the next request succeeds', () => {
     const { fixture, stalled } = createStalledFixture(READ);
     const client = fixture.connect(STRUCTURED);
     for (const [cookie, type] of [READ, WRITE].entries()) {
@@ -116,7 +121,7 @@ describe('a request in parts', () => {
     disconnectAll(fixture, [client, ...stalled]);
   });
 
-  it('whose simple reply has begun can only end with its connection', () => {
+  it('closes the connection if a part fails after its simple reply has started', () => {
     const { fixture, stalled } = createStalledFixture(READ);
     const client = fixture.connect();
     failThirdBio(fixture);
@@ -131,7 +136,7 @@ describe('a request in parts', () => {
     ['abandon', WRITE],
     ['endInput', READ],
     ['endInput', WRITE],
-  ] as const)('leaves nothing behind after %s at any of its parts', (end, type) => {
+  ] as const)('leaks nothing after %s at any of its parts', (end, type) => {
     for (let bios = 0; bios < 6; bios += 1) {
       const { fixture, stalled } = createStalledFixture(READ);
       const client = fixture.connect();
@@ -150,7 +155,7 @@ describe('a request in parts', () => {
     }
   });
 
-  it('gets all the memory it lacks as soon as there is some', () => {
+  it('gets memory for all remaining parts as soon as the arena has space', () => {
     const { fixture, stalled } = createStalledFixture(READ);
     const client = fixture.connect();
     fixture.device.stall();
@@ -166,17 +171,17 @@ describe('a request in parts', () => {
     disconnectAll(fixture, [client]);
   });
 
-  it('goes on after a suspension, with the blocks of the next table', () => {
+  it('continues after the device is suspended and resumed', () => {
     const { fixture, stalled } = createStalledFixture(READ);
     const client = fixture.connect();
-    const held = fixture.device as { isSuspended?: boolean };
+    const suspendable = fixture.device as { isSuspended?: boolean };
     fixture.device.stall();
     client.send(encodeRequest({ type: WRITE, cookie: 1, offset: 512 }, pattern(LENGTH)));
-    held.isSuspended = true;
+    suspendable.isSuspended = true;
     fixture.device.release(1);
     fixture.run();
     expect(client.session.isWaitingForResume).toBe(true);
-    held.isSuspended = false;
+    suspendable.isSuspended = false;
     fixture.device.release();
     fixture.run();
     expect(formatReplies(client)).toEqual(['1 OK']);
@@ -185,12 +190,12 @@ describe('a request in parts', () => {
   });
 });
 
-it('who waits in the line while he holds memory leaves it when he has given that back', () => {
+it('lets a waiting client use a spare slot once it has released its own memory', () => {
   const fixture = new SessionFixture({ arenaBytes: ARENA_BYTES, spares: 1 });
   const client = fixture.connect();
   client.isReading = false;
   client.send(encodeRequest({ type: READ, cookie: 1, length: 4096 }));
-  // They want it in one chunk, so not in parts.
+  // DF requires a single chunk, so these reads cannot be served in parts.
   const [holder, waiter] = [fixture.connect(STRUCTURED), fixture.connect(STRUCTURED)];
   for (const peer of [holder, waiter]) {
     peer.isReading = false;
@@ -205,7 +210,7 @@ it('who waits in the line while he holds memory leaves it when he has given that
   expect(formatReplies(client)).toEqual(['1 OK', '2 OK']);
 });
 
-it('spare slots that are all out are waited for in the line', () => {
+it('queues a request if all spare slots are in use', () => {
   const { fixture, stalled } = createStalledFixture(READ, 1);
   const client = fixture.connect();
   client.send(encodeRequest({ type: READ, cookie: 1, length: 512 }));

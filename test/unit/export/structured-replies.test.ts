@@ -1,5 +1,6 @@
-// Structured and extended replies of one connection: holes, the status of blocks.
-// What proto.md asks of every server is in test/nbd-conformance, which net/conformance.test.ts plays.
+// Tests structured and extended replies: error offsets, sparse reads and BLOCK_STATUS. The rules
+// that the NBD specification (proto.md) sets for every server are in test/nbd-conformance, which
+// test/unit/net/conformance.test.ts runs.
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { EXTENT_FLAG, type Extent } from '../../../core/block/extent.ts';
@@ -39,9 +40,13 @@ const EXTENDED: NegotiatedOptions = {
   contexts: 3,
 };
 
-/** `[flags, KiB]` runs from the start on, for ever the last. */
+/**
+ * The extents of a device from offset 0, as `[flags, KiB]`. Everything after the last extent is
+ * data.
+ */
 type Layout = readonly (readonly [flags: number, kib: number])[];
 
+/** Stores in `run` the extent of `layout` that starts at `sector`, limited to `sectors`. */
 function findRun(layout: Layout, sector: number, sectors: number, run: Extent): void {
   let start = 0;
   for (const [flags, kib] of layout) {
@@ -65,7 +70,10 @@ function createFixture(layout: Layout, mirror?: Layout): SessionFixture {
   return fixture;
 }
 
-/** D: data, H: a hole, which reads as zeros, ?: a hole that may hold anything; each with its KiB. */
+/**
+ * Parses a layout such as "D4 H8 ?4", with sizes in KiB. D is data, H is a hole that reads as
+ * zeros, and ? is a hole with undefined contents.
+ */
 function parseLayout(text: string): Layout {
   const flags = {
     D: EXTENT_FLAG.DATA,
@@ -75,7 +83,10 @@ function parseLayout(text: string): Layout {
   return text.split(' ').map((part) => [flags[part[0] as 'D'], Number(part.slice(1))]);
 }
 
-/** `DATA@0+4096`, `HOLE@...`, `NONE`, `ERROR`; a `.` marks the last. */
+/**
+ * Formats the chunks of a reply as `DATA@0+4096`, `HOLE@...`, `NONE` or `ERROR`. A final `.` marks
+ * the DONE flag.
+ */
 function formatChunks(reply: ParsedReply | undefined): string[] {
   return (reply?.chunks ?? []).map(({ type, isDone, payload }) => {
     const view = new DataView(payload.buffer);
@@ -87,7 +98,7 @@ function formatChunks(reply: ParsedReply | undefined): string[] {
   });
 }
 
-it('an error says where the device failed', () => {
+it('reports the offset at which the device failed', () => {
   const fixture = new SessionFixture({ device: { limits: { maxSectors: 8 } } });
   fixture.device.fault = (bio) => (bio.sector === 16 ? ERRNO.EIO : 0);
   const client = fixture.connect(STRUCTURED);
@@ -112,49 +123,49 @@ describe('a sparse READ', () => {
   it.each<[string, string, Omit<RequestFields, 'type'>, string]>([
     ['one hole', 'H512', { length: 256 * KIB }, 'HOLE@0+262144.'],
     [
-      'data, with DF, where a part is a hole',
+      'only data with DF, even if a part is a hole',
       'H64',
       { length: 256 * KIB, flags: DF },
       'DATA@0+262144.',
     ],
     [
-      'holes and data in turn',
+      'alternating holes and data',
       'H64 D64 H64',
       { offset: 1000, length: 192 * KIB - 1000 },
       'HOLE@1000+64536 DATA@65536+65536 HOLE@131072+65536.',
     ],
     [
-      'four chunks at most, never a hole that is none',
+      'at most four chunks, and never reports data as a hole',
       'D64 H64 D64 H64 D64',
       { length: 320 * KIB },
       'DATA@0+65536 HOLE@65536+65536 DATA@131072+196608.',
     ],
-    ['data, where a hole may hold anything', '?512', { length: 128 * KIB }, 'DATA@0+131072.'],
+    ['data for a hole with undefined contents', '?512', { length: 128 * KIB }, 'DATA@0+131072.'],
     [
-      'data behind what 64 looks have seen',
+      'data for everything after the first 64 extents',
       `${'D1 '.repeat(63)}H65 H896`,
       { length: 1024 * KIB },
       'DATA@0+64512 HOLE@64512+66560 DATA@131072+917504.',
     ],
-  ])('is %s', (_, layout, fields, expected) => {
-    for (const agreement of [STRUCTURED, EXTENDED]) {
+  ])('returns %s', (_, layout, fields, expected) => {
+    for (const negotiated of [STRUCTURED, EXTENDED]) {
       const fixture = createFixture(parseLayout(layout));
       fixture.device.recorded = [];
-      const client = fixture.connect(agreement);
-      const makeRequest = agreement === EXTENDED ? encodeExtendedRequest : encodeRequest;
+      const client = fixture.connect(negotiated);
+      const makeRequest = negotiated === EXTENDED ? encodeExtendedRequest : encodeRequest;
       client.send(makeRequest({ type: READ, ...fields }));
       fixture.run();
       expect(client.replies.map((reply) => formatChunks(reply).join(' '))).toEqual([expected]);
       const data = client.replies[0]?.data;
       expect([data?.length, data?.every((byte) => byte === 0)]).toEqual([fields.length, true]);
-      // Where all is a hole, the device is not asked.
+      // The device is not read if the whole range is a hole.
       expect(fixture.device.recorded).toHaveLength(expected.includes('DATA') ? 1 : 0);
       client.session.abandon();
       expectResourcesInUse(fixture);
     }
   });
 
-  it('fits the queue when every request has as many chunks as may be', () => {
+  it('fits into the reply queue when every request has the maximum number of chunks', () => {
     const fixture = createFixture(parseLayout('H16 D16 H16 D16 H16 D16 H16 D16'));
     const client = fixture.connect(STRUCTURED);
     client.isReading = false;
@@ -179,7 +190,7 @@ describe('a sparse READ', () => {
 describe('BLOCK_STATUS', () => {
   const ZERO_HOLE = EXTENT_FLAG.HOLE | EXTENT_FLAG.ZERO;
   const queryBlockStatus = (
-    agreement: NegotiatedOptions,
+    negotiated: NegotiatedOptions,
     offset: number,
     length: number,
   ): ParsedReply | undefined => {
@@ -187,9 +198,9 @@ describe('BLOCK_STATUS', () => {
       [0, 8],
       [2, 1008],
     ]);
-    const client = fixture.connect(agreement);
+    const client = fixture.connect(negotiated);
     const makeRequest =
-      agreement.style === REPLY_STYLE.EXTENDED ? encodeExtendedRequest : encodeRequest;
+      negotiated.style === REPLY_STYLE.EXTENDED ? encodeExtendedRequest : encodeRequest;
     client.send(makeRequest({ type: BLOCK_STATUS, cookie: 1, offset, length }));
     fixture.run();
     client.session.abandon();
@@ -197,7 +208,7 @@ describe('BLOCK_STATUS', () => {
     return client.replies[0];
   };
 
-  it('joins neighbours that are alike, and stops at the end of the range', () => {
+  it('merges adjacent extents with equal flags, and stops at the end of the range', () => {
     expect(queryBlockStatus(STRUCTURED, 0, 2 ** 20)?.status.get(1)).toEqual([
       { length: 4096, flags: 0 },
       { length: 8192, flags: ZERO_HOLE },
@@ -210,7 +221,7 @@ describe('BLOCK_STATUS', () => {
     ]);
   });
 
-  it('gives a chunk for every context, the last one marked', () => {
+  it('returns one chunk per context, and marks the last one as done', () => {
     for (const style of [REPLY_STYLE.STRUCTURED, REPLY_STYLE.EXTENDED]) {
       const reply = queryBlockStatus({ ...DEFAULT_NEGOTIATED, style, contexts: 3 }, 0, 16_384);
       expect(reply?.chunks.map(({ isDone }) => isDone)).toEqual([false, true]);
@@ -225,22 +236,22 @@ describe('BLOCK_STATUS', () => {
     ).toBe(false);
   });
 
-  it('says less than was asked where much is to be looked at, be it alike or not', () => {
+  it('describes only the first 64 extents of a fragmented range, even if they merge', () => {
     const makeFragmented = (flags: (i: number) => number): Layout =>
       Array.from({ length: 2048 }, (_, i) => [flags(i), 0.5]);
-    for (const agreement of [STRUCTURED, EXTENDED]) {
+    for (const negotiated of [STRUCTURED, EXTENDED]) {
       const fixture = createFixture(
         makeFragmented((i) => (i % 2 === 0 ? ZERO_HOLE : 0)),
         makeFragmented(() => 2),
       );
-      const client = fixture.connect(agreement);
-      const makeRequest = agreement === EXTENDED ? encodeExtendedRequest : encodeRequest;
+      const client = fixture.connect(negotiated);
+      const makeRequest = negotiated === EXTENDED ? encodeExtendedRequest : encodeRequest;
       client.send(makeRequest({ type: BLOCK_STATUS, cookie: 1, length: 2 ** 20 }));
       fixture.run();
       const status = client.replies[0]?.status;
       expect(status?.get(1)).toHaveLength(64);
       expect(status?.get(1)?.every(({ length }) => length === 512)).toBe(true);
-      if (agreement === EXTENDED) expect(status?.get(2)).toEqual([{ length: 64 * 512, flags: 2 }]);
+      if (negotiated === EXTENDED) expect(status?.get(2)).toEqual([{ length: 64 * 512, flags: 2 }]);
       client.session.abandon();
       expectResourcesInUse(fixture);
     }
@@ -248,11 +259,11 @@ describe('BLOCK_STATUS', () => {
 });
 
 it.each([
-  ['half an id', [0, 4096, 1], 2],
+  ['half of a context ID', [0, 4096, 1], 2],
   ['a range past the end', [1, 0, 1], 0],
-  ['a range of nothing', [0, 0, 1], 0],
-  ['more ids than anyone has', Array<number>(500).fill(1), 0],
-])('a BLOCK_STATUS payload with %s is refused', (_, words, extraBytes) => {
+  ['an empty range', [0, 0, 1], 0],
+  ['too many context IDs', Array<number>(500).fill(1), 0],
+])('refuses a BLOCK_STATUS payload with %s', (_, words, extraBytes) => {
   const payload = new Uint8Array(4 * words.length + extraBytes);
   words.forEach((word, i) => new DataView(payload.buffer).setUint32(4 * i, word));
   const fixture = createFixture([], [[0, 9999]]);

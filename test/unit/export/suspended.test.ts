@@ -1,4 +1,6 @@
-// A suspended device has no memory of the arena that it shares with others; its clients see only a pause.
+// Tests that requests to a suspended device hold no memory in the arena (the payload memory that
+// all exports share), and that its clients see only a pause. Disk `a` is suspended, while disk `c`
+// must keep working.
 import { Arena } from '../../../core/block/arena.ts';
 import type { Loop } from '../../../core/block/loop.ts';
 import type { MappedDevice } from '../../../core/dm/mapped-device.ts';
@@ -52,7 +54,7 @@ afterEach(() => {
 
 const createClient = ({ target }: Disk): SessionClient => new SessionClient(target, arena);
 
-/** The whole arena is to be had, and after it a little. */
+/** Asserts that `disk` serves a READ that needs the whole arena, followed by a small READ. */
 function expectServed(disk: Disk): void {
   const [large, small] = [createClient(disk), createClient(disk)];
   large.send(encodeRequest({ type: READ, cookie: 1, length: ARENA_BYTES }));
@@ -61,7 +63,7 @@ function expectServed(disk: Disk): void {
   expect([...formatReplies(large), ...formatReplies(small)]).toEqual(['1 OK', '2 OK']);
 }
 
-it('what is asked of a suspended device holds nobody else up, and is answered when it is resumed', () => {
+it('answers requests to a suspended device on resume, and serves other devices meanwhile', () => {
   a.suspend();
   const clients = [createClient(a), createClient(a), createClient(a)];
   for (const client of clients) client.send(encodeRequest({ type: READ, cookie: 7, length: HALF }));
@@ -73,7 +75,7 @@ it('what is asked of a suspended device holds nobody else up, and is answered wh
   expect(clients.map(formatReplies)).toEqual([['7 OK'], ['7 OK'], ['7 OK']]);
 });
 
-it('clients that leave and ask again leave nothing behind', () => {
+it('leaks nothing when clients repeatedly disconnect and retry', () => {
   a.suspend();
   for (let round = 0; round < 100; round += 1) {
     const client = createClient(a);
@@ -87,7 +89,7 @@ it('clients that leave and ask again leave nothing behind', () => {
   runUntilIdle(loop);
 });
 
-it('a WRITE whose payload comes while the device is suspended leaves the arena, and is done later', () => {
+it('moves a WRITE out of the arena if its payload completes during the suspend, and runs it later', () => {
   const client = createClient(a);
   const bytes = filledBytes(HALF, 9);
   const message = encodeRequest({ type: WRITE, cookie: 3, offset: 512 }, bytes);
@@ -103,7 +105,7 @@ it('a WRITE whose payload comes while the device is suspended leaves the arena, 
   expect(a.backing.bytes.subarray(512, 512 + HALF)).toEqual(bytes);
 });
 
-it('who waited in the line when the device was suspended takes nothing from it', () => {
+it('grants no memory to a request that was waiting for memory when its device was suspended', () => {
   const [holder, waiter] = [createClient(c), createClient(a)];
   c.backing.stall();
   holder.send(encodeRequest({ type: READ, cookie: 1, length: ARENA_BYTES }));
@@ -118,7 +120,7 @@ it('who waited in the line when the device was suspended takes nothing from it',
   expect(formatReplies(waiter)).toEqual(['2 OK']);
 });
 
-it('who waits when the device is resumed for the shutdown of its export is answered', () => {
+it('answers waiting requests when the device is resumed for the shutdown of its export', () => {
   a.suspend();
   const clients = [createClient(a), createClient(a)];
   const message = encodeRequest({ type: WRITE, cookie: 4 }, filledBytes(512, 9));
@@ -133,11 +135,11 @@ it('who waits when the device is resumed for the shutdown of its export is answe
   expect(isIdle).toBe(true);
 });
 
-it('requests half-way give back their memory and their claims, and begin anew', () => {
+it('releases the memory and range locks of partly executed requests, and restarts them on resume', () => {
   a.backing.bytes.fill(1);
   const clients = Array.from({ length: 4 }, () => createClient(a));
   a.backing.stall();
-  // Parts of one block: the second and all behind it wait for the first one's claim.
+  // These writes share one block, so all later ones wait for the range lock of the first.
   for (const [i, client] of clients.entries()) {
     client.send(
       encodeRequest({ type: WRITE, cookie: i, offset: 100 * i }, filledBytes(100, 10 + i)),
@@ -164,7 +166,7 @@ it('requests half-way give back their memory and their claims, and begin anew', 
   expect(seen).toEqual([10, 11, 12, 13, 1, 1, 0, 0, 1]);
 });
 
-it('a chain of writes to one block, however long, is put off', () => {
+it('defers a long chain of writes to one block', () => {
   a.backing.stall();
   const clients = Array.from({ length: 16 }, () => createClient(a));
   for (const client of clients) {

@@ -1,4 +1,6 @@
-// Requests of any bytes on a device of blocks. That neighbours' writes are never lost, the simulator judges (clients).
+// Tests requests that are not aligned to the device's blocks and therefore need a
+// read-modify-write. The simulator (test/sim) checks that concurrent writes to one block are never
+// lost.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { COMMAND } from '../../../core/nbd/proto.ts';
@@ -12,7 +14,7 @@ import {
 
 const { WRITE, TRIM, WRITE_ZEROES } = COMMAND;
 
-/** As toEqual, but not a matcher's visit to every byte. */
+/** Asserts equality like toEqual, but uses the slow matcher only to report a difference. */
 function expectSameBytes(bytes: Uint8Array, expected: Uint8Array): void {
   const differs = Buffer.compare(bytes, expected) !== 0;
   if (differs) expect(bytes).toEqual(expected);
@@ -32,7 +34,7 @@ describe('an unaligned request', () => {
   it.each([
     ['first', 0],
     ['last', 16],
-  ])('whose %s block cannot be read fails, and nothing is written', (_, badSector) => {
+  ])('fails without writing if its %s block cannot be read', (_, badSector) => {
     for (const type of [WRITE, WRITE_ZEROES]) {
       const { fixture, client } = setUp();
       fixture.device.fault = ({ op, sector }) =>
@@ -48,7 +50,7 @@ describe('an unaligned request', () => {
     }
   });
 
-  it('of one block reads it once', () => {
+  it('within one block reads that block only once', () => {
     const { fixture, client } = setUp();
     fixture.device.recorded = [];
     client.send(encodeRequest({ type: WRITE, offset: 10 }, filledBytes(5, 1)));
@@ -56,7 +58,7 @@ describe('an unaligned request', () => {
     expect(fixture.device.recorded.map(({ op }) => op)).toEqual([REQ_OP.READ, REQ_OP.WRITE]);
   });
 
-  it('does not make aligned neighbours wait for each other', () => {
+  it('is not needed for adjacent aligned writes, which run concurrently', () => {
     const { fixture, client } = setUp();
     fixture.device.stall();
     for (let i = 0; i < 4; i += 1)
@@ -67,7 +69,7 @@ describe('an unaligned request', () => {
     expect(client.replies).toHaveLength(4);
   });
 
-  it('TRIM leaves the blocks alone that are only partly its own', () => {
+  it('to TRIM leaves partly covered blocks unchanged', () => {
     const { fixture, client } = setUp();
     client.send(encodeRequest({ type: TRIM, offset: 100, length: 10_000 }));
     fixture.run();

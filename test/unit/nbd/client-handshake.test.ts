@@ -1,4 +1,5 @@
-// The client's half against what servers say, and against bytes that none should send.
+// Tests the client side of the NBD handshake against scripted server replies, both valid and
+// malformed. WRITER is dmiod's own option, with which a mirror claims an export for fencing.
 import { ClientHandshake } from '../../../core/nbd/client-handshake.ts';
 import { INFO, OPTION, REPLY } from '../../../core/nbd/proto.ts';
 import {
@@ -31,7 +32,7 @@ const blockInfo = (min: number, preferred: number, max: number): Uint8Array =>
 
 const NO_STRUCTURED = reply(OPTION.STRUCTURED_REPLY, REPLY.ERR_UNSUP);
 
-/** A client that has been given these bytes, all at once or one at a time. */
+/** Returns a client that has consumed `parts`, either part by part or one byte at a time. */
 function feedClient(parts: readonly Uint8Array[], byteByByte = false): ClientHandshake {
   const client = new ClientHandshake('data', { write: () => undefined });
   for (const part of parts) {
@@ -58,7 +59,7 @@ const GOOD_HANDSHAKE = [
 ];
 
 describe('ClientHandshake', () => {
-  it.each([false, true])('agrees with a good server, one byte at a time: %s', (byteByByte) => {
+  it.each([false, true])('completes a valid handshake (byte by byte: %s)', (byteByByte) => {
     const client = feedClient(GOOD_HANDSHAKE, byteByByte);
     expect(client.state).toBe('TRANSMISSION');
     expect(client.serverInfo).toEqual({
@@ -73,7 +74,7 @@ describe('ClientHandshake', () => {
     });
   });
 
-  it('needs no metadata context, and takes no other than the one it asked for', () => {
+  it('works without a metadata context, and rejects one that it did not request', () => {
     const [hello, structured, , , ...rest] = GOOD_HANDSHAKE;
     const start = [hello ?? greeting(), structured ?? NO_STRUCTURED];
     const without = [...start, reply(OPTION.SET_META_CONTEXT, REPLY.ERR_UNSUP), ...rest];
@@ -88,7 +89,7 @@ describe('ClientHandshake', () => {
     expect(feedClient(wrong).failure).toContain('was not requested');
   });
 
-  it('falls back to EXPORT_NAME where there is no GO', () => {
+  it('falls back to EXPORT_NAME if the server does not support GO', () => {
     const exportNameReply = buildBytes(10, (view) => {
       view.setUint32(4, 4096);
       view.setUint16(8, 1);
@@ -102,7 +103,7 @@ describe('ClientHandshake', () => {
     expect(client.serverInfo).toMatchObject({ sizeBytes: 4096, isStructured: false });
   });
 
-  it('asks for TLS before anything else, and goes on when the caller has it', () => {
+  it('sends STARTTLS first, and continues once the caller has established TLS', () => {
     const sentOptions: number[] = [];
     const sink = {
       write: (b: Uint8Array) => sentOptions.push(new DataView(b.buffer).getUint32(8)),
@@ -120,7 +121,7 @@ describe('ClientHandshake', () => {
     expect(client.serverInfo).toMatchObject({ sizeBytes: 2 ** 20 });
   });
 
-  it('takes nothing that comes in the clear behind the ACK of STARTTLS', () => {
+  it('consumes no plaintext that follows the ACK of STARTTLS', () => {
     const client = new ClientHandshake('data', { write: () => undefined }, true);
     const all = Buffer.concat([
       greeting(),
@@ -132,7 +133,7 @@ describe('ClientHandshake', () => {
   });
 
   it.each([REPLY.ERR_UNSUP, REPLY.ERR_POLICY, REPLY.INFO])(
-    'goes no further without TLS (answer %s)',
+    'stops if the server answers STARTTLS with %s',
     (answer) => {
       const client = new ClientHandshake('data', { write: () => undefined }, true);
       for (const part of [greeting(), reply(OPTION.STARTTLS, answer)]) {

@@ -1,5 +1,6 @@
-// The server's half of the negotiation: what is agreed on beside an export: metadata contexts, TLS and access.
-// What proto.md asks of every server is in test/nbd-conformance, which net/conformance.test.ts plays.
+// Tests the server side of the NBD handshake for metadata contexts, TLS and access control. The
+// rules that the NBD specification (proto.md) sets for every server are in test/nbd-conformance,
+// which test/unit/net/conformance.test.ts runs.
 import { REPLY_STYLE } from '../../../core/nbd/chunk.ts';
 import { ACCESS, TLS_MODE } from '../../../core/nbd/directory.ts';
 import type { Access, ClientPolicy, TlsMode } from '../../../core/nbd/directory.ts';
@@ -25,7 +26,7 @@ describe('metadata contexts', () => {
         : type;
     });
 
-  it('are refused of an unknown export, and where more is asked for than anyone would', () => {
+  it('are refused for an unknown export, or if the request is too large', () => {
     const session = startHandshake(makeExport('a'));
     session.send(encodeOption(STRUCTURED_REPLY));
     session.send(encodeOption(SET_META_CONTEXT, encodeMetaContextData('b', ['base:allocation'])));
@@ -34,7 +35,7 @@ describe('metadata contexts', () => {
     expect(listContexts(session)).toEqual(['ACK', 'ERR_UNKNOWN', 'ERR_TOO_BIG']);
   });
 
-  it('may be asked for among many others with names as long as names can be', () => {
+  it('can be requested together with many other names of maximum length', () => {
     const session = startHandshake(makeExport('a'));
     session.send(encodeOption(STRUCTURED_REPLY));
     const others = Array<string>(15).fill('x'.repeat(LIMIT.STRING_BYTES));
@@ -44,7 +45,7 @@ describe('metadata contexts', () => {
     expect(listContexts(session).slice(1)).toEqual(['1 base:allocation', 'ACK']);
   });
 
-  it('count only for the name they were selected for', () => {
+  it('apply only to the export name for which they were selected', () => {
     const session = startHandshake(makeExport('a'));
     session.send(encodeOption(STRUCTURED_REPLY));
     session.send(encodeOption(SET_META_CONTEXT, encodeMetaContextData('a', ['base:allocation'])));
@@ -71,7 +72,7 @@ describe('TLS and access', () => {
   const listReplyTypes = (session: HandshakeClient): (string | undefined)[] =>
     session.replies().map((line) => line.split(' ')[1]);
 
-  it('forced: nothing but STARTTLS and ABORT before it, not even what is unknown', () => {
+  it('in forced mode, refuses every option but STARTTLS and ABORT before TLS, even unknown ones', () => {
     const session = startWithRules(TLS_MODE.FORCED);
     for (const type of [3, 4, 6, 7, 8, 9, 10, 11, 99]) session.send(encodeOption(type, 'data'));
     expect(new Set(listReplyTypes(session))).toEqual(new Set(['ERR_TLS_REQD']));
@@ -85,7 +86,7 @@ describe('TLS and access', () => {
     expect(listReplyTypes(aborting)).toEqual(['ACK']);
   });
 
-  it('STARTTLS forgets what was agreed, and takes no byte behind itself', () => {
+  it('STARTTLS resets the negotiated options, and consumes no bytes that follow it', () => {
     const session = startWithRules(TLS_MODE.SELECTIVE);
     session.send(encodeOption(OPTION.STRUCTURED_REPLY));
     session.send(
@@ -106,17 +107,20 @@ describe('TLS and access', () => {
 
   it.each([
     ['requires TLS', ACCESS.TLS_FIRST, 'ERR_TLS_REQD'],
-    ['for others', ACCESS.NONE, 'ERR_POLICY'],
-  ] as const)('an export %s is not listed, and refused in words', (_, access, error) => {
-    const session = startWithRules(TLS_MODE.SELECTIVE, access);
-    session.send(concatBytes(encodeOption(OPTION.LIST), go('a'), go('b')));
-    expect(listReplyTypes(session)).toEqual(['SERVER', 'ACK', error, 'INFO', 'ACK']);
-    const legacy = startWithRules(TLS_MODE.SELECTIVE, access);
-    legacy.send(encodeOption(OPTION.EXPORT_NAME, 'a'));
-    expect(legacy.handshake.failure).toContain('denied for this client');
-  });
+    ['is restricted to other clients', ACCESS.NONE, 'ERR_POLICY'],
+  ] as const)(
+    'an export that %s is not listed, and is refused with an error',
+    (_, access, error) => {
+      const session = startWithRules(TLS_MODE.SELECTIVE, access);
+      session.send(concatBytes(encodeOption(OPTION.LIST), go('a'), go('b')));
+      expect(listReplyTypes(session)).toEqual(['SERVER', 'ACK', error, 'INFO', 'ACK']);
+      const legacy = startWithRules(TLS_MODE.SELECTIVE, access);
+      legacy.send(encodeOption(OPTION.EXPORT_NAME, 'a'));
+      expect(legacy.handshake.failure).toContain('denied for this client');
+    },
+  );
 
-  it('whoever is refused an export is told of, whatever way it was asked for', () => {
+  it('reports a denied client for both GO and EXPORT_NAME', () => {
     for (const request of [go('a'), encodeOption(OPTION.EXPORT_NAME, 'a')]) {
       const denials: string[] = [];
       const onDenied = (why: string): unknown => denials.push(why);
@@ -131,14 +135,14 @@ describe('TLS and access', () => {
     }
   });
 
-  it('a reader is told that it is one', () => {
+  it('advertises READ_ONLY to a client with read access', () => {
     const session = startWithRules(TLS_MODE.OFF, ACCESS.READ);
     session.send(go('a'));
     expect(session.replies()[0]).toMatch(/016f$/);
     expect(session.handshake.negotiated.readOnly).toBe(true);
   });
 
-  it('who was told that the export is read-only may not write later, when it is so no more', () => {
+  it('keeps the connection read-only if the export was advertised as read-only', () => {
     for (const choice of [go('a'), encodeOption(OPTION.EXPORT_NAME, 'a')]) {
       const session = startHandshake(makeExport('a', { transmissionFlags: 0x16f }));
       session.send(choice);

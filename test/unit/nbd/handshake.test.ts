@@ -1,5 +1,6 @@
-// The server's half of the fixed newstyle negotiation: its words, its limits, and a shutdown.
-// What proto.md asks of every server is in test/nbd-conformance, which net/conformance.test.ts plays.
+// Tests the server side of the fixed newstyle NBD handshake: its replies, limits and shutdown. The
+// rules that the NBD specification (proto.md) sets for every server are in test/nbd-conformance,
+// which test/unit/net/conformance.test.ts runs.
 import { HANDSHAKE_STATES } from '../../../core/nbd/handshake.ts';
 import { INFO, LIMIT, OPTION } from '../../../core/nbd/proto.ts';
 import {
@@ -12,7 +13,7 @@ import {
 import { concatBytes, hex } from '../../support/util/hex.ts';
 import { encodeInfoData, encodeOption } from '../../support/nbd/messages.ts';
 
-it('the table of states leads to every one of them, and nowhere else', () => {
+it('the state table reaches every state, and no undefined one', () => {
   const reached = new Set(['CLIENT_FLAGS']);
   for (const name of reached) {
     const { next } = HANDSHAKE_STATES[name as keyof typeof HANDSHAKE_STATES];
@@ -34,7 +35,7 @@ it('LIST names every export, with its description', () => {
 describe('INFO and GO', () => {
   const infoTypes = [INFO.EXPORT, INFO.NAME, INFO.DESCRIPTION, INFO.BLOCK_SIZE, 77];
 
-  it('tell what was asked, EXPORT always', () => {
+  it('return the requested information, and always NBD_INFO_EXPORT', () => {
     const session = startHandshake(makeExport('disk', { description: 'd' }));
     session.send(encodeOption(OPTION.INFO, encodeInfoData('')));
     expect(session.replies()).toEqual(['INFO INFO 00000000000000100000016d', 'INFO ACK']);
@@ -81,7 +82,7 @@ describe('INFO and GO', () => {
 });
 
 describe('other options', () => {
-  it('end the connection when data or number are beyond reason', () => {
+  it('close the connection if their size or number exceeds the limit', () => {
     const oversized = startHandshake(makeExport('a'));
     const header = encodeOption(1234).slice();
     new DataView(header.buffer).setUint32(12, LIMIT.SKIPPED_OPTION_BYTES + 1);
@@ -95,11 +96,11 @@ describe('other options', () => {
     expect(flooding.handshake.failure).toBe('more than 1024 options');
   });
 
-  it('may be more where many exports are listed: clients ask about each', () => {
+  it('have a higher limit if many exports are listed, because clients query each export', () => {
     const names = Array.from({ length: 600 }, (_, i) => `e${i}`);
     const session = startHandshake(...names.map((name) => makeExport(name)));
     session.send(encodeOption(OPTION.LIST));
-    // As `qemu-nbd --list` does.
+    // `qemu-nbd --list` sends this sequence.
     for (const name of names) {
       session.send(encodeOption(OPTION.INFO, encodeInfoData(name)));
       for (const _ of ['base:', 'qemu:'])
@@ -112,7 +113,7 @@ describe('other options', () => {
 });
 
 describe('a shutdown', () => {
-  it('is said to every option but ABORT', () => {
+  it('is reported in reply to every option but ABORT', () => {
     const directory = new FakeExportDirectory([makeExport('a')]);
     directory.isShuttingDown = true;
     const session = new HandshakeClient(directory);
@@ -134,7 +135,7 @@ describe('a shutdown', () => {
     ]);
   });
 
-  it('of one export is said to those who ask for it', () => {
+  it('of one export is reported only to clients that request that export', () => {
     const session = startHandshake(makeExport('a', { isShuttingDown: true }), makeExport('b'));
     session.send(encodeOption(OPTION.GO, encodeInfoData('a')));
     session.send(encodeOption(OPTION.GO, encodeInfoData('b')));

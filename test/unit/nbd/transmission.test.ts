@@ -1,3 +1,8 @@
+/*
+ * Tests two tables of the NBD transmission phase: the mapping from errno values to NBD error codes,
+ * and the flags that each command accepts.
+ */
+
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REPLY_STYLE } from '../../../core/nbd/chunk.ts';
 import { toNbdError } from '../../../core/nbd/errno.ts';
@@ -15,7 +20,7 @@ describe('the wire code of an errno', () => {
     ['ETIMEDOUT', 'EIO', WRITE, 0],
     ['EDQUOT', 'ENOSPC', WRITE, 0],
     ['EFBIG', 'ENOSPC', WRITE, 0],
-    // Only to who has asked for the feature they belong to.
+    // These codes are sent only if the request used the flag that they belong to.
     ['EOPNOTSUPP', 'ENOTSUP', WRITE_ZEROES, FAST_ZERO],
     ['EOPNOTSUPP', 'EINVAL', WRITE_ZEROES, 0],
     ['EOPNOTSUPP', 'EINVAL', TRIM, FAST_ZERO],
@@ -25,7 +30,7 @@ describe('the wire code of an errno', () => {
     expect(getConstantName(NBD_ERROR, toNbdError(ERRNO[errno], type, flags))).toBe(expected);
   });
 
-  it('is one the protocol has, whatever the errno', () => {
+  it('is defined by the protocol for every errno', () => {
     const codes = Array.from({ length: 200 }, (_, errno) =>
       toNbdError(errno, WRITE_ZEROES, FAST_ZERO),
     );
@@ -34,7 +39,8 @@ describe('the wire code of an errno', () => {
   });
 });
 
-// F FUA, N NO_HOLE, D DF, 1 REQ_ONE, Z FAST_ZERO, P PAYLOAD_LEN
+// Flag letters: F is FUA, N is NO_HOLE, D is DF, 1 is REQ_ONE, Z is FAST_ZERO, and P is
+// PAYLOAD_LEN.
 it.each([
   ['READ', 'F', 'FD', 'FD'],
   ['WRITE', 'F', 'F', 'FP'],
@@ -43,11 +49,14 @@ it.each([
   ['CACHE', 'F', 'F', 'F'],
   ['WRITE_ZEROES', 'FNZ', 'FNZ', 'FNZ'],
   ['BLOCK_STATUS', 'F1', 'F1', 'F1P'],
-] as const)('flags of %s are %s simple, %s structured, %s extended', (name, ...expected) => {
-  const formatFlags = (bits: number): string =>
-    ['F', 'N', 'D', '1', 'Z', 'P'].filter((_, bit) => (bits & (1 << bit)) !== 0).join('');
-  const styles = [REPLY_STYLE.SIMPLE, REPLY_STYLE.STRUCTURED, REPLY_STYLE.EXTENDED];
-  expect(styles.map((style) => formatFlags(getAllowedFlags(COMMAND[name], style)))).toEqual(
-    expected,
-  );
-});
+] as const)(
+  '%s accepts the flags %s with simple, %s with structured and %s with extended replies',
+  (name, ...expected) => {
+    const formatFlags = (bits: number): string =>
+      ['F', 'N', 'D', '1', 'Z', 'P'].filter((_, bit) => (bits & (1 << bit)) !== 0).join('');
+    const styles = [REPLY_STYLE.SIMPLE, REPLY_STYLE.STRUCTURED, REPLY_STYLE.EXTENDED];
+    expect(styles.map((style) => formatFlags(getAllowedFlags(COMMAND[name], style)))).toEqual(
+      expected,
+    );
+  },
+);

@@ -1,3 +1,8 @@
+/*
+ * Tests the parser for the NBD URIs of remote legs, including dmiod's own parameters `timeout` and
+ * `connections`.
+ */
+
 import { getExportKey, parseNbdUri, type NbdUri } from '../../../core/nbd/uri.ts';
 
 function parseOrThrow(text: string): NbdUri {
@@ -14,12 +19,12 @@ describe('parseNbdUri', () => {
     ['nbd://[::1]:99/%C3%A9', { kind: 'tcp', host: '::1', port: 99 }, 'é'],
     ['nbd+unix:///n?socket=/run/x', { kind: 'unix', path: '/run/x' }, 'n'],
     ['nbd+unix:///?socket=%2Frun%2Fa%20b', { kind: 'unix', path: '/run/a b' }, ''],
-  ])('reads %s', (text, address, exportName) => {
+  ])('parses %s', (text, address, exportName) => {
     const defaults = { tls: null, timeoutMs: 10_000, connections: 2 };
     expect(parseNbdUri(text)).toEqual({ address, exportName, ...defaults });
   });
 
-  it('reads its own parameters', () => {
+  it('parses the timeout and connections parameters', () => {
     const uri = parseOrThrow('nbd://h/n?timeout=3&connections=4');
     expect([uri.timeoutMs, uri.connections]).toEqual([3000, 4]);
   });
@@ -38,7 +43,7 @@ describe('parseNbdUri', () => {
     ],
     ['nbds://ca%40rol@h/n?tls-psk-file=/k', { serverName: 'h', psk: carol }],
     ['nbds+unix://ca%40rol@/n?socket=/s&tls-psk-file=/k', { serverName: 'localhost', psk: carol }],
-  ])('reads the TLS of %s', (text, tls) => {
+  ])('parses the TLS settings of %s', (text, tls) => {
     expect(parseOrThrow(text).tls).toEqual({ certificates: null, psk: null, ...tls });
   });
 
@@ -77,7 +82,7 @@ describe('parseNbdUri', () => {
     expect(parseNbdUri(text)).toEqual(expect.stringContaining(message));
   });
 
-  it('knows two names of one export, as far as words tell', () => {
+  it('derives the same export key from equivalent URIs', () => {
     expect(getExportKey(parseOrThrow('nbd://Host/n?timeout=3'))).toBe(
       getExportKey(parseOrThrow('nbd://host:10809/n')),
     );

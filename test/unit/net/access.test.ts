@@ -1,4 +1,5 @@
-// Rules of who may what, against clients of every kind.
+// Tests the access rules (`allow`, `allow-read`) and the TLS policy against Unix, TCP and TLS
+// clients.
 import { ACCESS, TLS_MODE, type NegotiableExport } from '../../../core/nbd/directory.ts';
 import {
   isLoopback,
@@ -45,7 +46,7 @@ describe('a rule', () => {
     ['subject:cn=alice,Ou=b', tcp('1.2.3.4', alice), true],
     ['subject:cn=Alice', tcp('1.2.3.4', alice), false],
     ['subject:emailaddress=a@b', tcp('1.2.3.4', alice), true],
-    // To OpenSSL these are two attributes.
+    // OpenSSL treats `uid` and `UID` as different attributes.
     ['subject:uid=7', tcp('1.2.3.4', alice), false],
     ['subject:UID=7', tcp('1.2.3.4', alice), true],
     ['subject:CN=alic', tcp('1.2.3.4', alice), false],
@@ -56,7 +57,7 @@ describe('a rule', () => {
     ['subject:CN=alice', tcp('1.2.3.4'), false],
     ['psk:bob', tcp('1.2.3.4', bob), true],
     ['psk:bob', tcp('1.2.3.4', alice), false],
-  ] as const)('%s for %j is %s', (text, client, expected) => {
+  ] as const)('%s matches %j: %s', (text, client, expected) => {
     const rule = parseAccessRule(text);
     expect(rule && matchesRule(rule, client)).toBe(expected);
   });
@@ -78,7 +79,7 @@ describe('a rule', () => {
     'subject:CN=alice,',
     'user:me',
     'address:1.2.3.4/8/8',
-  ])('is not %j', (text) => expect(parseAccessRule(text)).toBeUndefined());
+  ])('is rejected if it is %j', (text) => expect(parseAccessRule(text)).toBeUndefined());
 });
 
 describe('a policy', () => {
@@ -90,22 +91,52 @@ describe('a policy', () => {
   const forAlice = { allow: ['subject:CN=alice'] };
 
   it.each([
-    ['nobody is named', {}, {}, tcp('1.1.1.1'), ACCESS.WRITE],
-    ['one is named', { allow: ['uid:1'] }, {}, unix(1), ACCESS.WRITE],
-    ['others are named', { allow: ['uid:1'] }, {}, unix(2), ACCESS.NONE],
-    ['one may read', { allow: ['uid:1'], 'allow-read': ['uid:2'] }, {}, unix(2), ACCESS.READ],
-    ['its device has others', { allow: ['uid:1'] }, { allow: ['uid:2'] }, unix(1), ACCESS.NONE],
-    ['a certificate would help', { tls }, forAlice, tcp('1.1.1.1'), ACCESS.TLS_FIRST],
-    ['the certificate is there', { tls }, forAlice, tcp('1.1.1.1', alice), ACCESS.WRITE],
-    ['it is another', { tls }, forAlice, tcp('1.1.1.1', bob), ACCESS.NONE],
-    ['TLS is needed', { tls }, { tls: 'required' }, unix(0), ACCESS.TLS_FIRST],
-    ['TLS is there', { tls }, { tls: 'required' }, tcp('1.1.1.1', bob), ACCESS.WRITE],
+    ['there are no rules', {}, {}, tcp('1.1.1.1'), ACCESS.WRITE],
+    ['a rule allows the client', { allow: ['uid:1'] }, {}, unix(1), ACCESS.WRITE],
+    ['the rules allow only others', { allow: ['uid:1'] }, {}, unix(2), ACCESS.NONE],
+    [
+      'the client may only read',
+      { allow: ['uid:1'], 'allow-read': ['uid:2'] },
+      {},
+      unix(2),
+      ACCESS.READ,
+    ],
+    [
+      'the rules of the device override the global ones',
+      { allow: ['uid:1'] },
+      { allow: ['uid:2'] },
+      unix(1),
+      ACCESS.NONE,
+    ],
+    [
+      'a rule needs a certificate and TLS has not started',
+      { tls },
+      forAlice,
+      tcp('1.1.1.1'),
+      ACCESS.TLS_FIRST,
+    ],
+    ['the certificate matches', { tls }, forAlice, tcp('1.1.1.1', alice), ACCESS.WRITE],
+    ['the TLS identity does not match', { tls }, forAlice, tcp('1.1.1.1', bob), ACCESS.NONE],
+    [
+      'the device requires TLS and TLS has not started',
+      { tls },
+      { tls: 'required' },
+      unix(0),
+      ACCESS.TLS_FIRST,
+    ],
+    [
+      'the device requires TLS and the client uses it',
+      { tls },
+      { tls: 'required' },
+      tcp('1.1.1.1', bob),
+      ACCESS.WRITE,
+    ],
     ['the daemon itself attaches it', { allow: ['uid:1'] }, {}, STDIO_CLIENT, ACCESS.WRITE],
-  ] as const)('when %s', (_, config, device, client, expected) => {
+  ] as const)('grants the right access when %s', (_, config, device, client, expected) => {
     expect(checkAccess(config, device, client)).toBe(expected);
   });
 
-  it('leaves unix sockets in the clear when told so, and nothing else', () => {
+  it('exempts only Unix sockets from required TLS with plain-unix', () => {
     const required = { mode: 'required', certificates: '/x' } as const;
     const getTlsMode = (plain: boolean, client: ClientIdentity): number =>
       buildAccessPolicy({
@@ -121,13 +152,13 @@ describe('a policy', () => {
 });
 
 describe('listening', () => {
-  it('is on this machine, or elsewhere', () => {
+  it('distinguishes loopback addresses from external ones', () => {
     const loopback = ['127.0.0.1', '127.9.9.9', '::1', 'localhost', '::ffff:127.0.0.1'];
     const external = ['0.0.0.0', '::', '192.168.0.1', 'example.org', '::ffff:10.0.0.1'];
     expect([...loopback, ...external].filter((host) => isLoopback(host))).toEqual(loopback);
   });
 
-  it('elsewhere needs TLS or a word', () => {
+  it('on an external address needs required TLS or allow-plain-tcp', () => {
     const address = { kind: 'tcp', host: '0.0.0.0', port: 1 } as const;
     const listen = (config: Parameters<typeof checkPlainTcpAllowed>[0]['config']) => (): void =>
       checkPlainTcpAllowed({ config, devices: {} }, address);

@@ -1,4 +1,5 @@
-// A name with several addresses, as localhost has: on this machine all of 127.0.0.0/8 is there.
+// Tests listening on a host name with several addresses, such as localhost. The tests use
+// 127.0.0.0/8, all of which is local on Linux.
 import { once } from 'node:events';
 import { writeFileSync } from 'node:fs';
 import { connect, createServer } from 'node:net';
@@ -12,8 +13,9 @@ import { createTempDir } from '../../support/util/temp-dir.ts';
 const ADDRESSES = ['127.0.0.1', '127.0.0.2'];
 const createTestServer = () => createServer((socket) => socket.destroy());
 
-it('is listened on at all of them, on one port', async () => {
-  // No machine has the first; many have a localhost at ::1 and no IPv6.
+it('listens on all available addresses with the same port', async () => {
+  // No machine has the first address. It stands for a localhost that resolves to ::1 on a host
+  // without IPv6.
   const servers = await listenOnAddresses(['192.0.2.1', ...ADDRESSES], 0, createTestServer);
   const port = getBoundPort(servers[0]);
   expect(servers.map(getBoundPort)).toEqual([port, port]);
@@ -21,7 +23,7 @@ it('is listened on at all of them, on one port', async () => {
   for (const server of servers) server.close();
 });
 
-it('is refused as a whole where one address is busy, and nothing stays', async () => {
+it('fails and closes its other listeners if one address is in use', async () => {
   const busy = createServer().listen(0, '127.0.0.2');
   await once(busy, 'listening');
   const port = getBoundPort(busy);
@@ -34,7 +36,7 @@ it('is refused as a whole where one address is busy, and nothing stays', async (
   busy.close();
 });
 
-it('is refused where this machine has none of them', async () => {
+it('fails if none of the addresses is available', async () => {
   const expectedError = { code: 'EADDRNOTAVAIL' };
   await expect(listenOnAddresses(['192.0.2.1'], 0, createTestServer)).rejects.toMatchObject(
     expectedError,
@@ -42,7 +44,7 @@ it('is refused where this machine has none of them', async () => {
 });
 
 describeAsRoot('a name that /etc/hosts gives two addresses', () => {
-  it('stands for both', () => {
+  it('is listened on at both addresses', () => {
     const dir = createTempDir();
     writeFileSync(join(dir, 'hosts'), ADDRESSES.map((address) => `${address} both\n`).join(''));
     const program = `
@@ -52,7 +54,7 @@ describeAsRoot('a name that /etc/hosts gives two addresses', () => {
         console.log(server.address().address);
         server.close();
       }`;
-    // Only this program sees these hosts.
+    // A private mount namespace hides this hosts file from other processes.
     const command = 'mount --bind hosts /etc/hosts && exec "$0" --input-type=module --eval "$1"';
     const args = ['--mount', 'sh', '-c', command, process.execPath, program];
     const result = runSync(dir, 'unshare', ...args);

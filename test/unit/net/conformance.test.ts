@@ -1,12 +1,13 @@
-// Every rule of proto.md that test/nbd-conformance has a check for, against the server in this process.
-// (test/interop/conformance.test.ts asks the real program the same.)
+// Runs the checks of test/nbd-conformance, which cover the NBD specification (proto.md), against a
+// server in this process. test/interop/conformance.test.ts runs the same checks against the real
+// daemon.
 import { join } from 'node:path';
 
 import { startReferenceServer } from '../../nbd-conformance/reference-server.ts';
 import { runChecks } from '../../nbd-conformance/run.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 
-it('the server keeps every rule, and offers all that the rules are about', async () => {
+it('passes every conformance check, and supports every feature that the checks cover', async () => {
   const path = join(createTempDir(), 'nbd.sock');
   const server = await startReferenceServer(path);
   const results = await runChecks(`nbd+unix:///disk?socket=${path}`);

@@ -1,4 +1,6 @@
-// Clients whose sockets go to the thread of their export, whatever they send before that.
+// Tests how the NBD server hands a client's socket to the export's worker thread after the
+// handshake, or to the TLS thread after STARTTLS. Bytes that the client sent early must go with the
+// socket, and no descriptor may leak.
 import { readdirSync, writeFileSync } from 'node:fs';
 import type { Socket } from 'node:net';
 import { join } from 'node:path';
@@ -44,11 +46,14 @@ async function listen(options: NbdServerOptions): Promise<readonly [NbdServer, L
   return [server, await server.listen({ kind: 'unix', path })];
 }
 
-/** An export that only remembers what its clients had sent when they came. */
+/**
+ * Returns a fake export that records the early bytes of each client in `earlyData`. Without
+ * `hasCapacity`, the export refuses every client, as if no descriptors were left.
+ */
 function createRecordingExport(earlyData: Buffer[], hasCapacity = true): HandoffTarget {
   return {
     ...{ name: 'disk', sizeBytes: 2 ** 20, transmissionFlags: 1, contexts: [] },
-    // Some of these are more than any socket takes.
+    // A long description lets a few INFO replies fill the socket buffer.
     description: 'x'.repeat(4000),
     ...{ readOnly: false, preferredBlockBytes: 4096, logicalBlockBytes: 512 },
     ...{ connections: 0, requestsInFlight: 0, isShuttingDown: false },
@@ -64,13 +69,15 @@ function createRecordingExport(earlyData: Buffer[], hasCapacity = true): Handoff
   };
 }
 
-/** In the kernel, where the server finds them. */
+/** Sends `bytes` and waits until the kernel has them, so that the server can read them. */
 const sendAndWait = ({ socket }: RawClient, bytes: Uint8Array): Promise<unknown> =>
   new Promise((resolve) => socket.write(bytes, resolve));
 
 /**
- * Reads no answers, and so keeps the last of them from leaving: asks until the kernel takes no more, but the
- * server's own buffer does, for else it would not listen to the `last` option. Returns when it has.
+ * Connects a client that reads no replies, so that the reply to `lastOption` cannot be sent yet.
+ * The client sends INFO options until the kernel's socket buffer is full, but stops before the
+ * server's own buffer fills, because the server would then stop reading. Returns once the server
+ * has processed `lastOption`.
  */
 async function fillSocketBuffer(
   server: NbdServer,
@@ -96,7 +103,7 @@ async function fillSocketBuffer(
   return client;
 }
 
-it('takes along what a client sent that reads no answers before', async () => {
+it('hands over a request that the client sent before reading the handshake replies', async () => {
   const earlyData: Buffer[] = [];
   const exports = new ExportTable();
   const disk = createRecordingExport(earlyData);
@@ -109,20 +116,20 @@ it('takes along what a client sent that reads no answers before', async () => {
   );
   const first = encodeRequest({ type: COMMAND.READ, length: 512 });
   await sendAndWait(client, first);
-  // Its socket is full of answers, so it cannot have gone yet.
+  // The handover cannot have happened yet, because replies are still waiting to be sent.
   expect(earlyData).toEqual([]);
   client.socket.resume();
   await client.closed;
   expect(earlyData).toEqual([Buffer.from(first)]);
 });
 
-it('a defect in a handshake ends that connection, is in the log, and disturbs no other', async () => {
+it('logs an internal error in a handshake, and closes only that connection', async () => {
   const errors: string[] = [];
   const exports = new ExportTable();
   exports.add(createRecordingExport([]));
   const find = exports.find.bind(exports);
   exports.find = (name) => {
-    if (name === 'defect') throw new Error('a broken promise');
+    if (name === 'crash') throw new Error('injected internal error');
     return find(name);
   };
   const log = { ...SILENT_LOG, error: (fields: object) => errors.push(JSON.stringify(fields)) };
@@ -130,18 +137,18 @@ it('a defect in a handshake ends that connection, is in the log, and disturbs no
   const other = await RawClient.connect(address);
   const client = await RawClient.connect(address);
   client.send(
-    Buffer.concat([encodeClientFlags(3), encodeOption(OPTION.GO, encodeInfoData('defect'))]),
+    Buffer.concat([encodeClientFlags(3), encodeOption(OPTION.GO, encodeInfoData('crash'))]),
   );
   await client.closed;
-  expect(errors).toEqual([expect.stringContaining('a broken promise')]);
+  expect(errors).toEqual([expect.stringContaining('injected internal error')]);
   other.send(
     Buffer.concat([encodeClientFlags(3), encodeOption(OPTION.GO, encodeInfoData('disk'))]),
   );
   await other.read(18 + 52);
 });
 
-describe('without descriptors left', () => {
-  it('a client is hung up on, and others are served', async () => {
+describe('when no file descriptors are left', () => {
+  it('disconnects the client and keeps accepting connections', async () => {
     const log: string[] = [];
     const exports = new ExportTable();
     exports.add(createRecordingExport([], false));
@@ -151,7 +158,7 @@ describe('without descriptors left', () => {
     expect(log).toEqual(Array(2).fill(expect.stringContaining('no file descriptors left')));
   });
 
-  it('none is kept of what could not be had whole', async () => {
+  it('leaks no descriptor from a handover that failed halfway', async () => {
     const before = listOpenFds();
     const noHost: unknown = undefined;
     const workerExport = new WorkerExport('disk', noHost as WorkerRunner);
@@ -169,12 +176,12 @@ describe('without descriptors left', () => {
     ).toBeUndefined();
     const { done } = new TlsTerminator(loadTlsCredentials(KEYS)).start(-1, new Uint8Array(), 1000);
     await expect(done).rejects.toThrow('no file descriptors left');
-    // Of clients before some may be closed only now.
+    // Look only for new descriptors, because those of earlier clients may still be closing.
     expect(listOpenFds().filter((fd) => !before.includes(fd))).toEqual([]);
   });
 });
 
-it('clients that send before STARTTLS is acknowledged leave no descriptor behind', async () => {
+it('leaks no descriptors for clients that send data before STARTTLS is acknowledged', async () => {
   const exports = new ExportTable();
   exports.add(createRecordingExport([]));
   const tls = new TlsTerminator(loadTlsCredentials(KEYS));
@@ -187,10 +194,10 @@ it('clients that send before STARTTLS is acknowledged leave no descriptor behind
     await client.closed;
     return listOpenFds().length;
   };
-  // With the first comes the TLS thread; some of his own may still be open.
+  // The first client starts the TLS thread, so its descriptor count is the baseline.
   const first = await connectOnce();
   for (const _ of [1, 2, 3, 4]) await connectOnce();
-  // The last ones may be on their way out; the test's own limit ends it.
+  // The last descriptors may still be closing. A leak makes the test time out.
   await pollUntil(() => listOpenFds().length <= first, { intervalMs: 20 });
   expect(listOpenFds().length).toBeLessThanOrEqual(first);
 });

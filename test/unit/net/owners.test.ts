@@ -1,4 +1,7 @@
-// An export belongs to one mirror at a time: our client against our server, on a disk that the test can stop.
+// Tests export ownership, which fences the previous host after a takeover. A mirror identifies
+// itself as a writer with an epoch (`number`), and an export accepts only the writer with the
+// highest epoch. Epoch 0 only queries the owner. The tests connect our NBD client to our server, on
+// a memory device that can be stalled.
 import { join } from 'node:path';
 
 import { Export } from '../../../core/export/export.ts';
@@ -53,7 +56,7 @@ function waitForHangUp({ socket }: NbdConnection): Promise<unknown> {
   return new Promise((closed) => socket.socket.on('end', closed).resume());
 }
 
-it('hangs up on the older writer, and lets the new one in when its last write has landed', async () => {
+it('hangs up on the older writer, and admits the new one after the last old write has completed', async () => {
   const { disk, uri, connectWriter } = await serve();
   const old = await connectWriter(A);
   disk.stall();
@@ -72,7 +75,7 @@ it('hangs up on the older writer, and lets the new one in when its last write ha
   expect(await takeover).toBe(7);
 });
 
-it('remembers it over a restart, and refuses an equal number, too', async () => {
+it('remembers the owner across a restart, and refuses another writer with the same epoch', async () => {
   const dir = join(createTempDir(), 'owners');
   await (await serve(new OwnerFiles(dir))).connectWriter(B);
   const { connectWriter } = await serve(new OwnerFiles(dir));
@@ -85,21 +88,21 @@ it('remembers it over a restart, and refuses an equal number, too', async () => 
   });
 });
 
-it('lets nobody in whom it cannot remember, until it can', async () => {
+it('refuses a new owner until it can be recorded', async () => {
   let isFull = true;
   const write = (): Promise<void> =>
-    isFull ? Promise.reject(new Error('no room')) : Promise.resolve();
+    isFull ? Promise.reject(new Error('disk full')) : Promise.resolve();
   const { connectWriter } = await serve({ read: () => null, write });
   await expect(connectWriter(A)).rejects.toThrow(
-    'cannot record the new owner of the export: no room',
+    'cannot record the new owner of the export: disk full',
   );
   isFull = false;
-  // The try that was begun with the refusal has failed, too.
+  // The refused connection started another write of the owner file, which may have failed too.
   await connectWriter(A).catch(() => connectWriter(A));
   expect((await connectWriter({ ...B, number: 0 })).serverInfo.owner?.host).toBe('a');
 });
 
-it('takes nothing from anybody for who only looks, may only read, or is no mirror', async () => {
+it('keeps the owner when a client only queries, is read-only, or is not a mirror', async () => {
   const { server, connectWriter } = await serve();
   await connectWriter(A);
   expect((await connectWriter({ ...B, number: 0 })).serverInfo.owner).toEqual({
@@ -159,10 +162,10 @@ describe('the writer number space', () => {
 
 it.each([
   ['no id', encodeWriter(A).subarray(0, 20)],
-  ['an id that is no hex', encodeWriter(makeWriter('x', 1))],
+  ['an id that is not hexadecimal', encodeWriter(makeWriter('x', 1))],
   ['a number beyond 2^53 - 1', encodeWriter(A).fill(0xff, 0, 8)],
-  ['a name that drives a terminal', encodeWriter({ ...A, host: '\u001b[2J' })],
-  ['a name without end', encodeWriter({ ...A, host: 'a'.repeat(256) })],
-])('%s is no writer', (_, bytes) => {
+  ['a host name with terminal escapes', encodeWriter({ ...A, host: '\u001b[2J' })],
+  ['a host name that is too long', encodeWriter({ ...A, host: 'a'.repeat(256) })],
+])('rejects a writer with %s', (_, bytes) => {
   expect(decodeWriter(bytes)).toBeUndefined();
 });

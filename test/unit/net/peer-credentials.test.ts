@@ -1,4 +1,4 @@
-// Who a client is, by the kernel's word.
+// Tests reading the PID, user and groups of a Unix socket client from the kernel.
 import { systemCalls } from '../../../daemon/os/syscalls.ts';
 import { describeAsRoot, runProgram } from '../../support/process/root-only.ts';
 import { ROOT } from '../../support/root.ts';
@@ -10,10 +10,10 @@ afterEach(() => {
   if (isRoot) process.setgroups?.(ownGroups);
 });
 
-// Only root may have others than it has.
+// Only root can change its supplementary groups.
 it.each(
   isRoot ? [[], [7], Array.from({ length: 100 }, (_, i) => 1000 + i), [2 ** 32 - 2]] : [ownGroups],
-)('the groups of a peer are all it had when it connected', (...groups) => {
+)('reports all groups that the peer had when it connected', (...groups) => {
   const calls = systemCalls();
   if (isRoot) process.setgroups?.(groups);
   const pair = calls.socketPair() ?? [-1, -1];
@@ -31,7 +31,7 @@ it.each(
 
 describeAsRoot('a daemon in a pid namespace', () => {
   it('knows the user of a client outside of it', () => {
-    // Its stdin is a unix socket that this process has made.
+    // The child's stdin is a Unix socket that this process created.
     const script = `import('${ROOT}/dist/daemon/os/syscalls.js').then(({ systemCalls }) =>
       console.log(JSON.stringify(systemCalls().peerCredentials(0) ?? null)))`;
     const output = runProgram('unshare', '--pid', '--fork', process.execPath, '-e', script);

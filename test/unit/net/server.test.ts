@@ -1,5 +1,6 @@
-// The server on real sockets: listeners, limits, time-outs, clients that do not read, shutdown.
-// What it answers is in conformance.test.ts.
+// Tests NbdServer on real sockets: listeners, limits, timeouts, clients that do not read, and
+// shutdown. conformance.test.ts covers the protocol itself. The arena is the 64 MiB of payload
+// memory that all connections share.
 import { once } from 'node:events';
 import { readFileSync, statSync, writeFileSync } from 'node:fs';
 import { createServer } from 'node:net';
@@ -32,7 +33,7 @@ import { pollUntil } from '../../support/util/poll.ts';
 const { READ, WRITE, FLUSH, DISC } = COMMAND;
 const LOOPBACK: ListenAddress = { kind: 'tcp', host: '127.0.0.1', port: 0 };
 
-/** A time-out that is not under test: no machine is too busy for it. */
+/** A value for timeouts that are not under test, which even a busy machine does not reach. */
 const NEVER_MS = 200_000;
 
 const dir = createTempDir();
@@ -67,7 +68,11 @@ function serve(options: Partial<NbdServerOptions> = {}): TestServer {
   return { server, table, device, target };
 }
 
-/** What a client is told who is turned away. He has a second to ask: if the machine stood still, he comes again. */
+/**
+ * Connects as a client over the limit, and returns the reply code and text of the refusal. The
+ * server gives such a client one second to send its option, so the function retries if a busy
+ * machine missed that.
+ */
 async function readRefusal(
   address: ListenAddress,
 ): Promise<readonly [reply: number, text: string]> {
@@ -84,21 +89,23 @@ async function readRefusal(
 }
 
 describe('a listener', () => {
-  it('has the kernel ask after a minute whether a silent client is there', async () => {
+  it('enables TCP keepalive with an idle time of one minute', async () => {
     const tcp = await serve().server.listen(LOOPBACK);
     await RawClient.open(tcp, '');
     const port = tcp.kind === 'tcp' ? tcp.port.toString(16).toUpperCase().padStart(4, '0') : '';
-    // Local address, the other, state (01: established), queues, timer (02: keepalive) and when, in 1/100 s.
+    // Fields: local address, remote address, state (01 is established), queues, timer (02 is
+    // keepalive), and expiry in 1/100 s.
     const line = new RegExp(`: 0100007F:${port} \\S+ 01 \\S+ 02:(\\S+)`);
     const [, when = ''] = line.exec(readFileSync('/proc/net/tcp', 'utf8')) ?? [];
     expect(parseInt(when, 16)).toBeLessThanOrEqual(6000);
   });
 
-  it('takes the place of a dead server, and leaves no file behind', async () => {
+  it('replaces the stale socket of a dead server, and removes its own socket on close', async () => {
     const address = unixAddress();
     const dead = createServer().listen(address.path);
     await once(dead, 'listening');
-    // What a killed process leaves: the file stays, nobody answers.
+    // Renaming the socket before closing it leaves a file without a listener, as a killed process
+    // does.
     const { server } = serve();
     await expect(server.listen(address)).rejects.toThrow(
       'another process is already listening on it',
@@ -111,7 +118,7 @@ describe('a listener', () => {
     expect(statSync(`${address.path}.stale`, { throwIfNoEntry: false })).toBeUndefined();
   });
 
-  it('says in one line why it cannot be', async () => {
+  it('explains in one line why it cannot listen', async () => {
     const { server } = serve();
     const taken = await server.listen(LOOPBACK);
     const file = join(dir, 'file');
@@ -132,15 +139,16 @@ describe('a listener', () => {
 });
 
 describe('a client', () => {
-  it('that says nothing is dropped after the handshake time-out; one in transmission is not', async () => {
+  it('is dropped by the handshake timeout if it is silent, but not once it is in transmission', async () => {
     const { server, target } = serve({ limits: { handshakeTimeoutMs: 100 } });
     const address = await server.listen(unixAddress());
-    // All of its handshake is there when the time begins: no machine is too busy for it.
+    // Queue the whole handshake before the timer starts, so that a busy machine cannot miss the
+    // timeout.
     const [input, output] = [new PassThrough(), new PassThrough()];
     input.write(Buffer.concat([encodeClientFlags(3), encodeOption(7, encodeInfoData('disk'))]));
     const served = server.serve(input, output, 'pipe');
     await pollUntil(() => target.connections === 1);
-    // He came later: when his time is over, the other's would have been.
+    // This client connects later, so when it times out, the first client's timeout has passed too.
     const silent = await RawClient.connect(address);
     await silent.closed;
     input.end(encodeRequest({ type: READ, length: 1 }));
@@ -150,7 +158,7 @@ describe('a client', () => {
     await served;
   });
 
-  it('too many is turned away, and has its place when another leaves', async () => {
+  it('over the limit is refused, and is accepted after another client disconnects', async () => {
     const { server } = serve({ limits: { maxConnections: 2 } });
     const address = await server.listen(unixAddress());
     const [first] = [await RawClient.open(address, ''), await RawClient.open(address, '')];
@@ -161,7 +169,7 @@ describe('a client', () => {
     await RawClient.open(address, '');
   });
 
-  it('too many holds little, and not for long; of all of them the log has a few lines', async () => {
+  it('over the limit is held only briefly and in limited numbers, with rate-limited logging', async () => {
     const lines: string[] = [];
     const write = (_: LogFields, message: string): void => void lines.push(message);
     const log = { info: write, warn: write, error: write };
@@ -179,14 +187,14 @@ describe('a client', () => {
     expect(refusals).toHaveLength(5);
   });
 
-  it('that the daemon itself invites takes no place, and needs none', async () => {
+  it('on an internal listener does not count toward the connection limits', async () => {
     const { server } = serve({ limits: { maxConnections: 1, maxConnectionsPerClient: 1 } });
     const address = await server.listen(unixAddress());
-    const invited = unixAddress();
-    const listener = await server.listenInternal(invited.path, '/dev/nbd0', () => undefined);
-    const before = await RawClient.open(invited, '');
+    const internal = unixAddress();
+    const listener = await server.listenInternal(internal.path, '/dev/nbd0', () => undefined);
+    const before = await RawClient.open(internal, '');
     const guest = await RawClient.open(address, '');
-    const after = [await RawClient.open(invited, ''), await RawClient.open(invited, '')];
+    const after = [await RawClient.open(internal, ''), await RawClient.open(internal, '')];
     expect(server.countConnectionsFrom('/dev/nbd0')).toBe(3);
     await (
       await RawClient.connect(address)
@@ -198,7 +206,7 @@ describe('a client', () => {
     listener.close();
   });
 
-  it('that stops sending still gets its answers', async () => {
+  it('that half-closes still receives its replies', async () => {
     const { server, device } = serve();
     const client = await RawClient.open(await server.listen(unixAddress()), '');
     device.stall();
@@ -211,12 +219,12 @@ describe('a client', () => {
     await client.closed;
   });
 
-  it('is under the rules of the moment, not of those when he came', async () => {
+  it('is subject to the current access policy, not the one at the time it connected', async () => {
     const { server } = serve();
     const client = await RawClient.connect(await server.listen(unixAddress()));
     await client.read(18);
     client.send(encodeClientFlags(3));
-    // An option that is answered: the server knows him now.
+    // The reply to this option proves that the server has applied the old policy to the client.
     client.send(encodeOption(OPTION.LIST));
     await client.read(20 + 4 + 'disk'.length + 20);
     const rule = parseAccessRule('uid:4242');
@@ -225,7 +233,7 @@ describe('a client', () => {
     expect((await client.read(20)).readUInt32BE(12)).toBe(REPLY.ERR_POLICY);
   });
 
-  it('that asks for much at once does not stand before one that asks for little', async () => {
+  it('with a deep queue does not delay a client with a single request', async () => {
     const { server, device } = serve();
     const address = await server.listen(unixAddress());
     const [greedy, modest] = [await RawClient.open(address, ''), await RawClient.open(address, '')];
@@ -235,7 +243,7 @@ describe('a client', () => {
     await pollUntil(() => device.stalledCount >= 32);
     modest.send(read(7));
     await pollUntil(() => device.stalledCount > 32);
-    // All else that was asked for waits in the connection.
+    // The greedy client's other requests wait in its connection.
     expect(device.stalledCount).toBe(33);
     device.release();
     expect((await modest.readReply()).cookieLow).toBe(7);
@@ -257,27 +265,28 @@ describe('a client that never reads', () => {
     return slow;
   }
 
-  it('does not grow the server, and does not disturb others', async () => {
+  it('uses bounded memory and does not disturb other clients', async () => {
     const { server } = serve();
     const address = await server.listen(unixAddress());
     const other = await RawClient.open(address, '');
     const before = process.memoryUsage().arrayBuffers;
     await openNonReading(address);
-    // 20 GB were asked for: a quarter of the arena and a little buffer are what it gets.
+    // The client requested 20 GB, but gets only a quarter of the arena and a small buffer.
     await pollUntil(() => server.arenaUsedBytes === 2 ** 24);
     for (let i = 0; i < 20; i += 1) {
       other.send(encodeRequest({ type: READ, length: 2 ** 20 }));
       await other.read(16 + 2 ** 20);
     }
     expect(server.arenaUsedBytes).toBe(2 ** 24);
-    // What the other client has read is nobody's any more: V8 lets go of it in a thread of its own.
+    // The buffers that the other client has read are garbage, which V8 frees in a background
+    // thread.
     await pollUntil(() => {
       collectGarbage();
       return process.memoryUsage().arrayBuffers - before < 2 ** 23;
     });
   });
 
-  it('in the handshake is answered as far as its socket takes it, and dropped in time', async () => {
+  it('during the handshake is answered only until its socket is full, and then times out', async () => {
     const { server, table, device } = serve();
     const description = 'x'.repeat(4000);
     for (let i = 0; i < 100; i += 1) table.add(new Export({ name: `${i}`, device, description }));
@@ -293,7 +302,7 @@ describe('a client that never reads', () => {
     server.setLimits({ ...DEFAULT_SERVER_LIMITS, handshakeTimeoutMs: 200 });
     const { connections } = server as unknown as { connections: ReadonlySet<NodeConnection> };
     const slow: RawClient[] = [];
-    // If the machine stood still, his time was over before he was heard.
+    // Retry, because on a busy machine the client may time out before its first option is read.
     while (listCalls === 0) {
       const client = await RawClient.connect(address);
       slow.push(client);
@@ -305,7 +314,7 @@ describe('a client that never reads', () => {
       await pollUntil(() => connections.size === 1);
     }
     expect(listCalls).toBe(1);
-    // Who reads gets all he has asked for, and what comes behind it is not lost.
+    // A client that does read receives every reply, and its pipelined request is not lost.
     const next = [
       encodeOption(7, encodeInfoData('disk')),
       encodeRequest({ type: READ, cookie: 9, length: 512 }),
@@ -326,13 +335,14 @@ describe('a client that never reads', () => {
     for (const { socket } of slow) socket.destroy();
   });
 
-  it('is dropped when others lack the memory it holds', async () => {
+  it('is dropped when other clients need the memory that it holds', async () => {
     const { server, target } = serve({ limits: { stallTimeoutMs: 200 } });
     const address = await server.listen(unixAddress());
     const slow = [await openNonReading(address, 2 ** 25), await openNonReading(address, 2 ** 25)];
     await pollUntil(() => server.arenaUsedBytes === 2 ** 26);
     const other = await RawClient.open(address, '');
-    // Nobody is waited for: a long request goes in parts.
+    // Other requests do not wait, because they use spare slots and a long request is served in
+    // parts.
     other.send(encodeRequest({ type: READ, cookie: 1, length: 512 }));
     expect((await other.readReply()).cookieLow).toBe(1);
     await other.read(512);
@@ -342,16 +352,16 @@ describe('a client that never reads', () => {
       expect((await other.readReply()).cookieLow).toBe(2);
       await other.read(2 ** 20);
     }
-    // One is enough: the other may stand still as long as it likes.
+    // Dropping one client frees enough memory, so the other stalled client stays connected.
     expect(target.connections).toBe(2);
     for (const { socket } of slow) socket.destroy();
   });
 
   it.each([
-    // Unaligned, it has all memory there is.
+    // This unaligned write needs the whole arena.
     ['its payload', 1, encodeRequest({ type: WRITE, offset: 1, length: 2 ** 25 - 512 })],
-    ['requests, and reads nothing,', 2, encodeRequest({ type: READ, length: 2 ** 25 })],
-  ])('is dropped when it sends %s by single bytes', async (_, clients, first) => {
+    ['further requests', 2, encodeRequest({ type: READ, length: 2 ** 25 })],
+  ])('is dropped if it trickles %s one byte at a time', async (_, clients, first) => {
     const { server } = serve({ limits: { stallTimeoutMs: 200 } });
     const address = await server.listen(unixAddress());
     const slow: RawClient[] = [];
@@ -374,7 +384,7 @@ describe('a client that never reads', () => {
     for (const { socket } of slow) socket.destroy();
   });
 
-  it('is seen to move by each MiB of a payload, one way and the other', async () => {
+  it('counts as making progress for each MiB of payload that it sends or receives', async () => {
     const { server } = serve();
     const slow = await RawClient.open(await server.listen(unixAddress()), '');
     const { connections } = server as unknown as { connections: ReadonlySet<NodeConnection> };
@@ -394,12 +404,12 @@ describe('a client that never reads', () => {
     const readTimer = setInterval(() => void slow.socket.read(2 ** 16), 1);
     await pollUntil(() => progress() > before + 2);
     clearInterval(readTimer);
-    // The reply is still one write that is under way.
+    // The reply is still a single socket write in flight.
     expect(connection?.isPinningMemory).toBe(true);
     slow.socket.destroy();
   });
 
-  it('is left alone while nobody waits', async () => {
+  it('is not dropped while no other client waits for memory', async () => {
     const { server, target } = serve();
     await openNonReading(await server.listen(unixAddress()));
     await pollUntil(() => server.arenaUsedBytes === 2 ** 24);
@@ -409,8 +419,8 @@ describe('a client that never reads', () => {
   });
 });
 
-describe('the end', () => {
-  it('of the server: what is in flight is answered, what comes is ESHUTDOWN', async () => {
+describe('the shutdown', () => {
+  it('of the server completes requests in flight, and answers new ones with ESHUTDOWN', async () => {
     const { server, device } = serve();
     const address = await server.listen(unixAddress());
     const client = await RawClient.open(address, '');
@@ -428,7 +438,7 @@ describe('the end', () => {
     expect(server.arenaUsedBytes).toBe(0);
   });
 
-  it('of the server is bounded, whatever device and clients do', async () => {
+  it('of the server finishes within its timeout even if the device hangs', async () => {
     const { server, device } = serve();
     const client = await RawClient.open(await server.listen(unixAddress()), '');
     device.stall();

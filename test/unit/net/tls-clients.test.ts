@@ -1,4 +1,5 @@
-// Who a client behind TLS is taken for, or why he is not served: at once, and in words that are true.
+// Tests how the server identifies a TLS client by certificate or pre-shared key (PSK), and that it
+// refuses a bad client promptly and with the correct reason.
 import { copyFileSync, readFileSync, writeFileSync } from 'node:fs';
 import type { Socket } from 'node:net';
 import { join } from 'node:path';
@@ -28,17 +29,19 @@ const certServer = createTerminator({ certificates, pskFile: undefined, verifyCl
 const pskServer = createTerminator({ certificates: undefined, pskFile, verifyClients: false });
 const dualServer = createTerminator({ certificates, pskFile, verifyClients: false });
 const connectClient = useTlsListener([certServer, pskServer, dualServer]);
-/** Who waits for it has not been noticed when he left. */
+/** Long enough that only a client whose failure the server has missed reaches this timeout. */
 const HANDSHAKE_MS = 60_000;
 
 function createTerminator(files: Parameters<typeof loadTlsCredentials>[0]): TlsTerminator {
   return new TlsTerminator(loadTlsCredentials(files));
 }
 
-/** What a client does with his socket. */
+/** What a test client does with its socket. */
 type ClientBehavior = (socket: Socket) => unknown;
 
-/** Who the server says is there, or why it has refused him. */
+/**
+ * Runs a client against `server`, and returns the client's identity or the reason for the refusal.
+ */
 async function identifyClient(
   server: TlsTerminator,
   behavior: ClientBehavior,
@@ -65,8 +68,8 @@ const startTls =
       () => undefined,
     );
 const ca = readFileSync(join(certificates, 'ca-cert.pem'));
-const withCertificate = (folder: string): ClientBehavior => {
-  const readPem = (kind: string): Buffer => readFileSync(join(folder, `client-${kind}.pem`));
+const withCertificate = (certDir: string): ClientBehavior => {
+  const readPem = (kind: string): Buffer => readFileSync(join(certDir, `client-${kind}.pem`));
   return startTls({ ca, cert: readPem('cert'), key: readPem('key') });
 };
 const withPsk = (identity: string, key: string, options: ConnectionOptions): ClientBehavior => {
@@ -105,21 +108,21 @@ it.each<[string, TlsTerminator, ClientBehavior, string]>([
     withCertificate(revoked),
     "the client's certificate is revoked",
   ],
-  ["a stranger's certificate", certServer, withCertificate(mallory), UNTRUSTED_CA],
+  ['a certificate from an unknown authority', certServer, withCertificate(mallory), UNTRUSTED_CA],
   ['no certificate', certServer, startTls({ ca }), 'the client did not present a certificate'],
-  ['doubts about ours', certServer, startTls({ ca: [] }), HUNG_UP],
-  ['nothing to say', certServer, (socket) => socket.end(), HUNG_UP],
-  ['another language', certServer, (socket) => socket.write('GET /\r\n\r\n'), NO_TLS],
-  ['TLS of old', certServer, startTls(TLS_1_1), NO_SHARED_CIPHER],
+  ['no trust in our certificate', certServer, startTls({ ca: [] }), HUNG_UP],
+  ['an immediate disconnect', certServer, (socket) => socket.end(), HUNG_UP],
+  ['a protocol other than TLS', certServer, (socket) => socket.write('GET /\r\n\r\n'), NO_TLS],
+  ['an obsolete TLS version', certServer, startTls(TLS_1_1), NO_SHARED_CIPHER],
   ['a wrong key in TLS 1.3', pskServer, withPsk('carol', WRONG_KEY, TLS_1_3), WRONG_PSK],
   ['a wrong key in TLS 1.2', pskServer, withPsk('carol', WRONG_KEY, TLS_1_2), WRONG_PSK],
-  ["nobody's key in TLS 1.3", pskServer, withPsk('bob', KEY, TLS_1_3), NO_SHARED_CIPHER],
-  ["nobody's key in TLS 1.2", pskServer, withPsk('bob', KEY, TLS_1_2), NO_SHARED_CIPHER],
-])('a client with %s is refused', async (_, server, behavior, message) => {
+  ['an unknown PSK identity in TLS 1.3', pskServer, withPsk('bob', KEY, TLS_1_3), NO_SHARED_CIPHER],
+  ['an unknown PSK identity in TLS 1.2', pskServer, withPsk('bob', KEY, TLS_1_2), NO_SHARED_CIPHER],
+])('refuses a client with %s', async (_, server, behavior, message) => {
   expect(await identifyClient(server, behavior)).toBe(message);
 });
 
-it('a client who says nothing for too long is refused', async () => {
+it('refuses a client that stays silent until the handshake timeout', async () => {
   const message = 'the client did not finish the TLS handshake in time';
   expect(await identifyClient(certServer, () => undefined, 100)).toBe(message);
 });
@@ -128,13 +131,14 @@ it.each([
   ['TLSv1.3', dualServer, TLS_1_3],
   ['TLSv1.3', pskServer, { ciphers: 'TLS_CHACHA20_POLY1305_SHA256' }],
   ['TLSv1.2', pskServer, { ...TLS_1_2, ciphers: 'DHE-PSK-AES256-GCM-SHA384' }],
-])('a client is known by his key in %s', async (protocol, server, options) => {
+])('identifies a client by its PSK in %s', async (protocol, server, options) => {
   const carol = { protocol, subject: null, psk: 'carol' };
   expect(await identifyClient(server, withPsk('carol', KEY, options))).toEqual(carol);
 });
 
-it('a client is nobody where the cipher goes without the key that was named', async () => {
-  // OpenSSL asks for the key, finds that its hash is another one, and goes on with the certificate.
+it('treats the client as anonymous if the handshake did not use its PSK', async () => {
+  // OpenSSL looks up the PSK, finds that its hash does not match the cipher, and falls back to the
+  // certificate.
   const options = { ciphers: 'TLS_AES_256_GCM_SHA384' };
   const anonymous = { protocol: 'TLSv1.3', subject: null, psk: null };
   for (const key of [WRONG_KEY, KEY]) {

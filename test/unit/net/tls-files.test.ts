@@ -1,4 +1,5 @@
-// Files of TLS that cannot be used: each is named with what is wrong with it, of the config file also the key.
+// Tests the errors for unusable TLS files. Each error names the file and the problem, and also the
+// config key if the path came from the config file.
 import { copyFileSync, mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -21,15 +22,19 @@ const other = authority.issue('other', 'server', '/CN=localhost');
 const clientCerts = authority.issue('mine', 'client', '/CN=me');
 const NO_FILE = 'no such file';
 
-/** `folder` with another file in place of one; an empty text: without it. */
-function copyWithFile(folder: string, name: string, text: string): string {
-  const copy = join(mkdtempSync(join(dir, 'spoilt-')), 'pki');
-  runSync(dir, 'cp', '-r', folder, copy);
+/**
+ * Returns a copy of a directory in which the file `name` contains `text`, or is missing if `text`
+ * is empty.
+ */
+function copyWithFile(certDir: string, name: string, text: string): string {
+  const copy = join(mkdtempSync(join(dir, 'damaged-')), 'pki');
+  runSync(dir, 'cp', '-r', certDir, copy);
   if (text === '') rmSync(join(copy, name));
   else writeFileSync(join(copy, name), text);
   return copy;
 }
 
+/** Returns the message of the error that `load` throws, or 'OK'. */
 function getErrorMessage(load: () => unknown): string {
   try {
     load();
@@ -39,6 +44,10 @@ function getErrorMessage(load: () => unknown): string {
   }
 }
 
+/**
+ * Loads a config file with the lines `tls` in its [tls] section. Returns the error without the file
+ * name, or 'OK'.
+ */
 function checkTlsConfig(tls: string, check: TlsFileCheck = 'valid'): string {
   const file = join(dir, 'dmiod.toml');
   writeFileSync(file, `[tls]\nmode = "required"\n${tls}\n`);
@@ -83,7 +92,7 @@ it.each([
     'ca-crl.pem',
     'does not contain a valid certificate revocation list',
   ],
-])('certificates in %s: %s: %s', (certificates, name, reason) => {
+])('rejects the certificates in %s: %s: %s', (certificates, name, reason) => {
   const files = { certificates, pskFile: undefined, verifyClients: true };
   const message = `${join(certificates, name)}: ${reason}`;
   expect(getErrorMessage(() => loadTlsCredentials(files))).toBe(message);
@@ -92,10 +101,14 @@ it.each([
 });
 
 it.each([
-  ['a folder', '', 'is a directory'],
-  ['an empty file', '\n', 'contains no keys'],
-  ['a short key', 'carol:abcd\n', 'expected IDENTITY:HEX with a key of at least 16 bytes'],
-])('pre-shared keys in %s', (_, text, reason) => {
+  ['a directory', '', 'is a directory'],
+  ['empty', '\n', 'contains no keys'],
+  [
+    'filled with a key that is too short',
+    'carol:abcd\n',
+    'expected IDENTITY:HEX with a key of at least 16 bytes',
+  ],
+])('rejects a PSK file that is %s', (_, text, reason) => {
   const file = join(mkdtempSync(join(dir, 'keys-')), 'psk');
   if (text === '') mkdirSync(file);
   else writeFileSync(file, text);
@@ -105,7 +118,7 @@ it.each([
   expect(getErrorMessage(() => loadClientTlsConfig(leg))).toContain(`${file}:`);
 });
 
-it('clients that are verified by their keys alone', () => {
+it('accepts verify-clients with only a PSK file', () => {
   const file = join(dir, 'keys');
   writeFileSync(file, 'carol:00112233445566778899aabbccddeeff\n');
   expect(checkTlsConfig(`psk-file = "${file}"\nverify-clients = true`)).toBe('OK');
@@ -119,7 +132,7 @@ it('clients that are verified by their keys alone', () => {
   expect(findMissingTlsSetting('subject:CN=carol', tls)?.option).toBe('--tls-certificates DIR');
 });
 
-it('what can be used, and what nobody uses', () => {
+it('accepts valid files, and does not read the files if TLS is off', () => {
   expect(checkTlsConfig(`certificates = "${good}"\nverify-clients = true`)).toBe('OK');
   const file = join(dir, 'off.toml');
   writeFileSync(file, '[tls]\nmode = "off"\ncertificates = "nowhere"\n');
@@ -130,7 +143,7 @@ it.each([
   ['client-key.pem', 'x', 'does not contain a valid private key'],
   ['client-key.pem', '', 'no such file. Provide both client-cert.pem and client-key.pem'],
   ['ca-cert.pem', 'x', 'does not contain a valid certificate'],
-])('of a leg: %s with "%s" in it: %s', (name, text, reason) => {
+])('rejects the certificates of a remote leg if %s contains "%s": %s', (name, text, reason) => {
   const certificates = copyWithFile(clientCerts, name, text);
   const message = `${join(certificates, name)}: ${reason}`;
   expect(
@@ -138,26 +151,26 @@ it.each([
   ).toBe(message);
 });
 
-describe('a certificate out of date', () => {
+describe('a certificate outside its validity period', () => {
   const expired = authority.issue('old', 'server', '/CN=localhost', { days: -1 });
   const load = (certificates: string) =>
     loadTlsCredentials({ certificates, pskFile: undefined, verifyClients: false });
   const EXPIRED =
     /server-cert\.pem: the certificate expired on 2\S+Z \(the system time is 2\S+Z\)$/;
 
-  it('is a mistake for --check-config, and none that keeps a daemon from starting', async () => {
+  it('fails --check-config, but causes only a warning when the daemon starts', async () => {
     expect(checkTlsConfig(`certificates = "${expired}"`)).toMatch(EXPIRED);
     expect(checkTlsConfig(`certificates = "${expired}"`, 'usable')).toBe('OK');
     const reported: unknown[] = [];
     const log = { ...SILENT_LOG, warn: ({ reason }: LogFields) => reported.push(reason) };
-    for (const folder of [good, expired]) {
-      const tls = new TlsTerminator(load(folder));
+    for (const certDir of [good, expired]) {
+      const tls = new TlsTerminator(load(certDir));
       await new NbdServer({ exports: new ExportTable(), log, tls }).close();
     }
     expect(reported).toEqual([expect.stringMatching(EXPIRED)]);
   });
 
-  it('takes the place of no other, and goes on if it was there', () => {
+  it('does not replace a valid certificate on reload, but is kept if it is already in use', () => {
     const tls = new TlsTerminator(load(good));
     expect(getErrorMessage(() => tls.reload(load(expired)))).toMatch(EXPIRED);
     expect(tls.certificateError).toBeUndefined();
@@ -167,7 +180,7 @@ describe('a certificate out of date', () => {
     expect(startedExpired.certificateError).toBeUndefined();
   });
 
-  it('is so by the clock, which may be some minutes behind', () => {
+  it('is detected by the system clock, which may be slightly behind', () => {
     const { cert } = load(good);
     expect(checkCertificateDates(cert, 0)).toMatch(
       /^the certificate is not valid before 2\S+Z \(the system time is 1970-01-01T00:00:00Z\)$/,

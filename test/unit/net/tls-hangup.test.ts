@@ -1,4 +1,5 @@
-// A client that was hung up on takes no descriptors of ours, whatever he does with his end.
+// Tests that the server releases the descriptors of a TLS connection after hanging up, even if the
+// client never closes its end.
 import { once } from 'node:events';
 import { readdirSync, writeFileSync } from 'node:fs';
 import type { Socket } from 'node:net';
@@ -31,8 +32,8 @@ interface TlsSession {
 }
 
 /**
- * The client keeps his socket open whatever is done to him. `patienceMs`: for the handshake, and again for who does
- * not read what is left for him.
+ * Opens a TLS session whose client never closes its socket. `timeoutMs` limits the handshake, and
+ * also how long the server waits for the client to read the remaining data.
  */
 async function openSession(timeoutMs: number): Promise<TlsSession> {
   const { socket, attempt } = await connectClient(terminator, timeoutMs);
@@ -48,7 +49,7 @@ async function openSession(timeoutMs: number): Promise<TlsSession> {
     return { plain: (await attempt.done).plain, client, attempt };
   } catch (error) {
     if (!String(error).includes('in time')) throw error;
-    // The machine stood still.
+    // A busy machine missed the handshake timeout, so try again.
     client.destroy();
     return openSession(timeoutMs);
   }
@@ -68,22 +69,23 @@ async function waitForFdCount(expected: number): Promise<number> {
   return countOpenFds();
 }
 
-it('lets go of a client that does not close, when what was said to him is with him', async () => {
+it('releases a client that does not close, once all data has been sent to it', async () => {
   const { client, plain } = await openSession(200_000);
   const before = countOpenFds();
   const received = once(client, 'data');
   plain.end('farewell', () => plain.destroy());
-  // Ours: the plain end, its other end, and the client's socket.
+  // The server has three descriptors: both ends of the plaintext socket pair, and the client's
+  // connection.
   expect(await waitForFdCount(before - 3)).toBe(before - 3);
   expect(String(await received)).toBe('farewell');
   expect(client.destroyed).toBe(false);
 });
 
-it('lets go of a client that does not read', async () => {
+it('releases a client that does not read', async () => {
   const { plain, attempt } = await openSession(500);
   const before = countOpenFds();
   plain.on('error', () => undefined);
-  // As much as the kernel and the thread take.
+  // Fill the buffers of the kernel and of the TLS thread.
   while (plain.writableLength === 0) {
     plain.write(Buffer.alloc(65536));
     await delay(1);

@@ -1,4 +1,7 @@
-// Connections to a server: what makes one that comes back another one, new ones for old, and a late kernel.
+// Tests the connections (links) of a remote leg: which server changes make a reconnect
+// incompatible, how idle connections are replaced, and late send completions. RemoteFixture lets
+// the test play the NBD server. A closed connection is "fenced" once none of its requests can take
+// effect any more.
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { COMMAND, TRANSMISSION_FLAG } from '../../../core/nbd/proto.ts';
 import { findIncompatibleChange } from '../../../core/remote/capabilities.ts';
@@ -14,7 +17,7 @@ import {
 const PAUSE_MS = 10;
 const DATA = new Uint8Array(512);
 
-it('a server may come back with a longer export, not with a shorter one', () => {
+it('accepts a server that returns with a larger export, but not with a smaller one', () => {
   const { sizeBytes } = DEFAULT_SERVER_INFO;
   expect(
     findIncompatibleChange(
@@ -46,8 +49,9 @@ it('a server may not lose CAN_MULTI_CONN while several connections are used', ()
   expect(findIncompatibleChange(DEFAULT_SERVER_INFO, DEFAULT_SERVER_INFO, 2)).toBeUndefined();
 });
 
-// A server tells how long its export is when a connection is made (core/remote/reconnect.ts).
-it('new connections take the place of all when nothing is under way and all is flushed, and nobody notices', () => {
+// An NBD server reports the size of its export only in the handshake, so detecting growth needs new
+// connections.
+it('replaces all connections without errors once the device is idle and flushed', () => {
   const fixture = new RemoteFixture({}, 2);
   const clock = new ManualClock();
   const read = fixture.submit(REQ_OP.READ, 0, 1);
@@ -75,7 +79,7 @@ it('new connections take the place of all when nothing is under way and all is f
   expect([next.errno, fixture.loggedErrors, fixture.hostCalls]).toEqual([0, [], ['fence 0']]);
 });
 
-it('a device that was given up gets its new connections anyway', () => {
+it('reconnects a device that has timed out without waiting for a flush', () => {
   const fixture = new RemoteFixture();
   const clock = new ManualClock();
   const write = fixture.submit(REQ_OP.WRITE, 1, 1);
@@ -87,7 +91,10 @@ it('a device that was given up gets its new connections anyway', () => {
   expect(fixture.hostCalls).toEqual(['connect 0']);
 });
 
-/** Gathers when it may, and hears of it later. */
+/**
+ * A transport that collects outgoing data only if `mayGather` is set, and leaves the send
+ * completion to the test.
+ */
 class DeferredSendWire extends FakeTransport {
   mayGather = false;
 
@@ -96,11 +103,12 @@ class DeferredSendWire extends FakeTransport {
   }
 }
 
-describe('a link whose kernel says late what it has sent', () => {
-  it('may be given a request while it hears what was sent', () => {
-    // FLUSH and no FUA: a write with FUA is followed by a FLUSH, which starts when the write's end is known.
+describe('a link whose send completion arrives late', () => {
+  it('accepts a new request while it handles the send completion', () => {
+    // The server supports FLUSH but not FUA, so a FUA write is followed by a FLUSH once the write
+    // has completed.
     const fixture = new RemoteFixture({ transmissionFlags: 0x5 }, 1);
-    fixture.transport().link.onClosed('for one that is late');
+    fixture.transport().link.onClosed('replaced by a link with deferred sends');
     fixture.fenced(0);
     const link = new RemoteLink(0, fixture.device, false);
     const wire = new DeferredSendWire(link, fixture.content);

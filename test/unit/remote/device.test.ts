@@ -1,4 +1,10 @@
-// The rules of core/remote/README.md: what is sent again and when, what is given up, what comes back.
+// Tests how RemoteDevice, the block device of a remote leg, handles lost connections and timeouts
+// (see core/remote/README.md): what it resends, when it fails, and when it recovers.
+//
+// RemoteFixture lets the test play the NBD server, with one fake transport per connection slot.
+// `tick` advances the time by seconds, and the timeout is 8 s. `fenced` reports that no request of
+// a closed connection can take effect any more. A new connection is verified with reads before it
+// is used.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { ZeroQuery } from '../../../core/block/extent.ts';
@@ -8,7 +14,7 @@ import { encodeChunk } from '../../fuzz/server-generator.ts';
 import { RemoteFixture } from '../../support/nbd/remote-fixture.ts';
 
 describe('a remote device', () => {
-  it('lets who comes after the writer has gone read, and fails the next FLUSH still, once', () => {
+  it('serves reads again after the writers are gone, but still fails the next FLUSH once', () => {
     const fixture = new RemoteFixture();
     fixture.submit(REQ_OP.WRITE, 3, 1);
     fixture.transport().reply(fixture.transport().takeRequest());
@@ -33,7 +39,7 @@ describe('a remote device', () => {
     expect(next.errno).toBe(0);
   });
 
-  it('says what keeps it from answering', () => {
+  it('reports why it is unavailable', () => {
     const fixture = new RemoteFixture();
     expect(fixture.device.unavailableReason).toBeNull();
     fixture.transport().link.onClosed('gone');
@@ -46,7 +52,7 @@ describe('a remote device', () => {
     expect(fixture.device.unavailableReason).toBe('no response within 8000 ms');
   });
 
-  it('asks at once that what was there before it is kept, and until then a lost connection is a loss', () => {
+  it('flushes right after opening, and fails if the connection is lost before that completes', () => {
     const fixture = new RemoteFixture({}, 1, false);
     const read = fixture.submit(REQ_OP.READ, 3, 1);
     expect(fixture.transport().takeRequestTypes()).toEqual([COMMAND.FLUSH, COMMAND.READ]);
@@ -55,14 +61,14 @@ describe('a remote device', () => {
     expect([read.errno, fixture.device.isFailed]).toEqual([ERRNO.ENOTCONN, true]);
   });
 
-  it('asks nothing of a server without FLUSH', () => {
+  it('sends no initial FLUSH to a server that does not support FLUSH', () => {
     const fixture = new RemoteFixture({ transmissionFlags: 0x1 }, 1, false);
     expect(fixture.transport().takeRequestTypes()).toEqual([]);
     fixture.transport().link.onClosed('gone');
     expect(fixture.device.isFailed).toBe(false);
   });
 
-  it('is not afraid for writes that a FLUSH or FUA has covered', () => {
+  it('survives a lost connection if a FLUSH or FUA has covered all writes', () => {
     const fixture = new RemoteFixture();
     fixture.submit(REQ_OP.WRITE, 3, 1);
     fixture.transport().reply(fixture.transport().takeRequest());
@@ -74,7 +80,7 @@ describe('a remote device', () => {
     expect(fixture.device.isFailed).toBe(false);
   });
 
-  it('is dead when a FLUSH has no answer on a lost connection, and others are at work', () => {
+  it('fails if a connection is lost during a FLUSH while another has a write in flight', () => {
     const fixture = new RemoteFixture({}, 2);
     fixture.submit(REQ_OP.FLUSH);
     const slot = fixture.transport(0).takeRequestTypes().length === 1 ? 0 : 1;
@@ -84,7 +90,7 @@ describe('a remote device', () => {
     expect(fixture.device.isFailed).toBe(true);
   });
 
-  it('does without a connection that is lost while a FLUSH goes on, where nothing else does', () => {
+  it('resends a FLUSH from a lost connection if nothing else is in flight', () => {
     const fixture = new RemoteFixture({}, 2);
     const flush = fixture.submit(REQ_OP.FLUSH);
     const slot = fixture.transport(0).takeRequestTypes().length === 1 ? 0 : 1;
@@ -95,7 +101,7 @@ describe('a remote device', () => {
     expect([flush.errno, fixture.device.isFailed]).toEqual([0, false]);
   });
 
-  it('sends all FLUSHes and FUAs that are under way together on one connection', () => {
+  it('sends all concurrent FLUSH and FUA requests on one connection', () => {
     const fixture = new RemoteFixture({}, 2);
     fixture.submit(REQ_OP.FLUSH);
     const slot = fixture.transport(0).takeRequestTypes().length === 1 ? 0 : 1;
@@ -104,7 +110,7 @@ describe('a remote device', () => {
     expect(fixture.transport(slot).takeRequestTypes()).toEqual([COMMAND.WRITE, COMMAND.FLUSH]);
   });
 
-  it('reads on while a connection is lost with a FUA unanswered; whose failure could take what is written waits', () => {
+  it('serves reads but holds writes until a lost connection with a pending FUA is fenced', () => {
     const fixture = new RemoteFixture({}, 2);
     const writes = [0, 1].map((sector) => fixture.submit(REQ_OP.WRITE, sector, 1, REQ_FLAG.FUA));
     const slot = fixture.transport(0).sent.length > 0 ? 0 : 1;
@@ -123,7 +129,7 @@ describe('a remote device', () => {
     expect(writes.map(({ errno }) => errno)).toEqual([0, 0, 0, 0]);
   });
 
-  it('reads on when what waited for room on a connection that is lost finds another', () => {
+  it('serves reads while the queued writes of a lost connection wait for the fence', () => {
     const fixture = new RemoteFixture({}, 2);
     for (let i = 0; i < 129; i += 1) fixture.submit(REQ_OP.WRITE, i, 1, REQ_FLAG.FUA);
     const slot = fixture.transport(0).sent.length > 0 ? 0 : 1;
@@ -132,7 +138,7 @@ describe('a remote device', () => {
     expect(fixture.transport(1 - slot).takeRequestTypes()).toEqual([COMMAND.READ]);
   });
 
-  it('looks at a new link once an elder has flushed, and not for a FLUSH that was sent before it came', () => {
+  it('verifies a new connection only after a FLUSH that an older one sent since it arrived', () => {
     const fixture = new RemoteFixture({}, 3);
     for (const slot of [1, 2]) {
       fixture.transport(slot).link.onClosed('gone');
@@ -147,7 +153,7 @@ describe('a remote device', () => {
     expect(second.takeRequests().length).toBe(1);
   });
 
-  it('looks at the next link where nothing is cached and no elder is left', () => {
+  it('verifies a new connection without a FLUSH if nothing is cached and no older one is left', () => {
     const fixture = new RemoteFixture({}, 2);
     fixture.transport(1).link.onClosed('gone');
     fixture.fenced(1);
@@ -157,7 +163,7 @@ describe('a remote device', () => {
     expect([next.takeRequests().length, fixture.device.isFailed]).toEqual([1, false]);
   });
 
-  it('ends what is overdue with ETIMEDOUT, and is no use before every old connection is fenced', () => {
+  it('fails overdue requests with ETIMEDOUT, and stays failed until all old connections are fenced', () => {
     const fixture = new RemoteFixture({}, 2);
     const write = fixture.submit(REQ_OP.WRITE, 0, 1);
     const read = fixture.submit(REQ_OP.READ, 8, 1);
@@ -175,7 +181,7 @@ describe('a remote device', () => {
     expect(fixture.device.isFailed).toBe(false);
   });
 
-  it('waits for as long as its user wants, and for the next connection', () => {
+  it('keeps requests waiting across a reconnect while the timeout is deferred', () => {
     const fixture = new RemoteFixture();
     fixture.device.isTimeoutDeferred = true;
     const read = fixture.submit(REQ_OP.READ, 0, 1);
@@ -194,7 +200,7 @@ describe('a remote device', () => {
     expect(write.errno).toBe(ERRNO.ETIMEDOUT);
   });
 
-  it('is not waited for for ever, whoever wants it', () => {
+  it('times out eventually even if the timeout is deferred', () => {
     const fixture = new RemoteFixture();
     fixture.device.isTimeoutDeferred = true;
     const read = fixture.submit(REQ_OP.READ, 0, 1);
@@ -204,7 +210,7 @@ describe('a remote device', () => {
     expect(read.errno).toBe(ERRNO.ETIMEDOUT);
   });
 
-  it('ends what waits for a connection when its time is up', () => {
+  it('times out requests that are waiting for a connection', () => {
     const fixture = new RemoteFixture();
     fixture.transport().link.onClosed('gone');
     fixture.fenced(0);
@@ -215,8 +221,8 @@ describe('a remote device', () => {
 
   it.each([
     ['another server answers', false, ERRNO.ENOTCONN],
-    ['its export is shorter, and lacks what was there', true, ERRNO.ESTALE],
-  ])('is dead for good when %s', (reason, isTruncated, errno) => {
+    ['the export has been truncated', true, ERRNO.ESTALE],
+  ])('fails permanently when %s', (reason, isTruncated, errno) => {
     const fixture = new RemoteFixture();
     fixture.device.rejectServer(reason, isTruncated);
     const flush = fixture.submit(REQ_OP.FLUSH);
@@ -225,7 +231,7 @@ describe('a remote device', () => {
     expect([flush.errno, fixture.device.isFailed, fixture.hostCalls]).toEqual([errno, true, []]);
   });
 
-  it('treats ESHUTDOWN as a server that goes away, not as an answer', () => {
+  it('treats ESHUTDOWN as a lost connection, not as the result of the request', () => {
     const fixture = new RemoteFixture();
     const read = fixture.submit(REQ_OP.READ, 0, 1);
     fixture.transport().reply(fixture.transport().takeRequest(), 108);
@@ -233,14 +239,21 @@ describe('a remote device', () => {
     expect([read.errno, fixture.transport().isAbandoned]).toEqual([undefined, true]);
   });
 
-  describe('asked what is zero', () => {
-    /** BLOCK_STATUS, as a whole: a context, then length and flags of each extent; u32 all of them. */
+  describe('when queried for zero ranges', () => {
+    /**
+     * Encodes a final BLOCK_STATUS chunk from 32-bit words: the context ID, then the length and
+     * flags of each extent.
+     */
     function statusChunk(request: RequestHeader, ...words: readonly number[]): Uint8Array {
       const payload = new DataView(new ArrayBuffer(4 * words.length));
       for (const [i, word] of words.entries()) payload.setUint32(4 * i, word);
       return encodeChunk(request, CHUNK.BLOCK_STATUS, true, new Uint8Array(payload.buffer));
     }
 
+    /**
+     * Starts a query, and returns a getter for its result as [start, end, ...] in sectors, or
+     * undefined while pending.
+     */
     function queryZeroes(
       fixture: RemoteFixture,
       sector: number,
@@ -259,7 +272,7 @@ describe('a remote device', () => {
       return () => answer;
     }
 
-    it('asks the server, and believes ZERO, not HOLE', () => {
+    it('sends BLOCK_STATUS, and trusts the ZERO flag but not HOLE', () => {
       const fixture = new RemoteFixture({ isStructured: true, allocationId: 9 });
       const answer = queryZeroes(fixture, 8, 100);
       const request = fixture.transport().takeRequest();
@@ -269,7 +282,8 @@ describe('a remote device', () => {
         lengthBytes: 51200,
       });
       expect(answer()).toBeUndefined();
-      // Zero, a hole that says nothing, zero with half a sector of data behind, zero beyond the end.
+      // The extents are: zero, a hole without ZERO, 2.5 sectors of zeros, data, and zeros past the
+      // end of the range.
       const extents = [1024, 3, 512, 1, 1280, 2, 1280, 0, 2 ** 20, 2];
       const reply = statusChunk(request, 9, ...extents);
       for (let offset = 0; offset < reply.length; offset += 7)
@@ -278,7 +292,7 @@ describe('a remote device', () => {
       expect(answer()).toEqual([8, 10, 11, 13, 16, 108]);
     });
 
-    it('holds data for a server that says nothing, an error, or less than was asked', () => {
+    it('assumes data if the server has no context, returns an error, or describes only a part', () => {
       const noContextFixture = new RemoteFixture();
       expect(queryZeroes(noContextFixture, 0, 8)()).toEqual([]);
       expect(noContextFixture.transport().takeRequests()).toEqual([]);
@@ -297,7 +311,7 @@ describe('a remote device', () => {
       ['another context', [2, 4096, 3]],
       ['more than was asked for', [1, 4096, 3, 512, 3]],
       ['an extent of no bytes', [1, 0, 3]],
-    ])('gives a connection up that answers %s, and asks again on the next', (_, words) => {
+    ])('drops a connection that returns %s, and retries on the next one', (_, words) => {
       const fixture = new RemoteFixture({ isStructured: true, allocationId: 1 });
       const answer = queryZeroes(fixture, 0, 8);
       fixture.transport().feed(statusChunk(fixture.transport().takeRequest(), ...words));
@@ -310,7 +324,7 @@ describe('a remote device', () => {
       expect(answer()).toEqual([0, 8]);
     });
 
-    it('is answered when the device is given up', () => {
+    it('reports no zero ranges once the device has timed out', () => {
       const fixture = new RemoteFixture({ isStructured: true, allocationId: 1 });
       const answer = queryZeroes(fixture, 0, 8);
       fixture.tick(9);

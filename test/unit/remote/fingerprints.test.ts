@@ -1,4 +1,7 @@
-// Who answers a new connection: the places that a server must show, and what their content is worth.
+// Tests how a remote leg detects that its server was replaced or rolled back. The device keeps
+// digests (fingerprints) of some durable sectors, and reads those sectors back on each new
+// connection. A mismatch makes the device stale. RemoteFixture lets the test play the NBD server,
+// whose data is `content`.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import { BioVec } from '../../../core/block/bio.ts';
@@ -8,7 +11,7 @@ import { Digest } from '../../../core/remote/digest.ts';
 import { RemoteFixture } from '../../support/nbd/remote-fixture.ts';
 
 describe('a digest', () => {
-  it('is the same however the bytes are cut, and another one for other bytes', () => {
+  it('is independent of how the bytes are split, and changes with any byte in its range', () => {
     const prng = new Prng(7);
     const bytes = Uint8Array.from({ length: 600 }, () => prng.below(256));
     const computeDigest = (cuts: readonly number[], source = bytes): Digest => {
@@ -36,14 +39,14 @@ describe('a digest', () => {
     expect(computeDigest([], changedPastEnd)).toEqual(whole);
   });
 
-  it('tells zeros', () => {
+  it('recognizes all-zero data', () => {
     const digest = new Digest();
     digest.compute([new BioVec(new Uint8Array(512), 0, 512)], 512);
     expect(digest.isZero).toBe(true);
   });
 });
 
-/** One sector is written, with FUA unless told, and answered. */
+/** Writes one sector, with FUA by default, and acknowledges the write. */
 function write(fixture: RemoteFixture, sector: number, flags: number = REQ_FLAG.FUA): void {
   fixture.submit(REQ_OP.WRITE, sector, 1, flags);
   fixture.transport().reply(fixture.transport().takeRequest());
@@ -56,7 +59,9 @@ function flush(fixture: RemoteFixture): void {
   fixture.run();
 }
 
-/** The server goes away and another one, or the same, comes: what a READ ends with. */
+/**
+ * Drops the connection, reconnects, and returns the errno of a READ that was submitted in between.
+ */
 function reconnectAndRead(fixture: RemoteFixture): number | undefined {
   fixture.transport().link.onClosed('gone');
   fixture.fenced(0);
@@ -70,7 +75,7 @@ function reconnectAndRead(fixture: RemoteFixture): number | undefined {
 }
 
 describe('a remote device whose server comes back', () => {
-  it('goes on when it shows what was flushed', () => {
+  it('continues if the server still has the flushed data', () => {
     const fixture = new RemoteFixture();
     write(fixture, 40);
     write(fixture, 41, REQ_FLAG.NONE);
@@ -81,14 +86,14 @@ describe('a remote device whose server comes back', () => {
   it.each([
     ['a write with FUA', REQ_FLAG.FUA],
     ['a write and a FLUSH', REQ_FLAG.NONE],
-  ])('refuses it, for good, when it comes back empty after %s', (_, flags) => {
+  ])('permanently rejects a server that is empty after %s', (_, flags) => {
     const fixture = new RemoteFixture();
     write(fixture, 40, flags);
     flush(fixture);
     fixture.content.fill(0);
     expect(reconnectAndRead(fixture)).toBe(ERRNO.ESTALE);
     expect([fixture.device.isFailed, fixture.device.isStale]).toEqual([true, true]);
-    // It is not connected again, and a failed FLUSH brings nothing back.
+    // The device does not reconnect, and a failed FLUSH does not revive it.
     const late = fixture.submit(REQ_OP.FLUSH);
     fixture.fenced(0);
     fixture.run();
@@ -99,14 +104,14 @@ describe('a remote device whose server comes back', () => {
     ]);
   });
 
-  it('refuses one without FLUSH when it comes back empty: what it acknowledges is durable', () => {
+  it('rejects an empty server without FLUSH support, whose acknowledged writes count as durable', () => {
     const fixture = new RemoteFixture({ transmissionFlags: 0x1 });
     write(fixture, 40, REQ_FLAG.NONE);
     fixture.content.fill(0);
     expect(reconnectAndRead(fixture)).toBe(ERRNO.ESTALE);
   });
 
-  it('takes one back that has lost only what was not flushed, when a FLUSH has failed for it', () => {
+  it('accepts a server that lost only unflushed data, after failing one FLUSH', () => {
     const fixture = new RemoteFixture();
     write(fixture, 40);
     const flushed = fixture.content.slice();
@@ -118,7 +123,7 @@ describe('a remote device whose server comes back', () => {
     expect([flush.errno, fixture.device.isFailed]).toEqual([ERRNO.ENOTCONN, false]);
   });
 
-  it('refuses one that has lost more than that, and says why though it was given up before', () => {
+  it('rejects a server that also lost flushed data, and logs why even though it has already failed', () => {
     const fixture = new RemoteFixture();
     write(fixture, 40);
     write(fixture, 41, REQ_FLAG.NONE);
@@ -130,7 +135,7 @@ describe('a remote device whose server comes back', () => {
     ]);
   });
 
-  it('refuses one that lacks the last write only', () => {
+  it('rejects a server that is missing only the last write', () => {
     const fixture = new RemoteFixture();
     for (let sector = 0; sector < 200; sector += 1) write(fixture, sector);
     const older = fixture.content.slice();
@@ -140,7 +145,7 @@ describe('a remote device whose server comes back', () => {
     expect(reconnectAndRead(fixture)).toBe(ERRNO.ESTALE);
   });
 
-  it('refuses one that has again what was zeroed', () => {
+  it('rejects a server on which zeroed data has reappeared', () => {
     const fixture = new RemoteFixture();
     write(fixture, 40);
     const older = fixture.content.slice();
@@ -151,13 +156,13 @@ describe('a remote device whose server comes back', () => {
     expect(reconnectAndRead(fixture)).toBe(ERRNO.ESTALE);
   });
 
-  it('refuses one of which it has only seen what was there at first', () => {
+  it('rejects a server whose initial contents have changed, even without any writes', () => {
     const fixture = new RemoteFixture({}, 1, true, (content) => content.fill(3, 0, 4096));
     fixture.content.fill(0);
     expect(reconnectAndRead(fixture)).toBe(ERRNO.ESTALE);
   });
 
-  it('takes the old and the new of a write that is under way', () => {
+  it('accepts either the old or the new data of a write in flight', () => {
     for (const hasLanded of [false, true]) {
       const fixture = new RemoteFixture();
       write(fixture, 40);
@@ -171,7 +176,7 @@ describe('a remote device whose server comes back', () => {
     }
   });
 
-  it('believes nothing that a FLUSH that failed may have lost', () => {
+  it('does not rely on data that a failed FLUSH may have lost', () => {
     const fixture = new RemoteFixture();
     write(fixture, 40, REQ_FLAG.NONE);
     fixture.submit(REQ_OP.FLUSH);
@@ -182,7 +187,7 @@ describe('a remote device whose server comes back', () => {
     expect(reconnectAndRead(fixture)).toBe(0);
   });
 
-  it('is not put off by a sector that cannot be read', () => {
+  it('tolerates a sampled sector that cannot be read', () => {
     const fixture = new RemoteFixture();
     write(fixture, 40);
     fixture.transport().link.onClosed('gone');
@@ -195,7 +200,7 @@ describe('a remote device whose server comes back', () => {
     expect(fixture.device.isFailed).toBe(false);
   });
 
-  it('gives up one that does not show it in time, and connects again when it is asked for something', () => {
+  it('fails if verification times out, and reconnects at the next request', () => {
     const fixture = new RemoteFixture();
     write(fixture, 40);
     fixture.transport().link.onClosed('gone');
@@ -217,9 +222,9 @@ describe('a remote device whose server comes back', () => {
 
   it.each([
     ['with FUA', REQ_FLAG.FUA],
-    ['with a FLUSH behind them', REQ_FLAG.NONE],
-  ])('believes neither of two writes that were under way together, %s', (_, flags) => {
-    // The first write's only sector is the second's only one, its last one, its first one.
+    ['followed by a FLUSH', REQ_FLAG.NONE],
+  ])('relies on neither of two concurrent overlapping writes %s', (_, flags) => {
+    // The first write's sector is the only, the last, or the first sector of the second write.
     for (const [sector, sectors] of [
       [40, 1],
       [33, 8],
@@ -232,11 +237,11 @@ describe('a remote device whose server comes back', () => {
         fixture
           .transport(slot)
           .takeRequests()
-          .map((request) => ({ slot, one: request })),
+          .map((request) => ({ slot, request })),
       );
       expect(sent.length).toBe(2);
-      // The server does the second one first, and answers it last.
-      for (const { slot, one: request } of sent) fixture.transport(slot).reply(request);
+      // The server applies the second write first, but acknowledges it last.
+      for (const { slot, request } of sent) fixture.transport(slot).reply(request);
       fixture.content.fill(0x11, 40 * 512, 41 * 512);
       fixture.run();
       const flushed = fixture.submit(REQ_OP.FLUSH);
@@ -256,7 +261,7 @@ describe('a remote device whose server comes back', () => {
     }
   });
 
-  it('looks at each connection of several', () => {
+  it('verifies each of several connections', () => {
     const fixture = new RemoteFixture({}, 3);
     write(fixture, 40);
     fixture.transport(2).link.onClosed('gone');
@@ -266,7 +271,7 @@ describe('a remote device whose server comes back', () => {
     expect(fixture.device.isStale).toBe(true);
   });
 
-  it('hands over what it knows', () => {
+  it('exports its fingerprints for another device to verify', () => {
     const first = new RemoteFixture();
     write(first, 40);
     const samples = first.device.exportFingerprints();
@@ -276,12 +281,12 @@ describe('a remote device whose server comes back', () => {
     expect(other.device.isStale).toBe(true);
   });
 
-  it('hands over samples of large blocks to who sees a server with small ones', () => {
+  it('verifies exported fingerprints of large blocks against a server with small blocks', () => {
     const first = new RemoteFixture({ minimumBlockBytes: 65536 });
     const samples = first.device.exportFingerprints();
     const same = new RemoteFixture({}, 1, true, undefined, samples);
     expect(same.device.isStale).toBe(false);
-    // It differs only behind the length of a sample of its own.
+    // The difference lies beyond the length that the new device would sample itself.
     const change = (content: Uint8Array): unknown => content.fill(1, 60_000, 60_001);
     const other = new RemoteFixture({}, 1, false, change, samples);
     expect(other.device.isStale).toBe(true);

@@ -1,9 +1,11 @@
-// proto.md "Size constraints": a server may refuse what has no payload and is longer than the longest one it takes.
+// Tests long WRITE_ZEROES and DISCARD requests on a remote leg. The NBD specification (proto.md,
+// "Size constraints") allows a server to refuse a request that exceeds its maximum payload size,
+// even if the request has no payload.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { RemoteFixture } from '../../support/nbd/remote-fixture.ts';
 
-/** The longest payload, in sectors. */
+/** The server's maximum payload size in sectors. */
 const MAX_PAYLOAD_SECTORS = 16;
 const WITHOUT_ZEROES = 0x12d;
 
@@ -15,7 +17,7 @@ it.each([
   ['WRITE_ZEROES', 'EOVERFLOW', 0x16d],
   ['DISCARD', 'EINVAL', WITHOUT_ZEROES],
 ] as const)(
-  'a long %s that ends with %s is not supported; the next are shorter',
+  'turns a long %s that fails with %s into EOPNOTSUPP, and lowers the limit',
   (op, errorName, flags) => {
     const fixture = createFixture(flags);
     const getMaxSectors = (): number =>
@@ -28,7 +30,7 @@ it.each([
   },
 );
 
-it('another error of a long WRITE_ZEROES, and any of a short one, is what it is', () => {
+it('passes on other errors of a long WRITE_ZEROES, and all errors of a short one', () => {
   const fixture = createFixture();
   const long = fixture.submit(REQ_OP.WRITE_ZEROES, 0, MAX_PAYLOAD_SECTORS + 1);
   const short = fixture.submit(REQ_OP.WRITE_ZEROES, 32, MAX_PAYLOAD_SECTORS);
@@ -40,7 +42,7 @@ it('another error of a long WRITE_ZEROES, and any of a short one, is what it is'
   expect(fixture.device.limits.maxWriteZeroesSectors).toBe(2 ** 21);
 });
 
-it('a FLUSH beside a WRITE_ZEROES that was refused for its length loses nothing', () => {
+it('does not fail a FLUSH because a concurrent WRITE_ZEROES was refused as too long', () => {
   const fixture = createFixture();
   const zeroes = fixture.submit(REQ_OP.WRITE_ZEROES, 0, MAX_PAYLOAD_SECTORS + 1, REQ_FLAG.FUA);
   const flush = fixture.submit(REQ_OP.FLUSH);

@@ -1,4 +1,5 @@
-// A FLUSH takes as long as all that it covers: the device sees to it that this is never much.
+// Tests that a remote leg bounds the unflushed data on its server, because the duration of a FLUSH
+// grows with that amount. RemoteFixture lets the test play the NBD server.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { COMMAND } from '../../../core/nbd/proto.ts';
@@ -13,8 +14,8 @@ function writeZeroes(fixture: RemoteFixture, sector: number): number | undefined
   return zeroes.errno;
 }
 
-describe('what a server has not flushed', () => {
-  it('is flushed after 32 MiB, and no more than that is added until it is done', () => {
+describe('the writeback limiter', () => {
+  it('flushes after 32 MiB, and allows only 32 MiB more until that FLUSH completes', () => {
     const fixture = new RemoteFixture({ sizeBytes: 2 ** 26 });
     expect(writeZeroes(fixture, 0)).toBe(0);
     const flush = fixture.transport().takeRequest();
@@ -30,7 +31,7 @@ describe('what a server has not flushed', () => {
     expect(throttled.errno).toBe(0);
   });
 
-  it('holds back no FLUSH, and nothing that is durable by itself', () => {
+  it('never delays a FLUSH or a FUA write', () => {
     const fixture = new RemoteFixture({ sizeBytes: 2 ** 26 });
     writeZeroes(fixture, 0);
     const [flush] = fixture.transport().takeRequests();
@@ -43,7 +44,7 @@ describe('what a server has not flushed', () => {
     ]);
   });
 
-  it('ends with the rest what waits for a FLUSH that is not answered', () => {
+  it('times out throttled writes if the FLUSH is not answered', () => {
     const fixture = new RemoteFixture({ sizeBytes: 2 ** 26 });
     writeZeroes(fixture, 0);
     fixture.transport().takeRequests();

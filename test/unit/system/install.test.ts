@@ -1,4 +1,4 @@
-// What is installed is for everybody, whatever umask root has; and what it tells them.
+// Tests scripts/install-system.js, and safety-relevant statements in the installed documentation.
 import { readdirSync, readFileSync, statSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -8,23 +8,23 @@ import { createTempDir } from '../../support/util/temp-dir.ts';
 
 const dir = createTempDir();
 
-it('install:system with umask 077', () => {
+it('install:system makes every file world-readable, even with umask 077', () => {
   const program = join(ROOT, 'scripts/install-system.js');
   const root = join(dir, 'root');
   const command = 'umask 077; DESTDIR="$1" exec "$0" "$2"';
   const result = runSync(dir, 'sh', '-c', command, process.execPath, root, program);
   expect(result).toMatchObject({ code: 0, stderr: '' });
-  // An older one that runs goes on with the old program.
+  // A running daemon keeps executing the old version until it is restarted.
   expect(result.stdout).toContain('systemctl restart dmiod');
   const installed = readdirSync(root, { recursive: true, encoding: 'utf8' });
   expect(installed).toContain('usr/local/bin/dmio');
   const pages = ['SECURITY.md', 'CONTRIBUTING.md', 'docs/README.md', 'docs/troubleshooting.md'];
   for (const page of pages) expect(installed).toContain(`usr/local/share/doc/dmiod/${page}`);
-  // docs/monitoring.md names them.
+  // docs/monitoring.md refers to these files.
   expect(installed).toContain('usr/local/share/cockpit/dmiod/index.html');
   expect(installed).toContain('usr/local/share/dmiod/grafana-dashboard.json');
   expect(installed).toContain('usr/local/share/dmiod/prometheus-alerts.yml');
-  // docs/pair.md does.
+  // docs/pair.md refers to these files.
   expect(installed).toContain('usr/local/share/dmiod/pair/cluster.xml');
   expect(statSync(join(root, 'usr/lib/ocf/resource.d/dmiod/device')).mode & 0o777).toBe(0o755);
   const isUnreadableByOthers = (path: string): boolean => {
@@ -45,9 +45,10 @@ it.each([
   );
 });
 
-// A label and a UUID are those of every leg, too: what mounts by them may mount, and write, one leg alone.
+// Every leg has the filesystem's label and UUID too, so mounting by either could mount and modify a
+// single leg.
 it.each(['systemd/README.md', 'systemd/fstab.example'])(
-  '%s mounts the device that the attach unit is told to take',
+  '%s mounts the /dev/nbdN path that the attach unit is configured to use',
   (page) => {
     const text = readFileSync(join(ROOT, page), 'utf8');
     const [, device = ''] = /\bDEVICE=(\/dev\/nbd\d+)\b/.exec(text) ?? [];

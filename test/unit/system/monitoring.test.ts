@@ -1,4 +1,4 @@
-// What Prometheus's own tool says of our page and of the alerts that the package brings.
+// Validates the metrics page and the packaged alert rules with promtool, Prometheus's own checker.
 import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -13,12 +13,13 @@ import { createTempDir } from '../../support/util/temp-dir.ts';
 
 const dir = createTempDir();
 
+/** Runs promtool, and returns an empty string on success or its output on failure. */
 function promtool(command: string): string {
   const { code, stdout, stderr } = runSync(dir, 'sh', '-c', `promtool ${command}`);
   return code === 0 ? '' : `${stdout}${stderr}`;
 }
 
-it('finds nothing to say against the metrics page', () => {
+it('accepts the metrics page', () => {
   const stats = new IoStats();
   stats.record(REQ_OP.READ, 8, 2, 0);
   const io = toIoReport(stats);
@@ -32,7 +33,7 @@ it('finds nothing to say against the metrics page', () => {
   expect(promtool('check metrics < page')).toBe('');
 });
 
-it('tells each alert when it should, with the command to type', () => {
+it('fires each alert at the right time, with the command to run', () => {
   expect(promtool(`check rules '${join(ROOT, 'systemd/prometheus-alerts.yml')}'`)).toBe('');
   const tests = join(ROOT, 'test/unit/system/prometheus-alerts.test.yml');
   expect(promtool(`test rules '${tests}'`)).toBe('');

@@ -1,4 +1,5 @@
-// What dpkg does with the daemon: installs, upgrades, removals and their order decide whether it runs.
+// Tests whether the daemon runs after sequences of package installs, upgrades and removals.
+// DpkgSandbox runs the real dpkg in a temporary root with a fake systemctl.
 import { existsSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -14,7 +15,7 @@ beforeEach(() => {
   machine.install('1');
 });
 
-it('runs when it is installed, and again when it was removed or purged in between', () => {
+it('starts the daemon on install, also after a removal or purge', () => {
   expect(machine.isRunning).toBe(true);
   for (const action of ['--remove', '--purge']) {
     machine.dpkg(action, 'dmiod');
@@ -24,7 +25,7 @@ it('runs when it is installed, and again when it was removed or purged in betwee
   }
 });
 
-it('is restarted by an upgrade if it runs, and else left alone, also after a removal long ago', () => {
+it('restarts the daemon on upgrade only if it is running, even after an earlier removal', () => {
   machine.dpkg('--remove', 'dmiod');
   machine.install('2');
   machine.install('3');
@@ -34,14 +35,14 @@ it('is restarted by an upgrade if it runs, and else left alone, also after a rem
   expect(machine.isRunning).toBe(false);
 });
 
-it('stays disabled over a removal', () => {
+it('keeps the service disabled across a removal and reinstall', () => {
   machine.disable();
   machine.dpkg('--remove', 'dmiod');
   machine.install('2');
   expect(machine.isRunning).toBe(false);
 });
 
-it('says that an older dmiod in /usr/local goes before it, and leaves that alone', () => {
+it('warns that an installation in /usr/local takes precedence, and leaves it alone', () => {
   const unit = 'etc/systemd/system/dmiod.service';
   machine.write(unit, '[Service]\nExecStart=/usr/local/bin/dmiod\n');
   machine.write('var/lib/dmiod/devices/data.json', '{}');

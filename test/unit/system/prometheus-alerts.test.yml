@@ -1,10 +1,10 @@
-# promtool test rules: what Prometheus tells, and when. Played by monitoring.test.ts.
+# Input for `promtool test rules`: which alerts fire, and when. monitoring.test.ts runs this file.
 rule_files:
   - ../../../systemd/prometheus-alerts.yml
 evaluation_interval: 1m
 
 tests:
-  - name: a leg is out for five minutes
+  - name: a mirror is degraded for five minutes
     interval: 1m
     input_series:
       - series: 'dmiod_device_state{job="dmiod", instance="store", device="data", state="degraded"}'
@@ -77,7 +77,7 @@ tests:
                 A scrub found 1MiB of mismatched data. For repair instructions, run: dmio status data
       - { eval_time: 3m, alertname: DmiodLegsDiffer, exp_alerts: [] }
 
-  - name: a resync that stands still, one that goes on, and one that is over
+  - name: a stuck resync, a progressing one, and a finished one
     interval: 1m
     input_series:
       - series: 'dmiod_resync_running{instance="store", device="stuck"}'
@@ -124,7 +124,7 @@ tests:
                 To restart the daemon, run: systemctl restart
                 dmiod
 
-  - name: Prometheus knows no daemon
+  - name: Prometheus has no dmiod target
     interval: 1m
     alert_rule_test:
       - eval_time: 2m

@@ -1,4 +1,5 @@
-// Purged, the daemon's own records are gone; legs that somebody keeps beside them are not the daemon's.
+// Tests that a purge removes the daemon's own files, but not legs or other user files in the state
+// directory.
 import { randomUUID } from 'node:crypto';
 import { existsSync, mkdirSync, readdirSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
@@ -25,7 +26,10 @@ const PURGE_METHODS: Readonly<Record<string, (machine: DpkgSandbox) => void>> = 
   },
 };
 
-/** With a daemon's records: one device, attached, and what a crash in mid-write leaves. */
+/**
+ * Returns a sandbox with the records of one attached device, and the temporary files that a crash
+ * leaves.
+ */
 async function machineWithRecords(name: string): Promise<DpkgSandbox> {
   const machine = new DpkgSandbox(join(dir, name));
   for (const path of DAEMON_DIRS) mkdirSync(machine.path(path), { recursive: true });
@@ -61,13 +65,13 @@ async function machineWithRecords(name: string): Promise<DpkgSandbox> {
 }
 
 describe.each(Object.entries(PURGE_METHODS))('%s', (method, purge) => {
-  it('takes all that is the daemon’s own', async () => {
+  it("removes all of the daemon's own files", async () => {
     const machine = await machineWithRecords(`${method} bare`);
     purge(machine);
     expect(DAEMON_DIRS.filter((path) => existsSync(machine.path(path)))).toEqual([]);
   });
 
-  it('leaves legs, metadata and logs that lie beside it, also the second time', async () => {
+  it('keeps legs, metadata and logs in the state directory, also when run twice', async () => {
     const machine = await machineWithRecords(`${method} with legs`);
     const state = machine.path('var/lib/dmiod');
     const userFiles = ['a.img', 'devices/b.img', 'dirty.log', 'meta/a.img', 'spare/c.img'];

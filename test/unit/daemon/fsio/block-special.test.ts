@@ -1,3 +1,8 @@
+/*
+ * Tests legs that are block devices. The tests that need root use a loop device with 4096-byte
+ * blocks, and run the generic block device suite on it.
+ */
+
 import fs from 'node:fs';
 import { join } from 'node:path';
 import { formatDeviceNumber } from '../../../../daemon/fsio/block-device-info.ts';
@@ -7,7 +12,7 @@ import { suite } from '../../../conformance/block-device.ts';
 import { describeAsRoot, runProgram } from '../../../support/process/root-only.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';
 
-describe('deviceNumber', () => {
+describe('formatDeviceNumber', () => {
   it.each([
     [0x0810n, '8:16'],
     [0xfe00n, '254:0'],
@@ -37,7 +42,7 @@ describeAsRoot('a loop device', () => {
   });
 
   suite(
-    'a loop device in blocks of 4096',
+    'a loop device with 4096-byte blocks',
     async ({ readOnly }) => {
       const device = await openFileDevice(path, { ...options, readOnly });
       return { device, close: () => device.close() };
@@ -46,7 +51,7 @@ describeAsRoot('a loop device', () => {
   );
 
   suite(
-    'a loop device in blocks of 4096 that takes 512',
+    'a loop device with 4096-byte blocks that emulates 512-byte blocks',
     async ({ readOnly }) => {
       const device = await openFileDevice(path, { ...options, readOnly, maxBlockBytes: 512 });
       expect(device.limits.logicalBlockSize).toBe(512);
@@ -55,7 +60,7 @@ describeAsRoot('a loop device', () => {
     { storesData: true, startsZeroed: false, readOnly: true, sync: false },
   );
 
-  it('is one device under two nodes', async () => {
+  it('is recognized as the same device through a second device node', async () => {
     const { rdev } = fs.statSync(path);
     const node = join(directory, 'node');
     runProgram('mknod', node, 'b', String(rdev >> 8), String(rdev & 0xff));
@@ -66,7 +71,7 @@ describeAsRoot('a loop device', () => {
     await device.close();
   });
 
-  it('is refused when the system uses it', async () => {
+  it('is refused while it is mounted', async () => {
     runProgram('mke2fs', '-q', '-F', path);
     const mount = join(directory, 'mounted');
     fs.mkdirSync(mount);

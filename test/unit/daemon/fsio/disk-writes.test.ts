@@ -1,4 +1,5 @@
-// How a sync that takes minutes shows that its disk is at work.
+// Tests DiskWriteCounter, which reads the sysfs `stat` file of the disk under a leg. The counter
+// shows that the disk is making progress during a sync that takes minutes.
 import { closeSync, mkdirSync, openSync, statSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -12,7 +13,7 @@ import { createDeviceManager } from '../../../support/daemon/device-manager.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';
 import { startPollingPlane } from '../../../support/uring/data-plane.ts';
 
-it('counts the writes, discards and flushes that the disk below a file has ended', () => {
+it('sums the completed writes, discards and flushes of the disk under a file', () => {
   const dir = createTempDir();
   const fd = openSync('/dev/null', 'r');
   const sys = join(dir, formatDeviceNumber(statSync('/dev/null', { bigint: true }).dev));
@@ -25,18 +26,18 @@ it('counts the writes, discards and flushes that the disk below a file has ended
   closeSync(fd);
 });
 
-it('stands still where nobody counts them, as of a network or memory', () => {
+it('stays at 0 for a filesystem without disk statistics, such as NFS or tmpfs', () => {
   const fd = openSync('/dev/null', 'r');
   expect(new DiskWriteCounter(fd).count()).toBe(0);
   closeSync(fd);
 });
 
-it('is asked through the legs of a mirror, on both engines', async () => {
+it('is reported as the progress of a mirror and its legs, on both engines', async () => {
   const dir = createTempDir();
   const legs = ['a', 'b'].map((name) => join(dir, name));
   for (const leg of legs) writeFileSync(leg, Buffer.alloc(2 ** 20));
   const fd = openSync(join(dir, 'a'), 'r+');
-  // Nobody counts them where the folder is in memory.
+  // There are no disk statistics if the temporary directory is on tmpfs.
   const isCounted = new DiskWriteCounter(fd).count() > 0;
 
   const manager = createDeviceManager(null);
@@ -45,8 +46,8 @@ it('is asked through the legs of a mirror, on both engines', async () => {
     resolveStartSource('m', config, undefined) as never,
   );
   expect(manager.progress() > 0).toBe(isCounted);
-  if (!(mirror.exported instanceof Export)) throw new Error('it lives in another thread');
-  // As another mirror asks that stands on this one.
+  if (!(mirror.exported instanceof Export)) throw new Error('the device runs in a worker thread');
+  // A mirror that is stacked on this device would make the same call.
   expect((mirror.exported.device.progress?.() ?? 0) > 0).toBe(isCounted);
   await manager.stopAll(0);
 

@@ -1,3 +1,8 @@
+/*
+ * Tests FileDevice, the block device of the `node` engine, on real files. Faults are injected by
+ * replacing functions of node:fs and fallocate(2).
+ */
+
 import fs from 'node:fs';
 import { join } from 'node:path';
 import { ERRNO } from '../../../../core/base/errno.ts';
@@ -33,7 +38,10 @@ async function openNew(syscalls?: SystemCalls): Promise<FileDevice> {
   });
 }
 
-/** The real calls, but fallocate with a mode in `missing` is not supported. */
+/**
+ * Returns the real system calls, except that fallocate fails with EOPNOTSUPP for the modes in
+ * `unsupported`. The mode of every fallocate call is appended to `modes`.
+ */
 function syscallsWithout(unsupported: readonly number[], modes: number[] = []): SystemCalls {
   const real = systemCalls();
   return {
@@ -54,7 +62,7 @@ function syscallsWithout(unsupported: readonly number[], modes: number[] = []): 
 
 type AnyCall = (...args: unknown[]) => unknown;
 
-/** The calls of node:fs that a test puts something else in the place of. */
+/** The functions of node:fs that tests replace. They are restored after each test. */
 const MOCKED_CALLS = ['read', 'write', 'readv', 'writev', 'fdatasync'] as const;
 type Calls = Record<(typeof MOCKED_CALLS)[number], AnyCall>;
 const calls = fs as unknown as Calls;
@@ -71,7 +79,7 @@ describe('transfers', () => {
   };
   const supports = { storesData: true, startsZeroed: true, readOnly: false, sync: false };
 
-  /** A kernel that moves a part of what it is asked for, or is interrupted. */
+  /** Makes reads and writes transfer only a random part of their data, or fail with EINTR. */
   function injectShortTransfers(prng: Prng): void {
     const interrupted = (): Error =>
       Object.assign(new Error('EINTR'), { errno: -4, code: 'EINTR' });
@@ -94,31 +102,31 @@ describe('transfers', () => {
     }
   }
 
-  // A write in two parts may meet another in the middle of a sector: only that check must not run.
+  // Skip the check of overlapping writes, because two short writes may interleave within a sector.
   const checks = selectChecks(supports).filter(({ run }) => run !== checkOverlappingWrites);
   for (const check of checks) {
-    it(`${check.name}, when the kernel moves less than asked for (seed ${SEED})`, async () => {
+    it(`${check.name}, with short transfers (seed ${SEED})`, async () => {
       injectShortTransfers(new Prng(SEED));
       await runCheck(check, file, supports);
     });
   }
 
-  it('ends a READ behind the end of a file that was cut with ENXIO', async () => {
+  it('fail with ENXIO for a READ past the end of a truncated file', async () => {
     const device = await openNew();
     fs.truncateSync(device.name, 4096);
     const harness = new DeviceHarness(device);
     const bytes = new Uint8Array(8192);
-    await harness.expectErrno(ERRNO.OK, 'a READ before the cut', {
+    await harness.expectErrno(ERRNO.OK, 'a READ before the new end', {
       op: REQ_OP.READ,
       sectors: 8,
       bytes,
     });
     const across = { op: REQ_OP.READ, sector: 4, sectors: 8, bytes };
-    await harness.expectErrno(ERRNO.ENXIO, 'a READ across it', across);
+    await harness.expectErrno(ERRNO.ENXIO, 'a READ across the new end', across);
     await device.close();
   });
 
-  it('knows when the last name of its file is gone, and of a file that never had one that it had none', async () => {
+  it('report a file as deleted once its last link is gone, unless it was opened without links', async () => {
     const device = await openNew();
     fs.linkSync(device.name, `${device.name}.twin`);
     fs.unlinkSync(device.name);
@@ -134,10 +142,10 @@ describe('transfers', () => {
   });
 
   it.each([
-    ['gives up on a call that is interrupted for ever', ERRNO.EINTR],
-    ['hands on that there is no space', ERRNO.ENOSPC],
+    ['fail if a call keeps returning EINTR', ERRNO.EINTR],
+    ['report ENOSPC', ERRNO.ENOSPC],
   ])('%s', async (_, errno) => {
-    const error = Object.assign(new Error('planted'), { errno: -errno });
+    const error = Object.assign(new Error('injected'), { errno: -errno });
     calls.write = (...args) => setImmediate(args[5] as AnyCall, error);
     const device = await openNew();
     const write = { op: REQ_OP.WRITE, sectors: 1, bytes: new Uint8Array(512) };
@@ -151,14 +159,14 @@ describe('transfers', () => {
 describe('syncs', () => {
   type SyncDone = (error: NodeJS.ErrnoException | null) => void;
 
-  /** Catches the calls of fdatasync; a test ends them when it likes. */
+  /** Intercepts fdatasync and returns the pending callbacks, so that a test can complete them. */
   function interceptSyncs(): SyncDone[] {
     const syncs: SyncDone[] = [];
     calls.fdatasync = (_fd, done) => syncs.push(done as SyncDone);
     return syncs;
   }
 
-  it('are shared by all that wait when one begins, and by none that comes later', async () => {
+  it('are shared by the flushes that were waiting at their start, but not by later flushes', async () => {
     const device = await openNew();
     const harness = new DeviceHarness(device);
     const syncs = interceptSyncs();
@@ -179,7 +187,7 @@ describe('syncs', () => {
     await device.close();
   });
 
-  it('do not keep metadata waiting, which is durable by itself', async () => {
+  it('do not delay metadata writes, which are made durable separately', async () => {
     const device = await openNew();
     const harness = new DeviceHarness(device);
     const syncs = interceptSyncs();
@@ -198,7 +206,7 @@ describe('syncs', () => {
     await device.close();
   });
 
-  it('count for a FUA write only when they began after it was written', async () => {
+  it('complete a FUA write only if they started after the data was written', async () => {
     const device = await openNew();
     const harness = new DeviceHarness(device);
     const syncs = interceptSyncs();
@@ -209,7 +217,7 @@ describe('syncs', () => {
     for (let i = 0; i < 10; i += 1) await harness.turn();
     expect(syncs).toHaveLength(1);
     syncs[0]?.(null);
-    // The thread that wrote may say so only now.
+    // The completion of the write may arrive from the thread pool only now.
     while (syncs.length < 2) await harness.turn();
     for (let i = 0; i < 10; i += 1) await harness.turn();
     expect([write.completionCount, syncs.length]).toEqual([0, 2]);
@@ -219,7 +227,7 @@ describe('syncs', () => {
     await device.close();
   });
 
-  it('that fail are the last ones believed', async () => {
+  it('keep failing after one has failed', async () => {
     const device = await openNew();
     const harness = new DeviceHarness(device);
     const syncs = interceptSyncs();
@@ -250,13 +258,14 @@ describe('syncs', () => {
     };
     const flush = { op: REQ_OP.FLUSH, flags: REQ_FLAG.CLEAR_ERROR };
     await harness.expectErrno(ERRNO.EIO, 'the first FLUSH with CLEAR_ERROR', flush);
-    // Both descriptions that this engine syncs have consumed the kernel's error.
+    // Both open file descriptions that this engine syncs have consumed the kernel's writeback
+    // error.
     expect(synced.size).toBe(2);
     await harness.expectErrno(ERRNO.OK, 'the next FLUSH', flush);
     await device.close();
   });
 
-  it('refuse to be interrupted by close', async () => {
+  it('prevent close while they are in flight', async () => {
     const device = await openNew();
     const harness = new DeviceHarness(device);
     const syncs = interceptSyncs();
@@ -268,7 +277,7 @@ describe('syncs', () => {
   });
 });
 
-describe('zeros', () => {
+describe('zeroing requests', () => {
   const zeroes = { op: REQ_OP.WRITE_ZEROES, sectors: 16 };
   const noUnmapZeroes = { ...zeroes, flags: REQ_FLAG.NOUNMAP };
 
@@ -282,7 +291,7 @@ describe('zeros', () => {
     return { device, harness };
   }
 
-  /** 16 sectors of zeros, then what was there. */
+  /** Asserts that the first 16 sectors are zero and that the next 16 are unchanged. */
   function expectZeroed(device: FileDevice): void {
     const bytes = fs.readFileSync(device.name).subarray(0, sectorsToBytes(32));
     expect(bytes.findIndex((byte) => byte !== 0)).toBe(sectorsToBytes(16));
@@ -290,16 +299,16 @@ describe('zeros', () => {
   }
 
   it.each([
-    ['a hole', zeroes, [], [PUNCH]],
-    ['zeros where no hole can be', zeroes, [PUNCH], [ZERO_RANGE]],
-    ['zeros that stay allocated', noUnmapZeroes, [], [ZERO_RANGE]],
+    ['PUNCH_HOLE by default', zeroes, [], [PUNCH]],
+    ['ZERO_RANGE if holes are unsupported', zeroes, [PUNCH], [ZERO_RANGE]],
+    ['ZERO_RANGE with NOUNMAP', noUnmapZeroes, [], [ZERO_RANGE]],
     [
-      'a hole that is filled again',
+      'PUNCH_HOLE and reallocation with NOUNMAP if ZERO_RANGE is unsupported',
       noUnmapZeroes,
       [ZERO_RANGE],
       [ZERO_RANGE, PUNCH, FALLOC_FL.ALLOCATE],
     ],
-  ])('are %s', async (_what, fields, unsupported, expected) => {
+  ])('use %s', async (_what, fields, unsupported, expected) => {
     const modes: number[] = [];
     const { device, harness } = await openFilled(syscallsWithout(unsupported, modes));
     expect(modes.splice(0)).toEqual([PUNCH]);
@@ -309,7 +318,7 @@ describe('zeros', () => {
     await device.close();
   });
 
-  it('keep their space with NOUNMAP, and give it back without', async () => {
+  it('keep the blocks allocated with NOUNMAP, and free them without it', async () => {
     const { device, harness } = await openFilled(syscallsWithout([]));
     await harness.expectErrno(0, 'WRITE_ZEROES with NOUNMAP', noUnmapZeroes);
     expect(fs.statSync(device.name).blocks).toBe(32);
@@ -318,7 +327,7 @@ describe('zeros', () => {
     await device.close();
   });
 
-  it('are refused before any call where opening found no way, and the limits say so', async () => {
+  it('stay supported if the filesystem cannot punch holes, but DISCARD is refused', async () => {
     const { device, harness } = await openFilled(syscallsWithout([PUNCH]));
     expect(device.limits).toMatchObject({ maxDiscardSectors: 0, discardZeroes: false });
     expect(device.limits.maxWriteZeroesSectors).toBeGreaterThan(0);
@@ -326,7 +335,7 @@ describe('zeros', () => {
     await device.close();
   });
 
-  it('that nothing can make are answered EOPNOTSUPP, and remembered in the limits', async () => {
+  it('fail with EOPNOTSUPP if no fallocate mode works, and the limits remember this', async () => {
     const modes: number[] = [];
     const { device, harness } = await openFilled(syscallsWithout([PUNCH, ZERO_RANGE], modes));
     modes.length = 0;
@@ -337,7 +346,7 @@ describe('zeros', () => {
     await device.close();
   });
 
-  it('pass other errors on', async () => {
+  it('report other fallocate errors unchanged', async () => {
     const fallocateAsync: SystemCalls['fallocateAsync'] = (_fd, _mode, _offset, _length, done) => {
       setImmediate(done, ERRNO.ENOSPC);
     };
@@ -352,7 +361,7 @@ describe('a device with O_DIRECT', () => {
   const BYTES = 4 * 2 ** 20;
   const ROUNDS = 20;
 
-  it('gives the memory of its transfers back', async () => {
+  it('frees its transfer buffers', async () => {
     const path = join(directory, 'direct.img');
     const bytes = new Uint8Array(BYTES).fill(1);
     const create = { sizeBytes: BYTES };

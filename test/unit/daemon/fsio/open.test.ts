@@ -1,3 +1,8 @@
+/*
+ * Tests openFileDevice on real files: which paths it refuses, how it creates leg files, and what
+ * `abandon` undoes.
+ */
+
 import fs from 'node:fs';
 import { join } from 'node:path';
 import { openFileDevice, type OpenFileOptions } from '../../../../daemon/fsio/open-file.ts';
@@ -37,15 +42,15 @@ async function expectRefused(
   expect(error).toMatchObject({ code, message });
 }
 
-// What is no file, or a file of a wrong size, is refused in words by test/commands/bad-input; what another process
-// has locked, by test/commands/restart.
-describe('openFileDevice refuses', () => {
+// test/commands/bad-input covers paths that are not files and files of the wrong size.
+// test/commands/restart covers files that another process has locked.
+describe('openFileDevice', () => {
   it.each([
     ['/dev', '/dev'],
     ['/dev/shm', '/dev'],
     ['/var/run', '/run'],
     [tempPath('lib'), '/dev'],
-  ])('a new file below a folder that is in memory: %s', async (parent, dir) => {
+  ])('refuses to create a file under the memory-backed directory %s', async (parent, dir) => {
     const path = join(parent, `dmio-test-${process.pid}.img`);
     fs.symlinkSync('/dev/shm', tempPath('lib'));
     const hint = 'Check the path, or create the file yourself first';
@@ -54,13 +59,13 @@ describe('openFileDevice refuses', () => {
       await expectRefused('missing', message, path, CREATE);
       expect(fs.existsSync(path)).toBe(false);
     } finally {
-      // One that was made after all would stand in the way of every later run.
+      // A file that was wrongly created would make every later run fail.
       for (const created of [path, tempPath('lib')]) fs.rmSync(created, { force: true });
     }
   });
 
   it.each(['10.0.0.5:10809', 'backup:10809', '[::1]:10809', 'nbd:localhost:10809'])(
-    'a new file called %s, which was to be a server',
+    'refuses to create a file named %s, which looks like a server address',
     async (name) => {
       const hint = 'For an NBD server, use nbd://HOST:PORT/NAME';
       const message = `${tempPath(name)} does not exist, and dmiod does not create a file whose name looks like HOST:PORT. ${hint}`;
@@ -69,7 +74,7 @@ describe('openFileDevice refuses', () => {
     },
   );
 
-  it('what the symbolic link of another user leads to', async () => {
+  it('refuses to follow a symbolic link that another user owns', async () => {
     fs.mkdirSync(tempPath('real'));
     makeFile('real/leg.img');
     fs.symlinkSync('real', tempPath('linked'));
@@ -81,12 +86,12 @@ describe('openFileDevice refuses', () => {
       `another user (uid ${otherUid}). Specify the target of the link instead`;
     const expectedError = { code: 'permission', message };
     await expect(resolveTrustedPath(path, otherUid + 1)).rejects.toMatchObject(expectedError);
-    // Only root can give a link to somebody else.
+    // Only root can change the owner of the link.
     if (isRoot) await expectRefused('permission', message, path);
     expect(await resolveTrustedPath(path, otherUid)).toBe(tempPath('real/leg.img'));
   });
 
-  it('a new file to be read only, and one where a symbolic link is in the way', async () => {
+  it('refuses to create a file in read-only mode or through a dangling symbolic link', async () => {
     const readOnly = { ...CREATE, readOnly: true };
     await expectRefused(
       'missing',
@@ -108,7 +113,7 @@ describe('openFileDevice refuses', () => {
     ]);
   });
 
-  it('a file of another user', async () => {
+  it('refuses a file that it has no permission to open', async () => {
     const path = makeFile('private');
     fs.chmodSync(path, 0);
     const message = `${path} cannot be opened: permission denied`;
@@ -120,9 +125,10 @@ describe('openFileDevice refuses', () => {
     }
   });
 
-  it('no file that is let go in a moment', async () => {
+  it('retries a lock that is released shortly afterward', async () => {
     const path = makeFile('in-a-moment');
-    // A description of its own, as another process has: this one lets go when it has been in the way once.
+    // A separate open file description stands for another process. It releases the lock after the
+    // first conflict.
     const calls = systemCalls();
     const fd = fs.openSync(path, 'r+');
     expect(calls.flock(fd, LOCK.EX | LOCK.NB)).toBe(0);
@@ -137,7 +143,7 @@ describe('openFileDevice refuses', () => {
     expect(lockFailures).toBe(1);
   });
 
-  it('a file it has open already, by whatever name', async () => {
+  it('refuses a file that it already has open, under any name', async () => {
     const path = makeFile('once');
     fs.symlinkSync(path, tempPath('symbolic'));
     fs.linkSync(path, tempPath('hard'));
@@ -155,8 +161,8 @@ describe('openFileDevice refuses', () => {
   });
 });
 
-describe('openFileDevice makes', () => {
-  it('a sparse file of the wanted size, its owner alone may read', async () => {
+describe('file creation in openFileDevice', () => {
+  it('creates a sparse file of the requested size with mode 0600', async () => {
     const device = await openFileDevice(tempPath('new'), CREATE);
     expect(device.sectors).toBe(2048);
     const { size, blocks, mode } = fs.statSync(tempPath('new'));
@@ -164,14 +170,14 @@ describe('openFileDevice makes', () => {
     await device.close();
   });
 
-  it('nothing of a file that is there', async () => {
+  it('leaves an existing file unchanged', async () => {
     const device = await openFileDevice(makeFile('old', 4096), CREATE);
     expect(device.sectors).toBe(8);
     await device.abandon();
     expect(fs.readFileSync(tempPath('old'))).toEqual(Buffer.alloc(4096, 7));
   });
 
-  it('an empty file full, and empty again when it is abandoned', async () => {
+  it('extends an empty file, and truncates it again when the device is abandoned', async () => {
     const path = makeFile('was-empty', 0);
     const device = await openFileDevice(path, CREATE);
     expect(fs.statSync(path).size).toBe(MIB);
@@ -179,13 +185,13 @@ describe('openFileDevice makes', () => {
     expect(fs.statSync(path).size).toBe(0);
   });
 
-  it('a file that is gone when it is abandoned', async () => {
+  it('deletes a new file when the device is abandoned', async () => {
     const device = await openFileDevice(tempPath('brief'), CREATE);
     await device.abandon();
     expect(fs.existsSync(tempPath('brief'))).toBe(false);
   });
 
-  it('no descriptor that stays open after a refusal, and with it the lock', async () => {
+  it('does not leak the descriptor or the lock after a refusal', async () => {
     const path = makeFile('odd', 1000);
     await expect(openFileDevice(path, WRITE)).rejects.toThrow(OpenError);
     fs.truncateSync(path, 4096);
@@ -193,8 +199,8 @@ describe('openFileDevice makes', () => {
   });
 });
 
-describeAsRoot('a read-only file system', () => {
-  it('has legs to be read, and none to be written or made', async () => {
+describeAsRoot('a read-only filesystem', () => {
+  it('allows legs to be read, but not written or created', async () => {
     const mount = tempPath('mount');
     const [path, other] = [join(mount, 'leg.img'), join(mount, 'other.img')];
     fs.mkdirSync(mount);

@@ -1,4 +1,6 @@
-// What a turn of the data plane does for speed alone: nothing else would notice if it stopped.
+// Tests optimizations in the io_uring event loop (DataPlane) that affect only performance, so that
+// no functional test would notice their loss. A "turn" is one iteration of the loop, which the
+// tests drive by calling `poll`.
 import { closeSync, openSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -17,7 +19,7 @@ import {
 const BLOCK = 4096;
 const BYTES = 2 ** 20;
 const REPLY_BYTES = SIZE.SIMPLE_REPLY + BLOCK;
-/** Many more than a test needs; a client that is never answered must not keep it for ever. */
+/** Far more turns than any test needs. The limit makes a missing reply fail instead of hang. */
 const MAX_TURNS = 1_000_000;
 const path = join(createTempDir(), 'leg');
 
@@ -29,6 +31,7 @@ function makeReads(count: number): Uint8Array[] {
   );
 }
 
+/** A data plane that exports one file to NBD clients on socket pairs. */
 class Harness {
   readonly plane = createDataPlane(8);
   readonly leg = openSync(path, 'r+');
@@ -54,7 +57,10 @@ class Harness {
     this.send(client, Buffer.concat(makeReads(count)));
   }
 
-  /** Turns until `bytes` have come to all clients together. The bytes that each found after a turn. */
+  /**
+   * Polls until the clients have received `bytes` in total. Returns the size of each nonempty
+   * receive.
+   */
   receiveReplies(bytes: number): number[] {
     const sizes: number[] = [];
     this.pollUntil(() => {
@@ -76,7 +82,7 @@ class Harness {
 
   private pollUntil(isDone: () => boolean): void {
     for (let turns = 0; !isDone(); turns += 1) {
-      if (turns === MAX_TURNS) throw new Error('it does not happen');
+      if (turns === MAX_TURNS) throw new Error('the condition was not reached within MAX_TURNS');
       this.plane.poll();
     }
   }
@@ -89,7 +95,7 @@ beforeEach(() => {
 });
 afterEach(() => harness.close());
 
-it('five clients with 32 reads each take turns, and yet each has its replies in one message', () => {
+it('sends one batch of replies per client when five clients with 32 reads each take turns', () => {
   for (const client of Array.from({ length: 5 }, () => harness.connect())) harness.read(client, 32);
   const sizes = harness.receiveReplies(5 * 32 * REPLY_BYTES).map((bytes) => bytes / REPLY_BYTES);
   expect(sizes).toEqual([32, 32, 32, 32, 32]);
@@ -97,7 +103,7 @@ it('five clients with 32 reads each take turns, and yet each has its replies in 
 
 it.each([
   ['spins when a client has just been answered', 1, 'spin'],
-  ['sleeps when nobody has', 0, 'sleep'],
+  ['sleeps when no client has just been answered', 0, 'sleep'],
 ])('while a sync runs the thread %s', (_, reads, expected) => {
   const { plane } = harness;
   const client = harness.connect();
@@ -107,16 +113,16 @@ it.each([
   Object.assign(plane, { busyPoll, pollOrSleep: () => waits.push('spin') });
   Object.assign(plane, { sleep: () => waits.push('sleep') });
   harness.send(client, Buffer.concat([FLUSH, ...makeReads(reads)]));
-  // This turn takes the requests, the next one begins the sync.
+  // This turn reads the requests, and the next one starts the sync.
   plane.poll();
   (plane as unknown as { runIteration(maySleep: boolean): void }).runIteration(true);
   expect(waits).toEqual([expected]);
   harness.receiveReplies(SIZE.SIMPLE_REPLY + reads * REPLY_BYTES);
 });
 
-it('the thread spins for a client only while it has nobody else to work for', () => {
+it('busy-polls for a client only if it is the only client and no I/O is in flight', () => {
   Object.assign(harness.plane, { busyPoll: { isEffective: true } });
-  // As `run` does: the wake-up is in the ring.
+  // Arm the wake-up operation in the ring, as `run` does.
   harness.plane.onWake();
   const first = harness.connect();
   expect(harness.plane.mayPollForClient).toBe(true);
@@ -137,9 +143,9 @@ it('the thread spins for a client only while it has nobody else to work for', ()
 });
 
 it.each([
-  ['in place', true],
-  ['by a helper, while the kernel makes writers wait', false],
-])('the folio is split before a small write %s', (_, mayWrite) => {
+  ['inline', true],
+  ['by a kernel worker thread', false],
+])('splits the folio before a small write that is issued %s', (_, mayWrite) => {
   const split: number[] = [];
   const folios = new FolioSplitter(harness.leg, BYTES, (_fd, offset) => split.push(offset));
   Object.assign(harness.device, { folioSplitter: folios });

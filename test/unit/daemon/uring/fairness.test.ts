@@ -1,4 +1,5 @@
-// Many clients on one thread of the data plane: all of them move, and none waits for long, however much others ask.
+// Tests that one data plane thread serves many NBD clients fairly: all clients make progress, and a
+// client with a deep queue cannot starve the others.
 import { closeSync, openSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -18,11 +19,11 @@ const CLIENTS = 64;
 const DEPTH = 4;
 const REPLIES_PER_CLIENT = 100;
 const FILE_BYTES = 2 ** 20;
-/** Hundreds are enough; a client that is never answered must not keep the test for ever. */
+/** Hundreds of loop iterations suffice. The limit makes a starved client fail instead of hang. */
 const MAX_TURNS = 1_000_000;
 const path = join(createTempDir(), 'leg');
 
-/** Keeps `depth` requests on their way and counts the replies. */
+/** An NBD client that keeps `depth` reads in flight and counts the replies. */
 class Client {
   replyCount = 0;
   private readonly fd: number;
@@ -52,12 +53,16 @@ class Client {
   }
 }
 
-/** A client for each of `depths`, of a device of its own. */
+/**
+ * Connects one client per queue depth in `depths`, each to its own device. Every read has `bytes`
+ * bytes.
+ */
 function connectClients(
   depths: readonly number[],
   bytes: number,
 ): { readonly plane: DataPlane; readonly clients: readonly Client[]; close(): void } {
-  // In the page cache: no read waits for a thread of the kernel, which may stand still while others go on.
+  // Keep the file in the page cache, so that no read depends on how kernel worker threads are
+  // scheduled.
   writeFileSync(path, new Uint8Array(FILE_BYTES));
   const plane = createDataPlane(depths.length);
   const fds: number[] = [];
@@ -79,20 +84,23 @@ function connectClients(
 const countReplies = (clients: readonly Client[]): number =>
   clients.reduce((sum, { replyCount }) => sum + replyCount, 0);
 
-it.each([4096, 65536])('64 clients of 64 devices that read %d bytes are served alike', (bytes) => {
-  const { plane, clients, close } = connectClients(Array<number>(CLIENTS).fill(DEPTH), bytes);
-  for (let turn = 0; countReplies(clients) < CLIENTS * REPLIES_PER_CLIENT; turn += 1) {
-    if (turn === MAX_TURNS) throw new Error(`only ${countReplies(clients)} answers`);
-    plane.poll();
-    for (const client of clients) client.pump();
-  }
-  const counts = clients.map(({ replyCount }) => replyCount);
-  expect(Math.min(...counts)).toBeGreaterThan(REPLIES_PER_CLIENT / 2);
-  expect(Math.max(...counts)).toBeLessThan(REPLIES_PER_CLIENT * 2);
-  close();
-});
+it.each([4096, 65536])(
+  'serves 64 clients of 64 devices evenly when they read %d bytes',
+  (bytes) => {
+    const { plane, clients, close } = connectClients(Array<number>(CLIENTS).fill(DEPTH), bytes);
+    for (let turn = 0; countReplies(clients) < CLIENTS * REPLIES_PER_CLIENT; turn += 1) {
+      if (turn === MAX_TURNS) throw new Error(`only ${countReplies(clients)} answers`);
+      plane.poll();
+      for (const client of clients) client.pump();
+    }
+    const counts = clients.map(({ replyCount }) => replyCount);
+    expect(Math.min(...counts)).toBeGreaterThan(REPLIES_PER_CLIENT / 2);
+    expect(Math.max(...counts)).toBeLessThan(REPLIES_PER_CLIENT * 2);
+    close();
+  },
+);
 
-it('a client that asks for one thing at a time does not wait for all that 16 others ask for', () => {
+it('does not make a client with queue depth 1 wait for the full queues of 16 others', () => {
   const depths = [...Array<number>(16).fill(64), 1];
   const { plane, clients, close } = connectClients(depths, 4096);
   const shallowClient = clients.at(-1);
@@ -105,7 +113,8 @@ it('a client that asks for one thing at a time does not wait for all that 16 oth
     plane.poll();
     for (const client of clients) client.pump();
   }
-  // They have 1024 requests under way; he waits for a few of them.
+  // The others have 1024 requests in flight, but each read of the shallow client waits for few of
+  // them.
   expect(countReplies(clients) / REPLIES_PER_CLIENT).toBeLessThan(50);
   close();
 });

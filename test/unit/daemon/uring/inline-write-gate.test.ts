@@ -1,6 +1,12 @@
+/*
+ * Tests InlineWriteGate, which decides whether the data plane thread may write to the page cache
+ * itself. When such writes start to block, the gate closes for a while, and kernel worker threads
+ * do the writes instead.
+ */
+
 import { InlineWriteGate } from '../../../../daemon/uring/inline-write-gate.ts';
 
-/** A clock in the test's hands. */
+/** Returns a gate on a manual clock. */
 function createGate(): { readonly gate: InlineWriteGate; advanceUs(us: number): void } {
   let nowUs = 0;
   return {
@@ -11,7 +17,7 @@ function createGate(): { readonly gate: InlineWriteGate; advanceUs(us: number): 
   };
 }
 
-it('writes that only work are never put off, however many they are', () => {
+it('stays open for any number of writes that do not block', () => {
   const { gate, advanceUs } = createGate();
   for (let batch = 0; batch < 100; batch += 1) {
     for (let i = 0; i < 32; i += 1) {
@@ -22,7 +28,7 @@ it('writes that only work are never put off, however many they are', () => {
   }
 });
 
-it('writes that wait twice within a tenth of a second are put off for a while', () => {
+it('closes for 50 ms after writes block twice within 100 ms', () => {
   const { gate, advanceUs } = createGate();
   for (const _ of [1, 2]) {
     expect(gate.mayWrite()).toBe(true);
@@ -36,7 +42,7 @@ it('writes that wait twice within a tenth of a second are put off for a while', 
   expect(gate.mayWrite()).toBe(true);
 });
 
-it('one wait is chance', () => {
+it('ignores isolated writes that block', () => {
   const { gate, advanceUs } = createGate();
   for (let i = 0; i < 5; i += 1) {
     expect(gate.mayWrite()).toBe(true);

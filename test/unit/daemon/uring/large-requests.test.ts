@@ -1,6 +1,10 @@
-// Clients in the middle of something large. One that is hung up on: what it still sends goes nowhere, least of all
-// into the memory of another client's request. Slow ones: they are seen to move, and not dropped for standing still;
-// but not those that send a byte now and then to keep what others wait for.
+// Tests the io_uring engine with clients that are in the middle of a large request:
+//
+// - After the server hangs up, bytes that the client still sends must not reach the buffer of
+//   another client's request.
+// - A slow client must count as making progress (`activity`), so that it is not dropped as stalled.
+// - A client that only trickles single bytes while it pins memory must not count as making
+//   progress.
 import { closeSync, constants, openSync, readFileSync, writeFileSync, writeSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -15,12 +19,12 @@ import { socketPair } from '../../../support/uring/socket-pair.ts';
 import { createUringFile, createDataPlane } from '../../../support/uring/data-plane.ts';
 
 const MIB = 2 ** 20;
-/** Half of what a pipe holds. */
+/** Half the capacity of a pipe. */
 const CHUNK_BYTES = 32 * 1024;
 const dir = createTempDir();
 
 interface Endpoints {
-  /** Of the stream. */
+  /** The descriptors that the server's stream uses. The other two fields are the client's. */
   readonly serverEnd: {
     readonly input: number;
     readonly output: number;
@@ -59,7 +63,7 @@ class Harness {
   readonly plane = createDataPlane();
   private readonly fds: number[] = [];
 
-  /** A client of a device of its own, whose file is `name`. */
+  /** Connects a client to a new device on the file `name`, and returns the server's stream. */
   connect(name: string, { serverEnd, input, output }: Endpoints, bytes = MIB): UringStream {
     writeFileSync(join(dir, name), new Uint8Array(bytes));
     const fd = openSync(join(dir, name), 'r+');
@@ -67,11 +71,11 @@ class Harness {
     const device = createUringFile(this.plane, fd, bytes);
     const target = new Export({ name, device });
     const stream = this.plane.connect(serverEnd, target, new Uint8Array(0), () => undefined);
-    if (stream === null) throw new Error('no place');
+    if (stream === null) throw new Error('no free connection slot');
     return stream;
   }
 
-  /** `length` bytes of one value, as the socket takes them. */
+  /** Sends `length` bytes of `value` in chunks, and lets the server run after each chunk. */
   send(fd: number, length: number, value: string): void {
     for (let sent = 0; sent < length; sent += CHUNK_BYTES) {
       writeSync(fd, Buffer.alloc(CHUNK_BYTES, value));
@@ -94,39 +98,42 @@ class Harness {
 it.each([
   ['socket', createSocketEnds],
   ['pair of pipes', createPipeEnds],
-])('what comes through a %s after the hang-up is in nobody else’s data', (_, createEnds) => {
-  const harness = new Harness();
-  const [hungUp, other] = [createEnds(), createSocketEnds()];
-  const stream = harness.connect('gone', hungUp);
-  harness.connect('other', other);
-  // A reply it does not read keeps its connection; then a payload begins.
-  writeSync(hungUp.output, encodeRequest({ type: COMMAND.READ, length: MIB }));
-  harness.runTurns();
-  writeSync(hungUp.output, encodeRequest({ type: COMMAND.WRITE, length: MIB }));
-  harness.send(hungUp.output, 2 * CHUNK_BYTES, 'A');
-  stream.hangUp();
-  harness.runTurns();
-  expect(harness.plane.arena.usedBytes).toBe(MIB);
+])(
+  'keeps bytes that arrive on a %s after a hang-up out of the data of other clients',
+  (_, createEnds) => {
+    const harness = new Harness();
+    const [hungUp, other] = [createEnds(), createSocketEnds()];
+    const stream = harness.connect('gone', hungUp);
+    harness.connect('other', other);
+    // An unread reply keeps the connection open. Then the client starts to send a WRITE payload.
+    writeSync(hungUp.output, encodeRequest({ type: COMMAND.READ, length: MIB }));
+    harness.runTurns();
+    writeSync(hungUp.output, encodeRequest({ type: COMMAND.WRITE, length: MIB }));
+    harness.send(hungUp.output, 2 * CHUNK_BYTES, 'A');
+    stream.hangUp();
+    harness.runTurns();
+    expect(harness.plane.arena.usedBytes).toBe(MIB);
 
-  writeSync(other.output, encodeRequest({ type: COMMAND.WRITE, length: MIB }));
-  harness.send(other.output, MIB / 2, 'B');
-  try {
-    harness.send(hungUp.output, CHUNK_BYTES, 'A');
-  } catch (error) {
-    expect(error).toMatchObject({ code: 'EPIPE' });
-  }
-  harness.send(other.output, MIB / 2, 'B');
-  // On a busy machine a thread of the kernel writes it, some turns later.
-  const reply = new SocketMessage(harness.plane, SIZE.SIMPLE_REPLY);
-  while (reply.receive(other.input) !== SIZE.SIMPLE_REPLY) harness.plane.poll();
-  expect(readFileSync(join(dir, 'other')).equals(Buffer.alloc(MIB, 'B'))).toBe(true);
-  harness.close();
-});
+    writeSync(other.output, encodeRequest({ type: COMMAND.WRITE, length: MIB }));
+    harness.send(other.output, MIB / 2, 'B');
+    try {
+      harness.send(hungUp.output, CHUNK_BYTES, 'A');
+    } catch (error) {
+      expect(error).toMatchObject({ code: 'EPIPE' });
+    }
+    harness.send(other.output, MIB / 2, 'B');
+    // On a busy machine, a kernel worker thread completes the write some iterations later.
+    const reply = new SocketMessage(harness.plane, SIZE.SIMPLE_REPLY);
+    while (reply.receive(other.input) !== SIZE.SIMPLE_REPLY) harness.plane.poll();
+    expect(readFileSync(join(dir, 'other')).equals(Buffer.alloc(MIB, 'B'))).toBe(true);
+    harness.close();
+  },
+);
 
 it.each([
   ['in the middle of a payload', COMMAND.WRITE, new Uint8Array(100)],
   ['behind a reply it does not read', COMMAND.READ, encodeRequest({ type: COMMAND.FLUSH })],
-] as const)('a client that sends byte after byte %s stands still', (_, type, bytes) => {
+] as const)('sees no progress in a client that sends single bytes %s', (_, type, bytes) => {
   const harness = new Harness();
   const endpoints = createSocketEnds();
   const stream = harness.connect('still', endpoints, 2 * MIB);
@@ -142,7 +149,7 @@ it.each([
   harness.close();
 });
 
-it('a client that sends or reads slowly moves long before it is done', () => {
+it('sees progress in a slow client long before its transfer completes', () => {
   const harness = new Harness();
   const endpoints = createSocketEnds();
   const length = 16 * MIB;

@@ -1,5 +1,6 @@
-// A client that waits for each reply: the reply leaves in one system call with the receive of what it
-// asks next.
+// Tests the fast path for a client with queue depth 1: the reply and the receive of the next
+// request are submitted as linked io_uring operations in one system call. A "turn" is one event
+// loop iteration.
 import { closeSync, openSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -17,15 +18,16 @@ import {
 const BLOCK = 4096;
 const BLOCKS = 64;
 const REPLY_BYTES = SIZE.SIMPLE_REPLY + BLOCK;
-/** Many more than a test needs; a client that is never answered must not keep it for ever. */
+/** Far more turns than any test needs. The limit makes a missing reply fail instead of hang. */
 const MAX_TURNS = 100_000;
 const path = join(createTempDir(), 'leg');
 
+/** A data plane with one client, which reads from a file whose bytes depend on their offset. */
 class Harness {
   readonly plane = createDataPlane();
   readonly client: number;
   readonly closeReasons: string[] = [];
-  /** Replies that left together with a receive. */
+  /** The number of replies that were linked to a receive. */
   linkedReplies = 0;
   private readonly leg: number;
   private readonly requestBuffer = new SocketMessage(this.plane, SIZE.REQUEST);
@@ -48,7 +50,7 @@ class Harness {
     this.client = connectClient(this.plane, target, (failure) => this.closeReasons.push(failure));
   }
 
-  /** False: the socket is full. */
+  /** Sends a READ whose cookie is `block`. Returns false if the socket is full. */
   sendRead(block: number): boolean {
     const offset = (block % BLOCKS) * BLOCK;
     this.requestBuffer.bytes.set(
@@ -57,7 +59,7 @@ class Harness {
     return this.requestBuffer.send(this.client) === SIZE.REQUEST;
   }
 
-  /** The next reply is the one to `block`, with its bytes. */
+  /** Asserts that the next reply answers the READ of `block` successfully, with the right data. */
   expectReply(block: number): void {
     this.pollUntil(() => this.replyBuffer.receive(this.client) === REPLY_BYTES);
     const { bytes } = this.replyBuffer;
@@ -72,7 +74,7 @@ class Harness {
 
   pollUntil(isDone: () => boolean): void {
     for (let turns = 0; !isDone(); turns += 1) {
-      if (turns === MAX_TURNS) throw new Error('it does not happen');
+      if (turns === MAX_TURNS) throw new Error('the condition was not reached within MAX_TURNS');
       this.plane.poll();
     }
   }
@@ -82,7 +84,7 @@ class Harness {
     closeSync(this.client);
   }
 
-  /** Nothing of the client stays in the ring; what was read is still right. */
+  /** Disconnects the client, and asserts that no ring operation or arena memory is left. */
   close(): void {
     if (!this.isDisconnected) this.disconnect();
     this.pollUntil(() => this.plane.streams.size === 0);
@@ -93,19 +95,19 @@ class Harness {
   }
 }
 
-it('answers each read with its bytes', () => {
+it('answers each read with the right data in a linked reply', () => {
   const harness = new Harness();
   for (let i = 0; i < 3 * BLOCKS; i += 1) {
     harness.sendRead(i);
     harness.expectReply(i);
   }
-  // The first reply shows what the client is like.
+  // The first reply is not linked, because the server does not know the client's queue depth yet.
   expect(harness.linkedReplies).toBe(3 * BLOCKS - 1);
   harness.close();
   expect(harness.closeReasons).toEqual(['']);
 });
 
-it('goes on when a client that did not read its replies reads them', () => {
+it('resumes when a client that was not reading its replies starts to read them', () => {
   const harness = new Harness();
   let sent = 0;
   for (; sent < 4096 && harness.sendRead(sent); sent += 1) harness.plane.poll();
@@ -122,7 +124,7 @@ it.each([
   [0, 'send failed with errno 32'],
   [1, 'send failed with errno 32'],
   [2, 'receive failed with errno 104'],
-])('lets a client go that leaves %d turns after its question: %s', (turns, failure) => {
+])('releases a client that disconnects %d turns after its request: %s', (turns, failure) => {
   const harness = new Harness();
   for (let i = 0; i < 4; i += 1) {
     harness.sendRead(i);

@@ -1,4 +1,5 @@
-// Metadata of a mirror does not wait until all of its leg's file is written.
+// Tests that a metadata write syncs only its own range, so that it does not wait for writeback of
+// the whole leg file.
 import { closeSync, openSync, truncateSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -14,7 +15,7 @@ import { submitBio } from '../../../support/util/submit-bio.ts';
 
 const BLOCK = 4096;
 
-it('what comes together is synced as one range, on a descriptor of its own', async () => {
+it('syncs concurrent metadata writes as one range, on a dedicated descriptor', async () => {
   const path = join(createTempDir(), 'leg');
   writeFileSync(path, '');
   truncateSync(path, 40 * BLOCK);

@@ -1,4 +1,5 @@
-// Remote legs on the ring: their sockets as a device's thread has them.
+// Tests UringLink, which carries the NBD connections of remote legs over io_uring. The server is a
+// real nbdkit.
 import { closeSync } from 'node:fs';
 import { connect, createServer, type AddressInfo, type Socket } from 'node:net';
 import { join } from 'node:path';
@@ -44,7 +45,7 @@ beforeEach(async () => {
 });
 afterEach(() => server.kill());
 
-/** No machine is too busy for its time-out. */
+/** Returns the URI of the server, with a timeout that even a busy machine does not reach. */
 const makeUri = (connections: number): string =>
   `nbd+unix:///?socket=${socketPath}&connections=${connections}&timeout=200`;
 
@@ -52,13 +53,14 @@ function fail(): never {
   throw new Error('the link is in use');
 }
 
-// Requests leave without a word of the ring where the socket takes them at once, and else when it does.
+// A request is first sent without blocking and without a completion on success ("silent"). If the
+// socket is full, the request is sent again with an operation that waits for space.
 describe('a request', () => {
   const BLOCK = 8192;
-  /** More than a socket takes while its server stands still. */
+  /** More blocks than the socket can buffer while the server is stopped. */
   const BLOCKS = 128;
 
-  it('loses nothing to a socket that is full', async () => {
+  it('is not lost when the socket is full', async () => {
     const { plane, stop } = startPollingPlane('remote');
     const { device, close } = await openLegOnPlane(plane, makeUri(1), false);
     const memory = plane.memory.allocatePages(BLOCKS * BLOCK).bytes;
@@ -77,7 +79,7 @@ describe('a request', () => {
     for (let round = 0; round < 5; round += 1) {
       server.signal('SIGSTOP');
       for (const i of indexes) memory.fill(i + round, i * BLOCK, (i + 1) * BLOCK);
-      // One by one: each leaves in a message of its own while there is room.
+      // Submit one at a time, so that each write gets its own message until the socket is full.
       const writes: Promise<number>[] = [];
       for (const i of indexes) {
         writes.push(transfer(REQ_OP.WRITE, i));
@@ -99,12 +101,13 @@ describe('a request', () => {
     await stop();
   });
 
-  it('does not take for sent what found the socket full, when an older reply is told first', () => {
+  it('is resent after finding the socket full, even if an older reply completes first', () => {
     const plane = createDataPlane(1, 'remote');
     const linkBuffers = new LinkBuffers(plane.memory);
     const prepared: (readonly [op: RingOp, flags: number])[] = [];
     let isFull = false;
-    // A kernel that has done all it was given, and tells it when the test says so.
+    // A fake ring that has executed every operation, and delivers completions when the test says
+    // so.
     const ring = {
       supportsPollFirst: true,
       register: () => undefined,
@@ -151,24 +154,25 @@ describe('a request', () => {
     startRequest();
     const reply = new DataView(linkBuffers.recvBuffer.buffer, linkBuffers.recvBuffer.byteOffset);
     writeSimpleReply(reply, 0, 0, 1, 0);
-    // A receive, the first request, the second.
+    // `prepared` holds a receive, the send of the first request, and the send of the second.
     complete(at(prepared, 0), SIZE.SIMPLE_REPLY);
     complete(at(prepared, 2), -ERRNO.EAGAIN);
-    // The second request is sent again, and waits until there is room.
+    // The second request is sent again, this time waiting for space in the socket.
     expect([completed, prepared.at(-1)?.[1]]).toEqual([1, MSG_NOSIGNAL]);
     for (const fd of [clientFd, serverFd]) closeSync(fd);
     plane.close();
   });
 });
 
-// Nothing is lost, told twice or mixed up.
-describe('a leg whose one reply stays in its unix socket until it is asked again', () => {
+// While busy-polling, the link reads a single reply with MSG_PEEK and removes it from the socket
+// later. No reply may be lost, delivered twice or mixed up.
+describe('a link that peeks at replies on a Unix socket', () => {
   const BLOCK = 4096;
   const SECTORS = BLOCK / SECTOR_SIZE;
   const BLOCKS = 64;
   const STEPS = 600;
 
-  it('serves one request at a time and many together, in any order', async () => {
+  it('returns the right data for a random mix of single and batched requests', async () => {
     const { plane, stop } = startPollingPlane('remote');
     Object.defineProperty(plane, 'isBusyPolling', { value: true });
     let peeks = 0;
@@ -181,7 +185,7 @@ describe('a leg whose one reply stays in its unix socket until it is asked again
     const memory = plane.memory.allocatePages(BLOCKS * BLOCK).bytes;
     const model = new Uint8Array(BLOCKS);
     for (let step = 0; step < STEPS; step += 1) {
-      // Each request has blocks of its own; one in four is longer than what is looked at.
+      // Each request uses its own blocks, and one in four is too long to be peeked at.
       const batchSize = random.below(10) < 7 ? 1 : 6;
       const requests = Array.from({ length: batchSize }, async (_, i) => {
         const blocks = random.below(4) === 0 ? 8 : 1;
@@ -205,7 +209,7 @@ describe('a leg whose one reply stays in its unix socket until it is asked again
     await stop();
   });
 
-  it('has it taken out before the thread sleeps, which then hears of a server that goes', async () => {
+  it('consumes the peeked reply before sleeping, so that it notices when the server dies', async () => {
     const plane = createDataPlane(1, 'remote');
     Object.defineProperty(plane, 'isBusyPolling', { value: true });
     let isPolling = true;
@@ -227,23 +231,23 @@ describe('a leg whose one reply stays in its unix socket until it is asked again
         else process.kill(Number(server.pid), 'SIGKILL');
       });
     writeNext();
-    // The thread sleeps from here on, and ends when it has heard that the connection is gone.
+    // From here on the loop may sleep. The loop stops once it has noticed the lost connection.
     let { linkCount } = plane;
-    const set = (left: number): void => {
+    const setLinkCount = (left: number): void => {
       linkCount = left;
       if (left === 0) plane.stop();
     };
-    Object.defineProperty(plane, 'linkCount', { get: () => linkCount, set });
+    Object.defineProperty(plane, 'linkCount', { get: () => linkCount, set: setLinkCount });
     plane.run();
     expect(writes).toBe(8);
     await close();
   });
 });
 
-// A device's thread hears of it once.
-describe('a connection that the network gives up, not its server,', () => {
+// The socket reports the error to the device's thread only once.
+describe('a connection that fails with a TCP timeout', () => {
   const MIB = 2 ** 20;
-  /** More than the sockets of both sides take. */
+  /** More 1 MiB writes than the socket buffers of both sides can hold. */
   const WRITES = 24;
   const IPPROTO_TCP = 6;
   const TCP_USER_TIMEOUT = 18;
@@ -251,7 +255,7 @@ describe('a connection that the network gives up, not its server,', () => {
     .load('libc.so.6')
     .func('int setsockopt(int fd, int level, int option, const void *value, uint32_t length)');
 
-  it('is not taken for closed by the server: what it was sent may still take effect', async () => {
+  it('is not treated as closed by the server, because its writes may still take effect', async () => {
     const clients: Socket[] = [];
     const proxy = createServer((client) => {
       const upstream = connect(socketPath);
@@ -277,7 +281,8 @@ describe('a connection that the network gives up, not its server,', () => {
     );
     expect(await Promise.all(results)).not.toContain(0);
     await close();
-    // An opening waits for longer than the fence of a connection that its server has closed.
+    // Opening the leg again would have succeeded if the connection had counted as closed by the
+    // server.
     const options = { loop: createNodeLoop(), clock: NODE_CLOCK, log: SILENT_LOG, readOnly: false };
     await expect(openRemoteLeg(uri, options)).rejects.toThrow(
       'has not closed 1 earlier connection',
@@ -288,16 +293,16 @@ describe('a connection that the network gives up, not its server,', () => {
   });
 });
 
-it('a remote leg opened a dozen times has the memory of one opened once', async () => {
+it('reuses buffers and ring slots when a remote leg is reopened a dozen times', async () => {
   const { plane, stop } = startPollingPlane();
   const before = plane.ring.opTableSize;
   for (let i = 0; i < 12; i += 1) {
     const { close } = await openLegOnPlane(plane, makeUri(2), false);
     await close();
-    // Its receives are taken back by the ring, a turn later.
+    // The ring cancels the leg's receives one iteration later.
     while (plane.idleOpCount > 1) await turn();
   }
-  // Of two connections, with five operations each.
+  // At most two connections were open at a time, with five operations each.
   expect([1, 2]).toContain(plane.freeLinkBuffers.length);
   expect(plane.ring.opTableSize - before).toBeLessThanOrEqual(10);
   await stop();

@@ -1,4 +1,5 @@
-// Replies that leave together cost less; a client that waits for its one reply has it at once.
+// Tests ReplyCoalescer, which delays replies briefly so that several share one send. A client that
+// is waiting for its only reply must receive it immediately. A "turn" is one event loop iteration.
 import type { ReplyQueue } from '../../../../core/export/reply-queue.ts';
 import { MAX_COALESCE_US, ReplyCoalescer } from '../../../../daemon/uring/reply-coalescing.ts';
 
@@ -9,19 +10,19 @@ function fakeQueue(length: number, payloadBytes = 4096): ReplyQueue {
 }
 
 it.each([
-  // Replies that are there, and how many left the last time.
-  [false, 'the one of a client that waits for it', 1, 1, 4096],
-  [true, 'one, where there were several before', 1, 5, 4096],
-  [true, 'a few', 7, 1, 4096],
-  [false, 'as many as are enough', 8, 1, 4096],
-  [false, 'long ones', 2, 1, LARGE_BYTES],
-])('waits a turn for more: %s, with %s', (shouldWait, _, length, lastBatch, payloadBytes) => {
-  const delay = new ReplyCoalescer(() => 0);
-  delay.onRepliesSent(lastBatch);
-  delay.onRequests();
-  expect(delay.shouldDelay(fakeQueue(length, payloadBytes), true, false)).toBe(shouldWait);
-  // Never a second one for nothing.
-  expect(delay.shouldDelay(fakeQueue(length, payloadBytes), true, false)).toBe(false);
+  // Columns: expected result, description, queued replies, size of the last batch, bytes per reply.
+  [false, 'the only reply of a client with queue depth 1', 1, 1, 4096],
+  [true, 'one reply after a larger batch', 1, 5, 4096],
+  [true, 'a few replies', 7, 1, 4096],
+  [false, 'a full batch', 8, 1, 4096],
+  [false, 'large replies', 2, 1, LARGE_BYTES],
+])('delays by one turn (%s) for %s', (shouldWait, _, length, lastBatch, payloadBytes) => {
+  const coalescer = new ReplyCoalescer(() => 0);
+  coalescer.onRepliesSent(lastBatch);
+  coalescer.onRequests();
+  expect(coalescer.shouldDelay(fakeQueue(length, payloadBytes), true, false)).toBe(shouldWait);
+  // A second turn without new requests is never spent waiting.
+  expect(coalescer.shouldDelay(fakeQueue(length, payloadBytes), true, false)).toBe(false);
 });
 
 it.each([
@@ -29,7 +30,7 @@ it.each([
   [false, 32, 4096],
   [false, 8, LARGE_BYTES],
 ])(
-  'waits for the turn of further requests: %s, with %d of %d bytes',
+  'waits for requests that are already buffered (%s) with %d replies of %d bytes',
   (shouldWait, count, bytes) => {
     expect(new ReplyCoalescer(() => 0).shouldDelay(fakeQueue(count, bytes), false, true)).toBe(
       shouldWait,
@@ -37,19 +38,22 @@ it.each([
   },
 );
 
-describe('a client that has shown a queue of 12', () => {
-  /** It sends `count` requests and falls silent, `times` times. The microseconds that their replies waited. */
+describe('a client that has had a queue depth of 12', () => {
+  /**
+   * Simulates `times` rounds in which the client sends `count` requests and then waits. Returns the
+   * delay of each round's replies in microseconds. A turn takes 1 microsecond.
+   */
   function measureWaits(count: number, maySpin: boolean, times = 1): number[] {
     let nowUs = 0;
-    const delay = new ReplyCoalescer(() => nowUs);
-    delay.shouldDelay(fakeQueue(12), maySpin, false);
-    delay.onRepliesSent(12);
+    const coalescer = new ReplyCoalescer(() => nowUs);
+    coalescer.shouldDelay(fakeQueue(12), maySpin, false);
+    coalescer.onRepliesSent(12);
     return Array.from({ length: times }, () => {
       const startUs = nowUs;
-      delay.onRequests();
-      while (delay.shouldDelay(fakeQueue(count), maySpin, false) && nowUs - startUs < 1000)
+      coalescer.onRequests();
+      while (coalescer.shouldDelay(fakeQueue(count), maySpin, false) && nowUs - startUs < 1000)
         nowUs += 1;
-      delay.onRepliesSent(count);
+      coalescer.onRepliesSent(count);
       return nowUs - startUs;
     });
   }
@@ -57,18 +61,18 @@ describe('a client that has shown a queue of 12', () => {
   const FULL_WAIT_US = MAX_COALESCE_US + 1;
 
   it.each([
-    ['a moment while it has most of them', 2, true, FULL_WAIT_US],
-    ['a turn when half of them are here', 6, true, TURN_US],
-    ['a turn when it needs our CPU', 2, false, TURN_US],
-  ])('is waited for %s', (_, count, maySpin, us) => {
+    ['for the full time while most of its queue is missing', 2, true, FULL_WAIT_US],
+    ['for one turn once half of its queue has arrived', 6, true, TURN_US],
+    ['for one turn if the thread may not spin', 2, false, TURN_US],
+  ])('has its replies delayed %s', (_, count, maySpin, us) => {
     expect(measureWaits(count, maySpin)).toEqual([us]);
   });
 
-  it('is no longer waited for when its queue has become short', () => {
+  it('stops getting the full delay once its queue has stayed short', () => {
     expect(measureWaits(5, true, 4)).toEqual([FULL_WAIT_US, FULL_WAIT_US, TURN_US, TURN_US]);
   });
 
-  it('has its reply at once from its second single request on', () => {
+  it('gets immediate replies from its second single request on', () => {
     expect(measureWaits(1, true, 3)).toEqual([FULL_WAIT_US, 0, 0]);
   });
 });

@@ -1,4 +1,4 @@
-// The ring itself.
+// Tests the IoUring wrapper against the real kernel.
 import { closeSync, openSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -9,9 +9,12 @@ import { createFaultyLeg } from '../../../support/process/faulty-leg.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';
 import { pollUntil } from '../../../support/util/poll.ts';
 
-/** More than four for each CPU of any machine that runs tests, and less than the ring's limit. */
+/**
+ * More operations than the kernel's default limit of four worker threads per CPU, but fewer than
+ * the limit that our ring sets.
+ */
 const STUCK_OPS = 300;
-/** Against what never ends: the file system must be thawed in any case. */
+/** Bounds each wait, because the filesystem must be thawed even if the test fails. */
 const LIMIT_MS = 100_000;
 const dir = createTempDir();
 
@@ -23,7 +26,7 @@ class TestOp extends RingOp {
   }
 }
 
-it('does not take what failed for sent while its completion finds no room', () => {
+it('does not treat a failed operation as successful while the completion queue is overflowing', () => {
   const ring = new IoUring(1, 'remote');
   const op = (): TestOp => {
     const created = new TestOp();
@@ -46,8 +49,9 @@ it('does not take what failed for sent while its completion finds no room', () =
   ring.close();
 });
 
-// What a stopped file system was given keeps the ring's helper threads: the syncs of other files find one all the same.
-it('a sync ends beside many operations that do not', async () => {
+// Each operation on a frozen filesystem blocks one of the ring's kernel worker threads. A sync of
+// another file must still get a thread.
+it('completes a sync while many other operations are blocked', async () => {
   const leg = await createFaultyLeg(dir, 'stopped', 'pwrite', 4);
   writeFileSync(join(dir, 'healthy'), 'x');
   const [frozenFd, healthyFd] = [openSync(leg.path, 'r+'), openSync(join(dir, 'healthy'), 'r+')];
@@ -58,7 +62,7 @@ it('a sync ends beside many operations that do not', async () => {
   ): TestOp => {
     const op = new TestOp();
     ring.register(op);
-    // Of FALLOCATE the address is the length; an FSYNC has none.
+    // FALLOCATE takes its length in the address field. FSYNC does not use that field.
     ring.prepare(op, opcode, fd, opcode === IORING_OP.FALLOCATE ? 4096 : 0, 0, 0, 0);
     return op;
   };

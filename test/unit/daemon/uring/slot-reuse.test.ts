@@ -1,4 +1,4 @@
-// What a leg that comes again and again leaves behind in its thread: nothing.
+// Tests that reopening a leg does not leak slots in the ring's operation table.
 import { closeSync, openSync, truncateSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -11,7 +11,7 @@ import { submitBio } from '../../../support/util/submit-bio.ts';
 const BYTES = 2 ** 16;
 const path = join(createTempDir(), 'leg');
 
-/** Opens the leg, flushes it, closes it. */
+/** Opens, flushes and closes the leg, and returns the errno of the flush. */
 async function openFlushClose(plane: DataPlane): Promise<number> {
   const fds = [openSync(path, 'r+'), openSync(path, 'r+')] as const;
   const device = createUringFile(plane, fds[0], BYTES, { syncFds: [fds[1]] });
@@ -20,7 +20,7 @@ async function openFlushClose(plane: DataPlane): Promise<number> {
   return errno;
 }
 
-it('a leg opened a hundred times has no more places in the ring than one opened once', async () => {
+it('uses no more ring slots after a hundred reopens of a leg than after the first open', async () => {
   writeFileSync(path, '');
   truncateSync(path, BYTES);
   const { plane, stop } = startPollingPlane();

@@ -1,5 +1,5 @@
-// A client that has left, and asked again on another connection: what it had asked for before may still be in its
-// socket when others have been answered, and is not done any more.
+// Tests a client that disconnects and continues on a new connection. Its old requests may still be
+// in the old socket after newer writes have been acknowledged, and must then not be executed.
 import { closeSync } from 'node:fs';
 
 import { Export } from '../../../../core/export/export.ts';
@@ -12,14 +12,17 @@ import { encodeRequest } from '../../../support/nbd/messages.ts';
 import { SocketMessage } from '../../../support/uring/socket-message.ts';
 import { connectClient, createDataPlane } from '../../../support/uring/data-plane.ts';
 
-/** Any machine's sockets hold what a stream takes in one gulp, in pieces of this length, and more. */
+/**
+ * With writes of this length, a socket buffer on any machine holds more than the server reads in
+ * one receive.
+ */
 const LENGTH = 12 * 1024;
 const SEND_BYTES = 212_992;
 const FILLER_WRITES = Math.ceil(RECV_BUFFER_BYTES / LENGTH);
 const HALF_SECTORS = 64;
 const [OLD, NEW] = [1, 2];
 
-it('what is still in the socket of a client that has left is not done over newer data', () => {
+it('does not overwrite newer data with a write left in the socket of a disconnected client', () => {
   const plane = createDataPlane();
   const { loop } = plane;
   const [disk, slow] = [0, 1].map(() => new MemoryDevice({ loop, sectors: HALF_SECTORS })) as [
@@ -41,7 +44,7 @@ it('what is still in the socket of a client that has left is not done over newer
   const [departed, other] = [connectClient(plane, target), connectClient(plane, target)];
   setSendBuffer(departed, SEND_BYTES);
   const [staleWrite, reply] = [makeWrite(OLD), new SocketMessage(plane, SIZE.SIMPLE_REPLY)];
-  // Nothing is answered meanwhile: that would tell that nobody hears it.
+  // Hold the filler writes, because a failed reply would reveal the disconnect too early.
   slow.stall();
   const filler = makeWrite(OLD, HALF_SECTORS * 512);
   for (let i = 0; i < FILLER_WRITES; i += 1)

@@ -1,4 +1,5 @@
-// Clients of a suspended device on the ring: who leaves gives up his place, who only asks no more is answered.
+// Tests clients of a suspended device on the io_uring engine. A client that disconnects frees its
+// connection slot, and a client that only half-closes still receives its replies.
 import { closeSync } from 'node:fs';
 
 import type { MappedDevice } from '../../../../core/dm/mapped-device.ts';
@@ -23,7 +24,7 @@ class Harness {
   private readonly target: Export;
   private readonly length: number;
 
-  /** `length`: of each READ. */
+  /** `length` is the size of each READ in bytes. */
   constructor(length = BLOCK) {
     const { loop } = this.plane;
     const sectors = length / 512;
@@ -33,7 +34,7 @@ class Harness {
     this.target = new Export({ name: 'x', device: this.mapped });
   }
 
-  /** A client that has asked for blocks; its end of the connection. */
+  /** Connects a client, sends one READ per cookie, and returns the client's descriptor. */
   connect(...cookies: readonly number[]): number {
     const clientFd = connectClient(this.plane, this.target);
     const message = new SocketMessage(this.plane, cookies.length * SIZE.REQUEST);
@@ -46,7 +47,7 @@ class Harness {
     return clientFd;
   }
 
-  /** Cookies of the replies that are there. */
+  /** Returns the cookies of the replies that have arrived. */
   readReplyCookies(client: number): readonly number[] {
     const replyBytes = SIZE.SIMPLE_REPLY + this.length;
     const replyBuffer = new SocketMessage(this.plane, replyBytes);
@@ -58,7 +59,7 @@ class Harness {
     return cookies;
   }
 
-  /** Bytes until the stream closes its end. */
+  /** Reads until the server closes the connection, and returns the number of bytes received. */
   drain(client: number): number {
     const chunk = new SocketMessage(this.plane, BLOCK * 16);
     let bytes = 0;
@@ -74,7 +75,7 @@ class Harness {
   }
 }
 
-it('a client that leaves makes room for the next', () => {
+it('frees the slot of a client that disconnects while the device is suspended', () => {
   const harness = new Harness();
   harness.mapped.suspendIo({ complete: () => undefined });
   for (let i = 0; i < 8; i += 1) {
@@ -88,7 +89,7 @@ it('a client that leaves makes room for the next', () => {
   harness.plane.close();
 });
 
-it('a client that sends no more is answered when the device is resumed', () => {
+it('answers a half-closed client when the device is resumed', () => {
   const harness = new Harness();
   harness.mapped.suspendIo({ complete: () => undefined });
   const client = harness.connect(1);
@@ -103,7 +104,7 @@ it('a client that sends no more is answered when the device is resumed', () => {
   harness.plane.close();
 });
 
-it('a client that sends no more when it is resumed is answered, however long that waits for memory', () => {
+it('answers a client that half-closes after the resume while its requests wait for memory', () => {
   const harness = new Harness(2 ** 20);
   harness.mapped.suspendIo({ complete: () => undefined });
   const client = harness.connect(...Array.from({ length: 40 }, (_, i) => i));

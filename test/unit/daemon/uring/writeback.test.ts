@@ -1,4 +1,5 @@
-// What nobody waits for goes on its way to the disk, sixteen writes together: asked of the real kernel.
+// Tests that the io_uring engine starts writeback for background writes, such as those of a resync,
+// with sync_file_range(2) in batches of sixteen writes. The operations run on the real kernel.
 import { closeSync, mkdirSync, mkdtempSync, openSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -16,11 +17,11 @@ import { submitBio } from '../../../support/util/submit-bio.ts';
 
 const BLOCK = 4096;
 const BLOCKS = 40;
-/** Too far from block 0 and from block 19 to go with them. */
+/** A block that is too far from blocks 0 and 19 to share a batch with them. */
 const DISTANT_BLOCK = 39;
-/** sync_file_range(2) knows the lowest three bits. */
+/** sync_file_range(2) accepts only the lowest three bits. */
 const UNKNOWN_FLAGS = 0xff;
-// A file system with a disk, which /tmp may not be.
+// The tests need a disk-backed filesystem, and /tmp may be a tmpfs.
 const diskDir = join(ROOT, 'var');
 mkdirSync(diskDir, { recursive: true });
 
@@ -30,9 +31,9 @@ interface SyncRange {
 }
 
 class Harness {
-  /** The ranges the kernel was told to write. */
+  /** The ranges that were submitted as SYNC_FILE_RANGE. */
   readonly syncRanges: SyncRange[] = [];
-  /** What it is told instead: another descriptor, other flags. */
+  /** Replaces the descriptor or the flags of SYNC_FILE_RANGE, in order to make it fail. */
   overrides: { readonly fd?: number; readonly flags?: number } = {};
   private readonly device: UringDevice;
   private readonly polling = startPollingPlane();
@@ -54,7 +55,7 @@ class Harness {
     this.memory = plane.memory.allocatePages(BLOCK).bytes.fill(7);
   }
 
-  /** Its errno. */
+  /** Writes one block and returns the errno. */
   write(block: number, flags: number): Promise<number> {
     const sector = (block * BLOCK) / 512;
     return submitBio(this.device, REQ_OP.WRITE, { flags, sector, bytes: this.memory });
@@ -68,9 +69,9 @@ class Harness {
   }
 }
 
-it('writes in the background go to the disk together, and the next one waits for that', async () => {
+it('starts writeback for a batch of background writes before the next one completes', async () => {
   const harness = new Harness();
-  // Somebody waits for that one: it goes when the kernel likes.
+  // A foreground write is left to the kernel's normal writeback.
   expect(await harness.write(DISTANT_BLOCK, REQ_FLAG.NONE)).toBe(0);
   for (let block = 3; block < 19; block += 1) {
     expect(await harness.write(block, REQ_FLAG.BACKGROUND)).toBe(0);
@@ -85,7 +86,7 @@ it('writes in the background go to the disk together, and the next one waits for
   await harness.close();
 });
 
-it('a file system that cannot be told is asked once', async () => {
+it('stops using sync_file_range after the filesystem has rejected it', async () => {
   const harness = new Harness();
   harness.overrides = { flags: UNKNOWN_FLAGS };
   for (const block of [0, DISTANT_BLOCK, 0])
@@ -94,7 +95,7 @@ it('a file system that cannot be told is asked once', async () => {
   await harness.close();
 });
 
-it('what the disk has to say at once is the errno of the write that waits', async () => {
+it('reports a sync_file_range error on the write that waits for it', async () => {
   const harness = new Harness();
   harness.overrides = { fd: -1 };
   expect(await harness.write(0, REQ_FLAG.BACKGROUND)).toBe(0);
