@@ -80,7 +80,9 @@ describe('a reply', () => {
 
   it('carries an error with its exit code, and an unknown code becomes "internal"', () => {
     const error = fromReplyError({ code: 'no-leg', exit: 4, message: 'no leg' });
-    expect([error.code, error.exit, error.message]).toEqual(['no-leg', 4, 'no leg']);
+    expect(error.code).toBe('no-leg');
+    expect(error.exit).toBe(4);
+    expect(error.message).toBe('no leg');
     expect(fromReplyError({ code: 'new', exit: 9, message: 'm' }).code).toBe('internal');
   });
 });

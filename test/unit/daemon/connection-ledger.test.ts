@@ -135,7 +135,8 @@ describe('the ledger file', () => {
     await pollUntil(() => countUnfenced(keys) === 0);
     expect(performance.now() - startMs).toBeGreaterThanOrEqual(300);
     expect(getFenceWaitStartMs(keys)).toBeUndefined();
-    expect([existsSync(path), wasUsedByPreviousDaemon(keys)]).toEqual([false, true]);
+    expect(existsSync(path)).toBe(false);
+    expect(wasUsedByPreviousDaemon(keys)).toBe(true);
   });
 
   it.each([

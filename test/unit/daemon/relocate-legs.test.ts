@@ -37,7 +37,10 @@ describe('locateLegs', () => {
             const disk = disks[position] ?? -1;
             const isIdentified =
               disk !== -1 && hasRecordedKey[disk] === true && hasDiskKey[disk] === true;
-            if (isIdentified) expect([leg, isPresent]).toEqual([disk, true]);
+            if (isIdentified) {
+              expect(leg).toEqual(disk);
+              expect(isPresent).toBe(true);
+            }
             if (disk === -1) expect(isPresent).toBe(false);
             if (isPresent && leg !== disk) {
               expect(leg).toBe(position);

@@ -36,7 +36,8 @@ it('records throughput and latency per interval for each device and leg, newest 
   // The device was restarted, so its counters start from zero again.
   history.add(makeReport(20, makeIoCounts(zeroCounts), makeIoCounts(makeOpCounts(1, 40, 7))));
   const { everyMs, io: deviceIo, legs } = await history.getReport('data');
-  expect([everyMs, deviceIo.bytesPerSecond.length]).toEqual([15_000, 240]);
+  expect(everyMs).toBe(15_000);
+  expect(deviceIo.bytesPerSecond.length).toBe(240);
   expect(deviceIo.bytesPerSecond.slice(-2)).toEqual([200, 0]);
   expect(deviceIo.latencyUs.slice(-3)).toEqual([null, 100, null]);
   expect(legs).toMatchObject([{ index: 0, leg: '/a.img' }]);

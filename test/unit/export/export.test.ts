@@ -76,7 +76,9 @@ describe('a table of exports', () => {
     const shutdown = table.beginShutdown().then(() => {
       isDone = true;
     });
-    expect([table.isShuttingDown, a.isShuttingDown, b.isShuttingDown]).toEqual([true, true, true]);
+    expect(table.isShuttingDown).toBe(true);
+    expect(a.isShuttingDown).toBe(true);
+    expect(b.isShuttingDown).toBe(true);
     expect(() => a.onRequestStarted()).toThrow('after the shutdown');
     await b.beginShutdown();
     expect(isDone).toBe(false);

@@ -52,7 +52,9 @@ beforeEach(() => {
 
 afterEach(() => {
   runUntilIdle(loop);
-  expect([arena.usedBytes, arena.waiters, target.writeLock.length]).toEqual([0, 0, 0]);
+  expect(arena.usedBytes).toBe(0);
+  expect(arena.waiters).toBe(0);
+  expect(target.writeLock.length).toBe(0);
   expect(target.requestsInFlight).toBe(0);
 });
 
@@ -149,7 +151,8 @@ describe('a WRITE of a disconnected client is not started', () => {
     mapped.resumeIo();
     runUntilIdle(loop);
     expect(disk.bytes[0]).toBe(0);
-    expect([first.replies, first.endReason]).toEqual([[], '']);
+    expect(first.replies).toEqual([]);
+    expect(first.endReason).toBe('');
   });
 });
 
@@ -235,8 +238,10 @@ it.each<[string, (client: SessionClient, largeExport: Export) => void]>([
     disconnect(client, largeExport);
     device.release(1);
     runUntilIdle(loop);
-    expect([device.stalledCount, largeExport.requestsInFlight]).toEqual([0, 0]);
-    expect([client.replies, client.endReason]).toEqual([[], '']);
+    expect(device.stalledCount).toBe(0);
+    expect(largeExport.requestsInFlight).toBe(0);
+    expect(client.replies).toEqual([]);
+    expect(client.endReason).toBe('');
   }
 });
 
@@ -286,14 +291,13 @@ describe('an overlapping write', () => {
     expect(device.stalledCount).toBe(2);
     device.release(2);
     runUntilIdle(loop);
-    expect([formatReplies(first), formatReplies(second), device.stalledCount]).toEqual([
-      [],
-      [`${NEW} OK`],
-      2,
-    ]);
+    expect(formatReplies(first)).toEqual([]);
+    expect(formatReplies(second)).toEqual([`${NEW} OK`]);
+    expect(device.stalledCount).toBe(2);
     device.release();
     runUntilIdle(loop);
-    expect([formatReplies(first), formatReplies(second).length]).toEqual([['7 OK'], 2]);
+    expect(formatReplies(first)).toEqual(['7 OK']);
+    expect(formatReplies(second).length).toBe(2);
     expect(largeExport.writeLock.length).toBe(0);
   });
 });

@@ -215,7 +215,8 @@ it('queues a request if all spare slots are in use', () => {
   const client = fixture.connect();
   client.send(encodeRequest({ type: READ, cookie: 1, length: 512 }));
   fixture.run();
-  expect([client.replies.length, fixture.arena.waiters]).toEqual([0, STALLED_CLIENTS - 2]);
+  expect(client.replies.length).toBe(0);
+  expect(fixture.arena.waiters).toEqual(STALLED_CLIENTS - 2);
   for (const peer of stalled) peer.session.abandon();
   fixture.run();
   expect(formatReplies(client)).toEqual(['1 OK']);

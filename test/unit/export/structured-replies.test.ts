@@ -157,7 +157,8 @@ describe('a sparse READ', () => {
       fixture.run();
       expect(client.replies.map((reply) => formatChunks(reply).join(' '))).toEqual([expected]);
       const data = client.replies[0]?.data;
-      expect([data?.length, data?.every((byte) => byte === 0)]).toEqual([fields.length, true]);
+      expect(data?.length).toEqual(fields.length);
+      expect(data?.every((byte) => byte === 0)).toBe(true);
       // The device is not read if the whole range is a hole.
       expect(fixture.device.recorded).toHaveLength(expected.includes('DATA') ? 1 : 0);
       client.session.abandon();

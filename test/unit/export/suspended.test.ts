@@ -48,7 +48,9 @@ beforeEach(() => {
 });
 
 afterEach(() => {
-  expect([arena.usedBytes, arena.waiters, a.target.writeLock.length]).toEqual([0, 0, 0]);
+  expect(arena.usedBytes).toBe(0);
+  expect(arena.waiters).toBe(0);
+  expect(a.target.writeLock.length).toBe(0);
   expect(a.target.requestsInFlight).toBe(0);
 });
 
@@ -130,7 +132,8 @@ it('answers waiting requests when the device is resumed for the shutdown of its 
   let isIdle = false;
   a.target.shutDown(() => (isIdle = true));
   runUntilIdle(loop);
-  expect([isIdle, clients.map(formatReplies)]).toEqual([false, [['4 OK'], []]]);
+  expect(isIdle).toBe(false);
+  expect(clients.map(formatReplies)).toEqual([['4 OK'], []]);
   clients[1]?.session.endInput();
   expect(isIdle).toBe(true);
 });

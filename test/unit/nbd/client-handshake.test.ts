@@ -115,7 +115,8 @@ describe('ClientHandshake', () => {
     );
     const before = [greeting(), reply(OPTION.STARTTLS, REPLY.ACK)];
     for (const part of before) expect(client.consume(part, 0, part.length)).toBe(part.length);
-    expect([client.state, sentOptions]).toEqual(['TLS', [OPTION.STARTTLS]]);
+    expect(client.state).toBe('TLS');
+    expect(sentOptions).toEqual([OPTION.STARTTLS]);
     client.onTlsEstablished();
     for (const part of GOOD_HANDSHAKE.slice(1)) client.consume(part, 0, part.length);
     expect(client.serverInfo).toMatchObject({ sizeBytes: 2 ** 20 });
@@ -129,7 +130,8 @@ describe('ClientHandshake', () => {
       ...GOOD_HANDSHAKE.slice(1),
     ]);
     expect(client.consume(all, 0, all.length)).toBe(38);
-    expect([client.state, client.serverInfo]).toEqual(['TLS', undefined]);
+    expect(client.state).toBe('TLS');
+    expect(client.serverInfo).toBeUndefined();
   });
 
   it.each([REPLY.ERR_UNSUP, REPLY.ERR_POLICY, REPLY.INFO])(
@@ -139,10 +141,8 @@ describe('ClientHandshake', () => {
       for (const part of [greeting(), reply(OPTION.STARTTLS, answer)]) {
         client.consume(part, 0, part.length);
       }
-      expect([client.state, client.failure]).toEqual([
-        'CLOSED',
-        expect.stringContaining('the server does not support TLS'),
-      ]);
+      expect(client.state).toBe('CLOSED');
+      expect(client.failure).toEqual(expect.stringContaining('the server does not support TLS'));
     },
   );
 

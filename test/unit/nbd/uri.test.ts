@@ -26,7 +26,8 @@ describe('parseNbdUri', () => {
 
   it('parses the timeout and connections parameters', () => {
     const uri = parseOrThrow('nbd://h/n?timeout=3&connections=4');
-    expect([uri.timeoutMs, uri.connections]).toEqual([3000, 4]);
+    expect(uri.timeoutMs).toBe(3000);
+    expect(uri.connections).toBe(4);
   });
 
   const carol = { identity: 'ca@rol', file: '/k' };

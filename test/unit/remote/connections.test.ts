@@ -61,10 +61,13 @@ it('replaces all connections without errors once the device is idle and flushed'
   clock.advance(PAUSE_MS);
   fixture.transport().reply(fixture.transport().takeRequest());
   fixture.run();
-  expect([read.errno, write.errno, fixture.hostCalls]).toEqual([0, 0, []]);
+  expect(read.errno).toBe(0);
+  expect(write.errno).toBe(0);
+  expect(fixture.hostCalls).toEqual([]);
   clock.advance(PAUSE_MS);
   const flush = fixture.transport().takeRequest();
-  expect([flush.type, fixture.hostCalls]).toEqual([COMMAND.FLUSH, []]);
+  expect(flush.type).toBe(COMMAND.FLUSH);
+  expect(fixture.hostCalls).toEqual([]);
   fixture.transport().reply(flush);
   fixture.run();
   clock.advance(PAUSE_MS);
@@ -76,7 +79,9 @@ it('replaces all connections without errors once the device is idle and flushed'
   wire.reply(wire.takeRequest(), 0, DATA);
   fixture.run();
   clock.advance(9 * PAUSE_MS);
-  expect([next.errno, fixture.loggedErrors, fixture.hostCalls]).toEqual([0, [], ['fence 0']]);
+  expect(next.errno).toBe(0);
+  expect(fixture.loggedErrors).toEqual([]);
+  expect(fixture.hostCalls).toEqual(['fence 0']);
 });
 
 it('reconnects a device that has timed out without waiting for a flush', () => {
@@ -85,7 +90,8 @@ it('reconnects a device that has timed out without waiting for a flush', () => {
   const write = fixture.submit(REQ_OP.WRITE, 1, 1);
   reconnectWhenIdle(fixture.device, clock);
   fixture.tick(10);
-  expect([write.errno, fixture.loggedErrors]).toEqual([110, ['no response within 8000 ms']]);
+  expect(write.errno).toBe(110);
+  expect(fixture.loggedErrors).toEqual(['no response within 8000 ms']);
   fixture.fenced(0);
   clock.advance(PAUSE_MS);
   expect(fixture.hostCalls).toEqual(['connect 0']);
@@ -126,6 +132,7 @@ describe('a link whose send completion arrives late', () => {
     wire.mayGather = true;
     link.onSent(bytes);
     expect(wire.takeRequestTypes()).toEqual([COMMAND.FLUSH]);
-    expect([write.offset, other.offset]).toEqual([0, 4096]);
+    expect(write.offset).toBe(0);
+    expect(other.offset).toBe(4096);
   });
 });

@@ -28,11 +28,9 @@ describe('a remote device', () => {
     fixture.transport().reply(fixture.transport().takeRequest(), 0, new Uint8Array(512));
     const flush = fixture.submit(REQ_OP.FLUSH);
     fixture.run();
-    expect([read.errno, flush.errno, fixture.transport().takeRequestTypes()]).toEqual([
-      0,
-      ERRNO.ENOTCONN,
-      [],
-    ]);
+    expect(read.errno).toBe(0);
+    expect(flush.errno).toBe(ERRNO.ENOTCONN);
+    expect(fixture.transport().takeRequestTypes()).toEqual([]);
     const next = fixture.submit(REQ_OP.FLUSH);
     fixture.transport().reply(fixture.transport().takeRequest());
     fixture.run();
@@ -58,7 +56,8 @@ describe('a remote device', () => {
     expect(fixture.transport().takeRequestTypes()).toEqual([COMMAND.FLUSH, COMMAND.READ]);
     fixture.transport().link.onClosed('gone');
     fixture.run();
-    expect([read.errno, fixture.device.isFailed]).toEqual([ERRNO.ENOTCONN, true]);
+    expect(read.errno).toBe(ERRNO.ENOTCONN);
+    expect(fixture.device.isFailed).toBe(true);
   });
 
   it('sends no initial FLUSH to a server that does not support FLUSH', () => {
@@ -98,7 +97,8 @@ describe('a remote device', () => {
     fixture.fenced(slot);
     fixture.transport(1 - slot).reply(fixture.transport(1 - slot).takeRequest());
     fixture.run();
-    expect([flush.errno, fixture.device.isFailed]).toEqual([0, false]);
+    expect(flush.errno).toBe(0);
+    expect(fixture.device.isFailed).toBe(false);
   });
 
   it('sends all concurrent FLUSH and FUA requests on one connection', () => {
@@ -122,7 +122,9 @@ describe('a remote device', () => {
     const read = fixture.submit(REQ_OP.READ, 9, 1);
     other.reply(other.takeRequest(), 0, new Uint8Array(512));
     fixture.run();
-    expect([read.errno, other.sent.length, fixture.device.isFailed]).toEqual([0, 0, false]);
+    expect(read.errno).toBe(0);
+    expect(other.sent.length).toBe(0);
+    expect(fixture.device.isFailed).toBe(false);
     fixture.fenced(slot);
     for (const request of other.takeRequests()) other.reply(request);
     fixture.run();
@@ -148,7 +150,8 @@ describe('a remote device', () => {
     const probe = fixture.transport(0).takeRequest();
     const second = fixture.connect(2, false);
     fixture.transport(0).reply(probe);
-    expect([first.takeRequests().length, second.takeRequests().length]).toEqual([1, 0]);
+    expect(first.takeRequests().length).toBe(1);
+    expect(second.takeRequests().length).toBe(0);
     fixture.transport(0).reply(fixture.transport(0).takeRequest());
     expect(second.takeRequests().length).toBe(1);
   });
@@ -160,7 +163,8 @@ describe('a remote device', () => {
     const next = fixture.connect(1, false);
     expect(next.takeRequests().length).toBe(0);
     fixture.transport(0).link.onClosed('gone too');
-    expect([next.takeRequests().length, fixture.device.isFailed]).toEqual([1, false]);
+    expect(next.takeRequests().length).toBe(1);
+    expect(fixture.device.isFailed).toBe(false);
   });
 
   it('fails overdue requests with ETIMEDOUT, and stays failed until all old connections are fenced', () => {
@@ -168,15 +172,18 @@ describe('a remote device', () => {
     const write = fixture.submit(REQ_OP.WRITE, 0, 1);
     const read = fixture.submit(REQ_OP.READ, 8, 1);
     fixture.tick(8);
-    expect([write.errno, read.errno]).toEqual([undefined, undefined]);
+    expect(write.errno).toBeUndefined();
+    expect(read.errno).toBeUndefined();
     fixture.tick(1);
-    expect([write.errno, read.errno]).toEqual([ERRNO.ETIMEDOUT, ERRNO.ETIMEDOUT]);
+    expect(write.errno).toBe(ERRNO.ETIMEDOUT);
+    expect(read.errno).toBe(ERRNO.ETIMEDOUT);
     expect(fixture.transports.map((wire) => wire?.isAbandoned)).toEqual([true, true]);
     fixture.fenced(0);
     fixture.connect(0);
     const early = fixture.submit(REQ_OP.READ, 0, 1);
     fixture.run();
-    expect([early.errno, fixture.device.isFailed]).toEqual([ERRNO.ENOTCONN, true]);
+    expect(early.errno).toBe(ERRNO.ENOTCONN);
+    expect(fixture.device.isFailed).toBe(true);
     fixture.fenced(1);
     expect(fixture.device.isFailed).toBe(false);
   });
@@ -187,14 +194,16 @@ describe('a remote device', () => {
     const read = fixture.submit(REQ_OP.READ, 0, 1);
     const write = fixture.submit(REQ_OP.WRITE, 1, 1);
     fixture.tick(15);
-    expect([read.errno, write.errno]).toEqual([undefined, undefined]);
+    expect(read.errno).toBeUndefined();
+    expect(write.errno).toBeUndefined();
     fixture.transport().link.onClosed('gone');
     fixture.tick(15);
     fixture.fenced(0);
     fixture.connect(0);
     fixture.transport().reply(fixture.transport().takeRequest(), 0, new Uint8Array(512));
     fixture.run();
-    expect([read.errno, write.errno]).toEqual([0, undefined]);
+    expect(read.errno).toBe(0);
+    expect(write.errno).toBeUndefined();
     fixture.device.abort('enough');
     fixture.run();
     expect(write.errno).toBe(ERRNO.ETIMEDOUT);
@@ -228,7 +237,9 @@ describe('a remote device', () => {
     const flush = fixture.submit(REQ_OP.FLUSH);
     fixture.run();
     fixture.fenced(0);
-    expect([flush.errno, fixture.device.isFailed, fixture.hostCalls]).toEqual([errno, true, []]);
+    expect(flush.errno).toEqual(errno);
+    expect(fixture.device.isFailed).toBe(true);
+    expect(fixture.hostCalls).toEqual([]);
   });
 
   it('treats ESHUTDOWN as a lost connection, not as the result of the request', () => {
@@ -236,7 +247,8 @@ describe('a remote device', () => {
     const read = fixture.submit(REQ_OP.READ, 0, 1);
     fixture.transport().reply(fixture.transport().takeRequest(), 108);
     fixture.run();
-    expect([read.errno, fixture.transport().isAbandoned]).toEqual([undefined, true]);
+    expect(read.errno).toBeUndefined();
+    expect(fixture.transport().isAbandoned).toBe(true);
   });
 
   describe('when queried for zero ranges', () => {
@@ -316,7 +328,8 @@ describe('a remote device', () => {
       const answer = queryZeroes(fixture, 0, 8);
       fixture.transport().feed(statusChunk(fixture.transport().takeRequest(), ...words));
       fixture.run();
-      expect([answer(), fixture.hostCalls]).toEqual([undefined, ['fence 0']]);
+      expect(answer()).toBeUndefined();
+      expect(fixture.hostCalls).toEqual(['fence 0']);
       fixture.fenced(0);
       const wire = fixture.connect(0);
       wire.feed(statusChunk(wire.takeRequest(), 1, 4096, 3));

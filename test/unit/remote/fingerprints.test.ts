@@ -92,16 +92,15 @@ describe('a remote device whose server comes back', () => {
     flush(fixture);
     fixture.content.fill(0);
     expect(reconnectAndRead(fixture)).toBe(ERRNO.ESTALE);
-    expect([fixture.device.isFailed, fixture.device.isStale]).toEqual([true, true]);
+    expect(fixture.device.isFailed).toBe(true);
+    expect(fixture.device.isStale).toBe(true);
     // The device does not reconnect, and a failed FLUSH does not revive it.
     const late = fixture.submit(REQ_OP.FLUSH);
     fixture.fenced(0);
     fixture.run();
-    expect([late.errno, fixture.hostCalls, fixture.device.isFailed]).toEqual([
-      ERRNO.ESTALE,
-      [],
-      true,
-    ]);
+    expect(late.errno).toBe(ERRNO.ESTALE);
+    expect(fixture.hostCalls).toEqual([]);
+    expect(fixture.device.isFailed).toBe(true);
   });
 
   it('rejects an empty server without FLUSH support, whose acknowledged writes count as durable', () => {
@@ -120,7 +119,8 @@ describe('a remote device whose server comes back', () => {
     expect(reconnectAndRead(fixture)).toBe(ERRNO.ENOTCONN);
     const flush = fixture.submit(REQ_OP.FLUSH);
     fixture.run();
-    expect([flush.errno, fixture.device.isFailed]).toEqual([ERRNO.ENOTCONN, false]);
+    expect(flush.errno).toBe(ERRNO.ENOTCONN);
+    expect(fixture.device.isFailed).toBe(false);
   });
 
   it('rejects a server that also lost flushed data, and logs why even though it has already failed', () => {
@@ -129,10 +129,10 @@ describe('a remote device whose server comes back', () => {
     write(fixture, 41, REQ_FLAG.NONE);
     fixture.content.fill(0);
     expect(reconnectAndRead(fixture)).toBe(ERRNO.ENOTCONN);
-    expect([fixture.device.isStale, fixture.loggedErrors.at(-1)]).toEqual([
-      true,
+    expect(fixture.device.isStale).toBe(true);
+    expect(fixture.loggedErrors.at(-1)).toBe(
       'the export no longer has data that it acknowledged as flushed (the server or its contents were replaced)',
-    ]);
+    );
   });
 
   it('rejects a server that is missing only the last write', () => {
@@ -207,7 +207,8 @@ describe('a remote device whose server comes back', () => {
     fixture.fenced(0);
     fixture.connect(0, false);
     fixture.tick(9);
-    expect([fixture.device.isFailed, fixture.transport().isAbandoned]).toEqual([true, true]);
+    expect(fixture.device.isFailed).toBe(true);
+    expect(fixture.transport().isAbandoned).toBe(true);
     fixture.fenced(0);
     fixture.connect(0, false);
     fixture.tick(9);

@@ -26,7 +26,8 @@ it.each([
     const long = fixture.submit(REQ_OP[op], 0, MAX_PAYLOAD_SECTORS + 1);
     fixture.transport().reply(fixture.transport().takeRequest(), ERRNO[errorName]);
     fixture.run();
-    expect([long.errno, getMaxSectors()]).toEqual([ERRNO.EOPNOTSUPP, MAX_PAYLOAD_SECTORS]);
+    expect(long.errno).toBe(ERRNO.EOPNOTSUPP);
+    expect(getMaxSectors()).toEqual(MAX_PAYLOAD_SECTORS);
   },
 );
 
@@ -38,7 +39,8 @@ it('passes on other errors of a long WRITE_ZEROES, and all errors of a short one
   fixture.transport().reply(first, ERRNO.EIO);
   fixture.transport().reply(second, ERRNO.EINVAL);
   fixture.run();
-  expect([long.errno, short.errno]).toEqual([ERRNO.EIO, ERRNO.EINVAL]);
+  expect(long.errno).toBe(ERRNO.EIO);
+  expect(short.errno).toBe(ERRNO.EINVAL);
   expect(fixture.device.limits.maxWriteZeroesSectors).toBe(2 ** 21);
 });
 
@@ -50,5 +52,6 @@ it('does not fail a FLUSH because a concurrent WRITE_ZEROES was refused as too l
   fixture.transport().reply(second);
   fixture.transport().reply(first, ERRNO.EINVAL);
   fixture.run();
-  expect([zeroes.errno, flush.errno]).toEqual([ERRNO.EOPNOTSUPP, 0]);
+  expect(zeroes.errno).toBe(ERRNO.EOPNOTSUPP);
+  expect(flush.errno).toBe(0);
 });

@@ -19,7 +19,8 @@ describe('the writeback limiter', () => {
     const fixture = new RemoteFixture({ sizeBytes: 2 ** 26 });
     expect(writeZeroes(fixture, 0)).toBe(0);
     const flush = fixture.transport().takeRequest();
-    expect([flush.type, writeZeroes(fixture, HALF_SECTORS)]).toEqual([COMMAND.FLUSH, 0]);
+    expect(flush.type).toBe(COMMAND.FLUSH);
+    expect(writeZeroes(fixture, HALF_SECTORS)).toBe(0);
     const throttled = fixture.submit(REQ_OP.WRITE, 0, 1);
     expect(fixture.transport().takeRequestTypes()).toEqual([]);
     fixture.submit(REQ_OP.READ, 0, 1);
@@ -38,10 +39,8 @@ describe('the writeback limiter', () => {
     writeZeroes(fixture, HALF_SECTORS);
     fixture.submit(REQ_OP.WRITE, 0, 1, REQ_FLAG.FUA);
     fixture.submit(REQ_OP.FLUSH);
-    expect([flush?.type, fixture.transport().takeRequestTypes()]).toEqual([
-      COMMAND.FLUSH,
-      [COMMAND.WRITE, COMMAND.FLUSH],
-    ]);
+    expect(flush?.type).toBe(COMMAND.FLUSH);
+    expect(fixture.transport().takeRequestTypes()).toEqual([COMMAND.WRITE, COMMAND.FLUSH]);
   });
 
   it('times out throttled writes if the FLUSH is not answered', () => {
@@ -52,6 +51,7 @@ describe('the writeback limiter', () => {
     const throttled = fixture.submit(REQ_OP.WRITE, 0, 1);
     expect(throttled.errno).toBeUndefined();
     fixture.tick(9);
-    expect([throttled.errno, fixture.device.isFailed]).toEqual([ERRNO.ETIMEDOUT, true]);
+    expect(throttled.errno).toBe(ERRNO.ETIMEDOUT);
+    expect(fixture.device.isFailed).toBe(true);
   });
 });

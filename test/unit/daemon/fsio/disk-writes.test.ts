@@ -22,7 +22,8 @@ it('sums the completed writes, discards and flushes of the disk under a file', (
   writeFileSync(join(sys, 'stat'), '1 0 0 0 20 0 0 0 0 0 0 300 0 0 0 4000 0\n');
   const before = writes.count();
   writeFileSync(join(sys, 'stat'), '9 9 9 9 21 9 9 9 9 9 9 300 9 9 9 4001 9\n');
-  expect([before, writes.count()]).toEqual([4320, 4322]);
+  expect(before).toBe(4320);
+  expect(writes.count()).toBe(4322);
   closeSync(fd);
 });
 

@@ -198,7 +198,8 @@ describe('syncs', () => {
       harness.submit(harness.createBio({ ...fields, sector })),
     );
     while (writes.some(({ completionCount }) => completionCount === 0)) await harness.turn();
-    expect([flush.completionCount, syncs.length]).toEqual([0, 1]);
+    expect(flush.completionCount).toBe(0);
+    expect(syncs.length).toBe(1);
     const contents = fs.readFileSync(device.name);
     expect([3, 4, 5, 6, 7].map((sector) => contents[sector * 512])).toEqual([1, 0, 1, 0, 1]);
     syncs[0]?.(null);
@@ -220,7 +221,8 @@ describe('syncs', () => {
     // The completion of the write may arrive from the thread pool only now.
     while (syncs.length < 2) await harness.turn();
     for (let i = 0; i < 10; i += 1) await harness.turn();
-    expect([write.completionCount, syncs.length]).toEqual([0, 2]);
+    expect(write.completionCount).toBe(0);
+    expect(syncs.length).toBe(2);
     syncs[1]?.(null);
     await harness.drain();
     expect(write.error).toBe(0);

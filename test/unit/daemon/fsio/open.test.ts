@@ -166,7 +166,9 @@ describe('file creation in openFileDevice', () => {
     const device = await openFileDevice(tempPath('new'), CREATE);
     expect(device.sectors).toBe(2048);
     const { size, blocks, mode } = fs.statSync(tempPath('new'));
-    expect([size, blocks, mode & 0o777]).toEqual([MIB, 0, 0o600]);
+    expect(size).toEqual(MIB);
+    expect(blocks).toBe(0);
+    expect(mode & 0o777).toBe(0o600);
     await device.close();
   });
 

@@ -145,7 +145,8 @@ it.each([
     writeSync(endpoints.output, Uint8Array.of(byte));
     harness.runTurns();
   }
-  expect([stream.isPinningMemory, stream.activity]).toEqual([true, before]);
+  expect(stream.isPinningMemory).toBe(true);
+  expect(stream.activity).toEqual(before);
   harness.close();
 });
 

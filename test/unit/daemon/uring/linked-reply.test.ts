@@ -64,7 +64,8 @@ class Harness {
     this.pollUntil(() => this.replyBuffer.receive(this.client) === REPLY_BYTES);
     const { bytes } = this.replyBuffer;
     const view = new DataView(bytes.buffer, bytes.byteOffset);
-    expect([view.getUint32(4), view.getUint32(12)]).toEqual([0, block]);
+    expect(view.getUint32(4)).toBe(0);
+    expect(view.getUint32(12)).toEqual(block);
     const from = (block % BLOCKS) * BLOCK;
     const firstMismatch = bytes
       .subarray(SIZE.SIMPLE_REPLY)

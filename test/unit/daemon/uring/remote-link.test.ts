@@ -158,7 +158,8 @@ describe('a request', () => {
     complete(at(prepared, 0), SIZE.SIMPLE_REPLY);
     complete(at(prepared, 2), -ERRNO.EAGAIN);
     // The second request is sent again, this time waiting for space in the socket.
-    expect([completed, prepared.at(-1)?.[1]]).toEqual([1, MSG_NOSIGNAL]);
+    expect(completed).toBe(1);
+    expect(prepared.at(-1)?.[1]).toEqual(MSG_NOSIGNAL);
     for (const fd of [clientFd, serverFd]) closeSync(fd);
     plane.close();
   });

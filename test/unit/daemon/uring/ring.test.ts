@@ -39,11 +39,14 @@ it('does not treat a failed operation as successful while the completion queue i
   ring.prepare(silent, IORING_OP.READ, -1, 0, 0, 0, 0);
   ring.setSkipCqe(silent);
   ring.enter(0);
-  expect([ring.isSubmitted(silent), ring.hasCqe(silent)]).toEqual([false, false]);
+  expect(ring.isSubmitted(silent)).toBe(false);
+  expect(ring.hasCqe(silent)).toBe(false);
   expect(ring.reap()).toBe(8);
-  expect([ring.isSubmitted(silent), ring.hasCqe(silent)]).toEqual([false, false]);
+  expect(ring.isSubmitted(silent)).toBe(false);
+  expect(ring.hasCqe(silent)).toBe(false);
   ring.enter(0);
-  expect([ring.isSubmitted(silent), ring.hasCqe(silent)]).toEqual([true, true]);
+  expect(ring.isSubmitted(silent)).toBe(true);
+  expect(ring.hasCqe(silent)).toBe(true);
   ring.reap();
   expect(silent.result).toBe(-ERRNO.EBADF);
   ring.close();
