@@ -1,6 +1,6 @@
 /*
  * Tests Reconnector, which gives the kernel new sockets when connections of /dev/nbdN die. A fake
- * `reconfigure` callback plays the kernel.
+ * `reconfigure` callback stands in for the kernel.
  */
 
 import { once } from 'node:events';
@@ -30,7 +30,9 @@ function serveData() {
   const exports = new ExportTable();
   const device = new MemoryDevice({ loop, sectors: 8 });
   exports.add(new Export({ name: 'data', device }));
-  const sysfs = { readPid: () => ATTACHED.pid } as unknown as NbdSysfs;
+  const sysfs = { readPid: () => ATTACHED.pid } satisfies Partial<
+    Record<keyof NbdSysfs, unknown>
+  > as unknown as NbdSysfs;
   const services = { exports, sysfs, log: SILENT_LOG, onChange: () => undefined };
   return { device, server: new NbdServer({ exports, loop }), services };
 }

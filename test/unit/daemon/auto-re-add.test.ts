@@ -56,7 +56,7 @@ async function runUntil(
       return Promise.resolve({ legs: [leg], waitsFor: [] });
     },
     drainAndStop: () => Promise.resolve(0),
-  } as unknown as Runner;
+  } satisfies Partial<Record<keyof Runner, unknown>> as unknown as Runner;
   let isOpen = isInitiallyOpen;
   const legManager = {
     isOpen: () => isOpen,
@@ -68,7 +68,7 @@ async function runUntil(
       attempts += 1;
       return Promise.reject(new ControlError('bad-leg', 'it does not fit'));
     },
-  } as unknown as LegManager;
+  } satisfies Partial<Record<keyof LegManager, unknown>> as unknown as LegManager;
   const policy = { isAutomatic, delayMs: 2 };
   const autoReadd = new AutoReAdd('data', runner, legManager, policy, SILENT_LOG);
   const getState = (): RetryState => ({ attempts, recovery: autoReadd.recoveryOf(leg) });
@@ -76,7 +76,8 @@ async function runUntil(
   await pollUntil(() => isDone(getState()));
   const stateAtDone = getState();
   // Once AutoReAdd has stopped polling, no further attempt can happen.
-  const isPolling = (): boolean => (autoReadd as unknown as { timer: unknown }).timer !== null;
+  const isPolling = (): boolean =>
+    (autoReadd as unknown as { timer: AutoReAdd['timer'] }).timer !== null;
   const end = polls + EXTRA_POLLS;
   await pollUntil(() => polls >= end || !isPolling());
   autoReadd.stop();

@@ -34,7 +34,7 @@ async function closeBusyDevice(
       if (polls === 5) completeFlush();
       return Math.min(polls, progressPolls);
     },
-  };
+  } satisfies Partial<Record<keyof Device, unknown>>;
   await new ClosingDevices(SILENT_LOG, 10).close(device as unknown as Device);
   return [polls, isFlushed];
 }

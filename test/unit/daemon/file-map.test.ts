@@ -22,7 +22,7 @@ class FakeKernel {
       if (isInHole) return offset;
       return offset < from ? from : FILE_BYTES;
     },
-  } as unknown as SystemCalls;
+  } satisfies Partial<Record<keyof SystemCalls, unknown>> as unknown as SystemCalls;
 }
 
 /** Returns the length in sectors and the flags of the extent that starts at `sector`. */

@@ -36,7 +36,7 @@ it.each([
       throw ioError;
     };
   }
-  const call = async (name: string): Promise<unknown> => {
+  const call = async (name: Parameters<Runner['call']>[0]): Promise<unknown> => {
     if (name === 'add-leg') throw ioError;
     return name === 'status' ? RUNTIME_STATUS : null;
   };
@@ -48,7 +48,7 @@ it.each([
   };
   const changes = new LegManager({
     name: 'data',
-    runner: { call } as unknown as Runner,
+    runner: { call } satisfies Partial<Record<keyof Runner, unknown>> as unknown as Runner,
     getCurrentLegs,
     environment,
     stack: {

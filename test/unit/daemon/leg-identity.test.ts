@@ -7,7 +7,7 @@ import { TestHost } from '../../support/daemon/device-manager.ts';
 
 const MIB = 2 ** 20;
 const FOREIGN_BYTES = Buffer.alloc(2 * MIB, 'theirs');
-const ASSEMBLE_OPTIONS = { force: false, metadataDir: null, moved: false };
+const ASSEMBLE_OPTIONS = { force: false, metadataDir: null };
 const IN_SYNC = { state: 'in-sync', reason: null };
 
 const host = new TestHost();

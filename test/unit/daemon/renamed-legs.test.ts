@@ -58,7 +58,7 @@ it('suggests dmio assemble if all legs were renamed, and assembles from the new 
   expect(await submitAlone(getBlockDevice(device), REQ_OP.WRITE, 0, DATA)).toBe(ERRNO.EIO);
   const failedStatus = { state: 'failed', cause: { code: 'all-legs-failed', canAssemble: true } };
   expect(await host.manager.status('m')).toMatchObject([failedStatus]);
-  const options = { force: false, metadataDir: null, moved: false };
+  const options = { force: false, metadataDir: null };
   const reassembled = await host.manager.assemble([newB, newA], null, options);
   expect(await readSectors(getBlockDevice(reassembled.device), 0, 8)).toEqual(DATA);
   expect(await host.manager.status()).toMatchObject([

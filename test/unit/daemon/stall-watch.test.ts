@@ -14,11 +14,14 @@ function runStallChecks(
   sparedPerCheck = 0,
 ): readonly string[] {
   const dropped: string[] = [];
-  const streams = ['a', 'b'].map((name) => ({
-    activity: 1,
-    isPinningMemory: true,
-    drop: () => dropped.push(name),
-  }));
+  const streams = ['a', 'b'].map(
+    (name) =>
+      ({
+        activity: 1,
+        isPinningMemory: true,
+        drop: () => dropped.push(name),
+      }) satisfies Partial<UringStream>,
+  );
   let fireTimer: () => void = () => undefined;
   const watch = new StallWatch(
     {

@@ -13,6 +13,7 @@ import {
   formatReplies,
   SessionFixture,
 } from '../../support/nbd/session-fixture.ts';
+import { overrideMember } from '../override-member.ts';
 
 const { READ, WRITE, DISC, FLUSH, TRIM, WRITE_ZEROES } = COMMAND;
 const { FUA, NO_HOLE } = COMMAND_FLAG;
@@ -72,9 +73,9 @@ describe('commands', () => {
   });
 
   it.each([
-    ['of a read-only export', { target: { readOnly: true } }, DEFAULT_NEGOTIATED],
-    ['of a read-only device', { device: { limits: { readOnly: true } } }, DEFAULT_NEGOTIATED],
-    ['of a client that may only read', {}, { ...DEFAULT_NEGOTIATED, readOnly: true }],
+    ['for a read-only export', { target: { readOnly: true } }, DEFAULT_NEGOTIATED],
+    ['for a read-only device', { device: { limits: { readOnly: true } } }, DEFAULT_NEGOTIATED],
+    ['for a client that may only read', {}, { ...DEFAULT_NEGOTIATED, readOnly: true }],
   ])('%s fail with EPERM if they write, and succeed otherwise', (_, options, negotiated) => {
     const fixture = new SessionFixture(options);
     const client = fixture.connect(negotiated);
@@ -189,8 +190,8 @@ describe('ranges up to 4 GiB - 1', () => {
   it('are trimmed and zeroed completely, in bios of at most 32 MiB', () => {
     // Fake an 8 GiB device that stores nothing.
     const fixture = new SessionFixture({ device: { sectors: 0 } });
-    Object.defineProperty(fixture.device, 'sectors', { value: 2 ** 24 });
-    Object.assign(fixture.device, { bytes: { fill: () => undefined } });
+    overrideMember(fixture.device, 'sectors', 2 ** 24);
+    overrideMember(fixture.device, 'bytes', { fill: () => undefined });
     const client = fixture.connect();
     fixture.device.recorded = [];
     for (const type of [TRIM, WRITE_ZEROES]) {

@@ -15,7 +15,6 @@ import { COMMAND, NBD_ERROR, OPTION, REPLY } from '../../../core/nbd/proto.ts';
 import { AccessPolicy, parseAccessRule } from '../../../daemon/net/access.ts';
 import type { ListenAddress } from '../../../daemon/net/address.ts';
 import { DEFAULT_SERVER_LIMITS } from '../../../daemon/net/limits.ts';
-import type { NodeConnection } from '../../../daemon/net/node-connection.ts';
 import { NbdServer, type NbdServerOptions } from '../../../daemon/net/server.ts';
 import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
 import { collectGarbage } from '../../support/util/allocations.ts';
@@ -300,7 +299,7 @@ describe('a client that never reads', () => {
     const reader = await RawClient.connect(address);
     await reader.read(18);
     server.setLimits({ ...DEFAULT_SERVER_LIMITS, handshakeTimeoutMs: 200 });
-    const { connections } = server as unknown as { connections: ReadonlySet<NodeConnection> };
+    const { connections } = server as unknown as { connections: NbdServer['connections'] };
     const slow: RawClient[] = [];
     // Retry, because on a busy machine the client may time out before its first option is read.
     while (listCalls === 0) {
@@ -387,7 +386,7 @@ describe('a client that never reads', () => {
   it('counts as making progress for each MiB of payload that it sends or receives', async () => {
     const { server } = serve();
     const slow = await RawClient.open(await server.listen(unixAddress()), '');
-    const { connections } = server as unknown as { connections: ReadonlySet<NodeConnection> };
+    const { connections } = server as unknown as { connections: NbdServer['connections'] };
     const [connection] = connections;
     const progress = (): number => connection?.progress ?? 0;
     slow.send(encodeRequest({ type: WRITE, length: 2 ** 23 }));
@@ -414,13 +413,13 @@ describe('a client that never reads', () => {
     await openNonReading(await server.listen(unixAddress()));
     await pollUntil(() => server.arenaUsedBytes === 2 ** 24);
     for (let check = 0; check < 100; check += 1)
-      (server as unknown as { dropStalled(): void }).dropStalled();
+      (server as unknown as { dropStalled: NbdServer['dropStalled'] }).dropStalled();
     expect(target.connections).toBe(1);
   });
 });
 
-describe('the shutdown', () => {
-  it('of the server completes requests in flight, and answers new ones with ESHUTDOWN', async () => {
+describe('stopping', () => {
+  it('the server completes requests in flight, and answers new ones with ESHUTDOWN', async () => {
     const { server, device } = serve();
     const address = await server.listen(unixAddress());
     const client = await RawClient.open(address, '');
@@ -438,7 +437,7 @@ describe('the shutdown', () => {
     expect(server.arenaUsedBytes).toBe(0);
   });
 
-  it('of the server finishes within its timeout even if the device hangs', async () => {
+  it('the server finishes within its timeout even if the device hangs', async () => {
     const { server, device } = serve();
     const client = await RawClient.open(await server.listen(unixAddress()), '');
     device.stall();
@@ -450,7 +449,7 @@ describe('the shutdown', () => {
     device.release();
   });
 
-  it('of an export closes its connections, not those of others', async () => {
+  it('an export closes its connections, not those of others', async () => {
     const { server, table, device, target } = serve();
     table.add(new Export({ name: 'other', device }));
     const address = await server.listen(unixAddress());

@@ -1,8 +1,8 @@
 // Tests how RemoteDevice, the block device of a remote leg, handles lost connections and timeouts
 // (see core/remote/README.md): what it resends, when it fails, and when it recovers.
 //
-// RemoteFixture lets the test play the NBD server, with one fake transport per connection slot.
-// `tick` advances the time by seconds, and the timeout is 8 s. `fenced` reports that no request of
+// RemoteFixture lets the test act as the NBD server, with one fake transport per connection slot.
+// Each `tick` is one second, and the timeout is 8 s. `fenced` reports that no request of
 // a closed connection can take effect any more. A new connection is verified with reads before it
 // is used.
 import { ERRNO } from '../../../core/base/errno.ts';

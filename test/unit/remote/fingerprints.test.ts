@@ -1,6 +1,6 @@
 // Tests how a remote leg detects that its server was replaced or rolled back. The device keeps
 // digests (fingerprints) of some durable sectors, and reads those sectors back on each new
-// connection. A mismatch makes the device stale. RemoteFixture lets the test play the NBD server,
+// connection. A mismatch makes the device stale. RemoteFixture lets the test act as the NBD server,
 // whose data is `content`.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { Prng } from '../../../core/base/prng.ts';

@@ -1,5 +1,5 @@
 // Tests that a remote leg bounds the unflushed data on its server, because the duration of a FLUSH
-// grows with that amount. RemoteFixture lets the test play the NBD server.
+// grows with that amount. RemoteFixture lets the test act as the NBD server.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { COMMAND } from '../../../core/nbd/proto.ts';

@@ -7,6 +7,7 @@ import { join } from 'node:path';
 import { Export } from '../../../../core/export/export.ts';
 import { COMMAND, SIZE } from '../../../../core/nbd/proto.ts';
 import { FolioSplitter } from '../../../../daemon/uring/folio-split.ts';
+import type { DataPlane } from '../../../../daemon/uring/event-loop.ts';
 import { encodeRequest } from '../../../support/nbd/messages.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';
 import { SocketMessage } from '../../../support/uring/socket-message.ts';
@@ -15,6 +16,7 @@ import {
   createUringFile,
   createDataPlane,
 } from '../../../support/uring/data-plane.ts';
+import { overrideMember } from '../../override-member.ts';
 
 const BLOCK = 4096;
 const BYTES = 2 ** 20;
@@ -109,19 +111,24 @@ it.each([
   const client = harness.connect();
   plane.onWake();
   const waits: string[] = [];
-  const busyPoll = { shouldPoll: true, isEffective: false };
-  Object.assign(plane, { busyPoll, pollOrSleep: () => waits.push('spin') });
-  Object.assign(plane, { sleep: () => waits.push('sleep') });
+  const busyPoll = { shouldPoll: true, isEffective: false } satisfies Partial<
+    DataPlane['busyPoll']
+  >;
+  overrideMember(plane, 'busyPoll', busyPoll);
+  overrideMember(plane, 'pollOrSleep', () => waits.push('spin'));
+  overrideMember(plane, 'sleep', () => waits.push('sleep'));
   harness.send(client, Buffer.concat([FLUSH, ...makeReads(reads)]));
   // This turn reads the requests, and the next one starts the sync.
   plane.poll();
-  (plane as unknown as { runIteration(maySleep: boolean): void }).runIteration(true);
+  (plane as unknown as { runIteration: DataPlane['runIteration'] }).runIteration(true);
   expect(waits).toEqual([expected]);
   harness.receiveReplies(SIZE.SIMPLE_REPLY + reads * REPLY_BYTES);
 });
 
 it('busy-polls for a client only if it is the only client and no I/O is in flight', () => {
-  Object.assign(harness.plane, { busyPoll: { isEffective: true } });
+  overrideMember(harness.plane, 'busyPoll', { isEffective: true } satisfies Partial<
+    DataPlane['busyPoll']
+  >);
   // Arm the wake-up operation in the ring, as `run` does.
   harness.plane.onWake();
   const first = harness.connect();
@@ -148,7 +155,7 @@ it.each([
 ])('splits the folio before a small write that is issued %s', (_, mayWrite) => {
   const split: number[] = [];
   const folios = new FolioSplitter(harness.leg, BYTES, (_fd, offset) => split.push(offset));
-  Object.assign(harness.device, { folioSplitter: folios });
+  overrideMember(harness.device, 'folioSplitter', folios);
   harness.plane.engine.inlineWriteGate.mayWrite = () => mayWrite;
   const header = encodeRequest({
     type: COMMAND.WRITE,

@@ -34,6 +34,7 @@ import {
   startPollingPlane,
   interceptRing,
 } from '../../../support/uring/data-plane.ts';
+import { overrideMember } from '../../override-member.ts';
 
 let socketPath = '';
 let server: ReturnType<typeof createNbdkit>;
@@ -118,8 +119,9 @@ describe('a request', () => {
       setSkipCqe: (op: RingOp) => void (op.skipsCqe = true),
       isSubmitted: () => true,
       hasCqe: () => isFull,
-      retire: (op: RingOp) => void Object.assign(op, { inFlight: false, skipsCqe: false }),
-    };
+      retire: (op: RingOp) =>
+        void Object.assign(op, { inFlight: false, skipsCqe: false } satisfies Partial<RingOp>),
+    } satisfies Partial<Record<keyof IoUring, unknown>>;
     const complete = ([op]: (typeof prepared)[number], result: number): void => {
       ring.retire(op);
       op.onComplete(result, 0);
@@ -175,7 +177,7 @@ describe('a link that peeks at replies on a Unix socket', () => {
 
   it('returns the right data for a random mix of single and batched requests', async () => {
     const { plane, stop } = startPollingPlane('remote');
-    Object.defineProperty(plane, 'isBusyPolling', { value: true });
+    overrideMember(plane, 'isBusyPolling', true);
     let peeks = 0;
     interceptRing(plane, (_op, opcode, _fd, _address, _length, _offset, flags) => {
       if (opcode === IORING_OP.RECV && flags === MSG_PEEK) peeks += 1;
@@ -212,7 +214,7 @@ describe('a link that peeks at replies on a Unix socket', () => {
 
   it('consumes the peeked reply before sleeping, so that it notices when the server dies', async () => {
     const plane = createDataPlane(1, 'remote');
-    Object.defineProperty(plane, 'isBusyPolling', { value: true });
+    overrideMember(plane, 'isBusyPolling', true);
     let isPolling = true;
     const polling = (async () => {
       while (isPolling) {
@@ -238,7 +240,10 @@ describe('a link that peeks at replies on a Unix socket', () => {
       linkCount = left;
       if (left === 0) plane.stop();
     };
-    Object.defineProperty(plane, 'linkCount', { get: () => linkCount, set: setLinkCount });
+    Object.defineProperty(plane, 'linkCount' satisfies keyof typeof plane, {
+      get: () => linkCount,
+      set: setLinkCount,
+    });
     plane.run();
     expect(writes).toBe(8);
     await close();

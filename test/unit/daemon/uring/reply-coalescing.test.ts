@@ -6,7 +6,9 @@ import { MAX_COALESCE_US, ReplyCoalescer } from '../../../../daemon/uring/reply-
 const LARGE_BYTES = 131072;
 
 function fakeQueue(length: number, payloadBytes = 4096): ReplyQueue {
-  return { length, getPayloadBytes: () => payloadBytes } as unknown as ReplyQueue;
+  return { length, getPayloadBytes: () => payloadBytes } satisfies Partial<
+    Record<keyof ReplyQueue, unknown>
+  > as unknown as ReplyQueue;
 }
 
 it.each([
