@@ -274,11 +274,11 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'the path of a missing disk is not created as a file on an in-memory filesystem': [
       'unit/daemon/fsio/open',
-      'a new file below a folder that is in memory',
+      'refuses to create a file under the memory-backed directory',
     ],
     'a mistyped server address is not created as a file': [
       'unit/daemon/fsio/open',
-      'which was to be a server',
+      'which looks like a server address',
     ],
     'a resync to a slow disk does not delay clients': [
       'sim/swarm',
@@ -290,11 +290,11 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'the progress of a disk is detected through the legs of a mirror': [
       'unit/daemon/fsio/disk-writes',
-      'is asked through the legs of a mirror, on both engines',
+      'is reported as the progress of a mirror and its legs',
     ],
     'a metadata write does not wait for the writeback of the whole leg': [
       'unit/daemon/uring/metadata-sync',
-      'what comes together is synced as one range',
+      'syncs concurrent metadata writes as one range',
     ],
     'an interrupted resync resumes where it stopped': [
       'unit/mirror/resync-flush',
@@ -310,16 +310,19 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'a remote leg does not time out a request that its mirror is still waiting for': [
       'unit/remote/device',
-      'waits for as long as its user wants',
+      'keeps requests waiting across a reconnect',
     ],
-    'stalled clients do not block other clients': ['unit/export/stalled-clients', 'hold nobody up'],
+    'stalled clients do not block other clients': [
+      'unit/export/stalled-clients',
+      'clients that %s do not block',
+    ],
     'busy clients do not starve a client with one request (uring engine)': [
       'unit/daemon/uring/fairness',
-      'does not wait for all that 16 others ask for',
+      'wait for the full queues of 16 others',
     ],
     'busy clients do not starve a client with one request (node engine)': [
       'unit/net/server',
-      'that asks for much at once does not stand before one that asks for little',
+      'with a deep queue does not delay a client with a single request',
     ],
     'a slow leg does not delay reads, and delays writes only up to the configured limit': [
       'commands/remote-legs',
@@ -327,15 +330,15 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'shutdown waits for a slow disk': [
       'unit/daemon/stop',
-      'waits for a leg that gets on, longer than for one that does not answer',
+      'waits beyond the stop timeout while a leg makes progress',
     ],
     'shutdown waits for a FLUSH that is in flight': [
       'unit/daemon/close',
-      'is waited for as long as its legs get on',
+      'waits for the device as long as its legs make progress',
     ],
     'a leg that is missing at startup is reported': [
       'unit/daemon/restore',
-      'tells of a leg that is out as if that had happened now, once',
+      'reports a leg that is missing at startup',
     ],
     'an unreachable remote leg is reported even if the mirror is idle': [
       'unit/mirror/unresponsive-legs',
@@ -343,11 +346,11 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'a device with many events does not delay the hooks of other devices': [
       'unit/daemon/hooks',
-      'a device that has much to say delays no other',
+      'does not let the events of a noisy device delay',
     ],
     'the event log drops the events of the busiest device first': [
       'unit/daemon/event-log',
-      'of a device that has much to say hide none of another',
+      'does not let the events of a noisy device evict',
     ],
     'a resync that cannot make progress is reported only once': [
       'unit/mirror/unreachable-legs',
@@ -355,7 +358,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'idle connections to the metrics port do not lock out other clients': [
       'unit/daemon/metrics-server',
-      'idle connections keep nobody out',
+      'evicts idle connections',
     ],
     'foreign websites cannot read the metrics through a browser': [
       'unit/daemon/metrics-server',
@@ -363,39 +366,39 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'refused connections do not flood the log': [
       'unit/daemon/log-rate-limit',
-      'a burst of lines becomes a few',
+      'logs the first five messages of a burst',
     ],
     'the daemon listens on all addresses of a hostname': [
       'unit/net/all-addresses',
-      'is listened on at all of them, on one port',
+      'listens on all available addresses with the same port',
     ],
     'if the paths of legs change, the error shows the command that starts the mirror': [
       'unit/daemon/renamed-legs',
-      'every message names the one command that starts the mirror from there',
+      'suggests dmio assemble if all legs were renamed',
     ],
     'a previously failed leg does not prevent its mirror from starting': [
       'unit/daemon/restore',
-      'and was started alone elsewhere, does not keep it from starting',
+      'starts degraded if that leg was since assembled alone',
     ],
     'a disk with a larger block size can replace a leg': [
       'unit/daemon/large-block-size',
-      'takes the place of a leg',
+      'can replace a leg',
     ],
     'a read-only mirror writes nothing to its legs': [
       'unit/daemon/read-only-mirror',
-      'does not read a leg that its metadata calls stale',
+      'does not read from a leg that the superblocks mark as stale',
     ],
     'a client beyond the connection limit receives an error': [
       'unit/net/server',
-      'too many is turned away',
+      'over the limit is refused',
     ],
     'pre-shared keys alone are sufficient for client verification': [
       'unit/net/tls-files',
-      'clients that are verified by their keys alone',
+      'accepts verify-clients with only a PSK file',
     ],
     'metadata context names of the maximum length are accepted': [
       'unit/nbd/handshake-features',
-      'among many others with names as long as names can be',
+      'with many other names of maximum length',
     ],
   },
 
@@ -441,7 +444,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     'a request allocates no objects': ['perf/session-alloc', 'allocates no object'],
     'a request to a remote leg completes or times out': [
       'unit/remote/device',
-      'ends what is overdue with ETIMEDOUT',
+      'fails overdue requests with ETIMEDOUT',
     ],
   },
 };

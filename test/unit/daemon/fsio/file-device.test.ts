@@ -107,7 +107,7 @@ describe('transfers', () => {
   for (const check of checks) {
     it(`${check.name}, with short transfers (seed ${SEED})`, async () => {
       injectShortTransfers(new Prng(SEED));
-      await runCheck(check, file, supports);
+      await expect(runCheck(check, file, supports)).resolves.toBeUndefined();
     });
   }
 
