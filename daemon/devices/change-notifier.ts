@@ -1,15 +1,26 @@
+/*
+ * Lets control commands such as `dmio wait` and `dmio events` wait for a device to change. The
+ * device manager (manager.ts) calls `notify` after every event, and each waiter then evaluates its
+ * own condition again.
+ */
+
 import { ControlError } from '../../core/control/error.ts';
 import type { WaitReport } from '../../core/control/status.ts';
 import type { Device } from './device.ts';
 import { FailedDevice } from './failed-device.ts';
 import { mayAppearLate } from './assemble/late-legs.ts';
 
-/** Something happens to devices now and then; whoever waits for a certain thing looks again then. */
+/**
+ * A condition variable for asynchronous code: waiters recheck their condition after each `notify`.
+ */
 export class ChangeNotifier {
   private version = 0;
   private readonly waiters = new Set<() => void>();
 
-  /** Who waits looks again when the caller is done. */
+  /**
+   * Wakes all waiters. They run in a later event loop iteration, after the caller has finished its
+   * change.
+   */
   notify(): void {
     this.version += 1;
     const waiters = [...this.waiters];
@@ -18,8 +29,9 @@ export class ChangeNotifier {
   }
 
   /**
-   * What `look` finds, now or after a change; null: nothing within `timeoutMs` (Infinity is allowed), or
-   * before the signal. It looks once in any case; what it throws ends the wait.
+   * Calls `check` now and after every change, and returns the first non-null result. Returns null
+   * if `timeoutMs` (which may be Infinity) passes or `signal` is aborted first. `check` runs at
+   * least once, and an error from `check` ends the wait.
    */
   async waitUntil<T>(
     check: () => T | null | Promise<T | null>,
@@ -32,7 +44,7 @@ export class ChangeNotifier {
       const found = await check();
       const remainingMs = deadlineMs - performance.now();
       if (found !== null || remainingMs <= 0 || signal.aborted) return found;
-      // What happened while it looked is looked at, too.
+      // If a change arrived while `check` was running, check again without waiting.
       if (version === this.version) await this.waitForChange(remainingMs, signal);
     }
   }
@@ -45,7 +57,7 @@ export class ChangeNotifier {
         this.waiters.delete(wake);
         resolve();
       };
-      // setTimeout's own limit; who waits longer looks once every 24 days.
+      // setTimeout accepts at most 2^31 - 1 ms, so a longer wait rechecks about every 25 days.
       const timer = setTimeout(wake, Math.min(timeoutMs, 2 ** 31 - 1));
       signal.addEventListener('abort', wake);
       this.waiters.add(wake);
@@ -53,20 +65,23 @@ export class ChangeNotifier {
   }
 }
 
-/** Who waits for a device to be in sync, or for its next event. */
+/** The condition for `waitForDevice`. By default, the wait ends when the device is in sync. */
 
 export interface WaitCondition {
-  /** That it serves, in sync or not. */
+  /** Wait only until the device has started, whether or not it is in sync. */
   readonly isStarted?: boolean | undefined;
-  /** Else undefined: that it is in sync. */
+  /** Wait until the device's event counter exceeds this value, as `dmsetup wait` does. */
   readonly eventNr?: number | undefined;
-  /** Undefined: for ever. */
+  /** Undefined means no timeout. */
   readonly timeoutMs?: number | undefined;
 }
 
 /**
- * @throws ControlError timeout; unreachable: nobody is to wait any more; io: it is failed; what `find` throws,
- *   which is asked again each time
+ * Waits until a device satisfies the condition, and returns the device's state and event number.
+ * @param find looks up the device, and is called for every check, because the device can be
+ *   replaced or removed.
+ * @throws ControlError timeout; unreachable if `signal` is aborted; io if the device has failed;
+ *   any error of `find`
  */
 export async function waitForDevice(
   find: () => Device | FailedDevice,
@@ -82,7 +97,7 @@ export async function waitForDevice(
     const isFailed = entry instanceof FailedDevice;
     const isSatisfied = eventNr === undefined ? state === 'in-sync' : currentEventNr > eventNr;
     if (isStarted ? !isFailed : isSatisfied) return { name, state, eventNr: currentEventNr };
-    // Only what may be late can still start by itself.
+    // A failed device can still start automatically if it has a remote leg or a `dm:NAME` leg.
     if (isFailed && !(isStarted && entry.deps().some(mayAppearLate))) {
       throw new ControlError('io', `device ${name} has failed: ${entry.reason}`);
     }

@@ -1,6 +1,12 @@
 /**
- * Devices that go: woken first, for a suspended one would keep its clients waiting; gone for their users at once, off
- * their legs when nothing is under way there any more. Until then their names, like their legs, are nobody else's.
+ * Stops devices and closes their legs (backing files, disks or NBD exports).
+ *
+ * The caller first resumes a suspended device, because queued client requests could otherwise never
+ * complete. The device then disappears for clients at once, but its legs are closed only when no
+ * I/O is in flight on them. A hung leg can delay that indefinitely. Until the legs are closed, they
+ * stay locked and the device's name cannot be reused.
+ *
+ * A device's "holder" is the upper device that uses it as a leg (`dm:NAME`).
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 
@@ -14,19 +20,22 @@ import { checkNoSuspendedLower } from '../legs/stack.ts';
 import { parseMirrorLine } from '../table/table.ts';
 import { clearInactiveTable, resumeDevice } from './reconfigure/reload.ts';
 
-/** What a leg was given up on for gets this long to end; after that nobody waits for it. */
+/** How long `close` waits after the final flush for timed-out leg requests to complete. */
 const RELEASE_TIMEOUT_MS = 2000;
-/** A leg with requests under way is waited for as long as it gets on with them, seen by looks so far apart. */
+/**
+ * The interval at which `close` checks that legs with requests in flight are still making progress.
+ */
 const PROGRESS_POLL_MS = 10_000;
 
+/** Returns the path and state of each leg that is not in sync, for the report of `dmio remove`. */
 export function listOutOfSyncLegs(mirror: SuperblockUpdate | null): RemoveReport['notInSync'] {
   const outOfSync = mirror?.legs.filter(({ state }) => state !== 'in-sync') ?? [];
   return outOfSync.map(({ path, state }) => ({ leg: path, state }));
 }
 
 /**
- * For who is to take the device away.
- * @throws ControlError busy: somebody uses it, or what it stands on does not answer
+ * Checks that a device can be stopped. `force` ignores client connections.
+ * @throws ControlError busy if the device has a holder or clients, or a lower device is suspended
  */
 export async function checkNotInUse(device: Device, force: boolean): Promise<void> {
   const { name, holder, connections } = device;
@@ -42,11 +51,16 @@ export async function checkNotInUse(device: Device, force: boolean): Promise<voi
   await checkNoSuspendedLower(device);
 }
 
+/** Closes devices, and tracks those whose legs have not been released yet. */
 export class ClosingDevices {
   private readonly log: Log;
   private readonly pollMs: number;
   private readonly closing = new Map<string, Device>();
-  /** Of a private daemon: who was in sync at the end, where no log says so. Null: some does, or it is no mirror. */
+  /**
+   * The final leg states of stopped devices by name, kept only by a daemon without a state
+   * directory (`dmio serve`). The value is null unless the device was a mirror with the in-memory
+   * `core` log, which stores the states nowhere.
+   */
   readonly finalStates = new Map<string, SuperblockUpdate | null>();
 
   constructor(log: Log, pollMs = PROGRESS_POLL_MS) {
@@ -54,12 +68,12 @@ export class ClosingDevices {
     this.pollMs = pollMs;
   }
 
-  /** As of a device: of those that are flushed now. */
+  /** Returns the sum of the I/O progress counters (`Device.progress`) of all closing devices. */
   progress(): number {
     return [...this.closing.values()].reduce((sum, device) => sum + device.progress(), 0);
   }
 
-  /** @throws ControlError busy: a device of this name is still on its legs */
+  /** @throws ControlError busy if a removed device with this name still has its legs open */
   checkNotClosing(name: string): void {
     if (!this.closing.has(name)) return;
     throw new ControlError(
@@ -70,13 +84,15 @@ export class ClosingDevices {
   }
 
   /**
-   * No client finds the device any more. Fulfilled when all is durable and the legs are free, or when a
-   * leg does not answer: then the rest follows when it does.
+   * Flushes a device that is no longer exported, and closes the legs. Resolves when the data is
+   * durable and the legs are closed, or when a leg stops responding. In the latter case, closing
+   * continues in the background.
    */
   async close(device: Device): Promise<void> {
     const { name, exported, holder } = device;
     const isBusy = exported.requestsInFlight > 0;
-    // Held still, at the end of the daemon: who stands on it could not let go, and it must not either.
+    // A device still has a holder only at daemon shutdown, when the upper device could not finish
+    // its I/O. The lower device must then stay open too.
     if (holder === null) {
       this.closing.set(name, device);
       const flushed = this.shutDown(device);
@@ -88,11 +104,15 @@ export class ClosingDevices {
       const timeout = sleep(isDone ? RELEASE_TIMEOUT_MS : 0, false, { ref: false });
       if (await Promise.race([released, timeout])) return;
     }
-    // What was acknowledged is safe; where requests of clients are under way the record says "not clean".
+    // Acknowledged writes are safe. If client requests are still in flight, the mirror stays marked
+    // as unclean.
     this.log.warn({ device: name }, 'device stopped with requests in flight');
   }
 
-  /** Fulfilled when its legs do not get on, or nobody can tell. */
+  /**
+   * Resolves when the legs have made no progress for one poll interval, or at once if they report
+   * no progress at all.
+   */
   private async waitUntilStalled(device: Device): Promise<false> {
     let before = 0;
     for (let now = device.progress(); now !== before; now = device.progress()) {
@@ -102,6 +122,10 @@ export class ClosingDevices {
     return false;
   }
 
+  /**
+   * Flushes and stops the device, logs any error, and fills `finalStates` if the device has no
+   * record.
+   */
   private async shutDown(device: Device): Promise<void> {
     const errorText = await device.shutDown().catch(describeError);
     if (errorText !== undefined) this.log.error({ device: device.name }, errorText);
@@ -126,12 +150,13 @@ export class ClosingDevices {
   }
 }
 
-/** A change that takes longer is not waited for: a stop has its limits. */
+/** The longest time that stopping waits for a configuration change in progress. */
 const CHANGE_TIMEOUT_MS = 10_000;
 
 /**
- * After the change under way, never in the middle of it. The loaded table is forgotten: a stop is not the
- * resume that was asked for.
+ * Resumes a device that is about to be stopped, after any configuration change in progress has
+ * finished. An inactive table (loaded by `dmio reload`) is discarded first, because only an
+ * explicit resume may activate that table. Errors are logged.
  */
 export async function resumeForShutdown(device: Device, log: Log): Promise<void> {
   const resumed = device.legManager.runExclusive(async () => {
@@ -144,6 +169,7 @@ export async function resumeForShutdown(device: Device, log: Log): Promise<void>
   await withChangeTimeout(logged);
 }
 
+/** Waits for `change`, but no longer than CHANGE_TIMEOUT_MS. The change is not canceled. */
 export async function withChangeTimeout(change: Promise<void>): Promise<void> {
   await Promise.race([change, sleep(CHANGE_TIMEOUT_MS, undefined, { ref: false })]);
 }

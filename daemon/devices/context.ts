@@ -1,4 +1,9 @@
-/** What devices are made with, and whom they tell what happens to them. */
+/*
+ * Defines the daemon-wide services and callbacks that the device manager (manager.ts) passes to the
+ * code that creates, starts and reconfigures block devices.
+ */
+
+/** The dependencies and event callbacks that all devices of a daemon share. */
 import type { LegStatus } from '../../core/control/status.ts';
 import type { TargetEnvironment } from '../../core/dm/target.ts';
 import type { ExportTable } from '../../core/export/export-table.ts';
@@ -9,17 +14,19 @@ import type { ReAddPolicy } from './manage/auto-re-add.ts';
 import type { DeviceStack } from '../legs/stack.ts';
 
 export interface DeviceContext {
+  /** Finds other devices of this daemon, so that they can be used as legs (`dm:NAME`). */
   readonly stack: DeviceStack;
   readonly environment: TargetEnvironment;
+  /** The NBD exports that clients can connect to. */
   readonly exports: ExportTable;
-  /** Null: a private daemon, nothing is remembered. */
+  /** The state directory, or null for a daemon that persists nothing (`dmio serve`). */
   readonly store: StateStore | null;
   readonly engine: EngineName;
-  /** How legs that are out come back. */
+  /** Whether and when failed or missing mirror legs are re-added automatically. */
   readonly reAddPolicy: ReAddPolicy;
   readonly onEvent: (device: string, event: MirrorEvent) => void;
-  /** It was out when the device started. */
+  /** Called for each leg that was already failed, missing or stale when the device started. */
   readonly onLegInactive: (device: string, leg: LegStatus) => void;
-  /** The thread of a device has ended although nobody asked it to. */
+  /** Called when the I/O thread of a device exits unexpectedly. */
   readonly onWorkerDeath: (device: string, reason: string) => void;
 }

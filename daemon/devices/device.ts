@@ -1,4 +1,12 @@
-/** A device that serves: what clients see of it, what moves its data, what it stands on. */
+/**
+ * Represents a running block device in the control thread. A `Device` ties together the NBD export
+ * that clients see, the runner (the RPC interface to the thread that performs the I/O), the open
+ * legs (backing stores), and the device record (the JSON file from which the daemon restarts the
+ * device).
+ *
+ * As in device-mapper, a device has a live table and may have an inactive table, which the next
+ * resume activates. A mirror with the "native log" stores superblocks and bitmaps on the legs.
+ */
 import type { Log } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type {
@@ -27,16 +35,25 @@ import type { LegWithMetadata } from './checks/foreign-metadata.ts';
 import { describeDeviceReason, deviceReasonFields } from '../../core/control/device-text.ts';
 import { describeLegRecovery, legReasonFields } from '../../core/control/leg-text.ts';
 
-/** A table that waits for `resume`. */
+/** A table that `dmio reload` has validated and that the next resume activates. */
 export interface InactiveTable extends NextTable {
   readonly definition: DeviceDefinition;
-  /** Those the live table does not have open. */
+  /** The legs that were opened for this table because the live table does not have them open. */
   readonly addedLegs: OpenLegs;
-  /** Those of them that carry metadata of another set: until the table is live. */
+  /**
+   * The added legs that contain another mirror's metadata, which is erased when this table is
+   * activated.
+   */
   readonly foreignMetadata: readonly LegWithMetadata[];
-  /** The set with the native log that is there: it stays as it is. */
+  /**
+   * True if the table describes the running native-log mirror, so that activating it changes
+   * nothing.
+   */
   readonly isSameMirror: boolean;
-  /** As it was loaded in: devices may stand on this one by then. */
+  /**
+   * The context in which the table was loaded. The resume uses the context to check for upper
+   * devices that have appeared since.
+   */
   readonly context: DeviceContext;
 }
 
@@ -47,11 +64,12 @@ export interface DeviceOptions {
   readonly legs: OpenLegs;
   readonly legManager: LegManager;
   readonly autoReAdd: AutoReAdd;
-  /** Null: a private daemon remembers nothing. */
+  /** Null if the daemon has no state directory. */
   readonly recordWriter: DeviceRecordWriter | null;
   readonly log: Log;
 }
 
+/** A running device. `FailedDevice` represents a device that could not start. */
 export class Device {
   readonly name: string;
   readonly source: DeviceSource;
@@ -60,18 +78,27 @@ export class Device {
   readonly runner: Runner;
   readonly recordWriter: DeviceRecordWriter | null;
   readonly getCurrentLegs: OpenLegs;
-  /** Of the live table; legs of a mirror may have come and gone since. */
+  /**
+   * The configuration of the live table. Legs that a mirror has gained or lost since it started are
+   * not reflected here.
+   */
   definition: DeviceDefinition;
-  /** Checked and waiting for `resume`. */
+  /** The table that the next resume activates, if any. */
   inactive: InactiveTable | null = null;
   isSuspended = false;
-  /** Suspended with `--noflush`. */
+  /** True if the most recent suspend skipped the flush (`--noflush`). */
   isSuspendedNoFlush = false;
-  /** The device that stands on this one. */
+  /** The name of the upper device that uses this device as a leg, if any. */
   holder: string | null = null;
-  /** Suspended, and its record may name another table than the live one. */
+  /**
+   * True after a failed table swap, while the device record may contain the wrong table. The device
+   * stays suspended until the record has been rewritten.
+   */
   isRecordUncertain = false;
-  /** Suspended, and no bio goes on before this has gone well: the live set is not what its legs say. */
+  /**
+   * A restart of the mirror that must succeed before I/O resumes, because the running mirror is
+   * frozen and may no longer match the metadata on the legs. Null if none is needed.
+   */
   pendingRestart: (() => Promise<void>) | null = null;
   readonly log: Log;
   private readonly autoReAdd: AutoReAdd;
@@ -105,7 +132,7 @@ export class Device {
     this.legManager.isInInactiveTable = (leg) => this.inactive?.addedLegs.isOpen(leg) === true;
   }
 
-  /** Its legs carry metadata. */
+  /** True for a mirror that stores the metadata on the legs. */
   get isNative(): boolean {
     return isNativeTable(this.definition.table.join('\n'));
   }
@@ -114,6 +141,11 @@ export class Device {
     return this.exported.connections;
   }
 
+  /**
+   * Returns the report for `dmio status`.
+   * @param uri the address at which clients reach the device
+   * @param cells the width of the region map, or 0 for no map
+   */
   async status(uri: string | null, cells: number): Promise<DeviceStatus> {
     const runtimeStatus = await this.runner.call('status', { cells });
     const { sizeBytes, targets, state, reason, eventNr, regions, resync, scrub, regionMap, legs } =
@@ -143,7 +175,10 @@ export class Device {
     };
   }
 
-  /** Of a mirror with the native log. False: no leg takes what it writes. */
+  /**
+   * Tests whether a native-log mirror still has a writable leg, by forcing a superblock update. A
+   * suspended device is assumed to be writable.
+   */
   async canWrite(): Promise<boolean> {
     if (this.isSuspended) return true;
     try {
@@ -155,7 +190,10 @@ export class Device {
     }
   }
 
-  /** Adds what only the control plane knows about a leg. */
+  /**
+   * Adds the details about a leg that only the control thread knows, such as the next re-add
+   * attempt.
+   */
   private completeLegStatus(status: LegStatus): LegStatus {
     const { leg } = status;
     const appearedLate = this.getCurrentLegs.missing.has(leg) && this.legManager.isServing(leg);
@@ -168,7 +206,10 @@ export class Device {
     };
   }
 
-  /** An idle mirror does not notice a lost connection at once, so the connection is checked here. */
+  /**
+   * Returns how a leg will recover, or null if there is nothing to report. An idle mirror does not
+   * notice a lost connection at once, so the connection is checked here.
+   */
   private findRecovery(leg: LegStatus): LegRecovery | null {
     const device = this.getCurrentLegs.devices.get(leg.leg);
     const recovery = this.autoReAdd.recoveryOf(leg);
@@ -176,7 +217,7 @@ export class Device {
     return { code: 'reconnecting', detail: device.lastConnectError };
   }
 
-  /** Adds why a remote leg cannot be connected, which the data plane does not know. */
+  /** Adds the last connection error of a remote leg, which the I/O thread does not know. */
   private withConnectError(reason: DeviceReason): DeviceReason {
     if (reason.code !== 'remote-leg-unavailable') return reason;
     const remotes = [...this.getCurrentLegs.devices.values()].filter(
@@ -186,6 +227,7 @@ export class Device {
     return { ...reason, connectError: remote?.lastConnectError ?? null };
   }
 
+  /** Returns the report for `dmio info`, which is modeled on `dmsetup info`. */
   async info(uri: string | null): Promise<DeviceInfo> {
     const { sizeBytes, targets, eventNr } = await this.runner.call('status', null);
     return {
@@ -202,11 +244,15 @@ export class Device {
     };
   }
 
+  /** Returns the live table with the mirror's current legs. */
   async tableLines(): Promise<readonly string[]> {
     return (await this.runner.call('status', null)).tableLines;
   }
 
-  /** For whoever makes the device again of it. */
+  /**
+   * Returns the table for `dmio table`, in a form from which the device can safely be created
+   * again.
+   */
   async printedTable(): Promise<readonly string[]> {
     const { tableLines, legs, regions } = await this.runner.call('status', null);
     const inSync = legs.filter(({ state }) => state === 'in-sync').map(({ leg }) => leg);
@@ -214,24 +260,33 @@ export class Device {
     return formatPrintedTable(tableLines, { inSync, areEqual });
   }
 
-  /** The kernel's: `START LEN TARGET STATUS...`. */
+  /**
+   * Returns the status in the kernel's format, `START LEN TARGET STATUS...`, one line per target.
+   */
   async statusLines(): Promise<readonly string[]> {
     return (await this.runner.call('status', null)).statusLines;
   }
 
-  /** Every device of the table, in its order. */
+  /** Returns the paths of all backing devices, in table order and without duplicates. */
   async deps(): Promise<readonly string[]> {
     const lines = await this.tableLines();
     return [...new Set(listTablePaths(parseTableText(lines.join('\n'))))];
   }
 
+  /**
+   * Forwards a mirror event to the leg manager, and starts or stops the automatic re-adding of
+   * legs.
+   */
   onMirrorEvent(event: MirrorEvent): void {
     this.legManager.onMirrorEvent(event);
     if (event.kind === 'device-failed') this.autoReAdd.stop();
     else this.autoReAdd.schedule();
   }
 
-  /** Grows while the files of its legs are being written (`BlockDevice.progress`). */
+  /**
+   * Returns a counter that increases while local legs make writeback progress
+   * (`BlockDevice.progress`).
+   */
   progress(): number {
     let sum = 0;
     for (const leg of this.getCurrentLegs.devices.values())
@@ -239,7 +294,7 @@ export class Device {
     return sum;
   }
 
-  /** From now on no leg comes or goes. */
+  /** Prevents further leg changes, and waits for the change in progress. */
   async stopLegChanges(): Promise<void> {
     this.autoReAdd.stop();
     this.truncationWatcher.stop();
@@ -247,8 +302,8 @@ export class Device {
   }
 
   /**
-   * No leg comes or goes any more. When the last request of a client has ended: flushes, marks a
-   * mirror clean. The words are what went wrong, for the log; undefined: all is durable.
+   * Stops leg changes, waits for client requests to complete, flushes the device, and marks a
+   * mirror as clean. Returns an error message for the log, or undefined if all data is durable.
    */
   async shutDown(): Promise<string | undefined> {
     await this.stopLegChanges();
@@ -256,7 +311,10 @@ export class Device {
     return describeShutdownError(await this.runner.drainAndStop());
   }
 
-  /** Settled: closes the legs, as soon as they have ended all they were given. */
+  /**
+   * Closes the legs once all their I/O has completed. Call this after `shutDown`. The modification
+   * stamps of the legs are saved first, so that the next start can detect writes by other programs.
+   */
   async releaseLegs(): Promise<void> {
     await this.runner.waitUntilIdle();
     if (this.recordWriter !== null) await saveWriteStamps(this.getCurrentLegs, this.recordWriter);
@@ -264,7 +322,10 @@ export class Device {
     await this.getCurrentLegs.close();
   }
 
-  /** Stop, and take back what making the device has made: its record, its new leg files. */
+  /**
+   * Stops a newly created device, and deletes the record and the leg files that were created for
+   * it.
+   */
   async rollBackCreate(): Promise<void> {
     await this.shutDown();
     await this.runner.waitUntilIdle();

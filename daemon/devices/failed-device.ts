@@ -1,4 +1,9 @@
-/** A device that is known but could not be assembled: it serves nobody, and says why. */
+/**
+ * Represents a device that the daemon knows but cannot serve, because it failed to start or its I/O
+ * thread died. A failed device keeps its name and appears in `dmio status` with the reason. Its
+ * reports are built from the device record, the JSON file in the state directory that stores the
+ * table and the legs (backing stores).
+ */
 import { sectorsToBytes } from '../../core/base/units.ts';
 import type {
   DeviceInfo,
@@ -17,10 +22,13 @@ import { listTablePaths, parseTableText } from '../table/table.ts';
 import { describeDeviceReason } from '../../core/control/device-text.ts';
 import { legReasonFields } from '../../core/control/leg-text.ts';
 
-/** Legs that are not there, by path, with the reason. */
+/** Maps the path of each leg that could not be opened to the reason. */
 type MissingLegs = ReadonlyMap<string, string>;
 
-/** Why a device did not start, and which legs it missed then. */
+/**
+ * The error that prevented a device from starting, together with the legs that were missing at the
+ * time.
+ */
 export class StartError extends ControlError {
   readonly missingLegs: MissingLegs;
 
@@ -31,7 +39,11 @@ export class StartError extends ControlError {
   }
 }
 
-/** Legs that are not there are why the device is failed; the device itself is there. */
+/**
+ * Returns the error for a failed retry to start a device. A refusal keeps its code. Any other error
+ * becomes `io`, because a code such as `no-leg` would suggest that the command named something that
+ * does not exist.
+ */
 export function stillFailedError(name: string, error: unknown): ControlError {
   const isRefusal = error instanceof ControlError && error.exit === EXIT.REFUSED;
   const code = isRefusal ? error.code : 'io';
@@ -42,19 +54,20 @@ export function stillFailedError(name: string, error: unknown): ControlError {
   );
 }
 
+/** A device that cannot serve I/O. This class offers the same reporting methods as `Device`. */
 export class FailedDevice {
   readonly name: string;
   readonly source: DeviceSource;
   readonly reason: string;
   readonly eventNr = 0;
-  /** There is a file of it in the state directory, readable or not. */
+  /** True if the state directory has a record file for the device, even an unreadable one. */
   readonly hasRecord: boolean;
   readonly record: DeviceRecord | null;
-  /** It served, and its legs are not free before this process ends. */
+  /** True if the device's I/O thread died. The legs then stay locked until the daemon exits. */
   readonly hasDied: boolean;
-  /** Another host has its legs: only an operator takes them back. */
+  /** True if another host has taken over the legs. Only an operator can take them back. */
   readonly isTakenOver: boolean;
-  /** For who may do something about it. */
+  /** The reason, followed by advice for the operator. */
   readonly reasonWithHint: string;
   private readonly cause: DeviceReason;
   private readonly missingLegs: MissingLegs;
@@ -121,10 +134,15 @@ export class FailedDevice {
     };
   }
 
+  /** Returns the paths of the backing devices in the recorded table. */
   deps(): readonly string[] {
     return this.spec === null ? [] : [...new Set(listTablePaths(this.spec))];
   }
 
+  /**
+   * Returns the recorded table for `dmio table`, in a form from which the device can safely be
+   * created again.
+   */
   printedTable(): readonly string[] {
     if (this.record === null || this.spec === null) return this.record?.table ?? [];
     const { table, mirror } = this.record;
@@ -147,7 +165,9 @@ export class FailedDevice {
   }
 }
 
-/** Null for a record whose lines this version cannot read. */
+/**
+ * Returns the parsed table of a record, or null if this version of dmiod cannot parse the table.
+ */
 function tryParseTable(record: DeviceRecord): TableSpec | null {
   try {
     return parseTableText(record.table.join('\n'));
@@ -156,7 +176,10 @@ function tryParseTable(record: DeviceRecord): TableSpec | null {
   }
 }
 
-/** Missing, or as recorded; nobody has looked at the legs since. */
+/**
+ * Returns the status of a leg: missing if it could not be opened, and otherwise the recorded state.
+ * The leg is not read.
+ */
 function toLegStatus(leg: LegRecord, index: number, missingLegs: MissingLegs): LegStatus {
   const { path, errors, writeMostly, failedByHand } = leg;
   const missingReason = missingLegs.get(path);

@@ -1,4 +1,20 @@
-/** All devices of a daemon, by name: those that serve and those that could not be assembled. */
+/**
+ * Owns all block devices of a daemon, both running and failed, and is the entry point for the
+ * control commands that create, assemble, change, query and remove them.
+ *
+ * Only one operation at a time may create, change or remove the device with a given name
+ * (name-lock.ts). A second one fails with `busy`.
+ *
+ * Terms:
+ *
+ * - A leg is a backing store of a device. A leg named `dm:NAME` is another ("lower") device of this
+ *   daemon, and the upper device is that device's holder.
+ * - A device record is the JSON file in the state directory from which the daemon restarts a
+ *   device.
+ * - A failed device is one that could not start or whose I/O thread died. Such a device stays
+ *   listed, with the reason.
+ * - To assemble a mirror is to start it from the metadata on the legs, as `mdadm --assemble` does.
+ */
 import { ControlError } from '../../core/control/error.ts';
 import { parseStackedDeviceName } from '../../core/control/leg-name.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
@@ -48,8 +64,9 @@ import { describeEvent, type EventData } from '../../core/control/event-text.ts'
 import { describeDeviceReason } from '../../core/control/device-text.ts';
 import { toErrorInfo } from '../os/system-error.ts';
 
-/** Clients of a removed device get this long for what they have under way. */
+/** How long the clients of a removed device get to complete their requests in flight. */
 const REMOVE_DRAIN_MS = 5000;
+/** Disconnects the device from the kernel's /dev/nbdN, if attached. */
 type DetachCallback = () => Promise<void>;
 
 export interface ManagerOptions extends Omit<
@@ -57,17 +74,24 @@ export interface ManagerOptions extends Omit<
   'onEvent' | 'onLegInactive' | 'onWorkerDeath' | 'stack'
 > {
   readonly server: NbdServer;
-  /** Something that an operator wants to know has happened. */
+  /** Receives every device event, for example to run hooks and send alerts. */
   publishEvent(event: EventStatus): void;
   readonly log: Log;
-  /** The devices of the config file, as it would make them anew. */
+  /** Returns the creation requests for the devices in the config file. */
   configured(): readonly DeviceRequest[];
-  /** Where clients find an export; null: nowhere that can be named. */
+  /**
+   * Returns the NBD URI of an export, or null if the daemon has no address that can be expressed as
+   * a URI.
+   */
   getUri(name: string): string | null;
-  /** The /dev/nbdN by which this machine may write to it, connected now or not. */
+  /**
+   * Returns the writable /dev/nbdN of a device on this host, if any, even if currently
+   * disconnected.
+   */
   getAttachedPath(name: string): string | undefined;
 }
 
+/** Manages the lifecycle of all devices and publishes their events. */
 export class DeviceManager {
   private readonly options: ManagerOptions;
   private readonly context: DeviceContext;
@@ -100,7 +124,10 @@ export class DeviceManager {
     };
   }
 
-  /** @throws ControlError exists, and all that `createDevice` throws; nothing has changed then */
+  /**
+   * Creates and starts a new device.
+   * @throws ControlError exists, or any error of `createDevice`. Nothing has changed in that case.
+   */
   async create(request: DeviceRequest): Promise<CreateResult> {
     const { name } = request;
     if (this.devices.has(name)) {
@@ -119,9 +146,11 @@ export class DeviceManager {
   }
 
   /**
-   * Starts a set that its legs know and this daemon does not, or that has lost the legs it had here; `name` null: as
-   * the set is called.
-   * @throws ControlError exists; bad-leg; would-lose-data; nothing has changed then
+   * Starts a mirror from the metadata on the given legs. The mirror may be unknown to this daemon,
+   * or be a device here that has failed or lost all legs.
+   * @param requestedName the device name, or null to use the name of the existing device or the
+   *   name in the metadata
+   * @throws ControlError exists, bad-leg, would-lose-data
    */
   async assemble(
     paths: readonly string[],
@@ -155,7 +184,11 @@ export class DeviceManager {
     }
   }
 
-  /** A device that is a leg here cannot be looked at without disturbing who writes there; its export can. */
+  /**
+   * Refuses a `dm:NAME` leg whose export a mirror on another host is using. Opening the device as a
+   * leg would disturb that host, whereas the export can be inspected through the NBD URI without
+   * doing so.
+   */
   private checkNotServedToPeer(leg: string): void {
     const name = parseStackedDeviceName(leg);
     const owner = name === undefined ? null : this.options.server.owners.getOwner(name);
@@ -168,7 +201,10 @@ export class DeviceManager {
     );
   }
 
-  /** A mirror that can write to none of its legs makes room for who starts it from where they are now. */
+  /**
+   * Stops the running mirror with this UUID if it cannot write to any leg, and lists the device as
+   * failed, so that the mirror can be assembled again from the new paths of the legs.
+   */
   private async stopIfAllLegsLost(setUuid: string): Promise<void> {
     const device = this.devices
       .listRunning()
@@ -182,7 +218,9 @@ export class DeviceManager {
     });
   }
 
-  /** Takes back a creation of which nobody has heard yet: also the leg files it made. */
+  /**
+   * Undoes a creation that has not been reported to the user yet, and deletes the new leg files.
+   */
   async undoCreate(name: string): Promise<void> {
     const device = this.devices.get(name);
     if (device === undefined || device instanceof FailedDevice) return;
@@ -192,8 +230,8 @@ export class DeviceManager {
   }
 
   /**
-   * Brings a device of the state directory back; one that cannot be is listed as failed.
-   * @throws ControlError busy: somebody else is at work on the name
+   * Starts a device from the device record. A device that cannot start is listed as failed.
+   * @throws ControlError busy if another operation holds the name
    */
   async restore(record: DeviceRecord): Promise<void> {
     await this.withNameLock(record.name, () => this.startFromRecord(record));
@@ -209,7 +247,7 @@ export class DeviceManager {
     }
   }
 
-  /** @throws ControlError no-device; io: it is failed */
+  /** @throws ControlError no-device if the device does not exist; io if the device has failed */
   checkRunning(name: string): void {
     this.devices.getRunning(name);
   }
@@ -218,20 +256,26 @@ export class DeviceManager {
     return this.devices.getFailed(name) !== undefined;
   }
 
-  /** It is failed, and may start when its legs are there. */
+  /**
+   * Returns true if the device has failed and may be retried automatically, because no other host
+   * has taken it over.
+   */
   isWaitingForLegs(name: string): boolean {
     return this.devices.getFailed(name)?.isTakenOver === false;
   }
 
   /**
-   * Another try with a device that is failed. `makePlan`: from what; if it throws, that is why it is failed now.
-   * @throws ControlError busy; why it is failed still
+   * Tries again to start a failed device. Does nothing if the device has not failed.
+   * @param makePlan returns the record or creation request to start from. An error from this
+   *   callback becomes the new failure reason.
+   * @throws ControlError busy, or the reason why the device still cannot start
    */
   async retryStart(name: string, makePlan: () => DeviceRecord | DeviceRequest): Promise<void> {
     await this.withNameLock(name, async () => {
       const failed = this.devices.getFailed(name);
       if (failed === undefined) return;
-      // Its legs are not free: the other data plane may still write there.
+      // After an I/O thread has died, its writes may still reach the legs. `getRunning` throws the
+      // failure reason.
       if (failed.hasDied) this.devices.getRunning(name);
       let { record } = failed;
       try {
@@ -250,6 +294,10 @@ export class DeviceManager {
     });
   }
 
+  /**
+   * Lists a device as failed. Publishes an event unless the device had already failed for the same
+   * reason.
+   */
   addFailed(
     name: string,
     source: DeviceSource,
@@ -267,10 +315,12 @@ export class DeviceManager {
   }
 
   /**
-   * Takes a device away from its clients, by `drop` from the kernel too, and forgets it, as far as
-   * checks/ownership.ts does. Its legs stay as they are.
-   * @throws ControlError no-device; busy: clients are connected, would-lose-data: on record alone is where the
-   *   legs' metadata is, and `force` is not given; io: it is stopped, but stays on record, and is listed as failed
+   * Disconnects a device from the kernel and all clients, stops the device, and deletes the record,
+   * unless checks/ownership.ts needs to keep the leg states. The data on the legs is not changed.
+   * Returns the final leg states of a mirror, or null.
+   * @throws ControlError no-device; busy if the device is in use; would-lose-data if `force` is
+   *   false and only the record says where the metadata of a grown leg is; io if the record cannot
+   *   be deleted, in which case the device is stopped and listed as failed
    */
   async remove(
     name: string,
@@ -307,9 +357,9 @@ export class DeviceManager {
   }
 
   /**
-   * Takes a device away, but keeps its record: the config file no longer names it, and may again.
-   * False: clients are connected, it stays.
-   * @throws ControlError busy: it is being changed, or a device below it is suspended
+   * Stops a device that was removed from the config file, but keeps the record in case the device
+   * is added again. Returns false, and leaves the device running, if it has clients or a holder.
+   * @throws ControlError busy if the device is being changed, or a lower device is suspended
    */
   async stopKeepingRecord(name: string): Promise<boolean> {
     const entry = this.devices.getOrThrow(name);
@@ -326,13 +376,17 @@ export class DeviceManager {
     return true;
   }
 
-  /** Stops every device; what is on record stays. Clients are gone or are sent away. */
+  /**
+   * Stops all devices and keeps their records. Remaining clients get `drainMs` to complete their
+   * requests.
+   */
   async stopAll(drainMs: number): Promise<void> {
     await Promise.all(this.devices.listRunning().map((device) => device.stopLegChanges()));
     for (;;) {
       const running = this.devices.listRunning();
       if (running.length === 0) break;
-      // Those on top first. One that could not let go of what it stands on does not keep that up.
+      // Stop upper devices first. If an upper device could not release its lower devices, stop
+      // those anyway.
       const topDevices = running.filter(({ holder }) => holder === null);
       const next = topDevices.length > 0 ? topDevices : running;
       await Promise.all(next.map((entry) => this.unexportAndClose(entry, drainMs)));
@@ -340,13 +394,19 @@ export class DeviceManager {
     await withChangeTimeout(this.events.flush());
   }
 
-  /** Of all devices, also those that are on their way out. */
+  /**
+   * Returns the sum of the I/O progress counters of all devices, including those that are closing.
+   */
   progress(): number {
     const running = this.devices.listRunning().reduce((sum, device) => sum + device.progress(), 0);
     return running + this.closing.progress();
   }
 
-  /** @throws ControlError no-leg, busy */
+  /**
+   * Returns the running device that the leg `dm:NAME` refers to.
+   * @throws ControlError no-leg if the device does not exist or has failed; busy if the device is
+   *   being changed or is attached as /dev/nbdN
+   */
   private findLower(name: string): Device {
     const entry = this.devices.get(name);
     if (entry === undefined)
@@ -370,7 +430,11 @@ export class DeviceManager {
     return entry;
   }
 
-  /** Only the uring engine has threads to choose from. */
+  /**
+   * Moves the lower devices among `legs` into one I/O thread, because a stack of devices runs in a
+   * single thread. That thread is `targetThread`, or else the thread of the first lower device.
+   * Only the io_uring engine has I/O threads.
+   */
   private async colocate(legs: readonly string[], targetThread: DataThread | null): Promise<void> {
     let thread = targetThread;
     for (const leg of legs) {
@@ -383,10 +447,13 @@ export class DeviceManager {
     }
   }
 
-  /** Stops a device that nobody uses, and starts it again in another thread, with all below it. */
+  /**
+   * Stops an unused device and restarts it in another I/O thread, together with the devices below
+   * it.
+   */
   private async moveToThread(device: Device, thread: DataThread): Promise<void> {
     const { name, recordWriter } = device;
-    // Whoever uses it is told so when it is borrowed.
+    // Do not move a device that is in use. The attempt to open the leg reports the error later.
     if (device.holder !== null || device.connections > 0 || recordWriter === null) return;
     if (this.options.getAttachedPath(name) !== undefined) return;
     checkRestartable(`dm:${name}`, device);
@@ -396,7 +463,10 @@ export class DeviceManager {
     });
   }
 
-  /** A broken promise of ours in the device's own thread: it is down, the others serve. */
+  /**
+   * Marks a device as failed after an internal error ended its I/O thread. Devices in other threads
+   * keep running.
+   */
   private onWorkerDeath(name: string, reason: string): void {
     const entry = this.devices.get(name);
     if (entry instanceof Device) {
@@ -413,18 +483,24 @@ export class DeviceManager {
     return this.devices.has(name);
   }
 
-  /** Nobody has the name, is about to have it, or to give it up. */
+  /** Returns true if no device has this name and no operation on the name is in progress. */
   isNameFree(name: string): boolean {
     return !this.devices.has(name) && !this.nameLock.has(name);
   }
 
-  /** Those of the config file, whoever stands on others first. */
+  /**
+   * The names of the devices from the config file, in reverse start order, so that upper devices
+   * come first.
+   */
   get configured(): readonly string[] {
     const entries = [...this.devices.values()].filter(({ source }) => source === 'config');
     return entries.map(({ name }) => name).reverse();
   }
 
-  /** `cells`: width of the region map; 0: none is wanted. */
+  /**
+   * Returns the status of one device or of all. `cells` is the width of the region map, or 0 for no
+   * map.
+   */
   status(name?: string, cells = 0): Promise<readonly DeviceStatus[]> {
     return this.devices.query(name, (entry) =>
       entry.status(this.options.getUri(entry.name), cells),
@@ -435,11 +511,16 @@ export class DeviceManager {
     return this.devices.query(name, (entry) => entry.info(this.options.getUri(entry.name)));
   }
 
-  /** `name`: of a mirror that runs here or on another host. @throws ControlError no-device */
+  /**
+   * Returns the two-host mirrors that this daemon runs or provides a leg for, optionally only the
+   * mirror `name`.
+   * @throws ControlError no-device
+   */
   pairs(name?: string): Promise<readonly Pair[]> {
     return listPairs(this.devices.listRunning(), this.options.server.owners, name);
   }
 
+  /** Returns the device-mapper table of one device or of all. */
   tables(name?: string): Promise<LinesReport['devices']> {
     return this.devices.queryLines(name, 'printedTable');
   }
@@ -448,13 +529,15 @@ export class DeviceManager {
     return this.devices.queryLines(name, 'statusLines');
   }
 
+  /** Returns the paths of the backing devices of a device. */
   async deps(name: string): Promise<readonly string[]> {
     return this.devices.getOrThrow(name).deps();
   }
 
   /**
    * Runs an action that changes the table, the size or the metadata of a device.
-   * @throws ControlError unsupported if the device is read-only, and everything that `runExclusive` throws
+   * @throws ControlError unsupported if the device is read-only, and everything that `runExclusive`
+   *   throws
    */
   async modify(...args: Parameters<DeviceManager['runExclusive']>): Promise<Device> {
     const [name] = args;
@@ -463,8 +546,9 @@ export class DeviceManager {
   }
 
   /**
-   * Runs an action while no other operation changes the device. This also works on a read-only device, so use it
-   * only for actions that modify nothing, such as a suspend. `signal` cancels the action while it is still queued.
+   * Runs an action while no other operation changes the device. This also works on a read-only
+   * device, so use it only for actions that modify nothing, such as a suspend. `signal` cancels the
+   * action while it is still queued.
    * @throws ControlError no-device; io if the device has failed; busy; any error of the action
    */
   async runExclusive(
@@ -480,13 +564,17 @@ export class DeviceManager {
     return device;
   }
 
+  /**
+   * Sends a message to the target at `sector`, as `dmsetup message` does, and returns the response.
+   */
   async message(name: string, sector: number, words: readonly string[]): Promise<string> {
     return this.devices.getRunning(name).runner.call('message', { sector, words });
   }
 
   /**
-   * The end begins: changes under way end first, and no other begins. Suspended devices go on, so that
-   * clients get their answers, and changes theirs from the devices below.
+   * Begins the shutdown: rejects new changes and waits a limited time for those in progress.
+   * Suspended devices are resumed, so that client requests can complete, as can changes that wait
+   * for I/O on a lower device.
    */
   async resumeAllForShutdown(): Promise<void> {
     const resumed = this.devices
@@ -496,8 +584,9 @@ export class DeviceManager {
   }
 
   /**
-   * What changes the legs of a device that serves.
-   * @throws ControlError no-device; io: it is failed; unsupported: they are only read
+   * Returns the object that adds, fails and removes the legs of a running device.
+   * @throws ControlError no-device; io if the device has failed; unsupported if the device is
+   *   read-only
    */
   getLegManager(name: string): LegManager {
     this.checkModifiable(name);
@@ -505,9 +594,11 @@ export class DeviceManager {
   }
 
   /**
-   * A device whose legs are open read-only keeps its data, legs, size and table until it is removed. Every command
-   * that would change one of these goes through this check, because the layers below skip writes to such legs.
-   * @throws ControlError no-device; io if the device has failed; unsupported if the device is read-only
+   * A device whose legs are open read-only keeps its data, legs, size and table until it is
+   * removed. Every command that would change one of these goes through this check, because the
+   * layers below skip writes to such legs.
+   * @throws ControlError no-device; io if the device has failed; unsupported if the device is
+   *   read-only
    */
   private checkModifiable(name: string): void {
     if (!this.devices.getRunning(name).getCurrentLegs.isReadOnly) return;
@@ -518,7 +609,10 @@ export class DeviceManager {
     );
   }
 
-  /** @throws ControlError no-device, no-leg, busy, would-lose-data */
+  /**
+   * Runs a scrub command (a comparison of the legs), and returns the scrub status.
+   * @throws ControlError no-device, no-leg, busy, would-lose-data
+   */
   async scrub(name: string, command: CallArgs<'scrub'>): Promise<ScrubReport> {
     const { legManager } = this.devices.getRunning(name);
     if (command.repair !== 'none') this.checkModifiable(name);
@@ -527,14 +621,20 @@ export class DeviceManager {
     return { name, scrub };
   }
 
-  /** @throws ControlError no-device, no-leg, bad-argument */
+  /**
+   * Runs a resync command on a mirror, and returns the resync status.
+   * @throws ControlError no-device, no-leg, bad-argument
+   */
   async resync(name: string, command: CallArgs<'resync'>): Promise<ResyncReport> {
     this.checkModifiable(name);
     const { scrub: _, ...answer } = await this.call(name, 'resync', command);
     return { name, ...answer };
   }
 
-  /** A device that could not be assembled has counted nothing. */
+  /**
+   * Returns the I/O statistics of one device, or of all running devices. A failed device has no
+   * statistics.
+   */
   async stats(name?: string, withLatencies = false): Promise<StatsReport> {
     const found = await this.devices.query(name, async (entry) => {
       if (entry instanceof FailedDevice && name === undefined) return [];
@@ -543,7 +643,10 @@ export class DeviceManager {
     return { timeMs: Date.now(), devices: found.flat() };
   }
 
-  /** Events behind number `after`; waits for one, if there is none and it may. */
+  /**
+   * Returns the events with a sequence number above `after`, for one device or for all. If there
+   * are none, waits up to `waitMs` for an event or for the removal of the device.
+   */
   async eventsSince(
     after: number,
     name: string | undefined,
@@ -561,14 +664,18 @@ export class DeviceManager {
   }
 
   /**
-   * Fulfilled when `eventNr` has been passed, or without it when the device is in sync.
-   * @throws ControlError no-device (also when it is removed meanwhile), timeout
+   * Waits until the device satisfies `condition`, which by default means being in sync.
+   * @throws ControlError no-device, also if the device is removed during the wait; timeout; io if
+   *   the device has failed
    */
   wait(name: string, condition: WaitCondition, signal: AbortSignal): Promise<WaitReport> {
     return waitForDevice(() => this.devices.getOrThrow(name), condition, this.notifier, signal);
   }
 
-  /** Calls `check` now and after every change to a device, until `durationMs` has passed or `signal` is aborted. */
+  /**
+   * Calls `check` now and after every change to a device, until `durationMs` has passed or `signal`
+   * is aborted.
+   */
   async watch(check: () => Promise<void>, durationMs: number, signal: AbortSignal): Promise<void> {
     await this.notifier.waitUntil(() => check().then(() => null), durationMs, signal);
   }
@@ -581,7 +688,10 @@ export class DeviceManager {
     return this.devices.getRunning(name).runner.call(call, args);
   }
 
-  /** Told as if it had happened now: nobody may have heard of it then. */
+  /**
+   * Publishes a failure event for a leg that was inactive at startup, because the original failure
+   * may never have been reported.
+   */
   private onLegInactive(device: string, { leg, state, cause }: LegStatus): void {
     this.publish(device, { kind: 'leg-failed', leg, cause, stateAtStart: state });
   }
@@ -593,6 +703,10 @@ export class DeviceManager {
     this.publish(name, data, eventNr);
   }
 
+  /**
+   * Runs `action` with exclusive use of the name. Fails with `busy` if the name is locked or its
+   * device is still closing.
+   */
   private withNameLock<T>(name: string, action: () => Promise<T>): Promise<T> {
     return this.nameLock.withLock(name, () => {
       this.closing.checkNotClosing(name);
@@ -613,7 +727,10 @@ export class DeviceManager {
     await this.closing.close(device);
   }
 
-  /** Logs and stores an event, and wakes its listeners. `eventNr` is 0 for events that no mirror has numbered. */
+  /**
+   * Logs and stores an event, and wakes the listeners. `eventNr` is 0 for events that no mirror has
+   * numbered.
+   */
   private publish(device: string, event: EventData, eventNr = 0): void {
     const { kind, leg, ...details } = event;
     const message = describeEvent(event, device);

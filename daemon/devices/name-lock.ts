@@ -1,16 +1,29 @@
-/** Devices that are being made, changed or removed: one such work at a time for each name. */
+/*
+ * Prevents two control commands from creating, changing or removing the same device at the same
+ * time.
+ */
+
 import { ControlError } from '../../core/control/error.ts';
 
+/**
+ * A non-blocking lock per device name: a second operation on a locked name fails instead of
+ * waiting.
+ */
 export class NameLock {
   private readonly names = new Set<string>();
   private isClosed = false;
   private onIdle: () => void = () => undefined;
 
+  /** Returns true if the name is locked. */
   has(name: string): boolean {
     return this.names.has(name);
   }
 
-  /** @throws ControlError busy; what the work throws */
+  /**
+   * Runs `action` while holding the lock for `name`, and returns the result.
+   * @throws ControlError busy if the name is locked or `close` has been called; any error of
+   *   `action`
+   */
   async withLock<T>(name: string, action: () => Promise<T>): Promise<T> {
     if (this.isClosed) throw new ControlError('busy', 'the daemon is shutting down');
     if (this.names.has(name))
@@ -27,7 +40,7 @@ export class NameLock {
     }
   }
 
-  /** No work begins any more; fulfilled when all that is under way has ended. */
+  /** Rejects all future operations, and resolves when those in progress have finished. */
   async close(): Promise<void> {
     this.isClosed = true;
     if (this.names.size === 0) return;

@@ -1,4 +1,12 @@
-/** `dmio pair`. No other host is asked: a mirror that runs here knows its legs, and a leg here has its superblock. */
+/**
+ * Builds the report for `dmio pair`. A pair is a RAID 1 mirror whose legs are on different hosts.
+ * The active host runs the mirror. A standby host exports one leg over NBD, and can take over the
+ * mirror if that leg is in sync.
+ *
+ * The report needs no contact with other hosts. The active host knows the leg states from the
+ * running mirror, and a standby host reads them from the superblock on the leg that it exports. The
+ * "owner" of an export is the mirror host that last claimed the export as a leg (net/owners.ts).
+ */
 import { hostname } from 'node:os';
 
 import { ControlError } from '../../core/control/error.ts';
@@ -12,13 +20,16 @@ import { readLegsMetadata } from '../legs/metadata.ts';
 import type { ExportOwners } from '../net/owners.ts';
 import type { Device } from './device.ts';
 
-/** A device of this daemon that some mirror has, or had, as a leg. */
+/** A device of this daemon that a mirror uses, or has used, as a leg through the NBD export. */
 interface ServedLeg {
   readonly owner: Owner;
   readonly superblock: Superblock;
 }
 
-/** `name`: of one mirror, here or on another host. @throws ControlError no-device */
+/**
+ * Returns the pairs in which this host is active or standby, or only the pair of the mirror `name`.
+ * @throws ControlError no-device if `name` matches no pair
+ */
 export async function listPairs(
   devices: readonly Device[],
   owners: ExportOwners,
@@ -47,6 +58,10 @@ export async function listPairs(
   throw new ControlError('no-device', `pair ${name} does not exist: ${reason}`);
 }
 
+/**
+ * Returns the owner and superblock of a device that is some mirror's leg. Returns an empty array if
+ * the device has no owner or no superblock, or is suspended and therefore cannot be read.
+ */
 async function readServedLeg(device: Device, owners: ExportOwners): Promise<readonly ServedLeg[]> {
   const { name, runner, getCurrentLegs, holder, isSuspended } = device;
   const owner = owners.getOwner(name);
@@ -59,7 +74,10 @@ async function readServedLeg(device: Device, owners: ExportOwners): Promise<read
   return [{ owner: { ...owner, isConnected }, superblock: found.superblock }];
 }
 
-/** Null: it has no leg that another host could have, or that host has taken over. */
+/**
+ * Describes a mirror that runs on this host. Returns null if all legs of the mirror are local
+ * paths, or if the mirror has failed and another host now owns a leg that this host exports.
+ */
 async function describeActivePair(
   device: Device,
   served: readonly ServedLeg[],
@@ -75,23 +93,32 @@ async function describeActivePair(
     state: legState,
     isHere:
       localSlots.includes(index) || !isLegUri(leg) || parseStackedDeviceName(leg) !== undefined,
-    // Nothing is acknowledged without a leg that is waited for.
+    // A leg that the mirror is waiting for is still current, because no write is acknowledged
+    // during the wait.
     mayTakeOver: state === 'failed' ? null : legState === 'in-sync' || waitsFor.includes(leg),
   }));
   const where = state === 'failed' ? 'nowhere' : 'here';
   return { name, host: writer.host, served: where, waitsFor, sides };
 }
 
-/** `namer`: the host that calls the leg so. */
+/**
+ * Returns the host in a leg's TCP URI. Any other leg is local to `defaultHost`, the host that uses
+ * this name for it.
+ */
 function getLegHost(leg: string, defaultHost: string | null): string | null {
   const uri = parseNbdUri(leg);
   return typeof uri !== 'string' && uri.address.kind === 'tcp' ? uri.address.host : defaultHost;
 }
 
+/**
+ * Describes a mirror from the superblock of the leg that this host exports. `mayTakeOver` is null
+ * where it is unknown.
+ */
 function describeStandbyPair({ owner, superblock }: ServedLeg): Pair {
   const { mirrorName, legUuid, legs } = superblock;
   const inSyncLegs = legs.filter(({ state }) => state === 'in-sync');
-  // Out of sight any other member may have gone on alone.
+  // While the owner is disconnected, any other in-sync leg may have continued alone, so this
+  // superblock may be outdated.
   const isKnown = owner.isConnected || inSyncLegs.length === 1;
   const sides = legs.map(({ uuid, name, state }) => ({
     leg: name,

@@ -1,4 +1,8 @@
-/** The devices of a daemon by name, for who asks for one of them, for those that serve, or for all. */
+/**
+ * The device manager's index of block devices by name. An entry is either a running `Device` or a
+ * `FailedDevice`, which could not start. The registry also ensures that one mirror, identified by
+ * its UUID, is never two devices.
+ */
 import { ControlError } from '../../core/control/error.ts';
 import { validateDeviceName } from '../../core/control/name.ts';
 import type { LinesReport } from '../../core/control/status.ts';
@@ -8,31 +12,43 @@ import { FailedDevice } from './failed-device.ts';
 
 type Entry = Device | FailedDevice;
 
+/** A map from device name to device, with lookups that throw user-facing errors. */
 export class DeviceRegistry extends Map<string, Entry> {
-  /** @throws ControlError no-device */
+  /**
+   * Returns the running or failed device with this name.
+   * @throws ControlError no-device
+   */
   getOrThrow(name: string): Entry {
     const entry = this.get(name);
     if (entry === undefined) throw new ControlError('no-device', `device ${name} does not exist`);
     return entry;
   }
 
-  /** @throws ControlError no-device; io: it is failed */
+  /**
+   * Returns the running device with this name.
+   * @throws ControlError no-device; io if the device has failed
+   */
   getRunning(name: string): Device {
     const entry = this.getOrThrow(name);
     if (entry instanceof Device) return entry;
     throw new ControlError('io', `device ${name} has failed: ${entry.reasonWithHint}`);
   }
 
-  /** Undefined: it is none, or it serves. */
+  /**
+   * Returns the failed device with this name, or undefined if the device is running or does not
+   * exist.
+   */
   getFailed(name: string): FailedDevice | undefined {
     const entry = this.get(name);
     return entry instanceof FailedDevice ? entry : undefined;
   }
 
   /**
-   * What a set that was found becomes: the device that it is by our records and that could not start,
-   * or a new one.
-   * @throws ControlError exists, bad-argument
+   * Chooses the device for a mirror that `dmio assemble` has found on the legs. If a failed device
+   * has the same UUID, returns that device's name and record. Otherwise returns `requestedName`, or
+   * else `mirrorName` from the superblock, with a null record.
+   * @throws ControlError exists if the mirror is running, has another name here, or the name is
+   *   taken; bad-argument if the name is invalid
    */
   resolveAssembleTarget(
     mirrorUuid: string,
@@ -57,8 +73,10 @@ export class DeviceRegistry extends Map<string, Entry> {
   }
 
   /**
-   * What a failed device remembers of its set holds against legs that are older: they start no other.
-   * @throws ControlError exists: the set is another device than this one
+   * Checks that a mirror may start as device `name`. It must not start under a second name while a
+   * failed device has its record, because that would bypass the record's protection against
+   * outdated legs.
+   * @throws ControlError exists if the mirror is running, or is a failed device with another name
    */
   checkMirrorUnclaimed(mirrorUuid: string, name: string): void {
     const existing = this.findFailedByUuid(mirrorUuid);
@@ -70,7 +88,10 @@ export class DeviceRegistry extends Map<string, Entry> {
     );
   }
 
-  /** @throws ControlError exists: the set is a device that runs */
+  /**
+   * Returns the failed device with this mirror UUID, if any.
+   * @throws ControlError exists if the mirror is running
+   */
   private findFailedByUuid(mirrorUuid: string): FailedDevice | undefined {
     const running = this.listRunning().find(({ definition }) => definition.setUuid === mirrorUuid);
     if (running !== undefined) {
@@ -88,7 +109,10 @@ export class DeviceRegistry extends Map<string, Entry> {
     return [...this.values()].filter((entry) => entry instanceof Device);
   }
 
-  /** A device that goes away while it is asked is left out, unless it was asked for by name. */
+  /**
+   * Calls `getResult` for the named device, or for all devices in name order. When all devices are
+   * queried, a device that is removed during the query is omitted instead of causing an error.
+   */
   async query<T>(
     name: string | undefined,
     getResult: (entry: Entry) => T | Promise<T>,
@@ -104,6 +128,7 @@ export class DeviceRegistry extends Map<string, Entry> {
     return (await Promise.all(results)).flat();
   }
 
+  /** Returns the table lines or status lines of the named device, or of all devices. */
   queryLines(
     name: string | undefined,
     method: 'printedTable' | 'statusLines',

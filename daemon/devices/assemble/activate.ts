@@ -1,6 +1,17 @@
 /**
- * Starts a device: one of the state directory, with its legs, or any whose legs are open. Table, record, export; all or
- * nothing.
+ * Starts devices. `startRecordedDevice` opens the legs (backing stores) of a device from the state
+ * directory. `activateDevice` is the last step of every start, including create and assemble. That
+ * function builds the table, saves the device record, and exports the device over NBD. A failed
+ * start exports nothing.
+ *
+ * Terms:
+ *
+ * - The device record is the JSON file that stores a device's table, options and leg paths.
+ * - The mirror state file stores which legs are in sync. For a mirror with superblocks on the legs,
+ *   this file is only an extra copy.
+ * - A plan (plan.ts) holds the initial state of each leg of a mirror.
+ * - A leg's key is a persistent identity of the file or disk, which detects a different device at
+ *   the same path.
  */
 import { ControlError } from '../../../core/control/error.ts';
 import type { LegStatus } from '../../../core/control/status.ts';
@@ -57,12 +68,19 @@ import { createWriter } from '../../legs/writer.ts';
 import type { DeviceContext } from '../context.ts';
 
 /**
- * A record that cannot be written, on a full disk for instance: of a `new` device nothing is left; one whose legs have
- * moved `needs` it; `known`: the last one will do.
+ * Determines what happens if the device record cannot be written, for example on a full filesystem.
+ *
+ * - `new`: the device has no record yet. The start fails, and any partial record is removed.
+ * - `needed`: the existing record is outdated, for example because legs have moved. The start
+ *   fails.
+ * - `known`: the existing record is sufficient. The device starts with a warning.
  */
 type PersistMode = 'new' | 'needed' | 'known';
 
-/** The open legs are those of the plan, and keep the keys that are on record. */
+/**
+ * Closes the legs that the plan excludes, and restores the recorded keys of the legs that the plan
+ * lists as missing.
+ */
 export async function reconcileLegsWithPlan(
   legs: OpenLegs,
   plan: MirrorPlan,
@@ -72,7 +90,11 @@ export async function reconcileLegsWithPlan(
   restoreMissingLegKeys(legs, plan, record);
 }
 
-/** What the mirror of a record starts from: its legs say it, or the set file. @throws ControlError */
+/**
+ * Plans the start of a recorded mirror from the superblocks on the legs or, if there are none, from
+ * the mirror state file.
+ * @throws ControlError if no in-sync leg is available or the state file cannot be read
+ */
 async function planFromRecord(
   record: DeviceRecord,
   mirror: SuperblockUpdate,
@@ -122,8 +144,12 @@ function noLegError(reasons: readonly string[]): ControlError {
 }
 
 /**
- * A device of the state directory. Legs of a mirror may be missing as long as one in sync is there.
- * @throws ControlError
+ * Opens the legs and starts a recorded device. A mirror can start with missing legs if an in-sync
+ * leg is present.
+ * @param thread the I/O thread to use. The default is the thread of an upper device that has this
+ *   device as a leg.
+ * @throws ControlError, as a StartError that lists the missing legs if the failure occurs after the
+ *   legs were opened
  */
 export async function startRecordedDevice(
   record: DeviceRecord,
@@ -184,7 +210,10 @@ export async function startRecordedDevice(
   }
 }
 
-/** Who is in sync is on record: a log that is lost costs a compare of everything, and no data. */
+/**
+ * Returns advice for a missing `disk` log. Replacing the log is safe because the state directory
+ * stores the leg states. The only cost is that all regions are compared.
+ */
 function formatLostLogHint(table: string): string {
   const log = parseDiskLogMirror(table);
   if (log === undefined) return '';
@@ -192,7 +221,10 @@ function formatLostLogHint(table: string): string {
   return `if the log is lost, create an empty one: truncate -s ${bytes} ${log.path}`;
 }
 
-/** A `disk` log among the legs of a device. */
+/**
+ * Returns the options for opening the `disk` log at `path` along with the legs, or undefined if
+ * there is no such log.
+ */
 export function toDirtyLogOptions(
   path: string | undefined,
   getSizeBytes: LogSizeFn | null = null,
@@ -202,8 +234,10 @@ export function toDirtyLogOptions(
 }
 
 /**
- * Everything is open: puts it together, makes its record durable, shows it to clients.
- * @throws ControlError exists: its set is another device
+ * Builds a device from the open legs, durably saves the record, and exports and starts the device.
+ * On failure, the caller must close the legs.
+ * @throws ControlError exists if the mirror is already another device; io if a required record
+ *   cannot be written
  */
 export async function activateDevice(
   requested: DeviceDefinition,
@@ -250,12 +284,14 @@ export async function activateDevice(
       : startLocalRuntime(made, context);
   if (recordWriter !== null) {
     try {
-      // Durable before anybody hears of the device, where anything hangs on it.
+      // The record must be durable before clients can use the device, unless the existing record is
+      // sufficient.
       await recordWriter.save().catch((error: unknown) => {
         if (persistMode !== 'known') throw error;
         log.warn({ device: name, why: describeError(error) }, 'cannot update the device record');
       });
-      // A linear device is how one looks at a leg, and gives it back.
+      // Only a writable mirror takes legs away from older records. A linear device is a way to
+      // inspect a leg temporarily.
       const takesOwnership = persistMode === 'new' && plan !== null && !getCurrentLegs.isReadOnly;
       if (takesOwnership) await transferLegOwnership(context, name, getCurrentLegs.keys);
     } catch (error) {
@@ -266,7 +302,8 @@ export async function activateDevice(
     }
   }
   exports.add(runtime.exported);
-  // Before it runs: of a leg that fails from then on the mirror tells itself.
+  // Capture the leg states before the start. The mirror reports any later failure as an event of
+  // its own.
   const initialLegs = runtime.runner.call('status', null).then(({ legs: all }) => all, noLegs);
   runtime.start();
   const { exported, runner } = runtime;
@@ -285,7 +322,7 @@ export async function activateDevice(
   const isAutomatic = context.reAddPolicy.isAutomatic && !getCurrentLegs.isReadOnly;
   const policy = { ...context.reAddPolicy, isAutomatic };
   const autoReAdd = new AutoReAdd(name, runner, legManager, policy, log);
-  // A leg may have been missing, or out, from the start.
+  // A leg may be missing or failed from the start, in which case no event would trigger the re-add.
   autoReAdd.schedule();
   void initialLegs.then((all) => {
     for (const leg of all.filter(({ state }) => !isActiveState(state))) {
@@ -305,7 +342,10 @@ export async function activateDevice(
   });
 }
 
-/** With what its open legs have settled: the block that clients are told, and who it is to their servers. */
+/**
+ * Adds the values that depend on the open legs: the logical block size for clients, and the writer
+ * ID and epoch for the servers of remote legs.
+ */
 function completeDefinition(legs: OpenLegs, requested: DeviceDefinition): DeviceDefinition {
   const blockBytes =
     requested.blockBytes ?? legs.maxBlockBytes(findLogPath(requested.table.join('\n')));
@@ -313,7 +353,11 @@ function completeDefinition(legs: OpenLegs, requested: DeviceDefinition): Device
   return { ...requested, blockBytes, writer: { id, number } };
 }
 
-/** Where the set file of a table is; undefined: nowhere, of a private daemon. */
+/**
+ * Returns the directory for a table's mirror state file: the external metadata directory if there
+ * is one, and otherwise the one in the state directory. Returns undefined if the daemon has no
+ * state directory either.
+ */
 export function getStateFileDir(
   table: readonly string[],
   store: DeviceContext['store'],
@@ -323,7 +367,9 @@ export function getStateFileDir(
 }
 
 /**
- * Null: it cannot be had now, and the legs say themselves who is in sync.
+ * Opens the mirror state file, which is created first if the mirror is new or the file is
+ * unreadable. Returns null if there is no directory for the file, or if opening fails but an
+ * existing mirror can rely on the superblocks on the legs.
  * @throws ControlError io
  */
 export async function openStateFile(
@@ -351,5 +397,5 @@ export async function openStateFile(
   }
 }
 
-/** The device has ended before it began. */
+/** The fallback for a call that fails because the device has already stopped. */
 const noLegs = (): readonly LegStatus[] => [];

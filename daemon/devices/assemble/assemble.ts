@@ -1,6 +1,15 @@
 /**
- * `dmio assemble`: a device made of what its legs say. It is a takeover, too: first the legs are only looked at, so
- * that a refusal disturbs nobody; then they are taken from the host that has them, and read again.
+ * Implements `dmio assemble`, which starts an existing mirror from the stored metadata, as `mdadm
+ * --assemble` does.
+ *
+ * Assembling remote legs is also a takeover: their NBD servers stop accepting writes from the host
+ * that used them before. The work therefore has two steps. `openMirror` only reads the metadata, so
+ * that a refusal does not disturb the other host. `assembleDevice` then takes over the legs and
+ * reads the metadata again, because that host may have changed the metadata in between.
+ *
+ * A plan (plan.ts) holds the initial state of each leg. The device record is the JSON file from
+ * which the daemon restarts a device. The peer-loss policy decides whether a mirror continues or
+ * suspends I/O when it loses a remote leg.
  */
 import { ControlError } from '../../../core/control/error.ts';
 import { isRemoteLeg, isLegUri } from '../../../core/control/leg-name.ts';
@@ -26,31 +35,41 @@ import { reconcileLegsWithPlan, activateDevice } from './activate.ts';
 
 export interface AssembleResult {
   readonly device: Device;
-  /** Legs that were named and are none of the set. */
+  /**
+   * The specified legs that were excluded because they are damaged or do not belong to the mirror.
+   */
   readonly leftOut: readonly string[];
 }
 
-/** A set as its legs tell it: open, and what is to become of it. */
+/** The open legs of a mirror and the plan derived from the stored metadata, before any takeover. */
 export interface OpenedMirror {
   readonly legs: OpenLegs;
   readonly plan: MirrorPlan;
-  /** As they were named. */
+  /** The legs as the user specified them. */
   readonly paths: readonly string[];
   readonly options: AssembleOptions;
 }
 
 export interface AssembleOptions {
-  /** Legs that are none of the set, or damaged, are left out. */
+  /**
+   * Exclude legs that are damaged or do not belong to the mirror, instead of refusing to assemble.
+   */
   readonly force: boolean;
-  /** Where its set file is; null: the metadata is on the legs. */
+  /** The directory with the mirror's external metadata, or null if the metadata is on the legs. */
   readonly metadataDir: string | null;
-  /** See `DeviceDefinition`. */
+  /**
+   * False if the daemon must not restart the device automatically. See `DeviceDefinition.restart`.
+   */
   readonly restart?: false | undefined;
-  /** Left out: as the device's record has it. */
+  /** The peer-loss policy. If omitted, the policy in the device record applies. */
   readonly onPeerLoss?: OnPeerLoss | undefined;
 }
 
-/** @throws ControlError bad-leg, would-lose-data, and what opening refuses; nothing is open then */
+/**
+ * Opens the legs and plans the assembly, without taking the legs over.
+ * @throws ControlError bad-leg, would-lose-data, or any error from opening a leg. All legs are then
+ *   closed.
+ */
 export async function openMirror(
   paths: readonly string[],
   options: AssembleOptions,
@@ -80,7 +99,7 @@ function buildOpenOptions(
 ): OpenLegsOptions {
   return {
     ...environment,
-    // Its metadata has the name: `setHolder` tells it.
+    // The device name may come from the metadata, so `setHolder` supplies the name later.
     upper: '',
     stack,
     readOnly: false,
@@ -88,12 +107,16 @@ function buildOpenOptions(
     createHint: '',
     mayBeMissing: false,
     skipUnusable: options.force,
-    // Nothing is written without it. Otherwise an address that does not answer may be a slip.
+    // Tolerate an unreachable leg only if the policy suspends writes without that leg. Otherwise
+    // the address may be a typo.
     mayBeUnreachable: suspendsOnPeerLoss(options),
   };
 }
 
-/** @throws ControlError no-leg, bad-leg, would-lose-data */
+/**
+ * Reads the metadata on the legs or in the external directory, and returns the plan.
+ * @throws ControlError no-leg, bad-leg, would-lose-data
+ */
 async function planFromMetadata(
   paths: readonly string[],
   { force, metadataDir }: AssembleOptions,
@@ -126,8 +149,10 @@ async function planFromMetadata(
 }
 
 /**
- * The legs of the set are this host's from now on; what they say then.
- * @throws ControlError taken-over: another host has been faster; as `openMirror`
+ * Takes over the mirror's remote and `dm:NAME` legs, and returns a new plan from their current
+ * metadata. Excluded legs are closed first so that they are not taken over. Without such legs,
+ * returns the existing plan.
+ * @throws ControlError taken-over if another host was faster, or any error of `openMirror`
  */
 async function takeOver({ legs, plan, paths, options }: OpenedMirror): Promise<MirrorPlan> {
   if (!paths.some(isLegUri)) return plan;
@@ -140,8 +165,10 @@ async function takeOver({ legs, plan, paths, options }: OpenedMirror): Promise<M
 }
 
 /**
- * Exports that were named and cannot be reached are the legs that the set misses: by their names, or as only one is
- * left of each. Hosts may have different names for one export; when it is back, its metadata must prove it.
+ * Assigns the unreachable URIs that the user specified to the missing legs of the plan. A URI is
+ * matched by name, or by elimination if exactly one URI and one leg remain, because hosts may use
+ * different names for the same export. The export's superblock is verified when the leg is
+ * re-added.
  */
 function matchUnreachableLegs(plan: MirrorPlan, unreachable: readonly string[]): MirrorPlan {
   const missing = plan.legs.filter(({ state }) => state === 'missing');
@@ -157,7 +184,12 @@ function matchUnreachableLegs(plan: MirrorPlan, unreachable: readonly string[]):
   };
 }
 
-/** The set that the folder knows of these legs; those it does not have are let go, by `force`. @throws ControlError */
+/**
+ * Returns the superblock that the external metadata directory has for these legs. With `force`,
+ * closes the legs that the superblock does not list.
+ * @throws ControlError bad-leg if no mirror is found; would-lose-data if a leg is not listed and
+ *   `force` is false
+ */
 async function findExternalMirror(
   paths: readonly string[],
   metadataDir: string,
@@ -183,7 +215,10 @@ async function findExternalMirror(
   return superblock;
 }
 
-/** Legs that were named and are none of the set, or cannot be told to be. */
+/**
+ * Returns the specified legs that belong to no leg of the plan, including those that could not be
+ * opened.
+ */
 function listExcludedLegs(legs: OpenLegs, plan: MirrorPlan): readonly string[] {
   const foreignLegs = listExcludedInputs(plan).map(({ path }) => path);
   const damaged = [...legs.missing.keys()].filter(
@@ -193,9 +228,10 @@ function listExcludedLegs(legs: OpenLegs, plan: MirrorPlan): readonly string[] {
 }
 
 /**
- * The set becomes a device of this name. `record`: the daemon knows it, but could not start it: what it
- * remembers holds, also against legs that are older than that.
- * @throws ControlError nothing has changed, and nothing is open then
+ * Takes over the legs and starts the mirror as device `name`.
+ * @param record the record of the same mirror if it is a failed device here, or null. The record's
+ *   options are kept, and legs that are older than its leg states are refused.
+ * @throws ControlError if the mirror cannot start. All legs are then closed.
  */
 export async function assembleDevice(
   name: string,
@@ -218,7 +254,8 @@ export async function assembleDevice(
             externallyWritten: legs.externallyWritten,
           };
     const blocks = legs.getBlockDevices(foundPlan.paths);
-    // Its set file is what this host remembers of it, too.
+    // Plan again to check the legs against the record. With external metadata, the first plan
+    // already used the recorded leg states.
     const useFoundPlan = known === null || metadataDir !== null;
     const plan = matchUnreachableLegs(
       useFoundPlan ? foundPlan : await planNativeMirror(blocks, known),
@@ -227,10 +264,12 @@ export async function assembleDevice(
     const leftOut = listExcludedLegs(legs, plan);
     legs.setHolder(name);
     await reconcileLegsWithPlan(legs, plan, record);
-    // An operator has named them: they come back by themselves.
+    // Remove the "unconfirmed" key from legs that the operator specified, so that they are re-added
+    // automatically.
     for (const path of unreachable) legs.keys.delete(path);
     const table = [formatPlanTable(plan, metadataDir)];
-    // The next start must hear of it when legs have moved, or their servers know this host by another number.
+    // The record must be rewritten if legs have moved, a takeover has changed the writer epoch, or
+    // the peer-loss policy has changed.
     const hasSameLegs = table[0] === record?.table[0] && !paths.some(isLegUri);
     const isRecordCurrent =
       hasSameLegs && (onPeerLoss ?? record?.onPeerLoss) === record?.onPeerLoss;

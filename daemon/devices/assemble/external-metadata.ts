@@ -1,6 +1,10 @@
 /**
- * A mirror with `--metadata external:DIR`: its legs carry nothing, its set file in DIR says who is in sync, and where
- * they may differ. Who does not have it on record knows the legs by their names there.
+ * Finds and plans mirrors that use `--metadata external:DIR`.
+ *
+ * The legs of such a mirror contain only data. The superblock, which lists the leg states, and the
+ * write-intent bitmap are in a mirror state file in DIR. Without a device record, legs can
+ * therefore be identified only by the paths in that superblock. A plan (plan.ts) holds the state
+ * with which each leg starts.
  */
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -16,7 +20,8 @@ import { checkLegSize } from '../create/reserve-metadata.ts';
 import { planFromStateFile, serializeBitmap } from './plan.ts';
 
 /**
- * The set in the folder that was written last and has one of these legs; null: there is none.
+ * Returns the most recently written superblock in `dir` that lists one of `paths`, or null if there
+ * is none.
  * @throws ControlError bad-argument
  */
 export function findMirrorInDir(dir: string, paths: readonly string[]): Superblock | null {
@@ -26,7 +31,7 @@ export function findMirrorInDir(dir: string, paths: readonly string[]): Superblo
   return found.toSorted((a, b) => b.writtenAtMs - a.writtenAtMs)[0] ?? null;
 }
 
-/** Those of the paths that the set has legs at. */
+/** Returns the entries of `paths` that the superblock lists as legs. */
 export function filterMirrorLegs(
   { legs }: Superblock,
   paths: readonly string[],
@@ -35,8 +40,10 @@ export function filterMirrorLegs(
 }
 
 /**
- * How it starts from the legs that are open.
- * @throws ControlError no-leg: none in sync is there; bad-leg; busy: a daemon has its set file
+ * Plans the start of the mirror from the open legs, and opens the state file as `legs.stateFile`. A
+ * leg that has become blank is not trusted as in sync.
+ * @throws ControlError no-leg if no in-sync leg is present; bad-leg if a leg is too small; busy if
+ *   another daemon has locked the state file
  */
 export async function planExternalMirror(
   superblock: Superblock,
@@ -56,13 +63,17 @@ export async function planExternalMirror(
     record.legs.some((leg) => leg.path === path && leg.state !== state);
   const blankLegs = new Set(currentLegs.filter(isBlank).map(({ path }) => path));
   const plan = planFromStateFile(superblock, record, (path) => legs.isOpen(path), blankLegs);
-  // A takeover plans a second time after fencing, and the lock from the first plan would block this open.
+  // A takeover plans a second time after fencing, and the lock from the first plan would block this
+  // open.
   await legs.closeStateFile();
   legs.stateFile = await new StateFileDir(dir).open(superblock.mirrorUuid, legs.loop);
   return withStoredBitmap(plan, legs.stateFile, false);
 }
 
-/** The plan, with what its set file says of regions. `isAllInDoubt`: whatever that says. */
+/**
+ * Returns the plan with the bitmaps from the mirror state file. `isAllDirty` marks every region as
+ * dirty regardless of the stored bits.
+ */
 export async function withStoredBitmap(
   plan: MirrorPlan,
   file: BlockDevice,
@@ -73,7 +84,10 @@ export async function withStoredBitmap(
   return { ...plan, bitmap: serializeBitmap(bitmap, plan.assembly) };
 }
 
-/** A new mirror has all the legs of these sets: nobody is to find them any more. */
+/**
+ * Deletes the state files of older mirrors whose legs all belong to the new mirror `mirrorUuid`, so
+ * that those mirrors cannot be assembled again.
+ */
 export async function removeReplacedStateFiles(
   dir: string,
   paths: readonly string[],
@@ -87,6 +101,10 @@ export async function removeReplacedStateFiles(
   }
 }
 
+/**
+ * Throws the error for an attempt to create a mirror on legs that already belong to a mirror in
+ * `dir`.
+ */
 export function throwExistingMirror(
   { mirrorName }: Superblock,
   dir: string,

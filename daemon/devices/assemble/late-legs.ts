@@ -1,6 +1,11 @@
 /**
- * Legs on other machines that are there only when a device has been started: their server is, or the network; or it is
- * done with what a daemon had sent that was killed.
+ * Waits for legs that become available only after the daemon has started.
+ *
+ * A remote leg (an NBD export) can be late because the server or the network is still starting, or
+ * because the server is still processing requests from a previous daemon that was killed. A
+ * `dm:NAME` leg is another device of this daemon, and is late if its own legs are. The watcher
+ * polls such legs with exponential backoff. The watcher retries devices that could not start, and
+ * re-adds exports that were held up by the previous daemon.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 
@@ -13,7 +18,7 @@ import type { DeviceStatus } from '../../../core/control/status.ts';
 const MIN_BACKOFF_MS = 250;
 const MAX_BACKOFF_MS = 10_000;
 
-/** Of the `DeviceManager` what is needed here. */
+/** The methods of `DeviceManager` that the watcher uses. */
 interface LateLegManager {
   has(name: string): boolean;
   isFailed(name: string): boolean;
@@ -25,15 +30,19 @@ interface LateLegManager {
 export interface LateLegWatcherOptions {
   readonly manager: LateLegManager;
   readonly log: Log;
-  /** Another try with a device that is failed. */
+  /** Tries again to start a failed device. */
   retryStart(name: string): Promise<void>;
 }
 
-/** One that may be there later than the daemon: on another machine, or a device with such a leg. */
+/**
+ * Returns true for the kinds of legs that can appear after startup: NBD exports and `dm:NAME`
+ * devices.
+ */
 export function mayAppearLate(leg: string): boolean {
   return isLegUri(leg) || parseStackedDeviceName(leg) !== undefined;
 }
 
+/** Runs one background retry loop per watched device, until `stop` is called. */
 export class LateLegWatcher {
   private readonly options: LateLegWatcherOptions;
   private isStopped = false;
@@ -46,11 +55,11 @@ export class LateLegWatcher {
     this.isStopped = true;
   }
 
-  /** After the first try to start the device; `legs` are all that it names. */
+  /** Starts watching a device after the first start attempt. `legs` lists all its legs. */
   watch(name: string, legs: readonly string[]): void {
     const lateLegs = legs.filter(mayAppearLate);
     if (lateLegs.length === 0) return;
-    // Whatever is wrong with one device, the others serve.
+    // Only log an error, so that one device cannot bring down the others.
     this.waitForLegs(name, lateLegs).catch((error: unknown) => {
       this.options.log.error(
         { device: name, why: describeError(error) },
@@ -66,6 +75,10 @@ export class LateLegWatcher {
     );
   }
 
+  /**
+   * Retries a failed device whenever at least one of its late legs is available, until the device
+   * starts or is removed.
+   */
   private async retryUntilStarted(name: string, lateLegs: readonly string[]): Promise<void> {
     const { manager } = this.options;
     for (
@@ -78,7 +91,8 @@ export class LateLegWatcher {
         await Promise.all(lateLegs.map((leg) => this.isAvailable(leg)))
       ).includes(true);
       if (this.isStopped) return;
-      // What fails is in the log, and in the device's status.
+      // The error can be ignored, because the manager reports the error in the log and in the
+      // device's status.
       if (isAnyAvailable && manager.isWaitingForLegs(name)) {
         await this.options.retryStart(name).catch(() => undefined);
       }
@@ -94,8 +108,9 @@ export class LateLegWatcher {
   }
 
   /**
-   * The mirror was started without it, because a daemon that was killed had used it till then: it waits for no turn,
-   * and for no operator, unless one has failed it.
+   * Re-adds an export that was missing at startup because a killed daemon had been using the
+   * export. This bypasses the automatic re-add policy and delay, but leaves a manually failed leg
+   * alone.
    */
   private async reAddWhenAvailable(name: string, leg: string): Promise<void> {
     const { manager, log } = this.options;

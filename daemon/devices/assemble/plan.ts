@@ -1,12 +1,28 @@
 /**
- * How a mirror starts: superblocks say who is in sync, those of its legs or that of its set file.
+ * Builds the plan from which a RAID 1 mirror starts. A `MirrorPlan` holds the authoritative
+ * (freshest) superblock, the path and initial state of each leg, and the bitmaps. The plan is plain
+ * data, so that the control thread can pass it to the I/O thread that builds the mirror.
  *
- *   control thread   opens the legs, reads superblocks -> decides (core/mirror/assemble/select-superblock.ts)
- *                    -> reads the members' maps, if there are any -> a MirrorPlan, plain data
- *   data plane       makes the set of the plan and of the devices as it has them
+ * The leg states come from one of three sources:
  *
- * Legs are matched by uuid; paths only say where to look. A leg that lacks what this host has acknowledged is not
- * believed alone, whatever it says of itself: the set file tells (core/mirror/superblock/rollback-guard.ts).
+ * - The superblocks on the legs, for a mirror with the "native log" (`planNativeMirror`).
+ *   core/mirror/assemble/select-superblock.ts chooses among them.
+ * - The mirror state file, a superblock that is stored on this host, if the legs have no metadata
+ *   (`planFromStateFile`).
+ * - The caller, for a new mirror or a new table (`planNewMirror`, `planFromLegStates`).
+ *
+ * Legs are matched by UUID, and paths only say where to look. An outdated leg can claim to be in
+ * sync, so the superblocks are also compared with the state file. A mirror whose legs are missing
+ * writes that this host acknowledged is refused (core/mirror/superblock/rollback-guard.ts).
+ *
+ * Terms:
+ *
+ * - An input is a device that was opened as a possible leg. Inputs are referred to by their index
+ *   in `paths`.
+ * - A `record` parameter holds the leg paths and states that this host last stored.
+ * - An active leg is in sync or resyncing. Other legs are inactive.
+ * - A slot is the permanent number of a leg, and an incarnation (or `run`) is one activation of the
+ *   mirror.
  */
 import { randomBytes, randomUUID } from 'node:crypto';
 import type { BlockDevice } from '../../../core/block/device.ts';
@@ -44,25 +60,31 @@ import {
 import type { NativeLegInput } from '../../../core/mirror/assemble/no-divergent-writes.ts';
 import type { LegReason } from '../../../core/base/reasons.ts';
 
-/** Open, by the paths that named them. */
+/** The open inputs by path. */
 type LegDevices = ReadonlyMap<string, BlockDevice>;
 
-/** What the daemon knows of a set beside what its legs say. */
+/** What the daemon knows about a mirror apart from the metadata on the legs. */
 export interface KnownMirrorState {
+  /** The expected mirror UUID, or null to accept any mirror. */
   readonly setUuid: string | null;
-  /** The last record the daemon was told; null: it never saw the set. */
+  /** The leg states that this host last stored, or null if this host has never run the mirror. */
   readonly record: SuperblockUpdate | null;
-  /** Paths to which somebody else has written since the record was made. */
+  /** The paths of the legs that another program has modified since `record` was stored. */
   readonly externallyWritten?: ReadonlySet<string>;
-  /** Without a record: how long legs were when they got their metadata, by their paths. */
+  /**
+   * The size of each leg when the metadata was written, by path. Used to locate the metadata if
+   * `record` is null.
+   */
   readonly formattedSectors?: ReadonlyMap<string, number>;
-  /** Of a device on record: its name. */
+  /** The name of the recorded device, for error messages. */
   readonly device?: string;
 }
 
 /**
- * Reads the legs and decides; nothing is written but zeros where a set that grew had its metadata.
- * @throws ControlError bad-leg: no set; would-lose-data: a set that must not be started of these
+ * Reads the superblocks and bitmaps on the legs, and returns the plan. The only possible write
+ * zeroes the former metadata area of a mirror that has grown.
+ * @throws ControlError bad-leg if the legs do not form the expected mirror; would-lose-data if they
+ *   are stale, rolled back or have a split brain
  */
 export async function planNativeMirror(
   devices: LegDevices,
@@ -72,8 +94,10 @@ export async function planNativeMirror(
 }
 
 /**
- * As `planNativeMirror`, when nobody has named the legs but a record that may be old.
- * @throws ControlError as `planNativeMirror`; would-lose-data: a leg in sync is not on record, others may have missed writes
+ * Like `planNativeMirror`, for legs whose paths come from a device record instead of an operator.
+ * That record may be outdated.
+ * @throws ControlError as `planNativeMirror`, and would-lose-data if the superblocks list an
+ *   in-sync leg that the record does not know, because the known legs may have missed writes
  */
 export async function planRecordedMirror(
   devices: LegDevices,
@@ -82,7 +106,8 @@ export async function planRecordedMirror(
   const inputs = await readLegInputs(devices, known);
   const unknown = findUnrecordedLegs(inputs, known);
   if (unknown.length === 0) return buildNativePlan(inputs, devices, known);
-  // Metadata may be a stranger's: what it names is opened only when an operator says so.
+  // Superblocks are untrusted input, so a path from a superblock is opened only when an operator
+  // specifies that path.
   const ownLegs = inputs.filter((input) => isLegOfMirror(known, input)).map(({ name }) => name);
   throw new ControlError(
     'would-lose-data',
@@ -92,7 +117,10 @@ export async function planRecordedMirror(
   );
 }
 
-/** What is on the devices, in their order. */
+/**
+ * Reads the metadata of each input, in order. Recorded leg sizes are also tried, because a grown
+ * leg has the metadata at the old end.
+ */
 async function readLegInputs(
   devices: LegDevices,
   { record, formattedSectors }: KnownMirrorState,
@@ -119,7 +147,11 @@ function isLegOfMirror(
   return metadata.kind === 'superblock' && metadata.superblock.mirrorUuid === mirrorUuid;
 }
 
-/** Where the latest superblock of the set has legs in sync that the record has never heard of. */
+/**
+ * Returns the paths of the absent legs that the newest superblock lists as in sync but the record
+ * does not know. Returns none if that superblock is older than the record, which
+ * `checkNotRolledBack` handles.
+ */
 function findUnrecordedLegs(
   inputs: readonly NativeLegInput[],
   known: KnownMirrorState,
@@ -146,12 +178,19 @@ function findUnrecordedLegs(
 
 const UNKNOWN_PATH_PREFIX = '/missing/';
 
-/** The path of a leg of which nobody knows where it was: nothing is to be looked for there, or made. */
+/**
+ * Returns true for the placeholder path of a missing leg whose location is unknown. Such a path
+ * must never be opened or created.
+ */
 export function isUnknownPath(path: string): boolean {
   return path.startsWith(UNKNOWN_PATH_PREFIX) && isUuid(path.slice(UNKNOWN_PATH_PREFIX.length));
 }
 
-/** Names of disks move: one that a leg had may be that of another set's by now, which says nothing of ours. */
+/**
+ * Marks the superblocks of other mirrors as invalid, provided that at least one input belongs to
+ * the expected mirror. Disk names can change, so another mirror's disk at a leg's path must not
+ * prevent the start.
+ */
 function invalidateForeignLegs(
   inputs: readonly NativeLegInput[],
   known: KnownMirrorState,
@@ -166,7 +205,11 @@ function invalidateForeignLegs(
   });
 }
 
-/** What was out when this host last had the set does not keep the others from starting, whatever became of it. */
+/**
+ * Marks the superblocks of legs that the record lists as inactive as invalid. This is the fallback
+ * after a refused assembly, so that a failed leg that was used elsewhere cannot prevent the other
+ * legs from starting.
+ */
 function invalidateInactiveLegs(
   inputs: readonly NativeLegInput[],
   { record, device = '' }: KnownMirrorState,
@@ -186,6 +229,10 @@ const NO_IN_SYNC_LEG_HINT =
   '. If the in-sync legs are permanently lost, create a new mirror from the data on ' +
   'the remaining leg: dmio create NAME --mirror LEG NEW --force';
 
+/**
+ * Selects the authoritative superblock, checks it against what the daemon knows, and reads the
+ * bitmaps.
+ */
 async function buildNativePlan(
   inputs: readonly NativeLegInput[],
   devices: LegDevices,
@@ -211,7 +258,8 @@ async function buildNativePlan(
   const { trusted, isAllInDoubt: isAllDirty } = demoteWrittenLegs(found, externallyWritten, paths);
   const { assembly, map } = await readMirrorBitmap(trusted, blocks);
   if (isAllDirty) map.states.fill(REGION_STATE.DIRTY);
-  // Where no leg could take note of a loss, the set file has (D8).
+  // `lost` means that a failed flush may have lost unflushed writes (invariant D8). If no leg could
+  // store that flag, only the state file has it.
   const lost = assembly.authoritative.lost || known.record?.lost === true;
   return {
     assembly: { ...assembly, authoritative: { ...assembly.authoritative, lost } },
@@ -223,7 +271,7 @@ async function buildNativePlan(
   };
 }
 
-/** As it crosses threads. */
+/** Converts the bitmaps to plain arrays that can be sent to another thread. */
 export function serializeBitmap(map: MergedBitmap, assembly: MirrorAssembly): MirrorPlan['bitmap'] {
   const outOfSync = listOutOfSyncSlots(assembly).map(
     (slot) => [slot, listSetBits(map.getOutOfSync(slot))] as const,
@@ -232,8 +280,9 @@ export function serializeBitmap(map: MergedBitmap, assembly: MirrorAssembly): Mi
 }
 
 /**
- * Of a mirror whose legs carry nothing: the set file speaks for those that are there. `record`: where they are.
- * @throws ControlError no-leg: none in sync is there
+ * Returns the plan for a mirror without metadata on the legs, using the leg states in the state
+ * file's `superblock`. `record` supplies the paths of the legs.
+ * @throws ControlError no-leg if no in-sync leg is present
  */
 export function planFromStateFile(
   superblock: CommonSuperblock,
@@ -274,8 +323,9 @@ export function planFromStateFile(
 }
 
 /**
- * Of a new mirror the first leg is the truth, unless all hold the same: until the others have been copied, none of them
- * may ever stand for the set.
+ * Returns the plan for a new mirror without metadata on the legs. Only the first leg starts in
+ * sync, unless the legs are identical (`areEqual` or `nosync`), so that a leg is never trusted
+ * before the resync has finished.
  */
 export function planNewMirror(
   name: string,
@@ -296,7 +346,12 @@ export function planNewMirror(
   return planFromLegStates(name, table, { generation: 0, clean, lost: false, legs }, 1);
 }
 
-/** The same of a mirror that is to be: all its legs are there. `sequence`: 1, if it is new. */
+/**
+ * Returns the plan for a mirror with a new UUID and the given leg states. All legs must be present.
+ * Legs without a UUID or slot are assigned one.
+ * @param sequence the sequence number of the initial superblock: 1 for a new mirror, and higher if
+ *   the legs have a history
+ */
 export function planFromLegStates(
   name: string,
   table: string,
@@ -309,7 +364,8 @@ export function planFromLegStates(
     const uuid = leg.uuid === undefined || leg.uuid === '' ? randomUUID() : leg.uuid;
     return { ...leg, uuid, slot: leg.slot >= 0 ? leg.slot : allocateSlot(slots) };
   });
-  // Whatever order the table has them in: `dmio table` prints those in sync first.
+  // Sort by slot, because the order in the table can differ: `dmio table` prints the in-sync legs
+  // first.
   const legs = numbered.toSorted((a, b) => a.slot - b.slot);
   const identity = {
     mirrorUuid: randomUUID(),
@@ -334,7 +390,11 @@ export function planFromLegStates(
     : withInitialBitmap(plan, sequence === 1);
 }
 
-/** A leg that is not in sync lacks everything, and no map says so yet. Of a new mirror one leg is the truth. */
+/**
+ * Adds the initial bitmap for a mirror with external metadata. Legs that are not in sync need a
+ * full resync, because no bitmap records what they have missed. All regions start dirty unless the
+ * mirror is new or clean.
+ */
 function withInitialBitmap(plan: MirrorPlan, isNew: boolean): MirrorPlan {
   const { authoritative, legs: found, isClean } = plan.assembly;
   const areEqual = isNew || isClean;
@@ -345,7 +405,7 @@ function withInitialBitmap(plan: MirrorPlan, isNew: boolean): MirrorPlan {
   return { ...plan, assembly, bitmap: { states, outOfSync: [] } };
 }
 
-/** A leg has its number for life; a new one gets the lowest that is free. */
+/** Reserves and returns the lowest free slot number. */
 function allocateSlot(slots: Set<number>): number {
   let slot = 0;
   while (slots.has(slot)) slot += 1;
@@ -353,7 +413,11 @@ function allocateSlot(slots: Set<number>): number {
   return slot;
 }
 
-/** What another daemon has written since a clean stop the metadata tells: it has begun a generation. */
+/**
+ * Returns the externally modified legs, or none if the metadata accounts for the change. A
+ * generation that has advanced since a clean stop means that another daemon ran the mirror and
+ * tracked its own writes.
+ */
 function getUntrackedWrites(
   { authoritative }: MirrorAssembly,
   { record, externallyWritten }: KnownMirrorState,
@@ -363,7 +427,11 @@ function getUntrackedWrites(
   return externallyWritten === undefined || isTrackedByMetadata ? new Set() : externallyWritten;
 }
 
-/** What others have written the metadata does not tell: see checks/external-writes.ts. */
+/**
+ * Schedules a full resync for the legs that another program has modified
+ * (checks/external-writes.ts). If that affects all in-sync legs, they stay in sync, and the second
+ * result tells the caller to treat every region as dirty.
+ */
 function demoteWrittenLegs(
   found: MirrorAssembly,
   written: ReadonlySet<string>,
@@ -382,6 +450,7 @@ function demoteWrittenLegs(
   return { trusted: { ...found, legs, isClean }, isAllInDoubt: isAllDirty };
 }
 
+/** Returns a random 64-bit ID, in hexadecimal, for one activation of a mirror. */
 export function newIncarnationId(): string {
   return randomBytes(8).toString('hex');
 }
@@ -400,7 +469,10 @@ function checkMirrorUuid(
   );
 }
 
-/** What rules must go back to the last superblock this host has seen: what it has acknowledged is in there. */
+/**
+ * Throws unless the authoritative superblock includes the last update that this host has seen.
+ * Otherwise, acknowledged writes would be lost.
+ */
 function checkNotRolledBack(
   { authoritative, authoritativeInput }: MirrorAssembly,
   { record }: KnownMirrorState,
@@ -419,7 +491,10 @@ function checkNotRolledBack(
   );
 }
 
-/** What each leg is called: where it was found, else as the daemon knows it, else its own hint. */
+/**
+ * Returns the path, state and flags of each leg. The path is where the leg was found, or else its
+ * recorded path, or else the name in the superblock.
+ */
 function buildLegRecords(
   assembly: MirrorAssembly,
   { record, externallyWritten = new Set() }: KnownMirrorState,
@@ -432,7 +507,8 @@ function buildLegRecords(
     let path = getInputPath(paths, input);
     if (path === undefined) {
       path = before?.path ?? entry.name;
-      // Somebody else is there now, or there was no room for the whole name.
+      // Use a placeholder if the name is empty, was truncated to fit in the superblock, or now
+      // belongs to another leg.
       if (path === '' || path.endsWith(TRUNCATION_MARK) || taken.has(path))
         path = UNKNOWN_PATH_PREFIX + entry.uuid;
       taken.add(path);
@@ -481,7 +557,10 @@ function listSetBits(bits: RegionBitset): Uint32Array {
   return numbers;
 }
 
-/** Inputs that are no legs of the set, to be closed; with the reason. */
+/**
+ * Returns the path of each input that is not a usable leg of the mirror, with the reason. The
+ * caller should close these.
+ */
 export function listExcludedInputs(
   plan: MirrorPlan,
 ): readonly { readonly path: string; readonly reason: string }[] {
@@ -490,7 +569,10 @@ export function listExcludedInputs(
   });
 }
 
-/** `metadataDir`: of a set whose metadata is not on the legs. */
+/**
+ * Returns the native-log table line for a plan. `metadataDir` is the external metadata directory,
+ * or null.
+ */
 export function formatPlanTable(
   { assembly, legs }: MirrorPlan,
   metadataDir: string | null,
@@ -508,13 +590,16 @@ export function formatPlanTable(
   return `0 ${dataSectors} mirror ${args}`;
 }
 
-/** The lines of a device on record, with the legs of the plan. */
+/** Returns a recorded table with the legs replaced by those of the plan. */
 export function applyPlanToTable(lines: readonly string[], plan: MirrorPlan): readonly string[] {
   if (plan.hasMetadataOnLegs) return [formatPlanTable(plan, null)];
   return lines.map((line) => withMirrorLegs(line, plan.legs));
 }
 
-/** What has no device is said to be missing; what is no leg of the set is let go. */
+/**
+ * Closes the inputs that the plan excludes, and stores a reason in `legs.missing` for each missing
+ * leg.
+ */
 export async function applyPlanToLegs(legs: OpenLegs, plan: MirrorPlan): Promise<void> {
   const excluded = new Map(listExcludedInputs(plan).map(({ path, reason }) => [path, reason]));
   for (const path of excluded.keys()) await legs.closeOne(path);

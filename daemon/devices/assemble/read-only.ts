@@ -1,6 +1,10 @@
 /**
- * A mirror that nobody writes to, we neither: `--read-only`. Its legs are opened read-only and get no metadata,
- * no dirty bits and no copies. What they carry says who is in sync; whoever is not, or may not be, is not read.
+ * Supports mirrors whose legs are never written, not even by the daemon (`--read-only`).
+ *
+ * The legs are opened read-only, so there are no superblock updates, dirty bits or resyncs. Such a
+ * mirror runs with the in-memory `core` log. If the legs have superblocks, those decide which legs
+ * are in sync. A leg that is not certainly current is marked as stale and never read. A plan
+ * (plan.ts) holds the state with which each leg starts.
  */
 import { ControlError } from '../../../core/control/error.ts';
 import type { LegState } from '../../../core/mirror/legs/leg.ts';
@@ -13,8 +17,9 @@ import { parseMirrorLine } from '../../table/table.ts';
 import { findLegsWithMetadata } from '../checks/foreign-metadata.ts';
 
 /**
- * Metadata in files of its own and a dirty log are written to; so are mirrors of the config file, where the next start
- * may find another word.
+ * Returns true if the request is for a mirror whose legs are opened read-only. Other read-only
+ * mirrors only reject client writes: those with external metadata or a disk log, which must be
+ * updated, and those from the config file, where the option may change before the next start.
  */
 export function isReadOnlyMirror(request: DeviceRequest): boolean {
   const { readOnly, source, mirror, log, table } = request;
@@ -24,7 +29,10 @@ export function isReadOnlyMirror(request: DeviceRequest): boolean {
   return readOnly && source !== 'config' && hasCoreLog;
 }
 
-/** The same of one that is on record: its table has the `core` log. */
+/**
+ * Like `isReadOnlyMirror`, for a device record. The recorded table of such a mirror has the `core`
+ * log.
+ */
 export function isReadOnlyMirrorRecord({ readOnly, source, table }: DeviceRecord): boolean {
   return readOnly && source !== 'config' && isCoreLogMirror(table.join('\n'));
 }
@@ -34,8 +42,8 @@ function isCoreLogMirror(table: string): boolean {
 }
 
 /**
- * Checks that a table covers exactly the data that the metadata on its legs describes. The leg states in the metadata
- * say nothing about any other range.
+ * Checks that a table covers exactly the data that the metadata on the legs describes. The leg
+ * states in the metadata say nothing about any other range.
  * @throws ControlError bad-table
  */
 export function checkTableMatchesMetadata(table: string, { assembly }: MirrorPlan): void {
@@ -50,7 +58,12 @@ export function checkTableMatchesMetadata(table: string, { assembly }: MirrorPla
   );
 }
 
-/** What the legs' metadata says of who may be read, by a mirror that is another set. Null: they carry none. */
+/**
+ * Returns a read-only plan from the superblocks on the legs, or null if no leg has one. The plan
+ * uses `mirrorUuid` instead of the stored UUID, so that the read-only device counts as a separate
+ * mirror.
+ * @throws ControlError bad-leg if a superblock is damaged, or any error of `planNativeMirror`
+ */
 export async function planReadOnlyMirror(
   paths: readonly string[],
   legs: OpenLegs,
@@ -71,7 +84,10 @@ export async function planReadOnlyMirror(
   return toReadOnlyPlan({ ...plan, assembly: { ...plan.assembly, authoritative }, bitmap: null });
 }
 
-/** After a crash legs may differ, and nobody makes them equal: then only one of them is read. */
+/**
+ * Marks every present leg that must not be read as stale. After an unclean stop, in-sync legs may
+ * differ and cannot be resynced, so only the first of them stays in sync.
+ */
 export function toReadOnlyPlan(plan: MirrorPlan): MirrorPlan {
   const { assembly } = plan;
   const first = assembly.legs.findIndex(({ state }) => state === 'in-sync');

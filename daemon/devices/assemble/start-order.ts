@@ -1,15 +1,23 @@
-/** Many devices are started at once: which of them wait for which. */
+/**
+ * Starts many devices concurrently while respecting their dependencies. A device depends on each
+ * lower device that it uses as a leg (backing store) under the name `dm:NAME`.
+ */
 import { toStackedLegName, parseStackedDeviceName } from '../../../core/control/leg-name.ts';
 
-/** More are no faster, and where descriptors are few they would take them from each other. */
+/**
+ * More concurrent starts are no faster, and would compete for file descriptors when those are
+ * scarce.
+ */
 const MAX_CONCURRENT_STARTS = 4;
 
 type GetLegs = (name: string) => readonly string[];
 
 /**
- * Starts devices side by side: none waits for the disks and servers of another. Those that name the same leg start in
- * their order, and a device before the one that it is a leg of. `waitingFor` is told of one that has not started yet,
- * at first and whenever another has.
+ * Calls `start` for each device, several at a time, so that one slow disk or server does not delay
+ * the other devices. Devices that share a leg start in the given order, and a lower device starts
+ * before its upper device.
+ * @param onWaiting called with the first device that has not started yet, initially and after each
+ *   completed start
  * @throws the first error of `start`
  */
 export async function startConcurrently(
@@ -41,7 +49,10 @@ export async function startConcurrently(
   await Promise.all(Array.from({ length: MAX_CONCURRENT_STARTS }, startNext));
 }
 
-/** Lower devices first; otherwise the order stays. A loop, which only a damaged record has, is cut. */
+/**
+ * Sorts lower devices before their upper devices, and otherwise keeps the order. A cycle, which
+ * only a damaged device record can cause, is broken.
+ */
 function sortByStacking(names: readonly string[], getLegs: GetLegs): readonly string[] {
   const sorted = new Set<string>();
   const visit = (name: string, ancestors: ReadonlySet<string>): void => {

@@ -1,4 +1,9 @@
-/** Brings a device to life where its engine lives: in this thread, or in one of its own. */
+/**
+ * Builds the I/O side of a device from the table and open legs (backing stores). With the `node`
+ * engine, I/O runs in the control thread. With the `uring` engine, I/O runs in a worker thread.
+ * Either way, the result is an NBD export and a runner, through which the control thread calls the
+ * device.
+ */
 import type { Table } from '../../../core/dm/table.ts';
 import type { TargetEnvironment } from '../../../core/dm/target.ts';
 import type { ServedExport } from '../../../core/export/served-export.ts';
@@ -22,24 +27,36 @@ import type { MirrorEvent } from '../../../core/mirror/options.ts';
 export interface RuntimeOptions {
   readonly definition: DeviceDefinition;
   readonly legs: OpenLegs;
-  /** How its mirror starts; null: it has none. */
+  /**
+   * The initial leg states and bitmaps of the mirror (plan.ts), or null if the device is not a
+   * mirror.
+   */
   readonly plan: MirrorPlan | null;
-  /** The bytes of its `disk` log; null: none, or it is begun anew. */
+  /**
+   * The content of the dm-mirror `disk` log, or null if there is no such log or the log is newly
+   * initialized.
+   */
   readonly log: Uint8Array | null;
-  /** The thread it has to live in; null: that of the devices it stands on, or any. */
+  /**
+   * The required worker thread. Null selects the thread of the lower devices (`dm:NAME` legs), or
+   * else any thread.
+   */
   readonly thread: DataThread | null;
 }
 
 export interface DeviceRuntime {
   readonly exported: ServedExport;
   readonly runner: Runner;
-  /** Clients may come: a mirror records who is in sync, and begins to heal. */
+  /**
+   * Starts a mirror, which stores the leg states and begins any resync. Does nothing for other
+   * devices.
+   */
   start(): void;
 }
 
 /**
- * Puts a table together once and throws it away: what can be wrong with it is told now.
- * @throws ControlError
+ * Builds a table without starting it, so that errors are reported before anything is changed.
+ * @throws ControlError if the table cannot be built from these legs
  */
 export function dryRunTable(
   definition: DeviceDefinition,
@@ -73,7 +90,10 @@ function toBuildRequest(next: SwapPlan, onEvent: (event: MirrorEvent) => void): 
   return { ...defineTable(next), legs, stateFile: legs.stateFile, onEvent };
 }
 
-/** @throws ControlError */
+/**
+ * Builds a device that performs I/O in the control thread.
+ * @throws ControlError if the table cannot be built
+ */
 export function startLocalRuntime(
   options: RuntimeOptions,
   { environment, onEvent }: DeviceContext,
@@ -87,7 +107,10 @@ export function startLocalRuntime(
   return { exported: parts.exported, runner, start: () => parts.mirror?.start() };
 }
 
-/** @throws ControlError */
+/**
+ * Builds a device in a worker thread, and hands the connections of remote legs over to that thread.
+ * @throws ControlError if the table cannot be built
+ */
 export async function startWorkerRuntime(
   options: RuntimeOptions,
   context: DeviceContext,
@@ -117,7 +140,7 @@ export async function startWorkerRuntime(
   return { exported: workerExport, runner, start: () => runner.go() };
 }
 
-/** A table and its open legs, for the other thread. */
+/** Converts a table and the open legs to data that can be sent to a worker thread. */
 function toWorkerTable(next: SwapPlan): WorkerTable {
   const { legs } = next;
   return {
@@ -133,10 +156,13 @@ function listRemoteLegs({ devices }: OpenLegs): readonly RemoteLeg[] {
   return [...devices.values()].filter((device) => device instanceof RemoteLeg);
 }
 
-/** What the device's thread has to say about the connections of a leg. */
+/**
+ * Handles a worker's request to open a connection to a remote leg, or to fence a lost one so that
+ * its writes can no longer take effect.
+ */
 function onWorkerLegMessage(legs: OpenLegs, message: FromWorkerLeg): void {
   const leg = listRemoteLegs(legs).find(({ spec }) => spec.id === message.id);
-  // Closed meanwhile: its connections are closed with it.
+  // The leg was closed in the meantime, together with its connections.
   if (leg === undefined) return;
   if (message.kind === 'leg-connect') leg.connectForWorker(message.slot);
   else leg.fenceWorkerLink(message.slot, message.end);

@@ -1,18 +1,26 @@
 /**
- * Anybody may write to a leg: it is mounted for a look, checked by fsck, put back from a backup. No log of the mirror
- * knows of that, but the time of a file and the kernel's count of a disk do. They are noted when the mirror has written
- * there for the last time, of a leg that leaves and, at a stop, of all.
+ * Detects writes that other programs made to a leg while the mirror was not using it.
  *
- * | at a start                       | a leg in sync                                                       |
- * |----------------------------------|---------------------------------------------------------------------|
- * | nobody else has written to it, or| is the truth                                                        |
- * |   nothing tells                  |                                                                     |
- * | somebody has                     | is copied whole from those; if there are none it stays, and all     |
- * |                                  |   regions are compared: the first leg counts                        |
+ * A leg may be mounted for inspection, repaired by fsck, or restored from a backup. The mirror's
+ * bitmaps do not record such writes, so a bitmap resync would leave the legs different. However,
+ * the writes do change the timestamp of a file, or the kernel's write counter of a disk. This
+ * module saves that value, together with the leg's identity (its "key"), as a "write stamp" in the
+ * device record. A stamp is taken after the mirror's last write to a leg: when the leg fails, and
+ * for all active (in-sync or resyncing) legs when the device stops.
  *
- * After a kill nothing is on record of legs that were in: the log alone says where they may differ. Their times do not:
- * a copy or a repair writes to one leg only, and file systems make times durable much later than data.
- * Not found out: what is written after a kill; to an export; to a disk before a boot, or where it has other users.
+ * At the next start, assemble/plan.ts treats the in-sync legs as follows:
+ *
+ * - A leg whose stamp is unchanged, or that has no stamp, stays in sync.
+ * - A leg whose stamp has changed gets a full resync from an unchanged leg.
+ * - If the stamps of all in-sync legs have changed, the legs stay in sync, but all regions are
+ *   compared and the first leg wins.
+ *
+ * After the daemon is killed, the active legs have no stamps, and only the write-intent bitmap says
+ * where they may differ. Comparing the timestamps of the legs would not help, because a resync or
+ * repair writes to only one leg, and filesystems persist timestamps much later than data.
+ *
+ * Stamps cannot detect writes after a kill, writes to an NBD export, writes to a disk before a
+ * reboot, or writes to a disk whose counter includes other users.
  */
 import { fsync as fsyncOf } from 'node:fs';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -31,18 +39,30 @@ import { describeLegReason } from '../../../core/control/leg-text.ts';
 
 const fsync = promisify(fsyncOf);
 
-/** An operator who has failed a leg does not wait longer for its last requests. */
+/** The longest time that `dmio leg fail` waits for the leg's remaining I/O and the stamp. */
 const IDLE_TIMEOUT_MS = 2000;
-/** Of a device below that others could have. */
+/**
+ * The stamp of a `dm:NAME` leg (another device of this daemon) that the mirror did not hold. Such a
+ * leg has no write counter, so the presence of a stamp means that the leg may have been modified.
+ */
 const UNTRACKED_STAMP: WriteStamp = { key: 'device', written: '' };
 
-/** Of one running mirror: how each leg was when it came to rest, to tell later whether somebody has written to it. */
+/**
+ * Stamps the legs that leave one running mirror, so that a later re-add can tell whether they were
+ * modified.
+ */
 export class ExternalWriteDetector {
-  /** What was at a path when its leg was added or, later, last closed; not what was refused there since. */
+  /**
+   * The identity of each leg when it was added or last closed. A device that was later refused at
+   * the same path does not replace the entry.
+   */
   private readonly lastIdentities = new Map<string, LegIdentity>();
-  /** Of legs that are out, and were given nothing since. */
+  /** The identity of each inactive leg after the mirror's last I/O completed. */
   private readonly idleIdentities = new Map<string, LegIdentity>();
-  /** Since before this life of the device: what is there now is not as it was left. */
+  /**
+   * The stamps inherited from before this start of the device. Those legs may already have been
+   * modified, so a new stamp must not replace the old one.
+   */
   private readonly stampsAtStart: Map<string, WriteStamp>;
   private readonly pendingStamps = new Map<string, Promise<void>>();
   private readonly context: LegContext;
@@ -54,6 +74,7 @@ export class ExternalWriteDetector {
     this.stampsAtStart = new Map(context.getCurrentLegs.writeStamps);
   }
 
+  /** Remembers the identity of a newly added leg. */
   async onLegAdded(path: string): Promise<void> {
     const device = this.legs.devices.get(path);
     if (device !== undefined) this.lastIdentities.set(path, await readLegIdentity(device));
@@ -64,7 +85,7 @@ export class ExternalWriteDetector {
     this.onLegActive(path);
   }
 
-  /** It is written to again. */
+  /** Discards the stamp of a leg, because the mirror writes to the leg again. */
   onLegActive(path: string): void {
     this.idleIdentities.delete(path);
     this.pendingStamps.delete(path);
@@ -72,28 +93,34 @@ export class ExternalWriteDetector {
     this.stampsAtStart.delete(path);
   }
 
-  /** It was in until now. */
+  /** Discards any old stamp of a leg that has just failed, and schedules a new one. */
   onLegFailed(path: string): void {
     this.onLegActive(path);
     this.stampWhenIdle(path);
   }
 
-  /** It is out: looked at as soon as all that it was given has ended. */
+  /**
+   * Stamps an inactive leg in the background, as soon as the mirror's I/O to the leg has completed.
+   */
   stampWhenIdle(path: string): void {
     const device = this.legs.devices.get(path);
     this.idleIdentities.delete(path);
-    // An export shows what it holds when it is opened again.
+    // An NBD export has no stamp. The content is checked when the export is reopened.
     if (device === undefined || device instanceof RemoteLeg) return;
-    // The device may be going away, or the file system below be dead.
+    // Ignore errors, because the device may be stopping or the leg's filesystem may have failed.
     const pending = this.takeStamp(path, device).catch(() => undefined);
     this.pendingStamps.set(path, pending);
   }
 
+  /**
+   * Waits until the leg is idle, and saves the stamp in the device record unless an inherited stamp
+   * exists.
+   */
   private async takeStamp(path: string, device: FileDevice): Promise<void> {
     const isInactive = await this.context.runner.call('leg-at-rest', { leg: path });
     if (!isInactive || this.legs.devices.get(path) !== device) return;
     const current = await readWriteStamp(device);
-    // A leg that comes back is opened anew.
+    // A re-add reopens the leg, so a different device object means that this stamp is obsolete.
     if (this.legs.devices.get(path) !== device || current === null) return;
     const before = this.stampsAtStart.get(path);
     this.idleIdentities.set(path, stampToIdentity(before ?? current));
@@ -102,7 +129,10 @@ export class ExternalWriteDetector {
     await this.context.saveRecord();
   }
 
-  /** From now on who writes to the leg is found out, unless it still has something to end. */
+  /**
+   * Waits up to IDLE_TIMEOUT_MS for a pending stamp. Once the stamp is taken, any write by another
+   * program is detected.
+   */
   async waitForStamp(path: string): Promise<void> {
     await Promise.race([
       this.pendingStamps.get(path),
@@ -110,14 +140,15 @@ export class ExternalWriteDetector {
     ]);
   }
 
-  /** Closes a leg that is open; what is known of it from the time when it was. */
+  /** Closes an open leg, and returns the baseline with which to compare the leg after reopening. */
   async close(path: string): Promise<LegBaseline> {
     const device = this.legs.devices.get(path);
     const stamp = this.legs.writeStamps.get(path);
     const recorded = stamp === undefined ? undefined : stampToIdentity(stamp);
     if (device === undefined)
       return new LegBaseline(this.lastIdentities.get(path) ?? recorded, true);
-    // The file system below may be dead: then nobody can tell what comes back in its place.
+    // If the leg's filesystem has failed, the identity is unknown, and nothing that appears at this
+    // path will match.
     const current = await readLegIdentity(device).catch(() => undefined);
     const rested = current === undefined ? undefined : (this.idleIdentities.get(path) ?? recorded);
     await this.legs.closeOne(path);
@@ -128,16 +159,19 @@ export class ExternalWriteDetector {
   }
 }
 
-/** Those of the open legs to which somebody else has written since the record was made, or may have. */
+/**
+ * Returns the paths of the open legs that were, or may have been, modified since the record's
+ * stamps (`left`) were taken.
+ */
 export async function findExternallyWritten(
   { devices, stacked }: OpenLegs,
   { left = {} }: Pick<DeviceRecord, 'left'>,
 ): Promise<ReadonlySet<string>> {
-  // A device below is on record only if it was anybody's.
+  // A `dm:NAME` leg has a stamp only if the mirror did not hold it (see UNTRACKED_STAMP).
   const written = new Set([...stacked.keys()].filter((path) => left[path] !== undefined));
   for (const [path, device] of devices) {
     const current = await readLegIdentity(device).catch(() => null);
-    // Names may have changed places.
+    // Match by key instead of by path, because the legs may have swapped paths.
     const stamp = Object.values(left).find(({ key }) => key === current?.key);
     if (stamp !== undefined && stamp.written !== current?.written) written.add(path);
   }
@@ -145,9 +179,10 @@ export async function findExternallyWritten(
 }
 
 /**
- * At the start of a device, for legs that are out: keeps what tells that somebody has written to one since it left,
- * and what may tell it of one that is not there. The others are looked at anew. A device of this daemon that is not
- * there is anybody's when it comes, and nothing tells.
+ * Carries recorded stamps of inactive legs over to a device that is starting. A stamp is kept if
+ * the leg is missing, or if the stamp proves that the leg was modified. The other inactive legs are
+ * stamped again later. A missing `dm:NAME` leg gets UNTRACKED_STAMP, because any client can write
+ * to that device once it appears.
  */
 export function restoreInactiveStamps(
   legs: OpenLegs,
@@ -170,7 +205,10 @@ export function restoreInactiveStamps(
   }
 }
 
-/** For the log of a start: the status says it till the legs are equal. */
+/**
+ * Logs a warning at startup for each leg that was modified externally. The status shows the same
+ * reason until the resync ends.
+ */
 export function logExternalWrites(name: string, legs: readonly LegRecord[], log: Log): void {
   for (const { path: leg, reason } of legs) {
     if (reason?.code === 'modified-externally' || reason?.code === 'possibly-modified-externally') {
@@ -179,7 +217,10 @@ export function logExternalWrites(name: string, legs: readonly LegRecord[], log:
   }
 }
 
-/** At a stop, when all that the legs were given has ended. Best effort: without it the next start believes them. */
+/**
+ * Stamps all active local legs and saves the device record. Call this when the device has stopped
+ * and all I/O has completed. Errors are ignored, in which case the next start trusts the legs.
+ */
 export async function saveWriteStamps(
   legs: OpenLegs,
   recordWriter: DeviceRecordWriter,
@@ -193,13 +234,18 @@ export async function saveWriteStamps(
   await recordWriter.save().catch(() => undefined);
 }
 
-/** How a leg is that the mirror writes to no more; null: nothing tells. */
+/**
+ * Returns the stamp of a leg that the mirror no longer writes to, or null if the leg has no
+ * reliable stamp.
+ */
 async function readWriteStamp(device: FileDevice): Promise<WriteStamp | null> {
-  // A file's time is made durable long after its data: a power cut would bring back an older one. On a dead disk it
-  // may.
+  // Only regular files can be extended. Their timestamps are persisted long after their data, so
+  // without the fsync a power failure could restore an older timestamp. An fsync error on a failed
+  // disk is ignored.
   if (device.canExtend) await fsync(device.fd).catch(() => undefined);
   const { key, written, isShared } = await readLegIdentity(device);
-  // A disk counts what we gave it when it leaves the page cache, perhaps half a minute later.
+  // A disk counts buffered writes only at writeback, perhaps 30 seconds later, so its counter
+  // requires direct I/O.
   const isAllCounted = device.canExtend || device.isDirect;
   return isShared || !isAllCounted || key === null || written === null ? null : { key, written };
 }
@@ -208,10 +254,13 @@ function stampToIdentity(stamp: WriteStamp): LegIdentity {
   return { ...stamp, isShared: false, sectors: 0 };
 }
 
-/** A leg as it was before it is opened again. */
+/**
+ * What was known about a leg before closing, for comparison with the file or disk found when it is
+ * reopened.
+ */
 export class LegBaseline {
   private readonly identity: LegIdentity | undefined;
-  /** Somebody else may have written to it since. */
+  /** True if other programs had the opportunity to write to the leg since `identity` was read. */
   private readonly wasUnlocked: boolean;
 
   constructor(identity: LegIdentity | undefined, wasUnlocked: boolean) {
@@ -219,6 +268,10 @@ export class LegBaseline {
     this.wasUnlocked = wasUnlocked;
   }
 
+  /**
+   * Returns true if `current` is certainly the same file or disk, has not shrunk, and has not been
+   * modified.
+   */
   isSameAs(current: LegIdentity): boolean {
     const { identity } = this;
     if (identity === undefined || identity.key === null || identity.key !== current.key)
@@ -227,7 +280,9 @@ export class LegBaseline {
     return !this.wasUnlocked || (identity.written !== null && identity.written === current.written);
   }
 
-  /** It is the same file or disk, for certain, and somebody has written to it. */
+  /**
+   * Returns true if `current` is certainly the same file or disk, and has certainly been modified.
+   */
   wasWritten(current: LegIdentity): boolean {
     const { identity, wasUnlocked } = this;
     if (!wasUnlocked || identity === undefined) return false;

@@ -1,7 +1,11 @@
 /**
- * Metadata of a set on a leg that another mirror is to get: its legs would still call themselves in sync, and be
- * believed by `dmio assemble`, whatever the mirror has written there. So it is refused without `--force`, and else
- * erased, as the last step before the mirror has the leg.
+ * Finds dmiod metadata of another mirror ("foreign metadata") on a file, disk or export that is
+ * about to become a leg.
+ *
+ * If the old superblock stayed, that superblock would still claim that the leg is in sync, and
+ * `dmio assemble` would trust the leg even after the new mirror had overwritten the data. Such a
+ * leg is therefore refused without `--force`. With `--force`, the caller erases the metadata as the
+ * last step before the mirror uses the leg.
  */
 import type { OpenLegs } from '../../legs/open-legs.ts';
 import { createLegProxy } from '../../runtime/leg-proxy.ts';
@@ -12,13 +16,20 @@ import type { LegContext } from '../manage/context.ts';
 import { locateAtDeviceEnd, type MetadataLocation } from '../../../core/mirror/format/layout.ts';
 import { matchesLegName, type LegMetadata } from '../../../core/mirror/format/superblock.ts';
 
-/** Legs that say that they are of a set, or were; files may be made longer before that is erased. */
+/**
+ * A leg with a valid or damaged superblock. The location of the metadata is included, because a leg
+ * file may be extended before the metadata is erased.
+ */
 export interface LegWithMetadata extends MetadataLocation {
   readonly path: string;
   readonly metadata: Exclude<LegMetadata, { kind: 'none' }>;
 }
 
-/** `laid`: where legs may have ended that carry nothing where they end now. */
+/**
+ * Returns the legs among `paths` that contain a valid or damaged superblock.
+ * @param formattedSizes earlier sizes of the legs. Metadata is at the end of a leg, so these
+ *   positions are also searched in case the leg has grown.
+ */
 export async function findLegsWithMetadata(
   legs: OpenLegs,
   paths: readonly string[],
@@ -39,13 +50,20 @@ export async function findLegsWithMetadata(
   });
 }
 
-/** @throws ControlError no-leg: what a leg carries cannot be told, for its device does not answer */
+/** @throws ControlError no-leg if the metadata could not be read because the leg is unreachable */
 export function checkLegReachable(path: string, metadata: LegMetadata): void {
   if (metadata.kind !== 'invalid' || metadata.isUnreachable !== true) return;
   throw new ControlError('no-leg', `leg ${path} is unreachable (${metadata.reason})`);
 }
 
-/** @throws ControlError would-lose-data; no-leg */
+/**
+ * Refuses legs that contain metadata, unless an interrupted creation of the same mirror left it
+ * there.
+ * @param marked the legs with metadata, from `findLegsWithMetadata`
+ * @param paths all legs of a new mirror, or an empty list when legs are added to an existing device
+ * @param remedy the advice with which the error message ends
+ * @throws ControlError would-lose-data; no-leg if the first of these legs is unreachable
+ */
 export function checkNoForeignMetadata(
   marked: readonly LegWithMetadata[],
   paths: readonly string[],
@@ -78,8 +96,10 @@ export function checkNoForeignMetadata(
 }
 
 /**
- * A crash has cut short how a mirror of just these legs was made: some have its very first superblock,
- * the others none. Nobody has written to it, for every start begins with another one: it is none yet.
+ * Returns true if a crash interrupted the creation of a mirror with exactly these legs: some legs
+ * have the initial superblock (sequence number 1), and the others have none. Such a mirror has
+ * never accepted a write, because every start writes a newer superblock first, so the legs can be
+ * overwritten.
  */
 export function isPartiallyCreated(
   marked: readonly LegWithMetadata[],
@@ -98,9 +118,10 @@ export function isPartiallyCreated(
 }
 
 /**
- * Of a leg that comes back, and carries no metadata of this mirror itself. What `member`, a leg in sync, has
- * in the same place is the device's content: a mirror that stands on it has put it there.
- * @throws ControlError no-leg: it does not answer
+ * Returns the foreign metadata on a leg that is being re-added to a mirror that keeps no metadata
+ * on the legs. A superblock that `inSyncLeg` also has is not foreign, but part of the mirrored
+ * data, written by an upper mirror that uses this device as a leg.
+ * @throws ControlError no-leg if the leg is unreachable
  */
 export async function findForeignMetadata(
   { runner, getCurrentLegs }: LegContext,
@@ -116,7 +137,10 @@ export async function findForeignMetadata(
   return marked.filter(({ metadata }) => getLegUuid(metadata) !== getLegUuid(reference));
 }
 
-/** Null: it cannot be read. */
+/**
+ * Returns the leg UUID in the metadata, null if the metadata is damaged, or undefined if there is
+ * no metadata.
+ */
 function getLegUuid(metadata: LegMetadata | undefined): string | null | undefined {
   if (metadata === undefined || metadata.kind === 'none') return undefined;
   return metadata.kind === 'superblock' ? metadata.superblock.legUuid : null;

@@ -1,6 +1,10 @@
 /**
- * Legs with the native log that have become longer carry their metadata where they ended before, and on record
- * alone is where that was. So nothing forgets it without a word, and who makes a device looks there, too.
+ * Keeps track of the metadata on legs that have been enlarged.
+ *
+ * A mirror with the native log stores the superblock and bitmaps at the end of each leg. If a leg
+ * grows, the metadata stays at the old end, and only the device record (in the state directory)
+ * stores that position. Removing the record therefore requires `--force`, and creating a device
+ * also searches the recorded positions for existing metadata.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 
@@ -17,19 +21,23 @@ import { isNativeTable } from '../../table/table.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
 import type { DeviceRecordWriter } from '../../state/device-record.ts';
 
-/** A file system that has stopped does not say how long a leg is. */
+/** Limits the wait for a leg's size, because a hung filesystem never answers. */
 const SIZE_QUERY_TIMEOUT_MS = 1000;
 
-/** A device that may be on record. */
+/**
+ * The parts of a running `Device` that this module needs. `recordWriter` is null if the device has
+ * no record.
+ */
 interface RecordedDevice {
   readonly name: string;
   readonly getCurrentLegs: OpenLegs;
   readonly recordWriter: DeviceRecordWriter | null;
 }
 
-/** How long legs were when they got their metadata, by the records that name them. */
+/** Maps a leg's path to the sizes, in sectors, that the leg had when metadata was written to it. */
 export type FormattedSizes = ReadonlyMap<string, readonly number[]>;
 
+/** Collects the recorded sizes of all legs from all device records. */
 export function getRecordedLegSizes(store: StateStore | null): FormattedSizes {
   const lengths = new Map<string, readonly number[]>();
   for (const { legs } of store?.listDeviceFiles() ?? []) {
@@ -41,8 +49,8 @@ export function getRecordedLegSizes(store: StateStore | null): FormattedSizes {
 }
 
 /**
- * For who is to delete the record of a device.
- * @throws ControlError would-lose-data
+ * Checks that a device's record can be deleted without losing the position of any leg's metadata.
+ * @throws ControlError would-lose-data if a leg is larger than its recorded size
  */
 export async function checkNoGrownLegs({
   name,
@@ -75,7 +83,10 @@ export async function checkNoGrownLegs({
   );
 }
 
-/** The set has room to grow, and with it the metadata of every leg that has grown. */
+/**
+ * Returns true if `dmio resize` could grow the mirror and would move the metadata to the current
+ * end of every leg.
+ */
 function resizeMovesMetadata(legs: readonly GrownLeg[], table: string): boolean {
   const { sectors: dataSectors, regionSectors } = parseMirrorGeometry(table);
   const geometry = { dataSectors, regionSectors };
@@ -87,7 +98,7 @@ function resizeMovesMetadata(legs: readonly GrownLeg[], table: string): boolean 
   );
 }
 
-/** 0: nobody can tell. */
+/** Returns the current size of a leg in sectors, or 0 if the size cannot be determined. */
 async function queryLegSectors({ devices, stacked }: OpenLegs, path: string): Promise<number> {
   const device = devices.get(path);
   if (device === undefined) return stacked.get(path)?.lowerInfo.sectors ?? 0;

@@ -1,13 +1,23 @@
 /**
- * Whose a leg is that carries no metadata: the device file that lists it says so, also that of a device which was
- * removed, and its set file how the leg stood. A leg that misses writes looks like any other.
+ * Tracks which mirror owns a leg that has no superblock, so that a stale leg never silently becomes
+ * the source of a new mirror.
  *
- * | another mirror would                                          | then                                          |
- * |---------------------------------------------------------------|-----------------------------------------------|
- * | believe a leg that is not in sync there                       | refused; `--force` takes it                   |
- * | write over all that are in sync there, and believes none      | refused; `--force` takes it                   |
- * | take it otherwise, or by force                                | the older device file gives it up, durably,   |
- * |                                                               | before it is written to                       |
+ * Without a superblock, a stale leg looks like any other file or disk. The only evidence is in the
+ * state directory: the device record (or "device file") lists the legs, and the mirror state file
+ * stores their states. If a removed mirror had a stale leg, its record is kept as a "tombstone"
+ * (state/tombstones.ts).
+ *
+ * When a new mirror uses legs that an older record lists, these rules apply:
+ *
+ * 1. Using a leg as a sync source (a leg whose data is kept) requires `--force` if the leg was not
+ *    in sync in the old mirror.
+ * 2. Using an unrelated leg as a sync source requires `--force` if the new mirror also takes all
+ *    in-sync legs of the old one, because the resync would overwrite them.
+ * 3. Before the new mirror writes to a leg, the older record durably gives up that leg.
+ *
+ * Legs are compared by their persistent key, such as an inode number or a WWID (legs/identity.ts).
+ * An empty key means that the leg has none. The special "unconfirmed" key means that the record
+ * still lists the path but does not own what is there.
  */
 import { ControlError } from '../../../core/control/error.ts';
 import type { LegRecord } from '../../../core/mirror/superblock/update.ts';
@@ -29,12 +39,13 @@ import { isNativeTable } from '../../table/table.ts';
 import type { MirrorPlan } from '../../runtime/mirror-plan.ts';
 import type { DeviceContext } from '../context.ts';
 
-/** What tells the files and disks of a device, by path: see `OpenLegs.keys`. */
+/** Maps the path of each leg to the persistent key. See `OpenLegs.keys`. */
 type LegKeys = ReadonlyMap<string, LegKey>;
 
 /**
- * Legs that a mirror has to start without: what may stand at their paths is somebody else's, and its key is not
- * theirs. They keep the one on record.
+ * Resets the key of each leg that the plan lists as missing, because a different file or disk may
+ * have been opened at that path. The leg keeps the recorded key, or becomes unconfirmed if the
+ * record does not know the leg.
  */
 export function restoreMissingLegKeys(
   { keys }: OpenLegs,
@@ -48,13 +59,18 @@ export function restoreMissingLegKeys(
   }
 }
 
-/** The legs that are a device's by its file alone. */
+/**
+ * Returns the legs that only this record ties to its mirror, with their states. A mirror with
+ * superblocks on the legs has none.
+ */
 function getOwnedLegs({ table, mirror, keys }: DeviceRecord): readonly LegRecord[] {
   if (mirror === null || isNativeTable(table.join('\n'))) return [];
   return mirror.legs.filter(({ path }) => !isUnconfirmedKey(keys[path]));
 }
 
-/** The same, whether they are in sync or not. */
+/**
+ * Like `getOwnedLegs`, but without the leg states, so that the mirror state file need not be read.
+ */
 function getListedLegs({ setUuid, table, legs, keys }: DeviceFile): readonly ListedLeg[] {
   if (setUuid === null || isNativeTable(table.join('\n'))) return [];
   return legs.filter(({ path }) => !isUnconfirmedKey(keys[path]));
@@ -62,17 +78,24 @@ function getListedLegs({ setUuid, table, legs, keys }: DeviceFile): readonly Lis
 
 const isInSync = ({ state }: LegRecord): boolean => state === 'in-sync';
 
-/** A mirror to be. */
+/** The legs of a mirror that is about to be created or loaded. */
 interface ProposedMirror {
   readonly legs: readonly string[];
-  /** Those of them that it takes for the truth: the others are copied from them. */
+  /** The legs whose data is kept. The other legs are overwritten by a resync. */
   readonly syncSources: readonly string[];
 }
 
 /**
- * Of a device that was removed; `recorder` null: it was failed. If the config file names it that brings it back as it
- * was. Else it outlives the device (state/tombstones.ts) if a leg misses writes, or the file wants one for another
- * mirror, which nobody watches being made. `force`: the file makes it anew.
+ * Deletes the record of a removed device, but preserves the leg states if they are stored nowhere
+ * else and still matter:
+ *
+ * - If the config file defines the device, the record stays, so that the device later restarts with
+ *   the same leg states.
+ * - Otherwise, a tombstone is saved if a leg is not in sync, or if the config file uses one of the
+ *   legs for another mirror, which would be created unattended.
+ *
+ * @param recordWriter null for a failed device
+ * @param force ignore the config file, so that the device is later created from scratch
  * @throws ControlError io
  */
 export async function removeDeviceRecord(
@@ -81,7 +104,7 @@ export async function removeDeviceRecord(
     configured,
   }: {
     readonly store: StateStore | null;
-    /** The devices of the config file, as it would make them anew. */
+    /** Returns the creation requests for the devices in the config file. */
     readonly configured: () => readonly DeviceRequest[];
   },
   name: string,
@@ -111,8 +134,10 @@ export async function removeDeviceRecord(
 }
 
 /**
- * A device that the config file has named, or names, keeps its record when it does not run.
- * @throws ControlError would-lose-data
+ * Checks that a new device may overwrite an existing record with the same name. Such a record
+ * remains when a device from the config file is not running.
+ * @throws ControlError would-lose-data if the record is the only evidence of a stale leg and
+ *   `force` is false
  */
 export function checkRecordDisposable(
   store: StateStore | null,
@@ -133,17 +158,23 @@ export function checkRecordDisposable(
   );
 }
 
-/** @throws ControlError would-lose-data: what would be the truth is stale, as the state directory knows */
+/**
+ * Applies rules 1 and 2 to a request for a new mirror. The sync source is the first leg, or every
+ * leg if the request declares the legs identical.
+ * @throws ControlError would-lose-data
+ */
 export function checkRequestNotStale(
   request: DeviceRequest,
   { keys, created }: Pick<OpenLegs, 'keys' | 'created'>,
   store: StateStore | null,
 ): void {
   const { source, content, name } = request;
-  // In the config file it says that legs are equal, not that this one is good.
+  // The config file cannot force this check. Its 'take' policy only declares that the legs are
+  // identical, not that they are current.
   const isForced = content.kind === 'take' && source !== 'config';
   const { legs, assumeCleanOption } = getRequestedMirror(request);
-  // Where nothing tells files apart, one made a moment ago would be taken for the one that was there.
+  // Skip legs that this command created. On a filesystem without keys, they would be mistaken for
+  // earlier files at the same paths.
   const areNew = legs.every((leg) => created.includes(leg));
   if (store === null || isForced || areNew) return;
   const force =
@@ -157,8 +188,10 @@ export function checkRequestNotStale(
 }
 
 /**
- * `believed` are only those that the mirror did not have before.
- * @throws ControlError would-lose-data: see the table
+ * Applies rules 1 and 2 against every record in the state directory. For a reload, `syncSources`
+ * must contain only legs that are new to the mirror.
+ * @param force how the error message tells the user to override the check
+ * @throws ControlError would-lose-data
  */
 export function checkSourcesNotStale(
   store: StateStore,
@@ -168,7 +201,7 @@ export function checkSourcesNotStale(
 ): void {
   for (const file of store.listDeviceFiles()) {
     const isLeg = (path: string): boolean => legs.some((leg) => isSameLeg(file, path, leg, keys));
-    // Only what has a leg of this mirror has a say, and its set file is read.
+    // Read the mirror state file only for records that share a leg with the proposed mirror.
     const record =
       getListedLegs(file).some(({ path }) => isLeg(path)) && store.find(file.name)?.record;
     if (!record) continue;
@@ -202,8 +235,9 @@ export function checkSourcesNotStale(
 }
 
 /**
- * `legs` are legs of the mirror `name` from now on: no older device file lists them any more. Whatever way a mirror
- * gets a leg, this comes before it writes there. One of the config file that has no leg left is removed.
+ * Makes the mirror `name` the owner of `legs` by marking them as unconfirmed in all other records
+ * (rule 3). Every path that gives a mirror a leg must call this before writing to the leg. A record
+ * from the config file that loses all legs is deleted.
  * @throws ControlError io
  */
 export async function transferLegOwnership(
@@ -234,7 +268,10 @@ export async function transferLegOwnership(
   }
 }
 
-/** By what tells them, or by name where nothing does: exports also by other words for them. */
+/**
+ * Returns true if the recorded leg `path` is the same as the leg `other`, whose key is in `found`.
+ * Compares the keys if both legs have one, and otherwise the paths, after normalizing NBD URIs.
+ */
 function isSameLeg(
   { keys }: Pick<DeviceFile, 'keys'>,
   path: string,

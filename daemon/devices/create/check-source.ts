@@ -1,6 +1,9 @@
 /**
- * Legs that hold nothing yet, among others that do: files that are to be made, or were a moment ago. A set whose
- * first leg file is lost looks like that when it is started by the command that made it.
+ * Prevents a new mirror from copying an empty leg over a leg that contains data.
+ *
+ * The first leg of a new mirror is the sync source, and is copied to the other legs. If the first
+ * leg file of an existing mirror is lost and the user repeats the command that created the mirror,
+ * that command would create an empty file and copy it over the surviving data.
  */
 import { ControlError } from '../../../core/control/error.ts';
 import { splitWords } from '../../../core/dm/args.ts';
@@ -8,15 +11,21 @@ import type { DeviceRequest } from './spec.ts';
 import { isMirrorTable, listLegPaths, parseTableText } from '../../table/table.ts';
 import { classifyLegContent, statLeg, isMissingOrEmpty } from '../../legs/blank-check.ts';
 
-/** What is new among the legs of a new mirror. */
+/** What is known about the newly created legs of a new mirror. */
 export interface NewLegsInfo {
-  /** All were made a moment ago: zeros everywhere. */
+  /** True if this command created all legs, so that they contain only zeros. */
   readonly allCreated: boolean;
-  /** Why the mirror must not be made of them; undefined: it may. */
+  /**
+   * The result of `validateSyncSource`: the reason why these legs must not form a new mirror, or
+   * undefined.
+   */
   readonly sourceError: ControlError | undefined;
 }
 
-/** The legs of a new mirror; `areEqual`: the word that calls them so. None: it is something else. */
+/**
+ * Returns the legs of the requested mirror, or no legs if the request is not for a mirror.
+ * `assumeCleanOption` is the option with which the user declared the legs identical, or null.
+ */
 export function getRequestedMirror({ mirror, table = '', assumeClean }: DeviceRequest): {
   readonly legs: readonly string[];
   readonly assumeCleanOption: string | null;
@@ -32,8 +41,9 @@ export function getRequestedMirror({ mirror, table = '', assumeClean }: DeviceRe
 }
 
 /**
- * Why a mirror must not be made of these legs, as they are before anything is opened: a leg that is to be made
- * would be copied over one that holds data, or be called its copy. Undefined: it may.
+ * Returns an error if a missing or empty leg would be copied over a leg with data, or is declared
+ * identical to such a leg. Returns undefined if the request is safe. Call this before the legs are
+ * opened, because opening creates the missing files.
  */
 export async function validateSyncSource(
   request: DeviceRequest,
@@ -43,7 +53,7 @@ export async function validateSyncSource(
   if (legs.length === 0 || !mayCreate || sizeBytes === undefined) return undefined;
   const stats = await Promise.all(legs.map(statLeg));
   const emptyLeg = legs[stats.findIndex(isMissingOrEmpty)];
-  // Only then is it worth a look into the others.
+  // The content of the legs matters only if one of them is missing or empty.
   const contents = emptyLeg === undefined ? [] : await Promise.all(legs.map(classifyLegContent));
   const dataLeg = legs[contents.indexOf('data')];
   if (emptyLeg === undefined || dataLeg === undefined) return undefined;
@@ -54,7 +64,8 @@ export async function validateSyncSource(
       `${message}, so the legs are not identical. Omit ${assumeCleanOption}`,
     );
   }
-  // `serve --create` takes what is there, whatever it is; that is no word for what is not.
+  // `dmio serve --create` also uses the 'take' policy. That option accepts existing data, but does
+  // not permit overwriting that data with zeros.
   const isForced = content.kind === 'take' && source !== 'serve';
   if (emptyLeg !== legs[0] || isForced) return undefined;
   const forceHint = source === 'serve' ? '' : ', or use --force to overwrite it';

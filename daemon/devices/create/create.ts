@@ -1,6 +1,22 @@
 /**
- * Makes a new device of a request: its legs are opened or made, what they carry is looked at, and they get a table and
- * metadata. Then it starts (assemble/activate.ts). All or nothing.
+ * Creates a device from a request (spec.ts) that comes from `dmio create`, `dmio serve` or the
+ * config file.
+ *
+ * The legs (backing stores) are opened or created, checked for existing data, and given metadata.
+ * assemble/activate.ts then starts the device. If the legs already belong to a mirror, the request
+ * may start ("adopt") that mirror instead. On failure, created files are deleted and overwritten
+ * sectors are restored.
+ *
+ * A mirror keeps the dirty bits in one of four places:
+ *
+ * - the native log: superblocks and bitmaps at the end of each leg
+ * - the native log with external metadata: a mirror state file in a directory (`external:DIR`)
+ * - the `disk` log: a separate log device in the format of the kernel's dm-mirror
+ * - the `core` log: memory only
+ *
+ * In this file, a "plan" holds the initial state of each leg of a mirror (assemble/plan.ts), and
+ * `marked` lists the legs that already contain dmiod metadata. The content policy 'take' accepts
+ * existing data, and normally means `--force`.
  */
 import { randomUUID } from 'node:crypto';
 import { resolve } from 'node:path';
@@ -92,12 +108,14 @@ import {
 
 export interface CreateResult {
   readonly device: Device;
+  /** The paths of the leg files that did not exist before. */
   readonly createdLegs: readonly string[];
 }
 
 /**
- * A device that was not before. When this fails, nothing has changed.
- * @throws ControlError
+ * Creates and starts a device.
+ * @throws ControlError if the request is invalid, would destroy data, or fails. The changes to the
+ *   legs are then rolled back.
  */
 export async function createDevice(
   requested: DeviceRequest,
@@ -107,7 +125,8 @@ export async function createDevice(
   if (isReadOnlyMirror(requested)) return createReadOnlyMirror(requested, context);
   const sourceError = await validateSyncSource(requested);
   const metadataDir = getSpecMetadataDir(requested);
-  // Legs with metadata say more, when they are open; so does the folder that has it.
+  // Defer the error if there may be metadata, on the legs or in a directory, from which an existing
+  // mirror can start.
   if (sourceError !== undefined && !isNativeRequest(requested) && metadataDir === null)
     throw sourceError;
   const legs = await openRequestedLegs(requested, context);
@@ -122,7 +141,7 @@ export async function createDevice(
       getRecordedLegSizes(context.store),
     );
     const request = withDefaultChecksums(inferLogType(requested, marked), marked);
-    // Made a moment ago, all of them: zeros everywhere.
+    // Legs that were all just created are identical, because they contain only zeros.
     const areCreated = listSpecPaths(request).every((path) => legs.created.includes(path));
     const areEqual = areCreated || (request.mirror !== undefined && request.assumeClean);
     checkLegTimeouts(request, listSpecPaths(request));
@@ -149,14 +168,17 @@ export async function createDevice(
       const found = log === undefined ? NO_LOG : await loadDiskLog(log, legs, rule, isForced);
       const plan = existingPlan ?? planWithoutMetadata(request, table, areEqual, found.record);
       const definition = buildDeviceDefinition(request, table, plan);
-      // What a daemon without a state directory has remembered says more than what legs look like.
+      // Inspect the content only for a mirror without recorded leg states. A daemon without a state
+      // directory stores those states on the log device, and they are more reliable than the
+      // content.
       const hasNoHistory = existingPlan === null && found.record === null && plan !== null;
       if (hasNoHistory) await checkLegContent(request, legs, listLegPaths(table), marked);
       if (found.record !== null) await refuseContentOfAddedLegs(request, legs, found.record);
       const isShrinking = log !== undefined && log.sectors < (found.recordedSectors ?? 0);
       if (hasNoHistory || isShrinking) await refuseTruncation(request, legs, table, marked);
       if (nativeSetup === null && plan !== null) await legs.takeOver();
-      // Taken by force: from now on they are no legs of another set.
+      // The checks above allowed these legs to be reused, so erase the other mirror's metadata. The
+      // dry run first ensures that the table is valid.
       if (hasNoHistory && marked.length > 0) {
         dryRunTable(definition, legs, plan, context.environment);
         await undoLog.saveSuperblocks(marked);
@@ -170,7 +192,8 @@ export async function createDevice(
       if (plan !== null) await reconcileLegsWithPlan(legs, plan, null);
       const startOptions = { plan, log: found.bytes, thread: null, persistMode: 'new' } as const;
       const device = await activateDevice(definition, legs, context, startOptions);
-      // From now on the state directory says it.
+      // The state directory now stores the leg states, so the copy on the log device would become
+      // outdated.
       if (log !== undefined && context.store !== null) await eraseLogLegStates(log, legs);
       if (metadataDir !== null)
         await removeReplacedStateFiles(metadataDir, listLegPaths(table), definition.setUuid);
@@ -187,7 +210,10 @@ export async function createDevice(
   }
 }
 
-/** A mirror whose legs are only read. */
+/**
+ * Starts a mirror without writing to its legs (assemble/read-only.ts). Existing superblocks decide
+ * which legs are read.
+ */
 async function createReadOnlyMirror(
   request: DeviceRequest,
   context: DeviceContext,
@@ -237,7 +263,11 @@ function buildDeviceDefinition(
   };
 }
 
-/** How a mirror starts whose legs carry nothing; null: it is none. */
+/**
+ * Returns the plan for a mirror without superblocks on the legs, or null if the table is not a
+ * mirror.
+ * @param known the leg states that were found on the log device, or null for a new mirror
+ */
 function planWithoutMetadata(
   { name, writeMostly }: DeviceRequest,
   table: string,
@@ -250,7 +280,10 @@ function planWithoutMetadata(
   return planFromLegStates(name, table, known, known.seen?.sequence ?? 2);
 }
 
-/** The mirror runs without these legs; one that cannot be made keeps nobody from it. */
+/**
+ * Creates and re-adds the missing leg files of an adopted mirror. A failure is only logged, because
+ * the mirror can run degraded.
+ */
 async function recreateLegs(
   device: Device,
   missingLegs: readonly string[],
@@ -266,7 +299,8 @@ async function recreateLegs(
 }
 
 /**
- * A line that a mirror had which was down to one leg is meant; of a new one it is a mistake.
+ * Refuses a mirror table with only one leg, which is usually a mistake. `--force` allows such a
+ * table, so that a mirror that was reduced to one leg can be recreated.
  * @throws ControlError bad-table
  */
 function checkNotSingleLeg({ table = '', content, source }: DeviceRequest): void {
@@ -277,7 +311,10 @@ function checkNotSingleLeg({ table = '', content, source }: DeviceRequest): void
   throw new ControlError('bad-table', `${errorText}; ${hint}`);
 }
 
-/** The metadata of a set with the native log: written, or found. Null: another log. */
+/**
+ * Adopts the mirror whose superblocks are on the legs, or writes the metadata of a new one. Returns
+ * null if the request is not for a mirror with metadata on the legs.
+ */
 async function setUpNativeMetadata(
   request: DeviceRequest,
   legs: OpenLegs,
@@ -288,7 +325,9 @@ async function setUpNativeMetadata(
   const paths = listSpecPaths(request);
   const blocks = legs.getBlockDevices(paths);
   if (adoptsExistingMirror(request, marked)) {
-    // What is refused takes nothing from the host that has the legs.
+    // Validate before the takeover, so that a refusal does not disturb a host that is using the
+    // remote legs. After the takeover, read the metadata again, because that host may have changed
+    // it.
     const adopted = await adoptMirror(request, legs, blocks, marked);
     if (!paths.some(isLegUri)) return adopted;
     await legs.takeOverAndReopen();
@@ -306,8 +345,10 @@ async function setUpNativeMetadata(
 }
 
 /**
- * The mirror of these legs that the folder has, if it is to be started; null: a new one is to be made.
- * @throws ControlError
+ * Returns the plan for the existing mirror that `metadataDir` has for these legs, or null if a new
+ * mirror is to be created.
+ * @throws ControlError would-lose-data if a new mirror would replace an existing one; bad-leg if a
+ *   required mirror is not found
  */
 async function planExistingExternal(
   request: DeviceRequest,
@@ -330,6 +371,10 @@ async function planExistingExternal(
   );
 }
 
+/**
+ * Opens and locks the legs and the log device of a request, and creates missing files if the
+ * request allows that.
+ */
 async function openRequestedLegs(
   request: DeviceRequest,
   { environment, stack }: DeviceContext,
@@ -365,8 +410,10 @@ async function openRequestedLegs(
 }
 
 /**
- * How long a log is made that is not there. `create` begins it anew in any case; elsewhere it may be that of a
- * set, and is made only with the legs. Null: it must be there.
+ * Returns a function that computes the size for a missing log file, or null if the file must
+ * already exist. `dmio create --mirror` always initializes the log, so that command may create the
+ * file. For other requests, the log may belong to an existing mirror, so the file is created only
+ * if leg files may be created too.
  */
 function getNewLogSizer(request: DeviceRequest): LogSizeFn | null {
   const { mayCreate, source, sizeBytes, table, regionSizeBytes } = request;
@@ -382,7 +429,11 @@ function getNewLogSizer(request: DeviceRequest): LogSizeFn | null {
   };
 }
 
-/** What a table names but its log. */
+/**
+ * Applies the request's content policy to the legs of a new mirror. `paths` excludes the log
+ * device.
+ * @throws ControlError would-lose-data
+ */
 async function checkLegContent(
   request: DeviceRequest,
   legs: OpenLegs,
@@ -399,7 +450,7 @@ async function checkLegContent(
   checkNoForeignMetadata(marked, paths, marked[0]?.path === first ? firstLegHint : hint);
   switch (content.kind) {
     case 'refuse':
-      // What would be lost is told before what stays.
+      // Report data that would be overwritten before data on the first leg, which is kept.
       await checkNoSignature(legs, others, hint);
       await checkNoSignature(legs, [first], firstLegHint, true);
       return;
@@ -410,7 +461,10 @@ async function checkLegContent(
 
 const WIPE_REMEDY = 'the mirror would overwrite it; if it is not needed, erase it with wipefs -a';
 
-/** A leg that the record in a disk log does not list gets a full resync, so that leg must not hold different data. */
+/**
+ * A leg that the record in a disk log does not list gets a full resync, so that leg must not hold
+ * different data.
+ */
 async function refuseContentOfAddedLegs(
   { content, source }: DeviceRequest,
   legs: OpenLegs,
@@ -424,8 +478,8 @@ async function refuseContentOfAddedLegs(
 }
 
 /**
- * `serve --create` keeps the data of the first leg. It is not `--force`, so it does not overwrite different data on
- * another leg or on the log device.
+ * `serve --create` keeps the data of the first leg. Unlike `--force`, that option does not
+ * overwrite different data on another leg or on the log device.
  */
 async function refuseDifferentContent(
   request: DeviceRequest,
@@ -443,7 +497,11 @@ async function refuseDifferentContent(
   );
 }
 
-/** The lines of the device, whose size is now known. */
+/**
+ * Returns the table of the device. Without an explicit size, the device is as large as the smallest
+ * leg.
+ * @throws ControlError bad-leg if a leg is smaller than the requested size
+ */
 async function buildTableText(request: DeviceRequest, legs: OpenLegs): Promise<string> {
   if (request.table !== undefined) return request.table;
   const lengths = legs.listSizes(parseLogDevice(request.log));

@@ -1,12 +1,14 @@
 /**
- * The size rule for a new mirror: when a leg's data is kept, the device is never smaller than the filesystem, partition
- * table or volume on that leg. If the extent of that content cannot be determined, it counts as the whole leg.
+ * The size rule for a new mirror: when a leg's data is kept, the device is never smaller than the
+ * filesystem, partition table or volume on that leg. If the extent of that content cannot be
+ * determined, the content counts as the whole leg.
  *
- * A device can be smaller than a leg because of an explicit size, a smaller second leg, or metadata at the end of the
- * leg. The rule is the same for all three, and neither `--force` nor `--size` overrides it.
+ * A device can be smaller than a leg because of an explicit size, a smaller second leg, or metadata
+ * at the end of the leg. The rule is the same for all three, and neither `--force` nor `--size`
+ * overrides it.
  *
- * Data without a known signature may be left over from earlier use, so an explicit size may exclude it. Without an
- * explicit size, the excluded part has to be zeros.
+ * Data without a known signature may be left over from earlier use, so an explicit size may exclude
+ * such data. Without an explicit size, the excluded part has to be zeros.
  */
 import { sectorsToBytes, sectorsCeil, sectorsFloor } from '../../../core/base/units.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
@@ -23,20 +25,26 @@ import { describeError } from '../../os/system-error.ts';
 import type { LegWithMetadata } from '../checks/foreign-metadata.ts';
 import { formatOption, type DeviceRequest } from './spec.ts';
 
-/** The excluded part can have terabytes, so only its ends are checked for zeros. This covers the default bitmap. */
+/**
+ * The excluded part can have terabytes, so only its ends are checked for zeros. This covers the
+ * default bitmap.
+ */
 const ZERO_CHECK_SECTORS = sectorsFloor(16 * 2 ** 20);
 
 interface NewMirror {
   readonly request: DeviceRequest;
   readonly line: MirrorLine;
-  /** The legs that existed before this command. A file that the command creates is empty, and can have any size. */
+  /**
+   * The legs that existed before this command. A file that the command creates is empty, and can
+   * have any size.
+   */
   readonly devices: ReadonlyMap<string, BlockDevice>;
   readonly hasMetadataOnLegs: boolean;
 }
 
 /**
- * Throws if the mirror that `table` describes would truncate the data on a leg that it keeps: the first leg, or every
- * leg if they are declared to be in sync. Writes nothing.
+ * Throws if the mirror that `table` describes would truncate the data on a leg that it keeps: the
+ * first leg, or every leg if they are declared to be in sync. Writes nothing.
  * @throws ControlError would-lose-data
  */
 export async function refuseTruncation(
@@ -53,7 +61,8 @@ export async function refuseTruncation(
   const keepsAll = request.assumeClean || line.args.sync === 'nosync';
   for (const { path, startSector } of keepsAll ? line.args.legs : line.args.legs.slice(0, 1)) {
     const device = devices.get(path);
-    // A table line with an offset selects a part of the leg, which the signature at the start does not describe.
+    // A table line with an offset selects a part of the leg, which the signature at the start does
+    // not describe.
     if (device === undefined || startSector !== 0 || device.sectors <= line.sectors) continue;
     const metadata = marked.find((leg) => leg.path === path)?.metadata;
     const problem = await findTruncation(mirror, path, device, metadata);
@@ -61,7 +70,10 @@ export async function refuseTruncation(
   }
 }
 
-/** Returns the rest of the error message after "leg PATH", or undefined if all data fits into the device. */
+/**
+ * Returns the rest of the error message after "leg PATH", or undefined if all data fits into the
+ * device.
+ */
 async function findTruncation(
   mirror: NewMirror,
   path: string,
@@ -91,7 +103,7 @@ async function findTruncation(
           );
     }
     const isSizeExplicit = request.sizeBytes !== undefined || request.table !== undefined;
-    // Damaged metadata of an earlier mirror is not zeros, but it is not data either.
+    // Damaged metadata of an earlier mirror is not zeros, but is not data either.
     if (isSizeExplicit || metadata?.kind === 'invalid') return undefined;
     const ends = { startSectors: ZERO_CHECK_SECTORS, endSectors: ZERO_CHECK_SECTORS };
     if ((await readNonZeroChunks(device, line.sectors, whole, ends)).length === 0) return undefined;
@@ -106,7 +118,10 @@ async function findTruncation(
   }
 }
 
-/** Lists every change that a device of `sectors` needs, so that following the advice succeeds at the first try. */
+/**
+ * Returns advice that lists every change needed for a device of `sectors`, so that the next command
+ * succeeds at the first try.
+ */
 function describeEnlarging(
   { request, line, devices, hasMetadataOnLegs }: NewMirror,
   sectors: number,
@@ -128,7 +143,10 @@ function describeEnlarging(
   return steps.join(' and ');
 }
 
-/** Offers shrinking only where a later probe will see the smaller size. */
+/**
+ * Returns advice on shrinking or discarding the content. Shrinking is offered only where a later
+ * probe will see the smaller size.
+ */
 function describeAlternatives({ extent }: Content, path: string, sectors: number): string {
   const bytes = sectorsToBytes(sectors);
   const isLocal = !isLegUri(path);

@@ -1,11 +1,14 @@
 /**
- * Where the native log's metadata goes on legs that were there before their mirror:
+ * Makes space for mirror metadata on legs that already exist. With the native log, the superblock
+ * and bitmaps are stored at the end of each leg, after the data.
  *
- * | leg                             | without a size                            | with a size                    |
- * |---------------------------------|-------------------------------------------|--------------------------------|
- * | file                            | all of it is data; it is made longer      | made longer if it must be      |
- * | block device, export, `dm:NAME` | its end, if nothing is there: else refused | its end; too short: refused    |
- * | of another set, by force        | its end, as before                        | as above                       |
+ * - A regular file is extended. Without an explicit device size, the whole file counts as data.
+ *   With a size, the file is extended only if it has too little space after the data.
+ * - A block device, an NBD export or a `dm:NAME` device cannot be extended, so the metadata takes
+ *   the end of the leg. A leg that is too small for the requested size plus the metadata is
+ *   refused.
+ * - A leg that `--force` takes from another mirror already has a metadata area, which is reused and
+ *   does not count as data.
  *
  * kept-data.ts checks beforehand that the metadata does not overwrite data that the mirror keeps.
  */
@@ -21,17 +24,23 @@ import { formatOption, type DeviceRequest } from './spec.ts';
 import { isNativeTable } from '../../table/table.ts';
 import type { RuntimeStatus } from '../../runtime/status.ts';
 
-/** Of a device that is about to be. */
+/**
+ * The data size, region size and region count of a mirror. A region is the unit that one bitmap
+ * entry covers.
+ */
 interface Geometry {
   readonly sectors: number;
   readonly regionSectors: number;
   readonly regions: number;
 }
 
-/** Legs that carry metadata of a set: their ends are taken already. */
+/** The legs that already have mirror metadata at their end. */
 type LegsWithMetadata = readonly { readonly path: string; readonly metadata: LegMetadata }[];
 
-/** Files that are data to their end, and get the metadata behind it. */
+/**
+ * Returns the leg files whose entire content counts as data, so that the metadata must be appended.
+ * These are the regular files without metadata, provided that the request has no explicit size.
+ */
 export function findFullDataFiles(
   { mirror = [], sizeBytes }: DeviceRequest,
   legs: OpenLegs,
@@ -43,8 +52,10 @@ export function findFullDataFiles(
 }
 
 /**
- * Makes a file longer that has no room for data and metadata; `isWhole`: all of it is data.
- * @throws ControlError io, bad-leg
+ * Extends a leg file so that the metadata fits after the data. Does nothing if the leg is not a
+ * regular file, already has the space, or is smaller than the mirror.
+ * @param isAllData preserve the whole file, even the part beyond the mirror's size
+ * @throws ControlError if the filesystem is full
  */
 export async function extendForMetadata(
   legs: OpenLegs,
@@ -59,13 +70,17 @@ export async function extendForMetadata(
   try {
     await file.extend(computeMinLegSectors(dataSectors, regionSectors));
   } catch (error) {
-    // Of a file that cannot grow, as on some FUSE file systems, is said later what it lacks.
+    // Ignore other errors, as from FUSE filesystems whose files cannot grow. A later check reports
+    // that the leg is too small.
     if (error instanceof OpenError && error.code === 'no-space')
       throw openErrorToControlError(error);
   }
 }
 
-/** The same for a new leg of a mirror that runs, if its legs carry metadata. @throws ControlError io, bad-leg */
+/**
+ * Calls `extendForMetadata` for a leg that is being added to a running mirror, if that mirror
+ * stores metadata on the legs.
+ */
 export async function extendNewLegForMetadata(
   { tableLines, sizeBytes, regions }: RuntimeStatus,
   legs: OpenLegs,
@@ -81,7 +96,7 @@ export async function extendNewLegForMetadata(
   await extendForMetadata(legs, path, geometry, false);
 }
 
-/** What to say for a mirror that takes nothing of its legs. */
+/** Returns advice that names the options for a mirror without metadata on the legs. */
 export function formatNoMetadataHint(request: DeviceRequest): string {
   const log = formatOption(request, 'log', 'core');
   return `to keep metadata off the legs, use ${log} or ${formatOption(request, 'metadata', 'external:DIR')}`;
@@ -92,12 +107,20 @@ function getExtendableFile(legs: OpenLegs, path: string): FileDevice | undefined
   return device instanceof FileDevice && device.canExtend ? device : undefined;
 }
 
-/** The leg itself holds the data; what is behind it is metadata. @throws ControlError bad-leg */
+/**
+ * Checks that a leg can hold `sectors` of data, not counting metadata. Skips `dm:NAME` legs and
+ * legs that are not open.
+ * @throws ControlError bad-leg
+ */
 export function checkLegSize(path: string, legs: OpenLegs, sectors: number): void {
   const legSectors = legs.devices.get(path)?.sectors ?? sectors;
   if (legSectors < sectors) throw legTooSmallError(path, legSectors, sectors);
 }
 
+/**
+ * Returns the error for a leg of `legSectors` in a device of `sectors`, with `suffix` appended to
+ * the message.
+ */
 export function legTooSmallError(
   name: string,
   legSectors: number,

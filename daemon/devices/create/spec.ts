@@ -1,4 +1,12 @@
-/** What a new device is to be, checked as far as words alone can be. */
+/**
+ * Defines the request for a new device, validates the request without opening any leg, and converts
+ * it to a device-mapper table. Requests come from `dmio create`, `dmio serve` and the config file,
+ * and create.ts executes them.
+ *
+ * A leg is a backing store, and a region is the unit that one dirty bit covers. A mirror keeps the
+ * dirty bits in a log of type `native` (with superblocks, on the legs or in an external directory),
+ * `disk` (on a separate device, in the kernel's dm-mirror format) or `core` (in memory).
+ */
 import { statSync } from 'node:fs';
 import { SECTOR_SIZE, sectorsToBytes, sectorsFloor } from '../../../core/base/units.ts';
 import { parseCacheModes, type CacheMode } from '../../../core/control/cache.ts';
@@ -28,7 +36,10 @@ import {
   parseTableText,
 } from '../../table/table.ts';
 
-/** Exactly one of `mirror`, `linear` and `table` is given. */
+/**
+ * Describes a device to create. Exactly one of `mirror` (a list of legs), `linear` (one leg) and
+ * `table` must be set.
+ */
 export interface DeviceRequest extends MirrorPolicy {
   readonly name: string;
   readonly source: DeviceSource;
@@ -36,47 +47,70 @@ export interface DeviceRequest extends MirrorPolicy {
   readonly linear?: string | undefined;
   readonly table?: string | undefined;
   readonly sizeBytes?: number | undefined;
+  /** `native`, `core` or `disk=PATH`. See `getLogType` for the default. */
   readonly log?: string | undefined;
   readonly regionSizeBytes?: number | undefined;
-  /** With the native log: `external:DIR`, or `internal`, on the legs. */
+  /** Where the native log is stored: `internal` (on the legs) or `external:DIR`. */
   readonly metadataLocation?: string | undefined;
-  /** Of legs: see core/control/cache.ts. */
+  /** The unparsed cache modes of the legs. See core/control/cache.ts. */
   readonly cache?: readonly string[] | undefined;
-  /** Those of `mirror` that are read only where no other leg is good. */
+  /** The legs in `mirror` that are read only if no other leg has the data. */
   readonly writeMostly?: readonly string[] | undefined;
+  /** The user declares that the legs are identical, so the initial resync is skipped. */
   readonly assumeClean: boolean;
   readonly readOnly: boolean;
-  /** Missing legs are made, `sizeBytes` long. */
+  /** Allows missing leg files to be created, with space for `sizeBytes` of data. */
   readonly mayCreate: boolean;
-  /** Ends the sentence that says that a leg is missing: what would make it. */
+  /**
+   * The advice that is appended to the error for a missing leg, such as the option that would
+   * create it.
+   */
   readonly createHint: string;
-  /** What to do about legs of a new mirror that carry data. */
+  /** How to treat existing data on the legs of a new mirror. */
   readonly content: ContentPolicy;
-  /** With the native log: what becomes of legs that are of a mirror already, and of those of none. */
+  /** Whether to create a new mirror or start the existing one. Applies only to the native log. */
   readonly metadata: MetadataPolicy;
 }
 
-/** `new`: it is written; `start`: it must be there; `start-or-new`: written where no leg has any. */
+/**
+ * `new` writes new metadata, `start` requires existing metadata, and `start-or-new` writes new
+ * metadata only if none exists.
+ */
 type MetadataPolicy = 'new' | 'start' | 'start-or-new';
 
-/** Of a new mirror whose log nobody has named. `dmio serve` leaves nothing on legs without `--create`. */
+/**
+ * The default log type by origin of the request. `dmio serve` writes no metadata to the legs unless
+ * `--create` is given.
+ */
 const DEFAULT_LOG = {
   create: 'native',
   config: 'native',
   serve: 'core',
 } as const satisfies Readonly<Record<DeviceSource, MirrorLogType>>;
 
+/**
+ * How to treat existing data on the legs. `take` accepts the data, and normally comes from
+ * `--force`.
+ */
 type ContentPolicy =
   | { readonly kind: 'take' }
-  /** `remedy`: the end of the sentence that refuses; that of the first leg, whose data stays, may be another. */
+  /**
+   * Refuses legs with recognizable data. `hint` ends the error message, and `firstLegHint` replaces
+   * it for the first leg, whose data would be kept.
+   */
   | { readonly kind: 'refuse'; readonly hint: string; readonly firstLegHint?: string }
-  /** Copies of one another are welcome: they were a mirror before. */
+  /**
+   * Accepts legs that are blank or copies of one another, such as the legs of an earlier mirror.
+   */
   | { readonly kind: 'refuse-different'; readonly hint: string };
 
 const LOG_FORMAT = 'native, core or disk=PATH';
 const DEFAULT_REGION_BYTES = 512 * 1024;
 
-/** @throws ControlError bad-argument, unsupported */
+/**
+ * Checks that the options of a request are valid and compatible with each other.
+ * @throws ControlError bad-argument
+ */
 export function checkDeviceRequest(request: DeviceRequest): void {
   const { name, mirror, sizeBytes, regionSizeBytes, log } = request;
   const errorText =
@@ -104,7 +138,7 @@ export function checkDeviceRequest(request: DeviceRequest): void {
     );
   if (request.assumeClean && mirror === undefined)
     throw badArgument('--assume-clean requires --mirror. In a table, use nosync');
-  // Of a table it is how long leg files are made.
+  // A table defines its own size, so `sizeBytes` is useful only as the size of leg files to create.
   const makesLegs = request.mayCreate && tryListTablePaths(request.table ?? '').length > 0;
   if (sizeBytes !== undefined && request.table !== undefined && !makesLegs)
     throw badArgument('--size cannot be used with this table, which defines its own size');
@@ -117,7 +151,7 @@ export function checkDeviceRequest(request: DeviceRequest): void {
   checkChecksums(request);
   if ((request.onPeerLoss ?? 'continue') !== 'continue' && !hasMetadataOnLegs(request))
     throw badArgument(PEER_LOSS_UNSUPPORTED_MESSAGE);
-  // Of a table they are checked when its legs are known.
+  // For a table, the caller checks the timeouts after parsing the legs.
   if (mirror !== undefined) checkLegTimeouts(request, mirror);
 }
 
@@ -145,15 +179,18 @@ function checkChecksums(request: DeviceRequest): void {
   throw badArgument('checksums require a mirror with the native log and internal metadata');
 }
 
-/** @throws ControlError bad-argument */
+/**
+ * Checks that the `--leg-timeout` values are valid for these legs.
+ * @throws ControlError bad-argument
+ */
 export function checkLegTimeouts({ legTimeout }: DeviceRequest, legs: readonly string[]): void {
   const errorText = validateLegTimeouts(legTimeout ?? [], legs);
   if (errorText !== undefined) throw badArgument(errorText);
 }
 
 /**
- * The line of a mirror whose legs are used from their beginning.
- * @throws ControlError bad-argument: a region would be longer than the mirror
+ * Returns the table line for a mirror of `sectors` whose data starts at offset 0 of each leg.
+ * @throws ControlError bad-argument if a region would be larger than the mirror
  */
 export function formatMirrorTable(
   request: DeviceRequest,
@@ -172,12 +209,13 @@ export function formatMirrorTable(
     logType: getLogType(request),
     logDevice: parseLogDevice(request.log),
     regionSectors,
-    // Not with the kernel's log: this line may be given to dm-mirror, which believes `nosync` at
-    // every start, after a crash too.
+    // Omit `nosync` with the disk log. That line may be passed to the kernel's dm-mirror, which
+    // would skip the resync at every start, even after a crash.
     sync: request.assumeClean && getLogType(request) !== 'disk' ? 'nosync' : undefined,
     metadataDir: parseExternalDir(request.metadataLocation),
     legs: legs.map((path) => ({ path, startSector: 0 })),
-    // What we do in any case: a leg that fails is dropped, the rest goes on.
+    // dmiod always behaves as `handle_errors` specifies: a leg that fails is ejected, and I/O
+    // continues.
     features: { handleErrors: true, keepLog: false },
   });
   return `0 ${sectors} mirror ${args}`;
@@ -188,8 +226,9 @@ export function formatLinearTable(path: string, sectors: number): string {
 }
 
 /**
- * The default shrinks to fit: no region is longer than its mirror (the kernel's rule). Of a very long one it grows: a
- * mirror has only so many.
+ * Returns the region size in sectors: the `requested` size in bytes if there is one, and otherwise
+ * 512 KiB. The default is increased for a very large mirror to limit the number of regions, and
+ * reduced for a small one because dm-mirror allows no region larger than the mirror.
  */
 export function chooseRegionSectors(requested: number | undefined, sectors: number): number {
   if (requested !== undefined) return sectorsFloor(requested);
@@ -203,7 +242,7 @@ export function isRegionSize(bytes: number): boolean {
 }
 
 /**
- * How each leg is cached, of those of which something is said.
+ * Returns the cache mode by path for the legs to which `settings` apply.
  * @throws ControlError bad-argument
  */
 export function parseCacheSettings(
@@ -220,7 +259,10 @@ function validateKind({ mirror, linear, table }: DeviceRequest): string | undefi
   return input.length === 1 ? undefined : 'specify exactly one of: a mirror, a linear leg, a table';
 }
 
-/** What it stands on, but the log of a mirror that is given by its legs. */
+/**
+ * Returns the paths of the requested backing devices. A log device is included only if the request
+ * is a table.
+ */
 export function listSpecPaths({
   mirror,
   linear,
@@ -229,7 +271,10 @@ export function listSpecPaths({
   return mirror ?? (linear === undefined ? listTablePaths(parseTableText(table ?? '')) : [linear]);
 }
 
-/** What is wrong with the legs of a mirror, or undefined. */
+/**
+ * Returns an error message if the number of legs or the name of a leg is invalid, and otherwise
+ * undefined.
+ */
 export function validateLegs(legs: readonly string[] | undefined): string | undefined {
   if (legs === undefined) return undefined;
   const countError = validateLegCount(legs.length);
@@ -251,17 +296,21 @@ function validateWriteMostly({ mirror, writeMostly }: DeviceRequest): string | u
     : `write-mostly ${unknownLeg}: not a leg of the mirror`;
 }
 
-/** The log of a mirror that is given by its legs. */
+/** Returns the log type for a request that lists the legs in `mirror`. */
 export function getLogType(request: DeviceRequest): MirrorLogType {
   const { log, source, metadataLocation, mayCreate } = request;
   if (parseLogDevice(log) !== null) return 'disk';
-  // Only the native log has metadata: who says where it goes, or asks for it, has named it.
+  // Specifying a metadata location, or allowing legs to be created, selects the native log by
+  // default.
   const impliesNative = metadataLocation !== undefined || mayCreate;
   const defaultType = impliesNative ? 'native' : DEFAULT_LOG[source];
   return (log ?? defaultType) === 'native' ? 'native' : 'core';
 }
 
-/** A setting as whoever made the request would write it: an option, or a key of the config file. */
+/**
+ * Formats a setting for an error message, as a config file key or a command-line option depending
+ * on the origin of the request.
+ */
 export function formatOption(
   { source }: DeviceRequest,
   key: 'log' | 'metadata' | 'size',
@@ -270,12 +319,12 @@ export function formatOption(
   return source === 'config' ? `${key} = ${JSON.stringify(value)}` : `--${key} ${value}`;
 }
 
-/** The path of `disk=PATH`; null: another log. */
+/** Returns the PATH of `disk=PATH`, or null for any other log. */
 export function parseLogDevice(log: string | undefined): string | null {
   return log?.startsWith(DISK_PREFIX) === true ? log.slice(DISK_PREFIX.length) : null;
 }
 
-/** `disk=PATH` with the path as `absolute` has it; other logs as they are. */
+/** Applies `absolute` to the PATH of `disk=PATH`. Returns any other log unchanged. */
 export function mapLogPath(
   log: string | undefined,
   absolute: (path: string) => string,
@@ -315,8 +364,8 @@ function checkMetadata(request: DeviceRequest): void {
 }
 
 /**
- * The folder of `external:DIR`; null: the metadata is on the legs, or there is none.
- * @throws ControlError bad-argument
+ * Returns the DIR of `external:DIR`, or null if the metadata location is `internal` or unspecified.
+ * @throws ControlError bad-argument if the value is malformed or DIR is not absolute
  */
 export function parseExternalDir(metadata: string | undefined): string | null {
   if (metadata === undefined || metadata === 'internal') return null;
@@ -327,12 +376,16 @@ export function parseExternalDir(metadata: string | undefined): string | null {
   );
 }
 
-/** The same of a device to be. @throws ControlError bad-argument */
+/**
+ * Returns the external metadata directory from the request's options or table, or null if there is
+ * none.
+ * @throws ControlError bad-argument
+ */
 export function getSpecMetadataDir({ metadataLocation, table }: DeviceRequest): string | null {
   return parseExternalDir(metadataLocation) ?? parseMetadataDir(splitTableLines(table ?? ''));
 }
 
-/** `external:DIR` with the folder as `absolute` has it. */
+/** Applies `absolute` to the DIR of `external:DIR`. Returns any other value unchanged. */
 export function mapMetadataPath(
   metadata: string | undefined,
   absolute: (path: string) => string,

@@ -1,4 +1,11 @@
-/** A device with the native log: what its legs must be, their first metadata, and the way back to it. */
+/**
+ * Handles the creation request for a mirror with the native log, which stores a superblock and
+ * bitmaps at the end of each leg. `createNativeMirror` sizes and formats a new mirror.
+ * `adoptMirror` instead starts the mirror that the legs already belong to. Both return a plan,
+ * which holds the initial state of each leg (assemble/plan.ts).
+ *
+ * Throughout this file, `marked` lists the legs on which a valid or damaged superblock was found.
+ */
 import { randomUUID } from 'node:crypto';
 import { basename, dirname } from 'node:path';
 import { sectorsToBytes, sectorsFloor } from '../../../core/base/units.ts';
@@ -36,7 +43,7 @@ import {
   computeMinLegSectors,
 } from '../../../core/mirror/format/layout.ts';
 
-/** True: the request is for a mirror whose legs carry its metadata. */
+/** Returns true if the request is for a mirror that stores the metadata on the legs. */
 export function isNativeRequest(request: DeviceRequest): boolean {
   const { mirror, table } = request;
   if (mirror !== undefined)
@@ -45,8 +52,8 @@ export function isNativeRequest(request: DeviceRequest): boolean {
 }
 
 /**
- * Legs that are of a set with the native log have it, whatever the default: `dmio serve` starts what
- * `dmio create` has made.
+ * Selects the native log if the request names no log and a leg has a superblock, so that `dmio
+ * serve` can start a mirror that `dmio create` made.
  */
 export function inferLogType(
   request: DeviceRequest,
@@ -56,7 +63,10 @@ export function inferLogType(
   return isUnspecified && hasSuperblock(marked) ? { ...request, log: 'native' } : request;
 }
 
-/** The legs are of a mirror already, and the request is to start that. */
+/**
+ * Returns true if the request should start the mirror that is already on the legs instead of
+ * creating a new one.
+ */
 export function adoptsExistingMirror(
   request: DeviceRequest,
   marked: readonly LegWithMetadata[],
@@ -72,7 +82,7 @@ export function adoptsExistingMirror(
   return request.metadata !== 'new' || tableMatchesMetadata(request, marked);
 }
 
-/** A new set with its log on the legs has checksums there, too, if nobody says otherwise. */
+/** Enables data checksums for a new native mirror unless the request specifies otherwise. */
 export function withDefaultChecksums(
   request: DeviceRequest,
   marked: readonly LegWithMetadata[],
@@ -81,12 +91,15 @@ export function withDefaultChecksums(
   return isNew ? { ...request, checksums: request.checksums ?? 'on' } : request;
 }
 
-/** The table is that of the one set whose metadata all its legs carry: `dmio table` has printed it. */
+/**
+ * Returns true if all legs of the request's table belong to one mirror with the table's size and
+ * region size, as when the table is the output of `dmio table`.
+ */
 function tableMatchesMetadata(
   { table, content }: DeviceRequest,
   marked: readonly LegWithMetadata[],
 ): boolean {
-  // By force it is a new set.
+  // `--force` always creates a new mirror.
   if (table === undefined || content.kind === 'take') return false;
   const { sectors, regionSectors, sync } = parseMirrorGeometry(table);
   const uuids = marked.map(({ metadata }) => {
@@ -100,7 +113,8 @@ function tableMatchesMetadata(
   const allHaveMetadata = listTablePaths(parseTableText(table)).every((path) =>
     marked.some((leg) => leg.path === path),
   );
-  // `sync` wants everything copied again: `dmio resync` does that.
+  // The `sync` argument requests a full resync, which adopting the mirror would not perform. `dmio
+  // resync` does that.
   return isOneMirror && allHaveMetadata && sync !== 'sync';
 }
 
@@ -108,17 +122,24 @@ function hasSuperblock(marked: readonly LegWithMetadata[]): boolean {
   return marked.some(({ metadata }) => metadata.kind === 'superblock');
 }
 
-/** Legs that are made for a device of this size: the data and what goes behind it. */
+/**
+ * Returns the size in bytes of a new leg file for a device of `sizeBytes`, including any metadata.
+ */
 export function computeLegFileBytes(request: DeviceRequest, sizeBytes: number): number {
   if (!isNativeRequest(request)) return sizeBytes;
   const sectors = sectorsFloor(sizeBytes);
   return sectorsToBytes(computeMinLegSectors(sectors, regionSectors(request, sectors)));
 }
 
-/** The open legs of a request, in its order. */
+/** The open legs by path, in the order of the request. */
 type LegDevices = ReadonlyMap<string, BlockDevice>;
 
-/** The line of a new mirror, whose legs are open. `whole`: those that are data to their end. */
+/**
+ * Returns the table of a new mirror. Without an explicit size, the mirror is as large as all legs
+ * allow.
+ * @param fullDataLegs the files that will be extended for the metadata, so that their whole current
+ *   size is available for data
+ */
 function buildNativeTable(
   request: DeviceRequest,
   legs: LegDevices,
@@ -158,12 +179,18 @@ function regionSectors({ regionSizeBytes }: DeviceRequest, sectors: number): num
   return Math.min(chooseRegionSectors(sectors), maxRegionSectors(sectors));
 }
 
-/** No region is longer than its mirror (the kernel's rule). */
+/**
+ * Returns the largest power-of-two region size that fits in `sectors`, because dm-mirror allows no
+ * region larger than the mirror.
+ */
 function maxRegionSectors(sectors: number): number {
   return 2 ** Math.max(1, Math.floor(Math.log2(sectors)));
 }
 
-/** @throws ControlError bad-leg, bad-argument: a leg that cannot carry the metadata */
+/**
+ * Checks that each leg has a supported block size and enough space for the data and the metadata.
+ * @throws ControlError bad-leg, bad-argument
+ */
 function checkLegsFitMetadata(request: DeviceRequest, table: string, legs: LegDevices): void {
   const geometry = parseMirrorGeometry(table);
   const { sectors, regionSectors: region, regions } = geometry;
@@ -189,17 +216,24 @@ function checkLegsFitMetadata(request: DeviceRequest, table: string, legs: LegDe
   }
 }
 
-/** A set's first metadata, or the set that the legs are of. `undo`: the legs are as they were. */
+/**
+ * The result of creating or adopting a mirror. `undo` restores the sectors that formatting
+ * overwrote.
+ */
 export interface NativeSetup {
   readonly plan: MirrorPlan;
-  /** Files of legs that are gone, which the request would make: to be taken in again when the mirror runs. */
+  /**
+   * The missing leg files of an adopted mirror, which the caller creates and re-adds once the
+   * mirror is running.
+   */
   readonly legsToRecreate: readonly string[];
   readonly undo: () => Promise<void>;
 }
 
 /**
- * A new set whose metadata is on its legs, where there is room for it, or is made.
- * @throws ControlError would-lose-data, bad-leg, io: the legs are as they were, but for their length
+ * Formats the legs as a new mirror, after extending leg files that have no space for the metadata.
+ * @throws ControlError would-lose-data, bad-leg, io. The content of the legs is then unchanged, but
+ *   files may have been extended.
  */
 export async function createNativeMirror(
   request: DeviceRequest,
@@ -221,9 +255,11 @@ export async function createNativeMirror(
 }
 
 /**
- * The last step before the device is made: fresh metadata on all legs, read back from them. What they
- * carry of other sets is erased when nothing about the new one can be refused any more.
- * @throws ControlError bad-leg, bad-argument, would-lose-data, io: the legs are as they were
+ * Writes new metadata to all legs, and builds the plan by reading the metadata back. The metadata
+ * of other mirrors is erased only after all checks have passed. Only the first leg starts in sync,
+ * unless the legs are known or declared to be identical.
+ * @throws ControlError bad-leg, bad-argument, would-lose-data, io. Overwritten sectors are then
+ *   restored.
  */
 async function writeInitialMetadata(
   request: DeviceRequest,
@@ -268,8 +304,10 @@ async function writeInitialMetadata(
 }
 
 /**
- * The set that the legs are of already, for who starts the same legs again and again.
- * @throws ControlError bad-leg, would-lose-data
+ * Plans the start of the mirror that the legs already belong to, so that the command that created a
+ * mirror can also restart it.
+ * @throws ControlError bad-leg if a leg is not part of the mirror; bad-argument if the requested
+ *   size or region size differs; would-lose-data
  */
 export async function adoptMirror(
   request: DeviceRequest,
@@ -305,12 +343,16 @@ export async function adoptMirror(
         `existing mirror on these legs (${region} bytes)`,
     );
   }
-  // What was made a moment ago holds nothing: until it is copied the mirror is without.
+  // Delete the empty files that opening the legs created. The mirror starts without them, and the
+  // caller re-adds them afterward.
   for (const path of legsToRecreate) await legs.rollBackOne(path);
   return { plan, legsToRecreate, undo: () => Promise.resolve() };
 }
 
-/** Where the folders are now that the set knows, as the legs say that are there. */
+/**
+ * Maps the directory that the superblock records for each present leg to the directory in which
+ * that leg was found.
+ */
 function mapMovedDirs({ assembly, legs }: MirrorPlan): ReadonlyMap<string, string> {
   const present = assembly.legs.flatMap(({ entry, input }, i) => {
     const path = legs[i]?.path;
@@ -320,8 +362,9 @@ function mapMovedDirs({ assembly, legs }: MirrorPlan): ReadonlyMap<string, strin
 }
 
 /**
- * The plan calls what the set lacks by these paths.
- * @throws ControlError would-lose-data: one of them is of no leg of the set
+ * Assigns each path in `legsToRecreate` to the missing leg with the same name, allowing for a
+ * directory that has moved.
+ * @throws ControlError would-lose-data if a path matches no missing leg
  */
 function assignRecreatedLegs(plan: MirrorPlan, legsToRecreate: readonly string[]): MirrorPlan {
   const isMissing = ({ state }: { readonly state: string }): boolean => state === 'missing';

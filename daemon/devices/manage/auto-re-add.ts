@@ -1,4 +1,8 @@
-/** Legs that are out come back by themselves when their devices do. */
+/**
+ * Automatically re-adds the inactive (failed, missing or stale) legs of a running mirror when their
+ * files, disks or NBD exports become available again. backoff.ts decides when to try, and
+ * `LegManager` (commands.ts) performs the re-add.
+ */
 import { lstat } from 'node:fs/promises';
 import type { Log } from '../../../core/base/ports.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -14,17 +18,18 @@ import { ReAddBackoff, MAX_RE_ADD_ATTEMPTS } from './backoff.ts';
 import { LegNotPersistedError } from './hot-add.ts';
 
 export interface ReAddPolicy {
-  /** False: only an operator takes a leg in again. */
+  /** If false, only an operator re-adds legs. */
   readonly isAutomatic: boolean;
-  /** From the failure to the first try; each try that fails doubles it. */
+  /** The delay between a failure and the first attempt. Each attempt doubles the delay. */
   readonly delayMs: number;
 }
 
 export const DEFAULT_RE_ADD_POLICY: ReAddPolicy = { isAutomatic: true, delayMs: 10_000 };
 
 /**
- * Looks at the legs now and then; takes in again those that failed, were missing or are stale, but
- * none that an operator has failed. A leg whose file is not there, or which somebody has to free first, costs no try.
+ * Polls the legs of one mirror and re-adds the inactive ones. A leg is skipped if an operator
+ * failed it manually or has yet to confirm the path. A poll that finds the leg absent or blocked
+ * does not count as an attempt.
  */
 export class AutoReAdd {
   private readonly name: string;
@@ -32,7 +37,7 @@ export class AutoReAdd {
   private readonly legManager: LegManager;
   private readonly policy: ReAddPolicy;
   private readonly log: Log;
-  /** In performance.now()'s time. */
+  /** The retry schedule, on the clock of performance.now(). */
   private readonly backoff: ReAddBackoff;
   private timer: NodeJS.Timeout | null = null;
   private stopped = false;
@@ -46,7 +51,7 @@ export class AutoReAdd {
     this.log = log;
   }
 
-  /** A leg may be out: begins to look, if it does not yet. */
+  /** Schedules a poll unless one is pending. Call this whenever a leg may have become inactive. */
   schedule(): void {
     if (this.stopped || !this.policy.isAutomatic) return;
     this.timer ??= setTimeout(() => void this.poll(), this.pollIntervalMs()).unref();
@@ -57,7 +62,10 @@ export class AutoReAdd {
     if (this.timer !== null) clearTimeout(this.timer);
   }
 
-  /** Returns how a leg that left the mirror can return, or null if the leg is active or no retry is scheduled. */
+  /**
+   * Returns how a leg that left the mirror can return, or null if the leg is active or no retry is
+   * scheduled.
+   */
   recoveryOf({ leg, state, failedByHand }: LegStatus): LegRecovery | null {
     if (isActiveState(state)) return null;
     if (failedByHand) return { code: 'needs-re-add' };
@@ -76,6 +84,10 @@ export class AutoReAdd {
     return Math.min(1000, Math.max(50, this.policy.delayMs / 4));
   }
 
+  /**
+   * Checks every leg once, and schedules another poll while any leg is inactive or still has retry
+   * state.
+   */
   private async poll(): Promise<void> {
     try {
       const { legs, waitsFor } = await this.runner.call('status', null);
@@ -88,7 +100,7 @@ export class AutoReAdd {
       );
       if (isWaiting) this.schedule();
     } catch (error) {
-      // The device is going away, or its thread has ended: there is nothing to look at.
+      // The device is stopping or its I/O thread has exited, so polling ends.
       this.timer = null;
       this.log.warn(
         { device: this.name, why: describeError(error) },
@@ -97,6 +109,10 @@ export class AutoReAdd {
     }
   }
 
+  /**
+   * Re-adds a leg if an attempt is due. `isWaitedFor` means that client I/O is suspended until the
+   * leg returns.
+   */
   private async pollLeg(status: LegStatus, isWaitedFor: boolean): Promise<void> {
     const { leg, state, failedByHand, slow } = status;
     const needsOperator =
@@ -106,11 +122,13 @@ export class AutoReAdd {
     const blocker =
       slow && !isWaitedFor ? 'the leg is still too slow' : await this.legManager.findBlocker(leg);
     if (blocker !== null) {
-      // Until an operator decides: no try would tell anything of the leg.
+      // An attempt would fail for a reason other than the leg's availability, so the attempt is
+      // postponed and not counted.
       this.backoff.postpone(leg, performance.now(), { code: 'busy', message: blocker });
       return;
     }
-    // What has gone is tried once, too: till it is closed a dead file system is busy, and a deleted file takes room.
+    // Try a leg that is still open even if its path is gone, because the attempt closes the leg. An
+    // open file keeps a failed filesystem busy, and a deleted file keeps its space.
     if (this.legManager.isOpen(leg) || (await this.isAvailable(leg))) await this.tryReAdd(leg);
     else this.backoff.postpone(leg, performance.now());
   }
@@ -128,10 +146,11 @@ export class AutoReAdd {
       const why = describeError(error);
       const isNewError = this.backoff.get(leg)?.lastError?.message !== why;
       if (isNewError) this.log.warn({ device, leg, why }, 'cannot re-add the leg');
-      // Its server is there, but not yet its export.
+      // The server is up but does not offer the export yet, which does not count as an attempt.
       const isUnreachable =
         error instanceof ControlError && error.code === 'no-leg' && isLegUri(leg);
-      // Each time the set takes it in and loses it again there are events, and somebody is told.
+      // Retry an unwritable leg slowly, because each cycle of adding and failing it produces events
+      // and alerts.
       const isUnwritable = error instanceof LegNotPersistedError;
       this.backoff.recordAttempt(
         leg,
@@ -143,6 +162,7 @@ export class AutoReAdd {
     }
   }
 
+  /** Returns true if the leg's path, NBD export or lower device (`dm:NAME`) exists. */
   private async isAvailable(path: string): Promise<boolean> {
     if (parseStackedDeviceName(path) !== undefined) return this.legManager.isServing(path);
     if (isLegUri(path)) return isExportAvailable(path);

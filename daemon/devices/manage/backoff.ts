@@ -1,29 +1,42 @@
-/** When a leg that is out is tried again: each try makes the next pause twice as long, and after some it stays out. */
+/**
+ * Schedules the automatic re-add attempts (auto-re-add.ts) for the inactive legs of a mirror,
+ * meaning those that are failed, missing or stale. The delay doubles after each attempt, even a
+ * successful one, so that a leg that keeps failing eventually stays out of the mirror.
+ */
 import type { ErrorInfo, LegStatus } from '../../../core/control/status.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg.ts';
 
-/** Tries before a leg stays out: with the default delay some 40 minutes. */
+/**
+ * The number of attempts after which a leg is given up. With the default delay, they span about 40
+ * minutes.
+ */
 export const MAX_RE_ADD_ATTEMPTS = 8;
-/** A leg that has been in sync for so long starts afresh. */
+/** A leg that stays in sync for this long has its attempt count reset. */
 const BACKOFF_RESET_MS = 3_600_000;
 
 interface RetryState {
   attempts: number;
   nextAttemptMs: number;
-  /** Since when it is in sync; null: it is not. */
+  /** The time since which the leg has been in sync, or null while the leg is not in sync. */
   inSyncSinceMs: number | null;
-  /** Why the last try was refused. */
+  /** Why the last attempt failed or was postponed, or null. */
   lastError: ErrorInfo | null;
-  /** Clients are held until it is back: it is tried at every look, and never given up. */
+  /**
+   * True if client I/O is suspended until the leg returns. Such a leg is retried at every poll and
+   * never given up.
+   */
   isBlockingIo: boolean;
 }
 
-/** All times are of one clock, in milliseconds. */
+/**
+ * The retry state of each leg, by name. All times are in milliseconds on one clock that the caller
+ * chooses.
+ */
 export class ReAddBackoff {
   private readonly delayMs: number;
   private readonly retries = new Map<string, RetryState>();
 
-  /** `delayMs`: from the failure to the first try. */
+  /** @param delayMs the delay between a failure and the first attempt */
   constructor(delayMs: number) {
     this.delayMs = delayMs;
   }
@@ -32,7 +45,10 @@ export class ReAddBackoff {
     return this.retries.get(leg);
   }
 
-  /** Looks at a leg as it is now. True: it is out, and its turn has come. */
+  /**
+   * Updates the retry state from the leg's current state, and returns true if the leg is inactive
+   * and an attempt is due.
+   */
   isDue(
     { leg, state }: Pick<LegStatus, 'leg' | 'state'>,
     nowMs: number,
@@ -64,7 +80,10 @@ export class ReAddBackoff {
     return (isBlockingIo || retry.attempts < MAX_RE_ADD_ATTEMPTS) && nowMs >= retry.nextAttemptMs;
   }
 
-  /** It is not tried now, which costs no try. `why`: what somebody has to see to first. */
+  /**
+   * Delays the next attempt without counting one. `reason` is the obstacle to show in the leg's
+   * status.
+   */
   postpone(leg: string, nowMs: number, reason?: ErrorInfo): void {
     const retry = this.retries.get(leg);
     if (retry === undefined) return;
@@ -72,7 +91,12 @@ export class ReAddBackoff {
     retry.nextAttemptMs = nowMs + (retry.isBlockingIo ? 0 : this.delayMs);
   }
 
-  /** It was tried; `refusal` null: it is in. `isBroken`: it answers, but cannot be written. */
+  /**
+   * Records an attempt and schedules the next one.
+   * @param lastError null if the leg was re-added
+   * @param isUnwritable the leg responds but cannot be written, so the next attempt is delayed even
+   *   if client I/O is waiting
+   */
   recordAttempt(
     leg: string,
     nowMs: number,
@@ -95,7 +119,7 @@ export class ReAddBackoff {
     this.retries.delete(leg);
   }
 
-  /** Legs that have been removed. */
+  /** Discards the retry state of legs that are no longer in the mirror. */
   keepOnly(legs: readonly Pick<LegStatus, 'leg'>[]): void {
     for (const leg of this.retries.keys()) {
       if (!legs.some((item) => item.leg === leg)) this.retries.delete(leg);

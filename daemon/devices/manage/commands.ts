@@ -1,4 +1,12 @@
-/** Legs of a running mirror come and go: opened, checked and closed here, changed where the set lives. */
+/**
+ * Implements the `dmio leg` commands, which add, re-add, fail and remove the legs of a running RAID
+ * 1 mirror.
+ *
+ * This code runs in the control thread, where it opens, checks and closes the legs. The mirror
+ * itself is changed through `runner.call`, because the mirror may run in another thread. An active
+ * leg is in sync or resyncing, and an inactive leg is failed, missing or stale. A leg named
+ * `dm:NAME` is another ("lower") device of this daemon.
+ */
 import { setTimeout as sleep } from 'node:timers/promises';
 import { ControlError } from '../../../core/control/error.ts';
 import { isRemoteLeg, parseStackedDeviceName } from '../../../core/control/leg-name.ts';
@@ -23,16 +31,16 @@ import { withMirrorLegs } from '../../../core/dm/target-mirror.ts';
 import { assert } from '../../../core/base/assert.ts';
 import { describeLegRecovery } from '../../../core/control/leg-text.ts';
 
-/** For looking where the names of legs lead. */
+/** The time limit for resolving the paths of legs in the filesystem. */
 const RESOLVE_NAME_TIMEOUT_MS = 2000;
 
 export interface LegAddOptions {
   readonly writeMostly: boolean;
-  /** Take it whatever it carries. */
+  /** Overwrite any data or metadata on the leg. */
   readonly force: boolean;
-  /** Make the leg file when it is not there. */
+  /** Create the leg file if it does not exist. */
   readonly create: boolean;
-  /** The leg that leaves when the new one is in sync, as the user named it. */
+  /** The leg to remove once the new leg is in sync, as specified by the user, or null. */
   readonly replaces: string | null;
 }
 
@@ -43,16 +51,17 @@ export interface LegAddResult extends LegInfo {
 
 export interface LegRemoveResult {
   readonly leg: string;
-  /** False: requests are under way there; its file is let go when they have ended. */
+  /** False if I/O is still in flight on the leg. The leg is then closed when that I/O completes. */
   readonly isReleased: boolean;
 }
 
 /**
- * One change at a time; `signal`: one whose turn comes when nobody waits for it any more is not begun. A refused
- * one leaves everything as it was: what it has opened is closed, what it has made is removed.
+ * Changes the legs of one device, one change at a time. A change whose `signal` is aborted while it
+ * is queued never starts. A refused change closes any newly opened legs and deletes any newly
+ * created files.
  *
- *   add, re-add   hot-add.ts
- *   remove        out of the set, durably -> idle (the event `leg-removed`) -> close
+ * hot-add.ts performs add and re-add. For a removal, the mirror first drops the leg durably and
+ * waits until the leg is idle. The mirror then emits `leg-removed`, and this class closes the leg.
  */
 export class LegManager {
   private readonly context: LegContext;
@@ -60,12 +69,21 @@ export class LegManager {
   private readonly hotAdder: LegHotAdder;
   private queueTail: Promise<unknown> = Promise.resolve();
   private stopped = false;
-  /** A leg that has lost its file must not count when another is to go. */
+  /**
+   * Runs before each change. `Device` uses this hook to fail truncated or deleted legs, so that
+   * they do not count as good copies when another leg is removed.
+   */
   beforeChange: () => Promise<void> = () => Promise.resolve();
-  /** A table that waits for `resume` has the leg open: nobody else can open it. */
+  /**
+   * Returns true if the inactive table (loaded by `dmio reload`) has the leg open, and therefore
+   * locked.
+   */
   isInInactiveTable: (leg: string) => boolean = () => false;
   private readonly releaseWaiters = new Map<string, () => void>();
-  /** Legs that no record took, till the set gives them back: what was made for them is removed then. */
+  /**
+   * New legs whose addition could not be stored in the metadata. When the mirror releases such a
+   * leg, a newly created leg file is deleted.
+   */
   private readonly unpersistedLegs = new Set<string>();
   private readonly closing = new Set<Promise<void>>();
 
@@ -75,17 +93,20 @@ export class LegManager {
     this.hotAdder = new LegHotAdder(context, this.externalWrites, (path) => this.findBlocker(path));
   }
 
-  /** Only metadata names it: nobody looks there before an operator has named it, too. */
+  /**
+   * Returns true if the leg's path is known only from metadata, or the leg now belongs to another
+   * mirror. The daemon does not open such a path until an operator specifies that path.
+   */
   isUnconfirmed(leg: string): boolean {
     return isUnconfirmedKey(this.context.getCurrentLegs.keys.get(leg));
   }
 
-  /** Its file, or what else it is, is held by us. */
+  /** Returns true if this device has the leg open. */
   isOpen(leg: string): boolean {
     return this.context.getCurrentLegs.isOpen(leg);
   }
 
-  /** The device of this daemon that the leg is: neither gone nor failed. */
+  /** Returns true if the leg is a `dm:NAME` device that exists and has not failed. */
   isServing(leg: string): boolean {
     try {
       this.context.stack.find(parseStackedDeviceName(leg) ?? '');
@@ -95,7 +116,10 @@ export class LegManager {
     }
   }
 
-  /** Why the leg cannot be taken now, and what to do first; null: nothing is in the way. */
+  /**
+   * Returns a message that says why the leg cannot be added now and what to do first, or null if
+   * nothing prevents it.
+   */
   async findBlocker(leg: string): Promise<string | null> {
     const lowerBlocker = await findLowerBlocker(leg, this.context);
     if (lowerBlocker !== null) return lowerBlocker;
@@ -107,32 +131,45 @@ export class LegManager {
     );
   }
 
-  /** @throws ControlError no-leg; would-lose-data; io */
+  /**
+   * Marks a leg as failed at the operator's request.
+   * @throws ControlError no-leg; would-lose-data if the leg holds the last good copy; io
+   */
   async fail(legName: string, signal?: AbortSignal): Promise<LegInfo> {
     const leg = await this.resolveLegName(legName);
     return this.runExclusive(async () => {
       const info = await this.context.runner.call('fail-leg', { leg });
-      // Whoever hears of it may use the leg at once.
+      // The operator may modify the leg as soon as the command returns, so first save the stamp
+      // that detects such writes.
       await this.externalWrites.waitForStamp(info.leg);
       return info;
     }, signal);
   }
 
-  /** @throws ControlError exists; what opening refuses; would-lose-data: content; bad-leg; io */
+  /**
+   * Adds a new leg, which then gets a full resync.
+   * @throws ControlError exists; would-lose-data if the leg contains data; bad-leg; io; any error
+   *   from opening the leg
+   */
   async add(path: string, options: LegAddOptions, signal?: AbortSignal): Promise<LegAddResult> {
     const replaces = options.replaces === null ? null : await this.resolveLegName(options.replaces);
     return this.runExclusive(() => this.addLocked(path, { ...options, replaces }), signal);
   }
 
-  /** @throws ControlError no-leg; would-lose-data: the last good one; io */
+  /**
+   * Removes a leg from the mirror and closes it.
+   * @throws ControlError no-leg; would-lose-data if the leg holds the last good copy; io
+   */
   async remove(legName: string, signal?: AbortSignal): Promise<LegRemoveResult> {
     const leg = await this.resolveLegName(legName);
     return this.runExclusive(() => this.removeLocked(leg), signal);
   }
 
   /**
-   * Takes a leg in again; one that is in already stays as it is.
-   * @throws ControlError no-leg; busy; would-lose-data: it is no copy of ours; bad-leg; io
+   * Reactivates an inactive leg, possibly under a new path. Does nothing if the leg is already
+   * active.
+   * @throws ControlError no-leg; busy; would-lose-data if the device is not a copy of this mirror;
+   *   bad-leg; io
    */
   async reAdd(
     legName: string,
@@ -145,8 +182,8 @@ export class LegManager {
   }
 
   /**
-   * What the set calls the leg that is meant. A file system that does not answer holds up nobody: then only the
-   * leg's own name tells.
+   * Returns the mirror's name for the leg that `legName` refers to, for example through a symbolic
+   * link. If a hung filesystem prevents the lookup, returns `legName` unchanged after a timeout.
    */
   async resolveLegName(legName: string): Promise<string> {
     const { legs } = await this.context.runner.call('status', null);
@@ -157,21 +194,29 @@ export class LegManager {
     ]);
   }
 
-  /** Not one after the other: a change under way may be waiting for this. @throws ControlError no-leg; busy; io */
+  /**
+   * Confirms that the host of the given legs can no longer write, so that a mirror that suspended
+   * I/O on losing those legs continues. This bypasses the change queue, because the change in
+   * progress may itself be waiting for the confirmation.
+   * @throws ControlError no-leg, busy, io
+   */
   async confirmFenced(legName: readonly string[], force: boolean): Promise<ConfirmFencedReport> {
     const legs = await Promise.all(legName.map((leg) => this.resolveLegName(leg)));
     const { runner } = this.context;
-    // An operator may know before the mirror does that the other host is gone: a write to all legs finds it out.
+    // The operator may know before the mirror does that the other host is gone. A superblock update
+    // to all legs reveals the loss.
     await runner.call('record-anew', null).catch(() => undefined);
     return runner.call('confirm-fenced', { legs, force });
   }
 
-  /** When the device started. */
+  /** Starts detecting external writes to a leg that was inactive when the device started. */
   onInactiveAtStart({ leg, state }: LegStatus): void {
     if (state !== 'missing') this.externalWrites.stampWhenIdle(leg);
   }
 
-  /** From the set. */
+  /**
+   * Updates the detection of external writes when a leg changes state, and closes a removed leg.
+   */
   onMirrorEvent({ kind, leg }: MirrorEvent): void {
     if (leg === null) return;
     if (kind === 'leg-failed') this.externalWrites.onLegFailed(leg);
@@ -179,7 +224,10 @@ export class LegManager {
     else if (kind === 'leg-removed') this.onLegRemoved(leg);
   }
 
-  /** Durably, and nothing is under way there. */
+  /**
+   * Closes a leg that the mirror has durably removed and that has no I/O in flight, and updates the
+   * device record.
+   */
   private onLegRemoved(leg: string): void {
     this.externalWrites.onLegRemoved(leg);
     const closed = this.unpersistedLegs.delete(leg)
@@ -194,14 +242,21 @@ export class LegManager {
     this.closing.add(closing);
   }
 
-  /** No more changes; fulfilled when the one under way has ended. */
+  /**
+   * Rejects further changes, and resolves when the change in progress has finished and removed legs
+   * are closed.
+   */
   async stop(): Promise<void> {
     this.stopped = true;
     await this.queueTail;
     await Promise.all(this.closing);
   }
 
-  /** One after the other: also a change of the whole table. */
+  /**
+   * Runs `change` after all earlier changes have finished. Table changes use the same queue.
+   * @throws ControlError busy if the device is stopping or `signal` was aborted; any error of
+   *   `change`
+   */
   runExclusive<T>(change: () => Promise<T>, signal?: AbortSignal): Promise<T> {
     const result = this.queueTail.then(async () => {
       if (this.stopped)
@@ -275,14 +330,18 @@ export class LegManager {
     return this.hotAdder.hotAdd({ path, initiator, create, mode: 'back' });
   }
 
-  /** No leg is called so; but what is there may be one that is out and has another name now. */
+  /**
+   * Handles a re-add of a path that the mirror does not know, which may be an inactive leg under a
+   * new name.
+   */
   private async reAddMovedLeg(path: string, initiator: AddInitiator): Promise<LegInfo> {
     const noSuchLeg = new ControlError('no-leg', `device ${this.context.name} has no leg ${path}`, {
       code: 'unknown-leg',
       leg: path,
     });
     await requireMirrorStatus(this.context);
-    // What the command line hands on is absolute, or an address. A device is a leg by its name in the table alone.
+    // The CLI sends absolute paths and NBD URIs. A `dm:NAME` leg can be re-added only under its
+    // name in the table.
     if (!path.startsWith('/') && !isRemoteLeg(path)) throw noSuchLeg;
     await this.checkNotDuplicate(path);
     return this.hotAdder
@@ -292,7 +351,10 @@ export class LegManager {
       });
   }
 
-  /** An operator may have been faster, or is asked. */
+  /**
+   * Refuses an automatic re-add if the leg needs an operator's confirmation, or was failed manually
+   * while the re-add was queued.
+   */
   private async checkAutoReAddAllowed(path: string): Promise<void> {
     if (this.isUnconfirmed(path)) {
       throw new ControlError(
@@ -305,7 +367,10 @@ export class LegManager {
     throw new ControlError('busy', `leg ${path} was failed manually`);
   }
 
-  /** What is out may hang; the lock keeps it from being taken twice. */
+  /**
+   * Refuses a path that leads to an active leg. Inactive legs are not examined, because accessing
+   * them may hang. Their file lock still prevents them from being opened twice.
+   */
   private async checkNotDuplicate(path: string): Promise<void> {
     const { legs } = await requireMirrorStatus(this.context);
     await checkNoDuplicateLegs([
@@ -318,13 +383,17 @@ export class LegManager {
     const { runner } = this.context;
     const { leg } = await runner.call('leg-facts', { leg: legName });
     await checkNoSuspendedLower(this.context);
-    // One that had become the last copy of something was kept, and is a leg like any other.
+    // The mirror keeps an unpersisted leg that has become the last copy of some data. Such a leg is
+    // removed like any other, without deleting the file.
     this.unpersistedLegs.delete(leg);
     const isReleased = await this.waitForRelease(leg, () => runner.call('remove-leg', { leg }));
     return { leg, isReleased };
   }
 
-  /** True: the set has given the leg back, after `change` or in time. */
+  /**
+   * Runs `change`, and waits for the mirror to release the leg. Returns false if the leg is not
+   * closed within LEG_DRAIN_TIMEOUT_MS.
+   */
   private async waitForRelease(leg: string, change: () => Promise<unknown>): Promise<boolean> {
     const released = new Promise<true>((resolve) => {
       this.releaseWaiters.set(leg, () => {
@@ -364,8 +433,9 @@ async function checkNotAlreadyLeg(
 }
 
 /**
- * What makes a device a leg of a running mirror, for the user to type. `old`, the leg that is to leave,
- * stays until then: a table without it might hold no leg in sync, and its first would be the truth.
+ * Returns the commands with which the user can add a `dm:NAME` leg to a running mirror by reloading
+ * the table. `replacedLeg` is removed only after the resync, because a table without that leg might
+ * have no in-sync leg, and the first leg would then become the sync source.
  */
 function formatStackingHint(
   name: string,

@@ -1,3 +1,9 @@
+/*
+ * Defines the dependencies that the code for adding and removing the legs of a running mirror
+ * shares, and keeps the list of legs in the device record current. The device record is the JSON
+ * file from which the daemon restarts the device.
+ */
+
 import { ControlError } from '../../../core/control/error.ts';
 import type { TargetEnvironment } from '../../../core/dm/target.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
@@ -8,23 +14,33 @@ import type { LegKey } from '../../state/leg-keys.ts';
 import type { LegRecord } from '../../../core/mirror/superblock/update.ts';
 import type { DeviceRecordWriter, ListedLeg } from '../../state/device-record.ts';
 
-/** What changes of a mirror's legs work with. */
+/** The parts of one running device that a leg change needs. */
 export interface LegContext {
-  /** Of the device. */
+  /** The name of the device. */
   readonly name: string;
+  /** Sends calls to the thread that runs the mirror. */
   readonly runner: Runner;
   readonly getCurrentLegs: OpenLegs;
   readonly environment: TargetEnvironment;
   readonly stack: Pick<DeviceStack, 'find' | 'colocate'>;
-  /** Null: the device is not on record. */
+  /** Null if the daemon has no state directory, and the device therefore has no record. */
   readonly legList: PersistedLegList | null;
-  /** Makes what `legs` says durable. @throws ControlError io */
+  /**
+   * Durably saves the device record with the current keys and write stamps of the open legs.
+   * @throws ControlError io
+   */
   readonly saveRecord: () => Promise<void>;
-  /** Tells who had these legs before, by what tells them from others: see checks/ownership.ts. */
+  /**
+   * Removes the given legs (path and persistent key) from the records of other mirrors. See
+   * checks/ownership.ts.
+   */
   readonly transferOwnership: (taken: ReadonlyMap<string, LegKey>) => Promise<void>;
 }
 
-/** @throws ControlError unsupported: it is no mirror */
+/**
+ * Returns the current status of the mirror.
+ * @throws ControlError unsupported if the device is not a mirror
+ */
 export async function requireMirrorStatus({ name, runner }: LegContext): Promise<RuntimeStatus> {
   const status = await runner.call('status', null);
   if (status.regions !== null) return status;
@@ -32,10 +48,9 @@ export async function requireMirrorStatus({ name, runner }: LegContext): Promise
 }
 
 /**
- * Where the legs of a mirror are, on record: the device file lists a leg before the mirror writes there, and until it
- * is closed. So the next start finds each that may be believed.
+ * Maintains the list of legs in the device record. A leg is listed before the mirror writes to the
+ * leg and until the leg is closed, so that the next start finds every leg that may be in sync.
  */
-
 export class PersistedLegList {
   private readonly recordWriter: DeviceRecordWriter;
   private readonly runner: Runner;
@@ -45,7 +60,10 @@ export class PersistedLegList {
     this.runner = runner;
   }
 
-  /** A leg is about to come, or to be found elsewhere. @throws ControlError io: it is not listed */
+  /**
+   * Durably lists a leg that is about to be added, or the new path of a leg that has moved.
+   * @throws ControlError io, in which case the leg must not be used
+   */
   async add(leg: ListedLeg): Promise<void> {
     const legs = (await this.getCurrentLegs()).filter(({ uuid }) => uuid !== leg.uuid);
     try {
@@ -56,10 +74,13 @@ export class PersistedLegList {
     }
   }
 
-  /** Legs have come, gone, or have their metadata elsewhere. What cannot be written now is written the next time. */
+  /**
+   * Saves the mirror's current legs. An error is ignored, because the next write of the record
+   * includes the change.
+   */
   async refresh(): Promise<void> {
     const saved = this.getCurrentLegs().then((legs) => this.recordWriter.saveLegs(legs));
-    // The device may be going away.
+    // The call also fails if the device is stopping.
     await saved.catch(() => undefined);
   }
 

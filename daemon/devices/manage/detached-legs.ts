@@ -1,4 +1,8 @@
-/** A leg that is out is closed before it comes back: what was known of it then is what it has to match. */
+/**
+ * Detaches and closes an inactive (failed, missing or stale) leg of a running mirror as the first
+ * step of a re-add. The result records what was known about the leg, so that probe.ts can compare
+ * it with the file, disk or NBD export that is then opened.
+ */
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { ControlError } from '../../../core/control/error.ts';
@@ -9,26 +13,35 @@ import type { LegContext } from './context.ts';
 import type { LegBaseline, ExternalWriteDetector } from '../checks/external-writes.ts';
 import type { LegKey } from '../../state/leg-keys.ts';
 
-/** Requests of a leg's earlier life get this long to end; an answer does not wait longer for them. */
+/** How long a command waits for the old requests on a leg to complete. */
 export const LEG_DRAIN_TIMEOUT_MS = 5000;
 const DRAIN_POLL_MS = 50;
 
+/** What was known about a leg before closing. */
 export interface DetachedLeg {
-  /** As the set calls it. */
+  /** The mirror's name for the leg. */
   readonly leg: string;
-  /** What told its file or disk from others; empty: nothing. */
+  /** The persistent identity of the file or disk, or an empty string if it has none. */
   readonly key: LegKey;
-  /** Null: legs of this mirror carry no metadata. */
+  /**
+   * The history that the leg's superblock must match, or null if this mirror has no superblocks on
+   * the legs.
+   */
   readonly history: LegLineage | null;
+  /** For an NBD export, fingerprints of data that the export must still contain. */
   readonly remoteState: DetachedRemoteState;
-  /** Null: it is a device of this daemon, which is not closed. */
+  /**
+   * The identity and modification stamp of the leg. Null for a `dm:NAME` leg (another device of
+   * this daemon), which stays open.
+   */
   readonly baseline: LegBaseline | null;
 }
 
+/** Detaches the inactive legs of one mirror. */
 export class LegDetacher {
   private readonly context: LegContext;
   private readonly externalWrites: ExternalWriteDetector;
-  /** What was known of a leg when the set last let go of its device. */
+  /** The remote state of each leg at the time when the mirror last detached the leg's device. */
   private readonly remoteStates = new Map<string, DetachedRemoteState>();
 
   constructor(context: LegContext, externalWrites: ExternalWriteDetector) {
@@ -36,7 +49,10 @@ export class LegDetacher {
     this.externalWrites = externalWrites;
   }
 
-  /** @throws ControlError busy: requests of its earlier life are under way */
+  /**
+   * Detaches an inactive leg from the mirror, closes the leg, and returns its last known state.
+   * @throws ControlError busy if requests are still in flight on the leg after LEG_DRAIN_TIMEOUT_MS
+   */
   async detachAndClose(leg: string): Promise<DetachedLeg> {
     const { runner, getCurrentLegs } = this.context;
     const history = await runner.call('leg-history', { leg });
@@ -55,8 +71,9 @@ export class LegDetacher {
     for (;;) {
       try {
         const found = await this.context.runner.call('detach-leg', { leg });
-        // A try that was refused has taken it from the set: the next one must know it too. What was known of
-        // an earlier life is worth nothing once the leg has had a device again: it may have been written.
+        // The mirror returns null if an earlier, refused re-add already detached the leg, so reuse
+        // the state saved then. A new result always replaces the saved one, because the leg may
+        // have been written since.
         const remoteStates = found ?? this.remoteStates.get(leg) ?? NO_REMOTE_STATE;
         this.remoteStates.set(leg, remoteStates);
         return remoteStates;

@@ -1,10 +1,19 @@
 /**
- * The one way into a mirror that runs: for a leg that is new, comes back, or is found under another name.
+ * Adds a leg to a running RAID 1 mirror. The same steps apply to a new leg, a re-added leg, and a
+ * leg that is re-added under a new path:
  *
- *   obstacle -> open, lock -> who is it? (probe.ts) -> resync-decision.ts -> content, if it is overwritten -> room for
- *   metadata -> its server and older records give it up -> device file -> the set takes it
+ * 1. Check that nothing blocks the change, and then open and lock the leg.
+ * 2. Identify the leg (probe.ts), and choose a bitmap resync or a full resync (resync-decision.ts).
+ * 3. Before a full resync, check that the leg contains no other data, unless `--force` is given.
+ * 4. Extend a leg file if the metadata needs space.
+ * 5. Claim the leg on the NBD server, erase other mirrors' metadata, and remove the leg from their
+ *    device records.
+ * 6. List the leg in this device's record, the file from which the daemon restarts the device.
+ * 7. Pass the leg to the mirror.
  *
- * A refusal leaves all as it was. One at a time: `LegManager` sees to that.
+ * Steps 1 to 3 do not change the content of an existing leg. `LegManager` (commands.ts) runs only
+ * one change at a time. A leg's "key" is the persistent identity of the file or disk, and is empty
+ * if there is none.
  */
 import { randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -39,40 +48,53 @@ import type { LegKey } from '../../state/leg-keys.ts';
 export interface AddLegRequest {
   readonly path: string;
   readonly initiator: AddInitiator;
-  /** A leg file that is not there is made. */
+  /** Create the leg file if it does not exist. */
   readonly create: boolean;
-  /** `back`: a leg that is out has this path. `moved`: none has, but what is there may be one. */
+  /**
+   * `back` re-adds the inactive leg that has this path. `moved` means that no leg has this path,
+   * but the device there may be an inactive leg. An options object adds a new leg.
+   */
   readonly mode: 'back' | 'moved' | NewLegOptions;
 }
 
 interface NewLegOptions {
   readonly writeMostly: boolean;
-  /** As the set calls the leg that leaves when this one is in sync. */
+  /** The mirror's name for the leg to remove once the new leg is in sync, or null. */
   readonly replaces: string | null;
 }
 
-/** What is at the path, and may be taken. */
+/** A device that has passed all checks and may be added. */
 interface ValidatedLeg {
-  /** As the set calls it; null: it is new. */
+  /** The mirror's name for the leg, or null for a new leg. */
   readonly leg: string | null;
-  /** It lacks only what it has missed, unless the set finds otherwise by `found`. */
+  /**
+   * True if only the regions that the leg missed need a resync. The mirror may still choose a full
+   * resync after examining `metadata`.
+   */
   readonly canBitmapResync: boolean;
-  /** Null: it is new, or legs of this mirror carry no metadata. */
+  /**
+   * The metadata found on the leg. Null for a new leg, or if this mirror has no metadata on the
+   * legs.
+   */
   readonly metadata: LegMetadata | null;
-  /** Metadata of another set, to be erased. */
+  /** The metadata of another mirror, which must be erased. */
   readonly foreignMetadata: readonly LegWithMetadata[];
 }
 
-/** The record could not be written: the set has the device, and gives it back when it may be closed. */
+/**
+ * The mirror accepted the leg but could not store the change in the metadata. The leg must stay
+ * open until the mirror releases it.
+ */
 export class LegNotPersistedError extends ControlError {}
 
+/** Adds and re-adds the legs of one mirror. */
 export class LegHotAdder {
   private readonly context: LegContext;
   private readonly externalWrites: ExternalWriteDetector;
   private readonly detachedLegs: LegDetacher;
   private readonly findBlocker: (path: string) => Promise<string | null>;
 
-  /** `findBlocker`: what an operator has to do first; null: nothing. */
+  /** @param findBlocker returns what an operator must do before a leg can be added, or null */
   constructor(
     context: LegContext,
     externalWrites: ExternalWriteDetector,
@@ -84,7 +106,12 @@ export class LegHotAdder {
     this.findBlocker = findBlocker;
   }
 
-  /** @throws ControlError no-leg, bad-leg, busy, exists, would-lose-data, taken-over, io; LegNotPersistedError */
+  /**
+   * Opens, validates and adds a leg, and returns the leg's new state. On failure, closes the leg
+   * and deletes a newly created leg file, except after a LegNotPersistedError.
+   * @throws ControlError no-leg, bad-leg, busy, exists, would-lose-data, taken-over, io;
+   *   LegNotPersistedError
+   */
   async hotAdd(request: AddLegRequest): Promise<LegInfo> {
     const { getCurrentLegs } = this.context;
     const { path } = request;
@@ -93,7 +120,7 @@ export class LegHotAdder {
     const savedKeys = new Map(getCurrentLegs.keys);
     const detachedLeg =
       request.mode === 'back' ? await this.detachedLegs.detachAndClose(path) : null;
-    // A device of this daemon is not let go while it is out.
+    // A `dm:NAME` leg (another device of this daemon) stays open while it is inactive.
     const isStacked = getCurrentLegs.stacked.has(path);
     if (!isStacked) await this.open(request, detachedLeg?.remoteState);
     try {
@@ -104,7 +131,8 @@ export class LegHotAdder {
     } catch (error) {
       if (error instanceof LegNotPersistedError) throw error;
       if (!isStacked) await getCurrentLegs.rollBackOne(path);
-      // What was refused is not the leg: the record goes on knowing the one that was there.
+      // Restore the keys, so that the record still identifies the original leg and not the refused
+      // device.
       getCurrentLegs.keys.clear();
       for (const [leg, key] of savedKeys) getCurrentLegs.keys.set(leg, key);
       throw error;
@@ -134,7 +162,10 @@ export class LegHotAdder {
     });
   }
 
-  /** Writes nothing to the leg. */
+  /**
+   * Decides whether the open device may be added, and which resync is needed. Writes nothing to the
+   * device.
+   */
   private async validate(
     { path, initiator, mode }: AddLegRequest,
     known: DetachedLeg | null,
@@ -164,13 +195,20 @@ export class LegHotAdder {
     return { leg, canBitmapResync: false, metadata, foreignMetadata };
   }
 
-  /** The leg in sync that one that comes back is held against. */
+  /**
+   * Returns an in-sync leg with which to compare a returning leg, or undefined if there is none.
+   */
   private async findInSyncLeg(): Promise<string | undefined> {
     const { legs } = await requireMirrorStatus(this.context);
     return legs.find(({ state }) => state === 'in-sync')?.leg;
   }
 
-  /** `was`: the leg's key before it was opened again. @throws ControlError would-lose-data */
+  /**
+   * Compares a returning leg with an in-sync leg, so that a full resync does not destroy unrelated
+   * data.
+   * @param previousKey the leg's key before reopening
+   * @throws ControlError would-lose-data; busy if no leg is in sync
+   */
   private async checkContent(path: string, previousKey: LegKey): Promise<void> {
     const { name, runner, getCurrentLegs } = this.context;
     const inSyncLeg = await this.findInSyncLeg();
@@ -179,7 +217,8 @@ export class LegHotAdder {
     const device = getCurrentLegs.getBlockDevice(inSyncLeg);
     assert(device !== undefined, 'an in-sync leg is not open');
     const reference = createLegProxy(runner, inSyncLeg, device);
-    // People name exports, so the name tells; the kernel numbers disks anew: that of one without a key does not.
+    // An administrator chooses the name of an export, so the name identifies the export. The kernel
+    // renumbers disks, so a local leg needs a matching key.
     const isSameDevice =
       isLegUri(path) || (previousKey !== '' && previousKey === getCurrentLegs.keys.get(path));
     await checkContentMatches(getCurrentLegs, path, reference, {
@@ -188,12 +227,15 @@ export class LegHotAdder {
     });
   }
 
-  /** From here on the leg is changed: first all that the set could refuse. */
+  /**
+   * Performs steps 4 to 7. The mirror's own checks (`check-leg`) run before anything on the leg is
+   * overwritten.
+   */
   private async commit(request: AddLegRequest, validated: ValidatedLeg): Promise<LegInfo> {
     const { runner, getCurrentLegs, transferOwnership, legList } = this.context;
     const { path, initiator, mode } = request;
     const { leg, metadata, foreignMetadata } = validated;
-    // A new file in the place of the leg's may be as long as the device, and no longer.
+    // A new or replaced file may be exactly as large as the data, with no space for the metadata.
     if (leg === null || metadata?.kind === 'none') {
       await extendNewLegForMetadata(await requireMirrorStatus(this.context), getCurrentLegs, path);
     }
@@ -210,25 +252,28 @@ export class LegHotAdder {
       await legList?.refresh();
       return info;
     } catch (error) {
-      // One that the set has stays listed until it is given back.
+      // A leg that the mirror still holds stays in the record until the mirror releases it.
       if (!(error instanceof LegNotPersistedError)) await legList?.refresh();
       throw error;
     }
   }
 
-  /** @throws ControlError taken-over, busy */
+  /**
+   * Registers this mirror as the writer of a remote leg on the leg's server.
+   * @throws ControlError taken-over; busy if another host was still connected and `force` is false
+   */
   private async claim(path: string, force: boolean): Promise<void> {
     const { getCurrentLegs } = this.context;
     const device = getCurrentLegs.devices.get(path);
     const owner = device instanceof RemoteLeg ? device.owner : null;
     await getCurrentLegs.claim(path, force);
     if (force || owner?.isConnected !== true || owner.id === getCurrentLegs.writer.id) return;
-    // It may have written there since we looked.
+    // The other host may have written to the leg after the probe, so the validation is outdated.
     const message = `leg ${path} was just taken over from host ${owner.host}, which may have written to it`;
     throw new ControlError('busy', `${message}. Run the command again`);
   }
 
-  /** The device file lists it first. */
+  /** Lists a new or moved leg in the device record, and then passes the leg to the mirror. */
   private async attachToMirror(
     { path, mode }: AddLegRequest,
     { leg, canBitmapResync, metadata }: ValidatedLeg,
@@ -258,7 +303,11 @@ export class LegHotAdder {
     return info;
   }
 
-  /** The call goes first: a thread must know a remote leg before its connections come. */
+  /**
+   * Hands the connections of a remote leg to the I/O thread, and waits for `call`. The call must
+   * already have been sent, because the thread has to know the leg before the connections arrive.
+   * An `io` error becomes a LegNotPersistedError.
+   */
   private awaitAttach(path: string, call: Promise<LegInfo>): Promise<LegInfo> {
     const { getCurrentLegs } = this.context;
     const device = getCurrentLegs.devices.get(path);
@@ -270,7 +319,10 @@ export class LegHotAdder {
   }
 }
 
-/** A device of this daemon may hold its requests for ever, and whatever else is to change waits for this. */
+/**
+ * Limits the time for validating a `dm:NAME` leg. Such a device can queue requests indefinitely,
+ * which would block all other changes to the mirror.
+ */
 async function withProbeTimeout(
   path: string,
   validation: Promise<ValidatedLeg>,
@@ -285,7 +337,10 @@ async function withProbeTimeout(
   throw new ControlError('busy', `${message}. Try again later`, { code: 'leg-not-ready' });
 }
 
-/** What has a leg's name now may be somebody's whose marks nobody here knows. */
+/**
+ * Returns the error for an automatic re-add of a device that is not known to be the original leg.
+ * The device may contain data that has no recognizable signature.
+ */
 function needsOperatorError(
   name: string,
   path: string,

@@ -1,4 +1,12 @@
-/** Who is at a path that has just been opened for a mirror that runs. It is only read; resync-decision.ts decides. */
+/**
+ * Identifies a file, disk or NBD export that has just been opened to be added to a running mirror.
+ * This module gathers the evidence, and resync-decision.ts chooses between a bitmap resync, a full
+ * resync and a refusal.
+ *
+ * An active leg is in sync or resyncing. A `dm:NAME` leg is another device of this daemon, and has
+ * no entry in `OpenLegs.devices`. A write stamp is a saved timestamp or write counter that reveals
+ * writes by other programs (checks/external-writes.ts).
+ */
 import { assert } from '../../../core/base/assert.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -25,7 +33,10 @@ import { isZero } from '../../../core/mirror/resync/compare-bytes.ts';
 
 const NO_METADATA: LegMetadata = { kind: 'none' };
 
-/** What is at `path` now, beside what the leg was. @throws ControlError no-leg: it does not answer */
+/**
+ * Compares the device that is now open at `path` with what was known about the leg before closing.
+ * @throws ControlError no-leg if a `dm:NAME` leg does not respond
+ */
 export async function probeLeg(
   context: LegContext,
   path: string,
@@ -35,7 +46,8 @@ export async function probeLeg(
   const { history, baseline, remoteState } = detachedLeg;
   const device = getCurrentLegs.devices.get(path);
   const block = requireBlockDevice(context, path);
-  // What a device below may have lost the set has on record; until a FLUSH has failed for it, it does not answer.
+  // A `dm:NAME` leg that may have lost writes rejects I/O until a flush has reported the error. The
+  // result can be ignored, because the mirror has already recorded the affected regions.
   if (device === undefined)
     await new Promise((resolve) => submitBlockCommand(block, FLUSH_COMMAND, resolve));
   const onDisk = history === null ? null : await readOneLegMetadata(block, history.deviceSectors);
@@ -52,7 +64,8 @@ export async function probeLeg(
     environment.log.warn({ device: name, leg: path }, `${message}, so it needs a full resync`);
   }
   const isExport = device instanceof RemoteLeg;
-  // An export that has lost what it had flushed still says whose it is, but not what it holds.
+  // If an export has lost flushed data, its superblock still identifies the leg but no longer
+  // describes the content.
   const trusted = onDisk !== null && isExport && !device.isContentUnchanged ? NO_METADATA : onDisk;
   let isProvenUnchanged =
     history === null && current !== null && baseline?.isSameAs(current) === true;
@@ -63,18 +76,24 @@ export async function probeLeg(
   return { history, onDisk, trusted, wasWrittenExternally, isProvenUnchanged, keys };
 }
 
-/** Where the time of a file tells nothing, or there is none, the leg's own checksums may. */
+/**
+ * Returns true if the data at the start of the leg no longer matches the leg's own checksums. This
+ * can reveal external writes where no write stamp is available.
+ */
 async function hasModifiedHead(
   block: BlockDevice,
   { superblock }: { readonly superblock: Superblock },
 ): Promise<boolean> {
   if (!superblock.hasChecksums) return false;
   const checksums = LegChecksums.open(block, await readLegDump(block));
-  // What cannot be read says nothing of a writer.
+  // A read error is no evidence of an external write.
   return (await checksums?.hasModifiedHead().catch(() => false)) === true;
 }
 
-/** Address and size are no proof: it has shown something that it must hold, and has not come back empty. */
+/**
+ * Returns true if an export still has the data that it is known to have held, and does not appear
+ * wiped when compared with a local in-sync leg. An unchanged address and size would not prove that.
+ */
 async function isExportIntact(context: LegContext, device: RemoteLeg): Promise<boolean> {
   if (!device.isContentUnchanged) return false;
   const { legs } = await requireMirrorStatus(context);
@@ -83,8 +102,9 @@ async function isExportIntact(context: LegContext, device: RemoteLeg): Promise<b
 }
 
 /**
- * No leg is called so; its metadata says which one it is, of those that are out.
- * @throws ControlError no-leg; would-lose-data: a copy of one that is in
+ * Returns the mirror's name for the inactive leg whose superblock is found at the unknown `path`.
+ * @throws ControlError no-leg if the device is not a leg of this mirror; would-lose-data if the
+ *   device is a copy of an active leg
  */
 export async function identifyMovedLeg(context: LegContext, path: string): Promise<string> {
   const { name, runner } = context;
@@ -97,7 +117,8 @@ export async function identifyMovedLeg(context: LegContext, path: string): Promi
   const { mirrorUuid, legUuid } = found.superblock;
   let info = await runner.call('leg-of-uuid', { setUuid: mirrorUuid, legUuid });
   if (info !== null && isActiveState(info.state)) {
-    // It may have gone from where it was unnoticed: a write finds out.
+    // The leg may have vanished from the old path unnoticed. A superblock update would then fail
+    // it.
     await runner.call('record-anew', null);
     info = await runner.call('leg-of-uuid', { setUuid: mirrorUuid, legUuid });
   }
@@ -111,8 +132,10 @@ export async function identifyMovedLeg(context: LegContext, path: string): Promi
 }
 
 /**
- * Servers may have two names for one export. Its metadata names a leg that is in; so does that of a copy, but it
- * stays as it is when the leg gets a new one.
+ * Refuses a path that is another name for an active leg, as when a server offers one export under
+ * two names. A copy of the leg has the same UUIDs, so this function forces a superblock update: an
+ * alias shows the new sequence number, and a copy does not.
+ * @param marked the metadata found at `path`
  * @throws ControlError exists
  */
 export async function checkNotAlias(
@@ -144,7 +167,10 @@ function requireBlockDevice({ getCurrentLegs }: LegContext, path: string): Block
   return block;
 }
 
-/** `knownSectors`: how long it was; it may have grown while it was out. */
+/**
+ * Reads the metadata at the end of one device. `knownSectors` is the earlier size, in case the
+ * device has grown since.
+ */
 async function readOneLegMetadata(
   device: BlockDevice,
   knownSectors?: number,
@@ -153,11 +179,14 @@ async function readOneLegMetadata(
   return found;
 }
 
-/** Whether a remote leg that came back has lost everything. */
+/** The approximate number of blocks that `isExportWiped` samples. */
 
 const SAMPLE_COUNT = 64;
 
-/** Reads a few places of both: nothing but zeros on the leg, and something on the member. */
+/**
+ * Samples evenly spaced blocks, and returns true if the local in-sync leg has data in some of them
+ * while the export has only zeros in those.
+ */
 export async function isExportWiped(leg: RemoteLeg, inSyncPath: string): Promise<boolean> {
   const block = Math.max(leg.limits.logicalBlockSize, 4096);
   const blocks = Math.floor(sectorsToBytes(leg.sectors) / block);

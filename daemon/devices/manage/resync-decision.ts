@@ -1,17 +1,26 @@
 /**
- * What becomes of one leg that comes back to a mirror that runs. Pure. (At a start all are judged together:
- * core/mirror/assemble/select-superblock.ts.)
+ * Decides how to resync a leg that is re-added to a running mirror, from the evidence that probe.ts
+ * has gathered. This module performs no I/O. At assembly, core/mirror/assemble/select-superblock.ts
+ * classifies all legs together instead.
  *
- * | what is at its path                                                    | verdict | then                          |
- * |------------------------------------------------------------------------|---------|-------------------------------|
- * | a superblock of another set or leg, or of a life apart from ours       | refused | `--force` copies it whole     |
- * | its own superblock; without metadata the same file, disk or export     | same    | copied where it lacks         |
- * | the same, but somebody has written there, or nothing proves that not   | changed | copied whole                  |
- * | another file or disk, or one that nothing tells from another           | other,  | copied whole, on an           |
- * |                                                                        | unknown | operator's word               |
+ * - `same`: The device has the leg's own superblock or, for a mirror without superblocks, is
+ *   provably the same unmodified file, disk or export. Only the regions that the leg missed are
+ *   copied.
+ * - `changed`: The device is the same, but another program modified it or that cannot be ruled out.
+ *   The leg gets a full resync.
+ * - `other`: The device is a different file or disk. The leg gets a full resync, but only at an
+ *   operator's request.
+ * - `unknown`: The device cannot be identified, and is treated like `other`.
  *
- * The set has the last word on `same`: an older superblock than the leg was given (`LegSuperblockStore.strangeness`) is of
- * a copy that was put back.
+ * A superblock of another mirror, of another leg, or from a separate activation (split brain) is
+ * refused without `--force`.
+ *
+ * The mirror can still overrule `same`. If the superblock is older than the last one that the
+ * mirror wrote to the leg, the leg was restored from an old image and gets a full resync
+ * (core/mirror/superblock/leg-store.ts).
+ *
+ * An incarnation (`run` in the superblock) is one activation of the mirror. `sequence` numbers the
+ * superblock updates.
  */
 import { ControlError } from '../../../core/control/error.ts';
 import { hasNotDiverged, type LegLineage } from '../../../core/mirror/assemble/lineage.ts';
@@ -23,30 +32,52 @@ import {
 } from '../../../core/mirror/format/superblock.ts';
 import type { LegKey } from '../../state/leg-keys.ts';
 
-/** What becomes of the content of a leg that is refused, and the way to it. */
+/** The advice that ends the error message for a leg with existing content. */
 export const OVERWRITE_HINT =
   'adding it would overwrite its contents. To overwrite it, use --force';
 
-/** Who takes a leg in: the daemon by itself, an operator, or one who has said `--force`. */
+/**
+ * The origin of an add or re-add: the daemon's automatic retry, an operator, or an operator with
+ * `--force`.
+ */
 export type AddInitiator = 'itself' | 'operator' | 'force';
 
-/** What was seen at the path of a leg (probe.ts). */
+/** The evidence about the device at a leg's path. */
 export interface ProbeResult {
-  /** What the set remembers of the leg. Null, as `told` and `found`: legs of this mirror carry no metadata. */
+  /**
+   * The history that the mirror expects of the leg. Like `onDisk` and `trusted`, it is null if this
+   * mirror has no superblocks on the legs.
+   */
   readonly history: LegLineage | null;
-  /** What it says of itself. */
+  /** The metadata that was read from the device. */
   readonly onDisk: LegMetadata | null;
-  /** The same, as far as that speaks for its content. */
+  /**
+   * The same as `onDisk`, but of kind `none` if the device has lost data, so that its metadata no
+   * longer describes the content.
+   */
   readonly trusted: LegMetadata | null;
-  /** By somebody else. Metadata does not tell: who has mounted the leg has left that as it was. */
+  /**
+   * True if another program has written to the leg. The superblock does not show this, because
+   * mounting a leg leaves the superblock unchanged.
+   */
   readonly wasWrittenExternally: boolean;
-  /** Without metadata: it is the file, disk or export that left, and as it was then. */
+  /**
+   * For a mirror without superblocks, true if the device is provably the original one and
+   * unmodified.
+   */
   readonly isProvenUnchanged: boolean;
-  /** What tells a file or a disk from others; empty: nothing. */
+  /**
+   * The persistent identity of the file or disk before and after reopening. An empty string means
+   * that it has none.
+   */
   readonly keys: { readonly previous: LegKey; readonly current: LegKey };
 }
 
-/** @throws ControlError would-lose-data */
+/**
+ * Classifies the device as described at the top of this file.
+ * @throws ControlError would-lose-data if the superblock is foreign or has diverged, and `force` is
+ *   false
+ */
 export function decideResync(
   path: string,
   {
@@ -64,18 +95,24 @@ export function decideResync(
   }
   if (trusted?.kind === 'superblock') return wasWrittenExternally ? 'changed' : 'same';
   if (isProvenUnchanged) return 'same';
-  // Where legs carry nothing, one without a key has only its name.
+  // In a mirror without superblocks, a leg without a key is identified by its path alone.
   if (previous === current && (current !== '' || history === null)) return 'changed';
   return previous === '' || current === '' ? 'unknown' : 'other';
 }
 
-/** @throws ControlError would-lose-data */
+/**
+ * @throws ControlError would-lose-data if the superblock belongs to another mirror or leg, or shows
+ *   a split brain
+ */
 export function checkNotDiverged(path: string, superblock: Superblock, history: LegLineage): void {
   const divergence = describeDivergence(superblock, history);
   if (divergence !== null)
     throw new ControlError('would-lose-data', `leg ${path} ${divergence}; ${OVERWRITE_HINT}`);
 }
 
+/**
+ * Returns the reason for refusing a superblock, or null if the superblock fits the leg's history.
+ */
 function describeDivergence(superblock: Superblock, history: LegLineage): string | null {
   const { mirrorUuid, mirrorName, legUuid, run, generation, writtenAtMs } = superblock;
   if (mirrorUuid !== history.mirrorUuid) {
@@ -91,8 +128,10 @@ function describeDivergence(superblock: Superblock, history: LegLineage): string
 }
 
 /**
- * The set was started from a leg that had missed the end of that run. Where this one still calls a member
- * in sync it was only the first, or the only one, to take a record that was never complete.
+ * Returns true if the leg continued an incarnation beyond the update from which the current mirror
+ * started, and so may hold writes of its own. That is not the case if the leg's superblock still
+ * lists one of the current in-sync legs as in sync. The leg then only received an update that never
+ * committed.
  */
 function isAheadOfMirror(superblock: Superblock, { forkPoints, inSyncLegs }: LegLineage): boolean {
   const end = forkPoints.find(({ run }) => run === superblock.run);

@@ -1,6 +1,10 @@
 /**
- * Finds files of a mirror that somebody has cut, for the next write behind the new end would make holes of the rest;
- * and those that were deleted, or replaced, which take along what they hold when the daemon stops.
+ * Polls the leg files of a running device, and reports files that were truncated, deleted or
+ * replaced, so that a mirror can fail those legs.
+ *
+ * Writes to such files do not fail. After a truncation, the next write beyond the new end extends
+ * the file and leaves a hole that reads as zeros. A deleted or replaced file keeps working through
+ * its open descriptor, but its data disappears when the daemon closes the file.
  */
 import type { Log } from '../../../core/base/ports.ts';
 import { sectorsFloor } from '../../../core/base/units.ts';
@@ -12,24 +16,27 @@ import type { LegDevice } from '../../legs/open-leg.ts';
 import { parseNonNativeMirror } from '../../table/print.ts';
 import type { Runner } from '../../runtime/runner.ts';
 
-/** What a write makes long again before somebody has looked is found by a scrub only. */
+/** If a write extends a truncated file again between two polls, only a scrub finds the damage. */
 const POLL_INTERVAL_MS = 2000;
 
+/** Watches the local legs of one device, from construction until `stop`. */
 export class TruncationWatcher {
   private readonly name: string;
   private readonly runner: Runner;
   private readonly legs: () => OpenLegs;
   private readonly log: Log;
-  /** Nobody need be told of these again, or they are being looked at. */
+  /** The legs whose truncation or deletion has been reported or is being handled. */
   private readonly truncated = new WeakSet<LegDevice>();
   private readonly deleted = new WeakSet<LegDevice>();
-  /** Their deletion is in the log. */
+  /**
+   * The legs whose deletion has been logged, so that repeated attempts to fail them log only once.
+   */
   private readonly loggedDeleted = new WeakSet<LegDevice>();
-  /** What was found is dealt with one after the other. */
+  /** The end of the queue in which findings are handled one at a time. */
   private queueTail: Promise<void> = Promise.resolve();
   private readonly timer: NodeJS.Timeout;
 
-  /** `legs`: of the live table. */
+  /** @param legs returns the open legs of the current table */
   constructor(name: string, runner: Runner, legs: () => OpenLegs, log: Log) {
     this.name = name;
     this.runner = runner;
@@ -42,9 +49,13 @@ export class TruncationWatcher {
     clearInterval(this.timer);
   }
 
-  /** Fulfilled when what was found is out, or stays because it must. */
+  /**
+   * Checks all local legs now. Resolves when each affected leg has been failed, or has been kept
+   * because the mirror needs it.
+   */
   poll(): Promise<void> {
-    // First those that have lost data: one that was deleted has all of it, and may have to stand for them.
+    // Handle truncated legs first. A deleted file still has all its data, and may have to remain as
+    // the last good copy.
     for (const [leg, device] of this.legs().devices) {
       if (device instanceof RemoteLeg || this.truncated.has(device) || !device.isTruncated())
         continue;
@@ -61,7 +72,7 @@ export class TruncationWatcher {
 
   private enqueue(leg: string, action: () => Promise<void>): void {
     this.queueTail = this.queueTail.then(action).catch((error: unknown) => {
-      // The device may be going away, or its thread have ended.
+      // The device may be stopping, or its I/O thread may have exited.
       this.log.warn(
         { device: this.name, leg, why: describeError(error) },
         'cannot mark the leg as failed',
@@ -78,13 +89,20 @@ export class TruncationWatcher {
     await this.runner.call('leg-is-cut', { leg });
   }
 
-  /** The file still has all of the leg: what was cut was behind it, where a leg with its metadata has that. */
+  /**
+   * Returns true if a file of `sectors` still contains the leg's whole data area. Always false for
+   * a mirror with metadata on the legs, because that metadata is at the end of the file.
+   */
   private async isDataIntact(path: string, sectors: number): Promise<boolean> {
     const { tableLines, sizeBytes } = await this.runner.call('status', null);
     const leg = parseNonNativeMirror(tableLines)?.legs.find((item) => item.path === path);
     return leg !== undefined && leg.startSector + sectorsFloor(sizeBytes) <= sectors;
   }
 
+  /**
+   * Asks the mirror to fail a deleted leg. If the mirror keeps the leg as the last good copy, the
+   * next poll asks again.
+   */
   private async onDeleted(leg: string, device: FileDevice): Promise<void> {
     if (!this.loggedDeleted.has(device)) {
       this.log.error({ device: this.name, leg }, 'the leg file was deleted');

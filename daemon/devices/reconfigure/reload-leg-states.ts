@@ -1,22 +1,24 @@
 /**
- * Who is in sync when another table takes a device's place.
+ * Decides which legs are in sync after a reload replaces the live device-mapper table with a new
+ * one.
  *
- * A leg carries the device's content when the live table has it in the same place (path and offset):
- * the device of a single `linear` line, or a leg of a mirror that its record calls in sync.
+ * A leg "has the current data" if the live table uses it at the same path and offset, either as the
+ * device of a single `linear` target or as an in-sync leg of a mirror. If the new table is a
+ * mirror, these rules apply:
  *
- * | next table is | a leg of it                          | is then   | because                            |
- * |---------------|--------------------------------------|-----------|------------------------------------|
- * | a mirror      | carries the content                  | in-sync   | it holds every acknowledged write  |
- * |               |   but not the first such, and longer | resyncing | nobody knows what the new end holds|
- * |               | does not, another leg does           | resyncing | is copied whole; what the table's  |
- * |               |                                      |           | `nosync` says of a leg that joins  |
- * |               |                                      |           | a mirror is not believed           |
- * |               | does not, the live table is `linear`,| in-sync   | the user's word about legs that    |
- * |               |   and `nosync`                       |           | this device never knew, unless they|
- * |               |                                      |           | are of another set                 |
- * |               | nobody does                          | as new    | the first is the truth, unless it  |
- * |               |                                      |           | is known to be stale: refused      |
- * | anything else | is known not to be in sync           | refused   | clients would read old data        |
+ * 1. The first leg with the current data is the sync source, and is in sync.
+ * 2. Other legs with the current data stay in sync, because they hold every acknowledged write.
+ *    They are resynced instead if the table says `sync`, or if the device grows and the added space
+ *    is not known to be zeros on all legs.
+ * 3. All remaining legs get a full resync. `nosync` is ignored for a leg that joins an existing
+ *    mirror.
+ * 4. `nosync` is honored if the live table is not a mirror or no leg has the current data, but only
+ *    for legs that are not in the live mirror and have no other mirror's metadata.
+ * 5. If no leg has the current data, the first leg is the sync source, as in a new mirror. Without
+ *    `--force`, such a table must not contain a leg that is known to be out of sync.
+ *
+ * Without `--force`, a new table that is not a mirror must not contain an out-of-sync leg either,
+ * because clients would read old data.
  */
 import { ControlError } from '../../../core/control/error.ts';
 import type { TableSpec } from '../../../core/dm/parse.ts';
@@ -26,23 +28,27 @@ import { parseMirrorLine } from '../../table/table.ts';
 
 export interface LiveTableState {
   readonly spec: TableSpec;
-  /** Null: no mirror. */
+  /** The leg states, or null if the table is not a mirror. */
   readonly mirror: SuperblockUpdate | null;
 }
 
 export interface NextTable {
   readonly spec: TableSpec;
   readonly lines: readonly string[];
-  /** The user takes old data for the truth. */
+  /** True if the user accepts stale data (`--force`). */
   readonly force: boolean;
-  /** Legs of another set: what they carry of that is erased, so they are no copies. */
+  /**
+   * The legs with another mirror's metadata. They cannot be identical copies, because that metadata
+   * will be erased.
+   */
   readonly foreignMetadata?: readonly { readonly path: string }[];
-  /** It is longer, and what is new of it reads as zeros on every leg. */
+  /** True if the device grows and the added space reads as zeros on every leg. */
   readonly isNewTailZeroed?: boolean;
 }
 
 /**
- * The record that the next table starts from; null when it is no mirror.
+ * Returns the leg states with which the new table starts, or null if that table is not a mirror.
+ * New legs have slot -1.
  * @throws ControlError would-lose-data
  */
 export function deriveLegStates(
@@ -86,15 +92,19 @@ export function deriveLegStates(
       errors: before?.errors ?? NO_LEG_ERRORS,
     };
   });
-  // Without a crash nothing was under way: only a mirror that had doubts hands them on.
+  // The device is suspended and has no writes in flight, so the new mirror is unclean only if the
+  // old one was.
   const clean = before.mirror?.clean ?? true;
   const lost = before.mirror?.lost ?? false;
-  // Of a scrub that is not done the place is one of the regions there were.
+  // Drop an unfinished scrub, because the position refers to the regions of the old table.
   const scrub = before.mirror?.scrub?.isDone === true ? before.mirror.scrub : null;
   return { generation: (before.mirror?.generation ?? 0) + 1, clean, lost, legs, scrub };
 }
 
-/** `OFFSET PATH` of every area that holds the device's content. */
+/**
+ * Returns an `OFFSET PATH` string for each leg that has the current data. Only a single linear or
+ * mirror target has such legs.
+ */
 function findCurrentDataAreas({ spec, mirror }: LiveTableState): ReadonlySet<string> {
   const [line, ...more] = spec.lines;
   const type = line?.spec.type.name;
@@ -108,7 +118,10 @@ function findCurrentDataAreas({ spec, mirror }: LiveTableState): ReadonlySet<str
   return new Set(references.map(({ path, startSector }) => `${startSector} ${path}`));
 }
 
-/** `truth`: the leg of a mirror that the others would be copied from. */
+/**
+ * Throws if any of `paths` is an out-of-sync leg of the live mirror. `syncSource`, if the new table
+ * is a mirror, is used only in the message.
+ */
 function checkNoStaleLegs(
   name: string,
   known: ReadonlyMap<string, LegRecord>,

@@ -1,6 +1,10 @@
 /**
- * A device that is a leg (`dm:NAME`) may get any table, as long as it shows what the mirror above has written there.
- * That mirror is not told of other tables: it would go on reading a leg that it counts as in sync.
+ * Checks the reload of a device that an upper mirror uses as a leg (`dm:NAME`), directly or through
+ * other devices.
+ *
+ * The upper mirror is not notified of the reload, and would keep reading from a leg that it
+ * considers in sync. The new table must therefore map every existing sector to the same data as the
+ * live table. A device's "holder" is the device directly above it.
  */
 import { ControlError } from '../../../core/control/error.ts';
 import { parseStackedDeviceName } from '../../../core/control/leg-name.ts';
@@ -13,8 +17,10 @@ import type { LiveTableState } from './reload-leg-states.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 
 /**
- * `--force` is no help: it is said of this device's data, not of the mirror's.
- * @throws ControlError would-lose-data, busy
+ * Refuses a new table that would change the data of an active (in-sync or resyncing) leg of an
+ * upper mirror. `--force` does not override this check, because that option applies to this
+ * device's data and not to the mirror's.
+ * @throws ControlError would-lose-data; busy if the holder is being created or removed
  */
 export async function checkUpperMirrorSafe(
   device: Device,
@@ -35,7 +41,10 @@ export async function checkUpperMirrorSafe(
   );
 }
 
-/** What the next table shows where the live one shows something else; an end that is new is nobody's yet. */
+/**
+ * Returns the name of a source from which the new table would read a range that the live table
+ * reads from elsewhere, or undefined. Sectors beyond the old end are ignored.
+ */
 function findChangedSource(live: LiveTableState, next: LiveTableState): string | undefined {
   for (const line of next.spec.lines) {
     const end = line.startSector + line.sectors;
@@ -52,11 +61,17 @@ function findChangedSource(live: LiveTableState, next: LiveTableState): string |
 
 interface DataSource {
   readonly name: string;
-  /** The same for two lines that show the same of it in the same place. */
+  /**
+   * A string that is equal for two table lines if they map the same device sector to the same
+   * sector of the source.
+   */
   readonly location: string;
 }
 
-/** What a line can be read from: nothing for `error`, of a mirror the legs in sync. */
+/**
+ * Returns the sources that a table line can read from. An `error` target has none, and a mirror has
+ * only its in-sync legs.
+ */
 function listDataSources(
   { startSector, spec }: TableLine,
   mirror: SuperblockUpdate | null,
@@ -68,7 +83,10 @@ function listDataSources(
     .map((ref) => ({ name: ref.path, location: `${ref.startSector - startSector} ${ref.path}` }));
 }
 
-/** The next mirror above, if what it has of the device counts there. */
+/**
+ * Returns the nearest mirror above the device and the leg that leads to the device. Returns null if
+ * there is no such mirror or that leg is inactive.
+ */
 async function findUpperMirror(
   device: Pick<StackableDevice, 'name' | 'holder'>,
   stack: Pick<DeviceStack, 'listRunning'>,

@@ -1,15 +1,24 @@
 /**
- * The two tables of a device, as dmsetup has them: the live one, and one that `reload` has checked and
- * that the next `resume` puts in its place.
+ * Implements `dmio reload`, `clear`, `suspend` and `resume`, with the semantics of dmsetup. A
+ * device has a live table, and may have an inactive table that `reload` has validated and the next
+ * `resume` activates.
  *
- *   suspend   data plane: hold, wait, flush, record clean
- *   resume    nothing loaded:  data plane: go on
- *             the same native set:  suspend unless it is -> still the same? -> go on (reload.ts)
- *             another table loaded: suspend unless it is -> freeze (the mirror records no more)
- *                              -> a set file says who is in sync in the next table, the record names both
- *                              -> the data plane swaps -> go on -> legs of the old table are closed
+ * Suspending queues new requests, waits for those in flight, flushes, and marks a mirror as clean.
+ * Resuming with an inactive table takes these steps:
  *
- * A crash before the record is replaced leaves the old table and its set file, one after it the next: there is no mix.
+ * 1. Suspend the device if necessary, and freeze it, which stops the mirror's superblock updates.
+ * 2. Derive the new leg states (reload-leg-states.ts), and write them to a new mirror state file.
+ * 3. Replace the device record, the JSON file that contains the table and identifies the state
+ *    file.
+ * 4. Swap the table in the I/O thread, and resume I/O.
+ * 5. Close the legs that only the old table used.
+ *
+ * Step 3 is atomic, so after a crash the daemon finds either the old table with the matching state
+ * file or the new table with the matching state file.
+ *
+ * A "native" mirror has superblocks on the legs, and can be reloaded only with an equivalent table,
+ * which changes nothing. A `disk` log is a dirty-region log on a separate device, in the format of
+ * the kernel's dm-mirror.
  */
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { errnoName } from '../../../core/base/errno.ts';
@@ -56,9 +65,10 @@ import { findLegsWithMetadata, checkNoForeignMetadata } from '../checks/foreign-
 import type { LegKey } from '../../state/leg-keys.ts';
 
 /**
- * `reload`: checks everything and opens what is new. The live table goes on. A table loaded before
- * gives way to this one.
- * @throws ControlError the device is as it was, without a loaded table
+ * Validates a table, opens the new legs, and stores the table as the inactive table in place of any
+ * earlier one. The live table is not affected.
+ * @param isNewTailZeroed the device grows, and the added space reads as zeros on every leg
+ * @throws ControlError if the table is refused. The device then has no inactive table.
  */
 export async function loadTable(
   device: Device,
@@ -68,7 +78,7 @@ export async function loadTable(
   isNewTailZeroed = false,
 ): Promise<void> {
   await clearInactiveTable(device);
-  // Also the live table with another length: resize.ts.
+  // The table may also be the live table with a larger size, from resize.ts.
   const spec = parseTableText(tableText);
   const lines = splitTableLines(tableText);
   const text = lines.join('\n');
@@ -139,7 +149,7 @@ export async function loadTable(
 
 const RELOAD_OVERWRITE_HINT = 'the mirror may overwrite it. To load the table anyway, use --force';
 
-/** `clear`: the loaded table is forgotten, what was opened for it is closed. */
+/** Discards the inactive table, if any, and closes the legs that were opened for that table. */
 export async function clearInactiveTable(device: Device): Promise<void> {
   const { inactive } = device;
   device.inactive = null;
@@ -147,7 +157,8 @@ export async function clearInactiveTable(device: Device): Promise<void> {
 }
 
 /**
- * Refuses a command that suspends and resumes the device internally, because that would end the operator's suspension.
+ * Refuses a command that suspends and resumes the device internally, because that would end the
+ * operator's suspension.
  * @param action completes "cannot ... NAME", for example "resize"
  * @throws ControlError busy
  */
@@ -159,7 +170,10 @@ export function checkNotSuspended({ name, isSuspended }: Device, action: string)
   );
 }
 
-/** @throws ControlError busy: a device below it is suspended */
+/**
+ * Suspends I/O, and flushes if `flush` is set. Does nothing if the device is already suspended.
+ * @throws ControlError busy if the flush would block on a suspended lower device
+ */
 export async function suspendDevice(device: Device, flush: boolean): Promise<void> {
   if (device.isSuspended) return;
   if (flush) await checkNoSuspendedLower(device);
@@ -168,12 +182,17 @@ export async function suspendDevice(device: Device, flush: boolean): Promise<voi
   device.isSuspendedNoFlush = !flush;
 }
 
-/** @throws ControlError the live table is as it was, suspended if it was */
+/**
+ * Activates the inactive table, if there is one, and resumes I/O.
+ * @throws ControlError if the table cannot be activated. The live table then stays, and so does an
+ *   earlier suspension.
+ */
 export async function resumeDevice(device: Device): Promise<void> {
   const { inactive } = device;
   if (inactive !== null) {
     const wasSuspended = device.isSuspended;
-    // `freeze` flushes, too, and says what may be lost.
+    // With `--force`, skip this flush. The `freeze` call flushes too, and reports a failure without
+    // preventing the swap.
     await suspendDevice(device, !inactive.force);
     try {
       if (inactive.isSameMirror) await keepNativeMirror(device, inactive);
@@ -188,6 +207,10 @@ export async function resumeDevice(device: Device): Promise<void> {
     await device.getCurrentLegs.closeOthers(listTablePaths(inactive.spec));
 }
 
+/**
+ * Resumes I/O without changing the table, after completing any pending mirror restart or repair of
+ * the device record.
+ */
 export async function resumeIo(device: Device): Promise<void> {
   if (!device.isSuspended) return;
   await device.pendingRestart?.();
@@ -196,13 +219,20 @@ export async function resumeIo(device: Device): Promise<void> {
   device.isSuspended = false;
 }
 
-/** Legs may have come and gone since the table was loaded. @throws ControlError would-lose-data */
+/**
+ * Discards an inactive table that is equivalent to the live native mirror. The comparison is
+ * repeated because legs may have been added or removed since the reload.
+ * @throws ControlError would-lose-data
+ */
 async function keepNativeMirror(device: Device, inactive: InactiveTable): Promise<void> {
   checkSameNativeMirror(device.name, await getLiveTable(device), inactive.lines.join('\n'));
   device.inactive = null;
 }
 
-/** The device is suspended: its next table becomes the live one, on record first. */
+/**
+ * Makes the inactive table of a suspended device live, first in the device record and then in the
+ * I/O thread. The checks of `loadTable` that depend on the device's state are repeated.
+ */
 async function swapInTable(device: Device, inactive: InactiveTable): Promise<void> {
   const { runner, recordWriter } = device;
   const { definition: nextDefinition, addedLegs, foreignMetadata, context } = inactive;
@@ -228,19 +258,19 @@ async function swapInTable(device: Device, inactive: InactiveTable): Promise<voi
     const recorded = deriveLegStates(device.name, before, inactive);
     const plan = planNextMirror(device.name, nextDefinition.table.join('\n'), recorded);
     next = { ...nextDefinition, setUuid: getMirrorUuid(plan) };
-    // The mirror above may have taken it in again since the table was loaded.
+    // An upper mirror may have re-added this device as a leg since the table was loaded.
     const after = { spec: inactive.spec, mirror: recorded };
     await checkUpperMirrorSafe(device, before, after, context.stack);
     if (record !== null && !inactive.force) await checkNoDataLoss(runner, inactive.spec, recorded);
     const legs = device.getCurrentLegs.mergedView(addedLegs, listTablePaths(inactive.spec));
     const log = await prepareNextLog(device, next.table.join('\n'), legs);
-    // The record that names them says which files and disks they are.
+    // The new record must include the keys (persistent identities) of the added legs.
     for (const [path, key] of addedLegs.keys) device.getCurrentLegs.keys.set(path, key);
     for (const path of plan === null ? [] : listTablePaths(inactive.spec)) {
       if (addedLegs.isOpen(path)) await addedLegs.claim(path, true);
       else if (!isMirrorTable(before.spec)) await device.getCurrentLegs.claim(path, true);
     }
-    // Before the record names them: a crash in between must not leave them legs of two sets.
+    // Erase before the record lists these legs, so that a crash cannot leave them in two mirrors.
     await eraseLegMetadata(foreignMetadata);
     if (plan !== null) {
       await transferLegOwnership(
@@ -262,13 +292,14 @@ async function swapInTable(device: Device, inactive: InactiveTable): Promise<voi
   device.getCurrentLegs.stateFile = stateFile;
   const opened = [...addedLegs.devices.values()];
   device.getCurrentLegs.adopt(addedLegs);
-  // A thread knows remote legs since the swap: now their connections may come.
+  // The I/O thread knows the new remote legs only after the swap, so their connections are handed
+  // over now.
   for (const leg of opened) if (leg instanceof RemoteLeg) device.getCurrentLegs.handOver(leg);
   device.definition = next;
   device.inactive = null;
 }
 
-/** How the mirror of the next table starts; null: it is none. */
+/** Returns the startup plan for the new table's mirror, or null if the table is not a mirror. */
 function planNextMirror(
   name: string,
   table: string,
@@ -281,7 +312,10 @@ function getMirrorUuid(plan: MirrorPlan | null): string | null {
   return plan?.assembly.authoritative.mirrorUuid ?? null;
 }
 
-/** No table has the set any more. Should its file stay, the next start removes it. */
+/**
+ * Closes and deletes a mirror state file that no table uses. A failed deletion is ignored, because
+ * the daemon removes unreferenced files from its state directory at startup.
+ */
 async function discardStateFile(
   file: FileDevice | null,
   { setUuid, table }: DeviceDefinition,
@@ -293,7 +327,10 @@ async function discardStateFile(
     .catch(() => undefined);
 }
 
-/** The legs that a mirror gets with its table: those of a linear device, too, which had only looked at them. */
+/**
+ * Returns the keys of the legs that the new mirror takes ownership of. If the live table is not a
+ * mirror, this includes the legs that are already open, because only mirrors own their legs.
+ */
 function getAddedLegKeys(
   { getCurrentLegs }: Device,
   live: TableSpec,
@@ -307,8 +344,8 @@ function getAddedLegKeys(
 }
 
 /**
- * What the live table has let go of since the next one was loaded is somebody else's, or a backup: it is
- * not taken back without a look at it, nor are clients given a leg that is not there.
+ * Refuses the inactive table if it relies on a leg that the live table has since closed or removed.
+ * Such a leg may now be in other use or be kept as a backup, so the leg must be validated again.
  * @throws ControlError would-lose-data
  */
 function checkLegsStillOpen(
@@ -327,7 +364,8 @@ function checkLegsStillOpen(
 }
 
 /**
- * A leg in sync may have regions that it cannot read, and only the set that is there knows them.
+ * Asks the running mirror whether the legs that the new table trusts hold all current data. An
+ * in-sync leg can have unreadable regions, which only the running mirror knows about.
  * @throws ControlError would-lose-data
  */
 async function checkNoDataLoss(
@@ -341,8 +379,9 @@ async function checkNoDataLoss(
 }
 
 /**
- * The next table never came to be, but the record may name it. The mirror records again whatever has
- * become of that: its legs come and go while the device is suspended.
+ * Recovers from a failed swap by writing the live table back to the device record. The mirror is
+ * thawed even if that write fails, because the mirror must be able to record leg changes while the
+ * device stays suspended.
  * @throws ControlError io
  */
 async function rollBackSwap(device: Device): Promise<void> {
@@ -355,8 +394,9 @@ async function rollBackSwap(device: Device): Promise<void> {
 }
 
 /**
- * Until the record names the live table again no bio goes on, nor does another table come: a crash would
- * bring up the one that never came to be, with a mirror that never heard of what was written.
+ * Rewrites the device record with the live table if a failed swap may have changed the record. This
+ * must succeed before I/O resumes or another swap starts. Otherwise a crash would start the
+ * abandoned table, whose state file knows nothing of later writes.
  * @throws ControlError io
  */
 async function restoreRecord(device: Device): Promise<void> {
@@ -367,7 +407,10 @@ async function restoreRecord(device: Device): Promise<void> {
   device.isRecordUncertain = false;
 }
 
-/** A log that the live table does not have must be one that may be begun anew. */
+/**
+ * If the new table has a different `disk` log, checks that the log device may be initialized.
+ * Writes nothing.
+ */
 async function checkNextLog(
   device: Device,
   spec: TableSpec,
@@ -386,8 +429,10 @@ async function checkNextLog(
 }
 
 /**
- * The bits of the live table's log are those of these regions: they go on. Any other log is begun
- * anew before the record names it; the record says whether legs may differ.
+ * Prepares the `disk` log of the new table. If the device and region size are unchanged, returns
+ * the existing content, whose bits are still valid. Otherwise initializes the log and returns null,
+ * and the `clean` flag of the new leg states says whether the legs may differ. Also returns null if
+ * there is no such log.
  */
 async function prepareNextLog(
   device: Device,
@@ -408,13 +453,16 @@ async function isSameLog(device: Device, next: DiskLogMirrorLine): Promise<boole
   return live?.path === next.path && live.args.regionSectors === next.args.regionSectors;
 }
 
-/** Legs of a mirror come and go: what the data plane says is the table. */
+/**
+ * Returns the live table from the I/O thread. Unlike `Device.definition`, it reflects legs that
+ * were added or removed.
+ */
 async function getLiveTable(device: Device): Promise<string> {
   return (await device.tableLines()).join('\n');
 }
 
 /**
- * NBD cannot tell a client that its device has become smaller; where there is none a table may.
+ * Refuses to shrink a device that is in use, because NBD cannot notify clients of a smaller size.
  * @throws ControlError busy
  */
 function checkShrinkAllowed(
@@ -434,6 +482,7 @@ function checkShrinkAllowed(
   throw new ControlError('busy', `cannot shrink ${sizes} while ${blocker}`);
 }
 
+/** Opens the legs and log device of the new table that the device does not already have open. */
 async function openAddedLegs(
   device: Device,
   live: readonly string[],
@@ -460,7 +509,10 @@ async function openAddedLegs(
   });
 }
 
-/** What can be wrong with the next table is told now. */
+/**
+ * Builds the new table without starting it, so that `reload` reports any errors. Also refuses a
+ * larger logical block size.
+ */
 function dryRunNextTable(
   device: Device,
   definition: DeviceDefinition,
@@ -484,18 +536,16 @@ function dryRunNextTable(
 }
 
 /**
- * `reload` where the live table or the next one is a mirror with the native log. What its legs say of each other, and
- * the map on them, is true of this one table. So it goes on with that, and no other table comes or goes.
- */
-
-/**
- * True: the next table is the native set that is there. False: neither is native.
- * @throws ControlError would-lose-data: of a native set; unsupported: to one
+ * Returns true if both tables describe the same native mirror, and false if neither is a native
+ * mirror. Any other combination is refused, because the superblocks and bitmaps on the legs are
+ * valid for only one layout.
+ * @throws ControlError would-lose-data if the live table is native; unsupported if only the new
+ *   table is
  */
 export function checkSameNativeMirror(name: string, live: string, next: string): boolean {
   const isNative = isNativeTable(live);
   if (!isNative && !isNativeTable(next)) return false;
-  // `sync` wants everything copied again.
+  // A table with `sync` requests a full resync, and is therefore not equivalent.
   if (
     getMirrorSignature(live) === getMirrorSignature(next) &&
     parseMirrorLine(next)?.args.sync !== 'sync'
@@ -509,6 +559,7 @@ export function checkSameNativeMirror(name: string, live: string, next: string):
   );
 }
 
+/** Returns a string that is equal for native mirrors with the same size, region size and legs. */
 function getMirrorSignature(table: string): string {
   const mirror = isNativeTable(table) ? parseMirrorLine(table) : null;
   const paths = mirror?.args.legs.map(({ path }) => path);

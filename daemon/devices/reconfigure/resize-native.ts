@@ -1,11 +1,16 @@
 /**
- * `resize` of a set with the native log: core/mirror/format/grow.ts, while the device is suspended.
+ * Grows a mirror with the native log, which stores a superblock and bitmaps at the end of each leg.
+ * resize.ts validates the size, and core/mirror/format/grow.ts moves the metadata.
  *
- *   suspend -> freeze (the set records no more) -> every leg in sync, no region in doubt? else go on
- *           -> its legs say that it is longer -> it starts from what they say -> go on
+ * 1. Suspend the device and freeze the mirror, which stops the superblock updates.
+ * 2. Check that all legs are in sync and no region needs a resync. Otherwise thaw the mirror and
+ *    refuse.
+ * 3. Write metadata with the new size to the legs.
+ * 4. Restart the mirror from that metadata, and resume I/O.
  *
- * From the first word to the legs on the old set must not go on: it would write where it had its
- * metadata. So whatever has come of it, a new one takes its place, as after a crash.
+ * Once step 3 has begun, the old mirror must not continue, because that mirror would write metadata
+ * to the old location. Step 4 therefore runs even if step 3 fails, just as assembly would after a
+ * crash.
  */
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -16,7 +21,10 @@ import { growLegs } from '../../legs/metadata.ts';
 import { parseMirrorGeometry } from '../../table/geometry.ts';
 import { reloadMirrorMetadata, restartMirror } from './restart-mirror.ts';
 
-/** How much data a leg of the set holds that is so long now. */
+/**
+ * Returns a function that computes how many data sectors a leg can hold, given its path and its
+ * current size in sectors.
+ */
 export async function getDataCapacityFn(
   { runner }: Device,
   table: string,
@@ -32,7 +40,11 @@ export async function getDataCapacityFn(
   };
 }
 
-/** @throws ControlError the device serves as before, or says what it waits for */
+/**
+ * Grows the mirror to `dataSectors` while the device is suspended.
+ * @throws ControlError busy if the legs may differ; io if a metadata write fails. The device
+ *   resumes unless the mirror cannot be restarted.
+ */
 export async function growNativeMirror(device: Device, dataSectors: number): Promise<void> {
   await suspendDevice(device, true);
   try {

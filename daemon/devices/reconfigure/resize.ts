@@ -1,11 +1,14 @@
 /**
- * `resize`: a device whose legs have grown becomes as long as they have room for. It is the reload of its
- * own table with another length, so everything of reload.ts holds: checked first, durable before it
- * is live, clients wait meanwhile and see no error.
+ * Implements `dmio resize`, which grows a linear device or a mirror after the legs (backing stores)
+ * have been enlarged.
  *
- * Of a mirror the new end must become alike on all legs. Where it is a hole in all of them (files that were
- * made longer) it is so already; else all legs but one are copied again, as with the kernel's core log.
- * With the native log the legs say themselves how long the set is: resize-native.ts.
+ * A resize reloads the device's own table with a larger size, so the guarantees of reload.ts apply:
+ * the table is validated and made durable before going live, and clients only see a pause.
+ *
+ * The added space of a mirror must be identical on all legs. That is already true if that space is
+ * a hole in every leg file. Otherwise all legs but one get a full resync, as with the kernel's core
+ * log. A mirror with the native log stores the size in the superblocks on the legs, and
+ * resize-native.ts grows it.
  */
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -35,8 +38,8 @@ import {
 import type { DeviceContext } from '../context.ts';
 
 /**
- * `sizeBytes` null: all there is room for.
- * @throws ControlError the device is as it was
+ * Grows a device to `sizeBytes`, or to the largest size that its legs allow if `sizeBytes` is null.
+ * @throws ControlError unsupported, busy, bad-argument, bad-leg, would-lose-data, io
  */
 export async function growDevice(
   device: Device,
@@ -77,8 +80,9 @@ export async function growDevice(
 }
 
 /**
- * Exports are as long as their connections were told: where one has grown, clients wait until it has new ones.
- * @throws ControlError busy
+ * Reconnects the remote legs that have grown, because NBD reports the size of an export only in the
+ * handshake. Client I/O is suspended meanwhile.
+ * @throws ControlError busy if a server does not respond
  */
 async function reconnectGrownExports(device: Device): Promise<void> {
   const remote = [...device.getCurrentLegs.devices.values()].filter(
@@ -103,10 +107,14 @@ async function reconnectGrownExports(device: Device): Promise<void> {
   }
 }
 
-/** Legs without metadata are data all over. */
+/** The capacity function for legs without metadata, whose entire size is available for data. */
 const fullCapacity = (_path: string, sectors: number): number => sectors;
 
-/** Where the legs of a table lie that can be made longer as a whole. */
+/**
+ * Returns the path and offset of each leg, excluding a log device.
+ * @throws ControlError unsupported unless the table is a single linear or mirror target; busy if
+ *   the device is suspended or has an inactive table
+ */
 function getGrowableLegs(
   device: Device,
   spec: TableSpec,
@@ -135,7 +143,10 @@ function getGrowableLegs(
   return line.spec.devices.filter(({ path }) => path !== log);
 }
 
-/** The new table would take a leg that is out for one to copy to, whoever has put it out. */
+/**
+ * Refuses unless all legs are in sync, because the reload would start to resync an inactive leg
+ * even if an operator had failed it.
+ */
 async function checkAllInSync({ name, runner }: Device): Promise<void> {
   const mirror = await runner.call('mirror-record', null);
   const outOfSync = mirror?.legs.find(({ state }) => state !== 'in-sync');
@@ -147,7 +158,7 @@ async function checkAllInSync({ name, runner }: Device): Promise<void> {
   );
 }
 
-/** Sectors of the leg behind where the device begins on it. */
+/** Returns the number of sectors from the device's offset on a leg to the end of that leg. */
 function getAvailableSectors(
   { name, getCurrentLegs }: Device,
   { path, startSector }: DeviceReference,
@@ -197,7 +208,8 @@ function checkSize(
 }
 
 /**
- * Regions keep their size here, and nobody has named one: the way to larger ones is another table.
+ * Refuses a size that needs too many regions. A resize keeps the region size, so the error suggests
+ * a reload with larger regions.
  * @throws ControlError unsupported
  */
 function checkRegionCountFits(name: string, table: string): void {
@@ -215,7 +227,10 @@ function checkRegionCountFits(name: string, table: string): void {
   );
 }
 
-/** [from, to) of the device is a hole in the file below: it reads as zeros there. */
+/**
+ * Returns true if the device sectors [from, to) are a hole in the leg's file, and therefore read as
+ * zeros.
+ */
 async function isHole(
   { getCurrentLegs }: Device,
   { path, startSector }: DeviceReference,

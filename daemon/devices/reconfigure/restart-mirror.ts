@@ -1,6 +1,10 @@
 /**
- * A mirror with the native log begins anew from what its legs say, while its device is suspended: after they have
- * grown, and for rules that a mirror has from its start on.
+ * Restarts a mirror from the superblocks on the legs while the device is suspended. This is needed
+ * after a resize, and to change options that a mirror reads only at startup, such as checksums. The
+ * restart applies only to mirrors with the native log, which keeps the metadata on the legs.
+ *
+ * The old mirror is first "frozen", which stops the superblock updates and returns the leg states
+ * (`record`) and the event counter (`eventNr`).
  */
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -12,7 +16,11 @@ import type { Device } from '../device.ts';
 import { checkNotSuspended, resumeIo, suspendDevice } from './reload.ts';
 import { applyPlanToLegs, planNativeMirror, formatPlanTable } from '../assemble/plan.ts';
 
-/** Clients wait meanwhile, and see no error. @throws ControlError the device is as it was */
+/**
+ * Applies new options by restarting the mirror. Clients see only a pause.
+ * @throws ControlError busy if the device is suspended or has no native log, or any error of the
+ *   restart
+ */
 export async function changeMirrorPolicy(device: Device, policy: MirrorPolicy): Promise<void> {
   if (!device.isNative) {
     throw new ControlError(
@@ -31,13 +39,20 @@ export async function changeMirrorPolicy(device: Device, policy: MirrorPolicy): 
   }
 }
 
+/**
+ * Reads the metadata of a frozen mirror, and returns the block devices of the legs and the plan for
+ * restarting it.
+ */
 export async function reloadMirrorMetadata(device: Device, record: SuperblockUpdate | null) {
   const blocks = getLegDevices(device);
   const known = { setUuid: device.definition.setUuid, record };
   return { blocks, plan: await planNativeMirror(blocks, known) };
 }
 
-/** The set of what its legs say takes the place of the one that is frozen. */
+/**
+ * Replaces the frozen mirror with one built from the metadata on the legs, and clears
+ * `device.pendingRestart`.
+ */
 export async function restartMirror(
   device: Device,
   record: SuperblockUpdate | null,
@@ -53,13 +68,18 @@ export async function restartMirror(
     ...normalizeMirrorPolicy(known),
     table: [formatPlanTable(plan, null)],
   };
-  // What counts is on the legs: the next record says it again, should this one fail.
+  // An error can be ignored, because the legs are authoritative and the next write of the device
+  // record includes this change.
   await recordWriter?.replace(definition, plan.legs).catch(() => undefined);
   await runner.swap({ definition, legs: getCurrentLegs, plan, log: null, eventNr });
   device.definition = definition;
   device.pendingRestart = null;
 }
 
+/**
+ * Returns the open legs by path. Remote legs are accessed through the I/O thread, which owns their
+ * connections.
+ */
 function getLegDevices({ getCurrentLegs, runner }: Device): ReadonlyMap<string, BlockDevice> {
   const paths = [...getCurrentLegs.devices.keys(), ...getCurrentLegs.stacked.keys()];
   const blocks = new Map(getCurrentLegs.getBlockDevices(paths));
