@@ -272,16 +272,16 @@ export async function activateDevice(
       persistMode === 'new',
       context,
     );
-    const { mirrorUuid: made } = plan.assembly.authoritative;
+    const { mirrorUuid } = plan.assembly.authoritative;
     const stateFiles = getStateFileDir(definition.table, store);
     if (persistMode === 'new')
-      getCurrentLegs.removeNewStateFile = async () => stateFiles?.remove(made);
+      getCurrentLegs.removeNewStateFile = async () => stateFiles?.remove(mirrorUuid);
   }
-  const made = { definition, legs: getCurrentLegs, ...startOptions };
+  const runtimeOptions = { definition, legs: getCurrentLegs, ...startOptions };
   const runtime =
     context.engine === 'uring'
-      ? await startWorkerRuntime(made, context)
-      : startLocalRuntime(made, context);
+      ? await startWorkerRuntime(runtimeOptions, context)
+      : startLocalRuntime(runtimeOptions, context);
   if (recordWriter !== null) {
     try {
       // The record must be durable before clients can use the device, unless the existing record is

@@ -255,7 +255,7 @@ async function buildNativePlan(
   checkMirrorUuid(found, known, paths);
   checkNotRolledBack(found, known, paths);
   const externallyWritten = getUntrackedWrites(found, known);
-  const { trusted, isAllInDoubt: isAllDirty } = demoteWrittenLegs(found, externallyWritten, paths);
+  const { trusted, isAllDirty } = demoteWrittenLegs(found, externallyWritten, paths);
   const { assembly, map } = await readMirrorBitmap(trusted, blocks);
   if (isAllDirty) map.states.fill(REGION_STATE.DIRTY);
   // `lost` means that a failed flush may have lost unflushed writes (invariant D8). If no leg could
@@ -436,7 +436,7 @@ function demoteWrittenLegs(
   found: MirrorAssembly,
   written: ReadonlySet<string>,
   paths: readonly string[],
-): { readonly trusted: MirrorAssembly; readonly isAllInDoubt: boolean } {
+): { readonly trusted: MirrorAssembly; readonly isAllDirty: boolean } {
   const isWritten = ({ input }: NativeLegPlan): boolean =>
     written.has(getInputPath(paths, input) ?? '');
   const inSyncLegs = found.legs.filter(({ state }) => state === 'in-sync');
@@ -447,7 +447,7 @@ function demoteWrittenLegs(
     return { ...leg, state, canResyncFromBitmap: false, hasKnownHistory: false };
   });
   const isClean = found.isClean && !isAllDirty;
-  return { trusted: { ...found, legs, isClean }, isAllInDoubt: isAllDirty };
+  return { trusted: { ...found, legs, isClean }, isAllDirty };
 }
 
 /** Returns a random 64-bit ID, in hexadecimal, for one activation of a mirror. */

@@ -150,12 +150,13 @@ export class ExternalWriteDetector {
     // If the leg's filesystem has failed, the identity is unknown, and nothing that appears at this
     // path will match.
     const current = await readLegIdentity(device).catch(() => undefined);
-    const rested = current === undefined ? undefined : (this.idleIdentities.get(path) ?? recorded);
+    const idleIdentity =
+      current === undefined ? undefined : (this.idleIdentities.get(path) ?? recorded);
     await this.legs.closeOne(path);
-    const known = rested ?? current;
+    const known = idleIdentity ?? current;
     if (known === undefined) this.lastIdentities.delete(path);
     else this.lastIdentities.set(path, known);
-    return new LegBaseline(known, rested !== undefined);
+    return new LegBaseline(known, idleIdentity !== undefined);
   }
 }
 

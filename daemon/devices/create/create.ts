@@ -230,8 +230,8 @@ async function createReadOnlyMirror(
         : formatMirrorTable(requested, found.assembly.authoritative.dataSectors);
     if (found !== null) checkTableMatchesMetadata(table, found);
     const areEqual = request.mirror !== undefined && request.assumeClean;
-    const unmarked = planWithoutMetadata(requested, table, areEqual, null);
-    const plan = found ?? (unmarked && toReadOnlyPlan(unmarked));
+    const fallbackPlan = planWithoutMetadata(requested, table, areEqual, null);
+    const plan = found ?? (fallbackPlan && toReadOnlyPlan(fallbackPlan));
     const startOptions = { plan, log: null, thread: null, persistMode: 'new' } as const;
     const device = await activateDevice(
       buildDeviceDefinition(requested, table, plan),

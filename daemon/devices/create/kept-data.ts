@@ -135,9 +135,9 @@ function describeEnlarging(
   if (small.length > 0) steps.push(`enlarge ${small.join(', ')} to at least ${bytes} bytes`);
   // A file grows to hold the metadata. Any other leg must have the space already.
   const geometry = { dataSectors: sectors, regionSectors: line.args.regionSectors };
-  const lacksSpace = (leg: BlockDevice): boolean =>
+  const hasNoSpace = (leg: BlockDevice): boolean =>
     !(leg instanceof FileDevice && leg.canExtend) && !canHoldMirror(leg.sectors, geometry);
-  if (steps.length === 0 || (hasMetadataOnLegs && [...devices.values()].some(lacksSpace))) {
+  if (steps.length === 0 || (hasMetadataOnLegs && [...devices.values()].some(hasNoSpace))) {
     steps.push(`use external metadata (${formatOption(request, 'metadata', 'external:DIR')})`);
   }
   return steps.join(' and ');

@@ -200,8 +200,8 @@ export class LegManager {
    * progress may itself be waiting for the confirmation.
    * @throws ControlError no-leg, busy, io
    */
-  async confirmFenced(legName: readonly string[], force: boolean): Promise<ConfirmFencedReport> {
-    const legs = await Promise.all(legName.map((leg) => this.resolveLegName(leg)));
+  async confirmFenced(legNames: readonly string[], force: boolean): Promise<ConfirmFencedReport> {
+    const legs = await Promise.all(legNames.map((leg) => this.resolveLegName(leg)));
     const { runner } = this.context;
     // The operator may know before the mirror does that the other host is gone. A superblock update
     // to all legs reveals the loss.

@@ -74,9 +74,9 @@ export class LegDetacher {
         // The mirror returns null if an earlier, refused re-add already detached the leg, so reuse
         // the state saved then. A new result always replaces the saved one, because the leg may
         // have been written since.
-        const remoteStates = found ?? this.remoteStates.get(leg) ?? NO_REMOTE_STATE;
-        this.remoteStates.set(leg, remoteStates);
-        return remoteStates;
+        const remoteState = found ?? this.remoteStates.get(leg) ?? NO_REMOTE_STATE;
+        this.remoteStates.set(leg, remoteState);
+        return remoteState;
       } catch (error) {
         const isBusy = error instanceof ControlError && error.code === 'busy';
         if (!isBusy || performance.now() > deadlineMs) throw error;
