@@ -124,7 +124,7 @@ function toDeviceRequest(options: ServeOptions): DeviceRequest {
     createHint: 'to create it, use --create --size SIZE',
     // The same legs are often served repeatedly, so existing data is acceptable if it is the same
     // on all legs.
-    content: create === true ? { kind: 'take' } : REFUSE_DIFFERENT,
+    content: create === true ? { kind: 'accept' } : REFUSE_DIFFERENT,
     metadata: create === true ? 'start-or-new' : 'start',
   };
 }

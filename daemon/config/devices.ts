@@ -59,7 +59,7 @@ export function configToDeviceRequest(name: string, config: DeviceConfig): Devic
     createHint: '',
     metadata: 'start-or-new',
     content: assumeClean
-      ? { kind: 'take' }
+      ? { kind: 'accept' }
       : {
           kind: 'refuse',
           hint: 'creating the mirror could overwrite it. If the legs are identical copies, set assume-clean = true',

@@ -142,7 +142,7 @@ const COMMANDS: Commands = {
   },
   reload: async ({ name, table, cwd, force }, context, signal) => {
     const load = async (device: Device, build: DeviceContext): Promise<void> => {
-      await device.runner.call('check-not-held', null);
+      await device.runner.call('check-not-awaiting-peer', null);
       await loadTable(device, resolveTablePaths(table, cwd ?? '/'), force === true, build);
     };
     return reportTables(await context.manager.modify(name, load, signal), context);
@@ -264,7 +264,7 @@ async function resizeDevice(
 ): Promise<CommandResults['resize']> {
   let beforeBytes = 0;
   const change = async (found: Device, build: DeviceContext): Promise<void> => {
-    await found.runner.call('check-not-held', null);
+    await found.runner.call('check-not-awaiting-peer', null);
     beforeBytes = found.exported.sizeBytes;
     await growDevice(found, sizeBytes ?? null, build);
   };
@@ -370,7 +370,7 @@ function argsToDeviceRequest(args: CommandArgs<'create'>): DeviceRequest {
     readOnly: args.readOnly === true,
     mayCreate: true,
     createHint: 'to create it, use --size SIZE',
-    content: force === true ? { kind: 'take' } : buildContentPolicy(args),
+    content: force === true ? { kind: 'accept' } : buildContentPolicy(args),
     metadata: 'new',
   };
 }

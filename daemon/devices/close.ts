@@ -133,7 +133,7 @@ export class ClosingDevices {
     if (recordWriter !== null) return;
     const hasVolatileLog = parseMirrorLine(definition.table.join('\n'))?.args.logType === 'core';
     const finalStates = hasVolatileLog
-      ? await runner.call('mirror-record', null).catch(() => null)
+      ? await runner.call('get-leg-states', null).catch(() => null)
       : null;
     this.finalStates.set(device.name, finalStates);
   }

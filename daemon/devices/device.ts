@@ -182,7 +182,7 @@ export class Device {
   async canWrite(): Promise<boolean> {
     if (this.isSuspended) return true;
     try {
-      await this.runner.call('record-anew', null);
+      await this.runner.call('force-superblock-update', null);
       return true;
     } catch (error) {
       if (error instanceof ControlError && error.code === 'io') return false;

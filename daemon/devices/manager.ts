@@ -136,7 +136,7 @@ export class DeviceManager {
         `device ${name} already exists. Choose another name, or remove the device first: dmio remove ${name}`,
       );
     }
-    checkRecordDisposable(this.options.store, name, request.content.kind === 'take');
+    checkRecordDisposable(this.options.store, name, request.content.kind === 'accept');
     return this.withNameLock(name, async () => {
       const created = await createDevice(request, this.context);
       this.devices.set(name, created.device);

@@ -63,7 +63,7 @@ interface UpperDeviceCalls {
     readonly value: { readonly legs: readonly Pick<LegStatus, 'leg' | 'state'>[] };
   };
   readonly block: { readonly args: BlockCommand; readonly value: BlockResult };
-  readonly 'mirror-record': { readonly args: null; readonly value: SuperblockUpdate | null };
+  readonly 'get-leg-states': { readonly args: null; readonly value: SuperblockUpdate | null };
 }
 
 /** The part of a running device that stacking needs. */
@@ -89,7 +89,7 @@ export interface StackableDevice {
      * Marks the device as held or released. While the device is held, its own NBD clients may only
      * read.
      */
-    lend(isLent: boolean): Promise<void>;
+    lend(isHeldAsLeg: boolean): Promise<void>;
   };
 }
 

@@ -43,10 +43,10 @@ export interface DiskLogMirrorLine extends MirrorLine {
  * Determines how far the existing content of a log device is trusted.
  *
  * - `recorded`: the device record lists the log as belonging to this mirror.
- * - `by-word`: the user's table line names the log, which is then read as the kernel would read it.
+ * - `from-table`: the user's table line names the log, which is then read as the kernel would read it.
  * - `new`: the mirror is new, so an existing log cannot belong to it.
  */
-export type LogTrustPolicy = 'recorded' | 'by-word' | 'new';
+export type LogTrustPolicy = 'recorded' | 'from-table' | 'new';
 
 export interface LoadedDiskLog {
   /** The content of the log, or null if the log must be initialized. */

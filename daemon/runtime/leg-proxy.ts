@@ -15,6 +15,6 @@ export function createLegProxy(
   geometry: Pick<BlockDevice, 'sectors' | 'limits' | 'loop'>,
 ): BlockDevice {
   return new ProxyBlockDevice(leg, geometry, (command) =>
-    runner.call('leg-block', { leg, order: command }),
+    runner.call('submit-leg-bio', { leg, order: command }),
   );
 }

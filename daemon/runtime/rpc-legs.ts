@@ -62,7 +62,7 @@ export interface DetachedRemoteState {
 /** The argument and result types of each call. */
 export interface LegCalls {
   /** Returns the current state of a leg. */
-  'leg-facts': { readonly args: { readonly leg: string }; readonly value: LegInfo };
+  'get-leg-info': { readonly args: { readonly leg: string }; readonly value: LegInfo };
   /**
    * Confirms that the other host is fenced, so that a mirror suspended by its peer-loss policy
    * stops waiting for the given legs. An empty list means all awaited legs.
@@ -75,7 +75,7 @@ export interface LegCalls {
    * Submits one bio directly to a leg. Used to access the metadata of a mirror that is frozen for a
    * table swap.
    */
-  'leg-block': {
+  'submit-leg-bio': {
     readonly args: { readonly leg: string; readonly order: BlockCommand };
     readonly value: BlockResult;
   };
@@ -96,9 +96,9 @@ export interface LegCalls {
   /**
    * Reports that the file of a leg was truncated. Has no effect on a device that is not a mirror.
    */
-  'leg-is-cut': { readonly args: { readonly leg: string }; readonly value: null };
+  'report-leg-truncated': { readonly args: { readonly leg: string }; readonly value: null };
   /** Reports that another host has taken over a remote leg, which stops this mirror. */
-  'leg-is-taken': {
+  'report-leg-taken-over': {
     readonly args: { readonly leg: string; readonly why: string };
     readonly value: null;
   };
@@ -107,12 +107,12 @@ export interface LegCalls {
    * active because it holds the last copy of some data, in which case the caller should repeat the
    * call later.
    */
-  'leg-is-deleted': { readonly args: { readonly leg: string }; readonly value: boolean };
+  'report-leg-deleted': { readonly args: { readonly leg: string }; readonly value: boolean };
   /**
    * Rejects a new table that would trust only the given legs, if some data is up to date on none of
    * them.
    */
-  'check-believed': {
+  'check-sync-sources': {
     readonly args: { readonly legs: readonly string[] };
     readonly value: null;
   };
@@ -130,13 +130,13 @@ export interface LegCalls {
    * Replies when all changes so far have committed. The caller can then release legs that the
    * mirror did not accept.
    */
-  'record-legs': { readonly args: null; readonly value: null };
+  'wait-for-commit': { readonly args: null; readonly value: null };
   /**
    * Forces a superblock update even if nothing has changed. The update changes the metadata on
    * every active leg, and fails any leg that has become unavailable unnoticed. Rejects with `io` if
    * all legs have failed.
    */
-  'record-anew': { readonly args: null; readonly value: null };
+  'force-superblock-update': { readonly args: null; readonly value: null };
   /**
    * Returns the history that a leg's superblock must match when the leg returns, or null if the
    * legs have no superblocks.
@@ -146,7 +146,7 @@ export interface LegCalls {
    * Returns the leg with the given mirror UUID and leg UUID, regardless of its path, or null if
    * there is no such leg.
    */
-  'leg-of-uuid': {
+  'find-leg-by-uuid': {
     readonly args: { readonly setUuid: string; readonly legUuid: string };
     readonly value: LegInfo | null;
   };
@@ -155,7 +155,7 @@ export interface LegCalls {
    * that marks the leg as failed. Any later write to the leg comes from another program. Replies
    * with false if the leg is active again.
    */
-  'leg-at-rest': { readonly args: { readonly leg: string }; readonly value: boolean };
+  'wait-for-leg-idle': { readonly args: { readonly leg: string }; readonly value: boolean };
   /**
    * Detaches the device of an inactive leg, so that the caller can close and reopen it. Rejects
    * while requests are in flight on the leg. Returns null if the leg had no device.
@@ -192,12 +192,12 @@ type LegHandlers = {
 };
 
 export const LEG_HANDLERS: LegHandlers = {
-  'leg-facts': (parts, { leg }, reply) => {
+  'get-leg-info': (parts, { leg }, reply) => {
     const mirror = requireMirror(parts);
     reply.done(getLegInfo(mirror, requireLeg(mirror, leg)));
   },
 
-  'leg-is-taken': ({ mirror }, args, reply) => {
+  'report-leg-taken-over': ({ mirror }, args, reply) => {
     const leg = mirror?.legs.find(({ name }) => name === args.leg);
     // Another host may legitimately take a leg that an operator has failed, or a leg that has been
     // stale since the start.
@@ -228,7 +228,7 @@ export const LEG_HANDLERS: LegHandlers = {
     });
   },
 
-  'leg-block': (parts, { leg, order }, reply) => {
+  'submit-leg-bio': (parts, { leg, order }, reply) => {
     const { device } = requireLeg(requireMirror(parts), leg);
     if (device === null) throw new ControlError('no-leg', `leg ${leg} is not open`);
     submitBlockCommand(device, order, (result) => reply.done(result));
@@ -258,9 +258,9 @@ export const LEG_HANDLERS: LegHandlers = {
     });
   },
 
-  'record-legs': (parts, _, reply) => replyWhenDurable(requireMirror(parts), reply),
+  'wait-for-commit': (parts, _, reply) => replyWhenDurable(requireMirror(parts), reply),
 
-  'record-anew': (parts, _, reply) => {
+  'force-superblock-update': (parts, _, reply) => {
     const mirror = requireMirror(parts);
     checkIoNotSuspended(mirror);
     mirror.updateQueue.requestUpdate();
@@ -282,7 +282,7 @@ export const LEG_HANDLERS: LegHandlers = {
     reply.done(uuid === null ? null : (parts.legSuperblocks?.getLineage(uuid) ?? null));
   },
 
-  'leg-of-uuid': (parts, { setUuid: mirrorUuid, legUuid }, reply) => {
+  'find-leg-by-uuid': (parts, { setUuid: mirrorUuid, legUuid }, reply) => {
     const mirror = requireMirror(parts);
     const leg = mirror.legs.find(({ uuid }) => uuid === legUuid);
     const history = leg === undefined ? null : (parts.legSuperblocks?.getLineage(legUuid) ?? null);
@@ -299,18 +299,18 @@ export const LEG_HANDLERS: LegHandlers = {
     reply.done(null);
   },
 
-  'leg-is-cut': ({ mirror }, { leg: name }, reply) => {
+  'report-leg-truncated': ({ mirror }, { leg: name }, reply) => {
     const leg = mirror?.legs.find((item) => item.name === name);
     if (leg !== undefined) mirror?.legErrors.handleTruncation(leg);
     reply.done(null);
   },
 
-  'leg-is-deleted': ({ mirror }, { leg: name }, reply) => {
+  'report-leg-deleted': ({ mirror }, { leg: name }, reply) => {
     const leg = mirror?.legs.find((item) => item.name === name);
     reply.done(mirror === null || leg === undefined || ejectDeletedLeg(mirror, leg));
   },
 
-  'check-believed': (parts, { legs }, reply) => {
+  'check-sync-sources': (parts, { legs }, reply) => {
     const mirror = requireMirror(parts);
     const lastCopyLeg = findDroppedLastCopy(mirror, legs);
     if (lastCopyLeg === null) {
@@ -334,7 +334,7 @@ export const LEG_HANDLERS: LegHandlers = {
     const respond = createLegReplier(mirror, leg, reply);
   },
 
-  'leg-at-rest': (parts, args, reply) => {
+  'wait-for-leg-idle': (parts, args, reply) => {
     const mirror = requireMirror(parts);
     const leg = requireLeg(mirror, args.leg);
     const onNotified = (): void => {

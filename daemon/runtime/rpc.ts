@@ -55,7 +55,7 @@ interface DeviceCalls extends LegCalls {
    * Rejects while the peer-loss policy suspends I/O. This lets a caller fail early, before doing
    * work that must be followed by a superblock update.
    */
-  'check-not-held': { readonly args: null; readonly value: null };
+  'check-not-awaiting-peer': { readonly args: null; readonly value: null };
   /**
    * Suspends the device. Replies when no request is in flight and, with `flush`, when all writes
    * are durable.
@@ -74,14 +74,17 @@ interface DeviceCalls extends LegCalls {
    * Returns the leg states that the next superblock update would store, or null if the device is
    * not a mirror.
    */
-  'mirror-record': { readonly args: null; readonly value: SuperblockUpdate | null };
+  'get-leg-states': { readonly args: null; readonly value: SuperblockUpdate | null };
   /** Submits one bio to the device on behalf of another thread. See legs/proxy-device.ts. */
   block: { readonly args: BlockCommand; readonly value: BlockResult };
   /**
    * Sets whether an upper device uses this device as a leg, which makes the export read-only.
    * Returns the updated export properties.
    */
-  lend: { readonly args: { readonly isLent: boolean }; readonly value: ExportInfo };
+  'set-held-as-leg': {
+    readonly args: { readonly isHeldAsLeg: boolean };
+    readonly value: ExportInfo;
+  };
   'has-other-writer': { readonly args: { readonly id: string }; readonly value: boolean };
   message: {
     readonly args: { readonly sector: number; readonly words: readonly string[] };
@@ -122,7 +125,7 @@ const HANDLERS: Handlers = {
   status: (parts, args, reply) => {
     reply.done(getRuntimeStatus(parts, args?.cells ?? 0));
   },
-  'check-not-held': ({ mirror }, _, reply) => {
+  'check-not-awaiting-peer': ({ mirror }, _, reply) => {
     checkIoNotSuspended(mirror);
     reply.done(null);
   },
@@ -184,14 +187,14 @@ const HANDLERS: Handlers = {
     mirror?.lifecycle.thaw();
     reply.done(null);
   },
-  'mirror-record': ({ mirror }, _, reply) => {
+  'get-leg-states': ({ mirror }, _, reply) => {
     reply.done(mirror === null ? null : mirror.buildUpdate());
   },
   block: ({ mapped }, command, reply) => {
     submitBlockCommand(mapped, command, (result) => reply.done(result));
   },
-  lend: (parts, { isLent: isStackedOn }, reply) => {
-    parts.exported.isStackedOn = isStackedOn;
+  'set-held-as-leg': (parts, { isHeldAsLeg }, reply) => {
+    parts.exported.isStackedOn = isHeldAsLeg;
     reply.done(getExportInfo(parts));
   },
   'has-other-writer': ({ exported }, { id }, reply) => {

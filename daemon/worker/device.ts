@@ -178,7 +178,7 @@ export class WorkerDevice {
       case 'leg-fenced':
       case 'leg-refused':
       case 'leg-grown':
-      case 'leg-renew':
+      case 'leg-reconnect':
       case 'leg-closed': {
         const leg = this.remoteLegs.get(message.id);
         // The mirror rejected this leg, so ignore the message. The control thread closes the

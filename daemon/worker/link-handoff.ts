@@ -27,7 +27,7 @@ export function createLinkHandoff(id: number, runner: WorkerRunner): LinkHandoff
     onRejected: (reason, isTruncated) =>
       runner.postToLeg({ kind: 'leg-refused', id, reason, isTruncated }),
     onGrown: (sectors) => runner.postToLeg({ kind: 'leg-grown', id, sectors }),
-    reconnectAll: () => runner.postToLeg({ kind: 'leg-renew', id }),
+    reconnectAll: () => runner.postToLeg({ kind: 'leg-reconnect', id }),
     onClosed: () => runner.postToLeg({ kind: 'leg-closed', id }),
   };
 }

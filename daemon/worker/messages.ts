@@ -86,7 +86,7 @@ export type ToWorker =
  * - `leg-fenced` confirms that the writes of a lost connection can no longer take effect.
  * - `leg-refused` reports that the server is no longer acceptable for this leg.
  * - `leg-grown` reports a larger export size.
- * - `leg-renew` asks for all connections to be replaced once the leg is idle.
+ * - `leg-reconnect` asks for all connections to be replaced once the leg is idle.
  */
 export type ToWorkerLeg =
   | {
@@ -105,7 +105,7 @@ export type ToWorkerLeg =
       readonly isTruncated: boolean;
     }
   | { readonly kind: 'leg-grown'; readonly id: number; readonly sectors: number }
-  | { readonly kind: 'leg-renew'; readonly id: number }
+  | { readonly kind: 'leg-reconnect'; readonly id: number }
   /** The last message about this leg. */
   | { readonly kind: 'leg-closed'; readonly id: number };
 

@@ -72,7 +72,7 @@ export class WorkerRemoteLeg {
       case 'leg-grown':
         this.device.sectors = message.sectors;
         return;
-      case 'leg-renew':
+      case 'leg-reconnect':
         reconnectWhenIdle(this.device, this.plane.clock);
         return;
       case 'leg-closed':

@@ -179,8 +179,8 @@ export class WorkerRunner implements Runner {
    * Sets whether this device is a leg of another device. While it is, its own clients may only
    * read.
    */
-  async lend(isLent: boolean): Promise<void> {
-    this.currentExportInfo = await this.call('lend', { isLent });
+  async lend(isHeldAsLeg: boolean): Promise<void> {
+    this.currentExportInfo = await this.call('set-held-as-leg', { isHeldAsLeg });
   }
 
   /**

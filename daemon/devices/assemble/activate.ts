@@ -71,11 +71,11 @@ import type { DeviceContext } from '../context.ts';
  * Determines what happens if the device record cannot be written, for example on a full filesystem.
  *
  * - `new`: the device has no record yet. The start fails, and any partial record is removed.
- * - `needed`: the existing record is outdated, for example because legs have moved. The start
+ * - `required`: the existing record is outdated, for example because legs have moved. The start
  *   fails.
- * - `known`: the existing record is sufficient. The device starts with a warning.
+ * - `optional`: the existing record is sufficient. The device starts with a warning.
  */
-type PersistMode = 'new' | 'needed' | 'known';
+type PersistMode = 'new' | 'required' | 'optional';
 
 /**
  * Closes the legs that the plan excludes, and restores the recorded keys of the legs that the plan
@@ -187,7 +187,7 @@ export async function startRecordedDevice(
     const recordedPlan =
       mirror === null ? null : await planFromRecord(record, mirror, legs, context);
     if (recordedPlan === null) {
-      const startOptions = { plan: null, log: null, thread, persistMode: 'known' } as const;
+      const startOptions = { plan: null, log: null, thread, persistMode: 'optional' } as const;
       return await activateDevice(definition, legs, context, startOptions);
     }
     await reconcileLegsWithPlan(legs, recordedPlan, record);
@@ -203,7 +203,12 @@ export async function startRecordedDevice(
         ? recordedPlan
         : await withStoredBitmap(recordedPlan, stateFile, isAllDirty);
     const found = { ...definition, table: applyPlanToTable(record.table, plan) };
-    return await activateDevice(found, legs, context, { plan, log, thread, persistMode: 'known' });
+    return await activateDevice(found, legs, context, {
+      plan,
+      log,
+      thread,
+      persistMode: 'optional',
+    });
   } catch (error) {
     await legs.rollBack();
     throw new StartError(error, legs.missing);
@@ -287,7 +292,7 @@ export async function activateDevice(
       // The record must be durable before clients can use the device, unless the existing record is
       // sufficient.
       await recordWriter.save().catch((error: unknown) => {
-        if (persistMode !== 'known') throw error;
+        if (persistMode !== 'optional') throw error;
         log.warn({ device: name, why: describeError(error) }, 'cannot update the device record');
       });
       // Only a writable mirror takes legs away from older records. A linear device is a way to
@@ -308,7 +313,7 @@ export async function activateDevice(
   runtime.start();
   const { exported, runner } = runtime;
   getCurrentLegs.onTakenOver = (leg, reason) =>
-    void runner.call('leg-is-taken', { leg, why: reason }).catch(noLegs);
+    void runner.call('report-leg-taken-over', { leg, why: reason }).catch(noLegs);
   const legManager = new LegManager({
     name,
     runner,

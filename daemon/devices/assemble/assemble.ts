@@ -284,7 +284,7 @@ export async function assembleDevice(
       restart,
       setUuid: plan.assembly.authoritative.mirrorUuid,
     };
-    const persistMode = record === null ? 'new' : isRecordCurrent ? 'known' : 'needed';
+    const persistMode = record === null ? 'new' : isRecordCurrent ? 'optional' : 'required';
     const startOptions = { plan, log: null, thread: null, persistMode } as const;
     return { device: await activateDevice(definition, legs, context, startOptions), leftOut };
   } catch (error) {

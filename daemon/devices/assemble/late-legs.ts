@@ -24,7 +24,7 @@ interface LateLegManager {
   isFailed(name: string): boolean;
   isWaitingForLegs(name: string): boolean;
   status(name: string): Promise<readonly Pick<DeviceStatus, 'legs'>[]>;
-  getLegManager(name: string): { reAdd(leg: string, by: 'itself'): Promise<unknown> };
+  getLegManager(name: string): { reAdd(leg: string, by: 'automatic'): Promise<unknown> };
 }
 
 export interface LateLegWatcherOptions {
@@ -121,7 +121,7 @@ export class LateLegWatcher {
         const found = status?.legs.find((item) => item.leg === leg);
         if (found?.state !== 'missing' || found.failedByHand) return;
         if (await isExportAvailable(leg)) {
-          await manager.getLegManager(name).reAdd(leg, 'itself');
+          await manager.getLegManager(name).reAdd(leg, 'automatic');
           return;
         }
         await sleep(backoffMs, undefined, { ref: false });

@@ -117,7 +117,7 @@ export class ExternalWriteDetector {
    * exists.
    */
   private async takeStamp(path: string, device: FileDevice): Promise<void> {
-    const isInactive = await this.context.runner.call('leg-at-rest', { leg: path });
+    const isInactive = await this.context.runner.call('wait-for-leg-idle', { leg: path });
     if (!isInactive || this.legs.devices.get(path) !== device) return;
     const current = await readWriteStamp(device);
     // A re-add reopens the leg, so a different device object means that this stamp is obsolete.

@@ -169,9 +169,9 @@ export function checkRequestNotStale(
   store: StateStore | null,
 ): void {
   const { source, content, name } = request;
-  // The config file cannot force this check. Its 'take' policy only declares that the legs are
+  // The config file cannot force this check. Its 'accept' policy only declares that the legs are
   // identical, not that they are current.
-  const isForced = content.kind === 'take' && source !== 'config';
+  const isForced = content.kind === 'accept' && source !== 'config';
   const { legs, assumeCleanOption } = getRequestedMirror(request);
   // Skip legs that this command created. On a filesystem without keys, they would be mistaken for
   // earlier files at the same paths.

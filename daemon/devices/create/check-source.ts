@@ -64,9 +64,9 @@ export async function validateSyncSource(
       `${message}, so the legs are not identical. Omit ${assumeCleanOption}`,
     );
   }
-  // `dmio serve --create` also uses the 'take' policy. That option accepts existing data, but does
+  // `dmio serve --create` also uses the 'accept' policy. That option accepts existing data, but does
   // not permit overwriting that data with zeros.
-  const isForced = content.kind === 'take' && source !== 'serve';
+  const isForced = content.kind === 'accept' && source !== 'serve';
   if (emptyLeg !== legs[0] || isForced) return undefined;
   const forceHint = source === 'serve' ? '' : ', or use --force to overwrite it';
   const hint = `the first leg would be copied over the others. To keep the data, specify ${dataLeg} first${forceHint}`;

@@ -15,7 +15,7 @@
  * - the `core` log: memory only
  *
  * In this file, a "plan" holds the initial state of each leg of a mirror (assemble/plan.ts), and
- * `marked` lists the legs that already contain dmiod metadata. The content policy 'take' accepts
+ * `marked` lists the legs that already contain dmiod metadata. The content policy 'accept' accepts
  * existing data, and normally means `--force`.
  */
 import { randomUUID } from 'node:crypto';
@@ -163,8 +163,8 @@ export async function createDevice(
           ? await buildTableText(request, legs)
           : formatPlanTable(existingPlan, metadataDir);
       const log = parseDiskLogMirror(table);
-      const rule = request.table === undefined ? 'new' : 'by-word';
-      const isForced = request.content.kind === 'take' && request.source !== 'config';
+      const rule = request.table === undefined ? 'new' : 'from-table';
+      const isForced = request.content.kind === 'accept' && request.source !== 'config';
       const found = log === undefined ? NO_LOG : await loadDiskLog(log, legs, rule, isForced);
       const plan = existingPlan ?? planWithoutMetadata(request, table, areEqual, found.record);
       const definition = buildDeviceDefinition(request, table, plan);
@@ -304,7 +304,7 @@ async function recreateLegs(
  * @throws ControlError bad-table
  */
 function checkNotSingleLeg({ table = '', content, source }: DeviceRequest): void {
-  const isForced = content.kind === 'take' && source !== 'serve';
+  const isForced = content.kind === 'accept' && source !== 'serve';
   const errorText = table === '' || isForced ? undefined : validateNotSingleLeg(table);
   if (errorText === undefined) return;
   const hint = 'to recreate a mirror that was reduced to this leg, use --force';
@@ -358,7 +358,7 @@ async function planExistingExternal(
   const paths = listSpecPaths(request);
   const superblock = findMirrorInDir(metadataDir, paths);
   if (request.metadata === 'new') {
-    if (superblock !== null && request.content.kind !== 'take')
+    if (superblock !== null && request.content.kind !== 'accept')
       throwExistingMirror(superblock, metadataDir, paths);
     return null;
   }
@@ -441,7 +441,7 @@ async function checkLegContent(
   marked: readonly LegWithMetadata[],
 ): Promise<void> {
   const { content } = request;
-  if (content.kind === 'take') {
+  if (content.kind === 'accept') {
     if (request.source === 'serve') await refuseDifferentContent(request, legs, paths);
     return;
   }
@@ -470,7 +470,7 @@ async function refuseContentOfAddedLegs(
   legs: OpenLegs,
   record: SuperblockUpdate,
 ): Promise<void> {
-  if (content.kind === 'take' && source === 'create') return;
+  if (content.kind === 'accept' && source === 'create') return;
   const inSync = record.legs.filter(({ state }) => state === 'in-sync').slice(0, 1);
   const added = record.legs.filter(({ uuid }) => uuid === '');
   const paths = [...inSync, ...added].map(({ path }) => path);

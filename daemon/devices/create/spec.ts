@@ -89,11 +89,11 @@ const DEFAULT_LOG = {
 } as const satisfies Readonly<Record<DeviceSource, MirrorLogType>>;
 
 /**
- * How to treat existing data on the legs. `take` accepts the data, and normally comes from
+ * How to treat existing data on the legs. `accept` accepts the data, and normally comes from
  * `--force`.
  */
 type ContentPolicy =
-  | { readonly kind: 'take' }
+  | { readonly kind: 'accept' }
   /**
    * Refuses legs with recognizable data. `hint` ends the error message, and `firstLegHint` replaces
    * it for the first leg, whose data would be kept.

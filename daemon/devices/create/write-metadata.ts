@@ -100,7 +100,7 @@ function tableMatchesMetadata(
   marked: readonly LegWithMetadata[],
 ): boolean {
   // `--force` always creates a new mirror.
-  if (table === undefined || content.kind === 'take') return false;
+  if (table === undefined || content.kind === 'accept') return false;
   const { sectors, regionSectors, sync } = parseMirrorGeometry(table);
   const uuids = marked.map(({ metadata }) => {
     if (metadata.kind === 'invalid') return null;

@@ -136,7 +136,7 @@ export class AutoReAdd {
   private async tryReAdd(leg: string): Promise<void> {
     const device = this.name;
     try {
-      await this.legManager.reAdd(leg, 'itself');
+      await this.legManager.reAdd(leg, 'automatic');
       this.backoff.recordAttempt(leg, performance.now(), null);
       this.log.info(
         { device, leg, tries: this.backoff.get(leg)?.attempts ?? 0 },

@@ -205,7 +205,7 @@ export class LegManager {
     const { runner } = this.context;
     // The operator may know before the mirror does that the other host is gone. A superblock update
     // to all legs reveals the loss.
-    await runner.call('record-anew', null).catch(() => undefined);
+    await runner.call('force-superblock-update', null).catch(() => undefined);
     return runner.call('confirm-fenced', { legs, force });
   }
 
@@ -277,13 +277,15 @@ export class LegManager {
   private async addLocked(path: string, options: LegAddOptions): Promise<LegAddResult> {
     const { name, runner, getCurrentLegs } = this.context;
     const { writeMostly, force, create } = options;
-    await runner.call('check-not-held', null);
+    await runner.call('check-not-awaiting-peer', null);
     if (this.unpersistedLegs.has(path)) {
-      await this.waitForRelease(path, () => runner.call('record-legs', null));
+      await this.waitForRelease(path, () => runner.call('wait-for-commit', null));
     }
     const { legs: currentLegs, tableLines } = await requireMirrorStatus(this.context);
     const replacedLeg =
-      options.replaces === null ? null : await runner.call('leg-facts', { leg: options.replaces });
+      options.replaces === null
+        ? null
+        : await runner.call('get-leg-info', { leg: options.replaces });
     const replaces = replacedLeg?.leg ?? null;
     await checkNotAlreadyLeg(name, path, currentLegs);
     await checkNoSuspendedLower(this.context);
@@ -314,20 +316,20 @@ export class LegManager {
     create: boolean,
   ): Promise<LegInfo> {
     const { name, runner } = this.context;
-    const info = await runner.call('leg-facts', { leg: legName }).catch((error: unknown) => {
+    const info = await runner.call('get-leg-info', { leg: legName }).catch((error: unknown) => {
       if (isNoLegError(error)) return null;
       throw error;
     });
     if (info === null) return this.reAddMovedLeg(legName, initiator);
     if (isActiveState(info.state)) return info;
     const path = info.leg;
-    if (initiator === 'itself') await this.checkAutoReAddAllowed(path);
+    if (initiator === 'automatic') await this.checkAutoReAddAllowed(path);
     if (isUnknownPath(path))
       throw new ControlError(
         'no-leg',
         `leg ${path}: ${describeLegRecovery({ code: 'needs-path' }, name, path)}`,
       );
-    return this.hotAdder.hotAdd({ path, initiator, create, mode: 'back' });
+    return this.hotAdder.hotAdd({ path, initiator, create, mode: 're-add' });
   }
 
   /**
@@ -381,7 +383,7 @@ export class LegManager {
 
   private async removeLocked(legName: string): Promise<LegRemoveResult> {
     const { runner } = this.context;
-    const { leg } = await runner.call('leg-facts', { leg: legName });
+    const { leg } = await runner.call('get-leg-info', { leg: legName });
     await checkNoSuspendedLower(this.context);
     // The mirror keeps an unpersisted leg that has become the last copy of some data. Such a leg is
     // removed like any other, without deleting the file.

@@ -85,6 +85,6 @@ export class PersistedLegList {
   }
 
   private async getCurrentLegs(): Promise<readonly LegRecord[]> {
-    return (await this.runner.call('mirror-record', null))?.legs ?? [];
+    return (await this.runner.call('get-leg-states', null))?.legs ?? [];
   }
 }

@@ -51,10 +51,10 @@ export interface AddLegRequest {
   /** Create the leg file if it does not exist. */
   readonly create: boolean;
   /**
-   * `back` re-adds the inactive leg that has this path. `moved` means that no leg has this path,
+   * `re-add` re-adds the inactive leg that has this path. `moved` means that no leg has this path,
    * but the device there may be an inactive leg. An options object adds a new leg.
    */
-  readonly mode: 'back' | 'moved' | NewLegOptions;
+  readonly mode: 're-add' | 'moved' | NewLegOptions;
 }
 
 interface NewLegOptions {
@@ -119,7 +119,7 @@ export class LegHotAdder {
     if (blocker !== null) throw new ControlError('busy', blocker);
     const savedKeys = new Map(getCurrentLegs.keys);
     const detachedLeg =
-      request.mode === 'back' ? await this.detachedLegs.detachAndClose(path) : null;
+      request.mode === 're-add' ? await this.detachedLegs.detachAndClose(path) : null;
     // A `dm:NAME` leg (another device of this daemon) stays open while it is inactive.
     const isStacked = getCurrentLegs.stacked.has(path);
     if (!isStacked) await this.open(request, detachedLeg?.remoteState);
@@ -190,7 +190,7 @@ export class LegHotAdder {
       metadata === null ? await findForeignMetadata(context, path, await this.findInSyncLeg()) : [];
     if (!force) checkNoForeignMetadata(foreignMetadata, [], OVERWRITE_HINT);
     if (!force) await this.checkContent(path, key);
-    if (decision !== 'changed' && initiator === 'itself')
+    if (decision !== 'changed' && initiator === 'automatic')
       throw needsOperatorError(context.name, path, decision);
     return { leg, canBitmapResync: false, metadata, foreignMetadata };
   }

@@ -115,12 +115,12 @@ export async function identifyMovedLeg(context: LegContext, path: string): Promi
   });
   if (found.kind !== 'superblock') throw noSuchLeg;
   const { mirrorUuid, legUuid } = found.superblock;
-  let info = await runner.call('leg-of-uuid', { setUuid: mirrorUuid, legUuid });
+  let info = await runner.call('find-leg-by-uuid', { setUuid: mirrorUuid, legUuid });
   if (info !== null && isActiveState(info.state)) {
     // The leg may have vanished from the old path unnoticed. A superblock update would then fail
     // it.
-    await runner.call('record-anew', null);
-    info = await runner.call('leg-of-uuid', { setUuid: mirrorUuid, legUuid });
+    await runner.call('force-superblock-update', null);
+    info = await runner.call('find-leg-by-uuid', { setUuid: mirrorUuid, legUuid });
   }
   if (info === null) throw noSuchLeg;
   if (!isActiveState(info.state)) return info.leg;
@@ -146,9 +146,9 @@ export async function checkNotAlias(
   const superblock = firstSuperblock(marked);
   if (superblock === null) return;
   const { mirrorUuid, legUuid, sequence } = superblock;
-  const knownLeg = await runner.call('leg-of-uuid', { setUuid: mirrorUuid, legUuid });
+  const knownLeg = await runner.call('find-leg-by-uuid', { setUuid: mirrorUuid, legUuid });
   if (knownLeg === null || !isActiveState(knownLeg.state)) return;
-  await runner.call('record-anew', null);
+  await runner.call('force-superblock-update', null);
   if (firstSuperblock(await findLegsWithMetadata(getCurrentLegs, [path]))?.sequence === sequence)
     return;
   throw new ControlError(

@@ -40,7 +40,7 @@ export const OVERWRITE_HINT =
  * The origin of an add or re-add: the daemon's automatic retry, an operator, or an operator with
  * `--force`.
  */
-export type AddInitiator = 'itself' | 'operator' | 'force';
+export type AddInitiator = 'automatic' | 'operator' | 'force';
 
 /** The evidence about the device at a leg's path. */
 export interface ProbeResult {

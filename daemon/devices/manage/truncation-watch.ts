@@ -86,7 +86,7 @@ export class TruncationWatcher {
       return;
     }
     this.log.error({ device: this.name, leg }, 'the leg file was truncated');
-    await this.runner.call('leg-is-cut', { leg });
+    await this.runner.call('report-leg-truncated', { leg });
   }
 
   /**
@@ -108,6 +108,6 @@ export class TruncationWatcher {
       this.log.error({ device: this.name, leg }, 'the leg file was deleted');
     }
     this.loggedDeleted.add(device);
-    if (!(await this.runner.call('leg-is-deleted', { leg }))) this.deleted.delete(device);
+    if (!(await this.runner.call('report-leg-deleted', { leg }))) this.deleted.delete(device);
   }
 }

@@ -97,7 +97,7 @@ async function findUpperMirror(
     const reason = `device ${device.holder}, which uses it as a leg, is being created or removed. Retry afterward`;
     throw new ControlError('busy', `cannot reload ${device.name}: ${reason}`);
   }
-  const record = await upper.runner.call('mirror-record', null);
+  const record = await upper.runner.call('get-leg-states', null);
   if (record === null) return findUpperMirror(upper, stack);
   const leg = record.legs.find(({ path }) => parseStackedDeviceName(path) === device.name);
   return leg !== undefined && isActiveState(leg.state)

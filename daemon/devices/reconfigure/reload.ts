@@ -95,7 +95,7 @@ export async function loadTable(
   checkShrinkAllowed(device, live, spec, context.stack);
   checkRegionCount(text);
   if (isMirrorTable(spec)) await checkNoDuplicateLegs(paths);
-  const mirror = await device.runner.call('mirror-record', null);
+  const mirror = await device.runner.call('get-leg-states', null);
   const record = deriveLegStates(
     device.name,
     { spec: live, mirror },
@@ -375,7 +375,7 @@ async function checkNoDataLoss(
 ): Promise<void> {
   const inSync = recorded?.legs.filter(({ state }) => state === 'in-sync');
   const legs = inSync?.map(({ path }) => path) ?? listTablePaths(spec);
-  await runner.call('check-believed', { legs });
+  await runner.call('check-sync-sources', { legs });
 }
 
 /**
@@ -402,7 +402,7 @@ async function rollBackSwap(device: Device): Promise<void> {
 async function restoreRecord(device: Device): Promise<void> {
   const { recordWriter, definition, runner } = device;
   if (!device.isRecordUncertain) return;
-  const mirror = await runner.call('mirror-record', null);
+  const mirror = await runner.call('get-leg-states', null);
   await recordWriter?.replace(definition, mirror?.legs ?? []);
   device.isRecordUncertain = false;
 }

@@ -29,7 +29,7 @@ export async function getDataCapacityFn(
   { runner }: Device,
   table: string,
 ): Promise<(path: string, sectors: number) => number> {
-  const record = await runner.call('mirror-record', null);
+  const record = await runner.call('get-leg-states', null);
   const formattedSectors = new Map(
     record?.legs.map(({ path, deviceSectors }) => [path, deviceSectors]),
   );

@@ -148,7 +148,7 @@ function getGrowableLegs(
  * even if an operator had failed it.
  */
 async function checkAllInSync({ name, runner }: Device): Promise<void> {
-  const mirror = await runner.call('mirror-record', null);
+  const mirror = await runner.call('get-leg-states', null);
   const outOfSync = mirror?.legs.find(({ state }) => state !== 'in-sync');
   if (outOfSync === undefined) return;
   throw new ControlError(

@@ -63,7 +63,7 @@ export async function openLegOnPlane(
     onRejected: (reason, isTruncated) =>
       workerLeg.onMessage({ kind: 'leg-refused', id, reason, isTruncated }),
     onGrown: (sectors) => workerLeg.onMessage({ kind: 'leg-grown', id, sectors }),
-    reconnectAll: () => workerLeg.onMessage({ kind: 'leg-renew', id }),
+    reconnectAll: () => workerLeg.onMessage({ kind: 'leg-reconnect', id }),
     onClosed: () => workerLeg.onMessage({ kind: 'leg-closed', id }),
   });
   // Wait for the FLUSH that the leg sends after connecting, so that tests see only their own I/O.

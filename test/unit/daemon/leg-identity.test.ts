@@ -23,7 +23,7 @@ async function create(kind: string): Promise<void> {
 }
 
 const autoReadd = (): Promise<unknown> =>
-  host.manager.getLegManager('data').reAdd(legs[1], 'itself');
+  host.manager.getLegManager('data').reAdd(legs[1], 'automatic');
 
 it.each(['native', 'core'])(
   'does not overwrite another file that is symlinked in place of a leg (log %s)',

@@ -59,7 +59,7 @@ it('resolves the source leg of a repairing scrub', async () => {
   };
   await manager.create({
     ...resolveStartSource('d', config, undefined),
-    content: { kind: 'take' },
+    content: { kind: 'accept' },
   } as never);
   const command = {
     action: 'start',
