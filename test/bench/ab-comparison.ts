@@ -1,5 +1,8 @@
-// Two builds, told apart by a per cent on a machine whose speed wanders: both serve at once, each with a client of its
-// own, and the clients take short turns: the other one is stopped meanwhile.
+// A/B mode of the benchmark: compares two dmiod builds to about one percent on a machine whose
+// speed drifts.
+// Both servers run at once, each with its own client. The clients alternate in short time slices by
+// means of SIGSTOP and SIGCONT, so that the drift affects both builds equally. types.ts defines the
+// terms.
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import type { BenchProcess } from './child-processes.ts';
@@ -9,14 +12,23 @@ import { EMPTY_METRICS, Trial } from './trial.ts';
 import type { BenchContext } from './trial.ts';
 import type { Candidate, LoadResult, Metrics, Row } from './types.ts';
 
-/** The machine's speed changes by a quarter from turn to turn, however long they are: many turns make up for that. */
+/**
+ * Machine speed varies by about 25% between slices of any length, so many short slices average
+ * best.
+ */
 const SLICE_MS = 20;
-/** A sync that is under way goes on in the other one's turn. */
+/**
+ * Loads with FLUSH or FUA use longer slices, because a sync in flight continues into the other's
+ * slice.
+ */
 const SYNC_SLICE_MS = 100;
 
 type Pair<T> = readonly [T, T];
 
-/** For `runComparison`: whoever comes first has both measured. */
+/**
+ * Returns the two candidates for `runComparison`. The first one that is called in a round measures
+ * both servers, and the second reuses that result.
+ */
 export function makeAbCandidates(
   bench: BenchContext,
   servers: Pair<BenchServer>,
@@ -33,7 +45,10 @@ export function makeAbCandidates(
   }));
 }
 
-/** Each round they begin anew, in the other order; every two rounds on each other's files. */
+/**
+ * Starts, measures and stops both servers. To cancel out bias, the start order alternates every
+ * round, and the servers swap leg files every two rounds.
+ */
 async function runAbRound(
   bench: BenchContext,
   servers: Pair<BenchServer>,
@@ -48,7 +63,8 @@ async function runAbRound(
     }
     const [a, b] = trials;
     if (a === undefined || b === undefined) throw new Error('a duel needs two');
-    // Together: the page cache and the compiler of neither have had longer to rest.
+    // Warm both up together, so that neither server's page cache or JIT compiler has been idle for
+    // longer.
     await Promise.all([a.warmUp(), b.warmUp()]);
     return await measurePair(
       a,
@@ -68,7 +84,7 @@ async function measurePair(
   sliceMs: number,
 ): Promise<Pair<Metrics>> {
   const cpuBefore = [readCpuSeconds(a.pid), readCpuSeconds(b.pid)] as const;
-  // Each works half of the time, whenever it has connected.
+  // Each client runs for twice the duration, because it is stopped for half of the time.
   const clients = [a.startClient(2 * seconds), b.startClient(2 * seconds)] as const;
   const [resultA, resultB] = await Promise.all([
     clients[0].result,
@@ -81,7 +97,10 @@ async function measurePair(
   ];
 }
 
-/** Until both have ended. By the clock, so that a turn that began late does not make the next one late. */
+/**
+ * Lets the two clients run alternately until both exit. Slices end at fixed times, so that a late
+ * slice does not delay the following ones.
+ */
 async function alternateClients([a, b]: Pair<BenchProcess>, sliceMs: number): Promise<void> {
   const startMs = performance.now();
   for (let i = 0; a.exitStatus === null || b.exitStatus === null; i += 1) {
@@ -92,7 +111,10 @@ async function alternateClients([a, b]: Pair<BenchProcess>, sliceMs: number): Pr
   }
 }
 
-/** No latencies, and not the client's own seconds: they have the pauses in them. */
+/**
+ * Computes throughput and CPU cost. The client's latencies and duration include the pauses, so they
+ * are ignored.
+ */
 function toMetrics({ requests, bytes }: LoadResult, seconds: number, cpuSeconds: number): Metrics {
   return {
     ...EMPTY_METRICS,

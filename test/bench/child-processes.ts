@@ -1,4 +1,5 @@
-// Programs the benchmark starts, and the only ones it ever ends: each by its pid, each from this list.
+// Starts and tracks the benchmark's child processes, so that it signals only processes that it
+// started.
 import { spawn } from 'node:child_process';
 import type { ChildProcess } from 'node:child_process';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -8,18 +9,19 @@ import { buildSearchPath } from '../support/requirements.ts';
 const MAX_OUTPUT_CHARS = 2 ** 22;
 const STOP_TIMEOUT_MS = 15_000;
 
-// The benchmark measures the program as its users start it, and finds qemu-nbd in sbin too.
+// Clear NODE_OPTIONS so that dmiod runs as it does for users. PATH includes sbin, for qemu-nbd.
 const CHILD_ENV = {
   ...process.env,
   NODE_OPTIONS: '',
   PATH: buildSearchPath(process.env['PATH']).join(':'),
 };
 
+/** A child process and the last MAX_OUTPUT_CHARS characters of its stdout and stderr. */
 export class BenchProcess {
   readonly name: string;
   stdout = '';
   stderr = '';
-  /** What ended it, or null while it runs. */
+  /** `exit N`, a signal name or a spawn error. Null while the process runs. */
   exitStatus: string | null = null;
   readonly exited: Promise<string>;
   private readonly process: ChildProcess;
@@ -53,17 +55,20 @@ export class BenchProcess {
     if (this.exitStatus === null) this.process.kill(signal);
   }
 
-  /** Asks it to end, and after a while no longer asks. Returns what ended it. */
+  /** Sends SIGTERM, then SIGKILL after STOP_TIMEOUT_MS. Returns the exit status. */
   async stop(): Promise<string> {
     this.kill('SIGTERM');
-    // One that is stopped would not hear it.
+    // A stopped process handles SIGTERM only after SIGCONT.
     this.kill('SIGCONT');
     const timeout = sleep(STOP_TIMEOUT_MS, null, { ref: false });
     if ((await Promise.race([this.exited, timeout])) === null) this.kill('SIGKILL');
     return this.exited;
   }
 
-  /** One line of what it said: the last that names an error (a stack may follow it), else the last. */
+  /**
+   * Returns the last output line that contains "error" (a stack trace may follow it), or else the
+   * last line.
+   */
   lastErrorLine(): string {
     const text = this.stderr.trim() === '' ? this.stdout : this.stderr;
     const lines = text.split('\n').map((line) => line.trim());
@@ -72,11 +77,15 @@ export class BenchProcess {
   }
 }
 
+/** All running children of one benchmark run. This is not a POSIX process group. */
 export class ProcessGroup {
   private readonly running = new Set<BenchProcess>();
   private isClosed = false;
 
-  /** @throws after `stopAll` */
+  /**
+   * Starts a program in `dir`.
+   * @throws Error if `stopAll` has been called.
+   */
   start(argv: readonly string[], dir: string): BenchProcess {
     if (this.isClosed) throw new Error('the benchmark is ending');
     const child = new BenchProcess(argv, dir);
@@ -85,12 +94,18 @@ export class ProcessGroup {
     return child;
   }
 
-  /** Runs a program to its end. @throws when it fails or takes too long */
+  /**
+   * Runs a program to completion and returns its stdout.
+   * @throws Error if the program fails or times out.
+   */
   run(argv: readonly string[], dir: string, timeoutMs: number): Promise<string> {
     return this.waitForOutput(this.start(argv, dir), timeoutMs);
   }
 
-  /** What it has said. @throws as `run` */
+  /**
+   * Waits for the child to exit and returns its stdout.
+   * @throws Error if the child fails or times out. A child that times out is stopped first.
+   */
   async waitForOutput(child: BenchProcess, timeoutMs: number): Promise<string> {
     const isTimedOut = await Promise.race([
       child.exited.then(() => false),
@@ -102,7 +117,10 @@ export class ProcessGroup {
     throw new Error(`${child.name}: ${child.exitStatus ?? ''}: ${child.lastErrorLine()}`);
   }
 
-  /** Ends everything, for good: what a turn would still start is refused. */
+  /**
+   * Stops all children and rejects later starts, so that an interrupted trial cannot leave a
+   * process behind.
+   */
   async stopAll(): Promise<void> {
     this.isClosed = true;
     await Promise.all([...this.running].map((child) => child.stop()));

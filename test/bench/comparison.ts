@@ -1,9 +1,14 @@
-// Interleaves the turns of contestants, A B C C B A, and keeps every sample.
+// Measures the candidates of one benchmark row, and collects each candidate's samples in a cell.
+// A round runs one trial per candidate. The order reverses every round (A B C, C B A) to cancel out
+// drift.
 import { loadavg } from 'node:os';
 
 import type { Cell, Candidate, ComparisonResult, Sample } from './types.ts';
 
-/** One bad turn may be the machine's; a second one is the contestant's, and ends its part. */
+/**
+ * A candidate is dropped after this many failed trials. A single failure may be the machine's
+ * fault.
+ */
 const MAX_FAILURES = 2;
 
 interface MutableCell {
@@ -12,7 +17,10 @@ interface MutableCell {
   readonly failures: string[];
 }
 
-/** Ends early, with the samples so far, when the signal is aborted. */
+/**
+ * Runs `rounds` rounds and records failed trials in the cells. If `signal` aborts, returns the
+ * samples so far.
+ */
 export async function runComparison(
   name: string,
   candidates: readonly Candidate[],
@@ -30,7 +38,7 @@ export async function runComparison(
       try {
         cell.samples.push({ round, loadAverage, ...(await runTrial(round)) });
       } catch (error) {
-        // What the interrupt broke is nobody's failure.
+        // A trial that the interrupt broke does not count as a failure.
         if (signal.aborted) return { name, cells: cells.map(finalizeCell) };
         cell.failures.push(`round ${round}: ${formatError(error)}`);
       }

@@ -1,5 +1,6 @@
-// How long the daemon takes to answer its control socket: each call a connection of its own, as `dmio`
-// makes it, one after the other, beside a client that keeps 32 requests in flight or none.
+// Benchmarks the latency of the daemon's control socket, with or without client I/O at queue depth
+// 32.
+// Calls are sequential, and each opens a new connection, as `dmio` does.
 import { call } from '../../cli/client/connection.ts';
 import { buildFioArgs } from './fio.ts';
 import { startServer } from './running-server.ts';
@@ -10,7 +11,7 @@ import { EMPTY_METRICS } from './trial.ts';
 import type { BenchContext } from './trial.ts';
 import type { Metrics } from './types.ts';
 
-/** `suspend`: a suspend and the resume after it, each counted. */
+/** The command to measure. `suspend` alternates suspend and resume, and records both latencies. */
 export type ControlCalls = 'stats' | 'suspend';
 
 const DEVICE = 'data0';
@@ -18,6 +19,10 @@ const TIMEOUT_MS = 60_000;
 const BLOCK_BYTES = 4096;
 const DEPTH = 32;
 
+/**
+ * Starts the server and returns the latency percentiles of `calls`. If `isBusy`, fio reads
+ * concurrently.
+ */
 export async function measureControlLatency(
   bench: BenchContext,
   server: BenchServer,
@@ -31,7 +36,7 @@ export async function measureControlLatency(
   const running = await startServer({ ...serverOptions, transport: 'unix', cpu: null });
   try {
     const control = controlSocketPath(running.address);
-    // Compiled and warm, as in the other rows.
+    // Warm up the JIT compiler, as the other rows do.
     await measureCalls(control, calls, bench.warmSeconds);
     const uri = formatUri(running.address, DEVICE);
     const load = { pattern: 'randread', blockBytes: BLOCK_BYTES, depth: DEPTH } as const;
@@ -54,7 +59,9 @@ export async function measureControlLatency(
   }
 }
 
-/** Microseconds of each call, sorted. */
+/**
+ * Repeats the calls for `seconds`, and returns their latencies in microseconds in ascending order.
+ */
 async function measureCalls(
   control: string,
   calls: ControlCalls,

@@ -1,5 +1,7 @@
-// The rows of the second table, as data: what mirroring, logs, starting, connections and idling
-// cost. Each row is a contest with a baseline; the ratio says how many times the baseline's cost.
+// Defines the rows of the benchmark's cost table: extra legs, dirty logs, startup, memory, idle
+// CPU, fairness and control latency. Each row compares several candidates (a server in some
+// configuration) on one metric, and the report shows each candidate's cost as a multiple of the
+// baseline's.
 import { DEFAULT_SETUP, makeRow } from './matrix.ts';
 import { measureControlLatency, type ControlCalls } from './control-latency.ts';
 import { dmiodServer, getEngine, toMultiDeviceServer, dmiodService } from './servers.ts';
@@ -11,10 +13,11 @@ import type { Candidate, LegCount, Load, Metric, Pattern, Row } from './types.ts
 export interface CostRow {
   readonly name: string;
   readonly metric: Metric;
-  /** The contestant all are compared with. */
+  /** The label of the candidate that the others are compared with. */
   readonly baseline: string;
+  /** Whether `--quick` includes this row. */
   readonly isQuick: boolean;
-  /** What takes part; a turn runs on the bench. */
+  /** Returns the candidates to measure. */
   readonly candidates: (bench: BenchContext) => readonly Candidate[];
 }
 
@@ -26,7 +29,7 @@ const makeWorkload = (pattern: Pattern, blockBytes: number, depth: number) => ({
 });
 const WRITE_D1 = makeWorkload('randwrite', 4 * KIB, 1);
 
-/** Loads whose price with more legs matters. */
+/** The workloads for which the cost of additional legs is measured. */
 const MIRROR_LOADS = [
   WRITE_D1,
   makeWorkload('randread', 4 * KIB, 1),
@@ -43,9 +46,10 @@ const LOGS: Readonly<Record<string, (target: ServeTarget) => readonly string[]>>
   disk: ({ legs }) => ['--log', `disk=${legs[0] ?? ''}.log`],
 };
 
-/** In the order of the table; only what the given servers can answer. */
+/** Returns, in table order, the cost rows for the available servers. */
 export function buildCostRows(available: readonly BenchServer[]): readonly CostRow[] {
-  // What the limit costs to start is a compiler's time, and it has no memory to speak of.
+  // Exclude the minimal C server: its startup time is that of gcc, and its memory use is
+  // negligible.
   const servers = available.filter(({ isLimit = false }) => !isLimit);
   const dmiodServers = servers.filter(({ isOurs }) => isOurs);
   return [
@@ -84,6 +88,7 @@ function makeCandidates(
     .map((server) => makeCandidate(bench, server.id, server, row));
 }
 
+/** Compares the throughput of one, two and three legs. */
 function mirrorCost(server: BenchServer, load: ReturnType<typeof makeWorkload>): CostRow {
   const counts: readonly LegCount[] = [1, 2, 3];
   return {
@@ -103,6 +108,7 @@ function mirrorCost(server: BenchServer, load: ReturnType<typeof makeWorkload>):
   };
 }
 
+/** Compares the throughput of a two-leg mirror with each type of dirty log. */
 function logCost(server: BenchServer, load: ReturnType<typeof makeWorkload>): CostRow {
   const row = makeRow(load, { ...DEFAULT_SETUP, legs: 2 });
   return {
@@ -120,13 +126,16 @@ function logCost(server: BenchServer, load: ReturnType<typeof makeWorkload>): Co
 const legsSuffix = (legs: LegCount): string => (legs === 1 ? '' : `-${legs}legs`);
 const pickBaseline = (legs: LegCount): string => (legs === 1 ? 'nbdkit' : 'qemu-quorum');
 
-/** A load of our own client. */
+/** Returns a row that uses the built-in load generator instead of fio. */
 function makeOwnClientRow(name: string, legs: LegCount, load: Omit<Load, 'client' | 'sync'>): Row {
   const own = { ...load, sync: 'none', client: 'own' } as const;
   return { name, load: own, legs, transport: 'unix', pin: 'free' };
 }
 
-/** All servers side by side; `lasts`: other than the other rows. */
+/**
+ * Returns a cost row that compares all servers that support `row`. `adjustSeconds` maps the normal
+ * trial duration to this row's duration.
+ */
 function makeComparisonRow(
   row: Row,
   servers: readonly BenchServer[],
@@ -159,12 +168,18 @@ function memoryCost(servers: readonly BenchServer[], connections: number, legs: 
   });
 }
 
-/** `dmio serve` takes 128 connections of one client; the daemon can be told to take more. */
+/**
+ * Replaces `dmio serve`, which accepts 128 connections per client, with a daemon configured for
+ * more.
+ */
 function withHighConnectionLimit(server: BenchServer): BenchServer {
   return server.isOurs ? dmiodService(getEngine(server)) : server;
 }
 
-/** V8 tidies up for 50 to 80 ms once, some seconds after the start. Shorter turns would show that alone. */
+/**
+ * The minimum duration of an idle trial. V8 does 50 to 80 ms of one-time cleanup a few seconds
+ * after startup, which would dominate a shorter trial.
+ */
 const IDLE_SECONDS = 30;
 
 function idleCpuCost(servers: readonly BenchServer[], legs: LegCount): CostRow {
@@ -174,7 +189,7 @@ function idleCpuCost(servers: readonly BenchServer[], legs: LegCount): CostRow {
   );
 }
 
-/** Does the total fall with eight connections of one device? */
+/** Compares the total throughput of one and eight connections to one device. */
 function connectionScaling(server: BenchServer): CostRow {
   const load = makeWorkload('randread', 4 * KIB, 32);
   const legs = server.id === 'qemu-quorum' ? 2 : 1;
@@ -191,6 +206,7 @@ function connectionScaling(server: BenchServer): CostRow {
   };
 }
 
+/** Compares how evenly the servers share one device among eight connections. */
 function connectionFairness(servers: readonly BenchServer[]): CostRow {
   const load = { pattern: 'randrw', blockBytes: 4 * KIB, depth: 8, connections: 8 } as const;
   return makeComparisonRow(makeOwnClientRow('fair-c8', 1, load), servers, {
@@ -207,7 +223,7 @@ const MANY_DEVICES_LOAD = {
   connections: MANY_DEVICES,
 } as const;
 
-/** Does the total fall when 64 clients have a device each? */
+/** Compares the total throughput of 64 connections to one device and to 64 separate devices. */
 function deviceScaling(server: BenchServer): CostRow {
   const row = makeOwnClientRow(`devices-${server.id}`, 1, MANY_DEVICES_LOAD);
   const engine = getEngine(server);
@@ -226,6 +242,7 @@ function deviceScaling(server: BenchServer): CostRow {
   };
 }
 
+/** Compares how evenly the servers serve 64 devices with one connection each. */
 function deviceFairness(servers: readonly BenchServer[]): CostRow {
   const row = {
     ...makeOwnClientRow('fair-devices-64', 1, MANY_DEVICES_LOAD),
@@ -238,7 +255,7 @@ function deviceFairness(servers: readonly BenchServer[]): CostRow {
 
 const CONTROL_CALLS: readonly ControlCalls[] = ['stats', 'suspend'];
 
-/** How long a word of the control socket takes, while a client asks for all it can and while none does. */
+/** Compares the control socket's p99 latency on an idle daemon and under full client load. */
 function controlLatencyCost(server: BenchServer, calls: ControlCalls): CostRow {
   return {
     name: `control-${calls}-${server.id}`,

@@ -1,6 +1,7 @@
-// What a region costs: nanoseconds of processor time, so that a busy machine distorts it less, for 1, 2, 8 and 64
-// regions of 4 KiB, through `client.submit` and through `dmIoAsyncVm`. Numbers to read, not asserted here
-// (test/perf/dm-io-alloc.test.ts asserts that there is no garbage). Run: npm run bench:dm-io
+// `npm run bench:dm-io` measures the CPU time that the dm-io library spends per region (a range of
+// sectors on one device), for writes to 1, 2, 8 and 64 regions of 4 KiB through each of two APIs.
+// It uses CPU time because a busy machine distorts that less than elapsed time. It asserts nothing;
+// test/perf/dm-io-alloc.test.ts asserts that these paths do not allocate.
 import type { BlockDevice } from '../../core/block/device.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import { MemoryDevice } from '../../core/block/memory-device.ts';
@@ -16,18 +17,24 @@ const SECTORS = 8;
 const REGION_COUNTS = [1, 2, 8, 64];
 const ROUNDS = 40;
 const REGIONS_PER_ROUND = 64_000;
-/** Chunks of 4 KiB that a path goes round, on all devices together: every count meets one cache. */
+/**
+ * The number of 4 KiB chunks that the writes cycle through, summed over all devices. The total is
+ * fixed so that every region count has the same CPU cache footprint.
+ */
 const FOOTPRINT_CHUNKS = 256;
 
 type MakeDevice = (loop: Loop) => BlockDevice;
 
 const DEVICES: readonly (readonly [name: string, MakeDevice])[] = [
   ['memory', (loop) => new MemoryDevice(loop, FOOTPRINT_CHUNKS * SECTORS)],
-  // Moves nothing: what is left is dm-io's own.
+  // The null device transfers no data, which isolates the overhead of dm-io.
   ['null', (loop) => new NullDevice(loop)],
 ];
 
-/** What submits a request to some regions; `ended` is told. */
+/**
+ * Creates a function that submits one write to the given regions and calls `onComplete` when it
+ * completes.
+ */
 type MakePath = (loop: Loop, onComplete: () => void) => (regions: readonly IoRegion[]) => void;
 
 const PATHS: readonly (readonly [name: string, MakePath])[] = [
@@ -57,7 +64,7 @@ const PATHS: readonly (readonly [name: string, MakePath])[] = [
   ],
 ];
 
-/** Runs one request to its end. */
+/** Returns a function that runs one request with `count` regions to completion. */
 function makeStep(makePath: MakePath, makeDevice: MakeDevice, count: number): () => void {
   const loop = createManualLoop();
   const regions = Array.from({ length: count }, () => new IoRegion(makeDevice(loop), 0, SECTORS));
@@ -72,7 +79,7 @@ function makeStep(makePath: MakePath, makeDevice: MakeDevice, count: number): ()
   };
 }
 
-/** Processor nanoseconds a region, of one round. */
+/** Runs one round and returns the CPU time per region in nanoseconds. */
 function measureNsPerRegion(step: () => void, regions: number): number {
   const steps = Math.ceil(REGIONS_PER_ROUND / regions);
   const start = process.cpuUsage();
@@ -88,7 +95,7 @@ for (const [path, makePath] of PATHS) {
     const rows = REGION_COUNTS.map((count) => {
       return { count, step: makeStep(makePath, makeDevice, count), ns: Infinity };
     });
-    // The counts take turns, so that a busy neighbour slows all of them or none.
+    // Interleave the region counts, so that other load on the machine affects them equally.
     for (let round = 0; round < ROUNDS; round += 1) {
       for (const row of rows) row.ns = Math.min(row.ns, measureNsPerRegion(row.step, row.count));
     }

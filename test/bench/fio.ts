@@ -1,4 +1,4 @@
-// fio as a client: its arguments for a load, and the few numbers of its JSON that we want.
+// Builds the fio command line for a benchmark load, and parses fio's JSON report.
 import * as z from 'zod';
 
 import { isReadOnly } from './matrix.ts';
@@ -6,6 +6,10 @@ import type { Load, LoadResult } from './types.ts';
 
 const FLUSH_EVERY = 32;
 
+/**
+ * Returns the command that runs `load` for `seconds` on the first `sizeBytes` of the NBD export at
+ * `uri`.
+ */
 export function buildFioArgs(
   load: Load,
   uri: string,
@@ -13,13 +17,14 @@ export function buildFioArgs(
   seconds: number,
 ): readonly string[] {
   const { pattern, blockBytes, depth, connections, sync } = load;
-  // Sequential connections have each their own part; random ones share the whole.
+  // Each sequential job gets its own part of the device. Random jobs share the whole device.
   const isSequential = pattern === 'read' || pattern === 'write';
   const bytesPerJob = isSequential ? roundDown(sizeBytes / connections, blockBytes) : sizeBytes;
   return [
     'fio',
     '--name=bench',
-    // Not processes: each would be a session of its own, and so an autogroup of its own to the scheduler.
+    // Use threads, because each fio process would start a session and so get its own scheduler
+    // autogroup.
     '--thread',
     '--ioengine=nbd',
     `--uri=${uri}`,
@@ -67,7 +72,10 @@ const reportSchema = z.object({
   ]),
 });
 
-/** @throws when it is no report, or one of a failed job. Lines around the JSON are fio's remarks. */
+/**
+ * Parses fio's output, ignoring any messages before and after the JSON.
+ * @throws if the text contains no valid report, or if the job failed.
+ */
 export function parseFioReport(text: string): LoadResult {
   const body = text.slice(text.indexOf('{'), text.lastIndexOf('}') + 1);
   const { mixed } = reportSchema.parse(JSON.parse(body)).jobs[0];

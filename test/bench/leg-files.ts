@@ -1,5 +1,6 @@
-// The files that are served: random data (holes and zeroes can be answered without reading), on a real
-// disk, in the page cache. Made when first asked for, gone with the folder.
+// Manages the files that the benchmarked servers export, and puts the page cache in a known state
+// for each trial (one measurement of one server). The files contain random data, because a server
+// can answer reads of holes or zeros without I/O.
 import { randomFillSync } from 'node:crypto';
 import {
   closeSync,
@@ -16,18 +17,19 @@ import { join } from 'node:path';
 import type { ProcessGroup } from './child-processes.ts';
 
 const CHUNK_BYTES = 4 * 2 ** 20;
-/** Behind what is served: the native log's metadata go there. */
+/** Extra space after the exported data, for the metadata of the native log. */
 const METADATA_BYTES = 4 * 2 ** 20;
-/** A part is whole requests of 4 KiB. */
+/** The size of a part is a multiple of the 4 KiB request size. */
 const PART_ALIGN_BYTES = 4096;
 const TMPFS_MAGIC = 0x01021994;
 const DROP_TIMEOUT_MS = 60_000;
 
+/** Creates leg files in one directory on first use. The caller deletes the directory. */
 export class LegFiles {
   readonly sizeBytes: number;
   private readonly dir: string;
   private readonly created = new Set<string>();
-  /** Written since they were last put into the page cache. */
+  /** The files that were written since they were last loaded into the page cache. */
   private readonly dirtied = new Set<string>();
   private readonly partsByCount = new Map<number, LegFiles>();
 
@@ -36,7 +38,10 @@ export class LegFiles {
     this.sizeBytes = sizeBytes;
   }
 
-  /** Equal files. Those for O_DIRECT are others: it would push the cached ones out of the page cache. */
+  /**
+   * Returns the paths of `count` legs, and creates missing ones as copies of the first. O_DIRECT
+   * servers get separate files, because their I/O would evict the cached files from the page cache.
+   */
   async getFiles(kind: 'cached' | 'direct', count: number): Promise<readonly string[]> {
     const paths = Array.from({ length: count }, (_, i) => join(this.dir, `${kind}${i}.img`));
     const first = join(this.dir, 'cached0.img');
@@ -54,7 +59,9 @@ export class LegFiles {
     return paths;
   }
 
-  /** As many smaller devices as make up one leg. */
+  /**
+   * Returns the files for a row with `count` devices, each of which has 1/`count` of the leg size.
+   */
   parts(count: number): LegFiles {
     const cached = this.partsByCount.get(count);
     if (cached !== undefined) return cached;
@@ -68,16 +75,18 @@ export class LegFiles {
     return parts;
   }
 
-  /** A turn has written to them. */
+  /** Syncs files that a trial has written, and marks them for eviction by `reloadPageCache`. */
   markWritten(paths: readonly string[]): void {
     syncFiles(paths);
     for (const path of paths) this.dirtied.add(path);
   }
 
   /**
-   * Every turn finds the page cache as the kernel makes it from a file that is read from its beginning to its
-   * end. How it is cut into folios decides what a small write costs, and servers leave it cut differently.
-   * What nobody wrote to is read as well: some kernels take back what was not used for seconds (DAMON).
+   * Reads the files sequentially into the page cache, after evicting those that were written.
+   *
+   * The folio sizes in the cache determine the cost of a small write, and each server leaves
+   * different sizes behind, so this gives every trial the same layout. Unmodified files are read
+   * too, because some kernels reclaim pages that have been idle for seconds (DAMON).
    */
   async reloadPageCache(paths: readonly string[], processes: ProcessGroup): Promise<void> {
     for (const path of paths) {
@@ -89,7 +98,7 @@ export class LegFiles {
   }
 }
 
-/** The command that takes a file out of the page cache. */
+/** Returns the command that syncs a file and evicts it from the page cache. */
 export function dropCacheArgv(path: string): readonly [string, ...string[]] {
   return ['dd', `of=${path}`, 'oflag=nocache', 'conv=notrunc,fdatasync', 'count=0', 'status=none'];
 }
@@ -118,7 +127,9 @@ function writeRandom(path: string, sizeBytes: number): void {
   }
 }
 
-/** What one turn left dirty is written before the next one, not during it. */
+/**
+ * Calls fdatasync on the files, so that one trial's writeback does not run during the next trial.
+ */
 export function syncFiles(paths: readonly string[]): void {
   for (const path of paths) {
     const fd = openSync(path, 'r+');

@@ -1,4 +1,5 @@
-// The facts a figure cannot be read without: the machine, the programs, who else was busy.
+// Collects the context for a benchmark report: the hardware, the software versions and the system
+// load.
 import { execFileSync } from 'node:child_process';
 import { readFileSync } from 'node:fs';
 import { cpus, loadavg, release, totalmem } from 'node:os';
@@ -11,7 +12,7 @@ const VERSION_TIMEOUT_MS = 10_000;
 
 export interface MachineInfo {
   readonly cpu: string;
-  /** CPUs this process may use. */
+  /** The CPUs that this process may use. */
   readonly cpus: readonly number[];
   readonly memoryMib: number;
   readonly kernel: string;
@@ -21,6 +22,7 @@ export interface MachineInfo {
   readonly commit: string;
 }
 
+/** Describes this machine and the filesystem that contains `dataDir`. */
 export function collectMachineInfo(dataDir: string): MachineInfo {
   return {
     cpu: cpus()[0]?.model ?? 'unknown',
@@ -48,7 +50,7 @@ function readAllowedCpus(): readonly number[] {
   return parseCpuList(/^Cpus_allowed_list:\s*(\S+)$/m.exec(status)?.[1] ?? '0');
 }
 
-/** cpuset(7) "List format": `0-2,7` is 0, 1, 2, 7. */
+/** Parses the list format of cpuset(7). For example, `0-2,7` means CPUs 0, 1, 2 and 7. */
 function parseCpuList(text: string): readonly number[] {
   return text.split(',').flatMap((part) => {
     const [first = 0, last = first] = part.split('-').map(Number);
@@ -56,7 +58,10 @@ function parseCpuList(text: string): readonly number[] {
   });
 }
 
-/** The first line with a number in it; programs differ in where they print it. */
+/**
+ * Runs the server's version command, and returns the first line of stdout or stderr that contains a
+ * digit.
+ */
 export async function readServerVersion(
   processes: ProcessGroup,
   server: BenchServer,

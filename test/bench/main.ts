@@ -1,5 +1,6 @@
-// `npm run bench`: reads the options, makes files, runs the contests of both tables, prints and saves.
-// README.md of this folder says what is measured and how.
+// The entry point of `npm run bench`. Measures the rows of the throughput table (matrix.ts) and of
+// the cost table (costs.ts), then prints the report and optionally saves it as JSON.
+// README.md in this directory explains the method, and types.ts defines row, trial, round and cell.
 import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join, resolve } from 'node:path';
@@ -31,7 +32,10 @@ const CLIENT_REQUIREMENTS: readonly Requirement[] = [
   { command: 'taskset', debianPackage: 'util-linux', reason: 'puts server and client on a CPU' },
   BENCH_REQUIREMENTS.dd,
 ];
-/** Starting, warming, stopping and writing back, per turn: for the estimate only. */
+/**
+ * The overhead of a trial (start, warmup, stop and writeback). Used only to estimate the total
+ * duration.
+ */
 const TURN_EXTRA_SECONDS = 4;
 const EXIT_INTERRUPTED = 130;
 
@@ -39,6 +43,10 @@ function logProgress(text: string): void {
   console.error(text);
 }
 
+/**
+ * Runs the benchmark and returns the exit code. After SIGINT or SIGTERM, it reports the partial
+ * results.
+ */
 async function main(options: Options): Promise<number> {
   const needed = options.servers
     .map(({ requirement }) => requirement)
@@ -110,7 +118,10 @@ interface ServerProbe {
   readonly absent: Readonly<Record<string, string>>;
 }
 
-/** Starts every server once: an engine that does not exist here is one line, not a table of failures. */
+/**
+ * Starts each server once to find out which ones work here. An unavailable server or engine then
+ * gets one line in the report, instead of a failure in every row.
+ */
 async function probeServers(
   bench: BenchContext,
   wanted: readonly BenchServer[],
@@ -161,6 +172,7 @@ async function measureRows(
   return measured;
 }
 
+/** Returns the servers that support `row` as candidates, or the interleaved pair in A/B mode. */
 function makeCandidates(
   bench: BenchContext,
   servers: readonly BenchServer[],

@@ -1,5 +1,6 @@
-// The rows of the first table, as data. `standard` varies one axis at a time around the plain row
-// (one leg, one connection, unix socket, not pinned); `quick` is a dozen rows that say most.
+// Defines the rows of the benchmark's throughput table. A row is a workload combined with a setup.
+// The `standard` matrix varies one axis at a time around DEFAULT_SETUP (one leg, one connection,
+// Unix socket, no CPU pinning). The `quick` matrix contains only the most informative rows.
 import type { LegCount, Load, Pattern, CpuPinning, Row, Transport } from './types.ts';
 
 export type MatrixName = 'quick' | 'standard';
@@ -10,6 +11,9 @@ interface Workload {
   readonly blockBytes: number;
   readonly depth: number;
 }
+/**
+ * A group of rows: every combination of the listed values. An omitted axis has its default value.
+ */
 interface Axes {
   readonly workloads: readonly Workload[];
   readonly legs?: readonly LegCount[];
@@ -32,7 +36,7 @@ function randomWorkloads(
   );
 }
 
-// As many bytes in flight as saturate a copy, not more: 2 MiB and 4 MiB.
+// These depths keep 2 MiB and 4 MiB in flight, which is just enough to saturate a copy.
 const SEQUENTIAL: readonly Workload[] = [
   { pattern: 'read', blockBytes: 128 * KIB, depth: 16 },
   { pattern: 'write', blockBytes: 128 * KIB, depth: 16 },
@@ -71,7 +75,7 @@ const MATRICES: Readonly<Record<MatrixName, readonly Axes[]>> = {
   standard: STANDARD,
 };
 
-/** The rows of a matrix, each name once, in the order of the table. */
+/** Returns the rows of a matrix in table order, without duplicates. */
 export function buildRows(matrix: MatrixName): readonly Row[] {
   const rows = MATRICES[matrix].flatMap(expandAxes);
   return [...new Map(rows.map((row) => [row.name, row])).values()];
@@ -94,7 +98,7 @@ function expandAxes(axes: Axes): Row[] {
         for (const count of connections)
           for (const legCount of legs)
             for (const workload of workloads) {
-              // Nothing to make durable: the row would be the plain one under another name.
+              // FUA and FLUSH do not affect a read-only workload, so the row would be a duplicate.
               if (sync !== 'none' && isReadOnly(workload.pattern)) continue;
               rows.push(
                 makeRow(workload, { legs: legCount, connections: count, transport, pin, sync }),
@@ -123,6 +127,9 @@ export const DEFAULT_SETUP: RowSetup = {
   sync: 'none',
 };
 
+/**
+ * Combines a workload and a setup. FUA rows use the built-in client, because fio cannot send FUA.
+ */
 export function makeRow(workload: Workload, setup: RowSetup): Row {
   const { legs, connections, transport, pin, sync } = setup;
   const client = sync === 'fua' ? 'own' : 'fio';
@@ -135,7 +142,10 @@ export function makeRow(workload: Workload, setup: RowSetup): Row {
   };
 }
 
-/** What differs from the plain row is named: `randwrite-4k-d32`, `read-128k-d16-c4-2legs-tcp-apart`. */
+/**
+ * Returns the workload's name plus each non-default setting, such as
+ * `read-128k-d16-c4-2legs-tcp-apart`.
+ */
 function formatRowName({ pattern, blockBytes, depth }: Workload, setup: RowSetup): string {
   const block =
     blockBytes % (1024 * KIB) === 0 ? `${blockBytes / 1024 / KIB}m` : `${blockBytes / KIB}k`;

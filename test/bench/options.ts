@@ -1,4 +1,4 @@
-// The command line of `npm run bench -- ...`.
+// Parses the command line of `npm run bench`. types.ts defines the terms row, trial and round.
 import { resolve } from 'node:path';
 import { parseArgs } from 'node:util';
 
@@ -37,12 +37,15 @@ export interface Options {
 }
 
 /**
- * A server may come with a compiler that works beside it in the beginning: dmiod answers 14 thousand
- * requests at depth 1 in its first half second of load, 21 in the second, 26 from then on.
+ * The warmup time, which lets a JIT compiler finish. At depth 1, dmiod serves 14,000 requests in
+ * the first half second of load, 21,000 in the second half, and 26,000 from then on.
  */
 const WARM_SECONDS = 2;
 
-/** @throws with one line for the user */
+/**
+ * Parses and validates the arguments.
+ * @throws Error with a one-line message for the user.
+ */
 export function parseOptions(args: readonly string[]): Options {
   const { values } = parseArgs({
     args: [...args],
@@ -89,7 +92,10 @@ function parsePositive(name: string, text: string): number {
   return value;
 }
 
-/** Two that are compared side by side; null: no option asks for that. */
+/**
+ * Returns the two servers of an A/B comparison, or null if neither `--before` nor `--with` was
+ * given.
+ */
 function selectAbServers(
   before: string | undefined,
   options: string | undefined,
@@ -113,7 +119,7 @@ function parseServers(list: string | undefined): readonly BenchServer[] {
   return SERVERS.filter(({ id }) => wanted.includes(id));
 }
 
-/** The largest request of a row times its depth and connections fits, with room. */
+/** The smallest leg on which a row's requests in flight fit with some headroom. */
 const MIN_LEG_BYTES = 16 * 2 ** 20;
 
 function parseLegSize(text: string): number {

@@ -1,20 +1,25 @@
-// What /proc says of a server: CPU time and peak memory of a process and its descendants (nbd-server
-// has one process per connection; the others are one process with threads).
+// Reads the CPU time and peak memory of a benchmarked server from /proc. Descendants are included
+// because nbd-server forks a process for each connection.
 import { readdirSync, readFileSync } from 'node:fs';
 
-/** USER_HZ: what /proc counts in, on every Linux that Node runs on. */
+/**
+ * USER_HZ, the unit of CPU times in /proc. It is 100 on every Linux platform that Node.js supports.
+ */
 const TICKS_PER_SECOND = 100;
 
 interface ProcessStat {
   readonly parent: number;
-  /** Z (zombie) and X (dead) have ended. */
+  /** The state letter. Z (zombie) and X (dead) mean that the process has exited. */
   readonly state: string;
   readonly ownTicks: number;
-  /** Of the children that have ended and were waited for. */
+  /** The CPU time of children that have exited and been reaped. */
   readonly reapedTicks: number;
 }
 
-/** proc_pid_stat(5); the command's name may hold spaces and brackets, so fields count from the last `)`. */
+/**
+ * Parses /proc/PID/stat (see proc_pid_stat(5)). Fields are counted from the last `)`, because the
+ * command name can contain spaces and parentheses.
+ */
 export function parseStat(text: string): ProcessStat {
   const fields = text.slice(text.lastIndexOf(')') + 2).split(' ');
   const field = (index: number): number => Number(fields[index] ?? NaN);
@@ -36,7 +41,7 @@ export function isAlive(pid: number): boolean {
   return stat !== null && stat.state !== 'Z' && stat.state !== 'X';
 }
 
-/** The process and all below it. */
+/** Returns the PIDs of `root` and all its descendants. */
 function listProcessTree(root: number): readonly number[] {
   const parents = new Map<number, number>();
   for (const name of readdirSync('/proc')) {
@@ -44,14 +49,14 @@ function listProcessTree(root: number): readonly number[] {
     if (stat !== null) parents.set(Number(name), stat.parent);
   }
   const pids = [root];
-  // Grows while it is walked: children of children are found from the ones just added.
+  // The loop also visits the PIDs that it appends, and so finds grandchildren.
   for (const parent of pids) {
     for (const [pid, parentPid] of parents) if (parentPid === parent) pids.push(pid);
   }
   return pids;
 }
 
-/** CPU seconds, user and system, since each process started. */
+/** Returns the total user and system CPU seconds of a process tree, including reaped children. */
 export function readCpuSeconds(root: number): number {
   let ticks = 0;
   for (const pid of listProcessTree(root)) {
@@ -61,7 +66,7 @@ export function readCpuSeconds(root: number): number {
   return ticks / TICKS_PER_SECOND;
 }
 
-/** VmHWM in MiB, summed: pages that forked processes share are counted in each. */
+/** Returns the sum of VmHWM over a process tree, in MiB. Shared pages count once per process. */
 export function readPeakMemoryMib(root: number): number {
   let kib = 0;
   for (const pid of listProcessTree(root))
@@ -69,7 +74,7 @@ export function readPeakMemoryMib(root: number): number {
   return kib / 1024;
 }
 
-/** 0 for a process without memory: a kernel thread, a zombie. */
+/** Returns VmHWM in KiB, or 0 for a process without an address space, such as a zombie. */
 function parsePeakKib(status: string): number {
   return Number(/^VmHWM:\s*(\d+) kB$/m.exec(status)?.[1] ?? 0);
 }

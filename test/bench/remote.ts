@@ -1,9 +1,11 @@
-// A mirror of two exports: ours beside qemu's quorum over the same two servers, turn by turn.
-// `npm run bench:remote -- [ROUNDS] [SECONDS]` prints medians and ratios.
-// Each leg's server keeps to a processor of its own, as on two hosts: where the kernel puts both on one, they wait for
-// each other, and every mirror waits for that.
-// Where a client waits for each reply the least that a mirror can do (limit.c) is measured too: the legs' own time is
-// most of such a figure.
+// `npm run bench:remote -- [ROUNDS] [SECONDS]` compares dmiod with qemu's quorum driver as a mirror
+// of the same two nbdkit exports. It prints each median throughput and its ratio to qemu's.
+//
+// Each nbdkit is pinned to its own CPU, to approximate two hosts. If the scheduler put both on one
+// CPU, they would wait for each other and slow down every mirror.
+//
+// At queue depth 1 the minimal C mirror (limit.c) is measured too, because the legs' own latency
+// accounts for most of the result.
 import { mkdtempSync, rmSync } from 'node:fs';
 import { cpus, tmpdir } from 'node:os';
 import { join } from 'node:path';
@@ -65,7 +67,9 @@ async function main(): Promise<void> {
     await compare(name, job, job.depth === 1 ? withLimit : candidates);
 }
 
-/** Writes all of it: the memory that a server takes at first would be on the bill of whoever comes first. */
+/**
+ * Writes the whole export, so that the first candidate does not pay for nbdkit's memory allocation.
+ */
 async function prefill(uri: string): Promise<void> {
   const jobArgs = ['--name=x', '--rw=write', '--bs=1m', '--iodepth=4', `--size=${LEG_BYTES}`];
   await runOrThrow('fio', ['--ioengine=nbd', `--uri=${uri}`, ...jobArgs]);
@@ -76,7 +80,7 @@ async function startTracked(server: ServerProcess): Promise<ServerProcess> {
   return server.start();
 }
 
-/** A server behind the socket NAME; its export's URI. */
+/** Starts a server that listens on the socket `name`, and returns the URI of its export. */
 async function startExport(name: string, exportName: string, ...argv: string[]): Promise<string> {
   const [command = '', ...args] = argv;
   await startTracked(new ServerProcess(dir, socket(name), command, ...args));
@@ -103,7 +107,7 @@ async function compare(
   }
 }
 
-/** Bytes a second. */
+/** Runs fio and returns the throughput in bytes per second. */
 async function measureThroughput(uri: string, job: Load): Promise<number> {
   const [command = '', ...args] = buildFioArgs(job, uri, LEG_BYTES, Number(seconds));
   const { bytes, seconds: elapsedSeconds } = parseFioReport(await runOrThrow(command, args));

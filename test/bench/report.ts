@@ -1,4 +1,6 @@
-// What is printed: throughput with ratios, the details of each cell, the costs, and why cells failed.
+// Renders the benchmark report as Markdown: throughput, latency and resource use, costs, and
+// failures.
+// A row is one workload, and a cell holds the samples of one server on that row (see types.ts).
 import type { CostRow } from './costs.ts';
 import type { MachineInfo } from './machine.ts';
 import { BASELINE_ID } from './servers.ts';
@@ -6,7 +8,7 @@ import { confidenceInterval, median, cellMedian, medianRatio, ratioToBest } from
 import { formatNumber, renderTable, formatRatio } from './table.ts';
 import type { Cell, Metric, ComparisonResult, Row } from './types.ts';
 
-/** From here on a row is about bytes, below about requests. */
+/** Rows with at least this request size are reported in MiB/s, and the others in kIOPS. */
 const BANDWIDTH_MIN_BLOCK_BYTES = 64 * 1024;
 
 export interface MeasuredRow {
@@ -28,7 +30,7 @@ interface Column {
 export interface Report {
   readonly machine: MachineInfo;
   readonly versions: Readonly<Record<string, string>>;
-  /** Servers that were asked for and are not there, with the reason. */
+  /** The requested servers that could not start, each with the reason. */
   readonly absent: Readonly<Record<string, string>>;
   readonly columns: readonly Column[];
   readonly rounds: number;
@@ -39,7 +41,7 @@ export interface Report {
   readonly costs: readonly MeasuredCost[];
 }
 
-/** Numbers failures in the order they are met, and lists them below the tables. */
+/** Collects failed cells as numbered footnotes. `add` returns the text to show in the table. */
 class Footnotes {
   readonly lines: string[] = [];
 
@@ -85,6 +87,10 @@ function pickMetric({ load }: Row): { metric: Metric; unit: string; divisor: num
     : { metric: 'requestsPerSecond', unit: 'kIOPS', divisor: 1000 };
 }
 
+/**
+ * Renders each server's median, and the ratio of each dmiod engine to the best other server. In A/B
+ * mode, the ratio is followed by its 95% confidence interval.
+ */
 function renderThroughput({ rows, columns }: Report, notes: Footnotes): string {
   const dmiodColumns = columns.filter(({ isOurs }) => isOurs);
   const others = columns.filter(({ isOurs, isLimit = false }) => !isOurs && !isLimit);
@@ -158,7 +164,10 @@ const UNITS: Readonly<Record<Metric, string>> = {
 
 const HIGHER_IS_BETTER: ReadonlySet<Metric> = new Set(['requestsPerSecond', 'mibPerSecond']);
 
-/** Always "so many times the baseline's time, memory or CPU": for throughput the inverse. */
+/**
+ * Returns the cell's cost as a multiple of the baseline's. Throughput is inverted, so lower is
+ * always better.
+ */
 function costRatio(cell: Cell, baseline: Cell | undefined, metric: Metric): number | null {
   if (baseline === undefined) return null;
   return HIGHER_IS_BETTER.has(metric)

@@ -1,4 +1,4 @@
-// The programs of the benchmarks, and the Debian package each comes in.
+// The external programs that the benchmarks need, and their Debian packages.
 import { ensureRequirements } from '../support/requirements.ts';
 import type { Requirement } from '../support/requirements.ts';
 
@@ -9,7 +9,7 @@ export const BENCH_REQUIREMENTS = {
     debianPackage: 'nbdkit',
     reason: 'a server to compare with, or a leg',
   },
-  // Debian 12 has it in this package, not in qemu-utils.
+  // Debian 12 ships qemu-storage-daemon in this package, not in qemu-utils.
   quorum: {
     command: 'qemu-storage-daemon',
     debianPackage: 'qemu-system-common',
@@ -28,7 +28,10 @@ export const BENCH_REQUIREMENTS = {
   gcc: { command: 'gcc', debianPackage: 'gcc', reason: 'compiles the limit, limit.c' },
 } as const satisfies Record<string, Requirement>;
 
-/** Installs what is missing, or says on stderr what to type. False: the benchmark cannot run. */
+/**
+ * Installs missing programs if possible, and otherwise prints the installation command on stderr.
+ * Returns false if the benchmark cannot run.
+ */
 export function ensureBenchTools(programs: readonly Requirement[]): boolean {
   return ensureRequirements(programs, {
     subject: 'The benchmark needs',

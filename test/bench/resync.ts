@@ -1,5 +1,7 @@
-// Resync against dd and nbdcopy on the same legs, and what it costs clients: p99 with and without a
-// scrub or resync. Ratios, printed; nothing is asserted. `npm run bench:resync -- [node|uring] [FOLDER]`
+// `npm run bench:resync -- [node|uring] [DIRECTORY]` compares resync throughput with dd and nbdcopy
+// on the same files, `a` and `b`. It then measures client p99 latency with and without a concurrent
+// scrub or resync.
+// It prints ratios and asserts nothing.
 import { spawnSync } from 'node:child_process';
 import { mkdtempSync, readFileSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
@@ -10,9 +12,11 @@ import { ensureBenchTools, BENCH_REQUIREMENTS } from './requirements.ts';
 import { median } from './stats.ts';
 
 const MIB = 2 ** 20;
-/** What is copied for its speed: long enough that compiling our code is a small part of it. */
+/**
+ * The leg size for the throughput test, large enough that JIT warmup is a small part of the time.
+ */
 const COPY_MIB = 4096;
-/** And beside clients. */
+/** The leg size for the latency test. */
 const LATENCY_TEST_MIB = 1024;
 const ROUNDS = 5;
 const [engine = 'node', parent = '/dev/shm'] = process.argv.slice(2);
@@ -36,7 +40,10 @@ function timeProgram(program: string, ...args: readonly string[]): number {
   return (performance.now() - startMs) / 1000;
 }
 
-/** By the daemon's log: from the last `resync-started` to its `resync-finished`. */
+/**
+ * Waits for the daemon to log its `resyncs`-th resync, and returns the seconds from
+ * `resync-started` to `resync-finished`.
+ */
 async function readResyncSeconds(daemon: TestProcess, resyncs: number): Promise<number> {
   const resyncLogLines = (): string[] =>
     daemon.stderr.split('\n').filter((line) => line.includes('"event":"resync-'));
@@ -46,9 +53,10 @@ async function readResyncSeconds(daemon: TestProcess, resyncs: number): Promise<
   return ((times[1] ?? NaN) - (times[0] ?? NaN)) / 1000;
 }
 
-/** Fills `b` anew; how long that took. */
+/** Runs a full resync from `a` to `b`, and returns its duration in seconds. */
 async function timeResync(daemon: TestProcess, resyncs: number): Promise<number> {
-  // What a leg says of itself must not be copied by dd.
+  // Use the core log, which stores no metadata on the legs, because dd would copy one leg's
+  // metadata.
   dmio('create', 'data', '--mirror', 'a', 'b', '--force', '--log', 'core');
   dmio('wait', 'data', '--in-sync', '--timeout', '300');
   const elapsed = await readResyncSeconds(daemon, resyncs);
@@ -57,8 +65,8 @@ async function timeResync(daemon: TestProcess, resyncs: number): Promise<number>
 }
 
 /**
- * Both files durable, and in the page cache as a file is that was read from its beginning to its end. What
- * nbdcopy leaves there costs the next one half of its speed, whoever that is.
+ * Syncs both files, evicts them from the page cache and reads them back sequentially. The cache
+ * state that nbdcopy leaves behind would otherwise halve the speed of the next copy.
  */
 function reloadPageCache(): void {
   for (const name of ['a', 'b']) {
@@ -68,8 +76,9 @@ function reloadPageCache(): void {
 }
 
 /**
- * The legs are equal in length and different in nothing: what is measured is reading, writing, and making durable.
- * Who begins a round changes: a disk that has just taken gigabytes takes the next ones more slowly.
+ * Times dd, nbdcopy and a resync on two identical files. Each time includes reading, writing and
+ * syncing. The order rotates every round, because a disk slows down after absorbing gigabytes of
+ * writes.
  */
 async function benchThroughput(daemon: TestProcess): Promise<void> {
   run('sh', '-c', `head -c ${COPY_MIB * MIB} /dev/urandom > a`);
@@ -98,7 +107,9 @@ async function benchThroughput(daemon: TestProcess): Promise<void> {
   rmSync(join(dir, 'b'));
 }
 
-/** p99 of reads and writes in microseconds, of fio at a fixed rate. */
+/**
+ * Runs fio at a fixed rate for `runtime` seconds, and returns the p99 latencies in microseconds.
+ */
 function measureP99(runtime: number): readonly [read: number, write: number] {
   const text = run(
     'fio',
@@ -121,7 +132,7 @@ function measureP99(runtime: number): readonly [read: number, write: number] {
   return [p99(jobs[0]?.read), p99(jobs[0]?.write)];
 }
 
-/** Clients at work while a leg is filled from nothing. */
+/** Returns the clients' p99 read and write latencies during a full resync of leg `b`. */
 function measureDuringResync(): readonly [number, number] {
   dmio('leg', 'remove', 'data', 'b');
   dmio('leg', 'add', 'data', 'b', '--force');
@@ -137,7 +148,9 @@ function measureDuringResync(): readonly [number, number] {
   return p99s;
 }
 
-/** Of the runs of a kind the middle one, as a ratio to that without anything beside. */
+/**
+ * Prints the median p99 during a scrub and during a resync, relative to the median with neither.
+ */
 function printRatios(rows: readonly (readonly [string, readonly [number, number]])[]): void {
   const medianP99 = (label: string, side: 0 | 1): number =>
     median(rows.filter(([name]) => name === label).map(([, values]) => values[side]));
@@ -156,7 +169,7 @@ async function benchClientLatency(): Promise<void> {
   measureP99(2);
   console.log('| clients at 2000 requests/s | p99 read | p99 write |\n|---|---|---|');
   const rows: [string, readonly [number, number]][] = [];
-  // What came before is on the disk, not on its way.
+  // Finish the writeback of the previous measurement, so that it does not affect the next.
   const syncLegs = (): void => syncFiles([join(dir, 'a'), join(dir, 'b')]);
   for (let round = 0; round < ROUNDS; round += 1) {
     syncLegs();

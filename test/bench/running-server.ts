@@ -1,4 +1,5 @@
-// One start of one server: ready when it greets, stopped by its pid.
+// Starts and stops one server process for the benchmark. A server is ready once it sends the NBD
+// greeting.
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { connect } from 'node:net';
 import { join } from 'node:path';
@@ -10,9 +11,12 @@ import { isAlive } from './proc.ts';
 import type { Address, BenchServer } from './servers.ts';
 import type { Transport } from './types.ts';
 
-/** Against what never comes: on a machine that others keep busy Node alone needs many seconds. */
+/** Only guards against a hang. On a busy machine, Node.js alone can take many seconds to start. */
 const TIMEOUT_MS = 60_000;
-/** Short against every start-up time, long enough not to take the CPU the server starts on. */
+/**
+ * Short relative to any startup time, but long enough that probing does not starve the server of
+ * CPU.
+ */
 const PROBE_INTERVAL_MS = 2;
 const POLLING = { timeoutMs: TIMEOUT_MS, intervalMs: PROBE_INTERVAL_MS };
 
@@ -23,7 +27,7 @@ interface ServerOptions {
   readonly sizeBytes: number;
   readonly transport: Transport;
   readonly cpu: number | null;
-  /** Sockets and pid files go below it. */
+  /** The parent directory for sockets and PID files. */
   readonly dir: string;
 }
 
@@ -31,11 +35,17 @@ export interface RunningServer {
   readonly pid: number;
   readonly address: Address;
   readonly startMs: number;
-  /** @throws when it had ended before, or does not end */
+  /**
+   * Stops the server and deletes its directory.
+   * @throws Error if the server had already exited, or does not exit.
+   */
   readonly stop: () => Promise<void>;
 }
 
-/** @throws with what the server complained of */
+/**
+ * Starts the server, waits for its greeting, and records the startup time in `startMs`.
+ * @throws Error with the server's last error line if the server does not start.
+ */
 export async function startServer(options: ServerOptions): Promise<RunningServer> {
   const { processes, server, legs, sizeBytes, transport, cpu } = options;
   const dir = mkdtempSync(join(options.dir, 's-'));
@@ -60,7 +70,7 @@ export async function startServer(options: ServerOptions): Promise<RunningServer
   try {
     await waitForGreeting(address, child, pidFile !== undefined);
     const startMs = performance.now() - startedAt;
-    // It may greet a moment before it has written its pid.
+    // The greeting can arrive before the server has written its PID file.
     if (pidFile !== undefined)
       await pollUntil(() => daemonPid() !== null, {
         ...POLLING,
@@ -80,8 +90,8 @@ export async function startServer(options: ServerOptions): Promise<RunningServer
 }
 
 /**
- * A server that left our children: by the pid that it wrote into our own folder. Pids are used again: only a process
- * whose command line names the folder is the one we started.
+ * Returns the PID of a daemonized server, or null if the server is not running. PIDs are reused, so
+ * the PID in `pidFile` counts only if that process's command line contains `dir`.
  */
 function readDaemonPid(pidFile: string, dir: string): number | null {
   try {
@@ -112,7 +122,9 @@ async function waitForGreeting(
   await pollUntil(hasGreeted, { ...POLLING, description });
 }
 
-/** Connects and waits for the first bytes, which are the server's. */
+/**
+ * Returns whether the server accepts a connection and sends data. In NBD, the server speaks first.
+ */
 async function probeGreeting({ transport, path, port }: Address): Promise<boolean> {
   const socket = transport === 'unix' ? connect({ path }) : connect({ host: '127.0.0.1', port });
   try {

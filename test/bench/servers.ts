@@ -1,4 +1,5 @@
-// The servers that are compared: one object each, how it is started and what it can be asked.
+// Describes each NBD server that the benchmark compares: how to start it, and which rows (workloads
+// and setups, see types.ts) it supports.
 import { dirname, join } from 'node:path';
 
 import type { Requirement } from '../support/requirements.ts';
@@ -8,43 +9,49 @@ import type { Row, Transport } from './types.ts';
 
 export interface Address {
   readonly transport: Transport;
-  /** A socket path for `unix`. */
+  /** The socket path for the `unix` transport. */
   readonly path: string;
-  /** A free port; nbd-server wants one even beside its unix socket. */
+  /** A free TCP port. nbd-server needs one even when it listens on a Unix socket. */
   readonly port: number;
 }
 
-/** What a server is to serve, and where. */
+/** The files that a server exports, and the address on which it listens. */
 export interface ServeTarget {
   readonly legs: readonly string[];
   readonly sizeBytes: number;
   readonly address: Address;
-  /** A folder of this start's own, for what the server itself needs. */
+  /** A private directory for this server instance's configuration and state. */
   readonly dir: string;
 }
 
 interface LaunchSpec {
   readonly argv: readonly string[];
-  /** Written before the start. */
+  /** A configuration file to write before starting the server. */
   readonly file?: { readonly path: string; readonly text: string };
-  /** The program makes itself a daemon and writes its pid there. */
+  /** Set if the program daemonizes and writes its PID to this file. */
   readonly pidFile?: string;
 }
 
 export interface BenchServer {
   readonly id: string;
+  /** Whether this is the dmiod build under test. */
   readonly isOurs: boolean;
-  /** The least a server can do: shown beside the others, never one of them. */
+  /**
+   * Marks the minimal C server (limit.c), which is shown for reference but excluded from ratios.
+   */
   readonly isLimit?: boolean;
   readonly exportName: string;
-  /** `direct` opens its legs with O_DIRECT, which would drop the page cache of the others' files. */
+  /**
+   * `direct` servers use O_DIRECT and get separate files, so that they do not evict the cached
+   * ones.
+   */
   readonly files: 'cached' | 'direct';
   readonly requirement: Requirement | null;
-  /** Prints the version. */
+  /** The command that prints the version. */
   readonly version: readonly string[];
   readonly supports: (row: Row) => boolean;
   readonly start: (target: ServeTarget) => LaunchSpec;
-  /** A command to wait for when it serves, before it is loaded. */
+  /** Returns a command to run after the server has started and before the load begins, or null. */
   readonly prepare?: (address: Address, row: Row) => readonly string[] | null;
 }
 
@@ -55,7 +62,10 @@ const isMirror = ({ legs }: Row): boolean => legs > 1;
 
 type Engine = 'uring' | 'node';
 
-/** `options`: beyond the plain `dmio serve`. `dist`: of another build. */
+/**
+ * Describes `dmio serve` with the given engine. `options` returns extra arguments, and `dist`
+ * selects the build.
+ */
 export function dmiodServer(
   engine: Engine,
   options: (target: ServeTarget) => readonly string[] = () => [],
@@ -76,9 +86,10 @@ export function dmiodServer(
         address.transport === 'unix'
           ? ['--socket', address.path]
           : ['--port', String(address.port), '--bind', '127.0.0.1'];
-      // The legs were made equal; what an ended turn left different does not matter to the next.
+      // The legs start out identical, and differences left by an earlier trial do not affect the
+      // results.
       const size = String(target.sizeBytes);
-      // The last word of each counts: the options may name another log.
+      // The last occurrence of an option wins, so `options` can select a different log.
       const createArgs = ['--create', '--size', size, '--log', 'core', '--assume-clean'];
       const device =
         legs.length === 1 ? ['--linear', ...legs] : ['--mirror', ...legs, ...createArgs];
@@ -88,9 +99,13 @@ export function dmiodServer(
   };
 }
 
+/** The ID of the baseline server in an A/B comparison. */
 export const BASELINE_ID = 'before';
 
-/** `options`: of `dmio serve` for mirrors, as in a shell without quotes. */
+/**
+ * Describes dmiod on io_uring with extra `dmio serve` options, which apply only to mirrors.
+ * `options` is split at spaces and does not support quoting.
+ */
 export function dmiodWithOptions(options: string, dist = DIST): BenchServer {
   const args = options.split(' ').filter((arg) => arg !== '');
   if (args.length === 0) return dmiodServer('uring', undefined, dist);
@@ -102,20 +117,23 @@ export function dmiodWithOptions(options: string, dist = DIST): BenchServer {
   const program = [process.execPath, join(dist, 'bin/dmio.js')];
   return {
     ...dmiodServer('uring', (target) => (target.legs.length > 1 ? mirrorArgs(target) : []), dist),
-    // So each block has a checksum, where there are any.
+    // A scrub gives every block a checksum, if checksums are enabled.
     prepare: (address, row) =>
       isMirror(row) ? [...program, '--control', controlSocketPath(address), 'scrub', 'data'] : null,
   };
 }
 
-/** Another build of dmiod, or this one with other options, to judge a change by. */
+/**
+ * Describes the baseline of an A/B comparison: another build, or this build with different options.
+ */
 export function baselineServer(options: string, dist?: string): BenchServer {
   return { ...dmiodWithOptions(options, dist), id: BASELINE_ID, isOurs: false };
 }
 
 /**
- * dmiod itself, with a config file: a device of each leg, and room for more connections of one client
- * than by default. `dmio serve` has one device and no config.
+ * Describes the dmiod daemon with a configuration file that defines one linear device per leg and
+ * raises the connection limits. `dmio serve` cannot do either. With `data#`, connection N uses
+ * device N.
  */
 export function dmiodService(engine: Engine, exportName: 'data0' | 'data#' = 'data0'): BenchServer {
   return {
@@ -142,10 +160,10 @@ export function dmiodService(engine: Engine, exportName: 'data0' | 'data#' = 'da
   };
 }
 
-/** Twice what a row asks for: those of the warm-up may still be closing. */
+/** Twice the maximum of any row, because the warmup's connections may still be closing. */
 const MAX_CONNECTIONS = 512;
 
-/** Beside the NBD socket. */
+/** Returns the path of the control socket, which is next to the NBD socket. */
 export function controlSocketPath({ path }: Address): string {
   return join(dirname(path), 'control');
 }
@@ -154,7 +172,7 @@ export function getEngine(server: BenchServer): Engine {
   return server.id === 'dmiod-uring' ? 'uring' : 'node';
 }
 
-/** What most servers of others have in common. */
+/** The properties that most third-party servers share. */
 const THIRD_PARTY_DEFAULTS = {
   isOurs: false,
   exportName: '',
@@ -191,7 +209,7 @@ function qemuNbd(id: string, cache: 'writeback' | 'none'): BenchServer {
       const listenArgs =
         transport === 'unix' ? [`--socket=${path}`] : ['--bind=127.0.0.1', `--port=${port}`];
       const flags = ['--format=raw', `--cache=${cache}`, '--aio=io_uring', '--discard=unmap'];
-      // --shared=0: any number of clients.
+      // --shared=0 allows any number of clients.
       return { argv: ['qemu-nbd', '--persistent', '--shared=0', ...flags, ...listenArgs, ...legs] };
     },
   };
@@ -221,7 +239,7 @@ const NBD_SERVER: BenchServer = {
       'fua = true',
     ];
     return {
-      // Its -d ("do not fork") serves one connection and ends, so it becomes a daemon.
+      // Let nbd-server daemonize, because with -d ("do not fork") it exits after one connection.
       argv: ['nbd-server', '-C', config, '-p', pidFile],
       file: { path: config, text: `${lines.join('\n')}\n` },
       pidFile,
@@ -248,7 +266,10 @@ const QEMU_QUORUM: BenchServer = {
   },
 };
 
-/** qemu's mirror of these legs, as the export `bench`. */
+/**
+ * Returns the command that exports a qemu quorum mirror as `bench`. Each leg is a `--blockdev`
+ * option string.
+ */
 export function quorumArgv(legs: readonly string[], listen: string): string[] {
   const children = legs.map((_, i) => `children.${i}=leg${i}`).join(',');
   return [
@@ -263,7 +284,10 @@ export function quorumArgv(legs: readonly string[], listen: string): string[] {
   ];
 }
 
-/** A server of many devices for each that can be one, by the same names as for one device. */
+/**
+ * Returns the variant of `server` that exports each leg as a separate device, or null if there is
+ * none.
+ */
 export function toMultiDeviceServer(server: BenchServer): BenchServer | null {
   if (server.isOurs) return dmiodService(getEngine(server), 'data#');
   return server === QEMU_QUORUM ? QEMU_DEVICES : null;
@@ -291,7 +315,10 @@ const QEMU_DEVICES: BenchServer = {
   }),
 };
 
-/** limit.c over a file or two legs, compiled into the start's own folder: so it is never older than its source. */
+/**
+ * Returns a command that compiles limit.c into `dir` and runs it, so the binary is never stale.
+ * `backing` is one file or the sockets of two legs.
+ */
 export function minimalServerArgv(
   dir: string,
   socket: string,
@@ -311,7 +338,7 @@ const MINIMAL_SERVER: BenchServer = {
   start: ({ legs, address: { path }, dir }) => ({ argv: minimalServerArgv(dir, path, ...legs) }),
 };
 
-/** In the order of the columns. */
+/** All servers, in the order of the report's columns. */
 export const SERVERS: readonly BenchServer[] = [
   dmiodServer('uring'),
   dmiodServer('node'),

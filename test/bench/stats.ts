@@ -1,8 +1,11 @@
-// Medians, and medians of ratios. Turns of one round happened within the same minute, so a ratio is
-// taken within a round and the median over the rounds: what slows everyone down cancels out.
+// Statistics for the benchmark. A cell holds one server's samples, one per round.
+// The samples of a round are taken within about a minute. Ratios are therefore computed per round
+// before taking the median, so that a slowdown of the whole machine cancels out.
 import type { Cell, Metric } from './types.ts';
 
-/** NaN of nothing; the mean of the two middle ones of an even number. */
+/**
+ * Returns the median, or NaN for no values. For an even count, this is the mean of the middle two.
+ */
 export function median(values: readonly number[]): number {
   const sorted = [...values].sort((a, b) => a - b);
   const middle = sorted.length >> 1;
@@ -10,14 +13,18 @@ export function median(values: readonly number[]): number {
   return sorted.length % 2 === 1 ? upper : ((sorted[middle - 1] ?? NaN) + upper) / 2;
 }
 
-/** Nearest rank, of sorted values. */
+/** Returns the nearest-rank percentile of values in ascending order. */
 export function percentile(sorted: ArrayLike<number>, percent: number): number {
-  // 99.9 / 100 * 1000 is a hair above 999; a rank is not off by one for that.
+  // The epsilon absorbs rounding error: 99.9 / 100 * 1000 is slightly above 999.
   const rank = Math.ceil((percent / 100) * sorted.length - 1e-6);
   return sorted[Math.max(rank, 1) - 1] ?? NaN;
 }
 
-/** The most as times the least. @throws when one got nothing: it starved. */
+/**
+ * Returns the highest request count divided by the lowest, or null for a single connection or no
+ * requests.
+ * @throws Error if one connection was starved while others made progress.
+ */
 export function computeUnevenness(requests: readonly number[]): number | null {
   if (requests.length < 2 || requests.every((count) => count === 0)) return null;
   const min = Math.min(...requests);
@@ -25,13 +32,18 @@ export function computeUnevenness(requests: readonly number[]): number | null {
   return Math.max(...requests) / min;
 }
 
-/** The median of a metric over the rounds; null when the cell failed or does not measure it. */
+/**
+ * Returns the median of a metric over all rounds, or null if the cell failed or did not measure the
+ * metric.
+ */
 export function cellMedian(cell: Cell, metric: Metric): number | null {
   const values = cell.samples.map((sample) => sample[metric]).filter((value) => value !== null);
   return cell.failure !== null || values.length === 0 ? null : median(values);
 }
 
-/** Median over the rounds of `cell / other`; null when they have no round in common. */
+/**
+ * Returns the median of the per-round ratios `cell / other`, or null if no round has both values.
+ */
 export function medianRatio(cell: Cell, other: Cell, metric: Metric): number | null {
   const ratios = ratiosByRound(cell, other, metric);
   return ratios.length === 0 ? null : median(ratios);
@@ -49,8 +61,9 @@ function ratiosByRound(cell: Cell, other: Cell, metric: Metric): readonly number
 }
 
 /**
- * Between these the median of endless rounds lies, 19 times in 20: ranks of a binomial distribution. Empty where
- * there is no ratio.
+ * Returns the bounds of a 95% confidence interval for the median ratio, or an empty array if there
+ * are no ratios. The bounds are the order statistics at n/2 ± 1.96 * sqrt(n)/2, from the binomial
+ * distribution.
  */
 export function confidenceInterval(cell: Cell, other: Cell, metric: Metric): readonly number[] {
   const sorted = [...ratiosByRound(cell, other, metric)].sort((a, b) => a - b);
@@ -58,7 +71,7 @@ export function confidenceInterval(cell: Cell, other: Cell, metric: Metric): rea
   return sorted.length === 0 ? [] : [rank, sorted.length - 1 - rank].map((i) => sorted[i] ?? NaN);
 }
 
-/** Against each other cell, the least favourable: `cell` is so many times the best of them. */
+/** Returns the ratio of `cell` to the best of `others`, for a metric where higher is better. */
 export function ratioToBest(cell: Cell, others: readonly Cell[], metric: Metric): number | null {
   const ratios = others
     .map((other) => medianRatio(cell, other, metric))

@@ -1,6 +1,9 @@
-// Text tables that are Markdown too, and numbers with three significant digits.
+// Formats the tables and numbers of the benchmark report.
 
-/** The first `leftColumns` columns are words, the others numbers. */
+/**
+ * Renders an aligned Markdown table. The first `leftColumns` columns align left, and the others
+ * right.
+ */
 export function renderTable(
   header: readonly string[],
   body: readonly (readonly string[])[],
@@ -20,7 +23,7 @@ export function renderTable(
   return [formatRow(header), formatRow(rule), ...body.map(formatRow)].join('\n');
 }
 
-/** `-` for what was not measured. */
+/** Formats a number with about three significant digits, or as `-` if it was not measured. */
 export function formatNumber(value: number | null): string {
   if (value === null || !Number.isFinite(value)) return '-';
   const magnitude = Math.abs(value);

@@ -1,5 +1,7 @@
-// One turn: start a server, warm it up, load it, read what it cost, stop it. A fresh start each time:
-// memory is this load's own, and no other server is running beside it.
+// Runs one benchmark trial: starts a server, warms it up, applies a row's load, measures it and
+// stops it.
+// Each trial starts a new server process, so that the peak memory belongs to this load alone and no
+// earlier server is still running.
 import { join } from 'node:path';
 
 import { ROOT } from '../support/root.ts';
@@ -16,21 +18,22 @@ import type { BenchServer } from './servers.ts';
 import type { Load, LoadResult, Metrics, CpuPinning, Row } from './types.ts';
 
 const CLIENT_PATH = join(ROOT, 'dist/test/bench/client/main.js');
-/** Over the load's own time: starting a client, connecting, closing. */
+/** The time that a client gets beyond the load's duration, for starting, connecting and closing. */
 const CLIENT_EXTRA_MS = 60_000;
 const MEMORY_SAMPLE_MS = 250;
-/** Against what never ends. */
+/** Only guards against a hang of the server's `prepare` command. */
 const PREPARE_TIMEOUT_MS = 600_000;
 
+/** The settings and resources that all trials of a benchmark run share. */
 export interface BenchContext {
   readonly processes: ProcessGroup;
   readonly legs: LegFiles;
-  /** For sockets: short paths, any file system. */
+  /** The directory for sockets. Its path must be short, and it can be on any filesystem. */
   readonly dir: string;
   readonly rounds: number;
   readonly seconds: number;
   readonly warmSeconds: number;
-  /** CPUs this process may use. */
+  /** The CPUs that this process may use. */
   readonly cpus: readonly number[];
   readonly signal: AbortSignal;
 }
@@ -76,7 +79,7 @@ interface TrialState {
   readonly legs: readonly string[];
 }
 
-/** A server that is up, and its client. */
+/** A running server and the means to load it. A/B mode uses this class to interleave two trials. */
 export class Trial {
   private readonly state: TrialState;
 
@@ -84,7 +87,10 @@ export class Trial {
     this.state = state;
   }
 
-  /** `place`: servers that are up at once have files of their own. */
+  /**
+   * Prepares the leg files and starts the server. Concurrent trials must pass different `fileSet`
+   * indexes, so that they use different files.
+   */
   static async begin(
     bench: BenchContext,
     server: BenchServer,
@@ -119,6 +125,10 @@ export class Trial {
     if (row.load.pattern !== 'idle') await this.startClient(bench.warmSeconds).result;
   }
 
+  /**
+   * Runs the client for `seconds`, and returns its results with the server's CPU time and peak
+   * memory.
+   */
   async load(seconds: number): Promise<Metrics> {
     const { pid, startMs } = this.state.running;
     let memoryMib = 0;
@@ -166,7 +176,7 @@ export class Trial {
 }
 
 function parseLoadResult({ client, pattern }: Load, stdout: string): LoadResult {
-  // Our own client wrote it from the same types.
+  // The built-in client serialized its output from the same type, so it needs no validation.
   const result = client === 'fio' ? parseFioReport(stdout) : (JSON.parse(stdout) as LoadResult);
   if (pattern !== 'idle' && result.requests === 0) throw new Error('not one request was answered');
   return result;
@@ -200,7 +210,10 @@ interface CpuAssignment {
   readonly client: number | null;
 }
 
-/** @throws when there are too few CPUs to be apart */
+/**
+ * Returns the CPUs for the server and the client. Null means not pinned.
+ * @throws Error if `pin` is `apart` and only one CPU is available.
+ */
 function assignCpus(pin: CpuPinning, cpus: readonly number[]): CpuAssignment {
   const [first = 0, second] = cpus;
   switch (pin) {

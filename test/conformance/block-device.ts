@@ -1,3 +1,8 @@
+/*
+ * Runs the BlockDevice contract checks of checks.ts as a Jest suite against any device
+ * implementation.
+ */
+
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Prng } from '../../core/base/prng.ts';
@@ -6,31 +11,43 @@ import { DeviceHarness } from './harness.ts';
 import { CHECKS } from './checks.ts';
 import type { DeviceCheck, DeviceTraits } from './checks.ts';
 
-/** A device for one check. At least 64 logical blocks; small ones make the checks fast. */
+/**
+ * The device for one check. It needs at least 64 logical blocks, and a small device keeps the
+ * checks fast.
+ */
 interface DeviceUnderTest {
   readonly device: BlockDevice;
-  /** Called when nothing is in flight any more. */
+  /** Releases the device after the check. No I/O is in flight unless the check has failed. */
   close(): Promise<void> | void;
 }
 
 const CLOSE_TIMEOUT_MS = 5000;
 
-/** Makes a fresh device for each check. The seed is for devices that are random themselves. */
+/**
+ * Creates a new device for each check. `seed` is for devices with random behavior, such as delays.
+ */
 export type DeviceFactory = (options: {
   readonly readOnly: boolean;
   readonly seed: number;
 }) => Promise<DeviceUnderTest> | DeviceUnderTest;
 
-/** A seed for this run: `TEST_SEED=123 npm run jest` repeats it. It is part of each test's name. */
+/**
+ * The random seed of this run, shown in the suite's title. `TEST_SEED=123 npm run jest` reproduces
+ * a run.
+ */
 export const SEED = Number(process.env['TEST_SEED'] ?? Date.now() % 1_000_000);
 
+/** Returns the checks that apply to a device with the given traits. */
 export function selectChecks(supports: DeviceTraits): readonly DeviceCheck[] {
   return CHECKS.filter(({ needs }) => {
     return needs === undefined || (supports[needs] !== false && supports[needs] !== undefined);
   });
 }
 
-/** Runs one check on one fresh device. Rejects with a Violation when the device breaks its word. */
+/**
+ * Runs one check on a new device. Rejects with a ContractViolation if the device breaks the
+ * contract.
+ */
 export async function runCheck(
   check: DeviceCheck,
   factory: DeviceFactory,
@@ -47,16 +64,19 @@ export async function runCheck(
   }
 }
 
-/** One that still owes endings has failed already: it is closed as far as it can be, or Jest never ends. */
+/**
+ * Closes the device. If bios are still in flight, the check has already failed, so closing is best
+ * effort and has a timeout to keep Jest from hanging.
+ */
 async function closeDevice(subject: DeviceUnderTest, isIdle: boolean): Promise<void> {
   if (isIdle) return subject.close();
   const closing = Promise.resolve(subject.close()).catch(() => undefined);
   await Promise.race([closing, sleep(CLOSE_TIMEOUT_MS, undefined, { ref: false })]);
 }
 
-/** The contract of core/block/device.ts as tests. Every BlockDevice passes this suite. */
+/** Registers one test for each applicable check of the contract in core/block/device.ts. */
 export function suite(name: string, factory: DeviceFactory, supports: DeviceTraits): void {
-  describe(`${name} is a block device (seed ${SEED})`, () => {
+  describe(`${name} satisfies the block device contract (seed ${SEED})`, () => {
     for (const check of selectChecks(supports)) {
       it(check.name, () => runCheck(check, factory, supports));
     }

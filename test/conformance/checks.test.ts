@@ -1,3 +1,8 @@
+/*
+ * Tests the BlockDevice contract checks themselves. Each case puts one bug in front of a correct
+ * in-memory disk, and requires the named checks to detect that bug.
+ */
+
 import { ERRNO } from '../../core/base/errno.ts';
 import { sectorsToBytes, SECTOR_SIZE } from '../../core/base/units.ts';
 import { Bio } from '../../core/block/bio.ts';
@@ -11,10 +16,13 @@ import type { DeviceTraits } from './checks.ts';
 const SUPPORTS: DeviceTraits = { storesData: true, startsZeroed: true, readOnly: true, sync: true };
 const SEED = 4711;
 
-/** What stands before a sound disk does with a bio. */
+/** The `submit` method of a faulty device that wraps the correct `disk`. */
 type Submit = (disk: MemoryDevice, bio: Bio) => void;
 
-/** Gives the disk a bio of its own, and ends the caller's when `after` has had its way. */
+/**
+ * Submits a clone of `bio` with `overrides` to the disk. On completion, calls `after` and completes
+ * `bio`.
+ */
 function relay(
   disk: MemoryDevice,
   bio: Bio,
@@ -41,7 +49,7 @@ function relay(
   disk.submit(clone);
 }
 
-/** The disk is asked for nothing, and the bio ends well. */
+/** Overrides that turn a bio into a flush, which succeeds without transferring data. */
 const NO_OP = { op: REQ_OP.FLUSH, vecCount: 0 } as const;
 
 const totalVecBytes = ({ vecs, vecCount }: Bio): number =>
@@ -52,7 +60,7 @@ const isOutOfRange = (disk: MemoryDevice, bio: Bio): boolean =>
 const seen = new WeakSet<Bio>();
 let writes = 0;
 
-/** Each planted fault and the checks that must see it; others may. */
+/** Maps each injected bug to the checks that must detect it and to its implementation. */
 const BROKEN_DEVICES: Readonly<Record<string, readonly [readonly string[], Submit]>> = {
   'ends twice': [
     ['ends each bio once, from the loop'],
@@ -183,19 +191,19 @@ function makeFactory(submit: Submit): DeviceFactory {
   };
 }
 
-describe('every check sees the fault planted for it', () => {
+describe('the contract checks', () => {
   const cases = Object.entries(BROKEN_DEVICES).flatMap(([fault, [checks, submit]]) =>
     checks.map((name) => ({ fault, name, submit })),
   );
 
-  it.each(cases)('a device that $fault: "$name"', async ({ name, submit }) => {
+  it.each(cases)('"$name" fails for a device that $fault', async ({ name, submit }) => {
     const check = selectChecks(SUPPORTS).find((candidate) => candidate.name === name);
     if (check === undefined) throw new Error(`no check is called "${name}"`);
     const run = runCheck(check, makeFactory(submit), SUPPORTS, SEED, 300);
     await expect(run).rejects.toThrow(ContractViolation);
   });
 
-  it('leaves no check without a fault', () => {
+  it('have at least one injected bug each', () => {
     const names = new Set(cases.map(({ name }) => name));
     expect(selectChecks(SUPPORTS).filter(({ name }) => !names.has(name))).toEqual([]);
   });

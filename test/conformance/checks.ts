@@ -1,3 +1,9 @@
+/*
+ * The checks of the BlockDevice contract (core/block/device.ts). Each check submits bios (block I/O
+ * requests) through a DeviceHarness, and throws ContractViolation if the device misbehaves.
+ * block-device.ts runs the checks as tests. "Block" means the device's logical block.
+ */
+
 import { ERRNO } from '../../core/base/errno.ts';
 import type { Prng } from '../../core/base/prng.ts';
 import { sectorsToBytes, isPowerOfTwo, SECTOR_SIZE } from '../../core/base/units.ts';
@@ -7,32 +13,43 @@ import { expectBytesEqual, expectFilled, randomBytes, ContractViolation } from '
 import type { DeviceHarness, TestBio } from './harness.ts';
 import { checkModel } from './model.ts';
 
-/** What a device can be asked for beyond what its limits say. */
+/**
+ * Properties of a device that its queue limits do not describe. They select the applicable checks.
+ */
 export interface DeviceTraits {
-  /** What was written is read back. Not so: `zero`, `error`. */
+  /** Whether reads return the written data. False for the `zero` and `error` targets. */
   readonly storesData: boolean;
-  /** A device nobody has written to reads as zeros. */
+  /** Whether a new device reads as zeros. */
   readonly startsZeroed: boolean;
-  /** The factory makes read-only devices too. */
+  /** Whether the factory can also create read-only devices. */
   readonly readOnly: boolean;
-  /** Bios with REQ_FLAG.SYNC end by loop.poll alone, without the event loop. */
+  /**
+   * Whether `loop.poll` alone completes bios with REQ_FLAG.SYNC, without the Node.js event loop.
+   */
   readonly sync: boolean;
-  /** Every bio with a range ends with this errno, instead of well. */
+  /** If set, valid reads and writes are expected to fail with this errno. */
   readonly alwaysErrno?: number;
 }
 
 export interface DeviceCheck {
   readonly name: string;
+  /** The trait that a device must have for this check to apply. */
   readonly needs?: keyof DeviceTraits;
-  /** The factory is asked for a read-only device. */
+  /** Runs the check on a read-only device. */
   readonly onReadOnly?: true;
-  /** Throws a Violation when the device breaks the contract. */
+  /** Throws ContractViolation if the device breaks the contract. */
   run(harness: DeviceHarness, prng: Prng, traits: DeviceTraits): Promise<void>;
 }
 
-/** Longest range of a check, in blocks: small beside every device. */
+/**
+ * The size, in blocks, of the area that several checks use. It is small enough for every device.
+ */
 const SPAN_BLOCKS = 16;
 
+/**
+ * Submits each basic kind of bio. The harness verifies that each completes once, from the device's
+ * loop.
+ */
 async function checkCompletesOnce(
   harness: DeviceHarness,
   prng: Prng,
@@ -80,7 +97,7 @@ async function checkManyInFlight(
   }
 }
 
-/** An owner may submit from endIo, also the very bio that has just ended. */
+/** Checks that the endIo callback can resubmit the bio that has just completed. */
 async function checkResubmitFromEndIo(harness: DeviceHarness): Promise<void> {
   const bio = harness.createBio({
     op: REQ_OP.READ,
@@ -118,7 +135,10 @@ async function checkConcurrentWrites(harness: DeviceHarness, prng: Prng): Promis
   );
 }
 
-/** Overlapping writes may land in any order, but each sector is one of theirs. */
+/**
+ * Checks that, after overlapping writes in any order, each sector holds the data of exactly one of
+ * them.
+ */
 export async function checkOverlappingWrites(harness: DeviceHarness, prng: Prng): Promise<void> {
   const block = harness.blockSectors;
   const span = SPAN_BLOCKS * block;
@@ -154,7 +174,9 @@ export async function checkOverlappingWrites(harness: DeviceHarness, prng: Prng)
   }
 }
 
-/** Cuts `bytes` into pieces of random whole sectors, each inside a page with margins. */
+/**
+ * Copies `bytes` into segments of random whole-block lengths, each surrounded by 0xa5 guard bytes.
+ */
 function randomVecs(prng: Prng, harness: DeviceHarness, bytes: Uint8Array): BioVec[] {
   const vecs: BioVec[] = [];
   let position = 0;
@@ -199,7 +221,10 @@ async function checkScatterGather(harness: DeviceHarness, prng: Prng): Promise<v
   }
 }
 
-/** The table may hold more than the bio moves: a shared one is longer than a region's part. */
+/**
+ * Checks that a bio transfers only `sectors`, even if its segments are longer. That happens when
+ * the bios of one dm-io request share a segment table.
+ */
 async function checkTransferLength(harness: DeviceHarness, prng: Prng): Promise<void> {
   const sectors = harness.blockSectors * 3;
   const bytes = randomBytes(prng, sectors * 2);
@@ -221,6 +246,7 @@ async function checkTransferLength(harness: DeviceHarness, prng: Prng): Promise<
   expectFilled(long.subarray(half), 0x22, 'memory behind the length of a READ');
 }
 
+/** Checks that bios that extend past the end fail with EIO and leave the last block unchanged. */
 async function checkBounds(
   harness: DeviceHarness,
   prng: Prng,
@@ -258,7 +284,9 @@ async function checkBounds(
   expectBytesEqual(read, bytes, 'the last block after bios past the end');
 }
 
-/** Only where the logical block is larger than a sector is there anything to refuse. */
+/**
+ * Checks that misaligned bios fail with EINVAL. No bio can be misaligned if a block is one sector.
+ */
 async function checkAlignment(harness: DeviceHarness): Promise<void> {
   const block = harness.blockSectors;
   if (block === 1) return;
@@ -301,7 +329,10 @@ async function checkReadOnly(
   expectBytesEqual(after, before, 'a read-only device after writes');
 }
 
-/** DISCARD, WRITE_ZEROES with and without a hole; FUA makes no difference to what is read. */
+/**
+ * Checks DISCARD and WRITE_ZEROES without flags, with NOUNMAP and with FUA. The queue limits
+ * determine whether the operation is supported and whether the range must then read as zeros.
+ */
 async function checkZeroing(harness: DeviceHarness, prng: Prng): Promise<void> {
   const { limits } = harness.device;
   const block = harness.blockSectors;
@@ -326,6 +357,9 @@ async function checkZeroing(harness: DeviceHarness, prng: Prng): Promise<void> {
   }
 }
 
+/**
+ * Checks that the queue limits are valid, and that bios of the maximum size and segment count work.
+ */
 async function checkQueueLimits(
   harness: DeviceHarness,
   prng: Prng,
@@ -364,7 +398,10 @@ async function checkQueueLimits(
   expectBytesEqual(read, bytes, 'most pieces');
 }
 
-/** No turn of the event loop here: whoever waits has the thread. */
+/**
+ * Checks that `loop.poll` completes SYNC bios. The event loop does not run, as for a synchronous
+ * caller.
+ */
 async function checkSyncPolling(
   harness: DeviceHarness,
   prng: Prng,
@@ -403,7 +440,7 @@ async function checkSyncPolling(
   if (traits.storesData) expectBytesEqual(read, written, 'what a SYNC write left');
 }
 
-/** Sectors nobody wrote are zeros, and a READ fills all of its memory. */
+/** Checks that unwritten sectors read as zeros, and that a READ overwrites its whole buffer. */
 async function checkInitiallyZero(harness: DeviceHarness): Promise<void> {
   const sectors = SPAN_BLOCKS * harness.blockSectors;
   const last = harness.device.sectors - (harness.device.sectors % harness.blockSectors) - sectors;
@@ -414,7 +451,7 @@ async function checkInitiallyZero(harness: DeviceHarness): Promise<void> {
   }
 }
 
-/** The contract of core/block/device.ts, promise by promise. */
+/** All checks. checks.test.ts refers to them by name. */
 export const CHECKS: readonly DeviceCheck[] = [
   { name: 'reads zeros before any write', needs: 'startsZeroed', run: checkInitiallyZero },
   { name: 'ends each bio once, from the loop', run: checkCompletesOnce },

@@ -1,3 +1,8 @@
+/*
+ * Runs the BlockDevice contract suite on in-memory disks, files on the node engine, a mirror, and
+ * each device-mapper target. The table strings use the syntax of dmsetup(8).
+ */
+
 import { join } from 'node:path';
 import { ERRNO } from '../../core/base/errno.ts';
 import { Prng } from '../../core/base/prng.ts';
@@ -34,7 +39,9 @@ function newPath(): string {
   return join(directory, `leg-${fileCount}.img`);
 }
 
-/** A disk of memory, slow and out of order by the seed. */
+/**
+ * Returns a factory for in-memory disks that delay and reorder completions according to the seed.
+ */
 function memoryFactory(limits: Partial<QueueLimits> = {}): DeviceFactory {
   return ({ readOnly, seed }) => {
     const prng = new Prng(seed);
@@ -45,7 +52,9 @@ function memoryFactory(limits: Partial<QueueLimits> = {}): DeviceFactory {
   };
 }
 
-/** A table over a memory device of `sectors` called `disk`. */
+/**
+ * Returns a factory for a mapped device whose `table` refers to one in-memory device named `disk`.
+ */
 function tableOverMemory(
   table: string,
   sectors: number,
@@ -93,7 +102,10 @@ const tableOverTwoFiles: DeviceFactory = async () => {
   };
 };
 
-/** Over three disks of memory, each slow and out of order in its own way. */
+/**
+ * Returns a factory that calls `make` with three in-memory disks, which reorder completions
+ * independently.
+ */
 function overThreeDisks(
   make: (disks: readonly MemoryDevice[], loop: Loop) => BlockDevice,
   sectors: number,

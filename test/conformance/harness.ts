@@ -1,3 +1,8 @@
+/*
+ * A harness that submits bios (block I/O requests) to a BlockDevice and verifies how they complete,
+ * and assertion helpers for the contract checks.
+ */
+
 import { setImmediate as nextTurn } from 'node:timers/promises';
 import type { Prng } from '../../core/base/prng.ts';
 import { sectorsToBytes, SECTOR_SIZE } from '../../core/base/units.ts';
@@ -7,15 +12,18 @@ import type { BlockDevice } from '../../core/block/device.ts';
 import { REQ_FLAG } from '../../core/block/op.ts';
 import type { ReqOp } from '../../core/block/op.ts';
 
-/** Turns of the event loop in which a second ending would show itself. */
+/**
+ * The number of extra event loop iterations after a drain, in which a duplicate completion can show
+ * up.
+ */
 const EXTRA_TURNS = 3;
 
-/** A broken promise of the device, in words. */
+/** Thrown when a device breaks the BlockDevice contract. */
 export class ContractViolation extends Error {
   override readonly name = 'Violation';
 }
 
-/** A bio that counts how often it was submitted and ended. */
+/** A bio that counts its submissions and completions. */
 export class TestBio extends Bio {
   submitCount = 0;
   completionCount = 0;
@@ -26,22 +34,23 @@ export interface BioFields {
   readonly sector?: number;
   readonly sectors?: number;
   readonly flags?: number;
-  /** Contiguous memory, as long as the bio or longer. */
+  /** A contiguous buffer that is at least as long as the transfer. */
   readonly bytes?: Uint8Array;
-  /** Or pieces of it. */
+  /** A list of segments, as an alternative to `bytes`. */
   readonly vecs?: readonly BioVec[];
 }
 
 /**
- * A device on the bench: every bio goes through here, and how it ends is watched. The loop is run
- * by the bench, and the event loop gets its turns, so any device on any loop can be tested.
+ * Submits bios to a device, and checks that each completes exactly once, from the device's loop
+ * (its completion queue) and never inside `submit`. The harness runs both that loop and the Node.js
+ * event loop, so it works with any device.
  */
 export class DeviceHarness implements BioOwner {
   readonly device: BlockDevice;
   private readonly deadlineMs: number;
   private readonly violations: string[] = [];
   private insideSubmit = false;
-  /** Bios submitted and not ended. */
+  /** The number of bios in flight. */
   pending = 0;
 
   constructor(device: BlockDevice, deadlineMs = 200_000) {
@@ -49,7 +58,7 @@ export class DeviceHarness implements BioOwner {
     this.deadlineMs = deadlineMs;
   }
 
-  /** Sectors of a logical block: the grain of every range. */
+  /** The logical block size in sectors. Valid ranges are aligned to it. */
   get blockSectors(): number {
     return this.device.limits.logicalBlockSize / SECTOR_SIZE;
   }
@@ -99,13 +108,16 @@ export class DeviceHarness implements BioOwner {
     else this.pending -= 1;
   }
 
-  /** One run of the loop, and one turn of the event loop for what the world has to say. */
+  /** Runs the device's loop once, then yields to the event loop so that real I/O can complete. */
   async turn(): Promise<void> {
     this.device.loop.run();
     await nextTurn();
   }
 
-  /** Until everything has ended; throws when something has not, or ended as it must not. */
+  /**
+   * Waits until all bios have completed.
+   * @throws ContractViolation if the deadline passes, or if any completion broke the contract.
+   */
   async drain(): Promise<void> {
     const startMs = performance.now();
     while (this.pending > 0) {
@@ -117,14 +129,14 @@ export class DeviceHarness implements BioOwner {
     if (this.violations.length > 0) throw new ContractViolation(this.violations.join('; '));
   }
 
-  /** Submits one bio, waits for its end, returns its errno. */
+  /** Submits one bio, waits for it to complete, and returns its errno. */
   async run(fields: BioFields): Promise<number> {
     const bio = this.submit(this.createBio(fields));
     await this.drain();
     return bio.error;
   }
 
-  /** The same, for a bio that has to end with `errno`. */
+  /** Runs one bio, and throws ContractViolation unless it completes with `errno`. */
   async expectErrno(errno: number, label: string, fields: BioFields): Promise<void> {
     const actual = await this.run(fields);
     if (actual !== errno)
@@ -132,7 +144,7 @@ export class DeviceHarness implements BioOwner {
   }
 }
 
-/** Bytes that no other call gives, and that no device has by chance. */
+/** Returns `sectors` of pseudorandom data, which a device is very unlikely to contain by chance. */
 export function randomBytes(prng: Prng, sectors: number): Uint8Array {
   const words = new Uint32Array(sectorsToBytes(sectors) / 4);
   for (let i = 0; i < words.length; i += 1) words[i] = prng.u32();

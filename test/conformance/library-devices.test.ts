@@ -1,5 +1,5 @@
-// The devices a user of the library meets keep the contract too: core's MemoryDevice, and the file device
-// that examples/ shows.
+// Runs the BlockDevice contract suite on the devices that users of the library see: the
+// MemoryDevice of core, and the file device in examples/.
 import { join } from 'node:path';
 import { truncateSync, writeFileSync } from 'node:fs';
 import { MemoryDevice } from '../../core/block/memory-device.ts';

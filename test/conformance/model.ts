@@ -1,3 +1,8 @@
+/*
+ * The model-based check of the BlockDevice contract suite: compares a device with a byte array
+ * under random I/O.
+ */
+
 import type { Prng } from '../../core/base/prng.ts';
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
@@ -9,7 +14,7 @@ const STEPS = 1500;
 const MAX_IN_FLIGHT = 24;
 const MAX_BLOCKS = 24;
 
-/** A bio under way, and what a READ must find: the model's content when it was submitted. */
+/** A bio in flight. For a READ, `expected` is the model's data at the time of submission. */
 interface InFlightBio {
   readonly bio: TestBio;
   readonly bytes: Uint8Array;
@@ -17,8 +22,9 @@ interface InFlightBio {
 }
 
 /**
- * Random bios, many in flight, against a flat array. Bios that would race (overlap, and not both
- * reads) are not drawn together, so that the model always knows the one right content.
+ * Runs random concurrent bios, and compares every read and the final contents with the model. A bio
+ * that would race with one in flight (they overlap and are not both reads) is skipped, so that
+ * there is always exactly one correct result.
  */
 export async function checkModel(harness: DeviceHarness, prng: Prng): Promise<void> {
   const { device, blockSectors: block } = harness;
@@ -58,6 +64,7 @@ function conflicts(bio: TestBio, op: ReqOp, sector: number, sectors: number): bo
   return bio.sector < sector + sectors && sector < bio.sector + bio.sectors;
 }
 
+/** Applies the operation to the model and submits it to the device. */
 function submit(
   harness: DeviceHarness,
   prng: Prng,
@@ -78,6 +85,10 @@ function submit(
   return { bio: harness.submit(bio), bytes, expected };
 }
 
+/**
+ * Returns false if the bio is still in flight. Otherwise verifies its errno and data, and returns
+ * true.
+ */
 function verifyIfComplete({ bio, bytes, expected }: InFlightBio): boolean {
   if (bio.completionCount === 0) return false;
   if (bio.error !== 0)
@@ -87,7 +98,7 @@ function verifyIfComplete({ bio, bytes, expected }: InFlightBio): boolean {
   return true;
 }
 
-/** Bios no longer than the limits allow. */
+/** Reads or writes all of `bytes` from sector 0, in bios of at most `maxSectors`. */
 async function transferAll(harness: DeviceHarness, bytes: Uint8Array, op: ReqOp): Promise<void> {
   const { maxSectors } = harness.device.limits;
   const sectors = bytes.length / sectorsToBytes(1);

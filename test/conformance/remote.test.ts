@@ -1,5 +1,6 @@
-// The block device contract on exports of other people's servers, and of our own, on io_uring. What each engine has of
-// its own is the socket: one server is enough for Node's.
+// Runs the BlockDevice contract suite on remote legs, against dmiod and third-party NBD servers.
+// Every server is tested on io_uring. The node engine differs only in its sockets, so one server
+// covers it.
 import { join } from 'node:path';
 
 import { SILENT_LOG } from '../../core/base/ports.ts';

@@ -1,4 +1,5 @@
-// The block device contract on io_uring: a file, a mirror of three files, a table across two.
+// Runs the BlockDevice contract suite on the io_uring engine: a buffered file, an O_DIRECT file, a
+// linear table over two files, and a mirror of three files.
 import { closeSync, constants, openSync, truncateSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -35,7 +36,10 @@ function openFile(plane: DataPlane, name: string, direct = false): UringDevice {
   return new UringDevice(plane.engine, { ...options, name, fd: openSync(path, flags) });
 }
 
-/** `make`: the device over fresh files with these names. */
+/**
+ * Returns a factory that opens a new file for each name on a new data plane (an io_uring instance
+ * with its loop), and calls `make` to build the device under test from those files.
+ */
 function overFiles(
   names: readonly string[],
   make: (files: Readonly<Record<string, UringDevice>>) => BlockDevice,

@@ -1,5 +1,5 @@
-// A check that cannot fail is none: before a server that keeps the rules stands a proxy that breaks
-// them, one at a time, and every check finds one of its lies.
+// Tests that every NBD conformance check can fail. A proxy in front of a conforming server injects
+// one protocol fault at a time, and each check must detect at least one of the faults.
 import { join } from 'node:path';
 
 import type { NbdServer } from '../../daemon/net/server.ts';
@@ -17,7 +17,7 @@ const proxy = new FaultyProxy(serverPath);
 let server: NbdServer;
 
 beforeAll(async () => {
-  // A liar that says nothing is not to be waited for long.
+  // Some faults make the client wait for a reply that never comes, so use a short timeout.
   REPLY_TIMEOUT.ms = 400;
   server = await startReferenceServer(serverPath);
   await proxy.listen(proxyPath);
@@ -29,7 +29,7 @@ afterAll(async () => {
 
 const names = CHECKS.map((check) => ({ name: `${check.section}: ${check.text}`, check }));
 
-it.each(names)('$name: finds a lie', async ({ check }) => {
+it.each(names)('$name: detects an injected fault', async ({ check }) => {
   const detected: string[] = [];
   for (const [name, fault] of Object.entries(PROTOCOL_FAULTS)) {
     proxy.setFault(fault);

@@ -1,4 +1,5 @@
-// Every rule of proto.md that we check against any server, against ours: the real program, on a mirror of two files.
+// Runs all checks of test/nbd-conformance against a real `dmio serve` process with a mirror of two
+// files.
 import { join } from 'node:path';
 
 import { runChecks, formatResultTable } from '../nbd-conformance/run.ts';
@@ -8,7 +9,7 @@ import { createTempDir } from '../support/util/temp-dir.ts';
 
 const dir = createTempDir();
 
-it(`dmiod has every row, engine ${effectiveEngine()}`, async () => {
+it(`dmiod passes every NBD conformance check on the ${effectiveEngine()} engine`, async () => {
   const legs = ['a.img', 'b.img'].map((name) => join(dir, name));
   for (const leg of legs) createSparseFile(leg, 2 ** 27);
   const mirror = ['--mirror', ...legs, '--assume-clean', '--name', 'disk'];

@@ -1,5 +1,6 @@
-// The table of README.md: what the tools people use and the daemon agree on. A row is a feature, a
-// column a tool, a cell a test, or the reason why there is none.
+// Tests each NBD feature of a real daemon with libnbd, qemu and nbd-client. The tests form the
+// table in this directory's README.md: a row is a feature, a column is a client, and a cell is
+// either a test or the reason why there is none.
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -36,7 +37,7 @@ describe(`engine ${effectiveEngine()}`, () => {
   it.each(cells)('$tool: $feature', ({ cell }) => cell(server));
 });
 
-it('README.md has this very table', () => {
+it('README.md contains the current feature table', () => {
   const readme = readFileSync(join(ROOT, 'test/interop/README.md'), 'utf8');
   const rows = FEATURES.map((feature) => {
     const texts = TOOLS.map((tool) => {

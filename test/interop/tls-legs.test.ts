@@ -1,5 +1,6 @@
-// Remote legs behind TLS: what servers prove and what they do not, each refusal in one clear line; and
-// that a server behind TLS is fenced by its own socket's end, not by that of our tunnel.
+// Tests dmiod as the TLS client of a remote leg, against in-process servers and nbdkit. Covers
+// authentication, the one-line error for each kind of failure, and the rule that a leg may be
+// reopened only after the server has closed the previous connection.
 import { copyFileSync, rmSync, writeFileSync } from 'node:fs';
 import { createServer, connect as connectTo, type AddressInfo, type Socket } from 'node:net';
 import { join } from 'node:path';
@@ -30,7 +31,7 @@ const foreignCa = new TestCa(join(dir, 'other'));
 const alice = ca.issue('alice', 'client', '/CN=alice');
 const expiredClient = ca.issue('late', 'client', '/CN=late', { days: -1 });
 const mallory = foreignCa.issue('mallory', 'client', '/CN=alice');
-// Mallory believes our servers; they must not believe Mallory.
+// Mallory trusts the test servers, but her own certificate comes from a CA that they do not trust.
 copyFileSync(join(alice, 'ca-cert.pem'), join(mallory, 'ca-cert.pem'));
 const noCertClient = ca.issue('nobody', 'client', '/CN=nobody');
 for (const half of ['cert', 'key']) rmSync(join(noCertClient, `client-${half}.pem`));
@@ -70,7 +71,7 @@ afterAll(() => Promise.all(running.map((server) => server.close())));
 
 const hostPort = (name: ServerName): string => `127.0.0.1:${ports.get(name) ?? 0}`;
 
-/** `served`, or why not. */
+/** Connects to the URI, and returns `served` or the error message. */
 async function tryConnect(address: string): Promise<string> {
   const uri = parseNbdUri(address);
   if (typeof uri === 'string') return uri;
@@ -88,7 +89,7 @@ const certificateUri = (server: ServerName, dir: string, overrides = ''): string
 const pskUri = (user: string, file: string): string =>
   `nbds://${user}@${hostPort('good')}/x?tls-psk-file=${file}`;
 
-describe('a leg behind TLS', () => {
+describe('a remote leg over TLS', () => {
   it.each<[string, () => string]>([
     ['a certificate', () => certificateUri('good', alice)],
     [
@@ -96,7 +97,7 @@ describe('a leg behind TLS', () => {
       () => certificateUri('good', alice, '&tls-hostname=localhost'),
     ],
     ['a pre-shared key', () => pskUri('carol', pskFile)],
-  ])('is served with %s', async (_, address) => {
+  ])('connects with %s', async (_, address) => {
     expect(await tryConnect(address())).toBe('served');
   });
 
@@ -144,13 +145,13 @@ describe('a leg behind TLS', () => {
       '/nowhere/ca-cert.pem: no such file',
     ],
     ['no such key', () => pskUri('dave', pskFile), `${pskFile} contains no key for dave`],
-  ])('is refused with %s, in one line', async (_, address, reason) => {
+  ])('reports a one-line error for %s', async (_, address, reason) => {
     const output = await tryConnect(address());
     expect(output).toContain(reason);
     expect(output).not.toMatch(/\n|served/);
   });
 
-  it('is refused from its next connection on when its certificate is revoked', async () => {
+  it("refuses the next connection once the server's certificate is revoked", async () => {
     const crlClient = ca.issue('careful', 'client', '/CN=careful');
     expect(await tryConnect(certificateUri('good', crlClient))).toBe('served');
     const crl = ca.createCrl('openssl', [certificates.good]);
@@ -161,7 +162,7 @@ describe('a leg behind TLS', () => {
   });
 });
 
-describe('nbdkit, which hangs up without an alert', () => {
+describe('nbdkit, which disconnects without a TLS alert', () => {
   const server = createNbdkit(dir, 'keys', '--tls=require', `--tls-psk=${pskFile}`, 'memory', '1M');
   const there = (user: string, files: string): string =>
     `nbds+unix://${user}/?socket=${join(dir, 'keys.sock')}&${files}`;
@@ -173,13 +174,15 @@ describe('nbdkit, which hangs up without an alert', () => {
     ['the right key', 'carol@', `tls-psk-file=${pskFile}`, 'served'],
     ['a wrong key', 'carol@', `tls-psk-file=${badPsk}`, `${HUNG_UP} not know our pre-shared key`],
     ['a certificate', '', `tls-certificates=${alice}`, `${HUNG_UP} accept only pre-shared keys`],
-  ])('answers %s', async (_, user, files, expected) => {
+  ])('produces the expected result with %s', async (_, user, files, expected) => {
     expect(await tryConnect(there(user, files))).toBe(expected);
   });
 });
 
-it('a server behind TLS is fenced when its own socket has ended, not before', async () => {
-  // A wire that, when it is cut, brings nothing of the server any more.
+it('reopens a TLS leg only after the server has closed the previous TCP connection', async () => {
+  // This proxy never forwards the server's end of stream, and `dropReplies` discards the server's
+  // data too. Closing the local TLS tunnel must not count as proof that the server has closed the
+  // connection.
   const sockets: Socket[] = [];
   let dropReplies = (): void => undefined;
   const proxy = createServer({ allowHalfOpen: true }, (clientSide) => {
@@ -208,6 +211,6 @@ it('a server behind TLS is fenced when its own socket has ended, not before', as
   expect(await tryOpen()).toContain('has not closed 1 earlier connection');
   for (const socket of sockets) socket.on('error', () => undefined).destroy();
   proxy.close();
-  // Half a second after its end; the test's own limit ends this.
+  // The old connection stops blocking a reopen half a second after it closes.
   await pollUntil(async () => (await tryOpen()).includes('connection refused'), { intervalMs: 50 });
 });

@@ -1,5 +1,6 @@
-// A certificate that is revoked while the daemon runs, with lists made by openssl and by certtool.
-// (A leg whose server is revoked: tls-legs.test.ts.)
+// Tests revocation of a client certificate while a real daemon is running, with certificate
+// revocation lists (CRLs) from openssl and from certtool. tls-legs.test.ts covers revoked server
+// certificates.
 import { copyFileSync, cpSync, writeFileSync } from 'node:fs';
 
 import { TestCa } from '../support/nbd/certificates.ts';
@@ -21,7 +22,7 @@ linear = "disk.img"
 `;
 
 it.each(['openssl', 'certtool'] as const)(
-  'is refused after SIGHUP, others are not (list by %s)',
+  'refuses only the revoked client after SIGHUP, with a CRL from %s',
   async (tool) => {
     const ca = new TestCa(path('pki'));
     const server = ca.issue('server', 'server', '/CN=localhost');
@@ -34,7 +35,7 @@ it.each(['openssl', 'certtool'] as const)(
     const daemon = await startDaemon(sandbox.dir, ...extraArgs);
     const port = /"address":"127\.0\.0\.1:(\d+)"/.exec(daemon.stderr)?.[1] ?? '0';
 
-    /** Alice and Bob, with libnbd. */
+    /** Connects as Alice and as Bob with libnbd, and returns the two results in that order. */
     const tryClients = (): Promise<readonly string[]> =>
       Promise.all(
         [alice, bob].map(async (dir) => {
@@ -54,11 +55,11 @@ it.each(['openssl', 'certtool'] as const)(
     await reload('config file reloaded');
     expect(await tryClients()).toEqual(['in', 'in']);
     copyFileSync(ca.createCrl(tool, [alice]), path('live/ca-crl.pem'));
-    // The list counts when it is read.
+    // The new CRL takes effect only when the daemon reloads it.
     expect(await tryClients()).toEqual(['in', 'in']);
     await reload('config file reloaded');
     expect(await tryClients()).toEqual(['refused', 'in']);
-    // A list that cannot be read changes nothing.
+    // An invalid CRL leaves the previous one in effect.
     writeFileSync(path('live/ca-crl.pem'), 'not a list\n');
     await reload('cannot reload the certificates');
     expect(await tryClients()).toEqual(['refused', 'in']);

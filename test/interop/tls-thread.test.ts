@@ -1,5 +1,7 @@
-// TLS traffic of one device beside a plain connection of another: who does the work. Times would say
-// little on a busy machine; the kernel counts what each thread of the daemon has used.
+// Tests that TLS runs on its own thread in the daemon, so that it does not slow down plaintext
+// devices.
+// Elapsed time is unreliable on a busy machine, so the test compares the per-thread CPU time in
+// /proc.
 import { readdirSync, readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -11,7 +13,10 @@ import { runAsync } from '../support/process/run.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 
 const SIZE = 64 * 2 ** 20;
-/** Ticks of the kernel's clock, of 10 ms: enough of them for shares. */
+/**
+ * The CPU time, in 10 ms ticks, that a measurement needs for the shares of the threads to be
+ * meaningful.
+ */
 const MIN_TICKS = 40;
 const MAX_ROUNDS = 40;
 
@@ -21,7 +26,7 @@ const ca = new TestCa(pki);
 const server = ca.issue('server', 'server', '/CN=localhost');
 const alice = ca.issue('alice', 'client', '/CN=alice');
 
-/** By thread, ticks of processor time since it began. */
+/** Returns the total CPU ticks of each thread of the process, by thread ID. */
 function readThreadTicks(pid: number): Map<number, number> {
   const ticks = new Map<number, number>();
   for (const id of readdirSync(`/proc/${pid}/task`)) {
@@ -29,13 +34,15 @@ function readThreadTicks(pid: number): Map<number, number> {
       const stat = readFileSync(`/proc/${pid}/task/${id}/stat`, 'latin1');
       ticks.set(Number(id), parseStat(stat).ownTicks);
     } catch {
-      // It has ended meanwhile.
+      // The thread has already exited.
     }
   }
   return ticks;
 }
 
-/** What each thread uses while `uri` is read again and again, until there is enough to tell. */
+/**
+ * Reads the export repeatedly until the daemon has used MIN_TICKS, and returns each thread's ticks.
+ */
 async function measureThreadTicks(pid: number, uri: string): Promise<Map<number, number>> {
   const before = readThreadTicks(pid);
   const code = `h.set_uri_allow_local_file(True)
@@ -57,7 +64,7 @@ const total = (used: ReadonlyMap<number, number>): number =>
 const busiestThread = (used: ReadonlyMap<number, number>): number =>
   [...used].reduce((best, entry) => (entry[1] > best[1] ? entry : best))[0];
 
-it('has a thread of its own, and the thread of a plain device does none of the work', async () => {
+it('runs TLS on a separate thread from the one that serves a plaintext device', async () => {
   for (const name of ['plain.img', 'secret.img']) {
     writeFileSync(join(sandbox.dir, name), Buffer.alloc(SIZE, 0x5a));
   }
@@ -75,7 +82,7 @@ it('has a thread of its own, and the thread of a plain device does none of the w
 
   expect(tlsThread).not.toBe(daemon.pid);
   expect(tlsThread).not.toBe(plainThread);
-  // Node's engine serves all devices in one thread: there only the cipher is elsewhere.
+  // The node engine serves all devices on one thread and offloads only the encryption.
   if (effectiveEngine() === 'uring') {
     expect(plainThread).not.toBe(daemon.pid);
     expect(share).toBeLessThan(0.05);

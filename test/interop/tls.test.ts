@@ -1,5 +1,6 @@
-// Where TLS is required: libnbd (GnuTLS), and an attacker on the line.
-// Who comes in and who is refused, by tool: table.test.ts. Why, in words: unit/net/tls-clients.test.ts.
+// Tests an in-process NBD server that requires TLS, with libnbd (GnuTLS) and with a raw client that
+// acts as an attacker. table.test.ts covers other clients, and unit/net/tls-clients.test.ts covers
+// the error messages.
 import { join } from 'node:path';
 
 import { Export } from '../../core/export/export.ts';
@@ -42,7 +43,10 @@ afterAll(async () => {
   expect(server.arenaUsedBytes).toBe(0);
 });
 
-/** What nbdsh prints, or that it was refused. */
+/**
+ * Writes and reads back 3 MB with nbdsh. Returns `True` if the data matches, or `refused` if nbdsh
+ * fails.
+ */
 async function runLibnbd(scheme: string, extraArgs = ''): Promise<string> {
   const port = address.kind === 'tcp' ? address.port : 0;
   const code = `h.set_uri_allow_local_file(True)
@@ -53,13 +57,13 @@ print(h.pread(3000000, 5) == b"x" * 3000000)`;
   return exit === 0 ? stdout.trim() : 'refused';
 }
 
-it('libnbd gets nothing in the clear where TLS is required, and all behind it', async () => {
+it('refuses libnbd in plaintext and serves it over TLS', async () => {
   expect(await runLibnbd('nbd')).toBe('refused');
   expect(await runLibnbd('nbds', `?tls-certificates=${alice}`)).toBe('True');
 });
 
-describe('an attacker on the line', () => {
-  it('cannot put plain options behind STARTTLS', async () => {
+describe('a network attacker', () => {
+  it('cannot inject plaintext options after STARTTLS', async () => {
     const client = await RawClient.connect(address);
     const options = [
       encodeOption(OPTION.STARTTLS),
@@ -67,11 +71,11 @@ describe('an attacker on the line', () => {
     ];
     client.send(Buffer.concat([encodeClientFlags(3), ...options]));
     await client.closed;
-    // Greeting and ACK are all it may have got: no answer to GO.
+    // At most the greeting (18 bytes) and the ACK (20 bytes) may have arrived, and no reply to GO.
     await expect(client.read(18 + 21)).rejects.toThrow('closed');
   });
 
-  it('is dropped when it never finishes the handshake', async () => {
+  it('is disconnected if it never completes the TLS handshake', async () => {
     server.setLimits({ ...DEFAULT_SERVER_LIMITS, handshakeTimeoutMs: 2000 });
     const client = await RawClient.connect(address);
     client.send(Buffer.concat([encodeClientFlags(3), encodeOption(OPTION.STARTTLS)]));

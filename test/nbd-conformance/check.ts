@@ -1,12 +1,20 @@
+/*
+ * Defines a conformance check: a test of one MUST or SHOULD rule of the NBD specification
+ * (doc/proto.md in the NetworkBlockDevice/nbd repository).
+ */
+
 import type { Endpoint } from './client.ts';
 
 export interface ProtocolCheck {
   readonly level: 'MUST' | 'SHOULD';
-  /** Of doc/proto.md. */
+  /** The section of the specification that states the rule. */
   readonly section: string;
-  /** What a server that conforms does. */
+  /** Describes the behavior of a conforming server. */
   readonly text: string;
-  /** Throws Breach, or NotSupported. */
+  /**
+   * Throws ProtocolViolation if the server breaks the rule, or NotSupported if the rule does not
+   * apply.
+   */
   run(endpoint: Endpoint): Promise<void>;
 }
 

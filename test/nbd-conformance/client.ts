@@ -1,4 +1,5 @@
-// A client that says exactly what a check wants said, right or wrong, and believes nothing.
+// A low-level NBD client for the conformance checks. It can send any message, including invalid
+// ones, and it validates the framing of the server's replies.
 import { connect, type Socket } from 'node:net';
 
 import { DEFAULT_NEGOTIATED } from '../../core/nbd/negotiated.ts';
@@ -33,16 +34,17 @@ import {
 } from '../support/nbd/messages.ts';
 import { ReplyReader, type ParsedReply } from '../support/nbd/reply-reader.ts';
 
-/** What a server did that it must not do. */
+/** Thrown when the server violates the NBD specification. */
 export class ProtocolViolation extends Error {
   override readonly name = 'Breach';
 }
 
-/** The check does not apply to this server: it does not offer what is checked. */
+/** Thrown when a check does not apply, because the server does not offer the feature. */
 export class NotSupported extends Error {
   override readonly name = 'NotOffered';
 }
 
+/** Throws ProtocolViolation with `message` unless `condition` holds. */
 export function expectThat(condition: boolean, message: string): void {
   if (!condition) throw new ProtocolViolation(message);
 }
@@ -55,7 +57,9 @@ export function parseUri(text: string): Endpoint {
   return uri;
 }
 
-/** How long a server may think about one answer. */
+/**
+ * How long the client waits for data from the server. It is an object so that tests can change it.
+ */
 export const REPLY_TIMEOUT = { ms: 20_000 };
 
 export interface OptionReply {
@@ -64,7 +68,9 @@ export interface OptionReply {
   readonly data: Buffer;
 }
 
-/** Some servers have few places: what a check has opened is closed behind it. */
+/**
+ * All open clients. They are closed after each check, because some servers allow few connections.
+ */
 const openClients = new Set<ProbeClient>();
 
 export function closeAllClients(): void {
@@ -72,6 +78,10 @@ export function closeAllClients(): void {
   openClients.clear();
 }
 
+/**
+ * One connection to the server under test. Reads throw ProtocolViolation on a timeout or a
+ * disconnect.
+ */
 export class ProbeClient {
   readonly endpoint: Endpoint;
   style: ReplyStyle = DEFAULT_NEGOTIATED.style;
@@ -110,7 +120,10 @@ export class ProbeClient {
     });
   }
 
-  /** Greeted, flags sent: options may come. */
+  /**
+   * Connects, reads the greeting and sends the client flags. The connection is then ready for
+   * options.
+   */
   static async openAndGreet(
     endpoint: Endpoint,
     flags: number = CLIENT_FLAG.FIXED_NEWSTYLE | CLIENT_FLAG.NO_ZEROES,
@@ -125,7 +138,10 @@ export class ProbeClient {
     if (!this.socket.destroyed) this.socket.write(bytes);
   }
 
-  /** Each byte in a packet of its own, as far as the system lets it. */
+  /**
+   * Sends each byte with a separate write, so that the server is likely to receive the bytes
+   * separately.
+   */
   async sendBytewise(bytes: Uint8Array): Promise<void> {
     for (const byte of bytes) {
       this.send(Uint8Array.of(byte));
@@ -133,7 +149,7 @@ export class ProbeClient {
     }
   }
 
-  /** What comes stays in the kernel from now on. */
+  /** Stops reading from the socket, so that replies accumulate in the kernel's buffers. */
   stopReading(): void {
     this.socket.pause();
   }
@@ -152,7 +168,10 @@ export class ProbeClient {
     return bytes;
   }
 
-  /** True: it closes, and says nothing more. */
+  /**
+   * Returns true when the server closes the connection, or false if the reply timeout expires
+   * first.
+   */
   async waitForClose(): Promise<boolean> {
     try {
       while (!this.isClosed) await this.waitForData();
@@ -172,12 +191,19 @@ export class ProbeClient {
     });
   }
 
+  /**
+   * Reads the greeting and returns the handshake flags, or undefined if it is not a newstyle
+   * greeting.
+   */
   async receiveGreeting(): Promise<number | undefined> {
     const bytes = await this.read(SIZE.GREETING);
     return readGreeting(toDataView(bytes), 0);
   }
 
-  /** All replies to one option: up to the first that is no SERVER, INFO or META_CONTEXT. */
+  /**
+   * Sends an option and returns its replies, ending with the first that is not SERVER, INFO or
+   * META_CONTEXT.
+   */
   async sendOption(type: number, data: Uint8Array | string = ''): Promise<readonly OptionReply[]> {
     this.send(encodeOption(type, data));
     return this.readOptionReplies(type);
@@ -201,7 +227,7 @@ export class ProbeClient {
     }
   }
 
-  /** The last reply's type. */
+  /** Sends an option and returns the type of the final reply. */
   async optionResult(type: number, data: Uint8Array | string = ''): Promise<number> {
     return (await this.sendOption(type, data)).at(-1)?.type ?? 0;
   }
@@ -218,7 +244,7 @@ export class ProbeClient {
     this.style = REPLY_STYLE.EXTENDED;
   }
 
-  /** Ids of the contexts selected. */
+  /** Sends NBD_OPT_SET_META_CONTEXT and returns the IDs of the selected contexts. */
   async setMetaContexts(...queries: readonly string[]): Promise<readonly number[]> {
     const data = encodeMetaContextData(this.endpoint.exportName, queries);
     const replies = await this.sendOption(OPTION.SET_META_CONTEXT, data);
@@ -226,6 +252,7 @@ export class ProbeClient {
     return replies.slice(0, -1).map((reply) => reply.data.readUInt32BE(0));
   }
 
+  /** Enters the transmission phase with NBD_OPT_GO, and records the export's size and flags. */
   async go(infos: readonly number[] = []): Promise<readonly OptionReply[]> {
     const replies = await this.sendOption(
       OPTION.GO,
@@ -242,12 +269,12 @@ export class ProbeClient {
     return replies;
   }
 
-  /** Sends one request and returns what it was answered. */
+  /** Sends one request and returns its reply. */
   async transact(fields: RequestFields, payload?: Uint8Array): Promise<ParsedReply> {
     return (await this.transactAll([[fields, payload]]))[0] as ParsedReply;
   }
 
-  /** Several at once, in flight together; replies in the order of the requests. */
+  /** Sends all requests without waiting in between, and returns the replies in request order. */
   async transactAll(
     requests: readonly (readonly [fields: RequestFields, payload?: Uint8Array | undefined])[],
   ): Promise<readonly ParsedReply[]> {
@@ -278,7 +305,7 @@ export class ProbeClient {
     }
   }
 
-  /** Sends without waiting; returns the cookie. */
+  /** Sends a request without waiting for the reply, and returns its cookie. */
   sendRequest(fields: RequestFields, payload?: Uint8Array): number {
     this.cookie += 1;
     const cookie = this.cookie;
@@ -289,7 +316,10 @@ export class ProbeClient {
   }
 }
 
-/** In transmission; `prepare` negotiates first. */
+/**
+ * Returns a client in the transmission phase. `prepare` can negotiate options before NBD_OPT_GO,
+ * which requests the information types in `infos`.
+ */
 export async function openInTransmission(
   endpoint: Endpoint,
   prepare: (client: ProbeClient) => Promise<unknown> = () => Promise.resolve(),
@@ -303,13 +333,13 @@ export async function openInTransmission(
 
 export const isError = (type: number): boolean => type >= REPLY.ERR_UNSUP;
 
-/** Options are answered still. */
+/** Asserts that the server still answers options. */
 export async function expectStillNegotiating(client: ProbeClient): Promise<void> {
   const type = await client.optionResult(OPTION.INFO, encodeInfoData(client.endpoint.exportName));
   expectThat(type === REPLY.ACK, 'INFO fails afterwards');
 }
 
-/** Requests are answered still. */
+/** Asserts that the server still serves a READ. */
 export async function expectStillServing(client: ProbeClient): Promise<void> {
   expectReply(await client.transact({ type: COMMAND.READ, length: 512 }), 'OK');
 }
@@ -322,6 +352,7 @@ export function expectReply(reply: ParsedReply, error: keyof typeof NBD_ERROR): 
 export const hasFlag = (client: ProbeClient, flag: keyof typeof TRANSMISSION_FLAG): boolean =>
   (client.transmissionFlags & TRANSMISSION_FLAG[flag]) !== 0;
 
+/** Throws NotSupported unless the server has set the transmission flag. */
 export function requireFlag(client: ProbeClient, flag: keyof typeof TRANSMISSION_FLAG): void {
   if (!hasFlag(client, flag)) throw new NotSupported(flag);
 }

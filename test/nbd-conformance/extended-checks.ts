@@ -1,4 +1,6 @@
-// Extended headers, which the clients of Debian 12 do not speak yet: so they are spoken here.
+// Conformance checks for the extended headers (64-bit lengths) of the NBD specification. No client
+// in Debian 12 supports them, so the interoperability tests cannot cover them. Each check names a
+// section and a rule.
 import { CHUNK, COMMAND, COMMAND_FLAG, NBD_ERROR } from '../../core/nbd/proto.ts';
 import { encodeUint32s } from '../support/nbd/messages.ts';
 import { must, should, type ProtocolCheck } from './check.ts';
@@ -32,7 +34,7 @@ async function openWithContexts(
   return { client, ids };
 }
 
-/** The payload of BLOCK_STATUS: how much is asked about, and which contexts. */
+/** Encodes a BLOCK_STATUS payload: the 64-bit length of the range, followed by the context IDs. */
 function blockStatusPayload(lengthBytes: number, ids: readonly number[]): Uint8Array {
   return encodeUint32s(0, lengthBytes, ...ids);
 }

@@ -1,4 +1,6 @@
-// A proxy before a server that keeps the rules, which breaks one of them: what the checks must notice.
+// A proxy that makes a conforming NBD server violate the protocol, to prove that the conformance
+// checks can fail. It forwards client data unchanged, and passes each server message through the
+// hooks of the current ProtocolFault. protocol-faults.ts lists the faults.
 import { connect, createServer, type Server, type Socket } from 'node:net';
 
 import {
@@ -25,7 +27,9 @@ interface RequestInfo {
   readonly length: number;
 }
 
-/** A reply, or a chunk of one. */
+/**
+ * A simple reply, or one chunk of a structured or extended reply, with the request that it answers.
+ */
 export interface ReplyMessage {
   readonly header: Buffer;
   readonly data: Buffer;
@@ -34,22 +38,29 @@ export interface ReplyMessage {
   readonly request: RequestInfo;
 }
 
-/** What is said instead; null: the connection is cut. */
+/**
+ * One way to violate the protocol. Each hook returns the replacement for a server message, or null
+ * to disconnect.
+ */
 export interface ProtocolFault {
   readonly greeting?: (bytes: Buffer) => Buffer;
   readonly option?: (message: OptionReplyMessage) => readonly OptionReplyMessage[] | null;
-  /** Size, flags, and zeroes if the client did not do without. */
+  /** Replaces the reply to NBD_OPT_EXPORT_NAME: the size, the flags and any zero padding. */
   readonly exportName?: (bytes: Buffer) => Buffer;
+  /** Extra bytes to send after a successful NBD_OPT_GO. */
   readonly afterGo?: Buffer;
   readonly reply?: (message: ReplyMessage) => Buffer | null;
-  /** The server hangs up, and nobody hears of it. */
+  /** Keeps the client's connection open after the server has closed its side. */
   readonly keepsOpen?: boolean;
-  /** Only the first client is served. */
+  /** Disconnects every client except the first. */
   readonly servesOneClient?: boolean;
-  /** A byte that comes alone is too much. */
+  /** Disconnects a client whose data arrives as a single byte. */
   readonly rejectsSingleBytes?: boolean;
 }
 
+/**
+ * Listens on a Unix socket, and forwards each connection to the server at the socket path `target`.
+ */
 export class FaultyProxy {
   private readonly server: Server;
   private readonly sockets = new Set<Socket>();
@@ -86,7 +97,7 @@ export class FaultyProxy {
   }
 }
 
-/** What one side has said, taken message by message. */
+/** Buffers one direction of a connection and splits it into messages. */
 class MessageBuffer {
   bytes = Buffer.alloc(0);
 
@@ -94,7 +105,10 @@ class MessageBuffer {
     this.bytes = Buffer.concat([this.bytes, bytes]);
   }
 
-  /** A copy of the next message; `restBytes`: what follows a head. Undefined: it is not all here. */
+  /**
+   * Removes the next message and returns a copy, or undefined if it is incomplete. `bodyBytes`
+   * computes the length of the body from the header.
+   */
   take(headerBytes: number, bodyBytes: (header: Buffer) => number = () => 0): Buffer | undefined {
     if (this.bytes.length < headerBytes) return undefined;
     const size = headerBytes + bodyBytes(this.bytes);
@@ -151,7 +165,10 @@ class ProxyConnection {
     else if (!this.clientSocket.destroyed) this.clientSocket.write(bytes);
   }
 
-  /** Remembers what the client has asked. False: that is all. */
+  /**
+   * Parses one client message, and records what is needed to parse the reply. Returns false if no
+   * complete message is buffered.
+   */
   private parseClientMessage(): boolean {
     const { fromClient, isExtended } = this;
     if (this.flags < 0) {
@@ -184,7 +201,10 @@ class ProxyConnection {
     return this.requests.get(reply.toString('hex', 8, 16)) ?? { type: 99, flags: 0, length: 0 };
   }
 
-  /** Hands on the server's next message, or a lie. False: it has said no more. */
+  /**
+   * Forwards one server message with the fault applied. Returns false if no complete message is
+   * buffered.
+   */
   private forwardNext(): boolean {
     const { fromServer: output, fault } = this;
     if (this.phase === 'transmission') return this.forwardReply();

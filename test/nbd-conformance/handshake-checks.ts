@@ -1,4 +1,6 @@
-// What proto.md asks of a server before transmission.
+// Conformance checks for the handshake phase of the NBD specification (proto.md). Each `must` or
+// `should` entry gives the section, the required behavior, and a function that tests the behavior
+// on new connections.
 import {
   CLIENT_FLAG,
   COMMAND,
@@ -35,7 +37,10 @@ const { FIXED_NEWSTYLE } = CLIENT_FLAG;
 const openAndGreet = (endpoint: Endpoint): Promise<ProbeClient> =>
   ProbeClient.openAndGreet(endpoint);
 
-/** INFO_EXPORT of INFO or GO, as hex; undefined: there was none. */
+/**
+ * Returns the NBD_INFO_EXPORT payload among the replies in hexadecimal, or undefined if there is
+ * none.
+ */
 function findExportInfo(replies: readonly { readonly data: Buffer }[]): string | undefined {
   return replies
     .map(({ data }) => data)
@@ -43,7 +48,7 @@ function findExportInfo(replies: readonly { readonly data: Buffer }[]): string |
     ?.toString('hex');
 }
 
-/** Options that should have no data, given some. */
+/** Returns a check that the server rejects a payload on an option that takes none. */
 function checkRejectsData(option: keyof typeof OPTION): ProtocolCheck {
   return should(`NBD_OPT_${option}`, 'answers ERR_INVALID when it has data', async (endpoint) => {
     const client = await openAndGreet(endpoint);
@@ -56,14 +61,19 @@ function checkRejectsData(option: keyof typeof OPTION): ProtocolCheck {
 
 const UNKNOWN_EXPORT = 'no-such-export-as-this';
 
-/** Some servers serve any name. */
+/**
+ * Throws NotSupported if the server accepts the unknown name, because some servers ignore export
+ * names.
+ */
 async function requireNamedExports(endpoint: Endpoint, name = UNKNOWN_EXPORT): Promise<void> {
   const client = await openAndGreet(endpoint);
   const type = await client.optionResult(OPTION.INFO, encodeInfoData(name));
   if (type === REPLY.ACK) throw new NotSupported('exports by name');
 }
 
-/** A GO that is refused, and options that go on. */
+/**
+ * Returns a check body that requires NBD_OPT_GO to fail for `name` and the negotiation to continue.
+ */
 function checkRejectsName(name: string) {
   return async (endpoint: Endpoint): Promise<void> => {
     await requireNamedExports(endpoint, name);
@@ -79,7 +89,10 @@ async function openStructured(endpoint: Endpoint): Promise<ProbeClient> {
   return client;
 }
 
-/** Selects base:allocation, does something, and asks BLOCK_STATUS after GO: it must not be answered. */
+/**
+ * Returns a check body that selects base:allocation and runs `action`, which must clear the
+ * selection. BLOCK_STATUS must then fail.
+ */
 function checkClearsContexts(action: (client: ProbeClient) => Promise<unknown>) {
   return async (endpoint: Endpoint): Promise<void> => {
     const client = await openStructured(endpoint);

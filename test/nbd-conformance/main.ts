@@ -1,4 +1,7 @@
-/** `npm run test:conformance -- [LABEL=]URI...`: what each server does of what proto.md asks. */
+/**
+ * `npm run test:conformance` checks NBD servers against the specification and prints a Markdown
+ * table. It exits with 1 if a server violates a MUST rule, and with 2 for a usage error.
+ */
 import { runChecks, formatResultTable, type CheckResult } from './run.ts';
 
 const USAGE = `usage: npm run test:conformance -- [LABEL=]URI...

@@ -1,4 +1,6 @@
-// Servers that are wrong, each in one way.
+// The protocol violations that FaultyProxy can inject between a conforming NBD server and the
+// conformance checks. The byte offsets follow the message layouts in the NBD specification
+// (proto.md).
 import {
   CHUNK,
   COMMAND,
@@ -16,7 +18,9 @@ const isFailure = ({ header, isSimple }: ReplyMessage): boolean =>
   isSimple ? header.readUInt32BE(4) !== 0 : isErrorChunk(header);
 const serialize = ({ header, data }: ReplyMessage): Buffer => Buffer.concat([header, data]);
 
-/** An INFO of this kind, changed in its place. */
+/**
+ * Returns a fault that modifies, in place, the payload of each NBD_REP_INFO reply of type `kind`.
+ */
 function mutateInfo(
   kind: number,
   mutate: (data: Buffer, message: OptionReplyMessage) => unknown,
@@ -38,7 +42,7 @@ function mutateReplyType(mutate: (message: OptionReplyMessage) => number): Proto
   return { option: (message) => [{ ...message, type: mutate(message) }] };
 }
 
-/** A failure that is told as a success. */
+/** Serializes a reply, and turns an error into a success. */
 function maskFailure(message: ReplyMessage): Buffer {
   if (!isFailure(message)) return serialize(message);
   if (message.isSimple) {
@@ -50,7 +54,7 @@ function maskFailure(message: ReplyMessage): Buffer {
   return rebuildChunk(message, CHUNK.NONE, Buffer.alloc(0));
 }
 
-/** The chunk's head, before another payload. */
+/** Serializes a chunk with the message's header and the given type, payload and DONE flag. */
 function rebuildChunk(
   { header, isExtended }: ReplyMessage,
   type: number,
@@ -65,7 +69,10 @@ function rebuildChunk(
   return Buffer.concat([next, data]);
 }
 
-/** Another error instead of this. */
+/**
+ * Serializes a reply with its error code (0 for success) mapped by `mapError`. Any error text is
+ * dropped.
+ */
 function replaceError(message: ReplyMessage, mapError: (error: number) => number): Buffer {
   const { header, data, isSimple } = message;
   if (isSimple) {
@@ -80,7 +87,9 @@ function replaceError(message: ReplyMessage, mapError: (error: number) => number
     : rebuildChunk(message, CHUNK.ERROR, error);
 }
 
-/** Extents of a BLOCK_STATUS chunk, changed. */
+/**
+ * Returns a fault that replaces each extent of a BLOCK_STATUS chunk with the result of `mutate`.
+ */
 function mutateExtents(mutate: (extent: Buffer) => readonly Buffer[]): ProtocolFault {
   return {
     reply: (message) => {
@@ -105,7 +114,7 @@ function mutateExtents(mutate: (extent: Buffer) => readonly Buffer[]): ProtocolF
   };
 }
 
-/** Without memory between clients: what is told once is told always. */
+/** All faults by name. Each applies to every connection for as long as the fault is selected. */
 export const PROTOCOL_FAULTS: Readonly<Record<string, ProtocolFault>> = {
   'a greeting without FIXED_NEWSTYLE': {
     greeting: (bytes) => Buffer.concat([bytes.subarray(0, 17), Buffer.of(2)]),
@@ -275,7 +284,7 @@ export const PROTOCOL_FAULTS: Readonly<Record<string, ProtocolFault>> = {
 };
 
 let count = 0;
-/** Every second time. */
+/** Returns true on every second call. */
 function everySecondCall(): boolean {
   count += 1;
   return count % 2 === 0;

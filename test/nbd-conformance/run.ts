@@ -1,3 +1,5 @@
+// Runs the NBD conformance checks against a server and formats the results.
+
 import type { ProtocolCheck } from './check.ts';
 import {
   ProtocolViolation,
@@ -22,7 +24,7 @@ export interface CheckResult {
   readonly reason: string;
 }
 
-/** Every check against one server, one after the other, each on connections of its own. */
+/** Runs all checks sequentially against one server. Each check opens its own connections. */
 export async function runChecks(uri: string): Promise<readonly CheckResult[]> {
   const endpoint = parseUri(uri);
   const results: CheckResult[] = [];
@@ -30,6 +32,10 @@ export async function runChecks(uri: string): Promise<readonly CheckResult[]> {
   return results;
 }
 
+/**
+ * Runs one check and closes its connections. Unexpected errors, such as a failure to connect,
+ * propagate.
+ */
 export async function runCheck(check: ProtocolCheck, endpoint: Endpoint): Promise<CheckResult> {
   try {
     await check.run(endpoint);
@@ -44,7 +50,10 @@ export async function runCheck(check: ProtocolCheck, endpoint: Endpoint): Promis
   }
 }
 
-/** One column a server, as Markdown. */
+/**
+ * Returns a Markdown table with one row per check, one column per server, and a final row of
+ * totals.
+ */
 export function formatResultTable(columns: ReadonlyMap<string, readonly CheckResult[]>): string {
   const servers = [...columns.keys()];
   const lines = [

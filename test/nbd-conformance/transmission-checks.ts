@@ -1,4 +1,6 @@
-// What proto.md asks of a server in transmission. The export is written to.
+// Conformance checks for the transmission phase of the NBD specification (proto.md). Each `must` or
+// `should` entry gives the section, the required behavior and a test. The checks overwrite the
+// export's data.
 import { CHUNK, COMMAND, COMMAND_FLAG, INFO, NBD_ERROR, SIZE } from '../../core/nbd/proto.ts';
 import { encodeRequest, type RequestFields } from '../support/nbd/messages.ts';
 import { must, should, type ProtocolCheck } from './check.ts';
@@ -22,7 +24,10 @@ const { FUA, NO_HOLE, DF, REQ_ONE, FAST_ZERO, PAYLOAD_LEN } = COMMAND_FLAG;
 const BLOCK = 65536;
 const MIB = 2 ** 20;
 
-/** What crosses the end of the export: the flag that offers it, and the error. */
+/**
+ * Commands to send across the end of the export, each with the flag that advertises it and the
+ * expected error.
+ */
 const PAST_THE_END = [
   ['READ', 'HAS_FLAGS', 'EINVAL'],
   ['WRITE', 'HAS_FLAGS', 'ENOSPC'],
@@ -30,7 +35,10 @@ const PAST_THE_END = [
   ['TRIM', 'SEND_TRIM', 'EINVAL'],
 ] as const;
 
-/** What cannot be meant, of a client that has negotiated nothing. */
+/**
+ * Requests that are invalid on a connection without extensions, each with its section and
+ * description.
+ */
 const INVALID_REQUESTS = [
   ['Request types', 'an unknown command', { type: 99 }],
   ['Command flags', 'an unknown flag', { type: READ, length: 512, flags: 1 << 12 }],
@@ -59,7 +67,10 @@ const REJECTION_CHECKS: readonly ProtocolCheck[] = [
   ),
 ];
 
-/** It answers, whatever, and goes on. */
+/**
+ * Asserts that the server replies to each request, with any result, and still serves a READ
+ * afterward.
+ */
 async function expectSurvives(
   client: ProbeClient,
   ...requests: readonly RequestFields[]
@@ -71,7 +82,7 @@ async function expectSurvives(
   await expectStillServing(client);
 }
 
-/** Commands without payload that the server offers. */
+/** Returns those of TRIM, CACHE and WRITE_ZEROES that the server advertises. */
 function supportedRangeCommands(client: ProbeClient): number[] {
   const requests = [
     [TRIM, 'SEND_TRIM'],
@@ -402,7 +413,8 @@ export const TRANSMISSION_CHECKS: readonly ProtocolCheck[] = [
     const { data } = await client.transact({ type: READ, offset: 3 * minBlock, length: minBlock });
     expectThat(isFilledWith(data, 0x5d), 'other bytes');
   }),
-  // The last: it ends nbdkit 1.32, whose assertion FAST_ZERO fails where it is not offered.
+  // This check must be last, because FAST_ZERO triggers an assertion in nbdkit 1.32 when it is not
+  // advertised.
   should('Command flags', 'goes on after every flag with every command', async (endpoint) => {
     const client = await openInTransmission(endpoint);
     const commands = [READ, WRITE, FLUSH, TRIM, CACHE, WRITE_ZEROES, BLOCK_STATUS, 8, 99];

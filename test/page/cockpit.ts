@@ -1,4 +1,5 @@
-// Debian's Cockpit with our page in it, and Debian's Chromium in front of it.
+// The browser fixture for dmiod's Cockpit page: runs Debian's Cockpit with the built page, and
+// drives Chromium with Puppeteer.
 import { spawn } from 'node:child_process';
 import { mkdirSync, symlinkSync } from 'node:fs';
 import { join } from 'node:path';
@@ -11,6 +12,7 @@ import { CHILD_ENV } from '../support/process/run.ts';
 import { TestProcess } from '../support/process/test-process.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
+/** A running cockpit-ws server and a headless browser. */
 export class Cockpit {
   readonly browser: Browser;
   private readonly server: TestProcess;
@@ -22,7 +24,9 @@ export class Cockpit {
     this.address = address;
   }
 
-  /** For the daemon that stands in `folder`. */
+  /**
+   * Starts Cockpit and the browser for the daemon whose control socket is control.sock in `dir`.
+   */
   static async start(dir: string): Promise<Cockpit> {
     const port = await findFreePort();
     const packages = join(dir, 'share/cockpit');
@@ -30,11 +34,12 @@ export class Cockpit {
     symlinkSync(join(ROOT, 'dist/cockpit'), join(packages, 'dmiod'));
     const env = {
       ...CHILD_ENV,
-      // Where ./dmio is.
+      // The page runs `dmio`, which is in the repository's root directory.
       PATH: `${ROOT}:${CHILD_ENV.PATH}`,
       DMIO_CONTROL: join(dir, 'control.sock'),
       XDG_DATA_HOME: join(dir, 'share'),
-      // Else the bridge starts some of its own, which outlive it.
+      // Without these, cockpit-bridge starts its own dbus-daemon and ssh-agent, which outlive the
+      // bridge.
       DBUS_SESSION_BUS_ADDRESS: 'disabled:',
       SSH_AUTH_SOCK: join(dir, 'no-agent'),
     };
@@ -51,16 +56,18 @@ export class Cockpit {
     const browser = await puppeteer.launch({
       executablePath: '/usr/bin/chromium',
       timeout: 0,
-      // Root has no sandbox of its own.
+      // Chromium's sandbox does not work as root.
       args: ['--no-sandbox', '--disable-dev-shm-usage'],
     });
     return new Cockpit(browser, server, `${origin}/cockpit/@localhost/dmiod/index.html`);
   }
 
-  /** A window of 1280 by 800, with that device open. */
+  /**
+   * Opens the page in a new 1280x800 window, with the details of `device` shown if one is given.
+   */
   async open(device = ''): Promise<Page> {
     const page = await this.browser.newPage({ type: 'window' });
-    // The test's own time-out is enough: the machine may have other work.
+    // Rely on the test's own timeout, because the machine may be busy.
     page.setDefaultTimeout(0);
     await page.setViewport({ width: 1280, height: 800 });
     await page.goto(`${this.address}#/${device}`);

@@ -1,4 +1,6 @@
-// Our page in Debian's Cockpit, as people have it: a real browser, a running daemon, a leg that breaks.
+// Tests dmiod's Cockpit page end to end, with Debian's Cockpit, headless Chromium and a real
+// daemon.
+// The page polls the daemon once a second. If several pages are open, one of them polls for all.
 import { readFileSync, writeFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -24,14 +26,20 @@ async function open(device = ''): Promise<Page> {
   return cockpit.open(device);
 }
 
-/** What the tests keep in a page. */
+/** Globals that the tests install in the browser page. */
 interface PageGlobals {
-  /** When it has asked the daemon something: seconds by the browser's clock. */
+  /**
+   * The times at which the page sent a request to the daemon, in seconds on the browser's clock.
+   */
   readonly questions: number[];
+  /** The region map at each animation frame. An `x` marks a part that is out of sync. */
   readonly maps: string[];
 }
 
-/** From now on, and anew. */
+/**
+ * Starts recording the times of the page's requests to the daemon, and discards any earlier
+ * records.
+ */
 async function recordRequests(page: Page): Promise<void> {
   await page.evaluate(() => {
     const isRecording = 'questions' in globalThis;
@@ -39,7 +47,7 @@ async function recordRequests(page: Page): Promise<void> {
     if (isRecording) return;
     const { send } = WebSocket.prototype;
     WebSocket.prototype.send = function (data) {
-      // Cockpit has commands of its own, without arguments.
+      // Cockpit's own control messages also have a command, but no arguments.
       const isOurs = typeof data === 'string' && /"command":"[\w-]+","args"/.test(data);
       if (isOurs) (globalThis as unknown as PageGlobals).questions.push(Date.now() / 1000);
       send.call(this, data);
@@ -51,7 +59,10 @@ function getRequestTimes(page: Page): Promise<number[]> {
   return page.evaluate(() => (globalThis as unknown as PageGlobals).questions);
 }
 
-/** Watches for four questions: one page asks them all, and no more than a client who polls once a second. Which one? */
+/**
+ * Observes at least four requests, and returns the page that sent them. Asserts that only one page
+ * polls, and at most once a second.
+ */
 async function findPollingPage(pages: readonly Page[]): Promise<Page | undefined> {
   await Promise.all(pages.map(recordRequests));
   let requestTimes: number[][] = [];
@@ -68,10 +79,16 @@ function minInterval(times: readonly number[]): number {
   return Math.min(...times.slice(1).map((time, i) => time - (times[i] ?? NaN)));
 }
 
-/** Without what the browser takes to load any document: on a busy machine that alone is most of a second. */
+/**
+ * The CPU metrics of the page's own work. They exclude the browser's fixed cost of loading a
+ * document, which can take most of a second on a busy machine.
+ */
 const PAGE_CPU_METRICS = ['ScriptDuration', 'RecalcStyleDuration', 'LayoutDuration'];
 
-/** Seconds of a processor that the page has taken since. */
+/**
+ * Starts a timer, and returns a function that reports the page's CPU seconds since then, summed
+ * over the Chrome performance metrics in `kinds`.
+ */
 async function startCpuTimer(page: Page, kinds = ['TaskDuration']): Promise<() => Promise<number>> {
   const session = await page.createCDPSession();
   await session.send('Performance.setTimeDomain', { timeDomain: 'threadTicks' });
@@ -85,19 +102,22 @@ async function startCpuTimer(page: Page, kinds = ['TaskDuration']): Promise<() =
   return async () => (await total()) - before;
 }
 
-/** Other work on the machine only adds to a cost, and so does a cold browser: the least of some tries counts. */
+/**
+ * Asserts that one of up to eight measurements is below `limit`. Retrying is valid because a busy
+ * machine or a cold browser can only increase the cost.
+ */
 async function expectLessThan(limit: number, measure: () => Promise<number>): Promise<void> {
   let cost = await measure();
   for (let tries = 1; tries < 8 && cost >= limit; tries += 1) cost = await measure();
   expect(cost).toBeLessThan(limit);
 }
 
-it('a leg that breaks under traffic is seen at once, replaced by clicking, and the map fills', async () => {
+it('shows a leg failure under load promptly, replaces the leg from a dialog, and shows the resync', async () => {
   const leg = await createFaultyLeg(sandbox.dir, 'bad', 'pwrite', 64);
   const daemon = await startDaemon(sandbox.dir);
   const legs = ['--mirror', 'good.img', leg.path, '--size', '64M', '--assume-clean'];
   sandbox.ok('create', 'data', ...legs, '--region-size', '64K');
-  // Holes are copied in no time.
+  // Fill the device, because a resync of holes would finish too quickly to observe.
   runSync(sandbox.dir, 'qemu-io', '-f', 'raw', '-c', 'write -P 7 0 64M', sandbox.exportUri('data'));
   const page = await open('data');
   await page.waitForSelector('[data-device=data][data-state=in-sync]');
@@ -109,7 +129,9 @@ it('a leg that breaks under traffic is seen at once, replaced by clicking, and t
   );
   await daemon.waitUntil(() => sandbox.getStatus('data').connections > 0);
 
-  // Within 2 seconds, also on a machine too busy to keep time: by the answer to its next question, a second later.
+  // The failure must appear within 2 seconds. A busy machine makes the clock unreliable, so count
+  // polls instead: the page must show the failure by the reply to its next poll, which is a second
+  // later.
   await recordRequests(page);
   const shown = await page.evaluateHandle((selector) => {
     const after = new Promise<number>((resolve) => {
@@ -129,7 +151,7 @@ it('a leg that breaks under traffic is seen at once, replaced by clicking, and t
     /data is DEGRADED: \S+good\.img is the only in-sync leg\. \S+ has I\/O errors\. To replace it/,
   );
 
-  // Each map that is shown.
+  // Record every state of the region map that the page displays.
   await page.evaluate(() => {
     const maps: string[] = [];
     Object.assign(globalThis, { maps });
@@ -139,14 +161,15 @@ it('a leg that breaks under traffic is seen at once, replaced by clicking, and t
     };
     sampleMap();
   });
-  // So that there is something to be seen.
+  // Slow the resync down so that its progress is visible.
   sandbox.ok('resync', 'data', '--min-rate', '1M', '--max-rate', '2M');
-  // Not by its place: news may move it between the look and the click. In a dialog nothing moves by itself.
+  // Click the element instead of its coordinates, because a status update may move the button.
+  // Nothing moves inside a dialog.
   await page.$eval(`button[aria-label='Replace: ${leg.path}']`, (button) => button.click());
   await page.waitForSelector('dialog[open]');
   await page.type('dialog input:not([type])', sandbox.path('new.img'));
   await page.click('dialog button[type=submit]');
-  // As the command line refuses it, in its words.
+  // The file does not exist, so the dialog shows the same error as the command line.
   await page.waitForFunction(() =>
     document.querySelector('dialog [role=alert]')?.textContent?.includes('--create'),
   );
@@ -167,7 +190,7 @@ it('a leg that breaks under traffic is seen at once, replaced by clicking, and t
   expect(minInterval(await getRequestTimes(page))).toBeLessThan(1.5);
 });
 
-it('can be read and used by all: narrow or wide, light or dark, by keys alone', async () => {
+it('is accessible in narrow and wide windows, in both color schemes, and by keyboard', async () => {
   await startDaemon(sandbox.dir);
   sandbox.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '16M');
   sandbox.ok('leg', 'fail', 'data', 'b.img');
@@ -198,7 +221,7 @@ it('can be read and used by all: narrow or wide, light or dark, by keys alone', 
       expect([width, value, problems]).toEqual([width, value, []]);
     }
   }
-  // The figures of a leg change every second: its buttons must not run away from the mouse.
+  // The text of a leg changes every second, and that must not move the leg's buttons.
   const [before, after] = await page.$eval('.legs li', (leg) =>
     ['', ', 1.5 MiB out of sync'].map((suffix) => {
       leg.querySelector('.facts')?.append(suffix);
@@ -206,7 +229,7 @@ it('can be read and used by all: narrow or wide, light or dark, by keys alone', 
     }),
   );
   expect(after).toBe(before ?? NaN);
-  // Tab by tab to the button, and through the dialog.
+  // Re-add the leg using only the Tab and Enter keys.
   const focused = (): Promise<string | null> =>
     page.evaluate(() => document.activeElement?.getAttribute('aria-label') ?? null);
   while ((await focused()) !== `Re-add: ${sandbox.path('b.img')}`) await page.keyboard.press('Tab');
@@ -222,11 +245,11 @@ it('can be read and used by all: narrow or wide, light or dark, by keys alone', 
   }
   await page.keyboard.press('Enter');
   await page.waitForSelector('[data-device=data][data-state=in-sync]');
-  // With the answer to its command, which a poll may overtake.
+  // The dialog closes when its command returns, which can be after a poll has shown the new state.
   await page.waitForFunction(() => document.querySelector('dialog') === null);
 });
 
-it('200 devices are shown quickly and cost little; ten pages ask no more than one', async () => {
+it('renders 200 devices with little CPU, and polls from only one of ten open pages', async () => {
   const devices = Array.from({ length: 200 }, (_, i) => {
     const legs = [sandbox.path(`a${i}.img`), sandbox.path(`b${i}.img`)];
     for (const leg of legs) writeFileSync(leg, Buffer.alloc(2 ** 16));
@@ -235,7 +258,7 @@ it('200 devices are shown quickly and cost little; ten pages ask no more than on
   const config = sandbox.path('dmiod.toml');
   writeFileSync(config, devices.join(''));
   const daemon = startProgram(sandbox.dir, ...DAEMON_ARGS, '--config', config);
-  // On a busy machine so many take more than the usual minute.
+  // On a busy machine, starting this many devices can exceed the default timeout of one minute.
   await daemon.waitUntil(() => isReady(daemon), 300_000);
   await pollUntil(() => sandbox.ok('status').startsWith('All devices are HEALTHY: 200 mirrors'), {
     intervalMs: 100,
@@ -255,18 +278,18 @@ it('200 devices are shown quickly and cost little; ten pages ask no more than on
   });
 
   const pages = [page, ...(await Promise.all(Array.from({ length: 9 }, () => open())))];
-  // A hidden page would not ask anyway.
+  // Hidden pages never poll, so the next check is meaningful only if all pages are visible.
   for (const tab of pages) expect(await tab.evaluate(() => document.hidden)).toBe(false);
   expect(await findPollingPage(pages)).toBe(page);
 
-  // The same with another device open on each of them.
+  // One page still polls for all when each page shows a different device.
   for (const [i, tab] of pages.entries()) {
     await tab.evaluate((name) => (location.hash = `#/${name}`), `d${i}`);
   }
   for (const [i, tab] of pages.entries()) await tab.waitForSelector(`[data-device=d${i}] .uplot`);
   expect(await findPollingPage(pages)).toBe(page);
 
-  // When it is closed another one goes on, for all.
+  // When the polling page closes, another page takes over.
   await page.close();
   sandbox.ok('leg', 'fail', 'd5', 'b5.img');
   for (const tab of pages.slice(1)) {

@@ -1,4 +1,5 @@
-// `npm run pictures`: docs/cockpit.png, of a mirror at work whose new leg is being filled.
+// `npm run pictures` regenerates docs/cockpit.png, a screenshot of a mirror under load while a new
+// leg resyncs.
 import { execFileSync, spawn } from 'node:child_process';
 import { existsSync, mkdirSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
@@ -9,9 +10,9 @@ import { DMIO, DMIOD } from '../support/process/test-process.ts';
 import { pollUntil } from '../support/util/poll.ts';
 import { Cockpit } from './cockpit.ts';
 
-/** A name that is good to look at. */
+/** The screenshot shows this path, so it is not a temporary directory with a random name. */
 const DEMO_DIR = '/srv/mirrors';
-/** As much of the last hour as there is to see in it. */
+/** How long fio runs, which is how much history the page's charts show. */
 const MINUTES = 3;
 
 if (existsSync(DEMO_DIR)) throw new Error(`${DEMO_DIR} is there already: take it away first`);

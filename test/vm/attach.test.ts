@@ -1,4 +1,6 @@
-// A device becomes a block device of a real kernel, is used, and goes away again.
+// Tests `dmio attach` and `dmio detach` against the kernel's nbd driver in a user-mode-linux guest.
+// The guest scripts stop at the first failed command. Their helpers (`refused`, `fails`,
+// `legs_equal`) are defined by PRELUDE in support/guest.ts.
 import { Guest } from './support/guest.ts';
 
 const MIB = 2 ** 20;
@@ -8,7 +10,11 @@ afterEach(() => guest.destroy());
 
 const CREATE = 'dmio create data --mirror /dev/ubdb /dev/ubdc --assume-clean >/dev/null';
 
-/** Attached, made, mounted, used, detached. */
+/**
+ * Creates a mirror, attaches it, uses an ext4 filesystem on it and detaches it. Also checks the
+ * exit codes of invalid commands: 2 is a usage error, 4 is "not found", and 5 is "busy" or "already
+ * exists".
+ */
 const ATTACH_SCRIPT = `
     systemctl start dmiod
     ${CREATE}
@@ -38,15 +44,16 @@ const ATTACH_SCRIPT = `
     legs_equal
 `;
 
-// Three times as slow as the other one, which has everything else.
-it('the kernel of Debian 12: attach, mkfs, mount, use, detach', async () => {
+// Debian 12's kernel runs three times slower than the default guest kernel, so it gets only this
+// test.
+it('attaches, mounts and detaches a mirror on the Debian 12 kernel', async () => {
   guest = new Guest('attach-debian-12', { kernel: 'debian 12' });
   const { code, console } = await guest.boot(ATTACH_SCRIPT);
   expect(console).toMatch(/attached as \/dev\/nbd0 on \/mnt/);
   expect(code).toBe(0);
 });
 
-it('attach, mkfs, mount, use, detach; without daemon, module, client, rights: the words, the codes, the device', async () => {
+it('attaches, mounts and detaches a mirror, and reports a missing daemon, module, client or capability', async () => {
   guest = new Guest('attach');
   const { code, console } = await guest.boot(`${ATTACH_SCRIPT}
     echo NOBODY IS SENT TO READ WHAT IS DETACHED
@@ -132,7 +139,7 @@ it('attach, mkfs, mount, use, detach; without daemon, module, client, rights: th
   expect(code).toBe(0);
 });
 
-it('grows while it is mounted: the kernel hears of it, the file system takes it, a restart keeps it', async () => {
+it('grows a mounted device, and keeps the new size across a daemon restart', async () => {
   guest = new Guest('grow');
   const { code } = await guest.boot(`
     systemctl start dmiod

@@ -1,4 +1,6 @@
-// The machine's life: the device is there after a boot, mounted by fstab, and leaves clean.
+// Tests boot and shutdown in a user-mode-linux guest: a mirror is attached and mounted at boot, and
+// a shutdown leaves both the filesystem and the mirror clean. The script helpers (`attach`,
+// `fails`, `legs_equal`) are defined by PRELUDE in support/guest.ts.
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -8,7 +10,7 @@ import { Guest } from './support/guest.ts';
 let guest: Guest;
 afterEach(() => guest.destroy());
 
-/** Somebody works in the file system, and does not stop for a shutdown. */
+/** Starts a service that keeps writing to the filesystem until the shutdown terminates it. */
 const WRITER_SCRIPT = `
     until mountpoint -q /srv/data; do sleep 0.2; done
     dmio attached
@@ -22,7 +24,10 @@ W
     systemd-run --unit=writer /root/writer
     until [ -e /srv/data/copy-2 ]; do sleep 0.2; done`;
 
-/** The journal of the file system and the set were left clean, and what was written is there. */
+/**
+ * Checks that the last shutdown was clean (no ext4 journal recovery and no resync), and that the
+ * files from WRITER_SCRIPT are intact.
+ */
 const CHECK_SCRIPT = `
     until mountpoint -q /srv/data; do sleep 0.2; done
     blockdev --getsize64 /dev/nbd0 > /root/size
@@ -34,7 +39,10 @@ const CHECK_SCRIPT = `
     for copy in /srv/data/copy-*; do cmp $copy /usr/bin/perl; done
     rm /srv/data/copy-*`;
 
-/** What systemd/README.md says of a file system at boot, word for word, but for the legs. */
+/**
+ * Returns the commands of "Mounting a filesystem at boot" in systemd/README.md, with the guest's
+ * disks as the legs.
+ */
 function readReadmeScript(): string {
   const text = readFileSync(join(ROOT, 'systemd/README.md'), 'utf8');
   const [, block = ''] = /## Mounting a filesystem at boot\n[^]*?```\n([^`]*)```/.exec(text) ?? [];
@@ -45,7 +53,7 @@ function readReadmeScript(): string {
   return script;
 }
 
-it('attached and mounted by hand: a reboot unmounts it before the daemon ends', async () => {
+it('unmounts a manually mounted filesystem before the daemon stops at a reboot', async () => {
   guest = new Guest('boot-by-hand');
   const { code, console } = await guest.boot(
     `if [ ! -e /host/rebooted ]; then
@@ -70,7 +78,7 @@ it('attached and mounted by hand: a reboot unmounts it before the daemon ends', 
   expect(code).toBe(0);
 });
 
-it('unit enabled, mounted by fstab; powered off and rebooted while busy: clean journal, clean set', async () => {
+it('keeps a busy filesystem from fstab and its mirror clean across a power-off and a reboot', async () => {
   guest = new Guest('boot');
   const first = await guest.boot(
     `${readReadmeScript()}
@@ -88,7 +96,8 @@ it('unit enabled, mounted by fstab; powered off and rebooted while busy: clean j
   expect(second.code).toBe(0);
   expect(second.console).not.toMatch(/I\/O error|EXT4-fs error/);
 
-  // user-mode-linux boots again in the same process; the job runs anew, too.
+  // user-mode-linux reboots within the same host process and then runs the script again. The file
+  // /host/rebooted distinguishes the two runs.
   const third = await guest.boot(
     `if [ ! -e /host/rebooted ]; then
       ${CHECK_SCRIPT}

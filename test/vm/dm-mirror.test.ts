@@ -1,5 +1,7 @@
-// A set goes from dmiod to the kernel's dm-mirror and back by its table line and its dirty log: contents and sync state
-// agree.
+// Tests that a mirror can move between dmiod and the kernel's dm-mirror target in a user-mode-linux
+// guest.
+// Both use the same table line and the same on-disk dirty log, so they must agree on the data and
+// on which regions are in sync. Regions are 512 KiB, which is 128 blocks of 4 KiB.
 import { readFileSync } from 'node:fs';
 
 import { Guest, LEG_BYTES, type RunningBoot } from './support/guest.ts';
@@ -10,16 +12,25 @@ let guest: Guest;
 afterEach(() => guest.destroy());
 
 const REGIONS = LEG_BYTES / 2 ** 19;
-/** Where the bits of the log begin, and how long they are. */
+/** Byte offset of the bitmap in the dirty log. A set bit means that the region is clean. */
 const BITMAP_OFFSET = 1024;
 
 /**
- * /dev/ubdb and, behind device mapper so that it can fail or be slow, /dev/ubdc are the legs, /dev/ubdd is the log.
+ * Sets up the disks and defines shell helpers. Leg 0 is /dev/ubdb. Leg 1 is /dev/mapper/leg, a
+ * device-mapper device over /dev/ubdc that a test can make fail or stall. The dirty log is on
+ * /dev/ubdd.
  *
- * `unclean`: the regions whose bit in the log is not clean; `lack REGION...`: exactly those. `plant REGION`: other
- * bytes there, on the second leg alone, so that what copies the region is seen; `differs REGION...` of all that were
- * planted. `kernel LINE`: dm-mirror takes the set; `shows IN_SYNC/ALL LETTERS`: so it says.
- * Device mapper writes below the page cache of /dev/ubdX, so whoever looks there lets it go first.
+ * - `leg TARGET ARGS`: replaces the table of leg 1.
+ * - `dirty_regions`: prints the regions that the log marks as dirty.
+ * - `expect_dirty REGION...`: fails unless exactly these regions are dirty.
+ * - `corrupt REGION`: overwrites the region's first block on leg 1 only. If the legs are equal
+ *   there later, a resync has copied the region.
+ * - `expect_different REGION...`: fails unless exactly these of the corrupted regions still differ.
+ * - `fill DEVICE REGION...`: writes 64 KiB of random data to each region.
+ * - `start_dm_mirror TABLE`: activates the mirror in the kernel, as /dev/mapper/mirror.
+ * - `expect_status IN_SYNC/TOTAL LETTERS`: checks the region counts and the leg health letters of
+ *   `dmsetup status` (A: alive, D: write error, S: sync error). `wait_for_status` waits for them.
+ * - `drop_caches`: drops the page cache of the disks, because device mapper bypasses that cache.
  */
 const SETUP_SCRIPT = `
   modprobe -a dm-mirror dm-delay
@@ -66,7 +77,7 @@ P
 
 const ALL_IN_SYNC = `${REGIONS}/${REGIONS}`;
 
-it('to dm-mirror and back: contents and sync state agree, and a leg that lacks regions gets just these', async () => {
+it('moves a mirror to dm-mirror and back, and each side resyncs only the dirty regions', async () => {
   guest = new Guest('dm-mirror');
   const { code, console } = await guest.boot(`${SETUP_SCRIPT}
     echo 'auto-re-add = false' > /etc/dmiod/dmiod.toml
@@ -169,13 +180,18 @@ it('to dm-mirror and back: contents and sync state agree, and a leg that lacks r
   expect(code).toBe(0);
 });
 
-/** Regions that are not clean in the log as the host has it. */
+/**
+ * Returns the number of dirty regions in the log, read from the disk's backing file on the host.
+ */
 function countDirtyRegions(): number {
   const bits = readFileSync(guest.disk('log')).subarray(BITMAP_OFFSET, BITMAP_OFFSET + REGIONS / 8);
   return bits.reduce((count, byte) => count + 8 - (byte.toString(2).match(/1/g) ?? []).length, 0);
 }
 
-/** Pulls the plug under the writer while the log says that something is being written; the records it has told of. */
+/**
+ * Cuts the power while the record writer is running and the log has at least one dirty region.
+ * Returns the number of the last record whose fsync had completed.
+ */
 async function cutPowerDuringWrite(boot: RunningBoot): Promise<number> {
   await boot.waitForConsole(/ACK [1-9]\d+/);
   await pollUntil(() => countDirtyRegions() > 0, { timeoutMs: Infinity });
@@ -183,7 +199,7 @@ async function cutPowerDuringWrite(boot: RunningBoot): Promise<number> {
   return parseLastAcked(boot.console);
 }
 
-it('the plug pulled under either: the other settles what the log says, nothing fsynced is missing', async () => {
+it('recovers from a power cut under the other implementation without losing fsynced data', async () => {
   guest = new Guest('dm-mirror-cut');
   const first = guest.start(`${SETUP_SCRIPT}${INSTALL_WRITER}
     dmio create data --mirror /dev/ubdb /dev/mapper/leg --log disk=/dev/ubdd --leg-timeout 0 --assume-clean >/dev/null

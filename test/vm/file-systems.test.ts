@@ -1,4 +1,7 @@
-// A file system of a real kernel, in use while a leg fails and comes back.
+// Tests an ext4 filesystem that stays in use while a leg fails and returns, in a user-mode-linux
+// guest.
+// The helpers `attach`, `refused`, `fails` and `legs_equal` are defined by PRELUDE in
+// support/guest.ts.
 import { Guest } from './support/guest.ts';
 
 let guest: Guest;
@@ -8,8 +11,12 @@ const FIO = `fio --name=x --directory=/mnt --size=24M --bsrange=512-128k --bs_un
   --iodepth=16 --direct=1 --end_fsync=1 --verify=crc32c --verify_fatal=1 --output=/run/fio.out`;
 
 /**
- * The second leg behind device mapper, so that it can be made to fail: `leg TARGET ARGS` is its table.
- * `returning true|false`: whether the daemon takes it in again by itself.
+ * Creates /dev/mapper/leg over /dev/ubdc, so that the test can make that leg fail. Defines these
+ * helpers:
+ *
+ * - `leg TARGET ARGS` replaces the leg's device-mapper table.
+ * - `expect_state STATE` fails unless the mirror's JSON status contains that state.
+ * - `set_auto_re_add true|false` configures automatic re-add and restarts the daemon.
  */
 const FAULTY_LEG_SCRIPT = `
   modprobe dm-mod
@@ -22,7 +29,7 @@ const FAULTY_LEG_SCRIPT = `
   }
   dmsetup create leg --table "0 $size linear /dev/ubdc 0"`;
 
-it('a leg lost while mounted, and back: by hand, then by itself; nothing is lost', async () => {
+it('loses no data when a leg fails under a mounted filesystem and is re-added manually, then automatically', async () => {
   guest = new Guest('leg-lost');
   const { code, console } = await guest.boot(`${FAULTY_LEG_SCRIPT}
     returning false

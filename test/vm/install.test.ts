@@ -1,10 +1,12 @@
-// `npm run install:system` on a machine without the package: it serves, is installed over, goes away.
+// Tests `npm run install:system` and `npm run uninstall:system` in a user-mode-linux guest, after
+// purging the Debian package. The helpers `refused`, `fails` and `legs_equal` are defined by
+// PRELUDE in support/guest.ts.
 import { Guest } from './support/guest.ts';
 
 let guest: Guest;
 afterEach(() => guest.destroy());
 
-it('install:system serves, again over a busy device; uninstall:system refuses, then leaves the data', async () => {
+it('installs, reinstalls under a mounted device, refuses to uninstall while in use, and keeps the data', async () => {
   guest = new Guest('install');
   guest.shareTree();
   const { code, console } = await guest.boot(`

@@ -1,4 +1,8 @@
-// The daemon serves the page cache of the machine it runs on, and memory for dirty pages runs out.
+// Tests that the daemon does not deadlock in writeback throttling, in a user-mode-linux guest with
+// little memory.
+// The kernel writes the dirty pages of a filesystem on /dev/nbd0 back through the daemon. If the
+// kernel throttled the daemon because of those same pages, writeback would stall. PR_SET_IO_FLUSHER
+// prevents that.
 import { Guest } from './support/guest.ts';
 
 let guest: Guest;
@@ -10,13 +14,16 @@ interface Legs {
 }
 
 const FILES: Legs = { a: '/var/legs/a', b: '/var/legs/b' };
-/** The daemon goes around the page cache: `cache=none` is the default of block devices. */
+/** Block-device legs default to `cache=none`, so the daemon bypasses the page cache for them. */
 const DISKS: Legs = { a: '/dev/ubdb', b: '/dev/ubdc' };
 const LEG_BYTES = 600 * 2 ** 20;
-/** A disk cannot become longer for what the mirror remembers there. */
+/** The disks need extra space for the mirror's metadata because, unlike files, they cannot grow. */
 const DISK_BYTES = LEG_BYTES + 2 ** 20;
 
-/** By hand, with DMIOD_VM_CONTROL=1: the daemon is refused PR_SET_IO_FLUSHER, and each test must fail. */
+/**
+ * A negative control for manual runs. With DMIOD_VM_CONTROL=1 the daemon runs without
+ * PR_SET_IO_FLUSHER, and every test must then fail.
+ */
 const NEGATIVE_CONTROL =
   process.env['DMIOD_VM_CONTROL'] === undefined
     ? ''
@@ -24,10 +31,14 @@ const NEGATIVE_CONTROL =
   printf '[Service]\\nEnvironment=DMIOD_IO_FLUSHER=0\\n' > /run/systemd/system/dmiod.service.d/control.conf`;
 
 /**
- * Twice the machine's memory is dirtied above the legs, by 64 writers at once. No
- * more than 4 MiB may be dirty before those who make more have to wait, so that what waits for the daemon alone is
- * above the limit, and a daemon that has to wait like everybody waits for itself. The console hears of progress only.
- * The daemon has as many threads as anywhere.
+ * Returns a guest script in which 64 writers dirty twice the guest's memory in a filesystem on the
+ * mirror. `prepare` is shell code that runs first.
+ *
+ * The dirty limit is 4 MiB, so the pages that are waiting for the daemon exceed the limit on their
+ * own. A daemon that was throttled like any other writer would therefore wait for itself.
+ *
+ * The script prints to the console only while I/O makes progress, so that a deadlock triggers the
+ * silence timeout. It also removes pool.conf, which gives the daemon its normal number of threads.
  */
 const buildScript = (prepare: string, { a, b } = FILES): string => `
   ${prepare}
@@ -58,7 +69,7 @@ const buildScript = (prepare: string, { a, b } = FILES): string => `
   dmio detach data
   legs_equal ${a} ${b}`;
 
-/** Threads of the C library write, instead of io_uring. */
+/** Selects the node engine, which writes from a thread pool instead of through io_uring. */
 const NODE_ENGINE = `
   sed -i 's/^#engine.*/engine = "node"/' /etc/dmiod/dmiod.toml
   grep '^engine = "node"' /etc/dmiod/dmiod.toml`;
@@ -68,7 +79,7 @@ it.each([
   ['memory-node', 'buffered legs in files, the node engine', buildScript(NODE_ENGINE)],
   ['memory-direct', 'direct legs', buildScript('', DISKS)],
 ])(
-  '%s: 448 MB through ext4 on %s, with 224 MB of memory: it ends, legs identical',
+  '%s: writes 448 MB through ext4 on %s with 224 MB of memory, and leaves the legs identical',
   async (name, _, script) => {
     guest = new Guest(name, { legBytes: DISK_BYTES });
     const { code, console } = await guest.boot(script, { memory: '224M' });

@@ -1,10 +1,13 @@
-// The Debian package and its owner: removal refuses while in use, purge leaves nothing but the data.
+// Tests removal, reinstallation and purge of the Debian package in a user-mode-linux guest.
+// The script ends by failing a leg, and checks that the installed daemon reports the event to a
+// hook, to the journal (by MESSAGE_ID) and in the unit's status text. PRELUDE in support/guest.ts
+// defines the helpers.
 import { Guest } from './support/guest.ts';
 
 let guest: Guest;
 afterEach(() => guest.destroy());
 
-it('is not removed under a mounted file system; installed again, it serves; purged, nothing is left; hooks and message ids', async () => {
+it('refuses removal while mounted, keeps the data across a purge, and reports events after reinstallation', async () => {
   guest = new Guest('package');
   guest.sharePackage();
   const { code, console } = await guest.boot(`

@@ -1,17 +1,24 @@
-// The resource agent with a file system on top, which test/cluster cannot have. No Pacemaker: the test is the cluster.
+// Tests the OCF resource agent (systemd/pair/device) under a mounted filesystem, in a
+// user-mode-linux guest.
+// test/cluster cannot cover this because it has no nbd driver. The script calls the agent in place
+// of Pacemaker, and nbdkit stands in for the other host. Killing nbdkit suspends I/O until `dmio
+// confirm-fenced`.
 import { Guest } from './support/guest.ts';
 
 let guest: Guest;
 afterEach(() => guest.destroy());
 
-/** What the agent uses of Debian's resource-agents, which would bring Python and Perl into the guest. */
+/**
+ * A stand-in for the parts of ocf-shellfuncs that the agent uses. Debian's resource-agents package
+ * would pull Python and Perl into the guest.
+ */
 const SHELL_FUNCTIONS = `
 OCF_SUCCESS=0 OCF_ERR_GENERIC=1 OCF_ERR_INSTALLED=5 OCF_ERR_CONFIGURED=6 OCF_NOT_RUNNING=7 HA_RSCTMP=/run
 have_binary() { command -v "$1" >/dev/null; }
 ocf_exit_reason() { echo "$2" >&2; }
 ocf_is_probe() { true; }`;
 
-it('attaches the device; a file system outlasts a hold that is longer than the kernel waits', async () => {
+it('attaches the device, and keeps the filesystem intact when I/O is suspended beyond the nbd timeout', async () => {
   guest = new Guest('pair');
   const { code, console } = await guest.boot(`
     cat > /run/ocf-shellfuncs <<'END'${SHELL_FUNCTIONS}

@@ -1,6 +1,7 @@
 import { itSurvivesPowerCuts } from './support/power-cut.ts';
 
-// What was not flushed was in the page cache, and is gone.
+// Runs the power-cut scenario with the persistent (native) log on two files. Unflushed writes are
+// in the guest's page cache, so the cut discards them.
 itSurvivesPowerCuts({
   cuts: 3,
   log: 'native',

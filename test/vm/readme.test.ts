@@ -1,4 +1,6 @@
-// The commands of README.md, run as a reader would who has installed the package, with the output that it shows.
+// Runs the commands of README.md and of two recipes in a user-mode-linux guest with the package
+// installed, and compares the output with the transcripts in README.md. Also tests mail alerts and
+// the monthly scrub.
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -17,7 +19,7 @@ const README = readDoc('README.md');
 const commands = parseDocCommands('README.md', README);
 const alertScript = sectionToScript(README, 'Five-minute walkthrough');
 const RECIPES = readDoc('docs/recipes.md');
-/** Both machines are this one. */
+/** The recipe involves two machines, and the guest acts as both. */
 const remoteLegScript = sectionToScript(RECIPES, 'Add a leg on another machine')
   .replace('192.0.2.10', '127.0.0.1')
   .replace('//backup/', '//127.0.0.1/')
@@ -30,7 +32,7 @@ const tlsScript = sectionToScript(RECIPES, 'Set up TLS for one client').replace(
 let guest: Guest;
 afterEach(() => guest.destroy());
 
-it('README.md shows what happens; mail when a leg fails; the monthly scrub; a leg on another machine; TLS for one client', async () => {
+it('matches the README transcripts, sends mail for a failed leg, scrubs, and runs the remote-leg and TLS recipes', async () => {
   guest = new Guest('readme', { legBytes: 384 * 2 ** 20 });
   const { code } = await guest.boot(`
     systemctl start dmiod

@@ -1,13 +1,20 @@
-// The daemon goes away and comes back under I/O that is verified: it pauses, it does not fail.
+// Tests that I/O on an attached device pauses instead of failing while the daemon is down. fio
+// writes and verifies a file on ext4 in a user-mode-linux guest. PRELUDE in support/guest.ts
+// defines the script helpers.
 import { Guest } from './support/guest.ts';
 
 let guest: Guest;
 afterEach(() => guest.destroy());
 
-/** How often in CI; a judge by hand says more. */
+/**
+ * How often the daemon is killed. The default suits CI; set DMIOD_VM_CUTS for a longer manual run.
+ */
 const KILLS = Number(process.env['DMIOD_VM_CUTS'] ?? 2);
 
-/** fio again and again until /run/stop is there; what it wrote it reads back and compares. */
+/**
+ * Defines `load FILE`, which runs fio with read-back verification repeatedly until /run/stop
+ * exists.
+ */
 const LOAD_SCRIPT = `
   load() {
     while [ ! -e /run/stop ]; do
@@ -17,7 +24,7 @@ const LOAD_SCRIPT = `
     done
   }`;
 
-/** A daemon that stands still is ended by the watchdog, and started anew. */
+/** Freezes the daemon with SIGSTOP, and checks that the systemd watchdog kills and restarts it. */
 const FREEZE_SCRIPT = `
     mkdir -p /run/systemd/system/dmiod.service.d
     printf '[Service]\\nWatchdogSec=20\\nTimeoutAbortSec=2\\n' > /run/systemd/system/dmiod.service.d/watchdog.conf
@@ -29,7 +36,7 @@ const FREEZE_SCRIPT = `
     rm /run/systemd/system/dmiod.service.d/watchdog.conf
     systemctl daemon-reload; systemctl restart dmiod`;
 
-it(`systemctl restart twice, kill -9 ${KILLS} times, a daemon that stands still, an upgrade: no I/O error under ext4`, async () => {
+it(`causes no I/O error on ext4 during two restarts, ${KILLS} SIGKILLs, a daemon hang and an upgrade`, async () => {
   guest = new Guest('restart');
   guest.sharePackage();
   const { code, console } = await guest.boot(`${LOAD_SCRIPT}

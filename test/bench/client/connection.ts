@@ -1,5 +1,7 @@
-// One NBD connection of our own load generator, with `depth` requests in flight. It is slower than fio and
-// costs more CPU; it serves only where fio cannot: FUA, and very many connections.
+// One NBD connection of the benchmark's built-in load generator, which keeps `depth` requests in
+// flight.
+// The generator is slower than fio and uses more CPU, so it is used only for loads that fio cannot
+// produce, such as FUA writes and very many connections.
 import { randomFillSync } from 'node:crypto';
 
 import { COMMAND, COMMAND_FLAG } from '../../../core/nbd/proto.ts';
@@ -8,20 +10,22 @@ import { RawClient } from '../../support/nbd/raw-client.ts';
 import type { Address } from '../servers.ts';
 import type { Load } from '../types.ts';
 
+/** The job that the benchmark passes to the load generator as JSON. */
 export interface LoadJob {
   readonly load: Load;
-  /** Its unix socket is used. */
+  /** The server's address. Only the Unix socket path is used. */
   readonly address: Address;
-  /** `#` stands for the connection's number. */
+  /** A `#` in the name is replaced by the connection's index. */
   readonly exportName: string;
   readonly sizeBytes: number;
   readonly seconds: number;
 }
 
+/** Generates load on one connection. Call `connect`, `start` and `finish` in that order. */
 export class LoadConnection {
-  /** Microseconds, of every request. */
+  /** The latency of every completed request. */
   readonly latenciesUs: number[] = [];
-  /** Fulfilled when every request has been answered after `finish`. */
+  /** Resolves after `finish`, once all requests have completed. Rejects if a request fails. */
   finished: Promise<void> = Promise.resolve();
   private client: RawClient | undefined;
   private readonly job: LoadJob;
@@ -40,7 +44,9 @@ export class LoadConnection {
     this.position = Math.floor((index * this.blockCount) / connections);
   }
 
-  /** In transmission. Rejects when the connection ends first. */
+  /**
+   * Connects and completes the NBD handshake. Rejects if the server closes the connection first.
+   */
   async connect(): Promise<void> {
     const { address, exportName } = this.job;
     const name = exportName.replace('#', String(this.index));
@@ -53,14 +59,14 @@ export class LoadConnection {
       this.finished = this.run(this.client, depth);
   }
 
-  /** Asks no more; `ended` follows when the last answer is in. */
+  /** Stops sending requests. `finished` resolves when the last reply has arrived. */
   finish(): void {
     this.isFinished = true;
     if (this.job.load.pattern === 'idle') this.client?.send(encodeRequest({ type: COMMAND.DISC }));
   }
 
   private async run(client: RawClient, depth: number): Promise<void> {
-    /** When each was sent, and whether data follow its reply. */
+    /** The requests in flight, indexed by their NBD cookies. */
     const slots = Array.from({ length: depth }, (_, slot) => this.sendRequest(client, slot));
     for (let inFlight = depth; inFlight > 0;) {
       const { error, cookieLow: slot } = await client.readReply();

@@ -1,5 +1,6 @@
-// `node dist/test/bench/client/main.js JOB`: our own load generator, a process of its own so that it
-// can be put on a CPU. JOB is JSON (connection.ts); the result is one line of JSON (types.ts).
+// The benchmark's built-in load generator: `node dist/test/bench/client/main.js JOB`.
+// It runs as a separate process so that it can be pinned to a CPU. JOB is a LoadJob in JSON, and
+// the output is a LoadResult as one line of JSON.
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { percentile, computeUnevenness } from '../stats.ts';
@@ -10,7 +11,7 @@ import type { LoadJob } from './connection.ts';
 async function runJob(job: LoadJob): Promise<LoadResult> {
   const count = job.load.connections;
   const connections: LoadConnection[] = [];
-  // One after the other: nbd-server's queue of connections to accept is short.
+  // Connect sequentially, because nbd-server has a short listen backlog.
   while (connections.length < count) {
     const connection = new LoadConnection(job, connections.length);
     await connection.connect();
@@ -22,7 +23,7 @@ async function runJob(job: LoadJob): Promise<LoadResult> {
   const finished = sleep(job.seconds * 1000).then(() => {
     for (const connection of connections) connection.finish();
   });
-  // An early end of a connection is a failure, at once.
+  // Fail immediately if any connection breaks.
   await Promise.all([finished, ...connections.map(({ finished }) => finished)]);
   const seconds = (performance.now() - start) / 1000;
 
@@ -48,7 +49,7 @@ async function runJob(job: LoadJob): Promise<LoadResult> {
 }
 
 try {
-  // The runner wrote it, from the same types.
+  // The benchmark serialized this argument from the same type, so it needs no validation.
   const job = JSON.parse(process.argv[2] ?? '') as LoadJob;
   console.log(JSON.stringify(await runJob(job)));
   process.exit(0);

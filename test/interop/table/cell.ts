@@ -1,12 +1,20 @@
+/*
+ * Defines the rows (NBD features) and columns (clients) of the interoperability table. See
+ * ../table.test.ts.
+ */
+
 import type { InteropServer } from './server.ts';
 
 export const TOOLS = ['libnbd', 'qemu', 'nbd-client'] as const;
 export type Tool = (typeof TOOLS)[number];
 
-/** Plays a feature with a tool; throws where they do not agree. */
+/** Exercises one feature with one client, and throws if the result is wrong. */
 type FeatureTest = (server: InteropServer) => Promise<void>;
 
-/** How it is shown here, or why there is nothing to show; then with the place where it is shown, if any. */
+/**
+ * A test, or a string that explains why there is none and names any other test that covers the
+ * feature.
+ */
 type Cell = FeatureTest | string;
 
 export const FEATURES = [

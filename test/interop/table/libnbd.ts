@@ -1,4 +1,7 @@
-// libnbd's tools: nbdinfo, nbdsh, nbdcopy.
+// The libnbd column of the interoperability table: tests each NBD feature with nbdinfo, nbdsh or
+// nbdcopy.
+// The embedded Python runs in nbdsh, where `h` is the libnbd handle. server.ts describes the
+// exports.
 import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -6,13 +9,17 @@ import { DMIO, DMIOD } from '../../support/process/test-process.ts';
 import type { Column } from './cell.ts';
 import { MIB, UNICODE_NAME, SIZE, type InteropServer } from './server.ts';
 
+/**
+ * Defines the Python function `name(f, *args)`, which calls `f` and returns "ok" or the errno's
+ * name.
+ */
 const ERRNO_HELPER = `import errno
 def name(f, *args):
   try: f(*args); return "ok"
   except nbd.Error as e: return errno.errorcode[e.errnum]
 `;
 
-/** nbdsh, connected to `uri`. */
+/** Runs Python code in nbdsh with `h` connected to `uri`, and returns the trimmed output. */
 async function nbdsh(server: InteropServer, uri: string, code: string): Promise<string> {
   const connect = `h.set_uri_allow_local_file(True)\nh.add_meta_context("base:allocation")\nh.connect_uri("${uri}")\n`;
   return (await server.sh('nbdsh', '-c', ERRNO_HELPER + connect + code)).trim();
@@ -23,6 +30,10 @@ async function exportInfo(server: InteropServer, uri: string): Promise<Record<st
   return (JSON.parse(text) as { exports: Record<string, unknown>[] }).exports[0] ?? {};
 }
 
+/**
+ * Returns "OFFSET LENGTH FLAGS" for each line of `nbdinfo --map`. In base:allocation, 0 is data and
+ * 3 is a zero hole.
+ */
 const parseMap = (text: string): string[] =>
   text
     .trim()
@@ -52,7 +63,7 @@ print(size(0), size(2))`;
     ) as {
       exports: { 'export-name': string }[];
     };
-    // What is for TLS only is not shown in the clear.
+    // The export `secret` requires TLS, so it is not listed on a plaintext connection.
     const names = exports.map((entry) => entry['export-name']).sort();
     expect(names).toEqual(['disk', 'grow', 'ro', UNICODE_NAME].sort());
   },
@@ -144,7 +155,7 @@ print(h.pread(${4 * MIB}, 0) == bytes(${4 * MIB}))`;
     expect(await nbdsh(server, server.uri(), code)).toBe('True');
     const map = parseMap(await server.sh('nbdinfo', '--map', server.uri()));
     expect(map[0]?.startsWith('0 ') && map[0].endsWith(' 3')).toBe(true);
-    // What must not be a hole has its blocks still, the other has none.
+    // The 1 MiB zeroed with NO_HOLE is still allocated, and the other 1 MiB is not.
     expect(await server.diskUsageKib('a.img')).toBeGreaterThanOrEqual(1024);
     expect(await server.diskUsageKib('a.img')).toBeLessThan(2048);
   },
@@ -153,7 +164,8 @@ print(h.pread(${4 * MIB}, 0) == bytes(${4 * MIB}))`;
     const code = `fast = nbd.CMD_FLAG_FAST_ZERO
 print(h.can_fast_zero(), name(h.zero, ${MIB}, ${MIB}, fast), name(h.zero, 100, ${3 * MIB + 7}, fast))
 print(h.pread(${MIB}, ${MIB}) == bytes(${MIB}), h.pread(200, ${3 * MIB}) == b"3" * 200)`;
-    // Fast, or told at once that it is not, and then nothing is changed.
+    // The aligned request succeeds. The unaligned one cannot be fast, so it fails and changes
+    // nothing.
     expect(await nbdsh(server, server.uri(), code)).toBe('True ok ENOTSUP\nTrue True');
   },
   CACHE: async (server) => {
@@ -193,7 +205,7 @@ print(any("beyond the end" in text for text in words))`;
       `${3 * MIB} ${MIB} 0`,
       `${4 * MIB} ${SIZE - 4 * MIB} 3`,
     ]);
-    // Of a table each target says its own.
+    // In a table, each target reports the allocation of its own range.
     server.dmio('create', 'parts', '--table', '0 2048 zero\n2048 2048 error');
     const parts = parseMap(await server.sh('nbdinfo', '--map', server.uri('parts')));
     server.dmio('remove', 'parts', '--force');
@@ -252,7 +264,7 @@ print(h.get_size())`;
 h.pwrite(b"xyz" * ${MIB / 4}, 5); h.flush()
 print(h.get_size(), h.pread(${MIB / 2}, 5) == (b"xyz" * ${MIB / 4})[:${MIB / 2}])`;
     expect((await server.sh('nbdsh', '-c', code)).trim()).toBe(`${MIB} True`);
-    // A daemon that is handed the socket it is to listen on.
+    // With socket activation, nbdinfo starts the daemon and passes it the listening socket.
     server.createFile('other', MIB);
     const daemon = [process.execPath, DMIOD, '--config', 'act.toml', '--log-level', 'silent'];
     writeFileSync(

@@ -1,4 +1,7 @@
-// nbd-client without a kernel: it negotiates, says what it has found, and then has no device to give it to.
+// The nbd-client column of the interoperability table. Without the kernel's nbd driver, only the
+// handshake can be tested: nbd-client negotiates, prints the export's size, and then fails to
+// configure the device.
+// A string in place of a test explains why the feature is not tested here.
 import type { Column } from './cell.ts';
 import { UNICODE_NAME, type InteropServer } from './server.ts';
 
@@ -6,7 +9,9 @@ const TESTED_IN_VM = 'the kernel says it: test/vm/attach.test.ts';
 const NOT_IN_KERNEL = 'the kernel has no such command';
 const SIMPLE_REPLIES_ONLY = 'the kernel knows simple replies only';
 
-/** What nbd-client says up to the ioctl that fails: `device` is a plain file. */
+/**
+ * Runs nbd-client and returns its output. The device is a regular file, so the first ioctl fails.
+ */
 function runNbdClient(server: InteropServer, ...args: readonly string[]): Promise<string> {
   server.createFile('device', 0);
   const all = [...args, server.path('device'), '-nonetlink', '-nofork'];
@@ -49,7 +54,7 @@ export const NBD_CLIENT: Column = {
   },
   'a name nobody has, of 4096 bytes too': async (server) => {
     expect(await connectUnix(server, 'nobody')).toContain('there is no export named "nobody"');
-    // It has room for less, and is refused all the same.
+    // The name exceeds nbd-client's buffer, but the server must still refuse the connection.
     expect(await connectUnix(server, 'x'.repeat(4096))).not.toContain('size =');
     expect(await connectUnix(server, 'disk')).toContain('size = 64MB');
   },
@@ -95,7 +100,8 @@ export const NBD_CLIENT: Column = {
   'TLS with a pre-shared key': 'it has certificates only',
   'TLS is demanded': async (server) => {
     expect(await connectTcp(server, 'secret')).not.toContain('size =');
-    // EXPORT_NAME can only be refused by hanging up; nbd-client then says any number.
+    // A server can refuse EXPORT_NAME only by disconnecting, after which nbd-client prints an
+    // arbitrary size.
     expect(await connectTcp(server, 'secret', '-g')).not.toContain('size = 1MB');
   },
   'a grown device': async (server) => {

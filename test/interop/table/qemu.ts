@@ -1,4 +1,6 @@
-// qemu's tools: qemu-img, qemu-io, and qemu-nbd --list.
+// The qemu column of the interoperability table: tests each NBD feature with qemu-img, qemu-io or
+// `qemu-nbd --list`. A string in place of a test explains why the feature is not tested. server.ts
+// describes the exports.
 import { randomBytes } from 'node:crypto';
 import { writeFileSync } from 'node:fs';
 
@@ -12,7 +14,7 @@ interface Extent {
   readonly data: boolean;
 }
 
-/** qemu-io's commands, one after the other, on `uri`; what it says of them. */
+/** Runs the qemu-io commands in order on `uri`, and returns their stdout and stderr. */
 async function runQemuIo(
   server: InteropServer,
   uri: string,
@@ -47,7 +49,7 @@ const readSize = async (server: InteropServer, uri: string): Promise<number> => 
 const listExports = (server: InteropServer): Promise<string> =>
   server.sh('qemu-nbd', '--list', '-k', server.socket);
 
-/** What `qemu-nbd --list` says of `disk`. */
+/** Returns the part of the `qemu-nbd --list` output that describes the export `disk`. */
 async function describeDiskExport(server: InteropServer): Promise<string> {
   const part = (await listExports(server))
     .split("export: '")
@@ -55,7 +57,10 @@ async function describeDiskExport(server: InteropServer): Promise<string> {
   return part ?? '';
 }
 
-/** qemu-img with a TLS object. */
+/**
+ * Returns the output of `qemu-img info` for the export `secret`. `object` defines the TLS
+ * credentials `t`.
+ */
 function infoOverTls(server: InteropServer, object: string): Promise<string> {
   const imageOptions = `driver=nbd,host=localhost,port=${server.port},export=secret,tls-creds=t`;
   return server.combinedOutput(
@@ -151,7 +156,7 @@ export const QEMU: Column = {
   'WRITE_ZEROES, NO_HOLE': async (server) => {
     await server.writeStripes();
     const before = server.requestCount('zeroes');
-    // Without -u qemu says NO_HOLE.
+    // Without -u, qemu sets NO_HOLE.
     await expectIoSuccess(server, 'write -z -u 1M 1M', 'write -z 3M 1M', 'read -P 0 0 8M');
     expect(server.requestCount('zeroes')).toBe(before + 2);
     expect(await server.diskUsageKib('a.img')).toBeGreaterThanOrEqual(1024);
@@ -161,7 +166,7 @@ export const QEMU: Column = {
     expect(await describeDiskExport(server)).toMatch(/flags: .*fast-zero/);
     const data = randomBytes(2 * MIB);
     writeFileSync(server.path('image'), Buffer.concat([Buffer.alloc(9 * MIB), data], SIZE));
-    // qemu-img zeroes the target first, if that is fast.
+    // qemu-img first zeroes the whole target if the server can do that quickly.
     await server.sh('qemu-img', 'convert', '-n', '-f', 'raw', '-O', 'raw', 'image', server.uri());
     await server.sh('qemu-img', 'compare', '-f', 'raw', '-F', 'raw', 'image', server.uri());
   },
@@ -193,7 +198,8 @@ export const QEMU: Column = {
     expect(await describeDiskExport(server)).toMatch(
       /contexts: 2\n +base:allocation\n +x-dmiod:mirror/,
     );
-    // qemu shows a bitmap's bit 0 as what is no data: writes under way, and there are none.
+    // qemu reports bit 0 of this context (writes in flight) as "no data". No writes are in flight
+    // here.
     const extents = await readMap(server, 'export=disk', 'x-dirty-bitmap=x-dmiod:mirror');
     expect(extents.reduce((sum, { length }) => sum + length, 0)).toBe(SIZE);
   },

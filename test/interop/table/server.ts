@@ -1,4 +1,6 @@
-// The daemon that the table's tools talk to: one for all cells, with an export for each kind of question.
+// The fixture of the interoperability table: one real daemon that all tests share. Its exports are
+// `disk` (a 64 MiB mirror of a.img and b.img) and four of 1 MiB: `ro` (read-only), `secret`
+// (requires TLS), `grow` (for resizing) and UNICODE_NAME.
 import { mkdirSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -10,13 +12,14 @@ import { TestProcess } from '../../support/process/test-process.ts';
 
 export const MIB = 2 ** 20;
 export const SIZE = 64 * MIB;
-/** A name as people give them. */
+/** An export name with spaces and non-ASCII characters. */
 export const UNICODE_NAME = 'Größe ☂ 1';
 
 export class InteropServer {
   readonly dir: string;
-  /** Folder with alice's certificate, and a file with carol's key. */
+  /** The directory with the client certificate of the user alice. */
   readonly certificates: string;
+  /** The file with the pre-shared key of the user carol. */
   readonly keys: string;
   private readonly daemon: TestProcess;
 
@@ -55,7 +58,7 @@ export class InteropServer {
     return join(this.dir, 'nbd.sock');
   }
 
-  /** On the unix socket. */
+  /** Returns the export's URI on the Unix socket. */
   uri(name = 'disk'): string {
     return `nbd+unix:///${encodeURIComponent(name)}?socket=${this.socket}`;
   }
@@ -74,12 +77,15 @@ export class InteropServer {
     return path;
   }
 
-  /** `disk` is all zeros and holes again. */
+  /** Zeroes and deallocates all of `disk`. */
   async clear(): Promise<void> {
     await this.sh('nbdsh', '-u', this.uri(), '-c', `h.zero(${SIZE}, 0)`);
   }
 
-  /** Data in MiB 1 and 3 of `disk`, holes elsewhere. */
+  /**
+   * Clears `disk`, then fills the MiB at offset 1 MiB with "1" and the MiB at offset 3 MiB with
+   * "3".
+   */
   async writeStripes(): Promise<void> {
     await this.clear();
     const write = (at: number): string => `h.pwrite(b"${at}" * ${MIB}, ${at * MIB})`;
@@ -92,7 +98,7 @@ export class InteropServer {
     return result.stdout;
   }
 
-  /** How many of these `disk` has done for clients. */
+  /** Returns the number of client requests of this type that `disk` has served. */
   requestCount(op: 'flush' | 'discard' | 'zeroes'): number {
     const { devices } = JSON.parse(this.dmio('stats', 'disk', '--json')) as {
       devices: { io: Record<string, { requests: number }> }[];
@@ -100,32 +106,37 @@ export class InteropServer {
     return devices[0]?.io[op]?.requests ?? -1;
   }
 
-  /** What a file takes of the disk. */
+  /** Returns the space allocated to a file, in KiB. */
   async diskUsageKib(name: string): Promise<number> {
     return Number((await this.sh('du', '-k', name)).split('\t')[0]);
   }
 
-  /** What a program says on stdout, which must succeed. */
+  /** Runs a program and returns its stdout. Throws if the program fails. */
   async sh(command: string, ...args: readonly string[]): Promise<string> {
     const { code, stdout, stderr } = await runAsync(this.dir, command, ...args);
     if (code === 0) return stdout;
     throw new Error(`${command} ${args.join(' ')}: exit ${String(code)}\n${stdout}\n${stderr}`);
   }
 
-  /** What it says on both, whatever becomes of it. */
+  /** Runs a program and returns its stdout and stderr, regardless of the exit code. */
   async combinedOutput(command: string, ...args: readonly string[]): Promise<string> {
     const { stdout, stderr } = await runAsync(this.dir, command, ...args);
     return stdout + stderr;
   }
 
-  /** The keys in a folder, under the name that qemu wants. */
+  /**
+   * Returns a directory that contains the pre-shared key as keys.psk, the filename that qemu
+   * requires.
+   */
   async createPskDir(): Promise<string> {
     await this.sh('mkdir', '-p', 'psk');
     await this.sh('cp', this.keys, 'psk/keys.psk');
     return this.path('psk');
   }
 
-  /** `grow` has 1 MiB until somebody asks, then 2. */
+  /**
+   * Resizes the export `grow` to 2 MiB, unless an earlier test has done so, and returns its URI.
+   */
   growExport(): string {
     runSync(this.dir, 'truncate', '-s', '2M', 'grow');
     if (this.dmio('ls').includes('2 MiB')) return this.uri('grow');

@@ -1,4 +1,7 @@
-// A machine of its own for a scenario: user-mode-linux with systemd, whose disk outlives its boots.
+// The fixture of the VM tests: a user-mode-linux guest with systemd and the dmiod package
+// installed.
+// Each boot runs one shell script as root. The guest's disks are files on the host, so they persist
+// across boots and simulated power cuts.
 import type { ChildProcess } from 'node:child_process';
 import {
   appendFileSync,
@@ -24,12 +27,18 @@ import { copySparse, imageDir, LOG_DIR, PACKAGE, PREPARED } from './image.ts';
 import { startKernel } from './kernel.ts';
 import type { Kernel } from './kernel.ts';
 
-/** A machine that runs the tests may have other work: a guest stands still when its console was silent for so long. */
+/**
+ * A guest counts as hung once its console has been silent for this long. The timeout is generous
+ * because the host may be busy.
+ */
 const SILENCE_TIMEOUT_MS = 1_200_000;
 
-/** Of each leg. No more than is needed: to read and sum its legs is much of what a guest does. */
+/**
+ * Default size of each leg disk. It is small because guests spend much of their time hashing the
+ * legs.
+ */
 export const LEG_BYTES = 96 * 2 ** 20;
-/** Of the disk of a dirty log. */
+/** Size of the disk for a dm-mirror dirty log. */
 const LOG_BYTES = 2 ** 20;
 
 interface GuestOptions {
@@ -39,17 +48,19 @@ interface GuestOptions {
 
 interface BootOptions {
   readonly memory?: string;
-  /** The job's end shuts down by `systemctl poweroff`. */
+  /**
+   * Shuts down with a normal `systemctl poweroff` after the script, instead of a forced power-off.
+   */
   readonly orderly?: boolean;
 }
 
 interface BootResult {
-  /** The job's exit code; null: the machine ended without telling one. */
+  /** The script's exit code, or null if the guest stopped without recording one. */
   readonly code: number | null;
   readonly console: string;
 }
 
-/** A boot that goes on while the test looks at it. */
+/** One boot of a guest. Collects the console output in `console` and appends it to a log file. */
 export class RunningBoot {
   console = '';
   private readonly child: ChildProcess;
@@ -85,7 +96,10 @@ export class RunningBoot {
     return performance.now() - this.lastOutputMs > SILENCE_TIMEOUT_MS;
   }
 
-  /** Waits for words on the console; a machine that ends or stands still without them is an error. */
+  /**
+   * Waits until the console output matches `pattern`.
+   * @throws Error if the guest exits or hangs first.
+   */
   async waitForConsole(pattern: RegExp): Promise<void> {
     const hasAppeared = (): boolean => {
       if (pattern.test(this.console)) return true;
@@ -97,13 +111,17 @@ export class RunningBoot {
     await pollUntil(hasAppeared, { timeoutMs: Infinity, intervalMs: 20 });
   }
 
-  /** Pulls the plug: nothing the machine holds in memory is written. */
+  /**
+   * Simulates a power cut by killing the guest, which discards everything in the guest's memory.
+   */
   async powerOff(): Promise<void> {
     this.killAll();
     await this.exited;
   }
 
-  /** Waits for the machine's own end; one that stands still is ended, and the console says so. */
+  /**
+   * Waits until the guest exits. A hung guest is killed, and a FAILED line is added to `console`.
+   */
   async waitForExit(): Promise<void> {
     while (!this.hasExited && !this.isSilent) {
       await Promise.race([this.exited, sleep(1000)]);
@@ -115,27 +133,32 @@ export class RunningBoot {
     await this.powerOff();
   }
 
-  /** The kernel and the processes in it are one group here. */
+  /** Kills the host process group that contains the guest's kernel and all guest processes. */
   private killAll(): void {
     try {
       process.kill(-(this.child.pid ?? 0), 'SIGKILL');
     } catch {
-      // It has ended meanwhile.
+      // The process group has already exited.
     }
   }
 }
 
+/**
+ * A virtual machine with a root disk, two leg disks and a log disk. Call `destroy` after the test.
+ */
 export class Guest {
-  /** The host's folder that the guest sees as /host. */
+  /** The host directory that the guest mounts on /host. */
   readonly shareDir: string;
-  /** What its own disk has beside the image. */
+  /** Path of the root disk's copy-on-write file, which holds the changes to the shared image. */
   readonly root: string;
   private readonly dir: string;
   private readonly logPath: string;
   private readonly running = new Set<RunningBoot>();
   private readonly kernel: Kernel;
 
-  /** `name` is of the log, too. dmiod is installed, not configured. */
+  /**
+   * Creates the disks. dmiod is installed, but has no devices. `name` also names the console log.
+   */
   constructor(name: string, { legBytes = LEG_BYTES, kernel = 'newer' }: GuestOptions = {}) {
     this.kernel = kernel;
     this.dir = mkdtempSync(join(process.env['DMIOD_VM_SCRATCH'] ?? tmpdir(), `${name}-`));
@@ -150,26 +173,30 @@ export class Guest {
     this.makeDisk('log', LOG_BYTES);
   }
 
-  /** Files that the guest has as /dev/ubdb, /dev/ubdc: its legs; /dev/ubdd: for a dirty log. */
+  /**
+   * Creates a disk's sparse backing file. `a` is /dev/ubdb, `b` is /dev/ubdc and `log` is
+   * /dev/ubdd.
+   */
   private makeDisk(name: string, bytes: number): void {
     const fd = openSync(this.disk(name), 'w');
     ftruncateSync(fd, bytes);
     closeSync(fd);
   }
 
+  /** Returns the host path of the backing file of disk `a`, `b` or `log`. */
   disk(name: string): string {
     return join(this.dir, `${name}.img`);
   }
 
-  /** The package, as /host/dmiod.deb. */
+  /** Makes the Debian package available in the guest as /host/dmiod.deb. */
   sharePackage(): void {
     copySparse(PACKAGE, join(this.shareDir, 'dmiod.deb'));
   }
 
   /**
-   * A copy of the repository, built, as /host/tree; the node and npm it was built with beside it. What only builds
-   * it is left out, and its build does nothing: to look at a thousand files through the host's file system takes the
-   * guest minutes.
+   * Makes a built copy of the repository available as /host/tree, with the host's Node.js and npm
+   * as /host/node and /host/npm. The copy omits development dependencies and its build script does
+   * nothing, because checking a thousand files through hostfs takes the guest minutes.
    */
   shareTree(): void {
     const tree = join(this.shareDir, 'tree');
@@ -187,13 +214,13 @@ export class Guest {
     if (built === manifest) throw new Error('package.json has no script "build"');
     writeFileSync(join(tree, 'package.json'), built);
     copySparse(process.execPath, join(this.shareDir, 'node'));
-    // npm says to what it runs where it is.
+    // npm passes its own path to the scripts that it runs.
     const npm = process.env['npm_execpath'];
     if (npm === undefined) throw new Error('this is run by npm run test:vm, with npm_execpath set');
     copySparse(dirname(dirname(realpathSync(npm))), join(this.shareDir, 'npm'));
   }
 
-  /** Boots, runs the script as root, powers off. */
+  /** Boots the guest, runs the shell script as root, and waits until the guest has powered off. */
   async boot(script: string, options: BootOptions = {}): Promise<BootResult> {
     const boot = this.start(script, options);
     await boot.waitForExit();
@@ -202,7 +229,7 @@ export class Guest {
     return { code, console: boot.console };
   }
 
-  /** As `boot`; the caller ends it. */
+  /** Boots the guest and starts the script like `boot`, but returns immediately. */
   start(script: string, { memory = '768M', orderly = false }: BootOptions = {}): RunningBoot {
     for (const name of ['rc', 'orderly']) rmSync(join(this.shareDir, name), { force: true });
     if (orderly) writeFileSync(join(this.shareDir, 'orderly'), '');
@@ -223,14 +250,14 @@ export class Guest {
     return boot;
   }
 
-  /** Nothing runs any more, and nothing is left but the log. */
+  /** Kills any running boot and deletes the guest's files. The console log is kept. */
   async destroy(): Promise<void> {
     for (const boot of this.running) await boot.powerOff();
     rmSync(this.dir, { recursive: true, force: true });
   }
 }
 
-/** The packages of node_modules that are not for development only. */
+/** Returns the paths of the installed top-level packages that are not development dependencies. */
 function listProductionPackages(): readonly string[] {
   const lock: unknown = JSON.parse(readFileSync(join(ROOT, 'package-lock.json'), 'utf8'));
   const { packages } = lock as { packages: Readonly<Record<string, { dev?: boolean }>> };
@@ -241,10 +268,15 @@ function listProductionPackages(): readonly string[] {
 }
 
 /**
- * Stops at the first command that fails, and says which. `set -e` does not see a `! command` that
- * succeeds: `fails command` is for that, `refused CODE command` where the code matters. What was printed is on its
- * way through the journal; the machine does not end before it is on the console. `legs_equal [LEG LEG]` compares what
- * clients see of the legs: behind it may be metadata, which differs. (By sums: `cmp` takes three times as long here.)
+ * Shell code that precedes every guest script. It stops the script at the first failed command and
+ * prints that command. On exit it syncs the journal, because the script's output reaches the
+ * console through journald. It defines these helpers:
+ *
+ * - `fails COMMAND` requires the command to fail. `! COMMAND` would assert nothing under `set -e`.
+ * - `refused CODE COMMAND` requires the command to exit with CODE.
+ * - `attach [OPTION...]` attaches the device `data` and stores its size in /root/size.
+ * - `legs_equal [LEG LEG]` compares the first /root/size bytes of the legs, and so excludes the
+ *   metadata, which differs. It compares hashes because `cmp` is three times slower in the guest.
  */
 const PRELUDE = `set -eu -o pipefail
 refused() {

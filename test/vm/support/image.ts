@@ -1,4 +1,5 @@
-// The guest's image: built once from Debian packages, kept outside the repository.
+// Builds and caches the root image of the VM tests' guest, and defines the paths that a test run
+// uses.
 import { spawnSync } from 'node:child_process';
 import { createHash } from 'node:crypto';
 import { existsSync, mkdirSync, readdirSync, readFileSync, rmSync, statSync } from 'node:fs';
@@ -6,20 +7,25 @@ import { join } from 'node:path';
 
 import { ROOT } from '../../support/root.ts';
 
-/** /var/cache when root; else below the repository, where .gitignore covers it. */
+/**
+ * Where images are cached: in /var/cache for root, and otherwise in the git-ignored var directory.
+ */
 const CACHE_DIR =
   process.env['DMIOD_VM_CACHE'] ??
   (process.getuid?.() === 0 ? '/var/cache/dmiod-vm' : join(ROOT, 'var/vm'));
 const BUILD_SCRIPT = join(ROOT, 'test/vm/guest/build.sh');
 export const LOG_DIR = join(ROOT, 'var/vm-logs');
-/** What one run of the tests has prepared; `main.ts` makes it, and takes it away. */
+/** The directory for the files of one test run. main.ts creates and deletes it. */
 const RUN_DIR = process.env['DMIOD_VM_RUN'] ?? join(ROOT, 'var');
-/** The disk of a guest with dmiod installed. */
+/** A copy-on-write root disk with dmiod installed. Each guest starts from a copy. */
 export const PREPARED = join(RUN_DIR, 'prepared.cow');
-/** The package that is installed there. */
+/** The Debian package under test. */
 export const PACKAGE = join(RUN_DIR, 'dmiod.deb');
 
-/** Of the script that builds it: another script, another image. */
+/**
+ * Returns the image's directory. Its name is a hash of build.sh, so editing that script forces a
+ * rebuild.
+ */
 export function imageDir(): string {
   const hash = createHash('sha256').update(readFileSync(BUILD_SCRIPT)).digest('hex').slice(0, 12);
   return join(CACHE_DIR, hash);
@@ -27,7 +33,10 @@ export function imageDir(): string {
 
 const DAY_MS = 86_400_000;
 
-/** Builds the image unless it is there; images of former scripts go, but not under another run that uses them. */
+/**
+ * Builds the image unless it is cached. Other cached images are deleted first, but only if they are
+ * more than a day old, because a concurrent run may be using a recent one.
+ */
 export function buildImage(): void {
   const dir = imageDir();
   if (existsSync(join(dir, 'root.img'))) return;
@@ -39,12 +48,12 @@ export function buildImage(): void {
   runOrThrow('bash', BUILD_SCRIPT, dir);
 }
 
-/** The package as `npm run package:deb` makes it; its path. */
+/** Builds the Debian package as `npm run package:deb` does, and returns its path. */
 export function buildPackage(): string {
   return runOrThrow(process.execPath, join(ROOT, 'scripts/package-deb.js')).trim();
 }
 
-/** A file or a whole folder. */
+/** Copies a file or directory, and keeps the copy sparse. */
 export function copySparse(from: string, to: string): void {
   runOrThrow('cp', '-a', '--sparse=always', from, to);
 }

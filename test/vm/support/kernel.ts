@@ -1,4 +1,5 @@
-// The kernels of user-mode-linux: each a program of its own, made by guest/build.sh.
+// Starts a user-mode-linux kernel for the VM tests. Each kernel is an executable that
+// guest/build.sh provides.
 import { spawn } from 'node:child_process';
 import type { ChildProcess } from 'node:child_process';
 import { existsSync, statfsSync } from 'node:fs';
@@ -7,10 +8,16 @@ import { join } from 'node:path';
 
 import { imageDir } from './image.ts';
 
-/** `newer`: three times as fast, as long as Debian has it. */
+/**
+ * `newer` is three times faster. If build.sh could not download it, Debian 12's kernel runs
+ * instead.
+ */
 export type Kernel = 'newer' | 'debian 12';
 
-/** Two machines at a time, and room for others. */
+/**
+ * Free space required in /dev/shm: the memory of two concurrent guests, plus headroom for other
+ * users.
+ */
 const MIN_SHM_BYTES = 3 * 2 ** 30;
 const KERNEL_ARGS = ['root=/dev/ubda', 'rw', 'quiet', 'loglevel=4', 'con=null', 'con0=null,fd:1'];
 const SYSTEMD_ARGS = [
@@ -19,7 +26,11 @@ const SYSTEMD_ARGS = [
   'systemd.default_timeout_start_sec=600',
 ];
 
-/** A machine that goes away with its processes: they are a group. `words`: its disks and what is its own. */
+/**
+ * Starts the kernel in a new process group, so that the whole guest can be killed at once. `args`
+ * are the guest's own kernel parameters, such as its disks and memory size. The console is the
+ * child's stdout.
+ */
 export function startKernel(kernel: Kernel, args: readonly string[]): ChildProcess {
   const image = imageDir();
   const isNewer = kernel === 'newer' && existsSync(join(image, 'newer'));
@@ -34,7 +45,7 @@ export function startKernel(kernel: Kernel, args: readonly string[]): ChildProce
       ...(isNewer ? ['seccomp=on'] : []),
     ],
     {
-      // The newer one's loader and libc are named as seen from there.
+      // The newer kernel finds its dynamic loader and libc relative to this directory.
       cwd: image,
       env: { ...buildEnvironment(), ...(isNewer ? { LD_LIBRARY_PATH: 'newer' } : {}) },
       stdio: ['ignore', 'pipe', 'pipe'],
@@ -44,8 +55,9 @@ export function startKernel(kernel: Kernel, args: readonly string[]): ChildProce
 }
 
 /**
- * user-mode-linux keeps its memory in a file below TMPDIR; without one in /dev/shm, where it belongs. A container's
- * /dev/shm may be tiny, and a machine whose memory file cannot grow dies in the middle of its work.
+ * Returns the kernel's environment. user-mode-linux keeps the guest's memory in a file in TMPDIR,
+ * or in /dev/shm if TMPDIR is unset. /dev/shm is preferred, but it can be tiny in a container, and
+ * a guest crashes if its memory file cannot grow.
  */
 function buildEnvironment(): NodeJS.ProcessEnv {
   const excluded = new Set(['TMPDIR', 'TMP', 'TEMP']);

@@ -1,4 +1,5 @@
-// npm run test:vm: requirements, image, package, a guest with the package installed; then jest.
+// The entry point of `npm run test:vm`. Checks the required tools, builds the guest image and the
+// Debian package, installs the package on a base disk, and then runs Jest on the VM tests.
 import { spawn } from 'node:child_process';
 import type { ChildProcess } from 'node:child_process';
 import { copyFileSync, mkdirSync, mkdtempSync, readdirSync, readFileSync, rmSync } from 'node:fs';
@@ -28,14 +29,17 @@ const REQUIREMENTS: readonly Requirement[] = [
 mkdirSync(join(ROOT, 'var'), { recursive: true });
 const runDir = mkdtempSync(join(ROOT, 'var/vm-run-'));
 process.env['DMIOD_VM_RUN'] = runDir;
-/** Everything of this run that is temporary; what runs in it at the end was left by a test cut short. */
+/** Holds the disks of this run's guests. `killGuests` recognizes the guests by this path. */
 const scratch = mkdtempSync(join(tmpdir(), 'dmiod-vm-'));
 process.env['DMIOD_VM_SCRATCH'] = scratch;
 process.on('exit', () => {
   killGuests();
   for (const dir of [runDir, scratch]) rmSync(dir, { recursive: true, force: true });
 });
-/** The tests, once they run; they end their machines themselves. */
+/**
+ * The Jest process, once started. Signals are forwarded to it, because the tests stop their own
+ * guests.
+ */
 let jestProcess: ChildProcess | null = null;
 for (const signal of ['SIGTERM', 'SIGINT'] as const) {
   process.on(signal, () => {
@@ -46,19 +50,22 @@ for (const signal of ['SIGTERM', 'SIGINT'] as const) {
 const { buildImage, buildPackage, copySparse, PACKAGE, PREPARED } = await import('./image.ts');
 const { Guest } = await import('./guest.ts');
 
-/** A machine is many processes, which outlive the test that was to end them. */
+/** Kills the processes of this run's guests, which would otherwise outlive an aborted test. */
 function killGuests(): void {
   for (const pid of readdirSync('/proc').filter((name) => /^\d+$/.test(name))) {
     try {
       const command = readFileSync(`/proc/${pid}/cmdline`, 'utf8');
       if (command.includes(`=${scratch}/`)) process.kill(Number(pid), 'SIGKILL');
     } catch {
-      // It has ended meanwhile.
+      // The process has already exited.
     }
   }
 }
 
-/** Installs the package in the guest, as its owner would: every other guest begins with this one's disk. */
+/**
+ * Installs the package in a guest with dpkg, and saves that root disk as the base for all other
+ * guests.
+ */
 async function prepareBaseDisk(): Promise<void> {
   const guest = new Guest('prepare');
   guest.sharePackage();

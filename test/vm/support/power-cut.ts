@@ -1,4 +1,7 @@
-// The plug is pulled again and again under a writer whose acknowledged records are counted outside.
+// The power-cut scenario of the VM tests. A writer in the guest appends and fsyncs numbered records
+// on a mirror (see record-writer.ts), and the host kills the guest at a random moment. After each
+// cut, all acknowledged records must exist, and repeated reads of the device must return the same
+// data.
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Prng } from '../../../core/base/prng.ts';
@@ -6,18 +9,19 @@ import { Guest } from './guest.ts';
 import { parseLastAcked, parseFoundCount, INSTALL_WRITER } from './record-writer.ts';
 
 interface PowerCutOptions {
-  /** How often the plug is pulled in CI; `DMIOD_VM_CUTS` says otherwise. */
+  /** The number of power cuts. DMIOD_VM_CUTS overrides it. */
   readonly cuts: number;
   readonly log: 'core' | 'native';
-  /** What the legs are, in words. */
+  /** Describes the legs `a` and `b` in the test title. */
   readonly legKind: string;
   readonly a: string;
   readonly b: string;
 }
 
 /**
- * Three times the whole device, twice as soon as it is there and once when nothing is in doubt: all alike. Legs take
- * turns in being read, and one more read in between makes the second time ask the other leg.
+ * Hashes the whole device three times, twice right after the boot and once after the resync, and
+ * requires equal hashes. The read policy is round-robin, so the extra read between the first two
+ * passes makes the second pass read each block from the other leg.
  */
 const STABLE_READS_SCRIPT = `
   all() { dd if=/dev/nbd0 iflag=direct bs=1M status=none | sha256sum; }
@@ -28,14 +32,14 @@ const STABLE_READS_SCRIPT = `
   three=$(all)
   [ "$one" = "$two" ] && [ "$two" = "$three" ] || { echo "FAILED: $one $two $three"; exit 1; }`;
 
-/** The scenario, as a test of the file that calls it. */
+/** Registers the scenario as a test in the calling file. */
 export function itSurvivesPowerCuts({ cuts, log, legKind, a, b }: PowerCutOptions): void {
   const cutCount = Number(process.env['DMIOD_VM_CUTS'] ?? cuts);
   let guest: Guest;
   afterEach(() => guest.destroy());
 
   const title = `${cutCount} hard power-offs, ${log} log, legs in ${legKind}`;
-  it(`${title}: nothing fsynced is missing, no sector flips`, async () => {
+  it(`keeps all fsynced data and returns stable reads after ${title}`, async () => {
     const seed = Math.floor(Math.random() * 2 ** 31);
     process.stdout.write(`power-cut ${log} seed ${seed}\n`);
     const prng = new Prng(seed);

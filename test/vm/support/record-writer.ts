@@ -1,9 +1,10 @@
-// A writer in the guest whose every fsynced record is told to the host: what it may lose and what not
-// is known outside of the machine that is cut off.
+// A writer for the power-cut tests. It runs in the guest and reports each fsynced record on the
+// console, so the host knows which records must survive when the guest is killed.
 
 /**
- * Perl: checks all records of /srv/records, says how many are whole, then appends more; each is on the
- * console when its fsync has returned.
+ * A Perl program that verifies the numbered 512-byte records in /srv/records and prints `FOUND n`,
+ * the number of complete records. It then appends records forever, and prints `ACK n` after each
+ * fsync.
  */
 const WRITER = `
 use strict; use IO::Handle;
@@ -18,18 +19,24 @@ exit if @ARGV;
 while (1) { $n++; syswrite($f, sprintf("%-511d\\n", $n)) == 512 or die; $f->sync or die; print $c "ACK $n\\n"; }
 `;
 
-/** Lines of a script: the writer becomes /root/writer.pl; with an argument it only checks. */
+/**
+ * Shell code that installs the writer as /root/writer.pl. With any argument, the writer only
+ * verifies.
+ */
 export const INSTALL_WRITER = `cat > /root/writer.pl <<'W'
 ${WRITER}
 W`;
 
-/** The last record whose fsync had returned; 0: none. */
+/** Returns the number of the last record whose fsync completed, or 0 if there is none. */
 export function parseLastAcked(console: string): number {
   const acked = [...console.matchAll(/^ACK (\d+)\r?$/gm)].map((match) => Number(match[1]));
   return Math.max(0, ...acked);
 }
 
-/** How many whole records the writer found before it wrote. */
+/**
+ * Returns the number of complete records that the writer found at startup, or NaN if it printed
+ * none.
+ */
 export function parseFoundCount(console: string): number {
   return Number(/FOUND (\d+)/.exec(console)?.[1]);
 }
