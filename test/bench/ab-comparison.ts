@@ -62,7 +62,8 @@ async function runAbRound(
       trials[i] = await Trial.begin(bench, servers[i], row, i === 0 ? fileSet : 1 - fileSet);
     }
     const [a, b] = trials;
-    if (a === undefined || b === undefined) throw new Error('a duel needs two');
+    if (a === undefined || b === undefined)
+      throw new Error('an A/B comparison needs two running servers');
     // Warm both up together, so that neither server's page cache or JIT compiler has been idle for
     // longer.
     await Promise.all([a.warmUp(), b.warmUp()]);

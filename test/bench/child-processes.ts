@@ -73,7 +73,7 @@ export class BenchProcess {
     const text = this.stderr.trim() === '' ? this.stdout : this.stderr;
     const lines = text.split('\n').map((line) => line.trim());
     const nonEmpty = lines.filter((line) => line !== '');
-    return nonEmpty.findLast((line) => /error/i.test(line)) ?? nonEmpty.at(-1) ?? 'it said nothing';
+    return nonEmpty.findLast((line) => /error/i.test(line)) ?? nonEmpty.at(-1) ?? 'no output';
   }
 }
 
@@ -87,7 +87,7 @@ export class ProcessGroup {
    * @throws Error if `stopAll` has been called.
    */
   start(argv: readonly string[], dir: string): BenchProcess {
-    if (this.isClosed) throw new Error('the benchmark is ending');
+    if (this.isClosed) throw new Error('the benchmark is shutting down');
     const child = new BenchProcess(argv, dir);
     this.running.add(child);
     void child.exited.then(() => this.running.delete(child));
@@ -112,7 +112,7 @@ export class ProcessGroup {
       sleep(timeoutMs, true, { ref: false }),
     ]);
     if (isTimedOut) await child.stop();
-    if (isTimedOut) throw new Error(`${child.name} did not end within ${timeoutMs} ms`);
+    if (isTimedOut) throw new Error(`${child.name} did not exit within ${timeoutMs} ms`);
     if (child.exitStatus === 'exit 0') return child.stdout;
     throw new Error(`${child.name}: ${child.exitStatus ?? ''}: ${child.lastErrorLine()}`);
   }

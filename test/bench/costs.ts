@@ -230,11 +230,11 @@ function deviceScaling(server: BenchServer): CostRow {
   return {
     name: row.name,
     metric: 'requestsPerSecond',
-    baseline: '64 of one',
+    baseline: '1 device',
     isQuick: false,
     candidates: (bench) => [
-      makeCandidate(bench, '64 of one', dmiodService(engine), row),
-      makeCandidate(bench, '64 of 64', dmiodService(engine, 'data#'), {
+      makeCandidate(bench, '1 device', dmiodService(engine), row),
+      makeCandidate(bench, '64 devices', dmiodService(engine, 'data#'), {
         ...row,
         devices: MANY_DEVICES,
       }),

@@ -88,7 +88,7 @@ function measureNsPerRegion(step: () => void, regions: number): number {
   return ((user + system) * 1000) / steps / regions;
 }
 
-console.log(`4 KiB a region, best of ${ROUNDS} rounds of ${REGIONS_PER_ROUND} regions`);
+console.log(`4 KiB per region, best of ${ROUNDS} rounds of ${REGIONS_PER_ROUND} regions`);
 console.log('path                      device  regions  ns/region');
 for (const [path, makePath] of PATHS) {
   for (const [device, makeDevice] of DEVICES) {

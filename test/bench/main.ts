@@ -29,14 +29,18 @@ import type { Candidate, Row } from './types.ts';
 
 const CLIENT_REQUIREMENTS: readonly Requirement[] = [
   BENCH_REQUIREMENTS.fio,
-  { command: 'taskset', debianPackage: 'util-linux', reason: 'puts server and client on a CPU' },
+  {
+    command: 'taskset',
+    debianPackage: 'util-linux',
+    reason: 'pins the server and the client to CPUs',
+  },
   BENCH_REQUIREMENTS.dd,
 ];
 /**
  * The overhead of a trial (start, warmup, stop and writeback). Used only to estimate the total
  * duration.
  */
-const TURN_EXTRA_SECONDS = 4;
+const TRIAL_EXTRA_SECONDS = 4;
 const EXIT_INTERRUPTED = 130;
 
 function logProgress(text: string): void {
@@ -55,14 +59,15 @@ async function main(options: Options): Promise<number> {
 
   const parent = resolve(options.dir ?? join(ROOT, 'var'));
   mkdirSync(parent, { recursive: true });
-  if (isTmpfs(parent)) throw new Error(`${parent} is a tmpfs: take a real disk, with --dir`);
+  if (isTmpfs(parent))
+    throw new Error(`${parent} is on tmpfs. Use --dir to select a directory on a real disk`);
   const data = mkdtempSync(join(parent, 'bench-'));
   const sockets = mkdtempSync(join(tmpdir(), 'dmio-b-'));
   const processes = new ProcessGroup();
   const interrupt = new AbortController();
   const onSignal = (): void => {
     if (interrupt.signal.aborted) return;
-    logProgress('interrupted: ending the servers');
+    logProgress('interrupted: stopping the servers');
     interrupt.abort();
     void processes.stopAll();
   };
@@ -142,7 +147,7 @@ async function probeServers(
       versions[server.id] = await readServerVersion(processes, server);
     } catch (error) {
       absent[server.id] = error instanceof Error ? error.message : String(error);
-      logProgress(`${server.id} is not measured: ${absent[server.id] ?? ''}`);
+      logProgress(`${server.id} is skipped: ${absent[server.id] ?? ''}`);
     }
   }
   return { servers, versions, absent };
@@ -158,7 +163,7 @@ async function measureRows(
     (sum, row) => sum + servers.filter((s) => s.supports(row)).length,
     0,
   );
-  const minutes = (cellCount * bench.rounds * (bench.seconds + TURN_EXTRA_SECONDS)) / 60;
+  const minutes = (cellCount * bench.rounds * (bench.seconds + TRIAL_EXTRA_SECONDS)) / 60;
   logProgress(`${rows.length} rows, ${cellCount} cells, about ${Math.ceil(minutes)} minutes`);
 
   const measured: MeasuredRow[] = [];
@@ -192,7 +197,7 @@ async function measureCosts(
   servers: readonly BenchServer[],
 ): Promise<readonly MeasuredCost[]> {
   const costs = selectCostRows(options, servers);
-  logProgress(`${costs.length} rows of costs`);
+  logProgress(`${costs.length} cost rows`);
 
   const measured: MeasuredCost[] = [];
   for (const { name, metric, baseline, candidates } of costs) {

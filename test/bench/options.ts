@@ -8,19 +8,19 @@ import { dmiodWithOptions, baselineServer, SERVERS } from './servers.ts';
 import type { BenchServer } from './servers.ts';
 
 export const USAGE = `npm run bench -- [options]
-  --quick            a dozen rows, 3 rounds of 2 s (about 15 minutes)
-  --rounds N         rounds of each cell (default 5)
-  --seconds S        seconds of each turn (default 3)
-  --only REGEX       only rows of either table whose name matches
-  --servers LIST     only these, with commas: ${SERVERS.map(({ id }) => id).join(',')}
-  --before DIST      only this dmiod, and that of another build's dist folder
-  --with='OPTIONS'   only this dmiod, with these options of dmio serve...
-  --without='OPTIONS'  ...beside those, as '--log native --verify-reads' and '--log native'
-  --size S           size of a leg, as 512M or 2G (default 1G)
-  --dir DIR          where the legs go: a real disk (default ./var)
-  --json FILE        everything measured, every sample
-  --list             print the names of the rows, and stop
-  --help             this`;
+  --quick            measure only the main rows, with 3 rounds of 2 s
+  --rounds N         trials per server and row (default 5)
+  --seconds S        duration of each trial in seconds (default 3)
+  --only REGEX       measure only the rows whose names match
+  --servers LIST     comma-separated servers to measure: ${SERVERS.map(({ id }) => id).join(',')}
+  --before DIST      A/B mode: compare this build with the build in directory DIST
+  --with='OPTIONS'   A/B mode: run this build with extra dmio serve options
+  --without='OPTIONS'  A/B mode: the baseline's options, such as '--log native'
+  --size S           size of each leg, such as 512M or 2G (default 1G)
+  --dir DIR          directory for the legs, on a real disk (default ./var)
+  --json FILE        also write all samples to FILE
+  --list             print the row names and exit
+  --help             print this help`;
 
 export interface Options {
   readonly matrix: MatrixName;
@@ -114,7 +114,7 @@ function parseServers(list: string | undefined): readonly BenchServer[] {
   const unknown = wanted.find((id) => !SERVERS.some((server) => server.id === id));
   if (unknown !== undefined) {
     const known = SERVERS.map(({ id }) => id).join(', ');
-    throw new Error(`--servers ${unknown}: expected some of ${known}`);
+    throw new Error(`--servers ${unknown}: expected one or more of ${known}`);
   }
   return SERVERS.filter(({ id }) => wanted.includes(id));
 }

@@ -1,5 +1,5 @@
-// `npm run bench:remote -- [ROUNDS] [SECONDS]` compares dmiod with qemu's quorum driver as a mirror
-// of the same two nbdkit exports. It prints each median throughput and its ratio to qemu's.
+// `npm run bench:remote -- [ROUNDS] [SECONDS]` mirrors the same two nbdkit exports with dmiod and
+// with qemu's quorum driver. It prints each median throughput and its ratio to qemu's.
 //
 // Each nbdkit is pinned to its own CPU, to approximate two hosts. If the scheduler put both on one
 // CPU, they would wait for each other and slow down every mirror.

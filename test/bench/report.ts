@@ -55,15 +55,16 @@ export function renderReport(report: Report): string {
   const notes = new Footnotes();
   const parts = [renderHeader(report)];
   if (report.rows.length > 0) {
-    parts.push('## Throughput: medians, and dmiod against the best other server');
-    parts.push(renderThroughput(report, notes), '## Latency, CPU, memory: medians');
+    parts.push('## Throughput: medians, and the ratio of dmiod to the best other server');
+    parts.push(renderThroughput(report, notes), '## Latency, CPU and memory: medians');
     parts.push(renderDetails(report));
   }
   if (report.costs.length > 0) {
-    parts.push('## Costs: times the baseline, less is better', renderCosts(report, notes));
+    parts.push('## Costs: multiples of the baseline, lower is better', renderCosts(report, notes));
   }
   if (notes.lines.length > 0) parts.push('## Failed cells', notes.lines.join('\n'));
-  if (!report.isComplete) parts.push('Interrupted: what is missing was not measured.');
+  if (!report.isComplete)
+    parts.push('The benchmark was interrupted, so these results are incomplete.');
   return parts.join('\n\n');
 }
 
@@ -74,7 +75,7 @@ function renderHeader({ machine, versions, absent, ...report }: Report): string 
   const medianLoad = median(samples.map(({ loadAverage }) => loadAverage));
   const size = `legs of ${report.sizeBytes / 2 ** 20} MiB on ${machine.fileSystem}`;
   return [
-    `${report.rounds} rounds of ${report.seconds} s, ${size}; load average ${formatNumber(machine.loadAverage[0] ?? null)} at the start, ${formatNumber(medianLoad)} in the middle of the turns`,
+    `${report.rounds} rounds of ${report.seconds} s, ${size}; load average ${formatNumber(machine.loadAverage[0] ?? null)} at the start, ${formatNumber(medianLoad)} during the trials (median)`,
     `${machine.cpu}, CPUs ${machine.cpus.join(',')}, ${machine.memoryMib} MiB, Linux ${machine.kernel}, Node ${machine.node}, commit ${machine.commit}`,
     ...Object.entries(versions).map(([id, version]) => `  ${id}: ${version}`),
     ...Object.entries(absent).map(([id, why]) => `  ${id}: NOT MEASURED, ${why}`),
@@ -99,7 +100,7 @@ function renderThroughput({ rows, columns }: Report, notes: Footnotes): string {
     'row',
     'unit',
     ...columns.map(({ id }) => id),
-    ...dmiodColumns.map(({ id }) => `${id} : best`),
+    ...dmiodColumns.map(({ id }) => `${id} / best`),
   ];
   const body = rows.map(({ row, outcome: { cells } }) => {
     const { metric, unit, divisor } = pickMetric(row);
@@ -155,7 +156,7 @@ const UNITS: Readonly<Record<Metric, string>> = {
   p50Us: 'us',
   p99Us: 'us',
   p999Us: 'us',
-  unevenness: 'most/least',
+  unevenness: 'max/min',
   cpuUsPerRequest: 'us/request',
   cpuPercent: '% CPU',
   memoryMib: 'MiB',
@@ -187,5 +188,5 @@ function renderCosts({ costs }: Report, notes: Footnotes): string {
       base === undefined ? '' : baseline,
     ]);
   });
-  return renderTable(['row', 'contestant', 'unit', 'median', 'cost', 'baseline'], body, 3);
+  return renderTable(['row', 'candidate', 'unit', 'median', 'cost', 'baseline'], body, 3);
 }

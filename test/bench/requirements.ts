@@ -3,29 +3,33 @@ import { ensureRequirements } from '../support/requirements.ts';
 import type { Requirement } from '../support/requirements.ts';
 
 export const BENCH_REQUIREMENTS = {
-  fio: { command: 'fio', debianPackage: 'fio', reason: 'the load' },
+  fio: { command: 'fio', debianPackage: 'fio', reason: 'generates the load' },
   nbdkit: {
     command: 'nbdkit',
     debianPackage: 'nbdkit',
-    reason: 'a server to compare with, or a leg',
+    reason: 'is a server to compare with, and serves remote legs',
   },
   // Debian 12 ships qemu-storage-daemon in this package, not in qemu-utils.
   quorum: {
     command: 'qemu-storage-daemon',
     debianPackage: 'qemu-system-common',
-    reason: 'a mirror to compare with',
+    reason: 'provides a mirror to compare with',
   },
   nbdcopy: {
     command: 'nbdcopy',
     debianPackage: 'libnbd-bin',
-    reason: 'a copy to compare a resync with',
+    reason: 'is a baseline for resync speed',
   },
   dd: {
     command: 'dd',
     debianPackage: 'coreutils',
-    reason: 'another, and drops files from the page cache',
+    reason: 'is a baseline for resync speed, and evicts files from the page cache',
   },
-  gcc: { command: 'gcc', debianPackage: 'gcc', reason: 'compiles the limit, limit.c' },
+  gcc: {
+    command: 'gcc',
+    debianPackage: 'gcc',
+    reason: 'compiles the minimal reference server, limit.c',
+  },
 } as const satisfies Record<string, Requirement>;
 
 /**

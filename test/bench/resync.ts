@@ -85,7 +85,9 @@ async function benchThroughput(daemon: TestProcess): Promise<void> {
   const dd = ['if=a', 'of=b', 'bs=1M', 'conv=notrunc,fdatasync', 'status=none'];
   run('dd', ...dd);
   console.log(`${COPY_MIB} MiB of random bytes, MiB/s, engine ${engine}, ${parent}`);
-  console.log('| dd, fdatasync | nbdcopy --flush | resync | of the faster |\n|---|---|---|---|');
+  console.log(
+    '| dd, fdatasync | nbdcopy --flush | resync | resync / faster tool |\n|---|---|---|---|',
+  );
   const rate = (s: number): string => (COPY_MIB / s).toFixed(0);
   const ratios: number[] = [];
   for (let round = 0; round < ROUNDS; round += 1) {
@@ -102,7 +104,7 @@ async function benchThroughput(daemon: TestProcess): Promise<void> {
     console.log(`| ${elapsed.map(rate).join(' | ')} | ${ratios.at(-1)?.toFixed(2)} |`);
   }
   const medianRatio = median(ratios).toFixed(2);
-  console.log(`resync / the faster of them: ${medianRatio} (median of ${ROUNDS} rounds)`);
+  console.log(`resync / faster tool: ${medianRatio} (median of ${ROUNDS} rounds)`);
   rmSync(join(dir, 'a'));
   rmSync(join(dir, 'b'));
 }
@@ -142,7 +144,7 @@ function measureDuringResync(): readonly [number, number] {
   };
   const done = devices[0]?.resync?.doneBytes;
   console.log(
-    `resync beside clients: ${done === undefined ? 'ended' : `${(done / MIB).toFixed(0)} MiB`} in 6 s`,
+    `resync under client load: ${done === undefined ? 'finished' : `${(done / MIB).toFixed(0)} MiB`} in 6 s`,
   );
   dmio('wait', 'data', '--in-sync', '--timeout', '300');
   return p99s;
@@ -156,10 +158,10 @@ function printRatios(rows: readonly (readonly [string, readonly [number, number]
     median(rows.filter(([name]) => name === label).map(([, values]) => values[side]));
   for (const label of ['with a scrub', 'with a resync']) {
     const ratios = ([0, 1] as const).map(
-      (side) => medianP99(label, side) / medianP99('alone', side),
+      (side) => medianP99(label, side) / medianP99('no background I/O', side),
     );
     const [read = NaN, write = NaN] = ratios;
-    console.log(`${label}: p99 of reads ${read.toFixed(2)}x, of writes ${write.toFixed(2)}x`);
+    console.log(`${label}: read p99 ${read.toFixed(2)}x, write p99 ${write.toFixed(2)}x`);
   }
 }
 
@@ -173,14 +175,14 @@ async function benchClientLatency(): Promise<void> {
   const syncLegs = (): void => syncFiles([join(dir, 'a'), join(dir, 'b')]);
   for (let round = 0; round < ROUNDS; round += 1) {
     syncLegs();
-    rows.push(['alone', measureP99(6)]);
+    rows.push(['no background I/O', measureP99(6)]);
     syncLegs();
     dmio('scrub', 'data', '--background', '--restart');
     rows.push(['with a scrub', measureP99(6)]);
     try {
       dmio('scrub', 'data', '--stop');
     } catch {
-      rows.push(['(the scrub had ended)', [NaN, NaN]]);
+      rows.push(['(the scrub finished early)', [NaN, NaN]]);
     }
     await sleep(500);
     syncLegs();

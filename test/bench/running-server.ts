@@ -80,7 +80,8 @@ export async function startServer(options: ServerOptions): Promise<RunningServer
     const stop = async (): Promise<void> => {
       const wasAlive = isAlive(pid);
       await shutDown();
-      if (!wasAlive) throw new Error(`the server ended in mid-run: ${child.lastErrorLine()}`);
+      if (!wasAlive)
+        throw new Error(`the server exited during the trial: ${child.lastErrorLine()}`);
     };
     return { pid, address, startMs, stop };
   } catch (error) {

@@ -202,7 +202,7 @@ function qemuNbd(id: string, cache: 'writeback' | 'none'): BenchServer {
     requirement: {
       command: 'qemu-nbd',
       debianPackage: 'qemu-utils',
-      reason: 'a server to compare with',
+      reason: 'is a server to compare with',
     },
     version: ['qemu-nbd', '--version'],
     start: ({ legs, address: { transport, path, port } }) => {
@@ -222,7 +222,7 @@ const NBD_SERVER: BenchServer = {
   requirement: {
     command: 'nbd-server',
     debianPackage: 'nbd-server',
-    reason: 'a server to compare with',
+    reason: 'is a server to compare with',
   },
   version: ['nbd-server', '--version'],
   start: ({ legs, address: { transport, path, port }, dir }) => {

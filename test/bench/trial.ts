@@ -178,7 +178,7 @@ export class Trial {
 function parseLoadResult({ client, pattern }: Load, stdout: string): LoadResult {
   // The built-in client serialized its output from the same type, so it needs no validation.
   const result = client === 'fio' ? parseFioReport(stdout) : (JSON.parse(stdout) as LoadResult);
-  if (pattern !== 'idle' && result.requests === 0) throw new Error('not one request was answered');
+  if (pattern !== 'idle' && result.requests === 0) throw new Error('no request completed');
   return result;
 }
 
@@ -222,7 +222,8 @@ function assignCpus(pin: CpuPinning, cpus: readonly number[]): CpuAssignment {
     case 'same':
       return { server: first, client: first };
     case 'apart':
-      if (second === undefined) throw new Error('this machine has one CPU: nothing can be apart');
+      if (second === undefined)
+        throw new Error('pinning to separate CPUs requires at least two CPUs');
       return { server: first, client: second };
   }
 }

@@ -62,118 +62,118 @@ let writes = 0;
 
 /** Maps each injected bug to the checks that must detect it and to its implementation. */
 const BROKEN_DEVICES: Readonly<Record<string, readonly [readonly string[], Submit]>> = {
-  'ends twice': [
-    ['ends each bio once, from the loop'],
+  'completes bios twice': [
+    ['completes each bio once, from the loop'],
     (disk, bio) => {
       const secondCompletion = { complete: () => bio.complete() };
       relay(disk, bio, {}, () => bio.flags === 0 && disk.loop.defer(secondCompletion));
     },
   ],
-  'ends inside submit': [
-    ['ends each bio once, from the loop', 'ends all of 500 bios in flight'],
+  'completes a bio inside submit': [
+    ['completes each bio once, from the loop', 'completes 500 concurrent bios'],
     (disk, bio) => {
       if (bio.op === REQ_OP.FLUSH) bio.complete();
       else relay(disk, bio);
     },
   ],
-  'never ends a bio submitted again': [
-    ['takes a bio again from its own end'],
+  'never completes a resubmitted bio': [
+    ['accepts a bio that is resubmitted from endIo'],
     (disk, bio) => {
       if (!seen.has(bio)) relay(disk, bio);
       seen.add(bio);
     },
   ],
   'ignores bounds': [
-    ['refuses what lies outside', 'ends each bio once, from the loop'],
+    ['rejects I/O past the end', 'completes each bio once, from the loop'],
     (disk, bio) => relay(disk, bio, isOutOfRange(disk, bio) ? NO_OP : {}),
   ],
-  'damages the end when it refuses': [
-    ['refuses what lies outside'],
+  'corrupts its last byte when it rejects a bio': [
+    ['rejects I/O past the end'],
     (disk, bio) => {
       if (isOutOfRange(disk, bio)) disk.bytes.fill(1, -1);
       relay(disk, bio);
     },
   ],
-  'ignores the logical block': [
-    ['refuses what is off the logical block'],
+  'ignores alignment': [
+    ['rejects I/O that is not aligned to the logical block size'],
     (disk, bio) => {
       const isMisaligned = (bio.sector * SECTOR_SIZE) % disk.limits.logicalBlockSize !== 0;
       relay(disk, bio, isMisaligned ? NO_OP : {});
     },
   ],
   'writes when read-only': [
-    ['refuses writes when read-only'],
+    ['rejects writes when read-only'],
     (disk, bio) => {
       if (disk.limits.readOnly && bio.op === REQ_OP.WRITE) disk.bytes.fill(7);
       relay(disk, bio);
     },
   ],
   'loses every tenth write': [
-    ['keeps many writes in flight apart', 'agrees with a model under random work'],
+    ['stores concurrent writes to different blocks', 'matches a model under random I/O'],
     (disk, bio) => {
       if (bio.op === REQ_OP.WRITE) writes += 1;
       relay(disk, bio, bio.op === REQ_OP.WRITE && writes % 10 === 0 ? NO_OP : {});
     },
   ],
-  'loses writes that are forced': [
-    ['agrees with a model under random work'],
+  'loses FUA writes': [
+    ['matches a model under random I/O'],
     (disk, bio) => {
       const isFua = bio.op === REQ_OP.WRITE && (bio.flags & REQ_FLAG.FUA) !== 0;
       relay(disk, bio, isFua ? NO_OP : {});
     },
   ],
-  'mixes writes that overlap': [
-    ['leaves one of the writes that overlap'],
+  'tears sectors': [
+    ['does not tear sectors under overlapping writes'],
     (disk, bio) => {
       const start = sectorsToBytes(bio.sector);
       const isTorn = bio.op === REQ_OP.WRITE && bio.sectors > 1;
       relay(disk, bio, {}, () => isTorn && disk.bytes.fill(0xdd, start, start + 9));
     },
   ],
-  'reads short': [
-    ['moves memory in pieces of any shape', 'agrees with a model under random work'],
+  'returns short reads': [
+    ['transfers data through arbitrary segment lists', 'matches a model under random I/O'],
     (disk, bio) => {
       const isShort = bio.op === REQ_OP.READ && bio.sectors >= 16;
       relay(disk, bio, isShort ? { sectors: bio.sectors - 8 } : {});
     },
   ],
-  'leaves memory as it was': [
+  'does not fill read buffers': [
     ['reads zeros before any write'],
     (disk, bio) => relay(disk, bio, bio.op === REQ_OP.READ ? NO_OP : {}),
   ],
-  'uses the first piece only': [
-    ['moves memory in pieces of any shape'],
+  'uses only the first segment': [
+    ['transfers data through arbitrary segment lists'],
     (disk, bio) => {
       const maxSectors = bio.vecCount > 1 ? (bio.vecs[0]?.length ?? 0) / SECTOR_SIZE : bio.sectors;
       relay(disk, bio, { sectors: Math.min(bio.sectors, maxSectors) });
     },
   ],
-  'moves all its memory': [
-    ['moves no more than its sectors'],
+  'transfers the whole buffer regardless of the sector count': [
+    ['transfers only the requested sectors'],
     (disk, bio) => {
       const bytes = totalVecBytes(bio);
       const fits = bytes > 0 && sectorsToBytes(bio.sector) + bytes <= disk.bytes.length;
       relay(disk, bio, fits ? { sectors: bytes / SECTOR_SIZE } : {});
     },
   ],
-  'zeroes a block too many': [
-    ['makes zeros where its limits say so'],
+  'zeroes one block too many': [
+    ['zeroes and discards as its queue limits declare'],
     (disk, bio) =>
       relay(disk, bio, bio.op === REQ_OP.WRITE_ZEROES ? { sectors: bio.sectors + 8 } : {}),
   ],
-  'discards nothing, and says zeros': [
-    ['makes zeros where its limits say so'],
+  'ignores discards but declares that they zero': [
+    ['zeroes and discards as its queue limits declare'],
     (disk, bio) => relay(disk, bio, bio.op === REQ_OP.DISCARD ? NO_OP : {}),
   ],
-  'has a limit it does not keep': [
-    ['has limits that are true'],
+  'supports fewer segments than it declares': [
+    ['accepts the largest bios that its queue limits allow'],
     (disk, bio) => {
       if (bio.vecCount <= 16) relay(disk, bio);
       else relay(disk, bio, NO_OP, () => (bio.error = ERRNO.EIO));
     },
   ],
   'needs the event loop for SYNC bios': [
-    ['ends SYNC bios by poll alone'],
+    ['completes SYNC bios without the event loop'],
     (disk, bio) => void setImmediate(() => disk.submit(bio)),
   ],
 };

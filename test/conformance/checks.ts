@@ -67,7 +67,7 @@ async function checkCompletesOnce(
   });
   await harness.expectErrno(ERRNO.OK, 'a FLUSH', { op: REQ_OP.FLUSH });
   const pastEnd = harness.device.sectors;
-  await harness.expectErrno(ERRNO.EIO, 'a READ outside', {
+  await harness.expectErrno(ERRNO.EIO, 'a READ past the end', {
     op: REQ_OP.READ,
     sector: pastEnd,
     ...memory,
@@ -93,7 +93,7 @@ async function checkManyInFlight(
   for (const bio of bios) {
     const expected = bio.op === REQ_OP.FLUSH ? ERRNO.OK : (traits.alwaysErrno ?? ERRNO.OK);
     if (bio.error !== expected)
-      throw new ContractViolation(`a ${opName(bio.op)} ended with ${bio.error}`);
+      throw new ContractViolation(`a ${opName(bio.op)} completed with errno ${bio.error}`);
   }
 }
 
@@ -114,7 +114,7 @@ async function checkResubmitFromEndIo(harness: DeviceHarness): Promise<void> {
   harness.submit(bio);
   await harness.drain();
   if (bio.completionCount !== 20)
-    throw new ContractViolation(`a bio submitted 20 times ended ${bio.completionCount} times`);
+    throw new ContractViolation(`a bio submitted 20 times completed ${bio.completionCount} times`);
 }
 
 async function checkConcurrentWrites(harness: DeviceHarness, prng: Prng): Promise<void> {
@@ -170,7 +170,7 @@ export async function checkOverlappingWrites(harness: DeviceHarness, prng: Prng)
     expectFilled(bytes, tag, `sector ${sector} under overlapping writes`);
     const tags = covered.get(Math.floor(sector / block)) ?? new Set([0xee]);
     if (!tags.has(tag))
-      throw new ContractViolation(`sector ${sector} holds ${tag}, which is not its own`);
+      throw new ContractViolation(`sector ${sector} holds ${tag}, which no write stored there`);
   }
 }
 
@@ -213,10 +213,10 @@ async function checkScatterGather(harness: DeviceHarness, prng: Prng): Promise<v
     expectBytesEqual(joinVecs(written), bytes, 'the memory of a WRITE');
     const read = randomVecs(prng, harness, new Uint8Array(bytes.length));
     await harness.expectErrno(0, 'a READ', { op: REQ_OP.READ, sector, sectors, vecs: read });
-    expectBytesEqual(joinVecs(read), bytes, `pieces of round ${round}`);
+    expectBytesEqual(joinVecs(read), bytes, `the segments of round ${round}`);
     for (const { page, offset, length } of read) {
-      expectFilled(page.subarray(0, offset), 0xa5, 'memory before a piece');
-      expectFilled(page.subarray(offset + length), 0xa5, 'memory behind a piece');
+      expectFilled(page.subarray(0, offset), 0xa5, 'the guard bytes before a segment');
+      expectFilled(page.subarray(offset + length), 0xa5, 'the guard bytes after a segment');
     }
   }
 }
@@ -240,10 +240,10 @@ async function checkTransferLength(harness: DeviceHarness, prng: Prng): Promise<
   await harness.expectErrno(0, 'a READ', { op: REQ_OP.READ, sectors: sectors * 2, bytes: read });
   const half = before.length / 2;
   expectBytesEqual(read.subarray(0, half), bytes.subarray(0, half), 'the written part');
-  expectFilled(read.subarray(half), 0x11, 'the part behind the WRITE');
+  expectFilled(read.subarray(half), 0x11, 'the sectors after the WRITE');
   const long = new Uint8Array(before.length).fill(0x22);
   await harness.expectErrno(0, 'a READ', { op: REQ_OP.READ, sectors, bytes: long });
-  expectFilled(long.subarray(half), 0x22, 'memory behind the length of a READ');
+  expectFilled(long.subarray(half), 0x22, 'the buffer beyond the length of a READ');
 }
 
 /** Checks that bios that extend past the end fail with EIO and leave the last block unchanged. */
@@ -314,7 +314,7 @@ async function checkReadOnly(
   const before = new Uint8Array(sectorsToBytes(sectors));
   const expected = traits.alwaysErrno ?? ERRNO.OK;
   if (!harness.device.limits.readOnly)
-    throw new ContractViolation('the limits do not say read-only');
+    throw new ContractViolation('the queue limits do not declare the device read-only');
   await harness.expectErrno(expected, 'a READ', { op: REQ_OP.READ, sectors, bytes: before });
   await harness.expectErrno(ERRNO.EROFS, 'a WRITE', {
     op: REQ_OP.WRITE,
@@ -368,15 +368,17 @@ async function checkQueueLimits(
   const { limits, sectors: deviceSectors } = harness.device;
   const block = harness.blockSectors;
   if (!isPowerOfTwo(limits.logicalBlockSize) || limits.logicalBlockSize < SECTOR_SIZE) {
-    throw new ContractViolation(`logical block of ${limits.logicalBlockSize} bytes`);
+    throw new ContractViolation(`invalid logical block size of ${limits.logicalBlockSize} bytes`);
   }
   if (limits.maxSectors < block || limits.maxSectors % block !== 0) {
-    throw new ContractViolation(`longest bio of ${limits.maxSectors} sectors, blocks of ${block}`);
+    throw new ContractViolation(
+      `maxSectors ${limits.maxSectors} is not a positive multiple of ${block}`,
+    );
   }
-  if (limits.maxSegments < 1) throw new ContractViolation('no pieces of memory at all');
+  if (limits.maxSegments < 1) throw new ContractViolation('maxSegments is less than 1');
   const expected = traits.alwaysErrno ?? ERRNO.OK;
   const sectors = Math.min(limits.maxSectors, deviceSectors - (deviceSectors % block));
-  await harness.expectErrno(expected, 'the longest WRITE', {
+  await harness.expectErrno(expected, 'a WRITE of maxSectors', {
     op: REQ_OP.WRITE,
     sectors,
     bytes: randomBytes(prng, sectors),
@@ -387,7 +389,7 @@ async function checkQueueLimits(
     return new BioVec(bytes, sectorsToBytes(i * block), sectorsToBytes(block));
   });
   const range = { sectors: segments * block };
-  await harness.expectErrno(expected, 'the WRITE of most pieces', {
+  await harness.expectErrno(expected, 'a WRITE of maxSegments', {
     op: REQ_OP.WRITE,
     ...range,
     vecs,
@@ -395,7 +397,7 @@ async function checkQueueLimits(
   if (!traits.storesData) return;
   const read = new Uint8Array(bytes.length);
   await harness.expectErrno(0, 'a READ', { op: REQ_OP.READ, ...range, bytes: read });
-  expectBytesEqual(read, bytes, 'most pieces');
+  expectBytesEqual(read, bytes, 'the data of a WRITE of maxSegments');
 }
 
 /**
@@ -428,16 +430,18 @@ async function checkSyncPolling(
     harness.submit(bio);
     while (bio.completionCount < bio.submitCount) {
       if (!harness.device.loop.poll())
-        throw new ContractViolation(`a SYNC ${opName(bio.op)} needs turns`);
+        throw new ContractViolation(
+          `a SYNC ${opName(bio.op)} cannot complete without the event loop`,
+        );
     }
     const inRangeErrno = traits.alwaysErrno ?? ERRNO.OK;
     const expected = bio.op === REQ_OP.FLUSH ? ERRNO.OK : bio.sector > 0 ? ERRNO.EIO : inRangeErrno;
     if (bio.error !== expected) {
-      throw new ContractViolation(`a SYNC ${opName(bio.op)} ended with ${bio.error}`);
+      throw new ContractViolation(`a SYNC ${opName(bio.op)} completed with errno ${bio.error}`);
     }
   }
   await harness.drain();
-  if (traits.storesData) expectBytesEqual(read, written, 'what a SYNC write left');
+  if (traits.storesData) expectBytesEqual(read, written, 'the data of a SYNC write');
 }
 
 /** Checks that unwritten sectors read as zeros, and that a READ overwrites its whole buffer. */
@@ -454,27 +458,39 @@ async function checkInitiallyZero(harness: DeviceHarness): Promise<void> {
 /** All checks. checks.test.ts refers to them by name. */
 export const CHECKS: readonly DeviceCheck[] = [
   { name: 'reads zeros before any write', needs: 'startsZeroed', run: checkInitiallyZero },
-  { name: 'ends each bio once, from the loop', run: checkCompletesOnce },
-  { name: 'ends all of 500 bios in flight', run: checkManyInFlight },
-  { name: 'takes a bio again from its own end', run: checkResubmitFromEndIo },
-  { name: 'keeps many writes in flight apart', needs: 'storesData', run: checkConcurrentWrites },
+  { name: 'completes each bio once, from the loop', run: checkCompletesOnce },
+  { name: 'completes 500 concurrent bios', run: checkManyInFlight },
+  { name: 'accepts a bio that is resubmitted from endIo', run: checkResubmitFromEndIo },
   {
-    name: 'leaves one of the writes that overlap',
+    name: 'stores concurrent writes to different blocks',
+    needs: 'storesData',
+    run: checkConcurrentWrites,
+  },
+  {
+    name: 'does not tear sectors under overlapping writes',
     needs: 'storesData',
     run: checkOverlappingWrites,
   },
-  { name: 'moves memory in pieces of any shape', needs: 'storesData', run: checkScatterGather },
-  { name: 'moves no more than its sectors', needs: 'storesData', run: checkTransferLength },
-  { name: 'refuses what lies outside', run: checkBounds },
-  { name: 'refuses what is off the logical block', run: checkAlignment },
   {
-    name: 'refuses writes when read-only',
+    name: 'transfers data through arbitrary segment lists',
+    needs: 'storesData',
+    run: checkScatterGather,
+  },
+  { name: 'transfers only the requested sectors', needs: 'storesData', run: checkTransferLength },
+  { name: 'rejects I/O past the end', run: checkBounds },
+  { name: 'rejects I/O that is not aligned to the logical block size', run: checkAlignment },
+  {
+    name: 'rejects writes when read-only',
     needs: 'readOnly',
     onReadOnly: true,
     run: checkReadOnly,
   },
-  { name: 'makes zeros where its limits say so', needs: 'storesData', run: checkZeroing },
-  { name: 'has limits that are true', run: checkQueueLimits },
-  { name: 'ends SYNC bios by poll alone', needs: 'sync', run: checkSyncPolling },
-  { name: 'agrees with a model under random work', needs: 'storesData', run: checkModel },
+  {
+    name: 'zeroes and discards as its queue limits declare',
+    needs: 'storesData',
+    run: checkZeroing,
+  },
+  { name: 'accepts the largest bios that its queue limits allow', run: checkQueueLimits },
+  { name: 'completes SYNC bios without the event loop', needs: 'sync', run: checkSyncPolling },
+  { name: 'matches a model under random I/O', needs: 'storesData', run: checkModel },
 ];

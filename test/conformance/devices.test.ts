@@ -65,7 +65,13 @@ function tableOverMemory(
     const prng = new Prng(seed);
     const disk = new MemoryDevice({ loop, sectors, limits, prng, maxDelayTurns: 3 });
     const device = createMappedDevice(table, { loop, devices: { disk }, clock: NODE_CLOCK });
-    return { device, close: () => expect([disk.inFlight, device.splitsInFlight]).toEqual([0, 0]) };
+    return {
+      device,
+      close: () => {
+        expect(disk.inFlight).toBe(0);
+        expect(device.splitsInFlight).toBe(0);
+      },
+    };
   };
 }
 
@@ -135,28 +141,28 @@ function stripedFactory(table: string, limits: Partial<QueueLimits> = {}): Devic
 
 const MAPPED_TRAITS: DeviceTraits = { ...DISK_TRAITS, readOnly: false };
 
-suite('memory', memoryFactory(), DISK_TRAITS);
+suite('an in-memory disk', memoryFactory(), DISK_TRAITS);
 suite(
-  'memory that cannot zero',
+  'an in-memory disk without discard or write-zeroes',
   memoryFactory({ maxDiscardSectors: 0, maxWriteZeroesSectors: 0 }),
   DISK_TRAITS,
 );
 suite(
-  'memory that forgets what is discarded',
+  'an in-memory disk whose discards do not zero',
   memoryFactory({ discardZeroes: false }),
   DISK_TRAITS,
 );
 suite('a file', fileFactory(), DISK_TRAITS);
 suite('a file with cache=none', fileFactory({ cache: 'none' }), DISK_TRAITS);
-suite('linear over memory', tableOverMemory('0 1000 linear disk 24\n', 1024), MAPPED_TRAITS);
+suite('a linear target', tableOverMemory('0 1000 linear disk 24\n', 1024), MAPPED_TRAITS);
 suite(
-  'linear over memory in blocks of 4096',
+  'a linear target with 4 KiB blocks',
   tableOverMemory('0 1000 linear disk 24\n', 1024, { logicalBlockSize: 4096, maxSectors: 16 }),
   MAPPED_TRAITS,
 );
-suite('two lines over two files', tableOverTwoFiles, MAPPED_TRAITS);
+suite('two linear targets over two files', tableOverTwoFiles, MAPPED_TRAITS);
 suite(
-  'three lines, cut small, over memory of few pieces',
+  'three linear targets over a disk with small queue limits',
   tableOverMemory('0 9 linear disk 500\n9 7 linear disk 600\n16 400 linear disk 0\n', 1024, {
     maxSegments: 3,
     maxSectors: 8,
@@ -164,39 +170,47 @@ suite(
   MAPPED_TRAITS,
 );
 suite(
-  'a mirror of three disks of memory',
+  'a mirror of three in-memory disks',
   overThreeDisks((disks) => createMirrorBlockDevice(disks), SECTORS),
   MAPPED_TRAITS,
 );
 suite(
-  'three stripes of 3 sectors',
+  'a striped target with three stripes and 3-sector chunks',
   stripedFactory('0 900 striped 3 3 a 7 b 0 c 300\n'),
   MAPPED_TRAITS,
 );
 suite(
-  'two stripes in blocks of 4096, behind a line',
+  'a striped target with 4 KiB blocks after a linear target',
   stripedFactory('0 8 linear c 0\n8 800 striped 2 16 a 8 b 0\n', { logicalBlockSize: 4096 }),
   MAPPED_TRAITS,
 );
-suite('delay of a millisecond', tableOverMemory('0 1000 delay disk 24 1\n', 1024), MAPPED_TRAITS);
+suite('a delay target of 1 ms', tableOverMemory('0 1000 delay disk 24 1\n', 1024), MAPPED_TRAITS);
 suite(
-  'delay by kind',
+  'a delay target with separate read, write and flush delays',
   tableOverMemory('0 1000 delay disk 24 0 disk 24 1 disk 24 2\n', 1024),
   MAPPED_TRAITS,
 );
-suite('flakey that is up', tableOverMemory('0 1000 flakey disk 24 60 0\n', 1024), MAPPED_TRAITS);
 suite(
-  'flakey that is down and corrupts what nobody sends',
+  'a flakey target that is always up',
+  tableOverMemory('0 1000 flakey disk 24 60 0\n', 1024),
+  MAPPED_TRAITS,
+);
+suite(
+  'a flakey target whose corruption rule matches no bio',
   tableOverMemory('0 1000 flakey disk 24 0 60 5 corrupt_bio_byte 1 r 1 32\n', 1024),
   MAPPED_TRAITS,
 );
-suite('dust without bad blocks', tableOverMemory('0 1000 dust disk 24 512\n', 1024), MAPPED_TRAITS);
-suite('zero', tableOverMemory('0 1024 zero\n', 1), {
+suite(
+  'a dust target without bad blocks',
+  tableOverMemory('0 1000 dust disk 24 512\n', 1024),
+  MAPPED_TRAITS,
+);
+suite('a zero target', tableOverMemory('0 1024 zero\n', 1), {
   ...MAPPED_TRAITS,
   storesData: false,
   sync: true,
 });
-suite('error', tableOverMemory('0 1024 error\n', 1), {
+suite('an error target', tableOverMemory('0 1024 error\n', 1), {
   ...MAPPED_TRAITS,
   storesData: false,
   startsZeroed: false,

@@ -20,7 +20,7 @@ const EXTRA_TURNS = 3;
 
 /** Thrown when a device breaks the BlockDevice contract. */
 export class ContractViolation extends Error {
-  override readonly name = 'Violation';
+  override readonly name = 'ContractViolation';
 }
 
 /** A bio that counts its submissions and completions. */
@@ -100,11 +100,11 @@ export class DeviceHarness implements BioOwner {
 
   endIo(bio: Bio): void {
     if (!(bio instanceof TestBio))
-      throw new ContractViolation('a bio that nobody submitted has ended');
+      throw new ContractViolation('the device completed a bio that was never submitted');
     bio.completionCount += 1;
-    if (this.insideSubmit) this.violations.push('a bio ended inside submit');
-    else if (!this.device.loop.isRunning) this.violations.push('a bio ended outside the loop');
-    if (bio.completionCount > bio.submitCount) this.violations.push('a bio ended twice');
+    if (this.insideSubmit) this.violations.push('a bio completed inside submit');
+    else if (!this.device.loop.isRunning) this.violations.push('a bio completed outside the loop');
+    if (bio.completionCount > bio.submitCount) this.violations.push('a bio completed twice');
     else this.pending -= 1;
   }
 
@@ -123,7 +123,9 @@ export class DeviceHarness implements BioOwner {
     while (this.pending > 0) {
       await this.turn();
       if (performance.now() - startMs < this.deadlineMs) continue;
-      throw new ContractViolation(`${this.pending} bios did not end within ${this.deadlineMs} ms`);
+      throw new ContractViolation(
+        `${this.pending} bios did not complete within ${this.deadlineMs} ms`,
+      );
     }
     for (let i = 0; i < EXTRA_TURNS; i += 1) await this.turn();
     if (this.violations.length > 0) throw new ContractViolation(this.violations.join('; '));
@@ -140,7 +142,7 @@ export class DeviceHarness implements BioOwner {
   async expectErrno(errno: number, label: string, fields: BioFields): Promise<void> {
     const actual = await this.run(fields);
     if (actual !== errno)
-      throw new ContractViolation(`${label} ended with ${actual}, not with ${errno}`);
+      throw new ContractViolation(`${label} completed with errno ${actual}, expected ${errno}`);
   }
 }
 

@@ -25,7 +25,7 @@ function memoryFactory(logicalBlockSize: number): DeviceFactory {
 }
 
 suite('core MemoryDevice', memoryFactory(512), TRAITS);
-suite('core MemoryDevice of 4 KiB blocks', memoryFactory(4096), TRAITS);
+suite('core MemoryDevice with 4 KiB blocks', memoryFactory(4096), TRAITS);
 
 interface Example {
   makeLoop(): Loop;

@@ -46,7 +46,7 @@ export async function checkModel(harness: DeviceHarness, prng: Prng): Promise<vo
   for (const entry of inFlight) verifyIfComplete(entry);
   const read = new Uint8Array(model.length);
   await transferAll(harness, read, REQ_OP.READ);
-  expectBytesEqual(read, model, 'the whole device in the end');
+  expectBytesEqual(read, model, 'the final contents of the device');
 }
 
 function pickOp(harness: DeviceHarness, prng: Prng): ReqOp {

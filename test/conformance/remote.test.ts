@@ -46,7 +46,7 @@ for (const [name, start] of Object.entries(FILE_SERVERS)) {
     });
     afterAll(() => server?.stop());
     if (name === 'nbdkit')
-      suite(`an export of ${name}, on Node's sockets`, nodeEngineFactory, REMOTE_TRAITS);
+      suite(`an export of ${name}, on the node engine`, nodeEngineFactory, REMOTE_TRAITS);
     suite(
       `an export of ${name}, on io_uring`,
       ({ readOnly }) => openLegOnNewPlane(resetAndGetUri(), readOnly),

@@ -72,7 +72,7 @@ suite(
   DISK_TRAITS,
 );
 suite(
-  'two lines over two files on io_uring',
+  'two linear targets over two files on io_uring',
   overFiles(['a', 'b'], (devices) => {
     const { loop } = devices['a'] as UringDevice;
     return createMappedDevice(TWO_LINES, { loop, devices });

@@ -11,7 +11,7 @@ import { CHECKS, runCheck } from '../nbd-conformance/run.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 
 const dir = createTempDir();
-const [serverPath, proxyPath] = [join(dir, 'honest'), join(dir, 'liar')];
+const [serverPath, proxyPath] = [join(dir, 'server.sock'), join(dir, 'proxy.sock')];
 const endpoint = parseUri(`nbd+unix:///disk?socket=${proxyPath}`);
 const proxy = new FaultyProxy(serverPath);
 let server: NbdServer;

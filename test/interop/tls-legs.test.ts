@@ -47,7 +47,7 @@ const certificates = {
   good: issue('good'),
   expired: issue('expired', { days: -1 }),
   'another host': issue('another host', { hosts: 'DNS:elsewhere.example' }),
-  'in the clear': undefined,
+  plaintext: undefined,
 } as const;
 type ServerName = keyof typeof certificates;
 const running: NbdServer[] = [];
@@ -78,7 +78,7 @@ async function tryConnect(address: string): Promise<string> {
   try {
     const { socket, serverInfo } = await connectNbd(uri, 30_000).connected;
     socket.destroy();
-    return serverInfo.sizeBytes === SIZE ? 'served' : 'another size';
+    return serverInfo.sizeBytes === SIZE ? 'served' : 'unexpected export size';
   } catch (error) {
     return (error as Error).message;
   }
@@ -93,7 +93,7 @@ describe('a remote leg over TLS', () => {
   it.each<[string, () => string]>([
     ['a certificate', () => certificateUri('good', alice)],
     [
-      'a name that the certificate has',
+      'a tls-hostname that the certificate lists',
       () => certificateUri('good', alice, '&tls-hostname=localhost'),
     ],
     ['a pre-shared key', () => pskUri('carol', pskFile)],
@@ -103,48 +103,68 @@ describe('a remote leg over TLS', () => {
 
   const UNTRUSTED_CA = "the server's certificate was issued by an untrusted authority";
   it.each<[string, () => string, string]>([
-    ['a strange authority', () => certificateUri('good', foreignCa.dir), UNTRUSTED_CA],
-    ['none of ours, but those of the web', () => `nbds://${hostPort('good')}/x`, UNTRUSTED_CA],
+    [
+      'a server certificate from another CA',
+      () => certificateUri('good', foreignCa.dir),
+      UNTRUSTED_CA,
+    ],
+    [
+      'a private CA when only the system CAs are trusted',
+      () => `nbds://${hostPort('good')}/x`,
+      UNTRUSTED_CA,
+    ],
     [
       'a certificate for another host',
       () => certificateUri('another host', alice),
       'not valid for 127.0.0.1',
     ],
     [
-      'another name',
+      'a tls-hostname that the certificate does not list',
       () => certificateUri('good', alice, '&tls-hostname=store'),
       'is not valid for store',
     ],
-    ['an expired certificate', () => certificateUri('expired', alice), 'certificate has expired'],
     [
-      'no certificate of ours',
+      'an expired server certificate',
+      () => certificateUri('expired', alice),
+      'certificate has expired',
+    ],
+    [
+      'a missing client certificate',
       () => certificateUri('good', noCertClient),
       'it may require a client certificate',
     ],
     [
-      "a stranger's certificate",
+      'a client certificate from another CA',
       () => certificateUri('good', mallory),
       'not trust our certificate',
     ],
-    ['our expired certificate', () => certificateUri('good', expiredClient), 'our certificate'],
+    [
+      'an expired client certificate',
+      () => certificateUri('good', expiredClient),
+      'our certificate',
+    ],
     ['a wrong key', () => pskUri('carol', badPsk), 'the server rejected our pre-shared key'],
-    ['a key the server has not', () => pskUri('bob', badPsk), 'the server'],
+    ['a key identity that the server does not know', () => pskUri('bob', badPsk), 'the server'],
     [
       'a server without TLS',
-      () => certificateUri('in the clear', alice),
+      () => certificateUri('plaintext', alice),
       'the server does not support TLS',
     ],
     [
-      'no TLS where it is wanted',
+      'a plaintext URI when the server requires TLS',
       () => `nbd://${hostPort('good')}/x`,
       'requires TLS. Use an nbds:// URI',
     ],
     [
-      'no such folder',
+      'a missing certificate directory',
       () => certificateUri('good', '/nowhere'),
       '/nowhere/ca-cert.pem: no such file',
     ],
-    ['no such key', () => pskUri('dave', pskFile), `${pskFile} contains no key for dave`],
+    [
+      'an identity that is not in the key file',
+      () => pskUri('dave', pskFile),
+      `${pskFile} contains no key for dave`,
+    ],
   ])('reports a one-line error for %s', async (_, address, reason) => {
     const output = await tryConnect(address());
     expect(output).toContain(reason);
@@ -164,7 +184,7 @@ describe('a remote leg over TLS', () => {
 
 describe('nbdkit, which disconnects without a TLS alert', () => {
   const server = createNbdkit(dir, 'keys', '--tls=require', `--tls-psk=${pskFile}`, 'memory', '1M');
-  const there = (user: string, files: string): string =>
+  const nbdkitUri = (user: string, files: string): string =>
     `nbds+unix://${user}/?socket=${join(dir, 'keys.sock')}&${files}`;
   const HUNG_UP = 'the server closed the connection during the TLS handshake: it may';
   beforeAll(() => server.start());
@@ -175,7 +195,7 @@ describe('nbdkit, which disconnects without a TLS alert', () => {
     ['a wrong key', 'carol@', `tls-psk-file=${badPsk}`, `${HUNG_UP} not know our pre-shared key`],
     ['a certificate', '', `tls-certificates=${alice}`, `${HUNG_UP} accept only pre-shared keys`],
   ])('produces the expected result with %s', async (_, user, files, expected) => {
-    expect(await tryConnect(there(user, files))).toBe(expected);
+    expect(await tryConnect(nbdkitUri(user, files))).toBe(expected);
   });
 });
 
@@ -186,15 +206,15 @@ it('reopens a TLS leg only after the server has closed the previous TCP connecti
   const sockets: Socket[] = [];
   let dropReplies = (): void => undefined;
   const proxy = createServer({ allowHalfOpen: true }, (clientSide) => {
-    const there = connectTo({
+    const serverSide = connectTo({
       port: ports.get('good') ?? 0,
       host: '127.0.0.1',
       allowHalfOpen: true,
     });
-    sockets.push(clientSide, there);
-    clientSide.pipe(there);
-    there.pipe(clientSide, { end: false });
-    dropReplies = () => there.unpipe(clientSide).resume();
+    sockets.push(clientSide, serverSide);
+    clientSide.pipe(serverSide);
+    serverSide.pipe(clientSide, { end: false });
+    dropReplies = () => serverSide.unpipe(clientSide).resume();
   });
   await new Promise<void>((done) => proxy.listen(0, '127.0.0.1', done));
   const { port } = proxy.address() as AddressInfo;

@@ -42,7 +42,7 @@ it.each(['openssl', 'certtool'] as const)(
           const uri = `nbds://localhost:${port}/disk?tls-certificates=${dir}`;
           const code = `h.set_uri_allow_local_file(True)\nh.connect_uri("${uri}")`;
           const { code: exit, stderr } = await runAsync(sandbox.dir, 'nbdsh', '-c', code);
-          return exit === 0 ? 'in' : /nbd_connect_uri/.test(stderr) ? 'refused' : stderr;
+          return exit === 0 ? 'served' : /nbd_connect_uri/.test(stderr) ? 'refused' : stderr;
         }),
       );
     const reload = async (message: string): Promise<void> => {
@@ -53,16 +53,16 @@ it.each(['openssl', 'certtool'] as const)(
 
     copyFileSync(ca.createCrl(tool, []), path('live/ca-crl.pem'));
     await reload('config file reloaded');
-    expect(await tryClients()).toEqual(['in', 'in']);
+    expect(await tryClients()).toEqual(['served', 'served']);
     copyFileSync(ca.createCrl(tool, [alice]), path('live/ca-crl.pem'));
     // The new CRL takes effect only when the daemon reloads it.
-    expect(await tryClients()).toEqual(['in', 'in']);
+    expect(await tryClients()).toEqual(['served', 'served']);
     await reload('config file reloaded');
-    expect(await tryClients()).toEqual(['refused', 'in']);
+    expect(await tryClients()).toEqual(['refused', 'served']);
     // An invalid CRL leaves the previous one in effect.
     writeFileSync(path('live/ca-crl.pem'), 'not a list\n');
     await reload('cannot reload the certificates');
-    expect(await tryClients()).toEqual(['refused', 'in']);
+    expect(await tryClients()).toEqual(['refused', 'served']);
     expect(await daemon.stop()).toBe(0);
   },
 );

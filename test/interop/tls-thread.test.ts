@@ -51,12 +51,18 @@ for at in range(0, ${SIZE}, 2**20): h.pread(2**20, at)
 print("read")`;
   for (let round = 0; round < MAX_ROUNDS; round += 1) {
     const { code: exit, stdout, stderr } = await runAsync(sandbox.dir, 'nbdsh', '-c', code);
-    expect([exit, stdout.trim(), stderr]).toEqual([0, 'read', '']);
+    expect({ exit, stdout: stdout.trim(), stderr }).toEqual({
+      exit: 0,
+      stdout: 'read',
+      stderr: '',
+    });
     const used = new Map<number, number>();
     for (const [id, ticks] of readThreadTicks(pid)) used.set(id, ticks - (before.get(id) ?? 0));
     if (total(used) >= MIN_TICKS) return used;
   }
-  throw new Error(`the daemon needs next to nothing for ${MAX_ROUNDS} x ${SIZE} bytes`);
+  throw new Error(
+    `the daemon used too little CPU time to measure while reading ${MAX_ROUNDS} x ${SIZE} bytes`,
+  );
 }
 
 const total = (used: ReadonlyMap<number, number>): number =>

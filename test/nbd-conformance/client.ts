@@ -36,12 +36,12 @@ import { ReplyReader, type ParsedReply } from '../support/nbd/reply-reader.ts';
 
 /** Thrown when the server violates the NBD specification. */
 export class ProtocolViolation extends Error {
-  override readonly name = 'Breach';
+  override readonly name = 'ProtocolViolation';
 }
 
 /** Thrown when a check does not apply, because the server does not offer the feature. */
 export class NotSupported extends Error {
-  override readonly name = 'NotOffered';
+  override readonly name = 'NotSupported';
 }
 
 /** Throws ProtocolViolation with `message` unless `condition` holds. */
@@ -63,7 +63,7 @@ export function parseUri(text: string): Endpoint {
 export const REPLY_TIMEOUT = { ms: 20_000 };
 
 export interface OptionReply {
-  readonly sendOption: number;
+  readonly option: number;
   readonly type: number;
   readonly data: Buffer;
 }
@@ -183,7 +183,10 @@ export class ProbeClient {
 
   private waitForData(): Promise<void> {
     return new Promise((resolve, reject) => {
-      const timer = setTimeout(() => reject(new ProtocolViolation('no answer')), REPLY_TIMEOUT.ms);
+      const timer = setTimeout(
+        () => reject(new ProtocolViolation('timed out waiting for the server')),
+        REPLY_TIMEOUT.ms,
+      );
       this.wake = () => {
         clearTimeout(timer);
         resolve();
@@ -213,14 +216,14 @@ export class ProbeClient {
     const replies: OptionReply[] = [];
     for (;;) {
       const header = toDataView(await this.read(SIZE.OPTION_REPLY));
-      expectThat(isOptionReply(header, 0), 'an option reply without its magic');
+      expectThat(isOptionReply(header, 0), 'an option reply has the wrong magic');
       const data = await this.read(readOptionReplyLength(header, 0));
       const reply = {
-        sendOption: readOptionReplyOption(header, 0),
+        option: readOptionReplyOption(header, 0),
         type: readOptionReplyType(header, 0),
         data,
       };
-      expectThat(reply.sendOption === type, `a reply to option ${reply.sendOption}, not ${type}`);
+      expectThat(reply.option === type, `a reply to option ${reply.option}, not ${type}`);
       replies.push(reply);
       if (![REPLY.SERVER, REPLY.INFO, REPLY.META_CONTEXT].some((t) => t === reply.type))
         return replies;
@@ -285,7 +288,7 @@ export class ProbeClient {
 
   private async awaitReplies(cookies: readonly number[]): Promise<readonly ParsedReply[]> {
     const { reader } = this;
-    if (reader === undefined) throw new Error('a request before GO');
+    if (reader === undefined) throw new Error('cannot await a reply before NBD_OPT_GO');
     for (;;) {
       const found = cookies.map((cookie) =>
         reader.replies.find((reply) => reply.cookie === cookie),
@@ -336,7 +339,7 @@ export const isError = (type: number): boolean => type >= REPLY.ERR_UNSUP;
 /** Asserts that the server still answers options. */
 export async function expectStillNegotiating(client: ProbeClient): Promise<void> {
   const type = await client.optionResult(OPTION.INFO, encodeInfoData(client.endpoint.exportName));
-  expectThat(type === REPLY.ACK, 'INFO fails afterwards');
+  expectThat(type === REPLY.ACK, 'INFO fails afterward');
 }
 
 /** Asserts that the server still serves a READ. */
@@ -346,7 +349,7 @@ export async function expectStillServing(client: ProbeClient): Promise<void> {
 
 export function expectReply(reply: ParsedReply, error: keyof typeof NBD_ERROR): void {
   const actual = getConstantName(NBD_ERROR, reply.error);
-  expectThat(reply.error === NBD_ERROR[error], `it says ${actual}, not ${error}`);
+  expectThat(reply.error === NBD_ERROR[error], `got ${actual}, expected ${error}`);
 }
 
 export const hasFlag = (client: ProbeClient, flag: keyof typeof TRANSMISSION_FLAG): boolean =>

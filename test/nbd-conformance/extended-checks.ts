@@ -40,14 +40,14 @@ function blockStatusPayload(lengthBytes: number, ids: readonly number[]): Uint8A
 }
 
 export const EXTENDED_CHECKS: readonly ProtocolCheck[] = [
-  should('Extended headers', 'EINVAL for a WRITE without PAYLOAD_LEN', async (endpoint) => {
+  should('Extended headers', 'returns EINVAL for a WRITE without PAYLOAD_LEN', async (endpoint) => {
     const client = await openExtended(endpoint);
     expectReply(await client.transact({ type: WRITE, length: 512 }), 'EINVAL');
     await expectStillServing(client);
   }),
   should(
     'Extended headers',
-    'reads the payload of what may have none, EINVAL',
+    'consumes an unexpected payload and returns EINVAL',
     async (endpoint) => {
       const client = await openExtended(endpoint);
       const payload = new Uint8Array(1000).fill(0x25);
@@ -60,73 +60,80 @@ export const EXTENDED_CHECKS: readonly ProtocolCheck[] = [
     const client = await openExtended(endpoint);
     const offset = client.sizeBytes;
     const reply = await client.transact({ type: READ, offset, length: 512 });
-    expectThat(reply.error !== NBD_ERROR.OK, 'success');
+    expectThat(reply.error !== NBD_ERROR.OK, 'the request succeeded');
     expectThat(
       reply.chunks.every((chunk) => chunk.requestOffset === offset),
-      'another offset',
+      'the reply has the wrong offset',
     );
   }),
-  must('Extended headers', 'hangs up on a request with the compact magic', async (endpoint) => {
+  must('Extended headers', 'disconnects on a request with the compact magic', async (endpoint) => {
     const client = await openExtended(endpoint);
     const bytes = Buffer.alloc(32);
     bytes.writeUInt32BE(0x25609513, 0);
     client.send(bytes);
-    expectThat(await client.waitForClose(), 'it stays open');
+    expectThat(await client.waitForClose(), 'the connection stayed open');
   }),
-  should('Extended headers', 'goes on after a READ of 8 GiB', async (endpoint) => {
+  should('Extended headers', 'rejects an 8 GiB READ and keeps serving', async (endpoint) => {
     const client = await openExtended(endpoint);
     const { error } = await client.transact({ type: READ, length: 2 ** 33 });
-    expectThat(error !== NBD_ERROR.OK, 'success');
+    expectThat(error !== NBD_ERROR.OK, 'the request succeeded');
     await expectStillServing(client);
   }),
-  must('Extended headers', 'survives a payload of 1 TiB that is announced', async (endpoint) => {
-    const client = await openExtended(endpoint);
-    client.sendRequest({ type: WRITE, flags: PAYLOAD_LEN, length: 2 ** 40 });
-    await expectStillServing(await openExtended(endpoint));
-  }),
+  must(
+    'Extended headers',
+    'survives a request that announces a 1 TiB payload',
+    async (endpoint) => {
+      const client = await openExtended(endpoint);
+      client.sendRequest({ type: WRITE, flags: PAYLOAD_LEN, length: 2 ** 40 });
+      await expectStillServing(await openExtended(endpoint));
+    },
+  ),
   must('Extended headers', 'trims the whole export in one request', async (endpoint) => {
     const client = await openExtended(endpoint);
     requireFlag(client, 'SEND_TRIM');
     expectReply(await client.transact({ type: TRIM, length: client.sizeBytes }), 'OK');
   }),
-  must('NBD_REPLY_TYPE_BLOCK_STATUS_EXT', 'tells extents of 64 bits', async (endpoint) => {
+  must('NBD_REPLY_TYPE_BLOCK_STATUS_EXT', 'reports 64-bit extents', async (endpoint) => {
     const { client, ids } = await openWithContexts(endpoint);
     expectReply(await client.transact({ type: WRITE_ZEROES, length: client.sizeBytes }), 'OK');
     const reply = await client.transact({ type: BLOCK_STATUS, length: client.sizeBytes });
     expectReply(reply, 'OK');
     const isExt = reply.chunks.every(({ type }) => type === CHUNK.BLOCK_STATUS_EXT);
-    expectThat(isExt, 'chunks of another type');
-    expectThat((reply.status.get(ids[0] ?? 0)?.length ?? 0) > 0, 'no extents of the context');
+    expectThat(isExt, 'a chunk has the wrong type');
+    expectThat((reply.status.get(ids[0] ?? 0)?.length ?? 0) > 0, 'no extents for the context');
   }),
-  must('NBD_CMD_FLAG_REQ_ONE', 'gives one extent in extended replies too', async (endpoint) => {
+  must('NBD_CMD_FLAG_REQ_ONE', 'returns one extent in an extended reply', async (endpoint) => {
     const { client, ids } = await openWithContexts(endpoint);
     const reply = await client.transact({ type: BLOCK_STATUS, length: BLOCK, flags: REQ_ONE });
     const extents = reply.status.get(ids[0] ?? 0) ?? [];
-    expectThat(extents.length === 1 && (extents[0]?.length ?? 0) <= BLOCK, 'more, or longer');
+    expectThat(
+      extents.length === 1 && (extents[0]?.length ?? 0) <= BLOCK,
+      'not exactly one extent within the requested length',
+    );
+  }),
+  must('NBD_FLAG_BLOCK_STATUS_PAYLOAD', 'reports only the requested contexts', async (endpoint) => {
+    const { client, ids } = await openWithContexts(endpoint);
+    requireFlag(client, 'BLOCK_STATUS_PAYLOAD');
+    const singleContext = blockStatusPayload(BLOCK, ids.slice(0, 1));
+    const reply = await client.transact({ type: BLOCK_STATUS, flags: PAYLOAD_LEN }, singleContext);
+    expectReply(reply, 'OK');
+    expectThat(
+      reply.status.size === 1 && reply.status.has(ids[0] ?? 0),
+      'the wrong contexts were reported',
+    );
   }),
   must(
     'NBD_FLAG_BLOCK_STATUS_PAYLOAD',
-    'tells of the contexts that are named',
+    'returns EINVAL for unknown, duplicate or missing IDs',
     async (endpoint) => {
       const { client, ids } = await openWithContexts(endpoint);
       requireFlag(client, 'BLOCK_STATUS_PAYLOAD');
-      const singleContext = blockStatusPayload(BLOCK, ids.slice(0, 1));
-      const reply = await client.transact(
-        { type: BLOCK_STATUS, flags: PAYLOAD_LEN },
-        singleContext,
-      );
-      expectReply(reply, 'OK');
-      expectThat(reply.status.size === 1 && reply.status.has(ids[0] ?? 0), 'others');
+      for (const wrong of [[77], [...ids, ...ids], []]) {
+        const payload = blockStatusPayload(BLOCK, wrong);
+        const reply = await client.transact({ type: BLOCK_STATUS, flags: PAYLOAD_LEN }, payload);
+        expectReply(reply, 'EINVAL');
+      }
+      await expectStillServing(client);
     },
   ),
-  must('NBD_FLAG_BLOCK_STATUS_PAYLOAD', 'EINVAL for ids nobody has, or twice', async (endpoint) => {
-    const { client, ids } = await openWithContexts(endpoint);
-    requireFlag(client, 'BLOCK_STATUS_PAYLOAD');
-    for (const wrong of [[77], [...ids, ...ids], []]) {
-      const payload = blockStatusPayload(BLOCK, wrong);
-      const reply = await client.transact({ type: BLOCK_STATUS, flags: PAYLOAD_LEN }, payload);
-      expectReply(reply, 'EINVAL');
-    }
-    await expectStillServing(client);
-  }),
 ];

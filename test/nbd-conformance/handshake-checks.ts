@@ -50,13 +50,17 @@ function findExportInfo(replies: readonly { readonly data: Buffer }[]): string |
 
 /** Returns a check that the server rejects a payload on an option that takes none. */
 function checkRejectsData(option: keyof typeof OPTION): ProtocolCheck {
-  return should(`NBD_OPT_${option}`, 'answers ERR_INVALID when it has data', async (endpoint) => {
-    const client = await openAndGreet(endpoint);
-    const type = await client.optionResult(OPTION[option], 'data');
-    if (type === REPLY.ERR_UNSUP) throw new NotSupported(option);
-    expectThat(type === REPLY.ERR_INVALID, `it says ${getConstantName(REPLY, type)}`);
-    await expectStillNegotiating(client);
-  });
+  return should(
+    `NBD_OPT_${option}`,
+    'returns ERR_INVALID if the option has data',
+    async (endpoint) => {
+      const client = await openAndGreet(endpoint);
+      const type = await client.optionResult(OPTION[option], 'data');
+      if (type === REPLY.ERR_UNSUP) throw new NotSupported(option);
+      expectThat(type === REPLY.ERR_INVALID, `unexpected reply ${getConstantName(REPLY, type)}`);
+      await expectStillNegotiating(client);
+    },
+  );
 }
 
 const UNKNOWN_EXPORT = 'no-such-export-as-this';
@@ -101,7 +105,7 @@ function checkClearsContexts(action: (client: ProbeClient) => Promise<unknown>) 
     await action(client);
     await client.go();
     const { error } = await client.transact({ type: COMMAND.BLOCK_STATUS, length: 512 });
-    expectThat(error !== NBD_ERROR.OK, 'the context is selected still');
+    expectThat(error !== NBD_ERROR.OK, 'the context is still selected');
   };
 }
 
@@ -124,35 +128,42 @@ export const HANDSHAKE_CHECKS: readonly ProtocolCheck[] = [
   must('Client flags', 'drops a client with an unknown flag', async (endpoint) => {
     const client = await ProbeClient.openAndGreet(endpoint, 1 | (1 << 7));
     client.send(encodeOption(OPTION.LIST));
-    expectThat(await client.waitForClose(), 'it goes on');
+    expectThat(await client.waitForClose(), 'the connection stayed open');
   }),
   must('NBD_OPT_EXPORT_NAME', 'answers size, flags and 124 zeroes', async (endpoint) => {
     const client = await ProbeClient.openAndGreet(endpoint, FIXED_NEWSTYLE);
     client.send(encodeOption(OPTION.EXPORT_NAME, endpoint.exportName));
     const bytes = await client.read(SIZE.EXPORT_NAME_REPLY + SIZE.EXPORT_NAME_ZEROES);
-    expectThat(isFilledWith(bytes.subarray(10), 0), 'the zeroes are none');
+    expectThat(isFilledWith(bytes.subarray(10), 0), 'the padding is not zero');
     expectThat((bytes.readUInt16BE(8) & TRANSMISSION_FLAG.HAS_FLAGS) === 1, 'HAS_FLAGS is not set');
   }),
-  must('NBD_OPT_EXPORT_NAME', 'serves a client that knows no flags at all', async (endpoint) => {
+  must('NBD_OPT_EXPORT_NAME', 'serves a client that sets no flags', async (endpoint) => {
     const client = await ProbeClient.openAndGreet(endpoint, 0);
     client.send(encodeOption(OPTION.EXPORT_NAME, endpoint.exportName));
     await client.read(SIZE.EXPORT_NAME_REPLY + SIZE.EXPORT_NAME_ZEROES);
   }),
-  must('NBD_OPT_ABORT', 'acknowledges ABORT whatever data it has', async (endpoint) => {
+  must('NBD_OPT_ABORT', 'acknowledges ABORT even with data', async (endpoint) => {
     const client = await openAndGreet(endpoint);
     expectThat((await client.optionResult(OPTION.ABORT, 'why not')) === REPLY.ACK, 'no ACK');
   }),
-  must('Option types', 'answers ERR_UNSUP to an unknown option, and goes on', async (endpoint) => {
-    const client = await openAndGreet(endpoint);
-    expectThat((await client.optionResult(0x1234, 'data')) === REPLY.ERR_UNSUP, 'another answer');
-    await expectStillNegotiating(client);
-  }),
-  must('Option types', 'skips a mebibyte of data of an unknown option', async (endpoint) => {
+  must(
+    'Option types',
+    'returns ERR_UNSUP for an unknown option and continues',
+    async (endpoint) => {
+      const client = await openAndGreet(endpoint);
+      expectThat(
+        (await client.optionResult(0x1234, 'data')) === REPLY.ERR_UNSUP,
+        'unexpected reply type',
+      );
+      await expectStillNegotiating(client);
+    },
+  ),
+  must('Option types', 'skips 1 MiB of data in an unknown option', async (endpoint) => {
     const client = await openAndGreet(endpoint);
     expectThat(isError(await client.optionResult(0x1234, new Uint8Array(2 ** 20))), 'no error');
     await expectStillNegotiating(client);
   }),
-  must('NBD_OPT_LIST', 'lists exports and then says ACK, or an error', async (endpoint) => {
+  must('NBD_OPT_LIST', 'ends the export list with ACK or an error', async (endpoint) => {
     const client = await openAndGreet(endpoint);
     const replies = await client.sendOption(OPTION.LIST);
     for (const { data } of replies.slice(0, -1)) {
@@ -164,7 +175,7 @@ export const HANDSHAKE_CHECKS: readonly ProtocolCheck[] = [
   checkRejectsData('LIST'),
   checkRejectsData('STRUCTURED_REPLY'),
   checkRejectsData('EXTENDED_HEADERS'),
-  must('NBD_OPT_GO', 'says the same in GO as in INFO just before', async (endpoint) => {
+  must('NBD_OPT_GO', 'reports the same size and flags for INFO and GO', async (endpoint) => {
     const client = await openAndGreet(endpoint);
     const data = encodeInfoData(endpoint.exportName, [INFO.BLOCK_SIZE]);
     const info = await client.sendOption(OPTION.INFO, data);
@@ -172,7 +183,7 @@ export const HANDSHAKE_CHECKS: readonly ProtocolCheck[] = [
     expectThat(findExportInfo(info) !== undefined, 'no INFO_EXPORT');
     expectThat(findExportInfo(info) === findExportInfo(go), 'size or flags differ');
   }),
-  must('NBD_OPT_INFO', 'ignores information it does not know', async (endpoint) => {
+  must('NBD_OPT_INFO', 'ignores unknown information requests', async (endpoint) => {
     const client = await openAndGreet(endpoint);
     const type = await client.optionResult(
       OPTION.INFO,
@@ -180,7 +191,7 @@ export const HANDSHAKE_CHECKS: readonly ProtocolCheck[] = [
     );
     expectThat(type === REPLY.ACK, 'no ACK');
   }),
-  must('NBD_OPT_INFO', 'answers an error to INFO whose lengths do not add up', async (endpoint) => {
+  must('NBD_OPT_INFO', 'rejects INFO with inconsistent lengths', async (endpoint) => {
     const client = await openAndGreet(endpoint);
     const data = encodeInfoData(endpoint.exportName);
     new DataView(data.buffer).setUint32(0, 0xffff);
@@ -214,7 +225,7 @@ export const HANDSHAKE_CHECKS: readonly ProtocolCheck[] = [
     const client = await openAndGreet(endpoint);
     const type = await client.optionResult(OPTION.STARTTLS);
     if (type === REPLY.ACK) throw new NotSupported('a server without TLS');
-    expectThat(type === REPLY.ERR_POLICY || type === REPLY.ERR_UNSUP, 'another error');
+    expectThat(type === REPLY.ERR_POLICY || type === REPLY.ERR_UNSUP, 'unexpected error type');
     await expectStillNegotiating(client);
   }),
   must(
@@ -224,24 +235,34 @@ export const HANDSHAKE_CHECKS: readonly ProtocolCheck[] = [
       const client = await openAndGreet(endpoint);
       expectThat(
         (await client.optionResult(OPTION.PEEK_EXPORT)) === REPLY.ERR_UNSUP,
-        'another answer',
+        'unexpected reply type',
       );
     },
   ),
-  should('NBD_OPT_STRUCTURED_REPLY', 'goes on when it is said twice', async (endpoint) => {
+  should('NBD_OPT_STRUCTURED_REPLY', 'continues if the option is sent twice', async (endpoint) => {
     const client = await openAndGreet(endpoint);
     await client.negotiateStructured();
     await client.optionResult(OPTION.STRUCTURED_REPLY);
     await expectStillNegotiating(client);
   }),
-  must('TRANSMISSION FLAGS', 'sets SEND_DF if chunks were agreed on', async (endpoint) => {
-    const plain = await openInTransmission(endpoint);
-    expectThat((plain.transmissionFlags & TRANSMISSION_FLAG.SEND_DF) === 0, 'DF without chunks');
-    const { transmissionFlags } = await openInTransmission(endpoint, (client) =>
-      client.negotiateStructured(),
-    );
-    expectThat((transmissionFlags & TRANSMISSION_FLAG.SEND_DF) !== 0, 'chunks without DF');
-  }),
+  must(
+    'Transmission flags',
+    'sets SEND_DF exactly when structured replies are on',
+    async (endpoint) => {
+      const plain = await openInTransmission(endpoint);
+      expectThat(
+        (plain.transmissionFlags & TRANSMISSION_FLAG.SEND_DF) === 0,
+        'SEND_DF without structured replies',
+      );
+      const { transmissionFlags } = await openInTransmission(endpoint, (client) =>
+        client.negotiateStructured(),
+      );
+      expectThat(
+        (transmissionFlags & TRANSMISSION_FLAG.SEND_DF) !== 0,
+        'structured replies without SEND_DF',
+      );
+    },
+  ),
   must('Transmission flags', 'sets FAST_ZERO only with WRITE_ZEROES', async (endpoint) => {
     const { transmissionFlags: flags } = await openInTransmission(endpoint);
     const fast = (flags & TRANSMISSION_FLAG.SEND_FAST_ZERO) !== 0;
@@ -249,30 +270,34 @@ export const HANDSHAKE_CHECKS: readonly ProtocolCheck[] = [
   }),
   should(
     'NBD_OPT_SET_META_CONTEXT',
-    'refuses them without structured replies',
+    'rejects contexts without structured replies',
     async (endpoint) => {
       const client = await openAndGreet(endpoint);
       const data = encodeMetaContextData(endpoint.exportName, ['base:allocation']);
       const type = await client.optionResult(OPTION.SET_META_CONTEXT, data);
       if (type === REPLY.ERR_UNSUP) throw new NotSupported('contexts');
-      expectThat(isError(type), 'it was accepted');
+      expectThat(isError(type), 'the server accepted it');
     },
   ),
-  must('NBD_OPT_EXTENDED_HEADERS', 'forbids STRUCTURED_REPLY afterwards', async (endpoint) => {
+  must('NBD_OPT_EXTENDED_HEADERS', 'rejects a later STRUCTURED_REPLY', async (endpoint) => {
     const client = await openAndGreet(endpoint);
     await client.negotiateExtended();
     const type = await client.optionResult(OPTION.STRUCTURED_REPLY);
-    expectThat(type === REPLY.ERR_EXT_HEADER_REQD, 'another answer');
+    expectThat(type === REPLY.ERR_EXT_HEADER_REQD, 'unexpected reply type');
   }),
-  must('Fixed newstyle negotiation', 'takes options split at every byte', async (endpoint) => {
-    const client = await ProbeClient.open(endpoint);
-    await client.read(SIZE.GREETING);
-    const info = encodeOption(OPTION.INFO, encodeInfoData(endpoint.exportName));
-    for (const part of [encodeClientFlags(3), info]) await client.sendBytewise(part);
-    const last = (await client.readOptionReplies(OPTION.INFO)).at(-1);
-    expectThat(last?.type === REPLY.ACK, 'no ACK');
-  }),
-  must('NBD_FLAG_C_NO_ZEROES', 'leaves the zeroes out when that is agreed', async (endpoint) => {
+  must(
+    'Fixed newstyle negotiation',
+    'accepts options sent one byte at a time',
+    async (endpoint) => {
+      const client = await ProbeClient.open(endpoint);
+      await client.read(SIZE.GREETING);
+      const info = encodeOption(OPTION.INFO, encodeInfoData(endpoint.exportName));
+      for (const part of [encodeClientFlags(3), info]) await client.sendBytewise(part);
+      const last = (await client.readOptionReplies(OPTION.INFO)).at(-1);
+      expectThat(last?.type === REPLY.ACK, 'no ACK');
+    },
+  ),
+  must('NBD_FLAG_C_NO_ZEROES', 'omits the zero padding when negotiated', async (endpoint) => {
     const client = await openAndGreet(endpoint);
     client.send(encodeOption(OPTION.EXPORT_NAME, endpoint.exportName));
     await client.read(SIZE.EXPORT_NAME_REPLY);
@@ -280,44 +305,55 @@ export const HANDSHAKE_CHECKS: readonly ProtocolCheck[] = [
     const magic = (await client.read(SIZE.SIMPLE_REPLY)).readUInt32BE(0);
     expectThat(magic === SIMPLE_REPLY_MAGIC, 'something else comes before the first reply');
   }),
-  must('NBD_OPT_GO', 'sends no zeroes behind GO, agreed or not', async (endpoint) => {
+  must('NBD_OPT_GO', 'never sends zero padding after GO', async (endpoint) => {
     const client = await ProbeClient.openAndGreet(endpoint, FIXED_NEWSTYLE);
     await client.go();
     const { error } = await client.transact({ type: COMMAND.READ, length: 512 });
     expectThat(error === NBD_ERROR.OK, 'READ fails');
   }),
-  must('NBD_OPT_GO', 'refuses a name nobody has, and goes on', checkRejectsName(UNKNOWN_EXPORT)),
+  must(
+    'NBD_OPT_GO',
+    'rejects an unknown export name and continues',
+    checkRejectsName(UNKNOWN_EXPORT),
+  ),
   should(
     'String values',
-    'refuses a name of 4096 bytes, and goes on',
+    'rejects an unknown 4096-byte name and continues',
     checkRejectsName('x'.repeat(4096)),
   ),
-  must('NBD_OPT_EXPORT_NAME', 'hangs up on a name nobody has', async (endpoint) => {
+  must('NBD_OPT_EXPORT_NAME', 'disconnects on an unknown export name', async (endpoint) => {
     await requireNamedExports(endpoint);
     const client = await openAndGreet(endpoint);
     client.send(encodeOption(OPTION.EXPORT_NAME, UNKNOWN_EXPORT));
-    expectThat(await client.waitForClose(), 'it goes on');
+    expectThat(await client.waitForClose(), 'the connection stayed open');
   }),
   must('NBD_OPT_GO', 'sets HAS_FLAGS', async (endpoint) => {
     const { transmissionFlags } = await openInTransmission(endpoint);
-    expectThat((transmissionFlags & TRANSMISSION_FLAG.HAS_FLAGS) !== 0, 'it is not set');
+    expectThat((transmissionFlags & TRANSMISSION_FLAG.HAS_FLAGS) !== 0, 'the flag is not set');
   }),
-  must('NBD_FLAG_BLOCK_STATUS_PAYLOAD', 'is set with extended headers only', async (endpoint) => {
-    const { transmissionFlags } = await openInTransmission(endpoint);
-    expectThat((transmissionFlags & TRANSMISSION_FLAG.BLOCK_STATUS_PAYLOAD) === 0, 'it is set');
-  }),
-  should('Option types', 'hangs up on an option with another magic', async (endpoint) => {
+  must(
+    'NBD_FLAG_BLOCK_STATUS_PAYLOAD',
+    'sets the flag only with extended headers',
+    async (endpoint) => {
+      const { transmissionFlags } = await openInTransmission(endpoint);
+      expectThat(
+        (transmissionFlags & TRANSMISSION_FLAG.BLOCK_STATUS_PAYLOAD) === 0,
+        'the flag is set',
+      );
+    },
+  ),
+  should('Option types', 'disconnects on an option with the wrong magic', async (endpoint) => {
     const client = await openAndGreet(endpoint);
     client.send(new Uint8Array(SIZE.OPTION).fill(0x55));
-    expectThat(await client.waitForClose(), 'it goes on');
+    expectThat(await client.waitForClose(), 'the connection stayed open');
   }),
-  must('Option types', 'serves others when one leaves in an option', async (endpoint) => {
+  must('Option types', 'survives a disconnect in the middle of an option', async (endpoint) => {
     const client = await openAndGreet(endpoint);
     client.send(encodeOption(OPTION.GO, encodeInfoData(endpoint.exportName)).subarray(0, 21));
     client.close();
     await expectStillNegotiating(await openAndGreet(endpoint));
   }),
-  must('NBD_INFO_NAME', 'tells a name that can be chosen, if it tells one', async (endpoint) => {
+  must('NBD_INFO_NAME', 'reports a name that selects an export', async (endpoint) => {
     const client = await openAndGreet(endpoint);
     const replies = await client.sendOption(
       OPTION.INFO,
@@ -330,49 +366,57 @@ export const HANDSHAKE_CHECKS: readonly ProtocolCheck[] = [
     const name = infoReply.data.subarray(2).toString();
     expectThat(
       (await client.optionResult(OPTION.INFO, encodeInfoData(name))) === REPLY.ACK,
-      `there is no ${name}`,
+      `the reported name ${name} was rejected`,
     );
   }),
-  must('NBD_OPT_LIST_META_CONTEXT', 'lists all for no query, and for "base:"', async (endpoint) => {
-    for (const queries of [[], ['base:']]) {
-      const names = await listContexts(await openStructured(endpoint), ...queries);
-      expectThat(names.includes('base:allocation'), `it lists [${names.join(', ')}]`);
-    }
-  }),
-  must('NBD_OPT_SET_META_CONTEXT', 'selects nothing for what is no name', async (endpoint) => {
-    const ids = await (
-      await openStructured(endpoint)
-    ).setMetaContexts('x-nobody:one', 'base:one', 'base:');
-    expectThat(ids.length === 0, 'it selected something');
-  }),
-  must('NBD_OPT_SET_META_CONTEXT', 'gives each context an id of its own', async (endpoint) => {
+  must(
+    'NBD_OPT_LIST_META_CONTEXT',
+    'lists base:allocation for no query and for "base:"',
+    async (endpoint) => {
+      for (const queries of [[], ['base:']]) {
+        const names = await listContexts(await openStructured(endpoint), ...queries);
+        expectThat(names.includes('base:allocation'), `the list is [${names.join(', ')}]`);
+      }
+    },
+  ),
+  must(
+    'NBD_OPT_SET_META_CONTEXT',
+    'selects nothing for unknown context names',
+    async (endpoint) => {
+      const ids = await (
+        await openStructured(endpoint)
+      ).setMetaContexts('x-nobody:one', 'base:one', 'base:');
+      expectThat(ids.length === 0, 'a context was selected');
+    },
+  ),
+  must('NBD_OPT_SET_META_CONTEXT', 'assigns each context a unique ID', async (endpoint) => {
     const all = await listContexts(await openStructured(endpoint));
     if (all.length < 2) throw new NotSupported('two contexts');
     const ids = await (await openStructured(endpoint)).setMetaContexts(...all);
     expectThat(ids.length === all.length, `${ids.length} of ${all.length}`);
-    expectThat(new Set(ids).size === ids.length, 'an id is used twice');
+    expectThat(new Set(ids).size === ids.length, 'an ID is used twice');
   }),
   must(
     'NBD_OPT_SET_META_CONTEXT',
-    'replaces what was selected',
+    'replaces the previous selection',
     checkClearsContexts((client) => client.setMetaContexts()),
   ),
   must(
     'NBD_OPT_SET_META_CONTEXT',
-    'forgets what was selected when it fails, too',
+    'clears the previous selection even on failure',
     checkClearsContexts(async (client) => {
       const data = encodeMetaContextData(client.endpoint.exportName, ['base:allocation']);
       const type = await client.optionResult(
         OPTION.SET_META_CONTEXT,
         data.subarray(0, data.length - 3),
       );
-      expectThat(isError(type), 'it was accepted');
+      expectThat(isError(type), 'the server accepted it');
     }),
   ),
-  must('NBD_OPT_EXTENDED_HEADERS', 'hangs up on EXPORT_NAME afterwards', async (endpoint) => {
+  must('NBD_OPT_EXTENDED_HEADERS', 'disconnects on a later EXPORT_NAME', async (endpoint) => {
     const client = await openAndGreet(endpoint);
     await client.negotiateExtended();
     client.send(encodeOption(OPTION.EXPORT_NAME, endpoint.exportName));
-    expectThat(await client.waitForClose(), 'it goes on');
+    expectThat(await client.waitForClose(), 'the connection stayed open');
   }),
 ];

@@ -5,7 +5,7 @@
 import { runChecks, formatResultTable, type CheckResult } from './run.ts';
 
 const USAGE = `usage: npm run test:conformance -- [LABEL=]URI...
-Checks NBD servers against proto.md. Their exports, of 64 MiB or more, are written to.
+Checks NBD servers against proto.md. Each export must be at least 64 MiB, and its data is overwritten.
 example: npm run test:conformance -- nbdkit=nbd://localhost:10809/ dmiod="nbd+unix:///data?socket=/run/dmiod/nbd.sock"
 `;
 

@@ -124,7 +124,7 @@ export const PROTOCOL_FAULTS: Readonly<Record<string, ProtocolFault>> = {
   'every error is ENOMEM': {
     reply: (message) => replaceError(message, (error) => (error === 0 ? 0 : NBD_ERROR.ENOMEM)),
   },
-  'an error of its own': {
+  'undefined error code': {
     reply: (message) => replaceError(message, (error) => (error === 0 ? 0 : 200)),
   },
   'ENOTSUP for WRITE_ZEROES': {
@@ -133,22 +133,22 @@ export const PROTOCOL_FAULTS: Readonly<Record<string, ProtocolFault>> = {
         ? replaceError(message, () => NBD_ERROR.ENOTSUP)
         : serialize(message),
   },
-  'hangs up after a failure': {
+  'disconnects instead of reporting an error': {
     reply: (message) => (isFailure(message) ? null : serialize(message)),
   },
-  'hangs up on no bytes': {
+  'disconnects on zero-length requests': {
     reply: (message) =>
       message.request.length === 0 && message.request.type !== COMMAND.FLUSH
         ? null
         : serialize(message),
   },
-  'hangs up on more than 16 MiB': {
+  'disconnects on requests above 16 MiB': {
     reply: (message) => (message.request.length > 2 ** 24 ? null : serialize(message)),
   },
-  'never hangs up': { keepsOpen: true },
+  'never disconnects': { keepsOpen: true },
   'serves one client': { servesOneClient: true },
-  'hangs up on a single byte': { rejectsSingleBytes: true },
-  'other bytes': {
+  'disconnects on a single byte': { rejectsSingleBytes: true },
+  'wrong data': {
     reply: (message) => {
       const { data, header, isSimple } = message;
       if (message.request.type !== COMMAND.READ || isFailure(message)) return serialize(message);
@@ -168,13 +168,13 @@ export const PROTOCOL_FAULTS: Readonly<Record<string, ProtocolFault>> = {
       return rebuildChunk(message, CHUNK.OFFSET_DATA, filled, (header.readUInt16BE(4) & 1) === 1);
     },
   },
-  'other cookies': {
+  'wrong cookies': {
     reply: (message) => {
       message.header.writeUInt32BE(0xabcdef, 8);
       return serialize(message);
     },
   },
-  'simple replies to everybody': {
+  'simple replies regardless of negotiation': {
     reply: (message) => {
       const head = Buffer.alloc(16);
       head.writeUInt32BE(0x67446698, 0);
@@ -183,7 +183,7 @@ export const PROTOCOL_FAULTS: Readonly<Record<string, ProtocolFault>> = {
       return head;
     },
   },
-  'two chunks for one': {
+  'data chunks split in two': {
     reply: (message) => {
       const { data, header } = message;
       if (message.isSimple || header.readUInt16BE(6) !== CHUNK.OFFSET_DATA)
@@ -195,8 +195,8 @@ export const PROTOCOL_FAULTS: Readonly<Record<string, ProtocolFault>> = {
       return Buffer.concat([firstChunk, rebuildChunk(message, CHUNK.OFFSET_DATA, second, isDone)]);
     },
   },
-  'no words': { reply: (message) => replaceError(message, (error) => error) },
-  'the offset of another': {
+  'errors without a message': { reply: (message) => replaceError(message, (error) => error) },
+  'wrong offset in extended replies': {
     reply: (message) => {
       if (message.isExtended) message.header.writeUInt32BE(77, 16);
       return serialize(message);
@@ -206,13 +206,13 @@ export const PROTOCOL_FAULTS: Readonly<Record<string, ProtocolFault>> = {
     extent[extent.length - 1] = 3;
     return [extent];
   }),
-  'extents of no bytes': mutateExtents((extent) => [extent.fill(0, 0, extent.length / 2)]),
-  'extents in halves': mutateExtents((extent) => {
+  'zero-length extents': mutateExtents((extent) => [extent.fill(0, 0, extent.length / 2)]),
+  'each extent replaced by two of 512 bytes': mutateExtents((extent) => {
     const half = Buffer.from(extent);
     half.writeUInt32BE(512, extent.length / 2 - 4);
     return [half, half];
   }),
-  'contexts of another id': {
+  'wrong context ID': {
     reply: (message) => {
       const type = message.isSimple ? 0 : message.header.readUInt16BE(6);
       if (type === CHUNK.BLOCK_STATUS || type === CHUNK.BLOCK_STATUS_EXT)
@@ -228,10 +228,10 @@ export const PROTOCOL_FAULTS: Readonly<Record<string, ProtocolFault>> = {
   'ERR_PLATFORM for every error': mutateReplyType(({ type }) =>
     isError(type) ? REPLY.ERR_PLATFORM : type,
   ),
-  'hangs up after an option that fails': {
+  'disconnects instead of rejecting an option': {
     option: (message) => (isError(message.type) ? null : [message]),
   },
-  'cuts its lists short': {
+  'truncated export list entries': {
     option: (message) => [
       message.type === REPLY.SERVER ? { ...message, data: message.data.subarray(0, 3) } : message,
     ],
@@ -240,31 +240,31 @@ export const PROTOCOL_FAULTS: Readonly<Record<string, ProtocolFault>> = {
     option: (message) =>
       message.type === REPLY.INFO && message.data.readUInt16BE(0) === INFO.EXPORT ? [] : [message],
   },
-  'another size in GO': mutateInfo(INFO.EXPORT, (data, { option }) => {
+  'different size in GO than in INFO': mutateInfo(INFO.EXPORT, (data, { option }) => {
     if (option === OPTION.GO) data.writeBigUInt64BE(2n ** 26n + 512n, 2);
   }),
-  'odd sizes': mutateInfo(INFO.BLOCK_SIZE, (data) => data.writeUInt32BE(3, 2)),
-  'a name nobody has': mutateInfo(INFO.NAME, (data) => data.fill('x', 2)),
+  'minimum block size of 3': mutateInfo(INFO.BLOCK_SIZE, (data) => data.writeUInt32BE(3, 2)),
+  'reports a nonexistent export name': mutateInfo(INFO.NAME, (data) => data.fill('x', 2)),
   'no HAS_FLAGS': mutateFlags((all) => all & ~TRANSMISSION_FLAG.HAS_FLAGS),
-  'DF the other way round': mutateFlags((all) => all ^ TRANSMISSION_FLAG.SEND_DF),
+  'SEND_DF inverted': mutateFlags((all) => all ^ TRANSMISSION_FLAG.SEND_DF),
   'FAST_ZERO alone': mutateFlags((all) => all & ~TRANSMISSION_FLAG.SEND_WRITE_ZEROES),
-  'payloads of BLOCK_STATUS for everybody': mutateFlags(
+  'BLOCK_STATUS_PAYLOAD always set': mutateFlags(
     (all) => all | TRANSMISSION_FLAG.BLOCK_STATUS_PAYLOAD,
   ),
-  'zeroes the other way round': {
+  'zero padding only when it should be omitted': {
     exportName: (bytes) =>
       bytes.length > 10 ? bytes.subarray(0, 10) : Buffer.concat([bytes, Buffer.alloc(124)]),
   },
-  'no zeroes but ones': { exportName: (bytes) => bytes.fill(1, 10) },
-  'zeroes behind GO': { afterGo: Buffer.alloc(124) },
-  'contexts of another name': {
+  'nonzero padding': { exportName: (bytes) => bytes.fill(1, 10) },
+  'zero padding after GO': { afterGo: Buffer.alloc(124) },
+  'lists the wrong context names': {
     option: (message) => {
       const isTarget =
         message.type === REPLY.META_CONTEXT && message.option === OPTION.LIST_META_CONTEXT;
       return [isTarget ? { ...message, data: Buffer.from('\0\0\0\0x-other:one') } : message];
     },
   },
-  'a context nobody asked for': {
+  'selects an unrequested context': {
     option: (message) => {
       const isTarget = message.type === REPLY.ACK && message.option === OPTION.SET_META_CONTEXT;
       const extraContext = {
@@ -275,7 +275,7 @@ export const PROTOCOL_FAULTS: Readonly<Record<string, ProtocolFault>> = {
       return isTarget ? [extraContext, message] : [message];
     },
   },
-  'hangs up on STRUCTURED_REPLY': {
+  'disconnects on every second STRUCTURED_REPLY': {
     option: (message) =>
       message.option === OPTION.STRUCTURED_REPLY && message.type === REPLY.ACK && everySecondCall()
         ? null

@@ -57,7 +57,7 @@ export async function runCheck(check: ProtocolCheck, endpoint: Endpoint): Promis
 export function formatResultTable(columns: ReadonlyMap<string, readonly CheckResult[]>): string {
   const servers = [...columns.keys()];
   const lines = [
-    `| proto.md | | a server | ${servers.join(' | ')} |`,
+    `| section of proto.md | level | the server | ${servers.join(' | ')} |`,
     `|---|---|---|${'---|'.repeat(servers.length)}`,
   ];
   for (const [i, { level, section, text }] of CHECKS.entries()) {
@@ -68,7 +68,7 @@ export function formatResultTable(columns: ReadonlyMap<string, readonly CheckRes
     const all = columns.get(server) ?? [];
     return `${all.filter(({ result }) => result === 'yes').length} of ${all.filter(({ result }) => result !== 'not offered').length}`;
   });
-  lines.push(`| | | of what it offers | ${counts.join(' | ')} |`);
+  lines.push(`| | | passed, of the applicable checks | ${counts.join(' | ')} |`);
   return lines.join('\n');
 }
 

@@ -49,7 +49,7 @@ const INVALID_REQUESTS = [
 
 const REJECTION_CHECKS: readonly ProtocolCheck[] = [
   ...PAST_THE_END.map(([name, flag, error]) =>
-    should('Error values', `${error} for a ${name} past the end`, async (endpoint) => {
+    should('Error values', `returns ${error} for a ${name} past the end`, async (endpoint) => {
       const client = await openInTransmission(endpoint);
       requireFlag(client, flag);
       const range = { offset: client.sizeBytes - 512, length: 1024 };
@@ -59,7 +59,7 @@ const REJECTION_CHECKS: readonly ProtocolCheck[] = [
     }),
   ),
   ...INVALID_REQUESTS.map(([section, what, fields]) =>
-    should(section, `EINVAL for ${what}`, async (endpoint) => {
+    should(section, `returns EINVAL for ${what}`, async (endpoint) => {
       const client = await openInTransmission(endpoint);
       expectReply(await client.transact(fields), 'EINVAL');
       await expectStillServing(client);
@@ -100,7 +100,7 @@ export const TRANSMISSION_CHECKS: readonly ProtocolCheck[] = [
       'OK',
     );
     const { data } = await client.transact({ type: READ, offset: BLOCK, length: BLOCK });
-    expectThat(isFilledWith(data, 0xa5), 'other bytes');
+    expectThat(isFilledWith(data, 0xa5), 'wrong data');
   }),
   must('Request message', 'echoes cookies of many requests in flight', async (endpoint) => {
     const client = await openInTransmission(endpoint);
@@ -110,7 +110,7 @@ export const TRANSMISSION_CHECKS: readonly ProtocolCheck[] = [
     );
     for (const reply of await client.transactAll(requests)) expectReply(reply, 'OK');
   }),
-  must('NBD_CMD_DISC', 'answers what is in flight, then closes', async (endpoint) => {
+  must('NBD_CMD_DISC', 'completes requests in flight, then closes', async (endpoint) => {
     const client = await openInTransmission(endpoint);
     const pending = client.transactAll([
       [{ type: READ, length: BLOCK }],
@@ -118,7 +118,7 @@ export const TRANSMISSION_CHECKS: readonly ProtocolCheck[] = [
     ]);
     client.sendRequest({ type: DISC });
     for (const reply of await pending) expectReply(reply, 'OK');
-    expectThat(await client.waitForClose(), 'it stays open');
+    expectThat(await client.waitForClose(), 'the connection stayed open');
   }),
   must('NBD_CMD_WRITE_ZEROES', 'zeroes, with and without NO_HOLE', async (endpoint) => {
     const client = await openInTransmission(endpoint);
@@ -127,17 +127,17 @@ export const TRANSMISSION_CHECKS: readonly ProtocolCheck[] = [
       expectReply(await client.transact({ type: WRITE }, filledBytes(BLOCK, 7)), 'OK');
       expectReply(await client.transact({ type: WRITE_ZEROES, flags, length: BLOCK }), 'OK');
       const { data } = await client.transact({ type: READ, length: BLOCK });
-      expectThat(isFilledWith(data, 0), 'it is not zero');
+      expectThat(isFilledWith(data, 0), 'the range is not zero');
     }
   }),
   ...REJECTION_CHECKS,
-  should('Size constraints', 'serves single bytes to who negotiated nothing', async (endpoint) => {
+  should('Size constraints', 'serves unaligned I/O without negotiation', async (endpoint) => {
     const client = await openInTransmission(endpoint, undefined, []);
     expectReply(await client.transact({ type: WRITE, offset: 1001 }, filledBytes(3, 9)), 'OK');
     const { data } = await client.transact({ type: READ, offset: 1000, length: 5 });
-    expectThat(isFilledWith(data.subarray(1, 4), 9), 'other bytes');
+    expectThat(isFilledWith(data.subarray(1, 4), 9), 'wrong data');
   }),
-  must('Size constraints', 'serves 32 MiB to who negotiated nothing', async (endpoint) => {
+  must('Size constraints', 'serves 32 MiB requests without negotiation', async (endpoint) => {
     const client = await openInTransmission(endpoint, undefined, []);
     if (client.sizeBytes < 2 ** 25) throw new NotSupported('an export of 32 MiB');
     expectReply(await client.transact({ type: WRITE }, filledBytes(2 ** 25, 5)), 'OK');
@@ -149,23 +149,30 @@ export const TRANSMISSION_CHECKS: readonly ProtocolCheck[] = [
     await client.transact({ type: WRITE }, filledBytes(33 * 2 ** 20, 5)).catch(() => undefined);
     await expectStillServing(await openInTransmission(endpoint));
   }),
-  must('Request message', 'drops a client whose request has another magic', async (endpoint) => {
+  must('Request message', 'disconnects on a request with the wrong magic', async (endpoint) => {
     const client = await openInTransmission(endpoint);
     client.send(filledBytes(28, 0x55));
-    expectThat(await client.waitForClose(), 'it stays open');
+    expectThat(await client.waitForClose(), 'the connection stayed open');
   }),
-  must('NBD_FLAG_CAN_MULTI_CONN', 'shows what others wrote and flushed', async (endpoint) => {
-    const a = await openInTransmission(endpoint);
-    const b = await openInTransmission(endpoint);
-    const c = await openInTransmission(endpoint);
-    requireFlag(a, 'CAN_MULTI_CONN');
-    for (let i = 1; i < 32; i += 1) {
-      expectReply(await a.transact({ type: WRITE, offset: 3 * BLOCK }, filledBytes(4096, i)), 'OK');
-      if (hasFlag(a, 'SEND_FLUSH')) expectReply(await b.transact({ type: FLUSH }), 'OK');
-      const { data } = await c.transact({ type: READ, offset: 3 * BLOCK, length: 4096 });
-      expectThat(isFilledWith(data, i), 'old bytes');
-    }
-  }),
+  must(
+    'NBD_FLAG_CAN_MULTI_CONN',
+    'makes flushed writes visible on all connections',
+    async (endpoint) => {
+      const a = await openInTransmission(endpoint);
+      const b = await openInTransmission(endpoint);
+      const c = await openInTransmission(endpoint);
+      requireFlag(a, 'CAN_MULTI_CONN');
+      for (let i = 1; i < 32; i += 1) {
+        expectReply(
+          await a.transact({ type: WRITE, offset: 3 * BLOCK }, filledBytes(4096, i)),
+          'OK',
+        );
+        if (hasFlag(a, 'SEND_FLUSH')) expectReply(await b.transact({ type: FLUSH }), 'OK');
+        const { data } = await c.transact({ type: READ, offset: 3 * BLOCK, length: 4096 });
+        expectThat(isFilledWith(data, i), 'stale data');
+      }
+    },
+  ),
   must('Structured replies', 'answers READ in chunks that cover it once', async (endpoint) => {
     const client = await openInTransmission(endpoint, withStructuredReplies);
     await client.transact({ type: WRITE, offset: BLOCK }, filledBytes(BLOCK, 3));
@@ -181,10 +188,10 @@ export const TRANSMISSION_CHECKS: readonly ProtocolCheck[] = [
     const flag = await client.transact({ type: READ, length: 512, flags: 1 << 12 });
     for (const reply of [past, flag]) {
       expectThat(reply.chunks.length > 0, 'a simple reply');
-      expectThat(reply.error !== 0, 'success');
+      expectThat(reply.error !== 0, 'the request succeeded');
     }
   }),
-  should('NBD_REPLY_TYPE_ERROR', 'says in words what is wrong', async (endpoint) => {
+  should('NBD_REPLY_TYPE_ERROR', 'includes a message in an error chunk', async (endpoint) => {
     const client = await openInTransmission(endpoint, withStructuredReplies);
     const { text } = await client.transact({ type: READ, offset: client.sizeBytes, length: 512 });
     expectThat(text !== '', 'no text');
@@ -202,12 +209,15 @@ export const TRANSMISSION_CHECKS: readonly ProtocolCheck[] = [
   }),
   must(
     'NBD_CMD_FLAG_REQ_ONE',
-    'gives exactly one extent, not longer than asked',
+    'returns exactly one extent within the requested length',
     async (endpoint) => {
       const client = await openInTransmission(endpoint, withAllocation);
       const reply = await client.transact({ type: BLOCK_STATUS, length: BLOCK, flags: REQ_ONE });
       const [first = []] = [...reply.status.values()];
-      expectThat(first.length === 1 && (first[0]?.length ?? 0) <= BLOCK, 'more, or longer');
+      expectThat(
+        first.length === 1 && (first[0]?.length ?? 0) <= BLOCK,
+        'not exactly one extent within the requested length',
+      );
     },
   ),
   must('Extended headers', 'answers everything in extended chunks', async (endpoint) => {
@@ -224,11 +234,11 @@ export const TRANSMISSION_CHECKS: readonly ProtocolCheck[] = [
     const reply = await client.transact({ type: READ, offset: BLOCK, length: 512 });
     expectThat(
       reply.chunks.every(({ requestOffset }) => requestOffset === BLOCK),
-      'another offset',
+      'the reply has the wrong offset',
     );
-    expectThat(isFilledWith(reply.data, 4), 'other bytes');
+    expectThat(isFilledWith(reply.data, 4), 'wrong data');
   }),
-  must('Request message', 'takes requests split at every byte', async (endpoint) => {
+  must('Request message', 'accepts requests sent one byte at a time', async (endpoint) => {
     const client = await openInTransmission(endpoint, undefined, []);
     await client.sendBytewise(
       encodeRequest({ type: WRITE, cookie: 7, offset: BLOCK }, filledBytes(64, 0x3c)).subarray(
@@ -239,14 +249,14 @@ export const TRANSMISSION_CHECKS: readonly ProtocolCheck[] = [
     client.send(filledBytes(2, 0x3c));
     await client.read(16);
     const { data } = await client.transact({ type: READ, offset: BLOCK, length: 64 });
-    expectThat(isFilledWith(data, 0x3c), 'other bytes');
+    expectThat(isFilledWith(data, 0x3c), 'wrong data');
   }),
   must('NBD_CMD_DISC', 'closes at once when nothing is in flight', async (endpoint) => {
     const client = await openInTransmission(endpoint);
     client.sendRequest({ type: DISC });
-    expectThat(await client.waitForClose(), 'it stays open');
+    expectThat(await client.waitForClose(), 'the connection stayed open');
   }),
-  must('Command flags', 'takes FUA on every command when it sends SEND_FUA', async (endpoint) => {
+  must('Command flags', 'accepts FUA on every command if SEND_FUA is set', async (endpoint) => {
     const client = await openInTransmission(endpoint);
     requireFlag(client, 'SEND_FUA');
     expectReply(await client.transact({ type: WRITE, flags: FUA }, filledBytes(512, 1)), 'OK');
@@ -261,7 +271,7 @@ export const TRANSMISSION_CHECKS: readonly ProtocolCheck[] = [
   }),
   must(
     'NBD_CMD_FLAG_DF',
-    'answers in one chunk; more than 64 KiB, or EOVERFLOW',
+    'replies in one chunk, or with EOVERFLOW above 64 KiB',
     async (endpoint) => {
       const client = await openInTransmission(endpoint, withStructuredReplies);
       requireFlag(client, 'SEND_DF');
@@ -280,7 +290,7 @@ export const TRANSMISSION_CHECKS: readonly ProtocolCheck[] = [
   ),
   must(
     'NBD_CMD_FLAG_FAST_ZERO',
-    'zeroes, or says ENOTSUP and changes nothing',
+    'zeroes the range, or returns ENOTSUP and changes nothing',
     async (endpoint) => {
       const client = await openInTransmission(endpoint);
       requireFlag(client, 'SEND_FAST_ZERO');
@@ -300,23 +310,28 @@ export const TRANSMISSION_CHECKS: readonly ProtocolCheck[] = [
           length,
         });
         const { data } = await client.transact({ type: READ, offset: BLOCK, length: BLOCK });
-        expectThat(error === 0 || error === NBD_ERROR.ENOTSUP, `it says ${error}`);
+        expectThat(error === 0 || error === NBD_ERROR.ENOTSUP, `unexpected error code ${error}`);
         const expectedByte = error === 0 ? 0 : 6;
         expectThat(
           isFilledWith(data.subarray(0, length), expectedByte),
-          `other bytes after ${error}`,
+          `wrong data after result ${error}`,
         );
-        expectThat(isFilledWith(data.subarray(length), 6), 'bytes beside the range');
+        expectThat(isFilledWith(data.subarray(length), 6), 'data outside the range changed');
       }
     },
   ),
-  should('Size constraints', 'goes on after commands longer than any payload', async (endpoint) => {
-    const client = await openInTransmission(endpoint);
-    const types = supportedRangeCommands(client);
-    if (client.sizeBytes < 64 * MIB || types.length === 0) throw new NotSupported('such a command');
-    await expectSurvives(client, ...types.map((type) => ({ type, length: 64 * MIB })));
-  }),
-  should('Size constraints', 'goes on after a READ of 33 MiB', async (endpoint) => {
+  should(
+    'Size constraints',
+    'keeps serving after 64 MiB commands without payload',
+    async (endpoint) => {
+      const client = await openInTransmission(endpoint);
+      const types = supportedRangeCommands(client);
+      if (client.sizeBytes < 64 * MIB || types.length === 0)
+        throw new NotSupported('a 64 MiB command without payload');
+      await expectSurvives(client, ...types.map((type) => ({ type, length: 64 * MIB })));
+    },
+  ),
+  should('Size constraints', 'keeps serving after a 33 MiB READ', async (endpoint) => {
     for (const prepare of [() => Promise.resolve(), withStructuredReplies]) {
       const client = await openInTransmission(endpoint, prepare);
       if (client.sizeBytes < 64 * MIB) throw new NotSupported('an export of 64 MiB');
@@ -330,16 +345,16 @@ export const TRANSMISSION_CHECKS: readonly ProtocolCheck[] = [
       bytes.fill(0xff, 16, 23);
       client.send(bytes);
       const reply = await client.read(SIZE.SIMPLE_REPLY);
-      expectThat(reply.readUInt32BE(4) !== NBD_ERROR.OK, 'it was accepted');
+      expectThat(reply.readUInt32BE(4) !== NBD_ERROR.OK, 'the server accepted it');
     }
     await expectSurvives(client);
   }),
-  should('Request message', 'goes on after any command of no bytes', async (endpoint) => {
+  should('Request message', 'keeps serving after zero-length commands', async (endpoint) => {
     const client = await openInTransmission(endpoint);
     const types = [READ, WRITE, ...supportedRangeCommands(client)];
     await expectSurvives(client, ...types.map((type) => ({ type, length: 0 })));
   }),
-  must('Error values', 'says only errors that have a meaning', async (endpoint) => {
+  must('Error values', 'returns only defined error codes', async (endpoint) => {
     const client = await openInTransmission(endpoint);
     const known: readonly number[] = Object.values(NBD_ERROR);
     const { sizeBytes } = client;
@@ -350,18 +365,22 @@ export const TRANSMISSION_CHECKS: readonly ProtocolCheck[] = [
       { type: BLOCK_STATUS, length: 512 },
     ]) {
       const { error } = await client.transact(fields);
-      expectThat(error !== 0 && known.includes(error), `it says ${error}`);
+      expectThat(error !== 0 && known.includes(error), `unexpected error code ${error}`);
     }
   }),
-  should('NBD_CMD_BLOCK_STATUS', 'EINVAL for BLOCK_STATUS past the end', async (endpoint) => {
-    const client = await openInTransmission(endpoint, withAllocation);
-    expectReply(
-      await client.transact({ type: BLOCK_STATUS, offset: client.sizeBytes, length: 512 }),
-      'EINVAL',
-    );
-    expectReply(await client.transact({ type: READ, length: 512 }), 'OK');
-  }),
-  must('base:allocation', 'never calls data a hole or zero', async (endpoint) => {
+  should(
+    'NBD_CMD_BLOCK_STATUS',
+    'returns EINVAL for BLOCK_STATUS past the end',
+    async (endpoint) => {
+      const client = await openInTransmission(endpoint, withAllocation);
+      expectReply(
+        await client.transact({ type: BLOCK_STATUS, offset: client.sizeBytes, length: 512 }),
+        'EINVAL',
+      );
+      expectReply(await client.transact({ type: READ, length: 512 }), 'OK');
+    },
+  ),
+  must('base:allocation', 'never reports data as a hole or as zero', async (endpoint) => {
     const client = await openInTransmission(endpoint, withAllocation);
     requireFlag(client, 'SEND_WRITE_ZEROES');
     expectReply(
@@ -383,24 +402,27 @@ export const TRANSMISSION_CHECKS: readonly ProtocolCheck[] = [
   }),
   should(
     'NBD_REPLY_TYPE_BLOCK_STATUS',
-    'makes one extent of equal neighbours',
+    'merges adjacent extents with equal flags',
     async (endpoint) => {
       const client = await openInTransmission(endpoint, withAllocation);
       const length = Math.min(client.sizeBytes, 64 * MIB);
       const reply = await client.transact({ type: BLOCK_STATUS, length });
       const extents = [...reply.status.values()][0] ?? [];
       const isMerged = extents.every(({ flags }, i) => flags !== extents[i + 1]?.flags);
-      expectThat(extents.length > 0 && isMerged, 'two that are alike');
+      expectThat(
+        extents.length > 0 && isMerged,
+        'no extents, or adjacent extents with equal flags',
+      );
     },
   ),
-  must('NBD_CMD_READ', 'serves others while one takes no replies', async (endpoint) => {
+  must('NBD_CMD_READ', 'serves other clients while one stops reading', async (endpoint) => {
     const slow = await openInTransmission(endpoint);
     slow.stopReading();
     for (let i = 0; i < 32; i += 1) slow.sendRequest({ type: READ, length: MIB });
     const client = await openInTransmission(endpoint);
     for (let i = 0; i < 16; i += 1) await expectSurvives(client, { type: READ, length: BLOCK });
   }),
-  should('NBD_INFO_BLOCK_SIZE', 'serves blocks of the smallest size it tells', async (endpoint) => {
+  should('NBD_INFO_BLOCK_SIZE', 'serves its advertised minimum block size', async (endpoint) => {
     const client = await ProbeClient.openAndGreet(endpoint);
     const replies = await client.go([INFO.BLOCK_SIZE]);
     const infoReply = replies.find(({ data }) => data.length === 14 && data.readUInt16BE(0) === 3);
@@ -411,11 +433,11 @@ export const TRANSMISSION_CHECKS: readonly ProtocolCheck[] = [
       'OK',
     );
     const { data } = await client.transact({ type: READ, offset: 3 * minBlock, length: minBlock });
-    expectThat(isFilledWith(data, 0x5d), 'other bytes');
+    expectThat(isFilledWith(data, 0x5d), 'wrong data');
   }),
   // This check must be last, because FAST_ZERO triggers an assertion in nbdkit 1.32 when it is not
   // advertised.
-  should('Command flags', 'goes on after every flag with every command', async (endpoint) => {
+  should('Command flags', 'survives every combination of command and flag', async (endpoint) => {
     const client = await openInTransmission(endpoint);
     const commands = [READ, WRITE, FLUSH, TRIM, CACHE, WRITE_ZEROES, BLOCK_STATUS, 8, 99];
     const requests = commands.flatMap((type) =>

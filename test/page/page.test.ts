@@ -31,7 +31,7 @@ interface PageGlobals {
   /**
    * The times at which the page sent a request to the daemon, in seconds on the browser's clock.
    */
-  readonly questions: number[];
+  readonly requestTimes: number[];
   /** The region map at each animation frame. An `x` marks a part that is out of sync. */
   readonly maps: string[];
 }
@@ -42,21 +42,22 @@ interface PageGlobals {
  */
 async function recordRequests(page: Page): Promise<void> {
   await page.evaluate(() => {
-    const isRecording = 'questions' in globalThis;
-    Object.assign(globalThis, { questions: [] });
+    const isRecording = 'requestTimes' in globalThis;
+    Object.assign(globalThis, { requestTimes: [] });
     if (isRecording) return;
     const { send } = WebSocket.prototype;
     WebSocket.prototype.send = function (data) {
       // Cockpit's own control messages also have a command, but no arguments.
-      const isOurs = typeof data === 'string' && /"command":"[\w-]+","args"/.test(data);
-      if (isOurs) (globalThis as unknown as PageGlobals).questions.push(Date.now() / 1000);
+      const isDaemonRequest = typeof data === 'string' && /"command":"[\w-]+","args"/.test(data);
+      if (isDaemonRequest)
+        (globalThis as unknown as PageGlobals).requestTimes.push(Date.now() / 1000);
       send.call(this, data);
     };
   });
 }
 
 function getRequestTimes(page: Page): Promise<number[]> {
-  return page.evaluate(() => (globalThis as unknown as PageGlobals).questions);
+  return page.evaluate(() => (globalThis as unknown as PageGlobals).requestTimes);
 }
 
 /**
@@ -70,9 +71,9 @@ async function findPollingPage(pages: readonly Page[]): Promise<Page | undefined
     await sleep(1000);
     requestTimes = await Promise.all(pages.map(getRequestTimes));
   }
-  expect(requestTimes.filter((questions) => questions.length > 0)).toHaveLength(1);
+  expect(requestTimes.filter((times) => times.length > 0)).toHaveLength(1);
   expect(minInterval(requestTimes.flat())).toBeGreaterThan(0.99);
-  return pages[requestTimes.findIndex((questions) => questions.length > 0)];
+  return pages[requestTimes.findIndex((times) => times.length > 0)];
 }
 
 function minInterval(times: readonly number[]): number {
@@ -136,8 +137,8 @@ it('shows a leg failure under load promptly, replaces the leg from a dialog, and
   const shown = await page.evaluateHandle((selector) => {
     const after = new Promise<number>((resolve) => {
       new MutationObserver(() => {
-        const { questions } = globalThis as unknown as PageGlobals;
-        if (document.querySelector(selector) !== null) resolve(questions.length);
+        const { requestTimes } = globalThis as unknown as PageGlobals;
+        if (document.querySelector(selector) !== null) resolve(requestTimes.length);
       }).observe(document, { subtree: true, attributes: true });
     });
     return { after };
@@ -218,7 +219,11 @@ it('is accessible in narrow and wide windows, in both color schemes, and by keyb
           ...(isWide ? ['wider than the window'] : []),
         ];
       });
-      expect([width, value, problems]).toEqual([width, value, []]);
+      expect({ width, colorScheme: value, problems }).toEqual({
+        width,
+        colorScheme: value,
+        problems: [],
+      });
     }
   }
   // The text of a leg changes every second, and that must not move the leg's buttons.

@@ -15,7 +15,7 @@ const DEMO_DIR = '/srv/mirrors';
 /** How long fio runs, which is how much history the page's charts show. */
 const MINUTES = 3;
 
-if (existsSync(DEMO_DIR)) throw new Error(`${DEMO_DIR} is there already: take it away first`);
+if (existsSync(DEMO_DIR)) throw new Error(`${DEMO_DIR} already exists. Remove it first`);
 mkdirSync(DEMO_DIR, { recursive: true });
 const control = join(DEMO_DIR, 'control.sock');
 const pathArgs = ['--control', control, '--state-dir', 'state', '--listen', 'unix:nbd.sock'];

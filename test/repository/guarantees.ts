@@ -82,7 +82,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'the Cockpit page shows a leg failure and can replace the leg': [
       'page/page',
-      'a leg that breaks under traffic is seen at once',
+      'shows a leg failure under load promptly',
     ],
     'an idle daemon uses no CPU time': [
       'integration/idle',
@@ -117,9 +117,9 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     stats: ['commands/maintenance', 'say what clients and legs did, and what happened'],
     top: ['integration/terminal', 'top is drawn in place'],
     events: ['commands/maintenance', 'say what clients and legs did, and what happened'],
-    attach: ['vm/attach', 'attach, mkfs, mount, use, detach'],
-    detach: ['vm/attach', 'attach, mkfs, mount, use, detach'],
-    attached: ['vm/attach', 'attach, mkfs, mount, use, detach'],
+    attach: ['vm/attach', 'attaches, mounts and detaches a mirror'],
+    detach: ['vm/attach', 'attaches, mounts and detaches a mirror'],
+    attached: ['vm/attach', 'attaches, mounts and detaches a mirror'],
     targets: ['commands/cli', 'tells versions and targets'],
     doctor: ['commands/cli', 'the doctor examines the machine without a daemon'],
     completion: ['commands/cli', 'completion is of the shell'],
@@ -151,9 +151,12 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
   NBD: {
     'the server meets every MUST and SHOULD of the protocol': [
       'interop/conformance',
-      'dmiod has every row',
+      'dmiod passes every NBD conformance check',
     ],
-    'the common NBD tools detect every feature': ['interop/table', 'README.md has this very table'],
+    'the common NBD tools detect every feature': [
+      'interop/table',
+      'README.md contains the current feature table',
+    ],
     'FLUSH and FUA make data durable on every in-sync leg': [
       'sim/swarm',
       'keeps its invariants in %s scenarios with %i seeds',
@@ -168,7 +171,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'TLS and access rules are enforced': [
       'interop/tls',
-      'gets nothing in the clear where TLS is required',
+      'refuses libnbd in plaintext and serves it over TLS',
     ],
   },
 
@@ -195,7 +198,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'a mirror can be moved to the kernel dm-mirror target and back': [
       'vm/dm-mirror',
-      'to dm-mirror and back',
+      'moves a mirror to dm-mirror and back',
     ],
     'a remote leg fails and recovers like a local leg': [
       'commands/remote-legs',
@@ -226,7 +229,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
   regressions: {
     'a manually mounted filesystem is intact after a reboot': [
       'vm/boot',
-      'attached and mounted by hand: a reboot unmounts it before the daemon ends',
+      'unmounts a manually mounted filesystem before the daemon stops at a reboot',
     ],
     'a different file at the path of a leg is not overwritten': [
       'unit/daemon/leg-identity',

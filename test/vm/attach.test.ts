@@ -56,10 +56,10 @@ it('attaches, mounts and detaches a mirror on the Debian 12 kernel', async () =>
 it('attaches, mounts and detaches a mirror, and reports a missing daemon, module, client or capability', async () => {
   guest = new Guest('attach');
   const { code, console } = await guest.boot(`${ATTACH_SCRIPT}
-    echo NOBODY IS SENT TO READ WHAT IS DETACHED
+    echo DETACH CAUSES NO READ ERRORS
     dmio attach data
     udevadm settle
-    # While it is open the kernel keeps its size, so whoever came would fail.
+    # The kernel keeps the size of a detached device while it is open, so any probe by udev would fail.
     exec 8< /dev/nbd0
     dmio detach data
     udevadm settle
@@ -90,7 +90,7 @@ it('attaches, mounts and detaches a mirror, and reports a missing daemon, module
     systemctl start dmiod
     until dd if=/dev/nbd0 iflag=direct of=/dev/null bs=4k count=1; do sleep 0.2; done
     dmio detach data
-    echo SUSPENDED FOR THREE TIMES THE DEAD TIME-OUT
+    echo SUSPENDED FOR THREE TIMES THE DEAD TIMEOUT
     dmio attach data --timeout 1 --dead-timeout 2
     dmio suspend data
     dd if=/dev/nbd0 iflag=direct of=/dev/null bs=4k count=1 & reader=$!
@@ -100,7 +100,7 @@ it('attaches, mounts and detaches a mirror, and reports a missing daemon, module
     dmio detach data
     dmio doctor
     echo WITHOUT THE MODULE
-    # Who has just looked at a device that has gone may still have it open.
+    # Retry, because a process that probed the detached device may still have it open.
     for i in $(seq 50); do rmmod nbd && break; sleep 0.2; done
     [ ! -e /sys/module/nbd ]
     refused 1 dmio attach data
@@ -112,12 +112,12 @@ it('attaches, mounts and detaches a mirror, and reports a missing daemon, module
     refused 1 dmio attach data
     dmio doctor --json > /run/doctor; grep -o '"nbd-client","verdict":"bad"' /run/doctor
     mv /root/nbd-client $client
-    echo WITHOUT RIGHTS
+    echo WITHOUT CAP_SYS_ADMIN
     mkdir -p /run/systemd/system/dmiod.service.d
-    printf '[Service]\\nCapabilityBoundingSet=~CAP_SYS_ADMIN\\n' > /run/systemd/system/dmiod.service.d/rights.conf
+    printf '[Service]\\nCapabilityBoundingSet=~CAP_SYS_ADMIN\\n' > /run/systemd/system/dmiod.service.d/capabilities.conf
     systemctl daemon-reload; systemctl restart dmiod
     refused 1 dmio attach data
-    rm /run/systemd/system/dmiod.service.d/rights.conf
+    rm /run/systemd/system/dmiod.service.d/capabilities.conf
     systemctl daemon-reload; systemctl restart dmiod
     dmio attach data
     dmio detach data
@@ -128,7 +128,7 @@ it('attaches, mounts and detaches a mirror, and reports a missing daemon, module
     /WITHOUT THE MODULE[^]*the nbd kernel module is not loaded\. .*modprobe nbd/,
   );
   expect(console).toMatch(/WITHOUT THE CLIENT[^]*nbd-client is not installed\. .*apt-get install/);
-  expect(console).toMatch(/WITHOUT RIGHTS[^]*require CAP_SYS_ADMIN\. Run dmiod as root/);
+  expect(console).toMatch(/WITHOUT CAP_SYS_ADMIN[^]*require CAP_SYS_ADMIN\. Run dmiod as root/);
   expect(console).toContain('dmio: /dev/nbd0 is in use (mounted on /mnt)');
   expect(console).toMatch(/\/dev\/nbd2 +data \(attached manually\)/);
   expect(console).toContain('To detach it, run: nbd-client -d /dev/nbd2');

@@ -54,7 +54,7 @@ function readReadmeScript(): string {
 }
 
 it('unmounts a manually mounted filesystem before the daemon stops at a reboot', async () => {
-  guest = new Guest('boot-by-hand');
+  guest = new Guest('boot-manual-mount');
   const { code, console } = await guest.boot(
     `if [ ! -e /host/rebooted ]; then
       dmio create data --mirror /dev/ubdb /dev/ubdc --assume-clean --force

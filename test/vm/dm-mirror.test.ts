@@ -37,38 +37,51 @@ const SETUP_SCRIPT = `
   size=$(blockdev --getsz /dev/ubdb)
   dmsetup create leg --table "0 $size linear /dev/ubdc 0"
   leg() { dmsetup suspend leg; dmsetup load leg --table "0 $size $*"; dmsetup resume leg; }
-  cat > /root/unclean.pl <<'P'
+  cat > /root/dirty-regions.pl <<'P'
 use strict; local $/; my $log = <STDIN>;
 my ($magic, $version, $regions) = unpack('VVQ<', $log);
-$magic == 0x4d695272 && $version == 2 && $regions == ${REGIONS} or die "no dirty log of ${REGIONS} regions";
+$magic == 0x4d695272 && $version == 2 && $regions == ${REGIONS} or die "not a dirty log with ${REGIONS} regions";
 print join(' ', grep { !vec(substr($log, ${BITMAP_OFFSET}), $_, 1) } 0 .. $regions - 1), "\\n";
 P
-  unclean() { dd if=/dev/ubdd iflag=direct bs=4096 count=1 status=none | perl /root/unclean.pl; }
-  lack() { local now; now=$(unclean); [ "$now" = "$*" ] || { echo "FAILED: not clean are $now, not $*"; exit 1; }; }
+  dirty_regions() { dd if=/dev/ubdd iflag=direct bs=4096 count=1 status=none | perl /root/dirty-regions.pl; }
+  expect_dirty() {
+    local now
+    now=$(dirty_regions)
+    [ "$now" = "$*" ] || { echo "FAILED: the dirty regions are $now, expected $*"; exit 1; }
+  }
   direct() { dd "$@" bs=4096 status=none; }
-  plant() {
+  corrupt() {
     direct if=/dev/urandom of=/dev/mapper/leg oflag=direct count=1 seek=$(($1 * 128))
-    planted="\${planted:-} $1"
+    corrupted="\${corrupted:-} $1"
   }
   at() { direct if=$1 iflag=direct count=1 skip=$(($2 * 128)) | sha256sum; }
-  differs() {
+  expect_different() {
     local region now=
-    for region in $planted; do [ "$(at /dev/ubdb $region)" = "$(at /dev/ubdc $region)" ] || now="$now $region"; done
-    [ "$now" = "$(printf ' %s' "$@")" ] || { echo "FAILED: different are$now, not $*"; exit 1; }
-    planted=
+    for region in $corrupted; do [ "$(at /dev/ubdb $region)" = "$(at /dev/ubdc $region)" ] || now="$now $region"; done
+    [ "$now" = "$(printf ' %s' "$@")" ] || { echo "FAILED: the differing regions are$now, expected $*"; exit 1; }
+    corrupted=
   }
   fill() {
     local region
     for region in "\${@:2}"; do direct if=/dev/urandom of=$1 oflag=direct count=16 seek=$((region * 128)); done
   }
-  drop() { blockdev --flushbufs /dev/ubdb; blockdev --flushbufs /dev/ubdc; }
+  drop_caches() { blockdev --flushbufs /dev/ubdb; blockdev --flushbufs /dev/ubdc; }
   line() { dmio table data | sed 's/^data: //'; }
-  kernel() { dmsetup create set --table "$1"; }
-  shows() { local now; now=$(dmsetup status set); echo "$now"; grep -q " $1 1 $2 3 disk .* A\\$" <<< "$now"; }
-  until_shows() { until dmsetup status set | grep -q " $1 1 $2 3 "; do sleep 0.2; done; shows "$1" "$2"; }
+  start_dm_mirror() { dmsetup create mirror --table "$1"; }
+  expect_status() {
+    local now
+    now=$(dmsetup status mirror)
+    echo "$now"
+    grep -q " $1 1 $2 3 disk .* A\\$" <<< "$now"
+  }
+  wait_for_status() {
+    until dmsetup status mirror | grep -q " $1 1 $2 3 "; do sleep 0.2; done
+    expect_status "$1" "$2"
+  }
   sum() { sha256sum < $1; }
-  # Without two regions that were planted, and not copied since: while leg 0 is slow readers get the other's.
-  sum_but() {
+  # sum_except DEVICE A B: hashes the device without regions A and B, which stay corrupt on leg 1. A read can
+  # go to leg 1 while leg 0 is slow.
+  sum_except() {
     local skip="head -c $((1 << 19))"
     { head -c $(($2 << 19)); $skip > /dev/null; head -c $((($3 - $2 - 1) << 19)); $skip > /dev/null; cat; } < $1 |
       sha256sum
@@ -90,21 +103,21 @@ it('moves a mirror to dm-mirror and back, and each side resyncs only the dirty r
     dmio detach data
     line=$(line)
     systemctl stop dmiod.socket dmiod
-    lack
+    expect_dirty
     echo "TO THE KERNEL: $line"
-    kernel "$line"
-    shows ${ALL_IN_SYNC} AA
-    [ "$(sum /dev/mapper/set)" = "$written" ]
-    e2fsck -fn /dev/mapper/set
-    mount /dev/mapper/set /mnt; diff -r /usr/lib/systemd /mnt/systemd; cp -r /usr/lib/udev /mnt; umount /mnt
-    written=$(sum /dev/mapper/set)
-    shows ${ALL_IN_SYNC} AA
-    dmsetup remove set
-    lack
-    drop; legs_equal
+    start_dm_mirror "$line"
+    expect_status ${ALL_IN_SYNC} AA
+    [ "$(sum /dev/mapper/mirror)" = "$written" ]
+    e2fsck -fn /dev/mapper/mirror
+    mount /dev/mapper/mirror /mnt; diff -r /usr/lib/systemd /mnt/systemd; cp -r /usr/lib/udev /mnt; umount /mnt
+    written=$(sum /dev/mapper/mirror)
+    expect_status ${ALL_IN_SYNC} AA
+    dmsetup remove mirror
+    expect_dirty
+    drop_caches; legs_equal
     echo AND BACK
     systemctl start dmiod
-    # Others have written to the legs, so all is compared.
+    # The legs were modified outside dmiod, so it resyncs them completely.
     dmio wait data --in-sync --timeout 900
     dmio status data --check
     dmio status data --dm | grep ' ${ALL_IN_SYNC} 1 AA 3 disk /dev/ubdd A'
@@ -113,7 +126,7 @@ it('moves a mirror to dm-mirror and back, and each side resyncs only the dirty r
     mount /dev/nbd0 /mnt; diff -r /usr/lib/udev /mnt/udev; umount /mnt
 
     echo THE DAEMON LOSES A LEG
-    until [ -z "$(unclean)" ]; do sleep 0.5; done
+    until [ -z "$(dirty_regions)" ]; do sleep 0.5; done
     leg error
     fill /dev/nbd0 100 102
     refused 10 dmio status data --check
@@ -121,48 +134,48 @@ it('moves a mirror to dm-mirror and back, and each side resyncs only the dirty r
     written=$(sum /dev/nbd0)
     dmio detach data
     systemctl stop dmiod.socket dmiod
-    lack 100 102
-    kernel "$line"
-    # It finds the same two, and cannot copy them yet.
-    until_shows ${REGIONS - 2}/${REGIONS} AS
-    [ "$(sum /dev/mapper/set)" = "$written" ]
-    dmsetup remove set
-    lack 100 102
+    expect_dirty 100 102
+    start_dm_mirror "$line"
+    # dm-mirror finds the same two dirty regions, but cannot resync them while leg 1 fails.
+    wait_for_status ${REGIONS - 2}/${REGIONS} AS
+    [ "$(sum /dev/mapper/mirror)" = "$written" ]
+    dmsetup remove mirror
+    expect_dirty 100 102
     leg linear /dev/ubdc 0
-    plant 101; plant 102; plant 125
-    kernel "$line"
-    until_shows ${ALL_IN_SYNC} AA
-    dmsetup remove set
-    lack
-    differs 101 125
+    corrupt 101; corrupt 102; corrupt 125
+    start_dm_mirror "$line"
+    wait_for_status ${ALL_IN_SYNC} AA
+    dmsetup remove mirror
+    expect_dirty
+    expect_different 101 125
 
     echo THE KERNEL LOSES A LEG
     systemctl start dmiod
-    # By its record the daemon does not believe the leg, whatever the log says.
+    # The mirror state file lists leg 1 as failed, so the daemon does not trust it although the log is clean.
     dmio status data --dm | tee /run/status
     fails grep ' ${ALL_IN_SYNC} ' /run/status
     dmio leg re-add data 1
     dmio wait data --in-sync --timeout 600
     dmio remove data
-    lack
-    drop; legs_equal
-    # Without keep_log dm-mirror holds a write that misses a leg, for ever.
+    expect_dirty
+    drop_caches; legs_equal
+    # Without keep_log, dm-mirror blocks a write indefinitely if that write fails on a leg.
     kept=$(sed 's/1 handle_errors/2 handle_errors keep_log/' <<< "$line")
-    kernel "$kept"
-    shows ${ALL_IN_SYNC} AA
+    start_dm_mirror "$kept"
+    expect_status ${ALL_IN_SYNC} AA
     leg error
-    fill /dev/mapper/set 150 152
-    shows ${REGIONS - 2}/${REGIONS} AD
-    written=$(sum_but /dev/mapper/set 151 175)
-    kept=$(dmsetup table set)
+    fill /dev/mapper/mirror 150 152
+    expect_status ${REGIONS - 2}/${REGIONS} AD
+    written=$(sum_except /dev/mapper/mirror 151 175)
+    kept=$(dmsetup table mirror)
     grep ' 98:16 0 ' <<< "$kept"
-    dmsetup remove set
-    lack 150 152
+    dmsetup remove mirror
+    expect_dirty 150 152
     leg linear /dev/ubdc 0
-    plant 151; plant 152; plant 175
-    # Slow, so that the daemon is seen before it has copied anything.
+    corrupt 151; corrupt 152; corrupt 175
+    # Delay writes to leg 1, so that the status can be checked before any region is resynced.
     leg delay /dev/ubdc 0 0 /dev/ubdc 0 600000
-    # What was planted is for \`differs\`, not for readers.
+    # Prefer leg 0, so that reads avoid the corruption on leg 1.
     dmio create data --table "$kept" --leg-timeout 0 --read-policy prefer=0 --force >/dev/null
     dmio status data --dm | tee /run/status
     grep ' ${REGIONS - 2}/${REGIONS} 1 AA ' /run/status
@@ -170,11 +183,11 @@ it('moves a mirror to dm-mirror and back, and each side resyncs only the dirty r
     leg linear /dev/ubdc 0
     dmio wait data --in-sync --timeout 600
     attach
-    [ "$(sum_but /dev/nbd0 151 175)" = "$written" ]
+    [ "$(sum_except /dev/nbd0 151 175)" = "$written" ]
     dmio detach data
     dmio remove data
-    lack
-    differs 151 175
+    expect_dirty
+    expect_different 151 175
   `);
   expect(console).not.toContain('FAILED');
   expect(code).toBe(0);
@@ -214,42 +227,42 @@ it('recovers from a power cut under the other implementation without losing fsyn
 
   const second = guest.start(`${SETUP_SCRIPT}
     fails systemctl is-active dmiod
-    echo "CUT UNDER THE DAEMON: not clean are $(unclean)"
-    count=$(unclean | wc -w)
+    echo "POWER CUT UNDER DMIOD: the dirty regions are $(dirty_regions)"
+    count=$(dirty_regions | wc -w)
     [ $count -gt 0 ]
     leg error
-    kernel "$(cat /root/line)"
-    until_shows $((${REGIONS} - count))/${REGIONS} AS
-    dmsetup remove set
-    [ $(unclean | wc -w) = $count ]
+    start_dm_mirror "$(cat /root/line)"
+    wait_for_status $((${REGIONS} - count))/${REGIONS} AS
+    dmsetup remove mirror
+    [ $(dirty_regions | wc -w) = $count ]
     leg linear /dev/ubdc 0
-    kernel "$(cat /root/line)"
-    until_shows ${ALL_IN_SYNC} AA
-    dmsetup remove set
-    lack
-    drop; legs_equal
-    echo UNDER THE KERNEL
-    # Each write takes a while on one leg, so that something is always under way.
+    start_dm_mirror "$(cat /root/line)"
+    wait_for_status ${ALL_IN_SYNC} AA
+    dmsetup remove mirror
+    expect_dirty
+    drop_caches; legs_equal
+    echo WRITING THROUGH DM-MIRROR
+    # Delay writes to leg 1 by 100 ms, so that a write is almost always in flight.
     leg delay /dev/ubdc 0 0 /dev/ubdc 0 100
-    kernel "$(cat /root/line)"
-    mount /dev/mapper/set /srv
+    start_dm_mirror "$(cat /root/line)"
+    mount /dev/mapper/mirror /srv
     perl /root/writer.pl`);
   const ackedByKernel = await cutPowerDuringWrite(second);
   expect(parseFoundCount(second.console)).toBeGreaterThanOrEqual(ackedByDaemon);
 
   const third = await guest.boot(`${SETUP_SCRIPT}
-    echo "CUT UNDER THE KERNEL: not clean are $(unclean)"
-    count=$(unclean | wc -w)
+    echo "POWER CUT UNDER DM-MIRROR: the dirty regions are $(dirty_regions)"
+    count=$(dirty_regions | wc -w)
     [ $count -gt 0 ]
-    for region in $(unclean) 175; do plant $region; done
-    # Writes of that leg take their time: the daemon is seen before it has settled anything.
+    for region in $(dirty_regions) 175; do corrupt $region; done
+    # Delay writes to leg 1, so that the status can be checked before any region is resynced.
     leg delay /dev/ubdc 0 0 /dev/ubdc 0 600000
     systemctl start dmiod
     dmio status data --dm | tee /run/status
     grep " $((${REGIONS} - count))/${REGIONS} 1 AA " /run/status
     leg linear /dev/ubdc 0
     dmio wait data --in-sync --timeout 600
-    differs 175
+    expect_different 175
     attach
     mount /dev/nbd0 /srv
     perl /root/writer.pl check
@@ -257,13 +270,15 @@ it('recovers from a power cut under the other implementation without losing fsyn
     e2fsck -fn /dev/nbd0
     dmio detach data
     systemctl stop dmiod.socket dmiod
-    lack
+    expect_dirty
     direct if=/dev/ubdb of=/dev/ubdc oflag=direct count=1 skip=$((175 * 128)) seek=$((175 * 128)) conv=notrunc
-    drop; legs_equal`);
+    drop_caches; legs_equal`);
   expect(third.console).not.toContain('FAILED');
   expect(third.code).toBe(0);
   expect(parseFoundCount(third.console)).toBeGreaterThanOrEqual(
     Math.max(ackedByDaemon, ackedByKernel),
   );
-  process.stdout.write(`records: ${ackedByDaemon} under the daemon, ${ackedByKernel} in all\n`);
+  process.stdout.write(
+    `acknowledged records: ${ackedByDaemon} under dmiod, ${ackedByKernel} in total\n`,
+  );
 });

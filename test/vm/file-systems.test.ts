@@ -22,8 +22,11 @@ const FAULTY_LEG_SCRIPT = `
   modprobe dm-mod
   size=$(blockdev --getsz /dev/ubdc)
   leg() { dmsetup suspend leg; dmsetup load leg --table "0 $size $*"; dmsetup resume leg; }
-  is() { dmio status data --json > /run/status; grep -o '"state":"'$1'"' /run/status || { cat /run/status; return 1; }; }
-  returning() {
+  expect_state() {
+    dmio status data --json > /run/status
+    grep -o '"state":"'$1'"' /run/status || { cat /run/status; return 1; }
+  }
+  set_auto_re_add() {
     printf 're-add-delay = 2\nauto-re-add = %s\n' $1 > /etc/dmiod/dmiod.toml
     systemctl restart dmiod
   }
@@ -32,33 +35,33 @@ const FAULTY_LEG_SCRIPT = `
 it('loses no data when a leg fails under a mounted filesystem and is re-added manually, then automatically', async () => {
   guest = new Guest('leg-lost');
   const { code, console } = await guest.boot(`${FAULTY_LEG_SCRIPT}
-    returning false
+    set_auto_re_add false
     dmio create data --mirror /dev/ubdb /dev/mapper/leg --assume-clean >/dev/null
     attach
     mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt
     cp -r /usr/lib/systemd /mnt; sync
-    echo LOST
+    echo LEG FAILS
     leg error
     ${FIO}
     dmio status data
-    is degraded
+    expect_state degraded
     refused 10 dmio status data --check
     diff -r /usr/lib/systemd /mnt/systemd
     systemctl restart dmiod
-    is degraded
-    echo BACK BY HAND
+    expect_state degraded
+    echo MANUAL RE-ADD
     leg linear /dev/ubdc 0
     dmio leg re-add data 1
     dmio wait data --in-sync --timeout 600
-    echo LOST AGAIN
-    returning true
+    echo LEG FAILS AGAIN
+    set_auto_re_add true
     leg error
     cp -r /usr/lib/udev /mnt; sync
-    is degraded
+    expect_state degraded
     leg linear /dev/ubdc 0
     ${FIO}
     dmio wait data --in-sync --timeout 600
-    echo BACK BY ITSELF
+    echo RE-ADDED AUTOMATICALLY
     diff -r /usr/lib/udev /mnt/udev
     umount /mnt
     e2fsck -fn /dev/nbd0

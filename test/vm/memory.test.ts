@@ -55,15 +55,15 @@ const buildScript = (prepare: string, { a, b } = FILES): string => `
   echo 4194304 > /proc/sys/vm/dirty_bytes
   (last=
   while sleep 5; do
-    look=$(grep -w nbd0 /proc/diskstats | tr -s ' ' | cut -d' ' -f 9,11)
-    [ "$look" = "$last" ] || echo "LOOK $look"
-    last=$look
-  done > /dev/console) & look=$!
+    progress=$(grep -w nbd0 /proc/diskstats | tr -s ' ' | cut -d' ' -f 9,11)
+    [ "$progress" = "$last" ] || echo "PROGRESS $progress"
+    last=$progress
+  done > /dev/console) & watcher=$!
   echo DIRTYING > /dev/console
   fio --name=w --directory=/mnt --thread --numjobs=64 --size=7M --bs=128k --rw=write --ioengine=psync \\
     --end_fsync=1 --output=/run/fio.out
   echo WRITTEN > /dev/console
-  kill $look
+  kill $watcher
   umount /mnt
   e2fsck -fn /dev/nbd0
   dmio detach data
@@ -75,9 +75,9 @@ const NODE_ENGINE = `
   grep '^engine = "node"' /etc/dmiod/dmiod.toml`;
 
 it.each([
-  ['memory', 'buffered legs in files', buildScript('')],
-  ['memory-node', 'buffered legs in files, the node engine', buildScript(NODE_ENGINE)],
-  ['memory-direct', 'direct legs', buildScript('', DISKS)],
+  ['memory', 'buffered file legs', buildScript('')],
+  ['memory-node', 'buffered file legs with the node engine', buildScript(NODE_ENGINE)],
+  ['memory-direct', 'O_DIRECT disk legs', buildScript('', DISKS)],
 ])(
   '%s: writes 448 MB through ext4 on %s with 224 MB of memory, and leaves the legs identical',
   async (name, _, script) => {

@@ -43,12 +43,13 @@ it('refuses removal while mounted, keeps the data across a purge, and reports ev
     dmio status again | grep -o '/dev/nbd0 on /mnt'
     umount /mnt
     journalctl MESSAGE_ID=6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a01 -o cat --no-pager | tee /run/ids; [ ! -s /run/ids ]
-    printf '#!/bin/sh\\ncat >> /run/told\\n' > /usr/local/sbin/told; chmod +x /usr/local/sbin/told
-    printf '[hooks]\\nrun = ["/usr/local/sbin/told"]\\nevents = ["leg-failed"]\\n' >> /etc/dmiod/dmiod.toml
+    printf '#!/bin/sh\\ncat >> /run/hook.out\\n' > /usr/local/sbin/hook
+    chmod +x /usr/local/sbin/hook
+    printf '[hooks]\\nrun = ["/usr/local/sbin/hook"]\\nevents = ["leg-failed"]\\n' >> /etc/dmiod/dmiod.toml
     systemctl restart dmiod
     dmio leg fail again 1
-    until [ -s /run/told ]; do sleep 0.2; done
-    grep '"kind":"leg-failed"' /run/told
+    until [ -s /run/hook.out ]; do sleep 0.2; done
+    grep '"kind":"leg-failed"' /run/hook.out
     journalctl MESSAGE_ID=6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a01 DMIOD_DEVICE=again -o cat --no-pager | grep failed
     until systemctl show -P StatusText dmiod | grep 'again is DEGRADED'; do sleep 0.2; done
     dmio detach again

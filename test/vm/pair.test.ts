@@ -23,16 +23,16 @@ it('attaches the device, and keeps the filesystem intact when I/O is suspended b
   const { code, console } = await guest.boot(`
     cat > /run/ocf-shellfuncs <<'END'${SHELL_FUNCTIONS}
 END
-    far='nbd://127.0.0.1:10900/disk'
-    near='nbd+unix:///disk?socket=/run/dmiod/nbd.sock'
+    remote_leg='nbd://127.0.0.1:10900/disk'
+    local_leg='nbd+unix:///disk?socket=/run/dmiod/nbd.sock'
     agent() {
       OCF_FUNCTIONS_DIR=/run OCF_RESKEY_name=data OCF_RESKEY_attach=/dev/nbd0 OCF_RESKEY_nodes='guest other' \\
-        OCF_RESKEY_legs="nbd://guest/disk $far" /usr/lib/ocf/resource.d/dmiod/device $1
+        OCF_RESKEY_legs="nbd://guest/disk $remote_leg" /usr/lib/ocf/resource.d/dmiod/device $1
     }
     systemctl start dmiod
     dmio create disk --table "0 $(blockdev --getsz /dev/ubdb) linear /dev/ubdb 0"
     nbdkit -P /run/nbdkit.pid -i 127.0.0.1 -p 10900 file /dev/ubdc
-    dmio create data --mirror "$near" "$far" --size 64M --assume-clean && dmio remove data
+    dmio create data --mirror "$local_leg" "$remote_leg" --size 64M --assume-clean && dmio remove data
     agent start
     agent monitor
     mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt

@@ -5,7 +5,7 @@ import { itSurvivesPowerCuts } from './support/power-cut.ts';
 itSurvivesPowerCuts({
   cuts: 3,
   log: 'native',
-  legKind: 'files of the page cache',
+  legKind: 'buffered files',
   a: '/var/legs/a',
   b: '/var/legs/b',
 });

@@ -45,7 +45,7 @@ it(`causes no I/O error on ext4 during two restarts, ${KILLS} SIGKILLs, a daemon
     attach --timeout 2
     mkfs.ext4 -q /dev/nbd0 && mount /dev/nbd0 /mnt
     load /mnt/file & fio=$!
-    back() {
+    has_reconnected() {
       pid=$(systemctl show -P MainPID dmiod)
       [ $pid != 0 ] && [ $pid != $old ] &&
         [ "$(journalctl _PID=$pid -o cat | grep -c 'reconnected the nbd device')" != 0 ]
@@ -56,7 +56,7 @@ it(`causes no I/O error on ext4 during two restarts, ${KILLS} SIGKILLs, a daemon
       sleep 1
       old=$(systemctl show -P MainPID dmiod)
       kill -9 $old
-      until back; do sleep 0.5; done
+      until has_reconnected; do sleep 0.5; done
       echo "killed $i times"
     done
     sleep 1

@@ -72,7 +72,7 @@ export class LoadConnection {
       const { error, cookieLow: slot } = await client.readReply();
       const pending = slots[slot];
       if (error !== 0 || pending === undefined) {
-        throw new Error(`request ${slot} was answered with error ${error}`);
+        throw new Error(`request ${slot} failed with error ${error}`);
       }
       if (pending.isRead) await client.read(this.job.load.blockBytes);
       this.latenciesUs.push((performance.now() - pending.sentAtMs) * 1000);

@@ -67,25 +67,25 @@ print(size(0), size(2))`;
     const names = exports.map((entry) => entry['export-name']).sort();
     expect(names).toEqual(['disk', 'grow', 'ro', UNICODE_NAME].sort());
   },
-  'a name with spaces, umlauts, a symbol': async (server) => {
+  'Unicode export name with spaces': async (server) => {
     expect(await exportInfo(server, server.uri(UNICODE_NAME))).toMatchObject({
       'export-name': UNICODE_NAME,
       'export-size': MIB,
     });
   },
-  'a name nobody has, of 4096 bytes too': async (server) => {
+  'unknown export name, up to 4096 bytes': async (server) => {
     const code = `def go(n):
   h = nbd.NBD(); h.set_opt_mode(True); h.connect_unix("${server.socket}")
   h.set_export_name(n)
-  said = name(h.opt_info)
+  result = name(h.opt_info)
   h.set_export_name("disk"); h.opt_go()
-  return (said, h.get_size())
-print(go("nobody"), go("é" * 2048), go("a/b c"))`;
+  return (result, h.get_size())
+print(go("unknown"), go("é" * 2048), go("a/b c"))`;
     expect((await server.sh('nbdsh', '-c', ERRNO_HELPER + code)).trim()).toBe(
       `('ENOENT', ${SIZE}) ('ENOENT', ${SIZE}) ('ENOENT', ${SIZE})`,
     );
   },
-  'unix socket and TCP': async (server) => {
+  'Unix socket and TCP': async (server) => {
     for (const uri of [server.uri(), server.tcpUri()]) {
       expect((await server.sh('nbdinfo', '--size', uri)).trim()).toBe(String(SIZE));
     }
@@ -97,7 +97,7 @@ print(go("nobody"), go("é" * 2048), go("a/b c"))`;
       block_size_maximum: 32 * MIB,
     });
   },
-  'single bytes, anywhere': async (server) => {
+  'unaligned single-byte I/O': async (server) => {
     const code = `for i in range(300): h.pwrite(bytes([i % 251 + 1]), 5000 + 3 * i)
 got = h.pread(900, 5000)
 print(all(got[3 * i] == i % 251 + 1 for i in range(300)), set(got[1::3]) | set(got[2::3]))`;
@@ -124,8 +124,8 @@ for x in (a, b, c): x.connect_uri("${server.uri()}")
 for i in range(32):
   a.pwrite(bytes([i + 1]) * 3000, i * 3000); b.flush()
   assert c.pread(3000, i * 3000) == bytes([i + 1]) * 3000
-print("one view")`;
-    expect(await nbdsh(server, server.uri(), code)).toBe('one view');
+print("consistent")`;
+    expect(await nbdsh(server, server.uri(), code)).toBe('consistent');
   },
   FLUSH: async (server) => {
     const before = server.requestCount('flush');
@@ -188,12 +188,12 @@ h.pread_structured(${4 * MIB}, 0, lambda data, at, status, err: seen.append(len(
 print(h.can_df(), seen)`;
     expect(await nbdsh(server, server.uri(), code)).toBe(`True [${4 * MIB}]`);
   },
-  'errors in words': async (server) => {
+  'error messages': async (server) => {
     const code = `h.set_debug(True); h.set_strict_mode(0)
-words = []
-h.set_debug_callback(lambda context, text: words.append(text) or 0)
+messages = []
+h.set_debug_callback(lambda context, text: messages.append(text) or 0)
 print(name(h.pread, 512, ${SIZE}), name(h.pwrite, b"x", ${SIZE}))
-print(any("beyond the end" in text for text in words))`;
+print(any("beyond the end" in text for text in messages))`;
     expect(await nbdsh(server, server.uri(), code)).toBe('EINVAL ENOSPC\nTrue');
   },
   'base:allocation': async (server) => {
@@ -247,11 +247,11 @@ print(h.get_size())`;
     const uri = `nbds://carol@localhost:${server.port}/secret?tls-psk-file=${server.keys}`;
     expect(await nbdsh(server, uri, 'print(h.get_size())')).toBe(String(MIB));
   },
-  'TLS is demanded': async (server) => {
+  'TLS is enforced': async (server) => {
     expect(await server.combinedOutput('nbdinfo', server.tcpUri('secret'))).toMatch(/TLS/);
     expect(await server.combinedOutput('nbdinfo', server.uri('secret'))).toMatch(/TLS/);
   },
-  'a grown device': async (server) => {
+  'resized device': async (server) => {
     expect((await server.sh('nbdinfo', '--size', server.growExport())).trim()).toBe(
       String(2 * MIB),
     );

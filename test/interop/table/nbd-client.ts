@@ -5,9 +5,9 @@
 import type { Column } from './cell.ts';
 import { UNICODE_NAME, type InteropServer } from './server.ts';
 
-const TESTED_IN_VM = 'the kernel says it: test/vm/attach.test.ts';
-const NOT_IN_KERNEL = 'the kernel has no such command';
-const SIMPLE_REPLIES_ONLY = 'the kernel knows simple replies only';
+const TESTED_IN_VM = 'needs the kernel: see test/vm';
+const NOT_IN_KERNEL = 'the Linux 6.1 driver does not send it';
+const SIMPLE_REPLIES_ONLY = 'the kernel supports only simple replies';
 
 /**
  * Runs nbd-client and returns its output. The device is a regular file, so the first ioctl fails.
@@ -49,21 +49,21 @@ export const NBD_CLIENT: Column = {
       parseExportNames(await server.combinedOutput('nbd-client', '-l', '-unix', server.socket)),
     ).toEqual(all);
   },
-  'a name with spaces, umlauts, a symbol': async (server) => {
+  'Unicode export name with spaces': async (server) => {
     expect(await connectUnix(server, UNICODE_NAME)).toContain('size = 1MB');
   },
-  'a name nobody has, of 4096 bytes too': async (server) => {
-    expect(await connectUnix(server, 'nobody')).toContain('there is no export named "nobody"');
+  'unknown export name, up to 4096 bytes': async (server) => {
+    expect(await connectUnix(server, 'unknown')).toContain('there is no export named "unknown"');
     // The name exceeds nbd-client's buffer, but the server must still refuse the connection.
     expect(await connectUnix(server, 'x'.repeat(4096))).not.toContain('size =');
     expect(await connectUnix(server, 'disk')).toContain('size = 64MB');
   },
-  'unix socket and TCP': async (server) => {
+  'Unix socket and TCP': async (server) => {
     expect(await connectUnix(server, 'ro')).toContain('size = 1MB');
     expect(await connectTcp(server, 'ro')).toContain('size = 1MB');
   },
-  BLOCK_SIZE: 'it does not ask',
-  'single bytes, anywhere': 'the kernel speaks in sectors',
+  BLOCK_SIZE: 'nbd-client does not request it',
+  'unaligned single-byte I/O': 'the kernel sends whole sectors',
   '32 MiB in one request': TESTED_IN_VM,
   'many requests in flight': TESTED_IN_VM,
   'several connections (CAN_MULTI_CONN)': TESTED_IN_VM,
@@ -75,9 +75,9 @@ export const NBD_CLIENT: Column = {
   CACHE: NOT_IN_KERNEL,
   'structured replies, holes in READ': SIMPLE_REPLIES_ONLY,
   DF: SIMPLE_REPLIES_ONLY,
-  'errors in words': async (server) => {
-    expect(await connectUnix(server, 'nobody')).toContain(
-      'Server said: there is no export named "nobody"',
+  'error messages': async (server) => {
+    expect(await connectUnix(server, 'unknown')).toContain(
+      'Server said: there is no export named "unknown"',
     );
   },
   'base:allocation': SIMPLE_REPLIES_ONLY,
@@ -97,16 +97,16 @@ export const NBD_CLIENT: Column = {
     );
     expect(output).toContain('size = 1MB');
   },
-  'TLS with a pre-shared key': 'it has certificates only',
-  'TLS is demanded': async (server) => {
+  'TLS with a pre-shared key': 'nbd-client supports only certificates',
+  'TLS is enforced': async (server) => {
     expect(await connectTcp(server, 'secret')).not.toContain('size =');
     // A server can refuse EXPORT_NAME only by disconnecting, after which nbd-client prints an
     // arbitrary size.
     expect(await connectTcp(server, 'secret', '-g')).not.toContain('size = 1MB');
   },
-  'a grown device': async (server) => {
+  'resized device': async (server) => {
     server.growExport();
     expect(await connectUnix(server, 'grow')).toContain('size = 2MB');
   },
-  'stdin and stdout, socket activation': 'it starts no servers',
+  'stdin and stdout, socket activation': 'nbd-client cannot start a server',
 };

@@ -77,34 +77,33 @@ export const QEMU: Column = {
   'GO with INFO_EXPORT': async (server) => {
     expect(await readSize(server, server.uri())).toBe(SIZE);
   },
-  EXPORT_NAME: 'qemu always says GO to a server that knows it',
+  EXPORT_NAME: 'qemu always uses GO if the server supports it',
   LIST: async (server) => {
     const names = (await listExports(server)).match(/export: '.*'/g)?.sort();
     expect(names).toEqual(
       ['disk', 'grow', 'ro', UNICODE_NAME].map((name) => `export: '${name}'`).sort(),
     );
   },
-  'a name with spaces, umlauts, a symbol': async (server) => {
+  'Unicode export name with spaces': async (server) => {
     expect(await readSize(server, server.uri(UNICODE_NAME))).toBe(MIB);
   },
-  'a name nobody has, of 4096 bytes too': async (server) => {
-    for (const name of ['nobody', 'x'.repeat(4096)]) {
+  'unknown export name, up to 4096 bytes': async (server) => {
+    for (const name of ['unknown', 'x'.repeat(4096)]) {
       expect(await server.combinedOutput('qemu-img', 'info', server.uri(name))).toMatch(
         /no export named "/,
       );
     }
   },
-  'unix socket and TCP': async (server) => {
-    expect([await readSize(server, server.uri()), await readSize(server, server.tcpUri())]).toEqual(
-      [SIZE, SIZE],
-    );
+  'Unix socket and TCP': async (server) => {
+    expect(await readSize(server, server.uri())).toBe(SIZE);
+    expect(await readSize(server, server.tcpUri())).toBe(SIZE);
   },
   BLOCK_SIZE: async (server) => {
     expect(await describeDiskExport(server)).toMatch(
       /min block: 1\n +opt block: 4096\n +max block: 33554432/,
     );
   },
-  'single bytes, anywhere': async (server) => {
+  'unaligned single-byte I/O': async (server) => {
     await server.clear();
     const bytes = ['write -P 7 4095 2', 'write -P 9 70001 1', 'read -P 7 4095 2'];
     await expectIoSuccess(
@@ -182,9 +181,9 @@ export const QEMU: Column = {
   DF: async (server) => {
     expect(await describeDiskExport(server)).toMatch(/flags: .*\bdf\b/);
   },
-  'errors in words': async (server) => {
-    expect(await server.combinedOutput('qemu-img', 'info', server.uri('nobody'))).toContain(
-      'there is no export named "nobody"',
+  'error messages': async (server) => {
+    expect(await server.combinedOutput('qemu-img', 'info', server.uri('unknown'))).toContain(
+      'there is no export named "unknown"',
     );
   },
   'base:allocation': async (server) => {
@@ -223,11 +222,11 @@ export const QEMU: Column = {
     const object = `tls-creds-psk,id=t,dir=${dir},username=carol,endpoint=client`;
     expect(await infoOverTls(server, object)).toContain('virtual size: 1 MiB');
   },
-  'TLS is demanded': async (server) => {
+  'TLS is enforced': async (server) => {
     expect(await server.combinedOutput('qemu-img', 'info', server.tcpUri('secret'))).toMatch(/TLS/);
   },
-  'a grown device': async (server) => {
+  'resized device': async (server) => {
     expect(await readSize(server, server.growExport())).toBe(2 * MIB);
   },
-  'stdin and stdout, socket activation': 'qemu starts no servers',
+  'stdin and stdout, socket activation': 'qemu cannot start a server',
 };

@@ -47,7 +47,7 @@ export class InteropServer {
 
   async stop(): Promise<void> {
     const code = await this.daemon.stop();
-    if (code !== 0) throw new Error(`the daemon ended with ${code}: ${this.daemon.stderr}`);
+    if (code !== 0) throw new Error(`the daemon exited with code ${code}: ${this.daemon.stderr}`);
   }
 
   get port(): number {

@@ -1,8 +1,14 @@
 #!/bin/bash
-# build.sh DIR: a Debian 12 guest for user-mode-linux, as root. Leaves DIR/uml (Debian 12's kernel), DIR/newer (a newer
-# one, three times as fast) and DIR/root.img (ext4; systemd as PID 1, nbd.ko of both, nbd-client, fio, ...). Needs
-# mmdebstrap, e2fsprogs, kmod, gcc, and a Debian mirror: the one this machine's apt has, if any, or Debian's own. How old its
-# lists are does not matter. About 60 s and 1 GiB.
+# Usage: build.sh DIR
+#
+# Builds the Debian 12 guest of the VM tests for user-mode-linux, in about 60 s and 1 GiB. The results are:
+#
+#   DIR/uml        Debian 12's kernel
+#   DIR/newer      a newer kernel that is three times faster, if it can be downloaded
+#   DIR/root.img   an ext4 root filesystem with systemd, both kernels' modules, nbd-client, fio and other tools
+#
+# Requires root, mmdebstrap, e2fsprogs, kmod and gcc. Uses the host's Debian mirror if apt has one, and otherwise
+# deb.debian.org. The host's package lists need not be up to date.
 set -eu
 guest=$(realpath -m "$1")
 work=$guest.new
@@ -12,8 +18,9 @@ packages=systemd-sysv,udev,dbus,kmod,e2fsprogs,xfsprogs,nbd-client,fio,util-linu
 
 known=$(apt-get indextargets --format '$(REPO_URI) $(RELEASE) $(COMPONENT)' 'Created-By: Packages' | sed -n 's/ bookworm main$//p' | sed q)
 mirror=${known:-http://deb.debian.org/debian}
-# Since 6.16 user-mode-linux need not trace its processes. This one is of Debian's next release, and wants a newer libc
-# than Debian 12 has: that of 13. When Debian has it no more, all runs on Debian 12's, until this line names another.
+# Since 6.16, user-mode-linux can use seccomp instead of ptrace, which is much faster. This kernel comes from Debian's
+# next release and needs the libc of Debian 13. If Debian removes this version, all tests fall back to Debian 12's
+# kernel until the next two lines are updated.
 newer_deb=${mirror%/}/pool/main/u/user-mode-linux/user-mode-linux_7.2um1_amd64.deb
 newer_sum=f947c9244fd79d481299df2ad68961f6b3b7703bff38c4b0e726f861161da62c
 cat > "$work/fetch-newer" <<G
@@ -31,7 +38,7 @@ mv kernel.deb libc6_*.deb "$work"
 rm -r lists trixie.list
 G
 chmod +x "$work/fetch-newer"
-# The kernels are fetched by the new system's own apt: its lists are of today.
+# The kernels are downloaded by the new system's apt, because its package lists are current.
 mmdebstrap --quiet --variant=minbase --include=$packages --mode=root \
   --dpkgopt='path-exclude=/usr/share/man/*' --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/locale/*' \
   --aptopt='Acquire::Languages "none"' --aptopt='Acquire::Retries "5"' \
@@ -39,8 +46,8 @@ mmdebstrap --quiet --variant=minbase --include=$packages --mode=root \
   --customize-hook="$work/fetch-newer \"\$1\" || true" \
   bookworm "$root" "deb $mirror bookworm main" "deb $mirror bookworm-updates main"
 
-# Of the modules, what block devices and file systems need.
-take_modules() {
+# Copies the block device and filesystem modules from the unpacked kernel package in $1 into the guest.
+copy_modules() {
   local version=$(ls $1/usr/lib/uml/modules)
   local modules=$root/lib/modules/$version
   mkdir -p "$modules/kernel"
@@ -48,22 +55,22 @@ take_modules() {
     for path in drivers/block drivers/md fs/xfs fs/ext4 fs/jbd2 lib crypto; do [ ! -e $path ] || cp -r --parents $path "$modules/kernel/"; done)
   depmod -b "$root" "$version"
 }
-take_modules uml
+copy_modules uml
 
 if ls libc6_*.deb > /dev/null 2>&1; then
   dpkg -x kernel.deb package
   dpkg -x libc6_*.deb libc
-  take_modules package
+  copy_modules package
   mkdir newer
   cp -L libc/usr/lib/x86_64-linux-gnu/libc.so.6 newer/
   cp -L libc/usr/lib/x86_64-linux-gnu/ld-linux-x86-64.so.2 newer/ld.so
-  # It must be started by the kernel itself, or it takes the loader's memory for its own: so the loader it names is ours,
-  # as seen from DIR.
+  # Patch the executable to use the new loader, by a path relative to DIR. The host kernel must execute it directly:
+  # when started through ld.so, user-mode-linux mistakes the loader's memory for its own.
   perl -pe 's|/lib64/ld-linux-x86-64\.so\.2\0|"newer/ld.so" . "\0" x 17|e' package/usr/bin/linux.uml > newer/linux.uml
   chmod +x newer/linux.uml
   rm -r package libc kernel.deb libc6_*.deb
 else
-  echo "the newer kernel cannot be had: Debian 12's own, which is slower, has all tests" >&2
+  echo "cannot download the newer kernel; all tests will use Debian 12's slower kernel" >&2
 fi
 rm fetch-newer
 
@@ -75,7 +82,8 @@ mkdir -p "$root/host" "$root/mnt"
 
 cat > "$root/usr/local/sbin/guest-run" <<'G'
 #!/bin/bash
-# The host's job: /host/job.sh, its exit code to /host/rc. With /host/orderly the machine is then shut down as by its owner.
+# Runs /host/job.sh and writes its exit code to /host/rc. Then shuts down normally if /host/orderly exists, and
+# forces a power-off otherwise.
 export PATH=/usr/local/sbin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root
 mountpoint -q /host || mount -t hostfs none /host -o "$(sed -n 's/.*\bguest\.share=\([^ ]*\).*/\1/p' /proc/cmdline)"
 cd /host
@@ -102,7 +110,7 @@ TimeoutStartSec=infinity
 OOMScoreAdjust=-900
 G
 printf '[Unit]\nDescription=guest test target\nRequires=multi-user.target\nWants=guest-run.service\nAfter=multi-user.target\nAllowIsolate=yes\n' > "$root/etc/systemd/system/guest.target"
-# What takes time and is not tested.
+# Mask units and generators that slow down the boot and that no test needs.
 for unit in systemd-timesyncd systemd-update-utmp systemd-random-seed systemd-logind systemd-pstore systemd-binfmt systemd-machine-id-commit systemd-firstboot systemd-hwdb-update nbd-client lvm2-monitor e2scrub_reap systemd-udev-trigger systemd-sysusers getty@tty1 console-getty systemd-journal-flush systemd-ask-password-console systemd-ask-password-wall systemd-user-sessions systemd-update-utmp-runlevel; do
   ln -sf /dev/null "$root/etc/systemd/system/$unit.service"; done
 for unit in apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer fstrim.timer getty.target dev-hugepages.mount sys-kernel-debug.mount sys-kernel-tracing.mount sys-fs-fuse-connections.mount dev-mqueue.mount systemd-tmpfiles-clean.timer; do
@@ -110,9 +118,10 @@ for unit in apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub
 mkdir -p "$root/etc/systemd/system-generators"
 for generator in "$root"/lib/systemd/system-generators/*; do
   case $generator in *fstab*) ;; *) ln -s /dev/null "$root/etc/systemd/system-generators/${generator##*/}" ;; esac; done
-# Node.js 24 has a ring of the kernel's io_uring in every thread, and this kernel dies of it when the process starts another:
-# "Bad page map". So such memory is not given to children, who have no use for it. (The daemon's own rings never are.)
-gcc -shared -fPIC -nostdlib -O2 -x c -o "$root/usr/lib/rings-stay.so" - <<'G'
+# Node.js 24 maps an io_uring in every thread, and the guest kernel fails with "Bad page map" when such a process
+# forks. This preload library marks those mappings MADV_DONTFORK, since children do not use them. The daemon's own
+# rings are never inherited.
+gcc -shared -fPIC -nostdlib -O2 -x c -o "$root/usr/lib/uring-dontfork.so" - <<'G'
 enum { SYS_MMAP = 9, SHARED_POPULATED = 0x8001, DONTFORK = 10 };
 long syscall(long, ...);
 int madvise(void *, unsigned long, int);
@@ -122,8 +131,8 @@ void *mmap64(void *at, unsigned long bytes, int access, int flags, int fd, long 
   return mapped;
 }
 G
-echo /usr/lib/rings-stay.so > "$root/etc/ld.so.preload"
-# To start a thread takes 50 ms here, and the daemon would start 64 for its pool. `memory` takes this away.
+echo /usr/lib/uring-dontfork.so > "$root/etc/ld.so.preload"
+# Starting a thread takes 50 ms in the guest, and the daemon's pool would have 64. memory.test.ts removes this override.
 mkdir -p "$root/etc/systemd/system/dmiod.service.d"
 printf '[Service]\nEnvironment=UV_THREADPOOL_SIZE=4\n' > "$root/etc/systemd/system/dmiod.service.d/pool.conf"
 mkdir -p "$root/etc/systemd/journald.conf.d"

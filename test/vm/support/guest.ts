@@ -127,7 +127,7 @@ export class RunningBoot {
       await Promise.race([this.exited, sleep(1000)]);
     }
     if (this.hasExited) return;
-    const message = `\nFAILED: silent for ${SILENCE_TIMEOUT_MS / 1000} s\n`;
+    const message = `\nFAILED: no console output for ${SILENCE_TIMEOUT_MS / 1000} s\n`;
     this.console += message;
     appendFileSync(this.logPath, message);
     await this.powerOff();
@@ -216,7 +216,7 @@ export class Guest {
     copySparse(process.execPath, join(this.shareDir, 'node'));
     // npm passes its own path to the scripts that it runs.
     const npm = process.env['npm_execpath'];
-    if (npm === undefined) throw new Error('this is run by npm run test:vm, with npm_execpath set');
+    if (npm === undefined) throw new Error('npm_execpath is not set. Run: npm run test:vm');
     copySparse(dirname(dirname(realpathSync(npm))), join(this.shareDir, 'npm'));
   }
 
@@ -282,7 +282,7 @@ const PRELUDE = `set -eu -o pipefail
 refused() {
   local code=0
   "\${@:2}" || code=$?
-  [ $code = $1 ] || { echo "FAILED: $code instead of $1: \${*:2}"; exit 1; }
+  [ $code = $1 ] || { echo "FAILED: exit code $code instead of $1: \${*:2}"; exit 1; }
 }
 sum_of() { dd if=$1 bs=1M count=$(cat /root/size) iflag=count_bytes status=none | sha256sum; }
 legs_equal() {
@@ -292,6 +292,6 @@ legs_equal() {
   [ "$a" = "$b" ] || { echo "FAILED: the legs differ"; exit 1; }
 }
 attach() { dmio attach data "$@"; blockdev --getsize64 /dev/nbd0 > /root/size; }
-fails() { if "$@"; then echo "FAILED: it succeeded: $*"; exit 1; fi; }
+fails() { if "$@"; then echo "FAILED: unexpected success: $*"; exit 1; fi; }
 trap 'echo "FAILED: line $LINENO: $BASH_COMMAND"; journalctl -u dmiod --no-pager -o cat 2>/dev/null | tail -40' ERR
 trap 'journalctl --sync || true' EXIT`;

@@ -14,15 +14,19 @@ const REQUIREMENTS: readonly Requirement[] = [
   {
     command: 'mmdebstrap',
     debianPackage: 'mmdebstrap',
-    reason: "makes the guest's root file system",
+    reason: "builds the guest's root filesystem",
   },
-  { command: 'mke2fs', debianPackage: 'e2fsprogs', reason: 'makes its disk' },
-  { command: 'depmod', debianPackage: 'kmod', reason: "lists its kernel's modules" },
-  { command: 'gcc', debianPackage: 'gcc', reason: 'compiles ten lines for it' },
+  { command: 'mke2fs', debianPackage: 'e2fsprogs', reason: "creates the guest's disk image" },
+  { command: 'depmod', debianPackage: 'kmod', reason: "indexes the guest's kernel modules" },
+  {
+    command: 'gcc',
+    debianPackage: 'gcc',
+    reason: 'compiles a small preload library for the guest',
+  },
   {
     command: 'dpkg-deb',
     debianPackage: 'dpkg',
-    reason: 'builds the package that is installed in it',
+    reason: 'builds the package under test',
   },
 ];
 

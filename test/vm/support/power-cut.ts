@@ -30,7 +30,7 @@ const STABLE_READS_SCRIPT = `
   two=$(all)
   dmio wait data --in-sync --timeout 600
   three=$(all)
-  [ "$one" = "$two" ] && [ "$two" = "$three" ] || { echo "FAILED: $one $two $three"; exit 1; }`;
+  [ "$one" = "$two" ] && [ "$two" = "$three" ] || { echo "FAILED: unstable reads: $one $two $three"; exit 1; }`;
 
 /** Registers the scenario as a test in the calling file. */
 export function itSurvivesPowerCuts({ cuts, log, legKind, a, b }: PowerCutOptions): void {
@@ -38,7 +38,7 @@ export function itSurvivesPowerCuts({ cuts, log, legKind, a, b }: PowerCutOption
   let guest: Guest;
   afterEach(() => guest.destroy());
 
-  const title = `${cutCount} hard power-offs, ${log} log, legs in ${legKind}`;
+  const title = `${cutCount} power cuts (${log} log, legs on ${legKind})`;
   it(`keeps all fsynced data and returns stable reads after ${title}`, async () => {
     const seed = Math.floor(Math.random() * 2 ** 31);
     process.stdout.write(`power-cut ${log} seed ${seed}\n`);
@@ -63,13 +63,14 @@ export function itSurvivesPowerCuts({ cuts, log, legKind, a, b }: PowerCutOption
         perl /root/writer.pl`);
       await boot.waitForConsole(/FOUND \d+|FAILED/);
       expect(boot.console).not.toContain('FAILED');
-      expect([cut, parseFoundCount(boot.console) >= acked]).toEqual([cut, true]);
+      const hasAllAcked = parseFoundCount(boot.console) >= acked;
+      expect({ cut, hasAllAcked }).toEqual({ cut, hasAllAcked: true });
       await boot.waitForConsole(/ACK \d+/);
       await sleep(prng.below(1500));
       await boot.powerOff();
       acked = Math.max(acked, parseLastAcked(boot.console));
     }
-    process.stdout.write(`${log}: pulled the plug ${cutCount} times, ${acked} records\n`);
+    process.stdout.write(`${log}: ${cutCount} power cuts, ${acked} acknowledged records\n`);
     const last = await guest.boot(`${STABLE_READS_SCRIPT}
       mount /dev/nbd0 /srv
       perl /root/writer.pl check
