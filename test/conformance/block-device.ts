@@ -78,7 +78,7 @@ async function closeDevice(subject: DeviceUnderTest, isIdle: boolean): Promise<v
 export function suite(name: string, factory: DeviceFactory, supports: DeviceTraits): void {
   describe(`${name} satisfies the block device contract (seed ${SEED})`, () => {
     for (const check of selectChecks(supports)) {
-      it(check.name, () => runCheck(check, factory, supports));
+      it(check.name, () => expect(runCheck(check, factory, supports)).resolves.toBeUndefined());
     }
   });
 }

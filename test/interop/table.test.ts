@@ -29,12 +29,12 @@ afterAll(() => server.stop());
 const cells = TOOLS.flatMap((tool) =>
   FEATURES.flatMap((feature) => {
     const cell = COLUMNS[tool][feature];
-    return typeof cell === 'string' ? [] : [{ tool, feature, cell }];
+    return typeof cell === 'string' ? [] : [{ tool, feature, expectWorks: cell }];
   }),
 );
 
 describe(`engine ${effectiveEngine()}`, () => {
-  it.each(cells)('$tool: $feature', ({ cell }) => cell(server));
+  it.each(cells)('$tool: $feature', ({ expectWorks }) => expectWorks(server));
 });
 
 it('README.md contains the current feature table', () => {
