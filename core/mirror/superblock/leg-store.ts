@@ -41,6 +41,7 @@ import { isActiveState, type Leg, type LegState } from '../legs/leg.ts';
 import {
   SUPERBLOCK_BYTES,
   SUPERBLOCK_SECTORS,
+  locateChecksums,
   locateSuperblocks,
   locateTrailer,
 } from '../format/layout.ts';
@@ -425,8 +426,9 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   }
 
   /**
-   * Zeroes the old bitmap and superblocks of a leg whose device grew while the leg was inactive,
-   * because that range can become data when the mirror grows.
+   * Zeroes the old checksums, bitmap and superblocks of a leg whose device grew while the leg was
+   * inactive, because that range can become data when the mirror grows. The range may overlap the
+   * leg's new checksums, which is harmless because a zero checksum means "unknown".
    */
   private wipeOldTrailer(
     leg: Leg,
@@ -434,10 +436,19 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     remainingLegs: readonly Leg[],
     done: () => void,
   ): void {
-    const { ioClient, regions, sectors: dataSectors } = this.attachedMirror;
+    const {
+      ioClient,
+      checksums,
+      regions,
+      regionSectors,
+      sectors: dataSectors,
+    } = this.attachedMirror;
     const trailer = locateTrailer(leg.oldDeviceSectors, regions);
+    const checksumArea = locateChecksums(leg.oldDeviceSectors, { dataSectors, regionSectors });
+    const metadataSector =
+      checksums === null ? trailer.firstSector : (checksumArea?.firstSector ?? 0);
     // Skip the part that already lies in the data area, because the resync overwrites that part.
-    const firstSector = Math.max(trailer.firstSector, dataSectors);
+    const firstSector = Math.max(metadataSector, dataSectors);
     const sectors = Math.max(0, trailer.firstSector + trailer.sectors - firstSector);
     wipeRange(ioClient, device, { firstSector, sectors }, (errno) => {
       if (errno === 0) leg.oldDeviceSectors = 0;
