@@ -94,8 +94,9 @@ async function unmountAndDetach(
   const deadlineMs = performance.now() + timeoutSeconds * 1000;
   for (;;) {
     const { attached } = await context.call('attached', {});
-    for (const { device, name, mounts } of attached) {
-      if (device !== target && name !== target) continue;
+    for (const { device, name, mounts, byHand } of attached) {
+      // The daemon does not detach a manual attachment, so its filesystems must stay mounted.
+      if (byHand || (device !== target && name !== target)) continue;
       // Unmount in reverse order, because a later mount can cover an earlier one. If umount fails,
       // the detach below reports that the device is busy.
       for (const path of [...mounts].reverse()) spawnSync('umount', [path], { stdio: 'ignore' });

@@ -1,0 +1,35 @@
+// Tests how `dmio` reacts to replies that a real daemon gives only with the kernel's nbd driver or
+// after rare faults. A real control server with a scripted handler stands in for the daemon.
+import { mkdirSync, readFileSync, writeFileSync } from 'node:fs';
+
+import { SILENT_LOG } from '../../core/base/ports.ts';
+import { ControlServer, type CommandHandler } from '../../daemon/control/server.ts';
+import { ok, path } from '../support/daemon/in-process.ts';
+
+const originalPath = process.env['PATH'];
+let server: ControlServer;
+
+async function listen(handler: CommandHandler): Promise<void> {
+  server = await ControlServer.listen(path('control.sock'), SILENT_LOG, handler);
+}
+
+afterEach(async () => {
+  process.env['PATH'] = originalPath;
+  server.close();
+  await server.drain();
+});
+
+it('detach --unmount leaves the filesystems of a manual attachment mounted', async () => {
+  mkdirSync('bin');
+  writeFileSync('bin/umount', `#!/bin/sh\necho "$1" >>${path('unmounted')}\n`, { mode: 0o755 });
+  process.env['PATH'] = path('bin');
+  const attached = [
+    { device: '/dev/nbd0', name: 'data', mounts: [path('managed')], byHand: false },
+    { device: '/dev/nbd1', name: 'data', mounts: [path('manual')], byHand: true },
+  ];
+  await listen(({ command }) =>
+    Promise.resolve(command === 'attached' ? { attached } : { detached: ['/dev/nbd0'] }),
+  );
+  expect(await ok('detach data --unmount')).toBe('detached /dev/nbd0\n');
+  expect(readFileSync('unmounted', 'utf8')).toBe(`${path('managed')}\n`);
+});
