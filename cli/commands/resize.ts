@@ -86,8 +86,8 @@ function parseRequestedSize(text: string): RequestedSize {
 
 /**
  * Asks the daemon to grow the device to the requested size, and returns the daemon's report.
- * @throws ControlError with the daemon's error. A `bad-leg` error is taken to mean that the legs
- *   are too small, and is replaced by a message that explains how to enlarge them.
+ * @throws ControlError with the daemon's error. If the legs are too small, the message is replaced
+ *   by one that explains how to enlarge them.
  */
 async function resizeTo(
   name: string,
@@ -100,7 +100,7 @@ async function resizeTo(
   try {
     return await context.call('resize', { name, sizeBytes });
   } catch (error) {
-    if (!(error instanceof ControlError) || error.code !== 'bad-leg') throw error;
+    if (!(error instanceof ControlError) || error.refusal?.code !== 'legs-too-small') throw error;
     const legs = (devices[0]?.legs ?? []).map(({ leg }) => leg).filter((leg) => !isLegUri(leg));
     const disk = legs.find((leg) => leg.startsWith('/dev/'));
     const files = legs.filter((leg) => !leg.startsWith('/dev/')).map(shellQuote);
@@ -113,6 +113,7 @@ async function resizeTo(
       ...(disk === undefined ? [] : [replaceDiskHint]),
     ];
     const reason = `cannot resize ${name} to ${formatBytes(sizeBytes)}: its legs are too small`;
-    throw new ControlError('bad-leg', `${reason}. ${hints.join('; ') || 'Enlarge the legs first'}`);
+    const advice = hints.join('; ') || 'Enlarge the legs first';
+    throw new ControlError(error.code, `${reason}. ${advice}`, error.refusal);
   }
 }

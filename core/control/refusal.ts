@@ -25,6 +25,8 @@ export type Refusal =
   | { readonly code: 'leg-has-data'; readonly leg: string; readonly isSource: boolean }
   /** The leg still has I/O in flight or is not responding, so the same command may succeed later without any change. */
   | { readonly code: 'leg-not-ready' }
+  /** The legs have no space for the size that `dmio resize` requested. */
+  | { readonly code: 'legs-too-small' }
   /** The device exists, but has no such leg. */
   | { readonly code: 'unknown-leg'; readonly leg: string }
   /** The configuration file has an error at this line. */

@@ -3,8 +3,9 @@
 import { mkdirSync, readFileSync, writeFileSync } from 'node:fs';
 
 import { SILENT_LOG } from '../../core/base/ports.ts';
+import { ControlError } from '../../core/control/error.ts';
 import { ControlServer, type CommandHandler } from '../../daemon/control/server.ts';
-import { ok, path } from '../support/daemon/in-process.ts';
+import { expectRefused, ok, path } from '../support/daemon/in-process.ts';
 
 const originalPath = process.env['PATH'];
 let server: ControlServer;
@@ -32,4 +33,14 @@ it('detach --unmount leaves the filesystems of a manual attachment mounted', asy
   );
   expect(await ok('detach data --unmount')).toBe('detached /dev/nbd0\n');
   expect(readFileSync('unmounted', 'utf8')).toBe(`${path('managed')}\n`);
+});
+
+it('resize reports a bad-leg error unchanged unless the legs are too small', async () => {
+  const message = 'leg /srv/a.img has no dmiod superblock';
+  await listen(({ command }) =>
+    command === 'resize'
+      ? Promise.reject(new ControlError('bad-leg', message))
+      : Promise.resolve({ devices: [] }),
+  );
+  await expectRefused(1, message, 'resize data 2G');
 });

@@ -203,6 +203,7 @@ function checkSize(
     throw new ControlError(
       'bad-leg',
       `cannot resize ${name} to ${bytes} bytes: its legs have space for only ${sectorsToBytes(maxSectors)}`,
+      { code: 'legs-too-small' },
     );
   }
 }
