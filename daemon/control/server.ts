@@ -4,7 +4,6 @@
  * Each request and each reply is one line of JSON (core/control/messages.ts). The requests of one
  * connection run concurrently, and a reply carries the ID of its request.
  */
-import { chmodSync } from 'node:fs';
 import { setMaxListeners } from 'node:events';
 import { createServer } from 'node:net';
 import type { Server, Socket } from 'node:net';
@@ -18,6 +17,7 @@ import { getSocketFd } from '../net/socket-handoff.ts';
 import { removeStaleSocket } from '../os/stale-socket.ts';
 import { systemCalls } from '../os/syscalls.ts';
 import { describeError } from '../os/system-error.ts';
+import { listenWithMode } from '../os/unix-socket.ts';
 
 /** Only the daemon's user, normally root, and its group may connect. */
 const SOCKET_MODE = 0o660;
@@ -83,18 +83,16 @@ export class ControlServer {
   static async listen(path: string, log: Log, handle: CommandHandler): Promise<ControlServer> {
     await removeStaleSocket(path, 'control socket');
     const control = new ControlServer(path, log, handle);
-    await new Promise<void>((resolve, reject) => {
-      control.server.once('error', (error) => {
-        reject(
-          new ControlError(
-            'io',
-            `cannot listen on control socket ${path}: ${describeError(error)}`,
-          ),
-        );
-      });
-      control.server.listen(path, resolve);
-    });
-    chmodSync(path, SOCKET_MODE);
+    try {
+      await listenWithMode(control.server, path, SOCKET_MODE);
+    } catch (error) {
+      throw new ControlError(
+        'io',
+        `cannot listen on control socket ${path}: ${describeError(error)}`,
+      );
+    }
+    // Ignore a failed accept (for example EMFILE), because the next one may succeed.
+    control.server.on('error', () => undefined);
     return control;
   }
 

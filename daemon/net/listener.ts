@@ -4,7 +4,7 @@
  */
 
 import { once } from 'node:events';
-import { chmodSync, fstatSync } from 'node:fs';
+import { fstatSync } from 'node:fs';
 import { createServer, type Server, type Socket } from 'node:net';
 
 import { ControlError } from '../../core/control/error.ts';
@@ -12,6 +12,7 @@ import { removeStaleSocket } from '../os/stale-socket.ts';
 import { listUnixSockets } from '../os/socket-tables.ts';
 import { systemCalls } from '../os/syscalls.ts';
 import { getErrorCode, describeError } from '../os/system-error.ts';
+import { listenWithMode } from '../os/unix-socket.ts';
 import { formatAddress, type ListenAddress } from './address.ts';
 import { listenOnHost, getBoundPort } from './all-addresses.ts';
 import { getSocketFd } from './socket-handoff.ts';
@@ -66,7 +67,6 @@ export async function listen(
   } catch (error) {
     throw toListenError(address, error);
   }
-  if (address.kind === 'unix' && address.mode !== undefined) chmodSync(address.path, address.mode);
   // Ignore a failed accept (for example EMFILE), because the next one may succeed.
   for (const server of servers) server.on('error', () => undefined);
   return {
@@ -87,8 +87,12 @@ async function bindServers(
 ): Promise<readonly [Server, ...Server[]]> {
   if (address.kind === 'tcp') return listenOnHost(address.host, address.port, makeServer);
   const server = makeServer();
-  server.listen(address.kind === 'unix' ? { path: address.path } : { fd: address.fd });
-  await once(server, 'listening');
+  if (address.kind === 'unix' && address.mode !== undefined) {
+    await listenWithMode(server, address.path, address.mode);
+  } else {
+    server.listen(address.kind === 'unix' ? { path: address.path } : { fd: address.fd });
+    await once(server, 'listening');
+  }
   return [server];
 }
 

@@ -1,0 +1,26 @@
+// Creates a listening Unix socket with a given file mode.
+
+import { once } from 'node:events';
+import { chmodSync } from 'node:fs';
+import type { Server } from 'node:net';
+
+const OWNER_ONLY_UMASK = 0o077;
+
+/**
+ * Makes `server` listen on the Unix socket `path`, whose permissions become `mode`.
+ *
+ * The socket is created for its owner only and then gets its mode, because the kernel checks
+ * permissions only at connect time. A client that connected under a more permissive umask would
+ * keep its connection. The umask is changed only during `listen`, which binds synchronously.
+ * @throws the system error of bind(2), listen(2) or chmod(2).
+ */
+export async function listenWithMode(server: Server, path: string, mode: number): Promise<void> {
+  const umask = process.umask(OWNER_ONLY_UMASK);
+  try {
+    server.listen({ path });
+  } finally {
+    process.umask(umask);
+  }
+  await once(server, 'listening');
+  chmodSync(path, mode);
+}
