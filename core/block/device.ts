@@ -40,6 +40,7 @@ export interface BlockDevice extends ExtentSource {
    * - ENOSPC means that this write found no free space and that no earlier write was lost, unless
    *   `limits.flushMayReturnEnospc` is true.
    * - A bio that `bioError` rejects completes with that errno and has no effect.
+   * - Any other bio of zero sectors, except a FLUSH, succeeds and has no effect.
    */
   submit(bio: Bio): void;
 

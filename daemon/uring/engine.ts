@@ -218,7 +218,8 @@ export class UringDevice implements BlockDevice {
     this.pending += 1;
     this.holeMap.invalidateFor(bio.op);
     const error = bioError(this, bio);
-    if (!this.syncError.admit(bio) || error !== 0) this.endBio(bio, error);
+    const isEmpty = bio.sectors === 0 && bio.op !== REQ_OP.FLUSH;
+    if (!this.syncError.admit(bio) || error !== 0 || isEmpty) this.endBio(bio, error);
     else if (!this.isRemoteFs && isMetadataWritePastEof(this.fd, bio))
       this.endBio(bio, ERRNO.ENXIO);
     else if (bio.op === REQ_OP.FLUSH) this.sync.enqueue(bio);

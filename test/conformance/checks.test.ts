@@ -83,6 +83,13 @@ const BROKEN_DEVICES: Readonly<Record<string, readonly [readonly string[], Submi
       seen.add(bio);
     },
   ],
+  'rejects bios of zero sectors': [
+    ['completes a bio of zero sectors successfully'],
+    (disk, bio) => {
+      if (bio.sectors > 0) relay(disk, bio);
+      else relay(disk, bio, NO_OP, () => (bio.error = ERRNO.EINVAL));
+    },
+  ],
   'ignores bounds': [
     ['rejects I/O past the end', 'completes each bio once, from the loop'],
     (disk, bio) => relay(disk, bio, isOutOfRange(disk, bio) ? NO_OP : {}),

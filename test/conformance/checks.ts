@@ -74,6 +74,18 @@ async function checkCompletesOnce(
   });
 }
 
+/** Checks that a bio of zero sectors succeeds, for every operation that the device supports. */
+async function checkEmptyBios(harness: DeviceHarness): Promise<void> {
+  const { maxDiscardSectors, maxWriteZeroesSectors } = harness.device.limits;
+  const ops = [
+    REQ_OP.READ,
+    REQ_OP.WRITE,
+    ...(maxDiscardSectors > 0 ? [REQ_OP.DISCARD] : []),
+    ...(maxWriteZeroesSectors > 0 ? [REQ_OP.WRITE_ZEROES] : []),
+  ];
+  for (const op of ops) await harness.expectErrno(ERRNO.OK, `an empty ${opName(op)}`, { op });
+}
+
 async function checkManyInFlight(
   harness: DeviceHarness,
   prng: Prng,
@@ -477,6 +489,7 @@ export const CHECKS: readonly DeviceCheck[] = [
     run: checkScatterGather,
   },
   { name: 'transfers only the requested sectors', needs: 'storesData', run: checkTransferLength },
+  { name: 'completes a bio of zero sectors successfully', run: checkEmptyBios },
   { name: 'rejects I/O past the end', run: checkBounds },
   { name: 'rejects I/O that is not aligned to the logical block size', run: checkAlignment },
   {
