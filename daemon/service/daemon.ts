@@ -248,7 +248,8 @@ export class Daemon {
       this.lateLegs.watch(name, getLegs(name));
     });
     const restartOnlyKeys =
-      'control, state-dir, listen, socket-mode, metrics, engine, auto-re-add and re-add-delay';
+      'control, state-dir, listen, allow-plain-tcp, socket-mode, metrics, engine, auto-re-add ' +
+      'and re-add-delay';
     log.info({}, `config file reloaded; changes to ${restartOnlyKeys} require a restart`);
   }
 
@@ -308,6 +309,7 @@ export class Daemon {
    */
   private reloadNetwork(config: Config): void {
     const before = this.network;
+    // Like `listen`, `allow-plain-tcp` applies only at startup, when the listeners are opened.
     const fromConfigFile = toNetworkSettings(config, before.config['allow-plain-tcp'] === true);
     const [currentMode, configuredMode] = [getTlsModeName(before), getTlsModeName(fromConfigFile)];
     const tls = currentMode === configuredMode ? fromConfigFile.config.tls : before.config.tls;

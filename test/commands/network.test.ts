@@ -151,3 +151,9 @@ describe('access', () => {
     );
   });
 });
+
+it('logs that removing allow-plain-tcp takes effect only after a restart', async () => {
+  await start('allow-plain-tcp = true');
+  await reload('');
+  expect(log.lines).toMatch(/changes to .*allow-plain-tcp.* require a restart/);
+});
