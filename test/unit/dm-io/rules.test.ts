@@ -56,9 +56,11 @@ it('rule 8: a callback can resubmit with a full reserve, because its own request
   expect(Math.max(...inFlightCounts)).toBeLessThan(fixture.services.reserve);
 });
 
-it('rule 12: a synchronous call does not leave the SYNC flag on the request', () => {
+it('rule 12: a synchronous call sets the SYNC flag on its bios, but not on the request', () => {
   const request = fixture.createRequest(REQ_OP.WRITE, REQ_FLAG.FUA, makePattern(16));
-  dmIo(request, fixture.createDisks(1).map(wholeDeviceRegion));
+  dmIo(request, fixture.createDisks(2).map(wholeDeviceRegion));
+  const bioFlags = REQ_FLAG.FUA | REQ_FLAG.SYNC;
+  expect(fixture.scheduler.log.map(({ flags }) => flags)).toEqual([bioFlags, bioFlags]);
   expect(request.flags).toBe(REQ_FLAG.FUA);
 });
 
