@@ -21,6 +21,7 @@ import type { Simulation } from '../harness/simulation.ts';
 export interface Checker {
   /** The name in failure messages, usually a number from core/mirror/invariants.md. */
   readonly name: string;
+  /** The invariant in one sentence, which failure messages quote. */
   readonly description: string;
   /** Called when a client request has completed and the reference model has been updated. */
   onOpDone?(sim: Simulation, op: ClientOp): void;
@@ -32,9 +33,9 @@ export interface Checker {
   onConverged?(sim: Simulation): void;
 }
 
-/** Ends the simulation by throwing a `SimFailure` that names the checker. */
+/** Ends the simulation by throwing a `SimFailure` that names the checker and its invariant. */
 export function fail(checker: Checker, message: string): never {
-  throw new SimFailure(checker.name, message);
+  throw new SimFailure(checker.name, `${message} (invariant: ${checker.description})`);
 }
 
 /**
