@@ -139,12 +139,12 @@ export function dmIoAsyncVm<C>(
  */
 export function dmIoReserve(): {
   readonly reserve: number;
-  readonly underWay: number;
+  readonly inFlight: number;
   readonly waiting: number;
 } {
   return {
     reserve: shared.reserve,
-    underWay: shared.underWay,
+    inFlight: shared.inFlightCount,
     waiting: shared.waitingCount,
   };
 }

@@ -75,7 +75,7 @@ export class DmIoServices {
   }
 
   /** The number of requests that have been started and have not completed. */
-  get underWay(): number {
+  get inFlightCount(): number {
     return this.startedCount;
   }
 

@@ -77,7 +77,7 @@ export class Device {
   readonly legManager: LegManager;
   readonly runner: Runner;
   readonly recordWriter: DeviceRecordWriter | null;
-  readonly getCurrentLegs: OpenLegs;
+  readonly currentLegs: OpenLegs;
   /**
    * The configuration of the live table. Legs that a mirror has gained or lost since it started are
    * not reflected here.
@@ -111,7 +111,7 @@ export class Device {
     this.log = options.log;
     this.exported = options.exported;
     this.runner = options.runner;
-    this.getCurrentLegs = options.legs;
+    this.currentLegs = options.legs;
     this.legManager = options.legManager;
     this.autoReAdd = options.autoReAdd;
     this.recordWriter = options.recordWriter;
@@ -125,7 +125,7 @@ export class Device {
     this.truncationWatcher = new TruncationWatcher(
       this.name,
       this.runner,
-      () => this.getCurrentLegs,
+      () => this.currentLegs,
       options.log,
     );
     this.legManager.beforeChange = () => this.truncationWatcher.poll();
@@ -196,7 +196,7 @@ export class Device {
    */
   private completeLegStatus(status: LegStatus): LegStatus {
     const { leg } = status;
-    const appearedLate = this.getCurrentLegs.missing.has(leg) && this.legManager.isServing(leg);
+    const appearedLate = this.currentLegs.missing.has(leg) && this.legManager.isServing(leg);
     const recovery = this.findRecovery(status);
     return {
       ...status,
@@ -211,7 +211,7 @@ export class Device {
    * notice a lost connection at once, so the connection is checked here.
    */
   private findRecovery(leg: LegStatus): LegRecovery | null {
-    const device = this.getCurrentLegs.devices.get(leg.leg);
+    const device = this.currentLegs.devices.get(leg.leg);
     const recovery = this.autoReAdd.recoveryOf(leg);
     if (recovery !== null || !(device instanceof RemoteLeg) || device.isConnected) return recovery;
     return { code: 'reconnecting', detail: device.lastConnectError };
@@ -220,7 +220,7 @@ export class Device {
   /** Adds the last connection error of a remote leg, which the I/O thread does not know. */
   private withConnectError(reason: DeviceReason): DeviceReason {
     if (reason.code !== 'remote-leg-unavailable') return reason;
-    const remotes = [...this.getCurrentLegs.devices.values()].filter(
+    const remotes = [...this.currentLegs.devices.values()].filter(
       (leg) => leg instanceof RemoteLeg,
     );
     const remote = remotes.find(({ name }) => name === reason.leg);
@@ -289,7 +289,7 @@ export class Device {
    */
   progress(): number {
     let sum = 0;
-    for (const leg of this.getCurrentLegs.devices.values())
+    for (const leg of this.currentLegs.devices.values())
       sum += leg instanceof RemoteLeg ? 0 : leg.progress();
     return sum;
   }
@@ -317,9 +317,9 @@ export class Device {
    */
   async releaseLegs(): Promise<void> {
     await this.runner.waitUntilIdle();
-    if (this.recordWriter !== null) await saveWriteStamps(this.getCurrentLegs, this.recordWriter);
+    if (this.recordWriter !== null) await saveWriteStamps(this.currentLegs, this.recordWriter);
     await this.inactive?.addedLegs.close();
-    await this.getCurrentLegs.close();
+    await this.currentLegs.close();
   }
 
   /**
@@ -329,7 +329,7 @@ export class Device {
   async rollBackCreate(): Promise<void> {
     await this.shutDown();
     await this.runner.waitUntilIdle();
-    await this.getCurrentLegs.rollBack();
+    await this.currentLegs.rollBack();
     await this.recordWriter?.remove();
   }
 }

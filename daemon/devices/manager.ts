@@ -601,7 +601,7 @@ export class DeviceManager {
    *   read-only
    */
   private checkModifiable(name: string): void {
-    if (!this.devices.getRunning(name).getCurrentLegs.isReadOnly) return;
+    if (!this.devices.getRunning(name).currentLegs.isReadOnly) return;
     throw new ControlError(
       'unsupported',
       `cannot modify device ${name}: it is read-only. Remove the device and start it again ` +

@@ -63,10 +63,10 @@ export async function listPairs(
  * the device has no owner or no superblock, or is suspended and therefore cannot be read.
  */
 async function readServedLeg(device: Device, owners: ExportOwners): Promise<readonly ServedLeg[]> {
-  const { name, runner, getCurrentLegs, holder, isSuspended } = device;
+  const { name, runner, currentLegs, holder, isSuspended } = device;
   const owner = owners.getOwner(name);
   if (owner === null || isSuspended) return [];
-  const shape = { ...runner.getLowerInfo(), loop: getCurrentLegs.loop };
+  const shape = { ...runner.getLowerInfo(), loop: currentLegs.loop };
   const block = new ProxyBlockDevice(name, shape, (command) => runner.call('block', command));
   const [found] = await readLegsMetadata([{ device: block }]);
   if (found?.kind !== 'superblock') return [];
@@ -83,7 +83,7 @@ async function describeActivePair(
   served: readonly ServedLeg[],
 ): Promise<Pair | null> {
   const { name, state, legs, waitsFor } = await device.status(null, 0);
-  const { writer } = device.getCurrentLegs;
+  const { writer } = device.currentLegs;
   if (!legs.some(({ leg }) => isLegUri(leg))) return null;
   if (state === 'failed' && served.some(({ owner }) => owner.id !== writer.id)) return null;
   const localSlots = served.map(({ superblock }) => superblock.slot);

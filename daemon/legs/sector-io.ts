@@ -68,7 +68,7 @@ export async function readSectors(
   sectors: number,
 ): Promise<Buffer> {
   const bytes = Buffer.alloc(sectorsToBytes(sectors));
-  const errno = await submitAlone(device, REQ_OP.READ, sector, bytes);
+  const errno = await submitOneRequest(device, REQ_OP.READ, sector, bytes);
   if (errno === ERRNO.OK) return bytes;
   throw new ControlError('io', `leg ${device.name} cannot be read: ${errnoName(errno)}`);
 }
@@ -78,7 +78,7 @@ export async function readSectors(
  * limits of the device.
  * @param bytes the data buffer, or null for an operation without data such as FLUSH
  */
-export function submitAlone(
+export function submitOneRequest(
   device: BlockDevice,
   op: ReqOp,
   sector: number,

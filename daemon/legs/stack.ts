@@ -77,7 +77,7 @@ export interface StackableDevice {
    * The inactive table, which `dmio reload` has loaded and `dmio resume` will activate, or null.
    */
   readonly inactive: { readonly addedLegs: Pick<StackableLegs, 'stacked'> } | null;
-  readonly getCurrentLegs: StackableLegs;
+  readonly currentLegs: StackableLegs;
   readonly recordWriter: DeviceRecordWriter | null;
   readonly runner: {
     call<C extends keyof UpperDeviceCalls>(
@@ -89,7 +89,7 @@ export interface StackableDevice {
      * Marks the device as held or released. While the device is held, its own NBD clients may only
      * read.
      */
-    lend(isHeldAsLeg: boolean): Promise<void>;
+    setHeldAsLeg(isHeldAsLeg: boolean): Promise<void>;
   };
 }
 
@@ -160,7 +160,7 @@ export class StackedLeg {
     const lower = findStackable(leg, upper, stack);
     lower.holder = upper;
     try {
-      await lower.runner.lend(true);
+      await lower.runner.setHeldAsLeg(true);
     } catch (error) {
       lower.holder = null;
       throw error;
@@ -201,7 +201,7 @@ export class StackedLeg {
     this.lower.holder = null;
     // The call fails if the lower device's thread has exited, in which case there is nothing to
     // release.
-    await this.lower.runner.lend(false).catch(() => undefined);
+    await this.lower.runner.setHeldAsLeg(false).catch(() => undefined);
   }
 }
 
@@ -254,7 +254,7 @@ async function findSuspended(device: StackableDevice): Promise<string | null> {
 }
 
 interface UpperDevice {
-  readonly getCurrentLegs: Pick<StackableLegs, 'stacked'>;
+  readonly currentLegs: Pick<StackableLegs, 'stacked'>;
   readonly runner: Pick<StackableDevice['runner'], 'call'>;
 }
 
@@ -263,7 +263,7 @@ interface UpperDevice {
  * because a mirror sends them no I/O.
  */
 async function findSuspendedBelow({
-  getCurrentLegs: { stacked },
+  currentLegs: { stacked },
   runner,
 }: UpperDevice): Promise<string | null> {
   if (stacked.size === 0) return null;
@@ -288,7 +288,7 @@ export async function checkNoSuspendedLower(device: UpperDevice): Promise<void> 
 
 interface StackedUpper {
   readonly name: string;
-  readonly getCurrentLegs: Pick<StackableLegs, 'stacked'>;
+  readonly currentLegs: Pick<StackableLegs, 'stacked'>;
   readonly stack: Pick<DeviceStack, 'find'>;
 }
 
@@ -299,12 +299,12 @@ interface StackedUpper {
  */
 export async function findLowerBlocker(
   leg: string,
-  { name, getCurrentLegs, stack }: StackedUpper,
+  { name, currentLegs, stack }: StackedUpper,
 ): Promise<string | null> {
   if (parseStackedDeviceName(leg) === undefined) return null;
   try {
     const suspended = await findSuspended(
-      getCurrentLegs.stacked.get(leg)?.lower ?? findStackable(leg, name, stack),
+      currentLegs.stacked.get(leg)?.lower ?? findStackable(leg, name, stack),
     );
     return suspended === null ? null : `leg ${leg}: ${formatSuspendedHint(suspended)}`;
   } catch (error) {
@@ -334,7 +334,7 @@ export function checkRestartable(leg: string, device: StackableDevice): void {
       `leg ${leg}: device ${device.name} has an inactive table. ${hint}`,
     );
   }
-  for (const { lower } of device.getCurrentLegs.stacked.values()) checkRestartable(leg, lower);
+  for (const { lower } of device.currentLegs.stacked.values()) checkRestartable(leg, lower);
 }
 
 /**
@@ -345,7 +345,7 @@ export function findUpperThread(
   name: string,
   stack: Pick<DeviceStack, 'listRunning'>,
 ): DataThread | null {
-  const upper = stack.listRunning().find(({ getCurrentLegs: { missing } }) => {
+  const upper = stack.listRunning().find(({ currentLegs: { missing } }) => {
     return [...missing.keys()].some((leg) => parseStackedDeviceName(leg) === name);
   });
   return upper?.runner.getLowerInfo().placement?.thread ?? null;
@@ -355,9 +355,9 @@ export function findUpperThread(
  * Returns true if the device `name` is anywhere below the given device, through live or inactive
  * tables.
  */
-function dependsOn({ getCurrentLegs, inactive }: StackableDevice, name: string): boolean {
+function dependsOn({ currentLegs, inactive }: StackableDevice, name: string): boolean {
   const stacked = [
-    ...getCurrentLegs.stacked.values(),
+    ...currentLegs.stacked.values(),
     ...(inactive?.addedLegs.stacked.values() ?? []),
   ];
   return stacked.some(({ lower }) => lower.name === name || dependsOn(lower, name));

@@ -8,7 +8,7 @@ import { sectorsToBytes, sectorsCeil } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { locateSuperblocks, SUPERBLOCK_SECTORS } from '../../core/mirror/format/layout.ts';
 import type { MetadataLocation } from '../../core/mirror/format/layout.ts';
-import { submitAlone } from './sector-io.ts';
+import { submitOneRequest } from './sector-io.ts';
 
 interface SavedExtent {
   readonly device: BlockDevice;
@@ -38,7 +38,7 @@ export class SectorUndoLog {
     for (let at = first - (first % block); at < end; at += step) {
       const sector = at;
       const bytes = Buffer.alloc(sectorsToBytes(Math.min(step, end - sector)));
-      const errno = await submitAlone(device, REQ_OP.READ, sector, bytes);
+      const errno = await submitOneRequest(device, REQ_OP.READ, sector, bytes);
       if (errno === ERRNO.OK) this.extents.push({ device, sector, bytes });
     }
   }
@@ -59,9 +59,9 @@ export class SectorUndoLog {
   async restore(): Promise<void> {
     const devices = new Set(this.extents.map(({ device }) => device));
     for (const { device, sector, bytes } of this.extents.reverse()) {
-      await submitAlone(device, REQ_OP.WRITE, sector, bytes);
+      await submitOneRequest(device, REQ_OP.WRITE, sector, bytes);
     }
-    for (const device of devices) await submitAlone(device, REQ_OP.FLUSH, 0, null);
+    for (const device of devices) await submitOneRequest(device, REQ_OP.FLUSH, 0, null);
     this.extents.length = 0;
   }
 }

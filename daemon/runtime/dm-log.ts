@@ -20,7 +20,7 @@ import { eraseLegMetadata, readLegsMetadata } from '../legs/metadata.ts';
 import { probeOrFail } from '../legs/content.ts';
 import type { SectorUndoLog } from '../legs/undo-log.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
-import { readRange, submitAlone } from '../legs/sector-io.ts';
+import { readRange, submitOneRequest } from '../legs/sector-io.ts';
 import { demoteBlankLegs } from '../legs/blank-check.ts';
 import { parseMirrorLine, type MirrorLine } from '../table/table.ts';
 import {
@@ -328,7 +328,7 @@ async function submit(
   sector: number,
   bytes: Uint8Array | null,
 ): Promise<void> {
-  const errno = await submitAlone(device, op, sector, bytes);
+  const errno = await submitOneRequest(device, op, sector, bytes);
   if (errno === ERRNO.OK) return;
   throw new ControlError('io', `log ${device.name} cannot be written: ${errnoName(errno)}`);
 }

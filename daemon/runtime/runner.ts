@@ -33,7 +33,7 @@ export interface Runner {
    * Sets whether another device uses this device as a leg. While that is so, NBD clients may only
    * read.
    */
-  lend(isHeldAsLeg: boolean): Promise<void>;
+  setHeldAsLeg(isHeldAsLeg: boolean): Promise<void>;
   /**
    * Flushes the device and marks a mirror as clean. No client request may be in flight. Returns 0
    * or an errno.
@@ -85,7 +85,7 @@ export class LocalRunner implements Runner {
     return { sectors: mapped.sectors, limits: mapped.limits, device: mapped, placement: null };
   }
 
-  async lend(isHeldAsLeg: boolean): Promise<void> {
+  async setHeldAsLeg(isHeldAsLeg: boolean): Promise<void> {
     await this.call('set-held-as-leg', { isHeldAsLeg });
   }
 

@@ -107,7 +107,7 @@ export class WorkerRunner implements Runner {
   }
 
   /** Starts the background work of a mirror, such as resync and metadata updates. */
-  go(): void {
+  startMirror(): void {
     this.post({ kind: 'start-mirror' });
   }
 
@@ -179,7 +179,7 @@ export class WorkerRunner implements Runner {
    * Sets whether this device is a leg of another device. While it is, its own clients may only
    * read.
    */
-  async lend(isHeldAsLeg: boolean): Promise<void> {
+  async setHeldAsLeg(isHeldAsLeg: boolean): Promise<void> {
     this.currentExportInfo = await this.call('set-held-as-leg', { isHeldAsLeg });
   }
 

@@ -102,7 +102,7 @@ function measureServiceAlloc(submit: Submit): number {
     loop.run();
   });
   expect(counter.completed).toBeGreaterThan(0);
-  expect(services.underWay).toBe(0);
+  expect(services.inFlightCount).toBe(0);
   return bytes;
 }
 

@@ -246,7 +246,7 @@ export function toDirtyLogOptions(
  */
 export async function activateDevice(
   requested: DeviceDefinition,
-  getCurrentLegs: OpenLegs,
+  currentLegs: OpenLegs,
   context: DeviceContext,
   startOptions: Pick<RuntimeOptions, 'plan' | 'log' | 'thread'> & {
     readonly persistMode: PersistMode;
@@ -255,23 +255,19 @@ export async function activateDevice(
   const { plan, persistMode } = startOptions;
   const { exports, store } = context;
   const { log } = context.environment;
-  const definition = completeDefinition(getCurrentLegs, requested);
-  getCurrentLegs.blockBytes = definition.blockBytes;
+  const definition = completeDefinition(currentLegs, requested);
+  currentLegs.blockBytes = definition.blockBytes;
   const { name, setUuid } = definition;
   if (setUuid !== null) context.stack.checkMirrorUnclaimed(setUuid, name);
   const recordWriter =
-    store?.createWriter(
-      definition,
-      plan?.legs ?? [],
-      getCurrentLegs.keys,
-      getCurrentLegs.writeStamps,
-    ) ?? null;
+    store?.createWriter(definition, plan?.legs ?? [], currentLegs.keys, currentLegs.writeStamps) ??
+    null;
   if (plan !== null && persistMode !== 'new') {
-    restoreInactiveStamps(getCurrentLegs, plan.legs, store?.find(name)?.record?.left);
+    restoreInactiveStamps(currentLegs, plan.legs, store?.find(name)?.record?.left);
     logExternalWrites(name, plan.legs, log);
   }
-  if (plan !== null && getCurrentLegs.stateFile === null) {
-    getCurrentLegs.stateFile = await openStateFile(
+  if (plan !== null && currentLegs.stateFile === null) {
+    currentLegs.stateFile = await openStateFile(
       definition.table,
       plan,
       persistMode === 'new',
@@ -280,9 +276,9 @@ export async function activateDevice(
     const { mirrorUuid } = plan.assembly.authoritative;
     const stateFiles = getStateFileDir(definition.table, store);
     if (persistMode === 'new')
-      getCurrentLegs.removeNewStateFile = async () => stateFiles?.remove(mirrorUuid);
+      currentLegs.removeNewStateFile = async () => stateFiles?.remove(mirrorUuid);
   }
-  const runtimeOptions = { definition, legs: getCurrentLegs, ...startOptions };
+  const runtimeOptions = { definition, legs: currentLegs, ...startOptions };
   const runtime =
     context.engine === 'uring'
       ? await startWorkerRuntime(runtimeOptions, context)
@@ -297,8 +293,8 @@ export async function activateDevice(
       });
       // Only a writable mirror takes legs away from older records. A linear device is a way to
       // inspect a leg temporarily.
-      const takesOwnership = persistMode === 'new' && plan !== null && !getCurrentLegs.isReadOnly;
-      if (takesOwnership) await transferLegOwnership(context, name, getCurrentLegs.keys);
+      const takesOwnership = persistMode === 'new' && plan !== null && !currentLegs.isReadOnly;
+      if (takesOwnership) await transferLegOwnership(context, name, currentLegs.keys);
     } catch (error) {
       if (persistMode === 'new') await recordWriter.rollBack().catch(() => undefined);
       await runtime.runner.drainAndStop();
@@ -312,19 +308,19 @@ export async function activateDevice(
   const initialLegs = runtime.runner.call('status', null).then(({ legs: all }) => all, noLegs);
   runtime.start();
   const { exported, runner } = runtime;
-  getCurrentLegs.onTakenOver = (leg, reason) =>
+  currentLegs.onTakenOver = (leg, reason) =>
     void runner.call('report-leg-taken-over', { leg, why: reason }).catch(noLegs);
   const legManager = new LegManager({
     name,
     runner,
-    getCurrentLegs,
+    currentLegs,
     environment: context.environment,
     stack: context.stack,
     legList: recordWriter === null ? null : new PersistedLegList(recordWriter, runner),
     saveRecord: async () => recordWriter?.save(),
     transferOwnership: (taken) => transferLegOwnership(context, name, taken),
   });
-  const isAutomatic = context.reAddPolicy.isAutomatic && !getCurrentLegs.isReadOnly;
+  const isAutomatic = context.reAddPolicy.isAutomatic && !currentLegs.isReadOnly;
   const policy = { ...context.reAddPolicy, isAutomatic };
   const autoReAdd = new AutoReAdd(name, runner, legManager, policy, log);
   // A leg may be missing or failed from the start, in which case no event would trigger the re-add.
@@ -339,7 +335,7 @@ export async function activateDevice(
     definition,
     exported,
     runner,
-    legs: getCurrentLegs,
+    legs: currentLegs,
     legManager,
     autoReAdd,
     recordWriter,

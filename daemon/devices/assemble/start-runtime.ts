@@ -137,7 +137,7 @@ export async function startWorkerRuntime(
   legs.handOver = (leg) => leg.handOffTo(createLinkHandoff(leg.spec.id, runner));
   for (const leg of listRemoteLegs(legs)) legs.handOver(leg);
   const workerExport = new WorkerExport(name, runner);
-  return { exported: workerExport, runner, start: () => runner.go() };
+  return { exported: workerExport, runner, start: () => runner.startMirror() };
 }
 
 /** Converts a table and the open legs to data that can be sent to a worker thread. */

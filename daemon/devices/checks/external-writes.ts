@@ -70,8 +70,8 @@ export class ExternalWriteDetector {
 
   constructor(context: LegContext) {
     this.context = context;
-    this.legs = context.getCurrentLegs;
-    this.stampsAtStart = new Map(context.getCurrentLegs.writeStamps);
+    this.legs = context.currentLegs;
+    this.stampsAtStart = new Map(context.currentLegs.writeStamps);
   }
 
   /** Remembers the identity of a newly added leg. */

@@ -124,11 +124,11 @@ export function isPartiallyCreated(
  * @throws ControlError no-leg if the leg is unreachable
  */
 export async function findForeignMetadata(
-  { runner, getCurrentLegs }: LegContext,
+  { runner, currentLegs }: LegContext,
   path: string,
   inSyncLeg: string | undefined,
 ): Promise<readonly LegWithMetadata[]> {
-  const marked = await findLegsWithMetadata(getCurrentLegs, [path]);
+  const marked = await findLegsWithMetadata(currentLegs, [path]);
   for (const { metadata } of marked) checkLegReachable(path, metadata);
   const [first] = marked;
   if (first === undefined || inSyncLeg === undefined) return marked;

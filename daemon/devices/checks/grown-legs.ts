@@ -30,7 +30,7 @@ const SIZE_QUERY_TIMEOUT_MS = 1000;
  */
 interface RecordedDevice {
   readonly name: string;
-  readonly getCurrentLegs: OpenLegs;
+  readonly currentLegs: OpenLegs;
   readonly recordWriter: DeviceRecordWriter | null;
 }
 
@@ -54,7 +54,7 @@ export function getRecordedLegSizes(store: StateStore | null): FormattedSizes {
  */
 export async function checkNoGrownLegs({
   name,
-  getCurrentLegs,
+  currentLegs,
   recordWriter,
 }: RecordedDevice): Promise<void> {
   const record = recordWriter?.current;
@@ -63,7 +63,7 @@ export async function checkNoGrownLegs({
     return {
       path,
       recordedSectors: deviceSectors,
-      sectors: await queryLegSectors(getCurrentLegs, path),
+      sectors: await queryLegSectors(currentLegs, path),
     };
   });
   const sizes = await Promise.all(queries ?? []);

@@ -250,7 +250,7 @@ export async function transferLegOwnership(
     if (store === null || file.name === name) continue;
     const device = stack.listRunning().find((item) => item.name === file.name);
     const isTaken = ({ path }: ListedLeg): boolean =>
-      device?.getCurrentLegs.isOpen(path) !== true &&
+      device?.currentLegs.isOpen(path) !== true &&
       taken.some((leg) => isSameLeg(file, path, leg, legs));
     const listed = getListedLegs(file);
     const transferred = listed.filter(isTaken);
@@ -261,7 +261,7 @@ export async function transferLegOwnership(
       continue;
     }
     const keyUpdates = transferred.map(({ path }) => [path, UNCONFIRMED_KEY] as const);
-    for (const [path, key] of keyUpdates) device?.getCurrentLegs.keys.set(path, key);
+    for (const [path, key] of keyUpdates) device?.currentLegs.keys.set(path, key);
     const keys = { ...record.keys, ...Object.fromEntries(keyUpdates) };
     const recordWriter = device?.recordWriter ?? store.createWriterForRecord({ ...record, keys });
     await recordWriter.save();

@@ -98,12 +98,12 @@ export class LegManager {
    * mirror. The daemon does not open such a path until an operator specifies that path.
    */
   isUnconfirmed(leg: string): boolean {
-    return isUnconfirmedKey(this.context.getCurrentLegs.keys.get(leg));
+    return isUnconfirmedKey(this.context.currentLegs.keys.get(leg));
   }
 
   /** Returns true if this device has the leg open. */
   isOpen(leg: string): boolean {
-    return this.context.getCurrentLegs.isOpen(leg);
+    return this.context.currentLegs.isOpen(leg);
   }
 
   /** Returns true if the leg is a `dm:NAME` device that exists and has not failed. */
@@ -231,8 +231,8 @@ export class LegManager {
   private onLegRemoved(leg: string): void {
     this.externalWrites.onLegRemoved(leg);
     const closed = this.unpersistedLegs.delete(leg)
-      ? this.context.getCurrentLegs.rollBackOne(leg)
-      : this.context.getCurrentLegs.closeOne(leg);
+      ? this.context.currentLegs.rollBackOne(leg)
+      : this.context.currentLegs.closeOne(leg);
     closed.then(() => this.context.legList?.refresh()).catch(() => undefined);
     const closing = closed.finally(() => {
       this.closing.delete(closing);
@@ -275,7 +275,7 @@ export class LegManager {
   }
 
   private async addLocked(path: string, options: LegAddOptions): Promise<LegAddResult> {
-    const { name, runner, getCurrentLegs } = this.context;
+    const { name, runner, currentLegs: openLegs } = this.context;
     const { writeMostly, force, create } = options;
     await runner.call('check-not-awaiting-peer', null);
     if (this.unpersistedLegs.has(path)) {
@@ -303,7 +303,7 @@ export class LegManager {
         create,
         mode: { writeMostly, replaces },
       });
-      return { ...info, isCreated: getCurrentLegs.created.includes(path), replaces };
+      return { ...info, isCreated: openLegs.created.includes(path), replaces };
     } catch (error) {
       if (error instanceof LegNotPersistedError) this.unpersistedLegs.add(path);
       throw error;

@@ -20,7 +20,7 @@ export interface LegContext {
   readonly name: string;
   /** Sends calls to the thread that runs the mirror. */
   readonly runner: Runner;
-  readonly getCurrentLegs: OpenLegs;
+  readonly currentLegs: OpenLegs;
   readonly environment: TargetEnvironment;
   readonly stack: Pick<DeviceStack, 'find' | 'colocate'>;
   /** Null if the daemon has no state directory, and the device therefore has no record. */
@@ -65,7 +65,7 @@ export class PersistedLegList {
    * @throws ControlError io, in which case the leg must not be used
    */
   async add(leg: ListedLeg): Promise<void> {
-    const legs = (await this.getCurrentLegs()).filter(({ uuid }) => uuid !== leg.uuid);
+    const legs = (await this.currentLegs()).filter(({ uuid }) => uuid !== leg.uuid);
     try {
       await this.recordWriter.saveLegs([...legs, leg]);
     } catch (error) {
@@ -79,12 +79,12 @@ export class PersistedLegList {
    * includes the change.
    */
   async refresh(): Promise<void> {
-    const saved = this.getCurrentLegs().then((legs) => this.recordWriter.saveLegs(legs));
+    const saved = this.currentLegs().then((legs) => this.recordWriter.saveLegs(legs));
     // The call also fails if the device is stopping.
     await saved.catch(() => undefined);
   }
 
-  private async getCurrentLegs(): Promise<readonly LegRecord[]> {
+  private async currentLegs(): Promise<readonly LegRecord[]> {
     return (await this.runner.call('get-leg-states', null))?.legs ?? [];
   }
 }

@@ -54,9 +54,9 @@ export class LegDetacher {
    * @throws ControlError busy if requests are still in flight on the leg after LEG_DRAIN_TIMEOUT_MS
    */
   async detachAndClose(leg: string): Promise<DetachedLeg> {
-    const { runner, getCurrentLegs } = this.context;
+    const { runner, currentLegs } = this.context;
     const history = await runner.call('leg-history', { leg });
-    const known = { leg, key: getCurrentLegs.keys.get(leg) ?? '', history };
+    const known = { leg, key: currentLegs.keys.get(leg) ?? '', history };
     if (parseStackedDeviceName(leg) !== undefined)
       return { ...known, remoteState: NO_REMOTE_STATE, baseline: null };
     return {

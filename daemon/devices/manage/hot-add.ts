@@ -113,15 +113,15 @@ export class LegHotAdder {
    *   LegNotPersistedError
    */
   async hotAdd(request: AddLegRequest): Promise<LegInfo> {
-    const { getCurrentLegs } = this.context;
+    const { currentLegs } = this.context;
     const { path } = request;
     const blocker = await this.findBlocker(path);
     if (blocker !== null) throw new ControlError('busy', blocker);
-    const savedKeys = new Map(getCurrentLegs.keys);
+    const savedKeys = new Map(currentLegs.keys);
     const detachedLeg =
       request.mode === 're-add' ? await this.detachedLegs.detachAndClose(path) : null;
     // A `dm:NAME` leg (another device of this daemon) stays open while it is inactive.
-    const isStacked = getCurrentLegs.stacked.has(path);
+    const isStacked = currentLegs.stacked.has(path);
     if (!isStacked) await this.open(request, detachedLeg?.remoteState);
     try {
       return await this.commit(
@@ -130,11 +130,11 @@ export class LegHotAdder {
       );
     } catch (error) {
       if (error instanceof LegNotPersistedError) throw error;
-      if (!isStacked) await getCurrentLegs.rollBackOne(path);
+      if (!isStacked) await currentLegs.rollBackOne(path);
       // Restore the keys, so that the record still identifies the original leg and not the refused
       // device.
-      getCurrentLegs.keys.clear();
-      for (const [leg, key] of savedKeys) getCurrentLegs.keys.set(leg, key);
+      currentLegs.keys.clear();
+      for (const [leg, key] of savedKeys) currentLegs.keys.set(leg, key);
       throw error;
     }
   }
@@ -143,14 +143,14 @@ export class LegHotAdder {
     { path, create, mode }: AddLegRequest,
     detached?: DetachedRemoteState,
   ): Promise<void> {
-    const { name, getCurrentLegs, stack, environment } = this.context;
+    const { name, currentLegs, stack, environment } = this.context;
     if (parseStackedDeviceName(path) !== undefined) {
-      getCurrentLegs.addStacked(await StackedLeg.acquireForRunning(path, this.context, stack));
+      currentLegs.addStacked(await StackedLeg.acquireForRunning(path, this.context, stack));
       return;
     }
     const { tableLines, sizeBytes } = await requireMirrorStatus(this.context);
     const tableLeg = parseNonNativeMirror(tableLines)?.legs.find((leg) => leg.path === path);
-    await getCurrentLegs.openAdditional(path, {
+    await currentLegs.openAdditional(path, {
       ...environment,
       upper: name,
       stack: null,
@@ -173,10 +173,10 @@ export class LegHotAdder {
     const { context } = this;
     const force = initiator === 'force';
     if (typeof mode === 'object') {
-      const foreignMetadata = await findLegsWithMetadata(context.getCurrentLegs, [path]);
+      const foreignMetadata = await findLegsWithMetadata(context.currentLegs, [path]);
       await checkNotAlias(context, path, foreignMetadata);
       if (!force) checkNoForeignMetadata(foreignMetadata, [], OVERWRITE_HINT);
-      if (!force) await checkNoSignature(context.getCurrentLegs, [path], OVERWRITE_HINT);
+      if (!force) await checkNoSignature(context.currentLegs, [path], OVERWRITE_HINT);
       return { leg: null, canBitmapResync: false, metadata: null, foreignMetadata };
     }
     const detachedLeg =
@@ -210,18 +210,18 @@ export class LegHotAdder {
    * @throws ControlError would-lose-data; busy if no leg is in sync
    */
   private async checkContent(path: string, previousKey: LegKey): Promise<void> {
-    const { name, runner, getCurrentLegs } = this.context;
+    const { name, runner, currentLegs } = this.context;
     const inSyncLeg = await this.findInSyncLeg();
     if (inSyncLeg === undefined)
       throw new ControlError('busy', `device ${name} currently has no in-sync leg`);
-    const device = getCurrentLegs.getBlockDevice(inSyncLeg);
+    const device = currentLegs.getBlockDevice(inSyncLeg);
     assert(device !== undefined, 'an in-sync leg is not open');
     const reference = createLegProxy(runner, inSyncLeg, device);
     // An administrator chooses the name of an export, so the name identifies the export. The kernel
     // renumbers disks, so a local leg needs a matching key.
     const isSameDevice =
-      isLegUri(path) || (previousKey !== '' && previousKey === getCurrentLegs.keys.get(path));
-    await checkContentMatches(getCurrentLegs, path, reference, {
+      isLegUri(path) || (previousKey !== '' && previousKey === currentLegs.keys.get(path));
+    await checkContentMatches(currentLegs, path, reference, {
       isSameDevice,
       remedy: OVERWRITE_HINT,
     });
@@ -232,21 +232,21 @@ export class LegHotAdder {
    * overwritten.
    */
   private async commit(request: AddLegRequest, validated: ValidatedLeg): Promise<LegInfo> {
-    const { runner, getCurrentLegs, transferOwnership, legList } = this.context;
+    const { runner, currentLegs, transferOwnership, legList } = this.context;
     const { path, initiator, mode } = request;
     const { leg, metadata, foreignMetadata } = validated;
     // A new or replaced file may be exactly as large as the data, with no space for the metadata.
     if (leg === null || metadata?.kind === 'none') {
-      await extendNewLegForMetadata(await requireMirrorStatus(this.context), getCurrentLegs, path);
+      await extendNewLegForMetadata(await requireMirrorStatus(this.context), currentLegs, path);
     }
-    const block = getCurrentLegs.getBlockDevice(path);
+    const block = currentLegs.getBlockDevice(path);
     assert(block !== undefined, 'the new leg is not open');
     const device = { name: block.name, sectors: block.sectors, limits: block.limits };
     const replaces = typeof mode === 'object' ? mode.replaces : null;
     await runner.call('check-leg', { leg, replaces, device });
     await this.claim(path, leg === null || initiator === 'force');
     await eraseLegMetadata(foreignMetadata);
-    await transferOwnership(new Map([[path, getCurrentLegs.keys.get(path) ?? '']]));
+    await transferOwnership(new Map([[path, currentLegs.keys.get(path) ?? '']]));
     try {
       const info = await this.attachToMirror(request, validated, block.sectors);
       await legList?.refresh();
@@ -263,11 +263,11 @@ export class LegHotAdder {
    * @throws ControlError taken-over; busy if another host was still connected and `force` is false
    */
   private async claim(path: string, force: boolean): Promise<void> {
-    const { getCurrentLegs } = this.context;
-    const device = getCurrentLegs.devices.get(path);
+    const { currentLegs } = this.context;
+    const device = currentLegs.devices.get(path);
     const owner = device instanceof RemoteLeg ? device.owner : null;
-    await getCurrentLegs.claim(path, force);
-    if (force || owner?.isConnected !== true || owner.id === getCurrentLegs.writer.id) return;
+    await currentLegs.claim(path, force);
+    if (force || owner?.isConnected !== true || owner.id === currentLegs.writer.id) return;
     // The other host may have written to the leg after the probe, so the validation is outdated.
     const message = `leg ${path} was just taken over from host ${owner.host}, which may have written to it`;
     throw new ControlError('busy', `${message}. Run the command again`);
@@ -279,14 +279,14 @@ export class LegHotAdder {
     { leg, canBitmapResync, metadata }: ValidatedLeg,
     sectors: number,
   ): Promise<LegInfo> {
-    const { runner, getCurrentLegs, legList } = this.context;
+    const { runner, currentLegs, legList } = this.context;
     if (typeof mode === 'object') {
       const uuid = randomUUID();
       await this.externalWrites.onLegAdded(path);
       await legList?.add({ uuid, path, startSector: 0, deviceSectors: sectors });
       return this.awaitAttach(
         path,
-        runner.call('add-leg', { ...mode, uuid, device: getCurrentLegs.getHandle(path) }),
+        runner.call('add-leg', { ...mode, uuid, device: currentLegs.getHandle(path) }),
       );
     }
     assert(leg !== null, 'the leg is neither new nor known');
@@ -294,7 +294,7 @@ export class LegHotAdder {
       const { legUuid: uuid, deviceSectors } = metadata.superblock;
       await legList?.add({ uuid, path, startSector: 0, deviceSectors });
     }
-    const device = getCurrentLegs.stacked.get(path)?.handle ?? getCurrentLegs.getHandle(path);
+    const device = currentLegs.stacked.get(path)?.handle ?? currentLegs.getHandle(path);
     const info = await this.awaitAttach(
       path,
       runner.call('re-add-leg', { leg, device, isSame: canBitmapResync, found: metadata }),
@@ -309,9 +309,9 @@ export class LegHotAdder {
    * An `io` error becomes a LegNotPersistedError.
    */
   private awaitAttach(path: string, call: Promise<LegInfo>): Promise<LegInfo> {
-    const { getCurrentLegs } = this.context;
-    const device = getCurrentLegs.devices.get(path);
-    if (device instanceof RemoteLeg) getCurrentLegs.handOver(device);
+    const { currentLegs } = this.context;
+    const device = currentLegs.devices.get(path);
+    if (device instanceof RemoteLeg) currentLegs.handOver(device);
     return call.catch((error: unknown) => {
       const isHeldByMirror = error instanceof ControlError && error.code === 'io';
       throw isHeldByMirror ? new LegNotPersistedError(error.code, error.message) : error;

@@ -42,9 +42,9 @@ export async function probeLeg(
   path: string,
   detachedLeg: DetachedLeg,
 ): Promise<ProbeResult> {
-  const { name, getCurrentLegs, environment } = context;
+  const { name, currentLegs, environment } = context;
   const { history, baseline, remoteState } = detachedLeg;
-  const device = getCurrentLegs.devices.get(path);
+  const device = currentLegs.devices.get(path);
   const block = requireBlockDevice(context, path);
   // A `dm:NAME` leg that may have lost writes rejects I/O until a flush has reported the error. The
   // result can be ignored, because the mirror has already recorded the affected regions.
@@ -54,9 +54,7 @@ export async function probeLeg(
   if (onDisk !== null && device === undefined) checkLegReachable(path, onDisk);
   const current = device === undefined ? null : await readLegIdentity(device);
   const hasChangedStamp =
-    current === null
-      ? getCurrentLegs.writeStamps.has(path)
-      : baseline?.wasWritten(current) === true;
+    current === null ? currentLegs.writeStamps.has(path) : baseline?.wasWritten(current) === true;
   const wasWrittenExternally =
     hasChangedStamp || (onDisk?.kind === 'superblock' && (await hasModifiedHead(block, onDisk)));
   if (wasWrittenExternally) {
@@ -72,7 +70,7 @@ export async function probeLeg(
   if (isProvenUnchanged && isExport)
     isProvenUnchanged =
       remoteState.remembered.length > 0 && (await isExportIntact(context, device));
-  const keys = { previous: detachedLeg.key, current: getCurrentLegs.keys.get(path) ?? '' };
+  const keys = { previous: detachedLeg.key, current: currentLegs.keys.get(path) ?? '' };
   return { history, onDisk, trusted, wasWrittenExternally, isProvenUnchanged, keys };
 }
 
@@ -139,7 +137,7 @@ export async function identifyMovedLeg(context: LegContext, path: string): Promi
  * @throws ControlError exists
  */
 export async function checkNotAlias(
-  { name, runner, getCurrentLegs }: LegContext,
+  { name, runner, currentLegs }: LegContext,
   path: string,
   marked: readonly LegWithMetadata[],
 ): Promise<void> {
@@ -149,7 +147,7 @@ export async function checkNotAlias(
   const knownLeg = await runner.call('find-leg-by-uuid', { setUuid: mirrorUuid, legUuid });
   if (knownLeg === null || !isActiveState(knownLeg.state)) return;
   await runner.call('force-superblock-update', null);
-  if (firstSuperblock(await findLegsWithMetadata(getCurrentLegs, [path]))?.sequence === sequence)
+  if (firstSuperblock(await findLegsWithMetadata(currentLegs, [path]))?.sequence === sequence)
     return;
   throw new ControlError(
     'exists',
@@ -161,8 +159,8 @@ function firstSuperblock([first]: readonly LegWithMetadata[]): Superblock | null
   return first?.metadata.kind === 'superblock' ? first.metadata.superblock : null;
 }
 
-function requireBlockDevice({ getCurrentLegs }: LegContext, path: string): BlockDevice {
-  const block = getCurrentLegs.getBlockDevice(path);
+function requireBlockDevice({ currentLegs }: LegContext, path: string): BlockDevice {
+  const block = currentLegs.getBlockDevice(path);
   assert(block !== undefined, 'cannot probe a leg that is not open');
   return block;
 }

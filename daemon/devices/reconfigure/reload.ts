@@ -86,8 +86,8 @@ export async function loadTable(
   const liveText = await getLiveTable(device);
   const live = parseTableText(liveText);
   if (checkSameNativeMirror(device.name, liveText, text)) {
-    const { definition, getCurrentLegs } = device;
-    const addedLegs = OpenLegs.empty(getCurrentLegs.loop);
+    const { definition, currentLegs } = device;
+    const addedLegs = OpenLegs.empty(currentLegs.loop);
     const next = { definition, addedLegs, foreignMetadata: [], spec, lines, force, context };
     device.inactive = { ...next, isSameMirror: true };
     return;
@@ -204,7 +204,7 @@ export async function resumeDevice(device: Device): Promise<void> {
   }
   await resumeIo(device);
   if (inactive?.isSameMirror === false)
-    await device.getCurrentLegs.closeOthers(listTablePaths(inactive.spec));
+    await device.currentLegs.closeOthers(listTablePaths(inactive.spec));
 }
 
 /**
@@ -262,13 +262,13 @@ async function swapInTable(device: Device, inactive: InactiveTable): Promise<voi
     const after = { spec: inactive.spec, mirror: recorded };
     await checkUpperMirrorSafe(device, before, after, context.stack);
     if (record !== null && !inactive.force) await checkNoDataLoss(runner, inactive.spec, recorded);
-    const legs = device.getCurrentLegs.mergedView(addedLegs, listTablePaths(inactive.spec));
+    const legs = device.currentLegs.mergedView(addedLegs, listTablePaths(inactive.spec));
     const log = await prepareNextLog(device, next.table.join('\n'), legs);
     // The new record must include the keys (persistent identities) of the added legs.
-    for (const [path, key] of addedLegs.keys) device.getCurrentLegs.keys.set(path, key);
+    for (const [path, key] of addedLegs.keys) device.currentLegs.keys.set(path, key);
     for (const path of plan === null ? [] : listTablePaths(inactive.spec)) {
       if (addedLegs.isOpen(path)) await addedLegs.claim(path, true);
-      else if (!isMirrorTable(before.spec)) await device.getCurrentLegs.claim(path, true);
+      else if (!isMirrorTable(before.spec)) await device.currentLegs.claim(path, true);
     }
     // Erase before the record lists these legs, so that a crash cannot leave them in two mirrors.
     await eraseLegMetadata(foreignMetadata);
@@ -288,13 +288,13 @@ async function swapInTable(device: Device, inactive: InactiveTable): Promise<voi
     await discardStateFile(stateFile, next, context);
     throw error;
   }
-  await discardStateFile(device.getCurrentLegs.stateFile, device.definition, context);
-  device.getCurrentLegs.stateFile = stateFile;
+  await discardStateFile(device.currentLegs.stateFile, device.definition, context);
+  device.currentLegs.stateFile = stateFile;
   const opened = [...addedLegs.devices.values()];
-  device.getCurrentLegs.adopt(addedLegs);
+  device.currentLegs.adopt(addedLegs);
   // The I/O thread knows the new remote legs only after the swap, so their connections are handed
   // over now.
-  for (const leg of opened) if (leg instanceof RemoteLeg) device.getCurrentLegs.handOver(leg);
+  for (const leg of opened) if (leg instanceof RemoteLeg) device.currentLegs.handOver(leg);
   device.definition = next;
   device.inactive = null;
 }
@@ -332,15 +332,13 @@ async function discardStateFile(
  * mirror, this includes the legs that are already open, because only mirrors own their legs.
  */
 function getAddedLegKeys(
-  { getCurrentLegs }: Device,
+  { currentLegs }: Device,
   live: TableSpec,
   { spec, addedLegs }: Pick<InactiveTable, 'spec' | 'addedLegs'>,
 ): ReadonlyMap<string, LegKey> {
   if (isMirrorTable(live)) return addedLegs.keys;
   const paths = listTablePaths(spec);
-  return new Map(
-    [...getCurrentLegs.keys, ...addedLegs.keys].filter(([path]) => paths.includes(path)),
-  );
+  return new Map([...currentLegs.keys, ...addedLegs.keys].filter(([path]) => paths.includes(path)));
 }
 
 /**
@@ -349,12 +347,12 @@ function getAddedLegKeys(
  * @throws ControlError would-lose-data
  */
 function checkLegsStillOpen(
-  { name, getCurrentLegs }: Device,
+  { name, currentLegs }: Device,
   live: readonly string[],
   { spec, addedLegs }: InactiveTable,
 ): void {
   const released = listTablePaths(spec).find(
-    (path) => !addedLegs.isOpen(path) && !(live.includes(path) && getCurrentLegs.isOpen(path)),
+    (path) => !addedLegs.isOpen(path) && !(live.includes(path) && currentLegs.isOpen(path)),
   );
   if (released === undefined) return;
   throw new ControlError(
@@ -420,12 +418,7 @@ async function checkNextLog(
 ): Promise<void> {
   const log = parseDiskLogMirror(text);
   if (log === undefined || (await isSameLog(device, log))) return;
-  await loadDiskLog(
-    log,
-    device.getCurrentLegs.mergedView(added, listTablePaths(spec)),
-    'new',
-    force,
-  );
+  await loadDiskLog(log, device.currentLegs.mergedView(added, listTablePaths(spec)), 'new', force);
 }
 
 /**
@@ -491,8 +484,8 @@ async function openAddedLegs(
   { environment, stack }: DeviceContext,
 ): Promise<OpenLegs> {
   for (const path of listTablePaths(spec))
-    if (!live.includes(path)) device.getCurrentLegs.checkNotBeingRemoved(path);
-  const unopened = listTablePaths(spec).filter((path) => !device.getCurrentLegs.isOpen(path));
+    if (!live.includes(path)) device.currentLegs.checkNotBeingRemoved(path);
+  const unopened = listTablePaths(spec).filter((path) => !device.currentLegs.isOpen(path));
   await stack.colocate(unopened, device.runner.getLowerInfo().placement?.thread ?? null);
   return OpenLegs.open(unopened, {
     ...environment,
@@ -504,7 +497,7 @@ async function openAddedLegs(
     mayBeMissing: false,
     cache: device.definition.cache,
     blockBytes: device.definition.blockBytes,
-    writer: device.getCurrentLegs.writer,
+    writer: device.currentLegs.writer,
     dirtyLog: toDirtyLogOptions(findLogPath(text)),
   });
 }
@@ -520,7 +513,7 @@ function dryRunNextTable(
   plan: MirrorPlan | null,
   { environment }: DeviceContext,
 ): void {
-  const legs = device.getCurrentLegs.mergedView(
+  const legs = device.currentLegs.mergedView(
     added,
     listTablePaths(parseTableText(definition.table.join('\n'))),
   );

@@ -51,7 +51,7 @@ export async function growDevice(
   const legRefs = getGrowableLegs(device, spec, lines.join('\n'));
   await checkAllInSync(device);
   await reconnectGrownExports(device);
-  await device.getCurrentLegs.refreshSizes();
+  await device.currentLegs.refreshSizes();
   const blockSectors = device.exported.logicalBlockBytes / 512;
   const { isNative } = device;
   const getCapacity = isNative ? await getDataCapacityFn(device, lines.join('\n')) : fullCapacity;
@@ -85,9 +85,7 @@ export async function growDevice(
  * @throws ControlError busy if a server does not respond
  */
 async function reconnectGrownExports(device: Device): Promise<void> {
-  const remote = [...device.getCurrentLegs.devices.values()].filter(
-    (leg) => leg instanceof RemoteLeg,
-  );
+  const remote = [...device.currentLegs.devices.values()].filter((leg) => leg instanceof RemoteLeg);
   const results = await Promise.all(remote.map((leg) => leg.probeGrowth()));
   const grown = results.filter((grownLeg) => grownLeg !== null);
   if (grown.length === 0) return;
@@ -160,10 +158,10 @@ async function checkAllInSync({ name, runner }: Device): Promise<void> {
 
 /** Returns the number of sectors from the device's offset on a leg to the end of that leg. */
 function getAvailableSectors(
-  { name, getCurrentLegs }: Device,
+  { name, currentLegs }: Device,
   { path, startSector }: DeviceReference,
 ): number {
-  const open = getCurrentLegs.devices.get(path) ?? getCurrentLegs.stacked.get(path)?.lowerInfo;
+  const open = currentLegs.devices.get(path) ?? currentLegs.stacked.get(path)?.lowerInfo;
   if (open === undefined) {
     throw new ControlError(
       'busy',
@@ -233,11 +231,11 @@ function checkRegionCountFits(name: string, table: string): void {
  * zeros.
  */
 async function isHole(
-  { getCurrentLegs }: Device,
+  { currentLegs }: Device,
   { path, startSector }: DeviceReference,
   from: number,
   to: number,
 ): Promise<boolean> {
-  const file = getCurrentLegs.devices.get(path);
+  const file = currentLegs.devices.get(path);
   return file instanceof FileDevice && (await file.isHole(startSector + from, startSector + to));
 }

@@ -59,9 +59,9 @@ export async function restartMirror(
   eventNr: number,
   policy: MirrorPolicy = {},
 ): Promise<void> {
-  const { runner, recordWriter, getCurrentLegs } = device;
+  const { runner, recordWriter, currentLegs } = device;
   const { plan } = await reloadMirrorMetadata(device, record);
-  await applyPlanToLegs(getCurrentLegs, plan);
+  await applyPlanToLegs(currentLegs, plan);
   const known = { ...device.definition, ...policy };
   const definition = {
     ...device.definition,
@@ -71,7 +71,7 @@ export async function restartMirror(
   // An error can be ignored, because the legs are authoritative and the next write of the device
   // record includes this change.
   await recordWriter?.replace(definition, plan.legs).catch(() => undefined);
-  await runner.swap({ definition, legs: getCurrentLegs, plan, log: null, eventNr });
+  await runner.swap({ definition, legs: currentLegs, plan, log: null, eventNr });
   device.definition = definition;
   device.pendingRestart = null;
 }
@@ -80,10 +80,10 @@ export async function restartMirror(
  * Returns the open legs by path. Remote legs are accessed through the I/O thread, which owns their
  * connections.
  */
-function getLegDevices({ getCurrentLegs, runner }: Device): ReadonlyMap<string, BlockDevice> {
-  const paths = [...getCurrentLegs.devices.keys(), ...getCurrentLegs.stacked.keys()];
-  const blocks = new Map(getCurrentLegs.getBlockDevices(paths));
-  for (const [path, leg] of getCurrentLegs.devices) {
+function getLegDevices({ currentLegs, runner }: Device): ReadonlyMap<string, BlockDevice> {
+  const paths = [...currentLegs.devices.keys(), ...currentLegs.stacked.keys()];
+  const blocks = new Map(currentLegs.getBlockDevices(paths));
+  for (const [path, leg] of currentLegs.devices) {
     if (leg instanceof RemoteLeg) blocks.set(path, createLegProxy(runner, path, leg));
   }
   return blocks;

@@ -5,7 +5,7 @@ import { join } from 'node:path';
 
 import { REQ_OP } from '../../../core/block/op.ts';
 import { Export } from '../../../core/export/export.ts';
-import { submitAlone } from '../../../daemon/legs/sector-io.ts';
+import { submitOneRequest } from '../../../daemon/legs/sector-io.ts';
 import { TestHost } from '../../support/daemon/device-manager.ts';
 import { describeAsRoot, runProgram } from '../../support/process/root-only.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
@@ -33,7 +33,7 @@ describeAsRoot('a disk with 4096-byte blocks in a mirror with 512-byte blocks', 
     await host.manager.modify('m', async ({ exported }) => {
       if (!(exported instanceof Export)) throw new Error('the device runs in a worker thread');
       blockBytes = exported.logicalBlockBytes;
-      expect(await submitAlone(exported.device, REQ_OP.WRITE, 9, new Uint8Array(512))).toBe(0);
+      expect(await submitOneRequest(exported.device, REQ_OP.WRITE, 9, new Uint8Array(512))).toBe(0);
     });
     await host.waitForSync('m');
     return blockBytes;

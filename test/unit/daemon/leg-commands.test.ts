@@ -30,9 +30,9 @@ it.each([
   ['keeps the leg open if the mirror received it but could not record it', true, ['new.img']],
 ])('leg add %s', async (_, reachesMirror, expectedOpen) => {
   const path = join(dir, 'new.img');
-  const getCurrentLegs = OpenLegs.empty(createNodeLoop());
+  const currentLegs = OpenLegs.empty(createNodeLoop());
   if (!reachesMirror) {
-    getCurrentLegs.getHandle = () => {
+    currentLegs.getHandle = () => {
       throw ioError;
     };
   }
@@ -49,7 +49,7 @@ it.each([
   const changes = new LegManager({
     name: 'data',
     runner: { call } satisfies Partial<Record<keyof Runner, unknown>> as unknown as Runner,
-    getCurrentLegs,
+    currentLegs,
     environment,
     stack: {
       find: () => {
@@ -66,8 +66,8 @@ it.each([
     code: 'io',
     message: 'input/output error',
   });
-  expect([...getCurrentLegs.devices.keys()]).toEqual(expectedOpen.map((name) => join(dir, name)));
-  await getCurrentLegs.close();
+  expect([...currentLegs.devices.keys()]).toEqual(expectedOpen.map((name) => join(dir, name)));
+  await currentLegs.close();
 });
 
 it('cancels a queued change if its client disconnects first', async () => {

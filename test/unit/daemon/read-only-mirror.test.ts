@@ -2,7 +2,7 @@
 import { readFileSync, renameSync } from 'node:fs';
 
 import { REQ_OP } from '../../../core/block/op.ts';
-import { readSectors, submitAlone } from '../../../daemon/legs/sector-io.ts';
+import { readSectors, submitOneRequest } from '../../../daemon/legs/sector-io.ts';
 import type { DeviceManager } from '../../../daemon/devices/manager.ts';
 import {
   getBlockDevice,
@@ -16,7 +16,7 @@ const [OLD, NEW] = [Buffer.alloc(4096, 1), Buffer.alloc(4096, 2)];
 
 async function write(bytes: Uint8Array): Promise<void> {
   await host.manager.modify('m', async (device) => {
-    expect(await submitAlone(getBlockDevice(device), REQ_OP.WRITE, 0, bytes)).toBe(0);
+    expect(await submitOneRequest(getBlockDevice(device), REQ_OP.WRITE, 0, bytes)).toBe(0);
   });
 }
 
@@ -34,7 +34,7 @@ async function expectRead(
     for (let i = 0; i < 4; i += 1) {
       expect(await readSectors(getBlockDevice(device), 0, 8)).toEqual(expected);
     }
-    expect(await submitAlone(getBlockDevice(device), REQ_OP.FLUSH, 0, null)).toBe(0);
+    expect(await submitOneRequest(getBlockDevice(device), REQ_OP.FLUSH, 0, null)).toBe(0);
   });
   const [ro] = await manager.status('ro');
   expect(ro?.legs.map(({ state }) => state)).toEqual(states);

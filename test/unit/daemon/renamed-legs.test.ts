@@ -4,7 +4,7 @@ import { copyFileSync } from 'node:fs';
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { Device } from '../../../daemon/devices/device.ts';
-import { readSectors, submitAlone } from '../../../daemon/legs/sector-io.ts';
+import { readSectors, submitOneRequest } from '../../../daemon/legs/sector-io.ts';
 import { getBlockDevice, TestHost } from '../../support/daemon/device-manager.ts';
 
 const DATA = Buffer.alloc(4096, 7);
@@ -16,7 +16,7 @@ let device: Device;
 beforeEach(async () => {
   [a, b] = [host.createZeroFile('a'), host.createZeroFile('b')];
   device = await host.create('m', { mirror: [a, b], log: 'native', 'assume-clean': true });
-  expect(await submitAlone(getBlockDevice(device), REQ_OP.WRITE, 0, DATA)).toBe(0);
+  expect(await submitOneRequest(getBlockDevice(device), REQ_OP.WRITE, 0, DATA)).toBe(0);
 });
 
 /**
@@ -26,7 +26,7 @@ beforeEach(async () => {
 function simulateReplug(leg: string): string {
   const name = `${leg}.new`;
   copyFileSync(leg, name);
-  const disk = device.getCurrentLegs.devices.get(leg);
+  const disk = device.currentLegs.devices.get(leg);
   if (disk === undefined) throw new Error(`${leg} is not open`);
   disk.submit = (bio) => {
     bio.error = ERRNO.EIO;
@@ -55,7 +55,7 @@ it('suggests dmio assemble if all legs were renamed, and assembles from the new 
     await expect(legs.reAdd(leg, 'operator')).rejects.toMatchObject(expectedError);
     await expect(legs.add(leg, ADD_OPTIONS)).rejects.toMatchObject(expectedError);
   }
-  expect(await submitAlone(getBlockDevice(device), REQ_OP.WRITE, 0, DATA)).toBe(ERRNO.EIO);
+  expect(await submitOneRequest(getBlockDevice(device), REQ_OP.WRITE, 0, DATA)).toBe(ERRNO.EIO);
   const failedStatus = { state: 'failed', cause: { code: 'all-legs-failed', canAssemble: true } };
   expect(await host.manager.status('m')).toMatchObject([failedStatus]);
   const options = { force: false, metadataDir: null };

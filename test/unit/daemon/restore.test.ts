@@ -14,7 +14,7 @@ import { setImmediate as turn } from 'node:timers/promises';
 import type { LogFields } from '../../../core/base/ports.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { Device } from '../../../daemon/devices/device.ts';
-import { submitAlone } from '../../../daemon/legs/sector-io.ts';
+import { submitOneRequest } from '../../../daemon/legs/sector-io.ts';
 import { openFileDevice } from '../../../daemon/fsio/open-file.ts';
 import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
 import { at } from '../../sim/util/at.ts';
@@ -55,9 +55,9 @@ it.each([
 describe('a mirror with a leg that was missing at the last stop', () => {
   let [a, b] = ['', ''];
   const write = async (device: Device): Promise<void> => {
-    expect(await submitAlone(getBlockDevice(device), REQ_OP.WRITE, 0, new Uint8Array(4096))).toBe(
-      0,
-    );
+    expect(
+      await submitOneRequest(getBlockDevice(device), REQ_OP.WRITE, 0, new Uint8Array(4096)),
+    ).toBe(0);
   };
 
   /** Creates the mirror `m`, writes to it while leg `b` is missing, stops it, and puts `b` back. */

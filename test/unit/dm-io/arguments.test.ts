@@ -181,7 +181,7 @@ function expectRefused(argument: string, call: () => unknown): void {
   expect((error as Error).message.startsWith(`${argument}: `)).toBe(true);
   fixture.scheduler.drain();
   expect(fixture.scheduler.log).toHaveLength(0);
-  expect(services.underWay).toBe(0);
+  expect(services.inFlightCount).toBe(0);
   expect(services.waitingCount).toBe(0);
 }
 

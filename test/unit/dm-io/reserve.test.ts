@@ -53,14 +53,14 @@ describe('rule 21: the reserve', () => {
           },
           i,
         );
-        maxInFlight = Math.max(maxInFlight, services.underWay);
+        maxInFlight = Math.max(maxInFlight, services.inFlightCount);
       }
       expect(maxInFlight).toBe(4);
       expect(services.waitingCount).toEqual(REQUEST_COUNT - 4);
       fixture.drain();
       expect(calls.every((count) => count === 1)).toBe(true);
       expect(failed).toEqual(REQUEST_COUNT);
-      expect(services.underWay).toBe(0);
+      expect(services.inFlightCount).toBe(0);
       expect(services.waitingCount).toBe(0);
     },
   );
@@ -96,10 +96,10 @@ describe('rule 21: the reserve', () => {
         null,
       );
     }
-    expect(fixture.services.underWay).toBe(16);
+    expect(fixture.services.inFlightCount).toBe(16);
     expect(fixture.services.waitingCount).toBe(4);
     fixture.services.get(1);
-    expect(fixture.services.underWay).toBe(20);
+    expect(fixture.services.inFlightCount).toBe(20);
     expect(fixture.services.waitingCount).toBe(0);
     fixture.scheduler.drain();
   });
@@ -256,7 +256,7 @@ describe('rule 24: an exception in a callback', () => {
     const thrown = drainCollectingErrors(fixture.scheduler);
     expect(thrown).toEqual(Array.from({ length: 10 }, (_, i) => `callback ${i * 3}`));
     expect(completed).toBe(30);
-    expect(fixture.services.underWay).toBe(0);
+    expect(fixture.services.inFlightCount).toBe(0);
     expect(fixture.services.waitingCount).toBe(0);
     fixture.services.put(1);
     expect(fixture.services.isTornDown).toBe(true);
@@ -318,10 +318,10 @@ describe("the module-level functions with the kernel's names", () => {
     expect(dmIoAsync(regions, WRITE, list, 0, fn, null)).toBe(0);
     expect(dmIoAsyncBvec(regions, WRITE, vecs, fn, null)).toBe(0);
     expect(dmIoAsyncVm(regions, WRITE, makePattern(8), fn, null)).toBe(0);
-    expect(dmIoReserve()).toEqual({ reserve: 4, underWay: 3, waiting: 0 });
+    expect(dmIoReserve()).toEqual({ reserve: 4, inFlight: 3, waiting: 0 });
     dmIoPut(1);
     fixture.scheduler.drain();
     expect(bits).toEqual([0n, 0n, 0n]);
-    expect(dmIoReserve()).toEqual({ reserve: 0, underWay: 0, waiting: 0 });
+    expect(dmIoReserve()).toEqual({ reserve: 0, inFlight: 0, waiting: 0 });
   });
 });

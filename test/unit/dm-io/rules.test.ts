@@ -44,13 +44,13 @@ it('rule 8: a callback can resubmit with a full reserve, because its own request
   const disk = fixture.createDisk();
   const inFlightCounts: number[] = [];
   const callback = (): void => {
-    inFlightCounts.push(fixture.services.underWay);
+    inFlightCounts.push(fixture.services.inFlightCount);
     if (inFlightCounts.length < 20)
       fixture.services.asyncVm([wholeDeviceRegion(disk)], WRITE, makePattern(16), callback, null);
   };
   for (let i = 0; i < 4; i += 1)
     fixture.services.asyncVm([wholeDeviceRegion(disk)], WRITE, makePattern(16), callback, null);
-  expect(fixture.services.underWay).toBe(fixture.services.reserve);
+  expect(fixture.services.inFlightCount).toBe(fixture.services.reserve);
   fixture.scheduler.drain();
   expect(inFlightCounts.length).toBeGreaterThanOrEqual(20);
   expect(Math.max(...inFlightCounts)).toBeLessThan(fixture.services.reserve);
@@ -226,7 +226,7 @@ describe('rule 26: a synchronous call that would deadlock', () => {
     expect(errors).toMatchObject([expectedError, expectedError, expectedError, expectedError]);
     expect(fixture.scheduler.log).toHaveLength(0);
     expect(request.inFlight).toBe(false);
-    expect(fixture.services.underWay).toBe(0);
+    expect(fixture.services.inFlightCount).toBe(0);
   });
 
   it('reports that the request is still in flight if the blocked loop cannot complete it', () => {
@@ -243,6 +243,6 @@ describe('rule 26: a synchronous call that would deadlock', () => {
     held.forEach((end) => end());
     fixture.scheduler.loop.run();
     expect(error.inFlight).toBe(false);
-    expect(fixture.services.underWay).toBe(0);
+    expect(fixture.services.inFlightCount).toBe(0);
   });
 });
