@@ -1,4 +1,12 @@
-// Sets with the native log come to be: made, found again by their legs, refused where that would lose data.
+// Tests creating and assembling mirrors with the native log, which keeps a superblock and a
+// write-intent bitmap at the end of each leg. To assemble a mirror is to start it from that
+// metadata. Both commands must refuse to proceed if data would be lost.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
+// mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
+// take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
+// the expected exit code.
 import {
   copyFileSync,
   existsSync,
@@ -37,7 +45,7 @@ import {
 } from '../support/daemon/in-process.ts';
 
 describe('dmio assemble', () => {
-  it('starts a set from its legs in any order, by its name or another', async () => {
+  it('starts a mirror from its legs in any order, under its own name or a new one', async () => {
     await startMirror();
     await write(7, 0, 1);
     await expectRefused(5, /a\.img is already in use by this daemon/, 'assemble a.img b.img');
@@ -58,7 +66,7 @@ describe('dmio assemble', () => {
     await expectRefused(2, /name/, 'assemble a.img --name a/b');
   });
 
-  it('knows where the legs are that were not named, however long their paths', async () => {
+  it('finds the paths of legs that were not specified, even if the paths are long', async () => {
     await start();
     const dir = 'a-folder-whose-name-alone-is-longer-than-a-hint';
     mkdirSync(dir);
@@ -67,13 +75,13 @@ describe('dmio assemble', () => {
     await ok('remove data');
     await ok('assemble', legs[0] ?? '');
     expect((await status()).legs.map(({ leg }) => leg)).toEqual(legs);
-    // A name in metadata may be a stranger's word: an operator says it, too.
+    // A path read from metadata is untrusted, so the operator has to confirm it with a re-add.
     for (const leg of legs.slice(1)) await ok('leg re-add data', leg);
     await waitForSync();
     expect(readdirSync(dir)).toEqual(['first', 'second', 'third']);
   });
 
-  it('makes no leg where nobody knows that it was', async () => {
+  it('does not create a leg file if the path of the missing leg is unknown', async () => {
     await startMirror();
     await ok('remove data');
     renameSync('b.img', 'elsewhere.img');
@@ -87,7 +95,7 @@ describe('dmio assemble', () => {
     expect(await legStates()).toEqual(['b.img in-sync', 'elsewhere.img in-sync']);
   });
 
-  it('refuses what would lose writes: stale legs, two halves started apart, strangers, twins', async () => {
+  it('refuses a split brain, duplicate legs, legs of different mirrors and blank legs', async () => {
     await startMirror();
     await write(1, 0, 1);
     await ok('leg fail data b.img');
@@ -99,7 +107,8 @@ describe('dmio assemble', () => {
     await ok('assemble a.img');
     await write(3, 0, 1);
     await ok('remove data');
-    // b was away meanwhile; it alone knows nothing of that, as with md.
+    // The superblock on b.img does not show that a.img ran alone, so b.img also starts alone, as it
+    // would with md. The write then causes a split brain.
     await ok('assemble b.img');
     await write(4, 0, 1);
     await ok('remove data');
@@ -108,10 +117,10 @@ describe('dmio assemble', () => {
     await expectRefused(5, splitBrain, 'assemble a.img b.img');
     await expectRefused(5, splitBrain, 'assemble a.img b.img --force');
 
-    // The way out: one side, and the other copied whole.
+    // To resolve the split brain, assemble one leg and fully resync the other.
     await ok('assemble a.img');
     await expectPattern(3, 0, 1);
-    // Under another name it would be served beside the mirror that it is a leg of.
+    // Assembling b.img under another name would run the same mirror twice.
     const running = /already running as device data\. .*dmio leg re-add data/;
     await expectRefused(5, running, 'assemble b.img --name old');
     await expectRefused(
@@ -159,7 +168,7 @@ describe('dmio assemble', () => {
   });
 });
 
-it('a leg that missed writes is not started alone, and the way to what it has is named', async () => {
+it('refuses to assemble a stale leg alone, and suggests how to recover its data', async () => {
   await startMirror();
   await ok('leg fail data b.img');
   await write(1, 0, 1);
@@ -170,7 +179,7 @@ it('a leg that missed writes is not started alone, and the way to what it has is
   await waitForSync('rest');
 });
 
-it('assemble --force leaves out a leg that is damaged, but none that is not there', async () => {
+it('assemble --force skips a damaged leg, but not a path that does not exist', async () => {
   await startMirror();
   await write(1, 0, 1);
   await ok('remove data');
@@ -190,8 +199,8 @@ it('assemble --force leaves out a leg that is damaged, but none that is not ther
   await expectPattern(1, 0, 1);
 });
 
-describe('disks that have moved up to the names of others', () => {
-  it('do not keep a mirror from starting on the leg that it has', async () => {
+describe('when legs appear at the paths of other legs, as after disks are renumbered', () => {
+  it('starts each mirror from its remaining leg', async () => {
     await startMirror();
     await ok('create else --mirror c.img d.img --size 1M --log native');
     await write(1, 0, 1);
@@ -208,7 +217,7 @@ describe('disks that have moved up to the names of others', () => {
 });
 
 describe('create', () => {
-  it('makes legs of the size and the trailer, and makes files longer that are there', async () => {
+  it('creates leg files with space for the metadata, and enlarges existing files', async () => {
     await startMirror();
     expect(await status()).toMatchObject({ state: 'in-sync', sizeBytes: DEVICE_BYTES });
     const bytes = statSync('a.img').size;
@@ -230,11 +239,11 @@ describe('create', () => {
     expect(await status('lines')).toMatchObject({ state: 'in-sync', sizeBytes: MIB });
   });
 
-  it('refuses in one line, and leaves everything as it was', async () => {
+  it('refuses invalid legs and options with a one-line error, and changes nothing', async () => {
     await startMirror();
     await ok('remove data');
     createSparseFile('free.img', 32 * MIB);
-    // Devices that cannot be made longer.
+    // Unlike files, linear devices cannot be enlarged to hold the metadata.
     for (const [name, sectors] of Object.entries({ small: 2048, tiny: 16 })) {
       createSparseFile(name, sectors * 512);
       await ok('create', name, '--table', `0 ${sectors} linear ${path(name)} 0`);
@@ -283,8 +292,8 @@ describe('create', () => {
   });
 });
 
-describe('a leg that cannot be made longer, and is data to its end', () => {
-  it('is not cut without a word: refused, or taken as it is by another log, or cut where --size says', async () => {
+describe('a source leg that is full of data and cannot be enlarged for metadata', () => {
+  it('is refused unless the core log is used or --size permits the truncation', async () => {
     await start();
     writeFileSync('full', Buffer.alloc(4 * MIB, 'full'));
     writeFileSync('b.img', Buffer.alloc(4 * MIB));
@@ -308,8 +317,8 @@ describe('a leg that cannot be made longer, and is data to its end', () => {
   });
 });
 
-describe('a mirror of the config file that names no log', () => {
-  it('makes the set once and finds it again, also without the state directory', async () => {
+describe('a mirror in the config file without a log setting', () => {
+  it('is created once and then reassembled, even without the state directory', async () => {
     for (const leg of ['a.img', 'b.img']) createSparseFile(leg, DEVICE_BYTES + MIB);
     const sizes = 'size = "16MiB"\nassume-clean = true\n';
     await start(`[device.data]\nmirror = ["a.img", "b.img"]\n${sizes}`);
@@ -328,8 +337,8 @@ describe('a mirror of the config file that names no log', () => {
   });
 });
 
-describe('who is in sync', () => {
-  it('comes from the legs: after a clean stop, with exchanged names, with one of them away', async () => {
+describe('leg states', () => {
+  it('are read from the superblocks after a clean stop, with swapped paths, and with a missing leg', async () => {
     await startMirror();
     expect(await ok('table data')).toMatch(/^0 32768 mirror native 1 128 2 /);
     expect(await ok('status data --dm')).toMatch(/ 256\/256 1 AA 1 native$/m);
@@ -363,7 +372,7 @@ describe('who is in sync', () => {
     expectEqualData('a.img', 'b.img');
   });
 
-  it('survives a kill: only what was being written is settled', async () => {
+  it('survive a crash, after which only dirty regions are resynced', async () => {
     await startMirror();
     await write(9, 1, 1);
     await kill();

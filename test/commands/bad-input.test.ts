@@ -1,4 +1,10 @@
-// Bad input gets one clear line and the right exit code; nothing is created, nothing is damaged.
+// Tests that `dmio` answers bad input with a one-line error and the right exit code, and neither
+// creates nor modifies a file. These tests check the wording of the messages. A leg is a file,
+// device or NBD export that stores a device's data.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. The first argument of `expectRefused` is the
+// expected exit code.
 import {
   copyFileSync,
   existsSync,
@@ -32,7 +38,7 @@ beforeEach(() => {
   createSparseFile('b.img', MIB);
 });
 
-/** What must be there for the bad legs below. */
+/** Creates the unsuitable legs that the commands in `BAD_INPUTS` refer to. */
 function makeBadLegs(): void {
   createSparseFile('small.img', MIB / 2);
   createSparseFile('odd.img', 1000);
@@ -44,7 +50,10 @@ function makeBadLegs(): void {
   runSync(path('.'), 'mkfifo', 'fifo');
 }
 
-/** Every file with its content, but for what the daemon notes of its events meanwhile. */
+/**
+ * Returns the name and SHA-256 hash of every file, except for the event log, which the daemon may
+ * append to at any time.
+ */
 function hashFiles(): readonly string[] {
   const names = readdirSync('.', { recursive: true, encoding: 'utf8' }).sort();
   const files = names.filter((name) => name !== 'state/events');
@@ -58,7 +67,10 @@ const EXT4_MESSAGE = 'leg F/fs.img contains a filesystem (ext2)';
 const FIRST_LEG_MESSAGE = `${EXT4_MESSAGE}; as the first leg, it keeps its data, which would be copied over the other legs`;
 const TARGETS = 'delay, dust, error, flakey, linear, mirror, striped, zero';
 
-/** What is typed, and what answers it: the exit code and one line, in which `F` stands for the folder. */
+/**
+ * Expected transcripts. Each "$" line is a `dmio` command, and the next line is its exit code and
+ * error message. `F/` stands for the test's directory.
+ */
 const BAD_INPUTS = {
   create: `
 $ create x --mirror a.img no.img
@@ -143,10 +155,10 @@ $ leg fail x
 };
 
 it.each(Object.entries(BAD_INPUTS))(
-  '%s: refuses every bad input in one line, and changes nothing',
+  '%s: refuses every bad input with a one-line error, and changes nothing',
   async (command, text) => {
     makeBadLegs();
-    // That one is a daemon itself.
+    // `dmio serve` runs its own daemon.
     if (command !== 'serve') await start();
     const before = hashFiles();
     let transcript = '\n';
@@ -154,17 +166,17 @@ it.each(Object.entries(BAD_INPUTS))(
       const { code, stdout, stderr } = await dmio(commandLine);
       transcript += `$ ${commandLine}\n${code} ${stdout}${stderr.replace('dmio: ', '')}`;
     }
-    // All at once: who changed a message sees every row that has it.
+    // Compare the whole transcript, so that a changed message shows all affected rows in one diff.
     expect(transcript).toBe(text.replaceAll('F/', path('/')));
     expect(hashFiles()).toEqual(before);
     if (command === 'serve') await start();
     expect(await ok('ls')).toBe('no devices\n');
-    // Nothing of all that is still held.
+    // The refused commands must not have left a leg locked.
     await ok('create x --mirror a.img b.img');
   },
 );
 
-it('a mirror that is not the only target of its table is refused', async () => {
+it('refuses a mirror that is not the only target of its table', async () => {
   await start();
   const table = '0 8 zero\n8 1024 mirror core 1 1024 2 a.img 0 b.img 0';
   await expectRefused(
@@ -175,7 +187,7 @@ it('a mirror that is not the only target of its table is refused', async () => {
   );
 });
 
-it('what is in use is refused: a name, a leg', async () => {
+it('refuses a device name or a leg that is already in use', async () => {
   await start();
   await ok('create x --table', '0 8 linear a.img 0');
   const before = hashFiles();
@@ -187,7 +199,7 @@ it('what is in use is refused: a name, a leg', async () => {
 
 describe('dmio serve', () => {
   it.each(['--allow uid:0', '--tls required', '--tls-certificates keys', '--tls-verify-clients'])(
-    'refuses to protect what is served on stdin and stdout: %s',
+    'refuses access control and TLS options together with --stdio: %s',
     async (option) => {
       const message =
         'standard input and output have no authentication or encryption. Use --socket or --port';
@@ -197,7 +209,7 @@ describe('dmio serve', () => {
     },
   );
 
-  it('refuses a port in use, and takes back the legs it made', async () => {
+  it('refuses a port that is in use, and deletes the leg files that it created', async () => {
     const server = createServer().listen(0, '127.0.0.1');
     await once(server, 'listening');
     const { port } = server.address() as AddressInfo;
@@ -208,7 +220,7 @@ describe('dmio serve', () => {
     server.close();
   });
 
-  it('refuses a leg that is no copy of the first, and takes legs that are', async () => {
+  it('refuses to overwrite a filesystem on the second leg, but accepts a copy of the first leg', async () => {
     makeBadLegs();
     copyFileSync('fs.img', 'copy.img');
     createSparseFile('zero.img', 4 * MIB);
@@ -218,12 +230,12 @@ describe('dmio serve', () => {
   });
 });
 
-it('without a daemon the exit code is 3', async () => {
+it('exits with code 3 if no daemon is running', async () => {
   const message = `cannot reach dmiod at ${path('control.sock')}: the socket does not exist. To start the daemon, run: systemctl start dmiod`;
   await expectRefused(3, message, 'ls');
 });
 
-it('dmio examine says in one line what it cannot reach, in time', async () => {
+it('dmio examine reports an unreachable or unresponsive leg in one line', async () => {
   const missingUri = `nbd+unix:///x?socket=${path('gone.sock')}`;
   await expectRefused(
     4,
@@ -241,8 +253,8 @@ it('dmio examine says in one line what it cannot reach, in time', async () => {
   silentServer.close();
 });
 
-// What is wrong with them is said in one line, and no file is made of them. Each fault of an address: unit/nbd/uri.
-describe('words that name an export as a leg', () => {
+// test/unit/nbd/uri.test.ts covers the individual syntax errors of a URI.
+describe('a leg that is or resembles an NBD address', () => {
   it.each([
     ['nbds://127.0.0.1:1/x?tls-certificates=/nowhere', 1, '/nowhere/ca-cert.pem: no such file'],
     ['nbd://host/x?depth=3', 2, 'unknown parameter "depth"'],
@@ -250,13 +262,13 @@ describe('words that name an export as a leg', () => {
     ['nbd://127.0.0.1:1/x', 4, 'connection refused'],
     ['nbd:localhost:10809', 2, 'for an NBD server, use nbd://HOST:PORT/NAME or nbd+unix:///NAME'],
     ['backup:10809', 2, 'for an NBD server, use nbd://HOST:PORT/NAME or nbd+unix:///NAME'],
-  ])('%s is refused in one line', async (leg, code, message) => {
+  ])('refuses %s with a one-line error', async (leg, code, message) => {
     await start();
     await expectRefused(code, message, `create data --mirror new.img ${leg} --size 1M`);
     expect(await ok('ls')).toBe('no devices\n');
   });
 
-  it('are never taken for a file, whoever says them, unless the path says that it is one', async () => {
+  it('is not treated as a file name by any command unless it starts with "./"', async () => {
     const leg = 'nbd:localhost:10809';
     const line = `0 2048 linear ${leg} 0`;
     writeFileSync(leg, '');

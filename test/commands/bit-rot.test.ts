@@ -1,5 +1,10 @@
-// Mirrors of two real files each, on one of which bytes flip at random: of the data, the checksums, the map.
-// Ten of them; a hundred with ROT_ROUNDS=10.
+// Tests that a scrub uses checksums to identify and repair the corrupt leg of a two-leg mirror.
+// Each scenario flips random bits in the data, the checksums and the write-intent bitmap of one leg
+// file. A round runs ten scenarios, and the environment variable ROT_ROUNDS sets the number of
+// rounds.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test.
 import { closeSync, openSync, readSync, writeSync } from 'node:fs';
 
 import { Prng } from '../../core/base/prng.ts';
@@ -24,10 +29,11 @@ const BYTES = 4 * MIB;
 const BLOCK = 4096;
 const BLOCKS = BYTES / BLOCK;
 const REGION_SECTORS = 1024;
-/** In one daemon at a time. */
+/** Number of mirrors that one daemon runs concurrently in a round. */
 const MIRRORS = 10;
 const ROUNDS = Number(process.env['ROT_ROUNDS'] ?? 1);
 
+/** A mirror's name, its random number generator, and the file names of its two legs. */
 interface Scenario {
   readonly name: string;
   readonly prng: Prng;
@@ -35,6 +41,7 @@ interface Scenario {
   readonly corruptLeg: string;
 }
 
+/** Inverts one bit of the byte at `offset` in a leg file. */
 function flipBit(leg: string, offset: number): void {
   const fd = openSync(leg, 'r+');
   const byte = Buffer.alloc(1);
@@ -43,7 +50,10 @@ function flipBit(leg: string, offset: number): void {
   closeSync(fd);
 }
 
-/** Which blocks of data have rotted. */
+/**
+ * Flips bits in the data of the corrupt leg, and possibly in its checksums and bitmap. Returns the
+ * sorted numbers of the corrupted data blocks.
+ */
 async function injectCorruption({ prng, corruptLeg }: Scenario): Promise<readonly number[]> {
   const { superblock } = await examine(corruptLeg);
   const deviceSectors = (superblock?.deviceBytes ?? 0) / 512;
@@ -64,6 +74,11 @@ async function injectCorruption({ prng, corruptLeg }: Scenario): Promise<readonl
   return [...blocks].sort((a, b) => a - b);
 }
 
+/**
+ * Creates and fills a mirror, waits until its checksums are on disk, and corrupts one leg. Then
+ * checks that a scrub reports exactly the corrupted blocks (exit code 13), and that a repair
+ * restores them.
+ */
 async function runScenario(scenario: Scenario): Promise<void> {
   const { name, prng, goodLeg, corruptLeg } = scenario;
   await ok(`create ${name} --mirror ${name}a ${name}b --size ${BYTES} --checksums on`);
@@ -96,7 +111,7 @@ async function runScenario(scenario: Scenario): Promise<void> {
 }
 
 it.each(Array.from({ length: ROUNDS }, (_, i) => i + 1))(
-  'a scrub names the right leg of two, and repairs the other: %i',
+  'a scrub identifies the correct leg of two and repairs the other: round %i',
   async (round) => {
     await start();
     const scenarios = Array.from({ length: MIRRORS }, (_, i): Scenario => {

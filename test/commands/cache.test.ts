@@ -1,4 +1,10 @@
-// cache=none and cache=writeback: said in words, kept in the record, seen on the descriptor.
+// Tests the `--cache` option of a leg (a file or disk that stores a device's data): parsing,
+// persistence across a restart, and the effect on the file descriptor. "none" opens the leg with
+// O_DIRECT, and "writeback" uses the page cache.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. The first argument of `expectRefused` is the
+// expected exit code.
 import { constants, mkdirSync, readdirSync, readFileSync, readlinkSync } from 'node:fs';
 
 import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
@@ -14,7 +20,10 @@ import {
   stop,
 } from '../support/daemon/in-process.ts';
 
-/** Whether the data of a leg that this process has open goes around the page cache. */
+/**
+ * Returns true if this process has the leg open with O_DIRECT. Fails the test if the leg is not
+ * open.
+ */
 function isDirect(leg: string): boolean {
   const fds = readdirSync('/proc/self/fd').filter((fd) => readFdLink(fd) === leg);
   expect(fds.length).toBeGreaterThan(0);
@@ -28,7 +37,7 @@ function readFdLink(fd: string): string {
   try {
     return readlinkSync(`/proc/self/fd/${fd}`);
   } catch {
-    return ''; // closed meanwhile
+    return ''; // The descriptor was closed after the directory was listed.
   }
 }
 
@@ -37,13 +46,13 @@ it.each([
   ['--cache b.img=none', 'the device has no leg F/b.img'],
   ['--cache none --cache writeback', 'cache writeback: specified twice for all legs'],
   ['--cache a.img=none --cache a.img=none', 'cache F/a.img=none: specified twice for the same leg'],
-])('%s is refused in one line', async (args, message) => {
+])('refuses %s with a one-line error', async (args, message) => {
   createSparseFile('a.img', MIB);
   const expected = message.replaceAll('F/', path('/'));
   await expectRefused(2, expected, `serve --linear a.img --socket s.sock ${args}`);
 });
 
-it('is remembered by the device, and known to the config file', async () => {
+it('keeps the cache mode across a restart, and accepts it in the config file', async () => {
   createSparseFile('c.img', MIB);
   await start();
   await ok('create data --mirror a.img b.img --size 1M --cache a.img=none');
@@ -55,7 +64,7 @@ it('is remembered by the device, and known to the config file', async () => {
 });
 
 describeAsRoot('where a leg is', () => {
-  it('a file system without O_DIRECT: that is one line, and nothing stays', async () => {
+  it('refuses cache=none on a filesystem without O_DIRECT, and leaves no file behind', async () => {
     mkdirSync('ram');
     runProgram('mount', '-t', 'ramfs', 'ramfs', path('ram'));
     try {
@@ -70,7 +79,7 @@ describeAsRoot('where a leg is', () => {
     }
   });
 
-  it('a disk in blocks of 4096: it has cache=none by itself, and takes bytes at any place', async () => {
+  it('defaults to cache=none on a disk with 4096-byte sectors, and accepts unaligned I/O', async () => {
     createSparseFile('image', MIB);
     const disk = runProgram('losetup', '-f', '--show', '-b', '4096', path('image'));
     try {

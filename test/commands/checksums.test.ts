@@ -1,4 +1,11 @@
-// Checksums as a user has them: which leg is right, what clients read, and whether a backup is good.
+// Tests a mirror's checksums, one per 4 KiB block, through the CLI. A scrub uses them to identify
+// the correct leg (copy), `--verify-reads` checks client reads against them, and `dmio verify`
+// checks a single leg. Exit code 13 means that corruption was found.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
+// offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
+// code.
 import { execFileSync } from 'node:child_process';
 import { copyFileSync, truncateSync } from 'node:fs';
 
@@ -25,23 +32,31 @@ import {
   write,
 } from '../support/daemon/in-process.ts';
 
-/** A block of a leg is other than it was, and its file tells nobody. */
+/** Corrupts one 4 KiB block by writing directly to the leg file. */
 function corruptBlock(leg: string, block: number): void {
   overwrite(leg, block * 4096 + 100, 'rot');
 }
 
 const stripDir = (text: string): string => text.replaceAll(path('/'), '');
 
+/** Returns the number of repaired blocks for each leg. */
 const getRepairedCounts = async (): Promise<number[]> =>
   (await status('data')).legs.map(({ healedBlocks }) => healedBlocks);
 
-/** All that was written is clean, and has its sums on the legs: after some seconds without writes. */
+/**
+ * Scrubs the mirror, then waits until the checksums of the first MiB are stored on a.img. The
+ * daemon stores them after a few seconds without writes.
+ */
 async function waitForChecksums(): Promise<void> {
   await ok('scrub data');
   await waitUntil(async () => (await ok('examine a.img')).includes('for 1 MiB of 16 MiB'));
 }
 
-/** A mirror whose first MiB was written, and has its sums on the legs: a stop puts them there at once. */
+/**
+ * Creates a mirror with the given option, fills its first MiB with the byte 7, and calls `persist`
+ * to get the checksums onto the legs. The default is a restart, because a clean stop writes them
+ * immediately.
+ */
 async function startWithChecksums(
   option: string,
   persist: () => Promise<void> = restart,
@@ -52,7 +67,7 @@ async function startWithChecksums(
   await persist();
 }
 
-it('keeps them of a mirror that runs: a scrub names the leg that is right, and repairs the other', async () => {
+it('enables checksums on a running mirror, so that a scrub finds and repairs the corrupt leg', async () => {
   await start();
   await create('--checksums', 'off');
   await write(7, 0, 1);
@@ -77,10 +92,10 @@ it('keeps them of a mirror that runs: a scrub names the leg that is right, and r
   expect(scrub).toMatchObject({ mismatchedSectors: 1, repairedSectors: 0 });
 });
 
-it('lets no wrong byte out to clients, and mends it', async () => {
+it('never returns corrupt data to clients with --verify-reads, and repairs the blocks', async () => {
   await startWithChecksums('--verify-reads');
   for (const leg of ['a.img', 'b.img']) corruptBlock(leg, leg === 'a.img' ? 3 : 9);
-  // Until each leg has been read: one that has stalled is left alone for a while.
+  // Repeat until both legs have been read, because the read policy avoids a slow leg for a while.
   while (!readLegData('a.img', MIB).equals(readLegData('b.img', MIB))) await expectPattern(7, 0, 1);
   expect(readLegData('a.img', MIB).every((byte) => byte === 7)).toBe(true);
   expect(await ok('--json events data')).toMatch(/"kind":"leg-corruption".*"sector":24,/);
@@ -88,7 +103,7 @@ it('lets no wrong byte out to clients, and mends it', async () => {
   expect(await getRepairedCounts()).toEqual([1, 1]);
 });
 
-it('gives an error for a block that is wrong on both legs, and calls nothing healed', async () => {
+it('returns EIO for a block that is corrupt on both legs, and counts no repair', async () => {
   await startWithChecksums('--verify-reads');
   for (const leg of ['a.img', 'b.img']) corruptBlock(leg, 3);
   const reads = ['read -P 7 0 1M', 'read -P 7 12288 4096', 'read -P 7 12288 512'];
@@ -100,14 +115,14 @@ it('gives an error for a block that is wrong on both legs, and calls nothing hea
   await waitForSync();
 });
 
-it('says that a leg goes on rotting', async () => {
+it('recommends replacing a leg with recurring corruption', async () => {
   await startWithChecksums('--checksums on');
   for (let block = 0; block < 10; block += 1) corruptBlock('b.img', 2 * block);
   await ok('scrub data --repair');
   expect(await ok('status data')).toMatch(/b\.img +10 blocks repaired; .*replace this leg/);
 });
 
-it('proves a backup good, or says what it has lost', async () => {
+it('verifies a backup of a leg, and lists its corrupt ranges', async () => {
   await startWithChecksums('--checksums on');
   await stop();
   copyFileSync('b.img', 'backup.img');
@@ -128,7 +143,7 @@ it('proves a backup good, or says what it has lost', async () => {
   expect(report).toMatchObject({ wrong: [{ byte: 20480, bytes: 8192 }] });
 });
 
-it('proves a leg good that was removed, as a backup is made', async () => {
+it('verifies a leg that was removed from its mirror to serve as a backup', async () => {
   await startWithChecksums('--checksums on');
   await ok('leg remove data b.img');
   expect(await ok('examine b.img')).toMatch(/^State: +removed from its mirror$/m);
@@ -138,12 +153,12 @@ it('proves a leg good that was removed, as a backup is made', async () => {
   expect((await dmio('verify b.img')).code).toBe(13);
   await ok('leg add data b.img --force');
   await ok('wait data --in-sync');
-  // It gets those of the other leg.
+  // Wait until the added leg has received the checksums of the other leg.
   await waitUntil(async () => (await dmio('verify b.img')).stdout.includes('1 MiB of 16 MiB'));
   expect(await ok('verify b.img')).toMatch(/no corruption found/);
 });
 
-it('outlive a kill, growth, and legs that come and go', async () => {
+it('keeps checksums across a crash, a leg replacement and a resize', async () => {
   await startWithChecksums('--checksums on', waitForChecksums);
   const waitForVerifiable = (leg: string): Promise<void> =>
     waitUntil(async () => (await dmio(`verify ${leg}`)).stdout.includes(': 1 MiB of'));
@@ -167,14 +182,14 @@ it('outlive a kill, growth, and legs that come and go', async () => {
 it.each([
   ['its beginning, as a mount does: it is copied whole', 0, /no mismatches/],
   ['elsewhere: a scrub mends it', 600, /a\.img differs from b\.img; a\.img is correct, repaired/],
-])('finds what was written to a leg that was out, in %s', async (_, block, expectedOutput) => {
+])('detects an external write to a failed leg %s', async (_, block, expectedOutput) => {
   await start();
   await create('--checksums', 'on');
   await write(7, 0, 3);
   await restart();
   await ok('leg fail data b.img');
   expect(await ok('verify b.img')).toMatch(/3 MiB of 16 MiB covered by checksums, no corruption/);
-  // Its file does not tell.
+  // Restore the modification time, so that only the content reveals the write.
   execFileSync('touch', ['-r', 'b.img', 'then']);
   corruptBlock('b.img', block);
   execFileSync('touch', ['-r', 'then', 'b.img']);
@@ -185,9 +200,9 @@ it.each([
   expect(readLegData('b.img', 3 * MIB).every((byte) => byte === 7)).toBe(true);
 });
 
-it('says of a leg that it has no room for them', async () => {
+it('reports a leg that has no space for checksums', async () => {
   await start();
-  // 16 MiB, and 56 KiB for the map and the superblocks.
+  // 16 MiB of data, plus 56 KiB for the bitmaps and the superblocks.
   createSparseFile('tight.img', 32880 * 512);
   await ok("create tight --table '0 32880 linear tight.img 0'");
   await ok('create data --mirror a.img dm:tight --size 16M');
@@ -195,7 +210,7 @@ it('says of a leg that it has no room for them', async () => {
   expect(await ok('status data')).toMatch(/dm:tight .*no space for checksums/);
 });
 
-it('has them from the first write on, however long new files are', async () => {
+it('stores checksums from the first write on, even on large new files', async () => {
   await start();
   await ok('create data --mirror a.img b.img --size 64G');
   await write(7, 2 ** 16 - 1, 1);
@@ -204,7 +219,7 @@ it('has them from the first write on, however long new files are', async () => {
   expect(await ok('verify b.img')).toMatch(/1 MiB of 64 GiB covered by checksums, no corruption/);
 });
 
-it('says where there can be none', async () => {
+it('refuses checksum operations where checksums are unavailable', async () => {
   await start();
   await ok('create data --mirror a.img b.img --size 16M --log core');
   await expectRefused(5, 'mirror with the native log and internal metadata', 'checksums data on');

@@ -1,4 +1,10 @@
-// The life of devices as a user has it, and what `dmio` says beside them.
+// Tests the output of `dmio` over the life cycle of a device, and the auxiliary commands: version,
+// targets, wait, help, doctor, completion and manual. A mirror is a RAID 1 device, and its legs are
+// the copies of its data.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. I/O commands use the syntax of qemu-io. The first
+// argument of `expectRefused` is the expected exit code.
 import { chmodSync, existsSync, mkdirSync, readFileSync, statSync, writeFileSync } from 'node:fs';
 
 import { makeProgram } from '../../cli/program.ts';
@@ -22,7 +28,7 @@ const SIZE = 16 * MIB;
 const formatUri = (name: string): string => `nbd+unix:///${name}?socket=${path('nbd.sock')}`;
 
 describe('a mirror', () => {
-  it('is made, seen, used, broken, removed', async () => {
+  it('can be created, inspected, written, degraded and removed', async () => {
     await start();
     expect(await ok('ls')).toBe('no devices\n');
     expect(await ok('status --check')).toBe('');
@@ -104,11 +110,12 @@ describe('a mirror', () => {
       'dmio: device data does not exist. There are no devices\n',
       'status data',
     );
-    // The data, room for checksums, 36 KiB of map and two superblocks (core/mirror/format.md).
+    // A leg holds the data, 20 KiB for checksums, 36 KiB of bitmaps and two superblocks
+    // (core/mirror/format.md).
     expect(statSync(a).size).toBe(SIZE + (20 + 36 + 16) * 1024);
   });
 
-  it('with clients is removed by force only', async () => {
+  it('can be removed only with --force while clients are connected', async () => {
     await start();
     await ok('create x --mirror a b --size 1M');
     const client = await RawClient.open({ kind: 'unix', path: path('nbd.sock') }, 'x');
@@ -122,7 +129,7 @@ describe('a mirror', () => {
   });
 });
 
-it('a table is made of lines, its relative paths of the user; and read back as it was', async () => {
+it('accepts a multi-line table with relative paths, and prints it in a reusable form', async () => {
   await start();
   createSparseFile('a b.img', MIB);
   await ok('create t --table', '# two halves\n0 8 linear a\\ b.img 16\n\n8 8 zero\n');
@@ -143,7 +150,7 @@ it('a table is made of lines, its relative paths of the user; and read back as i
   expect(await ok('status t --dm')).toBe('0 8 linear\n8 8 zero\n');
 });
 
-it('tells versions and targets, and what no daemon would take without one', async () => {
+it('prints versions and targets, and reports usage errors without a daemon', async () => {
   await start();
   const versionInfo = `protocol 1, engine node, Node ${process.version}, pid ${process.pid}`;
   expect(await ok('version')).toBe(`dmio     ${VERSION}\ndmiod    ${VERSION} (${versionInfo})\n`);
@@ -157,7 +164,7 @@ it('tells versions and targets, and what no daemon would take without one', asyn
   expect((await dmio('create x --mirror a.img b.img')).code).toBe(3);
 });
 
-it('waits for events, and gives up when told', async () => {
+it('waits for the next event, or until the timeout expires', async () => {
   await start();
   await ok('create x --mirror a b --size 1M');
   const { eventNr } = await status('x');
@@ -180,8 +187,8 @@ it('gives every command a summary and a separate description', () => {
   expect(incomplete.map((command) => command.name())).toEqual(['complete', 'manual']);
 });
 
-describe('where the kernel has no nbd', () => {
-  it('attach and detach refuse in words and by code; no devices are attached', async () => {
+describe('without the nbd kernel driver', () => {
+  it('attach and detach fail with the right exit codes, and no device is listed as attached', async () => {
     await start();
     await ok('create data --table', '0 2048 zero');
     await expectRefused(4, /./, 'attach nothing');
@@ -200,7 +207,7 @@ describe('where the kernel has no nbd', () => {
     await expectRefused(1, message, 'attach data');
   });
 
-  it('the doctor examines the machine without a daemon, each trouble with a remedy', async () => {
+  it('doctor checks the machine without a daemon, and gives a remedy for each problem', async () => {
     const { checks } = JSON.parse(await ok('doctor --json')) as {
       checks: { name: string; verdict: string; finding: string; remedy: string | null }[];
     };
@@ -216,7 +223,7 @@ describe('where the kernel has no nbd', () => {
   });
 });
 
-it('completion is of the shell, knows every command, and bash completes by it', async () => {
+it('completes commands, options and device names, and generates a working bash script', async () => {
   const getCompletions = async (line: string): Promise<readonly string[]> =>
     (await ok('complete --', ...line.split(' ')))
       .split('\n')
@@ -252,7 +259,7 @@ it('completion is of the shell, knows every command, and bash completes by it', 
   expect(complete('dmio ""', 1)).toBe('complete -- data bulk');
 });
 
-it('the manual is roff with every command, and what man pages have', async () => {
+it('generates a roff manual with the commands and the standard sections', async () => {
   const manual = await ok('manual');
   expect(manual).toMatch(/^\.TH DMIO 1 /);
   expect(manual).toContain('.SS "dmio leg fail <NAME> <LEG>"');

@@ -1,4 +1,10 @@
-// Scripts tell failures and states apart by the codes in `--json`, never by the wording.
+// Tests the typed codes in the output of `dmio --json`, which let scripts distinguish errors and
+// states without parsing messages. The codes are defined in core/control/refusal.ts and
+// core/base/reasons.ts.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
+// mirror with 64 KiB regions whose legs (copies) are a.img and b.img.
 import { copyFileSync, renameSync } from 'node:fs';
 
 import type { EventStatus } from '../../core/control/status.ts';
@@ -39,7 +45,7 @@ it('reports an unknown leg from a data-plane thread', async () => {
   });
 });
 
-it('tells only stale legs from split brain', async () => {
+it('distinguishes stale legs from a split brain', async () => {
   await startMirror();
   await ok('leg fail data b.img');
   await ok('remove data');

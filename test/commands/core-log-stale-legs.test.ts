@@ -1,5 +1,15 @@
-// What the state directory knows of a mirror with the core log outlives its name: a leg that misses writes is
-// not served, nor copied over the good one, by whatever way another device is made of the legs.
+// Tests that a stale leg of a mirror with the core log is never served or copied over the
+// up-to-date leg, even if the legs are reused under another device name.
+//
+// The core log keeps no metadata on the legs, so only the device record in the daemon's state
+// directory shows which legs missed writes. The daemon therefore keeps that information after the
+// device is removed. A new mirror copies its first leg to the others, which makes a stale first leg
+// dangerous.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
+// offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
+// code. `reload` replaces the config file and reloads it.
 import { readdirSync, readFileSync, rmdirSync, writeFileSync } from 'node:fs';
 import {
   MIB,
@@ -20,10 +30,14 @@ import {
   restart,
 } from '../support/daemon/in-process.ts';
 
+/** Returns the config file section for a mirror with the core log. `legs` is a TOML array. */
 const deviceConfig = (name: string, legs: string, extraConfig = ''): string =>
   `[device.${name}]\nmirror = ${legs}\nlog = "core"\n${extraConfig}`;
 
-/** The device data of the config file, on a and b in sync. */
+/**
+ * Starts the mirror "data" from the config file, with legs a and b in sync and filled with 0x11.
+ * Also creates the spare files x and y.
+ */
 async function startInSync(): Promise<void> {
   for (const leg of ['a', 'b', 'x', 'y']) createSparseFile(leg, 4 * MIB);
   await start(deviceConfig('data', '["a", "b"]'));
@@ -31,19 +45,20 @@ async function startInSync(): Promise<void> {
   await waitForSync();
 }
 
-/** The same, whose leg a has missed a write. */
+/** Like `startInSync`, but then fails leg a and writes 0x22, which only leg b receives. */
 async function startWithStaleLeg(): Promise<void> {
   await startInSync();
   await ok('leg fail data a');
   await write(0x22, 0, 4);
 }
 
+/** Checks that a leg file holds the latest write (0x22). */
 function expectLatestData(leg: string): void {
   expect(readFileSync(leg).equals(Buffer.alloc(4 * MIB, 0x22))).toBe(true);
 }
 
-describe('a device of the config file whose first leg is stale', () => {
-  it('is not started from that leg by another name, assume-clean or not', async () => {
+describe('a configured device whose first leg is stale', () => {
+  it('does not start from the stale leg under another name, with or without assume-clean', async () => {
     await startWithStaleLeg();
     const message =
       /leg .*\/a was failed in device data and is missing writes .*Specify .*\/b first/;
@@ -60,7 +75,8 @@ describe('a device of the config file whose first leg is stale', () => {
     await expectRefused(5, message, 'create vol2 --log native --mirror a x');
     expectLatestData('b');
 
-    // The good leg first: from now on the old name knows nothing of them.
+    // With the up-to-date leg first, the device starts. Its record then supersedes the record of
+    // the old name.
     await reload('');
     await reload(deviceConfig('vol', '["b", "a"]'));
     await waitForSync('vol');
@@ -70,7 +86,7 @@ describe('a device of the config file whose first leg is stale', () => {
     expect((await status()).reason).toMatch(/leg .*\/a was failed in device vol/);
   });
 
-  it('is as it was when the file brings it back after `remove`', async () => {
+  it('keeps its leg states when the config file restores it after "dmio remove"', async () => {
     await startWithStaleLeg();
     expect(await ok('remove data')).toContain('will return at the next restart or reload');
     expect(await ok('status --json')).toContain('"devices":[]');
@@ -79,7 +95,7 @@ describe('a device of the config file whose first leg is stale', () => {
     await expectPattern(0x22, 0, 4);
   });
 
-  it('keeps its record when another of its name is refused', async () => {
+  it('keeps its device record when creating another device with the same name fails', async () => {
     await startWithStaleLeg();
     await reload('');
     const createCommand = 'create data --log core --mirror x y';
@@ -98,7 +114,7 @@ describe('a device of the config file whose first leg is stale', () => {
     await ok(createCommand, '--force');
   });
 
-  it('is known to be so when `dmio remove` has taken away the device that knew it', async () => {
+  it('remembers the stale leg after "dmio remove" of the device in which the leg failed', async () => {
     await startWithStaleLeg();
     await reload('');
     await reload(deviceConfig('vol', '["b", "a"]'));
@@ -126,7 +142,7 @@ describe('a device of the config file whose first leg is stale', () => {
   });
 });
 
-describe('a device of the config file that has given up the first leg there', () => {
+describe('a configured device whose first configured leg was removed or replaced', () => {
   const legCommands = [
     ['remove', 'data', 'a'],
     ['replace', 'data', 'a', 'x'],
@@ -135,12 +151,12 @@ describe('a device of the config file that has given up the first leg there', ()
     /leg .*\/a was not a leg of device data and is missing writes .*Specify .*\/b first/;
   const dropLeg = async (legCommand: readonly string[]): Promise<void> => {
     await ok('leg', ...legCommand);
-    // A mirror of one leg is degraded.
+    // After a removal the mirror has one leg and stays degraded, so there is nothing to wait for.
     if (legCommand[0] === 'replace') await waitForSync();
   };
 
   it.each(legCommands)(
-    'is not made anew of that leg after `remove`: leg %s',
+    'is not recreated from the former leg after "dmio remove": leg %s',
     async (...legCommand) => {
       await startInSync();
       await dropLeg(legCommand);
@@ -156,7 +172,7 @@ describe('a device of the config file that has given up the first leg there', ()
     },
   );
 
-  it('is not started from that leg by another name, over the only one that has its data', async () => {
+  it('does not start under another name if the former leg would overwrite the only up-to-date leg', async () => {
     await startInSync();
     await dropLeg(['remove', 'data', 'a']);
     await write(0x22, 0, 4);
@@ -171,7 +187,7 @@ describe('a device of the config file that has given up the first leg there', ()
     await ok(createCommand, '--force');
   });
 
-  it('is not copied from that leg over the only one of a device that was removed', async () => {
+  it('does not copy the former leg over the only leg of a removed device', async () => {
     await startInSync();
     await reload('');
     await ok('create vol --log core --mirror b a');
@@ -185,7 +201,7 @@ describe('a device of the config file that has given up the first leg there', ()
     expectLatestData('b');
   });
 
-  it('does not serve what its first legs had when all have been replaced', async () => {
+  it('does not serve the data of its original legs after all of them were replaced', async () => {
     await startInSync();
     await dropLeg(['replace', 'data', 'a', 'x']);
     await dropLeg(['replace', 'data', 'b', 'y']);
@@ -198,7 +214,7 @@ describe('a device of the config file that has given up the first leg there', ()
     }
   });
 
-  it('is itself again when it has that leg once more, also after a restart', async () => {
+  it('starts normally after the former leg was added back', async () => {
     await startInSync();
     await dropLeg(['remove', 'data', 'a']);
     await ok('leg add data a');
@@ -208,13 +224,13 @@ describe('a device of the config file that has given up the first leg there', ()
     await stop();
   });
 
-  it('lets another have a leg, where the rest of its own keep what it holds', async () => {
+  it('lets another device take one leg if a different leg still holds the data', async () => {
     await startInSync();
     await reload(deviceConfig('web', '["x", "b"]'));
     expect((await status('web')).state).not.toBe('failed');
   });
 
-  it('is renamed, or made of other legs, where nothing is lost by it', async () => {
+  it('can be renamed or given other legs if no data is lost', async () => {
     await startInSync();
     await reload(deviceConfig('web', '["b", "a"]'));
     expect((await status('web')).state).not.toBe('failed');
@@ -226,7 +242,7 @@ describe('a device of the config file that has given up the first leg there', ()
   });
 });
 
-it('of removed devices a hundred are remembered, the last ones', async () => {
+it('keeps the records of only the 100 most recently removed devices', async () => {
   for (const leg of ['a', 'b', 'x', 'y']) createSparseFile(leg, 4 * MIB);
   await start();
   await ok('create data --log core --assume-clean --mirror a b');

@@ -1,5 +1,13 @@
-// Leg files that somebody deletes, cuts, replaces or spoils: they count as copies no more, a mirror goes on without
-// them, and each refusal names the way back.
+// Tests leg files that are deleted, truncated or replaced by another program. Such a leg no longer
+// counts as a copy of the data, the mirror continues without it, and errors explain how to restore
+// it.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
+// mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
+// take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
+// the expected exit code. The log type selects where a mirror tracks dirty regions: "native" in
+// metadata at the end of each leg, "core" in memory, and "disk" in a separate file.
 import {
   copyFileSync,
   existsSync,
@@ -36,12 +44,12 @@ import {
 
 describe('a leg file that is deleted while its mirror runs', () => {
   it.each(['native', 'core'])(
-    'is no reason to let the other go, and is made again (%s)',
+    'prevents removal of the other leg, and can be recreated (%s log)',
     async (logType) => {
       await startMirror('--log', logType);
       await write(1, 0, 3);
       rmSync('b.img');
-      // Sooner than anybody looks by himself.
+      // The command must detect the deletion itself, because the periodic check has not run yet.
       await expectRefused(5, 'only up-to-date copy', 'leg remove data a.img');
       const cause = { code: 'file-deleted' };
       expect(await status()).toMatchObject({
@@ -61,7 +69,7 @@ describe('a leg file that is deleted while its mirror runs', () => {
     },
   );
 
-  it('stays where it is the last one, says so, and fills those that are made again', async () => {
+  it('stays in use if it is the last copy, and is the resync source for recreated legs', async () => {
     await startMirror();
     await write(1, 0, 3);
     for (const leg of ['a.img', 'b.img']) rmSync(leg);
@@ -69,7 +77,7 @@ describe('a leg file that is deleted while its mirror runs', () => {
     expect(await legStates()).toEqual(['a.img failed', 'b.img in-sync']);
     expect((await status()).legs[1]?.cause).toEqual({ code: 'last-copy-deleted' });
     await ok('leg re-add data 0 --create');
-    // The file without a name goes as soon as there is another with all the data.
+    // The deleted file is failed as soon as another leg has all the data.
     await waitUntil(async () => (await legStates()).join() === 'a.img in-sync,b.img failed');
     await ok('leg re-add data 1 --create');
     await waitForSync();
@@ -77,7 +85,7 @@ describe('a leg file that is deleted while its mirror runs', () => {
     await expectPattern(1, 0, 3);
   });
 
-  it('and has a copy in its place is filled from the other before it counts', async () => {
+  it('is resynced if an older copy has replaced it', async () => {
     await startMirror();
     await write(1, 0, 3);
     copyFileSync('b.img', 'copy');
@@ -91,9 +99,9 @@ describe('a leg file that is deleted while its mirror runs', () => {
   });
 });
 
-describe('a leg file that is cut while its mirror runs', () => {
+describe('a leg file that is truncated while its mirror runs', () => {
   it.each(['native', 'core'])(
-    'is out before a write makes it as long again, and is never read as zeros (%s)',
+    'is failed before a write extends it again, and is never read as zeros (%s log)',
     async (logType) => {
       await startMirror('--log', logType);
       await write(7, 0, 16);
@@ -105,7 +113,7 @@ describe('a leg file that is cut while its mirror runs', () => {
     },
   );
 
-  it('behind all that a mirror has of it stays in sync', async () => {
+  it('stays in sync if only space beyond the data of the mirror was removed', async () => {
     await start();
     for (const leg of ['a.img', 'b.img']) createSparseFile(leg, 2 * DEVICE_BYTES);
     await create('--log', 'core');
@@ -116,7 +124,11 @@ describe('a leg file that is cut while its mirror runs', () => {
   });
 });
 
-describe('at the start', () => {
+describe('at startup', () => {
+  /**
+   * Each case has a label, a function that damages b.img, and the expected reason in the leg's
+   * status.
+   */
   const DAMAGE_CASES: readonly (readonly [string, () => void, RegExp])[] = [
     ['empty', () => truncateSync('b.img', 0), /is empty|^not found/],
     ['no whole sectors', () => truncateSync('b.img', 100_001), /not a multiple of 512/],
@@ -130,7 +142,7 @@ describe('at the start', () => {
   };
 
   it.each(['core', 'native', 'disk=log'])(
-    'what cannot be a leg any more does not keep the others from serving, and is told of: log %s',
+    'reports an unusable leg as missing, and serves from the other leg: log %s',
     async (logType) => {
       await startMirror('--log', logType);
       await write(7, 0, 1);
@@ -153,7 +165,7 @@ describe('at the start', () => {
   );
 
   it.each(['--log native', '--log core', '--metadata external:meta'])(
-    'a leg that is gone is made anew by re-add --create: %s',
+    'recreates a deleted leg with re-add --create: %s',
     async (options) => {
       await start();
       mkdirSync('meta');
@@ -172,7 +184,7 @@ describe('at the start', () => {
     },
   );
 
-  it('a leg that begins behind the start of its file is made as long as the file was', async () => {
+  it('recreates a leg that has a nonzero offset with the original file size', async () => {
     const bytes = (8192 + 2048) * 512;
     for (const leg of ['a.img', 'b.img']) writeFileSync(leg, Buffer.alloc(bytes));
     await start();

@@ -1,5 +1,11 @@
-// A mirror with the kernel's dirty log on a file of its own: what the log says, what is refused, and
-// what a killed daemon settles.
+// Tests mirrors with a disk log, which is the dirty log of the kernel's dm-mirror
+// (drivers/md/dm-log.c) stored in a separate file. The log has one bit per region: 1 means clean,
+// and 0 means that the legs (the mirror's copies) may differ. The tests cover the contents of the
+// log, invalid logs, and the resync after a crash.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. I/O commands use the syntax of qemu-io. The first
+// argument of `expectRefused` is the expected exit code.
 import {
   existsSync,
   readFileSync,
@@ -33,6 +39,10 @@ const BITMAP_OFFSET = 1024;
 
 const CREATE_COMMAND = 'create data --mirror a.img b.img --size 16M --log';
 
+/**
+ * Starts a daemon, creates a mirror with the disk log "log", and returns the output of `dmio
+ * create`.
+ */
 async function startMirror(): Promise<string> {
   await start();
   const output = await ok(CREATE_COMMAND, 'disk=log');
@@ -40,7 +50,10 @@ async function startMirror(): Promise<string> {
   return output;
 }
 
-/** Regions whose bit is not clean. */
+/**
+ * Checks the header of a log file (magic number, version 2, region count) and returns the numbers
+ * of the dirty regions.
+ */
 function readDirtyRegions(log = 'log'): number[] {
   const bytes = readFileSync(log);
   expect(bytes.subarray(0, 8).toString('hex')).toBe('7252694d02000000');
@@ -49,7 +62,7 @@ function readDirtyRegions(log = 'log'): number[] {
   return regions.filter((r) => (((bytes[BITMAP_OFFSET + (r >> 3)] ?? 0) >> (r & 7)) & 1) === 0);
 }
 
-/** A log as the kernel leaves it, made by hand. */
+/** Returns a log in the kernel's format. `bits` is the bitmap in hexadecimal. */
 function makeKernelLog(bits: string, regions = REGIONS): Buffer {
   const log = Buffer.alloc(4096);
   Buffer.from('7252694d02000000', 'hex').copy(log);
@@ -59,7 +72,7 @@ function makeKernelLog(bits: string, regions = REGIONS): Buffer {
 }
 
 describe('a mirror with a disk log', () => {
-  it('marks regions before data goes out, cleans them at a stop, and comes back without a resync', async () => {
+  it('marks written regions dirty, cleans them at shutdown, and restarts without a resync', async () => {
     expect(await startMirror()).toContain(`created ${path('log')}`);
     const line = `data: 0 32768 mirror disk 2 ${path('log')} 1024 2 ${path('a.img')} 0 ${path('b.img')} 0 1 handle_errors\n`;
     expect(await ok('table')).toBe(line);
@@ -78,12 +91,13 @@ describe('a mirror with a disk log', () => {
     await expectIo('data', 'read -P 7 3M 64k');
   });
 
-  it('equal legs by the word of the user: in sync at once, and the line may be given to dm-mirror as it is', async () => {
+  it('is in sync immediately with --assume-clean, and prints a table that is safe for dm-mirror', async () => {
     for (const leg of ['a.img', 'b.img']) writeFileSync(leg, Buffer.alloc(16 * MIB, 5));
     await start();
     await ok(CREATE_COMMAND, 'disk=log', '--assume-clean');
     expect((await status('data')).state).toBe('in-sync');
-    // The kernel would believe nosync after a crash, too.
+    // The table must not contain "nosync", because the kernel would then skip the resync after a
+    // crash too.
     expect(await ok('table')).toContain(` mirror disk 2 ${path('log')} 1024 2 `);
     await waitUntil(() => readDirtyRegions().length === 0);
     await stop();
@@ -94,7 +108,7 @@ describe('a mirror with a disk log', () => {
     await expectIo('data', 'read -P 5 0 16M');
   });
 
-  it('settles exactly the regions that are not clean after kill -9', async () => {
+  it('resyncs exactly the dirty regions after a crash', async () => {
     await startMirror();
     await expectIo('data', 'write -P 1 0 16M');
     await stop();
@@ -102,10 +116,12 @@ describe('a mirror with a disk log', () => {
     await start();
     await expectIo('data', 'write -P 2 2M 64k', 'write -P 3 9M 64k');
     await kill();
-    // A burst of marks takes the neighbours along; the first one does not.
+    // Writes in quick succession may also mark neighboring regions dirty, but an isolated write
+    // does not.
     expect(readDirtyRegions()).toEqual(expect.arrayContaining([4, 18]));
     expect(readDirtyRegions()).not.toContain(10);
-    // What only a second leg holds is looked at where the log is not clean, and nowhere else.
+    // Modify b.img in dirty region 4 and in clean region 10. The resync must overwrite only region
+    // 4.
     const b = readFileSync('b.img');
     b.fill(0x55, 4 * REGION, 4 * REGION + 4096);
     b.fill(0x66, 10 * REGION, 10 * REGION + 4096);
@@ -121,7 +137,7 @@ describe('a mirror with a disk log', () => {
     expect(resynced[10 * REGION]).toBe(0x66);
   });
 
-  it('keeps what a leg that is out lacks not clean, and never believes the leg by a clean log', async () => {
+  it('keeps the regions that a failed leg missed dirty, and does not trust that leg if the log is clean', async () => {
     await startMirror();
     await expectIo('data', 'write -P 1 0 16M', 'flush');
     await ok('leg fail data 0');
@@ -129,7 +145,7 @@ describe('a mirror with a disk log', () => {
     await stop();
     expect(readDirtyRegions()).toEqual([0]);
 
-    // As if somebody had cleaned it.
+    // Simulate another program marking all regions clean.
     writeFileSync('log', makeKernelLog('ffffffff'));
     await start();
     expect(await legStates()).toEqual(['a.img stale', 'b.img in-sync']);
@@ -141,13 +157,13 @@ describe('a mirror with a disk log', () => {
     expect(readDirtyRegions()).toEqual([]);
   });
 
-  it('takes a set over from dm-mirror by the word of its table line', async () => {
+  it('adopts a dm-mirror device and its log from the table line', async () => {
     const bytes = Buffer.alloc(16 * MIB, 1);
     writeFileSync('a.img', bytes);
     bytes.fill(2, 3 * REGION, 4 * REGION);
     bytes.fill(3, 5 * REGION, 6 * REGION);
     writeFileSync('b.img', bytes);
-    // Region 3 is not clean. Region 5 is, so nobody compares it.
+    // Only region 3 is dirty. Region 5 also differs, but is marked clean and must not be copied.
     writeFileSync('log', makeKernelLog('f7ffffff'));
     await start();
     await ok(
@@ -162,7 +178,7 @@ describe('a mirror with a disk log', () => {
     expect(readDirtyRegions()).toEqual([]);
   });
 
-  it('moves from the core log to a disk log and back by reload, while it serves', async () => {
+  it('switches between the core log and a disk log by reloading the table', async () => {
     await start();
     await ok('create data --mirror a.img b.img --size 16M --log core');
     await expectIo('data', 'write -P 4 0 1M');
@@ -181,8 +197,8 @@ describe('a mirror with a disk log', () => {
   });
 });
 
-describe('a log file that is not there, or empty', () => {
-  it('is made for legs that are, as long as they need it; nothing of it stays of a mirror that is refused', async () => {
+describe('a missing or empty log file', () => {
+  it('is created with the size that the legs need, and is restored if the mirror is refused', async () => {
     for (const leg of ['a.img', 'b.img']) writeFileSync(leg, Buffer.alloc(16 * MIB));
     writeFileSync('b.img', 'QFI\xfb', { encoding: 'latin1', flag: 'r+' });
     writeFileSync('empty', '');
@@ -193,7 +209,7 @@ describe('a log file that is not there, or empty', () => {
     await expectRefused(5, /./, createCommand, 'disk=empty');
     expect(statSync('empty').size).toBe(0);
     writeFileSync('b.img', Buffer.alloc(4), { flag: 'r+' });
-    // Other tests may run beside this one.
+    // The PID keeps the path unique among tests that run in parallel.
     const missingPath = `/dev/no-disk-${process.pid}`;
     await expectRefused(
       4,
@@ -209,8 +225,8 @@ describe('a log file that is not there, or empty', () => {
   });
 });
 
-describe('a log that is not one', () => {
-  it('is refused in one line', async () => {
+describe('an invalid log file', () => {
+  it('is refused with a one-line error', async () => {
     await start();
     await expectRefused(2, /./, CREATE_COMMAND, 'disk=');
     writeFileSync('small', Buffer.alloc(1024));
@@ -242,7 +258,7 @@ describe('a log that is not one', () => {
     expect(readDirtyRegions('noise')).toEqual([]);
   });
 
-  it('keeps a device on record from starting until there is one, also after a start that the legs refused', async () => {
+  it('keeps a recorded device from starting until the log is replaced, and leg states survive a failed retry', async () => {
     await startMirror();
     await expectIo('data', 'write -P 1 0 1M');
     await ok('leg fail data 0');
@@ -266,15 +282,15 @@ describe('a log that is not one', () => {
 describe('serve without a state directory', () => {
   const legs = '--mirror a.img b.img --log disk=log';
 
-  it('finds in the log who is in sync, and settles what is not clean', async () => {
+  it('reads the leg states from the log, and serves the in-sync leg after a crash', async () => {
     await serve(`${legs} --size 16M --create`);
     await expectIo('data', 'write -P 1 0 1M');
     await ok('leg fail data 0');
     await expectIo('data', 'write -P 2 0 64k');
     await kill();
-    // Region 1 lacks nothing anywhere: some seconds after its write it is clean.
+    // The write to region 1 reached both legs, so that region becomes clean after a few seconds.
     expect([[0], [0, 1]]).toContainEqual(readDirtyRegions());
-    // The leg that was failed is the first: the kernel would copy it over the other.
+    // The failed leg is the first one, which the kernel would copy over the other leg.
     await serve(`${legs} --size 16M`);
     expect(await legStates()).toEqual(['a.img stale', 'b.img in-sync']);
     await expectIo('data', 'read -P 2 0 64k', 'read -P 1 64k 900k');
@@ -284,12 +300,12 @@ describe('serve without a state directory', () => {
     ['fewer', 16, '1M'],
     ['as many, for it has grown', 32, '128K'],
   ])(
-    'settles everything when its regions have another size than those in the log: %s',
+    'resyncs everything if the region size differs from that of the log: %s',
     async (_, mib, region) => {
       await serve(`${legs} --create --size 16M --region-size 64K`);
       await expectIo('data', 'write -P 1 15M 64k');
       await kill();
-      // As if the second leg had not got what was under way.
+      // Simulate an in-flight write that did not reach the second leg.
       writeFileSync('b.img', readFileSync('b.img').fill(2, 15 * MIB, 15 * MIB + 4096));
       for (const leg of ['a.img', 'b.img']) truncateSync(leg, mib * MIB);
       await serve(`${legs} --region-size ${region}`);

@@ -1,5 +1,11 @@
-// A mirror neither overwrites nor truncates data that is already on a leg. The images come from the real mkfs and
-// sfdisk programs.
+// Tests that a mirror neither overwrites nor truncates data that is already on one of its legs (the
+// files or devices that hold its copies). A new mirror copies its first leg to the others, and by
+// default stores metadata at the end of each leg. The images come from the real mkfs and sfdisk
+// programs.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. The first argument of `expectRefused` is the
+// expected exit code.
 import { execFileSync } from 'node:child_process';
 import { createHash } from 'node:crypto';
 import { copyFileSync, mkdirSync, readFileSync, truncateSync, writeFileSync } from 'node:fs';
@@ -25,6 +31,7 @@ import { CHILD_ENV } from '../support/process/run.ts';
 const LEG_BYTES = 16 * MIB;
 const SERVE = 'serve --socket nbd.sock --engine node';
 
+/** Runs a shell command in the test's directory and returns its trimmed output. */
 function shell(line: string): string {
   const options = { cwd: path('.'), env: CHILD_ENV, encoding: 'utf8', stdio: 'pipe' } as const;
   return execFileSync('/bin/sh', ['-ec', line], options).trim();
@@ -67,6 +74,7 @@ async function withFakeBlkid(script: string, body: () => Promise<void>): Promise
   await withSearchPath(path('bin'), body);
 }
 
+/** Runs `body` with PATH set to `directory`. */
 async function withSearchPath(directory: string, body: () => Promise<void>): Promise<void> {
   const before = process.env['PATH'];
   process.env['PATH'] = directory;

@@ -1,5 +1,11 @@
-// `--metadata external:DIR`: legs keep their whole size and carry nothing. What the mirror remembers is in its set file
-// in DIR.
+// Tests `--metadata external:DIR`. With this option the legs hold only data, and the mirror keeps
+// its leg states and write-intent bitmap in a mirror state file in DIR.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
+// mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
+// take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
+// the expected exit code.
 import {
   existsSync,
   mkdirSync,
@@ -39,13 +45,14 @@ beforeEach(() => {
   mkdirSync('meta');
 });
 
+/** Checks that the metadata directory holds exactly one file, and returns its path. */
 function findStateFile(): string {
   const files = readdirSync('meta');
   expect(files).toHaveLength(1);
   return join('meta', files[0] ?? '');
 }
 
-it('takes all of its legs, says so in its table, and compares what was being written when it was killed', async () => {
+it('uses the full size of the legs, shows the directory in the table, and resyncs after a crash', async () => {
   await startMirror(...METADATA_ARGS);
   const line = `0 32768 mirror native 2 128 external:${path('meta')} 2 `;
   expect(await ok('table data')).toContain(line);
@@ -66,7 +73,8 @@ it('takes all of its legs, says so in its table, and compares what was being wri
   await expectRefused(1, /no dmiod superblock/, 'examine a.img');
 });
 
-describe('a host that does not have it on record', () => {
+describe('a daemon without a device record for the mirror', () => {
+  /** Leaves a stopped mirror whose leg b.img has missed a write of 1 MiB. */
   async function createDegradedAndRemove(): Promise<void> {
     await startMirror(...METADATA_ARGS);
     await write(1, 0, 4);
@@ -75,7 +83,7 @@ describe('a host that does not have it on record', () => {
     await ok('remove data');
   }
 
-  it('assembles it in any order of legs, and believes none that is stale', async () => {
+  it('assembles the legs in any order, and does not trust a stale leg', async () => {
     await createDegradedAndRemove();
     await expectRefused(4, /no in-sync leg is available/, 'assemble b.img', ...METADATA_ARGS);
     expect(await ok('assemble b.img a.img', ...METADATA_ARGS)).toContain('b.img is stale');
@@ -83,7 +91,7 @@ describe('a host that does not have it on record', () => {
     expect((await reAddLeg('b.img')).outOfSyncBytes).toBe(MIB);
   });
 
-  it('believes no leg that holds nothing any more, nor one that it does not know', async () => {
+  it('does not trust an unknown leg or a leg that is now empty', async () => {
     await createDegradedAndRemove();
     writeFileSync('x.img', Buffer.alloc(DEVICE_BYTES, 1));
     await expectRefused(1, /no mirror state file for .*x\.img/, 'assemble x.img', ...METADATA_ARGS);
@@ -107,7 +115,7 @@ describe('a host that does not have it on record', () => {
     );
   });
 
-  it('makes no new mirror of its legs without --force, and forgets the old one then', async () => {
+  it('reuses the legs for a new mirror only with --force, and then drops the old state file', async () => {
     await createDegradedAndRemove();
     const createCommand = 'create data --mirror a.img b.img --size 16M';
     await expectRefused(
@@ -122,7 +130,7 @@ describe('a host that does not have it on record', () => {
     findStateFile();
   });
 
-  it('serves it again and again without a state directory', async () => {
+  it('serves the mirror repeatedly without a state directory', async () => {
     const line = `--mirror a.img b.img --create --size 16M --name data --metadata external:meta`;
     await serve(line);
     await waitForSync();
@@ -138,7 +146,7 @@ describe('a host that does not have it on record', () => {
   });
 });
 
-it('refuses in one line what cannot be, with nothing changed', async () => {
+it('refuses invalid metadata options with a one-line error, and changes nothing', async () => {
   await start();
   const createCommand = 'create x --mirror a.img b.img --size 16M --log';
   const native = `${createCommand} native --metadata`;
@@ -149,7 +157,7 @@ it('refuses in one line what cannot be, with nothing changed', async () => {
   await expectRefused(2, /file: not an existing directory/, `${native} external:file`);
   await expectRefused(2, /where: not an existing directory/, `${native} external:no/where`);
   expect([existsSync('a.img'), existsSync('no'), readdirSync('meta')]).toEqual([false, false, []]);
-  // A mirror that could not be made leaves no file there.
+  // A failed create must not leave a state file behind.
   writeFileSync('short', Buffer.alloc(MIB));
   await expectRefused(1, /too small/, 'create x --mirror short b.img --size 16M', ...METADATA_ARGS);
   expect(readdirSync('meta')).toEqual([]);

@@ -1,4 +1,10 @@
-// Another file or disk under the name of a leg: for an operator to take, never for the daemon by itself.
+// Tests a foreign file that appears at the path of a mirror's leg (one copy of its data). The
+// automatic re-add must never overwrite such a file. Only an operator's command may do so.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. The first argument of `expectRefused` is the
+// expected exit code. The log type selects where a mirror tracks dirty regions: "native" in
+// metadata at the end of each leg, "core" in memory, and "disk" in a separate file.
 import { renameSync, truncateSync, writeFileSync } from 'node:fs';
 import { COMMAND } from '../../core/nbd/proto.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';
@@ -18,7 +24,7 @@ import {
 } from '../support/daemon/in-process.ts';
 
 it.each(['core', 'native'])(
-  'what appears in the place of a missing leg is not overwritten (log %s)',
+  'does not overwrite a file that appears at the path of a missing leg (log %s)',
   async (logType) => {
     await start('re-add-delay = 0.1\n');
     await ok('create data --size 8M --log', logType, '--mirror', 'a.img', 'b.img');
@@ -26,7 +32,7 @@ it.each(['core', 'native'])(
     renameSync('b.img', 'away.img');
 
     await start();
-    // Somebody's, with nothing in it that anybody knows.
+    // The foreign data has no signature that probing could recognize.
     const foreignBytes = Buffer.alloc(16 * MIB, 'theirs');
     writeFileSync('new.img', foreignBytes);
     renameSync('new.img', 'b.img');
@@ -37,7 +43,8 @@ it.each(['core', 'native'])(
     );
     expect(readLegData('b.img', 16 * MIB).equals(foreignBytes)).toBe(true);
 
-    // Nor does the refusal make it the leg: the one that was there is still known.
+    // The refused attempt must not change the recorded identity, so the original file is still
+    // re-added automatically.
     renameSync('b.img', 'theirs.img');
     renameSync('away.img', 'b.img');
     await waitForSync();
@@ -50,7 +57,7 @@ it.each(['core', 'native'])(
   },
 );
 
-describe('a leg with a file system that has no identity, which has changed since', () => {
+describe('a leg whose filesystem has no UUID and has changed since the leg left the mirror', () => {
   const SUPERBLOCK_OFFSET = 1024;
 
   /** Returns the superblock of a real minix filesystem, with an unused byte that stands for what changes in use. */
@@ -62,11 +69,13 @@ describe('a leg with a file system that has no identity, which has changed since
     return sector;
   }
 
+  /** Writes a minix superblock directly to a file, as mounting the file would. */
   function simulateFileMount(file: string, mountCount: number): void {
     const head = Buffer.concat([readLegData(file, SUPERBLOCK_OFFSET), makeSuperblock(mountCount)]);
     writeFileSync(file, head, { flag: 'r+' });
   }
 
+  /** Writes a minix superblock through the NBD export, as mounting the mirror would. */
   async function simulateDeviceMount(mountCount: number): Promise<void> {
     const sector = makeSuperblock(mountCount);
     const client = await RawClient.open({ kind: 'unix', path: path('nbd.sock') }, 'data');
@@ -77,7 +86,7 @@ describe('a leg with a file system that has no identity, which has changed since
   }
 
   it.each(['core', 'native'])(
-    'comes back; another file of that kind is refused (log %s)',
+    'is re-added, while another file with the same filesystem type is refused (log %s)',
     async (logType) => {
       await start('re-add-delay = 0.1\n');
       await ok('create data --size 8M --log', logType, '--mirror', 'a.img', 'b.img');
@@ -98,7 +107,7 @@ describe('a leg with a file system that has no identity, which has changed since
       writeFileSync('new.img', Buffer.alloc(16 * MIB));
       simulateFileMount('new.img', 4);
       renameSync('new.img', 'b.img');
-      // Nor does the first refusal make it the leg.
+      // Try twice, because the first refusal must not record the file as the leg.
       for (let i = 0; i < 2; i += 1) {
         await expectRefused(5, 'contains a filesystem (minix) of its own', 'leg re-add data b.img');
       }

@@ -1,5 +1,12 @@
-// Legs of a mirror that is not running meet commands that want them for another: their metadata stays while
-// these are refused, and is gone when they have them.
+// Tests commands that reuse legs that carry the metadata of another, stopped mirror. A refused
+// command must leave that metadata intact, and a forced command must erase it. The metadata is at
+// the end of a leg, so the tests also cover leg files that have grown.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
+// mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
+// take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
+// the expected exit code.
 import {
   copyFileSync,
   readFileSync,
@@ -31,14 +38,17 @@ import {
 
 const HAS_METADATA = /belongs to mirror data .*--force/;
 
-/** The legs `a.img` and `b.img` of `data`, which was removed. */
+/**
+ * Leaves a.img and b.img as the legs of the removed mirror "data", whose first MiB is filled with
+ * 1.
+ */
 async function createAndRemoveMirror(): Promise<void> {
   await startMirror();
   await write(1, 0, 1);
   await ok('remove data');
 }
 
-/** A mirror with the core log, of 16 MiB or as long as is said. */
+/** Returns the table line of a mirror with the core (in-memory) log. The default size is 16 MiB. */
 function coreTable(legs: readonly string[], sectors = DEVICE_BYTES / 512): string {
   const legArgs = legs.map((leg) => `${path(leg)} 0`).join(' ');
   return `0 ${sectors} mirror core 1 128 ${legs.length} ${legArgs}`;
@@ -48,18 +58,19 @@ async function expectNoMetadata(leg: string): Promise<void> {
   await expectRefused(1, /no dmiod superblock/, 'examine', path(leg));
 }
 
+/** Checks that the mirror from `createAndRemoveMirror` can still be assembled with its data. */
 async function expectMirrorIntact(): Promise<void> {
   await ok('assemble a.img b.img');
   expect(await legStates()).toEqual(['a.img in-sync', 'b.img in-sync']);
   await expectPattern(1, 0, 1);
 }
 
-describe('legs that have grown since they got their metadata', () => {
+describe('legs that have grown since their metadata was written', () => {
   const grow = (bytes: number): void => {
     for (const leg of ['a.img', 'b.img']) truncateSync(leg, bytes);
   };
 
-  it('are not let go of by a record that alone says where it is', async () => {
+  it('prevent removal of the device, because only its record locates the metadata', async () => {
     await startMirror();
     await write(1, 0, 1);
     await ok('leg fail data a.img');
@@ -81,7 +92,7 @@ describe('legs that have grown since they got their metadata', () => {
   it.each([
     ['one of them has', 0, DEVICE_BYTES],
     ['they have no room for more', 8192, 8192],
-  ])('are told to become as they were where %s, for `resize` moves nothing', async (_, a, b) => {
+  ])('must be shrunk again if resize cannot move the metadata because %s', async (_, a, b) => {
     await startMirror();
     const { size } = statSync('a.img');
     truncateSync('a.img', size + a);
@@ -96,7 +107,7 @@ describe('legs that have grown since they got their metadata', () => {
     await ok('remove data');
   });
 
-  it('are known when the config file gives their mirror another name', async () => {
+  it('are recognized when the config file renames their mirror', async () => {
     for (const leg of ['a.img', 'b.img']) createSparseFile(leg, DEVICE_BYTES + MIB);
     const legs = 'mirror = ["a.img", "b.img"]\n';
     await start(`[device.old]\n${legs}`);
@@ -112,12 +123,12 @@ describe('legs that have grown since they got their metadata', () => {
   });
 });
 
-describe('create --force whose record cannot be written', () => {
+describe('create --force when the device record cannot be written', () => {
   it.each([
     ['native', '--region-size', '4K'],
     ['core', '--size', '8M'],
     ['disk=log', '--size', '8M'],
-  ])('with the log %s leaves the legs as they were', async (log, ...extraArgs) => {
+  ])('leaves the legs unchanged with the log %s', async (log, ...extraArgs) => {
     await createAndRemoveMirror();
     writeFileSync('log', Buffer.alloc(4096, 0x41));
     const files = ['a.img', 'b.img', 'log'];
@@ -141,8 +152,8 @@ describe('create --force whose record cannot be written', () => {
   });
 });
 
-describe('a mirror that runs', () => {
-  it('gets a leg of another set by reload with --force alone, and copies to it, whatever the table says', async () => {
+describe('a running mirror', () => {
+  it('accepts a leg of another mirror in a reload only with --force, and resyncs it despite nosync', async () => {
     await createAndRemoveMirror();
     createSparseFile('x', DEVICE_BYTES);
     await ok('create c --table', `0 ${DEVICE_BYTES / 512} linear ${path('x')} 0`);
@@ -160,7 +171,7 @@ describe('a mirror that runs', () => {
     expect((await examine('b.img')).superblock).toMatchObject({ set: { name: 'data' } });
   });
 
-  it('takes one in place of a leg that is out with --force alone', async () => {
+  it('re-adds a leg of another mirror at the path of a failed leg only with --force', async () => {
     await createAndRemoveMirror();
     for (const leg of ['x', 'y']) createSparseFile(leg, DEVICE_BYTES);
     await ok('create c --table', coreTable(['x', 'y']));
@@ -174,7 +185,7 @@ describe('a mirror that runs', () => {
     await expectNoMetadata('y');
   });
 
-  it('looks at a device that is a leg again, for that may have another table', async () => {
+  it('probes a dm: leg again on re-add, because the table of that device may have changed', async () => {
     await createAndRemoveMirror();
     for (const leg of ['x', 'y']) createSparseFile(leg, DEVICE_BYTES);
     const { size } = statSync('a.img');
@@ -191,7 +202,7 @@ describe('a mirror that runs', () => {
     await expectNoMetadata('a.img');
   });
 
-  it('knows the metadata of a mirror that stands on it for its own content', async () => {
+  it('treats the metadata of a mirror stacked on top of it as its own data', async () => {
     await start();
     for (const leg of ['x', 'y', 'z']) createSparseFile(leg, DEVICE_BYTES + MIB);
     await ok('create c --table', coreTable(['x', 'y'], (DEVICE_BYTES + MIB) / 512));
@@ -199,7 +210,7 @@ describe('a mirror that runs', () => {
     await ok('create data --mirror dm:c z', ...sizes, '--assume-clean');
     await write(1, 0, 1);
     await ok('leg fail c y');
-    // The same bytes in another file.
+    // Replace the leg with an identical copy that has a different inode.
     copyFileSync('y', 'copy');
     renameSync('copy', 'y');
     await ok('leg re-add c y');
@@ -211,8 +222,8 @@ describe('a mirror that runs', () => {
   });
 });
 
-describe('a command that is refused with --force, too, leaves the metadata of another set', () => {
-  it('on a leg that is too short for the mirror that was to get it', async () => {
+describe('a command that fails despite --force keeps the metadata of another mirror', () => {
+  it('if the leg is too small for the mirror that it should join', async () => {
     await createAndRemoveMirror();
     for (const log of ['core', 'native']) {
       const legs = ['--mirror', `${log}-1`, `${log}-2`];
@@ -231,7 +242,7 @@ describe('a command that is refused with --force, too, leaves the metadata of an
     await expectMirrorIntact();
   });
 
-  it('on legs of a mirror that cannot be made', async () => {
+  it('if the new mirror cannot be created', async () => {
     await createAndRemoveMirror();
     const createArgs = ['create', 'x', '--force'];
     const mirror = ['--mirror', 'a.img', 'b.img'];

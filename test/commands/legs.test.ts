@@ -1,4 +1,11 @@
-// Legs of a mirror that serves: added, failed, removed, added again, replaced, by hand and by themselves.
+// Tests `dmio leg add`, `fail`, `remove`, `re-add` and `replace` on a running mirror.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
+// mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
+// take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
+// the expected exit code. The log type selects where a mirror tracks dirty regions: "native" in
+// metadata at the end of each leg, "core" in memory, and "disk" in a separate file.
 import { existsSync, linkSync, mkdirSync, readFileSync, rmSync, rmdirSync } from 'node:fs';
 
 import { Prng } from '../../core/base/prng.ts';
@@ -36,7 +43,7 @@ import {
 
 const REGION = 64 * 1024;
 
-/** As who mounts a leg, or checks its file system. */
+/** Writes directly to b.img, as mounting the leg or running fsck on it would. */
 const writeExternally = (): void => overwrite('b.img', 5 * MIB, 'MINE');
 
 function makeFilesystem(name: string, mib: number): void {
@@ -44,9 +51,9 @@ function makeFilesystem(name: string, mib: number): void {
   expect(runSync(path('.'), 'mkfs.ext4', '-q', name)).toMatchObject({ code: 0 });
 }
 
-it('legs come and go without a word to the client, and end equal; a restart finds the new set', async () => {
+it('changes legs under traffic without client errors, and keeps the new legs across a restart', async () => {
   await start('engine = "auto"\n');
-  // A leg that had them would keep what `dmio verify` needs.
+  // With checksums, a removed leg would keep the metadata that `dmio verify` needs.
   await create('--checksums', 'off');
   const tags = new WriteOracle(DEVICE_BYTES);
   const client = await TaggedWriter.start(path('nbd.sock'), 'data', tags, new Prng(7));
@@ -66,7 +73,7 @@ it('legs come and go without a word to the client, and end equal; a restart find
   const table = await ok('table data');
   expect(table).toContain(`2 ${path('a.img')} 0 ${path('d.img')} 0`);
   expect(await ok('deps data')).toContain(`(${path('a.img')}) (${path('d.img')})`);
-  // Let go: a leg that was removed, or replaced, is anybody's.
+  // A removed or replaced leg has no superblock, and is free for another mirror.
   await expectRefused(1, /b\.img: no dmiod superblock/, 'examine b.img');
   await ok('create other --mirror b.img c.img --force --assume-clean');
   await stop();
@@ -77,12 +84,13 @@ it('legs come and go without a word to the client, and end equal; a restart find
   expect((await status()).state).toBe('in-sync');
 });
 
-describe('a leg that was away', () => {
-  it('gets the regions that it missed, and no others', async () => {
+describe('a re-added leg', () => {
+  it('receives only the regions that it missed', async () => {
     await startMirror();
     await write(1, 0, 16);
     await ok('leg fail data b.img');
-    // Behind the daemon's back, and by the file's times nobody has written there.
+    // Plant markers that show which regions get copied. Restore the modification time, so that the
+    // daemon does not notice the writes.
     runSync(path('.'), 'touch', '-r', 'b.img', 'times');
     for (const mib of [8, 12]) overwrite('b.img', mib * MIB, 'MARK');
     runSync(path('.'), 'touch', '-r', 'times', 'b.img');
@@ -95,7 +103,7 @@ describe('a leg that was away', () => {
   });
 
   it.each(['core', 'native'])(
-    'and was mounted, or checked, by somebody gets a full copy: log %s',
+    'gets a full resync if another program has written to it: log %s',
     async (logType) => {
       await startMirror('--log', logType);
       await write(1, 0, 1);
@@ -104,7 +112,7 @@ describe('a leg that was away', () => {
       expect((await reAddLeg('b.img')).outOfSyncBytes).toBe(DEVICE_BYTES);
       expect(log.lines).toContain('modified while it was out of the mirror');
       await waitForSync();
-      // What the mirror itself has written since is no reason.
+      // The mirror's own writes to the leg must not count as an external modification.
       await ok('leg fail data b.img');
       await expectIo('data', 'write -P 2 0 4k');
       expect((await reAddLeg('b.img')).outOfSyncBytes).toBe(REGION);
@@ -117,7 +125,7 @@ describe('a leg that was away', () => {
     ['before the daemon was away', [writeExternally, restart, restart], DEVICE_BYTES],
     ['while the daemon was away', [stop, writeExternally, start], DEVICE_BYTES],
     ['never', [restart, restart], REGION],
-  ])('and was written to %s gets what it may lack', async (_, steps, outOfSyncBytes) => {
+  ])('gets the right amount of resync across restarts (external write: %s)', async (_, steps, outOfSyncBytes) => {
     await startMirror();
     await ok('leg fail data b.img');
     await expectIo('data', 'write -P 2 0 4k');
@@ -128,7 +136,7 @@ describe('a leg that was away', () => {
     expectEqualData('a.img', 'b.img');
   });
 
-  it('and whose file is another one now gets a full copy', async () => {
+  it('gets a full resync if its file was replaced', async () => {
     await startMirror('--log', 'core');
     await ok('leg fail data b.img');
     rmSync('b.img');
@@ -137,7 +145,7 @@ describe('a leg that was away', () => {
   });
 });
 
-it('a daemon killed while a leg is replaced ends the replacement after the restart', async () => {
+it('completes a leg replacement that a crash interrupted', async () => {
   await startMirror();
   await write(3, 0, 16);
   await ok('leg replace data 0 n.img --create');
@@ -147,9 +155,9 @@ it('a daemon killed while a leg is replaced ends the replacement after the resta
   await expectPattern(3, 0, 16);
 });
 
-describe('what cannot be is refused in one line, and nothing has changed', () => {
+describe('a leg command is refused with a one-line error and changes nothing', () => {
   it.each(['core', 'native'])(
-    'where no record can be written, and may be when there is room: with the %s log',
+    'while the device record cannot be written, and succeeds afterwards: %s log',
     async (logType) => {
       await startMirror('--log', logType);
       await write(5, 0, 1);
@@ -170,7 +178,7 @@ describe('what cannot be is refused in one line, and nothing has changed', () =>
     },
   );
 
-  it('for each command', async () => {
+  it('if the device or the leg is invalid', async () => {
     await startMirror();
     await ok('create plain --table', '0 8 zero');
     createSparseFile('small.img', 4 * MIB);
@@ -199,7 +207,7 @@ describe('what cannot be is refused in one line, and nothing has changed', () =>
     const after = [await legStates(), readFileSync('fs.img').toString('latin1')];
     expect(after.join() === before.join()).toBe(true);
     expect(existsSync('x.img')).toBe(false);
-    // Refused legs are free: nobody holds their lock.
+    // The refused commands must not have left the leg locked.
     await ok('leg add data fs.img --force');
     await waitForSync();
     await ok('leg remove data fs.img');
@@ -211,7 +219,7 @@ describe('what cannot be is refused in one line, and nothing has changed', () =>
   });
 });
 
-it('the numbers of legs stay, and who takes one out is told what is left', async () => {
+it('keeps leg numbers stable, and reports the remaining redundancy when a leg is taken out', async () => {
   await startMirror();
   await ok('leg add data c.img --create');
   await waitForSync();

@@ -1,6 +1,12 @@
-// Every command that changes a running device, on both engines. On io_uring the device runs in a worker thread, so a
-// command can succeed in the control thread without reaching the device. Each scenario therefore checks an effect that
-// clients or the leg files show, and ignores the command's reply.
+// Tests every command that changes a running device, on both I/O engines. On io_uring the device
+// runs in a worker thread, so a command can succeed in the control thread without reaching the
+// device. Each scenario therefore checks an effect that clients or the leg files show, and ignores
+// the command's reply.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. `create` makes "data", a 16 MiB RAID 1 mirror
+// whose legs (copies) are a.img and b.img. `write` and `expectPattern` take a fill byte, an offset
+// and a length, both in MiB.
 import { truncateSync } from 'node:fs';
 
 import type { CommandName } from '../../core/control/messages.ts';
@@ -48,7 +54,10 @@ async function expectWriteBlockedUntil(release: () => Promise<unknown>): Promise
 
 type Scenarios = Readonly<Record<string, () => Promise<void>>>;
 
-/** The type makes a new control command a compile error until it is classified here. */
+/**
+ * The scenarios for each control command. The type makes a new command a compile error until it is
+ * classified here.
+ */
 const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 'see test/vm'> = {
   checksums: {
     'on stores checksums for old and new data': async () => {

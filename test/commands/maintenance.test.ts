@@ -1,4 +1,10 @@
-// Scrub, resync, counters and events as a user has them: bytes changed behind the daemon's back.
+// Tests `dmio scrub`, `resync`, `stats` and `events`, and the event hooks. A scrub compares the
+// legs (copies) of a mirror. The tests create mismatches by writing directly to the leg files.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
+// offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
+// code.
 import { existsSync, readFileSync, writeFileSync } from 'node:fs';
 import { randomBytes } from 'node:crypto';
 
@@ -24,7 +30,10 @@ import {
   overwrite,
 } from '../support/daemon/in-process.ts';
 
-/** Its exit code says whether legs differ, and so does that of `status --check`. */
+/**
+ * Runs a scrub and returns its result. Checks that the scrub and `status --check` both exit with 13
+ * if the legs differ and 0 otherwise, and that the status shows this scrub.
+ */
 async function scrub(...args: readonly string[]): Promise<NonNullable<ScrubReport['scrub']>> {
   const { code, stdout } = await dmio('--json scrub data', ...args);
   const { scrub: result } = JSON.parse(stdout) as ScrubReport;
@@ -37,15 +46,16 @@ async function scrub(...args: readonly string[]): Promise<NonNullable<ScrubRepor
   return result;
 }
 
+/** Starts a daemon with the 16 MiB mirror "data", whose first 8 MiB are filled with 7. */
 async function startMirror(legs: string): Promise<void> {
   await start();
-  // What is known without checksums.
+  // Without checksums, a scrub can only compare the legs with each other.
   await ok(`create data --size 16M --mirror ${legs} --checksums off`);
   await write(7, 0, 8);
 }
 
 describe('scrub', () => {
-  it('is refused while the device is suspended: its findings would come after a resume', async () => {
+  it('is refused while the device is suspended', async () => {
     await startMirror('a b');
     await ok('suspend data');
     await expectRefused(
@@ -57,7 +67,7 @@ describe('scrub', () => {
     expect(await scrub()).toMatchObject({ state: 'done' });
   });
 
-  it('names exact positions and sides, and the majority wins', async () => {
+  it('reports the exact sectors and legs that differ, and repairs from the majority', async () => {
     await startMirror('a b c');
     expect(await scrub()).toMatchObject({ state: 'done', mismatchedSectors: 0, mismatches: [] });
 
@@ -71,7 +81,7 @@ describe('scrub', () => {
       { sector: 10, sectors: 3, groups: [[0, 1], [2]], repaired: false },
       { sector: 32767, sectors: 1, groups: [[1, 2], [0]], repaired: false },
     ]);
-    // A check changes nothing, and says so where people look.
+    // A scrub without --repair changes no data, and its result appears in the status.
     expect(readLegData('b')[5000]).toBe('x'.charCodeAt(0));
     expect(await ok('status data')).toMatch(/scrub +done, 3 mismatches in 5 sectors/);
 
@@ -82,7 +92,7 @@ describe('scrub', () => {
     expect(await scrub()).toMatchObject({ mismatchedSectors: 0 });
   });
 
-  it('never tosses a coin between two legs', async () => {
+  it('does not guess which of two differing legs is correct', async () => {
     await startMirror('a b');
     expect(await ok('scrub data --repair')).toMatch(/^data: scrub done, no mismatches/);
     overwrite('b', 4096, 'x');
@@ -100,10 +110,10 @@ describe('scrub', () => {
     expect(jsonResult.code).toBe(13);
     expect(JSON.parse(jsonResult.stderr)).toMatchObject({ error: { code: 'legs-differ' } });
     expect(JSON.parse(jsonResult.stdout)).toMatchObject({ scrub: { mismatchedSectors: 1 } });
-    // Not by toEqual, which looks at 32 million numbers one by one.
+    // Use Buffer.equals, because toEqual would compare 32 million elements one by one.
     expect(['a', 'b'].map((name, i) => before[i]?.equals(readLegData(name)))).toEqual([true, true]);
 
-    // What the user says goes, also when it is the spoiled one.
+    // --from is obeyed even if it selects the corrupt leg.
     expect(await scrub('--repair', '--from', 'b')).toMatchObject({
       repair: 'from-leg',
       fromLeg: 1,
@@ -122,9 +132,9 @@ describe('scrub', () => {
     await expectRefused(1, /./, 'scrub data --stop');
   });
 
-  it('stops, remembers the place, and goes on from there', async () => {
+  it('continues from the position at which it was stopped', async () => {
     await startMirror('a b');
-    // It would take two minutes.
+    // At this rate the scrub would take about two minutes.
     await ok('resync data --min-rate 64K --max-rate 64K');
     overwrite('b', 0, 'x');
     await ok('scrub data --background');
@@ -152,7 +162,7 @@ describe('scrub', () => {
 });
 
 describe('resync', () => {
-  it('waits when it is told to, keeps its limits, and ends', async () => {
+  it('can be paused and continued, and keeps its rate limits', async () => {
     await start();
     writeFileSync('a', randomBytes(DEVICE_BYTES));
     createSparseFile('b', DEVICE_BYTES);
@@ -177,8 +187,9 @@ describe('resync', () => {
 });
 
 describe('counters and events', () => {
-  it('say what clients and legs did, and what happened', async () => {
-    // With the native log a leg is written more than its data.
+  it('report the I/O of clients and legs, and the history of the device', async () => {
+    // Use the core (in-memory) log, because the native log would add metadata writes to the
+    // counters of the legs.
     await startMirror('a b --log core');
     await ok('leg fail data b');
     const { devices } = JSON.parse(await ok('--json stats data')) as StatsReport;
@@ -208,7 +219,7 @@ describe('counters and events', () => {
   });
 });
 
-it('hooks are run once for each event of the kinds that are wanted, with the event as JSON', async () => {
+it('runs the hook once for each event of a selected kind, with the event as JSON on stdin', async () => {
   const run = `run = ["/bin/sh", "-c", "cat >> ${path('$0')}; echo $0 >> ${path('kinds')}"]`;
   const program = run.replaceAll('$0', '$DMIOD_EVENT');
   await start(

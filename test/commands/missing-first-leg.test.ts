@@ -1,5 +1,12 @@
-// A mirror that is started by the command that made it, when its first leg file is gone: what is made in its
-// place holds nothing, and must not be taken for the truth.
+// Tests repeating the command that created a mirror after the mirror's first leg file was lost. A
+// new mirror copies its first leg to the others, so a newly created, empty first leg must never
+// become the resync source.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
+// offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
+// code. The log type selects where a mirror tracks dirty regions: "native" in metadata at the end
+// of each leg, "core" in memory, and "disk" in a separate file.
 import {
   copyFileSync,
   existsSync,
@@ -32,10 +39,13 @@ import {
 const BYTES = 4 * MIB;
 const CREATE_ARGS = '--size 4M --create';
 
+/** Returns true if the data area of the leg is filled with the test pattern, 17. */
 const hasTestData = (leg: string): boolean =>
   readLegData(leg, BYTES).equals(Buffer.alloc(BYTES, 17));
 
-/** What `dmio serve` has written is on both legs. */
+/**
+ * Runs `dmio serve` on legs a and b, fills the mirror with the test pattern, and stops the server.
+ */
 async function serveOnce(extraArgs = ''): Promise<void> {
   await serve(`--mirror a b ${CREATE_ARGS}${extraArgs}`);
   await write(17, 0, 4);
@@ -43,13 +53,13 @@ async function serveOnce(extraArgs = ''): Promise<void> {
   expect(hasTestData('b')).toBe(true);
 }
 
-describe('dmio serve --create, when the first leg is gone', () => {
+describe('dmio serve --create, when the first leg is missing', () => {
   it.each([
     ['core', 'is gone'],
     ['core', 'is empty'],
     ['disk=L', 'is gone'],
   ])(
-    'with the log %s refuses a first leg that %s, and copies the other over it where that is first',
+    'with the log %s refuses a first leg that %s, and resyncs it if the other leg is specified first',
     async (logType, condition) => {
       await serveOnce(` --log ${logType}`);
       rmSync('a');
@@ -71,7 +81,7 @@ describe('dmio serve --create, when the first leg is gone', () => {
   );
 
   it.each(['a', 'b'])(
-    'with the native log makes %s anew, wherever it stands, and copies the other to it',
+    'with the native log recreates leg %s and resyncs it from the other leg',
     async (missingLeg) => {
       await serveOnce();
       rmSync(missingLeg);
@@ -83,7 +93,7 @@ describe('dmio serve --create, when the first leg is gone', () => {
     },
   );
 
-  it('with the native log makes it anew in the folder that the other was moved to', async () => {
+  it('with the native log recreates the leg in the directory to which the other leg was moved', async () => {
     await serveOnce();
     mkdirSync('moved');
     renameSync('b', 'moved/b');
@@ -94,7 +104,7 @@ describe('dmio serve --create, when the first leg is gone', () => {
     expect(hasTestData('moved/a')).toBe(true);
   });
 
-  it('with the native log makes no file in place of what never was a leg', async () => {
+  it('with the native log does not create a file at a path that was never a leg', async () => {
     await serveOnce();
     const message =
       /\/c does not exist, .* a mirror on .*\/a whose leg .*\/b is missing\. Specify .*\/b/;
@@ -102,7 +112,7 @@ describe('dmio serve --create, when the first leg is gone', () => {
     expect(existsSync('c')).toBe(false);
   });
 
-  it('does not start from a leg that the disk log knows to be stale', async () => {
+  it('does not start from a leg that the disk log records as stale', async () => {
     await serve(`--mirror a b ${CREATE_ARGS} --log disk=L`);
     await write(17, 0, 4);
     await ok('leg fail data b');
@@ -120,8 +130,8 @@ describe('dmio serve --create, when the first leg is gone', () => {
   });
 });
 
-it('dmio serve --create writes metadata, and starts what is there without the option, and with', async () => {
-  // Nobody has to name the log of legs that are to be of a set, or are.
+it('dmio serve --create writes metadata, and later runs start that mirror with or without --create', async () => {
+  // `--log native` is optional, both for new legs and for legs that already have metadata.
   const legs = '--mirror a.img b.img';
   await serve(`${legs} --size 16M --create`);
   await write(5, 2, 1);
@@ -137,7 +147,7 @@ it('dmio serve --create writes metadata, and starts what is there without the op
   await expectRefused(1, message, `serve ${legs} --log native --socket nbd.sock`);
 });
 
-describe('dmio create, when the first leg is to be made and another holds data', () => {
+describe('dmio create, when the first leg does not exist and another leg holds data', () => {
   it.each(['core', 'native', 'disk=L'])(
     'is refused without --force with the log %s',
     async (logType) => {
@@ -161,7 +171,7 @@ describe('dmio create, when the first leg is to be made and another holds data',
   );
 
   it.each(['core', 'native'])(
-    'is refused also of a table with the log %s, which nosync does not change',
+    'is also refused for a table with the log %s, even with nosync',
     async (logType) => {
       await start();
       const table = (sync: string): string => {
@@ -181,7 +191,7 @@ describe('dmio create, when the first leg is to be made and another holds data',
     },
   );
 
-  it('does not wait for the other end of a pipe', async () => {
+  it('does not block on opening a FIFO', async () => {
     await start();
     expect(runSync(path('.'), 'mkfifo', 'pipe').code).toBe(0);
     await expectRefused(1, /leg .*\/pipe/, 'create data --log core --size 4M --mirror a pipe');

@@ -1,4 +1,8 @@
-// `dmio monitor`: what it tells, and how it is brought to people.
+// Tests the alerts that `dmio monitor` produces, and their delivery by mail, program and webhook.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
+// mirror with 64 KiB regions whose legs (copies) are a.img and b.img.
 import { once } from 'node:events';
 import { chmodSync, readFileSync, writeFileSync } from 'node:fs';
 import { createServer } from 'node:http';
@@ -17,6 +21,10 @@ import {
   startMirror,
 } from '../support/daemon/in-process.ts';
 
+/**
+ * Returns the batches of alerts for the test's daemon. `timeoutMs` is how long the daemon may be
+ * unreachable before that causes an alert.
+ */
 function watchAlerts(timeoutMs?: number): AsyncGenerator<readonly Alert[], never> {
   return followAlerts(
     { call: (command, args) => call(path('control.sock'), command, args) },
@@ -24,7 +32,10 @@ function watchAlerts(timeoutMs?: number): AsyncGenerator<readonly Alert[], never
   );
 }
 
-/** All up to the first of a kind. */
+/**
+ * Reads batches until one ends with an alert of `lastKind`. Returns the messages, one per line,
+ * with the test's directory removed from paths.
+ */
 async function readAlertsUntil(
   alerts: AsyncGenerator<readonly Alert[]>,
   lastKind: string,
@@ -38,14 +49,14 @@ async function readAlertsUntil(
   return messages;
 }
 
-it('tells what is wrong when it starts, what goes wrong, and when all is well again', async () => {
+it('reports existing problems at startup, and reports recovery across a daemon restart', async () => {
   await startMirror();
   await ok('leg fail data b.img');
   const alerts = watchAlerts();
   expect(await readAlertsUntil(alerts, 'degraded')).toMatch(
     /^data is DEGRADED: a\.img is the only in-sync leg\. To re-add b\.img, /,
   );
-  // The daemon restarts, and something happens before anybody asks it again.
+  // The daemon restarts and the leg recovers before the monitor polls again.
   await restart();
   await ok('leg re-add data b.img');
   await waitForSync();
@@ -54,7 +65,7 @@ it('tells what is wrong when it starts, what goes wrong, and when all is well ag
   expect(messages).toMatch(/^data is HEALTHY: all 2 legs are in sync\.$/m);
 });
 
-it('writes one mail of a leg that fails, and says in it once what to do', async () => {
+it('formats one mail for a leg failure, with the advice included once', async () => {
   await startMirror();
   let onListening = (): void => undefined;
   const listening = new Promise<void>((resolve) => (onListening = resolve));
@@ -74,14 +85,14 @@ it('writes one mail of a leg that fails, and says in it once what to do', async 
   expect(text.match(/data is DEGRADED/g)).toHaveLength(1);
 });
 
-it('tells that the daemon is gone, and back', async () => {
+it('reports that the daemon has stopped, and that it is running again', async () => {
   const alerts = watchAlerts(0);
   expect(await readAlertsUntil(alerts, 'daemon-gone')).toMatch(/^dmiod is not running/);
   await start();
   expect(await readAlertsUntil(alerts, 'daemon-back')).toBe('dmiod is running again.\n');
 });
 
-it('runs a program, and posts JSON; what does not go is said', async () => {
+it('runs a program and posts JSON to a webhook, and reports a failed delivery', async () => {
   writeFileSync('told', '#!/bin/sh\necho "$@" > "$0.args"; cat > "$0.json"\n');
   chmodSync('told', 0o755);
   let posted = '';

@@ -1,4 +1,12 @@
-// Legs of a set with the native log come, go, move and change their names while it serves.
+// Tests table reloads, moved legs and stacked legs on a running mirror with the native log. That
+// log stores a superblock on each leg, so a leg is identified by its content and not by its path.
+// The device record is the daemon's own list of a device's legs, kept in the state directory.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
+// mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
+// take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
+// the expected exit code.
 import { copyFileSync, renameSync, rmdirSync, symlinkSync } from 'node:fs';
 import {
   MIB,
@@ -23,13 +31,17 @@ import {
   startMirror,
 } from '../support/daemon/in-process.ts';
 
+/**
+ * Returns the table line of a native mirror. `region` holds the log arguments: their count, the
+ * region size in sectors, and any flags.
+ */
 function nativeTable(sectors: number, region: string, ...legs: readonly string[]): string {
   const legArgs = legs.map((leg) => `${path(leg)} 0`).join(' ');
   return `0 ${sectors} mirror native ${region} ${legs.length} ${legArgs}`;
 }
 
 describe('reload', () => {
-  it('of the same set goes on, also with a leg out', async () => {
+  it('accepts the current table, even with a failed leg', async () => {
     await startMirror();
     for (const isFailed of [false, true]) {
       if (isFailed) await ok('leg fail data b.img');
@@ -48,7 +60,7 @@ describe('reload', () => {
     await expectPattern(1, 0, 2);
   });
 
-  it('of anything else is refused with the way to go, and the set as it was', async () => {
+  it('refuses any other table with a hint, and leaves the mirror unchanged', async () => {
     await startMirror();
     const sectors = DEVICE_BYTES / 512;
     const currentTable = (await ok('table data')).trim();
@@ -67,7 +79,7 @@ describe('reload', () => {
     await ok('create plain --table', `0 2048 zero`);
     const mirrorTable = nativeTable(2048, '1 128', 'x.img', 'y.img');
     await expectRefused(1, hint, 'reload plain --table', mirrorTable);
-    // Legs come and go between the two steps.
+    // A leg is added between the reload and the resume, so the loaded table is out of date.
     await ok('reload data --table', currentTable);
     await ok('leg add data c.img --create');
     await waitForSync();
@@ -80,7 +92,7 @@ describe('reload', () => {
 });
 
 describe('a leg that was moved', () => {
-  it('is taken in again at its new path and copied where it lacks; a copy of one that is in is not', async () => {
+  it('is re-added at its new path with a bitmap resync, while a copy of an active leg is refused', async () => {
     await startMirror();
     await write(1, 0, 4);
     await ok('leg fail data b.img');
@@ -88,7 +100,8 @@ describe('a leg that was moved', () => {
     renameSync('b.img', 'moved.img');
     await expectRefused(4, /b\.img does not exist/, 'leg re-add data b.img');
     await expectRefused(4, /data has no leg .*none\.img/, 'leg re-add data none.img');
-    // By the record the next start would not find it there.
+    // The re-add must fail if the new path cannot be recorded, because the next start would not
+    // find the leg.
     const blockingDir = await blockRecordWrites('data');
     await expectRefused(
       1,
@@ -107,7 +120,7 @@ describe('a leg that was moved', () => {
     await expectRefused(5, copyError, 'leg re-add data copy.img');
     expect(await reAddLeg('link.img')).toMatchObject({ leg: path('moved.img'), state: 'in-sync' });
 
-    // Found there at the next start, too.
+    // The new path survives a crash.
     await kill();
     await start();
     expect(await legStates()).toEqual(['a.img in-sync', 'moved.img in-sync']);
@@ -118,8 +131,8 @@ describe('a leg that was moved', () => {
   });
 });
 
-describe('a record that is older than the legs', () => {
-  it('is told of the leg that alone has all that was acknowledged, and asks for it', async () => {
+describe('a device record that is older than the superblocks', () => {
+  it('fails the device, and suggests assembling it with the leg that has all acknowledged writes', async () => {
     await startMirror();
     await write(1, 0, 1);
     copyFileSync('state/devices/data.json', 'backup');
@@ -131,11 +144,11 @@ describe('a record that is older than the legs', () => {
     await ok('leg fail data b.img');
     await write(2, 0, 1);
     await kill();
-    // As if b had gone without a word.
+    // Restore the old b.img, as if that leg had failed before its superblock could be updated.
     renameSync('b.old', 'b.img');
     renameSync('backup', 'state/devices/data.json');
     await start();
-    // What metadata names is opened when an operator names it, too.
+    // A path that only a superblock lists is not opened until an operator confirms it.
     const { state, reason } = await status('data');
     expect([state, reason]).toEqual([
       'failed',
@@ -147,8 +160,8 @@ describe('a record that is older than the legs', () => {
   });
 });
 
-describe('legs that are devices of the daemon', () => {
-  it('carry the metadata, come back, and are assembled in any order', async () => {
+describe('legs that are other devices of the daemon', () => {
+  it('store the metadata, survive a crash, and can be assembled in any order', async () => {
     await start();
     for (const name of ['x', 'y']) {
       createSparseFile(name, DEVICE_BYTES + MIB);
@@ -161,7 +174,7 @@ describe('legs that are devices of the daemon', () => {
     await write(2, 8, 1);
     expect((await reAddLeg('dm:y')).outOfSyncBytes).toBeLessThan(DEVICE_BYTES / 2);
     await waitForSync();
-    // Its metadata is behind the data, on the file below.
+    // The metadata follows the data in the file that backs dm:x.
     expect((await examine('x')).superblock).toMatchObject({
       set: { name: 'data' },
       dataBytes: DEVICE_BYTES,

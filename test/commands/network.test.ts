@@ -1,5 +1,10 @@
-// Who may come, how many, and for how much: the daemon's network keys, which follow the config file. What a rule means
-// is test/unit/net's; TLS with real peers is test/interop's.
+// Tests the connection limits, memory limits and access rules in the daemon's config file, and that
+// a reload applies changes to them. test/unit/net covers the meaning of each rule, and test/interop
+// covers TLS with real peers.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. I/O commands use the syntax of qemu-io. `runIo`
+// returns the failed commands with their NBD errors, where 1 is EPERM.
 import { statSync, writeFileSync } from 'node:fs';
 
 import type { StatsReport } from '../../core/control/status.ts';
@@ -28,12 +33,14 @@ afterEach(() => {
   for (const { socket } of clients.splice(0)) socket.destroy();
 });
 
+/** Connects a client to the export "disk". The connection stays open until the test ends. */
 async function open(): Promise<RawClient> {
   const client = await RawClient.open({ kind: 'unix', path: path('nbd.sock') }, 'disk');
   clients.push(client);
   return client;
 }
 
+/** Checks that a new client cannot connect and read. */
 const expectRejected = (): Promise<void> =>
   expect(expectIo('disk', 'read -P 0 0 512')).rejects.toThrow();
 
@@ -41,7 +48,7 @@ describe('[limits]', () => {
   const limits = (total: number, perClient: number): string =>
     `[limits]\nconnections = ${total}\nconnections-per-client = ${perClient}${DISK}`;
 
-  it('of connections, by all and by one client, are counted', async () => {
+  it('limits the connections in total and per client', async () => {
     await start(limits(3, 2));
     for (const _ of [1, 2]) await open();
     await expectRejected();
@@ -54,7 +61,7 @@ describe('[limits]', () => {
     await open();
   });
 
-  it('let nobody in the handshake take the place of who knows what he wants', async () => {
+  it('evicts a client that is still in the handshake to admit a new client', async () => {
     await start(limits(3, 3));
     for (const _ of [1, 2, 3]) {
       clients.push(await RawClient.connect({ kind: 'unix', path: path('nbd.sock') }));
@@ -65,7 +72,7 @@ describe('[limits]', () => {
     );
   });
 
-  it('have room for more than the usual 256 connections to one device', async () => {
+  it('allows more than the default 256 connections to one device', async () => {
     await start(`engine = "auto"\n${limits(400, 400)}`);
     const connections = await Promise.all(Array.from({ length: 300 }, open));
     for (const client of connections)
@@ -74,10 +81,13 @@ describe('[limits]', () => {
     expect((await status('disk')).connections).toBe(300);
   });
 
-  it('of memory bound what is read for a client that takes nothing', async () => {
+  it('limits the memory used for a client that does not read its replies', async () => {
     const memory = (perConnection: string): string =>
       `[limits]\nmemory-per-connection = "${perConnection}"${DISK}[device.other]\ntable = "0 8 zero"\n`;
-    /** How many of 60 reads of 256 KiB are done, when no more are while others are served. */
+    /**
+     * Sends 60 reads of 256 KiB without reading the replies. Returns the device's total of
+     * completed reads once that total has stayed unchanged over 20 requests to another device.
+     */
     const countCompletedReads = async (): Promise<number> => {
       const client = await open();
       client.socket.pause();
@@ -95,7 +105,7 @@ describe('[limits]', () => {
       return done;
     };
     await start(memory('1M'));
-    // 1 MiB, and what fits into the kernel's buffers.
+    // The daemon may read 1 MiB, plus what fits into the kernel's socket buffers.
     const bounded = await countCompletedReads();
     expect(bounded).toBeLessThan(16);
     await reload(memory('64M'));
@@ -104,7 +114,7 @@ describe('[limits]', () => {
 });
 
 describe('access', () => {
-  it('by the user of the unix socket follows the file; who is in keeps what he has', async () => {
+  it('applies reloaded uid rules to new clients, while connected clients keep their access', async () => {
     await start(`socket-mode = "0666"\nallow = ["uid:${uid}"]${DISK}`);
     expect(statSync('nbd.sock').mode & 0o777).toBe(0o666);
     const existingClient = await open();
@@ -120,12 +130,12 @@ describe('access', () => {
     );
     existingClient.send(encodeRequest({ type: COMMAND.WRITE }, new Uint8Array(512)));
     expect((await existingClient.readReply()).error).toBe(0);
-    // Rules of a device stand instead of those of the server.
+    // The rules of a device replace those of the server.
     await reload(`allow = ["uid:54321"]${DISK}allow = ["gid:${process.getgid?.() ?? 0}"]\n`);
     await expectIo('disk', write);
   });
 
-  it('to a device that has left the file while in use stays as it was, however often that is read', async () => {
+  it('keeps the rules of a busy device that was removed from the config file, across reloads', async () => {
     await start(`${DISK}allow-read = ["uid:${uid}"]\n`);
     await open();
     const write = 'write -P 1 0 512';
@@ -133,13 +143,13 @@ describe('access', () => {
       await reload('');
       expect(await runIo('disk', write)).toEqual([`${write}: 1`]);
     }
-    // Its rules go with it: another device of that name is not theirs.
+    // The rules are removed with the device, and do not apply to a new device of the same name.
     await ok('remove disk --force');
     await ok('create disk --table', '0 2048 zero');
     await expectIo('disk', write);
   });
 
-  it('with TLS that is off, and another in the file, waits for a restart; rules do not', async () => {
+  it('applies new rules immediately, although enabling TLS requires a restart', async () => {
     writeFileSync('psk', `carol:${'ab'.repeat(16)}\n`);
     const tls = (mode: string): string => `[tls]\nmode = "${mode}"\npsk-file = "psk"\n${DISK}`;
     await start(tls('off'));

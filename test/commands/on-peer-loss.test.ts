@@ -1,4 +1,12 @@
-// --on-peer-loss and dmio confirm-fenced, as seen by the operator and by clients.
+// Tests `--on-peer-loss` and `dmio confirm-fenced`, as seen by the operator and by clients. When a
+// remote leg becomes unreachable, its host (the peer) may have taken over the mirror. The policies
+// "wait" and "wait-for-fence" therefore suspend client I/O until the leg returns or the operator
+// confirms that the peer is fenced. An nbdkit process acts as the peer.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
+// offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
+// code.
 import { createNbdkit, type ServerProcess } from '../support/process/nbd-servers.ts';
 import {
   MIB,
@@ -18,12 +26,18 @@ import {
 } from '../support/daemon/in-process.ts';
 
 let server: ServerProcess;
-/** Its time-out is waited for, and must not pass while the machine stalls. */
+/**
+ * Returns the URI of the remote leg. The timeout is short because tests wait for it, but long
+ * enough not to expire on a busy machine.
+ */
 const remoteUri = (): string => `nbd+unix:///?socket=${path('far.sock')}&timeout=3`;
 const waitForIoSuspended = (): Promise<void> =>
   waitUntil(async () => (await status()).waitsFor.length > 0);
 
-/** A mirror whose other host has just gone, unnoticed. */
+/**
+ * Creates a mirror of a.img and the remote leg, then kills the leg's server. The mirror has not
+ * noticed the loss yet.
+ */
 async function startAndKillPeer(policy: string): Promise<void> {
   createSparseFile('far.img', 9 * MIB);
   server = await createNbdkit(path('.'), 'far', 'file', path('far.img')).start();
@@ -35,7 +49,7 @@ async function startAndKillPeer(policy: string): Promise<void> {
 
 afterEach(() => server.kill());
 
-it('holds clients until the other host is said to be fenced, and refuses changes meanwhile', async () => {
+it('suspends I/O and refuses changes until the peer is confirmed as fenced', async () => {
   await startAndKillPeer('wait-for-fence');
   const written = write(1, 0, 1);
   await waitForIoSuspended();
@@ -70,13 +84,13 @@ it('holds clients until the other host is said to be fenced, and refuses changes
   });
 });
 
-it('may be told so before it has missed the other host', async () => {
+it('accepts confirm-fenced before the mirror has noticed the loss of the peer', async () => {
   await startAndKillPeer('wait-for-fence');
   expect(await ok('confirm-fenced data')).toBe(`data is no longer waiting for ${remoteUri()}\n`);
   await write(1, 0, 1);
 });
 
-it('goes on as soon as the leg is back, also under a suspend that has met the hold', async () => {
+it('resumes I/O as soon as the leg returns, even after a suspend command was refused', async () => {
   await startAndKillPeer('wait');
   const written = write(2, 0, 1);
   await waitUntil(async () => (await status()).connections > 0);
@@ -88,7 +102,7 @@ it('goes on as soon as the leg is back, also under a suspend that has met the ho
   await expectPattern(2, 0, 1);
 });
 
-it('is stopped, started, removed and assembled while it holds', async () => {
+it('can be stopped, started, removed and assembled while waiting for the peer', async () => {
   await startAndKillPeer('wait');
   await stop();
   await start();

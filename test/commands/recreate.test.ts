@@ -1,4 +1,13 @@
-// A mirror that was removed, or did not start, comes back with all that was on it, by each way that leads there.
+// Tests the ways to start a mirror again with all its data after it was removed or failed to start:
+// `dmio resume`, `dmio assemble`, `dmio create --table`, and the command that `dmio remove`
+// suggests.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
+// mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
+// take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
+// the expected exit code. The log type selects where a mirror tracks dirty regions: "native" in
+// metadata at the end of each leg, "core" in memory, and "disk" in a separate file.
 import { mkdirSync, renameSync, symlinkSync } from 'node:fs';
 
 import type { RemoveReport } from '../../core/control/status.ts';
@@ -20,9 +29,9 @@ import {
   restart,
 } from '../support/daemon/in-process.ts';
 
-describe('a device that is failed because its legs are away', () => {
+describe('a device whose legs were moved away', () => {
   it.each(['native', 'core', 'disk=log', 'native --metadata external:meta'])(
-    'starts by links where they were: --log %s',
+    'starts if symbolic links replace the legs: --log %s',
     async (log) => {
       const [type = '', ...metadata] = log.split(' ');
       await start();
@@ -41,7 +50,7 @@ describe('a device that is failed because its legs are away', () => {
   );
 
   it.each(['resume', 'assemble', 'assemble elsewhere'])(
-    'starts by `%s` when they are back, as the device that it was',
+    'starts with `%s` once the legs are available, and keeps its identity',
     async (method) => {
       await startMirror('--read-policy', 'prefer=1');
       await write(7, 1, 2);
@@ -85,8 +94,8 @@ describe('a device that is failed because its legs are away', () => {
   );
 });
 
-describe('dmio create --table with a line of dmio table', () => {
-  it('starts the set that the legs are of, with all that it knows', async () => {
+describe('dmio create --table with the output of dmio table', () => {
+  it('starts the existing mirror with its UUID, leg states and data', async () => {
     await startMirror();
     await write(7, 1, 2);
     await ok('leg fail data b.img');
@@ -108,7 +117,7 @@ describe('dmio create --table with a line of dmio table', () => {
     expectEqualData('a.img', 'b.img');
   });
 
-  it('refuses what assemble refuses, and what is another set or none', async () => {
+  it('refuses a split brain, a missing leg, and a table that does not match the metadata', async () => {
     await startMirror();
     const table = (await ok('table data')).trim();
     await ok('remove data');
@@ -143,7 +152,7 @@ async function createMirror(logType: string): Promise<void> {
 }
 
 it.each(['core', 'disk=log', 'native'])(
-  'down to one leg, with the log %s, it comes back so, and takes another',
+  'recreates a mirror that was reduced to one leg, which then accepts a new leg: log %s',
   async (logType) => {
     await start();
     await createMirror(logType);
@@ -151,7 +160,8 @@ it.each(['core', 'disk=log', 'native'])(
     await ok('leg remove data a.img');
     const table = (await ok('table data')).trim();
     await ok('remove data');
-    // The native log says itself that this is no new one.
+    // With the native log, the superblock shows that the mirror already exists, so --force is not
+    // needed.
     if (logType !== 'native') {
       await expectRefused(
         1,
@@ -174,7 +184,7 @@ it.each(['core', 'disk=log', 'native'])(
 );
 
 describe.each(['core', 'disk=log'])('with the log %s', (logType) => {
-  it('the leg in sync is named first, and the other gets what was acknowledged without it', async () => {
+  it('lists the in-sync leg first in the table, so that a recreated mirror resyncs from that leg', async () => {
     await start();
     await createMirror(logType);
     const healthyTable = await ok('table data');
@@ -187,7 +197,7 @@ describe.each(['core', 'disk=log'])('with the log %s', (logType) => {
     expect(table).toMatch(/ 2 \S*b\.img 0 \S*a\.img 0 /);
     expect(table).not.toContain('nosync');
     expect(await ok('status data --dm')).toMatch(/a\.img \S*b\.img .* DA /);
-    // The device that is there keeps its legs in their places.
+    // Reloading this table does not reorder the legs of the running device.
     await ok('reload data --table', table);
     await ok('resume data');
     await waitForSync();
@@ -208,7 +218,7 @@ describe.each(['core', 'disk=log'])('with the log %s', (logType) => {
   });
 });
 
-/** Types what stands behind the last `dmio` of the text. */
+/** Runs the last `dmio` command that appears in `output`. */
 async function type(output: string): Promise<void> {
   await ok(/.*dmio (.*)\n$/s.exec(output)?.[1] ?? '');
 }
@@ -217,7 +227,7 @@ it.each([
   ['a mirror', '--mirror a.img b.img --size 1M'],
   ['one that the daemon remembers', '--mirror a.img b.img --size 1M --log core'],
   ['one with a leg out', '--mirror a.img b.img --size 1M'],
-])('%s that was removed is back with the line that remove prints', async (label, createArgs) => {
+])('restores %s with the command that dmio remove prints', async (label, createArgs) => {
   await start();
   await ok(`create data ${createArgs}`);
   await waitForSync();
@@ -227,7 +237,7 @@ it.each([
   await expectPattern(7, 0, 1);
 });
 
-it('a leg whose name a shell would take apart is named in quotes', async () => {
+it('quotes leg paths that contain shell metacharacters in suggested commands', async () => {
   await start();
   await ok('create data --mirror a&b.img c.img --size 1M');
   await waitForSync();
@@ -240,7 +250,7 @@ it('a leg whose name a shell would take apart is named in quotes', async () => {
   await type(output);
 });
 
-it('a linear device is back, too', async () => {
+it('restores a linear device with the command that dmio remove prints', async () => {
   await start();
   await ok('create low --mirror a.img b.img --size 1M');
   await ok('remove low');

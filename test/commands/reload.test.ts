@@ -1,4 +1,11 @@
-// suspend, resume, reload, clear and message, as a user of dmsetup knows them, and with clients under way.
+// Tests `dmio suspend`, `resume`, `reload`, `clear` and `message`, which work like the dmsetup
+// commands of the same names, including with client I/O in flight. `reload` loads an inactive
+// table, `resume` activates it, and `clear` discards it. A leg is a file or device that a table
+// maps to, such as one copy of a mirror.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. I/O commands use the syntax of qemu-io. The first
+// argument of `expectRefused` is the expected exit code.
 import { readFileSync, renameSync, rmdirSync, writeFileSync } from 'node:fs';
 
 import type { InfoReport } from '../../core/control/status.ts';
@@ -24,6 +31,7 @@ import {
 
 const SECTORS = (8 * MIB) / 512;
 
+/** Creates an 8 MiB sparse file for each character of `legs`. */
 function createSparseLegs(legs: string): void {
   for (const leg of legs) createSparseFile(leg, 8 * MIB);
 }
@@ -49,7 +57,7 @@ async function reloadAndResume(
 }
 
 describe('suspend and resume', () => {
-  it('hold clients back without an error, and say so', async () => {
+  it('block client I/O without errors, and show the state', async () => {
     createSparseLegs('ab');
     await start('engine = "auto"\n');
     await ok('create d --table', mirrorTable('a', 'b'), '--force');
@@ -70,7 +78,7 @@ describe('suspend and resume', () => {
     expect(await getInfo('d')).toMatchObject({ state: 'ACTIVE' });
   });
 
-  it('let a stop and a removal answer who waits', async () => {
+  it('complete waiting requests when the device is removed or the daemon stops', async () => {
     createSparseLegs('ab');
     await start();
     for (const name of ['d', 'e']) {
@@ -91,13 +99,13 @@ describe('suspend and resume', () => {
 });
 
 describe('reload', () => {
-  it('makes a mirror of a disk and a disk of a mirror, and what is in sync follows', async () => {
+  it('converts between linear and mirror tables, and tracks which legs are in sync', async () => {
     createSparseLegs('abc');
     await start('engine = "auto"\n');
     await ok('create d --table', linearTable('a'));
     await expectIo('d', 'write -P 1 0 8M');
 
-    // The disk is the second leg: its content is the truth all the same.
+    // The existing disk is the second leg of the new table, but must still be the resync source.
     await ok('reload d --table', mirrorTable('b', 'a'));
     expect(await getInfo('d')).toMatchObject({ tables: ['live', 'inactive'] });
     expect(await ok('table d')).toBe(`${linearTable('a')}\n`);
@@ -105,7 +113,7 @@ describe('reload', () => {
     await waitForSync('d');
     expect(readFileSync('b').equals(readFileSync('a'))).toBe(true);
 
-    // A leg that is out is not believed, wherever the table puts it.
+    // A failed leg is not trusted at any position in the table.
     await ok('leg fail d b');
     await expectIo('d', 'write -P 2 0 4M');
     const staleError = /leg .*\/b of d is failed, .* clients would read stale data/;
@@ -119,17 +127,17 @@ describe('reload', () => {
     await reloadAndResume('d', linearTable('c'));
     await expectIo('d', 'write -P 3 0 1M');
     expect(await ok('deps d')).toBe(`1 dependencies  : (${path('c')})\n`);
-    // The old legs are free again.
+    // The legs of the previous table have been released.
     await ok('create e --table', linearTable('a'));
 
-    // What is on record is the table of the last resume.
+    // The device record holds the table that was activated last.
     await kill();
     await start();
     expect(await ok('table d')).toBe(`${linearTable('c')}\n`);
     await expectIo('d', 'read -P 3 0 1M', 'read -P 2 1M 3M', 'read -P 1 4M 4M');
   });
 
-  it('is forgotten by clear and by a restart, refused when it cannot be, and grows a device', async () => {
+  it('is discarded by clear and by a restart, refuses invalid tables, and can grow a device', async () => {
     createSparseLegs('ab');
     createSparseFile('small', MIB);
     await start();
@@ -157,7 +165,7 @@ describe('reload', () => {
     expect(await ok('deps d')).toContain(path('a'));
   });
 
-  it('may be shorter while nobody knows how long the device is', async () => {
+  it('shrinks a device only while no client or other device uses it', async () => {
     createSparseLegs('ab');
     await start();
     const halveSize = (line: string): string => line.replace(`${SECTORS}`, `${SECTORS / 2}`);
@@ -168,7 +176,8 @@ describe('reload', () => {
     await expectIo('d', 'write -P 1 0 8M');
     await waitForSync('d');
 
-    // Nobody is there when it is loaded, somebody when it is to be taken: he is served as before.
+    // A client connects between the reload and the resume. The resume is refused, and the old table
+    // serves the client.
     await ok('reload d --table', halveSize(withDiskLog(mirrorTable('a', 'b'))));
     await ok('suspend d');
     const client = expectIo('d', 'read -P 1 7M 1M');
@@ -200,7 +209,7 @@ describe('reload', () => {
     await stop();
   });
 
-  it('is refused by resume when a leg it names has left since: that stays as it was, and free', async () => {
+  it('is refused at resume if one of its legs has since been removed, and leaves that leg untouched', async () => {
     createSparseLegs('abc');
     await start();
     await ok('create d --table', mirrorTable('a', 'b'));
@@ -222,7 +231,7 @@ describe('reload', () => {
     expect(await ok('deps d')).toBe(`1 dependencies  : (${path('a')})\n`);
     expect(readFileSync('b').equals(backup)).toBe(true);
 
-    // The only leg of the next table, which another one has replaced.
+    // Repeat with a table whose only leg is replaced after the reload.
     await ok('leg add d c');
     await waitForSync('d');
     await ok('reload d --table', linearTable('c'));
@@ -234,13 +243,13 @@ describe('reload', () => {
     expect((await status('d')).state).toBe('in-sync');
   });
 
-  it.each(['clear', 'resume'])('has its legs until %s', async (command) => {
+  it.each(['clear', 'resume'])('reserves the legs of the inactive table until %s', async (command) => {
     createSparseLegs('ab');
     await start();
     await ok('create d --table', mirrorTable('a', 'b'));
     await waitForSync('d');
     await ok('leg fail d b');
-    // From now on the device has it no more.
+    // The failed re-add makes the running device close the leg.
     renameSync('b', 'away');
     await expectRefused(4, /./, 'leg re-add d b');
     renameSync('away', 'b');
@@ -253,13 +262,13 @@ describe('reload', () => {
     await waitForSync('d');
   });
 
-  it('that found no room for its record comes later, over a restart too, and costs no data', async () => {
+  it('can be retried without data loss after the device record could not be written', async () => {
     createSparseLegs('ab');
     await start();
     await ok('create d --table', linearTable('a'));
     await expectIo('d', 'write -P 1 0 8M');
     await ok('reload d --table', mirrorTable('b', 'a'));
-    // Whoever is root may write everywhere, but not a file where a folder is.
+    // Block the write with a directory, because file permissions would not stop root.
     const blockingDir = await blockRecordWrites('d');
     const writeError = 'dmio: cannot write the device record of d: EISDIR';
     await expectRefused(1, writeError, 'resume d');
@@ -276,7 +285,7 @@ describe('reload', () => {
     expect(readFileSync('b').equals(readFileSync('a'))).toBe(true);
   });
 
-  it('does not take an empty leg for the truth when the one that has the data has failed since', async () => {
+  it('does not resync from an empty leg if the leg with the data failed after the reload', async () => {
     createSparseLegs('abc');
     await start();
     await ok('create d --table', mirrorTable('a', 'b'));
@@ -294,7 +303,7 @@ describe('reload', () => {
     expect(readFileSync(a)[0]).toBe(1);
   });
 
-  it('does not leave out the only leg that can read a block, also where all are in sync on record', async () => {
+  it('does not drop the only leg that can read a block, even if all legs are recorded as in sync', async () => {
     createSparseLegs('ab');
     await start();
     await ok('create bad --table', `0 ${SECTORS} dust ${path('a')} 0 512`);
@@ -305,7 +314,7 @@ describe('reload', () => {
     await ok('resync d --pause');
     await ok('message bad addbadblock 9');
     await ok('message bad enable');
-    // Until it is the turn of that leg.
+    // Read until the read policy picks the leg with the bad block.
     while ((await status('d')).legs[0]?.errors.read === 0) await expectIo('d', 'read -P 1 0 64k');
     await expectRefused(5, /./, 'leg remove d b');
 
@@ -325,7 +334,7 @@ describe('reload', () => {
     await expectIo('d', 'read -P 1 0 8M');
   });
 
-  it('never makes a client see an error or a wrong byte', async () => {
+  it('never causes client errors or wrong data under traffic', async () => {
     createSparseLegs('abc');
     await start('engine = "auto"\n');
     await ok('create d --table', linearTable('a'));
@@ -351,7 +360,7 @@ describe('reload', () => {
 });
 
 describe('message', () => {
-  it('reaches the target of a sector', async () => {
+  it('reaches the target that maps the given sector', async () => {
     createSparseLegs('a');
     await start();
     const dust = `dust ${path('a')}`;

@@ -1,5 +1,11 @@
-// Legs that other servers serve, which die, stand still, change and come back: what an operator and a client see of it.
-// What a connection does then is test/unit/remote's.
+// Tests remote legs, which are NBD exports that store a device's data, as seen by the operator and
+// by clients. The servers are real nbdkit processes that are killed, stopped, given other contents
+// and restarted. test/unit/remote covers the connection handling itself.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
+// offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
+// code.
 import { copyFileSync, existsSync, readFileSync, renameSync, truncateSync } from 'node:fs';
 
 import { Prng } from '../../core/base/prng.ts';
@@ -32,9 +38,12 @@ import {
   readLegData,
 } from '../support/daemon/in-process.ts';
 
-/** Its legs come back when the test says so. */
+/** Disables the automatic re-add, so that the test decides when a leg returns. */
 const MANUAL_READD_CONFIG = 'engine = "auto"\nauto-re-add = false\n';
-/** Of the data; an export cannot be made longer, and has room behind for the mirror's metadata. */
+/**
+ * Size of the mirror's data. An export cannot grow, so by default the exports are 1 MiB larger to
+ * hold the metadata.
+ */
 const SIZE = 8 * MIB;
 const servers: ServerProcess[] = [];
 
@@ -42,7 +51,7 @@ afterEach(async () => {
   for (const server of servers.splice(0)) await server.kill();
 });
 
-/** A server of NAME.img, which it makes where there is none. */
+/** Starts nbdkit on NAME.img, and first creates that file if it does not exist. */
 async function startServer(name = 'far', bytes = SIZE + MIB): Promise<ServerProcess> {
   if (!existsSync(`${name}.img`)) createSparseFile(`${name}.img`, bytes);
   const server = createNbdkit(path('.'), name, 'file', path(`${name}.img`));
@@ -50,16 +59,23 @@ async function startServer(name = 'far', bytes = SIZE + MIB): Promise<ServerProc
   return server.start();
 }
 
-/** What is sent to a server that is gone waits for the time-out, which must not pass while the machine stalls. */
+/**
+ * Returns the URI of a server. Requests to a dead server wait for the timeout, so the timeout is
+ * short, but long enough not to expire on a busy machine.
+ */
 const uri = (name = 'far', extra = ''): string =>
   `nbd+unix:///?socket=${path(`${name}.sock`)}&timeout=3${extra}`;
 
+/** Creates the mirror "data" from a.img and the export "far", and waits until it is in sync. */
 async function create(...extra: readonly string[]): Promise<void> {
   await ok('create data --size 8M --region-size 64K --mirror a.img', uri(), ...extra);
   await waitForSync();
 }
 
-/** As soon as its server has closed what there was, and all requests there have ended. */
+/**
+ * Runs `dmio leg re-add`, and retries while the server has not closed the old connections or
+ * requests are still in flight.
+ */
 async function retryReadd(...args: readonly string[]): Promise<RunResult> {
   for (;;) {
     const result = await dmio('--json leg re-add data', ...args);
@@ -67,13 +83,17 @@ async function retryReadd(...args: readonly string[]): Promise<RunResult> {
   }
 }
 
+/** Re-adds leg 1 and returns the JSON report of the command. */
 async function readd(...extra: readonly string[]): Promise<LegReport> {
   const result = await retryReadd('1', ...extra);
   expect([result.stderr, result.code]).toEqual(['', 0]);
   return JSON.parse(result.stdout) as LegReport;
 }
 
-/** A mirror hears of a server when somebody asks for something. */
+/**
+ * Issues I/O until leg 1 has failed, because a mirror notices a change of the server only through a
+ * request.
+ */
 async function waitForLegFailure(): Promise<void> {
   while ((await status()).legs[1]?.state !== 'failed')
     await expectIo('data', 'read -P 1 0 4k', 'flush');
@@ -86,7 +106,7 @@ async function expectLegsEqual(): Promise<void> {
 
 describe('a mirror of a file and an export', () => {
   it.each(['auto', 'node'])(
-    'goes on without a server that dies, and takes it in again with a delta: engine %s',
+    'continues when the server dies, and re-adds the leg with a bitmap resync: engine %s',
     async (engine) => {
       await start(MANUAL_READD_CONFIG.replace('auto', engine));
       const server = await startServer();
@@ -108,7 +128,7 @@ describe('a mirror of a file and an export', () => {
     },
   );
 
-  it('lets go of a server that stands still within its time-out, and refuses it until it is fenced', async () => {
+  it('fails the leg of a stalled server after the timeout, and refuses a re-add until the old connections are closed', async () => {
     await start(MANUAL_READD_CONFIG);
     const server = await startServer();
     await create();
@@ -126,7 +146,7 @@ describe('a mirror of a file and an export', () => {
     ['nothing', 'core', '&connections=1', () => createSparseFile('far.img', SIZE + MIB)],
     ['an older image', 'native', '&connections=4', () => copyFileSync('old.img', 'far.img')],
   ])(
-    'reads no byte of a server that comes back with %s, and copies it whole: --log %s',
+    'never reads from a server that returns with %s, and fully resyncs the leg: --log %s',
     async (_, type, connections, change) => {
       await start(MANUAL_READD_CONFIG);
       const server = await startServer();
@@ -144,7 +164,7 @@ describe('a mirror of a file and an export', () => {
     },
   );
 
-  it('does not overwrite the leg of another mirror, with which its server comes back, without a word', async () => {
+  it('requires --force to overwrite an export that now holds a leg of another mirror', async () => {
     await start(MANUAL_READD_CONFIG);
     const server = await startServer();
     await ok('create other --size 8M --mirror near.img others.img');
@@ -161,7 +181,7 @@ describe('a mirror of a file and an export', () => {
     await expectLegsEqual();
   });
 
-  it('lacks all of an export that was shorter for a while, and grows with one that is longer', async () => {
+  it('fully resyncs an export that was temporarily smaller, and grows with a larger export', async () => {
     await start(MANUAL_READD_CONFIG);
     const server = await startServer();
     await create('--log', 'core');
@@ -176,7 +196,7 @@ describe('a mirror of a file and an export', () => {
     expect((await readd()).outOfSyncBytes).toBe(8 * MIB);
     await expectLegsEqual();
     truncateSync('a.img', 2 * SIZE);
-    // It learns of that by new connections.
+    // Retry, because the daemon learns the new size only from new connections.
     while ((await dmio('resize data')).code !== 0);
     await waitUntil(async () => (await status()).sizeBytes === 2 * SIZE);
     await write(2, 15, 1);
@@ -185,7 +205,7 @@ describe('a mirror of a file and an export', () => {
 });
 
 describe('an export', () => {
-  it('is known by what it is, in whatever words it is named, and wherever its server has moved', async () => {
+  it('is recognized under a different URI, and after its server has moved', async () => {
     await start(MANUAL_READD_CONFIG);
     const server = await startServer();
     await expectRefused(
@@ -211,7 +231,7 @@ describe('an export', () => {
     expect(await examine(uri('new'))).toMatchObject({ superblock: { set: { name: 'data' } } });
   });
 
-  it('that misses writes is not believed by another mirror that names it in other words', async () => {
+  it('that missed writes is not trusted by a new mirror that uses a different URI for it', async () => {
     await start(MANUAL_READD_CONFIG);
     await startServer();
     await create('--log', 'core');
@@ -223,7 +243,7 @@ describe('an export', () => {
     await expectRefused(5, message, 'create next --size 8M --log core --mirror', ...legs);
   });
 
-  it('full of holes is copied without them', async () => {
+  it('that is sparse is resynced without reading its holes', async () => {
     await start(MANUAL_READD_CONFIG);
     createSparseFile('far.img', 8 * SIZE);
     await startServer();
@@ -241,12 +261,12 @@ describe('an export', () => {
 describe('a linear device on an export', () => {
   const table = (name = 'far'): string => `0 ${SIZE / 512} linear ${uri(name)} 0`;
 
-  it('has failed while its server is gone, says why, and serves again', async () => {
+  it('is failed with a reason while its server is down, and recovers afterwards', async () => {
     await start(MANUAL_READD_CONFIG);
     const server = await startServer();
     await ok('create lin --table', table());
     await server.kill();
-    // It is given up by then, or not yet.
+    // The daemon may not have given up on the server yet.
     await waitUntil(
       async () => /: connection refused$/.test((await status('lin')).reason ?? ''),
       'lin',
@@ -257,12 +277,12 @@ describe('a linear device on an export', () => {
     await expectIo('lin', 'read -P 0 0 512');
   });
 
-  it('whose last writes may be lost gets another table by force alone', async () => {
+  it('needs --force to change its table if its last writes may be lost', async () => {
     await start(MANUAL_READD_CONFIG);
     const server = await startServer();
     await startServer('other');
     await ok('create lin --table', table());
-    // The client itself sees to it that nobody flushes before.
+    // The client sends no flush, so the write is still unflushed when the server dies.
     await expectIo('lin', 'write -P 1 0 512').then(() => server.kill());
     await log.waitFor('unflushed writes may be lost');
     await ok('reload lin --table', table('other'));
@@ -273,8 +293,8 @@ describe('a linear device on an export', () => {
   });
 });
 
-describe('devices whose servers are up only after the daemon', () => {
-  it('start when one leg is there, with what the config file says by then, and take the others in', async () => {
+describe('devices whose servers start after the daemon', () => {
+  it('start with the current configuration once one leg is available, and re-add the other legs', async () => {
     const config = (extra: string): string =>
       `re-add-delay = 0.1\n[device.far]\nlinear = "${uri('alone')}"\n${extra}`;
     const all = [
@@ -306,7 +326,7 @@ describe('devices whose servers are up only after the daemon', () => {
     expect((await ok('events data')).match(/failed/g) ?? []).toHaveLength(1);
   });
 
-  it('do not end a server that ends with its last client by looking whether it is there', async () => {
+  it('do not terminate a server that exits with its last client by probing it', async () => {
     const server = await startServer();
     await start(MANUAL_READD_CONFIG);
     await ok('create lin --table', `0 ${SIZE / 512} linear ${uri()} 0`);
@@ -320,7 +340,7 @@ describe('devices whose servers are up only after the daemon', () => {
     expect(existsSync(`/proc/${oneShotServer.pid}/exe`)).toBe(true);
   });
 
-  it('that are removed meanwhile stay away', async () => {
+  it('do not start if they were removed in the meantime', async () => {
     const server = await startServer();
     await start(MANUAL_READD_CONFIG);
     await ok('create lin --table', `0 ${SIZE / 512} linear ${uri()} 0`);
@@ -333,23 +353,23 @@ describe('devices whose servers are up only after the daemon', () => {
   });
 });
 
-describe('a leg that reads slowly', () => {
+describe('a slow leg', () => {
   const reads = Array.from({ length: 1000 }, (_, i) => `read -P 0 ${i * 4}k 4k`);
 
-  /** Reads that a leg has answered. */
+  /** Returns the number of reads that a leg has completed. */
   async function countReads(leg: number): Promise<number> {
     const { devices } = JSON.parse(await ok('stats data --json')) as StatsReport;
     return devices[0]?.legs[leg]?.io.read.requests ?? NaN;
   }
 
-  /** Its part of `reads`. */
+  /** Runs `reads` and returns the fraction of them that the leg served. */
   async function measureReadShare(leg: number): Promise<number> {
     const before = await countReads(leg);
     await expectIo('data', ...reads);
     return ((await countReads(leg)) - before) / reads.length;
   }
 
-  it.each(['first', 'last'])('is left alone by clients when it is named %s', async (position) => {
+  it.each(['first', 'last'])('is avoided for client reads when it is specified %s', async (position) => {
     createSparseFile('slow.img', SIZE);
     const file = ['--filter=delay', 'file', path('slow.img'), 'rdelay=20ms'];
     const server = createNbdkit(path('.'), 'slow', ...file);
@@ -361,13 +381,14 @@ describe('a leg that reads slowly', () => {
     await ok('create data --log core --assume-clean --mirror', ...legs);
     const slow = legs.indexOf(uri('slow'));
     let share = await measureReadShare(slow);
-    // Where the machine has stalled, the file was the slow one for a while.
+    // Retry, because a stall of the machine can make the local file look like the slow leg for a
+    // while.
     for (let attempt = 0; attempt < 3 && share >= 0.05; attempt += 1)
       share = await measureReadShare(slow);
     expect(share).toBeLessThan(0.05);
   });
 
-  it('and stands still keeps no client waiting till it goes on', async () => {
+  it('does not delay client reads if its server stalls', async () => {
     const server = await startServer('far', SIZE);
     createSparseFile('a.img', SIZE);
     await start(MANUAL_READD_CONFIG);
@@ -380,7 +401,7 @@ describe('a leg that reads slowly', () => {
     expect(legs.map(({ state }) => state)).toEqual(['in-sync', 'in-sync']);
   });
 
-  it('and keeps writers waiting is put out if the operator wants that, and comes back when it is quick', async () => {
+  it('is ejected under --slow-leg if it delays writes, and is re-added when it recovers', async () => {
     const server = await startServer('far', SIZE + MIB);
     await start('re-add-delay = 0.1\n');
     await expectRefused(

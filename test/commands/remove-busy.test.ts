@@ -1,5 +1,10 @@
-// A device is removed while requests are under way on its legs: its users are rid of it at once, and the legs are
-// free when they have answered.
+// Tests removing a device while requests are in flight on its legs (the files or devices that store
+// its data). The device must disappear immediately, and its legs must be released when the requests
+// complete. `createFaultyLeg` provides a file whose I/O the test can pause.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. I/O commands use the syntax of qemu-io. The first
+// argument of `expectRefused` is the expected exit code.
 import { readdirSync } from 'node:fs';
 
 import {
@@ -18,16 +23,17 @@ import { createFaultyLeg } from '../support/process/faulty-leg.ts';
 const SECTORS = (4 * MIB) / 512;
 const linearTable = (leg: string): string => `0 ${SECTORS} linear ${path(leg)} 0`;
 
-it('a mirror that is removed with a write under way lets go of its legs when that has ended', async () => {
+it('releases the legs of a removed mirror when its in-flight write completes', async () => {
   const leg = await createFaultyLeg(path('.'), 'stuck', 'pwrite', 4);
   await start();
   await ok('create slow --table', `0 ${SECTORS} linear ${leg.path} 0`);
-  // Not a file: while others write to its disk a leg gets on, and is waited for.
+  // Use the zero target instead of a file. The daemon keeps waiting for a file as long as its disk
+  // makes progress, which other processes can cause.
   await ok('create quick --table', `0 ${SECTORS} zero`);
   const legs = '2 dm:quick 0 dm:slow 0';
   await ok('create g --table', `0 ${SECTORS} mirror core 2 1024 nosync ${legs}`);
   leg.pauseServer();
-  // Nobody answers it: its connection goes with the device.
+  // The write gets no reply, because removing the device closes the connection.
   const writing = expect(expectIo('g', 'write -P 7 0 4k')).rejects.toThrow('closed');
   await waitUntil(async () => ((await status('g')).regions?.dirty ?? 0) > 0, 'g');
   await ok('remove g --force');
@@ -42,10 +48,10 @@ it('a mirror that is removed with a write under way lets go of its legs when tha
   await ok('create g --table', `0 ${SECTORS} zero`);
 });
 
-it('a leg that was given up on keeps no mirror from being removed, and the daemon at work', async () => {
+it('removes a mirror that has a timed-out leg, and releases the legs when that I/O completes', async () => {
   const leg = await createFaultyLeg(path('.'), 'stuck', 'pwrite', 4);
   await start();
-  // It must not pass while the leg still answers, and the machine stalls.
+  // The timeout must be long enough not to expire on a busy machine while the leg still responds.
   const timeouts = ['--leg-timeout', '0', '--leg-timeout', `${leg.path}=3`];
   await ok('create data --size 4M --assume-clean --mirror good.img', leg.path, ...timeouts);
   leg.pauseServer();
@@ -59,7 +65,7 @@ it('a leg that was given up on keeps no mirror from being removed, and the daemo
   expect((await status('x')).state).toBe('in-sync');
 });
 
-it('devices that came and went leave no descriptor behind', async () => {
+it('leaks no file descriptors when devices are created and removed', async () => {
   await start('engine = "auto"\n');
   const countOpenFds = (): number => readdirSync('/proc/self/fd').length;
   const createAndRemove = async (): Promise<void> => {
@@ -69,7 +75,7 @@ it('devices that came and went leave no descriptor behind', async () => {
   await createAndRemove();
   const before = countOpenFds();
   for (let i = 0; i < 4; i += 1) await createAndRemove();
-  // A thread ends behind the answer.
+  // A device's thread exits after the reply to "remove", so its descriptors may close late.
   while (countOpenFds() > before) await createAndRemove();
   expect(countOpenFds()).toBeLessThanOrEqual(before);
 });

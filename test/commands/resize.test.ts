@@ -1,4 +1,11 @@
-// Online grow: the legs become longer, then the device, under clients that see neither an error nor a wrong byte.
+// Tests growing a running device with `dmio resize` after its legs (the files that store its data)
+// were enlarged. Connected clients must see neither errors nor wrong data.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. I/O commands use the syntax of qemu-io. The first
+// argument of `expectRefused` is the expected exit code. The log type selects where a mirror tracks
+// dirty regions: "native" in metadata at the end of each leg, "core" in memory, and "disk" in a
+// separate file.
 import { readFileSync, truncateSync, writeFileSync } from 'node:fs';
 
 import { sectorsToBytes, sectorsFloor } from '../../core/base/units.ts';
@@ -24,6 +31,7 @@ import {
   restart,
 } from '../support/daemon/in-process.ts';
 
+/** Sets the size of each file to `mib` MiB, and creates missing files. */
 function setFileSizes(mib: number, ...names: readonly string[]): void {
   for (const name of names) {
     writeFileSync(name, '', { flag: 'a' });
@@ -35,14 +43,17 @@ async function resize(...args: readonly string[]): Promise<ResizeReport> {
   return JSON.parse(await ok('resize d', ...args, '--json')) as ResizeReport;
 }
 
-/** Bytes of a device on legs so long, with this log. */
+/**
+ * Returns the size in bytes of a mirror whose legs have `mib` MiB. Only the native log with
+ * internal metadata takes space from the legs.
+ */
 function computeDataBytes(mib: number, logType: string): number {
   const sectors = sectorsFloor(mib * MIB);
   return logType === 'native' ? sectorsToBytes(computeDataSectors(sectors, 1024)) : mib * MIB;
 }
 
 it.each(['core', 'native', 'native --metadata external:.', 'disk=log'])(
-  'a mirror with the %s log grows with its files under traffic, and stays so over a kill',
+  'grows a mirror with the %s log under traffic, and keeps the size after a crash',
   async (logType) => {
     setFileSizes(4, 'a', 'b');
     await start();
@@ -54,7 +65,7 @@ it.each(['core', 'native', 'native --metadata external:.', 'disk=log'])(
       setFileSizes(mib, 'a', 'b');
       const sizeBytes = computeDataBytes(mib, logType);
       expect(await resize()).toMatchObject({ sizeBytes, attached: [], warnings: [] });
-      // Holes on both legs: nothing is to be copied, and what looks whether they are alike ends soon.
+      // The new space is a hole on both legs, so there is nothing to copy.
       if (logType === 'core') expect((await status('d')).state).toBe('in-sync');
       await waitForSync('d');
       expect((await status('d')).sizeBytes).toBe(sizeBytes);
@@ -66,7 +77,7 @@ it.each(['core', 'native', 'native --metadata external:.', 'disk=log'])(
     expect(client.errors).toEqual(new Map());
     await kill();
     await start();
-    // Where the metadata of shorter legs was there are zeros, too.
+    // The areas that held the metadata of the smaller legs must also read as zeros.
     await expectIo('d', 'read -P 5 18M 4M', 'read -P 0 5M 12M');
     await waitForSync('d');
     const [a, b] = ['a', 'b'].map((name) => readFileSync(name).subarray(0, sizeBytes));
@@ -75,7 +86,7 @@ it.each(['core', 'native', 'native --metadata external:.', 'disk=log'])(
 );
 
 it.each(['core', 'native'])(
-  'a mirror with the %s log that is down to one leg grows',
+  'grows a mirror with the %s log that has only one leg left',
   async (logType) => {
     setFileSizes(8, 'a', 'b');
     await start();
@@ -93,7 +104,7 @@ it.each(['core', 'native'])(
   },
 );
 
-it('what is new of a leg and is no hole is copied from the first', async () => {
+it('resyncs new space that is not a hole from the first leg, and refuses invalid resizes', async () => {
   setFileSizes(8, 'a', 'b');
   await start();
   await ok('create d --mirror a b --log core --assume-clean');
@@ -115,7 +126,7 @@ it('what is new of a leg and is no hole is copied from the first', async () => {
   await expectRefused(5, /leg .*\/b is failed/, 'resize d');
 });
 
-it('a linear device grows, clients that come later see it; what cannot says why', async () => {
+it('grows a linear device for new and existing clients, and refuses unsupported devices', async () => {
   setFileSizes(8, 'a', 'n0', 'n1');
   await start();
   await ok('create d --table', `0 ${(8 * MIB) / 512} linear ${path('a')} 0`);
@@ -123,7 +134,8 @@ it('a linear device grows, clients that come later see it; what cannot says why'
   setFileSizes(16, 'a');
   expect(await resize()).toMatchObject({ beforeBytes: 8 * MIB, sizeBytes: 16 * MIB });
   await expectIo('d', 'write -P 5 15M 1M');
-  // The connection goes on; what it was told of the size NBD cannot take back.
+  // NBD cannot announce the new size to an existing connection, but that connection can access the
+  // new space.
   existingClient.send(encodeRequest({ type: COMMAND.READ, offset: 15 * MIB, length: 1 }));
   expect([(await existingClient.readReply()).error, (await existingClient.read(1))[0]]).toEqual([
     0, 5,
@@ -135,7 +147,7 @@ it('a linear device grows, clients that come later see it; what cannot says why'
   await expectRefused(4, /./, 'resize nope');
 });
 
-it('who makes a device longer than the config file says is told so, and at the next start it is', async () => {
+it('warns at the resize and at the next start if the size differs from the config file', async () => {
   setFileSizes(20, 'a', 'b');
   await start('[device.d]\nmirror = ["a", "b"]\nsize = "8MiB"\n');
   await waitForSync('d');
@@ -148,7 +160,7 @@ it('who makes a device longer than the config file says is told so, and at the n
   expect(log.lines).toContain(message);
 });
 
-it('a mirror whose regions would be too many says by what table it grows, and does', async () => {
+it('suggests a valid table if the resized mirror would have too many regions', async () => {
   await start();
   await ok('create d --mirror a b --size 3T --region-size 64K --log core --assume-clean');
   setFileSizes(5 * 2 ** 20, 'a', 'b');

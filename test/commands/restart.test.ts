@@ -1,5 +1,12 @@
-// What outlives the daemon: devices, who of their legs is in sync, all that was written.
-// With the core log the state directory alone knows that; a start from the legs is assemble.test.ts's.
+// Tests that devices, leg states and written data survive a restart of the daemon. The mirrors use
+// the core (in-memory) log, so the leg states are stored only in the device records in the state
+// directory. assemble.test.ts covers starting from metadata on the legs.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
+// mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
+// take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
+// the expected exit code.
 import { copyFileSync, existsSync, mkdirSync, renameSync, rmSync, truncateSync } from 'node:fs';
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
@@ -34,7 +41,7 @@ const listDeviceNames = async (): Promise<readonly string[]> =>
   (JSON.parse(await ok('ls --json')) as StatusReport).devices.map(({ name }) => name);
 
 describe('after a clean stop', () => {
-  it('devices come back as they were, without a resync', async () => {
+  it('restores devices unchanged and without a resync', async () => {
     await startMirror('--log', 'core');
     await ok('create part --table', '0 8 zero');
     await write(5, 1, 1);
@@ -48,7 +55,7 @@ describe('after a clean stop', () => {
     await expectPattern(5, 1, 1);
   });
 
-  it('a leg that was failed stays out, and is not believed when it alone is left', async () => {
+  it('keeps a failed leg out of the mirror, and does not start from that leg alone', async () => {
     await startMirror('--log', 'core');
     await ok('leg fail data 0');
     await write(2, 0, 1);
@@ -71,7 +78,7 @@ describe('after a clean stop', () => {
     expect((await dmio('status --check')).code).toBe(12);
   });
 
-  it('a leg that is missing leaves a degraded mirror, and is stale when it returns', async () => {
+  it('starts degraded if a leg is missing, and marks the leg stale when it returns', async () => {
     await startMirror('--log', 'core');
     await stop();
     renameSync('a.img', 'away.img');
@@ -87,9 +94,9 @@ describe('after a clean stop', () => {
   });
 });
 
-describe('when files have other names after a stop', () => {
+describe('when leg files are renamed while the daemon is stopped', () => {
   it.each(['core', 'disk=log'])(
-    'legs that have changed places are what they were: nobody reads the stale one (%s)',
+    'recognizes swapped legs, and never reads from the stale one (%s)',
     async (logType) => {
       await startMirror('--log', logType);
       await ok('leg fail data 1');
@@ -110,8 +117,8 @@ describe('when files have other names after a stop', () => {
     },
   );
 
-  it('another file in the place of a leg stays out until it is taken in by hand', async () => {
-    /** A copy of a leg in its place. */
+  it('does not use a different file at the path of a leg until it is re-added manually', async () => {
+    /** Replaces a leg file with an identical copy that has a different inode. */
     const replaceWithCopy = (leg: string): void => {
       copyFileSync(leg, 'copy');
       renameSync('copy', leg);
@@ -140,8 +147,8 @@ describe('when files have other names after a stop', () => {
   });
 });
 
-describe('a device that cannot come back', () => {
-  it('is listed as failed, the others serve, and it can be removed', async () => {
+describe('a device that cannot start', () => {
+  it('is listed as failed and can be removed, while other devices start', async () => {
     await start();
     for (const name of ['one', 'two', 'three']) {
       const legs = [`${name}-a`, `${name}-b`, '--size', '1M', '--log', 'core'];
@@ -167,7 +174,7 @@ describe('a device that cannot come back', () => {
     await ok('create one --table', '0 8 zero');
   });
 
-  it('nor be forgotten is listed until it can', async () => {
+  it('stays listed until its device record can be deleted', async () => {
     await start();
     await ok('create one --table', '0 8 zero');
     const record = 'state/devices/one.json';
@@ -183,7 +190,7 @@ describe('a device that cannot come back', () => {
     expect(await ok('ls')).toBe('no devices\n');
   });
 
-  it('waits for a leg that somebody else uses: two daemons must not write it', async () => {
+  it('does not use a leg that another process has locked, and resumes after the unlock', async () => {
     await startMirror('--log', 'core');
     await stop();
     const lockHolder = spawn('flock', ['a.img', 'sh', '-c', 'echo locked; exec cat']);
@@ -197,10 +204,10 @@ describe('a device that cannot come back', () => {
   });
 });
 
-describe('devices of the config file', () => {
+describe('devices in the config file', () => {
   const mirrorConfig = '[device.m]\nlog = "core"\n';
 
-  it('start, keep who is in sync, and follow the file when it is read again', async () => {
+  it('start, keep their leg states, and follow a reload of the file', async () => {
     for (const leg of ['a', 'b', 'c']) createSparseFile(leg, MIB);
     await start(`${mirrorConfig}mirror = ["a", "b"]\n[device.gone]\nmirror = ["a", "nowhere"]\n`);
     await waitForSync('m');
@@ -219,19 +226,19 @@ describe('devices of the config file', () => {
     );
 
     await restart(`${mirrorConfig}mirror = ["b", "c"]\n`);
-    // The file made it; what it is now is on record.
+    // The config file only creates the device. After that, the device record determines its legs.
     expect((await status('m')).legs.map(({ leg }) => leg)).toEqual([path('a'), path('b')]);
     expect(log.lines).toContain('the config file specifies mirror = ');
   });
 
-  it('leave at a later reload when they are being changed; all else of the file counts at once', async () => {
+  it('are removed by a later reload if they are busy, while other changes apply immediately', async () => {
     for (const leg of ['a', 'b']) createSparseFile(leg, MIB);
     const server = await createNbdkit(path('.'), 'far', 'file', path('a')).start();
     const nextConfig = '[device.new]\nlinear = "b"\n';
     try {
       await start(`[device.old]\nlinear = "nbd+unix:///?socket=${path('far.sock')}&timeout=600"\n`);
       await expectIo('old', 'write -P 1 0 512');
-      // The suspend waits for its flush until the server goes on.
+      // With the server stopped, the suspend blocks in its flush and keeps the device busy.
       server.signal('SIGSTOP');
       const suspended = ok('suspend old');
       while (!(await dmio('suspend old')).stderr.includes('is busy with another operation'));

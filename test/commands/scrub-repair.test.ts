@@ -1,4 +1,9 @@
-// How "dmio scrub --repair" uses checksums to choose the source of a repair.
+// Tests how `dmio scrub --repair` uses the checksums of 4 KiB blocks to choose which leg (copy) of
+// a mirror is the source of a repair. Exit code 13 means that the legs still differ.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
+// offset and a length, both in MiB.
 import {
   create,
   dmio,
@@ -16,6 +21,7 @@ import {
 
 const stripDir = (text: string): string => text.replaceAll(path('/'), '');
 
+/** Returns the byte at `offset` on a.img and on b.img. */
 const readBytes = (offset: number): (number | undefined)[] =>
   ['a.img', 'b.img'].map((leg) => readLegData(leg)[offset]);
 

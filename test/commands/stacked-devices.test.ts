@@ -1,4 +1,9 @@
-// Devices of one daemon on top of each other: `dm:NAME`.
+// Tests stacked devices. A device can use another device of the same daemon as a leg (backing
+// store) by specifying `dm:NAME`.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. I/O commands use the syntax of qemu-io. The first
+// argument of `expectRefused` is the expected exit code.
 import { readFileSync, writeFileSync } from 'node:fs';
 import { runSync } from '../support/process/run.ts';
 import {
@@ -17,16 +22,19 @@ import {
   readLegData,
 } from '../support/daemon/in-process.ts';
 
-/** Each device has one, but for those that stand on each other. */
+/**
+ * Selects io_uring where available. With that engine each device has its own thread, except that
+ * stacked devices share one.
+ */
 const THREADED_CONFIG = 'engine = "auto"\n';
 const SECTORS = (4 * MIB) / 512;
 
 const linearTable = (leg: string): string => `0 ${SECTORS} linear ${leg} 0`;
 
-describe('a device on others', () => {
-  it('has them to itself, is stopped before and started after them', async () => {
+describe('a stacked device', () => {
+  it('uses its lower devices exclusively, and is stopped before and started after them', async () => {
     await start(THREADED_CONFIG);
-    // Three below, so that with an engine of threads some are not where the first is.
+    // Create three lower devices, so that some of them run in a different thread than the first.
     for (const [name, leg] of [
       ['x', 'a'],
       ['y', 'b'],
@@ -36,7 +44,8 @@ describe('a device on others', () => {
       await ok('create', name, '--table', linearTable(path(leg)));
     }
     await ok('create m --mirror dm:y dm:x --log core');
-    // Sorted by name it would be started before what it stands on.
+    // The name "a-top" sorts first, so starting in name order would start it before its lower
+    // devices.
     await ok('create a-top --table', `0 ${SECTORS} linear dm:m 0\n${SECTORS} 8 linear dm:z 0`);
     await waitForSync('m');
     await expectIo('a-top', 'write -P 7 0 4M', 'write -P 8 4M 4k', 'read -P 7 0 4M');
@@ -45,7 +54,7 @@ describe('a device on others', () => {
     expect(readFileSync('c')[0]).toBe(8);
     expect(await ok('deps m')).toBe('2 dependencies  : (dm:y) (dm:x)\n');
 
-    // Who looks at one below may; who would write is told that he may not.
+    // Clients may read a lower device, but may not write to it.
     await expectIo('x', 'read -P 7 0 4M');
     await expect(expectIo('x', 'write -P 1 0 4k')).rejects.toThrow();
     await expectRefused(5, 'dmio: device x is in use as a leg of m', 'remove x');
@@ -78,7 +87,7 @@ describe('a device on others', () => {
     await start(THREADED_CONFIG);
     await expectIo('a-top', 'read -P 9 1M 1M');
 
-    // A leg of a mirror may be given back while it runs.
+    // A running device can release one of its lower devices through a reload.
     await waitForSync('m');
     await ok('reload m --table', linearTable('dm:x'));
     await ok('resume m');
@@ -88,7 +97,7 @@ describe('a device on others', () => {
     expect(await ok('ls')).toBe('no devices\n');
   });
 
-  it('does not come to stand on itself by two loaded tables', async () => {
+  it('cannot form a loop through two inactive tables', async () => {
     await start(THREADED_CONFIG);
     for (const name of ['x', 'y']) await ok('create', name, '--table', `0 ${SECTORS} zero`);
     await ok('reload x --table', linearTable('dm:y'));
@@ -103,7 +112,7 @@ describe('a device on others', () => {
     await ok('resume y');
   });
 
-  it('becomes a leg of a running mirror the way that leg add and leg replace name', async () => {
+  it('becomes a leg of a running mirror through the commands that leg replace suggests', async () => {
     await start(THREADED_CONFIG);
     for (const leg of ['a', 'b', 'c', 'd']) writeFileSync(leg, Buffer.alloc(4 * MIB));
     await ok('create low --table', linearTable(path('c')));
@@ -139,7 +148,7 @@ describe('a device on others', () => {
     ['core', /contains a filesystem \(ext\d\) of its own/],
     ['native', /may not be the file or disk/],
   ])(
-    'comes back to a mirror by itself with its own table, not with that of a stranger: %s log',
+    'is re-added automatically with its original table, but not with foreign data: %s log',
     async (log, expectedError) => {
       await start(`${THREADED_CONFIG}re-add-delay = 0.1\n`);
       for (const leg of ['a', 'z']) writeFileSync(leg, Buffer.alloc(4 * MIB, 5));
@@ -165,7 +174,7 @@ describe('a device on others', () => {
     },
   );
 
-  it('does not show a mirror above other data than its own', async () => {
+  it('cannot be remapped to other data while a mirror above it uses it as a leg', async () => {
     await start(THREADED_CONFIG);
     writeFileSync('a', Buffer.alloc(4 * MIB));
     for (const leg of ['b', 'z']) writeFileSync(leg, Buffer.alloc(4 * MIB));
@@ -181,7 +190,7 @@ describe('a device on others', () => {
       'data. First run: dmio leg fail m dm:mid, or: dmio leg replace m dm:mid LEG';
     await expectRefused(5, expectedError, ...reloadArgs);
     await expectRefused(5, expectedError, ...reloadArgs, '--force');
-    // What shows the same, or nothing, may come.
+    // A table that maps the same data, or that only returns errors, is allowed.
     await ok('reload low --table', `${linearTable(path('a'))}\n${SECTORS} 8 zero`);
     await ok('reload low --table', `0 ${SECTORS} error`);
 
@@ -201,7 +210,7 @@ describe('a device on others', () => {
   });
 });
 
-it('one that a younger mirror has had belongs to the mirror whose table names it now', async () => {
+it('restarts a mirror that has taken over a lower device from a newer, removed mirror', async () => {
   await start();
   for (const leg of ['a', 'b', 'x', 'y']) writeFileSync(leg, Buffer.alloc(4 * MIB));
   for (const name of ['x', 'y']) await ok('create', name, '--table', linearTable(path(name)));

@@ -1,5 +1,11 @@
-// A device below others (`dm:NAME`) that comes later than the mirror above, or stands still: who needs it is told so,
-// all else goes on, and it is a leg again when it can be.
+// Tests a lower device, which another device uses as a leg (backing store) through `dm:NAME`, that
+// starts late, is suspended or does not respond. Commands that need the lower device must fail with
+// an explanation, other commands must keep working, and the leg must return once the device is
+// available.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. I/O commands use the syntax of qemu-io. The first
+// argument of `expectRefused` is the expected exit code.
 import { readFileSync, renameSync, writeFileSync } from 'node:fs';
 import {
   MIB,
@@ -20,7 +26,10 @@ import {
 } from '../support/daemon/in-process.ts';
 import { isLegNotReady } from '../support/process/leg-not-ready.ts';
 
-/** Each device has one, but for those that stand on each other. */
+/**
+ * Selects io_uring where available. With that engine each device has its own thread, except that
+ * stacked devices share one.
+ */
 const THREADED_CONFIG = 'engine = "auto"\n';
 const SECTORS = (4 * MIB) / 512;
 const linearTable = (leg: string): string => `0 ${SECTORS} linear ${leg} 0`;
@@ -29,10 +38,14 @@ function createLegFiles(...legs: readonly string[]): void {
   for (const leg of legs) writeFileSync(leg, Buffer.alloc(4 * MIB));
 }
 
-describe('a device below that comes later than the mirror above', () => {
+describe('a lower device that starts after the mirror above it', () => {
   const createLow = (): Promise<string> => ok('create low --table', linearTable(path('a')));
 
-  /** `top` has `near` and `dm:low`, which stands on `a`; it is started while that is away, and written to. */
+  /**
+   * Creates the mirror "top" from the file "near" and the device "low", which maps the file "a".
+   * Then restarts the daemon without that file, so that "low" fails to start, and writes to the
+   * degraded mirror.
+   */
   async function startWithoutLow(logType: string, config = 'auto-re-add = false\n'): Promise<void> {
     await start(`${THREADED_CONFIG}${config}`);
     createLegFiles('a');
@@ -51,13 +64,14 @@ describe('a device below that comes later than the mirror above', () => {
     await ok('resume low');
   }
 
+  /** Waits until "top" is in sync, and checks that the file `leg` has the same data as "near". */
   async function expectCopied(leg = 'a'): Promise<void> {
     await waitForSync('top');
     expect(readLegData(leg, 2 * MIB).equals(readLegData('near', 2 * MIB))).toBe(true);
   }
 
   it.each(['native', 'core'])(
-    'is taken in again by leg re-add, and copied whole: %s log',
+    'is fully resynced by leg re-add: %s log',
     async (logType) => {
       await startWithoutLow(logType);
       const getReason = async () => (await status('top')).legs[1]?.reason;
@@ -75,7 +89,7 @@ describe('a device below that comes later than the mirror above', () => {
     },
   );
 
-  it('comes back by itself', async () => {
+  it('is re-added automatically', async () => {
     await startWithoutLow('native', 're-add-delay = 0.1\n');
     await restoreLow();
     await waitUntil(async () => (await status('top')).state === 'in-sync', 'top');
@@ -85,7 +99,7 @@ describe('a device below that comes later than the mirror above', () => {
   it.each<[string, () => Promise<unknown>]>([
     ['the daemon was started again', restart],
     ['it was removed and made anew', async () => [await ok('remove low'), await createLow()]],
-  ])('has what others have written there copied over, also when %s', async (_, action) => {
+  ])('has writes from other clients overwritten by the resync, even if %s', async (_, action) => {
     await startWithoutLow('native');
     await restoreLow();
     await expectIo('low', 'write -P 9 0 64k');
@@ -94,7 +108,7 @@ describe('a device below that comes later than the mirror above', () => {
     await expectCopied();
   });
 
-  it('is let go again when it carries the metadata of another set', async () => {
+  it('is released again if it carries the metadata of another mirror', async () => {
     await startWithoutLow('native');
     createLegFiles('z');
     await ok('create x --mirror z y --size 2M');
@@ -110,7 +124,7 @@ describe('a device below that comes later than the mirror above', () => {
   });
 });
 
-describe('a leg whose device stands still', () => {
+describe('a leg on a stalled lower device', () => {
   const suspendedError = 'leg dm:x: device x is suspended. To resume it, run: dmio resume x';
   const timeoutError = 'leg dm:x has not responded for 5 s. Try again later';
 
@@ -118,12 +132,12 @@ describe('a leg whose device stands still', () => {
     ['is suspended', suspendedError],
     ['takes for ever', timeoutError],
   ])(
-    'and %s is not taken in again, and the mirror above is managed as ever',
+    'is not re-added while that device %s, and the mirror still accepts commands',
     async (scenario, expectedError) => {
       await start(`${THREADED_CONFIG}re-add-delay = 0.1\n`);
       createLegFiles('a', 'b', 'c');
       await ok('create x --table', linearTable(path('a')));
-      // The others may stall for as long as they like.
+      // Only dm:x has a timeout, so that a busy machine cannot fail the other legs.
       const timeouts = '--leg-timeout 0 --leg-timeout dm:x=0.1';
       await ok(`create u --mirror dm:x b --log core --assume-clean ${timeouts}`);
       if (expectedError === timeoutError) {
@@ -153,10 +167,10 @@ describe('a leg whose device stands still', () => {
   );
 });
 
-describe('a device above one that is suspended', () => {
+describe('a device above a suspended device', () => {
   const suspendedError = 'device low is suspended. To resume it, run: dmio resume low';
 
-  it('is neither made nor removed, and each is said at once', async () => {
+  it('cannot be created, suspended or removed, and those commands fail immediately', async () => {
     await start(THREADED_CONFIG);
     createLegFiles('a', 'b');
     await ok('create low --table', linearTable(path('a')));
@@ -195,7 +209,7 @@ describe('a device above one that is suspended', () => {
     expect(await ok('ls')).not.toContain('gone');
   });
 
-  it('and is a mirror is changed when its leg there has failed', async () => {
+  it('accepts leg changes once the suspended leg has been failed', async () => {
     await start(THREADED_CONFIG);
     createLegFiles('a', 'b', 'c');
     await ok('create low --table', linearTable(path('a')));
@@ -208,14 +222,15 @@ describe('a device above one that is suspended', () => {
     await waitUntil(async () => (await status('top')).legs[2]?.state === 'in-sync', 'top');
   });
 
-  it('keeps the table that was loaded for it when it is to become a leg', async () => {
+  it('does not discard the inactive table of a device that becomes its leg', async () => {
     await start(THREADED_CONFIG);
     createLegFiles('a', 'b', 'c');
     await ok('create x --table', linearTable(path('a')));
     await ok('create y --table', linearTable(path('b')));
     await ok('reload y --table', linearTable(path('c')));
     const createCommand = 'create u --mirror dm:x dm:y --log core';
-    // With threads it changes them when it becomes a leg.
+    // On io_uring, a device may have to move to another thread to become a leg, which its inactive
+    // table prevents. If no move is needed, the create succeeds.
     const { code, stderr } = await dmio(createCommand);
     if (code === 0) return;
     expect(stderr).toContain(

@@ -1,5 +1,9 @@
-// Sixty slips of a newcomer who has read README.md and `dmio --help`, and knows mdadm, zpool and lvm.
-// Each gets what was meant, or one line that says what to type next.
+// Tests typical usage errors of a newcomer who has read README.md and `dmio --help`, and is used to
+// mdadm, zpool and LVM. Each command must either do what the user meant, or print one line that
+// says what to type instead.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test.
 import { chmodSync, mkdirSync } from 'node:fs';
 
 import {
@@ -13,13 +17,16 @@ import {
 } from '../support/daemon/in-process.ts';
 
 /**
- * What is typed; what must be in the one line that answers it; what was typed before. `data` is a mirror of a.img and
- * b.img, c.img is a file of its size, disks is a folder, and there is no new.img.
+ * A command line, text that its output must contain, and an optional setup step. The setup step is
+ * a `dmio` command, "no daemon" or "no sudo".
+ *
+ * In every test, "data" is a mirror of a.img and b.img, c.img is a file of the same size, "disks"
+ * is a directory, and new.img does not exist.
  */
 type UsageError = [typed: string, helps: string, before?: string];
 
 const USAGE_ERRORS: UsageError[] = [
-  // Making a mirror.
+  // Creating a mirror.
   ['create --mirror c.img new.img --size 4M', 'dmio create data --mirror'],
   ['create --mirror c.img new.img vm --size 4M', 'dmio create data --mirror'],
   ['create vm c.img new.img --size 4M', 'dmio create vm --mirror c.img new.img --size 4M'],
@@ -41,7 +48,7 @@ const USAGE_ERRORS: UsageError[] = [
   ['create /dev/vm --mirror c.img new.img --size 4M', 'must not contain "/"'],
   ['--create vm --mirror c.img new.img --size 4M', 'dmio create vm'],
   ['assemble data', 'dmio status data'],
-  // Looking at it.
+  // Inspecting a mirror.
   ['list', 'ls'],
   ['show data', 'dmio status data'],
   ['--detail data', 'dmio status data'],
@@ -53,7 +60,7 @@ const USAGE_ERRORS: UsageError[] = [
   ['examine data', 'dmio status data'],
   ['verify data', 'dmio scrub data'],
   ['events -f vm', 'devices: data'],
-  // Its legs.
+  // Managing legs.
   ['fail data b.img', 'dmio leg fail data b.img'],
   ['add data c.img', 'dmio leg add data c.img'],
   ['replace data b.img new.img', 'dmio leg replace data b.img new.img'],
@@ -69,22 +76,22 @@ const USAGE_ERRORS: UsageError[] = [
   ['leg delete data b.img', 'dmio leg remove data b.img'],
   ['leg readd data b.img', 're-add', 'leg fail data b.img'],
   ['leg fail data a.img', 'dmio leg re-add data b.img', 'leg fail data b.img'],
-  // More room.
+  // Growing a mirror.
   ['resize data +1M', 'truncate -s'],
   ['resize data 5M', 'truncate -s'],
   ['resize data --size 1.5G', 'truncate -s'],
   ['grow data', 'dmio resize data'],
-  // Using it, and checking it.
+  // Mounting and checking a mirror.
   ['mount data /mnt', 'dmio attach data'],
   ['attach data /mnt', 'mount /dev/nbd0 /mnt'],
   ['detach data', 'not attached'],
   ['check data', 'dmio scrub data'],
   ['scrub', 'data: scrub done'],
-  // Giving it up.
+  // Removing a mirror.
   ['rm data', 'dmio remove data'],
   ['destroy data', 'dmio remove data'],
   ['remove data b.img', 'dmio leg remove data b.img'],
-  // The daemon.
+  // Reaching the daemon.
   ['status', 'systemctl start dmiod', 'no daemon'],
   ['status', 'Run dmio with sudo', 'no sudo'],
 ];
@@ -104,10 +111,14 @@ it.each(USAGE_ERRORS)('dmio %s', async (commandLine, hint, setup = '') => {
   process.seteuid?.(process.getuid?.() ?? 0);
   const output = (code === 0 ? stdout : stderr).replaceAll(path('/'), '');
   const isHelpful = output.includes(hint) && (code === 0 || output.split('\n').length === 2);
-  // Who mends one sees here what is said now.
+  // The output is included so that a failure shows the actual message.
   expect([isHelpful, output]).toEqual([true, output]);
 });
 
+/**
+ * Makes the control socket inaccessible. Root ignores file modes, so root also switches to an
+ * unprivileged user.
+ */
 function dropPrivileges(): void {
   chmodSync('control.sock', 0);
   if (process.geteuid?.() === 0) process.seteuid?.('nobody');
