@@ -1,5 +1,9 @@
-// Socket activation: several sockets, unix and TCP, with names and without, as systemd hands them over. The
-// launcher is one of our own, in Python: it binds, sets the variables, and becomes the daemon.
+// Tests systemd-style socket activation (sd_listen_fds(3)) of the dmiod daemon, with Unix and TCP
+// sockets, both named and unnamed. A Python launcher takes the place of systemd: it binds the
+// sockets, sets the LISTEN_* variables and executes the daemon.
+//
+// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
+// runs a `dmio` command that must succeed.
 import { writeFileSync } from 'node:fs';
 
 import { isReady, startWithWrapper, TEST_ENGINE } from '../support/process/programs.ts';
@@ -31,6 +35,13 @@ if names != '-': os.environ['LISTEN_FDNAMES'] = names
 os.execvp(command[0], command)
 `;
 
+/**
+ * Starts the daemon through the launcher, with one 1 MiB device named "disk".
+ *
+ * `names` is the value of LISTEN_FDNAMES, or "-" to leave it unset. `kinds` is a comma-separated
+ * list of descriptors: "unix", "tcp" (loopback), "far" (TCP on all addresses) or "file" (not a
+ * socket). `settings` is added to the config file.
+ */
 function activate(names: string, kinds: string, settings = ''): TestProcess {
   writeFileSync(sandbox.path('launch.py'), LAUNCHER);
   writeFileSync(
@@ -48,21 +59,23 @@ interface ListenerLogLine {
   readonly socket?: string;
 }
 
+/** Returns the listeners that the daemon has logged so far. */
 const parseListeners = (daemon: TestProcess): readonly ListenerLogLine[] =>
   daemon.stderr
     .split('\n')
     .filter((line) => line.includes('"msg":"listening"'))
     .map((line) => JSON.parse(line) as ListenerLogLine);
 
+/** Returns the size of an export as nbdinfo prints it, or nbdinfo's error message. */
 async function queryExportSize(uri: string): Promise<string> {
   const result = await runAsync(sandbox.dir, 'nbdinfo', '--size', uri);
   return result.code === 0 ? result.stdout.trim() : result.stderr;
 }
 
-describe('sockets that somebody else has opened', () => {
+describe('inherited sockets', () => {
   beforeEach(() => createSparseFile(sandbox.path('disk.img'), 2 ** 20));
 
-  it('are all served, unix and TCP, each under its name', async () => {
+  it('are all served, both Unix and TCP, and logged with their names', async () => {
     const daemon = activate('local:far:second:more', 'unix,tcp,tcp,unix');
     await daemon.waitUntil(() => isReady(daemon));
     const listeners = parseListeners(daemon);
@@ -75,12 +88,12 @@ describe('sockets that somebody else has opened', () => {
         : `nbd://${address}/disk`,
     );
     for (const uri of uris) expect(await queryExportSize(uri)).toBe('1048576');
-    // What is told to people is a place where somebody listens.
+    // The URI in the status must point to a socket that is listening.
     expect(await queryExportSize(sandbox.getStatus('disk').uri ?? '')).toBe('1048576');
     expect(await daemon.stop()).toBe(0);
   });
 
-  it('stand beside those of `listen`, and are not opened twice', async () => {
+  it('are used together with the `listen` addresses, which are not opened twice', async () => {
     const settings = 'listen = ["unix:by 0.sock", "unix:own.sock", "tcp:127.0.0.1:0"]';
     const daemon = activate('-', 'unix', settings);
     await daemon.waitUntil(() => isReady(daemon));
@@ -97,7 +110,7 @@ describe('sockets that somebody else has opened', () => {
   it.each([
     ['a file', 'unix,file', 'socket odd, file descriptor 4'],
     ['TCP beyond this machine, in the clear', 'unix,far', 'reachable from other hosts'],
-  ])('are refused by name: %s', async (_, kinds, message) => {
+  ])('are refused with an explanation: %s', async (_, kinds, message) => {
     const daemon = activate('good:odd', kinds);
     expect(await daemon.exited).not.toBe(0);
     expect(daemon.stderr).toContain(message);

@@ -1,4 +1,8 @@
-// One bad client never disturbs another: fio writes, reads back and verifies beside each kind of them.
+// Tests that misbehaving NBD clients do not disturb other clients or a clean shutdown. fio acts as
+// the well-behaved client, and writes and verifies data while all kinds of bad clients run.
+//
+// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
+// runs a `dmio` command that must succeed.
 import { randomBytes } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
 
@@ -11,13 +15,13 @@ import { runAsync } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
-/** The good client's half of the device; the bad ones write to the other. */
+/** Half the size of the device. fio uses the first half, and the bad clients use the second. */
 const HALF_MIB = 16;
 const sandbox = new Sandbox();
 
 const status = (): DeviceStatus => sandbox.getStatus('data');
 
-/** Its exit code, and all it complained of. */
+/** Runs the verifying fio job for two seconds, and returns its exit code and stderr. */
 async function runFio(): Promise<readonly [number | null, string]> {
   const args = [
     ...['--name=good', '--ioengine=nbd', `--uri=${sandbox.exportUri('data')}`, '--rw=randrw'],
@@ -35,7 +39,10 @@ const open = (): Promise<RawClient> =>
   RawClient.open({ ...unixAddress, path: sandbox.path('nbd.sock') }, 'data');
 const offset = HALF_MIB * 2 ** 20;
 
-/** Each does its worst once; what it leaves open is closed when the good client has ended. */
+/**
+ * Each function misbehaves once on a new connection. It returns the client if the connection stays
+ * open, so that the test can close the connection after fio has finished.
+ */
 const MISBEHAVIORS: Readonly<Record<string, () => Promise<RawClient | undefined>>> = {
   'vanishes in mid-payload': async () => {
     const client = await open();
@@ -83,7 +90,7 @@ const MISBEHAVIORS: Readonly<Record<string, () => Promise<RawClient | undefined>
   },
 };
 
-it('clients that vanish, stall, send garbage, or take no reply disturb no other', async () => {
+it('clients that disconnect, stall, send garbage or ignore replies do not disturb other clients', async () => {
   const daemon = await startDaemon(sandbox.dir);
   const legs = ['create', 'data', '--mirror', 'a.img', 'b.img', '--size', `${2 * HALF_MIB}M`];
   sandbox.ok(...legs);
@@ -99,13 +106,13 @@ it('clients that vanish, stall, send garbage, or take no reply disturb no other'
   });
   expect(await fioResult).toEqual([0, '']);
   for (const client of (await Promise.all(badClients)).flat()) client.socket.destroy();
-  // A connection that its client has left is closed; nothing of it stays.
+  // The daemon must eventually close every connection whose client has gone.
   await pollUntil(() => status().connections === 0, { intervalMs: 50 });
   expect(status()).toMatchObject({ state: 'in-sync' });
   expect(await daemon.stop()).toBe(0);
 });
 
-it('requests that would go on for minutes, of a client that stays, keep nobody from a clean stop', async () => {
+it('stops cleanly although a connected client has requests that would run for minutes', async () => {
   const daemon = await startDaemon(sandbox.dir);
   sandbox.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '8G');
   const client = await open();

@@ -1,4 +1,8 @@
-// What keeps a daemon from starting is one clear line, and exit code 1 or 2.
+// Tests that the dmiod daemon reports a startup error in one line, with exit code 2 for a usage
+// error and 1 otherwise. These tests check the wording of the messages.
+//
+// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
+// runs a `dmio` command that must succeed.
 import { writeFileSync } from 'node:fs';
 
 import { dmio, dmiod, startDaemon } from '../support/process/programs.ts';
@@ -11,13 +15,16 @@ beforeEach(() => {
   writeFileSync(sandbox.path('a.img'), Buffer.alloc(4096));
 });
 
-/** One line, no stack, the exit code. `F` in the message stands for the folder. */
+/**
+ * Checks the exit code, and that the only output is `message` on stderr. `F/` in the message stands
+ * for the test's directory.
+ */
 function expectErrorLine(result: RunResult, code: number, message: string): void {
   const stderr = `dmiod: ${message.replaceAll('F/', `${sandbox.dir}/`)}\n`;
   expect(result).toEqual({ code, stdout: '', stderr });
 }
 
-it('refuses the control socket and the state directory of a live daemon', async () => {
+it('refuses the control socket and the state directory of a running daemon', async () => {
   await startDaemon(sandbox.dir);
   const second = ['--listen', 'unix:n2.sock'];
   expectErrorLine(
@@ -38,7 +45,7 @@ it('refuses the control socket and the state directory of a live daemon', async 
   expect(dmio(sandbox.dir, 'ls').code).toBe(0);
 });
 
-it('refuses places where nothing can be made', () => {
+it('refuses socket and directory paths that cannot be created', () => {
   for (const [args, message] of [
     [['--listen', 'unix:/proc/x/n.sock'], 'NBD socket /proc/x/n.sock: no such file or directory'],
     [['--state-dir', '/proc/x/y'], 'state directory /proc/x/y: no such file or directory'],
@@ -54,7 +61,7 @@ it('refuses places where nothing can be made', () => {
   }
 });
 
-it('refuses unknown config keys and bad values with file, line, key and what is allowed', () => {
+it('reports an unknown config key with the file, the line and the allowed keys', () => {
   writeFileSync(
     sandbox.path('bad.toml'),
     'engine = "auto"\n\nlisten = ["unix:x"]\ncolour = "red"\n',
@@ -84,7 +91,8 @@ it.each([
       'connections with --allow-plain-tcp (in the config file: allow-plain-tcp = true)',
   ],
   [
-    // Were it taken, the next word would end the daemon.
+    // If the metrics address were wrongly accepted, the invalid control path would still end the
+    // daemon.
     ['--metrics', '0.0.0.0:0', '--control', 'a.img/c.sock'],
     '--metrics: 0.0.0.0 is reachable from other hosts, and the metrics page has no authentication. To ' +
       'allow this, use --allow-remote-metrics (in the config file: allow-remote-metrics = true)',
@@ -93,6 +101,6 @@ it.each([
     ['--engine', 'warp'],
     "option '--engine <ENGINE>' argument 'warp' is invalid. Expected one of auto, uring, node.",
   ],
-])('%j', (args, message) => {
+])('reports a usage error for %j', (args, message) => {
   expectErrorLine(dmiod(sandbox.dir, ...args), 2, message);
 });

@@ -1,5 +1,9 @@
-// Legs that go bad under verified traffic, each by a file system that fails as real ones do: no client sees it. What
-// becomes of a mirror then, in every order of faults, is the simulator's.
+// Tests a mirror whose legs (the copies of its data) return real I/O errors. `createFaultyLeg`
+// provides a file on which the test can make one operation fail. Clients must see no error as long
+// as one leg works. The simulator in test/sim covers combinations and orderings of faults.
+//
+// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
+// runs a `dmio` command that must succeed.
 import { join } from 'node:path';
 
 import { NO_LEG_ERRORS, type DeviceStatus } from '../../core/control/status.ts';
@@ -14,7 +18,7 @@ const sandbox = new Sandbox();
 const ok = (...args: readonly string[]): string => sandbox.ok(...args);
 const status = (): DeviceStatus => sandbox.getStatus('data');
 
-it('a leg whose writes fail in mid-traffic is dropped without a word to the client, and named by status', async () => {
+it('fails a leg with write errors under traffic without client errors, and shows it in the status', async () => {
   const leg = await createFaultyLeg(sandbox.dir, 'bad', 'pwrite', 32);
   const daemon = await startDaemon(sandbox.dir);
   ok('create', 'data', '--mirror', 'good.img', leg.path, '--size', '32M', '--assume-clean');
@@ -37,7 +41,7 @@ it('a leg whose writes fail in mid-traffic is dropped without a word to the clie
   expect(ok('status', 'data')).toContain('write error: EIO');
 });
 
-it('a leg that answers every read with EIO while the daemon starts is as good as missing', async () => {
+it('treats a leg that returns EIO for every read at startup as missing', async () => {
   const leg = await createFaultyLeg(sandbox.dir, 'bad', 'pread', 8);
   const daemon = await startDaemon(sandbox.dir);
   const legs = ['--mirror', 'good.img', leg.path, '--cache', 'none'];
@@ -50,7 +54,7 @@ it('a leg that answers every read with EIO while the daemon starts is as good as
 });
 
 describeAsRoot('a leg on a full file system', () => {
-  it('is dropped without a word to the client', async () => {
+  it('is failed without client errors', async () => {
     const tmpfsDir = mountSmallTmpfs(sandbox.dir, 12);
     await startDaemon(sandbox.dir);
     const legs = ['good.img', join(tmpfsDir, 'b.img')];
@@ -69,7 +73,7 @@ describeAsRoot('a leg on a full file system', () => {
 });
 
 it.each(['core', 'native'])(
-  'what no leg could flush is owed by the next daemon too, %s log',
+  'still reports a flush that failed on all legs after the daemon is killed and restarted: %s log',
   async (log) => {
     const legs = [
       await createFaultyLeg(sandbox.dir, 'a', 'flush', 8),
@@ -88,7 +92,8 @@ it.each(['core', 'native'])(
     expect(writeAndFlush()).toBe(1);
     expect(await daemon.stop('SIGKILL')).toBe('SIGKILL');
     for (const leg of legs) leg.clearFault();
-    // Their files are opened anew: for all they say, nothing has ever failed.
+    // The new daemon reopens the leg files, so the kernel no longer reports the earlier writeback
+    // error.
     await startDaemon(sandbox.dir);
     expect(writeAndFlush()).toBe(1);
     ok('wait', 'data', '--in-sync');

@@ -1,5 +1,6 @@
-// The benchmark as a user starts it: one cell for a fraction of a second. What it measured is not asked
-// here, only that it measured, said so, and left nothing behind.
+// Smoke tests for the benchmark program in test/bench. Each cell (one workload on one server) runs
+// for a fraction of a second. The tests ignore the measured values, and check only that results are
+// reported and that no files or processes remain.
 import { mkdirSync, mkdtempSync, readdirSync, readFileSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -7,7 +8,9 @@ import { ROOT } from '../support/root.ts';
 import { runAsync, type RunResult } from '../support/process/run.ts';
 
 const BENCH = join(ROOT, 'dist/test/bench/main.js');
-/** Beside the other generated files: the benchmark refuses a tmpfs, which /tmp may be. */
+/**
+ * The parent of the tests' directories. The benchmark refuses to run on tmpfs, and /tmp may be one.
+ */
 const VAR = join(ROOT, 'var');
 
 let dir = '';
@@ -22,7 +25,7 @@ function runBench(...args: readonly string[]): Promise<RunResult> {
   return runAsync(ROOT, 'env', `TMPDIR=${dir}`, ...command);
 }
 
-/** Processes whose command line names the test's folder. */
+/** Returns the command lines of other processes that mention the test's directory. */
 function findLeftoverProcesses(): readonly string[] {
   return readdirSync('/proc')
     .filter((name) => /^\d+$/.test(name) && Number(name) !== process.pid)
@@ -36,7 +39,7 @@ function findLeftoverProcesses(): readonly string[] {
     .filter((command) => command.includes(dir));
 }
 
-it('measures and prints rows of each kind, writes them down, and leaves nothing behind', async () => {
+it('prints each kind of result row, saves the results as JSON, and leaves nothing behind', async () => {
   const json = join(dir, 'out.json');
   const rows = ['randrw-4k-d32', 'randwrite-4k-d1-fua', 'memory-c64', 'control-stats-dmiod-node'];
   const only = ['--only', `^(${rows.join('|')})$`, '--servers', 'nbdkit,dmiod-node'];
@@ -58,7 +61,7 @@ it('measures and prints rows of each kind, writes them down, and leaves nothing 
   expect(findLeftoverProcesses()).toEqual([]);
 });
 
-it('measures two builds side by side, and says how sure it is', async () => {
+it('compares two builds and prints a confidence interval', async () => {
   const baselineArgs = ['--before', join(ROOT, 'dist'), '--only', '^randread-4k-d32$'];
   const { code, stdout } = await runBench(...baselineArgs, '--rounds', '2', '--seconds', '0.8');
   expect({ code, stdout }).toMatchObject({ code: 0 });

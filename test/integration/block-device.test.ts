@@ -1,5 +1,6 @@
-// A disk as a leg, which was out: loop devices. What blocks of 4096 bytes mean to clients is
-// test/commands/cache's.
+// Tests re-adding a mirror leg (one copy of the data) that is a block device, with a real daemon
+// and loop devices. The daemon must detect whether another program wrote to the disk while the leg
+// was failed. test/commands/cache.test.ts covers client I/O on 4096-byte sectors.
 import { join } from 'node:path';
 
 import type { LegReport } from '../../core/control/status.ts';
@@ -12,6 +13,7 @@ import { createTempDir } from '../support/util/temp-dir.ts';
 const dir = createTempDir();
 const loops: string[] = [];
 
+/** Creates a 16 MiB loop device with 4096-byte sectors, and returns its path. */
 function createLoopDevice(name: string): string {
   const path = join(dir, name);
   createSparseFile(path, 16 * 2 ** 20);
@@ -27,6 +29,7 @@ afterAll(() => {
 describeAsRoot('a disk that was out', () => {
   const file = join(dir, 'file.img');
 
+  /** Runs `dmio`, checks its exit code, and returns its output. */
   function expectDmio(code: number, ...args: readonly string[]): string {
     const result = dmio(dir, ...args);
     expect(result).toMatchObject(code === 0 ? { code, stderr: '' } : { code });
@@ -46,7 +49,9 @@ describeAsRoot('a disk that was out', () => {
     expectDmio(0, 'wait', 'data', '--in-sync', '--timeout', '50');
   }
 
-  /** How many bytes it is found to lack. */
+  /**
+   * Re-adds the disk, waits for the resync, and returns the number of bytes that were out of sync.
+   */
   function reAddLeg(disk: string): number {
     const report = JSON.parse(expectDmio(0, 'leg', 're-add', 'data', disk, '--json')) as LegReport;
     expectDmio(0, 'wait', 'data', '--in-sync', '--timeout', '50');
@@ -59,7 +64,7 @@ describeAsRoot('a disk that was out', () => {
   }
 
   it.each(['let go of', 'held all the time'])(
-    'and %s meanwhile gets what it missed if nobody has written to it since, else everything',
+    'gets a bitmap resync if unmodified and a full resync otherwise, when it was %s',
     async (variant) => {
       const disk = createLoopDevice(variant);
       await createMirrorWith(disk);

@@ -1,4 +1,8 @@
-// dmiod, dmio and `dmio serve` as programs: their sockets, stdin and stdout. What commands do is test/commands'.
+// Tests the behavior of dmiod, `dmio` and `dmio serve` that needs real processes: sockets, standard
+// streams, terminals and signals. test/commands covers what the individual commands do.
+//
+// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
+// runs a `dmio` command that must succeed.
 import { writeFileSync } from 'node:fs';
 
 import { Sandbox } from '../support/process/sandbox.ts';
@@ -16,7 +20,7 @@ import { DMIO } from '../support/process/test-process.ts';
 const sandbox = new Sandbox();
 const ok = (...args: readonly string[]): string => sandbox.ok(...args);
 
-it('dmio speaks with its daemon, reads a table from stdin, and loses output in one line', async () => {
+it('dmio talks to the daemon, reads a table from stdin, and reports a failed write to stdout', async () => {
   const daemon = await startDaemon(sandbox.dir);
   expect(ok('version')).toContain(`pid ${daemon.pid})\n`);
   const script = (text: string) =>
@@ -28,16 +32,16 @@ it('dmio speaks with its daemon, reads a table from stdin, and loses output in o
     stdout: '',
     stderr: expect.stringMatching(/^dmio: .*ENOSPC.*\n$/) as string,
   });
-  // Nor does it matter that nobody hears why it fails.
+  // The exit code is still correct if the error message cannot be written.
   expect(script('"$0" "$@" remove nope 2>/dev/full').code).toBe(4);
   expect(await daemon.stop()).toBe(0);
 });
 
-it('a terminal has colours, unless NO_COLOR is set', async () => {
+it('uses colors on a terminal unless NO_COLOR is set', async () => {
   await startDaemon(sandbox.dir);
   ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '1M');
   const status = `${process.execPath} ${DMIO} --control control.sock status`;
-  // Node.js shows no colours where CI is set, so nothing of our own environment goes in.
+  // Clear the environment, because Node.js disables colors if CI is set.
   const [colored, plain] = ['COLOR=1', 'NO_COLOR=1'].map(
     (setting) =>
       runSync(
@@ -56,7 +60,7 @@ it('a terminal has colours, unless NO_COLOR is set', async () => {
   expect(plain).toMatch(/^data is HEALTHY[^\u001b]*$/);
 });
 
-it('status --watch shows what happens meanwhile', async () => {
+it('status --watch shows state changes', async () => {
   await startDaemon(sandbox.dir);
   ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '1M');
   const watch = startProgram(sandbox.dir, DMIO, '--control', 'control.sock', 'status', '--watch');
@@ -69,7 +73,7 @@ it('status --watch shows what happens meanwhile', async () => {
 });
 
 describe('dmio serve', () => {
-  it('serves one device, says where, and answers on a control socket when asked to', async () => {
+  it('serves one device, prints its URI, and offers a control socket on request', async () => {
     const legs = ['--mirror', 'a.img', 'b.img', '--size', '8M', '--create'];
     const listenArgs = ['--socket', 's.sock', '--name', 'disk', '--control', 'control.sock'];
     const serve = await startServe(sandbox.dir, ...legs, ...listenArgs);
@@ -103,14 +107,14 @@ describe('dmio serve', () => {
     expect([result.stderr, result.stdout, result.code]).toEqual(['', '1048576\n', 0]);
   });
 
-  it.each(['that nobody reads', 'without room'])('goes on with a stdout %s', async (variant) => {
+  it.each(['that nobody reads', 'without room'])('keeps running if stdout is %s', async (variant) => {
     createSparseFile(sandbox.path('a.img'), 65536);
     const args = ['--control', 'control.sock', 'serve', '--linear', 'a.img', '--socket', 's.sock'];
     const stdout = variant === 'without room' ? '/dev/full' : '>(true)';
     const wrapper = ['bash', '-c', `exec "$@" > ${stdout}`, 'bash'];
     const serve = startWithWrapper(wrapper, sandbox.dir, DMIO, ...args);
     await serve.waitUntil(() => dmio(sandbox.dir, 'ls').code === 0);
-    // It has told where it is by now.
+    // The server has tried to print its URI by now, and must have survived the write error.
     for (let attempt = 0; attempt < 3; attempt += 1) expect(dmio(sandbox.dir, 'ls').code).toBe(0);
     expect(await serve.stop()).toBe(0);
   });
@@ -120,13 +124,14 @@ describe('dmio serve', () => {
     ['SIGTERM', true],
     ['the client of --stdio', true],
   ])(
-    'of a mirror whose legs do not say who is in sync does, when it is ended by %s (a leg is out: %s)',
+    'warns about out-of-sync legs without metadata when it is ended by %s (degraded: %s)',
     async (stopMethod, isDegraded) => {
       for (const leg of ['a.img', 'b.img']) writeFileSync(sandbox.path(leg), Buffer.alloc(2 ** 20));
       const isStdio = stopMethod !== 'SIGTERM';
       const listenArgs = isStdio ? ['--stdio'] : ['--socket', 'nbd.sock'];
       const command = ['--control', 'control.sock', 'serve', '--mirror', 'a.img', 'b.img'];
-      // Stdin, so a client of --stdio, is gone when the file is there.
+      // Stdin reaches end of file once the file "gone" exists, which disconnects the --stdio
+      // client.
       const client = 'exec "$@" < <(until [ -e gone ]; do sleep 0.1; done)';
       const wrapper = isStdio ? ['bash', '-c', client, 'bash'] : [];
       const serve = startWithWrapper(wrapper, sandbox.dir, DMIO, ...command, ...listenArgs);
@@ -136,7 +141,7 @@ describe('dmio serve', () => {
       if (isStdio) writeFileSync(sandbox.path('gone'), '');
       expect(await (isStdio ? serve.exited : serve.stop())).toBe(0);
       const warning = `these legs are not in sync, so do not use them as the source (first) leg of a new mirror: ${sandbox.path('a.img')} (failed)`;
-      // Before it is what the log says.
+      // Log lines precede the warning.
       expect(serve.stderr.trimEnd().split('\n').at(-1)).toBe(isDegraded ? warning : '');
     },
   );

@@ -1,5 +1,10 @@
-// SIGTERM in the middle of traffic; and SIGKILL when a leg has just gone bad and no record finds room. Clients here
-// know for each place what they were told is written: that is there afterwards. Other kills are test/stress's.
+// Tests that acknowledged writes survive SIGTERM under traffic, and SIGKILL just after a mirror leg
+// has failed while the state directory is full. Each `TaggedWriter` client records its writes in a
+// `WriteOracle`, which then knows the contents that each block may have. test/stress covers other
+// crashes.
+//
+// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
+// runs a `dmio` command that must succeed.
 import { readFileSync, renameSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -42,7 +47,10 @@ async function waitForWrites(writer: TaggedWriter): Promise<void> {
   await pollUntil(() => writer.acknowledged >= 15);
 }
 
-/** What is read is what was acknowledged, and stays so. */
+/**
+ * Reads the whole device and checks it against the oracle. Records the contents, so that later
+ * reads must return the same data.
+ */
 function expectAcknowledged(): void {
   rmSync(path('image'), { force: true });
   const result = runSync(sandbox.dir, 'nbdcopy', sandbox.exportUri('data'), 'image');
@@ -52,15 +60,15 @@ function expectAcknowledged(): void {
   oracle.observe(image);
 }
 
-/** Each leg alone is the device. */
+/** Checks that the legs hold identical data, which includes every acknowledged write. */
 function expectEqualLegs(...legs: readonly string[]): void {
   const [first, ...others] = legs.map((leg) => sandbox.readLegData(leg, SIZE_MIB * 2 ** 20));
   expect(oracle.findViolations(first ?? Buffer.alloc(0))).toEqual([]);
   for (const other of others) expect(other.equals(first ?? other)).toBe(true);
 }
 
-describe('SIGTERM in the middle of traffic', () => {
-  it('ends well, with everything acknowledged on each leg', async () => {
+describe('SIGTERM under traffic', () => {
+  it('exits with code 0 and leaves every acknowledged write on each leg', async () => {
     const daemon = await startDaemon(sandbox.dir);
     create(['a.img', 'b.img']);
     ok('wait', 'data', '--in-sync');
@@ -75,20 +83,23 @@ describe('SIGTERM in the middle of traffic', () => {
     expectEqualLegs(path('a.img'), path('b.img'));
     await startDaemon(sandbox.dir);
     expect(status()).toMatchObject({ state: 'in-sync', resync: null });
-    // It was stopped cleanly: nothing is compared.
+    // After a clean stop there is no resync, and therefore no new event.
     expect(ok('events', 'data')).toBe(events);
     expectAcknowledged();
   });
 });
 
 describeAsRoot('a state directory on a full disk', () => {
-  /** With `spare`, but for the room that is kept for the next record. */
+  /**
+   * Fills the filesystem. Unless `keepSpare` is set, this also takes the space that the daemon
+   * reserves in state/spare for the next device record.
+   */
   function fillFilesystem(tmpfsDir: string, keepSpare = false): void {
     if (!keepSpare) rmSync(join(tmpfsDir, 'state/spare'), { recursive: true });
     expect(() => writeFileSync(join(tmpfsDir, 'filler'), Buffer.alloc(2 ** 21))).toThrow('ENOSPC');
   }
 
-  it('has room for the record that a leg is out: it is not believed alone after a kill', async () => {
+  it('records a leg failure in reserved space, so that the stale leg does not start alone after a kill', async () => {
     const tmpfsDir = mountSmallTmpfs(sandbox.dir, 1);
     const state = ['--state-dir', join(tmpfsDir, 'state')];
     const leg = await createFaultyLeg(sandbox.dir, 'bad', 'pwrite', SIZE_MIB);
@@ -107,7 +118,7 @@ describeAsRoot('a state directory on a full disk', () => {
     expect(status().state).toBe('failed');
   });
 
-  it('acknowledges nothing that a leg has missed and no record says so', async () => {
+  it('does not acknowledge a write that a leg missed unless the failure is recorded', async () => {
     const tmpfsDir = mountSmallTmpfs(sandbox.dir, 1);
     const state = ['--state-dir', join(tmpfsDir, 'state')];
     const leg = await createFaultyLeg(sandbox.dir, 'bad', 'pwrite', SIZE_MIB);

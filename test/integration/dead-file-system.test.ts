@@ -1,5 +1,8 @@
-// A leg on a file system that has shut itself down, as xfs does when its disk dies: from then on nothing can even be
-// asked about the file.
+// Tests a mirror leg (one copy of the data) on a filesystem that has shut down, as XFS does when
+// its disk dies. After the shutdown, even stat(2) on the leg file fails.
+//
+// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
+// runs a `dmio` command that must succeed.
 import { mkdirSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -29,7 +32,7 @@ describeAsRoot('a leg whose file system has died', () => {
   });
 
   it.each(['native', 'core'])(
-    'takes nobody along, keeps no mirror from starting, and is replaced: log %s',
+    'does not crash the daemon or prevent a restart, and can be replaced: log %s',
     async (log) => {
       const deadLeg = join(mount, 'a');
       const daemon = await startDaemon(sandbox.dir);
@@ -37,7 +40,7 @@ describeAsRoot('a leg whose file system has died', () => {
       sandbox.ok('wait', 'data', '--in-sync', '--timeout', '60');
 
       expectSuccess('xfs_io', '-x', '-c', 'shutdown', mount);
-      // By who looks for cut files, and by each change of the legs.
+      // Both the periodic check for truncated files and every leg command query the dead file.
       sandbox.ok('leg', 'fail', 'data', deadLeg);
       expect(await daemon.stop('SIGTERM')).toBe(0);
       await startDaemon(sandbox.dir);
@@ -51,7 +54,7 @@ describeAsRoot('a leg whose file system has died', () => {
     },
   );
 
-  it('right after a stop, as by a power cut, is in sync when it is back: its time is no older than on record', async () => {
+  it('is still in sync after a power cut just after a stop, because its modification time was persisted', async () => {
     const daemon = await startDaemon(sandbox.dir);
     sandbox.ok('create', 'data', '--mirror', join(mount, 'a'), 'b', '--size', '16M');
     sandbox.ok('wait', 'data', '--in-sync', '--timeout', '60');

@@ -1,4 +1,5 @@
-// `npm start`, and every client a user would point at it.
+// Tests the demo that `npm start` runs, with the standard NBD clients: nbdinfo, nbdcopy, qemu-img,
+// qemu-io and fio.
 import { join } from 'node:path';
 
 import { startProgram } from '../support/process/programs.ts';
@@ -15,6 +16,7 @@ async function startDemo(): Promise<TestProcess> {
   return demo.waitUntil(() => demo.stdout.includes('Ctrl-C to stop'));
 }
 
+/** Runs a program, checks that it succeeds with an empty stderr, and returns its stdout. */
 function expectSuccess(command: string, ...args: readonly string[]): string {
   const result = runSync(dir, command, ...args);
   expect({ command, code: result.code, stderr: result.stderr }).toEqual({
@@ -25,7 +27,7 @@ function expectSuccess(command: string, ...args: readonly string[]): string {
   return result.stdout;
 }
 
-it('the demo serves unmodified clients, and a second start finds the data', async () => {
+it('the demo serves unmodified clients, and keeps its data across a restart', async () => {
   const first = await startDemo();
   expect(first.stdout).toContain(uri);
   expect(expectSuccess('nbdinfo', uri)).toContain('export-size: 1073741824 (1G)');

@@ -1,5 +1,6 @@
-// Every command that docs/ shows, run as a reader would: from the top of the page to its end, against a new daemon.
-// What it prints is what the page says. README.md, which wants a kernel with nbd, is run in test/vm/readme.test.ts.
+// Runs the commands shown in docs/ and compares their output with the documented output. Each page
+// runs from top to bottom against a new daemon, with /srv and /run/dmiod mapped to a temporary
+// directory. README.md needs the nbd kernel driver, so test/vm/readme.test.ts runs that file.
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { chmodSync, mkdirSync, readdirSync, readFileSync, writeFileSync } from 'node:fs';
@@ -28,7 +29,10 @@ const PAGES = readdirSync(join(ROOT, 'docs'))
   }))
   .filter(({ commands }) => commands.length > 0);
 
-/** Where messages to https://... come in. */
+/**
+ * The requests received by the local HTTP server, which replaces every https:// host in the
+ * documented commands.
+ */
 const posted: { readonly url: string; readonly text: string }[] = [];
 const server = createServer((request, response) => {
   let text = '';
@@ -41,7 +45,7 @@ const server = createServer((request, response) => {
 beforeAll(() => once(server.listen(0, '127.0.0.1'), 'listening'));
 afterAll(() => server.close());
 
-it.each(PAGES)('$path', async ({ commands }) => {
+it.each(PAGES)('the commands in $path print the documented output', async ({ commands }) => {
   const dir = createTempDir();
   mkdirSync(join(dir, 'srv'));
   mkdirSync(join(dir, 'bin'));
@@ -54,7 +58,7 @@ it.each(PAGES)('$path', async ({ commands }) => {
     chmodSync(join(dir, 'bin', name), 0o755);
   }
   await startDaemon(dir);
-  // What a reader has already.
+  // The documentation assumes that the reader already has this image.
   await runOrThrow('qemu-img', ['create', '-q', '-f', 'qcow2', join(dir, 'srv/old.qcow2'), '32M']);
   const script = commandsToScript(commands)
     .replaceAll(/https:\/\/[^/]+/g, `http://127.0.0.1:${(server.address() as AddressInfo).port}`)
@@ -69,26 +73,27 @@ it.each(PAGES)('$path', async ({ commands }) => {
   expect(commands.flatMap((command, i) => diffOutput(command, outputs[i] ?? []) ?? [])).toEqual([]);
 });
 
-it('ntfy and chats get JSON that they understand', () => {
+it('posts JSON that ntfy and chat services understand', () => {
   const message = { text: expect.stringMatching(/: This is a test/) as string };
   expect(posted.map(({ url }) => url)).toEqual([
-    // ntfy puts the text of the message in the place of {{.text}}.
+    // ntfy replaces {{.text}} with the "text" field of the message.
     '/TOPIC?tpl=1&m={{.text}}',
     '/api/webhooks/ID/TOKEN',
   ]);
   for (const { text } of posted) {
     const body = JSON.parse(text) as { readonly text: string; readonly content: string };
     expect(body).toMatchObject(message);
-    // Discord's word for it.
+    // Discord reads the message from "content".
     expect(body.content).toBe(body.text);
   }
 });
 
-it('the disk of a virtual machine waits while the daemon restarts', async () => {
+it('the documented QEMU drive options keep I/O waiting while the daemon restarts', async () => {
   const dir = createTempDir();
   const daemon = await startDaemon(dir);
   expect(dmio(dir, 'create', 'data', '--table', '0 2048 zero').stderr).toBe('');
-  // qemu-io takes what stands behind -drive, but for the part of the machine.
+  // qemu-io accepts the options of -drive without the "file." prefix and the options for the guest
+  // device.
   const [, drive = ''] = /-drive (file\.driver=\S+),format=raw/.exec(RECIPES) ?? [];
   const options = drive.replaceAll('file.', '').replace('/run/dmiod', dir);
   const qemuIo = spawn('qemu-io', ['--image-opts', options], { env: CHILD_ENV });

@@ -1,3 +1,8 @@
+/*
+ * Tests how a real daemon selects its I/O engine, "uring" (io_uring) or "node" (the I/O functions
+ * of Node.js), in particular when RLIMIT_MEMLOCK is too low for io_uring.
+ */
+
 import { mkdtempSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -15,20 +20,26 @@ import { createTempDir } from '../support/util/temp-dir.ts';
 
 const dir = createTempDir();
 
-it(`the daemons of this run are on engine ${effectiveEngine()}`, async () => {
+it(`the daemons of this test run use the ${effectiveEngine()} engine`, async () => {
   const daemon = await startDaemon(dir);
-  // Said behind `ready`, when nothing can fail any more.
+  // The daemon logs the engine after "ready", when startup can no longer fail.
   await daemon.waitUntil(() => daemon.stderr.includes('"engine":'));
   expect(daemon.stderr).toContain(`"engine":"${effectiveEngine()}"`);
 });
 
-/** Root's own limit does not count while it has the capability. */
+/**
+ * Returns a command prefix that limits locked memory to `kib` KiB. For root it also drops all
+ * capabilities, because CAP_IPC_LOCK bypasses the limit.
+ */
 function memlockWrapper(kib: number): readonly string[] {
   const dropCaps = process.getuid?.() === 0 ? ['setpriv', '--bounding-set=-all'] : [];
   return [...dropCaps, 'sh', '-c', `ulimit -l ${kib}; exec "$@"`, 'sh'];
 }
 
-/** Not every kernel counts a ring as locked memory. It is asked without our code: 425 is io_uring_setup. */
+/**
+ * Returns true if this kernel counts io_uring rings as locked memory. The probe calls
+ * io_uring_setup (system call 425) from Python, so that it is independent of the code under test.
+ */
 function ringsUseLockedMemory(): boolean {
   const setUp =
     'import ctypes as c; print(c.CDLL(None).syscall(425, 4096, c.create_string_buffer(120)))';
@@ -37,7 +48,7 @@ function ringsUseLockedMemory(): boolean {
   return Number(stdout) < 0;
 }
 
-/** A daemon that may lock so much memory. */
+/** Starts a daemon that may lock `kib` KiB of memory, and calls `test` once the daemon is ready. */
 async function withMemlockLimit(kib: number, test: (daemon: TestProcess, dir: string) => void) {
   const daemonDir = mkdtempSync(join(dir, 'locked-'));
   const daemon = startWithWrapper(memlockWrapper(kib), daemonDir, ...DAEMON_ARGS);
@@ -49,7 +60,7 @@ const MEMLOCK_HINT =
   'io_uring_setup: ENOMEM; the locked memory limit is too low. Set ' +
   'LimitMEMLOCK=infinity, run ulimit -l unlimited, or use --engine node';
 
-it('where a thread could not lock its memory, auto takes Node', async () => {
+it('falls back to the node engine if the locked memory limit is too low for io_uring', async () => {
   if (effectiveEngine() !== 'uring') return;
   await withMemlockLimit(64, (daemon, daemonDir) => {
     const engine = ringsUseLockedMemory() ? `"node","why":"${MEMLOCK_HINT}"` : '"uring"';
@@ -58,7 +69,7 @@ it('where a thread could not lock its memory, auto takes Node', async () => {
   });
 });
 
-it('a device whose thread finds no more memory to lock is refused in one line', async () => {
+it('refuses a device with a one-line error if its thread exceeds the locked memory limit', async () => {
   if (effectiveEngine() !== 'uring') return;
   await withMemlockLimit(384, (_, daemonDir) => {
     expect(dmio(daemonDir, 'create', 'x', '--table', '0 8 zero').stderr).toBe('');

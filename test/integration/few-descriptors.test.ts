@@ -1,4 +1,5 @@
-// More devices than there are descriptors for: those that find none are failed, and the daemon can be told so.
+// Tests a real daemon that is configured with more devices than its file descriptor limit allows.
+// The excess devices must fail, and the daemon must still accept commands.
 import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -9,7 +10,7 @@ import { createTempDir } from '../support/util/temp-dir.ts';
 const DEVICES = 40;
 const dir = createTempDir();
 
-it('devices that use up the descriptors leave enough for commands', async () => {
+it('keeps enough file descriptors for commands when devices exhaust the limit', async () => {
   const names = Array.from({ length: DEVICES }, (_, i) => `d${i}`);
   for (const name of names) createSparseFile(join(dir, name), 65536);
   const config = names.map((name) => `[device.${name}]\nlinear = "${join(dir, name)}"\n`);

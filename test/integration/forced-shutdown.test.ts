@@ -1,5 +1,9 @@
-// A program that cannot end as it should ends all the same, at once, and its exit code says so: Node would wait for
-// threads that sleep in the kernel.
+// Tests that dmiod and `dmio serve` exit promptly, with the right exit code, when a normal shutdown
+// is blocked or interrupted. This needs special handling because Node.js would wait at exit for
+// threads that are blocked in the kernel.
+//
+// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
+// runs a `dmio` command that must succeed.
 import { existsSync, rmSync, writeFileSync } from 'node:fs';
 import { setTimeout as sleep } from 'node:timers/promises';
 
@@ -18,7 +22,9 @@ import type { TestProcess } from '../support/process/test-process.ts';
 
 const sandbox = new Sandbox();
 
-/** A client that asks for megabytes and takes none keeps a clean stop waiting. */
+/**
+ * Opens a client that requests 8 MiB and stops reading the replies, which delays a clean shutdown.
+ */
 async function openStalledClient(): Promise<RawClient> {
   const stalled = await RawClient.open({ kind: 'unix', path: sandbox.path('nbd.sock') }, 'data');
   const cookies = [1, 2, 3, 4, 5, 6, 7, 8];
@@ -26,13 +32,17 @@ async function openStalledClient(): Promise<RawClient> {
     encodeRequest({ type: COMMAND.READ, cookie, length: 2 ** 20 }),
   );
   stalled.send(Buffer.concat(reads));
-  // The daemon has them when it answers: requests that it has not read yet would not keep it.
+  // The first reply shows that the daemon has read the requests. Unread requests would not delay
+  // the shutdown.
   await stalled.readReply();
   stalled.socket.pause();
   return stalled;
 }
 
-/** A mirror has timers, which wake its thread now and then; this sleeps until it is told something. */
+/**
+ * Creates a linear device, whose I/O thread sleeps until it has work. A mirror would be an easier
+ * case, because its timers wake the thread periodically.
+ */
 function createDevice(): void {
   sandbox.ok('create', 'data', '--table', `0 8192 linear ${sandbox.path('leg')} 0`);
 }
@@ -53,16 +63,20 @@ beforeEach(() => {
 it.each([
   ['dmiod', startDaemonWithDevice],
   ['dmio serve', serve],
-])('%s obeys a second SIGTERM', async (_, launch) => {
+])('%s exits immediately on a second SIGTERM', async (_, launch) => {
   let { program, code } = await signalTwice(launch);
-  // A clean stop waits 5 s for its clients: where the machine stood still as long, it was over.
+  // A clean shutdown waits 5 s for clients. Retry if the machine stalled for so long that the
+  // shutdown completed before the second signal.
   for (let attempt = 0; attempt < 3 && code === 0; attempt += 1)
     ({ program, code } = await signalTwice(launch));
   expect(code).toBe(1);
   expect(program.stderr).toContain('second signal received; exiting without flushing');
 });
 
-/** Two signals, and what it ended with. */
+/**
+ * Starts a program with a stalled client and sends SIGTERM twice. Returns the process and its exit
+ * code or signal.
+ */
 async function signalTwice(
   launch: () => Promise<TestProcess>,
 ): Promise<{ readonly program: TestProcess; readonly code: number | string }> {
@@ -70,36 +84,37 @@ async function signalTwice(
   const program = await launch();
   const { socket } = await openStalledClient();
   program.signal('SIGTERM');
-  // It does not listen any more when it has heard the first.
+  // The program removes its socket when it handles the first signal.
   await program.waitUntil(() => !existsSync(sandbox.path('nbd.sock')));
-  // Nor is there anything left to do but to wait for the client: the data plane sleeps.
+  // Give the I/O thread time to go to sleep, with only the client left to wait for.
   await sleep(500);
   const code = await program.stop('SIGTERM');
   socket.destroy();
   return { program, code };
 }
 
-it('a request that takes for ever does not keep the daemon from ending', async () => {
+it('exits although a request never completes', async () => {
   const slow = await startDaemon(sandbox.dir);
-  // Its leg is on no disk: one that others write to gets on.
+  // Use the zero target instead of a file. The daemon keeps waiting for a file as long as its disk
+  // makes progress, which other processes can cause.
   sandbox.ok('create', 'low', '--table', '0 8 zero');
   sandbox.ok('create', 'data', '--table', '0 8 delay dm:low 0 3600000 dm:low 0 0 dm:low 0 0');
   const rawClient = await RawClient.open({ kind: 'unix', path: sandbox.path('nbd.sock') }, 'data');
   rawClient.send(encodeRequest({ type: COMMAND.READ, cookie: 1, length: 512 }));
   rawClient.send(encodeRequest({ type: COMMAND.FLUSH, cookie: 2 }));
-  // The FLUSH is not held up: the READ before it is under way.
+  // Only reads are delayed, so the reply to the FLUSH shows that the earlier READ is in flight.
   expect((await rawClient.readReply()).cookieLow).toBe(2);
   expect(await slow.stop()).toBe(0);
   expect(slow.stderr).toContain('device stopped with requests in flight');
 });
 
-it('a signal while it starts ends it cleanly, and the next one has nothing to copy', async () => {
+it('stops cleanly on a signal during startup, so that the next start needs no resync', async () => {
   const first = await startDaemon(sandbox.dir);
   sandbox.ok('create', 'data', '--mirror', 'leg', 'b', '--log', 'core', '--size', '1M');
   sandbox.ok('wait', 'data', '--in-sync');
   expect(await first.stop()).toBe(0);
   const early = startProgram(sandbox.dir, ...DAEMON_ARGS);
-  // Its listeners are there before it says that it is ready.
+  // The sockets exist before the daemon reports that it is ready.
   await early.waitUntil(() => existsSync(sandbox.path('nbd.sock')));
   early.signal('SIGHUP');
   expect(await early.stop('SIGINT')).toBe(0);
@@ -108,7 +123,7 @@ it('a signal while it starts ends it cleanly, and the next one has nothing to co
   expect(sandbox.getStatus('data')).toMatchObject({ state: 'in-sync', resync: null });
 });
 
-it('a defect ends it, and is in the log', async () => {
+it('logs an uncaught exception and exits with code 1', async () => {
   const code = 'process.on("SIGUSR2", () => { throw new Error("a planted defect"); })';
   const injected = `data:text/javascript,${encodeURIComponent(code)}`;
   const program = startProgram(sandbox.dir, '--import', injected, ...DAEMON_ARGS);

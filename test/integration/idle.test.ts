@@ -1,4 +1,6 @@
-// A mirror with a client that asks nothing uses no CPU: no spin, no poll, no busy timer.
+// Tests that `dmio serve` uses almost no CPU time while its clients are connected but idle, which
+// rules out spinning, polling and frequent timers. The server is a real process, and the test
+// measures its CPU time over a fixed interval.
 import { connect } from 'node:net';
 import { setTimeout as sleep } from 'node:timers/promises';
 
@@ -7,15 +9,20 @@ import { LoadConnection } from '../bench/client/connection.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { startServe } from '../support/process/programs.ts';
 
-/** Connecting, compiling and collecting garbage are over by then, however busy the machine is. */
+/**
+ * Time allowed for connection setup, JIT compilation and garbage collection before the measurement.
+ */
 const WARM_UP_MS = 2000;
 const MEASURE_MS = 4000;
-/** Of one CPU. Measured: below 0.5 %; a thread that spins takes all it gets. */
+/**
+ * Allowed fraction of one CPU. The measured value is below 0.5%, while a spinning thread uses all
+ * the time it gets.
+ */
 const MAX_CPU_SHARE = 0.1;
 
 const sandbox = new Sandbox();
 
-it('costs no CPU while nobody asks for anything', async () => {
+it('uses almost no CPU while clients are idle', async () => {
   const legs = ['a.img', 'b.img', '--create', '--size', '16M', '--assume-clean'];
   const serve = await startServe(sandbox.dir, '--mirror', ...legs, '--socket', 'nbd.sock');
   const load = { pattern: 'idle', blockBytes: 4096, depth: 1, connections: 1 } as const;
@@ -30,7 +37,7 @@ it('costs no CPU while nobody asks for anything', async () => {
     0,
   );
   await connection.connect();
-  // Another, which never says a word.
+  // A second client connects but never starts the handshake.
   const silent = connect({ path: sandbox.path('nbd.sock') });
   await sleep(WARM_UP_MS);
 

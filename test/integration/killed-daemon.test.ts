@@ -1,5 +1,9 @@
-// A daemon is killed while the server of a leg is at work on a write. The server carries it out later, when the next
-// daemon has been started, and asked for a newer one.
+// Tests that a delayed write from a killed daemon cannot overwrite newer data. The daemon is killed
+// while the NBD server of a remote leg is still processing a write. The server completes that write
+// only after a new daemon has started, and the newer write of that daemon must survive.
+//
+// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
+// runs a `dmio` command that must succeed.
 import { existsSync, rmSync, writeFileSync } from 'node:fs';
 
 import { Sandbox } from '../support/process/sandbox.ts';
@@ -17,8 +21,9 @@ let server: ServerProcess | undefined;
 afterEach(async () => server?.kill());
 
 /**
- * nbdkit over far.img. If there is a file `hold` when block 0 is written, it becomes `held`, and the write waits until
- * that is gone; then there is `landed`.
+ * Starts nbdkit on far.img, listening on a socket path or a TCP port. Marker files control one
+ * stalled write: if "hold" exists when offset 0 is written, the server renames it to "held", waits
+ * until "held" is deleted, performs the write, and creates "landed".
  */
 async function startServer(endpoint: string | number): Promise<void> {
   const names = ['far.img', 'hold', 'held', 'landed'];
@@ -42,11 +47,13 @@ async function waitForStalledWrite(): Promise<void> {
   await pollUntil(() => existsSync(sandbox.path('held')));
 }
 
+/** Lets the stalled write proceed, and waits until it has reached far.img. */
 async function releaseStalledWrite(): Promise<void> {
   rmSync(sandbox.path('held'));
   await pollUntil(() => existsSync(sandbox.path('landed')));
 }
 
+/** Fills the first block of the device with `letter`, and flushes. */
 const write = (letter: string): Promise<RunResult> =>
   runAsync(
     sandbox.dir,
@@ -61,12 +68,12 @@ const formatUri = (endpoint: string | number): string =>
 it.each([
   ['a mirror on a unix socket', socketPath, true],
   ['a linear device on TCP', findFreePort, false],
-])('an old write does not land on a newer one: %s', async (_, getEndpoint, isMirror) => {
+])('a delayed old write does not overwrite a newer one: %s', async (_, getEndpoint, isMirror) => {
   const endpoint = await getEndpoint();
   const waitForSync = (): unknown =>
     isMirror && sandbox.ok('wait', 'data', '--in-sync', '--timeout', '60');
   await startServer(endpoint);
-  // What a killed daemon has used waits for no operator.
+  // A leg that the killed daemon was using must return even with the automatic re-add disabled.
   writeFileSync(sandbox.path('dmiod.toml'), 'auto-re-add = false\n');
   const start = (): Promise<TestProcess> => startDaemon(sandbox.dir, '--config', 'dmiod.toml');
   const killed = await start();
@@ -83,7 +90,8 @@ it.each([
   expect((await oldWrite).code).not.toBe(0);
 
   const daemon = await start();
-  // Where no other leg serves meanwhile it begins when the server is done.
+  // A linear device has no other leg to serve from, so it starts only after the server has finished
+  // the old write.
   if (!isMirror) await releaseStalledWrite();
   await pollUntil(() => sandbox.getStatus('data').state !== 'failed', { intervalMs: 100 });
   expect(await write('B')).toMatchObject({ code: 0, stderr: '' });

@@ -1,4 +1,8 @@
-// How much is logged: the option counts more than the config file, at a SIGHUP too.
+// Tests that the daemon's `--log-level` option takes precedence over the config file, including
+// after a reload by SIGHUP.
+//
+// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
+// runs a `dmio` command that must succeed.
 import { writeFileSync } from 'node:fs';
 
 import { Sandbox } from '../support/process/sandbox.ts';
@@ -9,7 +13,14 @@ const sandbox = new Sandbox();
 const RELOADED_MESSAGE = 'config file reloaded';
 const REJECTED_MESSAGE = 'cannot reload the config file';
 
-/** How often the log has said that another config file was taken over, by the time it has refused a bad one. */
+/**
+ * Reloads the daemon with `text` as its configuration, and returns how many successful reloads the
+ * daemon has logged in total.
+ *
+ * That message has level "info" and may be suppressed, so the function cannot wait for it. It waits
+ * for a new device to appear instead, and then for the error from a second, invalid reload, which
+ * follows the message in the log.
+ */
 async function reloadAndCount(daemon: TestProcess, text: string): Promise<number> {
   const name = `d${daemon.stderr.length}`;
   const config = sandbox.path('dmiod.toml');
@@ -23,14 +34,14 @@ async function reloadAndCount(daemon: TestProcess, text: string): Promise<number
   return daemon.stderr.split(RELOADED_MESSAGE).length - 1;
 }
 
-it('without the option the file says it, and without the file the default is back', async () => {
+it('uses the level from the config file, and returns to the default when the setting is removed', async () => {
   writeFileSync(sandbox.path('dmiod.toml'), '');
   const daemon = await startDaemon(sandbox.dir, '--config', 'dmiod.toml');
   expect(await reloadAndCount(daemon, 'log-level = "error"')).toBe(0);
   expect(await reloadAndCount(daemon, '')).toBe(1);
 });
 
-it('with the option the file says nothing', async () => {
+it('ignores the level in the config file if --log-level is given', async () => {
   writeFileSync(sandbox.path('dmiod.toml'), '');
   const options = ['--config', 'dmiod.toml', '--log-level', 'info'];
   const daemon = await startDaemon(sandbox.dir, ...options);

@@ -1,4 +1,8 @@
-// The everyday run meets real file systems: ext4 and xfs of this machine's kernel, over a loop device, over nbdfuse.
+// Tests ext4 and XFS on a mirror without a virtual machine or the nbd kernel driver. nbdfuse
+// presents the export as a file, and the host kernel mounts that file through a loop device.
+//
+// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
+// runs a `dmio` command that must succeed.
 import { mkdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { spawn } from 'node:child_process';
@@ -20,7 +24,7 @@ const FILE_SYSTEMS = [
 const FIO = ['--name=x', '--size=24M', '--bsrange=512-128k', '--rw=randwrite', '--ioengine=psync'];
 const VERIFY = ['--direct=1', '--end_fsync=1', '--verify=crc32c', '--verify_fatal=1'];
 
-/** Undone in reverse after each test, whatever has happened. */
+/** Cleanup steps, which run in reverse order after each test, even a failed one. */
 const cleanups: (() => void)[] = [];
 let fuse: ChildProcess | undefined;
 
@@ -29,7 +33,10 @@ afterEach(() => {
   fuse = undefined;
 });
 
-/** Does `command`, and remembers what takes it back; a step that is not needed any more fails silently. */
+/**
+ * Runs `command`, checks that it succeeds, and returns its trimmed output. Registers `undoCommand`
+ * as a cleanup step, whose failure is ignored because the test may have undone the command already.
+ */
 function expectSuccess(
   command: readonly [string, ...string[]],
   undoCommand?: readonly [string, ...string[]],
@@ -48,7 +55,10 @@ function expectSuccess(
   return result.stdout.trim();
 }
 
-/** The export as a file of this machine: nbdfuse, which opens several connections. */
+/**
+ * Mounts the export with nbdfuse, which opens several connections, and returns the path of the
+ * resulting file.
+ */
 async function mountWithNbdfuse(daemon: TestProcess, uri: string): Promise<string> {
   const dir = sandbox.path('fuse');
   mkdirSync(dir);
@@ -63,13 +73,13 @@ async function mountWithNbdfuse(daemon: TestProcess, uri: string): Promise<strin
 
 describeAsRoot('a file system of the kernel, mounted', () => {
   it.each(FILE_SYSTEMS)(
-    '$name: made, written and verified by fio, unmounted; fsck is clean, the legs are identical',
+    '$name passes fio verification and fsck, and leaves identical legs',
     async ({ make, check }) => {
       const daemon = await startDaemon(sandbox.dir);
       sandbox.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '400M');
       const file = await mountWithNbdfuse(daemon, sandbox.exportUri('data'));
       const loop = runProgram('losetup', '-f', '--show', '--direct-io=on', file);
-      // Once only: a moment later the number may be another test's.
+      // Detach only once, because another test may reuse the loop device immediately afterwards.
       let isAttached = true;
       cleanups.push(() => {
         if (isAttached) runSync(sandbox.dir, 'losetup', '-d', loop);

@@ -25,6 +25,7 @@ beforeEach(async () => {
   place.ok(...'create data --mirror a.img b.img --size 4M'.split(' '));
 });
 
+/** Runs one OCF action of the resource agent for the device "data". */
 function runAgent(action: string, controlPath = place.path('control.sock')): RunResult {
   const environment = [
     `PATH=${place.path('bin')}:/usr/sbin:/usr/bin:/sbin:/bin`,
@@ -40,6 +41,10 @@ function runAgent(action: string, controlPath = place.path('control.sock')): Run
   return runSync(place.dir, 'env', ...environment, 'sh', join(ROOT, 'systemd/pair/device'), action);
 }
 
+/**
+ * Checks that "monitor" and "stop" both fail, because the agent cannot tell whether the device is
+ * served.
+ */
 function expectUnknownState(controlPath?: string): void {
   for (const action of ['monitor', 'stop']) {
     const { code, stderr } = runAgent(action, controlPath);

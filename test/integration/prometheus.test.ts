@@ -1,4 +1,8 @@
-// What the dashboard and the alerts of the package look at, asked of a real Prometheus that reads a real daemon.
+// Tests that every query of the packaged Grafana dashboard, and every metric in the packaged alert
+// rules, returns data from a real Prometheus that scrapes a real daemon.
+//
+// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
+// runs a `dmio` command that must succeed.
 import { spawn } from 'node:child_process';
 import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
@@ -9,7 +13,7 @@ import { ROOT } from '../support/root.ts';
 import { CHILD_ENV, runSync } from '../support/process/run.ts';
 import { TestProcess } from '../support/process/test-process.ts';
 
-/** Against what never comes, not a measure of speed: it takes seconds. */
+/** Guards against a query that never returns data. The test normally takes a few seconds. */
 const TIMEOUT_MS = 120_000;
 
 interface Dashboard {
@@ -24,23 +28,29 @@ interface QueryResponse {
 const DASHBOARD = JSON.parse(
   readFileSync(join(ROOT, 'systemd/grafana-dashboard.json'), 'utf8'),
 ) as Dashboard;
-/** When they are told, and in which words, is played by test/unit/system/monitoring. */
+/**
+ * The alert rules. test/unit/system/monitoring.test.ts covers when the alerts fire and their
+ * wording.
+ */
 const ALERTS = readFileSync(join(ROOT, 'systemd/prometheus-alerts.yml'), 'utf8');
 
 const sandbox = new Sandbox();
 let prometheus: TestProcess | undefined;
 afterEach(() => prometheus?.stop('SIGKILL'));
 
-/** Prometheus as docs/monitoring.md sets it up, in more of a hurry. Its address. */
+/**
+ * Starts Prometheus as docs/monitoring.md describes, but with a shorter scrape interval, and
+ * returns its URL. `daemon` is the HOST:PORT of the metrics page.
+ */
 async function startPrometheus(daemon: string): Promise<string> {
   const interval = '500ms';
   const config = {
     global: { scrape_interval: interval, scrape_timeout: interval },
     scrape_configs: [{ job_name: 'dmiod', static_configs: [{ targets: [daemon] }] }],
   };
-  // JSON is YAML.
+  // JSON is valid YAML.
   writeFileSync(sandbox.path('prometheus.yml'), JSON.stringify(config));
-  // Debian's own place for data is /var/lib/prometheus.
+  // Override Debian's default data directory, /var/lib/prometheus.
   const pathArgs = ['--config.file=prometheus.yml', '--storage.tsdb.path=prometheus'];
   const args = [...pathArgs, '--web.listen-address=127.0.0.1:0'];
   const child = spawn('prometheus', args, { cwd: sandbox.dir, env: CHILD_ENV });
@@ -54,7 +64,10 @@ async function startPrometheus(daemon: string): Promise<string> {
   return `http://${address() ?? ''}`;
 }
 
-/** Every query of the dashboard, as Grafana sends it when everything is chosen, and what the alerts look at. */
+/**
+ * Returns the dashboard's queries as Grafana sends them with all instances and devices selected,
+ * and the metrics that the alert rules use.
+ */
 function queries(): readonly string[] {
   const panelQueries = DASHBOARD.panels.flatMap(({ targets = [] }) =>
     targets.map(({ expr }) => expr),
@@ -75,7 +88,9 @@ function io(device: string, ...commands: readonly string[]): void {
   expect(result.code).toBe(0);
 }
 
-/** Those that have no answer yet. */
+/**
+ * Returns the queries that have no result yet, or only NaN. Fails the test if a query is invalid.
+ */
 async function findEmptyQueries(
   url: string,
   queries: readonly string[],
@@ -90,13 +105,13 @@ async function findEmptyQueries(
   return emptyQueries;
 }
 
-it('has an answer to every query of the dashboard, and for every alert', async () => {
+it('returns data for every dashboard query and every alert metric', async () => {
   const daemon = await startDaemon(sandbox.dir, '--metrics', '127.0.0.1:0');
   await daemon.waitUntil(() => daemon.stderr.includes('"metrics":"http'));
   const metricsAddress = /"metrics":"http:\/\/([^/"]+)/.exec(daemon.stderr)?.[1] ?? '';
-  // Prometheus looks for the first time after five seconds.
+  // Start Prometheus early, because its first scrape happens only after five seconds.
   const url = await startPrometheus(metricsAddress);
-  // One has lost a leg. The other gets one back, slowly enough to be seen.
+  // "data" is degraded, and "filled" resyncs slowly enough to be scraped in that state.
   sandbox.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '16M');
   sandbox.ok('create', 'filled', '--mirror', 'c.img', 'd.img', '--size', '256M');
   sandbox.ok('scrub', 'data');
@@ -110,7 +125,7 @@ it('has an answer to every query of the dashboard, and for every alert', async (
   expect(emptyQueries.length).toBeGreaterThan(15);
   const deadlineMs = performance.now() + TIMEOUT_MS;
   while (emptyQueries.length > 0 && performance.now() < deadlineMs) {
-    // A rate wants requests between two looks.
+    // A rate needs requests between two scrapes.
     io('data', 'write 0 64k', 'read 0 64k', 'flush');
     emptyQueries = await findEmptyQueries(url, emptyQueries);
   }

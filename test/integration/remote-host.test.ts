@@ -1,4 +1,10 @@
-// A leg on another host, whose cable is pulled or whose power is cut: no end of a connection reaches us.
+// Tests a mirror leg on another host that loses its network link or its power, so that the daemon
+// receives neither a FIN nor a RST. Two network namespaces act as the hosts, and nbdkit serves the
+// leg. A `TaggedWriter` client records its writes in a `WriteOracle`, against which the leg is
+// checked.
+//
+// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
+// runs a `dmio` command that must succeed.
 import { spawn } from 'node:child_process';
 import { writeFileSync } from 'node:fs';
 
@@ -14,7 +20,7 @@ import { TestProcess } from '../support/process/test-process.ts';
 import { WriteOracle, TaggedWriter } from '../support/nbd/tagged-writer.ts';
 
 const MIB = 2 ** 20;
-/** The writer has the first. */
+/** Size of the mirror. The writer uses only the first MiB. */
 const SIZE_MIB = 32;
 const PORT = 10809;
 const sandbox = new Sandbox();
@@ -22,7 +28,9 @@ let host: RemoteHost;
 let daemon: TestProcess;
 let server: TestProcess | null = null;
 
-/** On the far host; ready when it can be used from ours. */
+/**
+ * Starts nbdkit on the remote host, and waits until the export is reachable from the local host.
+ */
 async function serve(image: string): Promise<void> {
   const { address, localExec, remoteExec } = host;
   const nbdkit = ['nbdkit', '-f', '-p', String(PORT), '-i', address, 'file', image];
@@ -32,7 +40,7 @@ async function serve(image: string): Promise<void> {
   await server.waitUntil(() => runSync(sandbox.dir, ip, ...probeArgs).code === 0);
 }
 
-/** Bytes, by clients and by copies. */
+/** Returns the bytes read from the local leg, by both clients and resyncs. */
 function sourceBytesRead(): number {
   const { devices } = JSON.parse(sandbox.ok('stats', 'data', '--json')) as StatsReport;
   return devices[0]?.legs[0]?.io.read.bytes ?? NaN;
@@ -59,11 +67,11 @@ describeAsRoot('a mirror across hosts', () => {
   it.each([
     ['whose cable is pulled', false],
     ['whose power is cut', true],
-  ])('goes on without one %s, and gives it what it has missed', async (_, isPowerCut) => {
+  ])('continues without a host %s, and later resyncs only the missed writes', async (_, isPowerCut) => {
     const image = sandbox.path('far.img');
     createSparseFile(image, (SIZE_MIB + 1) * MIB);
     await serve(image);
-    // The time-out must not pass while the machine stalls.
+    // The timeout must be long enough not to expire on a busy machine.
     const leg = `nbd://${host.address}:${PORT}/?timeout=3`;
     sandbox.ok('create', 'data', '--mirror', 'here.img', leg, '--size', `${SIZE_MIB}M`);
     const fill = ['-f', 'raw', '-c', `write -P 1 1M ${SIZE_MIB - 1}M`, sandbox.exportUri('data')];
@@ -83,7 +91,8 @@ describeAsRoot('a mirror across hosts', () => {
     sandbox.ok('wait', 'data', '--in-sync', '--timeout', '200');
     await writer.stop();
     expect(writer.errors).toEqual(new Map());
-    // What is being written is copied more than once.
+    // The limit is well above the 1 MiB that changed, because regions that are being written may be
+    // copied more than once.
     expect(sourceBytesRead() - initialBytesRead).toBeLessThan((SIZE_MIB / 2) * MIB);
 
     expect(await daemon.stop()).toBe(0);

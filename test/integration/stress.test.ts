@@ -1,4 +1,5 @@
-// The troubles of test/stress, each once, one after the other, on one mirror under verified traffic.
+// A short version of the stress test in test/stress. It injects each fault once, in sequence, into
+// one mirror of a real daemon while clients write and verify data.
 import { TEST_ENGINE } from '../support/process/programs.ts';
 import { describeAsRoot } from '../support/process/root-only.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
@@ -6,7 +7,10 @@ import { StressTest } from '../stress/stress-test.ts';
 import { STRESS_FAULTS } from '../stress/faults.ts';
 
 const SEED = Date.now() % 2 ** 32;
-/** `npm run test:stress` has these; so have commands/legs and commands/reload, under traffic too. */
+/**
+ * Faults left to `npm run test:stress`. legs.test.ts and reload.test.ts in test/commands also cover
+ * these operations under traffic.
+ */
 const SKIPPED_FAULTS = [
   'nothing',
   'a leg failed manually',
@@ -16,7 +20,7 @@ const SKIPPED_FAULTS = [
 
 describeAsRoot('a mirror in trouble', () => {
   let stress: StressTest;
-  // Before the folder goes.
+  // Registered before `createTempDir`, so that the daemon stops before its directory is deleted.
   afterAll(() => stress.close());
   const dir = createTempDir();
 
@@ -33,7 +37,7 @@ describeAsRoot('a mirror in trouble', () => {
   });
 
   it.each(Object.keys(STRESS_FAULTS).filter((name) => !SKIPPED_FAULTS.includes(name)))(
-    `%s: no client error, no wrong byte, equal legs (seed ${SEED})`,
+    `%s: causes no client errors, wrong data or differing legs (seed ${SEED})`,
     async (name) => {
       expect(await stress.runRound(name)).toEqual([]);
     },

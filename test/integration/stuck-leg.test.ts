@@ -1,5 +1,10 @@
-// A leg whose server, or whole file system, has stopped: nothing is answered, nothing fails. It is taken out when its
-// time-out has passed, the client sees no error, and it comes back when all it was given has ended.
+// Tests a mirror leg (one copy of the data) whose requests neither complete nor fail. The mirror
+// must fail the leg after its timeout without client errors, and re-add it once all its requests
+// have completed. The leg is a file on a FUSE filesystem backed by an NBD server: `pauseServer`
+// stops the server, and `freeze` stops the whole filesystem.
+//
+// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
+// runs a `dmio` command that must succeed.
 import { writeFileSync } from 'node:fs';
 import { dirname } from 'node:path';
 
@@ -10,7 +15,10 @@ import { runSync, runAsync } from '../support/process/run.ts';
 
 const sandbox = new Sandbox();
 
-/** `data`, of good.img and a leg that can be stopped, with a time-out of a second. */
+/**
+ * Starts a daemon with the mirror "data", made of good.img and a stoppable leg with a timeout of
+ * one second. Returns that leg.
+ */
 async function create(...extraArgs: readonly string[]): Promise<FaultyLeg> {
   const leg = await createFaultyLeg(sandbox.dir, 'stuck', 'pwrite', 4);
   writeFileSync(sandbox.path('dmiod.toml'), 're-add-delay = 1\n');
@@ -22,7 +30,10 @@ async function create(...extraArgs: readonly string[]): Promise<FaultyLeg> {
   return leg;
 }
 
-/** Every request of it waits for the stuck leg at first: without a time-out it would never end. */
+/**
+ * Runs a fio job and checks that it succeeds. The first requests wait for the stuck leg, so the job
+ * would hang without the leg timeout.
+ */
 async function expectServed(...job: readonly string[]): Promise<void> {
   const args = [
     '--name=x',
@@ -37,9 +48,9 @@ async function expectServed(...job: readonly string[]): Promise<void> {
 
 const VERIFY = ['--rw=randrw', '--bs=4k', '--iodepth=8', '--verify=crc32c', '--verify_fatal=1'];
 
-it('is given up on in time, is not believed meanwhile, and comes back when it has ended', async () => {
+it('fails a stuck leg after its timeout, and resyncs it when its requests have completed', async () => {
   const leg = await create();
-  // Where the machine has stalled, it was out once before.
+  // On a busy machine, the leg may already have timed out once.
   const before = sandbox.getStatus('data').legs[1]?.errors.timeout ?? 0;
   leg.pauseServer();
   await expectServed(...VERIFY, '--fsync=32');
@@ -48,20 +59,21 @@ it('is given up on in time, is not believed meanwhile, and comes back when it ha
   expect(legs[1]).toMatchObject({ state: 'failed', cause: { code: 'timeout', timeoutMs: 1000 } });
   expect(legs[1]?.errors.timeout).toBe(before + 1);
   leg.resumeServer();
-  // The daemon brings it back by itself, with what it missed.
+  // The daemon re-adds and resyncs the leg automatically.
   sandbox.ok('wait', 'data', '--in-sync', '--timeout', '100');
   const cmpResult = runSync(sandbox.dir, 'cmp', '-n', String(4 * 2 ** 20), 'good.img', leg.path);
   expect([cmpResult.stdout, cmpResult.code]).toEqual(['', 0]);
 });
 
-it('is given up on with more reads under way than its file system takes, or when that answers nothing at all', async () => {
+it('serves many concurrent reads and accepts leg commands while the filesystem of a leg is frozen', async () => {
   const leg = await create('--read-policy', 'prefer=1', '--log', 'core');
   leg.freeze();
-  // Of long READs the holes are sent as such: somebody asks where they are.
+  // For large reads the daemon also looks for holes in the leg file, and that lookup must not hang
+  // either.
   await expectServed('--rw=randread', '--bs=128k', '--iodepth=128', '--number_ios=500');
   leg.thaw();
   sandbox.ok('wait', 'data', '--in-sync', '--timeout', '100');
-  // Nor does it hold up a change of the legs, whatever names are said.
+  // Leg commands must not block on the frozen filesystem, whichever path they specify.
   leg.freeze();
   expect(dmio(sandbox.dir, 'leg', 'fail', 'data', '/no/such')).toMatchObject({ code: 4 });
   sandbox.ok('leg', 'fail', 'data', leg.path);
@@ -70,7 +82,7 @@ it('is given up on with more reads under way than its file system takes, or when
   sandbox.ok('wait', 'data', '--in-sync', '--timeout', '60');
 });
 
-it('is removed, and its path is taken until it has ended', async () => {
+it('removes a stuck leg, and reserves its path until its requests have completed', async () => {
   const leg = await create('--log', 'core');
   leg.pauseServer();
   const write = ['-f', 'raw', '-c', 'write -P 7 0 1M', sandbox.exportUri('data')];

@@ -1,4 +1,5 @@
-// A real daemon in the environment that systemd provides: NOTIFY_SOCKET, and the journal as stderr.
+// Tests the sd_notify(3) messages and the log format of a real daemon in the environment that
+// systemd provides: NOTIFY_SOCKET, and the journal as stderr.
 import { spawn } from 'node:child_process';
 import { join } from 'node:path';
 
@@ -26,10 +27,12 @@ const systemd = new TestProcess(
 );
 afterAll(() => systemd.stop());
 
+/** Returns the text of the most recent STATUS= notification. */
 function lastStatus(): string | undefined {
   return [...systemd.stdout.matchAll(/^STATUS=(.*)\n/gm)].at(-1)?.[1];
 }
 
+/** Runs a `dmio` command, and waits until the daemon has sent `status`. */
 async function expectStatusAfter(command: string, status: string): Promise<void> {
   expect(dmio(folder, ...command.split(' ')).code).toBe(0);
   await systemd.waitUntil(() => lastStatus() === status);

@@ -1,5 +1,10 @@
-// Two hosts, each with a disk that its dmiod serves: a leg belongs to one mirror host at a time.
-// The rule itself is unit/net/owners'; test/cluster has Pacemaker decide.
+// Tests the takeover of a mirror between two hosts. Each host is a real daemon that exports one
+// disk, and the two disks are the legs (copies) of the mirror. Only one host may own a leg at a
+// time, so assembling the mirror on one host must lock out the other.
+//
+// `TaggedWriter` clients record their writes in a `WriteOracle`, against which the disks are
+// checked. test/unit/net/owners.test.ts covers the ownership rule itself, and test/cluster covers
+// takeovers that Pacemaker decides.
 import { cpSync, mkdirSync, writeFileSync } from 'node:fs';
 import { hostname } from 'node:os';
 import { join } from 'node:path';
@@ -18,9 +23,10 @@ import { pollUntil } from '../support/util/poll.ts';
 
 const MIB = 2 ** 20;
 
+/** A simulated host: a daemon in its own directory that exports the 65 MiB device "disk". */
 class Host {
   private readonly dir: string;
-  /** Its disk, as a leg. */
+  /** The NBD URI of this host's disk. */
   readonly leg: string;
   private daemon: TestProcess | undefined;
 
@@ -58,7 +64,9 @@ class Host {
     return devices[0] as DeviceStatus;
   }
 
-  /** A client that has been answered, and goes on. */
+  /**
+   * Starts a client on the mirror, and returns it, still writing, after 100 acknowledged writes.
+   */
   async startWriter(oracle: WriteOracle): Promise<TaggedWriter> {
     const socket = join(this.dir, 'nbd.sock');
     const startWriter = await TaggedWriter.start(
@@ -71,12 +79,14 @@ class Host {
     return startWriter;
   }
 
+  /** Runs a client briefly, and checks that it gets no errors. */
   async write(oracle: WriteOracle): Promise<void> {
     const startWriter = await this.startWriter(oracle);
     await startWriter.stop();
     expect(startWriter.errors).toEqual(new Map());
   }
 
+  /** The first MiB of this host's disk, which is the range that the clients write. */
   get data(): Buffer {
     return readLegData(join(this.dir, 'disk.img'), MIB);
   }
@@ -92,12 +102,12 @@ async function create(host: Host, ...legs: readonly string[]): Promise<void> {
   await host.ok('wait data --in-sync');
 }
 
-it('who assembles takes over under traffic; the host before stops, and stays out after a restart', async () => {
+it('assemble takes over under traffic, and the previous host stays locked out after a restart', async () => {
   const [a, b] = await startTwoHosts();
   await create(a, a.leg, b.leg);
   const oracle = new WriteOracle(MIB);
   const oldWriter = await a.startWriter(oracle);
-  // What is refused disturbs nobody.
+  // Refused commands must not disturb the current owner.
   expect((await b.dmio(`assemble ${a.leg} ${b.leg} --name disk`)).code).toBe(5);
   expect((await b.dmio(`create other --mirror ${a.leg} ${b.leg}`)).code).toBe(5);
   const serve = `serve --mirror ${a.leg} ${b.leg} --size 1G --socket private.sock --control own.sock`;
@@ -170,7 +180,7 @@ describe('a mirror of remote legs with external metadata', () => {
   });
 });
 
-it('a leg that is a device of the taker itself is taken over, too', async () => {
+it('takes over a leg that is a local dm: device of the new host', async () => {
   const [a, b] = await startTwoHosts();
   await create(a, 'dm:disk', b.leg);
   const oracle = new WriteOracle(MIB);
@@ -185,7 +195,7 @@ it('a leg that is a device of the taker itself is taken over, too', async () => 
   expect(oracle.findViolations(a.data)).toEqual([]);
 });
 
-it('a host that is away is waited for, then left behind, and comes back by itself', async () => {
+it('waits for an unreachable host, continues after fencing, and re-adds the leg automatically', async () => {
   const [a, b] = await startTwoHosts();
   await create(a, a.leg, b.leg);
   await a.ok('remove data');
@@ -196,7 +206,8 @@ it('a host that is away is waited for, then left behind, and comes back by itsel
   await a.kill();
   await oldWriter.stop();
   expect(await b.ok('pair')).toContain(`Waiting for ${a.leg}, which may have newer data.`);
-  // Without a rule that holds clients an address that does not answer may be a slip.
+  // Without a peer-loss policy that suspends I/O, assemble refuses an unreachable address, because
+  // it may be a typo.
   expect((await b.dmio(`assemble ${a.leg} ${b.leg}`)).code).toBe(4);
   await b.ok(assemble);
   expect(await b.ok('pair')).toContain(`while waiting for ${a.leg}. After fencing the peer`);

@@ -1,4 +1,8 @@
-// What is drawn on a terminal: a real one, of python3's pty, that waits for what appears.
+// Tests the commands that draw on a terminal: `dmio top`, `status --watch` and `wait`. A Python
+// script runs each command on a real pseudoterminal and waits for the expected output.
+//
+// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
+// runs a `dmio` command that must succeed.
 import { Sandbox } from '../support/process/sandbox.ts';
 import { startDaemon } from '../support/process/programs.ts';
 import { runSync } from '../support/process/run.ts';
@@ -6,7 +10,14 @@ import { DMIO } from '../support/process/test-process.ts';
 
 const sandbox = new Sandbox();
 
-/** `dmio COMMAND` on a terminal of 80 columns; `talk` waits for words, presses keys, and gives it another size. */
+/**
+ * Runs `dmio COMMAND` on a terminal of 24 rows and 80 columns, driven by the Python code in
+ * `script`. The script can call `until(text)` to wait for output, `press(keys)` to type, and
+ * `size(rows, columns)` to resize the terminal.
+ *
+ * Returns a line with the exit code (negative for a signal), followed by "True" if the terminal
+ * settings were restored.
+ */
 function runOnPty(command: string, script: string): string {
   const program = `
 import fcntl, os, pty, signal, struct, termios
@@ -40,7 +51,7 @@ print(os.waitstatus_to_exitcode(status), termios.tcgetattr(slave) == before)
 
 const LEAVE_ALT_SCREEN = '?1049l';
 
-it('top is drawn in place, follows keys and the size, and gives the terminal back', async () => {
+it('top redraws in place, reacts to keys and resizing, and restores the terminal', async () => {
   await startDaemon(sandbox.dir);
   sandbox.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '1M');
   const output = runOnPty(
@@ -61,14 +72,14 @@ press('q'); until('?25h'); until('${LEAVE_ALT_SCREEN}')`,
 it.each([
   ['top', 'SIGTERM', -15],
   ['status --watch', 'Ctrl-C', -2],
-])('%s gives it back at %s, too', async (command, stopMethod, code) => {
+])('%s restores the terminal on %s', async (command, stopMethod, code) => {
   await startDaemon(sandbox.dir);
   const end = stopMethod === 'Ctrl-C' ? 'press(chr(3))' : 'os.kill(child, signal.SIGTERM)';
   const output = runOnPty(command, `until('no devices'); ${end}; until('${LEAVE_ALT_SCREEN}')`);
   expect(output).toBe(`${code} True\n`);
 });
 
-it('wait says how it is in one line, which is gone at the end', async () => {
+it('wait shows its progress in one line, and erases that line on exit', async () => {
   await startDaemon(sandbox.dir);
   sandbox.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '1M');
   const output = runOnPty(

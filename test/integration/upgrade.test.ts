@@ -1,5 +1,7 @@
-// Legs and a state directory written by commit a24cd482 must start with their safety markers intact.
-// test/fixtures/make-a24cd482.sh generates the fixture and describes its mirrors.
+// Tests that a real daemon starts mirrors whose legs and state directory were written by an older
+// version, commit a24cd482, and keeps their safety markers. A marker is an entry in the device
+// record that forbids opening a leg until an operator confirms it. test/fixtures/make-a24cd482.sh
+// generates the fixture and describes its mirrors.
 import { mkdtempSync, readdirSync, readFileSync, readlinkSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -44,6 +46,7 @@ function qemuIo(name: string, command: string): number | null {
   return runSync(folder, 'qemu-io', '-f', 'raw', '-c', command, uri).code;
 }
 
+/** Returns the paths of the files that a process has open. */
 function openFiles({ pid }: TestProcess): string[] {
   return readdirSync(`/proc/${pid}/fd`).flatMap((fd) => {
     try {
