@@ -68,7 +68,7 @@ describe('dmio assemble', () => {
 
   it('finds the paths of legs that were not specified, even if the paths are long', async () => {
     await start();
-    const dir = 'a-folder-whose-name-alone-is-longer-than-a-hint';
+    const dir = 'a-directory-whose-name-is-longer-than-a-path-hint';
     mkdirSync(dir);
     const legs = ['first', 'second', 'third'].map((name) => path(`${dir}/${name}`));
     await ok('create data --mirror', ...legs, '--size', '1MiB');

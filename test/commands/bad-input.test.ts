@@ -275,14 +275,14 @@ describe('a leg that is or resembles an NBD address', () => {
     await start();
     await ok(`create data --mirror new.img ./${leg} --size 1M`);
     rmSync(leg);
-    for (const expected of [
+    for (const args of [
       ['create x --size 1M --table', line],
       [`serve --linear ${leg} --create --size 1M --socket s.sock`],
       ['serve --create --size 1M --socket s.sock --table', line],
       [`leg add data ${leg} --create`],
       ['reload data --force --table', line],
     ]) {
-      const { code, stderr } = await dmio(...expected);
+      const { code, stderr } = await dmio(...args);
       expect(code).not.toBe(0);
       expect(stderr).toMatch(/^dmio: invalid leg nbd:localhost:10809: .* use \.\/nbd:.*\n$/);
     }

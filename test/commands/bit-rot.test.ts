@@ -98,10 +98,8 @@ async function runScenario(scenario: Scenario): Promise<void> {
   const result = await dmio(`--json scrub ${name}`);
   const { mismatches = [] } = (JSON.parse(result.stdout) as ScrubReport).scrub ?? {};
   const goodIndex = goodLeg.endsWith('a') ? 0 : 1;
-  expect([result.code, mismatches.filter((mismatch) => mismatch.right !== goodIndex)]).toEqual([
-    13,
-    [],
-  ]);
+  expect(result.code).toBe(13);
+  expect(mismatches.filter((mismatch) => mismatch.right !== goodIndex)).toEqual([]);
   const reportedBlocks = mismatches.map(({ sector }) => Math.floor(sector / 8));
   expect([...new Set(reportedBlocks)]).toEqual(blocks);
 
@@ -117,8 +115,8 @@ it.each(Array.from({ length: ROUNDS }, (_, i) => i + 1))(
     const scenarios = Array.from({ length: MIRRORS }, (_, i): Scenario => {
       const name = `m${i}`;
       const prng = new Prng(100 * round + i);
-      const [good, rotten] = prng.ratio(1, 2) ? ['a', 'b'] : ['b', 'a'];
-      return { name, prng, goodLeg: `${name}${good}`, corruptLeg: `${name}${rotten}` };
+      const [good, corrupt] = prng.ratio(1, 2) ? ['a', 'b'] : ['b', 'a'];
+      return { name, prng, goodLeg: `${name}${good}`, corruptLeg: `${name}${corrupt}` };
     });
     await Promise.all(scenarios.map(runScenario));
   },

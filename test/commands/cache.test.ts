@@ -63,7 +63,7 @@ it('keeps the cache mode across a restart, and accepts it in the config file', a
   await expectIo('data', 'write -P 7 100 5000', 'read -P 7 100 5000', 'read -P 0 0 100');
 });
 
-describeAsRoot('where a leg is', () => {
+describeAsRoot('the storage below a leg', () => {
   it('refuses cache=none on a filesystem without O_DIRECT, and leaves no file behind', async () => {
     mkdirSync('ram');
     runProgram('mount', '-t', 'ramfs', 'ramfs', path('ram'));

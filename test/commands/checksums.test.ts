@@ -132,10 +132,10 @@ it('verifies a backup of a leg, and lists its corrupt ranges', async () => {
   corruptBlock('backup.img', 5);
   corruptBlock('backup.img', 6);
   const { code, stdout, stderr } = await dmio('verify backup.img');
-  expect([code, stripDir(stdout)]).toEqual([
-    13,
+  expect(code).toBe(13);
+  expect(stripDir(stdout)).toBe(
     'backup.img: 1 MiB of 16 MiB covered by checksums, 8 KiB corrupt\n  byte 20480: 8 KiB\n',
-  ]);
+  );
   expect(stripDir(stderr)).toMatch(
     /^dmio: backup\.img contains data that does not match its checksums\./,
   );
@@ -180,8 +180,12 @@ it('keeps checksums across a crash, a leg replacement and a resize', async () =>
 });
 
 it.each([
-  ['its beginning, as a mount does: it is copied whole', 0, /no mismatches/],
-  ['elsewhere: a scrub mends it', 600, /a\.img differs from b\.img; a\.img is correct, repaired/],
+  ['at its start, as by a mount, and fully resyncs the leg', 0, /no mismatches/],
+  [
+    'elsewhere, and repairs the block in a scrub',
+    600,
+    /a\.img differs from b\.img; a\.img is correct, repaired/,
+  ],
 ])('detects an external write to a failed leg %s', async (_, block, expectedOutput) => {
   await start();
   await create('--checksums', 'on');

@@ -99,7 +99,7 @@ describe('a mirror', () => {
       `data, so data would be lost without it. ${advice}`;
     await expectRefused(5, lastLegError, 'leg fail data 0');
     await expectIo('data', 'write -P 9 0 1M', 'read -P 9 0 1M');
-    expect([readFileSync(a)[0], readFileSync(b)[0]]).toEqual([9, 7]);
+    expect({ a: readFileSync(a)[0], b: readFileSync(b)[0] }).toEqual({ a: 9, b: 7 });
 
     expect(await ok('remove data')).toBe(
       `removed data\nthese legs are not in sync, so do not use them as the source (first) leg of a new mirror: ${b} (failed)\nTo start it again, run: dmio assemble ${a}\n`,

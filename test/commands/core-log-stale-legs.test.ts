@@ -133,10 +133,8 @@ describe('a configured device whose first leg is stale', () => {
         await waitForSync('vol');
         await ok('remove vol');
       } else {
-        expect([state, reason]).toEqual([
-          'failed',
-          expect.stringMatching(/b was failed in device other .*Specify .*a first/),
-        ]);
+        expect(state).toBe('failed');
+        expect(reason).toMatch(/b was failed in device other .*Specify .*a first/);
       }
     }
   });

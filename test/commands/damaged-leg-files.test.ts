@@ -131,9 +131,9 @@ describe('at startup', () => {
    */
   const DAMAGE_CASES: readonly (readonly [string, () => void, RegExp])[] = [
     ['empty', () => truncateSync('b.img', 0), /is empty|^not found/],
-    ['no whole sectors', () => truncateSync('b.img', 100_001), /not a multiple of 512/],
-    ['shorter', () => truncateSync('b.img', MIB), /1048576 bytes|not used: no dmiod superblock/],
-    ['a folder', () => replaceLegFile(() => mkdirSync('b.img')), /is a directory/],
+    ['a partial sector', () => truncateSync('b.img', 100_001), /not a multiple of 512/],
+    ['too small', () => truncateSync('b.img', MIB), /1048576 bytes|not used: no dmiod superblock/],
+    ['a directory', () => replaceLegFile(() => mkdirSync('b.img')), /is a directory/],
     ['a FIFO', () => replaceLegFile(() => runSync(path('.'), 'mkfifo', 'b.img')), /a FIFO/],
   ];
   const replaceLegFile = (make: () => unknown): void => {
@@ -153,7 +153,10 @@ describe('at startup', () => {
         renameSync('copy', 'b.img');
         damage();
         await start();
-        expect([label, ...(await legStates())]).toEqual([label, 'a.img in-sync', 'b.img missing']);
+        expect({ label, legs: await legStates() }).toEqual({
+          label,
+          legs: ['a.img in-sync', 'b.img missing'],
+        });
         expect((await status()).legs[1]?.reason).toMatch(reason);
         await expectPattern(7, 0, 1);
         rmSync('b.img', { recursive: true });

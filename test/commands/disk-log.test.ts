@@ -258,7 +258,7 @@ describe('an invalid log file', () => {
     expect(readDirtyRegions('noise')).toEqual([]);
   });
 
-  it('keeps a recorded device from starting until the log is replaced, and leg states survive a failed retry', async () => {
+  it('blocks the start until the log is replaced, and leg states survive a failed retry', async () => {
     await startMirror();
     await expectIo('data', 'write -P 1 0 1M');
     await ok('leg fail data 0');
@@ -297,8 +297,8 @@ describe('serve without a state directory', () => {
   });
 
   it.each([
-    ['fewer', 16, '1M'],
-    ['as many, for it has grown', 32, '128K'],
+    ['fewer regions', 16, '1M'],
+    ['the same number of regions on a larger device', 32, '128K'],
   ])(
     'resyncs everything if the region size differs from that of the log: %s',
     async (_, mib, region) => {

@@ -378,7 +378,8 @@ describe('the size of a mirror that keeps the data of a leg', () => {
     await expectRefused(5, /use external metadata \(--metadata external:DIR\).*shrink/, create);
     await ok(create, '--metadata', 'external:.');
     await waitForSync();
-    expect([hashFile('a.img'), hashFile('b.img')]).toEqual([before, before]);
+    expect(hashFile('a.img')).toBe(before);
+    expect(hashFile('b.img')).toBe(before);
   });
 });
 

@@ -56,10 +56,8 @@ it('uses the full size of the legs, shows the directory in the table, and resync
   await startMirror(...METADATA_ARGS);
   const line = `0 32768 mirror native 2 128 external:${path('meta')} 2 `;
   expect(await ok('table data')).toContain(line);
-  expect([statSync('a.img').size, (await status()).sizeBytes]).toEqual([
-    DEVICE_BYTES,
-    DEVICE_BYTES,
-  ]);
+  expect(statSync('a.img').size).toBe(DEVICE_BYTES);
+  expect((await status()).sizeBytes).toBe(DEVICE_BYTES);
   await write(9, 15, 1);
   await kill();
   const { map } = await examine(findStateFile());
@@ -156,7 +154,9 @@ it('refuses invalid metadata options with a one-line error, and changes nothing'
   writeFileSync('file', 'x');
   await expectRefused(2, /file: not an existing directory/, `${native} external:file`);
   await expectRefused(2, /where: not an existing directory/, `${native} external:no/where`);
-  expect([existsSync('a.img'), existsSync('no'), readdirSync('meta')]).toEqual([false, false, []]);
+  expect(existsSync('a.img')).toBe(false);
+  expect(existsSync('no')).toBe(false);
+  expect(readdirSync('meta')).toEqual([]);
   // A failed create must not leave a state file behind.
   writeFileSync('short', Buffer.alloc(MIB));
   await expectRefused(1, /too small/, 'create x --mirror short b.img --size 16M', ...METADATA_ARGS);

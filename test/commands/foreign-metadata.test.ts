@@ -90,8 +90,8 @@ describe('legs that have grown since their metadata was written', () => {
   });
 
   it.each([
-    ['one of them has', 0, DEVICE_BYTES],
-    ['they have no room for more', 8192, 8192],
+    ['only one leg has grown', 0, DEVICE_BYTES],
+    ['they have grown too little', 8192, 8192],
   ])('must be shrunk again if resize cannot move the metadata because %s', async (_, a, b) => {
     await startMirror();
     const { size } = statSync('a.img');
@@ -228,11 +228,8 @@ describe('a command that fails despite --force keeps the metadata of another mir
     for (const log of ['core', 'native']) {
       const legs = ['--mirror', `${log}-1`, `${log}-2`];
       await ok('create', log, ...legs, '--size', '64M', '--log', log);
-      const [add, tooSmall] = [
-        ['leg', 'add', log, 'a.img', '--force'],
-        /cannot add leg .*too small/,
-      ];
-      await expectRefused(1, tooSmall, ...add);
+      const tooSmall = /cannot add leg .*too small/;
+      await expectRefused(1, tooSmall, 'leg add', log, 'a.img', '--force');
       await ok('leg fail', log, `${log}-2`);
       renameSync(`${log}-2`, 'away');
       renameSync('a.img', `${log}-2`);

@@ -1,4 +1,11 @@
-// Some commands replace the running mirror with a new one. That must not undo what the operator has set on the device.
+// Tests commands that internally replace the running mirror with a new instance. The replacement
+// must preserve what the operator has set on the device: a suspend, a paused resync and the resync
+// rates.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. `create` makes "data", a 16 MiB RAID 1 mirror
+// whose legs (copies) are a.img and b.img. `write` and `expectPattern` take a fill byte, an offset
+// and a length, both in MiB. The first argument of `expectRefused` is the expected exit code.
 import { truncateSync } from 'node:fs';
 
 import type { ResyncReport } from '../../core/control/status.ts';

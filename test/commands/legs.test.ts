@@ -55,8 +55,8 @@ it('changes legs under traffic without client errors, and keeps the new legs acr
   await start('engine = "auto"\n');
   // With checksums, a removed leg would keep the metadata that `dmio verify` needs.
   await create('--checksums', 'off');
-  const tags = new WriteOracle(DEVICE_BYTES);
-  const client = await TaggedWriter.start(path('nbd.sock'), 'data', tags, new Prng(7));
+  const oracle = new WriteOracle(DEVICE_BYTES);
+  const client = await TaggedWriter.start(path('nbd.sock'), 'data', oracle, new Prng(7));
   const added = JSON.parse(await ok('leg add data c.img --create --json')) as LegAddReport;
   expect(added).toMatchObject({ index: 2, leg: path('c.img'), isCreated: true });
   await waitForSync();
@@ -78,7 +78,7 @@ it('changes legs under traffic without client errors, and keeps the new legs acr
   await ok('create other --mirror b.img c.img --force --assume-clean');
   await stop();
   expectEqualData('a.img', 'd.img');
-  expect(tags.findViolations(readLegData('a.img'))).toEqual([]);
+  expect(oracle.findViolations(readLegData('a.img'))).toEqual([]);
   await start();
   expect(await ok('table data')).toBe(table);
   expect((await status()).state).toBe('in-sync');
@@ -98,7 +98,8 @@ describe('a re-added leg', () => {
     expect((await reAddLeg('b.img')).outOfSyncBytes).toBe(2 * REGION);
     await waitForSync();
     const data = readLegData('b.img');
-    expect([data[3 * MIB], data[8 * MIB]]).toEqual([2, 2]);
+    expect(data[3 * MIB]).toBe(2);
+    expect(data[8 * MIB]).toBe(2);
     expect(data.toString('latin1', 12 * MIB, 12 * MIB + 4)).toBe('MARK');
   });
 
@@ -122,19 +123,22 @@ describe('a re-added leg', () => {
   );
 
   it.each<[string, (() => unknown)[], number]>([
-    ['before the daemon was away', [writeExternally, restart, restart], DEVICE_BYTES],
-    ['while the daemon was away', [stop, writeExternally, start], DEVICE_BYTES],
+    ['before the daemon stopped', [writeExternally, restart, restart], DEVICE_BYTES],
+    ['while the daemon was stopped', [stop, writeExternally, start], DEVICE_BYTES],
     ['never', [restart, restart], REGION],
-  ])('gets the right amount of resync across restarts (external write: %s)', async (_, steps, outOfSyncBytes) => {
-    await startMirror();
-    await ok('leg fail data b.img');
-    await expectIo('data', 'write -P 2 0 4k');
-    for (const step of steps) await step();
-    expect((await reAddLeg('b.img')).outOfSyncBytes).toBe(outOfSyncBytes);
-    await waitForSync();
-    await stop();
-    expectEqualData('a.img', 'b.img');
-  });
+  ])(
+    'gets the right amount of resync across restarts (external write: %s)',
+    async (_, steps, outOfSyncBytes) => {
+      await startMirror();
+      await ok('leg fail data b.img');
+      await expectIo('data', 'write -P 2 0 4k');
+      for (const step of steps) await step();
+      expect((await reAddLeg('b.img')).outOfSyncBytes).toBe(outOfSyncBytes);
+      await waitForSync();
+      await stop();
+      expectEqualData('a.img', 'b.img');
+    },
+  );
 
   it('gets a full resync if its file was replaced', async () => {
     await startMirror('--log', 'core');
@@ -184,7 +188,7 @@ describe('a leg command is refused with a one-line error and changes nothing', (
     createSparseFile('small.img', 4 * MIB);
     makeFilesystem('fs.img', 16);
     linkSync('a.img', 'link.img');
-    mkdirSync('folder');
+    mkdirSync('dir');
     const before = [await legStates(), readFileSync('fs.img').toString('latin1')];
     const refusals: readonly (readonly [number, RegExp, string])[] = [
       [4, /device nope does not exist/, 'add nope x.img'],
@@ -197,7 +201,7 @@ describe('a leg command is refused with a one-line error and changes nothing', (
       [4, /does not exist; .*--create/, 'add data x.img'],
       [5, /already part of data \(in-sync\)/, 'add data a.img'],
       [1, /same file/, 'add data link.img'],
-      [1, /is a directory/, 'add data folder'],
+      [1, /is a directory/, 'add data dir'],
       [1, /too small/, 'add data small.img'],
       [5, /contains a filesystem \(ext\d\); .*--force/, 'add data fs.img'],
       [5, /contains a filesystem \(ext\d\)/, 'replace data 0 fs.img'],

@@ -37,7 +37,7 @@ import {
 async function scrub(...args: readonly string[]): Promise<NonNullable<ScrubReport['scrub']>> {
   const { code, stdout } = await dmio('--json scrub data', ...args);
   const { scrub: result } = JSON.parse(stdout) as ScrubReport;
-  if (result === null) throw new Error('no scrub');
+  if (result === null) throw new Error('the report has no scrub result');
   expect(code).toBe(result.mismatchedBytes > 0 ? 13 : 0);
   expect((await dmio('status --check')).code).toBe(code);
   const { atMs = null, mismatchedBytes } = (await status('data')).scrub ?? {};
@@ -127,7 +127,7 @@ describe('scrub', () => {
     await expectRefused(4, /./, 'scrub none');
     await ok('create z --table', '0 8 zero');
     await expectRefused(1, /./, 'scrub z');
-    await expectRefused(4, /./, 'scrub data --repair --from nobody');
+    await expectRefused(4, /./, 'scrub data --repair --from no-such-leg');
     await expectRefused(2, /./, 'scrub data --from a');
     await expectRefused(1, /./, 'scrub data --stop');
   });
@@ -152,8 +152,8 @@ describe('scrub', () => {
     await ok('resync data --max-rate 0');
     const finished = await scrub();
     expect(finished).toMatchObject({ state: 'done', doneBytes: 2 ** 24, mismatchedSectors: 1 });
-    const kinds = (await ok('events data --json')).trim().split('\n');
-    const events = kinds.map((line) => JSON.parse(line) as EventStatus);
+    const lines = (await ok('events data --json')).trim().split('\n');
+    const events = lines.map((line) => JSON.parse(line) as EventStatus);
     const resumed = events.filter(
       ({ kind, details }) => kind === 'scrub-started' && details['firstRegion'] !== 0,
     );

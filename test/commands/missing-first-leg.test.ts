@@ -55,9 +55,9 @@ async function serveOnce(extraArgs = ''): Promise<void> {
 
 describe('dmio serve --create, when the first leg is missing', () => {
   it.each([
-    ['core', 'is gone'],
+    ['core', 'is missing'],
     ['core', 'is empty'],
-    ['disk=L', 'is gone'],
+    ['disk=L', 'is missing'],
   ])(
     'with the log %s refuses a first leg that %s, and resyncs it if the other leg is specified first',
     async (logType, condition) => {

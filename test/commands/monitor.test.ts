@@ -93,8 +93,8 @@ it('reports that the daemon has stopped, and that it is running again', async ()
 });
 
 it('runs a program and posts JSON to a webhook, and reports a failed delivery', async () => {
-  writeFileSync('told', '#!/bin/sh\necho "$@" > "$0.args"; cat > "$0.json"\n');
-  chmodSync('told', 0o755);
+  writeFileSync('handler', '#!/bin/sh\necho "$@" > "$0.args"; cat > "$0.json"\n');
+  chmodSync('handler', 0o755);
   let posted = '';
   const server = createServer((request, response) => {
     request.on('data', (part: Buffer) => (posted += part.toString()));
@@ -102,22 +102,20 @@ it('runs a program and posts JSON to a webhook, and reports a failed delivery', 
   }).listen(0, '127.0.0.1');
   await once(server, 'listening');
   const { port } = server.address() as AddressInfo;
-  await ok(`monitor --test --run ${path('told')} --webhook http://127.0.0.1:${port}/`);
-  expect(readFileSync('told.args', 'utf8')).toBe('test \n');
+  await ok(`monitor --test --run ${path('handler')} --webhook http://127.0.0.1:${port}/`);
+  expect(readFileSync('handler.args', 'utf8')).toBe('test \n');
   const message = {
     kind: 'test',
     text: expect.stringMatching(/^dmiod on .*: This is a test/) as string,
   };
-  expect(JSON.parse(readFileSync('told.json', 'utf8'))).toMatchObject(message);
+  expect(JSON.parse(readFileSync('handler.json', 'utf8'))).toMatchObject(message);
   expect(JSON.parse(posted)).toMatchObject(message);
   server.close();
   const { code, stderr } = await dmio(`monitor --test --webhook http://127.0.0.1:${port}/`);
-  expect([code, stderr]).toEqual([
-    1,
-    expect.stringMatching(
-      /ECONNREFUSED.*\ndmio: cannot send the test alert; see the errors above\n$/,
-    ),
-  ]);
+  expect(code).toBe(1);
+  expect(stderr).toMatch(
+    /ECONNREFUSED.*\ndmio: cannot send the test alert; see the errors above\n$/,
+  );
 });
 
 it('does not claim to have sent a test alert when no destination is given', async () => {

@@ -32,12 +32,12 @@ import {
 } from '../support/daemon/in-process.ts';
 
 /**
- * Returns the table line of a native mirror. `region` holds the log arguments: their count, the
+ * Returns the table line of a native mirror. `logArgs` holds the log arguments: their count, the
  * region size in sectors, and any flags.
  */
-function nativeTable(sectors: number, region: string, ...legs: readonly string[]): string {
+function nativeTable(sectors: number, logArgs: string, ...legs: readonly string[]): string {
   const legArgs = legs.map((leg) => `${path(leg)} 0`).join(' ');
-  return `0 ${sectors} mirror native ${region} ${legs.length} ${legArgs}`;
+  return `0 ${sectors} mirror native ${logArgs} ${legs.length} ${legArgs}`;
 }
 
 describe('reload', () => {
@@ -150,10 +150,8 @@ describe('a device record that is older than the superblocks', () => {
     await start();
     // A path that only a superblock lists is not opened until an operator confirms it.
     const { state, reason } = await status('data');
-    expect([state, reason]).toEqual([
-      'failed',
-      expect.stringContaining(`dmio assemble ${path('b.img')} ${path('c.img')}`),
-    ]);
+    expect(state).toBe('failed');
+    expect(reason).toContain(`dmio assemble ${path('b.img')} ${path('c.img')}`);
     await ok('assemble b.img c.img');
     expect(await legStates()).toEqual(['b.img stale', 'c.img in-sync']);
     await expectPattern(2, 0, 1);

@@ -219,21 +219,21 @@ describe.each(['core', 'disk=log'])('with the log %s', (logType) => {
 });
 
 /** Runs the last `dmio` command that appears in `output`. */
-async function type(output: string): Promise<void> {
+async function runSuggestedCommand(output: string): Promise<void> {
   await ok(/.*dmio (.*)\n$/s.exec(output)?.[1] ?? '');
 }
 
 it.each([
   ['a mirror', '--mirror a.img b.img --size 1M'],
-  ['one that the daemon remembers', '--mirror a.img b.img --size 1M --log core'],
-  ['one with a leg out', '--mirror a.img b.img --size 1M'],
+  ['a mirror with the core log', '--mirror a.img b.img --size 1M --log core'],
+  ['a mirror with a failed leg', '--mirror a.img b.img --size 1M'],
 ])('restores %s with the command that dmio remove prints', async (label, createArgs) => {
   await start();
   await ok(`create data ${createArgs}`);
   await waitForSync();
   await write(7, 0, 1);
-  if (label === 'one with a leg out') await ok('leg fail data 0');
-  await type(await ok('remove data'));
+  if (label === 'a mirror with a failed leg') await ok('leg fail data 0');
+  await runSuggestedCommand(await ok('remove data'));
   await expectPattern(7, 0, 1);
 });
 
@@ -247,7 +247,7 @@ it('quotes leg paths that contain shell metacharacters in suggested commands', a
   await waitForSync();
   const output = await ok('remove data');
   expect(output).toContain(`dmio assemble ${leg} ${path('c.img')}\n`);
-  await type(output);
+  await runSuggestedCommand(output);
 });
 
 it('restores a linear device with the command that dmio remove prints', async () => {
@@ -256,6 +256,6 @@ it('restores a linear device with the command that dmio remove prints', async ()
   await ok('remove low');
   await ok('create data --table', `0 2048 linear ${path('a.img')} 0`);
   await write(7, 0, 1);
-  await type(await ok('remove data'));
+  await runSuggestedCommand(await ok('remove data'));
   await expectPattern(7, 0, 1);
 });

@@ -94,7 +94,7 @@ describe('suspend and resume', () => {
     await clients[0];
     await stop();
     await clients[1];
-    expect([readFileSync('a')[0], readFileSync('b')[0]]).toEqual([9, 9]);
+    expect({ a: readFileSync('a')[0], b: readFileSync('b')[0] }).toEqual({ a: 9, b: 9 });
   });
 });
 
@@ -243,24 +243,27 @@ describe('reload', () => {
     expect((await status('d')).state).toBe('in-sync');
   });
 
-  it.each(['clear', 'resume'])('reserves the legs of the inactive table until %s', async (command) => {
-    createSparseLegs('ab');
-    await start();
-    await ok('create d --table', mirrorTable('a', 'b'));
-    await waitForSync('d');
-    await ok('leg fail d b');
-    // The failed re-add makes the running device close the leg.
-    renameSync('b', 'away');
-    await expectRefused(4, /./, 'leg re-add d b');
-    renameSync('away', 'b');
-    await ok('reload d --table', mirrorTable('a', 'b'));
-    const message = `dmio: leg ${path('b')} is in use by the inactive table of d. `;
-    for (const force of [[], ['--force']])
-      await expectRefused(5, message, 'leg re-add d b', ...force);
-    await ok(command, 'd');
-    if (command === 'clear') await ok('leg re-add d b');
-    await waitForSync('d');
-  });
+  it.each(['clear', 'resume'])(
+    'reserves the legs of the inactive table until %s',
+    async (command) => {
+      createSparseLegs('ab');
+      await start();
+      await ok('create d --table', mirrorTable('a', 'b'));
+      await waitForSync('d');
+      await ok('leg fail d b');
+      // The failed re-add makes the running device close the leg.
+      renameSync('b', 'away');
+      await expectRefused(4, /./, 'leg re-add d b');
+      renameSync('away', 'b');
+      await ok('reload d --table', mirrorTable('a', 'b'));
+      const message = `dmio: leg ${path('b')} is in use by the inactive table of d. `;
+      for (const force of [[], ['--force']])
+        await expectRefused(5, message, 'leg re-add d b', ...force);
+      await ok(command, 'd');
+      if (command === 'clear') await ok('leg re-add d b');
+      await waitForSync('d');
+    },
+  );
 
   it('can be retried without data loss after the device record could not be written', async () => {
     createSparseLegs('ab');
@@ -338,8 +341,8 @@ describe('reload', () => {
     createSparseLegs('abc');
     await start('engine = "auto"\n');
     await ok('create d --table', linearTable('a'));
-    const tags = new WriteOracle(8 * MIB);
-    const client = await TaggedWriter.start(path('nbd.sock'), 'd', tags, new Prng(1));
+    const oracle = new WriteOracle(8 * MIB);
+    const client = await TaggedWriter.start(path('nbd.sock'), 'd', oracle, new Prng(1));
     const tables = [
       mirrorTable('a', 'b'),
       linearTable('b'),
@@ -355,7 +358,7 @@ describe('reload', () => {
     await client.stop();
     expect(client.errors).toEqual(new Map());
     await stop();
-    expect(tags.findViolations(readFileSync('a'))).toEqual([]);
+    expect(oracle.findViolations(readFileSync('a'))).toEqual([]);
   });
 });
 

@@ -86,7 +86,7 @@ async function retryReadd(...args: readonly string[]): Promise<RunResult> {
 /** Re-adds leg 1 and returns the JSON report of the command. */
 async function readd(...extra: readonly string[]): Promise<LegReport> {
   const result = await retryReadd('1', ...extra);
-  expect([result.stderr, result.code]).toEqual(['', 0]);
+  expect(result).toMatchObject({ code: 0, stderr: '' });
   return JSON.parse(result.stdout) as LegReport;
 }
 
@@ -112,8 +112,8 @@ describe('a mirror of a file and an export', () => {
       const server = await startServer();
       await create();
       await write(1, 1, 7);
-      const tags = new WriteOracle(MIB);
-      const client = await TaggedWriter.start(path('nbd.sock'), 'data', tags, new Prng(1));
+      const oracle = new WriteOracle(MIB);
+      const client = await TaggedWriter.start(path('nbd.sock'), 'data', oracle, new Prng(1));
       await server.kill();
       await waitUntil(async () => (await status()).state === 'degraded');
       await server.start();
@@ -124,11 +124,11 @@ describe('a mirror of a file and an export', () => {
       expect(devices[0]?.legs[0]?.io.read.bytes).toBeLessThan(SIZE / 2);
       await expectLegsEqual();
       await stop();
-      expect(tags.findViolations(readLegData('far.img', MIB))).toEqual([]);
+      expect(oracle.findViolations(readLegData('far.img', MIB))).toEqual([]);
     },
   );
 
-  it('fails the leg of a stalled server after the timeout, and refuses a re-add until the old connections are closed', async () => {
+  it('times out a stalled server, and refuses a re-add until the old connections are closed', async () => {
     await start(MANUAL_READD_CONFIG);
     const server = await startServer();
     await create();
@@ -142,8 +142,8 @@ describe('a mirror of a file and an export', () => {
   });
 
   it.each<[string, string, string, () => void]>([
-    ['nothing', 'native', '&connections=1', () => createSparseFile('far.img', SIZE + MIB)],
-    ['nothing', 'core', '&connections=1', () => createSparseFile('far.img', SIZE + MIB)],
+    ['an empty image', 'native', '&connections=1', () => createSparseFile('far.img', SIZE + MIB)],
+    ['an empty image', 'core', '&connections=1', () => createSparseFile('far.img', SIZE + MIB)],
     ['an older image', 'native', '&connections=4', () => copyFileSync('old.img', 'far.img')],
   ])(
     'never reads from a server that returns with %s, and fully resyncs the leg: --log %s',
@@ -224,7 +224,7 @@ describe('an export', () => {
     renameSync('far.img', 'new.img');
     await startServer('new');
     const moved = await retryReadd(uri('new'));
-    expect([moved.stderr, moved.code]).toEqual(['', 0]);
+    expect(moved).toMatchObject({ code: 0, stderr: '' });
     expect(JSON.parse(moved.stdout)).toMatchObject({ leg: uri('new') });
     await expectLegsEqual();
     await stop();
@@ -369,24 +369,27 @@ describe('a slow leg', () => {
     return ((await countReads(leg)) - before) / reads.length;
   }
 
-  it.each(['first', 'last'])('is avoided for client reads when it is specified %s', async (position) => {
-    createSparseFile('slow.img', SIZE);
-    const file = ['--filter=delay', 'file', path('slow.img'), 'rdelay=20ms'];
-    const server = createNbdkit(path('.'), 'slow', ...file);
-    servers.push(server);
-    await server.start();
-    await start(MANUAL_READD_CONFIG);
-    const legs = position === 'first' ? [uri('slow'), 'a.img'] : ['a.img', uri('slow')];
-    createSparseFile('a.img', SIZE);
-    await ok('create data --log core --assume-clean --mirror', ...legs);
-    const slow = legs.indexOf(uri('slow'));
-    let share = await measureReadShare(slow);
-    // Retry, because a stall of the machine can make the local file look like the slow leg for a
-    // while.
-    for (let attempt = 0; attempt < 3 && share >= 0.05; attempt += 1)
-      share = await measureReadShare(slow);
-    expect(share).toBeLessThan(0.05);
-  });
+  it.each(['first', 'last'])(
+    'is avoided for client reads when it is specified %s',
+    async (position) => {
+      createSparseFile('slow.img', SIZE);
+      const file = ['--filter=delay', 'file', path('slow.img'), 'rdelay=20ms'];
+      const server = createNbdkit(path('.'), 'slow', ...file);
+      servers.push(server);
+      await server.start();
+      await start(MANUAL_READD_CONFIG);
+      const legs = position === 'first' ? [uri('slow'), 'a.img'] : ['a.img', uri('slow')];
+      createSparseFile('a.img', SIZE);
+      await ok('create data --log core --assume-clean --mirror', ...legs);
+      const slow = legs.indexOf(uri('slow'));
+      let share = await measureReadShare(slow);
+      // Retry, because a stall of the machine can make the local file look like the slow leg for a
+      // while.
+      for (let attempt = 0; attempt < 3 && share >= 0.05; attempt += 1)
+        share = await measureReadShare(slow);
+      expect(share).toBeLessThan(0.05);
+    },
+  );
 
   it('does not delay client reads if its server stalls', async () => {
     const server = await startServer('far', SIZE);

@@ -59,8 +59,8 @@ it.each(['core', 'native', 'native --metadata external:.', 'disk=log'])(
     await start();
     await ok(`create d --mirror a b --size ${computeDataBytes(4, logType)} --log ${logType}`);
     await waitForSync('d');
-    const tags = new WriteOracle(3 * MIB);
-    const client = await TaggedWriter.start(path('nbd.sock'), 'd', tags, new Prng(3));
+    const oracle = new WriteOracle(3 * MIB);
+    const client = await TaggedWriter.start(path('nbd.sock'), 'd', oracle, new Prng(3));
     for (const mib of [8, 12, 24]) {
       setFileSizes(mib, 'a', 'b');
       const sizeBytes = computeDataBytes(mib, logType);
@@ -137,9 +137,8 @@ it('grows a linear device for new and existing clients, and refuses unsupported 
   // NBD cannot announce the new size to an existing connection, but that connection can access the
   // new space.
   existingClient.send(encodeRequest({ type: COMMAND.READ, offset: 15 * MIB, length: 1 }));
-  expect([(await existingClient.readReply()).error, (await existingClient.read(1))[0]]).toEqual([
-    0, 5,
-  ]);
+  expect((await existingClient.readReply()).error).toBe(0);
+  expect((await existingClient.read(1))[0]).toBe(5);
   existingClient.socket.destroy();
 
   await ok('create z --table', '0 2048 zero');
@@ -168,6 +167,7 @@ it('suggests a valid table if the resized mirror would have too many regions', a
   const hint =
     /^dmio: cannot resize d: its region size is too small .*: dmio reload d --table '(.*)' && /;
   const largerTable = hint.exec(stderr)?.[1] ?? stderr;
-  expect([code, largerTable]).toEqual([1, expect.stringMatching(/^0 10737418240 mirror core /)]);
+  expect(code).toBe(1);
+  expect(largerTable).toMatch(/^0 10737418240 mirror core /);
   await ok('reload d --table', largerTable);
 });

@@ -47,7 +47,8 @@ describe('after a clean stop', () => {
     await write(5, 1, 1);
     const before = await ok('table');
     await stop();
-    expect([existsSync('control.sock'), existsSync('nbd.sock')]).toEqual([false, false]);
+    expect(existsSync('control.sock')).toBe(false);
+    expect(existsSync('nbd.sock')).toBe(false);
     expectEqualData('a.img', 'b.img');
     await start();
     expect(await ok('table')).toBe(before);

@@ -70,24 +70,21 @@ describe('a lower device that starts after the mirror above it', () => {
     expect(readLegData(leg, 2 * MIB).equals(readLegData('near', 2 * MIB))).toBe(true);
   }
 
-  it.each(['native', 'core'])(
-    'is fully resynced by leg re-add: %s log',
-    async (logType) => {
-      await startWithoutLow(logType);
-      const getReason = async () => (await status('top')).legs[1]?.reason;
-      const failed = /leg dm:low: device low has failed: .* does not exist/;
-      await expectRefused(4, failed, 'leg re-add top dm:low');
-      expect(await getReason()).toMatch(failed);
-      await restoreLow();
-      expect((await status('top')).legs[1]?.cause).toEqual({ code: 'started-late' });
-      const output = '(dm:low) is resyncing, 2 MiB to copy';
-      expect(await ok('leg re-add top dm:low')).toContain(output);
-      await expectCopied();
-      await expectRefused(5, 'device low is in use as a leg of top', 'remove low');
-      await restart();
-      expect((await status('top')).state).toBe('in-sync');
-    },
-  );
+  it.each(['native', 'core'])('is fully resynced by leg re-add: %s log', async (logType) => {
+    await startWithoutLow(logType);
+    const getReason = async () => (await status('top')).legs[1]?.reason;
+    const failed = /leg dm:low: device low has failed: .* does not exist/;
+    await expectRefused(4, failed, 'leg re-add top dm:low');
+    expect(await getReason()).toMatch(failed);
+    await restoreLow();
+    expect((await status('top')).legs[1]?.cause).toEqual({ code: 'started-late' });
+    const output = '(dm:low) is resyncing, 2 MiB to copy';
+    expect(await ok('leg re-add top dm:low')).toContain(output);
+    await expectCopied();
+    await expectRefused(5, 'device low is in use as a leg of top', 'remove low');
+    await restart();
+    expect((await status('top')).state).toBe('in-sync');
+  });
 
   it('is re-added automatically', async () => {
     await startWithoutLow('native', 're-add-delay = 0.1\n');
@@ -97,8 +94,11 @@ describe('a lower device that starts after the mirror above it', () => {
   });
 
   it.each<[string, () => Promise<unknown>]>([
-    ['the daemon was started again', restart],
-    ['it was removed and made anew', async () => [await ok('remove low'), await createLow()]],
+    ['the daemon was restarted', restart],
+    [
+      'the device was removed and recreated',
+      async () => [await ok('remove low'), await createLow()],
+    ],
   ])('has writes from other clients overwritten by the resync, even if %s', async (_, action) => {
     await startWithoutLow('native');
     await restoreLow();
@@ -130,7 +130,7 @@ describe('a leg on a stalled lower device', () => {
 
   it.each([
     ['is suspended', suspendedError],
-    ['takes for ever', timeoutError],
+    ['does not respond', timeoutError],
   ])(
     'is not re-added while that device %s, and the mirror still accepts commands',
     async (scenario, expectedError) => {

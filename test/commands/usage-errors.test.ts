@@ -23,7 +23,7 @@ import {
  * In every test, "data" is a mirror of a.img and b.img, c.img is a file of the same size, "disks"
  * is a directory, and new.img does not exist.
  */
-type UsageError = [typed: string, helps: string, before?: string];
+type UsageError = [commandLine: string, hint: string, setup?: string];
 
 const USAGE_ERRORS: UsageError[] = [
   // Creating a mirror.
@@ -112,7 +112,7 @@ it.each(USAGE_ERRORS)('dmio %s', async (commandLine, hint, setup = '') => {
   const output = (code === 0 ? stdout : stderr).replaceAll(path('/'), '');
   const isHelpful = output.includes(hint) && (code === 0 || output.split('\n').length === 2);
   // The output is included so that a failure shows the actual message.
-  expect([isHelpful, output]).toEqual([true, output]);
+  expect({ isHelpful, output }).toEqual({ isHelpful: true, output });
 });
 
 /**

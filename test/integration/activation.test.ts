@@ -22,10 +22,10 @@ for i, kind in enumerate(kinds):
         fds.append(os.open('plain', os.O_CREAT | os.O_RDWR))
         continue
     s = socket.socket(socket.AF_UNIX if kind == 'unix' else socket.AF_INET, socket.SOCK_STREAM)
-    s.bind(os.path.abspath('by %d.sock' % i) if kind == 'unix' else ('0.0.0.0' if kind == 'far' else '127.0.0.1', 0))
+    s.bind(os.path.abspath('by %d.sock' % i) if kind == 'unix' else ('0.0.0.0' if kind == 'public' else '127.0.0.1', 0))
     s.listen(16)
     fds.append(s.detach())
-# Away from where they are to be, then there.
+# Move the descriptors to high numbers first, so that placing them from 3 upward overwrites none.
 high = [os.dup2(fd, 50 + i) for i, fd in enumerate(fds)]
 for i, fd in enumerate(high): os.dup2(fd, 3 + i, inheritable=True)
 os.closerange(3 + len(high), 256)
@@ -39,7 +39,7 @@ os.execvp(command[0], command)
  * Starts the daemon through the launcher, with one 1 MiB device named "disk".
  *
  * `names` is the value of LISTEN_FDNAMES, or "-" to leave it unset. `kinds` is a comma-separated
- * list of descriptors: "unix", "tcp" (loopback), "far" (TCP on all addresses) or "file" (not a
+ * list of descriptors: "unix", "tcp" (loopback), "public" (TCP on all addresses) or "file" (not a
  * socket). `settings` is added to the config file.
  */
 function activate(names: string, kinds: string, settings = ''): TestProcess {
@@ -108,8 +108,8 @@ describe('inherited sockets', () => {
   });
 
   it.each([
-    ['a file', 'unix,file', 'socket odd, file descriptor 4'],
-    ['TCP beyond this machine, in the clear', 'unix,far', 'reachable from other hosts'],
+    ['a regular file', 'unix,file', 'socket odd, file descriptor 4'],
+    ['unencrypted TCP on a public address', 'unix,public', 'reachable from other hosts'],
   ])('are refused with an explanation: %s', async (_, kinds, message) => {
     const daemon = activate('good:odd', kinds);
     expect(await daemon.exited).not.toBe(0);

@@ -11,7 +11,7 @@ import { COMMAND } from '../../core/nbd/proto.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';
 import { startDaemon } from '../support/process/programs.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
-import { runAsync } from '../support/process/run.ts';
+import { runAsync, type RunResult } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
@@ -22,14 +22,13 @@ const sandbox = new Sandbox();
 const status = (): DeviceStatus => sandbox.getStatus('data');
 
 /** Runs the verifying fio job for two seconds, and returns its exit code and stderr. */
-async function runFio(): Promise<readonly [number | null, string]> {
+function runFio(): Promise<RunResult> {
   const args = [
     ...['--name=good', '--ioengine=nbd', `--uri=${sandbox.exportUri('data')}`, '--rw=randrw'],
     ...['--bs=4k', '--iodepth=16', '--numjobs=2', '--size=8M', '--offset_increment=8M'],
     ...['--time_based', '--runtime=2', '--verify=crc32c', '--verify_fatal=1'],
   ];
-  const { code, stderr } = await runAsync(sandbox.dir, 'fio', ...args);
-  return [code, stderr];
+  return runAsync(sandbox.dir, 'fio', ...args);
 }
 
 const unixAddress = { kind: 'unix', path: '' } as const;
@@ -44,7 +43,7 @@ const offset = HALF_MIB * 2 ** 20;
  * open, so that the test can close the connection after fio has finished.
  */
 const MISBEHAVIORS: Readonly<Record<string, () => Promise<RawClient | undefined>>> = {
-  'vanishes in mid-payload': async () => {
+  'disconnects in the middle of a payload': async () => {
     const client = await open();
     const length = 2 ** 20;
     client.send(encodeRequest({ type: COMMAND.WRITE, offset, length }, randomBytes(70_000)));
@@ -52,14 +51,14 @@ const MISBEHAVIORS: Readonly<Record<string, () => Promise<RawClient | undefined>
     client.socket.destroy();
     return undefined;
   },
-  'stays in mid-payload': async () => {
+  'stalls in the middle of a payload': async () => {
     const client = await open();
     client.send(
       encodeRequest({ type: COMMAND.WRITE, offset, length: 2 ** 20 }, randomBytes(70_000)),
     );
     return client;
   },
-  'reads megabytes and takes none': async () => {
+  'never reads its replies': async () => {
     const client = await open();
     client.socket.pause();
     for (let cookie = 1; cookie <= 64; cookie += 1) {
@@ -79,7 +78,7 @@ const MISBEHAVIORS: Readonly<Record<string, () => Promise<RawClient | undefined>
     await client.closed;
     return undefined;
   },
-  'asks and vanishes': async () => {
+  'disconnects with requests in flight': async () => {
     const client = await open();
     for (let cookie = 1; cookie <= 64; cookie += 1) {
       client.send(encodeRequest({ type: COMMAND.READ, cookie, offset, length: 2 ** 20 }));
@@ -104,7 +103,7 @@ it('clients that disconnect, stall, send garbage or ignore replies do not distur
     }
     return leftOpen;
   });
-  expect(await fioResult).toEqual([0, '']);
+  expect(await fioResult).toMatchObject({ code: 0, stderr: '' });
   for (const client of (await Promise.all(badClients)).flat()) client.socket.destroy();
   // The daemon must eventually close every connection whose client has gone.
   await pollUntil(() => status().connections === 0, { intervalMs: 50 });

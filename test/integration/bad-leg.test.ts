@@ -53,7 +53,7 @@ it('treats a leg that returns EIO for every read at startup as missing', async (
   expect(status().legs[1]?.reason).toContain('returned an I/O error');
 });
 
-describeAsRoot('a leg on a full file system', () => {
+describeAsRoot('a leg on a full filesystem', () => {
   it('is failed without client errors', async () => {
     const tmpfsDir = mountSmallTmpfs(sandbox.dir, 12);
     await startDaemon(sandbox.dir);

@@ -26,7 +26,7 @@ afterAll(() => {
   for (const device of loops) runProgram('losetup', '-d', device);
 });
 
-describeAsRoot('a disk that was out', () => {
+describeAsRoot('a re-added disk', () => {
   const file = join(dir, 'file.img');
 
   /** Runs `dmio`, checks its exit code, and returns its output. */
@@ -63,7 +63,7 @@ describeAsRoot('a disk that was out', () => {
     expect(runSync(dir, 'cmp', file, disk)).toMatchObject({ code: 0 });
   }
 
-  it.each(['let go of', 'held all the time'])(
+  it.each(['closed in between', 'kept open'])(
     'gets a bitmap resync if unmodified and a full resync otherwise, when it was %s',
     async (variant) => {
       const disk = createLoopDevice(variant);
@@ -74,7 +74,7 @@ describeAsRoot('a disk that was out', () => {
       ] as const) {
         expectDmio(0, 'leg', 'fail', 'data', disk);
         write('write -P 8 1M 4k');
-        if (variant === 'let go of') {
+        if (variant === 'closed in between') {
           runProgram('blockdev', '--setro', disk);
           expectDmio(1, 'leg', 're-add', 'data', disk);
           runProgram('blockdev', '--setrw', disk);

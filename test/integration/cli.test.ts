@@ -95,7 +95,7 @@ describe('dmio serve', () => {
   });
 
   it.each([
-    ['the socket that it has opened', 'connect_systemd_socket_activation', []],
+    ['a socket that the client passes in', 'connect_systemd_socket_activation', []],
     ['stdin and stdout', 'connect_command', []],
     ['a socket and a pipe', 'connect_command', ['sh', '-c', '"$@" | cat', 'sh']],
   ])('serves one client on %s', (_, connect, wrapper) => {
@@ -104,13 +104,13 @@ describe('dmio serve', () => {
     const command = [...wrapper, process.execPath, DMIO, 'serve', '--linear', 'a.img', ...stdio];
     const code = `h.set_export_name("data"); h.${connect}(${JSON.stringify(command)}); print(len(h.pread(h.get_size(), 0)))`;
     const result = runSync(sandbox.dir, 'nbdsh', '-c', code);
-    expect([result.stderr, result.stdout, result.code]).toEqual(['', '1048576\n', 0]);
+    expect(result).toMatchObject({ code: 0, stdout: '1048576\n', stderr: '' });
   });
 
-  it.each(['that nobody reads', 'without room'])('keeps running if stdout is %s', async (variant) => {
+  it.each(['a closed pipe', 'a full device'])('keeps running if stdout is %s', async (variant) => {
     createSparseFile(sandbox.path('a.img'), 65536);
     const args = ['--control', 'control.sock', 'serve', '--linear', 'a.img', '--socket', 's.sock'];
-    const stdout = variant === 'without room' ? '/dev/full' : '>(true)';
+    const stdout = variant === 'a full device' ? '/dev/full' : '>(true)';
     const wrapper = ['bash', '-c', `exec "$@" > ${stdout}`, 'bash'];
     const serve = startWithWrapper(wrapper, sandbox.dir, DMIO, ...args);
     await serve.waitUntil(() => dmio(sandbox.dir, 'ls').code === 0);

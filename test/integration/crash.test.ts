@@ -54,7 +54,7 @@ async function waitForWrites(writer: TaggedWriter): Promise<void> {
 function expectAcknowledged(): void {
   rmSync(path('image'), { force: true });
   const result = runSync(sandbox.dir, 'nbdcopy', sandbox.exportUri('data'), 'image');
-  expect([result.stderr, result.code]).toEqual(['', 0]);
+  expect(result).toMatchObject({ code: 0, stderr: '' });
   const image = readFileSync(path('image'));
   expect(oracle.findViolations(image)).toEqual([]);
   oracle.observe(image);

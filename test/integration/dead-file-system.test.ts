@@ -18,7 +18,7 @@ function expectSuccess(program: string, ...args: readonly string[]): void {
   expect(runSync(sandbox.dir, program, ...args)).toMatchObject({ code: 0 });
 }
 
-describeAsRoot('a leg whose file system has died', () => {
+describeAsRoot('a leg whose filesystem has shut down', () => {
   beforeEach(() => {
     mount = sandbox.path('mnt');
     mkdirSync(mount);

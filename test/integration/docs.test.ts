@@ -100,10 +100,11 @@ it('the documented QEMU drive options keep I/O waiting while the daemon restarts
   const output = qemuIo.stdout.setEncoding('utf8')[Symbol.asyncIterator]();
   const write = async (): Promise<void> => {
     qemuIo.stdin.write('write 0 4k\n');
-    for (let said = ''; !said.includes('wrote 4096');) {
+    for (let received = ''; !received.includes('wrote 4096');) {
       const { value, done } = (await output.next()) as IteratorResult<string, undefined>;
-      said += value ?? '';
-      expect([said, done]).toEqual([expect.not.stringContaining('failed'), false]);
+      received += value ?? '';
+      expect(received).not.toContain('failed');
+      expect(done).toBe(false);
     }
   };
   await write();

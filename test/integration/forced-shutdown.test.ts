@@ -124,11 +124,11 @@ it('stops cleanly on a signal during startup, so that the next start needs no re
 });
 
 it('logs an uncaught exception and exits with code 1', async () => {
-  const code = 'process.on("SIGUSR2", () => { throw new Error("a planted defect"); })';
+  const code = 'process.on("SIGUSR2", () => { throw new Error("an injected error"); })';
   const injected = `data:text/javascript,${encodeURIComponent(code)}`;
   const program = startProgram(sandbox.dir, '--import', injected, ...DAEMON_ARGS);
   await program.waitUntil(() => isReady(program));
   createDevice();
   expect(await program.stop('SIGUSR2')).toBe(1);
-  expect(program.stderr).toContain('a planted defect');
+  expect(program.stderr).toContain('an injected error');
 });

@@ -66,7 +66,7 @@ const formatUri = (endpoint: string | number): string =>
   typeof endpoint === 'string' ? `nbd+unix:///?socket=${endpoint}` : `nbd://127.0.0.1:${endpoint}/`;
 
 it.each([
-  ['a mirror on a unix socket', socketPath, true],
+  ['a mirror on a Unix socket', socketPath, true],
   ['a linear device on TCP', findFreePort, false],
 ])('a delayed old write does not overwrite a newer one: %s', async (_, getEndpoint, isMirror) => {
   const endpoint = await getEndpoint();

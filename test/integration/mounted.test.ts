@@ -43,11 +43,9 @@ function expectSuccess(
 ): string {
   const [program, ...args] = command;
   const result = runSync(sandbox.dir, program, ...args);
-  expect([command.join(' '), result.stderr.split('\n').at(-2) ?? '', result.code]).toEqual([
-    command.join(' '),
-    expect.any(String),
-    0,
-  ]);
+  // The command and its stderr are included so that a failure shows them.
+  const context = { command: command.join(' '), stderr: result.stderr };
+  expect({ ...context, code: result.code }).toEqual({ ...context, code: 0 });
   if (undoCommand !== undefined) {
     const [undoProgram, ...undoArgs] = undoCommand;
     cleanups.push(() => void runSync(sandbox.dir, undoProgram, ...undoArgs));
@@ -71,7 +69,7 @@ async function mountWithNbdfuse(daemon: TestProcess, uri: string): Promise<strin
   return join(dir, 'nbd');
 }
 
-describeAsRoot('a file system of the kernel, mounted', () => {
+describeAsRoot('a filesystem mounted on a mirror', () => {
   it.each(FILE_SYSTEMS)(
     '$name passes fio verification and fsck, and leaves identical legs',
     async ({ make, check }) => {

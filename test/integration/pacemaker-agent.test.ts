@@ -14,22 +14,22 @@ import { DMIO, type TestProcess } from '../support/process/test-process.ts';
 
 const OCF = { SUCCESS: 0, ERR_GENERIC: 1, NOT_RUNNING: 7 } as const;
 
-const place = new Sandbox();
+const sandbox = new Sandbox();
 let daemon: TestProcess;
 
 beforeEach(async () => {
-  mkdirSync(place.path('bin'));
+  mkdirSync(sandbox.path('bin'));
   const wrapper = `#!/bin/sh\nexec '${process.execPath}' '${DMIO}' "$@"\n`;
-  writeFileSync(place.path('bin/dmio'), wrapper, { mode: 0o755 });
-  daemon = await startDaemon(place.dir);
-  place.ok(...'create data --mirror a.img b.img --size 4M'.split(' '));
+  writeFileSync(sandbox.path('bin/dmio'), wrapper, { mode: 0o755 });
+  daemon = await startDaemon(sandbox.dir);
+  sandbox.ok(...'create data --mirror a.img b.img --size 4M'.split(' '));
 });
 
 /** Runs one OCF action of the resource agent for the device "data". */
-function runAgent(action: string, controlPath = place.path('control.sock')): RunResult {
+function runAgent(action: string, controlPath = sandbox.path('control.sock')): RunResult {
   const environment = [
-    `PATH=${place.path('bin')}:/usr/sbin:/usr/bin:/sbin:/bin`,
-    `HA_RSCTMP=${place.dir}`,
+    `PATH=${sandbox.path('bin')}:/usr/sbin:/usr/bin:/sbin:/bin`,
+    `HA_RSCTMP=${sandbox.dir}`,
     'OCF_ROOT=/usr/lib/ocf',
     'OCF_RESKEY_name=data',
     `OCF_RESKEY_control=${controlPath}`,
@@ -38,7 +38,14 @@ function runAgent(action: string, controlPath = place.path('control.sock')): Run
     // With no time for retries, the agent decides after its first query.
     'OCF_RESKEY_CRM_meta_timeout=1',
   ];
-  return runSync(place.dir, 'env', ...environment, 'sh', join(ROOT, 'systemd/pair/device'), action);
+  return runSync(
+    sandbox.dir,
+    'env',
+    ...environment,
+    'sh',
+    join(ROOT, 'systemd/pair/device'),
+    action,
+  );
 }
 
 /**
@@ -61,26 +68,30 @@ function expectStopped(): void {
 it('removes a running device, and then reports it as stopped', () => {
   expect(runAgent('monitor').stderr).toContain('data was not started by the cluster');
   expect(runAgent('stop').code).toBe(OCF.SUCCESS);
-  expect(dmio(place.dir, 'status', 'data').code).toBe(4);
+  expect(dmio(sandbox.dir, 'status', 'data').code).toBe(4);
   expectStopped();
 });
 
 it('fails while the control socket of a running daemon is deleted, under any spelling of its path', async () => {
-  rmSync(place.path('control.sock'));
+  rmSync(sandbox.path('control.sock'));
   expectUnknownState();
-  symlinkSync('.', place.path('alias'));
-  expectUnknownState(place.path('alias/control.sock'));
+  symlinkSync('.', sandbox.path('alias'));
+  expectUnknownState(sandbox.path('alias/control.sock'));
   await daemon.stop();
   expectStopped();
 });
 
 it('fails while a second daemon answers on the control path of the first one', async () => {
-  rmSync(place.path('control.sock'));
-  mkdirSync(place.path('second'));
-  const second = await startDaemon(place.path('second'), '--control', place.path('control.sock'));
+  rmSync(sandbox.path('control.sock'));
+  mkdirSync(sandbox.path('second'));
+  const second = await startDaemon(
+    sandbox.path('second'),
+    '--control',
+    sandbox.path('control.sock'),
+  );
   expectUnknownState();
   // Removing a device of the same name from the second daemon does not stop the mirror either.
-  place.ok('create', 'data', '--table', '0 8 zero');
+  sandbox.ok('create', 'data', '--table', '0 8 zero');
   expect(runAgent('stop').code).toBe(OCF.ERR_GENERIC);
   await second.stop();
   await daemon.stop();
@@ -88,29 +99,39 @@ it('fails while a second daemon answers on the control path of the first one', a
 });
 
 it('does not count a connected client as a second daemon', async () => {
-  const client = connect(place.path('control.sock'));
+  const client = connect(sandbox.path('control.sock'));
   await once(client, 'connect');
   expect(runAgent('stop').code).toBe(OCF.SUCCESS);
   client.destroy();
 });
 
 it('fails while the daemon is running and dmio is not usable', () => {
-  rmSync(place.path('bin/dmio'));
+  rmSync(sandbox.path('bin/dmio'));
   expectUnknownState();
 });
 
 it('reports the device as stopped after the daemon was killed', async () => {
   await daemon.stop('SIGKILL');
-  expect(existsSync(place.path('control.sock'))).toBe(true);
+  expect(existsSync(sandbox.path('control.sock'))).toBe(true);
   expectStopped();
 });
 
 it('fails while a daemon that is shutting down is still flushing its legs', async () => {
-  createSparseFile(place.path('remote.img'), 5 * 2 ** 20);
-  const server = await createNbdkit(place.dir, 'remote', 'file', place.path('remote.img')).start();
+  createSparseFile(sandbox.path('remote.img'), 5 * 2 ** 20);
+  const server = await createNbdkit(
+    sandbox.dir,
+    'remote',
+    'file',
+    sandbox.path('remote.img'),
+  ).start();
   try {
-    place.ok('leg', 'add', 'data', `nbd+unix:///?socket=${place.path('remote.sock')}&timeout=200`);
-    place.ok('wait', 'data', '--in-sync');
+    sandbox.ok(
+      'leg',
+      'add',
+      'data',
+      `nbd+unix:///?socket=${sandbox.path('remote.sock')}&timeout=200`,
+    );
+    sandbox.ok('wait', 'data', '--in-sync');
     server.signal('SIGSTOP');
     daemon.signal('SIGTERM');
     await daemon.waitUntil(() => daemon.stderr.includes('"msg":"stopping"'));

@@ -99,7 +99,7 @@ async function findEmptyQueries(
   for (const query of queries) {
     const response = await fetch(`${url}/api/v1/query?query=${encodeURIComponent(query)}`);
     const { error, data } = (await response.json()) as QueryResponse;
-    expect([query, error]).toEqual([query, undefined]);
+    expect({ query, error }).toEqual({ query, error: undefined });
     if (!data.result.some(({ value }) => value[1] !== 'NaN')) emptyQueries.push(query);
   }
   return emptyQueries;

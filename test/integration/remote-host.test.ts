@@ -65,40 +65,48 @@ describeAsRoot('a mirror across hosts', () => {
   });
 
   it.each([
-    ['whose cable is pulled', false],
-    ['whose power is cut', true],
-  ])('continues without a host %s, and later resyncs only the missed writes', async (_, isPowerCut) => {
-    const image = sandbox.path('far.img');
-    createSparseFile(image, (SIZE_MIB + 1) * MIB);
-    await serve(image);
-    // The timeout must be long enough not to expire on a busy machine.
-    const leg = `nbd://${host.address}:${PORT}/?timeout=3`;
-    sandbox.ok('create', 'data', '--mirror', 'here.img', leg, '--size', `${SIZE_MIB}M`);
-    const fill = ['-f', 'raw', '-c', `write -P 1 1M ${SIZE_MIB - 1}M`, sandbox.exportUri('data')];
-    expect(runSync(sandbox.dir, 'qemu-io', ...fill).code).toBe(0);
-    sandbox.ok('wait', 'data', '--in-sync', '--timeout', '60');
-    const initialBytesRead = sourceBytesRead();
-    const oracle = new WriteOracle(MIB);
-    const writer = await TaggedWriter.start(sandbox.path('nbd.sock'), 'data', oracle, new Prng(1));
+    ['that loses its link', false],
+    ['that loses power', true],
+  ])(
+    'continues without a host %s, and later resyncs only the missed writes',
+    async (_, isPowerCut) => {
+      const image = sandbox.path('far.img');
+      createSparseFile(image, (SIZE_MIB + 1) * MIB);
+      await serve(image);
+      // The timeout must be long enough not to expire on a busy machine.
+      const leg = `nbd://${host.address}:${PORT}/?timeout=3`;
+      sandbox.ok('create', 'data', '--mirror', 'here.img', leg, '--size', `${SIZE_MIB}M`);
+      const fill = ['-f', 'raw', '-c', `write -P 1 1M ${SIZE_MIB - 1}M`, sandbox.exportUri('data')];
+      expect(runSync(sandbox.dir, 'qemu-io', ...fill).code).toBe(0);
+      sandbox.ok('wait', 'data', '--in-sync', '--timeout', '60');
+      const initialBytesRead = sourceBytesRead();
+      const oracle = new WriteOracle(MIB);
+      const writer = await TaggedWriter.start(
+        sandbox.path('nbd.sock'),
+        'data',
+        oracle,
+        new Prng(1),
+      );
 
-    host.linkDown();
-    if (isPowerCut) await server?.stop('SIGKILL');
-    await daemon.waitUntil(() => sandbox.getStatus('data').state === 'degraded');
-    const { acknowledged } = writer;
-    await daemon.waitUntil(() => writer.acknowledged > acknowledged + 100);
-    host.linkUp();
-    if (isPowerCut) await serve(image);
-    sandbox.ok('wait', 'data', '--in-sync', '--timeout', '200');
-    await writer.stop();
-    expect(writer.errors).toEqual(new Map());
-    // The limit is well above the 1 MiB that changed, because regions that are being written may be
-    // copied more than once.
-    expect(sourceBytesRead() - initialBytesRead).toBeLessThan((SIZE_MIB / 2) * MIB);
+      host.linkDown();
+      if (isPowerCut) await server?.stop('SIGKILL');
+      await daemon.waitUntil(() => sandbox.getStatus('data').state === 'degraded');
+      const { acknowledged } = writer;
+      await daemon.waitUntil(() => writer.acknowledged > acknowledged + 100);
+      host.linkUp();
+      if (isPowerCut) await serve(image);
+      sandbox.ok('wait', 'data', '--in-sync', '--timeout', '200');
+      await writer.stop();
+      expect(writer.errors).toEqual(new Map());
+      // The limit is well above the 1 MiB that changed, because regions that are being written may be
+      // copied more than once.
+      expect(sourceBytesRead() - initialBytesRead).toBeLessThan((SIZE_MIB / 2) * MIB);
 
-    expect(await daemon.stop()).toBe(0);
-    expect(oracle.findViolations(sandbox.readLegData('far.img', MIB))).toEqual([]);
-    expect(
-      runSync(sandbox.dir, 'cmp', '-n', String(SIZE_MIB * MIB), 'here.img', 'far.img').code,
-    ).toBe(0);
-  });
+      expect(await daemon.stop()).toBe(0);
+      expect(oracle.findViolations(sandbox.readLegData('far.img', MIB))).toEqual([]);
+      expect(
+        runSync(sandbox.dir, 'cmp', '-n', String(SIZE_MIB * MIB), 'here.img', 'far.img').code,
+      ).toBe(0);
+    },
+  );
 });

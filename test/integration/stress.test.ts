@@ -18,7 +18,7 @@ const SKIPPED_FAULTS = [
   'suspend and resume',
 ];
 
-describeAsRoot('a mirror in trouble', () => {
+describeAsRoot('a mirror under injected faults', () => {
   let stress: StressTest;
   // Registered before `createTempDir`, so that the daemon stops before its directory is deleted.
   afterAll(() => stress.close());

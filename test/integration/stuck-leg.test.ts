@@ -43,7 +43,7 @@ async function expectServed(...job: readonly string[]): Promise<void> {
     ...job,
   ];
   const fio = await runAsync(sandbox.dir, 'fio', ...args);
-  expect([fio.code, fio.stderr]).toEqual([0, '']);
+  expect(fio).toMatchObject({ code: 0, stderr: '' });
 }
 
 const VERIFY = ['--rw=randrw', '--bs=4k', '--iodepth=8', '--verify=crc32c', '--verify_fatal=1'];
@@ -55,14 +55,15 @@ it('fails a stuck leg after its timeout, and resyncs it when its requests have c
   leg.pauseServer();
   await expectServed(...VERIFY, '--fsync=32');
   const { state, legs } = sandbox.getStatus('data');
-  expect([state, legs[0]?.state]).toEqual(['degraded', 'in-sync']);
+  expect(state).toBe('degraded');
+  expect(legs[0]?.state).toBe('in-sync');
   expect(legs[1]).toMatchObject({ state: 'failed', cause: { code: 'timeout', timeoutMs: 1000 } });
   expect(legs[1]?.errors.timeout).toBe(before + 1);
   leg.resumeServer();
   // The daemon re-adds and resyncs the leg automatically.
   sandbox.ok('wait', 'data', '--in-sync', '--timeout', '100');
   const cmpResult = runSync(sandbox.dir, 'cmp', '-n', String(4 * 2 ** 20), 'good.img', leg.path);
-  expect([cmpResult.stdout, cmpResult.code]).toEqual(['', 0]);
+  expect(cmpResult).toMatchObject({ code: 0, stdout: '' });
 });
 
 it('serves many concurrent reads and accepts leg commands while the filesystem of a leg is frozen', async () => {

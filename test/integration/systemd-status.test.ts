@@ -7,7 +7,7 @@ import { DAEMON_ARGS, dmio, startWithWrapper } from '../support/process/programs
 import { TestProcess } from '../support/process/test-process.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 
-const folder = createTempDir();
+const dir = createTempDir();
 
 /** Prints each notification. It is written in Python because Node has no Unix datagram sockets. */
 const LISTENER = `
@@ -19,12 +19,7 @@ while True: print(s.recv(4096).decode(), flush=True)`;
 
 const UNDER_SYSTEMD = `export NOTIFY_SOCKET="$PWD/notify" JOURNAL_STREAM=$(stat -L -c %d:%i /proc/$$/fd/2); exec "$@"`;
 
-const systemd = new TestProcess(
-  folder,
-  [],
-  [],
-  spawn('python3', ['-c', LISTENER], { cwd: folder }),
-);
+const systemd = new TestProcess(dir, [], [], spawn('python3', ['-c', LISTENER], { cwd: dir }));
 afterAll(() => systemd.stop());
 
 /** Returns the text of the most recent STATUS= notification. */
@@ -34,13 +29,13 @@ function lastStatus(): string | undefined {
 
 /** Runs a `dmio` command, and waits until the daemon has sent `status`. */
 async function expectStatusAfter(command: string, status: string): Promise<void> {
-  expect(dmio(folder, ...command.split(' ')).code).toBe(0);
+  expect(dmio(dir, ...command.split(' ')).code).toBe(0);
   await systemd.waitUntil(() => lastStatus() === status);
 }
 
 it('updates the service status when the health changes, and logs readable lines', async () => {
   await systemd.waitUntil(() => systemd.stdout !== '');
-  const daemon = startWithWrapper(['sh', '-c', UNDER_SYSTEMD, 'sh'], folder, ...DAEMON_ARGS);
+  const daemon = startWithWrapper(['sh', '-c', UNDER_SYSTEMD, 'sh'], dir, ...DAEMON_ARGS);
   await systemd.waitUntil(
     () => systemd.stdout.includes('READY=1') && lastStatus() === 'No devices',
   );
@@ -59,6 +54,6 @@ it('updates the service status when the health changes, and logs readable lines'
   expect(lastStatus()).toMatch(/^Stopping/);
 
   const lines = daemon.stderr.trimEnd().split('\n');
-  expect(lines).toContain(`<6>ready (control: ${join(folder, 'control.sock')})`);
+  expect(lines).toContain(`<6>ready (control: ${join(dir, 'control.sock')})`);
   expect(lines.filter((line) => !/^<[2-7]>[^{]/.test(line))).toEqual([]);
 });

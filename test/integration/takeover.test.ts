@@ -55,7 +55,7 @@ class Host {
 
   async ok(line: string): Promise<string> {
     const { code, stdout, stderr } = await this.dmio(line);
-    expect([stderr, code]).toEqual(['', 0]);
+    expect({ code, stderr }).toEqual({ code: 0, stderr: '' });
     return stdout;
   }
 
@@ -69,21 +69,16 @@ class Host {
    */
   async startWriter(oracle: WriteOracle): Promise<TaggedWriter> {
     const socket = join(this.dir, 'nbd.sock');
-    const startWriter = await TaggedWriter.start(
-      socket,
-      'data',
-      oracle,
-      new Prng(oracle.nextTag()),
-    );
-    await pollUntil(() => startWriter.acknowledged >= 100);
-    return startWriter;
+    const writer = await TaggedWriter.start(socket, 'data', oracle, new Prng(oracle.nextTag()));
+    await pollUntil(() => writer.acknowledged >= 100);
+    return writer;
   }
 
   /** Runs a client briefly, and checks that it gets no errors. */
   async write(oracle: WriteOracle): Promise<void> {
-    const startWriter = await this.startWriter(oracle);
-    await startWriter.stop();
-    expect(startWriter.errors).toEqual(new Map());
+    const writer = await this.startWriter(oracle);
+    await writer.stop();
+    expect(writer.errors).toEqual(new Map());
   }
 
   /** The first MiB of this host's disk, which is the range that the clients write. */
@@ -127,7 +122,8 @@ it('assemble takes over under traffic, and the previous host stays locked out af
   expect((await a.status()).state).toBe('failed');
   await b.write(oracle);
   await b.ok('wait data --in-sync');
-  expect([oracle.findViolations(a.data), oracle.findViolations(b.data)]).toEqual([[], []]);
+  expect(oracle.findViolations(a.data)).toEqual([]);
+  expect(oracle.findViolations(b.data)).toEqual([]);
   expect(await a.ok('pair data')).toContain('data is served by ');
 
   await b.ok('remove data');
@@ -164,7 +160,8 @@ describe('a mirror of remote legs with external metadata', () => {
     await a.ok('remove data');
     await b.ok(assemble(metadataDir));
     await b.write(oracle);
-    expect([oracle.findViolations(a.data), oracle.findViolations(b.data)]).toEqual([[], []]);
+    expect(oracle.findViolations(a.data)).toEqual([]);
+    expect(oracle.findViolations(b.data)).toEqual([]);
   });
 
   it('is taken over by a host that has a copy of the metadata', async () => {
@@ -176,7 +173,8 @@ describe('a mirror of remote legs with external metadata', () => {
     await b.ok(assemble(copy));
     await b.write(oracle);
     await b.ok('wait data --in-sync');
-    expect([oracle.findViolations(a.data), oracle.findViolations(b.data)]).toEqual([[], []]);
+    expect(oracle.findViolations(a.data)).toEqual([]);
+    expect(oracle.findViolations(b.data)).toEqual([]);
   });
 });
 
@@ -219,5 +217,6 @@ it('waits for an unreachable host, continues after fencing, and re-adds the leg 
   await a.start();
   expect((await a.dmio('status data')).code).toBe(4);
   await b.ok('wait data --in-sync');
-  expect([oracle.findViolations(a.data), oracle.findViolations(b.data)]).toEqual([[], []]);
+  expect(oracle.findViolations(a.data)).toEqual([]);
+  expect(oracle.findViolations(b.data)).toEqual([]);
 });

@@ -15,18 +15,18 @@ import { createTempDir } from '../support/util/temp-dir.ts';
 const FIXTURE_ROOT = '/var/tmp/dmiod-fixture';
 const MIRRORS = ['core', 'external', 'healthy', 'manual', 'taken', 'unnamed'];
 const parent = createTempDir();
-let folder = '';
+let dir = '';
 
 /**
  * Unpacks the fixture and adapts the device records to the copies of the legs, which have new paths, inodes and
  * modification times. The markers, the superblocks and the mirror state files stay as they were written.
  */
 beforeEach(() => {
-  folder = mkdtempSync(join(parent, 'upgrade-'));
+  dir = mkdtempSync(join(parent, 'upgrade-'));
   const archive = join(ROOT, 'test/fixtures/a24cd482.tar.gz');
-  expect(runSync(folder, 'tar', '--no-same-owner', '-xzf', archive).code).toBe(0);
+  expect(runSync(dir, 'tar', '--no-same-owner', '-xzf', archive).code).toBe(0);
   for (const name of MIRRORS) {
-    const text = readFileSync(recordPath(name), 'utf8').replaceAll(FIXTURE_ROOT, folder);
+    const text = readFileSync(recordPath(name), 'utf8').replaceAll(FIXTURE_ROOT, dir);
     const record = JSON.parse(text) as { keys: Record<string, string> };
     const markers = Object.entries(record.keys).filter(([, key]) => !key.startsWith('file '));
     const adapted = { ...record, keys: Object.fromEntries(markers), left: undefined };
@@ -34,16 +34,16 @@ beforeEach(() => {
   }
 });
 
-const recordPath = (name: string): string => join(folder, 'state/devices', `${name}.json`);
-const secondLeg = (name: string): string => join(folder, `${name}-b.img`);
+const recordPath = (name: string): string => join(dir, 'state/devices', `${name}.json`);
+const secondLeg = (name: string): string => join(dir, `${name}-b.img`);
 
 function status(name: string): DeviceStatus | undefined {
-  return (JSON.parse(dmio(folder, '--json', 'status', name).stdout) as StatusReport).devices[0];
+  return (JSON.parse(dmio(dir, '--json', 'status', name).stdout) as StatusReport).devices[0];
 }
 
 function qemuIo(name: string, command: string): number | null {
   const uri = `nbd+unix:///${name}?socket=nbd.sock`;
-  return runSync(folder, 'qemu-io', '-f', 'raw', '-c', command, uri).code;
+  return runSync(dir, 'qemu-io', '-f', 'raw', '-c', command, uri).code;
 }
 
 /** Returns the paths of the files that a process has open. */
@@ -59,8 +59,10 @@ function openFiles({ pid }: TestProcess): string[] {
 }
 
 it('serves every mirror with its data, leg states, peer-loss policy and events', async () => {
-  await startDaemon(folder);
-  for (const name of MIRRORS) expect([name, qemuIo(name, 'read -P 0x61 0 4k')]).toEqual([name, 0]);
+  await startDaemon(dir);
+  for (const name of MIRRORS) {
+    expect({ name, code: qemuIo(name, 'read -P 0x61 0 4k') }).toEqual({ name, code: 0 });
+  }
   expect(status('healthy')).toMatchObject({ state: 'in-sync', onPeerLoss: 'wait-for-fence' });
   const failedManually = {
     state: 'stale',
@@ -70,7 +72,7 @@ it('serves every mirror with its data, leg states, peer-loss policy and events',
   for (const name of ['manual', 'external', 'core']) {
     expect(status(name)).toMatchObject({ name, legs: [{ state: 'in-sync' }, failedManually] });
   }
-  const events = dmio(folder, '--json', 'events', 'healthy').stdout.trim().split('\n');
+  const events = dmio(dir, '--json', 'events', 'healthy').stdout.trim().split('\n');
   expect(events.map((line) => (JSON.parse(line) as EventStatus).kind)).toContain('scrub-finished');
 });
 
@@ -84,13 +86,13 @@ it.each(['unnamed', 'taken'])(
         .keys[leg];
     expect(storedKey()).toBe('named by metadata alone');
     for (let start = 0; start < 2; start += 1) {
-      const daemon = await startDaemon(folder);
+      const daemon = await startDaemon(dir);
       expect(qemuIo(name, 'write -P 0x62 0 4k')).toBe(0);
       expect(status(name)?.legs[1]).toMatchObject({ leg, state: 'missing' });
       expect(status(name)?.legs[1]?.recovery?.code).toBe(
         name === 'taken' ? 'needs-re-add' : 'needs-confirmation',
       );
-      expect(openFiles(daemon)).toContain(join(folder, `${name}-a.img`));
+      expect(openFiles(daemon)).toContain(join(dir, `${name}-a.img`));
       expect(openFiles(daemon)).not.toContain(leg);
       expect(await daemon.stop()).toBe(0);
       expect(readFileSync(leg).equals(content)).toBe(true);
@@ -100,7 +102,7 @@ it.each(['unnamed', 'taken'])(
 );
 
 it('resyncs a marked leg once an operator re-adds it', async () => {
-  await startDaemon(folder);
-  expect(dmio(folder, 'leg', 're-add', 'unnamed', secondLeg('unnamed')).code).toBe(0);
-  expect(dmio(folder, 'wait', 'unnamed', '--in-sync').code).toBe(0);
+  await startDaemon(dir);
+  expect(dmio(dir, 'leg', 're-add', 'unnamed', secondLeg('unnamed')).code).toBe(0);
+  expect(dmio(dir, 'wait', 'unnamed', '--in-sync').code).toBe(0);
 });
