@@ -43,6 +43,7 @@ import {
   write,
   startMirror,
 } from '../support/daemon/in-process.ts';
+import { expectError } from '../support/daemon/command-error.ts';
 
 describe('dmio assemble', () => {
   it('starts a mirror from its legs in any order, under its own name or a new one', async () => {
@@ -115,7 +116,8 @@ describe('dmio assemble', () => {
     const splitBrain =
       /split brain: .*a\.img \(generation \d+, .*\) and .*b\.img .*Assemble only the legs/;
     await expectRefused(5, splitBrain, 'assemble a.img b.img');
-    await expectRefused(5, splitBrain, 'assemble a.img b.img --force');
+    const refusal = { code: 'split-brain', legs: [path('a.img'), path('b.img')] } as const;
+    await expectError({ code: 'would-lose-data', refusal }, 'assemble a.img b.img --force');
 
     // To resolve the split brain, assemble one leg and fully resync the other.
     await ok('assemble a.img');
@@ -279,7 +281,7 @@ describe('create', () => {
     await expectRefused(1, /must be 0 with the native log/, 'create x --table', table);
     expect(contents().every((bytes, i) => before[i]?.equals(bytes))).toBe(true);
     expect(existsSync('new.img')).toBe(false);
-    await expectRefused(4, /device x does not exist/, 'status x');
+    await expectError({ code: 'no-device' }, 'status x');
 
     await ok('create core --log core --mirror free.img c.img --size 1M');
     await expectRefused(5, /a\.img belongs to mirror .*use --force/, 'leg add core a.img');

@@ -108,7 +108,8 @@ it('returns EIO for a block that is corrupt on both legs, and counts no repair',
   for (const leg of ['a.img', 'b.img']) corruptBlock(leg, 3);
   const reads = ['read -P 7 0 1M', 'read -P 7 12288 4096', 'read -P 7 12288 512'];
   expect(await runIo('data', ...reads)).toEqual(reads.map((read) => `${read}: 5`));
-  await waitUntil(async () => (await ok('status data')).includes('dmio checksums data off'));
+  await waitUntil(async () => (await status()).cause?.code === 'unrecoverable-corruption');
+  expect(await ok('status data')).toContain('dmio checksums data off');
   expect(await ok('status data')).not.toContain('nothing to do');
   expect(await getRepairedCounts()).toEqual([0, 0]);
   await ok('checksums data off');
@@ -211,6 +212,7 @@ it('reports a leg that has no space for checksums', async () => {
   await ok("create tight --table '0 32880 linear tight.img 0'");
   await ok('create data --mirror a.img dm:tight --size 16M');
   await waitForSync();
+  expect((await status()).legs[1]?.cause).toEqual({ code: 'no-space-for-checksums' });
   expect(await ok('status data')).toMatch(/dm:tight .*no space for checksums/);
 });
 

@@ -32,6 +32,7 @@ import {
   createSparseFile,
   expectEqualData,
 } from '../support/daemon/in-process.ts';
+import { expectError } from '../support/daemon/command-error.ts';
 
 const REGION = 512 * 1024;
 const REGIONS = 32;
@@ -204,9 +205,17 @@ describe('a missing or empty log file', () => {
     writeFileSync('empty', '');
     await start();
     const createCommand = 'create data --mirror a.img b.img --region-size 1K --log';
-    await expectRefused(5, /./, createCommand, 'disk=log');
+    await expectError(
+      { code: 'would-lose-data', refusal: { code: 'leg-has-data' } },
+      createCommand,
+      'disk=log',
+    );
     expect(existsSync('log')).toBe(false);
-    await expectRefused(5, /./, createCommand, 'disk=empty');
+    await expectError(
+      { code: 'would-lose-data', refusal: { code: 'leg-has-data' } },
+      createCommand,
+      'disk=empty',
+    );
     expect(statSync('empty').size).toBe(0);
     writeFileSync('b.img', Buffer.alloc(4), { flag: 'r+' });
     // The PID keeps the path unique among tests that run in parallel.

@@ -24,6 +24,7 @@ import {
   status,
   stop,
 } from '../support/daemon/in-process.ts';
+import { expectError } from '../support/daemon/command-error.ts';
 import { createNbdkit, type ServerProcess } from '../support/process/nbd-servers.ts';
 import { describeAsRoot } from '../support/process/root-only.ts';
 import { CHILD_ENV } from '../support/process/run.ts';
@@ -87,6 +88,11 @@ async function withSearchPath(directory: string, body: () => Promise<void>): Pro
 
 describe('an md member whose superblock is at its end', () => {
   const MEMBER = /md\.img\S* contains a member of an array .*\(linux_raid_member\)/;
+  const MEMBER_ERROR = {
+    code: 'would-lose-data',
+    refusal: { code: 'leg-has-data', isSource: false },
+    message: MEMBER,
+  } as const;
   let before = '';
   beforeEach(() => {
     for (const name of ['a.img', 'b.img', 'md.img']) createSparseFile(name, LEG_BYTES);
@@ -102,7 +108,7 @@ describe('an md member whose superblock is at its end', () => {
     "create m --table '0 8192 mirror core 1 128 2 a.img 0 md.img 0'",
   ])('is not overwritten by %s', async (command) => {
     await start();
-    await expectRefused(5, MEMBER, command);
+    await expectError(MEMBER_ERROR, command);
     expect(hashFile('md.img')).toBe(before);
     await ok(command, '--force');
   });
@@ -113,7 +119,7 @@ describe('an md member whose superblock is at its end', () => {
     '--mirror a.img md.img --create --log core',
     '--mirror a.img b.img --create --log disk=md.img',
   ])('is not overwritten by serve %s', async (options) => {
-    await expectRefused(5, MEMBER, `${SERVE} ${options}`);
+    await expectError(MEMBER_ERROR, `${SERVE} ${options}`);
     expect(hashFile('md.img')).toBe(before);
   });
 
@@ -121,18 +127,17 @@ describe('an md member whose superblock is at its end', () => {
     shell('mkfs.ext4 -q a.img');
     await serve('--mirror a.img b.img --log disk=log --create --size 16M');
     await stop();
-    await expectRefused(5, MEMBER, `${SERVE} --mirror a.img md.img --log disk=log`);
+    await expectError(MEMBER_ERROR, `${SERVE} --mirror a.img md.img --log disk=log`);
     expect(hashFile('md.img')).toBe(before);
   });
 
   it('is not overwritten by leg add, leg replace, leg re-add or reload', async () => {
     await start();
     await ok('create m --mirror a.img b.img --log core --assume-clean');
-    await expectRefused(5, MEMBER, 'leg add m md.img');
-    await expectRefused(5, MEMBER, 'leg replace m b.img md.img');
-    await expectRefused(
-      5,
-      MEMBER,
+    await expectError(MEMBER_ERROR, 'leg add m md.img');
+    await expectError(MEMBER_ERROR, 'leg replace m b.img md.img');
+    await expectError(
+      MEMBER_ERROR,
       "reload m --table '0 32768 mirror core 1 1024 2 a.img 0 md.img 0'",
     );
     expect(hashFile('md.img')).toBe(before);
@@ -150,14 +155,14 @@ describe('an md member whose superblock is at its end', () => {
 
   it('is not overwritten as a remote leg', async () => {
     await start();
-    await expectRefused(5, MEMBER, 'create m --mirror a.img', await exportFile('md.img'));
+    await expectError(MEMBER_ERROR, 'create m --mirror a.img', await exportFile('md.img'));
     expect(hashFile('md.img')).toBe(before);
   });
 
   it('is recognized when sbin is not in PATH', async () => {
     await start();
     await withSearchPath('/nowhere', () =>
-      expectRefused(5, MEMBER, 'create m --mirror a.img md.img'),
+      expectError(MEMBER_ERROR, 'create m --mirror a.img md.img'),
     );
   });
 });

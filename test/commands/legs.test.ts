@@ -40,6 +40,7 @@ import {
   write,
   startMirror,
 } from '../support/daemon/in-process.ts';
+import { expectError } from '../support/daemon/command-error.ts';
 
 const REGION = 64 * 1024;
 
@@ -190,12 +191,16 @@ describe('a leg command is refused with a one-line error and changes nothing', (
     linkSync('a.img', 'link.img');
     mkdirSync('dir');
     const before = [await legStates(), readFileSync('fs.img').toString('latin1')];
+    await expectError({ code: 'no-device', message: /nope/ }, 'leg add nope x.img');
+    for (const [leg, line] of [
+      ['7', 'fail data 7'],
+      [path('x.img'), 'remove data x.img'],
+      [path('x.img'), 're-add data x.img'],
+      ['9', 'replace data 9 x.img --create'],
+    ] as const) {
+      await expectError({ code: 'no-leg', refusal: { code: 'unknown-leg', leg } }, `leg ${line}`);
+    }
     const refusals: readonly (readonly [number, RegExp, string])[] = [
-      [4, /device nope does not exist/, 'add nope x.img'],
-      [4, /has no leg 7/, 'fail data 7'],
-      [4, /has no leg .*x\.img/, 'remove data x.img'],
-      [4, /has no leg .*x\.img/, 're-add data x.img'],
-      [4, /has no leg 9/, 'replace data 9 x.img --create'],
       [1, /not a mirror/, 'add plain x.img'],
       [1, /not a running mirror/, 'fail plain 0'],
       [4, /does not exist; .*--create/, 'add data x.img'],
@@ -217,7 +222,10 @@ describe('a leg command is refused with a one-line error and changes nothing', (
     await ok('leg remove data fs.img');
     await ok('leg remove data a.img');
     for (const verb of ['fail', 'remove']) {
-      await expectRefused(5, 'only up-to-date copy', `leg ${verb} data b.img`);
+      await expectError(
+        { code: 'would-lose-data', message: /only up-to-date copy/ },
+        `leg ${verb} data b.img`,
+      );
     }
     expect(await status()).toMatchObject({ state: 'degraded', legs: [{ state: 'in-sync' }] });
   });

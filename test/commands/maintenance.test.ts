@@ -29,6 +29,7 @@ import {
   readLegData,
   overwrite,
 } from '../support/daemon/in-process.ts';
+import { expectError } from '../support/daemon/command-error.ts';
 
 /**
  * Runs a scrub and returns its result. Checks that the scrub and `status --check` both exit with 13
@@ -124,10 +125,10 @@ describe('scrub', () => {
     await ok('leg fail data b');
     await expectRefused(5, /./, 'scrub data');
     await expectRefused(5, /./, 'scrub data --repair --from b');
-    await expectRefused(4, /./, 'scrub none');
+    await expectError({ code: 'no-device' }, 'scrub none');
     await ok('create z --table', '0 8 zero');
     await expectRefused(1, /./, 'scrub z');
-    await expectRefused(4, /./, 'scrub data --repair --from no-such-leg');
+    await expectError({ code: 'no-leg' }, 'scrub data --repair --from no-such-leg');
     await expectRefused(2, /./, 'scrub data --from a');
     await expectRefused(1, /./, 'scrub data --stop');
   });
@@ -209,8 +210,8 @@ describe('counters and events', () => {
       /^\S+Z {2}data {2}\d+ {2}leg .* failed manually\n$/,
     );
     expect(await ok('top --count 1 --interval 0.2')).toMatch(/reads\/s/);
-    await expectRefused(4, /./, 'stats none');
-    await expectRefused(4, /./, 'events none');
+    await expectError({ code: 'no-device' }, 'stats none');
+    await expectError({ code: 'no-device' }, 'events none');
 
     const followed = ok('events --follow data');
     await ok('remove data');

@@ -30,6 +30,7 @@ import {
   blockRecordWrites,
   startMirror,
 } from '../support/daemon/in-process.ts';
+import { expectError } from '../support/daemon/command-error.ts';
 
 /**
  * Returns the table line of a native mirror. `logArgs` holds the log arguments: their count, the
@@ -99,7 +100,10 @@ describe('a leg that was moved', () => {
     await write(2, 8, 1);
     renameSync('b.img', 'moved.img');
     await expectRefused(4, /b\.img does not exist/, 'leg re-add data b.img');
-    await expectRefused(4, /data has no leg .*none\.img/, 'leg re-add data none.img');
+    await expectError(
+      { code: 'no-leg', refusal: { code: 'unknown-leg', leg: path('none.img') } },
+      'leg re-add data none.img',
+    );
     // The re-add must fail if the new path cannot be recorded, because the next start would not
     // find the leg.
     const blockingDir = await blockRecordWrites('data');
@@ -149,8 +153,10 @@ describe('a device record that is older than the superblocks', () => {
     renameSync('backup', 'state/devices/data.json');
     await start();
     // A path that only a superblock lists is not opened until an operator confirms it.
-    const { state, reason } = await status('data');
+    const { state, cause, reason } = await status('data');
     expect(state).toBe('failed');
+    const refusal = { code: 'unrecorded-legs', legs: [path('c.img')] };
+    expect(cause).toMatchObject({ code: 'start-failed', error: { refusal } });
     expect(reason).toContain(`dmio assemble ${path('b.img')} ${path('c.img')}`);
     await ok('assemble b.img c.img');
     expect(await legStates()).toEqual(['b.img stale', 'c.img in-sync']);

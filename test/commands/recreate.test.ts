@@ -28,6 +28,7 @@ import {
   startMirror,
   restart,
 } from '../support/daemon/in-process.ts';
+import { expectError } from '../support/daemon/command-error.ts';
 
 describe('a device whose legs were moved away', () => {
   it.each(['native', 'core', 'disk=log', 'native --metadata external:meta'])(
@@ -140,7 +141,11 @@ describe('dmio create --table with the output of dmio table', () => {
       await write(3, 0, 1);
       await ok('remove data');
     }
-    await expectCreateRefused(5, /split brain/, table);
+    await expectError(
+      { code: 'would-lose-data', refusal: { code: 'split-brain' } },
+      'create data --table',
+      table,
+    );
     expect(await ok('create data --table', table, '--force')).toMatch(/^data {2}16 MiB/);
     expect((await status()).legs).toHaveLength(2);
   });

@@ -28,6 +28,7 @@ import {
   blockRecordWrites,
   restart,
 } from '../support/daemon/in-process.ts';
+import { expectError } from '../support/daemon/command-error.ts';
 
 const SECTORS = (8 * MIB) / 512;
 
@@ -146,15 +147,15 @@ describe('reload', () => {
     await ok('clear d');
     await ok('resume d');
     expect(await ok('deps d')).toContain(path('a'));
-    await expectRefused(4, /./, 'reload d --table', linearTable('none'));
+    await expectError({ code: 'no-leg' }, 'reload d --table', linearTable('none'));
     await expectRefused(
       1,
       'the target needs 16384 sectors',
       'reload d --table',
       linearTable('small'),
     );
-    await expectRefused(4, /./, 'reload nope --table', '0 8 zero');
-    await expectRefused(4, /./, 'resume nope');
+    await expectError({ code: 'no-device' }, 'reload nope --table', '0 8 zero');
+    await expectError({ code: 'no-device' }, 'resume nope');
     expect(await getInfo('d')).toMatchObject({ tables: ['live'] });
 
     await reloadAndResume('d', linearTable('a'));
@@ -253,7 +254,7 @@ describe('reload', () => {
       await ok('leg fail d b');
       // The failed re-add makes the running device close the leg.
       renameSync('b', 'away');
-      await expectRefused(4, /./, 'leg re-add d b');
+      await expectError({ code: 'no-leg' }, 'leg re-add d b');
       renameSync('away', 'b');
       await ok('reload d --table', mirrorTable('a', 'b'));
       const message = `dmio: leg ${path('b')} is in use by the inactive table of d. `;
@@ -319,7 +320,7 @@ describe('reload', () => {
     await ok('message bad enable');
     // Read until the read policy picks the leg with the bad block.
     while ((await status('d')).legs[0]?.errors.read === 0) await expectIo('d', 'read -P 1 0 64k');
-    await expectRefused(5, /./, 'leg remove d b');
+    await expectError({ code: 'would-lose-data' }, 'leg remove d b');
 
     const table = `0 ${SECTORS} linear dm:bad 0`;
     await ok('reload d --table', table);

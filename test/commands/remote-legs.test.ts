@@ -37,6 +37,7 @@ import {
   createSparseFile,
   readLegData,
 } from '../support/daemon/in-process.ts';
+import { expectError } from '../support/daemon/command-error.ts';
 
 /** Disables the automatic re-add, so that the test decides when a leg returns. */
 const MANUAL_READD_CONFIG = 'engine = "auto"\nauto-re-add = false\n';
@@ -349,7 +350,7 @@ describe('devices whose servers start after the daemon', () => {
     await restart();
     await ok('remove lin');
     await server.start();
-    await expectRefused(4, 'device lin does not exist', 'wait lin --started --timeout 0.5');
+    await expectError({ code: 'no-device' }, 'wait lin --started --timeout 0.5');
   });
 });
 

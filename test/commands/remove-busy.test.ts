@@ -18,6 +18,7 @@ import {
   waitUntil,
   expectIo,
 } from '../support/daemon/in-process.ts';
+import { expectError } from '../support/daemon/command-error.ts';
 import { createFaultyLeg } from '../support/process/faulty-leg.ts';
 
 const SECTORS = (4 * MIB) / 512;
@@ -37,7 +38,7 @@ it('releases the legs of a removed mirror when its in-flight write completes', a
   const writing = expect(expectIo('g', 'write -P 7 0 4k')).rejects.toThrow('closed');
   await waitUntil(async () => ((await status('g')).regions?.dirty ?? 0) > 0, 'g');
   await ok('remove g --force');
-  await expectRefused(4, 'device g does not exist', 'status g');
+  await expectError({ code: 'no-device' }, 'status g');
   await expectRefused(5, 'device slow is in use as a leg of g', 'remove slow');
   const message =
     'device g was removed with requests in flight, and its legs have not completed them yet. Wait until they have';

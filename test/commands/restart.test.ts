@@ -36,6 +36,7 @@ import {
   startMirror,
   expectIo,
 } from '../support/daemon/in-process.ts';
+import { expectError } from '../support/daemon/command-error.ts';
 
 const listDeviceNames = async (): Promise<readonly string[]> =>
   (JSON.parse(await ok('ls --json')) as StatusReport).devices.map(({ name }) => name);
@@ -169,7 +170,7 @@ describe('a device that cannot start', () => {
     expect(await status('two')).toMatchObject({ state: 'failed', target: 'mirror' });
     expect((await status('three')).state).toBe('in-sync');
     await expectRefused(1, /failed/, 'wait two --in-sync');
-    await expectRefused(5, /exists/, 'create one --table', '0 8 zero');
+    await expectError({ code: 'exists' }, 'create one --table', '0 8 zero');
     await ok('remove one');
     await ok('remove two');
     await ok('create one --table', '0 8 zero');

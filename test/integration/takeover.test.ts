@@ -115,7 +115,7 @@ it('assemble takes over under traffic, and the previous host stays locked out af
   expect(await b.ok('pair')).toContain(`data is served by ${hostname()}.\n  remote`);
 
   await b.ok(`assemble ${b.leg} ${a.leg}`);
-  await pollUntil(async () => (await a.status()).reason?.includes('has taken it over') === true, {
+  await pollUntil(async () => (await a.status()).cause?.code === 'taken-over', {
     intervalMs: 20,
   });
   await oldWriter.stop();
