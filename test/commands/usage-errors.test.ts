@@ -1,4 +1,4 @@
-// Tests typical usage errors of a newcomer who has read README.md and `dmio --help`, and is used to
+// Tests typical usage errors of a newcomer familiar only with README.md, `dmio --help`,
 // mdadm, zpool and LVM. Each command must either do what the user meant, or print one line that
 // says what to type instead.
 //
