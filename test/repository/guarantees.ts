@@ -31,54 +31,57 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
   daemon: {
     'devices are restored when the daemon restarts': [
       'commands/restart',
-      'devices come back as they were',
+      'restores devices unchanged and without a resync',
     ],
     'a device that cannot start is reported as `failed` with the reason, and other devices still start':
-      ['commands/restart', 'is listed as failed, the others serve, and it can be removed'],
+      ['commands/restart', 'is listed as failed and can be removed'],
     'SIGTERM completes requests, flushes, marks mirrors clean and exits with 0': [
       'integration/crash',
-      'ends well, with everything acknowledged on each leg',
+      'exits with code 0 and leaves every acknowledged write on each leg',
     ],
     'a second SIGTERM stops the daemon immediately': [
       'integration/forced-shutdown',
-      'obeys a second SIGTERM',
+      'exits immediately on a second SIGTERM',
     ],
     'SIGHUP reloads the configuration file': [
       'commands/network',
-      'follows the file; who is in keeps what he has',
+      'applies reloaded uid rules to new clients',
     ],
     'SIGKILL loses no acknowledged write': [
       'integration/stress',
-      'no client error, no wrong byte, equal legs',
+      'causes no client errors, wrong data or differing legs',
     ],
     'sockets passed by systemd (LISTEN_FDS) are served': [
       'integration/activation',
-      'are all served, unix and TCP',
+      'are all served, both Unix and TCP, and logged with their names',
     ],
     'a configuration error is reported in one line with the file, line number and key': [
       'integration/bad-input',
-      'refuses unknown config keys and bad values',
+      'reports an unknown config key with the file',
     ],
     'two daemons never share a state directory': [
       'integration/bad-input',
-      'refuses the control socket and the state directory of a live daemon',
+      'refuses the control socket and the state directory of a running daemon',
     ],
     'the engine `auto` falls back to `node` if io_uring is unavailable': [
       'integration/engine',
-      'where a thread could not lock its memory, auto takes Node',
+      'falls back to the node engine if the locked memory limit is too low for io_uring',
     ],
     'a leg exported by dmiod accepts writes from one mirror host at a time': [
       'unit/net/owners',
       'hangs up on the older writer',
     ],
-    'hooks run once for each event': ['commands/maintenance', 'are run once for each event'],
+    'hooks run once for each event': [
+      'commands/maintenance',
+      'runs the hook once for each event of a selected kind',
+    ],
     'Prometheus metrics are served over HTTP': [
       'unit/daemon/metrics-server',
       'accepts only Host headers that name this host',
     ],
     'the shipped alerts and dashboard work with the metrics': [
       'integration/prometheus',
-      'has an answer to every query of the dashboard',
+      'returns data for every dashboard query and every alert metric',
     ],
     'the Cockpit page shows a leg failure and can replace the leg': [
       'page/page',
@@ -86,52 +89,82 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'an idle daemon uses no CPU time': [
       'integration/idle',
-      'costs no CPU while nobody asks for anything',
+      'uses almost no CPU while clients are idle',
     ],
   },
 
   // Every command of `dmio` has a row here, under its name.
   commands: {
-    serve: ['integration/cli', 'serves one device, says where'],
-    create: ['commands/cli', 'is made, seen, used, broken, removed'],
-    assemble: ['commands/assemble', 'starts a set from its legs in any order'],
-    remove: ['commands/cli', 'with clients is removed by force only'],
-    ls: ['commands/cli', 'is made, seen, used, broken, removed'],
+    serve: [
+      'integration/cli',
+      'serves one device, prints its URI, and offers a control socket on request',
+    ],
+    create: ['commands/cli', 'can be created, inspected, written, degraded and removed'],
+    assemble: ['commands/assemble', 'starts a mirror from its legs in any order'],
+    remove: ['commands/cli', 'can be removed only with --force while clients are connected'],
+    ls: ['commands/cli', 'can be created, inspected, written, degraded and removed'],
     status: ['unit/cli/format', 'describes a healthy mirror'],
-    table: ['commands/cli', 'is made of lines, its relative paths of the user'],
-    suspend: ['commands/reload', 'hold clients back without an error'],
-    reload: ['commands/reload', 'makes a mirror of a disk and a disk of a mirror'],
-    resize: ['commands/resize', 'log grows with its files under traffic'],
-    resume: ['commands/recreate', 'when they are back, as the device that it was'],
-    clear: ['commands/reload', 'is forgotten by clear and by a restart'],
-    message: ['commands/reload', 'reaches the target of a sector'],
+    table: ['commands/cli', 'accepts a multi-line table with relative paths'],
+    suspend: ['commands/reload', 'block client I/O without errors, and show the state'],
+    reload: ['commands/reload', 'converts between linear and mirror tables'],
+    resize: ['commands/resize', 'log under traffic, and keeps the size after a crash'],
+    resume: ['commands/recreate', '` once the legs are available, and keeps its identity'],
+    clear: ['commands/reload', 'is discarded by clear and by a restart'],
+    message: ['commands/reload', 'reaches the target that maps the given sector'],
     info: ['unit/cli/format', 'format the output of dmio info'],
-    deps: ['commands/legs', 'come and go without a word to the client'],
-    wait: ['commands/cli', 'waits for events, and gives up when told'],
-    monitor: ['commands/monitor', 'tells what is wrong when it starts'],
-    leg: ['commands/legs', 'come and go without a word to the client'],
-    pair: ['integration/takeover', 'a host that is away is waited for'],
-    examine: ['commands/remote-legs', 'is known by what it is'],
-    scrub: ['commands/maintenance', 'names exact positions and sides, and the majority wins'],
-    resync: ['commands/maintenance', 'waits when it is told to, keeps its limits, and ends'],
-    stats: ['commands/maintenance', 'say what clients and legs did, and what happened'],
-    top: ['integration/terminal', 'top is drawn in place'],
-    events: ['commands/maintenance', 'say what clients and legs did, and what happened'],
+    deps: ['commands/legs', 'changes legs under traffic without client errors'],
+    wait: ['commands/cli', 'waits for the next event, or until the timeout expires'],
+    monitor: ['commands/monitor', 'reports existing problems at startup'],
+    leg: ['commands/legs', 'changes legs under traffic without client errors'],
+    pair: [
+      'integration/takeover',
+      'waits for an unreachable host, continues after fencing, and re-adds the leg automatically',
+    ],
+    examine: [
+      'commands/remote-legs',
+      'is recognized under a different URI, and after its server has moved',
+    ],
+    scrub: ['commands/maintenance', 'reports the exact sectors and legs that differ'],
+    resync: ['commands/maintenance', 'can be paused and continued, and keeps its rate limits'],
+    stats: [
+      'commands/maintenance',
+      'report the I/O of clients and legs, and the history of the device',
+    ],
+    top: [
+      'integration/terminal',
+      'top redraws in place, reacts to keys and resizing, and restores the terminal',
+    ],
+    events: [
+      'commands/maintenance',
+      'report the I/O of clients and legs, and the history of the device',
+    ],
     attach: ['vm/attach', 'attaches, mounts and detaches a mirror'],
     detach: ['vm/attach', 'attaches, mounts and detaches a mirror'],
     attached: ['vm/attach', 'attaches, mounts and detaches a mirror'],
-    targets: ['commands/cli', 'tells versions and targets'],
-    doctor: ['commands/cli', 'the doctor examines the machine without a daemon'],
-    completion: ['commands/cli', 'completion is of the shell'],
+    targets: [
+      'commands/cli',
+      'prints versions and targets, and reports usage errors without a daemon',
+    ],
+    doctor: ['commands/cli', 'doctor checks the machine without a daemon'],
+    completion: [
+      'commands/cli',
+      'completes commands, options and device names, and generates a working bash script',
+    ],
     'confirm-fenced': [
       'commands/on-peer-loss',
-      'holds clients until the other host is said to be fenced',
+      'suspends I/O and refuses changes until the peer is confirmed as fenced',
     ],
-    checksums: ['commands/checksums', 'keeps them of a mirror that runs'],
-    verify: ['commands/checksums', 'proves a backup good'],
-    complete: ['commands/cli', 'completion is of the shell'],
-    manual: ['commands/cli', 'the manual is roff with every command'],
-    version: ['commands/cli', 'tells versions and targets'],
+    checksums: ['commands/checksums', 'enables checksums on a running mirror'],
+    verify: ['commands/checksums', 'verifies a backup of a leg, and lists its corrupt ranges'],
+    complete: [
+      'commands/cli',
+      'completes commands, options and device names, and generates a working bash script',
+    ],
+    manual: ['commands/cli', 'generates a roff manual with the commands and the standard sections'],
+    version: [
+      'commands/cli',
+      'prints versions and targets, and reports usage errors without a daemon',
+    ],
   },
 
   'command line': {
@@ -140,11 +173,14 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
       'have the documented exit codes',
     ],
     '--help shows an example': ['commands/cli', '--help has an example'],
-    '--json prints machine-readable output': ['commands/cli', 'completion is of the shell'],
+    '--json prints machine-readable output': [
+      'commands/cli',
+      'completes commands, options and device names, and generates a working bash script',
+    ],
     'status --check reports health through its exit code': ['unit/cli/format', 'exits %d'],
     'invalid input is rejected with a one-line error and changes nothing': [
       'commands/bad-input',
-      'refuses every bad input in one line, and changes nothing',
+      'refuses every bad input with a one-line error',
     ],
   },
 
@@ -163,7 +199,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'a misbehaving client does not affect other clients': [
       'integration/bad-client',
-      'disturb no other',
+      'clients that disconnect, stall, send garbage or ignore replies do not disturb other clients',
     ],
     'clients are served fairly': [
       'unit/daemon/uring/fairness',
@@ -178,23 +214,23 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
   mirror: {
     'a faulty leg is marked as failed without any client seeing an error': [
       'integration/bad-leg',
-      'is dropped without a word to the client, and named by status',
+      'fails a leg with write errors under traffic without client errors',
     ],
     'an unresponsive leg is failed after its timeout': [
       'integration/stuck-leg',
-      'is given up on in time',
+      'fails a stuck leg after its timeout, and resyncs it when its requests have completed',
     ],
     'a returning leg is resynced only in the regions that it missed': [
       'commands/legs',
-      'gets the regions that it missed, and no others',
+      'receives only the regions that it missed',
     ],
     'a mirror can be assembled from its legs alone': [
       'commands/assemble',
-      'comes from the legs: after a clean stop',
+      'are read from the superblocks after a clean stop',
     ],
     'legs that diverged (split brain) are never merged automatically': [
       'commands/assemble',
-      'refuses what would lose writes: stale legs, two halves started apart',
+      'refuses a split brain, duplicate legs, legs of different mirrors and blank legs',
     ],
     'a mirror can be moved to the kernel dm-mirror target and back': [
       'vm/dm-mirror',
@@ -202,27 +238,27 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'a remote leg fails and recovers like a local leg': [
       'commands/remote-legs',
-      'goes on without a server that dies, and takes it in again with a delta',
+      'continues when the server dies, and re-adds the leg with a bitmap resync',
     ],
     'a remote leg that returns with different content is not read from': [
       'commands/remote-legs',
-      'reads no byte of a server that comes back with',
+      'never reads from a server that returns with',
     ],
     'a delayed write from a killed daemon never overwrites a newer write': [
       'integration/killed-daemon',
-      'an old write does not land on a newer one',
+      'a delayed old write does not overwrite a newer one',
     ],
     'with checksums, a scrub identifies the correct one of two legs': [
       'commands/bit-rot',
-      'names the right leg of two',
+      'a scrub identifies the correct leg of two and repairs the other',
     ],
     'with --verify-reads, clients never receive corrupt data': [
       'commands/checksums',
-      'lets no wrong byte out to clients',
+      'never returns corrupt data to clients with --verify-reads',
     ],
     'ext4 and XFS work on a mirror': [
       'integration/mounted',
-      'fsck is clean, the legs are identical',
+      'passes fio verification and fsck, and leaves identical legs',
     ],
   },
 
@@ -265,7 +301,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     '--on-peer-loss wait and wait-for-fence suspend I/O while the other host is unreachable': [
       'commands/on-peer-loss',
-      'goes on as soon as the leg is back',
+      'resumes I/O as soon as the leg returns',
     ],
     'in a scrub, copies of a corrupt leg do not outvote the good leg': [
       'unit/mirror/scrub-votes',
@@ -329,7 +365,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'a slow leg does not delay reads, and delays writes only up to the configured limit': [
       'commands/remote-legs',
-      'a leg that reads slowly',
+      'a slow leg',
     ],
     'shutdown waits for a slow disk': [
       'unit/daemon/stop',
