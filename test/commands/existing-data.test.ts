@@ -24,7 +24,7 @@ import {
   status,
   stop,
 } from '../support/daemon/in-process.ts';
-import { expectError } from '../support/daemon/command-error.ts';
+import { expectError, type ExpectedError } from '../support/daemon/command-error.ts';
 import { createNbdkit, type ServerProcess } from '../support/process/nbd-servers.ts';
 import { describeAsRoot } from '../support/process/root-only.ts';
 import { CHILD_ENV } from '../support/process/run.ts';
@@ -93,6 +93,9 @@ describe('an md member whose superblock is at its end', () => {
     refusal: { code: 'leg-has-data', isSource: false },
     message: MEMBER,
   } as const;
+  /** A disk log is not a leg, so its error has no `leg-has-data` refusal. */
+  const expectedError = (args: string): ExpectedError =>
+    args.includes('disk=md.img') ? { code: 'would-lose-data', message: MEMBER } : MEMBER_ERROR;
   let before = '';
   beforeEach(() => {
     for (const name of ['a.img', 'b.img', 'md.img']) createSparseFile(name, LEG_BYTES);
@@ -108,7 +111,7 @@ describe('an md member whose superblock is at its end', () => {
     "create m --table '0 8192 mirror core 1 128 2 a.img 0 md.img 0'",
   ])('is not overwritten by %s', async (command) => {
     await start();
-    await expectError(MEMBER_ERROR, command);
+    await expectError(expectedError(command), command);
     expect(hashFile('md.img')).toBe(before);
     await ok(command, '--force');
   });
@@ -119,7 +122,7 @@ describe('an md member whose superblock is at its end', () => {
     '--mirror a.img md.img --create --log core',
     '--mirror a.img b.img --create --log disk=md.img',
   ])('is not overwritten by serve %s', async (options) => {
-    await expectError(MEMBER_ERROR, `${SERVE} ${options}`);
+    await expectError(expectedError(options), `${SERVE} ${options}`);
     expect(hashFile('md.img')).toBe(before);
   });
 

@@ -108,7 +108,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     suspend: ['commands/reload', 'block client I/O without errors, and show the state'],
     reload: ['commands/reload', 'converts between linear and mirror tables'],
     resize: ['commands/resize', 'log under traffic, and keeps the size after a crash'],
-    resume: ['commands/recreate', '` once the legs are available, and keeps its identity'],
+    resume: ['commands/recreate', 'once the legs are available, and keeps its identity'],
     clear: ['commands/reload', 'is discarded by clear and by a restart'],
     message: ['commands/reload', 'reaches the target that maps the given sector'],
     info: ['unit/cli/format', 'format the output of dmio info'],
