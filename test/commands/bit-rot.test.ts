@@ -79,7 +79,7 @@ async function injectCorruption({ prng, corruptLeg }: Scenario): Promise<readonl
  * checks that a scrub reports exactly the corrupted blocks (exit code 13), and that a repair
  * restores them.
  */
-async function runScenario(scenario: Scenario): Promise<void> {
+async function expectCorruptionRepaired(scenario: Scenario): Promise<void> {
   const { name, prng, goodLeg, corruptLeg } = scenario;
   await ok(`create ${name} --mirror ${name}a ${name}b --size ${BYTES} --checksums on`);
   const writes = Array.from({ length: 20 }, () => {
@@ -118,6 +118,6 @@ it.each(Array.from({ length: ROUNDS }, (_, i) => i + 1))(
       const [good, corrupt] = prng.ratio(1, 2) ? ['a', 'b'] : ['b', 'a'];
       return { name, prng, goodLeg: `${name}${good}`, corruptLeg: `${name}${corrupt}` };
     });
-    await Promise.all(scenarios.map(runScenario));
+    await Promise.all(scenarios.map((scenario) => expectCorruptionRepaired(scenario)));
   },
 );

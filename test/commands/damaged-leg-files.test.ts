@@ -120,7 +120,8 @@ describe('a leg file that is truncated while its mirror runs', () => {
     truncateSync('a.img', DEVICE_BYTES);
     truncateSync('b.img', DEVICE_BYTES - 1);
     await log.waitFor('the leg file was truncated');
-    await waitUntil(async () => (await legStates()).join() === 'a.img in-sync,b.img failed');
+    await waitUntil(async () => (await status()).legs[1]?.state === 'failed');
+    expect(await legStates()).toEqual(['a.img in-sync', 'b.img failed']);
   });
 });
 

@@ -288,6 +288,6 @@ describe.each([...new Set([effectiveEngine(), 'node'])])('on the %s engine', (en
 
   for (const [command, scenarios] of Object.entries(COMMANDS)) {
     if (typeof scenarios === 'string') continue;
-    it.each(Object.entries(scenarios))(`${command} %s`, (_, scenario) => scenario());
+    it.each(Object.entries(scenarios))(`${command} %s`, (_, expectEffect) => expectEffect());
   }
 });
