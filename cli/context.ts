@@ -107,7 +107,7 @@ export const CACHE_HELP = reflow(`
 `);
 
 export const LOG_HELP = reflow(`
-  where the mirror stores its leg states and write-intent bitmap: "native" (in dmiod's metadata,
+  type of dirty log, which holds the write-intent bitmap: "native" (in dmiod's metadata,
   normally on the legs), "disk=PATH" (a separate log device in the format of the kernel's dm-mirror) or
   "core" (bitmap in memory only)
 `);
@@ -138,11 +138,11 @@ export function createChecksumsOption(): Option {
  */
 export function createOnPeerLossOption(): Option {
   const help = reflow(`
-    what to do when a remote leg (an NBD export or dm:NAME) is lost, since another host could start the
-    mirror from that leg. "continue" keeps serving I/O from the remaining legs. "wait-for-fence"
+    what to do when a remote leg (an NBD export or dm:NAME) is lost, in which case another host could
+    start the mirror from that leg. "continue" keeps serving I/O from the remaining legs. "wait-for-fence"
     prevents split brain by suspending I/O until the leg returns or "dmio confirm-fenced" is run. "wait"
-    does the same, but confirm-fenced then requires --force. Both require the native log with internal
-    metadata. The default is "continue"
+    does the same, but confirm-fenced then requires --force. Both waiting policies require the native log
+    with internal metadata. The default is "continue"
   `);
   return new Option('--on-peer-loss <POLICY>', help).choices(ON_PEER_LOSS);
 }

@@ -177,7 +177,10 @@ function toNetworkSettings(options: ServeOptions): NetworkSettings {
     );
   }
   if (mode !== 'off' && !hasKeys) {
-    throw new ControlError('bad-argument', '--tls needs --tls-certificates DIR or --tls-psk FILE');
+    throw new ControlError(
+      'bad-argument',
+      '--tls requires --tls-certificates DIR or --tls-psk FILE',
+    );
   }
   const tls = {
     mode,

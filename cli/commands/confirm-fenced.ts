@@ -31,9 +31,9 @@ export function addConfirmFenced(program: Command): void {
     .argument('<NAME>', 'name of the mirror')
     .argument(
       '[LEG...]',
-      'legs to stop waiting for, by path, URI or index (default: all awaited legs)',
+      'legs to stop waiting for, by path, URI or index (default: every leg that the mirror is waiting for)',
     )
-    .option('--force', 'required if the mirror uses --on-peer-loss wait');
+    .option('--force', 'resume I/O even if the mirror uses --on-peer-loss wait');
   withExample(command, 'dmio confirm-fenced data', 'dmio confirm-fenced data 1 --force');
   command.action(async (name: string, legs: string[], { force }: { force?: boolean }) => {
     const context = new CommandContext(command);

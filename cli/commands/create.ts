@@ -163,7 +163,7 @@ function addTuningOptions(command: Command): void {
     .option('--read-only', 'export the device read-only and never write to the legs')
     .option(
       '--force',
-      'use legs that contain a filesystem or other data; all legs but the first are overwritten',
+      'use legs even if they contain a filesystem or other data; all legs but the first are overwritten',
     );
 }
 
@@ -186,7 +186,7 @@ function formatFreeSpaceWarnings({ createdLegs, sizeBytes }: CreateReport): stri
   return [...disks.values()].flatMap(({ freeBytes, legs }) => {
     const neededBytes = legs.length * sizeBytes;
     if (neededBytes <= freeBytes) return [];
-    const neededText = `${legs.join(' and ')} can grow to ${formatBytes(neededBytes)}`;
+    const neededText = `${legs.join(' and ')} will need ${formatBytes(neededBytes)} when fully written`;
     return [`warning: ${neededText}, but the filesystem has only ${formatBytes(freeBytes)} free`];
   });
 }

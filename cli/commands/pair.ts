@@ -67,7 +67,7 @@ function formatPairSummary({ name, host, served, waitsFor, sides }: Pair): strin
  * acknowledged writes, and name.
  */
 function formatSideRow({ leg, host, state, isHere, mayTakeOver }: PairSide): readonly string[] {
-  const unknown = 'can take over unless the peer continued without this leg';
+  const unknown = 'can take over, unless the peer has written without this leg';
   const takeoverText = mayTakeOver === true ? 'can take over' : 'cannot take over';
   return [
     isHere ? 'local' : 'remote',

@@ -39,10 +39,14 @@ export function addResync(program: Command): void {
     )
     .option(
       '--min-rate <RATE>',
-      'rate to maintain even when clients are busy (initially 4MiB)',
+      'rate to maintain even when clients are busy (default for a new mirror: 4MiB)',
       parseSizeOption,
     )
-    .option('--max-rate <RATE>', 'rate limit; 0 means unlimited (initially 0)', parseSizeOption);
+    .option(
+      '--max-rate <RATE>',
+      'rate limit; 0 means unlimited (default for a new mirror: 0)',
+      parseSizeOption,
+    );
   withExample(command, 'dmio resync data', 'dmio resync data --max-rate 50MiB');
   command.action(async (name: string, { pause, minRate, maxRate }: ResyncOptions) => {
     if (minRate === 0)

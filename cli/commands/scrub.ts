@@ -50,8 +50,8 @@ export function addScrub(program: Command): void {
         checksum is repaired by majority vote. A leg that was resynced from another leg is not an
         independent copy, so it does not count in the vote until a scrub has found all legs identical.
         If there is no majority, as in a mirror with two legs, choose the correct leg with --from.
-        Blocks whose checksums show that another leg is correct are then reported and left unchanged,
-        unless you add --force.
+        If the checksums show that the chosen leg is wrong for a block, that block is reported and
+        left unchanged, unless you add --force.
 
         Exit status: 0 if the legs match or were repaired, 13 if mismatches or corruption remain, 1 if
         the scrub failed.

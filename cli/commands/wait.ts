@@ -21,12 +21,12 @@ interface WaitOptions {
 export function addWait(program: Command): void {
   const command = program
     .command('wait')
-    .summary('wait until a device starts, is in sync or has an event')
+    .summary('wait until a device starts, is in sync or reports an event')
     .description(
       reflow(`
         Wait until a device meets a condition, for use in scripts. Specify exactly one of --started,
-        --in-sync and --event. The command fails if the device has failed, except that --started keeps
-        waiting for legs that may still become available.
+        --in-sync and --event. If the device has failed, the command exits with an error. However,
+        --started keeps waiting as long as a missing leg may still become available.
       `),
     )
     .argument('<NAME>', 'name of the device')

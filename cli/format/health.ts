@@ -67,7 +67,7 @@ export function formatHealth(device: DeviceStatus): string {
     case 'FAILED':
       return `${head} ${reason ?? 'writes fail on every leg'}`;
     case 'SUSPENDED':
-      return `${head} client I/O is on hold. To resume it, run: dmio resume ${shellQuote(name)}`;
+      return `${head} client requests are queued. To resume I/O, run: dmio resume ${shellQuote(name)}`;
     case 'ONLINE':
       return `${head} it is not a mirror, so it has no redundancy.${warning}`;
     case 'HEALTHY':
@@ -89,7 +89,7 @@ function describeRedundancy(device: DeviceStatus): string {
     return 'no leg is both fully in sync and reachable, so a leg failure could lose data';
   if (inSync.length === 1) return `${first.leg} is the only in-sync leg`;
   if (inSync.length < legs.length) return `${inSync.length} of ${legs.length} legs are in sync`;
-  if (state === 'resyncing') return 'regions that may differ between the legs are being copied';
+  if (state === 'resyncing') return 'regions that may differ between the legs are being resynced';
   return `all ${legs.length} legs are in sync`;
 }
 

@@ -98,7 +98,7 @@ export function formatMismatchAdvice(
     .map(({ leg }) => leg);
   const nonVoterNote =
     inSyncLegs.length > 2 && nonVoters.length > 0
-      ? ` (${nonVoters.join(', ')} cannot vote until a scrub finds all legs identical)`
+      ? ` (${nonVoters.join(', ')} cannot count toward a majority until a scrub finds all legs identical)`
       : '';
   const fromOptions = inSyncLegs.map(({ leg }) => `--from ${shellQuote(leg)}`).join(' or ');
   return `${summary}, and dmiod cannot tell which copy is correct${nonVoterNote}. To overwrite the other legs from the one you trust, run: ${command} ${fromOptions}`;
@@ -174,8 +174,8 @@ function formatSectorRange(sector: number, sectors: number): string {
  */
 export function formatResyncReport(report: ResyncReport): string[] {
   const { name, state, resync, minBytesPerSecond, maxBytesPerSecond } = report;
-  const maxRate = maxBytesPerSecond === null ? 'no limit' : `${formatBytes(maxBytesPerSecond)}/s`;
-  const limits = `at least ${formatBytes(minBytesPerSecond)}/s, at most ${maxRate}`;
+  const maxRate = maxBytesPerSecond === null ? 'unlimited' : `${formatBytes(maxBytesPerSecond)}/s`;
+  const limits = `minimum rate ${formatBytes(minBytesPerSecond)}/s, maximum rate ${maxRate}`;
   if (resync === null) return [`${name}: ${state}, no resync is running (${limits})`];
   const pause = resync.paused ? '  paused' : '';
   return [`${name}: ${formatProgressParts(resync).join('  ')}${pause} (${limits})`];

@@ -200,7 +200,7 @@ function formatErrorCounts({ read, write, flush, resync, timeout = 0 }: LegError
 const MAP_LEGEND: Readonly<Record<string, string>> = {
   '.': 'clean',
   _: 'never written',
-  d: 'being written',
+  d: 'dirty (recently written)',
   '?': 'needs resync',
   x: 'out of sync on at least one leg',
 };

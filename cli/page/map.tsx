@@ -8,8 +8,8 @@ const ROWS = 8;
 /** Each character of the map, with its CSS class and its text in the legend. */
 const KINDS: readonly (readonly [letter: string, kind: string, label: string])[] = [
   ['.', 'clean', 'in sync'],
-  ['d', 'dirty', 'dirty (being written)'],
-  ['?', 'inconsistent', 'possibly inconsistent'],
+  ['d', 'dirty', 'dirty (recently written)'],
+  ['?', 'inconsistent', 'needs resync'],
   ['x', 'out-of-sync', 'out of sync'],
   ['_', 'never-written', 'never written'],
 ];

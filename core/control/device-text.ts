@@ -42,12 +42,12 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
     case 'no-space':
       return 'recent writes failed because the storage under the legs is full';
     case 'unrecoverable-corruption':
-      return `some blocks fail checksum verification on every leg. Overwrite these blocks, or to accept their current contents, run: dmio checksums ${device} off`;
+      return `some blocks fail checksum verification on every leg. To repair these blocks, overwrite them. To accept their current contents instead, run: dmio checksums ${device} off`;
     case 'all-legs-failed':
       return (
-        'writes fail on every leg. Check that the storage below the legs is reachable and has free space; ' +
-        'the mirror recovers by itself once the legs work again' +
-        (reason.canAssemble ? ' (only if their paths have changed, run: dmio assemble LEG...)' : '')
+        'writes fail on every leg. Check that the storage under the legs is reachable and has free space. ' +
+        'The mirror recovers automatically once the legs work again' +
+        (reason.canAssemble ? '. If their paths have changed, run: dmio assemble LEG...' : '')
       );
     case 'remote-leg-unavailable':
       return `${reason.leg}: ${reason.detail}${reason.connectError === null ? '' : `: ${reason.connectError}`}`;
@@ -57,7 +57,7 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
       if (reason.error.code === 'taken-over') return reason.error.message;
       return `${reason.error.message}. To retry, run: dmio resume ${device}`;
     case 'data-plane-died':
-      return 'the I/O thread of the device crashed. See the log of dmiod for the cause, and restart dmiod to recover';
+      return 'the I/O thread of the device crashed. See the daemon log for the cause, and restart dmiod to recover';
   }
 }
 

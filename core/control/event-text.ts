@@ -146,7 +146,7 @@ function describeScrubOutcome(scrub: ScrubOutcome): string {
   const parts = [
     isClean
       ? 'no mismatches'
-      : `${scrub.mismatchedRanges} mismatches in ${mismatchedSectors} sectors`,
+      : `${scrub.mismatchedRanges} ${scrub.mismatchedRanges === 1 ? 'mismatch' : 'mismatches'} in ${mismatchedSectors} sectors`,
   ];
   if (!isClean && scrub.repairs) parts.push(`${scrub.repairedSectors} sectors repaired`);
   if (unreadableSectors > 0)

@@ -47,13 +47,13 @@ export function describeLegReason(reason: LegReason): string {
     case 'file-deleted':
       return 'the leg file was deleted or replaced';
     case 'last-copy-deleted':
-      return 'the leg file was deleted or replaced, but holds the only copy of some data, which will be lost when dmiod stops';
+      return 'the leg file was deleted or replaced. dmiod still has the old file open, and it holds the only copy of some data, which will be lost when dmiod stops';
     case 're-add-not-recorded':
-      return `cannot write the re-add to the mirror metadata: ${reason.errno}`;
+      return `cannot update the mirror metadata to re-add the leg: ${reason.errno}`;
     case 'recurring-corruption':
       return 'repeated data corruption; replace this leg';
     case 'no-space-for-checksums':
-      return 'no space for checksums; replace this leg with a new one to enable them';
+      return 'no space for checksums; to store them, replace this leg with a new one';
     case 'rolled-back':
       return 'rolled back to an older copy, so a full resync is needed';
     case 'modified-externally':

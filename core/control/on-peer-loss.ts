@@ -14,7 +14,7 @@ export const ON_PEER_LOSS = ['continue', 'wait-for-fence', 'wait'] as const;
 export type OnPeerLoss = (typeof ON_PEER_LOSS)[number];
 
 export const PEER_LOSS_UNSUPPORTED_MESSAGE =
-  'waiting for a lost peer requires a mirror with the native log and internal metadata';
+  'on-peer-loss wait and wait-for-fence require a mirror with the native log and internal metadata';
 
 interface SuspendedDevice {
   readonly name: string;

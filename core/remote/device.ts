@@ -447,7 +447,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
         this.activateLink(verifier);
       else
         this.failDevice(
-          'cannot verify the server after reconnecting, because no flushed data is known to compare',
+          'cannot verify the server after reconnecting, because there is no previously flushed data to compare with',
         );
       return;
     }

@@ -388,7 +388,7 @@ function buildContentPolicy({
   const force = 'To continue anyway, use --force';
   return {
     kind: 'refuse',
-    hint: `the first leg ${verb} be copied over it. ${force}`,
-    firstLegHint: `as the first leg, it keeps its data, which ${verb} be copied over the other legs. ${force}`,
+    hint: `the initial resync ${verb} overwrite it. ${force}`,
+    firstLegHint: `because it is the first leg, its data would be kept and ${verb} overwrite the other legs. ${force}`,
   };
 }

@@ -79,7 +79,7 @@ export class ClosingDevices {
     throw new ControlError(
       'busy',
       `device ${name} was removed with requests in flight, and its legs ` +
-        'have not completed them yet. Wait until they have',
+        'have not completed them yet. Try again when they have completed',
     );
   }
 

@@ -420,7 +420,7 @@ export class DeviceManager {
     if (this.nameLock.has(name)) {
       throw new ControlError(
         'busy',
-        `leg dm:${name}: device ${name} is busy with another operation. Retry when it has finished`,
+        `leg dm:${name}: device ${name} is busy with another operation. Try again when that operation has finished`,
       );
     }
     const attached = this.options.getAttachedPath(name);
@@ -604,8 +604,8 @@ export class DeviceManager {
     if (!this.devices.getRunning(name).currentLegs.isReadOnly) return;
     throw new ControlError(
       'unsupported',
-      `cannot modify device ${name}: it is read-only. Remove the device and start it again ` +
-        'without the read-only option first',
+      `cannot modify device ${name}: it is read-only. To make it writable, remove the device and start it ` +
+        'again without the read-only option',
     );
   }
 

@@ -29,7 +29,7 @@ export class NameLock {
     if (this.names.has(name))
       throw new ControlError(
         'busy',
-        `device ${name} is busy with another operation. Retry when it has finished`,
+        `device ${name} is busy with another operation. Try again when that operation has finished`,
       );
     this.names.add(name);
     try {

@@ -54,8 +54,8 @@ export async function listPairs(
   const matching = pairs.filter((pair) => name === undefined || pair.name === name);
   if (name === undefined || matching.length > 0) return matching;
   const reason =
-    'no mirror with this name has a remote leg, and no such mirror on another host uses a leg here';
-  throw new ControlError('no-device', `pair ${name} does not exist: ${reason}`);
+    'no local mirror with this name has a remote leg, and no remote mirror with this name has a leg on this host';
+  throw new ControlError('no-device', `no mirror named ${name} spans two hosts: ${reason}`);
 }
 
 /**

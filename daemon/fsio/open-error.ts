@@ -54,8 +54,8 @@ export class OpenError extends Error {
  */
 export function takenOverError(leg: string, reason: string): OpenError {
   const remedy =
-    'To take it back, use dmio leg re-add --force if the mirror is running, and dmio assemble ' +
-    'otherwise. For a mirror without metadata, use dmio remove and then dmio create --force';
+    'To take it back, use dmio leg re-add --force if the mirror is running, or dmio assemble ' +
+    'if it is not. For a mirror without metadata, use dmio remove and then dmio create --force';
   return new OpenError('taken-over', `${leg} is owned by another host (${reason}). ${remedy}`);
 }
 

@@ -40,7 +40,7 @@ export async function runBlkid(fd: number): Promise<BlkidTags | 'nothing' | 'amb
   if (code === EXIT.AMBIVALENT) return 'ambivalent';
   // blkid also exits with 2 if it cannot open the device. Only the message distinguishes that from an empty device.
   if (code === EXIT.NOT_FOUND && stderr === '') return 'nothing';
-  const ending = code === null ? 'crashed or timed out' : `exited with ${code}`;
+  const ending = code === null ? 'crashed or timed out' : `failed with exit code ${code}`;
   throw new Error(`blkid ${ending} (${stderr.trim().split('\n').at(-1) || 'no message'})`);
 }
 

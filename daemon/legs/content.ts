@@ -13,8 +13,8 @@ const HEAD_SECTORS = sectorsFloor(68 * 1024);
 
 /** The advice of `dmio serve`, which has no `--force`, for a leg that `checkCopiesOrBlank` refuses. */
 export const DIFFERENT_LEG_REMEDY =
-  'it differs from the first leg, which would be copied over it. ' +
-  'List the leg with the data to keep first, and erase the other leg with wipefs -a';
+  'it differs from the first leg, so the initial resync would overwrite it. ' +
+  'Specify the leg with the data to keep first, and erase the other leg with wipefs -a';
 
 /**
  * Throws if any of the legs has a known signature.
@@ -83,7 +83,7 @@ export async function checkContentMatches(
   }
   throw new ControlError(
     'would-lose-data',
-    `leg ${path} contains ${found.description} of its own; ${remedy}`,
+    `leg ${path} contains ${found.description} that does not match the mirror's data; ${remedy}`,
   );
 }
 
@@ -99,7 +99,7 @@ export async function probeOrFail(
     return await probeContent(device);
   } catch (error) {
     const failed = `${name} cannot be checked for existing data: ${describeError(error)}`;
-    throw new ControlError('io', `${failed}; fix that and try again`);
+    throw new ControlError('io', `${failed}. Correct this error and try again`);
   }
 }
 

@@ -103,7 +103,8 @@ export class ExportOwners {
     if (decision === 'takes-over' && mayWrite) {
       const limit = computeWriterLimit(current?.writer ?? null, Date.now());
       if (candidate.number > limit) {
-        const remedy = 'The limit grows with time. Check the clocks of both hosts and try again';
+        const remedy =
+          'The limit is based on the system time. Check the clocks of both hosts and try again';
         return {
           kind: 'failed',
           reason: `writer epoch ${candidate.number} exceeds the limit of ${limit}. ${remedy}`,

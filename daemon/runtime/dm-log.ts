@@ -127,7 +127,7 @@ export async function loadDiskLog(
     throw new ControlError(
       'would-lose-data',
       `log ${path} belongs to a mirror with ${read.storedRegionCount} regions, but this ` +
-        `mirror has ${regions}. To use it anyway, use --force`,
+        `mirror has ${regions}. To continue anyway, use --force`,
     );
   }
   return args.sync === undefined ? { bytes, record: null } : NO_LOG;

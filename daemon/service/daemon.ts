@@ -361,7 +361,7 @@ export class Daemon {
     if (connectionSlots < limits.maxConnections) {
       this.log.warn(
         { places: connectionSlots },
-        'raising the connection limit in [limits] this far requires a restart',
+        'the new connection limit in [limits] is too high to apply without a restart',
       );
     }
     // The I/O threads have a fixed number of connection slots, and those beyond this count are

@@ -269,7 +269,7 @@ export async function removeDeviceFile(path: string): Promise<void> {
     throw new ControlError(
       'io',
       `the device was stopped, but its device record ${path} cannot be deleted (${describeError(error)}). ` +
-        'The device will start again with the daemon unless you repeat dmio remove',
+        'Run dmio remove again, or the device will return when the daemon restarts',
     );
   }
 }

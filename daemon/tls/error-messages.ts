@@ -46,11 +46,11 @@ const MESSAGES_BY_PATTERN: readonly (readonly [RegExp, string])[] = [
   ],
   [
     /ALERT_(HANDSHAKE_FAILURE|INSUFFICIENT_SECURITY|PROTOCOL_VERSION)/,
-    'the PEER has no version, cipher or key in common with us',
+    'the PEER has no TLS version, cipher or key in common with this host',
   ],
   [
     /NO_SHARED_CIPHER|UNSUPPORTED_PROTOCOL|NO_SUITABLE_SIGNATURE|PSK_IDENTITY_NOT_FOUND/,
-    'the PEER has no version, cipher or key in common with us',
+    'the PEER has no TLS version, cipher or key in common with this host',
   ],
   [/PEER_DID_NOT_RETURN_A_CERTIFICATE/, 'the PEER did not present a certificate'],
   [/HTTP_REQUEST|WRONG_VERSION_NUMBER/, 'the PEER sent data that is not TLS'],

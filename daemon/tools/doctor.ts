@@ -76,7 +76,7 @@ function checkNativeCalls(): HostCheck {
   const name = 'native calls';
   try {
     systemCalls();
-    return makeCheck(name, 'ok', 'koffi is loaded', null);
+    return makeCheck(name, 'ok', 'the koffi FFI library is loaded', null);
   } catch (error) {
     const remedy = 'to install the koffi binary for this host, run: npm ci';
     return makeCheck(name, 'bad', describeError(error), remedy);
@@ -190,7 +190,7 @@ async function checkIoUring(): Promise<HostCheck> {
     'io_uring',
     'warn',
     probe.error,
-    'optional: the slower --engine node works without io_uring',
+    'no action is required: without io_uring, dmiod uses the slower node engine by default',
   );
 }
 

@@ -111,8 +111,11 @@ function formatSummaryRows(path: string, description: LegDescription): Rows {
     ['Generation:', `${generation} (bitmap last cleared at generation ${clearedGeneration})`],
     ['State:', formatLegState(description)],
     ['Written:', superblock.writtenAt],
-    ['Data:', `${formatBytes(superblock.dataBytes)} of ${formatBytes(superblock.deviceBytes)}`],
-    ['Regions:', `${regions} of ${formatBytes(regionBytes)}`],
+    [
+      'Data:',
+      `${formatBytes(superblock.dataBytes)} (leg size ${formatBytes(superblock.deviceBytes)})`,
+    ],
+    ['Regions:', `${regions} x ${formatBytes(regionBytes)}`],
     ['Superblock A:', formatSuperblockCopy(superblockA)],
     ['Superblock B:', formatSuperblockCopy(superblockB)],
   ];
@@ -131,7 +134,9 @@ function formatChecksumRows({ superblock }: LegMetadataDump, count: number | und
   if (superblock === null) return [];
   const data = formatBytes(sectorsToBytes(superblock.dataSectors));
   const coverage =
-    count === undefined ? 'none' : `for ${formatBytes(count * CHECKSUM_BLOCK_BYTES)} of ${data}`;
+    count === undefined
+      ? 'none'
+      : `${formatBytes(count * CHECKSUM_BLOCK_BYTES)} of ${data} covered`;
   return [['Checksums:', coverage]];
 }
 

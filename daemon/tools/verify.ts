@@ -44,7 +44,8 @@ export async function verifyLeg(
     const metadata = await readLegDump(device);
     if (metadata.superblock === null) throw badLegError(leg, 'no dmiod superblock found');
     const checksums = LegChecksums.open(device, metadata);
-    if (checksums === null) throw badLegError(leg, 'cannot verify it, because it has no checksums');
+    if (checksums === null)
+      throw badLegError(leg, 'no checksums are stored on this leg, so it cannot be verified');
     const dataBytes = sectorsToBytes(metadata.superblock.dataSectors);
     const { checked, mismatches } = await checksums.verify((block) => {
       onProgress(block * CHECKSUM_BLOCK_BYTES, dataBytes);

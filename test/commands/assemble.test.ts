@@ -257,14 +257,14 @@ describe('create', () => {
     const ownMetadataError =
       /a\.img belongs to mirror data \(UUID .*--force.*run: dmio assemble .*a\.img .*b\.img$/m;
     const overwriteError =
-      /b\.img belongs to mirror data .*; the first leg would be copied over it/;
+      /b\.img belongs to mirror data .*; the initial resync would overwrite it/;
     const tooSmallError =
-      /dm:small has 1048576 bytes, too small .* of 1048576 bytes plus .* \(\d+ bytes in total\); .*use --log core or/;
+      /dm:small \(1048576 bytes\) is too small .* of 1048576 bytes plus .* \(\d+ bytes in total\); .*use --log core or/;
     await expectRefused(5, ownMetadataError, `${native} a.img b.img`);
     await expectRefused(5, ownMetadataError, 'create x --log core --mirror a.img b.img');
     await expectRefused(5, overwriteError, `${native} free.img b.img`);
     await expectRefused(1, tooSmallError, `${native} free.img dm:small --size 1M`);
-    await expectRefused(1, /dm:small has/, `${native} new.img dm:small --size 1M`);
+    await expectRefused(1, /dm:small \(1048576 bytes\) is too small/, `${native} new.img dm:small --size 1M`);
     await expectRefused(
       1,
       /dm:tiny \(8192 bytes\) is too small for the/,
@@ -302,7 +302,7 @@ describe('a source leg that is full of data and cannot be enlarged for metadata'
     await ok('create full --table', `0 8192 linear ${path('full')} 0`);
     const createCommand = 'create data --mirror dm:full b.img';
     const message =
-      /dm:full contains unidentified data, .* 4194304 bytes .* only (\d+) bytes; .*external metadata/;
+      /dm:full contains unidentified data, .* 4194304 bytes .* only (\d+) bytes\. .*external metadata/;
     for (const extraArgs of [[], ['--force'], ['--force', '--assume-clean']]) {
       await expectRefused(5, message, createCommand, ...extraArgs);
     }

@@ -64,7 +64,7 @@ function hashFiles(): readonly string[] {
 }
 
 const EXT4_MESSAGE = 'leg F/fs.img contains a filesystem (ext2)';
-const FIRST_LEG_MESSAGE = `${EXT4_MESSAGE}; as the first leg, it keeps its data, which would be copied over the other legs`;
+const FIRST_LEG_MESSAGE = `${EXT4_MESSAGE}; because it is the first leg, its data would be kept and would overwrite the other legs`;
 const TARGETS = 'delay, dust, error, flakey, linear, mirror, striped, zero';
 
 /**
@@ -78,7 +78,7 @@ $ create x --mirror a.img no.img
 $ create x --mirror a.img no/b.img --size 1M
 4 leg F/no/b.img cannot be created: F/no does not exist
 $ create x --mirror a.img new.img small.img --size 1M
-1 leg F/small.img has 524288 bytes, too small for a device of 1048576 bytes
+1 leg F/small.img (524288 bytes) is too small for a device of 1048576 bytes
 $ create x --mirror a.img ./a.img
 1 leg F/a.img is specified twice
 $ create x --mirror new.img new.img --size 1M
@@ -94,7 +94,7 @@ $ create x --mirror a.img odd.img
 $ create x --mirror a.img empty.img
 1 leg F/empty.img is empty
 $ create x --mirror a.img fs.img
-5 ${EXT4_MESSAGE}; the first leg would be copied over it. To continue anyway, use --force
+5 ${EXT4_MESSAGE}; the initial resync would overwrite it. To continue anyway, use --force
 $ create x --mirror fs.img a.img
 5 ${FIRST_LEG_MESSAGE}. To continue anyway, use --force. To erase the existing data instead, run: wipefs -a F/fs.img
 $ create x --mirror --size 1M a.img
@@ -126,7 +126,7 @@ $ create x --table '0 8 linear no.img 0'
 $ serve --socket s.sock --mirror a.img no.img
 4 leg F/no.img does not exist; to create it, use --create --size SIZE
 $ serve --socket s.sock --mirror a.img new.img --create --size 2M
-1 leg F/a.img has 1048576 bytes, too small for a device of 2097152 bytes
+1 leg F/a.img (1048576 bytes) is too small for a device of 2097152 bytes
 $ serve --socket s.sock --linear a.img --table '0 8 zero'
 2 specify exactly one of: a mirror, a linear leg, a table
 $ serve --socket s.sock --table '0 8 zero' --size 1M
@@ -224,7 +224,7 @@ describe('dmio serve', () => {
     makeBadLegs();
     copyFileSync('fs.img', 'copy.img');
     createSparseFile('zero.img', 4 * MIB);
-    const message = `${EXT4_MESSAGE.replace('F/', path('/'))}; it differs from the first leg, which would be copied over it. List the leg with the data to keep first, and erase the other leg with wipefs -a`;
+    const message = `${EXT4_MESSAGE.replace('F/', path('/'))}; it differs from the first leg, so the initial resync would overwrite it. Specify the leg with the data to keep first, and erase the other leg with wipefs -a`;
     await expectRefused(5, message, 'serve --socket nbd.sock --mirror zero.img fs.img');
     await serve('--mirror fs.img copy.img');
   });

@@ -89,7 +89,7 @@ async function expectCorruptionRepaired(scenario: Scenario): Promise<void> {
   });
   await expectIo(name, `write -P 1 0 ${BYTES}`, ...writes, 'flush');
   await waitUntil(
-    async () => (await ok(`examine ${corruptLeg}`)).includes('for 4 MiB of 4 MiB'),
+    async () => (await ok(`examine ${corruptLeg}`)).includes('4 MiB of 4 MiB covered'),
     name,
   );
 

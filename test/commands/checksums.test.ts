@@ -49,7 +49,7 @@ const getRepairedCounts = async (): Promise<number[]> =>
  */
 async function waitForChecksums(): Promise<void> {
   await ok('scrub data');
-  await waitUntil(async () => (await ok('examine a.img')).includes('for 1 MiB of 16 MiB'));
+  await waitUntil(async () => (await ok('examine a.img')).includes('1 MiB of 16 MiB covered'));
 }
 
 /**
@@ -221,7 +221,7 @@ it('stores checksums from the first write on, even on large new files', async ()
   await ok('create data --mirror a.img b.img --size 64G');
   await write(7, 2 ** 16 - 1, 1);
   await stop();
-  expect(await ok('examine a.img')).toMatch(/^Checksums: +for 1 MiB of 64 GiB$/m);
+  expect(await ok('examine a.img')).toMatch(/^Checksums: +1 MiB of 64 GiB covered$/m);
   expect(await ok('verify b.img')).toMatch(/1 MiB of 64 GiB covered by checksums, no corruption/);
 });
 

@@ -101,7 +101,7 @@ describe('a configured device whose first leg is stale', () => {
     const createCommand = 'create data --log core --mirror x y';
     await expectRefused(
       5,
-      /device data, .* only evidence that .*\/a was failed .*To discard it, use --force/,
+      /device data, .* only that record shows that .*\/a was failed .*To discard it, use --force/,
       createCommand,
     );
     const blockingDir = await blockRecordWrites('data');

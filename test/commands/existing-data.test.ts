@@ -355,7 +355,12 @@ describe('the size of a mirror that keeps the data of a leg', () => {
     prepare();
     await start();
     const create = 'create m --mirror a.img b.img --force --size';
-    await expectRefused(5, /all its 16777216 bytes count as data(?!.*shrink)/, create, '12M');
+    await expectRefused(
+      5,
+      /all 16777216 bytes of the leg are assumed to be in use(?!.*shrink)/,
+      create,
+      '12M',
+    );
     await ok(create, '16M');
   });
 
@@ -364,7 +369,7 @@ describe('the size of a mirror that keeps the data of a leg', () => {
     await start();
     const create = 'create m --mirror a.img b.img --force --size 12M';
     await withFakeBlkid('exit 4', () =>
-      expectRefused(5, /cannot be checked .*all its 16777216/, create),
+      expectRefused(5, /cannot be checked .*all 16777216/, create),
     );
   });
 

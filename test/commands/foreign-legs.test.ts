@@ -109,7 +109,11 @@ describe('a leg whose filesystem has no UUID and has changed since the leg left 
       renameSync('new.img', 'b.img');
       // Try twice, because the first refusal must not record the file as the leg.
       for (let i = 0; i < 2; i += 1) {
-        await expectRefused(5, 'contains a filesystem (minix) of its own', 'leg re-add data b.img');
+        await expectRefused(
+          5,
+          'contains a filesystem (minix) that does not match',
+          'leg re-add data b.img',
+        );
       }
       await stop();
     },

@@ -100,7 +100,7 @@ describe('legs that have grown since their metadata was written', () => {
     await ok('resize data');
     await expectRefused(
       5,
-      /could not be found again\. First restore the previous size of the leg\./,
+      /where dmio assemble looks for it\. First restore the previous size of the leg\./,
       'remove data',
     );
     grow(size);

@@ -107,7 +107,7 @@ describe('dmio serve --create, when the first leg is missing', () => {
   it('with the native log does not create a file at a path that was never a leg', async () => {
     await serveOnce();
     const message =
-      /\/c does not exist, .* a mirror on .*\/a whose leg .*\/b is missing\. Specify .*\/b/;
+      /\/c does not exist, .* a mirror on .*\/a whose leg .*\/b is missing\. To recreate that leg, specify .*\/b/;
     await expectRefused(5, message, `serve --socket nbd.sock --mirror a c ${CREATE_ARGS}`);
     expect(existsSync('c')).toBe(false);
   });
@@ -156,7 +156,7 @@ describe('dmio create, when the first leg does not exist and another leg holds d
       copyFileSync('b', 'before');
       const make = (legs: string): string =>
         `create data --size 4M --log ${logType} --mirror ${legs}`;
-      await expectRefused(5, /specify .*\/b first, or use --force to overwrite it$/m, make('a b'));
+      await expectRefused(5, /specify .*\/b first\. To overwrite it, use --force$/m, make('a b'));
       await expectRefused(5, /the legs are not identical/, make('b a'), '--assume-clean');
       expect(['a', 'L'].filter((file) => existsSync(file))).toEqual([]);
       expect(readFileSync('b').equals(readFileSync('before'))).toBe(true);
@@ -181,7 +181,7 @@ describe('dmio create, when the first leg does not exist and another leg holds d
       writeFileSync('b', Buffer.alloc(8 * 2 ** 20, 17));
       await expectRefused(
         5,
-        /specify .*\/b first, or use --force to overwrite it$/m,
+        /specify .*\/b first\. To overwrite it, use --force$/m,
         make,
         table(''),
       );

@@ -170,7 +170,7 @@ it.each(['core', 'disk=log', 'native'])(
     if (logType !== 'native') {
       await expectRefused(
         1,
-        '2 to 64 legs, got 1; to recreate a mirror that was reduced to this leg, use --force',
+        '2 to 64 legs, got 1; to recreate a mirror that has only this leg left, use --force',
         'create data --table',
         table,
       );

@@ -41,7 +41,7 @@ it('releases the legs of a removed mirror when its in-flight write completes', a
   await expectError({ code: 'no-device' }, 'status g');
   await expectRefused(5, 'device slow is in use as a leg of g', 'remove slow');
   const message =
-    'device g was removed with requests in flight, and its legs have not completed them yet. Wait until they have';
+    'device g was removed with requests in flight, and its legs have not completed them yet. Try again when they have completed';
   await expectRefused(5, message, 'create g --table', `0 ${SECTORS} zero`);
   leg.resumeServer();
   await writing;

@@ -145,7 +145,7 @@ describe('a stacked device', () => {
   });
 
   it.each([
-    ['core', /contains a filesystem \(ext\d\) of its own/],
+    ['core', /contains a filesystem \(ext\d\) that does not match/],
     ['native', /may not be the file or disk/],
   ])(
     'is re-added automatically with its original table, but not with foreign data: %s log',
@@ -187,7 +187,7 @@ describe('a stacked device', () => {
     const reloadArgs = ['reload low --table', linearTable(path('z'))];
     const expectedError =
       `dmio: cannot reload low: mirror m uses it as leg dm:mid and would read ${path('z')} as mirror ` +
-      'data. First run: dmio leg fail m dm:mid, or: dmio leg replace m dm:mid LEG';
+      'data. To take the leg out of that mirror first, run: dmio leg fail m dm:mid. To replace it, run: dmio leg replace m dm:mid NEW';
     await expectRefused(5, expectedError, ...reloadArgs);
     await expectRefused(5, expectedError, ...reloadArgs, '--force');
     // A table that maps the same data, or that only returns errors, is allowed.

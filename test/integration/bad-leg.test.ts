@@ -60,7 +60,7 @@ describeAsRoot('a leg on a full filesystem', () => {
     const legs = ['good.img', join(tmpfsDir, 'b.img')];
     const output = ok('create', 'data', '--mirror', ...legs, '--size', '32M');
     expect(output).toMatch(
-      /^warning: \S+\/b\.img can grow to 32 MiB, but the filesystem has only .* free$/m,
+      /^warning: \S+\/b\.img will need 32 MiB when fully written, but the filesystem has only .* free$/m,
     );
     const write = ['-f', 'raw', '-c', 'write -P 7 0 32M', '-c', 'read -P 7 0 32M'];
     expect(runSync(sandbox.dir, 'qemu-io', ...write, sandbox.exportUri('data')).code).toBe(0);

@@ -98,7 +98,7 @@ export function describeSplitBrain(
   return (
     `split brain: ${descriptions.join(' and ')} were assembled separately and may contain ` +
     'different writes. Assemble only the legs whose data you want to keep, then ' +
-    're-add the others with --force, which overwrites them'
+    'overwrite each of the others with: dmio leg re-add NAME LEG --force'
   );
 }
 
@@ -113,8 +113,8 @@ export function describeGeometryMismatch(
     `with ${sectorsToBytes(superblock.regionSectors)}-byte regions`;
   return (
     'the superblocks of two in-sync legs disagree about the mirror: ' +
-    `${describe(a)}, but ${describe(b)}; ` +
-    'assemble without the leg that is wrong, then add that leg again with a full resync'
+    `${describe(a)}, but ${describe(b)}. ` +
+    'Assemble the mirror without the incorrect leg, then add that leg again with a full resync'
   );
 }
 

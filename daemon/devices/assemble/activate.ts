@@ -122,7 +122,7 @@ async function planFromRecord(
   if (superblock === null) {
     const hint =
       `To recreate the mirror, run dmio remove ${device} and then dmio ` +
-      'create --force with the most recent leg first';
+      'create --force with the most up-to-date leg first';
     throw new ControlError(
       'io',
       `cannot read the mirror state file, which records which legs are in sync. ${hint}`,

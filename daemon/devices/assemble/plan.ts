@@ -112,7 +112,7 @@ export async function planRecordedMirror(
   throw new ControlError(
     'would-lose-data',
     `the superblocks list ${unknown.join(' ')} as in sync, but the device record does not list this ` +
-      `path. If you trust it, run: dmio assemble ${[...ownLegs, ...unknown].join(' ')}`,
+      `path. If that leg belongs to this mirror, run: dmio assemble ${[...ownLegs, ...unknown].join(' ')}`,
     { code: 'unrecorded-legs', legs: unknown },
   );
 }

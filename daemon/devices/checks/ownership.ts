@@ -153,7 +153,7 @@ export function checkRecordDisposable(
   const inSyncText = inSync === undefined ? '' : ` and ${inSync.path} was in sync`;
   throw new ControlError(
     'would-lose-data',
-    `the state directory still has a record of device ${name}, which is the only evidence that ${path} was ` +
+    `the state directory still has a record of device ${name}, and only that record shows that ${path} was ` +
       `${state}${inSyncText}. To keep the record, choose another name. To discard it, use --force`,
   );
 }

@@ -68,7 +68,7 @@ export async function validateSyncSource(
   // not permit overwriting that data with zeros.
   const isForced = content.kind === 'accept' && source !== 'serve';
   if (emptyLeg !== legs[0] || isForced) return undefined;
-  const forceHint = source === 'serve' ? '' : ', or use --force to overwrite it';
-  const hint = `the first leg would be copied over the others. To keep the data, specify ${dataLeg} first${forceHint}`;
+  const forceHint = source === 'serve' ? '' : '. To overwrite it, use --force';
+  const hint = `the initial resync would overwrite that data. To keep the data, specify ${dataLeg} first${forceHint}`;
   return new ControlError('would-lose-data', `${message}; ${hint}`);
 }

@@ -307,7 +307,7 @@ function checkNotSingleLeg({ table = '', content, source }: DeviceRequest): void
   const isForced = content.kind === 'accept' && source !== 'serve';
   const errorText = table === '' || isForced ? undefined : validateNotSingleLeg(table);
   if (errorText === undefined) return;
-  const hint = 'to recreate a mirror that was reduced to this leg, use --force';
+  const hint = 'to recreate a mirror that has only this leg left, use --force';
   throw new ControlError('bad-table', `${errorText}; ${hint}`);
 }
 
@@ -459,7 +459,8 @@ async function checkLegContent(
   }
 }
 
-const WIPE_REMEDY = 'the mirror would overwrite it; if it is not needed, erase it with wipefs -a';
+const WIPE_REMEDY =
+  'the mirror would overwrite it. If the data is not needed, erase it with wipefs -a';
 
 /**
  * A leg that the record in a disk log does not list gets a full resync, so that leg must not hold
@@ -510,7 +511,7 @@ async function buildTableText(request: DeviceRequest, legs: OpenLegs): Promise<s
   if (tooSmallLeg !== undefined) {
     throw new ControlError(
       'bad-leg',
-      `leg ${tooSmallLeg.name} has ${tooSmallLeg.bytes} bytes, too small for a device of ${sizeBytes} bytes`,
+      `leg ${tooSmallLeg.name} (${tooSmallLeg.bytes} bytes) is too small for a device of ${sizeBytes} bytes`,
     );
   }
   const sectors = sectorsFloor(sizeBytes);

@@ -86,9 +86,9 @@ async function findTruncation(
   const refusal = (finding: string, needed: number, alternatives: string): string | undefined =>
     needed <= line.sectors
       ? undefined
-      : `${finding}, but the device would have only ${sectorsToBytes(line.sectors)} bytes; ` +
-        `to keep the data, ${describeEnlarging(mirror, needed)}${alternatives}`;
-  const assumed = `so all its ${sectorsToBytes(whole)} bytes count as data`;
+      : `${finding}, but the device would have only ${sectorsToBytes(line.sectors)} bytes. ` +
+        `To keep the data, ${describeEnlarging(mirror, needed)}${alternatives}`;
+  const assumed = `so all ${sectorsToBytes(whole)} bytes of the leg are assumed to be in use`;
   try {
     const content = await probeContent(device);
     if (content !== undefined) {
@@ -107,7 +107,8 @@ async function findTruncation(
     if (isSizeExplicit || metadata?.kind === 'invalid') return undefined;
     const ends = { startSectors: ZERO_CHECK_SECTORS, endSectors: ZERO_CHECK_SECTORS };
     if ((await readNonZeroChunks(device, line.sectors, whole, ends)).length === 0) return undefined;
-    const discard = '; only if that data is not needed, set the device size explicitly';
+    const discard =
+      '. If the data at the end of the leg is not needed, specify the device size explicitly';
     return refusal(`contains unidentified data, ${assumed}`, whole, discard);
   } catch (error) {
     return refusal(
@@ -129,7 +130,7 @@ function describeEnlarging(
   const bytes = sectorsToBytes(sectors);
   const steps: string[] = [];
   if (request.sizeBytes !== undefined || request.table !== undefined) {
-    steps.push(`ask for a size of at least ${bytes} bytes`);
+    steps.push(`specify a size of at least ${bytes} bytes`);
   }
   const small = [...devices].filter(([, leg]) => leg.sectors < sectors).map(([path]) => path);
   if (small.length > 0) steps.push(`enlarge ${small.join(', ')} to at least ${bytes} bytes`);
@@ -157,6 +158,8 @@ function describeAlternatives({ extent }: Content, path: string, sectors: number
       : tool;
   const what = tool === 'fdisk' ? 'the last partition and its filesystem' : 'the filesystem';
   const shrink = command === undefined ? '' : `, or first shrink ${what} (${command})`;
-  const wipe = isLocal ? `wipefs -a ${shellQuote(path)}` : 'run wipefs -a on the underlying device';
-  return `${shrink}; to discard the data instead: ${wipe}`;
+  const wipe = isLocal
+    ? `run: wipefs -a ${shellQuote(path)}`
+    : 'run wipefs -a on the underlying device';
+  return `${shrink}. To discard the data instead, ${wipe}`;
 }

@@ -128,6 +128,6 @@ export function legTooSmallError(
   suffix = '',
 ): ControlError {
   const [bytes, requiredBytes] = [legSectors, sectors].map(sectorsToBytes);
-  const message = `leg ${name} has ${bytes} bytes, too small for a device of ${requiredBytes} bytes`;
+  const message = `leg ${name} (${bytes} bytes) is too small for a device of ${requiredBytes} bytes`;
   return new ControlError('bad-leg', message + suffix);
 }

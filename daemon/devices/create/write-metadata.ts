@@ -386,7 +386,9 @@ function assignRecreatedLegs(plan: MirrorPlan, legsToRecreate: readonly string[]
   const [missing] = legs.filter(isMissing);
   const missingText = missing === undefined ? '' : ` whose leg ${missing.path} is missing`;
   const hint =
-    missing === undefined ? 'Omit it' : `Specify ${missing.path} instead to recreate that leg`;
+    missing === undefined
+      ? `Omit ${unknown}`
+      : `To recreate that leg, specify ${missing.path} instead`;
   const message = `${unknown} does not exist, and there is already a mirror on ${plan.paths.join(', ')}${missingText}`;
   throw new ControlError(
     'would-lose-data',

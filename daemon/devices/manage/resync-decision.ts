@@ -34,7 +34,7 @@ import type { LegKey } from '../../state/leg-keys.ts';
 
 /** The advice that ends the error message for a leg with existing content. */
 export const OVERWRITE_HINT =
-  'adding it would overwrite its contents. To overwrite it, use --force';
+  'adding it would overwrite its contents. To add it anyway, use --force';
 
 /**
  * The origin of an add or re-add: the daemon's automatic retry, an operator, or an operator with

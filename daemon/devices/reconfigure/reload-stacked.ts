@@ -37,7 +37,7 @@ export async function checkUpperMirrorSafe(
   throw new ControlError(
     'would-lose-data',
     `cannot reload ${device.name}: mirror ${above.mirror} uses it as leg ${above.leg} and would read ` +
-      `${changed} as mirror data. First run: dmio leg fail ${leg}, or: dmio leg replace ${leg} LEG`,
+      `${changed} as mirror data. To take the leg out of that mirror first, run: dmio leg fail ${leg}. To replace it, run: dmio leg replace ${leg} NEW`,
   );
 }
 
@@ -94,7 +94,7 @@ async function findUpperMirror(
   if (device.holder === null) return null;
   const upper = stack.listRunning().find(({ name }) => name === device.holder);
   if (upper === undefined) {
-    const reason = `device ${device.holder}, which uses it as a leg, is being created or removed. Retry afterward`;
+    const reason = `device ${device.holder}, which uses it as a leg, is being created or removed. Try again later`;
     throw new ControlError('busy', `cannot reload ${device.name}: ${reason}`);
   }
   const record = await upper.runner.call('get-leg-states', null);

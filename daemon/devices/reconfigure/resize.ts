@@ -151,8 +151,8 @@ async function checkAllInSync({ name, runner }: Device): Promise<void> {
   if (outOfSync === undefined) return;
   throw new ControlError(
     'busy',
-    `cannot resize ${name}: leg ${outOfSync.path} is ${outOfSync.state}. Wait ` +
-      'until the leg is in sync, or remove it first',
+    `cannot resize ${name}: leg ${outOfSync.path} is ${outOfSync.state}. ` +
+      'Bring the leg back in sync or remove it first',
   );
 }
 
@@ -194,7 +194,7 @@ function checkSize(
     throw new ControlError(
       'would-lose-data',
       `cannot shrink ${name} (${sectorsToBytes(sectors)} bytes) with dmio resize. ` +
-        'Reload a smaller table, or remove the device and create it again',
+        'Load a smaller table with dmio reload, or remove the device and create it again',
     );
   }
   if (newSectors > maxSectors && newSectors > sectors) {

@@ -252,7 +252,7 @@ describe('the advice for legs that differ', () => {
       3,
       [0],
       'none',
-      'and dmiod cannot tell which copy is correct (/srv/1, /srv/2 cannot vote until a scrub finds all legs identical). To overwrite',
+      'and dmiod cannot tell which copy is correct (/srv/1, /srv/2 cannot count toward a majority until a scrub finds all legs identical). To overwrite',
     ],
   ] as const)(
     'with %d legs, voters %j and repair mode %s is: %s',

@@ -116,7 +116,7 @@ it.each<[string, DeviceStatus, boolean]>([
     false,
   ],
   [
-    'data is RESYNCING: regions that may differ between the legs are being copied. The resync is paused. To resume it, run: dmio resync data',
+    'data is RESYNCING: regions that may differ between the legs are being resynced. The resync is paused. To resume it, run: dmio resync data',
     makeDeviceStatus({ state: 'resyncing', resync: PAUSED }),
     true,
   ],
@@ -132,7 +132,7 @@ it.each<[string, DeviceStatus, boolean]>([
     false,
   ],
   [
-    'data is SUSPENDED: client I/O is on hold. To resume it, run: dmio resume data',
+    'data is SUSPENDED: client requests are queued. To resume I/O, run: dmio resume data',
     makeDeviceStatus({ state: 'suspended' }),
     false,
   ],

@@ -498,8 +498,8 @@ describe('in-sync legs that disagree about the geometry', () => {
       kind: 'refused',
       reason:
         'the superblocks of two in-sync legs disagree about the mirror: ' +
-        `/dev/0 records 512000 bytes with 4096-byte regions, but /dev/1 records ${description}; ` +
-        'assemble without the leg that is wrong, then add that leg again with a full resync',
+        `/dev/0 records 512000 bytes with 4096-byte regions, but /dev/1 records ${description}. ` +
+        'Assemble the mirror without the incorrect leg, then add that leg again with a full resync',
       wouldLoseData: false,
     });
   });

@@ -91,7 +91,7 @@ const TLS_1_1 = {
 const UNTRUSTED_CA = "the client's certificate was issued by an untrusted authority";
 const NO_TLS = 'the client sent data that is not TLS';
 const WRONG_PSK = "the client's pre-shared key does not match";
-const NO_SHARED_CIPHER = 'the client has no version, cipher or key in common with us';
+const NO_SHARED_CIPHER = 'the client has no TLS version, cipher or key in common with this host';
 const HUNG_UP =
   'the client closed the connection during the TLS handshake: it may not trust our certificate';
 
