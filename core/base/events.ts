@@ -1,4 +1,11 @@
-/** The events of a mirror, with their structured fields. core/control/event-text.ts produces the messages. */
+/**
+ * The events of a RAID 1 mirror, with their structured fields. core/control/event-text.ts produces
+ * the messages.
+ *
+ * A leg is one copy of the mirror's data, and a region is the range that one bit of the
+ * write-intent bitmap covers. A resync copies data to out-of-date legs, and a scrub compares the
+ * in-sync legs. Sectors are 512 bytes.
+ */
 import type { LegReason, ScrubFailure, Slowdown, TakenOver } from './reasons.ts';
 
 /** An event about one leg, which `leg` names. */
@@ -18,8 +25,12 @@ type LegEvent = { readonly leg: string } & (
         | 'leg-latency-recovered'
         | 'device-io-suspended';
     }
+  /**
+   * A block failed checksum verification. `isRepairable` is true if another leg has a good copy.
+   */
   | { readonly kind: 'leg-corruption'; readonly sector: number; readonly isRepairable: boolean }
   | ({ readonly kind: 'leg-slow' } & Slowdown)
+  /** The mirror has stopped, because `leg` shows that another host has taken over. */
   | { readonly kind: 'device-failed'; readonly cause: TakenOver }
 );
 
@@ -27,12 +38,17 @@ type LegEvent = { readonly leg: string } & (
 type WholeMirrorEvent = { readonly leg: null } & (
   | { readonly kind: 'device-io-resumed' | 'resync-started' }
   | {
+      /** I/O failed on the separate device that holds the write-intent bitmap. */
       readonly kind: 'log-failed';
       readonly logDevice: string;
       readonly operation: 'write' | 'flush';
       readonly errno: string;
     }
   | ({ readonly kind: 'resync-finished' } & ResyncOutcome)
+  /**
+   * `repairs` is true if the scrub also repairs mismatches. `firstRegion` is nonzero if a stopped
+   * scrub continues.
+   */
   | { readonly kind: 'scrub-started'; readonly repairs: boolean; readonly firstRegion: number }
   | ({ readonly kind: 'scrub-mismatch' } & MismatchFound)
   | ({ readonly kind: 'scrub-finished' } & ScrubOutcome)
@@ -43,13 +59,19 @@ export type MirrorEventData = LegEvent | WholeMirrorEvent;
 export interface ResyncOutcome {
   /** Regions that could not be copied and are still out of sync. */
   readonly skippedRegions: number;
-  /** The first ranges that no leg could read. */
+  /**
+   * The sector ranges that no leg could read. The list is limited in length, and
+   * `hasMoreUnreadable` is true if ranges were omitted.
+   */
   readonly unreadable: readonly { readonly firstSector: number; readonly sectors: number }[];
   readonly hasMoreUnreadable: boolean;
-  /** The in-sync legs, if none of them could be reached. */
+  /**
+   * The names of the in-sync legs if none of them could be reached, and otherwise an empty list.
+   */
   readonly unreachableLegs: readonly string[];
 }
 
+/** A range of sectors in which a scrub found that the legs differ. */
 export interface MismatchFound {
   readonly sector: number;
   readonly sectors: number;
@@ -65,10 +87,13 @@ export interface MismatchFound {
 export interface ScrubOutcome {
   readonly outcome: 'done' | 'stopped' | 'failed';
   readonly failure: ScrubFailure | null;
+  /** True if the scrub was started with repair enabled, whether or not anything was repaired. */
   readonly repairs: boolean;
   readonly mismatchedRanges: number;
   readonly mismatchedSectors: number;
   readonly repairedSectors: number;
+  /** The number of sectors that at least one leg could not read. */
   readonly unreadableSectors: number;
+  /** The number of sectors that were not compared, because only one leg has their current data. */
   readonly outOfSyncSectors: number;
 }

@@ -43,6 +43,10 @@ const WASM_PAGE_BYTES = 65536;
 const SCRATCH_OFFSET = NH_BYTES;
 const DATA_OFFSET = WASM_PAGE_BYTES;
 
+/**
+ * Returns the checksum of the 4 KiB at offset `at` of the hasher's memory, mixed with the block
+ * number `block`.
+ */
 type HashFunction = (at: number, block: number) => number;
 
 /** One instance of the WebAssembly module, with a view of the instance's whole memory. */
@@ -65,7 +69,8 @@ export function allocateHashableMemory(lengthBytes: number): Uint8Array {
 }
 
 /**
- * Creates a hasher whose memory has space for a buffer of `lengthBytes`, and initializes the key.
+ * Creates a hasher whose memory has space for a buffer of `lengthBytes`, initializes the key, and
+ * registers the hasher in `hashers`. The first call also compiles the WebAssembly module.
  */
 function createHasher(lengthBytes: number): Hasher {
   const pages = Math.ceil((DATA_OFFSET + lengthBytes) / WASM_PAGE_BYTES);

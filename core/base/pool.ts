@@ -60,7 +60,7 @@ export class Pool<T> {
     this.createdCount -= 1;
   }
 
-  /** Returns an object that was obtained from `get`. */
+  /** Gives an object that was obtained from `get` back to the pool. */
   put(item: T): void {
     assert(this.free.length < this.createdCount, 'pool: more objects released than allocated');
     this.free.push(item);

@@ -20,9 +20,11 @@ export interface Timer {
 
 /**
  * Allocates a zeroed buffer for device I/O. The daemon's implementation returns page-aligned
- * memory, whereas `new Uint8Array` starts 16 bytes into a page. Alignment matters for two reasons:
- * O_DIRECT requires it, and some CPUs copy fifteen times more slowly if the destination's offset in
- * its page is 1 to 31 bytes greater than the source's.
+ * memory, whereas `new Uint8Array` starts 16 bytes into a page.
+ *
+ * Alignment matters for two reasons. First, O_DIRECT requires it. Second, some CPUs copy fifteen
+ * times more slowly if the destination starts 1 to 31 bytes further into its page than the source
+ * does, which would happen on every copy from an aligned buffer to a plain `Uint8Array`.
  */
 export type AllocateBytes = (lengthBytes: number) => Uint8Array;
 

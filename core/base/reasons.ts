@@ -1,9 +1,11 @@
 /**
- * Typed reasons for the state of a leg or a device.
+ * Typed reasons for the state of a RAID 1 mirror or of one of its legs. A leg is one copy of the
+ * mirror's data. A resync copies data to an out-of-date leg, and a scrub compares the in-sync legs.
  *
- * Code decides by `code` and the other fields, and `dmio --json` shows them as `cause`. The text for people is produced
- * from them in core/control (leg-text.ts and device-text.ts), so rewording a message never changes behavior. A `detail`
- * field holds text from a lower layer: it is for display only. An `errno` field holds a name such as `EIO`.
+ * Code decides by `code` and the other fields, and `dmio --json` shows them as `cause`. The text
+ * for people is produced from them in core/control (leg-text.ts and device-text.ts), so rewording a
+ * message never changes behavior. A `detail` field holds text from a lower layer and is for display
+ * only. An `errno` field holds a name such as `EIO`.
  */
 
 /** Why a leg is not in sync, or why an in-sync leg needs attention. */
@@ -17,7 +19,10 @@ export type LegReason =
   | { readonly code: 'timeout'; readonly timeoutMs: number }
   /** The server of a remote leg cannot be reached. */
   | { readonly code: 'unreachable' }
-  /** The leg is still in the mirror, but takes `factor` times as long as `fasterLeg`. */
+  /**
+   * The leg is still in the mirror, but has been taking `factor` times as long as `fasterLeg` for
+   * `durationMs`. `readsAvoided` is true if reads go to the other legs.
+   */
   | ({
       readonly code: 'slow';
       readonly durationMs: number;
@@ -29,10 +34,13 @@ export type LegReason =
   /** An operator failed a leg that had already left the mirror, for the reason `previous`. */
   | { readonly code: 'kept-out-manually'; readonly previous: LegReason | null }
   | { readonly code: 'being-removed' }
+  /** The leg's file was deleted or replaced while the mirror had it open. */
   | { readonly code: 'file-deleted' }
   /** The leg's file was deleted, but the leg stays in the mirror because it is the last copy of some data. */
   | { readonly code: 'last-copy-deleted' }
+  /** The leg was re-added, but the mirror could not write that change to its metadata. */
   | { readonly code: 're-add-not-recorded'; readonly errno: string }
+  /** Many blocks of the leg failed checksum verification and had to be repaired. */
   | { readonly code: 'recurring-corruption' }
   | { readonly code: 'no-space-for-checksums' }
   /** The leg was replaced with an older copy of itself. */
@@ -41,6 +49,7 @@ export type LegReason =
   | { readonly code: 'modified-externally' }
   /** Every in-sync leg appears to be modified externally, so none is preferred and all regions are compared. */
   | { readonly code: 'possibly-modified-externally' }
+  /** The mirror accepted writes while the leg was out of the mirror. */
   | { readonly code: 'missed-writes' }
   /** The leg may differ from the others, and a read-only mirror cannot resync. */
   | { readonly code: 'unsynced-read-only' }
@@ -60,6 +69,7 @@ export interface Slowdown {
 export type MirrorReason =
   | TakenOver
   | StateFileUnwritable
+  /** Recent writes failed because the storage under the legs is full. */
   | { readonly code: 'no-space' }
   /** Some blocks fail checksum verification on every leg. */
   | { readonly code: 'unrecoverable-corruption' };
@@ -71,13 +81,24 @@ export interface TakenOver {
   readonly detail: string | null;
 }
 
+/**
+ * The mirror cannot write its state file, the file on this host that records which legs are in
+ * sync.
+ */
 export interface StateFileUnwritable {
   readonly code: 'state-file-unwritable';
   readonly path: string;
   readonly errno: string;
-  /** Writes fail if the file is the only record of the leg states. Otherwise only the rollback check is lost. */
+  /**
+   * `writes-fail` applies if the file is the only place that stores the leg states: writes that
+   * need an update of the file then fail. Otherwise the mirror loses only the rollback check, which
+   * after a crash detects an outdated leg that is started alone.
+   */
   readonly effect: 'writes-fail' | 'no-rollback-check';
 }
 
-/** Why a scrub could not continue. */
+/**
+ * Why a scrub could not continue: fewer than two legs are in sync, or the leg that a repair copies
+ * from is no longer in sync.
+ */
 export type ScrubFailure = 'too-few-legs' | 'source-not-in-sync';

@@ -55,6 +55,9 @@ export const SIZE_FORMAT = 'a size such as 4096, 64KiB, 64K, 1GiB, 1G or 8s (sec
  * Parses a size such as `4096`, `64K`, `64KiB`, `1.25G` or `8s` (sectors), and returns the number
  * of bytes. Units are binary and case-insensitive. Returns undefined if the text is invalid or the
  * size exceeds 2^53 - 1.
+ *
+ * A size that is not a whole number of bytes, such as `1.1G`, is rounded down to a multiple of 4096
+ * if the unit is M or larger, and is invalid with a smaller unit.
  */
 export function parseSize(text: string): number | undefined {
   const match = /^(\d+(?:\.\d+)?)\s*([a-z]*)$/i.exec(text.trim());

@@ -38,7 +38,11 @@ import { QuarantinedSlots } from './quarantine.ts';
 
 /** The object that is notified when a queued allocation succeeds. */
 export interface SlotWaiter {
-  /** Called from the loop. The waiter now owns `wait.slot`. */
+  /**
+   * Called from the loop (the queue of completion callbacks), never from inside a method of the
+   * arena. The waiter now owns `wait.slot`, and must reset that field to NO_SLOT before queuing
+   * `wait` again.
+   */
   onSlotGranted(wait: SlotRequest): void;
 }
 
@@ -65,6 +69,7 @@ export class SlotRequest implements Completion {
   previous: SlotRequest | null = null;
   next: SlotRequest | null = null;
 
+  /** Notifies the owner of the granted slot. Called by the loop. */
   complete(): void {
     this.owner.onSlotGranted(this);
   }
@@ -117,6 +122,9 @@ export class Arena {
   private readonly nextFree: Int32Array;
   private readonly previousFree: Int32Array;
   private readonly freeSpares: Int32Array;
+  /**
+   * The number of spare slots that are free. Their offsets are the first entries of `freeSpares`.
+   */
   private spareCount: number;
   private firstWait: SlotRequest | null = null;
   private lastWait: SlotRequest | null = null;
@@ -158,8 +166,9 @@ export class Arena {
   }
 
   /**
-   * Returns a slot of at least `lengthBytes`, or NO_SLOT if no chunk is free or earlier requests
-   * are waiting.
+   * Returns a slot of at least `lengthBytes`. Returns NO_SLOT if no free chunk is large enough or
+   * if earlier requests are waiting, not counting waiters that quarantined slots block. Does not
+   * queue the request: use `wait` for that.
    */
   allocate(lengthBytes: number): number {
     assert(lengthBytes > 0 && lengthBytes <= this.maxSlotBytes, 'arena: invalid allocation length');
@@ -195,8 +204,9 @@ export class Arena {
   }
 
   /**
-   * Quarantines an allocated slot, so that the queue stops counting on that memory. The caller must
-   * still call `release` when the timed-out I/O completes.
+   * Quarantines an allocated slot, and then serves the wait queue, because a waiter that now can
+   * never be satisfied no longer blocks the waiters behind it. A spare slot is not recorded. In
+   * either case, the caller must still call `release` when the timed-out I/O completes.
    */
   quarantine(slot: number): void {
     if (!this.isSpare(slot)) this.quarantined.add(slot, this.slotBytes(slot));
@@ -209,8 +219,8 @@ export class Arena {
   }
 
   /**
-   * Appends a request to the wait queue. The loop calls `wait.owner.onSlotGranted` once a slot has
-   * been allocated.
+   * Appends a request to the wait queue and serves the queue, so the request may get a slot at
+   * once. In either case, the loop calls `wait.owner.onSlotGranted` after this call has returned.
    */
   wait(wait: SlotRequest, lengthBytes: number): void {
     assert(!wait.queued && wait.slot === NO_SLOT, 'arena: the slot request is already in use');
@@ -228,8 +238,9 @@ export class Arena {
   }
 
   /**
-   * Removes a request from the wait queue. Returns false if the request is not queued. If a slot
-   * was already granted, `onSlotGranted` will still be called.
+   * Removes a request from the wait queue, serves the remaining waiters, and returns true. Returns
+   * false if the request is not queued. If a slot was already granted, `onSlotGranted` will still
+   * be called.
    */
   cancel(wait: SlotRequest): boolean {
     if (!wait.queued) return false;
@@ -302,6 +313,7 @@ export class Arena {
     return this.quarantined.blocksAllChunks(1 << bytesToOrder(wait.lengthBytes), this.maxSlotBytes);
   }
 
+  /** Removes a request from the wait queue and updates the waiter counts. */
   private unlink(wait: SlotRequest): void {
     if (wait.previous === null) this.firstWait = wait.next;
     else wait.previous.next = wait.next;

@@ -34,8 +34,8 @@ export interface BioOwner {
 }
 
 /**
- * Counts in-flight bios. A mapped device implements this so that a suspend can wait for I/O to
- * drain.
+ * Counts in-flight bios. A mapped device (a device that consists of device-mapper targets)
+ * implements this so that a suspend can wait for I/O to drain.
  */
 export interface BioCounter {
   onBioCompleted(): void;
@@ -67,7 +67,10 @@ export class Bio implements Completion {
   /** The first errno that occurred, or 0 if there was no error. */
   error = 0;
   owner: BioOwner = NO_OWNER;
-  /** A value for the owner's private use. dm-io stores the index of the bio's region here. */
+  /**
+   * A value for the owner's private use. dm-io, which sends one request to several sector ranges,
+   * stores the index of the bio's range here.
+   */
   tag = 0;
   /**
    * The mapped device that counts this bio as in flight, if any. Completion resets this to null.
@@ -110,8 +113,8 @@ export class Bio implements Completion {
   }
 
   /**
-   * Notifies the owner. Only the loop, or code that runs inside another completion callback, may
-   * call this. Other code uses `loop.defer(bio)`.
+   * Notifies and detaches `counter`, if set, and then calls `owner.endIo`. Only the loop, or code
+   * that runs inside another completion callback, may call this. Other code uses `loop.defer(bio)`.
    */
   complete(): void {
     this.releaseCounter();

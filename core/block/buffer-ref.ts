@@ -10,8 +10,9 @@
 let lastSerial = 0;
 
 /**
- * Returns the next value of an increasing counter. Connections and writeback errors each take a
- * serial number, so that a mirror can tell which came first.
+ * Returns the next value of an increasing counter. Connections and writeback errors (failed flushes
+ * that may have lost completed writes) each take a serial number, so that a mirror can tell whether
+ * a connection already existed when an error occurred.
  */
 export function nextSerial(): number {
   lastSerial += 1;
@@ -36,8 +37,9 @@ export class IoOrigin {
  * same reference.
  *
  * A pinned buffer must not be reused, and data that was read into a pinned buffer cannot be
- * trusted. A read that failed because of an abandoned bio is retried, even if the bio has completed
- * in the meantime (`wasPinned`).
+ * trusted, because the abandoned bio may still overwrite that data. `wasPinned` lets the submitter
+ * recognize and retry a read that failed because of an abandoned bio, even if that bio has
+ * completed in the meantime.
  */
 export class BufferRef {
   /**
@@ -86,8 +88,9 @@ export class BufferRef {
   }
 
   /**
-   * Registers `free` to be called when the last abandoned bio completes. Call this only while the
-   * buffer is pinned, because the callback would otherwise not run.
+   * Registers `free` to be called when the last abandoned bio completes, replacing any earlier
+   * callback. Call this only while the buffer is pinned, because the callback would otherwise not
+   * run.
    */
   freeWhenUnpinned(free: () => void): void {
     this.onUnpinned = free;

@@ -61,8 +61,9 @@ export interface BlockDevice extends ExtentSource {
  */
 export interface RemoteControl {
   /**
-   * If true, the caller decides when to give up on the device. Requests then keep waiting,
-   * including for a reconnect, for at most four times the timeout.
+   * If true, a request does not fail after one timeout, so that the caller can decide when to give
+   * up on the device. The request keeps waiting, also across a reconnect, and fails only after four
+   * times the timeout.
    */
   isTimeoutDeferred: boolean;
   /** Makes all requests in flight fail promptly. */
@@ -70,9 +71,11 @@ export interface RemoteControl {
 }
 
 /**
- * Returns 0 if the device can accept the bio, or otherwise the errno that every device must report:
- * EROFS for a write to a read-only device, EIO for I/O beyond the end, EINVAL for misaligned I/O,
- * and EOPNOTSUPP for an unsupported operation.
+ * Validates a bio against the device, without changing the bio. Returns 0 if the device can accept
+ * the bio, which is always the case for a FLUSH. Otherwise returns the errno that every device must
+ * report, checked in this order: EROFS for a write to a read-only device, EIO for I/O beyond the
+ * end, EINVAL for I/O that is not aligned to the logical block size, and EOPNOTSUPP for an
+ * unsupported operation. The maximum sizes in `device.limits` are not checked.
  */
 export function bioError(device: BlockDevice, bio: Bio): number {
   const limits = device.limits;

@@ -63,8 +63,9 @@ export class ZeroQuery implements Completion {
   }
 
   /**
-   * Appends the zero range [start, end), which must follow all earlier ranges. An adjacent range is
-   * merged, and a range that does not fit is dropped.
+   * Appends the zero range [start, end), which must follow all earlier ranges. A range that starts
+   * at the end of the previous range is merged with it. Any other range is silently dropped if
+   * MAX_ZERO_EXTENTS ranges are already stored.
    */
   add(start: number, end: number): void {
     if (this.count > 0 && this.ends[this.count - 1] === start) this.ends[this.count - 1] = end;
@@ -92,14 +93,16 @@ export class ZeroQuery implements Completion {
     extent.set(sectors, EXTENT_FLAG.DATA);
   }
 
+  /** Notifies the owner. Called by the loop, the queue that delivers all I/O completions. */
   complete(): void {
     this.owner.onZeroQueryDone(this);
   }
 }
 
 /**
- * Optional methods through which a device describes its sectors. If a method is absent, callers
- * assume that all sectors contain data and have no mirror state.
+ * Optional methods through which a device describes its sectors. If `getAllocation` or
+ * `queryZeroes` is absent, callers assume that all sectors contain data. If `getMirrorState` is
+ * absent, the device is not a mirror.
  */
 export interface ExtentSource {
   /**
@@ -115,8 +118,8 @@ export interface ExtentSource {
    */
   queryZeroes?(query: ZeroQuery): void;
   /**
-   * Works like `getAllocation`, but reports a mirror's state flags, which
-   * core/mirror/block-status.ts defines.
+   * Works like `getAllocation`, but the flags describe the synchronization of a RAID 1 mirror, such
+   * as dirty or out of sync. core/mirror/block-status.ts defines the flags.
    */
   getMirrorState?(sector: number, sectors: number, extent: Extent): void;
 }

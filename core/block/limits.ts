@@ -55,9 +55,13 @@ export const DEFAULT_LIMITS: QueueLimits = {
 };
 
 /**
- * Returns the limits of a device that may pass a bio to any of the given lower devices. The result
- * has the largest logical block size, and supports an operation only if every lower device does.
- * Maximum sizes are not inherited, because dm-io splits requests to fit each lower device.
+ * Returns the limits of a device that may pass a bio to any of the given lower devices.
+ *
+ * - The logical block size is the largest of the lower devices.
+ * - DISCARD, WRITE_ZEROES and `discardZeroes` are available only if every lower device has them.
+ * - `readOnly`, `slowZeroes` and `flushMayReturnEnospc` are true if they are true for any lower
+ *   device.
+ * - Maximum sizes come from DEFAULT_LIMITS, because dm-io splits requests to fit each lower device.
  */
 export function stackLimits(lowerLimits: readonly QueueLimits[]): QueueLimits {
   let stacked = DEFAULT_LIMITS;
@@ -78,8 +82,8 @@ export function stackLimits(lowerLimits: readonly QueueLimits[]): QueueLimits {
 }
 
 /**
- * Returns the errno that a device reports for a failed sync. ENOSPC becomes EIO, because callers
- * take ENOSPC to mean that no earlier write was lost.
+ * Returns the errno that a device reports for a sync that failed with `errno`. ENOSPC becomes EIO,
+ * because callers take ENOSPC to mean that no earlier write was lost. Other values are unchanged.
  */
 export function toFlushErrno(errno: number): number {
   return errno === ERRNO.ENOSPC ? ERRNO.EIO : errno;
@@ -87,7 +91,7 @@ export function toFlushErrno(errno: number): number {
 
 /**
  * Returns true if `errno` is an ENOSPC that affects only the failed write, and not any earlier
- * writes.
+ * writes. That is every ENOSPC, unless `limits` is given and has `flushMayReturnEnospc` set.
  */
 export function isWriteOnlyEnospc(limits: QueueLimits | undefined, errno: number): boolean {
   return errno === ERRNO.ENOSPC && limits?.flushMayReturnEnospc !== true;

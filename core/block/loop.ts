@@ -38,14 +38,17 @@ export class Loop {
   }
 
   /**
-   * True while callbacks are running ("completion context"). In this context, a target may complete
-   * the upper layer's bio directly instead of deferring it.
+   * True while callbacks are running ("completion context"). In this context, a stacked device may
+   * complete the upper layer's bio directly instead of deferring it.
    */
   get isRunning(): boolean {
     return this.running;
   }
 
-  /** Queues `completion` for a later `run`. This may be called from any context. */
+  /**
+   * Queues `completion` for a later `run`. If the queue was empty and no run is in progress, asks
+   * the driver to schedule a run. This may be called from any context.
+   */
   defer(completion: Completion): void {
     this.completions.push(completion);
     if (!this.running && this.completions.length === 1) this.driver.wake();
@@ -55,6 +58,9 @@ export class Loop {
    * Runs the completions that were queued when the call began, and returns their number.
    * Completions queued during the call wait for the next run, so that a device that always
    * completes immediately cannot starve the event loop. A nested call does nothing and returns 0.
+   *
+   * An exception from a callback ends the run and propagates to the caller. Whenever completions
+   * remain in the queue, the driver is asked to schedule another run.
    */
   run(): number {
     if (this.running) return 0;
@@ -74,9 +80,9 @@ export class Loop {
   }
 
   /**
-   * Runs the queued completions, first blocking for I/O if there are none. Returns false if no
-   * progress is possible. Synchronous dm-io calls use this method, which must not be called from a
-   * completion callback.
+   * Runs the queued completions, first blocking for I/O if there are none. Returns false if nothing
+   * is queued and no I/O can finish while the thread is blocked. Synchronous I/O calls use this
+   * method to wait. It must not be called from a completion callback.
    */
   poll(): boolean {
     assert(!this.running, 'cannot wait for I/O inside a completion callback');

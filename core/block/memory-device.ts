@@ -31,7 +31,9 @@ export class MemoryDevice implements BlockDevice {
   }
 
   /**
-   * Performs the I/O immediately, but defers the completion to the loop, as `BlockDevice` requires.
+   * Validates the bio and performs the I/O immediately, but defers the completion to the loop (the
+   * queue of completion callbacks), as `BlockDevice` requires. An invalid bio completes with an
+   * errno and has no effect.
    */
   submit(bio: Bio): void {
     bio.error = bioError(this, bio);
@@ -40,13 +42,14 @@ export class MemoryDevice implements BlockDevice {
   }
 
   /**
-   * Fills `into` with the device's contents starting at byte `offset`. This bypasses the limits and
-   * any injected faults, and is meant for tests.
+   * Fills `into` with the device's contents starting at byte `offset`, without a bio and without
+   * any validation. This is meant for tests.
    */
   peek(into: Uint8Array, offset: number): void {
     this.transfer(into, 0, into.length, offset, false);
   }
 
+  /** Executes a valid bio. DISCARD and WRITE_ZEROES both zero the range, and FLUSH does nothing. */
   private perform(bio: Bio): void {
     switch (bio.op) {
       case REQ_OP.READ:
@@ -103,12 +106,14 @@ export class MemoryDevice implements BlockDevice {
     }
   }
 
+  /** Allocates a zeroed chunk and stores it as chunk number `index`. */
   private newChunk(index: number): Uint8Array {
     const chunk = new Uint8Array(CHUNK_BYTES);
     this.chunks.set(index, chunk);
     return chunk;
   }
 
+  /** Zeroes `bytes` bytes from byte position `at`. Chunks are neither allocated nor freed. */
   private zero(at: number, bytes: number): void {
     const end = at + bytes;
     // Iterate over the allocated chunks instead of the range, because the range may be huge and

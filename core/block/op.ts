@@ -49,8 +49,12 @@ export const REQ_FLAG = {
    */
   META: 32,
   /**
-   * The sender recovers from a failed sync by itself: if this bio fails, the sender treats all its unflushed writes
-   * as lost. The device may therefore accept syncs again afterward (sync-error-latch.ts).
+   * Declares that the sender recovers from a failed sync by itself: if this bio fails, the sender
+   * treats all its unflushed writes as lost.
+   *
+   * After a failed sync, a file device keeps failing every FLUSH and FUA write, because a later
+   * success would hide the lost writes. Once a bio with this flag has received the error, the
+   * device accepts syncs again (sync-error-latch.ts).
    */
   CLEAR_ERROR: 64,
 } as const;

@@ -1,18 +1,22 @@
 /**
- * Decides how long a file or disk keeps failing FLUSH and FUA after one of its syncs has failed.
+ * Decides how long a file or disk keeps failing FLUSH and FUA after one of its syncs (fdatasync or
+ * equivalent) has failed.
  *
- * When writeback fails, Linux drops the dirty pages, reports the error once to each open file description, and lets
- * the next sync succeed (invariant D8). A sender that does not know which writes were lost must never see that
- * success, so the error is latched. A mirror does know: it rewrites or resyncs everything that was unflushed and
- * reports the loss to its own clients. It says so with `REQ_FLAG.CLEAR_ERROR`.
+ * When writeback fails, Linux drops the dirty pages, reports the error once to each open file
+ * description, and lets the next sync succeed (invariant D8). A sender that does not know which
+ * writes were lost must never see that success, so the error is latched: later syncs keep failing.
+ * A RAID 1 mirror can recover, because it rewrites or resyncs everything that was unflushed and
+ * reports the loss to its own clients. The mirror declares this by setting `REQ_FLAG.CLEAR_ERROR`
+ * on its bios.
  *
- * The rule: the latch stays set until the error has been delivered to a bio with CLEAR_ERROR. Such bios are held
- * until two conditions are met, and then they all fail together:
+ * The latch applies to every FLUSH, every FUA write and every bio with CLEAR_ERROR. It stays set
+ * until the error has been delivered to a bio with CLEAR_ERROR. Such bios are held until two
+ * conditions are met, and then they all fail together:
  *
- * 1. No FLUSH or FUA write is in flight. Otherwise a FUA write whose pages were dropped could sync after the latch
- *    has been cleared, and succeed.
- * 2. Every file description has consumed the kernel's error. Otherwise a rarely used description would report the
- *    same failure again hours later, on a healthy leg.
+ * 1. No FLUSH or FUA write is in flight. Otherwise a FUA write whose pages were dropped could sync
+ *    after the latch has been cleared, and succeed.
+ * 2. Every file description has consumed the kernel's error. Otherwise a rarely used description
+ *    would report the same failure again hours later, when the disk is healthy.
  */
 import { ERRNO } from '../base/errno.ts';
 import { Ring } from '../base/ring.ts';
@@ -21,7 +25,10 @@ import { isWriteOp, REQ_FLAG, REQ_OP } from './op.ts';
 
 /** The device that a latch belongs to. */
 export interface LatchedDevice {
-  /** Syncs each file description once and ignores the results. No other sync runs meanwhile. */
+  /**
+   * Syncs each file description once, ignores the results, and then calls `done`. No other sync
+   * runs meanwhile.
+   */
   consumeKernelErrors(done: () => void): void;
   /** Completes the bio with `errno`, without consulting the latch again. */
   completeBio(bio: Bio, errno: number): void;
@@ -42,6 +49,10 @@ export class SyncErrorLatch {
     this.device = device;
   }
 
+  /**
+   * True from a failed sync until the latch has been cleared, including while the kernel's errors
+   * are being consumed.
+   */
   get isSet(): boolean {
     return this.state !== 'clear';
   }
@@ -51,14 +62,26 @@ export class SyncErrorLatch {
     if (this.state === 'clear') this.state = 'set';
   }
 
-  /** Registers a submitted bio. Returns false if the device must `end` the bio at once, without any I/O. */
+  /**
+   * Counts a submitted bio as in flight if the latch applies to the bio. Returns false if the latch
+   * applies and is set. The device must then pass the bio to `end` at once, without any I/O.
+   */
   admit(bio: Bio): boolean {
     if (!appliesTo(bio)) return true;
     this.inFlight += 1;
     return !this.isSet;
   }
 
-  /** Completes a bio that was passed to `admit`: with `errno`, or with EIO if the latch is set and applies. */
+  /**
+   * Completes a bio that was passed to `admit`, where `errno` is the result of the I/O or 0.
+   *
+   * - If the latch is clear or does not apply, the bio completes with `errno`.
+   * - Otherwise, a bio without CLEAR_ERROR fails with `errno`, or with EIO if `errno` is 0.
+   * - A bio with CLEAR_ERROR is held, and fails with EIO when the latch is cleared.
+   *
+   * If bios are held and this was the last bio in flight that the latch applies to, the device is
+   * asked to consume the kernel's errors, after which the latch is cleared.
+   */
   end(bio: Bio, errno: number): void {
     const applies = appliesTo(bio);
     if (applies) this.inFlight -= 1;
@@ -74,7 +97,10 @@ export class SyncErrorLatch {
     }
   }
 
-  /** Always reports EIO, because ENOSPC or EOPNOTSUPP would tell the sender that no earlier write was lost. */
+  /**
+   * Clears the latch and fails all held bios. The error is always EIO, because ENOSPC or EOPNOTSUPP
+   * would tell the sender that no earlier write was lost.
+   */
   private readonly clear = (): void => {
     this.state = 'clear';
     for (let bio = this.held.shift(); bio !== undefined; bio = this.held.shift()) {
@@ -88,10 +114,14 @@ export function needsSync({ op, flags }: Bio): boolean {
   return op === REQ_OP.FLUSH || (isWriteOp(op) && (flags & REQ_FLAG.FUA) !== 0);
 }
 
+/** Returns true if the bio has the CLEAR_ERROR flag. */
 function clearsError(bio: Bio): boolean {
   return (bio.flags & REQ_FLAG.CLEAR_ERROR) !== 0;
 }
 
+/**
+ * Returns true if a set latch fails this bio: a FLUSH, a FUA write, or any bio with CLEAR_ERROR.
+ */
 function appliesTo(bio: Bio): boolean {
   return needsSync(bio) || clearsError(bio);
 }

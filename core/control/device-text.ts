@@ -19,8 +19,9 @@ export function deviceReasonFields(
 }
 
 /**
- * Returns the text for a reason, followed by the next command if there is one. The text has no
- * final period, so that the command can be pasted.
+ * Returns the text for a reason of the device `name`. Where the operator can act, the text ends
+ * with the command to run, and has no final period so that the command can be pasted. After a
+ * failed start, the text suggests a retry, unless another host has taken over the mirror.
  */
 export function describeDeviceReason(reason: DeviceReason, name: string): string {
   const device = shellQuote(name);
@@ -61,7 +62,7 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
   }
 }
 
-/** Returns a phrase that explains why a scrub could not continue. */
+/** Returns a phrase that explains why a scrub (a comparison of the legs) could not continue. */
 export function describeScrubFailure(failure: ScrubFailure): string {
   return failure === 'too-few-legs'
     ? 'fewer than two legs are in sync'

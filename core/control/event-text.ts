@@ -102,7 +102,11 @@ export function describeEvent(event: EventData, device: string): string {
   }
 }
 
-/** Describes a finished resync, including how many regions could not be copied and why. */
+/**
+ * Describes a finished resync. If regions (the units of the write-intent bitmap) were skipped, adds
+ * their number and, if known, the cause: unreachable source legs, or else the sectors that no leg
+ * could read.
+ */
 function describeResyncOutcome(outcome: ResyncOutcome): string {
   const { skippedRegions, unreadable, hasMoreUnreadable, unreachableLegs } = outcome;
   if (skippedRegions === 0) return 'resync finished';
@@ -118,8 +122,10 @@ function describeResyncOutcome(outcome: ResyncOutcome): string {
 }
 
 /**
- * Describes a range in which a scrub found that the legs differ. Each entry of `groups` lists legs
- * that agree with each other.
+ * Describes a range in which a scrub (a comparison of the in-sync legs) found that the legs differ.
+ * Each entry of `groups` lists legs that agree with each other. The text also names the leg that
+ * matches its checksums, if known, and says whether the range was repaired or a forced repair
+ * overwrote that leg.
  */
 function describeMismatch({
   sector,

@@ -27,9 +27,9 @@ const ADDRESS_PATTERN = /^nbds?(?:\+unix)?:|^[^/]+:(?:\d{1,5}(?:\/|$)|\/)/;
 const MAJOR_MINOR_PATTERN = /^\d+:\d+$/;
 
 /**
- * Returns an error message for the first leg that looks like a network address but is not a URI, or
- * undefined if there is no such leg. Without this check, a mistyped address would be taken as the
- * name of a local file.
+ * Returns an error message for the first leg that looks like a network address but is neither a URI
+ * nor a device number, or undefined if there is no such leg. Without this check, a mistyped address
+ * would be taken as the name of a local file.
  */
 export function validateLegNames(legs: readonly string[]): string | undefined {
   const leg = legs.find(
@@ -58,8 +58,9 @@ export function toStackedLegName(name: string): string {
 }
 
 /**
- * Returns an error message if a new mirror cannot have `count` legs, and otherwise undefined. The
- * upper limit is the number of destinations that one dm-io write can have.
+ * Returns an error message unless `count` is from 2 to 64, the number of legs that a new mirror can
+ * have, and otherwise undefined. The upper limit is the number of destinations that one dm-io write
+ * can have.
  */
 export function validateLegCount(count: number): string | undefined {
   if (count >= MIN_LEGS && count <= MAX_REGIONS) return undefined;

@@ -41,10 +41,17 @@ export function validateLegTimeouts(
 }
 
 /**
- * Returns a leg's timeout in milliseconds. The leg may have been added after the arguments were
- * given. The first of these that exists applies: the argument for this leg, the parameter in the
- * leg's URI, the argument for all legs, and the default for remote or `dm:NAME` legs. Returns
- * undefined for a local leg without an argument, so that the mirror's own default applies.
+ * Returns a leg's timeout in milliseconds, where 0 means no timeout. The first of these that exists
+ * applies:
+ *
+ * 1. the argument for this leg
+ * 2. the `timeout=` parameter in the leg's URI
+ * 3. the argument for all legs
+ * 4. the default for remote or `dm:NAME` legs
+ *
+ * Returns undefined for a local leg without an argument, so that the mirror's own default applies.
+ * Arguments that are invalid or name other legs are ignored, and `leg` may have been added after
+ * the arguments were given.
  */
 export function resolveLegTimeoutMs(args: readonly string[], leg: string): number | undefined {
   const parsed = args.map((arg) => parseLegSetting(LEG_TIMEOUT_SETTING, arg));
@@ -62,6 +69,7 @@ function parseUriTimeoutMs(leg: string): number | undefined {
   return seconds === undefined ? undefined : Number(seconds) * 1000;
 }
 
+/** Returns 10 s for a remote leg, 90 s for a `dm:NAME` leg, and undefined for a local leg. */
 function getDefaultTimeoutMs(leg: string): number | undefined {
   if (isRemoteLeg(leg)) return REMOTE_TIMEOUT_MS;
   return parseStackedDeviceName(leg) === undefined ? undefined : STACKED_TIMEOUT_MS;

@@ -61,6 +61,7 @@ const optionalNameArgs = z.strictObject({ name: z.string().optional() });
 const noArgs = z.strictObject({});
 const newLegArgs = {
   writeMostly: z.boolean().optional(),
+  /** Accepts a leg that contains other data, which is overwritten. */
   force: z.boolean().optional(),
   /** Creates the leg file with the required size if the file does not exist. */
   create: z.boolean().optional(),
@@ -82,13 +83,19 @@ const COMMAND_ARGS = {
     table: z.string().optional(),
     cwd: z.string().optional(),
     sizeBytes: bytes.optional(),
+    /**
+     * Where the leg states and the write-intent bitmap are stored: `native` (in dmiod's own
+     * metadata, the default), `disk=PATH` (on a separate device) or `core` (bitmap in memory only).
+     */
     log: z.string().optional(),
     /**
-     * Where the native log (dmiod's own superblocks and bitmaps) is stored: `internal` or
-     * `external:DIR`.
+     * Where the native log (dmiod's own superblocks and bitmaps) is stored: `internal` (on the
+     * legs) or `external:DIR`.
      */
     metadata: z.string().optional(),
+    /** The amount of data that one bit of the write-intent bitmap covers. */
     regionSizeBytes: bytes.optional(),
+    /** `least-pending` (the default), `round-robin` or `prefer=N`, where N is a leg index. */
     readPolicy: z.string().optional(),
     /**
      * Each entry is `none`, `writeback`, `LEG=none` or `LEG=writeback`, where LEG is one of the
@@ -103,11 +110,14 @@ const COMMAND_ARGS = {
     checksums: z.enum(['on', 'off']).optional(),
     /** Verifies every client read against the checksums. */
     verifyReads: z.boolean().optional(),
+    /** Whether I/O continues or is suspended when a remote leg is lost. */
     onPeerLoss: z.enum(ON_PEER_LOSS).optional(),
     /** The legs in `mirror` that are read only if no other leg can serve the read. */
     writeMostly: z.array(z.string()).optional(),
+    /** Skips the initial resync, because the legs are known to be identical. */
     assumeClean: z.boolean().optional(),
     readOnly: z.boolean().optional(),
+    /** Accepts legs that contain other data. All legs but the first are overwritten. */
     force: z.boolean().optional(),
   }),
   assemble: z.strictObject({
@@ -123,11 +133,12 @@ const COMMAND_ARGS = {
     onPeerLoss: z.enum(ON_PEER_LOSS).optional(),
     cwd: z.string().optional(),
   }),
+  /** With `force`, removes the device even if it is attached or has clients. */
   remove: z.strictObject({ name: z.string(), force: z.boolean().optional() }),
   ls: noArgs,
   /**
-   * `cells` is the maximum length of `regionMap` in the result. Without `cells`, no map is
-   * returned.
+   * `regionMap` in the result is a string with one character for the state of each part of the
+   * mirror. `cells` is the maximum length of that string. Without `cells`, no map is returned.
    */
   status: z.strictObject({
     name: z.string().optional(),
@@ -135,6 +146,7 @@ const COMMAND_ARGS = {
   }),
   /** Returns status lines in the format of dmsetup, for `dmio status --dm`. */
   'status-dm': optionalNameArgs,
+  /** Reports on mirrors whose legs are on more than one host. */
   pair: optionalNameArgs,
   table: optionalNameArgs,
   info: optionalNameArgs,
@@ -144,9 +156,9 @@ const COMMAND_ARGS = {
   wait: z.strictObject({
     name: z.string(),
     /**
-     * Waits until the device's event number is greater than this value. With `isStarted`, the
-     * command instead waits until the device is running, and with neither key, until the device is
-     * in sync.
+     * Waits until the device's event counter (as in dmsetup) is greater than this value. With
+     * `isStarted`, the command instead waits until the device is running. With neither key, the
+     * command waits until the device is in sync.
      */
     eventNr: z.int().nonnegative().optional(),
     isStarted: z.boolean().optional(),
@@ -164,9 +176,11 @@ const COMMAND_ARGS = {
     cwd: z.string().optional(),
     force: z.boolean().optional(),
   }),
+  /** Discards the inactive table. */
   clear: nameArgs,
   /** Grows the device to `sizeBytes`, or by default to the largest size that the legs allow. */
   resize: z.strictObject({ name: z.string(), sizeBytes: z.int().positive().optional() }),
+  /** Turns the mirror's block checksums on if `keep` is true, and off otherwise. */
   checksums: z.strictObject({ name: z.string(), keep: z.boolean() }),
   message: z.strictObject({
     name: z.string(),
@@ -174,16 +188,20 @@ const COMMAND_ARGS = {
     sector: z.int().nonnegative().optional(),
     words: z.array(z.string()).min(1),
   }),
+  /** Connects the device to the kernel's nbd driver on this host. */
   attach: z.strictObject({
     name: z.string(),
     /** The /dev/nbdN to use. The default is the first free one. */
     device: z.string().optional(),
     connections: z.int(),
+    /** The time after which the kernel resends a request that has had no reply. */
     timeoutSeconds: z.int().optional(),
+    /** How long I/O waits for a stopped daemon to return before failing. */
     deadSeconds: z.int().optional(),
   }),
   /** `target` is the name of a device or a /dev/nbdN. */
   detach: z.strictObject({ target: z.string() }),
+  /** Lists each /dev/nbdN that is connected to one of the daemon's devices. */
   attached: noArgs,
   'leg-add': z.strictObject({ name: z.string(), leg: z.string(), ...newLegArgs }),
   /** Starts, stops or queries a scrub, which compares the in-sync legs of a mirror. */
@@ -201,6 +219,10 @@ const COMMAND_ARGS = {
     /** Starts from the beginning instead of continuing a stopped scrub. */
     anew: z.boolean().optional(),
   }),
+  /**
+   * Controls the resync, which starts automatically when a leg is out of sync. `start` resumes a
+   * paused resync and retries the regions that could not be read.
+   */
   resync: z.strictObject({
     name: z.string(),
     action: z.enum(['start', 'pause']),
@@ -223,8 +245,9 @@ const COMMAND_ARGS = {
     waitMs: z.int().nonnegative().max(3_600_000).optional(),
   }),
   /**
-   * Stops waiting for lost remote legs whose host has been fenced. Without `legs`, applies to all
-   * awaited legs.
+   * Resumes a mirror that suspended I/O after losing a remote leg, because the operator has fenced
+   * the leg's host. Without `legs`, applies to all awaited legs. `force` is required under the
+   * peer-loss policy `wait`.
    */
   'confirm-fenced': z.strictObject({
     name: z.string(),
@@ -290,6 +313,7 @@ export interface CommandResults {
   events: EventsReport;
 }
 
+/** The keys that every request has, regardless of the command. */
 const envelope = z.strictObject({
   id: z.int(),
   command: z.string(),

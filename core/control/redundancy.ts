@@ -7,15 +7,18 @@
 import type { DeviceStatus, LegStatus } from './status.ts';
 
 /**
- * Returns the legs that are in sync and not known to be unreachable. An in-sync leg has a
- * `recovery` only while its remote server is disconnected.
+ * Returns the legs that are in sync and not known to be unreachable. A leg's `recovery` field says
+ * how the leg can return to service, and for an in-sync leg is set only while the leg's remote
+ * server is disconnected.
  */
 export function getHealthyLegs({ legs }: Pick<DeviceStatus, 'legs'>): readonly LegStatus[] {
   return legs.filter(({ state, recovery }) => state === 'in-sync' && recovery === null);
 }
 
 /**
- * Returns true if the device is serving I/O and any one leg could fail without affecting clients.
+ * Returns true if any one leg could fail without affecting clients. That requires a device that is
+ * neither failed nor suspended, at least two healthy legs, and no unrepaired mismatches from a
+ * scrub (a comparison of the legs).
  */
 export function isRedundant(device: Pick<DeviceStatus, 'state' | 'legs' | 'scrub'>): boolean {
   const isServing = device.state !== 'failed' && device.state !== 'suspended';
@@ -32,8 +35,9 @@ export type Health =
   'HEALTHY' | 'ONLINE' | 'RESYNCING' | 'DEGRADED' | 'INCONSISTENT' | 'SUSPENDED' | 'FAILED';
 
 /**
- * Returns the health of a device. `HEALTHY` requires at least two legs, all of which are in sync
- * and reachable.
+ * Returns the first of these that applies: `FAILED`, `SUSPENDED`, `ONLINE` (no legs),
+ * `INCONSISTENT` (two or more healthy legs, and unrepaired scrub mismatches), `RESYNCING`,
+ * `HEALTHY` (two or more legs, all in sync and reachable), and otherwise `DEGRADED`.
  */
 export function classifyHealth(device: DeviceStatus): Health {
   const { state, legs, scrub } = device;
@@ -47,8 +51,8 @@ export function classifyHealth(device: DeviceStatus): Health {
 }
 
 /**
- * Returns true if the device has a warning, or if its health is anything other than `HEALTHY` or
- * `ONLINE`.
+ * Returns true if the device reports a problem in `cause`, or if its health is anything other than
+ * `HEALTHY` or `ONLINE`.
  */
 export function needsAttention(device: DeviceStatus): boolean {
   const health = classifyHealth(device);
@@ -57,7 +61,8 @@ export function needsAttention(device: DeviceStatus): boolean {
 
 /**
  * Summarizes devices that need no attention, for example "2 mirrors in sync, 1 device without
- * redundancy".
+ * redundancy". The caller must have checked their health, because every mirror is counted as in
+ * sync. Returns an empty string if there are no devices.
  */
 export function describeHealthyDevices(devices: readonly DeviceStatus[]): string {
   const mirrors = devices.filter(({ legs }) => legs.length > 0).length;

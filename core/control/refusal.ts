@@ -1,7 +1,7 @@
 /*
  * Typed details of the errors with which the dmiod daemon refuses a command. A leg is one copy of a
- * RAID 1 mirror's data. Each leg's superblock records the state of all legs, and the daemon's
- * device record lists the legs to open.
+ * RAID 1 mirror's data. Each leg's superblock records the state of all legs. The device record is a
+ * file in the daemon's state directory that lists the legs to open.
  */
 
 /**
@@ -14,7 +14,10 @@ export type Refusal =
   | { readonly code: 'split-brain'; readonly legs: readonly string[] }
   /** None of the available legs is in sync. */
   | { readonly code: 'only-stale-legs'; readonly legs: readonly string[] }
-  /** The freshest available leg is older than writes that this host has acknowledged on `inSyncLegs`. */
+  /**
+   * `leg`, the freshest available leg, does not contain writes that this host acknowledged while
+   * `inSyncLegs` were in sync. Starting from `leg` would lose those writes.
+   */
   | { readonly code: 'rollback'; readonly leg: string; readonly inSyncLegs: readonly string[] }
   /** The superblocks list in-sync legs that the device record does not. */
   | { readonly code: 'unrecorded-legs'; readonly legs: readonly string[] }

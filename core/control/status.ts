@@ -28,6 +28,7 @@ export interface LegErrors {
   readonly read: number;
   readonly write: number;
   readonly flush: number;
+  /** Errors that occurred while the leg was being resynced or repaired. */
   readonly resync: number;
   /** The number of requests that timed out. Omitted if there were none. */
   readonly timeout?: number;
@@ -66,6 +67,7 @@ export type LegRecovery =
 /** Why a device has failed or needs attention. See core/base/reasons.ts for the conventions. */
 export type DeviceReason =
   | MirrorReason
+  /** The daemon cannot write the file that defines the device, so legs cannot be added. */
   | { readonly code: 'record-unwritable'; readonly path: string; readonly detail: string }
   /** `canAssemble` is true if the legs carry superblocks, so that they can be assembled under new paths. */
   | { readonly code: 'all-legs-failed'; readonly canAssemble: boolean }
@@ -77,6 +79,7 @@ export type DeviceReason =
       readonly connectError: string | null;
     }
   | { readonly code: 'start-failed'; readonly error: ErrorInfo }
+  /** The thread that performs the device's I/O has crashed. */
   | { readonly code: 'data-plane-died' };
 
 export interface LegStatus {
@@ -85,6 +88,7 @@ export interface LegStatus {
   readonly leg: string;
   readonly state: LegState;
   readonly errors: LegErrors;
+  /** The amount of data that must be resynced to this leg, or null if the device is not running. */
   readonly outOfSyncBytes: number | null;
   /** True if the leg is read only when no other leg can serve the read. */
   readonly writeMostly: boolean;
@@ -93,13 +97,17 @@ export interface LegStatus {
   /** The leg that will be removed once this leg is in sync. */
   readonly replaces: string | null;
   /**
-   * Says when the leg will be retried or why the leg is not retried. For an active leg, says that
-   * the remote server is currently unreachable. Null if neither applies.
+   * A message that says when the leg will be retried or why the leg is not retried. For a leg that
+   * is still in the mirror, the message says that the remote server is currently unreachable. Null
+   * if neither applies.
    */
   readonly note: string | null;
   /** The typed form of `note`. */
   readonly recovery: LegRecovery | null;
-  /** Explains why the leg is not in sync or is slow. Null if there is no problem. */
+  /**
+   * Explains why the leg is not in sync, or why an in-sync leg needs attention, for example because
+   * it is slow. Null if there is no problem.
+   */
   readonly reason: string | null;
   /** The typed form of `reason`. */
   readonly cause: LegReason | null;
@@ -136,10 +144,12 @@ export interface ResyncStatus {
 /** The running scrub, or the last scrub since the device was started. */
 export interface ScrubStatus {
   readonly state: 'running' | 'stopped' | 'done' | 'failed';
+  /** Explains why the scrub failed. Null in any other state. */
   readonly reason: string | null;
   /** The typed form of `reason`. */
   readonly cause: { readonly code: ScrubFailure } | null;
   readonly repair: 'none' | 'majority' | 'from-leg';
+  /** The index of the leg that a `from-leg` repair copies from, and otherwise null. */
   readonly fromLeg: number | null;
   readonly doneBytes: number;
   readonly totalBytes: number;
@@ -211,7 +221,9 @@ export interface DeviceStatus {
    * return or an operator runs `dmio confirm-fenced`.
    */
   readonly waitsFor: readonly string[];
+  /** The NBD URI under which clients reach the device, or null if there is none. */
   readonly uri: string | null;
+  /** The number of open NBD connections to the device. */
   readonly connections: number;
   /** Each /dev/nbdN on this host that is connected to the device. */
   readonly attached: readonly string[];
@@ -268,14 +280,16 @@ export interface DeviceInfo {
   /** Includes `inactive` if a table has been loaded with `reload` and is waiting for `resume`. */
   readonly tables: readonly ('live' | 'inactive')[];
   readonly readOnly: boolean;
+  /** The number of NBD connections, plus one if another device uses this device as a leg. */
   readonly openCount: number;
   readonly eventNr: number;
+  /** The number of targets in the live table. */
   readonly targets: number;
   readonly sizeBytes: number | null;
   readonly uri: string | null;
   /**
-   * Where the device is defined: in the state directory (`create`), in the configuration file
-   * (`config`), or on the command line of `dmio serve` (`serve`).
+   * Where the device is defined: in the daemon's state directory (`create`), in the configuration
+   * file (`config`), or on the command line of `dmio serve` (`serve`).
    */
   readonly source: DeviceSource;
 }
@@ -314,6 +328,7 @@ export interface VersionReport {
   readonly version: string;
   readonly protocol: number;
   readonly pid: number;
+  /** The version of Node.js that runs the daemon. */
   readonly node: string;
   /** The I/O engine: `uring` (io_uring) or `node` (the I/O functions of Node.js). */
   readonly engine: string;
@@ -361,9 +376,9 @@ export interface RemoveReport {
 }
 
 /**
- * Returns a warning about the legs of a removed mirror that were not in sync. With most log types
- * the legs do not record their own state, so nothing else would stop the user from creating a new
- * mirror with an outdated leg as the source.
+ * Returns a warning about the legs of a removed mirror that were not in sync. Unless the mirror
+ * keeps dmiod's own metadata on its legs, the legs do not record their own state. Nothing else
+ * would then stop the user from creating a new mirror with an outdated leg as the source.
  */
 export function formatNotInSyncWarning(notInSync: RemoveReport['notInSync']): string {
   const legs = notInSync.map(({ leg, state }) => `${leg} (${state})`);
@@ -395,6 +410,7 @@ export interface TableChangeReport {
 export interface ResizeReport {
   readonly name: string;
   readonly sizeBytes: number;
+  /** The size before the resize. */
   readonly beforeBytes: number;
   /** Each /dev/nbdN on this host that has the new size. */
   readonly attached: readonly string[];
@@ -419,7 +435,7 @@ export interface LegReport {
   readonly leg: string;
   readonly index: number;
   readonly state: LegState;
-  /** The amount of data that the leg needed to have resynced at the time of the change. */
+  /** The amount of data that had to be resynced to the leg at the time of the change. */
   readonly outOfSyncBytes: number;
 }
 
@@ -454,6 +470,7 @@ export interface AttachReport {
 }
 
 export interface DetachReport {
+  /** Each /dev/nbdN that was detached. */
   readonly detached: readonly string[];
 }
 
@@ -492,13 +509,14 @@ export interface ResyncReport {
 }
 
 /**
- * The counters for one kind of operation. Latencies are in microseconds, and are null if no request
- * was counted.
+ * The counters for one kind of operation. Latencies are in microseconds. The mean, percentiles and
+ * maximum are null if no request was counted.
  */
 export interface OpCounts {
   readonly requests: number;
   readonly errors: number;
   readonly bytes: number;
+  /** The sum of the latencies of all requests. */
   readonly totalUs: number;
   readonly meanUs: number | null;
   readonly p50Us: number | null;

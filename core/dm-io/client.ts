@@ -33,12 +33,17 @@ import type { BlockDevice } from '../block/device.ts';
 import type { IoRegion } from './region.ts';
 import type { DmIoRequest } from './request.ts';
 
-/** Hooks that let a mirror measure the latency of a client's bios and inspect their results. */
+/**
+ * Hooks that let a RAID 1 mirror measure the latency of a client's bios and inspect their results.
+ */
 export interface BioObserver {
   nowMs(): number;
   /** Called just before a bio is submitted. Returns the current time in milliseconds. */
   onSubmit(op: ReqOp): number;
-  /** Called once per bio, in completion context, before the result is recorded in the request. */
+  /**
+   * Called once for each bio that was not abandoned, in completion context, before the result is
+   * recorded in the request.
+   */
   onBioCompleted(device: BlockDevice, bio: Bio & InFlightBio, latencyMs: number): void;
   /** Called instead of `onBioCompleted` when an abandoned bio finally completes. */
   onAbandonedBioCompleted(device: BlockDevice, bio: Bio, latencyMs: number): void;
@@ -76,10 +81,14 @@ export class DmIoClient {
   observer: BioObserver | null = null;
   /**
    * If nonzero, every nonempty region of a write, discard or write-zeroes request fails with this
-   * errno and is not submitted.
+   * errno and is not submitted. Reads and flushes are still submitted. A mirror sets this to stop
+   * writing after another host has taken over its devices.
    */
   writeErrno = 0;
-  /** Flags that are added to every FLUSH and to every write with FUA. */
+  /**
+   * Flags that are added to every FLUSH and to every write with FUA. A mirror sets CLEAR_ERROR
+   * here.
+   */
   syncFlags: number = REQ_FLAG.NONE;
   private readonly bios: Pool<DmIoBio>;
   /** Every bio of the pool, whether free or in flight. Abandoned bios are removed. */
@@ -125,12 +134,13 @@ export class DmIoClient {
 
   /**
    * Abandons all I/O to an unresponsive device. Each bio in flight on `device` is treated as failed
-   * with `errno`, so that its request can complete. Must not be called from a completion callback.
+   * with `errno`, so that its request can complete. Regions on `device` that are still waiting for
+   * a bio fail as well, and the waiting requests then continue. Must not be called from a
+   * completion callback.
    *
    * The device keeps the bios and may access their memory until they really complete. The owner of
-   * the memory can detect this through `request.hasAbandonedIo` and `BufferRef.isPinned`. Regions
-   * on `device` that are still waiting for a bio fail as well. Unlike after an ordinary read error,
-   * the memory of a READ is not zeroed.
+   * the memory can detect this through `request.hasAbandonedIo` and `BufferRef.isPinned`. Unlike
+   * after an ordinary read error, the memory of a READ is not zeroed.
    */
   abandon(device: BlockDevice, errno: number): void {
     for (let i = this.allBios.length - 1; i >= 0; i -= 1) {
@@ -148,8 +158,9 @@ export class DmIoClient {
   }
 
   /**
-   * Abandons the in-flight bios that `matches` selects, as `abandon` does. Queued regions are not
-   * affected.
+   * Abandons the in-flight bios that `matches` selects: their regions fail with `errno`, and their
+   * memory is pinned. Unlike `abandon`, this neither fails nor resumes the requests that are
+   * waiting for a bio.
    */
   abandonMatching(matches: (bio: InFlightBio) => boolean, errno: number): void {
     for (let i = this.allBios.length - 1; i >= 0; i -= 1) {
@@ -159,8 +170,10 @@ export class DmIoClient {
   }
 
   /**
-   * Fails the region of `allBios[index]` and detaches the bio from the request. The bio leaves the
-   * pool permanently, and the pool may create a replacement.
+   * Fails the region of `allBios[index]`, detaches the bio from the request, pins the memory and
+   * sets `request.hasAbandonedIo`. The bio leaves the pool permanently, and the pool may create a
+   * replacement. If this was the request's last bio, the request either enters its data phase or is
+   * completed through the loop.
    */
   private abandonBio(index: number, errno: number): void {
     const bio = this.allBios[index]!;
@@ -176,7 +189,8 @@ export class DmIoClient {
   }
 
   /**
-   * Unpins the memory of an abandoned bio that has finally completed. Runs in completion context.
+   * Notifies the observer that an abandoned bio has finally completed, and unpins the bio's memory.
+   * Runs in completion context.
    */
   onAbandonedBioCompleted(bio: DmIoBio, device: BlockDevice): void {
     if (this.observer !== null)
@@ -185,8 +199,9 @@ export class DmIoClient {
   }
 
   /**
-   * Starts the request without validating it. The client calls `request.owner.dmIoDone` when the
-   * request completes, but never from inside this call.
+   * Clears the request's previous errors and starts the request, without validating its arguments.
+   * The request must not be in flight, and a READ may have at most one region. The client calls
+   * `request.owner.dmIoDone` when the request completes, but never from inside this call.
    */
   submit(request: DmIoRequest): void {
     assert(!request.inFlight, 'a dm-io request in flight was submitted again');
@@ -208,8 +223,14 @@ export class DmIoClient {
   }
 
   /**
-   * Records the result of a bio, returns the bio to the pool, and completes the request if this was
-   * the last bio. Runs in completion context.
+   * Handles a completed bio, in completion context:
+   *
+   * 1. Notifies the observer.
+   * 2. On an error, fails the bio's region, and zeroes the bio's memory if the bio is a READ.
+   * 3. Sets `request.hasAbandonedIo` if the memory is pinned, for example by a lower layer.
+   * 4. Puts the bio back into the pool and resumes waiting requests.
+   * 5. After the request's last bio, starts the data phase if that was a preflush, or else
+   *    completes the request.
    */
   onBioCompleted(bio: DmIoBio): void {
     const request = bio.request;
@@ -243,8 +264,8 @@ export class DmIoClient {
   }
 
   /**
-   * Starts dispatching the current phase. If other requests are waiting, the request queues behind
-   * them.
+   * Starts dispatching the current phase. The request joins the wait queue if other requests are
+   * already waiting or the pool runs out.
    */
   private beginPhase(request: DmIoRequest): void {
     request.references = 1;
@@ -304,7 +325,10 @@ export class DmIoClient {
 
   /**
    * Splits the rest of the region into bios and submits them. Returns false if the pool ran out
-   * first.
+   * first, and true otherwise.
+   *
+   * No bio is sent for a region that is empty or whose preflush failed. The region fails without
+   * I/O if `writeErrno` applies, or with EOPNOTSUPP if the device does not support the operation.
    */
   private dispatchRegion(request: DmIoRequest, region: IoRegion): boolean {
     // Skip an empty region (rule 5). Below, also skip a region whose preflush failed (rule 18).
@@ -347,6 +371,10 @@ export class DmIoClient {
     return true;
   }
 
+  /**
+   * Ties a prepared bio to the region that is being dispatched, takes a reference on the request,
+   * notifies the observer, and submits the bio to the device.
+   */
   private send(bio: DmIoBio, request: DmIoRequest, region: IoRegion): void {
     bio.request = request;
     bio.tag = request.dispatchIndex;
@@ -359,8 +387,8 @@ export class DmIoClient {
 
   /**
    * Drops the reference that kept the request from completing during dispatch. If no bio is in
-   * flight, completion is deferred to the loop, because a request must never complete inside
-   * `submit` (rule 7).
+   * flight, a finished preflush moves on to the data phase. A finished request is completed through
+   * the loop, because a request must never complete inside `submit` (rule 7).
    */
   private dropDispatchReference(request: DmIoRequest): void {
     request.references -= 1;
@@ -394,6 +422,10 @@ class DmIoBio extends Bio implements InFlightBio {
     this.client = client;
   }
 
+  /**
+   * Passes the completion to the client, as an abandoned or a normal bio. Does nothing yet if the
+   * bio succeeded and the observer postpones the completion.
+   */
   override complete(): void {
     if (this.error === 0 && !this.client.mayComplete(this)) return;
     this.releaseCounter();
@@ -421,7 +453,10 @@ class DmIoBio extends Bio implements InFlightBio {
   }
 }
 
-/** Marks region `index` as failed. The other regions are not affected (rule 6). */
+/**
+ * Sets error bit `index`, and stores `errno` in the region unless the region already has an errno
+ * other than ENOSPC. The other regions are not affected (rule 6).
+ */
 function setRegionError(request: DmIoRequest, index: number, errno: number): void {
   const region = request.regions[index]!;
   request.errorBits.set(index);
@@ -444,16 +479,20 @@ function failUndispatched(request: DmIoRequest, device: BlockDevice, errno: numb
   }
 }
 
+/**
+ * Records the error of a failed bio in the bio's region. For a READ, also zeroes the bio's memory,
+ * so that the previous contents of the buffer cannot leak.
+ */
 function failRegion(request: DmIoRequest, bio: Bio): void {
   setRegionError(request, bio.tag, bio.error);
-  // Zero the range of a failed read, so that the previous contents of the buffer cannot leak (rule
-  // 11).
+  // Rule 11 requires that the range of a failed read is zeroed.
   if (bio.op === REQ_OP.READ) zeroVecs(bio.vecs, bio.vecCount, sectorsToBytes(bio.sectors));
 }
 
 /**
  * Returns the largest bio, in sectors, that the region's device accepts for the request's
- * operation. Returns 0 if the device does not support the operation.
+ * operation. Returns 0 if the device does not support the operation. A FLUSH has no size and is
+ * always supported, so it returns 1.
  */
 function getMaxBioSectors(request: DmIoRequest, region: IoRegion): number {
   const limits = region.device.limits;
@@ -478,6 +517,7 @@ function roundDownToBlocks(sectors: number, logicalBlockSize: number): number {
   return sectors - (sectors % (logicalBlockSize / SECTOR_SIZE));
 }
 
+/** Zeroes the first `bytes` bytes of the memory that the first `count` vectors describe. */
 function zeroVecs(vecs: readonly BioVec[], count: number, bytes: number): void {
   let rest = bytes;
   for (let i = 0; i < count && rest > 0; i += 1) {

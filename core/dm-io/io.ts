@@ -40,6 +40,9 @@ export class DmIoCall extends DmIoRequest {
  * Without an owner, the call blocks until the request completes, and the result is in
  * `request.errorBits`. Trusted callers can skip validation by calling `client.submit` directly.
  *
+ * A READ with more than one region returns -EIO without any I/O. An owner is then still notified,
+ * with error bit 0 set, whereas a synchronous request is left unchanged.
+ *
  * @throws DmIoArgumentError if the client, operation, flags, memory or regions are invalid, or if
  *   the request is already in flight.
  * @throws DmIoWaitError if a synchronous call would deadlock (rule 26).
@@ -84,7 +87,12 @@ export function rejectMultiRegionRead(request: DmIoRequest, loop: Loop): DmIoRet
   return EIO;
 }
 
-/** Submits the request with the SYNC flag and runs the loop until the request completes. */
+/**
+ * Submits the request with the SYNC flag and runs the loop (the queue of completion callbacks)
+ * until the request completes. Returns -EIO if any region failed, and otherwise 0.
+ *
+ * @throws DmIoWaitError if the loop cannot make progress. The request then stays in flight.
+ */
 function submitAndWait(client: DmIoClient, request: DmIoRequest): DmIoReturn {
   const wait = new SyncOwner(request.flags);
   request.owner = wait;
@@ -95,8 +103,9 @@ function submitAndWait(client: DmIoClient, request: DmIoRequest): DmIoReturn {
 }
 
 /**
- * The temporary owner of a synchronous request. On completion, it restores the request's original
- * owner and flags.
+ * The temporary owner of a synchronous request. On completion, it resets the request's owner to
+ * NO_OWNER and restores the original flags. If the caller has already received a DmIoWaitError, it
+ * also clears that error's `inFlight`.
  */
 class SyncOwner implements DmIoOwner, SyncWait {
   isCompleted = false;

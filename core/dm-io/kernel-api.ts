@@ -34,12 +34,13 @@ import type { DmIoSyncResult } from './wait.ts';
 const shared = new DmIoServices();
 
 /**
- * Adds `pages` to the shared reserve, without blocking. Each page allows four more requests to be
- * in flight. One page is enough to guarantee progress, because further requests are queued. Any
- * number of users may call this function, any number of times.
+ * Adds `pages` to the shared reserve, without blocking. The I/O functions throw DmIoArgumentError
+ * while the reserve is empty, so call this first. Each page allows four more requests to be in
+ * flight. One page is enough to guarantee progress, because further requests are queued. Any number
+ * of users may call this function, any number of times.
  *
- * `loop` is the loop on which requests complete. The default is the loop of the first device that
- * is used.
+ * `loop` is the queue of completion callbacks on which requests complete. The default is the loop
+ * of the first device that is used.
  *
  * @throws DmIoArgumentError if `pages` is not a positive integer, if the reserve would exceed 16384
  *   pages, or if other users have chosen a different loop.
@@ -53,7 +54,8 @@ export function dmIoGet(pages: number, loop?: Loop): void {
  * still complete. Once the reserve is empty, new calls are rejected, and the pools are freed when
  * the last request completes.
  *
- * @throws DmIoArgumentError if `pages` exceeds the reserve. The reserve is then unchanged.
+ * @throws DmIoArgumentError if `pages` is not a positive integer or exceeds the reserve. The
+ *   reserve is then unchanged.
  */
 export function dmIoPut(pages: number): void {
   shared.put(pages);

@@ -122,7 +122,10 @@ export class DmIoMemory {
     return bytes >= wanted;
   }
 
-  /** Points the bio at the caller's vector array. This common case avoids copying the vectors. */
+  /**
+   * Points the bio at the caller's vector array, advances the cursor by `sectors`, and returns
+   * `sectors`. This common case avoids copying the vectors.
+   */
   private shareVecs(bio: Bio, sectors: number): number {
     bio.vecs = this.vecs;
     bio.vecCount = this.vecCount;
@@ -204,6 +207,9 @@ export class DmIoMemory {
     }
   }
 
+  /**
+   * Returns the full length in bytes of the current page or vector, including the consumed part.
+   */
   private getSegmentLength(): number {
     if (this.kind === MEMORY_KIND.BVEC) {
       assert(this.vecIndex < this.vecCount, 'bio vectors are shorter than the region');

@@ -38,12 +38,13 @@ export class IoRegion implements IoRegionSpec {
    */
   memorySector: number;
   /**
-   * The errno of the region's first failed bio, or 0 if none failed. Any other error replaces
-   * ENOSPC. The kernel reports only an error bit.
+   * The errno of the region's first failed bio, or 0 if none failed. As an exception, a later error
+   * replaces ENOSPC. The kernel's dm-io has no such field and reports only an error bit.
    */
   error = 0;
   /**
-   * The completion time of the region's most recent bio. Set only if the client has an observer.
+   * The completion time of the region's most recent bio, in milliseconds. Set only if the dm-io
+   * client has a `BioObserver`, which measures latency and supplies the clock.
    */
   completedMs = 0;
 

@@ -64,8 +64,8 @@ export class DmIoRequest implements Completion {
    */
   bufferRef: BufferRef | null = null;
   /**
-   * The reference that bios carry when `bufferRef` is null. It reveals abandoned I/O even in lower
-   * layers of a device stack.
+   * The reference that bios carry when `bufferRef` is null. Lower layers of a device stack pass the
+   * reference on, so it also shows when one of those layers has abandoned a bio.
    */
   ownBufferRef = new BufferRef(null);
   readonly regions: IoRegion[] = [];
@@ -79,8 +79,9 @@ export class DmIoRequest implements Completion {
    */
   hasAbandonedIo = false;
   /**
-   * Called once, just before the owner is notified, and then reset to null. The client's observer
-   * sets the hook from `onBioCompleted` in order to follow how the owner handles a failed bio.
+   * Called once, just before the owner is notified, and then reset to null. A mirror sets the hook
+   * when a flush fails on one of its devices, in order to learn when the request has completed on
+   * all devices and the failure is being handled.
    */
   completionHook: CompletionHook | null = null;
 
@@ -125,7 +126,9 @@ export class DmIoRequest implements Completion {
   }
 
   /**
-   * Returns the request to its owner. Called only by the loop or from another completion callback.
+   * Marks the request as no longer in flight, runs `completionHook` if set, and calls
+   * `owner.dmIoDone`. Called only by the loop (the queue of completion callbacks) or from another
+   * completion callback.
    */
   complete(): void {
     assert(this.inFlight, 'a dm-io request completed twice');

@@ -56,11 +56,13 @@ export const REQUESTS_PER_PAGE = 4;
 export const MAX_PAGES = 16384;
 
 /**
- * The dm-io services with a private reserve. An instance is bound to one loop, so a thread with a
- * second loop needs a second instance.
+ * The dm-io services with a private reserve. An instance is bound to one loop (the queue that
+ * delivers completions), so a thread with a second loop needs a second instance.
  *
- * The six I/O methods throw DmIoArgumentError for invalid arguments. The synchronous methods also
- * throw DmIoWaitError if waiting would deadlock.
+ * The six I/O methods throw DmIoArgumentError for invalid arguments or an empty reserve. The
+ * synchronous methods also throw DmIoWaitError if waiting would deadlock. A READ with more than one
+ * region starts no I/O and returns -EIO. The asynchronous methods then still call `fn`, with error
+ * bit 0 set, and otherwise return 0.
  */
 export class DmIoServices {
   private readonly waiting = new Ring<ServiceRequest>(16);
@@ -120,7 +122,8 @@ export class DmIoServices {
    * reserve is empty, new calls are rejected, and the pools are freed when the last request
    * completes.
    *
-   * @throws DmIoArgumentError if `pages` exceeds the reserve. The reserve is then unchanged.
+   * @throws DmIoArgumentError if `pages` is not a positive integer or exceeds the reserve. The
+   *   reserve is then unchanged.
    */
   put(pages: number): void {
     checkPages(pages, this.reservedRequests / REQUESTS_PER_PAGE, ' (the number of pages reserved)');
@@ -219,8 +222,14 @@ export class DmIoServices {
   }
 
   /**
-   * Handles a completed request. Queued requests start before the callback runs, so that the
-   * callback can submit again (rule 8) and cannot stall the queue by throwing (rule 24).
+   * Starts queued requests, and then delivers the result of a completed request. Queued requests
+   * start first, so that the callback can submit again (rule 8) and cannot stall the queue by
+   * throwing (rule 24).
+   *
+   * For an asynchronous request, this calls `fn` and recycles the entry, even if `fn` throws. A
+   * synchronous request is only marked as completed, because the blocked caller recycles the entry.
+   * If that caller has already left with a DmIoWaitError, this clears the error's `inFlight` and
+   * recycles the entry.
    */
   onRequestCompleted(entry: ServiceRequest): void {
     this.startedCount -= 1;
@@ -238,13 +247,17 @@ export class DmIoServices {
     }
   }
 
-  /** Creates the client. Tests override this method to inject bugs. */
+  /**
+   * Creates the dm-io client, which splits requests into bios. Tests override this method to inject
+   * bugs.
+   */
   protected makeClient(loop: Loop): DmIoClient {
     return new DmIoClient(loop);
   }
 
   /**
    * Validates the arguments common to all services. Returns the required buffer size in sectors.
+   * Also throws if the reserve is empty, or if `regions` is empty and no loop has been chosen yet.
    */
   private checkCall(regions: readonly IoRegionSpec[], rw: Rw): number {
     if (this.reservedRequests === 0)
@@ -260,6 +273,9 @@ export class DmIoServices {
     return needed;
   }
 
+  /**
+   * Returns the client. If there is none yet, creates one on the loop of the first region's device.
+   */
   private getClient(regions: readonly IoRegionSpec[]): DmIoClient {
     return this.client ?? this.bind((regions[0] as IoRegionSpec).device.loop);
   }
@@ -276,10 +292,15 @@ export class DmIoServices {
     return this.client;
   }
 
+  /** Takes an entry from the free list, or creates one beyond the reserve if the list is empty. */
   private allocateRequest(): ServiceRequest {
     return this.freeList.shift() ?? new ServiceRequest(this);
   }
 
+  /**
+   * Fills in the entry, starts or queues the request, and returns 0. For a READ with several
+   * regions, returns -EIO instead and schedules `fn` with error bit 0 set.
+   */
   private submitAsync(
     entry: ServiceRequest,
     regions: readonly IoRegionSpec[],
@@ -300,6 +321,13 @@ export class DmIoServices {
     return 0;
   }
 
+  /**
+   * Starts or queues the request with the SYNC flag and runs the loop until the request completes.
+   * Then recycles the entry and returns a copy of the result.
+   *
+   * @throws DmIoWaitError if the loop cannot make progress. The request then stays queued or in
+   *   flight.
+   */
   private submitSync(
     entry: ServiceRequest,
     regions: readonly IoRegionSpec[],
@@ -348,8 +376,8 @@ export class DmIoServices {
   }
 
   /**
-   * Returns an entry to the free list. Entries allocated beyond the reserve are also kept for
-   * reuse.
+   * Resets an entry and puts it on the free list, even if the entry was allocated beyond the
+   * reserve. Then frees the pools if the instance is no longer in use.
    */
   private recycle(entry: ServiceRequest): void {
     entry.reset();
@@ -357,6 +385,10 @@ export class DmIoServices {
     this.tearDownIfUnused();
   }
 
+  /**
+   * Drops the client and all free entries if no pages are reserved and no request is in flight or
+   * queued.
+   */
   private tearDownIfUnused(): void {
     if (this.reservedRequests > 0 || this.startedCount > 0 || this.waiting.length > 0) return;
     this.client = null;

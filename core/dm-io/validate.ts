@@ -24,13 +24,15 @@ const ALL_FLAGS =
   REQ_FLAG.BACKGROUND |
   REQ_FLAG.META;
 
+/** Returns true for a nonnegative integer. */
 function isCount(value: unknown): value is number {
   return Number.isInteger(value) && (value as number) >= 0;
 }
 
 /**
- * Validates every region, including empty ones. All devices must complete their I/O on `loop`, or
- * on the first device's loop if `loop` is null.
+ * Validates a list of at most 64 regions, including the empty regions. All devices must complete
+ * their I/O on `loop` (a queue of completion callbacks), or on the first device's loop if `loop` is
+ * null.
  *
  * @returns the buffer size in sectors that the regions need, which is the largest `memorySector +
  *   count` of a nonempty region.
@@ -59,6 +61,10 @@ export function checkRegions(regions: readonly IoRegionSpec[], loop: Loop | null
   return needed;
 }
 
+/**
+ * Checks that the device of region `index` has `submit`, `limits` and a loop (its queue of
+ * completion callbacks). Unless `loop` is null, the device must use that loop.
+ */
 function checkDevice(
   device: BlockDevice | null | undefined,
   index: number,
@@ -116,6 +122,7 @@ export function checkRw(rw: unknown): void {
   throw new DmIoArgumentError('rw', `${String(rw)} is neither READ (0) nor WRITE (1)`);
 }
 
+/** Checks that the completion callback is a function. */
 export function checkRoutine(fn: unknown): void {
   if (typeof fn !== 'function') throw new DmIoArgumentError('fn', 'not a completion callback');
 }
@@ -139,7 +146,8 @@ function isDatalessOp(op: ReqOp): boolean {
 
 /**
  * Checks that the page list holds `neededSectors` sectors after skipping `offset` bytes of the
- * first page.
+ * first page. `offset` must be a multiple of 512 within that page. For a read, every page is
+ * validated, and for other operations only the pages that are needed.
  *
  * A circular list supplies unlimited data. That is allowed for a write, where one page can provide
  * any amount of zeros, but not for a read, where later data would overwrite earlier data. Cycles
@@ -185,6 +193,10 @@ export function checkPageList(
   if (bytes < needed) throwTooShort('pageList', bytes, neededSectors);
 }
 
+/**
+ * Checks that the node's page is a Uint8Array whose length is a positive multiple of 512, and that
+ * `next` is defined.
+ */
 function checkPage(node: PageList): void {
   const page: unknown = node.page;
   if (!(page instanceof Uint8Array)) {
@@ -223,6 +235,10 @@ export function checkVecs(vecs: readonly BioVec[], neededSectors: number): numbe
   return used;
 }
 
+/**
+ * Checks that the vector's length is a positive multiple of 512 and that the vector lies within its
+ * page.
+ */
 function checkVec({ page, offset, length }: BioVec, index: number): void {
   if (!((page as unknown) instanceof Uint8Array)) {
     throw new DmIoArgumentError(`vecs[${index}].page`, 'not a Uint8Array');

@@ -27,7 +27,10 @@ export interface DmIoSyncResult {
   readonly ret: 0 | -5;
   /** One bit per failed region. This is a copy, which the caller may keep. */
   readonly errorBits: ErrorBits;
-  /** For each region, the errno of the first failed bio, or 0 on success. */
+  /**
+   * For each region, 0 on success, or else the errno of the first failed bio, except that a later
+   * error replaces ENOSPC. Empty for a rejected READ.
+   */
   readonly errnos: readonly number[];
 }
 
@@ -53,7 +56,8 @@ export function checkCanBlock(loop: Loop): void {
  * the wait. Their exceptions do not concern this caller, so they are queued and rethrown by later
  * runs of the loop.
  *
- * @throws DmIoWaitError if no I/O can complete while the thread is blocked. The request is not
+ * @throws DmIoWaitError if no I/O can complete while the thread is blocked, or after
+ *   MAX_DEFERRED_ERRORS exceptions. The error is also stored in `wait.error`. The request is not
  *   canceled and remains in flight.
  */
 export function blockUntilCompleted(loop: Loop, wait: SyncWait): void {

@@ -55,6 +55,10 @@ function buildLine(
   }
 }
 
+/**
+ * Throws a TableError, with the line number, for the first device of the line that fails
+ * `validateDeviceArea`.
+ */
 function checkDevices(line: TableLine, devices: readonly BlockDevice[]): void {
   const references = line.spec.devices;
   assert(devices.length === references.length, 'expected one device per device reference');
@@ -67,8 +71,9 @@ function checkDevices(line: TableLine, devices: readonly BlockDevice[]): void {
 }
 
 /**
- * Returns an error message if `device` cannot provide the range and access that `reference` needs,
- * or undefined if it can.
+ * Returns an error message if `device` is read-only although the target writes to it, if the device
+ * is too small, or if the start sector is not aligned to the logical block size. Otherwise returns
+ * undefined.
  */
 function validateDeviceArea(reference: DeviceReference, device: BlockDevice): string | undefined {
   const { path, startSector, sectors, writable } = reference;

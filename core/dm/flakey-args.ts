@@ -50,7 +50,8 @@ export interface FlakeyArgs {
 }
 
 /**
- * Parses `DEV OFFSET UP DOWN [#FEATURE_ARGS FEATURE_ARG...]`. UP and DOWN are in seconds.
+ * Parses `DEV OFFSET UP DOWN [#FEATURE_ARGS FEATURE_ARG...]`. UP and DOWN are in seconds, and must
+ * not both be 0. If no feature is active, the result has `errorReads` and `errorWrites` set.
  *
  * @throws TableError if an argument is missing or invalid, or if two features conflict.
  */
@@ -130,6 +131,12 @@ function applyDefaultFeatures(args: FlakeyArgs): FlakeyArgs {
   return { ...args, errorReads: true, errorWrites: true };
 }
 
+/**
+ * Parses the words after #FEATURE_ARGS.
+ *
+ * @throws TableError if a feature is unknown, repeated, has invalid arguments or conflicts with
+ *   another.
+ */
 function parseFeatures(words: readonly string[]): Features {
   const rest = [...words];
   const seen = new Set<string>();
@@ -166,7 +173,9 @@ function parseFeatures(words: readonly string[]): Features {
 }
 
 /**
- * Rejects contradictory write features. A write that is dropped or failed cannot also be corrupted.
+ * Throws a TableError if `drop_writes` or `error_writes` is combined with the other one or with any
+ * corruption of writes, because a write can be only dropped, failed or corrupted. Read features are
+ * not checked.
  */
 function checkFeatureConflicts(seen: ReadonlySet<string>, corruptByte: CorruptByte | null): void {
   const writeFeatures = ['drop_writes', 'error_writes'].filter((name) => seen.has(name));
@@ -183,6 +192,7 @@ function checkFeatureConflicts(seen: ReadonlySet<string>, corruptByte: CorruptBy
   }
 }
 
+/** Parses `N r|w VALUE FLAGS`. Throws a TableError unless N is at least 1 and VALUE at most 255. */
 function parseCorruptByte(words: readonly string[]): CorruptByte {
   const [nthWord, direction, valueWord, flagsWord] = words;
   if (flagsWord === undefined || nthWord === undefined || valueWord === undefined) {
@@ -204,6 +214,10 @@ function parseCorruptByte(words: readonly string[]): CorruptByte {
   return { nth, direction, value, flags };
 }
 
+/**
+ * Parses the argument of the feature `name` as an integer from 0 to PROBABILITY_BASE, or throws a
+ * TableError.
+ */
 function parseProbability(name: string, word: string | undefined): number {
   if (word === undefined) throw new TableError(`${name} takes a probability`);
   const billionths = /^\d{1,10}$/.test(word) ? Number(word) : NaN;

@@ -40,6 +40,7 @@ export interface MappedDevicePools {
 }
 
 const DEFAULT_POOLS: MappedDevicePools = { splits: 256, children: 1024 };
+/** The number of objects that each pool preallocates. */
 const RESERVE = 16;
 
 /** A block device that routes each bio to the targets of its table. */
@@ -85,8 +86,8 @@ export class MappedDevice implements BlockDevice, BioCounter {
   }
 
   /**
-   * True while new bios are deferred. A deferred bio ties up its buffer, so NBD sessions check this
-   * before starting a request.
+   * True while new bios are deferred. NBD sessions check this and hold back new requests, because
+   * each deferred bio would tie up a payload buffer until the resume.
    */
   get isSuspended(): boolean {
     return this.suspended;
@@ -102,7 +103,10 @@ export class MappedDevice implements BlockDevice, BioCounter {
     return this.splits.inUse + this.waiting.length;
   }
 
-  /** Starts deferring new bios. The loop completes `drainCompletion` once no bio is in flight. */
+  /**
+   * Starts deferring new bios. Once no bio is in flight, the loop (the queue of completion
+   * callbacks) calls `drainCompletion.complete`.
+   */
   suspendIo(drainCompletion: Completion): void {
     assert(!this.suspended, 'a mapped device was suspended twice');
     this.suspended = true;
@@ -145,6 +149,7 @@ export class MappedDevice implements BlockDevice, BioCounter {
       this.mapBio(this.deferredBios.shift()!);
   }
 
+  /** Maps the bio to the targets, or defers the bio until `resumeIo` if the device is suspended. */
   submit(bio: Bio): void {
     if (this.suspended) this.deferredBios.push(bio);
     else this.mapBio(bio);
@@ -158,7 +163,10 @@ export class MappedDevice implements BlockDevice, BioCounter {
     this.mapBio(bio);
   }
 
-  /** Returns the sum of the targets' writeback progress counters (see `BlockDevice.progress`). */
+  /**
+   * Returns the sum of the targets' progress counters, which increase while the underlying disks
+   * write back their cache. A caller uses the sum to distinguish a slow flush from a hung one.
+   */
   progress(): number {
     const { entries } = this.liveTable;
     let sum = 0;
@@ -213,8 +221,8 @@ export class MappedDevice implements BlockDevice, BioCounter {
   }
 
   /**
-   * Reports the mirror state at `sector`, up to the end of that sector's target. The flags are 0 if
-   * the target is not a mirror.
+   * Reports the RAID 1 synchronization flags (such as dirty or out of sync) at `sector`, up to the
+   * end of that sector's target. The flags are 0 if the target is not a mirror.
    */
   getMirrorState(sector: number, sectors: number, extent: Extent): void {
     const entry = this.table.find(sector);
@@ -298,6 +306,10 @@ export class MappedDevice implements BlockDevice, BioCounter {
       : this.submitChildren(split, bio);
   }
 
+  /**
+   * Sends a child FLUSH to each target that has not received one yet. Returns false if the pool of
+   * children ran out first.
+   */
   private submitFlushes(split: Split, bio: Bio): boolean {
     const entries = this.table.entries;
     for (
@@ -314,6 +326,10 @@ export class MappedDevice implements BlockDevice, BioCounter {
     return true;
   }
 
+  /**
+   * Splits the rest of the bio at each `getSplitBoundary` and passes the children to their targets.
+   * Returns false if the pool of children ran out first.
+   */
   private submitChildren(split: Split, bio: Bio): boolean {
     while (split.sectorsDone < bio.sectors) {
       const child = this.children.get();
@@ -333,6 +349,10 @@ export class MappedDevice implements BlockDevice, BioCounter {
     return true;
   }
 
+  /**
+   * Drops one reference to `split`. After the last one, puts the split back into its pool and
+   * completes the parent with the first error of its children.
+   */
   private dropReference(split: Split): void {
     assert(split.references > 0, 'a split bio completed twice');
     split.references -= 1;
@@ -430,8 +450,8 @@ class ChildBio extends Bio {
   }
 
   /**
-   * Initializes the child for a range of `parent`. The child inherits all flags, because FUA must
-   * apply to every part.
+   * Initializes the child for a range of `parent`, without memory, and takes a reference on
+   * `split`. The child inherits all flags, because FUA must apply to every part.
    */
   begin(split: Split, parent: Bio, sector: number, sectors: number): void {
     assert(this.split === null, 'a child bio is in use');

@@ -63,6 +63,10 @@ export function formatTable(table: Table): string {
     .join('');
 }
 
+/**
+ * Parses one `START LEN TARGET ARGS...` line, whose START must equal `expectedStart`. Adds the line
+ * number to any TableError.
+ */
 function parseLine(
   text: string,
   lineNumber: number,

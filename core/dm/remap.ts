@@ -82,8 +82,9 @@ export class Remapper {
   }
 
   /**
-   * Starts the next queued bio, then completes the original bio of `remap`. Runs inside a
-   * completion callback.
+   * Sets the error of the original bio from the first failed region and puts `remap` back into the
+   * pool. Then starts the next queued bio, calls `route.onCompleted`, and completes the original
+   * bio. Runs inside a completion callback.
    */
   onRemapCompleted(remap: Remap): void {
     const bio = remap.bio;
@@ -97,6 +98,10 @@ export class Remapper {
     bio.complete();
   }
 
+  /**
+   * Takes a `Remap` from the pool, copies the bio's operation, flags and memory references into its
+   * request, lets the route add the regions, and submits the request.
+   */
   private start(bio: Bio): void {
     const remap = this.remaps.get();
     assert(remap !== undefined, 'no remap object is available');

@@ -40,8 +40,9 @@ export function suspend(device: MappedDevice, flush: boolean, done: (errno: numb
 }
 
 /**
- * Flushes a suspended device. If the flush succeeds, calls each target's `postsuspend`, so that the
- * target can persist its clean state. `done` receives 0 or the first errno.
+ * Flushes a suspended device. If the flush succeeds, calls each target's `postsuspend`, in which a
+ * mirror, for example, records on disk that it is clean. `done` receives 0 or the first errno. The
+ * device stays suspended even after an error.
  */
 export function flushSuspended(device: MappedDevice, done: (errno: number) => void): void {
   submitFlush(device, (errno) => {
@@ -99,6 +100,10 @@ function postsuspendAll(targets: readonly Target[], done: (errno: number) => voi
   onTargetDone(0);
 }
 
+/**
+ * Sends a FLUSH to the suspended device, bypassing the suspension, and calls `done` with 0 or the
+ * errno.
+ */
 function submitFlush(device: MappedDevice, done: (errno: number) => void): void {
   const bio = new Bio();
   bio.op = REQ_OP.FLUSH;

@@ -79,6 +79,10 @@ class DelayTarget implements Target {
   private readonly write: DelayClass;
   private readonly flush: DelayClass;
 
+  /**
+   * Creates the three classes. A flush goes to the write device and the flush device, with the
+   * delay of the flush class.
+   */
   constructor(
     startSector: number,
     args: readonly DelayArgs[],
@@ -116,6 +120,7 @@ class DelayTarget implements Target {
     else this.write.add(bio);
   }
 
+  /** Disables the delays until `resume`, and forwards all queued bios immediately. */
   presuspend(): void {
     for (const delayClass of [this.read, this.write, this.flush]) delayClass.setDelayEnabled(false);
   }
@@ -124,6 +129,7 @@ class DelayTarget implements Target {
     for (const delayClass of [this.read, this.write, this.flush]) delayClass.setDelayEnabled(true);
   }
 
+  /** Returns the arguments of the table line, with only the triples that were given. */
   table(): string {
     return this.args
       .map(({ reference, delayMs }) => {
@@ -178,6 +184,7 @@ class DelayClass {
     return this.bios.length;
   }
 
+  /** Queues the bio for `delayMs`, or forwards it at once if the delay is 0 or disabled. */
   add(bio: Bio): void {
     if (this.delayMs === 0 || !this.isDelayEnabled) {
       this.remapper.map(bio);
@@ -194,6 +201,7 @@ class DelayClass {
     if (!isDelayEnabled) this.release(Infinity);
   }
 
+  /** Starts the timer, which forwards the due bios after `delayMs`. */
   private arm(delayMs: number): void {
     this.timer = this.clock.after(delayMs, () => {
       this.timer = null;
@@ -201,7 +209,10 @@ class DelayClass {
     });
   }
 
-  /** Forwards every bio that is due at `nowMs`, and sets the timer for the next bio. */
+  /**
+   * Forwards every bio that is due at `nowMs`. Then makes sure that the timer is running for the
+   * next bio, or cancels the timer if the queue is empty.
+   */
   private release(nowMs: number): void {
     let dueMs = this.dueMs.peek();
     while (dueMs !== undefined && dueMs <= nowMs) {

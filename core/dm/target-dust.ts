@@ -102,6 +102,11 @@ class DustTarget implements Target {
     this.remapper = new Remapper(loop, route);
   }
 
+  /**
+   * Fails the bio with EIO if failures are enabled and `shouldFail` selects the bio, and otherwise
+   * forwards it. A FLUSH is always forwarded. While failures are disabled, writes do not repair bad
+   * blocks.
+   */
   map(bio: Bio): void {
     if (
       this.enabled &&
@@ -118,6 +123,8 @@ class DustTarget implements Target {
 
   /**
    * Runs one of the commands in MESSAGES, whose name is case-insensitive, and returns the reply.
+   *
+   * @throws TableError if the command is unknown or its arguments are invalid.
    */
   message(words: readonly string[]): string {
     const [name = '', ...args] = words;
@@ -133,6 +140,10 @@ class DustTarget implements Target {
     return `${escapeWord(reference.path)} ${reference.startSector} ${blockBytes}`;
   }
 
+  /**
+   * Returns the device path, `fail_read_on_bad_block` or `bypass` (failures disabled), and `quiet`
+   * or `verbose`.
+   */
   status(): string {
     const mode = this.enabled ? 'fail_read_on_bad_block' : 'bypass';
     const verbosity = this.quiet ? 'quiet' : 'verbose';
@@ -183,11 +194,16 @@ class DustTarget implements Target {
     return found;
   }
 
+  /** Removes a block that a write has repaired from the list, and logs the removal. */
   private clearOnWrite(block: number): void {
     this.badBlocks.delete(block);
     this.logInfo(`block ${block} removed from badblocklist by write`);
   }
 
+  /**
+   * Returns the function that runs the lowercase command `name` and returns the reply, or undefined
+   * for an unknown command.
+   */
   private findMessageHandler(name: string): ((args: readonly string[]) => string) | undefined {
     switch (name) {
       case 'addbadblock':
@@ -214,6 +230,11 @@ class DustTarget implements Target {
     }
   }
 
+  /**
+   * Handles `addbadblock BLOCK [COUNT]`, where COUNT (0 to 255, default 0) is the number of writes
+   * that fail before a write repairs the block. The reply is empty. Throws a TableError if the
+   * block is already listed.
+   */
   private addBadBlock([word, failsWord, ...more]: readonly string[]): string {
     const block = this.parseBlockArg('addbadblock', [word ?? '', ...more]);
     const fails = failsWord === undefined ? 0 : parseCount(failsWord, 'the write fail count');
@@ -228,6 +249,10 @@ class DustTarget implements Target {
     return '';
   }
 
+  /**
+   * Removes the block from the list. The reply is empty. Throws a TableError if the block is not
+   * listed.
+   */
   private removeBadBlock(block: number): string {
     if (!this.badBlocks.delete(block))
       throw new TableError(`block ${block} not found in badblocklist`);
@@ -240,6 +265,9 @@ class DustTarget implements Target {
     return `dust_query_block: block ${block} ${found} in badblocklist`;
   }
 
+  /**
+   * Handles `clearbadblocks`: empties the list, and replies whether the list contained any blocks.
+   */
   private clear(name: string, args: readonly string[]): string {
     const had = this.badBlocks.size > 0;
     this.expectNoArgs(name, args, '');
@@ -247,6 +275,10 @@ class DustTarget implements Target {
     return `dust_clear_badblocks: ${had ? 'badblocks cleared' : 'no badblocks found'}`;
   }
 
+  /**
+   * Handles `enable` or `disable`, as given in `name`, which turn the failures on and off. The list
+   * is kept.
+   */
   private setEnabled(name: string, args: readonly string[]): string {
     this.expectNoArgs(name, args, '');
     this.enabled = name === 'enable';
@@ -254,6 +286,7 @@ class DustTarget implements Target {
     return '';
   }
 
+  /** Handles `quiet`, which turns this target's log messages off, or on again. */
   private toggleQuiet(name: string, args: readonly string[]): string {
     this.expectNoArgs(name, args, '');
     this.quiet = !this.quiet;
@@ -284,6 +317,7 @@ class DustTarget implements Target {
     return block;
   }
 
+  /** Logs a message, unless `quiet` is in effect. */
   private logInfo(message: string): void {
     if (!this.quiet) this.log.info({ leg: this.config.reference.path }, `dust: ${message}`);
   }

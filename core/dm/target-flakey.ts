@@ -71,6 +71,12 @@ class FlakeyTarget implements Target {
     this.corrupting = new Remapper(loop, new CorruptingRoute(device, delta, args, this.prng));
   }
 
+  /**
+   * Forwards the bio unchanged during an up interval. During a down interval, a read fails with EIO
+   * (`error_reads`), and any other bio succeeds without I/O (`drop_writes`) or fails with EIO
+   * (`error_writes`). If the respective feature is off, the bio is forwarded and its data may be
+   * corrupted.
+   */
   map(bio: Bio): void {
     if (!this.isDown()) {
       this.passthrough.map(bio);
@@ -94,6 +100,7 @@ class FlakeyTarget implements Target {
     return '';
   }
 
+  /** Completes the bio with `errno` through the loop, without sending the bio to the device. */
   private completeBio(bio: Bio, errno: number): void {
     bio.error = errno;
     this.loop.defer(bio);
@@ -122,17 +129,22 @@ class CorruptingRoute implements Route {
     this.prng = prng;
   }
 
+  /**
+   * Adds the bio's range on the underlying device to the request. If a write is to be corrupted,
+   * also replaces the request's memory with a corrupted copy, because the original buffer may be
+   * shared with another leg of a mirror.
+   */
   addRegions(bio: Bio, request: DmIoRequest): void {
     this.linear.addRegions(bio, request);
     if (bio.op !== REQ_OP.WRITE) return;
     const corruptions = this.pickCorruptions(bio, 'w', this.args.randomWriteCorrupt);
     if (corruptions.length === 0) return;
-    // Corrupt a copy, because another leg of a mirror may be writing from the same buffer.
     const copy = copyPayload(bio);
     for (const { at, value } of corruptions) copy[at] = value(copy[at] ?? 0);
     request.memory.setVecs([new BioVec(copy, 0, copy.length)], 1);
   }
 
+  /** Corrupts the selected bytes of a successful read in place. */
   onCompleted(bio: Bio): void {
     if (bio.op !== REQ_OP.READ || bio.error !== 0) return;
     for (const { at, value } of this.pickCorruptions(bio, 'r', this.args.randomReadCorrupt)) {
@@ -142,8 +154,9 @@ class CorruptingRoute implements Route {
   }
 
   /**
-   * Returns the bytes to corrupt in this bio: the byte that `corrupt_bio_byte` selects, if any, and
-   * a random byte with the given probability (out of PROBABILITY_BASE).
+   * Returns the bytes to corrupt in this bio, at most two. One is the byte that `corrupt_bio_byte`
+   * selects, if its direction matches, its FLAGS are 0 and the bio is long enough. The other is a
+   * random byte, which is added with the given probability (out of PROBABILITY_BASE).
    */
   private pickCorruptions(
     bio: Bio,

@@ -62,15 +62,21 @@ class LinearTarget implements Target {
     this.remapper.map(bio);
   }
 
+  /**
+   * Reports the allocation state of the underlying device at the mapped sector, or data if that
+   * device cannot tell.
+   */
   getAllocation(sector: number, sectors: number, extent: Extent): void {
     if (this.device.getAllocation === undefined) extent.set(sectors, EXTENT_FLAG.DATA);
     else this.device.getAllocation(sector + this.sectorDelta, sectors, extent);
   }
 
+  /** Returns the underlying device's counter of writeback progress, or 0 if the device has none. */
   progress(): number {
     return this.device.progress?.() ?? 0;
   }
 
+  /** Returns the arguments of the table line, `DEV OFFSET`. */
   table(): string {
     return `${escapeWord(this.reference.path)} ${this.reference.startSector}`;
   }

@@ -22,8 +22,8 @@ import type { DeviceReference, Target, TargetEnvironment, TargetType } from './t
  */
 const MIN_LEGS = 1;
 /**
- * A dm-io write can address 64 devices. The kernel's limit is 9: one source and the 8 destinations
- * of kcopyd.
+ * One write must reach all legs, and dm-io can address 64 devices per request. The kernel's limit
+ * is 9: one source and the 8 destinations of kcopyd.
  */
 const MAX_LEGS = 64;
 /** The smallest region size that the kernel accepts. */
@@ -111,7 +111,8 @@ export type BuildMirror = (
 
 /**
  * Returns the `mirror` target type, which parses the table line and delegates construction to
- * `build`.
+ * `build`. The devices that a parsed line requires are the legs, followed by the log device of a
+ * `disk` log.
  */
 export function createMirrorTargetType(build: BuildMirror): TargetType {
   const type: TargetType = {
@@ -186,8 +187,8 @@ export function formatMirrorArgs(args: MirrorArgs): string {
 }
 
 /**
- * Returns the DIR of `external:DIR` in the first line of a table that is known to be valid. Returns
- * null if that line is not a mirror with external metadata.
+ * Takes the lines of a valid table, and returns the DIR of `external:DIR` in the first line.
+ * Returns null if that line is not a mirror with external metadata.
  */
 export function parseMetadataDir([line = '']: readonly string[]): string | null {
   const [, , type, logType, count, ...words] = splitWords(line);
@@ -207,6 +208,8 @@ export function withMirrorLegs(line: string, legs: MirrorArgs['legs']): string {
 
 /**
  * Parses the log arguments, whose syntax LOG_USAGE gives. `sectors` is the length of the target.
+ *
+ * @throws TableError if the syntax is wrong, or if the region size is invalid or exceeds `sectors`.
  */
 function parseLog(
   sectors: number,
@@ -244,6 +247,10 @@ function parseLog(
   return { logType, logDevice, regionSectors, sync, metadataDir };
 }
 
+/**
+ * Returns the DIR of `external:DIR`. Throws a TableError if DIR is empty or contains a NUL or a
+ * line break.
+ */
 function parseExternalDir(externalArg: string): string {
   const dir = externalArg.slice(EXTERNAL_PREFIX.length);
   if (dir !== '' && !/[\0\n\r]/.test(dir)) return dir;
@@ -265,6 +272,10 @@ function logReferences(
   return [{ path: logDevice, startSector: 0, sectors: sectorsCeil(bytes), writable: true }];
 }
 
+/**
+ * Consumes `#MIRRORS {DEV OFFSET}...`. Throws a TableError unless there are 1 to 64 legs with
+ * distinct paths.
+ */
 function parseLegs(words: ArgReader): MirrorLegArgs[] {
   const count = parseCount(words.next('the number of legs'), 'the number of legs');
   if (count < MIN_LEGS || count > MAX_LEGS) {
@@ -285,6 +296,10 @@ function parseLegs(words: ArgReader): MirrorLegArgs[] {
   return legs;
 }
 
+/**
+ * Throws a TableError for an unknown feature or for `keep_log` without `handle_errors`, and
+ * otherwise returns the flags.
+ */
 function parseFeatures(names: readonly string[]): MirrorFeatures {
   for (const name of names) {
     if (name === 'handle_errors' || name === 'keep_log') continue;
@@ -317,6 +332,7 @@ class ArgReader {
     return this.position === this.words.length;
   }
 
+  /** Consumes and returns the next word. Throws a TableError if no word is left. */
   next(what: string): string {
     const word = this.words[this.position];
     if (word === undefined) throw new TableError(`mirror is missing ${what}. Expected: ${USAGE}`);
@@ -324,7 +340,10 @@ class ArgReader {
     return word;
   }
 
-  /** Reads a count N and returns the N words that follow. */
+  /**
+   * Consumes a count N and the N words that follow, and returns those words. Throws a TableError if
+   * the count is invalid or too few words are left.
+   */
   nextGroup(what: string): string[] {
     const count = parseCount(this.next(what), what);
     const left = this.words.length - this.position;

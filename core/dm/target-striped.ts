@@ -99,6 +99,10 @@ class StripedTarget implements Target, Route {
   /** The number of failed reads and writes on each stripe. */
   private readonly errors: number[];
 
+  /**
+   * @throws TableError if the chunk size is not a multiple of the largest logical block size of the
+   *   devices.
+   */
   constructor(
     startSector: number,
     { chunkSectors, stripes }: StripedArgs,
@@ -126,8 +130,9 @@ class StripedTarget implements Target, Route {
   }
 
   /**
-   * Adds the device ranges for a bio: every stripe for a FLUSH, and a single stripe for a READ or
-   * WRITE.
+   * Adds the device ranges for a bio to the dm-io request: an empty range on every stripe for a
+   * FLUSH, and a range on a single stripe for a READ or WRITE. A DISCARD or WRITE_ZEROES gets one
+   * range per stripe, which is empty if the bio does not touch that stripe.
    */
   addRegions(bio: Bio, request: DmIoRequest): void {
     if (bio.op === REQ_OP.FLUSH) {
@@ -151,7 +156,7 @@ class StripedTarget implements Target, Route {
     }
   }
 
-  /** Counts a failed READ or WRITE against its stripe. */
+  /** Counts a failed READ or WRITE against its stripe, unless the error is EOPNOTSUPP. */
   onCompleted(bio: Bio): void {
     if (bio.error === 0 || bio.error === ERRNO.EOPNOTSUPP || !hasData(bio.op)) return;
     const chunk = Math.floor((bio.sector - this.startSector) / this.maxIoSectors);
@@ -167,8 +172,8 @@ class StripedTarget implements Target, Route {
   }
 
   /**
-   * Returns the kernel's status format, which ends with one letter per stripe: A (alive), or D
-   * (dead) after any error.
+   * Returns the kernel's status format, `#STRIPES DEV... 1 LETTERS`, with one letter per stripe: A
+   * (alive), or D (dead) once a read or write has failed. A dead stripe still receives I/O.
    */
   status(): string {
     const paths = this.stripes.map(({ path }) => escapeWord(path)).join(' ');

@@ -43,6 +43,7 @@ class ZeroTarget implements Target {
     this.loop.defer(bio);
   }
 
+  /** Reports the whole range as a hole that reads as zeros. */
   getAllocation(_sector: number, sectors: number, extent: Extent): void {
     extent.set(sectors, EXTENT_FLAG.HOLE | EXTENT_FLAG.ZERO);
   }

@@ -32,7 +32,10 @@ export interface TargetEnvironment {
 
 /** A device that a table line names, and the range of that device that the target will use. */
 export interface DeviceReference {
-  /** The device as written in the table line: a path, a URI or `dm:NAME`. */
+  /**
+   * The device as written in the table line: a path, an NBD URI, or `dm:NAME` for another device of
+   * the same daemon.
+   */
   readonly path: string;
   readonly startSector: number;
   readonly sectors: number;
@@ -69,8 +72,9 @@ export interface TargetType {
 
 /**
  * A live target, which serves one range of a mapped device and reaches its underlying devices
- * through dm-io. Every bio that a target receives lies entirely within the target's range.
- * `bio.sector` is relative to the start of the mapped device, not of the target.
+ * through dm-io. Except for a FLUSH, which has no range, every bio that a target receives lies
+ * entirely within the target's range. `bio.sector` is relative to the start of the mapped device,
+ * not of the target.
  */
 export interface Target extends ExtentSource {
   readonly type: TargetType;
@@ -81,8 +85,8 @@ export interface Target extends ExtentSource {
    */
   readonly maxIoSectors?: number;
   /**
-   * Starts the bio. As with `BlockDevice.submit`, the bio completes exactly once, through the loop
-   * and never inside this call. A FLUSH has no range.
+   * Starts the bio. The bio completes exactly once, through the loop (the queue of completion
+   * callbacks) and never inside this call.
    */
   map(bio: Bio): void;
   /** Returns the arguments of a table line that would recreate this target. */
@@ -110,15 +114,16 @@ export interface Target extends ExtentSource {
    */
   quiesce?(done: () => void): void;
   /**
-   * Called after the suspended device has been flushed, so that the target can persist its clean
-   * state. `done` receives 0 or an errno.
+   * Called after the suspended device has been flushed, so that the target can record on disk that
+   * it is clean, as a mirror does in its write-intent bitmap. Not called if the flush was skipped
+   * or failed. `done` receives 0 or an errno.
    */
   postsuspend?(done: (errno: number) => void): void;
   /** Called before the device starts submitting bios again. */
   resume?(): void;
   /**
-   * Returns a counter that increases while the underlying disks make writeback progress (see
-   * `BlockDevice.progress`).
+   * Returns a counter that increases while the underlying disks write back their cache. A caller
+   * uses the counter to distinguish a slow flush from a hung one.
    */
   progress?(): number;
 }

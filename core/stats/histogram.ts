@@ -5,6 +5,7 @@
  */
 
 const SUB_BITS = 3;
+/** The number of buckets per power of two. */
 const STEPS = 1 << SUB_BITS;
 const MAX_US = 0x7fffffff;
 export const BUCKETS = (32 - SUB_BITS) * STEPS;
@@ -16,6 +17,7 @@ export class Histogram {
    * about an hour at a million requests per second.
    */
   readonly counts = new Float64Array(BUCKETS);
+  /** The number of recorded samples. */
   total = 0;
   sumUs = 0;
   maxUs = 0;
@@ -32,7 +34,8 @@ export class Histogram {
 
   /**
    * Returns the latency in microseconds that the fraction `ratio` (0 to 1) of the samples did not
-   * exceed. Returns 0 if the histogram is empty.
+   * exceed. The result is the upper bound of a bucket, but at most the largest sample. Returns 0 if
+   * the histogram is empty.
    */
   quantileUs(ratio: number): number {
     return Math.min(computeQuantile(this.counts, this.total, ratio), this.maxUs);

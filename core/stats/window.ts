@@ -43,6 +43,7 @@ export class StatsWindow {
     this.baselineTotal = this.total();
   }
 
+  /** Returns the cumulative number of reads and writes, including those before the window. */
   private total(): number {
     const { ops } = this.stats;
     return ops[REQ_OP.READ]!.latency.total + ops[REQ_OP.WRITE]!.latency.total;
