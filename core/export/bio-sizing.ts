@@ -17,15 +17,17 @@ const ZEROES_SECTORS = sectorsFloor(ZEROES.length);
 
 /**
  * Size of the scratch buffer into which an NBD CACHE request repeatedly reads, in order to warm the
- * device's cache. The buffer fits in a spare slot (the memory reserved for each connection), so
+ * device's cache. The size equals that of the spare buffer that is reserved for each connection, so
  * CACHE never has to wait for memory that other connections hold.
  */
 export const CACHE_BYTES = SPARE_SLOT_BYTES;
 const CACHE_SECTORS = sectorsFloor(CACHE_BYTES);
 
 /**
- * Returns the largest bio, in sectors, with which the operation `op` can carry out the NBD command
- * `type`. The two differ when, for example, WRITE_ZEROES is emulated by writing the ZEROES buffer.
+ * Returns the largest bio, in sectors, with which the block operation `op` can carry out the NBD
+ * command `type`. This is the device's limit for `op`, capped by the buffer size in two cases: a
+ * WRITE_ZEROES that is emulated by writing the ZEROES buffer, and a CACHE, which reads into its
+ * scratch buffer.
  */
 export function getMaxCommandSectors(type: number, op: ReqOp, limits: QueueLimits): number {
   const { maxSectors, maxDiscardSectors, maxWriteZeroesSectors } = limits;

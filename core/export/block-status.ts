@@ -33,9 +33,9 @@ import { BLOCK_STATUS_REPLY_BYTES, type ExportRequest } from './request.ts';
 import { isWithinExport } from './validate.ts';
 
 /**
- * The most device lookups per context in one reply. Each lookup takes a bounded time, so this limit
- * keeps a request for the whole device from blocking the thread. The client requests the remainder
- * again.
+ * The maximum number of device lookups per context in one reply. Each lookup takes a bounded time,
+ * so this limit keeps a request for the whole device from blocking the thread. The client requests
+ * the remainder again.
  */
 const MAX_LOOKUPS = 64;
 
@@ -79,8 +79,9 @@ export class BlockStatusHandler {
   }
 
   /**
-   * Writes the reply into the request's slot and sets `request.statusBytes`, or rejects the
-   * request.
+   * Writes the reply into the request's slot and sets `request.statusBytes`. Instead sets the
+   * request's error if the payload is invalid, or if the range is empty or extends beyond the
+   * export. The caller queues the reply in either case.
    */
   handle(request: ExportRequest, target: Export): void {
     this.offset = request.offset;
@@ -99,9 +100,9 @@ export class BlockStatusHandler {
   }
 
   /**
-   * Parses the optional request payload ("BLOCK_STATUS_PAYLOAD"), which contains the effect length
-   * and a list of context IDs. Returns false if the payload is malformed, repeats an ID, or names a
-   * context that the client did not select.
+   * Parses the optional request payload ("BLOCK_STATUS_PAYLOAD") into `effectBytes` and
+   * `requestedContexts`. Returns true if the payload is valid or absent. Returns false if the
+   * payload is malformed, repeats an ID, or names a context that the client did not select.
    */
   private readPayload(request: ExportRequest): boolean {
     if ((request.flags & COMMAND_FLAG.PAYLOAD_LEN) === 0) return true;
@@ -140,6 +141,10 @@ export class BlockStatusHandler {
     return end - at;
   }
 
+  /**
+   * Writes a chunk header at arena offset `at` for `lengthBytes` of payload. `isLast` sets the DONE
+   * flag.
+   */
   private writeHeader(
     request: ExportRequest,
     isLast: boolean,

@@ -15,8 +15,8 @@ import type { BufferRef } from '../block/buffer-ref.ts';
 
 /**
  * Keeps `slot` out of use until the last timed-out I/O has unpinned `bufferRef`, and then returns
- * the slot to the arena. That may never happen, so the arena stops counting on the slot in the
- * meantime.
+ * the slot to the arena. That I/O may never complete, so the slot is also marked as quarantined,
+ * which tells the arena not to expect the memory back.
  */
 export function quarantineSlot(arena: Arena, slot: number, bufferRef: BufferRef): void {
   bufferRef.freeWhenUnpinned(() => {
@@ -68,8 +68,9 @@ export class ReplacementBuffers {
   }
 
   /**
-   * Gives a spare slot to the first waiting request that fits in one. The session calls this when
-   * the connection no longer holds any memory.
+   * Gives a spare slot to the first waiting request that fits in one, and calls that request's
+   * `onGranted`. Does nothing if no request fits. The session calls this when the connection no
+   * longer holds any memory.
    */
   grantSpareSlot(): void {
     const { arena } = this;

@@ -5,7 +5,8 @@ import { COMMAND, COMMAND_FLAG } from '../nbd/proto.ts';
 
 /**
  * Returns the operation under which an NBD command is counted in the I/O statistics. The result
- * reflects what the client requested, not the bios that carried out the request.
+ * reflects what the client requested, not the bios that carried out the request. CACHE counts as a
+ * READ, and any command without a matching operation counts as a FLUSH.
  */
 export function commandToOp(type: number): ReqOp {
   switch (type) {

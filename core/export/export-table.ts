@@ -50,7 +50,9 @@ export class ExportTable implements ExportDirectory<ServedExport> {
   }
 
   /**
-   * Starts shutting down every export. The promise resolves when no export has requests in flight.
+   * Starts shutting down every export that is now in the table, so that new requests are refused.
+   * The promise resolves when none of these exports has requests in flight. Repeated calls return
+   * the same promise.
    */
   beginShutdown(): Promise<void> {
     this.shutdown ??= Promise.all(this.list().map((entry) => entry.beginShutdown())).then(

@@ -92,11 +92,13 @@ export class Export implements ServedExport {
   /** The number of requests that have started and not yet completed. */
   requestsInFlight = 0;
   /**
-   * True while another device is stacked on this one, which makes the export read-only for clients.
+   * True while another dmiod device uses this device as its backing storage (is stacked on it),
+   * which makes the export read-only for clients.
    */
   isStackedOn = false;
   /**
    * Called each time `checkWritersGone` finds that no client or stacked device is using the export.
+   * Here, "writers" means all users that could have written, not only mirrors.
    */
   onWritersGone: (() => void) | null = null;
   /**
@@ -122,8 +124,9 @@ export class Export implements ServedExport {
   }
 
   /**
-   * True if clients may not write. Like the size, this is recomputed on every access, because a
-   * table reload can change the device.
+   * True if clients may not write, because the export was defined as read-only, the device is
+   * read-only, or another device is stacked on it. Like the size, this is recomputed on every
+   * access, because reloading a device-mapper table can change the device.
    */
   get readOnly(): boolean {
     return this.forcedReadOnly || this.isStackedOn || this.device.limits.readOnly;
@@ -152,6 +155,10 @@ export class Export implements ServedExport {
     return this.device.limits.logicalBlockSize;
   }
 
+  /**
+   * The request size to advertise as preferred: the page size, or the logical block size if that is
+   * larger.
+   */
   get preferredBlockBytes(): number {
     return Math.max(PAGE_SIZE, this.device.limits.logicalBlockSize);
   }
@@ -161,8 +168,8 @@ export class Export implements ServedExport {
   }
 
   /**
-   * Starts refusing new requests. The promise resolves when no request is in flight. Repeated calls
-   * return the same promise.
+   * Starts refusing new requests and calls `onShutdown`. The promise resolves when no request is in
+   * flight. Repeated calls return the same promise.
    */
   beginShutdown(): Promise<void> {
     this.shutdown ??= new Promise((resolve) => {
@@ -204,6 +211,7 @@ export class Export implements ServedExport {
     if (this.connections === 0 && !this.isStackedOn) this.onWritersGone?.();
   }
 
+  /** Counts a request as in flight. Must not be called once the shutdown has begun. */
   onRequestStarted(): void {
     assert(!this.isShuttingDown, 'a request was started after the shutdown began');
     this.requestsInFlight += 1;

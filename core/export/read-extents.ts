@@ -10,8 +10,8 @@ import type { BlockDevice } from '../block/device.ts';
 import { Extent, EXTENT_FLAG } from '../block/extent.ts';
 
 /**
- * The most extents, and therefore chunks, in one READ reply. ReplyQueue needs this to be a power of
- * two.
+ * The maximum number of extents, and therefore chunks, in one READ reply. This must be a power of
+ * two, because the size of the reply ring (reply-queue.ts) is a multiple of it.
  */
 export const MAX_READ_EXTENTS = 4;
 /**
@@ -25,8 +25,8 @@ const MIN_SPARSE_READ_BYTES = 64 * 1024;
 const MIN_HOLE_BYTES = 16 * 1024;
 
 /**
- * The most device lookups per READ. Lookups block the thread, so the rest of the range is treated
- * as data.
+ * The maximum number of device lookups per READ. Lookups block the thread, so the range beyond the
+ * last lookup is treated as data.
  */
 const MAX_LOOKUPS = 64;
 
@@ -59,8 +59,10 @@ export class ReadExtents {
   }
 
   /**
-   * Rebuilds the list for the given byte range. If `isSingleChunk` is true (the client set the DF
-   * flag), the result is a single extent, which is a hole only if the entire range is a hole.
+   * Rebuilds the list for the given byte range. The whole range counts as data if it is shorter
+   * than 64 KiB or the device has no allocation information. If `isSingleChunk` is true (the client
+   * set the DF flag), the result is a single extent, which is a hole only if the entire range is a
+   * hole.
    */
   scan(device: BlockDevice, offset: number, lengthBytes: number, isSingleChunk: boolean): void {
     this.setAllData(offset);

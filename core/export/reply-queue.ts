@@ -58,7 +58,10 @@ export class ReplyQueue {
   private head = 0;
   private tail = 0;
 
-  /** `requests` is the most requests that can be queued at once, and must be a power of two. */
+  /**
+   * `requests` is the maximum number of requests that can be queued at once, and must be a power of
+   * two.
+   */
   constructor(requests: number, style: ReplyStyle = REPLY_STYLE.SIMPLE) {
     const capacity = style === REPLY_STYLE.SIMPLE ? requests : requests * MAX_READ_EXTENTS;
     this.style = style;
@@ -78,7 +81,11 @@ export class ReplyQueue {
     return this.tail - this.head;
   }
 
-  /** Encodes and appends the reply to a completed or rejected request. */
+  /**
+   * Encodes and appends the reply to a completed or rejected request. With structured replies,
+   * errors, READ and BLOCK_STATUS use chunks, and any other success gets a simple reply. With
+   * extended headers, every reply uses chunks.
+   */
   push(request: ExportRequest): void {
     if (this.style === REPLY_STYLE.SIMPLE) {
       this.pushSimple(request);
@@ -144,6 +151,10 @@ export class ReplyQueue {
     return request;
   }
 
+  /**
+   * Appends a simple reply, with the data of a successful READ as its payload. Later parts of a
+   * split READ get no header, because their data continues the same reply.
+   */
   private pushSimple(request: ExportRequest): void {
     const error = toNbdError(request.error, request.type, request.flags);
     const at = this.nextHeaderOffset();
@@ -253,6 +264,10 @@ export class ReplyQueue {
     return (this.tail & this.mask) * this.headerStride;
   }
 
+  /**
+   * Appends the entry whose header has been written at `nextHeaderOffset`. `payload` is a length in
+   * bytes, and `request` is null if more entries of the same reply follow.
+   */
   private commitEntry(
     request: ExportRequest | null,
     headerBytes: number,

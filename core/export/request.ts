@@ -64,7 +64,8 @@ export interface RequestOwner {
   onRequestDone(request: ExportRequest): void;
   /**
    * Called when a read has failed and a timed-out I/O may still write to the slot. The owner must
-   * quarantine the slot and call `resumeInSlot` with a new one.
+   * quarantine the slot, which means keeping it out of use until that I/O completes, and call
+   * `resumeInSlot` with a new slot.
    */
   onBufferQuarantined(request: ExportRequest): void;
   /**
@@ -144,7 +145,10 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   private sector = 0;
   private sectors = 0;
   private sectorsDone = 0;
-  /** The throttle's size limit for the next bio of a long TRIM or WRITE_ZEROES. */
+  /**
+   * The size limit for the next bio of a long TRIM or WRITE_ZEROES. The export's zeroing throttle
+   * (bio-sizing.ts) sets the limit so that each bio completes quickly.
+   */
   private maxBioSectors = MAX_SECTORS;
   private bioSubmittedMs = 0;
   private startedMs = 0;
@@ -169,8 +173,10 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   }
 
   /**
-   * Loads a request from its header and the result of validating it. For a later part of a split
-   * request, `doneBytes` is the number of bytes that earlier parts have covered.
+   * Loads a request from its header and the result of validating it, and resets the previous
+   * result. With structured or extended replies, also scans the range of a valid READ for holes.
+   * For a later part of a split request, `doneBytes` is the number of bytes that earlier parts have
+   * covered.
    */
   init(header: RequestHeader, rejection: Rejection, doneBytes = 0): void {
     assert(
@@ -232,6 +238,7 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   /**
    * Shortens the request to a part that fits in `slotBytes` of memory, and records the rest in
    * `remainingBytes`. The part ends on a page boundary, so that no page is written in two pieces.
+   * Any holes that were found for a READ are forgotten, and the part is sent as data.
    */
   splitToFit(slotBytes: number): void {
     const { range } = this;
@@ -294,6 +301,9 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   /**
    * Starts executing the request. The payload of a WRITE must already be in the slot. Completion is
    * reported through `onRequestDone`, possibly before this method returns.
+   *
+   * An empty range, a READ that is entirely a hole, and a FLUSH while another device is stacked on
+   * the export's device succeed without I/O. A FAST_ZERO request that cannot be fast is rejected.
    */
   start(): void {
     assert(this.error === 0, 'a rejected request was started');
@@ -350,12 +360,13 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
 
   /**
    * Returns true if the device can zero the range natively and quickly. Otherwise a request with
-   * FAST_ZERO is rejected before any I/O. Edge blocks would need ordinary writes, and no device
-   * promises fast zeroing with NO_HOLE.
+   * FAST_ZERO is rejected before any I/O. The result is false for an unaligned range, because edge
+   * blocks need ordinary writes, and with NO_HOLE, because no device promises fast zeroing without
+   * deallocating.
    *
    * If the device later fails the bio with EOPNOTSUPP despite its limits, `onError` writes zeros
-   * instead of returning ENOTSUP. That error promises that nothing has changed, but some legs of a
-   * mirror may already have zeroed the range.
+   * instead of returning ENOTSUP. ENOTSUP would tell the client that nothing has changed, but some
+   * legs of a mirror may already have zeroed the range.
    */
   private canZeroFast(): boolean {
     if (!this.range.isAligned || (this.flags & COMMAND_FLAG.NO_HOLE) !== 0) return false;
@@ -429,7 +440,11 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     return this.lengthBytes > LIMIT.PAYLOAD_BYTES;
   }
 
-  /** Submits the bio for `step`, or advances to the next step if this step needs no I/O. */
+  /**
+   * Submits the bio for `step`, or advances to the next step if this step needs no I/O. In the DATA
+   * step, completes the request if the whole range is done, and aborts a long request if the
+   * owner's `shouldAbort` is true.
+   */
   private enterStep(step: Step): void {
     const range = this.range;
     this.step = step;
@@ -465,8 +480,11 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   }
 
   /**
-   * Handles the completion of the request's bio, and advances to the next step. A read that failed
-   * after a timeout is retried, in a new slot if the timed-out I/O still pins the old one.
+   * Handles the completion of the request's bio, and advances to the next step. After reading an
+   * edge block, first merges the block with the WRITE's data or zeroes the requested part.
+   *
+   * A read that failed after a timeout is retried, in a new slot if the timed-out I/O still pins
+   * the old one. Any other failure goes to `onError`.
    */
   endIo(bio: Bio): void {
     assert(bio === this.bio, 'completion for a bio of another request');
@@ -504,7 +522,8 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   }
 
   /**
-   * Gives up the slot after the session has quarantined the memory. The old BufferRef stays with that slot.
+   * Gives up the slot after the session has quarantined it (taken it out of use while it is
+   * pinned). The old BufferRef stays with that slot, and the request gets a new one.
    */
   detachBuffer(): void {
     // eslint-disable-next-line no-restricted-syntax -- allocates only after a device timeout
@@ -543,8 +562,8 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   }
 
   /**
-   * Completes the request without finishing its I/O. The session sends no reply to a closed
-   * connection.
+   * Completes the request with ESHUTDOWN, without finishing its I/O. The session drops that reply
+   * if the connection's input has closed.
    */
   private abort(): void {
     this.reject(REJECTION.SHUTTING_DOWN);
@@ -552,8 +571,9 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   }
 
   /**
-   * Resumes after a timeout or suspension. No earlier I/O can still access the current slot. A
-   * write that gave up its lock locks again and rereads its edge blocks.
+   * Resumes after a timeout or suspension. No earlier I/O can still access the current slot. A READ
+   * starts again from its beginning, and other commands keep their progress. A write that gave up
+   * its lock locks again and rereads its edge blocks.
    */
   private retry(): void {
     this.bufferRef.reset();
@@ -566,8 +586,9 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   }
 
   /**
-   * Completes the request after a failed bio. If the device does not support the operation,
-   * WRITE_ZEROES falls back to writing zeros, and TRIM succeeds.
+   * Completes the request with `errno` after a failed bio, and records the failing offset.
+   * EOPNOTSUPP is an exception for two commands: WRITE_ZEROES continues by writing zeros, and TRIM
+   * succeeds.
    */
   private onError(errno: number): void {
     if (this.step === STEP.DATA && errno === ERRNO.EOPNOTSUPP) {
@@ -610,7 +631,10 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     this.owner.onRequestDone(this);
   }
 
-  /** Sets the operation and the block-aligned range for the DATA step. */
+  /**
+   * Sets the operation and the block-aligned range for the DATA step, and resets the progress.
+   * WRITE_ZEROES becomes WRITE if the device cannot zero natively.
+   */
   private setDataRange(op: ReqOp, startBytes: number, lengthBytes: number): void {
     this.op = op;
     this.sector = sectorsFloor(startBytes);
@@ -664,7 +688,11 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     this.submit(op, sectorsFloor(startBytes), sectorsFloor(this.range.blockBytes));
   }
 
-  /** Submits the bio, or hands the request to the session if the device is suspended. */
+  /**
+   * Submits the bio. If the device is suspended, hands the request to the session instead, unless
+   * the bio is a FLUSH. A bio that zeroes or discards for a long request is counted in the export's
+   * zeroing throttle.
+   */
   private submit(op: ReqOp, sector: number, sectors: number): void {
     // A FLUSH holds neither a slot nor a lock, and can therefore wait inside the suspended device.
     if (this.target.suspension.isActive && op !== REQ_OP.FLUSH) {

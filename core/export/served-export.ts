@@ -24,8 +24,10 @@ export interface ServedExport extends NegotiableExport {
    */
   beginShutdown(): Promise<void>;
   /**
-   * Resolves to true if a mirror with a writer ID other than `id` is connected or still has
-   * requests in flight. A takeover of the export waits until this is false (core/nbd/writer.ts).
+   * Resolves to true if a mirror other than the one with writer ID `id` is connected for writing or
+   * still has requests in flight. A writer ID identifies a mirror that uses this export as a leg.
+   * The server lets a mirror take the export over only once the result is false, so that the
+   * previous mirror cannot write afterward (core/nbd/writer.ts).
    */
   hasOtherWriter(id: string): Promise<boolean>;
 }

@@ -57,7 +57,8 @@ import type { ResumeWaiter } from './suspension.ts';
 import { validateRequest } from './validate.ts';
 
 /**
- * The most concurrent requests per connection. Further input stays unread. Must be a power of two.
+ * The maximum number of concurrent requests per connection. Further input stays unread. Must be a
+ * power of two.
  */
 export const MAX_REQUESTS = 256;
 /**
@@ -127,6 +128,10 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
   private abandoned = false;
   private ended = false;
 
+  /**
+   * Counts the connection in the export, and registers the client's writer ID if the client is a
+   * mirror that writes to the export.
+   */
   constructor(
     target: Export,
     arena: Arena,
@@ -173,6 +178,7 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     return (this.inputClosed && this.target.isShuttingDown) || this.isClientGone;
   }
 
+  /** True if the connection was lost, or if the client has closed both of its directions. */
   get isClientGone(): boolean {
     return this.abandoned || this.stream.hasClientHungUp;
   }
@@ -245,7 +251,10 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     return this.inputClosed ? end - start : at - start;
   }
 
-  /** Records that the stream has stored `count` payload bytes at `payloadOffset`. */
+  /**
+   * Records that the stream has stored `count` payload bytes at `payloadOffset`, and executes the
+   * request or part if its payload is now complete.
+   */
   onPayloadReceived(count: number): void {
     assert(count <= this.payloadWanted, 'received more payload than expected');
     this.takePayload(count);
@@ -253,7 +262,8 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
 
   /**
    * Removes the oldest `count` entries of `replies`, which the stream has sent, and frees their
-   * resources.
+   * resources. This may start the next part of a split READ, resume blocked input, or end the
+   * session.
    */
   onRepliesSent(count: number): void {
     assert(count <= this.replies.length, 'more replies sent than queued');
@@ -284,6 +294,10 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     this.endIfDone();
   }
 
+  /**
+   * Begins the request if its header is now complete, or ends the session if the header's magic is
+   * wrong.
+   */
   private onHeaderBytes(): void {
     if (this.framer.state === FRAME.DEAD) this.fail('invalid request magic');
     else if (this.framer.state === FRAME.REQUEST) this.beginRequest();
@@ -291,7 +305,8 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
 
   /**
    * Handles a complete request header: validates it, and allocates a request object and a slot, or
-   * blocks.
+   * blocks. DISC closes the input instead. A payload above 128 MiB, which is too large to skip,
+   * ends the session.
    */
   private beginRequest(): void {
     const header = this.framer.header;
@@ -315,8 +330,9 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
 
   /**
    * Allocates the request's slot, splitting the request if only a spare slot is available. Returns
-   * false if the session is now blocked. Returns true if the request has its slot, needs none, or
-   * has failed.
+   * false if the session is now blocked, by a suspended device or for lack of memory. Returns true
+   * if the request has its slot, needs none, or has failed. A request that is larger than the arena
+   * can ever provide fails with ENOMEM.
    */
   private allocateBuffer(request: ExportRequest): boolean {
     const lengthBytes = request.error === 0 ? request.slotBytesNeeded : 0;
@@ -361,7 +377,8 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
 
   /**
    * Blocks the current request until the device resumes. The request gets no slot before then,
-   * because that memory would be unavailable for the whole suspension.
+   * because that memory would be unavailable for the whole suspension. Unless a shutdown has
+   * already begun, the request now counts as in flight, so that a later shutdown waits for it.
    */
   private waitForResume(): void {
     const { target } = this;
@@ -387,9 +404,9 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
   }
 
   /**
-   * Returns true if the connection may hold `lengthBytes` more. If not, the session retries when
-   * this connection frees a slot. That will happen, because only a connection that holds a slot is
-   * checked.
+   * Returns true if the connection may hold `lengthBytes` more, according to both `maxHeldBytes`
+   * and FREE_PER_HELD. If not, the session retries when this connection frees a slot. Such a slot
+   * exists, because the check applies only to a connection that holds one.
    */
   private fitsMemoryShare(lengthBytes: number): boolean {
     const freeBytes = this.arena.maxSlotBytes - this.arena.usedBytes - lengthBytes;
@@ -429,7 +446,9 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
   }
 
   /**
-   * Admits a request that has its slot: either executes the request or starts receiving the payload.
+   * Admits a request that has its slot or needs none: either executes the request or starts
+   * receiving the payload. A split READ blocks further input until its last part. If the request
+   * had to wait and the client has hung up meanwhile, drops the request and ends the session.
    */
   private acceptRequest(request: ExportRequest): void {
     if (this.blocked !== BLOCKED.NO && this.stream.hasClientHungUp) {
@@ -453,6 +472,10 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     this.execute(request);
   }
 
+  /**
+   * Discards up to `maxBytes` of a failed request's payload, and returns the number of bytes
+   * discarded.
+   */
   private skipPayload(maxBytes: number): number {
     const left = this.framer.payloadLeft;
     const count = maxBytes < left ? maxBytes : left;
@@ -474,7 +497,11 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     this.execute(request);
   }
 
-  /** Starts a fully received request, or queues the error reply if the request was rejected. */
+  /**
+   * Starts a fully received request, or queues the error reply if the request was rejected. If a
+   * shutdown has begun, rejects the request unless it already counts as in flight. BLOCK_STATUS is
+   * answered synchronously.
+   */
   private execute(request: ExportRequest): void {
     const { isCountedInFlight, target } = this;
     this.isCountedInFlight = false;
@@ -493,6 +520,7 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     } else request.start();
   }
 
+  /** Counts the request as completed in the export, and queues its reply. */
   onRequestDone(request: ExportRequest): void {
     this.target.onRequestCompleted();
     this.queueReply(request);
@@ -513,7 +541,7 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
 
   /**
    * Allocates a new slot for an interrupted request, and resumes the request with the `retained`
-   * data.
+   * data. If the request has to wait for the slot, releases its write lock in the meantime.
    */
   private reallocateBuffer(
     request: ExportRequest,
@@ -532,7 +560,10 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     if (!wasGranted) request.releaseLock();
   }
 
-  /** Parks a started request that has found its device suspended. */
+  /**
+   * Parks a started request that has found its device suspended, by scheduling `parkUntilResumed`
+   * on the event loop.
+   */
   onDeviceSuspended(request: ExportRequest): void {
     // Defer to avoid deep recursion: releasing the write lock starts the next waiter, which finds
     // the device suspended too.
@@ -542,7 +573,8 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
 
   /**
    * Releases the request's slot and write lock, so that other requests can use them during the
-   * suspension, and continues the request when the device resumes.
+   * suspension. A WRITE's data is copied out first. When the device resumes, the request continues
+   * in a new slot, or is aborted if the client is gone.
    */
   private parkUntilResumed(request: ExportRequest): void {
     const hasSlot = request.slot !== NO_SLOT;
@@ -571,8 +603,11 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
   }
 
   /**
-   * Queues the reply to a completed or rejected request, or to a part of one, unless the reply must
-   * be dropped.
+   * Queues the reply to a completed or rejected request, or to a part of one, and releases the slot
+   * if the reply does not need it.
+   *
+   * No reply is sent if the connection was lost. After the input has closed, no reply is sent
+   * either for a request that was rejected with ESHUTDOWN or only partly done.
    */
   private queueReply(request: ExportRequest): void {
     // A request that was cut short on a closed connection gets no error reply. The Linux nbd driver
@@ -651,6 +686,7 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     else this.recycle(request);
   }
 
+  /** Releases the request's slot and returns the request object to the pool. */
   private recycle(request: ExportRequest): void {
     this.releaseSlot(request);
     this.requestPool.put(request);
@@ -699,7 +735,10 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     return this.arena.cancel(this.slotRequest);
   }
 
-  /** Ends the session immediately, without waiting for the requests in flight. */
+  /**
+   * Closes the input and ends the session immediately, without waiting for the requests in flight.
+   * `failure` is the message for the stream, or empty if there is no error to report.
+   */
   private fail(failure: string): void {
     this.closeInput(true);
     this.end(failure);
@@ -722,13 +761,20 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     if (request !== null) this.recycle(request);
   }
 
-  /** Ends the session once the input is closed and every request has been recycled. */
+  /**
+   * Unregisters the client's writer ID and ends the session, once the input is closed and every
+   * request object is back in the pool.
+   */
   private endIfDone(): void {
     if (!this.inputClosed || this.requestPool.inUse > 0) return;
     this.target.writers.delete(this);
     this.end('');
   }
 
+  /**
+   * Removes the connection from the export's count and notifies the stream. Only the first call has
+   * any effect.
+   */
   private end(failure: string): void {
     if (this.ended) return;
     this.ended = true;

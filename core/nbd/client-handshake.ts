@@ -236,6 +236,7 @@ export class ClientHandshake {
     this.sendFirstOption();
   }
 
+  /** True while the handshake parses input. False in TLS, TRANSMISSION and CLOSED. */
   private get isOpen(): boolean {
     return !INACTIVE_STATES.has(this.currentState);
   }
@@ -249,6 +250,10 @@ export class ClientHandshake {
     else this.onReply();
   }
 
+  /**
+   * Enters the state `next`, which waits for `expectedBytes` of input, and resets the count of
+   * replies.
+   */
   private transition(next: ClientHandshakeState, expectedBytes: number): void {
     const allowed: readonly string[] = Object.values(
       CLIENT_HANDSHAKE_STATES[this.currentState].next,
@@ -303,9 +308,10 @@ export class ClientHandshake {
   }
 
   /**
-   * Handles the reply to WRITER. Only ERR_UNSUP means that the server has no writer fencing. Any
-   * other error ends the handshake, because continuing as a plain client would bypass the fencing
-   * of a server that does have it.
+   * Handles the reply to WRITER, and continues with STRUCTURED_REPLY after an ACK or ERR_UNSUP.
+   * Only ERR_UNSUP means that the server does not restrict an export to one writing mirror. Any
+   * other error ends the handshake, because continuing as a plain client would bypass that
+   * restriction on a server that does have it.
    */
   private onWriter(lengthBytes: number): void {
     const type = this.replyType;
@@ -316,6 +322,7 @@ export class ClientHandshake {
     else this.fail(`unexpected reply ${getConstantName(REPLY, type)} to WRITER`);
   }
 
+  /** Sends the STRUCTURED_REPLY option, which asks the server to use structured replies. */
   private sendStructuredReply(): void {
     this.sendOption(OPTION.STRUCTURED_REPLY, new Uint8Array(0));
     this.transition('STRUCTURED', SIZE.OPTION_REPLY);
@@ -343,6 +350,7 @@ export class ClientHandshake {
     }
   }
 
+  /** Passes a complete option reply to the handler for the outstanding option. */
   private onReply(): void {
     const lengthBytes = this.replyBytes;
     this.replyBytes = -1;
@@ -354,6 +362,10 @@ export class ClientHandshake {
     else this.onGo(lengthBytes);
   }
 
+  /**
+   * Enters the TLS state after an ACK. Any other reply fails the handshake, with no fallback to
+   * plaintext.
+   */
   private onStartTls(lengthBytes: number): void {
     if (this.replyType !== REPLY.ACK) {
       this.fail(`the server does not support TLS (${getConstantName(REPLY, this.replyType)})`);
@@ -361,7 +373,11 @@ export class ClientHandshake {
     else this.transition('TLS', 0);
   }
 
-  /** Handles the reply to STRUCTURED_REPLY. After a refusal, the connection uses simple replies. */
+  /**
+   * Handles the reply to STRUCTURED_REPLY. After an ACK, sends SET_META_CONTEXT. After a refusal,
+   * sends GO, and the connection uses simple replies. ERR_TLS_REQD or a malformed reply fails the
+   * handshake.
+   */
   private onStructured(lengthBytes: number): void {
     if (this.replyType === REPLY.ACK) {
       if (lengthBytes > 0) {
@@ -386,8 +402,9 @@ export class ClientHandshake {
 
   /**
    * Handles a reply to SET_META_CONTEXT: a META_CONTEXT with the context ID if the server supports
-   * base:allocation, followed by an ACK. An error reply is not fatal, because GO reports any
-   * problem with the export itself.
+   * base:allocation, followed by an ACK, after which GO is sent. An error reply also leads to GO,
+   * without a context, because GO reports any problem with the export itself. Any other context or
+   * reply fails the handshake.
    */
   private onContext(lengthBytes: number): void {
     if (this.replyType === REPLY.META_CONTEXT) {
@@ -407,7 +424,11 @@ export class ClientHandshake {
     this.transition('GO', SIZE.OPTION_REPLY);
   }
 
-  /** Handles a reply to GO: any number of INFO replies, followed by an ACK or an error. */
+  /**
+   * Handles a reply to GO: any number of INFO replies, followed by an ACK or an error. The ACK
+   * completes the handshake if the server has sent the export's size. ERR_UNSUP makes the client
+   * fall back to EXPORT_NAME, and any other error fails the handshake.
+   */
   private onGo(lengthBytes: number): void {
     if (this.replyType === REPLY.INFO) this.onInfo(lengthBytes);
     else if (this.replyType === REPLY.ACK) {
@@ -428,8 +449,9 @@ export class ClientHandshake {
   }
 
   /**
-   * Fails the handshake with the server's error reply. The server's message is shortened and
-   * stripped of control characters.
+   * Fails the handshake with the server's error reply, and stores the reply type in `errorReply`.
+   * The server's message is stripped of control characters and cut to 200 characters. For
+   * ERR_TAKEN_OVER and ERR_NOT_YET, that message alone becomes `failure`.
    */
   private refuseExport(lengthBytes: number): void {
     const text = decodeUtf8(this.buffer, 0, lengthBytes) ?? '';
@@ -444,7 +466,10 @@ export class ClientHandshake {
     this.fail(`the server refused export "${this.exportName}" (${detail})`);
   }
 
-  /** Handles an INFO reply. Unknown information types are ignored. */
+  /**
+   * Stores the contents of an INFO reply, or fails the handshake if they are malformed. Unknown
+   * information types are ignored, as is OWNER unless the server has acknowledged WRITER.
+   */
   private onInfo(lengthBytes: number): void {
     if (lengthBytes < 2) {
       this.fail('INFO reply is too short');
@@ -478,7 +503,10 @@ export class ClientHandshake {
     else this.owner = { ...writer, isConnected: this.buffer[2] === 1 };
   }
 
-  /** Decodes the u64 export size and the u16 transmission flags at offset `at` of the buffer. */
+  /**
+   * Decodes the u64 export size and the u16 transmission flags at offset `at` of the buffer. Fails
+   * the handshake if the size is 2^53 bytes or more, or if HAS_FLAGS is not set.
+   */
   private onExport(at: number): void {
     this.sizeBytes = readU64(this.view, at);
     this.transmissionFlags = this.view.getUint16(at + 8);
@@ -505,11 +533,16 @@ export class ClientHandshake {
     } else this.blockSizes = { minimum, preferred, maximum };
   }
 
+  /**
+   * Decodes the server's response to EXPORT_NAME, and completes the handshake if the response is
+   * valid.
+   */
   private onExportName(): void {
     this.onExport(0);
     if (this.isOpen) this.finish();
   }
 
+  /** Sets `serverInfo` and enters TRANSMISSION. */
   private finish(): void {
     const { minimum, preferred, maximum } = this.blockSizes;
     this.serverInfo = {

@@ -78,7 +78,7 @@ const STATUS_HEAD_BYTES = statusHeaderBytes(STYLE);
 const EXTENT_BYTES = extentBytes(STYLE);
 /** The bit that is set in every chunk type that reports an error. */
 const ERROR_BIT = 0x8000;
-/** The most extents that one chunk may have ("NBD_REPLY_TYPE_BLOCK_STATUS"). */
+/** The maximum number of extents that one chunk may have ("NBD_REPLY_TYPE_BLOCK_STATUS"). */
 const MAX_EXTENTS = 2 ** 20;
 
 /** Decodes one reply or chunk at a time into its public fields, without allocating. */
@@ -177,6 +177,10 @@ export class ReplyFramer {
     this.state = this.skipLeft > 0 ? REPLY_FRAME.SKIP : REPLY_FRAME.HEADER;
   }
 
+  /**
+   * Discards the bytes of [start, end) that belong to an error chunk, and returns the index of the
+   * first other byte.
+   */
   private skip(start: number, end: number): number {
     const count = end - start < this.skipLeft ? end - start : this.skipLeft;
     this.skipLeft -= count;
@@ -186,7 +190,8 @@ export class ReplyFramer {
 
   /**
    * Decodes the collected header. After 16 bytes, the magic shows whether this is a complete simple
-   * reply or a chunk header, which needs 4 more bytes.
+   * reply or a chunk header, which needs 4 more bytes. Enters DEAD for an unknown magic, or for a
+   * chunk if structured replies were not negotiated.
    */
   private onHeader(): void {
     const magic = this.view.getUint32(0);
@@ -204,6 +209,10 @@ export class ReplyFramer {
     else this.onChunk();
   }
 
+  /**
+   * Decodes a complete chunk header. Enters REPLY for a NONE chunk, DEAD for an invalid header, and
+   * otherwise DETAIL.
+   */
   private onChunk(): void {
     const { chunk } = this;
     assert(readChunk(this.view, 0, STYLE, chunk), 'replies: invalid chunk magic');
@@ -229,7 +238,8 @@ export class ReplyFramer {
 
   /**
    * Checks the chunk's type, length and flags. Returns an error message, or '' if the header is
-   * valid.
+   * valid. An error chunk may have the maximum length of a message plus 64 bytes, which leaves
+   * space for its fixed fields.
    */
   private validateChunk(): string {
     const length = this.chunk.lengthBytes;
@@ -258,7 +268,10 @@ export class ReplyFramer {
     }
   }
 
-  /** Decodes the fixed fields that follow the chunk header. */
+  /**
+   * Decodes the fixed fields that follow the chunk header, and enters REPLY. Enters DEAD instead if
+   * data, a hole or an extent has a length of 0.
+   */
   private onDetail(): void {
     const { view, chunk } = this;
     switch (chunk.type) {
@@ -299,7 +312,10 @@ export class ReplyFramer {
     this.isLast = this.extentsLeft === 0 && (this.chunk.flags & CHUNK_FLAG.DONE) !== 0;
   }
 
-  /** Decodes the code of an error chunk, and arranges to skip the message and any offset. */
+  /**
+   * Decodes the code of an error chunk, and arranges to skip the message and any offset. Enters
+   * DEAD if the code is 0 or the message length does not fit the chunk.
+   */
   private onError(): void {
     const { view, chunk } = this;
     this.kind = REPLY_KIND.ERROR;

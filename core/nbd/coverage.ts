@@ -6,7 +6,8 @@
 import { assert } from '../base/assert.ts';
 
 /**
- * The most disjoint ranges to track. Few are needed, because servers send chunks nearly in order.
+ * The maximum number of disjoint ranges to track. Few are needed, because servers send chunks
+ * nearly in order.
  */
 const MAX_RANGES = 16;
 
@@ -57,6 +58,9 @@ export class ReadCoverage {
     this.count -= 1;
   }
 
+  /**
+   * Inserts a range at list index `at`. Returns false, without inserting it, if the list is full.
+   */
   private insert(at: number, start: number, end: number): boolean {
     if (this.count === MAX_RANGES) return false;
     this.starts.copyWithin(at + 1, at, this.count);

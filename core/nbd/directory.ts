@@ -2,6 +2,10 @@
  * The interfaces through which the server's NBD handshake (handshake.ts) looks up exports and
  * checks a client's permissions. They keep the protocol code independent of devices and sockets.
  * Upper-case names such as GO and LIST are options of the NBD specification.
+ *
+ * WRITER is dmiod's own option. With it, a mirror that uses an export as a leg identifies itself as
+ * a writer. One writer at a time owns an export, and a takeover replaces that owner with a newer
+ * writer (writer.ts).
  */
 
 import type { Owner, Writer } from './writer.ts';

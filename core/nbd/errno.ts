@@ -7,11 +7,12 @@ import { ERRNO } from '../base/errno.ts';
 import { COMMAND, COMMAND_FLAG, NBD_ERROR, type NbdError } from './proto.ts';
 
 /**
- * Returns the NBD error for `errno` (NBD specification, "Error values").
+ * Returns the NBD error for `errno` (NBD specification, "Error values"). An errno with no NBD
+ * counterpart becomes EIO.
  *
- * `type` and `flags` are the command and the command flags of the failed request. They matter
- * because a client may receive EOVERFLOW or ENOTSUP only if the request used the corresponding
- * feature.
+ * `type` and `flags` are the command and the command flags of the failed request. A client may
+ * receive EOVERFLOW only for a READ with DF, and ENOTSUP only for a WRITE_ZEROES with FAST_ZERO.
+ * For any other request, both become EINVAL.
  */
 export function toNbdError(errno: number, type: number, flags: number): NbdError {
   switch (errno) {

@@ -250,6 +250,7 @@ export class ServerHandshake<E extends NegotiableExport> {
     this.expectedBytes = expectedBytes;
   }
 
+  /** Enters CLOSED with `reason` as the failure, without sending anything to the client. */
   private fail(reason: string): void {
     this.failure = reason;
     this.transition('CLOSED', 0);
@@ -277,8 +278,15 @@ export class ServerHandshake<E extends NegotiableExport> {
   }
 
   /**
-   * Handles an option header by buffering the option's data, skipping it, or closing the
-   * connection.
+   * Handles an option header in one of three ways:
+   *
+   * - Buffers the data of a supported option.
+   * - Skips the data and then replies if the option is unsupported, too large to buffer, or not
+   *   allowed before TLS.
+   * - Closes the connection for a wrong magic, too many options, data above 32 MiB, an EXPORT_NAME
+   *   that must be refused, or any other option from a client without fixed newstyle.
+   *
+   * A SET_META_CONTEXT header also clears the selected contexts, whatever the outcome.
    */
   private onOption(): void {
     if (!isOption(this.view, 0)) {
@@ -321,6 +329,10 @@ export class ServerHandshake<E extends NegotiableExport> {
     }
   }
 
+  /**
+   * Returns true for a standard option that the server implements, and for WRITER if the policy has
+   * `authorizeWriter`.
+   */
   private isOptionSupported(): boolean {
     return this.option === OPTION.WRITER
       ? this.policy.authorizeWriter !== undefined
@@ -336,6 +348,10 @@ export class ServerHandshake<E extends NegotiableExport> {
     return this.option !== OPTION.STARTTLS && this.option !== OPTION.ABORT;
   }
 
+  /**
+   * Skips the option's data and replies ERR_TLS_REQD. EXPORT_NAME has no error reply, and closes
+   * the connection instead.
+   */
   private rejectWithoutTls(lengthBytes: number, name: string): void {
     if (this.option === OPTION.EXPORT_NAME) this.fail('EXPORT_NAME before STARTTLS');
     else this.skip(lengthBytes, REPLY.ERR_TLS_REQD, `${name}: TLS is required`);
@@ -348,13 +364,21 @@ export class ServerHandshake<E extends NegotiableExport> {
     this.transition('SKIP', lengthBytes);
   }
 
+  /**
+   * Sends the reply that `skip` stored. Then waits for the next option, or ends the handshake after
+   * ABORT.
+   */
   private onSkipped(): void {
     this.sendReply(this.skipReply, this.skipText);
     if (this.option === OPTION.ABORT) this.transition('CLOSED', 0);
     else this.nextOption();
   }
 
-  /** Handles a supported option whose data is now complete in `buffer`. */
+  /**
+   * Handles a supported option whose data is now complete in `buffer`. ABORT is always acknowledged
+   * and ends the handshake. Any other option is refused if the policy rejects the client or the
+   * server is shutting down.
+   */
   private onData(): void {
     const lengthBytes = this.expectedBytes;
     if (this.option === OPTION.ABORT) {
@@ -374,6 +398,10 @@ export class ServerHandshake<E extends NegotiableExport> {
     }
   }
 
+  /**
+   * Calls the handler of the current option. Handles WRITER itself, by storing the client's
+   * identity for a later GO, or by replying ERR_INVALID and forgetting any earlier identity.
+   */
   private dispatchOption(lengthBytes: number): void {
     switch (this.option) {
       case OPTION.LIST:
@@ -448,7 +476,9 @@ export class ServerHandshake<E extends NegotiableExport> {
 
   /**
    * Handles LIST_META_CONTEXT and SET_META_CONTEXT. Both report the matching contexts, and the
-   * latter also selects them for BLOCK_STATUS requests.
+   * latter also selects them for BLOCK_STATUS requests. Replies with an error if the data is
+   * malformed, if the client may not open the export, or if SET_META_CONTEXT arrives while the
+   * connection still uses simple replies.
    */
   private onContexts(lengthBytes: number): void {
     const isSet = this.option === OPTION.SET_META_CONTEXT;
@@ -500,6 +530,10 @@ export class ServerHandshake<E extends NegotiableExport> {
     return undefined;
   }
 
+  /**
+   * Reports the denial through `policy.onDenied`, sends the error reply, and waits for the next
+   * option.
+   */
   private deny(type: ReplyType, reason: string): void {
     this.policy.onDenied?.(reason);
     this.replyAndContinue(type, reason);
@@ -529,7 +563,10 @@ export class ServerHandshake<E extends NegotiableExport> {
   }
 
   /**
-   * Handles EXPORT_NAME. This option has no error reply, so every refusal closes the connection.
+   * Handles EXPORT_NAME: sends the export's size and flags, and enters TRANSMISSION. This option
+   * has no error reply, so every refusal closes the connection. The option is refused if the export
+   * is unknown, inaccessible or shutting down, or if the client has negotiated extended headers or
+   * sent WRITER.
    */
   private onExportName(lengthBytes: number): void {
     const isTooLong = lengthBytes > LIMIT.STRING_BYTES;
@@ -590,9 +627,10 @@ export class ServerHandshake<E extends NegotiableExport> {
   }
 
   /**
-   * Applies writer fencing to a GO, and reports the export's owner to an admitted mirror. Returns
-   * false, after sending an error reply, if the client is a mirror that may not open the export
-   * now. A client that did not send WRITER always passes.
+   * Asks the policy whether a mirror that sent WRITER may open the export now, which may start a
+   * takeover from the export's current owner. If not, sends an error reply and returns false.
+   * Otherwise reports the owner, if any, to the mirror, and records the mirror's ID in `negotiated`
+   * if the mirror gets write access. A client that did not send WRITER always passes.
    */
   private checkWriter(found: E): boolean {
     const { writer } = this;
@@ -623,7 +661,10 @@ export class ServerHandshake<E extends NegotiableExport> {
     this.sendReply(REPLY.ACK);
   }
 
-  /** Finalizes the negotiated settings and enters TRANSMISSION. */
+  /**
+   * Finalizes the negotiated settings and enters TRANSMISSION. Drops any contexts that were
+   * selected for another export name, and fixes the connection's read-only state.
+   */
   private selectExport(found: E, name: string): void {
     // A connection that was announced as read-only stays read-only, even if the export becomes
     // writable.
@@ -638,6 +679,7 @@ export class ServerHandshake<E extends NegotiableExport> {
   }
 }
 
+/** Returns true for the options of the NBD specification that this server implements. */
 function isStandardOption(option: number): boolean {
   switch (option) {
     case OPTION.EXPORT_NAME:

@@ -20,13 +20,14 @@ export interface NegotiatedOptions {
    */
   readonly readOnly: boolean;
   /**
-   * The most payload memory that the connection may hold across several requests. A single request
-   * may exceed this limit. If absent, only the session's fair-share rule applies.
+   * The maximum payload memory, in bytes, that the connection may hold across several requests. A
+   * single request may exceed this limit. If absent, the connection is limited only to its share of
+   * the server's free memory.
    */
   readonly maxHeldBytes?: number;
   /**
-   * The writer ID of a mirror that opened the export for writing (writer.ts). Absent for other
-   * clients.
+   * If the client is a mirror that opened the export for writing, the ID with which that mirror
+   * identified itself (writer.ts). Absent for other clients.
    */
   readonly writerId?: string;
 }

@@ -5,6 +5,9 @@
  * NBD_ prefix. Quoted names are sections of that document. Unsupported features, such as the
  * experimental RESIZE, are included so that log messages can name whatever a peer sends. README.md
  * in this directory lists the supported features.
+ *
+ * In dmiod's own extension, a writer is a mirror that uses an export as a leg. One writer at a time
+ * owns the export, and a takeover replaces that owner with a newer writer (writer.ts).
  */
 
 // Magic numbers. The 64-bit magics are split into two u32, because a JavaScript number has only 53
@@ -193,8 +196,8 @@ export const LIMIT = {
    */
   REFUSED_PAYLOAD_BYTES: 128 * 2 ** 20,
   /**
-   * The most option data that the server buffers. This fits an export name and 16 context queries
-   * of the maximum length, each with its length prefix, plus the query count.
+   * The maximum length of option data that the server buffers. This fits an export name and 16
+   * context queries of the maximum length, each with its length prefix, plus the query count.
    */
   OPTION_BYTES: 17 * (4 + 4096) + 4,
   /** Unwanted option data of up to this length is skipped. Longer data is treated as an attack. */

@@ -26,7 +26,10 @@ export interface NbdUri {
    * a mirror, this is the timeout of the leg.
    */
   readonly timeoutMs: number;
-  /** From `connections=N`. The most connections to open if the server advertises CAN_MULTI_CONN. */
+  /**
+   * From `connections=N`. The number of connections to open if the server advertises
+   * CAN_MULTI_CONN.
+   */
   readonly connections: number;
 }
 
@@ -123,7 +126,11 @@ interface QueryOptions {
 const TLS_KEYS = ['tls-certificates', 'tls-psk-file', 'tls-hostname'] as const;
 const KEYS = ['socket', 'timeout', 'connections', ...TLS_KEYS];
 
-/** Parses the part of the URI after "?". Unknown, repeated and empty parameters are errors. */
+/**
+ * Parses the part of the URI after "?", or returns an error message. Unknown, repeated and empty
+ * parameters are errors. `timeout` must be 1 to 3600 seconds and defaults to 10. `connections` must
+ * be 1 to 16 and defaults to 2.
+ */
 function parseQuery(query: string | undefined): QueryOptions | string {
   const values = new Map<string, string>();
   for (const part of query === undefined || query === '' ? [] : query.split('&')) {
@@ -150,8 +157,10 @@ function parseQuery(query: string | undefined): QueryOptions | string {
 }
 
 /**
- * Returns the TLS settings, null for a plaintext URI, or an error message. Paths must be absolute,
- * because the daemon does not run in the user's working directory.
+ * Returns the TLS settings, null for a plaintext URI, or an error message. A user name or TLS
+ * parameter is an error in a plaintext URI. A pre-shared key needs both a user name and
+ * `tls-psk-file`, and excludes the other TLS parameters. Paths must be absolute, because the daemon
+ * does not run in the user's working directory.
  */
 function parseTlsOptions(
   isSecure: boolean,
@@ -197,7 +206,10 @@ function parseBoundedInt(
   return value >= min && value <= max ? value : undefined;
 }
 
-/** Parses HOST[:PORT], where HOST may be an IPv6 address in brackets. */
+/**
+ * Parses HOST[:PORT], where HOST may be an IPv6 address in brackets and PORT defaults to 10809.
+ * Returns an error message if the text is invalid or the URI also has a `socket` parameter.
+ */
 function parseTcpAddress(authority: string, { socket }: QueryOptions): NbdUri['address'] | string {
   if (socket !== undefined) return 'socket= requires nbd+unix://';
   const match = /^(?:\[([0-9A-Fa-f:.]+)\]|([^:[\]\s%]+))(?::(\d{1,5}))?$/.exec(authority);
@@ -209,6 +221,11 @@ function parseTcpAddress(authority: string, { socket }: QueryOptions): NbdUri['a
   return { kind: 'tcp', host: match[1] ?? match[2] ?? '', port };
 }
 
+/**
+ * Returns the address from the `socket` parameter, which must be an absolute path of at most 107
+ * bytes. Returns an error message if the path is missing or invalid, or if the URI also names a
+ * host.
+ */
 function parseUnixAddress(authority: string, { socket }: QueryOptions): NbdUri['address'] | string {
   if (authority !== '') return 'nbd+unix:// does not take a host. Use nbd+unix:///NAME?socket=PATH';
   if (socket === undefined) return 'socket=PATH is missing';

@@ -55,8 +55,9 @@ export function arbitrateWriter(
 }
 
 /**
- * Returns `writer` with a number that is high enough to take over from each of `owners`. Null or
- * undefined entries, and entries for `writer` itself, are ignored.
+ * Returns a copy of `writer` whose number is high enough to take over from each of `owners`. The
+ * number is at least 1, never decreases, and is capped at 2^53 - 1. Null or undefined entries, and
+ * entries for `writer` itself, are ignored.
  */
 export function withHigherEpoch(
   writer: Writer,
@@ -70,18 +71,26 @@ export function withHigherEpoch(
 
 /** Every server accepts numbers up to this one, whatever its clock says. */
 const BASE_WRITER_LIMIT = 2 ** 52;
-/** The limit grows faster than a server can process takeovers. */
+/**
+ * The growth of the limit per millisecond. This is faster than a server can process takeovers, so
+ * that clients cannot use up the numbers.
+ */
 const WRITER_LIMIT_GROWTH_PER_MS = 100;
 /** No server accepts a number this high: the limit reaches it in the year 2683, and Linux's clock ends in 2262. */
 export const UNREACHABLE_WRITER_NUMBER = BASE_WRITER_LIMIT + 2 ** 51;
 
 /**
- * Returns the highest number with which a client may take over an export at the wall-clock time `nowMs`.
+ * Returns the highest number with which a client may take over an export at the wall-clock time
+ * `nowMs`.
  *
- * A fixed limit would let one client claim the last number and leave none for later takeovers. Therefore the owner's
- * successor is always allowed. That is not enough, because a mirror presents one number to all of its legs: if leg 0
- * has an owner at the limit, leg 1 must accept the successor too, although its own owner is far lower. So the limit
- * also grows with time, and the server of leg 1 accepts that successor as soon as its clock has caught up.
+ * A fixed limit would let one client claim the last number and leave none for later takeovers.
+ * Therefore the owner's number plus 1 is always allowed.
+ *
+ * That is not enough, because a mirror presents one number to all of its legs. Suppose that the
+ * owner of leg 0 has the number N, which is at the limit, and the owner of leg 1 has the number 5.
+ * A takeover needs N + 1 on both legs, but only the server of leg 0 would allow that number. So the
+ * limit also grows with time, and the server of leg 1 accepts N + 1 once its clock has advanced far
+ * enough.
  */
 export function computeWriterLimit(owner: Writer | null, nowMs: number): number {
   return Math.max(BASE_WRITER_LIMIT + nowMs * WRITER_LIMIT_GROWTH_PER_MS, (owner?.number ?? 0) + 1);

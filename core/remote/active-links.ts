@@ -11,7 +11,8 @@ import type { RemoteLink } from './link.ts';
 import type { RemoteRequest } from './request.ts';
 
 /**
- * The links that have been verified and can carry requests.
+ * The links that can carry requests, because they have passed the check that the server still has
+ * the expected data.
  *
  * An ordinary request goes to the link with the fewest requests in flight. All concurrent sync
  * requests share one link, because they succeed or fail as a group (flush-round.ts). When a link is
@@ -40,7 +41,10 @@ export class ActiveLinks {
     this.count += 1;
   }
 
-  /** Removes a lost link. Returns false if the link was not active. */
+  /**
+   * Removes a lost link and forgets any sync requests on it. Returns false if the link was not
+   * active.
+   */
   remove(link: RemoteLink): boolean {
     if (this.links[link.slot] !== link) return false;
     this.links[link.slot] = null;
@@ -56,7 +60,11 @@ export class ActiveLinks {
     for (const link of this.links) link?.disconnect(reason, false);
   }
 
-  /** Returns the link on which to send `request`, or null if no suitable link has free capacity. */
+  /**
+   * Returns the link on which to send `request`, or null if no suitable link has free capacity. A
+   * sync request gets the link of the sync requests in flight. If there are none, the least busy
+   * link is chosen and remembered for the sync requests that follow.
+   */
   selectLink(request: RemoteRequest): RemoteLink | null {
     if (!isSyncRequest(request)) return this.leastBusy();
     if (this.syncsInFlight === 0) this.syncLink = this.leastBusy();
@@ -84,6 +92,10 @@ export class ActiveLinks {
     return true;
   }
 
+  /**
+   * Returns the link with the fewest requests in flight, or null if there is no link that is not
+   * full.
+   */
   private leastBusy(): RemoteLink | null {
     let best: RemoteLink | null = null;
     for (let slot = 0; slot < this.links.length; slot += 1) {

@@ -19,6 +19,7 @@ const MAX_RANGE_BYTES = 2 ** 30;
 const MAX_SEGMENTS = 64;
 const MAX_LOGICAL_BLOCK = 65536;
 
+/** Returns true if the server advertised `flag`, a TRANSMISSION_FLAG bit, for the export. */
 export function hasTransmissionFlag(serverInfo: ServerInfo, flag: number): boolean {
   return (serverInfo.transmissionFlags & flag) !== 0;
 }
@@ -99,8 +100,12 @@ const REQUIRED_FEATURES = [
 
 /**
  * Compares the handshake of a new connection with an earlier one. Returns a description of the
- * first incompatible change, or undefined if there is none. An export that has grown is compatible.
- * `links` is the number of connections that the device uses in parallel.
+ * first incompatible change, or undefined if there is none.
+ *
+ * An export is incompatible if it has shrunk, has another name, has become read-only, has stricter
+ * request size limits, or has lost a feature in REQUIRED_FEATURES. If `links`, the number of
+ * parallel connections, is above 1, the export must also offer CAN_MULTI_CONN. An export that has
+ * grown is compatible.
  */
 export function findIncompatibleChange(
   previous: ServerInfo,

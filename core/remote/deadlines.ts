@@ -12,8 +12,8 @@ import type { RemoteRequest } from './request.ts';
 const TICKS_PER_TIMEOUT = 8;
 
 /**
- * Marks the requests in an `AgeList` as overdue when they exceed the timeout. The caller removes
- * completed requests from the list.
+ * Marks the requests in an `AgeList` (the outstanding requests, oldest first) as overdue when they
+ * exceed the timeout. The caller removes completed requests from the list.
  */
 export class Deadlines {
   private readonly requests: AgeList;
@@ -61,7 +61,10 @@ export class Deadlines {
     this.timer = this.clock.after(this.tickMs, this.tick);
   }
 
-  /** Advances the tick count and marks overdue requests. The timer stops when the list is empty. */
+  /**
+   * Advances the tick count, marks overdue requests, and calls `onOverdue` if there are any.
+   * Schedules the next tick unless the list is empty.
+   */
   private readonly tick = (): void => {
     this.timer = null;
     this.ticks += 1;

@@ -79,7 +79,8 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   readonly loop: Loop;
   /**
    * Set by a mirror, which decides for itself when to give up on a slow leg and then calls `abort`.
-   * Overdue requests then keep waiting, for up to MAX_DEFERRED_TIMEOUTS timeouts.
+   * Overdue requests (those older than the timeout) then keep waiting, for up to
+   * MAX_DEFERRED_TIMEOUTS timeouts.
    */
   isTimeoutDeferred = false;
   private readonly options: RemoteDeviceOptions;
@@ -167,7 +168,8 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   }
 
   /**
-   * Disconnects all links and aborts any internal requests. The caller must have no bios in flight.
+   * Marks the device as failed, disconnects all links, aborts any internal requests, and stops the
+   * timeout timer. The caller must have no bios in flight.
    */
   close(): void {
     this.failed = true;
@@ -210,8 +212,12 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   }
 
   /**
-   * Starts a bio. Invalid and empty bios complete without reaching the server, as does a FLUSH if
-   * the server does not support that command.
+   * Starts a bio, which always completes asynchronously. These bios do not reach the server:
+   *
+   * - An invalid bio fails, and an empty bio other than a FLUSH succeeds.
+   * - Any other bio fails while the device is failed.
+   * - A FLUSH or FUA bio fails if a possible loss of writes has yet to be reported.
+   * - A FLUSH succeeds if the server does not support that command.
    */
   submit(bio: Bio): void {
     bio.error = bioError(this, bio);
@@ -222,9 +228,9 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   }
 
   /**
-   * Asks the server with BLOCK_STATUS which sectors of a range read as zeros. If the server cannot
-   * answer, the query completes with no zero ranges, which means that the whole range is treated as
-   * data.
+   * Asks the server with BLOCK_STATUS which sectors of a range read as zeros. The query completes
+   * with no zero ranges, so that the whole range is treated as data, if the server lacks
+   * base:allocation or returns an error, if the device has failed, or if no request object is free.
    */
   queryZeroes(query: ZeroQuery): void {
     query.count = 0;
@@ -238,6 +244,9 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     this.startRequest(request);
   }
 
+  /**
+   * Starts a request for the bio, or puts the bio in `waitingBios` if no request object is free.
+   */
   private startBio(bio: Bio): void {
     const request = this.pool.get();
     if (request === undefined) {
@@ -272,8 +281,10 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   }
 
   /**
-   * Sends the request on `link`, unless the flush round or the writeback limiter defers it. Also
-   * records what a FLUSH covers, and which fingerprints a write changes.
+   * Sends the request on `link`, unless it must wait for the current group of sync requests (rule
+   * 5) or for the server to flush its cache (writeback-limiter.ts). Also records which writes and
+   * waiting links a FLUSH covers, and which fingerprints (hashes of known sectors, rule 3) a write
+   * changes.
    */
   private sendOn(link: RemoteLink, request: RemoteRequest): void {
     if (
@@ -305,9 +316,13 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   }
 
   /**
-   * Handles the server's reply to a request. A successful sync request is held back while other
-   * sync requests are unanswered. If the server refused a TRIM or WRITE_ZEROES as too long, the
-   * device lowers its limits and fails the bio with EOPNOTSUPP.
+   * Handles the server's reply to a request, and then sends queued requests. The reply to a
+   * verification READ only advances the verification of its link.
+   *
+   * A successful sync request is held back while other sync requests are unanswered. The held
+   * requests complete when the last one is answered, or fail as soon as one fails with an error
+   * other than EOPNOTSUPP. If the server refused a TRIM or WRITE_ZEROES as too long, the device
+   * lowers its limits and fails the bio with EOPNOTSUPP.
    */
   onRequestCompleted(link: RemoteLink, request: RemoteRequest, errno: number): void {
     if (request.verifySlot >= 0) {
@@ -331,8 +346,8 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   }
 
   /**
-   * Completes the held-back sync requests with `errno`, and queues the requests that waited for the
-   * round.
+   * Ends a round, which is one group of concurrent sync requests. Completes the held-back requests
+   * with `errno`, and queues the requests that waited for the round to end.
    */
   private finishFlushRound(errno: number): void {
     const { flushRound } = this;
@@ -348,7 +363,8 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
 
   /**
    * Updates the write counters and fingerprints with a request's final result, and completes the
-   * request. If the server does not support FUA, a FUA write is first sent again as a FLUSH.
+   * request. Starts an internal flush if too much data is now unflushed. If the server does not
+   * support FUA, a successful FUA write does not complete yet, but is sent again as a FLUSH.
    */
   private onReply(request: RemoteRequest, errno: number): void {
     if (errno === 0) {
@@ -374,7 +390,11 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     this.completeRequest(request, errno);
   }
 
-  /** Frees the request and completes its bio, zero query or internal flush. */
+  /**
+   * Frees the request, completes its bio, zero query or internal flush, and starts a bio that was
+   * waiting for a request object. A failed write drops the fingerprints that it overlaps, and a
+   * failed query reports no zero ranges.
+   */
   private completeRequest(request: RemoteRequest, errno: number): void {
     const { bio, query } = request;
     if (errno !== 0 && request.isMutation && request.wasSubmitted)
@@ -392,7 +412,9 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   }
 
   /**
-   * Fails a bio without contacting the server. This demand for I/O also ends any pause in reconnecting.
+   * Fails a bio with `failureErrno` without contacting the server. Failing a FLUSH or FUA bio
+   * reports any lost writes, which may let the device recover (rule 6). If reconnecting was paused
+   * until the device is needed, the pause ends, provided that all lost links are fenced.
    */
   private failBio(bio: Bio): void {
     bio.error = this.failureErrno;
@@ -404,8 +426,10 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   }
 
   /**
-   * Accepts a new link, whose transport is already attached. The link carries bios once it has been
-   * verified.
+   * Accepts a new link, whose transport is already attached, and starts verifying it. The link
+   * carries bios only after that. A link that joins existing links may first have to wait for an
+   * internal flush (rule 4). The device's first link also starts an internal flush if the server
+   * caches writes.
    */
   onConnected(link: RemoteLink): void {
     assert(!this.isVerifying(link.slot), 'a slot was connected twice');
@@ -437,7 +461,11 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     if (this.pendingLinks.isAnyWaitingForFlush) this.sendInternalFlush();
   }
 
-  /** Sends the next verification READ on a new link, or activates the link if no READ remains. */
+  /**
+   * Sends the next verification READ on a new link, or activates the link if no READ remains.
+   * Disconnects the link if no request object is free. Fails the device if there was no known data
+   * to compare and the device has no other active link, unless the device has failed already.
+   */
   private verifyNext(verifier: LinkVerifier): void {
     const { link } = verifier;
     if (!verifier.prepareNextRead(this.flushedWrites)) {
@@ -462,6 +490,10 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     link.start(request);
   }
 
+  /**
+   * Checks a completed verification READ. Rejects the server on a mismatch, and otherwise continues
+   * the verification.
+   */
   private onVerifyRead(verifier: LinkVerifier, request: RemoteRequest, errno: number): void {
     this.freeRequest(request);
     if (verifier.checkRead(errno, this.ackedWrites) === VERIFY_RESULT.MISMATCH)
@@ -477,7 +509,11 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     this.pool.put(request);
   }
 
-  /** Puts a verified link into service. */
+  /**
+   * Puts a verified link into service, recovers a failed device if possible, and sends queued
+   * requests. No more fingerprints are sampled from now on, because writes could race with the
+   * sampling.
+   */
   private activateLink(verifier: LinkVerifier): void {
     const { link } = verifier;
     this.fingerprints.hasSamples = true;
@@ -507,9 +543,13 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   }
 
   /**
-   * Takes a lost link out of service, and fails the device if acknowledged writes may be lost. That
-   * is possible if this was the last link or had an unanswered sync request, and there are
-   * unflushed writes or requests in flight on other links.
+   * Takes a lost link out of service and counts it as unfenced. Fails the device if acknowledged
+   * writes may be lost, which requires both of these conditions:
+   *
+   * - No active link remains, or the lost link had an unanswered sync request.
+   * - There are unflushed writes, or requests in flight on other links.
+   *
+   * If the device survives without any active link, new links stop waiting for a FLUSH (rule 4).
    */
   onLinkLost(link: RemoteLink, reason: string): void {
     // The lost reply to a sync request might have reported that the server dropped cached writes.
@@ -539,8 +579,9 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   }
 
   /**
-   * Requeues the parked requests of `slot` and reconnects it, now that its lost link has been
-   * fenced.
+   * Requeues the parked requests of `slot`, now that its lost link has been fenced, and recovers a
+   * failed device if possible. Also reconnects the slot, unless reconnecting is paused or the
+   * server has been rejected.
    */
   onFenced(slot: number): void {
     this.unfencedLinks -= 1;
@@ -562,7 +603,8 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   }
 
   /**
-   * Sends an internal flush, unless one is already pending. The device flushes for these reasons:
+   * Sends an internal flush, unless one is already pending. Fails the device if no request object
+   * is free. The device flushes for these reasons:
    *
    * - To show that the server behind the existing links is still running, before a new link joins
    *   them.
@@ -581,6 +623,11 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     this.startRequest(request);
   }
 
+  /**
+   * Requeues the writes that waited for the internal flush, and lets waiting links start their
+   * verification. If the flush failed while writes were unflushed or requests were in flight, fails
+   * the device instead of releasing the links.
+   */
   private onInternalFlushDone(errno: number): void {
     this.isInternalFlushPending = false;
     this.writebackLimiter.onFlushCompleted(this.queue);
@@ -591,7 +638,11 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     else this.failDevice('a flush failed, so the server may have lost cached writes');
   }
 
-  /** Marks the device as failed, disconnects its links, and fails all outstanding requests. */
+  /**
+   * Marks the device as failed, logs the reason, disconnects its links, and fails all outstanding
+   * requests. Any unflushed writes become a loss that must be reported (rule 6), and their
+   * fingerprints are dropped. If the device has already failed, only updates the reason.
+   */
   private failDevice(reason: string): void {
     this.failureReason = reason;
     if (this.failed) return;
@@ -621,9 +672,10 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   }
 
   /**
-   * Drops all links so that they reconnect and learn the export's current size. Returns false if
-   * the caller must try again later, because requests are outstanding or writes must be flushed
-   * first. A failed device is left alone, and the result is true.
+   * Drops all links so that they reconnect and learn the export's current size, and returns true.
+   * Returns false instead if the caller must try again later, because requests are outstanding or
+   * writes are unflushed. In the latter case, starts an internal flush. A failed device is left
+   * alone, and the result is true.
    */
   tryReconnect(): boolean {
     if (this.failed || this.requests.length > 0) return this.failed;
@@ -634,7 +686,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
 
   /**
    * Fails a request that will get no reply: with ETIMEDOUT if it is overdue, otherwise with
-   * `failureErrno`.
+   * `failureErrno`. For a FLUSH or FUA bio, this counts as reporting any lost writes.
    */
   private failUnanswered(request: RemoteRequest): void {
     if (request.bio !== null) this.markLossReported(request.bio);
@@ -664,8 +716,9 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   }
 
   /**
-   * Returns a failed device to service if a verified link exists, all lost links are fenced, no
-   * request is outstanding, and no loss remains to be reported.
+   * Returns a failed device to service and resets its write counters if a verified link exists, all
+   * lost links are fenced, no request is outstanding, and no loss remains to be reported. A device
+   * whose server was rejected never recovers.
    */
   private tryRecover(): void {
     if (!this.failed || this.hasUnreportedLoss || this.isServerRejected) return;
@@ -683,7 +736,13 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     this.failDevice(reason);
   }
 
-  /** Handles overdue requests by failing the device, unless a mirror has deferred the timeout. */
+  /**
+   * Handles overdue requests by failing the device and disconnecting the links that are not yet
+   * verified. If the device has already failed, pauses reconnecting until the next bio arrives.
+   *
+   * While `isTimeoutDeferred` is set and no request has reached MAX_DEFERRED_TIMEOUTS, a working
+   * device only drops a link whose verification is overdue.
+   */
   private onOverdue(): void {
     const reason = `no response within ${this.options.timeoutMs} ms`;
     const isPastHardLimit = this.deadlines.isAnyOlderThan(MAX_DEFERRED_TIMEOUTS);
@@ -700,8 +759,9 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   }
 
   /**
-   * Disconnects a new link whose verification READ is overdue, so that another connection can be
-   * tried.
+   * Disconnects the first new link whose verification READ is overdue, so that another connection
+   * can be tried. Marks the range of that READ as slow, so that the next link reads other ranges
+   * first.
    */
   private dropOverdueVerifier(reason: string): void {
     for (

@@ -37,6 +37,11 @@ export class Digest {
     }
   }
 
+  /**
+   * Sets this digest, including `isZero`, from `count` 32-bit words at index `start`. Each half of
+   * the hash is computed separately, with multipliers taken from FNV and other common hash
+   * functions.
+   */
   private hashWords(words: Int32Array, start: number, count: number): void {
     let a = 0x811c9dc5 | 0;
     let b = 0x9e3779b9 | 0;
@@ -61,6 +66,7 @@ export class Digest {
     this.isZero = from.isZero;
   }
 
+  /** Returns true if both halves of the hash are equal. `isZero` is not compared. */
   equals(other: Digest): boolean {
     return this.first === other.first && this.second === other.second;
   }

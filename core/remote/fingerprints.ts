@@ -150,6 +150,10 @@ export class ContentFingerprints {
    */
   private epoch = 0;
 
+  /**
+   * Creates the table, and fills its durable entries with the `saved` fingerprints of an earlier
+   * device.
+   */
   constructor(blockSectors: number, saved: readonly SavedFingerprint[]) {
     this.blockSectors = blockSectors;
     this.sampleSectors = Math.max(SAMPLE_SECTORS, blockSectors);
@@ -163,17 +167,19 @@ export class ContentFingerprints {
     }
   }
 
+  /** The fixed number of table entries, including unused ones. */
   get count(): number {
     return FINGERPRINT_COUNT;
   }
 
   /**
-   * Updates the table before a write is sent for the first time, and hashes the write's first
-   * sector. A durable single-sector fingerprint at the start of the write also accepts the new
+   * Updates the table before a write is sent for the first time, and stores the hash of the write's
+   * first sector in the request. If a durable single-sector fingerprint lies at the start of the
+   * write and has no other write pending, that fingerprint accepts both the old and the new
    * contents from now on. All other overlapping fingerprints are dropped.
    *
-   * `oldest` is the head of the list of outstanding requests, which is searched for overlapping
-   * writes.
+   * `oldest` is the head of the list of outstanding requests. If one of them is an overlapping
+   * write, both requests get `hadOverlap`, because the server may apply them in either order.
    */
   onWriteStarted(request: RemoteRequest, oldest: RemoteRequest | null): void {
     const { bio, type, digest } = request;
@@ -204,9 +210,12 @@ export class ContentFingerprints {
   }
 
   /**
-   * Records a successful write as a durable fingerprint or as a candidate. `ackedWrites` includes
-   * this write unless `isDurable` is true. If the write raced with an overlapping write or a failed
-   * flush, the contents are uncertain and the write is treated as failed.
+   * Records the first sector of a successful write as a durable fingerprint if `isDurable` is true,
+   * and otherwise as a candidate that awaits a FLUSH. A TRIM records nothing. `ackedWrites`
+   * includes this write unless `isDurable` is true.
+   *
+   * If the write raced with an overlapping write or a failed flush, the contents are uncertain, and
+   * the overlapping fingerprints are dropped instead.
    */
   onWriteCompleted(request: RemoteRequest, ackedWrites: number, isDurable: boolean): void {
     const { bio, type, digest } = request;
@@ -227,8 +236,9 @@ export class ContentFingerprints {
   }
 
   /**
-   * Saves the candidates that a FLUSH covers, because newer writes may replace them before the FLUSH
-   * completes.
+   * Copies the candidates that a FLUSH covers to the FLUSHING entries, because newer writes may
+   * replace the candidates before the FLUSH completes. A FLUSHING entry that is still in use is
+   * left unchanged.
    */
   onFlushSent(): void {
     for (let i = 0; i < 2; i += 1) {
@@ -252,7 +262,8 @@ export class ContentFingerprints {
 
   /**
    * Drops every fingerprint except the flushed samples after a failed FLUSH or FUA write. The
-   * server may have lost any recent write, even one with FUA that was reported as successful.
+   * server may have lost any recent write, even one with FUA that was reported as successful. The
+   * writes that are now in flight will not become fingerprints either.
    */
   onFlushFailed(flushedWrites: number): void {
     this.epoch += 1;
@@ -280,8 +291,9 @@ export class ContentFingerprints {
   }
 
   /**
-   * Stores the fingerprint of a sector with durable contents, replacing any fingerprint that
-   * overlaps it.
+   * Stores the fingerprint of a sector with durable contents, and drops any durable fingerprint or
+   * sample that overlaps the sector. Zeros go to the ZEROED ring. Other data goes to the DURABLE
+   * entry if that is free, and otherwise to the RECENT ring.
    */
   private recordDurable(sector: number, digest: Digest): void {
     for (let i = DURABLE; i < FINGERPRINT_COUNT; i += 1) {
@@ -318,8 +330,8 @@ export class ContentFingerprints {
   }
 
   /**
-   * Returns true if the entry accepts two contents. That is weak evidence, because an empty disk
-   * may match one.
+   * Returns true if the entry accepts both the old contents and those of a newer write. A match
+   * with such an entry is weak evidence, because an empty disk may match one of the two.
    */
   isBeingWritten(index: number): boolean {
     return this.fingerprints[index]!.hasPendingDigest;

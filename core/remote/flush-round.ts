@@ -31,7 +31,11 @@ export class FlushRound {
    */
   private brokenSlot = -1;
 
-  /** Holds `request` back and returns true if it must wait for the current round to end. */
+  /**
+   * Holds `request` back and returns true if it must wait for the current round to end. A sync
+   * request waits once a success is being held. While the round's connection is lost and not yet
+   * fenced, sync requests and all requests that modify data wait.
+   */
   tryDefer(request: RemoteRequest): boolean {
     if (this.succeeded.length === 0 && this.brokenSlot < 0) return false;
     const waits = isSyncRequest(request) || (this.brokenSlot >= 0 && request.isMutation);
@@ -55,15 +59,19 @@ export class FlushRound {
   }
 
   /**
-   * Handles the loss of the round's connection. The round's result is now unknown, so the held
-   * successes move to `unanswered` and will be sent again.
+   * Handles the loss of the round's connection, whose index is `slot`. The round's result is now
+   * unknown, so the held successes move to `unanswered` and will be sent again. New sync requests
+   * and writes wait until `onFenced`.
    */
   interrupt(slot: number, unanswered: Ring<RemoteRequest>): void {
     this.brokenSlot = slot;
     this.succeeded.moveTo(unanswered);
   }
 
-  /** Ends an interrupted round if `slot` is the connection that carried the round. */
+  /**
+   * Ends an interrupted round and moves the waiting requests to the send queue `queue`. Does
+   * nothing unless `slot` is the connection that carried the round.
+   */
   onFenced(slot: number, queue: Ring<RemoteRequest>): void {
     if (slot !== this.brokenSlot) return;
     this.brokenSlot = -1;

@@ -79,7 +79,11 @@ export class LinkVerifier {
     return false;
   }
 
-  /** Calls `selectRange`, and notes whether the selected range has only one acceptable content. */
+  /**
+   * Points `bio` at the range for the current table entry, or returns false if the entry has
+   * nothing to read. Also notes whether the range has only one acceptable content, for
+   * `isInconclusive`. A range with an unflushed overwrite has two: the old data and the new.
+   */
   private setBio(flushedWrites: number): boolean {
     if (!this.selectRange(flushedWrites)) return false;
     if (!this.fingerprints.isBeingWritten(this.index)) this.hasReadStableRange = true;
@@ -107,8 +111,8 @@ export class LinkVerifier {
   }
 
   /**
-   * True if the device has been in use, but no range with a single known content was available to
-   * read.
+   * True if the device has been in use, but this link has not tried to read any range with a single
+   * acceptable content. The verification then says nothing about the server's identity.
    */
   get isInconclusive(): boolean {
     return !this.hasReadStableRange && this.fingerprints.hasSamples;
@@ -124,8 +128,12 @@ export class LinkVerifier {
 
   /**
    * Stores the data of the completed READ as a sample, or compares the data with its fingerprint.
-   * The READ is ignored if it failed, or if the fingerprint changed while the READ was in flight.
-   * `ackedWrites` is the device's count of acknowledged writes.
+   * Returns MISMATCH only if the comparison fails. The READ is ignored if it failed, if the
+   * fingerprint changed while the READ was in flight, or if the READ was a sample and another link
+   * has entered service meanwhile.
+   *
+   * `ackedWrites` is the device's count of acknowledged writes. A new sample is used for
+   * verification only once a FLUSH has covered that many writes.
    */
   checkRead(errno: number, ackedWrites: number): VerifyResult {
     const { fingerprints, index, bio, digest } = this;

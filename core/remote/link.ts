@@ -58,7 +58,7 @@ export interface SegmentSink {
   addSegment(page: Uint8Array, offset: number, length: number): boolean;
 }
 
-/** The most requests that one link can have in flight. */
+/** The maximum number of requests that one link can have in flight. */
 const LINK_DEPTH = 128;
 
 /** Encodes requests for one connection, and matches the server's replies to them. */
@@ -66,8 +66,8 @@ export class RemoteLink {
   /** The index of this link among its device's links. */
   readonly slot: number;
   /**
-   * True if the link was lost because the server closed the connection. The server has then finished with
-   * its requests.
+   * True if the link was lost because the server closed the connection. The server then reads no
+   * more requests from the connection, although it may still be completing the last ones.
    */
   isClosedByServer = false;
   /**
@@ -259,7 +259,11 @@ export class RemoteLink {
 
   // Receiving
 
-  /** Processes the received bytes [start, end), which may be split at any point. */
+  /**
+   * Processes the received bytes [start, end), which may be split at any point. Copies READ data
+   * into the bios' buffers, and completes each request whose reply ends. A protocol violation
+   * disconnects the link, and the remaining bytes are ignored.
+   */
   consume(bytes: Uint8Array, start: number, end: number): void {
     const { framer } = this;
     let at = start;
@@ -304,7 +308,10 @@ export class RemoteLink {
     this.pageBytes = left < vec.length - skip ? left : vec.length - skip;
   }
 
-  /** Records that `count` bytes were stored in the memory that `locateReadBuffer` selected. */
+  /**
+   * Records that `count` bytes were stored in the memory that `locateReadBuffer` selected, and
+   * completes the READ if these bytes end its reply.
+   */
   onDataReceived(count: number): void {
     const { framer } = this;
     this.dataOffset += count;
@@ -352,7 +359,7 @@ export class RemoteLink {
 
   /**
    * Finds the request that the decoded reply or chunk belongs to, and dispatches on the kind of
-   * reply.
+   * reply. Disconnects the link if the cookie is unknown or the request has already been answered.
    */
   private onReply(): void {
     const { framer } = this;
@@ -366,6 +373,11 @@ export class RemoteLink {
     else this.onChunk(tag, request);
   }
 
+  /**
+   * Handles a simple reply: completes the request, or prepares to receive the data of a successful
+   * READ. Disconnects the link if a READ gets a simple reply although structured replies were
+   * negotiated.
+   */
   private onSimple(tag: number, request: RemoteRequest): void {
     const { framer } = this;
     if (request.type !== COMMAND.READ) {
@@ -384,6 +396,10 @@ export class RemoteLink {
     }
   }
 
+  /**
+   * Handles one chunk, or one extent, of a structured reply. The first error chunk determines the
+   * request's errno, but the request completes only with the final chunk.
+   */
   private onChunk(tag: number, request: RemoteRequest): void {
     const { framer } = this;
     const { kind } = framer;
@@ -427,8 +443,9 @@ export class RemoteLink {
   }
 
   /**
-   * Handles a data or hole chunk of a READ, after checking that the chunk is in range and overlaps
-   * no other.
+   * Handles a data or hole chunk of a READ: prepares to receive the data, or zeroes the hole in the
+   * bio's buffer. Disconnects the link if the request is not a READ, or if the chunk is out of
+   * range or overlaps another.
    */
   private onContent(tag: number, request: RemoteRequest): void {
     const { framer } = this;
@@ -461,7 +478,8 @@ export class RemoteLink {
   }
 
   /**
-   * Completes a request after its last chunk. A successful READ must have covered its whole range.
+   * Completes a request after its last chunk. If the chunks of a successful READ did not cover its
+   * whole range, disconnects the link instead.
    */
   private finishStructuredReply(tag: number, request: RemoteRequest): void {
     const isRead = request.type === COMMAND.READ && request.error === 0;
@@ -471,8 +489,10 @@ export class RemoteLink {
   }
 
   /**
-   * Reports an answered request to the device. If the request has not been sent completely, the
-   * report waits for `onSent`, because the transport may still be reading the request's buffer.
+   * Frees the tag of an answered request and reports the request to the device. If the request has
+   * not been sent completely, both wait for `onSent`, because the transport may still be reading
+   * the request's buffer. An ESHUTDOWN reply disconnects the link instead, and the request counts
+   * as unanswered.
    */
   private completeRequest(tag: number, request: RemoteRequest, errno: number): void {
     if (errno === ERRNO.ESHUTDOWN) {

@@ -27,6 +27,7 @@ export class PendingLinks {
     return this.verifiers[slot] ?? null;
   }
 
+  /** Stores the verifier of a new link, or clears the slot if `verifier` is null. */
   set(slot: number, verifier: LinkVerifier | null): void {
     this.verifiers[slot] = verifier;
   }
@@ -72,7 +73,10 @@ export class PendingLinks {
     for (const verifier of this.verifiers) verifier?.link.disconnect(reason, false);
   }
 
-  /** Marks the range that each verifier is reading as slow, after a timeout. */
+  /**
+   * Marks the range that each verifier is reading as slow after a timeout, so that later links read
+   * other ranges first.
+   */
   onTimeout(): void {
     for (const verifier of this.verifiers) verifier?.onTimeout();
   }

@@ -9,8 +9,10 @@ import type { RemoteDevice } from './device.ts';
 const RETRY_MS = 10;
 
 /**
- * Replaces all of the device's connections, polling until no request is outstanding and every write
- * has been flushed. Reconnecting at such a moment cannot fail a request or lose a write.
+ * Drops all of the device's connections so that the device reconnects. First waits in the
+ * background, polling every 10 ms, until no request is outstanding, and has the device flush any
+ * unflushed writes. Reconnecting at such a moment cannot fail a request or lose a write. Does
+ * nothing if the device has failed.
  */
 export function reconnectWhenIdle(device: RemoteDevice, clock: Clock): void {
   if (!device.tryReconnect()) clock.after(RETRY_MS, () => reconnectWhenIdle(device, clock));

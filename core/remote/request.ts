@@ -73,8 +73,10 @@ export class RemoteRequest {
   younger: RemoteRequest | null = null;
 
   /**
-   * Derives the NBD command and flags from the bio or query. Called before the first send, and
-   * again to resend.
+   * Derives the NBD command and flags from the bio or query, and resets `isSent` and `error`. A
+   * request with neither becomes a FLUSH. NOUNMAP becomes NO_HOLE. FUA becomes the FUA flag, or
+   * `needsFlush` if the server supports only FLUSH, and is dropped if the server supports neither.
+   * Called before the first send, and again to resend.
    */
   prepare(serverInfo: ServerInfo): void {
     const bio = this.bio;

@@ -83,8 +83,9 @@ export class WritebackLimiter {
 
   /**
    * Adapts the limit after an internal FLUSH, and moves the held writes to the send queue. The
-   * limit is halved if the FLUSH missed its target latency, and doubled if the FLUSH covered the
-   * full limit in less than a quarter of the target.
+   * target latency is an eighth of the request timeout. The limit is halved if the FLUSH missed the
+   * target, and doubled if the FLUSH covered the full limit in less than a quarter of the target.
+   * The limit never moves beyond its minimum or maximum.
    */
   onFlushCompleted(queue: Ring<RemoteRequest>): void {
     const latencyMs = this.clock.nowMs() - this.sentMs;

@@ -1,10 +1,14 @@
 /**
- * Establishes one connection to the NBD server of a remote leg: opens the socket, starts TLS if the
- * URI requires it, and performs the NBD handshake, all within a timeout.
+ * Establishes one connection to the NBD server of a remote leg (a mirror leg that is an export of
+ * that server): opens the socket, starts TLS if the URI requires it, and performs the NBD
+ * handshake, all within a timeout.
  *
  * A writer is the identity with which a dmiod mirror announces itself in the handshake. A dmiod
- * server uses the writer's epoch to let only one mirror at a time write to an export
- * (core/nbd/writer.ts).
+ * server lets only one writer at a time write to an export. In a takeover, the server replaces that
+ * writer with one that presents a higher epoch number (core/nbd/writer.ts).
+ *
+ * TLS runs in a separate thread. A tunnel is that thread's relay between the encrypted connection
+ * and a local plaintext socket, which this module then uses in place of the original socket.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 
@@ -51,6 +55,10 @@ export class ConnectError extends Error {
 
 export interface ConnectAttempt {
   readonly connected: Promise<NbdConnection>;
+  /**
+   * Closes the socket and rejects `connected`. If the attempt has already succeeded, the socket is
+   * still closed.
+   */
   cancel(): void;
 }
 
@@ -84,7 +92,7 @@ const TAKEOVER_RETRY_MS = 25;
  * Like `connectNbd`, but retries while the server answers ERR_NOT_YET, which means that requests of
  * the export's previous writer are still in flight. `timeoutMs` limits each attempt, and the
  * retries continue for up to the URI's request timeout.
- * @throws ConnectError
+ * @throws ConnectError at once for any other failure, or for ERR_NOT_YET when the time is up.
  */
 export async function connectAsWriter(
   uri: NbdUri,
@@ -127,12 +135,16 @@ export function isServerReachable(uri: NbdUri, timeoutMs: number): Promise<boole
 
 interface ConnectOptions {
   readonly uri: NbdUri;
+  /** The loaded certificates or pre-shared key, or null for a plaintext connection. */
   readonly trust: ClientTlsConfig | null;
   readonly timeoutMs: number;
   readonly writer: Writer | undefined;
 }
 
-/** Drives one connection attempt and settles its promise. */
+/**
+ * Drives one connection attempt and settles its promise. The constructor starts the timeout and
+ * begins to connect.
+ */
 class Connector {
   /**
    * The socket to the server. After STARTTLS, this is replaced by the plaintext socket of the TLS
@@ -145,6 +157,7 @@ class Connector {
   private readonly timer: NodeJS.Timeout;
   private readonly resolve: (connected: NbdConnection) => void;
   private readonly reject: (error: ConnectError) => void;
+  /** True once the socket has connected. This only selects the wording of the timeout message. */
   private isOpen = false;
   private isAborted = false;
 
@@ -170,6 +183,9 @@ class Connector {
     this.attachListener();
   }
 
+  /**
+   * Routes the current socket's data to `onData`, and makes the end of the socket fail the attempt.
+   */
   private attachListener(): void {
     this.socket.setListener({
       onData: (bytes, count) => this.onData(bytes, count),
@@ -209,8 +225,10 @@ class Connector {
   }
 
   /**
-   * Feeds received bytes to the NBD handshake, and then fails the attempt, starts TLS, or completes
-   * the attempt.
+   * Feeds received bytes to the NBD handshake. Depending on the resulting state, fails the attempt,
+   * starts TLS, resolves the promise, or waits for more bytes. Bytes that the handshake does not
+   * expect fail the attempt. Among the server's refusals, only an unknown export counts as
+   * unreachable.
    */
   private onData(bytes: Uint8Array, count: number): void {
     const { handshake } = this;
@@ -229,7 +247,8 @@ class Connector {
 
   /**
    * Passes the socket to the TLS thread, and continues the NBD handshake on the plaintext socket
-   * that comes back.
+   * that comes back. A TLS error fails the attempt. If the attempt has ended in the meantime, the
+   * new socket is closed.
    */
   private async startTls(): Promise<void> {
     const { trust, socket } = this;

@@ -3,10 +3,16 @@
  * server). The dialer retries with exponential backoff, checks that the export is still compatible,
  * and passes each new connection to its listener.
  *
- * A leg can use several connections in parallel, and a slot is the index of one of them. To fence a
- * lost connection means to wait until no request that was sent on it can still take effect
- * (fence.ts). The ledger is a file that lists the open connections, so that the next daemon can
- * fence them after a crash (ledger.ts).
+ * Terms:
+ *
+ * - A leg can use several connections in parallel. A slot is the index of one of them.
+ * - To fence a lost connection means to wait until no request that was sent on it can still take
+ *   effect (fence.ts).
+ * - The ledger is a file that lists the open connections, so that the next daemon can fence them
+ *   after a crash (ledger.ts).
+ * - A writer is the identity with which a mirror announces itself to a dmiod server. The identity
+ *   includes an epoch number. A writer with a higher epoch takes the export over, and the server
+ *   refuses the previous writer from then on (core/nbd/writer.ts).
  */
 import type { Log } from '../../core/base/ports.ts';
 import type { ServerInfo } from '../../core/nbd/client-handshake.ts';
@@ -37,6 +43,7 @@ export function getConnectTimeoutMs({ timeoutMs }: NbdUri): number {
  * thread.
  */
 export interface DialerListener {
+  /** Passes ownership of a socket that has completed the handshake with a compatible export. */
   onConnected(slot: number, socket: RemoteSocket, serverInfo: ServerInfo): void;
   /**
    * Called when the dialer gives up on a slot, because the export has changed incompatibly or
@@ -49,7 +56,11 @@ export interface DialerOptions {
   readonly uri: NbdUri;
   /** The leg's name in messages, as the user specified it. */
   readonly name: string;
-  /** The strings that identify the export in the ledger and for fencing (see leg.ts). */
+  /**
+   * The strings that identify the export: one made from the URI, and usually one made from the
+   * server's actual address. Ledger entries and unfenced connections are tracked under these
+   * strings, so that another URI for the same export finds them too.
+   */
   readonly keys: readonly string[];
   /**
    * The export's properties from the first connection, which the caller has already made for slot
@@ -71,16 +82,17 @@ export class Dialer {
    */
   writer: Writer | undefined;
   /**
-   * Called when the server has given the export to a writer with a higher epoch. The dialer does
-   * not retry after that.
+   * Called when the server refuses a slot's connection because another writer now owns the export.
+   * The dialer does not retry that slot.
    */
   onTakenOver: (reason: string) => void = () => undefined;
   private readonly options: DialerOptions;
   private readonly attempts = new Map<number, ConnectAttempt>();
   private readonly timers = new Map<number, NodeJS.Timeout>();
   /**
-   * The reason why the last connection attempt failed. Null if the attempt succeeded or there has
-   * been none.
+   * The reason why the last attempt to connect or to complete the handshake failed, on any slot.
+   * Null initially, and again once a connection is accepted. Rejecting an incompatible export
+   * leaves this field unchanged, because that reason goes to `listener.onRejected`.
    */
   lastConnectError: string | null = null;
   /**
@@ -116,8 +128,8 @@ export class Dialer {
   }
 
   /**
-   * Adopts `sizeBytes` as the size that the leg relies on, and returns the updated properties. A
-   * later connection that reports a smaller size is rejected.
+   * Makes the current value of the `sizeBytes` getter the size that the leg relies on, and returns
+   * the updated properties. A later connection that reports a smaller size is rejected.
    */
   refreshSize(): ServerInfo {
     this.serverInfo = { ...this.serverInfo, sizeBytes: this.sizeBytes };
@@ -126,7 +138,8 @@ export class Dialer {
 
   /**
    * Opens an additional connection, outside of any slot, to learn the export's current properties.
-   * The caller must close the connection. Resolves to null on failure.
+   * Makes a single attempt, and resolves to null on failure. The connection is neither checked for
+   * compatibility nor recorded in the ledger, and the caller must close it.
    */
   connectExtra(): Promise<NbdConnection | null> {
     const { uri } = this.options;
@@ -134,8 +147,9 @@ export class Dialer {
   }
 
   /**
-   * Starts connecting `slot`, with retries. The slot's previous connection, if any, must no longer
-   * have requests in flight, because it is removed from the ledger.
+   * Starts connecting `slot` in the background, with retries. First forgets the export size that
+   * the slot's previous connection reported, and removes that connection from the ledger. The
+   * previous connection must therefore have no request that can still take effect.
    */
   connect(slot: number): void {
     this.unregisterConnection(slot);
@@ -145,7 +159,10 @@ export class Dialer {
 
   /**
    * Records the slot's connection in the ledger. Call this before sending any request that could
-   * take effect after a crash of the daemon. Connections of a read-only leg are not recorded.
+   * take effect after a crash of the daemon.
+   *
+   * Silently records nothing if the leg is read-only, or if the socket has no trace (an entry in
+   * the kernel's socket tables), as happens when the socket is no longer connected.
    */
   registerConnection(slot: number, socket: RemoteSocket): void {
     const { keys, uri, readOnly } = this.options;
@@ -165,9 +182,13 @@ export class Dialer {
   }
 
   /**
-   * Fences the slot's lost connection, removes it from the ledger, and then calls `onFenced`,
-   * unless the dialer has been closed in the meantime. `remnant` and `tlsClose` are as for
-   * `fenceConnection`.
+   * Fences the slot's lost connection in the background. Afterward removes the connection from the
+   * ledger, even if the dialer has been closed, and calls `onFenced` only if the dialer is still
+   * open. Does not reconnect the slot.
+   * @param remnant What is left of the connection: either its socket, which is then drained until
+   *   the server closes it, or a string that says how the connection ended.
+   * @param tlsClose For a TLS connection, a promise that reports whether the server closed the
+   *   encrypted connection, which the local plaintext socket cannot show. Null without TLS.
    */
   fence(
     slot: number,
@@ -191,14 +212,29 @@ export class Dialer {
     for (const attempt of this.attempts.values()) attempt.cancel();
   }
 
+  /**
+   * Runs `attempt` after `delayMs`. `backoffMs` is the delay before the next try if that attempt
+   * fails.
+   */
   private scheduleAttempt(slot: number, delayMs: number, backoffMs: number): void {
     const timer = setTimeout(() => void this.attempt(slot, backoffMs), delayMs);
     this.timers.set(slot, timer);
   }
 
   /**
-   * Makes one connection attempt for `slot`. A failure schedules another attempt after `backoffMs`,
-   * except that an incompatible export or a takeover is reported to the listener instead.
+   * Makes one connection attempt for `slot`, with one of these outcomes:
+   *
+   * - The export is compatible: clears `lastConnectError`, notes the export's size, records the
+   *   connection in the ledger, and calls `listener.onConnected`.
+   * - The export has changed incompatibly: closes the socket, logs an error, and calls
+   *   `listener.onRejected`. There is no retry.
+   * - Another writer owns the export: calls `onTakenOver` and then `listener.onRejected`. There is
+   *   no retry.
+   * - Any other failure: tries again after `backoffMs`, which doubles each time, up to 5 seconds.
+   *
+   * The last two outcomes also set `lastConnectError`, and log a warning if the reason differs from
+   * the previous one. If the dialer was closed during the attempt, any new socket is closed and
+   * nothing is reported.
    */
   private async attempt(slot: number, backoffMs: number): Promise<void> {
     const { uri, links, readOnly, name, log } = this.options;

@@ -1,8 +1,8 @@
 /*
- * Detects that the export behind a remote leg has grown, for `dmio resize`. NBD reports the size of
- * an export only in the handshake, so finding the new size takes a new connection, and using the
- * new space requires replacing all connections of the leg. The leg's `Dialer` (dialer.ts) makes
- * those connections.
+ * Detects that the export behind a remote leg (a mirror leg on an NBD server) has grown, for `dmio
+ * resize`. NBD reports the size of an export only in the handshake, so finding the new size takes a
+ * new connection, and using the new space requires replacing all connections of the leg. The leg's
+ * `Dialer` (dialer.ts) makes those connections.
  */
 
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -21,8 +21,9 @@ export interface GrownExport {
   readonly name: string;
   /**
    * Replaces all connections of the leg. The caller must have no I/O in flight on the leg and must
-   * have flushed its writes. Returns false if the leg could not reconnect with the new size in
-   * time.
+   * have flushed its writes. Resolves to true once the leg's connections report the new size.
+   * Resolves to false after 3 seconds, or as soon as the dialer reports a failed connection
+   * attempt.
    */
   reconnect(): Promise<boolean>;
   /** Closes the probe connection. Call this after `reconnect`, or instead of it. */
@@ -31,8 +32,11 @@ export interface GrownExport {
 
 /**
  * Opens a probe connection and compares the export's size with the size that the leg knows. Returns
- * null if the export has not grown or the server is unreachable. `startReconnect` must begin
- * replacing all connections of the leg, and is called by `reconnect`.
+ * null if the export has not grown or the probe cannot connect. Otherwise the probe stays open
+ * until the caller calls `close` on the result.
+ *
+ * `startReconnect` must begin replacing all connections of the leg, and is called by the result's
+ * `reconnect`.
  */
 export async function probeExportGrowth(
   name: string,

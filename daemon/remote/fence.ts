@@ -30,8 +30,8 @@ export const FENCE_GRACE_MS = 500;
 const UNCONFIRMED_CLOSE_GRACE_MS = 60_000;
 
 /**
- * The number of unfenced connections for each export key. Entries remain after their leg has been
- * closed.
+ * The number of unfenced connections for each export key. The map is global, so that a connection
+ * still counts after its leg has been closed.
  */
 const unfenced = new Map<string, number>();
 
@@ -85,7 +85,9 @@ export async function markUnfencedUntil(
 }
 
 /**
- * Waits for the connection to end, and then for the grace period that applies to the way it ended.
+ * Waits for the connection to end, draining the socket if `remnant` is one. Then waits half a
+ * second if the server closed the connection, or a minute otherwise. With TLS, `tlsClose` decides
+ * which case applies. The wait does not keep the process alive.
  */
 async function waitUntilFenced(
   remnant: ConnectionRemnant,
@@ -101,6 +103,7 @@ async function waitUntilFenced(
   });
 }
 
+/** Adds `delta` to the count of each key, and deletes the entries that reach 0. */
 function adjustUnfenced(keys: readonly string[], delta: number): void {
   for (const key of keys) {
     const remaining = (unfenced.get(key) ?? 0) + delta;

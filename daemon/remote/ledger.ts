@@ -1,13 +1,18 @@
 /**
- * The connection ledger: connections.json in the state directory, which lists the open connections
- * to writable remote legs (mirror legs that are exports of an NBD server).
+ * The connection ledger: connections.json in the daemon's state directory, which lists the open
+ * connections to writable remote legs (mirror legs that are exports of an NBD server).
  *
  * If the daemon is killed, a server may still execute writes that the daemon had sent, and these
  * could overwrite newer writes of the next daemon. The next daemon therefore reads the ledger and
- * treats each listed connection as an orphan. The orphan's export counts as unfenced (fence.ts),
- * and cannot be opened, until the server has closed the connection. The daemon watches the kernel's
- * socket tables for that close (socket-trace.ts). If the connection is not visible there, the
- * daemon waits for the leg's request timeout instead.
+ * treats each listed connection as an orphan. An orphan is fenced once none of its requests can
+ * still take effect. Until then its export cannot be opened (fence.ts).
+ *
+ * The daemon watches the kernel's socket tables in /proc/net until the server has closed the orphan
+ * (socket-trace.ts). If the connection is not visible there, the daemon waits for the leg's request
+ * timeout instead.
+ *
+ * An export is identified by keys: strings made from its URI and from the server's actual address.
+ * Two lists of keys mean the same export if they have any key in common.
  */
 import { readFileSync, readlinkSync } from 'node:fs';
 import { uptime } from 'node:os';
@@ -60,8 +65,9 @@ export function openConnectionLedger(dir: string, log: Log): void {
 }
 
 /**
- * Adds a connection to the ledger. Call this before sending the first request. Returns a function
- * that removes the entry, to be called once no request on the connection can take effect anymore.
+ * Adds a connection to the ledger and rewrites the file. A failure to write is only logged. Call
+ * this before sending the first request. Returns a function that removes the entry, to be called
+ * once no request on the connection can take effect anymore.
  */
 export function recordConnection(connection: LedgerEntry): () => void {
   return ledger?.recordConnection(connection) ?? ((): void => undefined);
@@ -101,8 +107,12 @@ class ConnectionLedger {
   }
 
   /**
-   * Reads the previous daemon's ledger and starts watching its connections. They stay in the file
-   * until they are fenced, in case this daemon is killed as well.
+   * Reads the previous daemon's ledger, rewrites the file, and starts watching the listed
+   * connections. They stay in the file until they are fenced, in case this daemon is killed as
+   * well. A missing, unreadable or invalid file is silently ignored.
+   *
+   * If the machine has rebooted, connections over Unix sockets are dropped, and the uptime counts
+   * toward the timeout of the others.
    */
   load(): void {
     const stored = readVolatileJson(this.path, createLedgerSchema());
@@ -146,14 +156,16 @@ class ConnectionLedger {
     return () => this.remove([connection]);
   }
 
+  /** Deletes the entries, and rewrites the file if any of them was present. */
   private remove(finished: readonly LedgerEntry[]): void {
     const hasChanged = finished.filter((entry) => this.connections.delete(entry)).length > 0;
     if (hasChanged) this.write();
   }
 
   /**
-   * Polls the orphans until all are fenced. `isObservable` is false if they belong to another boot
-   * or network namespace, so that only the timeout can apply.
+   * Polls the orphans every 100 ms until all are fenced, and removes each fenced one from the file.
+   * `isObservable` is false if the orphans belong to another boot or network namespace, so that
+   * only the timeout can apply.
    */
   private async watch(isObservable: boolean): Promise<void> {
     while (this.orphans.length > 0) {
@@ -213,8 +225,9 @@ class OrphanedConnection {
 
   /**
    * Takes the connection's current state and returns true if the connection is now fenced. That is
-   * the case `FENCE_GRACE_MS` after the server closed it, or once it has been unobservable for the
-   * leg's request timeout.
+   * the case half a second (`FENCE_GRACE_MS`) after the server closed it, or once it has been
+   * unobservable for the leg's request timeout. The connection then also stops blocking its export.
+   * A connection that stays visibly open never times out.
    */
   pollFenced(state: OrphanState): boolean {
     const nowMs = performance.now();

@@ -3,20 +3,22 @@
  *
  * `RemoteLeg` lives in the daemon's main thread and manages the leg's connections. A `RemoteDevice`
  * (core/remote) turns bios into NBD requests. That device first runs in the main thread. After
- * `handOffTo`, an I/O thread runs its own device on the same sockets, while the main thread still
- * makes and fences all connections.
+ * `handOffTo`, an I/O thread (the worker) runs its own device on the same sockets, while the main
+ * thread still makes and fences all connections.
  *
  * Terms:
  *
- * - A link is one connection to the server, and a slot is its index among the leg's connections.
+ * - A link is one connection to the server, and a slot is its index among the leg's connections. A
+ *   local link is one that the main thread uses.
  * - A lost connection is fenced once no request that was sent on it can still take effect
  *   (fence.ts).
  * - A key is a string that identifies an export. Each leg has one key from its URI and usually one
  *   from the server's actual address, so that different URIs for the same export are recognized.
  * - A fingerprint is the digest of a few sectors. The device checks fingerprints on each new
  *   connection to detect an export whose contents have changed (core/remote/fingerprints.ts).
- * - A writer is the identity of a mirror. A dmiod server lets only the writer with the highest
- *   epoch (`number`) write to an export. Epoch 0 only inspects the export (core/nbd/writer.ts).
+ * - A writer is the identity of a mirror, and its epoch (`number`) ranks it against other writers.
+ *   A dmiod server lets only the writer with the highest epoch write to an export. Epoch 0 only
+ *   inspects the export (core/nbd/writer.ts).
  */
 import { Socket } from 'node:net';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -89,9 +91,10 @@ const POLL_MS = 5;
 const openExports = new Map<string, string>();
 
 /**
- * Connects to the export that `legUri` names and returns the leg. If the export does not match the
- * `remembered` fingerprints, the leg is still opened, but `isContentUnchanged` is false. A failure
- * leaves no connection open.
+ * Connects to the export that `legUri` names, reserves the export within this process, and returns
+ * the leg. Waits briefly for earlier connections to the export to be fenced. If the export does not
+ * match the `remembered` fingerprints, logs a warning and still opens the leg, with
+ * `isContentUnchanged` false. A failure leaves no connection open.
  * @throws OpenError with a message that names the URI, if the URI is invalid, or the export is
  *   unreachable, unsuitable, already open, not fenced yet, or taken over by another host.
  */
@@ -169,15 +172,19 @@ export function parseExportKey(legUri: string): string | undefined {
   return typeof uri === 'string' ? undefined : toExportKey(uri);
 }
 
-/** Returns true if the previous daemon left connections to this export behind (ledger.ts). */
+/**
+ * Returns true if the previous daemon exited without closing its connections to this export
+ * (ledger.ts), even if they have been fenced since. Returns false for an invalid URI.
+ */
 export function wasExportInUse(legUri: string): boolean {
   const key = parseExportKey(legUri);
   return key !== undefined && wasUsedByPreviousDaemon([key]);
 }
 
 /**
- * Returns true if all earlier connections to the export are fenced and a server responds at its
- * address.
+ * Returns true if all earlier connections under the URI's key are fenced and a server responds at
+ * the URI's address. Does not check that the export exists or is free. Returns false for an invalid
+ * URI.
  */
 export async function isExportAvailable(legUri: string): Promise<boolean> {
   const uri = parseNbdUri(legUri);
@@ -229,8 +236,10 @@ function rejectIfInUse(legUri: string, keys: readonly string[]): void {
 }
 
 /**
- * Connects to the export as `writer`, and converts a `ConnectError` into the corresponding
- * `OpenError`.
+ * Connects to the export as `writer`, retrying while the server completes a takeover.
+ * @throws OpenError `taken-over` if another writer owns the export, `unfenced` if the previous
+ *   writer's requests are still in flight, `missing` if the server or export is unreachable, and
+ *   otherwise `not-a-device`.
  */
 async function connectOrThrow(
   legUri: string,
@@ -312,6 +321,11 @@ export class RemoteLeg implements BlockDevice {
   private handoffTarget: LinkHandoffTarget | null = null;
   private readonly hasContentChanged: boolean;
 
+  /**
+   * Adopts `connection` as slot 0, records it for fencing after a crash, and starts connecting the
+   * other slots. The leg uses a single slot if the server lacks CAN_MULTI_CONN, or if the leg only
+   * inspects an export whose owner is connected.
+   */
   constructor(
     name: string,
     uri: NbdUri,
@@ -371,11 +385,11 @@ export class RemoteLeg implements BlockDevice {
   }
 
   /**
-   * Makes `writer` the owner of an export that was opened only for inspection (epoch 0), and uses
-   * that identity for all future connections. On a dmiod server, no request of an earlier writer is
-   * in flight once this resolves.
-   * @throws OpenError `taken-over` if a writer with a higher epoch owns the export, or another code
-   *   if connecting fails.
+   * Uses `writer` as the identity for all future connections. If the leg was opened only for
+   * inspection (epoch 0) on a dmiod server, first takes the export over through a temporary
+   * connection. No request of an earlier writer is in flight after such a takeover.
+   * @throws OpenError `taken-over` if a writer with the same or a higher epoch owns the export, or
+   *   another code if connecting fails. The identity then stays unchanged.
    */
   async claim(writer: Writer): Promise<void> {
     if (this.owner !== undefined && this.dialer.writer?.number === 0) {
@@ -455,13 +469,17 @@ export class RemoteLeg implements BlockDevice {
 
   /**
    * The reason why the last connection attempt failed. Null if the leg is connected or no attempt
-   * has failed since the last success.
+   * has failed since the last success. The rejection of an incompatible export is not reported
+   * here.
    */
   get lastConnectError(): string | null {
     return this.isConnected ? null : this.dialer.lastConnectError;
   }
 
-  /** True unless the export has failed a fingerprint check, now or when the leg was opened. */
+  /**
+   * True unless the export was already known to have changed when the leg was opened, or `isStale`
+   * has become true since. Changes that the I/O thread detects are not reflected here.
+   */
   get isContentUnchanged(): boolean {
     return !this.hasContentChanged && !this.device.isStale;
   }
@@ -474,6 +492,7 @@ export class RemoteLeg implements BlockDevice {
     return this.device.exportFingerprints();
   }
 
+  /** The timeout controls of the device in the main thread. */
   get remote(): RemoteControl {
     return this.device;
   }
@@ -500,6 +519,9 @@ export class RemoteLeg implements BlockDevice {
     this.device.submit(bio);
   }
 
+  /**
+   * Asks the server which sectors of a range read as zeros. Must not be called after `handOffTo`.
+   */
   queryZeroes(query: ZeroQuery): void {
     assert(this.handoffTarget === null, 'submitted a query to a leg that an I/O thread owns');
     this.device.queryZeroes(query);
@@ -523,9 +545,10 @@ export class RemoteLeg implements BlockDevice {
   }
 
   /**
-   * Passes the local connections to the I/O thread once all of them are idle. They must move
-   * together, because an idle link may be waiting for a reply on another link and then get a
-   * request of its own. A link that is lost in the meantime goes through `fenceLocalLink`.
+   * Closes the local device and passes its connections to the I/O thread, once all of them are
+   * idle. They must move together, because an idle link may be waiting for a reply on another link
+   * and then get a request of its own. A link that is lost in the meantime goes through
+   * `fenceLocalLink`.
    */
   private async transferLinks(): Promise<void> {
     // If no link is busy, the transfer happens synchronously.
@@ -556,9 +579,10 @@ export class RemoteLeg implements BlockDevice {
   }
 
   /**
-   * Takes back a connection that the I/O thread has lost, and fences it. `end` is the outcome that
-   * the thread observed on the socket, which the socket would not report a second time. If `end` is
-   * null, the socket is drained here.
+   * Takes back a connection that the I/O thread has lost, fences it, and then notifies the thread
+   * through `onFenced`. `end` is the outcome that the thread observed on the socket, which the
+   * socket would not report a second time. If `end` is null, the socket is drained here to learn
+   * the outcome.
    */
   fenceWorkerLink(slot: number, end: ObservedClose | null): void {
     const workerLink = this.workerLinks.get(slot);
@@ -585,7 +609,8 @@ export class RemoteLeg implements BlockDevice {
   }
 
   /**
-   * Disconnects from the server and releases the export. The caller must have no I/O in flight.
+   * Stops reconnecting, waits for the device's own requests, notifies any I/O thread, releases the
+   * export within this process, and disconnects every link. The caller must have no I/O in flight.
    * This method does not flush the server's cache; that is the caller's responsibility.
    */
   async close(): Promise<void> {
@@ -614,8 +639,9 @@ export class RemoteLeg implements BlockDevice {
   }
 
   /**
-   * Sends NBD_CMD_DISC and waits for the connection to close. If that takes longer than
-   * `CLOSE_TIMEOUT_MS`, the connection is fenced in the background.
+   * Sends NBD_CMD_DISC and waits for the connection to close, ignoring socket errors. If the
+   * connection closes within `CLOSE_TIMEOUT_MS`, it is removed from the list that the next daemon
+   * would fence after a crash. Otherwise it is fenced in the background.
    */
   private async disconnect(
     slot: number,
@@ -639,6 +665,10 @@ export class RemoteLeg implements BlockDevice {
     clearTimeout(timer);
   }
 
+  /**
+   * Returns the listener that passes new connections and rejections to the device in the main
+   * thread.
+   */
   private createLocalListener(): DialerListener {
     return {
       onConnected: (slot, socket, serverInfo) => this.attachLocalLink(slot, socket, serverInfo),
@@ -654,7 +684,11 @@ export class RemoteLeg implements BlockDevice {
     this.device.onConnected(link);
   }
 
-  /** Fences a connection that the local device has lost, and then notifies the device. */
+  /**
+   * Fences a connection that the local device has lost, and then notifies the device. If the leg
+   * has been handed off by then, reconnects the slot instead. Does nothing if the local links have
+   * already been released for a handoff or a close.
+   */
   private fenceLocalLink(link: RemoteLink): void {
     // `releaseLocalLinks` has already taken all links.
     if (this.localLinks.size === 0) return;

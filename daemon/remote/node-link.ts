@@ -1,7 +1,11 @@
 /**
- * Carries the traffic of one connection to a remote leg's NBD server over a Node socket.
- * `RemoteLink` (core/remote/link.ts) encodes the requests and parses the replies, and this module
- * only moves the bytes. daemon/uring/remote-link.ts is the equivalent for io_uring.
+ * Carries the traffic of one connection to the NBD server of a remote leg (a mirror leg on that
+ * server) over a Node socket. `RemoteLink` (core/remote/link.ts), called the link, encodes the
+ * requests and parses the replies, and this module only moves the bytes.
+ * daemon/uring/remote-link.ts is the equivalent for io_uring.
+ *
+ * To fence a lost connection means to wait until the server can no longer execute requests from it
+ * (fence.ts).
  */
 import { Socket } from 'node:net';
 
@@ -30,8 +34,8 @@ const MAX_BUFFERS = 64;
 export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
   readonly link: RemoteLink;
   /**
-   * What remains of the connection after `abandon`. fence.ts uses this to wait until the server can
-   * no longer execute requests from the connection.
+   * What remains of the connection after `abandon`, for fencing: an open socket to drain, or a
+   * string that says how the connection ended.
    */
   remnant: ConnectionRemnant = 'closed by the server';
   private readonly socket: RemoteSocket;
@@ -57,7 +61,8 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
 
   /**
    * Schedules a write for the end of the current tick, so that requests that are submitted together
-   * are sent together.
+   * are sent together. Does nothing while a write is in flight, because its completion starts the
+   * next write.
    */
   sendSoon(): void {
     if (this.isScheduled || this.sendingBytes > 0) return;
@@ -66,8 +71,9 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
   }
 
   /**
-   * Adds a range of memory to the write that is being assembled. Returns false if the write is
-   * full.
+   * Adds a range of memory to the write that is being assembled. A range of up to 16 KiB is copied
+   * to the staging buffer, and a larger one is referenced in place. Returns false, without adding
+   * the range, if the write is full.
    */
   addSegment(page: Uint8Array, offset: number, length: number): boolean {
     if (length <= MAX_COPIED_PAYLOAD_BYTES) {
@@ -110,6 +116,10 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
     this.buffers.length = 0;
   }
 
+  /**
+   * Reports a completed write to the link and starts the next one. After an error, or if the link
+   * is lost, reports nothing.
+   */
   private readonly onSent = (error?: Error | null): void => {
     const count = this.sendingBytes;
     this.sendingBytes = 0;
@@ -123,6 +133,9 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
     this.link.consume(bytes, 0, count);
   }
 
+  /**
+   * Marks the link as lost. An end of file, ECONNRESET and EPIPE count as a close by the server.
+   */
   onEnd(code: string): void {
     const closedByServer = code === '' || code === 'ECONNRESET' || code === 'EPIPE';
     this.link.disconnect(
@@ -132,10 +145,14 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
   }
 
   /**
-   * Stops using a lost connection, sets `remnant`, and notifies the link that the memory of its
-   * bios is no longer referenced. Node releases the buffers of a write in flight only when the
-   * socket is destroyed. In that case the socket is destroyed, and a duplicate of its descriptor
-   * keeps the connection open for fencing.
+   * Stops using a lost connection, and notifies the link that the memory of its bios is no longer
+   * referenced. What happens to the socket depends on its state:
+   *
+   * - If the server has closed the connection, the socket is destroyed.
+   * - Otherwise, if no write is in flight, the open socket becomes `remnant`.
+   * - With a write in flight, the socket is destroyed, because only then does Node release the
+   *   write's buffers. A duplicate of the descriptor keeps the connection open and becomes
+   *   `remnant`.
    */
   abandon(): void {
     const socket = this.socket.detach();
@@ -166,6 +183,7 @@ function flushNow(link: NodeLink): void {
   link.flush();
 }
 
+/** Returns a new socket on a duplicate of `fd`, or 'unobservable' if dup(2) fails. */
 function duplicateSocket(fd: number): ConnectionRemnant {
   const copy = systemCalls().dup(fd);
   return copy < 0 ? 'unobservable' : new Socket({ fd: copy, allowHalfOpen: true });

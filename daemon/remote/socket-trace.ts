@@ -1,10 +1,12 @@
 /**
  * Finds out whether an NBD server has closed a connection whose client process has died. Until the
- * server closes its end, it may still execute requests that the dead daemon had sent. ledger.ts
- * stores a trace of each connection and passes the traces to this module after a restart.
+ * server closes its end, it may still execute requests that the dead daemon had sent. A trace is
+ * the name under which a connection appears in the kernel's socket tables. The daemon saves the
+ * trace of each connection in a file (ledger.ts), and the next daemon passes the traces to this
+ * module.
  *
- * The information comes from the socket tables in /proc/net, which show only the network namespace
- * in which this process runs.
+ * The socket tables are those in /proc/net, which show only the network namespace in which this
+ * process runs.
  */
 import { fstatSync } from 'node:fs';
 
@@ -62,8 +64,14 @@ export function traceSocket(fd: number): SocketTrace | undefined {
 
 /**
  * Returns the state of each connection in `traces`, whose process must have exited. Each table is
- * read once. A Unix connection counts as open while any server-side socket with that path has a
- * closed peer, because the table does not show which client a socket belonged to.
+ * read once.
+ *
+ * A Unix connection counts as open while any server-side socket with that path has a closed peer,
+ * because the table does not show which client a socket belonged to. Otherwise it counts as closed,
+ * or as unobservable if the whole table is empty.
+ *
+ * A TCP connection is closed in TIME_WAIT and open in any other state. It is unobservable if its
+ * entry is missing or belongs to a live process.
  */
 export function readOrphanStates(traces: readonly SocketTrace[]): readonly OrphanState[] {
   const needsTable = (table: SocketTable): boolean => traces.some((trace) => trace.table === table);

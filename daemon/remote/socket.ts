@@ -1,8 +1,9 @@
 /**
- * A wrapper for the socket to the NBD server of a remote leg. It reads into one reusable buffer
- * instead of allocating for each read, and lets the receiver of the data change when the handshake
- * ends. It also hides whether the connection is direct or passes through a TLS tunnel
- * (daemon/tls/tunnel.ts).
+ * A wrapper for the socket to the NBD server of a remote leg (a mirror leg on that server). The
+ * wrapper reads into one reusable buffer instead of allocating for each read, and lets the receiver
+ * of the data change when the handshake ends. It also hides whether the connection is direct or
+ * passes through a TLS tunnel, in which another thread relays between the encrypted connection and
+ * a local plaintext socket (daemon/tls/tunnel.ts).
  */
 import { realpathSync } from 'node:fs';
 import { createConnection, Socket, type OnReadOpts, type SocketConstructorOpts } from 'node:net';
@@ -136,6 +137,7 @@ export class RemoteSocket {
     return this.socket;
   }
 
+  /** Closes the socket without notifying the listener. */
   destroy(): void {
     this.detach().destroy();
   }
@@ -153,6 +155,7 @@ export class RemoteSocket {
       );
   }
 
+  /** Stores `code` and calls the listener's `onEnd`, unless the end has already been reported. */
   private notifyEnd(code: string): void {
     if (this.endCode !== undefined) return;
     this.endCode = code;
