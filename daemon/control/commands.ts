@@ -4,6 +4,16 @@
  * core/control/messages.ts defines the arguments and results. Most handlers apply defaults and
  * delegate to the device manager (daemon/devices) or to `Attachments`, which connects devices to
  * the kernel's /dev/nbdN.
+ *
+ * Terms:
+ *
+ * - A leg is a backing store of a device, and a mirror is a RAID 1 device.
+ * - A region is the part of a mirror that one dirty bit covers. The region map is a row of cells,
+ *   each of which summarizes the sync state of a range of regions.
+ * - A failed device is one that could not start or whose I/O thread died.
+ * - An event is a logged change to a device, such as the failure of a leg.
+ * - As in device-mapper, a device has a live table, and may have an inactive table that the next
+ *   resume activates.
  */
 import { resolve } from 'node:path';
 import { ControlError } from '../../core/control/error.ts';
@@ -37,16 +47,20 @@ import type { DeviceContext } from '../devices/context.ts';
 /** The parts of the daemon that the commands use. */
 export interface CommandContext {
   readonly manager: DeviceManager;
+  /** The past I/O statistics of each device, for the dashboard. */
   readonly history: StatsHistory;
   /**
-   * Returns true if the config file defines the device, which will therefore return after a
-   * removal.
+   * Returns true if the config file defines the device, in which case the daemon will start the
+   * device again even after `dmio remove`.
    */
   readonly isConfigured: (name: string) => boolean;
   /**
    * Returns one sentence for each difference between the device and its entry in the config file.
    */
   readonly getWarnings: (name: string) => readonly string[];
+  /**
+   * Returns the NBD URI of a device, or null if the daemon has no address that a URI can express.
+   */
   readonly getUri: (name: string) => string | null;
   readonly engine: EngineName;
   readonly attachments: Attachments;
@@ -67,9 +81,15 @@ type Commands = {
   ) => CommandResults[C] | Promise<CommandResults[C]>;
 };
 
+/** The handler of each command. Where `name` is optional, omitting it selects all devices. */
 const COMMANDS: Commands = {
   create,
   assemble,
+  /**
+   * Stops and removes a device, but leaves the data on the legs. A device that is attached as
+   * /dev/nbdN or has clients is refused without `force`. Reports whether the config file still
+   * defines the device, and which legs were not in sync.
+   */
   remove: async ({ name, force }, { manager, isConfigured, attachments, onRemoved }) => {
     // An attached device may be mounted even if the kernel has no NBD connection at the moment.
     const [attached] = force === true ? [] : attachments.listNbdPaths(name);
@@ -86,6 +106,7 @@ const COMMANDS: Commands = {
     onRemoved();
     return { name, inConfig: isConfigured(name), notInSync: listOutOfSyncLegs(lastState) };
   },
+  /** Returns the name, size, target type, state and URI of every device. */
   ls: async (_, { manager }) => {
     const found = await manager.status();
     const devices = found.map(({ name, sizeBytes, target, state, uri }) => {
@@ -93,6 +114,11 @@ const COMMANDS: Commands = {
     });
     return { devices };
   },
+  /**
+   * Returns the full status with the /dev/nbdN attachments, their mounts, and a region map of
+   * `cells` cells. `safe` means that any one leg could fail without affecting clients. The overall
+   * `safe` is true if that holds for every reported device.
+   */
   status: async ({ name, cells }, { manager, attachments }) => {
     const found = await manager.status(name, cells);
     const devices = found.map((device) => {
@@ -102,21 +128,30 @@ const COMMANDS: Commands = {
     });
     return { safe: devices.every(({ safe }) => safe), devices };
   },
+  /** Connects a running device to the kernel's nbd driver as /dev/nbdN. */
   attach: (args, { manager, attachments }) => {
     manager.checkRunning(args.name);
     return attachments.attach(args);
   },
   detach: ({ target }, { attachments }) => attachments.detach(target),
+  /** Lists the /dev/nbdN attachments. */
   attached: (_, { attachments }) => attachments.report(),
+  /** Returns the status lines in the format of `dmsetup status`. */
   'status-dm': async ({ name }, { manager }) => ({ devices: await manager.statusLines(name) }),
+  /**
+   * Reports the pairs in which this host takes part, and changes nothing. A pair is a mirror whose
+   * legs are on different hosts. This host either runs that mirror or exports one of the legs.
+   */
   pair: async ({ name }, { manager }) => ({ pairs: await manager.pairs(name) }),
   table: async ({ name }, { manager }) => ({ devices: await manager.tables(name) }),
   info: async ({ name }, { manager }) => ({ devices: await manager.info(name) }),
+  /** Lists the supported device-mapper target types and their versions, sorted by name. */
   targets: () => ({
     targets: [...ALL_TARGET_TYPES]
       .sort((a, b) => (a.name < b.name ? -1 : 1))
       .map(({ name, version }) => ({ name, version })),
   }),
+  /** Returns the paths of a device's backing devices, as `dmsetup deps` does. */
   deps: async ({ name }, { manager }) => ({ name, deps: await manager.deps(name) }),
   version: (_, { engine }) => ({
     version: VERSION,
@@ -125,11 +160,20 @@ const COMMANDS: Commands = {
     node: process.version,
     engine,
   }),
+  /**
+   * Waits until the device is in sync, has started, or has a newer event, as `condition` selects.
+   */
   wait: ({ name, ...condition }, { manager }, signal) => manager.wait(name, condition, signal),
+  /** Queues new I/O and waits for the I/O in flight. Also flushes, unless `flush` is false. */
   suspend: async ({ name, flush }, context, signal) => {
     const suspend = (device: Device): Promise<void> => suspendDevice(device, flush !== false);
     return reportTables(await context.manager.runExclusive(name, suspend, signal), context);
   },
+  /**
+   * Activates the inactive table, if any, and resumes I/O. If the device has failed, first tries to
+   * start the device again. If the new table changes the size, also updates the size of the
+   * attached /dev/nbdN devices.
+   */
   resume: async ({ name }, context, signal) => {
     if (context.manager.isFailed(name)) await context.retryStart(name);
     const resume = async (device: Device): Promise<void> => {
@@ -140,6 +184,10 @@ const COMMANDS: Commands = {
     };
     return reportTables(await context.manager.runExclusive(name, resume, signal), context);
   },
+  /**
+   * Validates `table` and stores it as the inactive table. Relative paths are resolved against
+   * `cwd`. The command is refused while the mirror has suspended I/O because it lost a remote leg.
+   */
   reload: async ({ name, table, cwd, force }, context, signal) => {
     const load = async (device: Device, build: DeviceContext): Promise<void> => {
       await device.runner.call('check-not-awaiting-peer', null);
@@ -147,23 +195,35 @@ const COMMANDS: Commands = {
     };
     return reportTables(await context.manager.modify(name, load, signal), context);
   },
+  /** Discards the inactive table. */
   clear: async ({ name }, context, signal) =>
     reportTables(await context.manager.runExclusive(name, clearInactiveTable, signal), context),
   resize: resizeDevice,
+  /**
+   * Turns a mirror's data checksums on (`keep` is true) or off. Turning them off also disables the
+   * verification of reads. The mirror restarts to apply the setting, which briefly pauses client
+   * I/O.
+   */
   checksums: async ({ name, keep }, { manager, getWarnings }, signal) => {
     const checksums = keep ? ('on' as const) : ('off' as const);
     const rules = keep ? { checksums } : { checksums, verifyReads: false };
     await manager.modify(name, (device) => changeMirrorPolicy(device, rules), signal);
     return { name, checksums, warnings: getWarnings(name) };
   },
+  /** Sends `words` to the target at `sector` (default 0), as `dmsetup message` does. */
   message: async ({ name, sector, words }, { manager }) => ({
     name,
     answer: await manager.message(name, sector ?? 0, words),
   }),
+  /**
+   * Takes the operator's word that the host of the lost remote `legs` can no longer write, so that
+   * a mirror that suspended I/O on losing those legs continues.
+   */
   'confirm-fenced': ({ name, legs = [], force }, { manager }) =>
     manager.getLegManager(name).confirmFenced(legs, force === true),
   'leg-add': ({ name, leg, ...options }, context, signal) =>
     addLeg(name, { leg, replaces: null }, options, context, signal),
+  /** Adds `leg`. The mirror removes the leg `old` once the new leg is in sync. */
   'leg-replace': ({ name, old, leg, ...options }, context, signal) =>
     addLeg(name, { leg, replaces: old }, options, context, signal),
   'leg-fail': async ({ name, leg }, { manager }, signal) => ({
@@ -174,12 +234,20 @@ const COMMANDS: Commands = {
     const removed = await manager.getLegManager(name).remove(leg, signal);
     return { name, ...removed, warnings: getWarnings(name) };
   },
+  /**
+   * Reactivates a failed, missing or stale leg. `force` allows overwriting foreign data, and
+   * `create` allows creating a missing leg file.
+   */
   'leg-re-add': async ({ name, leg, force, create: mayCreate }, context, signal) => {
     const by = force === true ? 'force' : 'operator';
     const legs = context.manager.getLegManager(name);
     const result = await legs.reAdd(leg, by, mayCreate === true, signal);
     return { name, ...result, warnings: context.getWarnings(name) };
   },
+  /**
+   * Controls a scrub, which compares the legs and by default repairs nothing. `from` names the leg
+   * to repair from, and `anew` restarts the scrub from the beginning.
+   */
   scrub: ({ name, action, repair, from, force, anew }, { manager }) =>
     manager.scrub(name, {
       action,
@@ -188,6 +256,7 @@ const COMMANDS: Commands = {
       force: force === true,
       anew: anew === true,
     }),
+  /** Controls a mirror's resync and its rate limits, and returns the resync status. */
   resync: ({ name, action, minBytesPerSecond, maxBytesPerSecond }, { manager }) =>
     manager.resync(name, {
       action,
@@ -196,6 +265,10 @@ const COMMANDS: Commands = {
     }),
   stats: ({ name, latencies }, { manager }) => manager.stats(name, latencies),
   overview,
+  /**
+   * Returns the events whose sequence number is above `after`. If there are none, waits up to
+   * `waitMs`.
+   */
   events: ({ name, after, waitMs }, { manager }, signal) =>
     manager.eventsSince(after ?? 0, name, waitMs ?? 0, signal),
 };
@@ -210,15 +283,15 @@ export function createCommandHandler(context: CommandContext): CommandHandler {
   };
 }
 
-/**
- * The width of the region map in an overview. Each cell summarizes the state of a range of regions.
- */
+/** The number of cells in the region map of an overview. */
 const MAP_CELLS = 512;
 const OVERVIEW_EVENT_COUNT = 20;
 
 /**
- * Returns the status of all devices for the dashboard. For the devices in `open`, the result also
- * contains the region map, the I/O history and recent events.
+ * Returns the data for the web dashboard: the status of all devices, and details for those named in
+ * `open`, the devices whose detail view a browser is showing. The details are the region map, the
+ * I/O history (null if it cannot be read) and the last OVERVIEW_EVENT_COUNT events. If fetching a
+ * device's details fails, that device is silently omitted from `details`.
  */
 async function overview(
   { open }: CommandArgs<'overview'>,
@@ -234,8 +307,8 @@ async function overview(
     const map = status?.regionMap ?? null;
     return { name, map, history: lastHour, events: events.slice(-OVERVIEW_EVENT_COUNT) };
   };
-  // A dashboard page may still show a removed device, and that error must not affect the other
-  // pages.
+  // A browser may still show the detail view of a removed device. Ignore the resulting error, so
+  // that the other devices are still reported.
   const [devices, results] = await Promise.all([
     manager.status(),
     Promise.allSettled(open.map(getDetails)),
@@ -244,6 +317,10 @@ async function overview(
   return { devices, details };
 }
 
+/**
+ * Returns whether the device is suspended, which tables it has, and how it differs from the config
+ * file.
+ */
 function reportTables(
   { name, isSuspended, inactive }: Device,
   { getWarnings }: CommandContext,
@@ -256,7 +333,11 @@ function reportTables(
   };
 }
 
-/** Grows a device and reports the new size to its attached /dev/nbdN devices. */
+/**
+ * Grows a device to `sizeBytes`, or as far as the legs allow if no size is given, and updates the
+ * size of the attached /dev/nbdN devices. Returns the old and new sizes. The command is refused
+ * while the mirror has suspended I/O because it lost a remote leg.
+ */
 async function resizeDevice(
   { name, sizeBytes }: CommandArgs<'resize'>,
   { manager, attachments, getWarnings }: CommandContext,
@@ -275,6 +356,7 @@ async function resizeDevice(
   return { name, beforeBytes, sizeBytes: bytes, ...notified, warnings };
 }
 
+/** Creates and starts a device. Returns its size, its URI and the leg files that were created. */
 async function create(
   args: CommandArgs<'create'>,
   { manager, getUri }: CommandContext,
@@ -285,7 +367,10 @@ async function create(
   return { name, sizeBytes, uri: getUri(name), createdLegs };
 }
 
-/** Starts an existing mirror from its metadata, and reports the resulting state of the legs. */
+/**
+ * Starts an existing mirror from its metadata, as `mdadm --assemble` does. Reports the resulting
+ * leg states and, in `leftOut`, the specified legs that `force` excluded.
+ */
 async function assemble(
   {
     legs: paths,
@@ -356,8 +441,10 @@ function checkAbsolutePath(leg: string): void {
 }
 
 /**
- * Converts the arguments of `create` to a request for the device manager. `force` permits legs that
- * contain data.
+ * Converts the arguments of `create` to a request for the device manager, resolving relative paths
+ * in options against `cwd`. The request permits creating missing leg files. `force` permits legs
+ * that contain data.
+ * @throws ControlError bad-argument if a mirror leg is neither a URI nor an absolute path
  */
 function argsToDeviceRequest(args: CommandArgs<'create'>): DeviceRequest {
   const { cwd, force, ...rest } = args;
@@ -376,9 +463,12 @@ function argsToDeviceRequest(args: CommandArgs<'create'>): DeviceRequest {
 }
 
 /**
- * Returns the policy that refuses legs with existing data, including the advice for the error
- * message. The advice says "may" instead of "would" with `--assume-clean` or a table (which can
- * specify `nosync`), because the first leg is then not always copied.
+ * Returns the policy that refuses legs with existing data, together with the text that ends the
+ * error message.
+ *
+ * That text normally warns that the first leg "would be copied" over the other legs. With
+ * `--assume-clean` or a table (which can specify `nosync`), the initial copy can be skipped, so the
+ * text says "may be copied" instead.
  */
 function buildContentPolicy({
   assumeClean,

@@ -23,8 +23,8 @@ import { listenWithMode } from '../os/unix-socket.ts';
 const SOCKET_MODE = 0o660;
 const MAX_CONNECTIONS = 64;
 /**
- * Up to MAX_CONNECTIONS excess clients are accepted so that they can be sent an error. Such a
- * client is disconnected if it sends no request within this time.
+ * When MAX_CONNECTIONS clients are being served, as many again are accepted only to be sent an
+ * error. Such a rejected client is disconnected if it sends no request within this time.
  */
 const REJECT_TIMEOUT_MS = 5000;
 /**
@@ -51,7 +51,10 @@ export class ControlServer {
   private readonly path: string;
   private readonly log: Log;
   private readonly handle: CommandHandler;
-  /** Maps each client to a function that disconnects the client after its last reply. */
+  /**
+   * Maps each client to a function that aborts the client's waiting requests and disconnects the
+   * client after its last reply.
+   */
   private readonly clients = new Map<Socket, () => void>();
   private inFlight = 0;
   private isDraining = false;
@@ -97,7 +100,8 @@ export class ControlServer {
   }
 
   /**
-   * Closes and removes the listening socket. Call this only after all devices have stopped, because the Pacemaker agent
+   * Closes and removes the listening socket, but leaves existing connections open. Call this only
+   * after all devices have stopped, because the resource agent for the Pacemaker cluster manager
    * takes the absence of a listener as proof that this daemon serves nothing.
    */
   close(): void {
@@ -105,8 +109,8 @@ export class ControlServer {
   }
 
   /**
-   * Refuses new clients and requests, and disconnects each client after its last reply. Resolves when all replies have
-   * been sent.
+   * Refuses new clients and requests, aborts the signal of each request in flight, and disconnects
+   * each client after its last reply. Resolves when all replies have been sent.
    */
   async drain(): Promise<void> {
     this.isDraining = true;
@@ -119,7 +123,9 @@ export class ControlServer {
 
   /**
    * Reads the requests of one client and sends the replies, until either side closes the
-   * connection.
+   * connection. A request beyond MAX_REQUESTS_PER_CLIENT gets a `busy` error. An overlong line gets
+   * an error and ends the connection. A client that closes only its sending side still gets the
+   * outstanding replies.
    */
   private serve(socket: Socket): void {
     const abortController = new AbortController();

@@ -1,7 +1,7 @@
 /*
  * Lets control commands such as `dmio wait` and `dmio events` wait for a device to change. The
- * device manager (manager.ts) calls `notify` after every event, and each waiter then evaluates its
- * own condition again.
+ * device manager (manager.ts) calls `notify` after every event (a logged change, such as the
+ * failure of a mirror leg), and each waiter then evaluates its own condition again.
  */
 
 import { ControlError } from '../../core/control/error.ts';
@@ -49,6 +49,9 @@ export class ChangeNotifier {
     }
   }
 
+  /**
+   * Resolves at the next `notify`, after `timeoutMs`, or when `signal` is aborted. Never rejects.
+   */
   private waitForChange(timeoutMs: number, signal: AbortSignal): Promise<void> {
     return new Promise((resolve) => {
       const wake = (): void => {
@@ -80,8 +83,9 @@ export interface WaitCondition {
  * Waits until a device satisfies the condition, and returns the device's state and event number.
  * @param find looks up the device, and is called for every check, because the device can be
  *   replaced or removed.
- * @throws ControlError timeout; unreachable if `signal` is aborted; io if the device has failed;
- *   any error of `find`
+ * @throws ControlError timeout; unreachable if `signal` is aborted; any error of `find`; io if the
+ *   device could not start or its I/O thread died. With `isStarted`, the wait continues instead if
+ *   that device has a leg that may still appear.
  */
 export async function waitForDevice(
   find: () => Device | FailedDevice,
@@ -97,7 +101,8 @@ export async function waitForDevice(
     const isFailed = entry instanceof FailedDevice;
     const isSatisfied = eventNr === undefined ? state === 'in-sync' : currentEventNr > eventNr;
     if (isStarted ? !isFailed : isSatisfied) return { name, state, eventNr: currentEventNr };
-    // A failed device can still start automatically if it has a remote leg or a `dm:NAME` leg.
+    // The daemon keeps retrying a failed device that has an NBD export or another device of this
+    // daemon (`dm:NAME`) as a leg, so a wait for the start can still succeed.
     if (isFailed && !(isStarted && entry.deps().some(mayAppearLate))) {
       throw new ControlError('io', `device ${name} has failed: ${entry.reason}`);
     }

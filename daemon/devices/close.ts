@@ -85,8 +85,9 @@ export class ClosingDevices {
 
   /**
    * Flushes a device that is no longer exported, and closes the legs. Resolves when the data is
-   * durable and the legs are closed, or when a leg stops responding. In the latter case, closing
-   * continues in the background.
+   * durable and the legs are closed, or when a leg stops responding. In the latter case, a warning
+   * is logged and closing continues in the background. Errors are logged, not thrown. A device that
+   * still has a holder is left open, with the same warning.
    */
   async close(device: Device): Promise<void> {
     const { name, exported, holder } = device;
@@ -110,8 +111,8 @@ export class ClosingDevices {
   }
 
   /**
-   * Resolves when the legs have made no progress for one poll interval, or at once if they report
-   * no progress at all.
+   * Resolves when the legs have made no progress for one poll interval, or at once if their
+   * progress counter is zero.
    */
   private async waitUntilStalled(device: Device): Promise<false> {
     let before = 0;
@@ -123,8 +124,8 @@ export class ClosingDevices {
   }
 
   /**
-   * Flushes and stops the device, logs any error, and fills `finalStates` if the device has no
-   * record.
+   * Flushes and stops the device, and logs any error. In a daemon without a state directory, also
+   * fills `finalStates`.
    */
   private async shutDown(device: Device): Promise<void> {
     const errorText = await device.shutDown().catch(describeError);
@@ -138,6 +139,10 @@ export class ClosingDevices {
     this.finalStates.set(device.name, finalStates);
   }
 
+  /**
+   * Closes the legs once their I/O has completed, and frees the device's name. An error is only
+   * logged.
+   */
   private async release(device: Device): Promise<true> {
     const { name } = device;
     try {
@@ -156,7 +161,8 @@ const CHANGE_TIMEOUT_MS = 10_000;
 /**
  * Resumes a device that is about to be stopped, after any configuration change in progress has
  * finished. An inactive table (loaded by `dmio reload`) is discarded first, because only an
- * explicit resume may activate that table. Errors are logged.
+ * explicit resume may activate that table. Errors are logged. Stops waiting after
+ * CHANGE_TIMEOUT_MS, even if the device has not resumed.
  */
 export async function resumeForShutdown(device: Device, log: Log): Promise<void> {
   const resumed = device.legManager.runExclusive(async () => {

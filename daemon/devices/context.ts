@@ -16,14 +16,22 @@ import type { DeviceStack } from '../legs/stack.ts';
 export interface DeviceContext {
   /** Finds other devices of this daemon, so that they can be used as legs (`dm:NAME`). */
   readonly stack: DeviceStack;
+  /** The services that device-mapper targets need, such as the event loop and the logger. */
   readonly environment: TargetEnvironment;
   /** The NBD exports that clients can connect to. */
   readonly exports: ExportTable;
   /** The state directory, or null for a daemon that persists nothing (`dmio serve`). */
   readonly store: StateStore | null;
+  /**
+   * The I/O backend: `uring` (io_uring in worker threads) or `node` (Node.js's I/O in the main
+   * thread).
+   */
   readonly engine: EngineName;
   /** Whether and when failed or missing mirror legs are re-added automatically. */
   readonly reAddPolicy: ReAddPolicy;
+  /**
+   * Called when a running mirror reports a change, such as the failure of a leg (backing store).
+   */
   readonly onEvent: (device: string, event: MirrorEvent) => void;
   /** Called for each leg that was already failed, missing or stale when the device started. */
   readonly onLegInactive: (device: string, leg: LegStatus) => void;

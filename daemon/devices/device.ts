@@ -46,8 +46,8 @@ export interface InactiveTable extends NextTable {
    */
   readonly foreignMetadata: readonly LegWithMetadata[];
   /**
-   * True if the table describes the running native-log mirror, so that activating it changes
-   * nothing.
+   * True if the table is equivalent to that of the running native-log mirror, so that activating it
+   * changes nothing.
    */
   readonly isSameMirror: boolean;
   /**
@@ -96,14 +96,19 @@ export class Device {
    */
   isRecordUncertain = false;
   /**
-   * A restart of the mirror that must succeed before I/O resumes, because the running mirror is
-   * frozen and may no longer match the metadata on the legs. Null if none is needed.
+   * A restart of the mirror that must succeed before I/O resumes, or null if none is needed. A
+   * resize or a change of settings "freezes" the running mirror (stops its superblock updates),
+   * after which that mirror may no longer match the metadata on the legs.
    */
   pendingRestart: (() => Promise<void>) | null = null;
   readonly log: Log;
   private readonly autoReAdd: AutoReAdd;
   private readonly truncationWatcher: TruncationWatcher;
 
+  /**
+   * Also starts polling the leg files for truncation and deletion, and logs when the device record
+   * becomes unwritable or writable again.
+   */
   constructor(options: DeviceOptions) {
     this.name = options.definition.name;
     this.source = options.definition.source;
@@ -142,9 +147,11 @@ export class Device {
   }
 
   /**
-   * Returns the report for `dmio status`.
+   * Returns the report for `dmio status`. The caller fills in `attached` and `mounts`. If the
+   * device record cannot be written, that error takes precedence as the reported reason.
    * @param uri the address at which clients reach the device
-   * @param cells the width of the region map, or 0 for no map
+   * @param cells the number of cells in the region map, which summarizes the sync state of each
+   *   part of a mirror, or 0 for no map
    */
   async status(uri: string | null, cells: number): Promise<DeviceStatus> {
     const runtimeStatus = await this.runner.call('status', { cells });
@@ -176,8 +183,9 @@ export class Device {
   }
 
   /**
-   * Tests whether a native-log mirror still has a writable leg, by forcing a superblock update. A
-   * suspended device is assumed to be writable.
+   * Tests whether a native-log mirror still has a writable leg, by making the mirror rewrite its
+   * superblocks. Legs on which that write fails are marked as failed. A suspended device is assumed
+   * to be writable.
    */
   async canWrite(): Promise<boolean> {
     if (this.isSuspended) return true;
@@ -250,8 +258,9 @@ export class Device {
   }
 
   /**
-   * Returns the table for `dmio table`, in a form from which the device can safely be created
-   * again.
+   * Returns the table for `dmio table`. For a mirror without the native log, the in-sync legs are
+   * listed first, and `nosync` is kept only if the legs are identical, so that creating a device
+   * from this table does not trust a stale leg.
    */
   async printedTable(): Promise<readonly string[]> {
     const { tableLines, legs, regions } = await this.runner.call('status', null);
@@ -274,8 +283,9 @@ export class Device {
   }
 
   /**
-   * Forwards a mirror event to the leg manager, and starts or stops the automatic re-adding of
-   * legs.
+   * Forwards a mirror event (a change such as a leg failure) to the leg manager. If the whole
+   * device has failed, stops the automatic re-adding of legs. After any other event, schedules a
+   * check for legs to re-add.
    */
   onMirrorEvent(event: MirrorEvent): void {
     this.legManager.onMirrorEvent(event);
@@ -294,7 +304,10 @@ export class Device {
     return sum;
   }
 
-  /** Prevents further leg changes, and waits for the change in progress. */
+  /**
+   * Permanently stops leg commands, automatic re-adds and the polling for truncated leg files, and
+   * waits for the change in progress.
+   */
   async stopLegChanges(): Promise<void> {
     this.autoReAdd.stop();
     this.truncationWatcher.stop();
@@ -312,8 +325,9 @@ export class Device {
   }
 
   /**
-   * Closes the legs once all their I/O has completed. Call this after `shutDown`. The modification
-   * stamps of the legs are saved first, so that the next start can detect writes by other programs.
+   * Closes the legs, including those of an inactive table, once all their I/O has completed. Call
+   * this after `shutDown`. The timestamps or write counters of the legs are first saved in the
+   * device record, so that the next start can detect writes by other programs.
    */
   async releaseLegs(): Promise<void> {
     await this.runner.waitUntilIdle();

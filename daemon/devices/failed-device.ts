@@ -40,7 +40,8 @@ export class StartError extends ControlError {
 }
 
 /**
- * Returns the error for a failed retry to start a device. A refusal keeps its code. Any other error
+ * Returns the error for a failed retry to start a device. A refusal (an error such as
+ * `would-lose-data`, for which `dmio` exits with EXIT.REFUSED) keeps its code. Any other error
  * becomes `io`, because a code such as `no-leg` would suggest that the command named something that
  * does not exist.
  */
@@ -57,11 +58,13 @@ export function stillFailedError(name: string, error: unknown): ControlError {
 /** A device that cannot serve I/O. This class offers the same reporting methods as `Device`. */
 export class FailedDevice {
   readonly name: string;
+  /** Where the device was defined: by `dmio create`, by `dmio serve` or in the config file. */
   readonly source: DeviceSource;
   readonly reason: string;
   readonly eventNr = 0;
   /** True if the state directory has a record file for the device, even an unreadable one. */
   readonly hasRecord: boolean;
+  /** The content of the device record, or null if none is available. */
   readonly record: DeviceRecord | null;
   /** True if the device's I/O thread died. The legs then stay locked until the daemon exits. */
   readonly hasDied: boolean;
@@ -140,8 +143,10 @@ export class FailedDevice {
   }
 
   /**
-   * Returns the recorded table for `dmio table`, in a form from which the device can safely be
-   * created again.
+   * Returns the recorded table for `dmio table`. For a mirror without superblocks, the in-sync legs
+   * are listed first, and `nosync` is kept only if the legs are identical, so that creating a
+   * device from this table does not trust a stale leg. A table that cannot be parsed is returned
+   * unchanged, and the result is empty without a record.
    */
   printedTable(): readonly string[] {
     if (this.record === null || this.spec === null) return this.record?.table ?? [];
@@ -151,6 +156,7 @@ export class FailedDevice {
     return formatPrintedTable(table, { inSync: inSync.map(({ path }) => path), areEqual });
   }
 
+  /** Returns no lines, because a failed device has no running targets to report on. */
   statusLines(): readonly string[] {
     return [];
   }
@@ -159,6 +165,7 @@ export class FailedDevice {
     return this.spec === null ? null : sectorsToBytes(this.spec.sectors);
   }
 
+  /** Returns the distinct target types joined by `+`, or null if the table is unknown. */
   private targetNames(): string | null {
     if (this.spec === null) return null;
     return [...new Set(this.spec.lines.map(({ spec }) => spec.type.name))].join('+');

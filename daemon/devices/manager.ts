@@ -2,8 +2,9 @@
  * Owns all block devices of a daemon, both running and failed, and is the entry point for the
  * control commands that create, assemble, change, query and remove them.
  *
- * Only one operation at a time may create, change or remove the device with a given name
- * (name-lock.ts). A second one fails with `busy`.
+ * Only one operation at a time may create, remove or reconfigure the device with a given name
+ * (name-lock.ts). A second one fails with `busy`. Leg commands are queued by the device's
+ * `LegManager` instead.
  *
  * Terms:
  *
@@ -14,6 +15,8 @@
  * - A failed device is one that could not start or whose I/O thread died. Such a device stays
  *   listed, with the reason.
  * - To assemble a mirror is to start it from the metadata on the legs, as `mdadm --assemble` does.
+ * - An event is a change to a device, such as a leg failure, that is logged, stored and passed to
+ *   hooks.
  */
 import { ControlError } from '../../core/control/error.ts';
 import { parseStackedDeviceName } from '../../core/control/leg-name.ts';
@@ -125,8 +128,9 @@ export class DeviceManager {
   }
 
   /**
-   * Creates and starts a new device.
-   * @throws ControlError exists, or any error of `createDevice`. Nothing has changed in that case.
+   * Creates and starts a new device, and publishes a `device-created` event.
+   * @throws ControlError exists; busy; would-lose-data if an old record with this name is the only
+   *   evidence of a stale leg; any error of `createDevice`. No device is created in these cases.
    */
   async create(request: DeviceRequest): Promise<CreateResult> {
     const { name } = request;
@@ -146,11 +150,12 @@ export class DeviceManager {
   }
 
   /**
-   * Starts a mirror from the metadata on the given legs. The mirror may be unknown to this daemon,
-   * or be a device here that has failed or lost all legs.
+   * Starts a mirror from the metadata on the given legs, and publishes a `device-created` event.
+   * The mirror may be unknown to this daemon, or be a failed device here. If the mirror is running
+   * but has lost all legs, it is stopped first, and its clients are disconnected.
    * @param requestedName the device name, or null to use the name of the existing device or the
    *   name in the metadata
-   * @throws ControlError exists, bad-leg, would-lose-data
+   * @throws ControlError exists, busy, bad-leg, would-lose-data
    */
   async assemble(
     paths: readonly string[],
@@ -219,7 +224,8 @@ export class DeviceManager {
   }
 
   /**
-   * Undoes a creation that has not been reported to the user yet, and deletes the new leg files.
+   * Undoes a creation that has not been reported to the user yet: stops the device, and deletes the
+   * record and the new leg files. Does nothing unless the device is running.
    */
   async undoCreate(name: string): Promise<void> {
     const device = this.devices.get(name);
@@ -237,6 +243,10 @@ export class DeviceManager {
     await this.withNameLock(record.name, () => this.startFromRecord(record));
   }
 
+  /**
+   * Starts a recorded device, in `thread` if given. On an error, lists the device as failed instead
+   * of throwing.
+   */
   private async startFromRecord(record: DeviceRecord, thread?: DataThread): Promise<void> {
     const { name, source } = record;
     try {
@@ -265,7 +275,8 @@ export class DeviceManager {
   }
 
   /**
-   * Tries again to start a failed device. Does nothing if the device has not failed.
+   * Tries again to start a failed device. Does nothing if the device has not failed. A device whose
+   * I/O thread died is never restarted.
    * @param makePlan returns the record or creation request to start from. An error from this
    *   callback becomes the new failure reason.
    * @throws ControlError busy, or the reason why the device still cannot start
@@ -274,8 +285,8 @@ export class DeviceManager {
     await this.withNameLock(name, async () => {
       const failed = this.devices.getFailed(name);
       if (failed === undefined) return;
-      // After an I/O thread has died, its writes may still reach the legs. `getRunning` throws the
-      // failure reason.
+      // Refuse to restart after an I/O thread has died, because that thread's writes may still
+      // reach the legs. `getRunning` throws the failure reason.
       if (failed.hasDied) this.devices.getRunning(name);
       let { record } = failed;
       try {
@@ -315,12 +326,14 @@ export class DeviceManager {
   }
 
   /**
-   * Disconnects a device from the kernel and all clients, stops the device, and deletes the record,
-   * unless checks/ownership.ts needs to keep the leg states. The data on the legs is not changed.
-   * Returns the final leg states of a mirror, or null.
-   * @throws ControlError no-device; busy if the device is in use; would-lose-data if `force` is
-   *   false and only the record says where the metadata of a grown leg is; io if the record cannot
-   *   be deleted, in which case the device is stopped and listed as failed
+   * Disconnects a device from the kernel and all clients, stops the device, and deletes the record.
+   * The record's leg states are kept if they are the only evidence of a stale leg or the config
+   * file still needs them (checks/ownership.ts). The data on the legs is not changed. Returns the
+   * final leg states of a mirror, or null.
+   * @throws ControlError no-device; busy if the device has a holder, or has clients and `force` is
+   *   false; would-lose-data if `force` is false and only the record says where the metadata of a
+   *   grown leg is; io if the record cannot be deleted, in which case the device is stopped and
+   *   listed as failed
    */
   async remove(
     name: string,
@@ -377,8 +390,9 @@ export class DeviceManager {
   }
 
   /**
-   * Stops all devices and keeps their records. Remaining clients get `drainMs` to complete their
-   * requests.
+   * Stops all devices, upper devices first, and keeps their records. Remaining clients get
+   * `drainMs` to complete their requests. Finally waits a limited time for the event log to be
+   * written.
    */
   async stopAll(drainMs: number): Promise<void> {
     await Promise.all(this.devices.listRunning().map((device) => device.stopLegChanges()));
@@ -448,8 +462,10 @@ export class DeviceManager {
   }
 
   /**
-   * Stops an unused device and restarts it in another I/O thread, together with the devices below
-   * it.
+   * Stops a device and restarts it in another I/O thread, together with the devices below it. Does
+   * nothing if the device has a holder or clients, is attached, or has no record. If the restart
+   * fails, the device is listed as failed.
+   * @throws ControlError busy if the device or one below it is suspended or has an inactive table
    */
   private async moveToThread(device: Device, thread: DataThread): Promise<void> {
     const { name, recordWriter } = device;
@@ -464,8 +480,8 @@ export class DeviceManager {
   }
 
   /**
-   * Marks a device as failed after an internal error ended its I/O thread. Devices in other threads
-   * keep running.
+   * Removes the export of a device whose I/O thread ended with an internal error, lists the device
+   * as failed, and publishes an event. Devices in other threads keep running.
    */
   private onWorkerDeath(name: string, reason: string): void {
     const entry = this.devices.get(name);
@@ -498,8 +514,8 @@ export class DeviceManager {
   }
 
   /**
-   * Returns the status of one device or of all. `cells` is the width of the region map, or 0 for no
-   * map.
+   * Returns the status of one device or of all. `cells` is the number of cells in the region map,
+   * which summarizes the sync state of each part of a mirror, or 0 for no map.
    */
   status(name?: string, cells = 0): Promise<readonly DeviceStatus[]> {
     return this.devices.query(name, (entry) =>
@@ -525,6 +541,7 @@ export class DeviceManager {
     return this.devices.queryLines(name, 'printedTable');
   }
 
+  /** Returns the status of one device or of all, in the format of `dmsetup status`. */
   statusLines(name?: string): Promise<LinesReport['devices']> {
     return this.devices.queryLines(name, 'statusLines');
   }
@@ -535,9 +552,10 @@ export class DeviceManager {
   }
 
   /**
-   * Runs an action that changes the table, the size or the metadata of a device.
-   * @throws ControlError unsupported if the device is read-only, and everything that `runExclusive`
-   *   throws
+   * Like `runExclusive`, for an action that changes the table, the size or the metadata of a
+   * device.
+   * @throws ControlError unsupported if the device's legs are open read-only, and everything that
+   *   `runExclusive` throws
    */
   async modify(...args: Parameters<DeviceManager['runExclusive']>): Promise<Device> {
     const [name] = args;
@@ -546,9 +564,10 @@ export class DeviceManager {
   }
 
   /**
-   * Runs an action while no other operation changes the device. This also works on a read-only
-   * device, so use it only for actions that modify nothing, such as a suspend. `signal` cancels the
-   * action while it is still queued.
+   * Runs an action while no other operation changes the device, wakes the commands that wait for a
+   * change, and returns the device. This also works on a read-only device, so use `modify` for an
+   * action that must be refused there. `signal` cancels the action while it is still queued behind
+   * a leg command.
    * @throws ControlError no-device; io if the device has failed; busy; any error of the action
    */
   async runExclusive(
@@ -572,9 +591,9 @@ export class DeviceManager {
   }
 
   /**
-   * Begins the shutdown: rejects new changes and waits a limited time for those in progress.
-   * Suspended devices are resumed, so that client requests can complete, as can changes that wait
-   * for I/O on a lower device.
+   * Begins the shutdown: rejects new changes and waits a limited time for those in progress. Also
+   * discards inactive tables and resumes suspended devices. Otherwise queued client requests could
+   * never complete, and neither could a change that waits for I/O on a suspended lower device.
    */
   async resumeAllForShutdown(): Promise<void> {
     const resumed = this.devices
@@ -594,10 +613,9 @@ export class DeviceManager {
   }
 
   /**
-   * A device whose legs are open read-only keeps its data, legs, size and table until it is
-   * removed. Every command that would change one of these goes through this check, because the
-   * layers below skip writes to such legs.
-   * @throws ControlError no-device; io if the device has failed; unsupported if the device is
+   * Throws if the device's legs are open read-only. Every command that would change the data, legs,
+   * size or table must make this check, because the layers below silently skip writes to such legs.
+   * @throws ControlError no-device; io if the device has failed; unsupported if the legs are
    *   read-only
    */
   private checkModifiable(name: string): void {
@@ -611,7 +629,8 @@ export class DeviceManager {
 
   /**
    * Runs a scrub command (a comparison of the legs), and returns the scrub status.
-   * @throws ControlError no-device, no-leg, busy, would-lose-data
+   * @throws ControlError no-device, no-leg, busy, would-lose-data; unsupported for a repair on
+   *   read-only legs
    */
   async scrub(name: string, command: CallArgs<'scrub'>): Promise<ScrubReport> {
     const { legManager } = this.devices.getRunning(name);
@@ -696,6 +715,7 @@ export class DeviceManager {
     this.publish(device, { kind: 'leg-failed', leg, cause, stateAtStart: state });
   }
 
+  /** Passes a mirror's event to its device, if that device is running, and publishes the event. */
   private onMirrorEvent(name: string, event: MirrorEvent): void {
     const entry = this.devices.get(name);
     if (entry instanceof Device) entry.onMirrorEvent(event);
@@ -714,11 +734,19 @@ export class DeviceManager {
     });
   }
 
+  /**
+   * Discards any inactive table, resumes the device if it is suspended, and then unexports and
+   * closes it. The record is kept.
+   */
   private async stop(device: Device): Promise<void> {
     await resumeForShutdown(device, this.options.log);
     await this.unexportAndClose(device, REMOVE_DRAIN_MS);
   }
 
+  /**
+   * Removes the NBD export after giving clients `drainMs` to finish, unlists the device, flushes it
+   * and closes the legs.
+   */
   private async unexportAndClose(device: Device, drainMs: number): Promise<void> {
     const { name } = device;
     await this.options.server.removeExport(name, drainMs);
@@ -728,8 +756,9 @@ export class DeviceManager {
   }
 
   /**
-   * Logs and stores an event, and wakes the listeners. `eventNr` is 0 for events that no mirror has
-   * numbered.
+   * Logs and stores an event, passes it to `publishEvent`, and wakes the waiting commands.
+   * `eventNr` is the value of the mirror's event counter, or 0 for an event that does not come from
+   * a running mirror.
    */
   private publish(device: string, event: EventData, eventNr = 0): void {
     const { kind, leg, ...details } = event;

@@ -75,8 +75,12 @@ async function readServedLeg(device: Device, owners: ExportOwners): Promise<read
 }
 
 /**
- * Describes a mirror that runs on this host. Returns null if all legs of the mirror are local
- * paths, or if the mirror has failed and another host now owns a leg that this host exports.
+ * Describes a mirror that runs on this host. `served` lists the mirror's legs that this host itself
+ * exports. Returns null if the device has only local paths as legs, or if the mirror has failed and
+ * another host now owns one of the `served` legs.
+ *
+ * In the result, `sides` has one entry per leg, and `mayTakeOver` says whether that leg's host
+ * could safely start the mirror. The value is null (unknown) if the mirror has failed.
  */
 async function describeActivePair(
   device: Device,
@@ -93,8 +97,8 @@ async function describeActivePair(
     state: legState,
     isHere:
       localSlots.includes(index) || !isLegUri(leg) || parseStackedDeviceName(leg) !== undefined,
-    // A leg that the mirror is waiting for is still current, because no write is acknowledged
-    // during the wait.
+    // A mirror can be configured to suspend I/O until a lost leg returns (`waitsFor`). That leg is
+    // still current, because no write is acknowledged during the wait.
     mayTakeOver: state === 'failed' ? null : legState === 'in-sync' || waitsFor.includes(leg),
   }));
   const where = state === 'failed' ? 'nowhere' : 'here';
@@ -111,8 +115,11 @@ function getLegHost(leg: string, defaultHost: string | null): string | null {
 }
 
 /**
- * Describes a mirror from the superblock of the leg that this host exports. `mayTakeOver` is null
- * where it is unknown.
+ * Describes a mirror from the superblock of the leg that this host exports. The mirror counts as
+ * served by the owner while the owner is connected, and otherwise as served nowhere.
+ *
+ * `mayTakeOver` is false for a leg that is not in sync. For an in-sync leg, the value is true if
+ * the owner is connected or no other leg is in sync, and otherwise null (unknown).
  */
 function describeStandbyPair({ owner, superblock }: ServedLeg): Pair {
   const { mirrorName, legUuid, legs } = superblock;

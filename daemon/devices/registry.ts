@@ -1,7 +1,10 @@
 /**
  * The device manager's index of block devices by name. An entry is either a running `Device` or a
- * `FailedDevice`, which could not start. The registry also ensures that one mirror, identified by
- * its UUID, is never two devices.
+ * `FailedDevice`, which could not start or whose I/O thread died. The registry also ensures that
+ * one RAID 1 mirror, identified by its UUID, is never two devices.
+ *
+ * A leg is one copy of a mirror's data. A device's record is the JSON file that stores its table,
+ * legs and options.
  */
 import { ControlError } from '../../core/control/error.ts';
 import { validateDeviceName } from '../../core/control/name.ts';
@@ -73,9 +76,9 @@ export class DeviceRegistry extends Map<string, Entry> {
   }
 
   /**
-   * Checks that a mirror may start as device `name`. It must not start under a second name while a
-   * failed device has its record, because that would bypass the record's protection against
-   * outdated legs.
+   * Checks that a mirror may start as device `name`. The mirror must not start under a second name
+   * while a failed device has its record. That record knows which legs were last in sync, and a
+   * start without the record could accept outdated legs.
    * @throws ControlError exists if the mirror is running, or is a failed device with another name
    */
   checkMirrorUnclaimed(mirrorUuid: string, name: string): void {
@@ -136,6 +139,9 @@ export class DeviceRegistry extends Map<string, Entry> {
     return this.query(name, async (entry) => ({ name: entry.name, lines: await entry[method]() }));
   }
 
+  /**
+   * Returns the named device, or all devices in name order. Throws no-device for an unknown name.
+   */
   private select(name: string | undefined): readonly Entry[] {
     if (name !== undefined) return [this.getOrThrow(name)];
     return [...this.values()].sort((a, b) => (a.name < b.name ? -1 : 1));

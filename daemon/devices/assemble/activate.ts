@@ -1,17 +1,21 @@
 /**
- * Starts devices. `startRecordedDevice` opens the legs (backing stores) of a device from the state
+ * Starts devices. `startRecordedDevice` restarts a device that is recorded in the daemon's state
  * directory. `activateDevice` is the last step of every start, including create and assemble. That
  * function builds the table, saves the device record, and exports the device over NBD. A failed
  * start exports nothing.
  *
  * Terms:
  *
+ * - A leg is a backing store. An inactive leg is one that is failed, missing or stale.
  * - The device record is the JSON file that stores a device's table, options and leg paths.
  * - The mirror state file stores which legs are in sync. For a mirror with superblocks on the legs,
- *   this file is only an extra copy.
+ *   this file is only an extra copy. With external metadata (`external:DIR`), the file is in DIR
+ *   and also holds the bitmaps.
  * - A plan (plan.ts) holds the initial state of each leg of a mirror.
  * - A leg's key is a persistent identity of the file or disk, which detects a different device at
  *   the same path.
+ * - A `disk` log is a dirty-region log on a separate device, in the format of the kernel's
+ *   dm-mirror.
  */
 import { ControlError } from '../../../core/control/error.ts';
 import type { LegStatus } from '../../../core/control/status.ts';
@@ -78,8 +82,9 @@ import type { DeviceContext } from '../context.ts';
 type PersistMode = 'new' | 'required' | 'optional';
 
 /**
- * Closes the legs that the plan excludes, and restores the recorded keys of the legs that the plan
- * lists as missing.
+ * Closes the legs that the plan excludes, and notes why each missing leg is missing. Also restores
+ * the recorded keys of the missing legs, because a different file or disk may have been opened at
+ * their paths.
  */
 export async function reconcileLegsWithPlan(
   legs: OpenLegs,
@@ -91,8 +96,11 @@ export async function reconcileLegsWithPlan(
 }
 
 /**
- * Plans the start of a recorded mirror from the superblocks on the legs or, if there are none, from
- * the mirror state file.
+ * Plans the start of a recorded mirror from the superblocks on the legs or, if the mirror has none,
+ * from the mirror state file. Inputs that do not belong to a mirror with superblocks are logged and
+ * excluded. For a mirror whose legs are opened read-only, legs that would need a resync start as
+ * stale.
+ * @param mirror the leg paths and states that this host last stored
  * @throws ControlError if no in-sync leg is available or the state file cannot be read
  */
 async function planFromRecord(
@@ -145,9 +153,10 @@ function noLegError(reasons: readonly string[]): ControlError {
 
 /**
  * Opens the legs and starts a recorded device. A mirror can start with missing legs if an in-sync
- * leg is present.
- * @param thread the I/O thread to use. The default is the thread of an upper device that has this
- *   device as a leg.
+ * leg is present. Legs that another program has modified since the device stopped are resynced. On
+ * failure, the legs are closed again.
+ * @param thread the I/O thread to use. The default is the thread of a running mirror that is
+ *   missing this device as a leg, so that the mirror can re-add the leg.
  * @throws ControlError, as a StartError that lists the missing legs if the failure occurs after the
  *   legs were opened
  */
@@ -216,8 +225,9 @@ export async function startRecordedDevice(
 }
 
 /**
- * Returns advice for a missing `disk` log. Replacing the log is safe because the state directory
- * stores the leg states. The only cost is that all regions are compared.
+ * Returns advice for a missing `disk` log, or an empty string if the table has no such log.
+ * Replacing the log is safe because the state directory stores the leg states. The only cost is
+ * that all regions are compared.
  */
 function formatLostLogHint(table: string): string {
   const log = parseDiskLogMirror(table);
@@ -229,6 +239,9 @@ function formatLostLogHint(table: string): string {
 /**
  * Returns the options for opening the `disk` log at `path` along with the legs, or undefined if
  * there is no such log.
+ * @param getSizeBytes computes the size with which to create a missing log file. Null forbids
+ *   creating the file.
+ * @param hint the advice for the error message if the log is missing
  */
 export function toDirtyLogOptions(
   path: string | undefined,
@@ -241,6 +254,10 @@ export function toDirtyLogOptions(
 /**
  * Builds a device from the open legs, durably saves the record, and exports and starts the device.
  * On failure, the caller must close the legs.
+ *
+ * For a mirror, also opens or creates the mirror state file, reports the legs that start inactive,
+ * and schedules their automatic re-add. A new writable mirror takes its legs away from any older
+ * device records that list them.
  * @throws ControlError exists if the mirror is already another device; io if a required record
  *   cannot be written
  */
@@ -291,8 +308,8 @@ export async function activateDevice(
         if (persistMode !== 'optional') throw error;
         log.warn({ device: name, why: describeError(error) }, 'cannot update the device record');
       });
-      // Only a writable mirror takes legs away from older records. A linear device is a way to
-      // inspect a leg temporarily.
+      // Only a new writable mirror takes legs away from older records. A linear or read-only device
+      // may merely be inspecting a leg, which still belongs to its mirror.
       const takesOwnership = persistMode === 'new' && plan !== null && !currentLegs.isReadOnly;
       if (takesOwnership) await transferLegOwnership(context, name, currentLegs.keys);
     } catch (error) {
@@ -344,8 +361,9 @@ export async function activateDevice(
 }
 
 /**
- * Adds the values that depend on the open legs: the logical block size for clients, and the writer
- * ID and epoch for the servers of remote legs.
+ * Returns the definition with the values that depend on the open legs: the logical block size for
+ * clients, and the writer ID and epoch. The servers of remote legs use the epoch, which rises at
+ * each takeover, to reject writes from the mirror's previous host.
  */
 function completeDefinition(legs: OpenLegs, requested: DeviceDefinition): DeviceDefinition {
   const blockBytes =
@@ -369,8 +387,8 @@ export function getStateFileDir(
 
 /**
  * Opens the mirror state file, which is created first if the mirror is new or the file is
- * unreadable. Returns null if there is no directory for the file, or if opening fails but an
- * existing mirror can rely on the superblocks on the legs.
+ * unreadable. Returns null if there is no directory for the file. If the mirror is not new and has
+ * superblocks on the legs, an error is only logged, and the result is null too.
  * @throws ControlError io
  */
 export async function openStateFile(

@@ -57,9 +57,7 @@ export interface AssembleOptions {
   readonly force: boolean;
   /** The directory with the mirror's external metadata, or null if the metadata is on the legs. */
   readonly metadataDir: string | null;
-  /**
-   * False if the daemon must not restart the device automatically. See `DeviceDefinition.restart`.
-   */
+  /** False if the daemon must not start the device again when the daemon itself restarts. */
   readonly restart?: false | undefined;
   /** The peer-loss policy. If omitted, the policy in the device record applies. */
   readonly onPeerLoss?: OnPeerLoss | undefined;
@@ -89,10 +87,15 @@ export async function openMirror(
   }
 }
 
+/** Returns true if the options explicitly select a peer-loss policy that suspends I/O. */
 function suspendsOnPeerLoss({ onPeerLoss = 'continue' }: AssembleOptions): boolean {
   return onPeerLoss !== 'continue';
 }
 
+/**
+ * Returns the options for opening existing legs for writing. With `force`, unusable legs are
+ * skipped.
+ */
 function buildOpenOptions(
   options: AssembleOptions,
   { environment, stack }: DeviceContext,
@@ -114,7 +117,9 @@ function buildOpenOptions(
 }
 
 /**
- * Reads the metadata on the legs or in the external directory, and returns the plan.
+ * Reads the metadata on the legs or in the external directory, and returns the plan. A leg that
+ * does not belong to the mirror is refused, or excluded with `force`. With external metadata, also
+ * opens and locks the mirror state file, which holds that metadata.
  * @throws ControlError no-leg, bad-leg, would-lose-data
  */
 async function planFromMetadata(
@@ -149,9 +154,10 @@ async function planFromMetadata(
 }
 
 /**
- * Takes over the mirror's remote and `dm:NAME` legs, and returns a new plan from their current
- * metadata. Excluded legs are closed first so that they are not taken over. Without such legs,
- * returns the existing plan.
+ * Takes over the mirror's remote legs and `dm:NAME` legs (other devices of this daemon), and
+ * returns a new plan from their current metadata. Legs that the plan excludes are closed first so
+ * that they are not taken over. If all legs are local paths, does nothing and returns the existing
+ * plan.
  * @throws ControlError taken-over if another host was faster, or any error of `openMirror`
  */
 async function takeOver({ legs, plan, paths, options }: OpenedMirror): Promise<MirrorPlan> {
@@ -165,10 +171,10 @@ async function takeOver({ legs, plan, paths, options }: OpenedMirror): Promise<M
 }
 
 /**
- * Assigns the unreachable URIs that the user specified to the missing legs of the plan. A URI is
- * matched by name, or by elimination if exactly one URI and one leg remain, because hosts may use
- * different names for the same export. The export's superblock is verified when the leg is
- * re-added.
+ * Returns a plan in which missing legs have the unreachable URIs that the user specified as their
+ * paths. A URI is matched by name, or by elimination if exactly one URI and one leg remain, because
+ * hosts may use different names for the same export. The export's superblock is verified when the
+ * leg is re-added.
  */
 function matchUnreachableLegs(plan: MirrorPlan, unreachable: readonly string[]): MirrorPlan {
   const missing = plan.legs.filter(({ state }) => state === 'missing');
@@ -264,12 +270,13 @@ export async function assembleDevice(
     const leftOut = listExcludedLegs(legs, plan);
     legs.setHolder(name);
     await reconcileLegsWithPlan(legs, plan, record);
-    // Remove the "unconfirmed" key from legs that the operator specified, so that they are re-added
-    // automatically.
+    // A missing leg that is known only from a superblock is marked as "unconfirmed" in `legs.keys`,
+    // which blocks an automatic re-add. The operator has specified these legs, so remove the mark.
     for (const path of unreachable) legs.keys.delete(path);
     const table = [formatPlanTable(plan, metadataDir)];
-    // The record must be rewritten if legs have moved, a takeover has changed the writer epoch, or
-    // the peer-loss policy has changed.
+    // The record must be rewritten if legs have moved, the peer-loss policy has changed, or a
+    // takeover has raised the writer epoch (the number by which the legs' servers recognize the
+    // current host).
     const hasSameLegs = table[0] === record?.table[0] && !paths.some(isLegUri);
     const isRecordCurrent =
       hasSameLegs && (onPeerLoss ?? record?.onPeerLoss) === record?.onPeerLoss;

@@ -1,10 +1,10 @@
 /**
  * Finds and plans mirrors that use `--metadata external:DIR`.
  *
- * The legs of such a mirror contain only data. The superblock, which lists the leg states, and the
- * write-intent bitmap are in a mirror state file in DIR. Without a device record, legs can
- * therefore be identified only by the paths in that superblock. A plan (plan.ts) holds the state
- * with which each leg starts.
+ * The legs (backing stores) of such a mirror contain only data. The superblock, which lists the leg
+ * states, and the write-intent bitmap are in a mirror state file in DIR. Unless the daemon has a
+ * device record (its own JSON description of the device), legs can therefore be identified only by
+ * the paths in that superblock. A plan (plan.ts) holds the state with which each leg starts.
  */
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -63,8 +63,8 @@ export async function planExternalMirror(
     record.legs.some((leg) => leg.path === path && leg.state !== state);
   const blankLegs = new Set(currentLegs.filter(isBlank).map(({ path }) => path));
   const plan = planFromStateFile(superblock, record, (path) => legs.isOpen(path), blankLegs);
-  // A takeover plans a second time after fencing, and the lock from the first plan would block this
-  // open.
+  // A takeover from another host calls this function a second time, after locking that host out.
+  // The file lock from the first call would block this open.
   await legs.closeStateFile();
   legs.stateFile = await new StateFileDir(dir).open(superblock.mirrorUuid, legs.loop);
   return withStoredBitmap(plan, legs.stateFile, false);
@@ -85,8 +85,9 @@ export async function withStoredBitmap(
 }
 
 /**
- * Deletes the state files of older mirrors whose legs all belong to the new mirror `mirrorUuid`, so
- * that those mirrors cannot be assembled again.
+ * Deletes the state files in `dir` of older mirrors whose legs are all among `paths`, the legs of
+ * the new mirror `mirrorUuid`. The old mirrors then cannot be assembled from legs that no longer
+ * hold their data.
  */
 export async function removeReplacedStateFiles(
   dir: string,

@@ -22,6 +22,7 @@ const MAX_BACKOFF_MS = 10_000;
 interface LateLegManager {
   has(name: string): boolean;
   isFailed(name: string): boolean;
+  /** Returns true if the device has failed and no other host has taken over its legs. */
   isWaitingForLegs(name: string): boolean;
   status(name: string): Promise<readonly Pick<DeviceStatus, 'legs'>[]>;
   getLegManager(name: string): { reAdd(leg: string, by: 'automatic'): Promise<unknown> };
@@ -55,7 +56,10 @@ export class LateLegWatcher {
     this.isStopped = true;
   }
 
-  /** Starts watching a device after the first start attempt. `legs` lists all its legs. */
+  /**
+   * Starts watching a device after the first start attempt. `legs` lists all its legs. Does nothing
+   * if none of them can appear late. An error ends the watch and is only logged.
+   */
   watch(name: string, legs: readonly string[]): void {
     const lateLegs = legs.filter(mayAppearLate);
     if (lateLegs.length === 0) return;
@@ -68,6 +72,10 @@ export class LateLegWatcher {
     });
   }
 
+  /**
+   * Retries the device until it starts, and then re-adds the exports that a killed daemon had been
+   * using.
+   */
   private async waitForLegs(name: string, lateLegs: readonly string[]): Promise<void> {
     await this.retryUntilStarted(name, lateLegs);
     await Promise.all(
@@ -76,8 +84,8 @@ export class LateLegWatcher {
   }
 
   /**
-   * Retries a failed device whenever at least one of its late legs is available, until the device
-   * starts or is removed.
+   * Retries a failed device whenever at least one of its late legs is available. Ends when the
+   * device starts, is removed or is taken over by another host, or when the watcher stops.
    */
   private async retryUntilStarted(name: string, lateLegs: readonly string[]): Promise<void> {
     const { manager } = this.options;
@@ -108,9 +116,10 @@ export class LateLegWatcher {
   }
 
   /**
-   * Re-adds an export that was missing at startup because a killed daemon had been using the
-   * export. This bypasses the automatic re-add policy and delay, but leaves a manually failed leg
-   * alone.
+   * Waits for an export that was missing at startup because a killed daemon had been using it, and
+   * makes one attempt to re-add the leg. A failure is only logged. The attempt is made even if
+   * automatic re-adding is disabled, and without the usual delay. Does nothing if the leg is no
+   * longer missing or was failed manually.
    */
   private async reAddWhenAvailable(name: string, leg: string): Promise<void> {
     const { manager, log } = this.options;

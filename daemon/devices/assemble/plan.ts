@@ -5,24 +5,29 @@
  *
  * The leg states come from one of three sources:
  *
- * - The superblocks on the legs, for a mirror with the "native log" (`planNativeMirror`).
- *   core/mirror/assemble/select-superblock.ts chooses among them.
+ * - The superblocks on the legs, for a mirror with the "native log", dmiod's own metadata format
+ *   (`planNativeMirror`). core/mirror/assemble/select-superblock.ts chooses among them.
  * - The mirror state file, a superblock that is stored on this host, if the legs have no metadata
  *   (`planFromStateFile`).
  * - The caller, for a new mirror or a new table (`planNewMirror`, `planFromLegStates`).
  *
  * Legs are matched by UUID, and paths only say where to look. An outdated leg can claim to be in
- * sync, so the superblocks are also compared with the state file. A mirror whose legs are missing
- * writes that this host acknowledged is refused (core/mirror/superblock/rollback-guard.ts).
+ * sync, so the superblocks are also compared with the state file. A mirror is refused if its legs
+ * do not contain writes that this host has acknowledged (core/mirror/superblock/rollback-guard.ts).
  *
  * Terms:
  *
  * - An input is a device that was opened as a possible leg. Inputs are referred to by their index
  *   in `paths`.
- * - A `record` parameter holds the leg paths and states that this host last stored.
+ * - A `record` parameter holds the leg paths and states that this host last stored. The "device
+ *   record" is the JSON file from which the daemon restarts a device.
  * - An active leg is in sync or resyncing. Other legs are inactive.
  * - A slot is the permanent number of a leg, and an incarnation (or `run`) is one activation of the
  *   mirror.
+ * - An update is one write of new superblocks. The sequence number counts updates. The generation
+ *   increases when the mirror's state changes, for example at a start or a leg failure.
+ * - A mirror is clean if it was stopped with no writes in flight. With external metadata, the state
+ *   file is in a directory that the user chose, and also holds the bitmaps.
  */
 import { randomBytes, randomUUID } from 'node:crypto';
 import type { BlockDevice } from '../../../core/block/device.ts';
@@ -81,10 +86,11 @@ export interface KnownMirrorState {
 }
 
 /**
- * Reads the superblocks and bitmaps on the legs, and returns the plan. The only possible write
- * zeroes the former metadata area of a mirror that has grown.
+ * Reads the superblocks and bitmaps on the legs, and returns the plan. The legs are not modified,
+ * with one exception: if the mirror has grown, the area that held the metadata before may be
+ * zeroed.
  * @throws ControlError bad-leg if the legs do not form the expected mirror; would-lose-data if they
- *   are stale, rolled back or have a split brain
+ *   are stale, rolled back (restored from an older image) or have a split brain
  */
 export async function planNativeMirror(
   devices: LegDevices,
@@ -149,8 +155,8 @@ function isLegOfMirror(
 
 /**
  * Returns the paths of the absent legs that the newest superblock lists as in sync but the record
- * does not know. Returns none if that superblock is older than the record, which
- * `checkNotRolledBack` handles.
+ * does not know. Paths that were truncated to fit in the superblock are omitted. Returns none if
+ * that superblock is older than the record, because `checkNotRolledBack` refuses such legs.
  */
 function findUnrecordedLegs(
   inputs: readonly NativeLegInput[],
@@ -187,9 +193,9 @@ export function isUnknownPath(path: string): boolean {
 }
 
 /**
- * Marks the superblocks of other mirrors as invalid, provided that at least one input belongs to
- * the expected mirror. Disk names can change, so another mirror's disk at a leg's path must not
- * prevent the start.
+ * Returns the inputs, with the superblocks of other mirrors treated as invalid, provided that at
+ * least one input belongs to the expected mirror. Nothing is written. Disk names can change, so
+ * another mirror's disk at a leg's path must not prevent the start.
  */
 function invalidateForeignLegs(
   inputs: readonly NativeLegInput[],
@@ -206,9 +212,9 @@ function invalidateForeignLegs(
 }
 
 /**
- * Marks the superblocks of legs that the record lists as inactive as invalid. This is the fallback
- * after a refused assembly, so that a failed leg that was used elsewhere cannot prevent the other
- * legs from starting.
+ * Returns the inputs, with the superblock of each leg that the record lists as inactive treated as
+ * invalid. Nothing is written. This is the fallback after a refused assembly, so that a failed leg
+ * that was used elsewhere cannot prevent the other legs from starting.
  */
 function invalidateInactiveLegs(
   inputs: readonly NativeLegInput[],
@@ -230,8 +236,10 @@ const NO_IN_SYNC_LEG_HINT =
   'the remaining leg: dmio create NAME --mirror LEG NEW --force';
 
 /**
- * Selects the authoritative superblock, checks it against what the daemon knows, and reads the
- * bitmaps.
+ * Selects the authoritative superblock, checks it against what the daemon knows, reads the bitmaps,
+ * and returns the plan. If the legs are refused, tries once more without those that the record
+ * lists as inactive. Legs that another program has modified are scheduled for a resync.
+ * @throws ControlError as `planNativeMirror`
  */
 async function buildNativePlan(
   inputs: readonly NativeLegInput[],
@@ -281,7 +289,9 @@ export function serializeBitmap(map: MergedBitmap, assembly: MirrorAssembly): Mi
 
 /**
  * Returns the plan for a mirror without metadata on the legs, using the leg states in the state
- * file's `superblock`. `record` supplies the paths of the legs.
+ * file's `superblock`. `record` supplies the paths of the legs. The plan has no bitmap.
+ * @param externallyWritten the paths of legs that another program has modified. They get a full
+ *   resync, unless no unmodified in-sync leg remains.
  * @throws ControlError no-leg if no in-sync leg is present
  */
 export function planFromStateFile(
@@ -348,9 +358,10 @@ export function planNewMirror(
 
 /**
  * Returns the plan for a mirror with a new UUID and the given leg states. All legs must be present.
- * Legs without a UUID or slot are assigned one.
+ * Legs without a UUID or slot are assigned one, and the legs are sorted by slot. With external
+ * metadata, the plan includes an initial bitmap.
  * @param sequence the sequence number of the initial superblock: 1 for a new mirror, and higher if
- *   the legs have a history
+ *   the leg states come from an earlier mirror
  */
 export function planFromLegStates(
   name: string,
@@ -428,9 +439,10 @@ function getUntrackedWrites(
 }
 
 /**
- * Schedules a full resync for the legs that another program has modified
- * (checks/external-writes.ts). If that affects all in-sync legs, they stay in sync, and the second
- * result tells the caller to treat every region as dirty.
+ * Returns an assembly (`trusted`) in which the legs that another program has modified need a full
+ * resync. If all in-sync legs were modified, none is a better source than another, so they stay in
+ * sync. The assembly is then unclean, and `isAllDirty` tells the caller to treat every region as
+ * dirty.
  */
 function demoteWrittenLegs(
   found: MirrorAssembly,
@@ -455,6 +467,10 @@ export function newIncarnationId(): string {
   return randomBytes(8).toString('hex');
 }
 
+/**
+ * Throws bad-leg if a particular mirror is expected and the authoritative superblock belongs to
+ * another.
+ */
 function checkMirrorUuid(
   { authoritative, authoritativeInput }: MirrorAssembly,
   { setUuid: mirrorUuid }: KnownMirrorState,
@@ -493,7 +509,8 @@ function checkNotRolledBack(
 
 /**
  * Returns the path, state and flags of each leg. The path is where the leg was found, or else its
- * recorded path, or else the name in the superblock.
+ * recorded path, or else the name in the superblock. An absent leg without a usable path gets the
+ * placeholder `/missing/UUID`.
  */
 function buildLegRecords(
   assembly: MirrorAssembly,
@@ -531,6 +548,10 @@ function buildLegRecords(
   });
 }
 
+/**
+ * Returns the reason code that `dmio status` shows for a leg's initial state, or null if the state
+ * needs no explanation. `isWritten` means that another program has modified the leg.
+ */
 function describeLegState(
   state: LegState,
   isManuallyFailed: boolean,

@@ -1,10 +1,15 @@
 /**
- * Supports mirrors whose legs are never written, not even by the daemon (`--read-only`).
+ * Supports RAID 1 mirrors whose legs (backing stores) are opened read-only, so that not even the
+ * daemon writes to them. This is one of two kinds of mirror that `--read-only` can produce. The
+ * other kind only rejects client writes, and `isReadOnlyMirror` tells the two apart.
  *
- * The legs are opened read-only, so there are no superblock updates, dirty bits or resyncs. Such a
- * mirror runs with the in-memory `core` log. If the legs have superblocks, those decide which legs
- * are in sync. A leg that is not certainly current is marked as stale and never read. A plan
- * (plan.ts) holds the state with which each leg starts.
+ * With read-only legs there are no superblock updates, persistent dirty bits or resyncs. The
+ * mirror's table therefore names the `core` log, dm-mirror's dirty log that exists only in memory.
+ * If the legs have superblocks, those decide which legs are in sync. A leg that cannot be trusted
+ * gets the state `stale`, and is never read.
+ *
+ * A plan (plan.ts) holds the state with which each leg starts. A device record is the JSON file
+ * from which the daemon restarts a device.
  */
 import { ControlError } from '../../../core/control/error.ts';
 import type { LegState } from '../../../core/mirror/legs/leg.ts';
@@ -17,9 +22,16 @@ import { parseMirrorLine } from '../../table/table.ts';
 import { findLegsWithMetadata } from '../checks/foreign-metadata.ts';
 
 /**
- * Returns true if the request is for a mirror whose legs are opened read-only. Other read-only
- * mirrors only reject client writes: those with external metadata or a disk log, which must be
- * updated, and those from the config file, where the option may change before the next start.
+ * Returns true if the request is for a read-only mirror whose legs are to be opened read-only.
+ *
+ * Returns false for the following read-only mirrors, which reject client writes but keep their legs
+ * writable and still resync them:
+ *
+ * - A mirror with a metadata directory (`external:DIR`) or a dirty log on a separate device (the
+ *   `disk` log), because that metadata must be updated.
+ * - A mirror given as a table whose log type is not `core`.
+ * - A mirror from the config file, because the administrator can remove the read-only setting from
+ *   the file, and the same device must then start as a writable mirror.
  */
 export function isReadOnlyMirror(request: DeviceRequest): boolean {
   const { readOnly, source, mirror, log, table } = request;
@@ -30,8 +42,8 @@ export function isReadOnlyMirror(request: DeviceRequest): boolean {
 }
 
 /**
- * Like `isReadOnlyMirror`, for a device record. The recorded table of such a mirror has the `core`
- * log.
+ * Returns true if a recorded device is a mirror whose legs are opened read-only: the device is
+ * read-only, does not come from the config file, and has the `core` log in its table.
  */
 export function isReadOnlyMirrorRecord({ readOnly, source, table }: DeviceRecord): boolean {
   return readOnly && source !== 'config' && isCoreLogMirror(table.join('\n'));
@@ -59,9 +71,12 @@ export function checkTableMatchesMetadata(table: string, { assembly }: MirrorPla
 }
 
 /**
- * Returns a read-only plan from the superblocks on the legs, or null if no leg has one. The plan
- * uses `mirrorUuid` instead of the stored UUID, so that the read-only device counts as a separate
- * mirror.
+ * Returns a read-only plan (see `toReadOnlyPlan`) from the superblocks on the legs, or null if no
+ * leg has one. The stored bitmaps are discarded.
+ *
+ * In the plan, `mirrorUuid` replaces the UUID from the superblocks. The daemon identifies a mirror
+ * and its state file by UUID, so with the stored UUID it would mistake this device for the writable
+ * mirror that the legs belong to.
  * @throws ControlError bad-leg if a superblock is damaged, or any error of `planNativeMirror`
  */
 export async function planReadOnlyMirror(
@@ -85,8 +100,15 @@ export async function planReadOnlyMirror(
 }
 
 /**
- * Marks every present leg that must not be read as stale. After an unclean stop, in-sync legs may
- * differ and cannot be resynced, so only the first of them stays in sync.
+ * Returns a copy of the plan that needs no resync, because read-only legs cannot be resynced:
+ *
+ * - If the mirror was stopped cleanly, all in-sync legs stay in sync. Otherwise they may differ
+ *   from each other, so only the first of them stays in sync.
+ * - Missing legs stay missing.
+ * - Every other leg, including one that was resyncing, becomes stale with the reason
+ *   `unsynced-read-only`.
+ *
+ * The copy is also marked as clean, because the legs that remain in sync cannot differ.
  */
 export function toReadOnlyPlan(plan: MirrorPlan): MirrorPlan {
   const { assembly } = plan;

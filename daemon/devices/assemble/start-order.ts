@@ -13,12 +13,12 @@ const MAX_CONCURRENT_STARTS = 4;
 type GetLegs = (name: string) => readonly string[];
 
 /**
- * Calls `start` for each device, several at a time, so that one slow disk or server does not delay
- * the other devices. Devices that share a leg start in the given order, and a lower device starts
- * before its upper device.
- * @param onWaiting called with the first device that has not started yet, initially and after each
- *   completed start
- * @throws the first error of `start`
+ * Calls `start` for each device, up to MAX_CONCURRENT_STARTS at a time, so that one slow disk or
+ * server does not delay the other devices. Devices that share a leg start one after another in the
+ * given order, and a lower device starts before its upper device.
+ * @param onWaiting called with the first device that has not finished starting, initially and after
+ *   each completed start
+ * @throws the first error of `start`. Other starts are not canceled.
  */
 export async function startConcurrently(
   names: readonly string[],

@@ -1,8 +1,12 @@
 /**
- * Builds the I/O side of a device from the table and open legs (backing stores). With the `node`
- * engine, I/O runs in the control thread. With the `uring` engine, I/O runs in a worker thread.
- * Either way, the result is an NBD export and a runner, through which the control thread calls the
- * device.
+ * Builds the I/O side of a device from the device-mapper table and the open legs (backing stores).
+ * With the `node` engine, I/O runs in the control thread, the daemon's main thread. With the
+ * `uring` engine, I/O runs in a worker thread. Either way, the result is an NBD export and a
+ * runner, the RPC interface through which the control thread calls the device.
+ *
+ * A remote leg is an export of an NBD server, and a `dm:NAME` leg is another ("lower") device of
+ * this daemon. A `SwapPlan` describes one table to build: the device definition, the open legs, the
+ * initial mirror state, and the value at which the device's event counter starts.
  */
 import type { Table } from '../../../core/dm/table.ts';
 import type { TargetEnvironment } from '../../../core/dm/target.ts';
@@ -33,8 +37,8 @@ export interface RuntimeOptions {
    */
   readonly plan: MirrorPlan | null;
   /**
-   * The content of the dm-mirror `disk` log, or null if there is no such log or the log is newly
-   * initialized.
+   * The content of the `disk` log (dm-mirror's dirty-region log on a separate device), or null if
+   * there is no such log or the log is newly initialized.
    */
   readonly log: Uint8Array | null;
   /**
@@ -91,7 +95,8 @@ function toBuildRequest(next: SwapPlan, onEvent: (event: MirrorEvent) => void): 
 }
 
 /**
- * Builds a device that performs I/O in the control thread.
+ * Builds a device that performs I/O in the control thread. A mirror runs only after the caller
+ * calls `start`.
  * @throws ControlError if the table cannot be built
  */
 export function startLocalRuntime(
@@ -109,6 +114,8 @@ export function startLocalRuntime(
 
 /**
  * Builds a device in a worker thread, and hands the connections of remote legs over to that thread.
+ * Sets `legs.handOver`, so that legs added later can be handed over too. A mirror runs only after
+ * the caller calls `start`.
  * @throws ControlError if the table cannot be built
  */
 export async function startWorkerRuntime(
@@ -157,8 +164,9 @@ function listRemoteLegs({ devices }: OpenLegs): readonly RemoteLeg[] {
 }
 
 /**
- * Handles a worker's request to open a connection to a remote leg, or to fence a lost one so that
- * its writes can no longer take effect.
+ * Handles a worker's request to open a connection to a remote leg, or to fence a lost connection so
+ * that the writes sent on it can no longer take effect. A request for a leg that has been closed is
+ * ignored.
  */
 function onWorkerLegMessage(legs: OpenLegs, message: FromWorkerLeg): void {
   const leg = listRemoteLegs(legs).find(({ spec }) => spec.id === message.id);

@@ -1,12 +1,15 @@
 /**
- * Detects writes that other programs made to a leg while the mirror was not using it.
+ * Detects writes that other programs made to a leg (one copy of a RAID 1 mirror) while the mirror
+ * was not using it.
  *
  * A leg may be mounted for inspection, repaired by fsck, or restored from a backup. The mirror's
  * bitmaps do not record such writes, so a bitmap resync would leave the legs different. However,
  * the writes do change the timestamp of a file, or the kernel's write counter of a disk. This
- * module saves that value, together with the leg's identity (its "key"), as a "write stamp" in the
- * device record. A stamp is taken after the mirror's last write to a leg: when the leg fails, and
- * for all active (in-sync or resyncing) legs when the device stops.
+ * module saves that value, together with the leg's persistent identity (its "key"), as a "write
+ * stamp" in the device record, the JSON file from which the daemon restarts the device. A stamp is
+ * taken after the mirror's last write to a leg: when the leg fails, and for all active (in-sync or
+ * resyncing) legs when the device stops. A `LegIdentity` holds the same two values and the leg's
+ * size.
  *
  * At the next start, assemble/plan.ts treats the in-sync legs as follows:
  *
@@ -42,8 +45,9 @@ const fsync = promisify(fsyncOf);
 /** The longest time that `dmio leg fail` waits for the leg's remaining I/O and the stamp. */
 const IDLE_TIMEOUT_MS = 2000;
 /**
- * The stamp of a `dm:NAME` leg (another device of this daemon) that the mirror did not hold. Such a
- * leg has no write counter, so the presence of a stamp means that the leg may have been modified.
+ * The stamp of a `dm:NAME` leg (another device of this daemon) that the mirror did not have open,
+ * so that clients could write to it. Such a leg has no write counter, so the presence of a stamp
+ * means that the leg may have been modified.
  */
 const UNTRACKED_STAMP: WriteStamp = { key: 'device', written: '' };
 
@@ -80,6 +84,7 @@ export class ExternalWriteDetector {
     if (device !== undefined) this.lastIdentities.set(path, await readLegIdentity(device));
   }
 
+  /** Forgets the identity and the stamp of a leg that is no longer part of the mirror. */
   onLegRemoved(path: string): void {
     this.lastIdentities.delete(path);
     this.onLegActive(path);
@@ -101,6 +106,7 @@ export class ExternalWriteDetector {
 
   /**
    * Stamps an inactive leg in the background, as soon as the mirror's I/O to the leg has completed.
+   * Only open local legs are stamped, and errors are ignored.
    */
   stampWhenIdle(path: string): void {
     const device = this.legs.devices.get(path);
@@ -114,7 +120,7 @@ export class ExternalWriteDetector {
 
   /**
    * Waits until the leg is idle, and saves the stamp in the device record unless an inherited stamp
-   * exists.
+   * exists. Saves nothing if the leg has been re-added in the meantime or has no reliable stamp.
    */
   private async takeStamp(path: string, device: FileDevice): Promise<void> {
     const isInactive = await this.context.runner.call('wait-for-leg-idle', { leg: path });
@@ -130,8 +136,8 @@ export class ExternalWriteDetector {
   }
 
   /**
-   * Waits up to IDLE_TIMEOUT_MS for a pending stamp. Once the stamp is taken, any write by another
-   * program is detected.
+   * Waits up to IDLE_TIMEOUT_MS for a pending stamp, so that later writes by other programs can be
+   * detected. A timeout is not reported.
    */
   async waitForStamp(path: string): Promise<void> {
     await Promise.race([
@@ -140,7 +146,10 @@ export class ExternalWriteDetector {
     ]);
   }
 
-  /** Closes an open leg, and returns the baseline with which to compare the leg after reopening. */
+  /**
+   * Closes a leg if it is open, and returns the baseline with which to compare the leg after
+   * reopening.
+   */
   async close(path: string): Promise<LegBaseline> {
     const device = this.legs.devices.get(path);
     const stamp = this.legs.writeStamps.get(path);
@@ -271,7 +280,7 @@ export class LegBaseline {
 
   /**
    * Returns true if `current` is certainly the same file or disk, has not shrunk, and has not been
-   * modified.
+   * modified. If the mirror had the leg locked throughout, the leg counts as unmodified.
    */
   isSameAs(current: LegIdentity): boolean {
     const { identity } = this;

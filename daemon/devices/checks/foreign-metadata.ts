@@ -26,7 +26,8 @@ export interface LegWithMetadata extends MetadataLocation {
 }
 
 /**
- * Returns the legs among `paths` that contain a valid or damaged superblock.
+ * Returns the legs among `paths` that contain a valid or damaged superblock. A leg that is
+ * unreachable counts as having a damaged one.
  * @param formattedSizes earlier sizes of the legs. Metadata is at the end of a leg, so these
  *   positions are also searched in case the leg has grown.
  */
@@ -58,11 +59,12 @@ export function checkLegReachable(path: string, metadata: LegMetadata): void {
 
 /**
  * Refuses legs that contain metadata, unless an interrupted creation of the same mirror left it
- * there.
+ * there. The error names the first such leg. If all of `paths` belong to one mirror, the error also
+ * suggests `dmio assemble`.
  * @param marked the legs with metadata, from `findLegsWithMetadata`
  * @param paths all legs of a new mirror, or an empty list when legs are added to an existing device
- * @param remedy the advice with which the error message ends
- * @throws ControlError would-lose-data; no-leg if the first of these legs is unreachable
+ * @param remedy the advice to include in the error message
+ * @throws ControlError would-lose-data; no-leg if the first leg with metadata is unreachable
  */
 export function checkNoForeignMetadata(
   marked: readonly LegWithMetadata[],
@@ -118,9 +120,10 @@ export function isPartiallyCreated(
 }
 
 /**
- * Returns the foreign metadata on a leg that is being re-added to a mirror that keeps no metadata
- * on the legs. A superblock that `inSyncLeg` also has is not foreign, but part of the mirrored
- * data, written by an upper mirror that uses this device as a leg.
+ * Returns the foreign metadata on the leg at `path`, which is being re-added to a mirror that keeps
+ * no metadata on the legs. A superblock that the mirror's leg `inSyncLeg` also has is not foreign.
+ * That superblock is part of the mirrored data, written by an upper mirror that uses this whole
+ * mirror as a leg.
  * @throws ControlError no-leg if the leg is unreachable
  */
 export async function findForeignMetadata(

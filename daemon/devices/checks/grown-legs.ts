@@ -1,10 +1,11 @@
 /**
- * Keeps track of the metadata on legs that have been enlarged.
+ * Keeps track of the metadata on mirror legs (backing files or disks) that have been enlarged.
  *
- * A mirror with the native log stores the superblock and bitmaps at the end of each leg. If a leg
- * grows, the metadata stays at the old end, and only the device record (in the state directory)
- * stores that position. Removing the record therefore requires `--force`, and creating a device
- * also searches the recorded positions for existing metadata.
+ * A mirror with the native log, dmiod's own metadata format, stores the superblock and bitmaps at
+ * the end of each leg. If a leg grows, the metadata stays at the old end. Only the device record,
+ * the JSON file in the state directory that describes the device, stores that position. Removing a
+ * device with a grown leg therefore requires `--force`, and creating a device also searches the
+ * recorded positions for existing metadata.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 
@@ -50,6 +51,8 @@ export function getRecordedLegSizes(store: StateStore | null): FormattedSizes {
 
 /**
  * Checks that a device's record can be deleted without losing the position of any leg's metadata.
+ * Does nothing unless the device is a recorded mirror with metadata on the legs. A leg whose size
+ * cannot be determined passes the check.
  * @throws ControlError would-lose-data if a leg is larger than its recorded size
  */
 export async function checkNoGrownLegs({
@@ -98,7 +101,10 @@ function resizeMovesMetadata(legs: readonly GrownLeg[], table: string): boolean 
   );
 }
 
-/** Returns the current size of a leg in sectors, or 0 if the size cannot be determined. */
+/**
+ * Returns the current size of a leg in sectors, or 0 if the leg is not open, or the query fails or
+ * takes longer than SIZE_QUERY_TIMEOUT_MS.
+ */
 async function queryLegSectors({ devices, stacked }: OpenLegs, path: string): Promise<number> {
   const device = devices.get(path);
   if (device === undefined) return stacked.get(path)?.lowerInfo.sectors ?? 0;

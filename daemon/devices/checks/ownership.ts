@@ -43,9 +43,9 @@ import type { DeviceContext } from '../context.ts';
 type LegKeys = ReadonlyMap<string, LegKey>;
 
 /**
- * Resets the key of each leg that the plan lists as missing, because a different file or disk may
- * have been opened at that path. The leg keeps the recorded key, or becomes unconfirmed if the
- * record does not know the leg.
+ * Resets the key of each leg that the mirror's startup plan lists as missing, because a different
+ * file or disk may have been opened at that path. The leg gets the key from the record, or becomes
+ * unconfirmed if the record does not know the leg.
  */
 export function restoreMissingLegKeys(
   { keys }: OpenLegs,
@@ -60,8 +60,9 @@ export function restoreMissingLegKeys(
 }
 
 /**
- * Returns the legs that only this record ties to its mirror, with their states. A mirror with
- * superblocks on the legs has none.
+ * Returns the legs that the record owns, with their states: all legs except the unconfirmed ones.
+ * Returns none if the device is not a mirror, or if the legs have superblocks, which identify the
+ * owner without the record.
  */
 function getOwnedLegs({ table, mirror, keys }: DeviceRecord): readonly LegRecord[] {
   if (mirror === null || isNativeTable(table.join('\n'))) return [];
@@ -86,13 +87,14 @@ interface ProposedMirror {
 }
 
 /**
- * Deletes the record of a removed device, but preserves the leg states if they are stored nowhere
- * else and still matter:
+ * Deletes the record of a removed device. If the device was a mirror without superblocks on the
+ * legs, the leg states are stored nowhere else, and are preserved in two cases:
  *
  * - If the config file defines the device, the record stays, so that the device later restarts with
  *   the same leg states.
- * - Otherwise, a tombstone is saved if a leg is not in sync, or if the config file uses one of the
- *   legs for another mirror, which would be created unattended.
+ * - Otherwise, a tombstone is saved if a leg is not in sync. A tombstone is also saved if the
+ *   config file uses one of the legs for another mirror, because the daemon would create that
+ *   mirror with no operator to check the legs.
  *
  * @param recordWriter null for a failed device
  * @param force ignore the config file, so that the device is later created from scratch
@@ -160,7 +162,8 @@ export function checkRecordDisposable(
 
 /**
  * Applies rules 1 and 2 to a request for a new mirror. The sync source is the first leg, or every
- * leg if the request declares the legs identical.
+ * leg if the request declares the legs identical. The check is skipped with `--force`, without a
+ * state directory, or if all legs were just created.
  * @throws ControlError would-lose-data
  */
 export function checkRequestNotStale(
@@ -169,8 +172,9 @@ export function checkRequestNotStale(
   store: StateStore | null,
 ): void {
   const { source, content, name } = request;
-  // The config file cannot force this check. Its 'accept' policy only declares that the legs are
-  // identical, not that they are current.
+  // The content policy 'accept' normally means `--force`. In a request from the config file, it
+  // only declares that the legs are identical, not that they are current, so the check still
+  // applies.
   const isForced = content.kind === 'accept' && source !== 'config';
   const { legs, assumeCleanOption } = getRequestedMirror(request);
   // Skip legs that this command created. On a filesystem without keys, they would be mistaken for
@@ -235,9 +239,12 @@ export function checkSourcesNotStale(
 }
 
 /**
- * Makes the mirror `name` the owner of `legs` by marking them as unconfirmed in all other records
- * (rule 3). Every path that gives a mirror a leg must call this before writing to the leg. A record
+ * Makes the mirror `name` the owner of `legs` by durably marking them as unconfirmed in all other
+ * records (rule 3). A leg that another running device has open stays with that device. A record
  * from the config file that loses all legs is deleted.
+ *
+ * All code that gives a mirror a leg must call this before writing to the leg. Otherwise the old
+ * mirror could later start from the overwritten leg.
  * @throws ControlError io
  */
 export async function transferLegOwnership(

@@ -41,9 +41,12 @@ export function getRequestedMirror({ mirror, table = '', assumeClean }: DeviceRe
 }
 
 /**
- * Returns an error if a missing or empty leg would be copied over a leg with data, or is declared
- * identical to such a leg. Returns undefined if the request is safe. Call this before the legs are
- * opened, because opening creates the missing files.
+ * Returns an error if the first leg is missing or empty and would be copied over a leg with data,
+ * unless `--force` is given. Also returns an error, even with `--force`, if a missing or empty leg
+ * is declared identical to a leg with data. Otherwise returns undefined.
+ *
+ * Only requests that can create leg files (`mayCreate` and a size) are checked. Call this before
+ * the legs are opened, because opening creates the missing files.
  */
 export async function validateSyncSource(
   request: DeviceRequest,
@@ -64,8 +67,8 @@ export async function validateSyncSource(
       `${message}, so the legs are not identical. Omit ${assumeCleanOption}`,
     );
   }
-  // `dmio serve --create` also uses the 'accept' policy. That option accepts existing data, but does
-  // not permit overwriting that data with zeros.
+  // The content policy 'accept' normally means `--force`, but `dmio serve --create` uses it too.
+  // `--create` accepts existing data, but does not permit overwriting that data with zeros.
   const isForced = content.kind === 'accept' && source !== 'serve';
   if (emptyLeg !== legs[0] || isForced) return undefined;
   const forceHint = source === 'serve' ? '' : '. To overwrite it, use --force';

@@ -113,9 +113,11 @@ export interface CreateResult {
 }
 
 /**
- * Creates and starts a device.
- * @throws ControlError if the request is invalid, would destroy data, or fails. The changes to the
- *   legs are then rolled back.
+ * Creates and starts a device, or starts the existing mirror on the legs if the request allows
+ * that. A new mirror also takes over its remote legs from any other host, and erases the metadata
+ * of other mirrors from the legs.
+ * @throws ControlError if the request is invalid, would destroy data, or fails. Created files are
+ *   then deleted and overwritten sectors restored, but an existing file may remain extended.
  */
 export async function createDevice(
   requested: DeviceRequest,
@@ -212,7 +214,8 @@ export async function createDevice(
 
 /**
  * Starts a mirror without writing to its legs (assemble/read-only.ts). Existing superblocks decide
- * which legs are read.
+ * which legs are read. Without superblocks, only the first leg is read, unless the legs are
+ * declared identical.
  */
 async function createReadOnlyMirror(
   request: DeviceRequest,
@@ -266,7 +269,9 @@ function buildDeviceDefinition(
 /**
  * Returns the plan for a mirror without superblocks on the legs, or null if the table is not a
  * mirror.
- * @param known the leg states that were found on the log device, or null for a new mirror
+ * @param areEqual the legs of a new mirror are identical, so that all start in sync
+ * @param known the leg states that were found on the `disk` log device, or null for a new mirror
+ * @throws ControlError if the mirror has too many regions
  */
 function planWithoutMetadata(
   { name, writeMostly }: DeviceRequest,
@@ -312,8 +317,12 @@ function checkNotSingleLeg({ table = '', content, source }: DeviceRequest): void
 }
 
 /**
- * Adopts the mirror whose superblocks are on the legs, or writes the metadata of a new one. Returns
- * null if the request is not for a mirror with metadata on the legs.
+ * Adopts the mirror whose superblocks are on the legs, or checks the content of the legs and writes
+ * the metadata of a new mirror. Either way, remote legs are taken over, so that their servers
+ * reject the host that used them before. Returns null if the request is not for a mirror with
+ * metadata on the legs.
+ * @throws ControlError bad-leg if the request requires an existing mirror and there is none;
+ *   would-lose-data
  */
 async function setUpNativeMetadata(
   request: DeviceRequest,
@@ -347,8 +356,8 @@ async function setUpNativeMetadata(
 /**
  * Returns the plan for the existing mirror that `metadataDir` has for these legs, or null if a new
  * mirror is to be created.
- * @throws ControlError would-lose-data if a new mirror would replace an existing one; bad-leg if a
- *   required mirror is not found
+ * @throws ControlError would-lose-data if a new mirror would replace an existing one without
+ *   `--force`; bad-leg if a required mirror is not found
  */
 async function planExistingExternal(
   request: DeviceRequest,
@@ -432,6 +441,13 @@ function getNewLogSizer(request: DeviceRequest): LogSizeFn | null {
 /**
  * Applies the request's content policy to the legs of a new mirror. `paths` excludes the log
  * device.
+ *
+ * - `accept` checks nothing, except that `dmio serve` refuses legs whose data differs from the
+ *   first leg's.
+ * - `refuse` refuses dmiod metadata and any recognizable signature, such as a filesystem.
+ * - `refuse-different` refuses dmiod metadata, and signatures on legs that are not copies of the
+ *   first leg.
+ *
  * @throws ControlError would-lose-data
  */
 async function checkLegContent(
@@ -463,8 +479,10 @@ const WIPE_REMEDY =
   'the mirror would overwrite it. If the data is not needed, erase it with wipefs -a';
 
 /**
- * A leg that the record in a disk log does not list gets a full resync, so that leg must not hold
- * different data.
+ * Refuses a leg that is absent from the leg states on the `disk` log device (`record`) and holds
+ * recognizable data that differs from an in-sync leg, because a full resync would overwrite that
+ * data. `dmio create --force` skips the check.
+ * @throws ControlError would-lose-data
  */
 async function refuseContentOfAddedLegs(
   { content, source }: DeviceRequest,
@@ -479,8 +497,10 @@ async function refuseContentOfAddedLegs(
 }
 
 /**
- * `serve --create` keeps the data of the first leg. Unlike `--force`, that option does not
- * overwrite different data on another leg or on the log device.
+ * Refuses a leg with recognizable data that differs from the first leg's, and a log device with any
+ * recognizable data. This is the check for `dmio serve --create`, which keeps the data of the first
+ * leg but, unlike `--force`, must not overwrite other data.
+ * @throws ControlError would-lose-data
  */
 async function refuseDifferentContent(
   request: DeviceRequest,
@@ -499,8 +519,8 @@ async function refuseDifferentContent(
 }
 
 /**
- * Returns the table of the device. Without an explicit size, the device is as large as the smallest
- * leg.
+ * Returns the request's table if it has one, and otherwise builds a linear or mirror table. Without
+ * an explicit size, the device is as large as the smallest leg.
  * @throws ControlError bad-leg if a leg is smaller than the requested size
  */
 async function buildTableText(request: DeviceRequest, legs: OpenLegs): Promise<string> {

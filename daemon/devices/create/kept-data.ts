@@ -26,13 +26,15 @@ import type { LegWithMetadata } from '../checks/foreign-metadata.ts';
 import { formatOption, type DeviceRequest } from './spec.ts';
 
 /**
- * The excluded part can have terabytes, so only its ends are checked for zeros. This covers the
- * default bitmap.
+ * The part of a leg beyond the end of the device can have terabytes, so only this much at each end
+ * of that part is checked for zeros. 16 MiB is enough to cover the area that a bitmap of the
+ * default size overwrites.
  */
 const ZERO_CHECK_SECTORS = sectorsFloor(16 * 2 ** 20);
 
 interface NewMirror {
   readonly request: DeviceRequest;
+  /** The parsed table line of the mirror. `line.sectors` is the size of the device. */
   readonly line: MirrorLine;
   /**
    * The legs that existed before this command. A file that the command creates is empty, and can
@@ -43,8 +45,10 @@ interface NewMirror {
 }
 
 /**
- * Throws if the mirror that `table` describes would truncate the data on a leg that it keeps: the
- * first leg, or every leg if they are declared to be in sync. Writes nothing.
+ * Throws if the mirror that `table` describes would truncate the data on a leg whose data is kept:
+ * the first leg, or every leg if they are declared to be in sync. Legs that were just created or
+ * are mapped at a nonzero offset are not checked. Writes nothing.
+ * @param marked the legs that contain the metadata of an earlier mirror
  * @throws ControlError would-lose-data
  */
 export async function refuseTruncation(
@@ -71,8 +75,9 @@ export async function refuseTruncation(
 }
 
 /**
- * Returns the rest of the error message after "leg PATH", or undefined if all data fits into the
- * device.
+ * Probes one leg for data beyond the end of the device. Returns undefined if all data fits, and
+ * otherwise the part of the error message that follows "leg PATH". If the leg cannot be probed, the
+ * whole leg counts as data.
  */
 async function findTruncation(
   mirror: NewMirror,
@@ -145,8 +150,9 @@ function describeEnlarging(
 }
 
 /**
- * Returns advice on shrinking or discarding the content. Shrinking is offered only where a later
- * probe will see the smaller size.
+ * Returns advice on shrinking the content to `sectors` or discarding it. Shrinking is offered only
+ * if the probe names a tool that reduces the size recorded in the content's own header, because
+ * otherwise this check would refuse the leg again.
  */
 function describeAlternatives({ extent }: Content, path: string, sectors: number): string {
   const bytes = sectorsToBytes(sectors);

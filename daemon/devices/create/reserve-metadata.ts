@@ -1,16 +1,18 @@
 /**
- * Makes space for mirror metadata on legs that already exist. With the native log, the superblock
- * and bitmaps are stored at the end of each leg, after the data.
+ * Makes space for the metadata of a RAID 1 mirror on legs (backing stores) that already exist. With
+ * the "native log", dmiod's own metadata format, the superblock and bitmaps are stored at the end
+ * of each leg, after the data.
  *
  * - A regular file is extended. Without an explicit device size, the whole file counts as data.
  *   With a size, the file is extended only if it has too little space after the data.
- * - A block device, an NBD export or a `dm:NAME` device cannot be extended, so the metadata takes
- *   the end of the leg. A leg that is too small for the requested size plus the metadata is
- *   refused.
+ * - A block device, an NBD export or another device of this daemon (named `dm:NAME`) cannot be
+ *   extended, so the metadata takes the end of the leg. The caller refuses a leg that is too small
+ *   for the requested size plus the metadata.
  * - A leg that `--force` takes from another mirror already has a metadata area, which is reused and
  *   does not count as data.
  *
- * kept-data.ts checks beforehand that the metadata does not overwrite data that the mirror keeps.
+ * For a new mirror, kept-data.ts checks beforehand that the metadata will not overwrite existing
+ * data that the mirror is meant to preserve, such as a filesystem on the first leg.
  */
 import { sectorsToBytes, sectorsFloor } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -38,8 +40,9 @@ interface Geometry {
 type LegsWithMetadata = readonly { readonly path: string; readonly metadata: LegMetadata }[];
 
 /**
- * Returns the leg files whose entire content counts as data, so that the metadata must be appended.
- * These are the regular files without metadata, provided that the request has no explicit size.
+ * Returns the paths of the leg files whose entire content counts as data, so that the metadata must
+ * be appended. These are the regular files that have no metadata yet. The result is empty if the
+ * request has an explicit size, or gives a table instead of a list of legs.
  */
 export function findFullDataFiles(
   { mirror = [], sizeBytes }: DeviceRequest,
@@ -53,8 +56,12 @@ export function findFullDataFiles(
 
 /**
  * Extends a leg file so that the metadata fits after the data. Does nothing if the leg is not a
- * regular file, already has the space, or is smaller than the mirror.
- * @param isAllData preserve the whole file, even the part beyond the mirror's size
+ * regular file, already has the space, or is smaller than the mirror's data.
+ *
+ * A failure to extend the file is silently ignored unless the filesystem is full, so the caller
+ * must check the size of the leg afterward.
+ * @param isAllData true to put the metadata after the current end of the file. If false, the
+ *   metadata may overwrite whatever the file holds beyond the mirror's size.
  * @throws ControlError if the filesystem is full
  */
 export async function extendForMetadata(
@@ -70,16 +77,18 @@ export async function extendForMetadata(
   try {
     await file.extend(computeMinLegSectors(dataSectors, regionSectors));
   } catch (error) {
-    // Ignore other errors, as from FUSE filesystems whose files cannot grow. A later check reports
-    // that the leg is too small.
+    // Report only a full filesystem. After any other error, as on a FUSE filesystem whose files
+    // cannot grow, the caller's size check reports that the leg is too small.
     if (error instanceof OpenError && error.code === 'no-space')
       throw openErrorToControlError(error);
   }
 }
 
 /**
- * Calls `extendForMetadata` for a leg that is being added to a running mirror, if that mirror
- * stores metadata on the legs.
+ * Extends a leg file that is being added to a running mirror, so that the metadata fits after the
+ * mirror's data. The file's content beyond the mirror's size is not preserved. Does nothing unless
+ * the device is a mirror that stores metadata on the legs. Like `extendForMetadata`, skips legs
+ * that cannot or need not grow, and ignores every error except a full filesystem.
  */
 export async function extendNewLegForMetadata(
   { tableLines, sizeBytes, regions }: RuntimeStatus,
@@ -96,12 +105,16 @@ export async function extendNewLegForMetadata(
   await extendForMetadata(legs, path, geometry, false);
 }
 
-/** Returns advice that names the options for a mirror without metadata on the legs. */
+/**
+ * Returns advice for an error message that names the two ways to keep metadata off the legs: the
+ * `core` log, which keeps the dirty bits in memory, and a metadata directory (`external:DIR`).
+ */
 export function formatNoMetadataHint(request: DeviceRequest): string {
   const log = formatOption(request, 'log', 'core');
   return `to keep metadata off the legs, use ${log} or ${formatOption(request, 'metadata', 'external:DIR')}`;
 }
 
+/** Returns the leg if it is an open regular file, and otherwise undefined. */
 function getExtendableFile(legs: OpenLegs, path: string): FileDevice | undefined {
   const device = legs.devices.get(path);
   return device instanceof FileDevice && device.canExtend ? device : undefined;

@@ -54,7 +54,7 @@ export interface DeviceRequest extends MirrorPolicy {
   readonly metadataLocation?: string | undefined;
   /** The unparsed cache modes of the legs. See core/control/cache.ts. */
   readonly cache?: readonly string[] | undefined;
-  /** The legs in `mirror` that are read only if no other leg has the data. */
+  /** The legs in `mirror` that serve reads only when no other leg has the data. */
   readonly writeMostly?: readonly string[] | undefined;
   /** The user declares that the legs are identical, so the initial resync is skipped. */
   readonly assumeClean: boolean;
@@ -108,7 +108,8 @@ const LOG_FORMAT = 'native, core or disk=PATH';
 const DEFAULT_REGION_BYTES = 512 * 1024;
 
 /**
- * Checks that the options of a request are valid and compatible with each other.
+ * Checks that the options of a request are valid and compatible with each other, and that an
+ * external metadata directory exists.
  * @throws ControlError bad-argument
  */
 export function checkDeviceRequest(request: DeviceRequest): void {
@@ -155,6 +156,10 @@ export function checkDeviceRequest(request: DeviceRequest): void {
   if (mirror !== undefined) checkLegTimeouts(request, mirror);
 }
 
+/**
+ * Throws unless `--slow-leg`, the policy for a leg that responds slowly, is absent, or is well
+ * formed and used with `--mirror`.
+ */
 function checkSlowLeg({ slowLeg, mirror }: DeviceRequest): void {
   if (slowLeg === undefined) return;
   if (mirror === undefined) throw badArgument('--slow-leg requires --mirror');
@@ -167,6 +172,10 @@ function hasMetadataOnLegs(request: DeviceRequest): boolean {
   return isNative && getSpecMetadataDir(request) === null;
 }
 
+/**
+ * Throws if read verification is requested with checksums off, or if either feature is requested
+ * without metadata on the legs.
+ */
 function checkChecksums(request: DeviceRequest): void {
   const { checksums, verifyReads } = request;
   if (checksums === 'off' && verifyReads === true) {
@@ -237,6 +246,7 @@ export function chooseRegionSectors(requested: number | undefined, sectors: numb
   return region;
 }
 
+/** Returns true if `bytes` is a power of two from 1 KiB to 1 TiB. */
 export function isRegionSize(bytes: number): boolean {
   return isValidRegionSize(bytes / SECTOR_SIZE);
 }
@@ -254,6 +264,7 @@ export function parseCacheSettings(
   return modes;
 }
 
+/** Returns an error message unless exactly one of `mirror`, `linear` and `table` is set. */
 function validateKind({ mirror, linear, table }: DeviceRequest): string | undefined {
   const input = [mirror, linear, table].filter((kind) => kind !== undefined);
   return input.length === 1 ? undefined : 'specify exactly one of: a mirror, a linear leg, a table';
@@ -289,6 +300,7 @@ export function validateLegs(legs: readonly string[] | undefined): string | unde
   return `invalid leg ${JSON.stringify(invalid)}: a path must not be empty or contain NUL or line breaks`;
 }
 
+/** Returns an error message if a write-mostly entry is not one of the mirror's legs. */
 function validateWriteMostly({ mirror, writeMostly }: DeviceRequest): string | undefined {
   const unknownLeg = (writeMostly ?? []).find((leg) => mirror?.includes(leg) !== true);
   return unknownLeg === undefined
@@ -296,7 +308,10 @@ function validateWriteMostly({ mirror, writeMostly }: DeviceRequest): string | u
     : `write-mostly ${unknownLeg}: not a leg of the mirror`;
 }
 
-/** Returns the log type for a request that lists the legs in `mirror`. */
+/**
+ * Returns the log type for a request that lists the legs in `mirror`. Without an explicit log, the
+ * type is `native`, except that `dmio serve` uses `core` unless it has `--create` or `--metadata`.
+ */
 export function getLogType(request: DeviceRequest): MirrorLogType {
   const { log, source, metadataLocation, mayCreate } = request;
   if (parseLogDevice(log) !== null) return 'disk';
@@ -335,6 +350,7 @@ export function mapLogPath(
 
 const DISK_PREFIX = 'disk=';
 
+/** Throws unless `log` is `core`, `native`, or `disk=PATH` with an absolute path. */
 function checkLog(log: string): void {
   if (log === 'core' || log === 'native') return;
   const path = parseLogDevice(log);
@@ -348,6 +364,10 @@ function checkLog(log: string): void {
   throw badArgument(`log ${JSON.stringify(log)}: expected ${LOG_FORMAT}`);
 }
 
+/**
+ * Throws if the external metadata directory does not exist, or if `--metadata` is used without
+ * `--mirror` and the native log.
+ */
 function checkMetadata(request: DeviceRequest): void {
   const { metadataLocation, mirror } = request;
   const dir = getSpecMetadataDir(request);

@@ -1,10 +1,12 @@
 /**
- * Handles the creation request for a mirror with the native log, which stores a superblock and
- * bitmaps at the end of each leg. `createNativeMirror` sizes and formats a new mirror.
- * `adoptMirror` instead starts the mirror that the legs already belong to. Both return a plan,
- * which holds the initial state of each leg (assemble/plan.ts).
+ * Handles the creation request for a RAID 1 mirror with the native log, dmiod's own metadata
+ * format, which stores a superblock and bitmaps at the end of each leg (backing store).
+ * `createNativeMirror` sizes and formats a new mirror. `adoptMirror` instead prepares to start the
+ * mirror that the legs already belong to. Both return a plan, which holds the initial state of each
+ * leg (assemble/plan.ts).
  *
- * Throughout this file, `marked` lists the legs on which a valid or damaged superblock was found.
+ * A region is the unit that one bitmap entry covers. Throughout this file, `marked` lists the legs
+ * on which a valid or damaged superblock was found.
  */
 import { randomUUID } from 'node:crypto';
 import { basename, dirname } from 'node:path';
@@ -65,7 +67,9 @@ export function inferLogType(
 
 /**
  * Returns true if the request should start the mirror that is already on the legs instead of
- * creating a new one.
+ * creating a new one. That requires a valid superblock that is not left over from an interrupted
+ * creation. A request for new metadata (`dmio create`) adopts the mirror only if its table matches
+ * the superblocks.
  */
 export function adoptsExistingMirror(
   request: DeviceRequest,
@@ -93,7 +97,8 @@ export function withDefaultChecksums(
 
 /**
  * Returns true if all legs of the request's table belong to one mirror with the table's size and
- * region size, as when the table is the output of `dmio table`.
+ * region size, as when the table is the output of `dmio table`. Always false without a table, with
+ * `--force`, or if the table has the `sync` argument.
  */
 function tableMatchesMetadata(
   { table, content }: DeviceRequest,
@@ -113,8 +118,8 @@ function tableMatchesMetadata(
   const allHaveMetadata = listTablePaths(parseTableText(table)).every((path) =>
     marked.some((leg) => leg.path === path),
   );
-  // The `sync` argument requests a full resync, which adopting the mirror would not perform. `dmio
-  // resync` does that.
+  // The `sync` argument requests a full resync, which adopting the mirror would not perform. To
+  // resync an existing mirror, the user runs `dmio resync`.
   return isOneMirror && allHaveMetadata && sync !== 'sync';
 }
 
@@ -135,10 +140,11 @@ export function computeLegFileBytes(request: DeviceRequest, sizeBytes: number): 
 type LegDevices = ReadonlyMap<string, BlockDevice>;
 
 /**
- * Returns the table of a new mirror. Without an explicit size, the mirror is as large as all legs
- * allow.
+ * Returns the request's table if it has one, and otherwise builds the table of a new mirror.
+ * Without an explicit size, the mirror is as large as all legs allow.
  * @param fullDataLegs the files that will be extended for the metadata, so that their whole current
  *   size is available for data
+ * @throws ControlError bad-leg if the metadata leaves no space for data
  */
 function buildNativeTable(
   request: DeviceRequest,
@@ -174,6 +180,7 @@ function buildNativeTable(
   );
 }
 
+/** Returns the requested region size in sectors, or else the default for a mirror of `sectors`. */
 function regionSectors({ regionSizeBytes }: DeviceRequest, sectors: number): number {
   if (regionSizeBytes !== undefined) return sectorsFloor(regionSizeBytes);
   return Math.min(chooseRegionSectors(sectors), maxRegionSectors(sectors));
@@ -258,8 +265,8 @@ export async function createNativeMirror(
  * Writes new metadata to all legs, and builds the plan by reading the metadata back. The metadata
  * of other mirrors is erased only after all checks have passed. Only the first leg starts in sync,
  * unless the legs are known or declared to be identical.
- * @throws ControlError bad-leg, bad-argument, would-lose-data, io. Overwritten sectors are then
- *   restored.
+ * @throws ControlError bad-leg, bad-argument, io; `newLegs.sourceError` (would-lose-data) if an
+ *   empty leg would be copied over data. Overwritten sectors are then restored.
  */
 async function writeInitialMetadata(
   request: DeviceRequest,
@@ -305,7 +312,8 @@ async function writeInitialMetadata(
 
 /**
  * Plans the start of the mirror that the legs already belong to, so that the command that created a
- * mirror can also restart it.
+ * mirror can also restart it. Leg files that this command has just created are deleted again, and
+ * returned in `legsToRecreate`.
  * @throws ControlError bad-leg if a leg is not part of the mirror; bad-argument if the requested
  *   size or region size differs; would-lose-data
  */

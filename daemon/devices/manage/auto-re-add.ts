@@ -28,8 +28,9 @@ export const DEFAULT_RE_ADD_POLICY: ReAddPolicy = { isAutomatic: true, delayMs: 
 
 /**
  * Polls the legs of one mirror and re-adds the inactive ones. A leg is skipped if an operator
- * failed it manually or has yet to confirm the path. A poll that finds the leg absent or blocked
- * does not count as an attempt.
+ * failed it manually. A leg is also skipped if its path is "unconfirmed": known only from metadata,
+ * or now used by another mirror. A poll that finds the leg absent or blocked does not count as an
+ * attempt.
  */
 export class AutoReAdd {
   private readonly name: string;
@@ -51,7 +52,10 @@ export class AutoReAdd {
     this.log = log;
   }
 
-  /** Schedules a poll unless one is pending. Call this whenever a leg may have become inactive. */
+  /**
+   * Schedules a poll, unless one is pending, the policy is not automatic, or `stop` was called.
+   * Call this whenever a leg may have become inactive.
+   */
   schedule(): void {
     if (this.stopped || !this.policy.isAutomatic) return;
     this.timer ??= setTimeout(() => void this.poll(), this.pollIntervalMs()).unref();
@@ -63,8 +67,9 @@ export class AutoReAdd {
   }
 
   /**
-   * Returns how a leg that left the mirror can return, or null if the leg is active or no retry is
-   * scheduled.
+   * Returns, for `dmio status`, what an inactive leg is waiting for: an operator's action, or the
+   * next automatic attempt, or nothing because the attempts are used up. Returns null if the leg is
+   * active or no retry is scheduled.
    */
   recoveryOf({ leg, state, failedByHand }: LegStatus): LegRecovery | null {
     if (isActiveState(state)) return null;
@@ -80,13 +85,14 @@ export class AutoReAdd {
     return { code: 'retrying', inSeconds, ...failures };
   }
 
+  /** Returns a quarter of the policy's delay, limited to the range from 50 ms to 1 s. */
   private pollIntervalMs(): number {
     return Math.min(1000, Math.max(50, this.policy.delayMs / 4));
   }
 
   /**
    * Checks every leg once, and schedules another poll while any leg is inactive or still has retry
-   * state.
+   * state. An error is logged, and ends the polling until the next call to `schedule`.
    */
   private async poll(): Promise<void> {
     try {
@@ -110,8 +116,9 @@ export class AutoReAdd {
   }
 
   /**
-   * Re-adds a leg if an attempt is due. `isWaitedFor` means that client I/O is suspended until the
-   * leg returns.
+   * Re-adds a leg if an attempt is due. The attempt is postponed if the leg is absent, is blocked
+   * (for example by a suspended lower device), or is still too slow. `isWaitedFor` means that
+   * client I/O is suspended until the leg returns, in which case slowness is no obstacle.
    */
   private async pollLeg(status: LegStatus, isWaitedFor: boolean): Promise<void> {
     const { leg, state, failedByHand, slow } = status;
@@ -133,6 +140,10 @@ export class AutoReAdd {
     else this.backoff.postpone(leg, performance.now());
   }
 
+  /**
+   * Makes one attempt to re-add a leg, and records the outcome in the backoff schedule. An error is
+   * not thrown, but logged if it differs from the previous one.
+   */
   private async tryReAdd(leg: string): Promise<void> {
     const device = this.name;
     try {

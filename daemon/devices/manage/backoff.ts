@@ -22,8 +22,8 @@ interface RetryState {
   /** Why the last attempt failed or was postponed, or null. */
   lastError: ErrorInfo | null;
   /**
-   * True if client I/O is suspended until the leg returns. Such a leg is retried at every poll and
-   * never given up.
+   * True if client I/O is suspended until the leg returns. Such a leg is never given up, and is
+   * retried at every poll unless it has proved unwritable.
    */
   isBlockingIo: boolean;
 }
@@ -47,7 +47,10 @@ export class ReAddBackoff {
 
   /**
    * Updates the retry state from the leg's current state, and returns true if the leg is inactive
-   * and an attempt is due.
+   * and an attempt is due. The first call for an inactive leg starts the delay. A leg that has been
+   * in sync for BACKOFF_RESET_MS loses its retry state.
+   * @param isBlockingIo client I/O is suspended until the leg returns, so neither the initial delay
+   *   nor the limit on attempts applies
    */
   isDue(
     { leg, state }: Pick<LegStatus, 'leg' | 'state'>,
@@ -81,8 +84,8 @@ export class ReAddBackoff {
   }
 
   /**
-   * Delays the next attempt without counting one. `reason` is the obstacle to show in the leg's
-   * status.
+   * Schedules the next attempt one base delay from now, or at once if client I/O is waiting for the
+   * leg. No attempt is counted. `reason` is the obstacle to show in the leg's status.
    */
   postpone(leg: string, nowMs: number, reason?: ErrorInfo): void {
     const retry = this.retries.get(leg);
@@ -92,10 +95,12 @@ export class ReAddBackoff {
   }
 
   /**
-   * Records an attempt and schedules the next one.
+   * Records an attempt, and schedules the next one after `delayMs * 2 ** attempts`. If client I/O
+   * is waiting for the leg, the attempt is not counted and the next one is due at once. Does
+   * nothing for a leg without retry state.
    * @param lastError null if the leg was re-added
-   * @param isUnwritable the leg responds but cannot be written, so the next attempt is delayed even
-   *   if client I/O is waiting
+   * @param isUnwritable the leg responds but cannot be written, so the next attempt waits for one
+   *   base delay even if client I/O is waiting
    */
   recordAttempt(
     leg: string,

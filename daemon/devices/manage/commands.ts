@@ -61,7 +61,9 @@ export interface LegRemoveResult {
  * created files.
  *
  * hot-add.ts performs add and re-add. For a removal, the mirror first drops the leg durably and
- * waits until the leg is idle. The mirror then emits `leg-removed`, and this class closes the leg.
+ * waits until the leg is idle. The mirror then "releases" the leg by emitting `leg-removed`, and
+ * this class closes the leg. This class also keeps the device record current, the JSON file from
+ * which the daemon restarts the device.
  */
 export class LegManager {
   private readonly context: LegContext;
@@ -118,7 +120,8 @@ export class LegManager {
 
   /**
    * Returns a message that says why the leg cannot be added now and what to do first, or null if
-   * nothing prevents it.
+   * nothing prevents it. The obstacle is either the state of a lower device or an inactive table
+   * that has the leg open.
    */
   async findBlocker(leg: string): Promise<string | null> {
     const lowerBlocker = await findLowerBlocker(leg, this.context);
@@ -132,7 +135,9 @@ export class LegManager {
   }
 
   /**
-   * Marks a leg as failed at the operator's request.
+   * Marks a leg as failed at the operator's request, which also excludes the leg from automatic
+   * re-adds. Then waits briefly for the leg's timestamp or write counter to be saved, so that later
+   * writes by other programs can be detected.
    * @throws ControlError no-leg; would-lose-data if the leg holds the last good copy; io
    */
   async fail(legName: string, signal?: AbortSignal): Promise<LegInfo> {
@@ -148,8 +153,8 @@ export class LegManager {
 
   /**
    * Adds a new leg, which then gets a full resync.
-   * @throws ControlError exists; would-lose-data if the leg contains data; bad-leg; io; any error
-   *   from opening the leg
+   * @throws ControlError exists; would-lose-data if the leg contains data and `force` is not set;
+   *   unsupported for a `dm:NAME` leg; busy; bad-leg; io; any error from opening the leg
    */
   async add(path: string, options: LegAddOptions, signal?: AbortSignal): Promise<LegAddResult> {
     const replaces = options.replaces === null ? null : await this.resolveLegName(options.replaces);
@@ -157,7 +162,7 @@ export class LegManager {
   }
 
   /**
-   * Removes a leg from the mirror and closes it.
+   * Removes a leg from the mirror, and waits up to LEG_DRAIN_TIMEOUT_MS for the leg to be closed.
    * @throws ControlError no-leg; would-lose-data if the leg holds the last good copy; io
    */
   async remove(legName: string, signal?: AbortSignal): Promise<LegRemoveResult> {
@@ -168,6 +173,9 @@ export class LegManager {
   /**
    * Reactivates an inactive leg, possibly under a new path. Does nothing if the leg is already
    * active.
+   * @param initiator `automatic` is refused for a manually failed or unconfirmed leg, and `force`
+   *   may overwrite foreign data
+   * @param create create the leg file if it does not exist
    * @throws ControlError no-leg; busy; would-lose-data if the device is not a copy of this mirror;
    *   bad-leg; io
    */
@@ -203,8 +211,9 @@ export class LegManager {
   async confirmFenced(legNames: readonly string[], force: boolean): Promise<ConfirmFencedReport> {
     const legs = await Promise.all(legNames.map((leg) => this.resolveLegName(leg)));
     const { runner } = this.context;
-    // The operator may know before the mirror does that the other host is gone. A superblock update
-    // to all legs reveals the loss.
+    // The operator may know before the mirror does that the other host is gone. Writing the
+    // superblocks to all legs makes the mirror notice the loss. An error from that write is
+    // ignored.
     await runner.call('force-superblock-update', null).catch(() => undefined);
     return runner.call('confirm-fenced', { legs, force });
   }
@@ -226,7 +235,8 @@ export class LegManager {
 
   /**
    * Closes a leg that the mirror has durably removed and that has no I/O in flight, and updates the
-   * device record.
+   * device record in the background. If the leg's addition was never stored, a newly created leg
+   * file is also deleted.
    */
   private onLegRemoved(leg: string): void {
     this.externalWrites.onLegRemoved(leg);
@@ -274,6 +284,10 @@ export class LegManager {
     return result;
   }
 
+  /**
+   * Performs `add` inside the change queue. If an earlier addition of this path could not be
+   * stored, first waits for the mirror to release that leg.
+   */
   private async addLocked(path: string, options: LegAddOptions): Promise<LegAddResult> {
     const { name, runner, currentLegs: openLegs } = this.context;
     const { writeMostly, force, create } = options;
@@ -416,6 +430,10 @@ function isNoLegError(error: unknown): boolean {
   return error instanceof ControlError && error.code === 'no-leg';
 }
 
+/**
+ * Throws `exists` if the mirror already has a leg at `path`. For an inactive leg, the message
+ * suggests a re-add.
+ */
 async function checkNotAlreadyLeg(
   name: string,
   path: string,
@@ -435,9 +453,12 @@ async function checkNotAlreadyLeg(
 }
 
 /**
- * Returns the commands with which the user can add a `dm:NAME` leg to a running mirror by reloading
- * the table. `replacedLeg` is removed only after the resync, because a table without that leg might
- * have no in-sync leg, and the first leg would then become the sync source.
+ * Returns advice on adding a `dm:NAME` leg, which `dmio leg add` cannot do. For a mirror with
+ * superblocks on the legs, the advice is to create a new mirror. Otherwise it lists the commands
+ * that reload the table `line` with the leg added.
+ *
+ * The commands remove `replacedLeg` only after the resync, because a table without that leg might
+ * have no in-sync leg, and the first leg would then be copied over the others.
  */
 function formatStackingHint(
   name: string,

@@ -22,17 +22,23 @@ export interface LegContext {
   readonly runner: Runner;
   readonly currentLegs: OpenLegs;
   readonly environment: TargetEnvironment;
+  /**
+   * Finds the other devices of this daemon that can be legs, and moves them into this device's
+   * thread.
+   */
   readonly stack: Pick<DeviceStack, 'find' | 'colocate'>;
   /** Null if the daemon has no state directory, and the device therefore has no record. */
   readonly legList: PersistedLegList | null;
   /**
-   * Durably saves the device record with the current keys and write stamps of the open legs.
+   * Durably saves the device record, including each open leg's key (the persistent identity of the
+   * file or disk) and write stamp (a timestamp or write counter that reveals writes by other
+   * programs).
    * @throws ControlError io
    */
   readonly saveRecord: () => Promise<void>;
   /**
-   * Removes the given legs (path and persistent key) from the records of other mirrors. See
-   * checks/ownership.ts.
+   * Durably marks the given legs (path and key) as no longer owned in the records of other mirrors,
+   * so that those mirrors do not use them again.
    */
   readonly transferOwnership: (taken: ReadonlyMap<string, LegKey>) => Promise<void>;
 }

@@ -24,8 +24,8 @@ export interface DetachedLeg {
   /** The persistent identity of the file or disk, or an empty string if it has none. */
   readonly key: LegKey;
   /**
-   * The history that the leg's superblock must match, or null if this mirror has no superblocks on
-   * the legs.
+   * The UUIDs and past activations of the mirror that the leg's superblock must match, or null if
+   * this mirror has no superblocks on the legs.
    */
   readonly history: LegLineage | null;
   /** For an NBD export, fingerprints of data that the export must still contain. */
@@ -50,7 +50,8 @@ export class LegDetacher {
   }
 
   /**
-   * Detaches an inactive leg from the mirror, closes the leg, and returns its last known state.
+   * Detaches an inactive leg from the mirror, closes the leg, and returns its last known state. A
+   * `dm:NAME` leg is neither detached nor closed.
    * @throws ControlError busy if requests are still in flight on the leg after LEG_DRAIN_TIMEOUT_MS
    */
   async detachAndClose(leg: string): Promise<DetachedLeg> {
@@ -66,6 +67,11 @@ export class LegDetacher {
     };
   }
 
+  /**
+   * Makes the mirror stop using the leg's device, retrying for up to LEG_DRAIN_TIMEOUT_MS while
+   * requests are in flight. Returns the fingerprints of an NBD export's data, which are empty for
+   * other legs.
+   */
   private async detach(leg: string): Promise<DetachedRemoteState> {
     const deadlineMs = performance.now() + LEG_DRAIN_TIMEOUT_MS;
     for (;;) {

@@ -107,8 +107,9 @@ export class LegHotAdder {
   }
 
   /**
-   * Opens, validates and adds a leg, and returns the leg's new state. On failure, closes the leg
-   * and deletes a newly created leg file, except after a LegNotPersistedError.
+   * Opens, validates and adds a leg, and returns the leg's new state. A re-add first closes the
+   * leg's old descriptor or connection. On failure, closes the leg and deletes a newly created leg
+   * file, except after a LegNotPersistedError.
    * @throws ControlError no-leg, bad-leg, busy, exists, would-lose-data, taken-over, io;
    *   LegNotPersistedError
    */
@@ -139,6 +140,10 @@ export class LegHotAdder {
     }
   }
 
+  /**
+   * Opens and locks the leg, and creates a missing file if the request allows that. `detached`
+   * holds fingerprints of the data that a returning NBD export must still contain.
+   */
   private async open(
     { path, create, mode }: AddLegRequest,
     detached?: DetachedRemoteState,
@@ -163,8 +168,10 @@ export class LegHotAdder {
   }
 
   /**
-   * Decides whether the open device may be added, and which resync is needed. Writes nothing to the
-   * device.
+   * Performs steps 2 and 3: decides whether the open device may be added, and which resync is
+   * needed. Writes nothing to the device. For a moved leg, also detaches and closes the leg at its
+   * old path. An automatic re-add is refused unless the device is known to be the original leg.
+   * @param known what was known about a re-added leg before closing, or null for a new or moved leg
    */
   private async validate(
     { path, initiator, mode }: AddLegRequest,
@@ -259,8 +266,10 @@ export class LegHotAdder {
   }
 
   /**
-   * Registers this mirror as the writer of a remote leg on the leg's server.
-   * @throws ControlError taken-over; busy if another host was still connected and `force` is false
+   * Registers this mirror as the writer of a remote leg on the leg's server, which then rejects
+   * writes from the previous host. If that host was still connected and `force` is false, the claim
+   * takes effect, but the method throws so that a second attempt validates the leg again.
+   * @throws ControlError taken-over; busy in the case above
    */
   private async claim(path: string, force: boolean): Promise<void> {
     const { currentLegs } = this.context;

@@ -34,7 +34,9 @@ import { isZero } from '../../../core/mirror/resync/compare-bytes.ts';
 const NO_METADATA: LegMetadata = { kind: 'none' };
 
 /**
- * Compares the device that is now open at `path` with what was known about the leg before closing.
+ * Compares the device that is now open at `path` with what was known about the leg before closing,
+ * and returns the evidence. Logs a warning if another program has modified the leg. A `dm:NAME` leg
+ * is flushed first.
  * @throws ControlError no-leg if a `dm:NAME` leg does not respond
  */
 export async function probeLeg(
@@ -90,7 +92,8 @@ async function hasModifiedHead(
 
 /**
  * Returns true if an export still has the data that it is known to have held, and does not appear
- * wiped when compared with a local in-sync leg. An unchanged address and size would not prove that.
+ * wiped when compared with a local in-sync leg. Returns false if there is no local in-sync leg. The
+ * data is checked because an export can keep its address and size while its content is replaced.
  */
 async function isExportIntact(context: LegContext, device: RemoteLeg): Promise<boolean> {
   if (!device.isContentUnchanged) return false;
@@ -101,6 +104,8 @@ async function isExportIntact(context: LegContext, device: RemoteLeg): Promise<b
 
 /**
  * Returns the mirror's name for the inactive leg whose superblock is found at the unknown `path`.
+ * If the mirror still considers that leg active, first makes the mirror rewrite its superblocks,
+ * which fails the leg if it has vanished from the old path.
  * @throws ControlError no-leg if the device is not a leg of this mirror; would-lose-data if the
  *   device is a copy of an active leg
  */
@@ -131,8 +136,9 @@ export async function identifyMovedLeg(context: LegContext, path: string): Promi
 
 /**
  * Refuses a path that is another name for an active leg, as when a server offers one export under
- * two names. A copy of the leg has the same UUIDs, so this function forces a superblock update: an
- * alias shows the new sequence number, and a copy does not.
+ * two names. A mere copy of the leg has the same UUIDs. To tell the two apart, this function makes
+ * the mirror rewrite its superblocks with a higher sequence number, which an alias then shows and a
+ * copy does not.
  * @param marked the metadata found at `path`
  * @throws ControlError exists
  */
@@ -155,6 +161,10 @@ export async function checkNotAlias(
   );
 }
 
+/**
+ * Returns the superblock of the first entry, or null if the list is empty or that superblock is
+ * damaged.
+ */
 function firstSuperblock([first]: readonly LegWithMetadata[]): Superblock | null {
   return first?.metadata.kind === 'superblock' ? first.metadata.superblock : null;
 }
@@ -182,8 +192,8 @@ async function readOneLegMetadata(
 const SAMPLE_COUNT = 64;
 
 /**
- * Samples evenly spaced blocks, and returns true if the local in-sync leg has data in some of them
- * while the export has only zeros in those.
+ * Samples evenly spaced blocks. Returns true if at least one sampled block has data on the local
+ * in-sync leg, and every such block is all zeros on the export.
  */
 export async function isExportWiped(leg: RemoteLeg, inSyncPath: string): Promise<boolean> {
   const block = Math.max(leg.limits.logicalBlockSize, 4096);

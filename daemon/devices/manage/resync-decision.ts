@@ -95,12 +95,14 @@ export function decideResync(
   }
   if (trusted?.kind === 'superblock') return wasWrittenExternally ? 'changed' : 'same';
   if (isProvenUnchanged) return 'same';
-  // In a mirror without superblocks, a leg without a key is identified by its path alone.
+  // In a mirror without superblocks, a leg that has no persistent identity is identified by its
+  // path alone.
   if (previous === current && (current !== '' || history === null)) return 'changed';
   return previous === '' || current === '' ? 'unknown' : 'other';
 }
 
 /**
+ * Checks that a superblock belongs to the expected leg and that the leg was not used separately.
  * @throws ControlError would-lose-data if the superblock belongs to another mirror or leg, or shows
  *   a split brain
  */
@@ -128,10 +130,13 @@ function describeDivergence(superblock: Superblock, history: LegLineage): string
 }
 
 /**
- * Returns true if the leg continued an incarnation beyond the update from which the current mirror
- * started, and so may hold writes of its own. That is not the case if the leg's superblock still
- * lists one of the current in-sync legs as in sync. The leg then only received an update that never
- * committed.
+ * Returns true if the leg may hold writes that the current mirror has never seen. A "fork point" is
+ * the last superblock update of an earlier incarnation that the current mirror builds on. A leg
+ * with a later update of that incarnation kept running without the other legs.
+ *
+ * The exception is a superblock that still lists one of the current in-sync legs as in sync. The
+ * leg then did not run alone, but only received an update that was interrupted before reaching all
+ * legs.
  */
 function isAheadOfMirror(superblock: Superblock, { forkPoints, inSyncLegs }: LegLineage): boolean {
   const end = forkPoints.find(({ run }) => run === superblock.run);

@@ -51,7 +51,8 @@ export class TruncationWatcher {
 
   /**
    * Checks all local legs now. Resolves when each affected leg has been failed, or has been kept
-   * because the mirror needs it.
+   * because the mirror needs it or the truncation removed no data. Errors from failing a leg are
+   * only logged.
    */
   poll(): Promise<void> {
     // Handle truncated legs first. A deleted file still has all its data, and may have to remain as
@@ -70,6 +71,7 @@ export class TruncationWatcher {
     return this.queueTail;
   }
 
+  /** Runs `action` after all earlier actions, and logs any error instead of throwing it. */
   private enqueue(leg: string, action: () => Promise<void>): void {
     this.queueTail = this.queueTail.then(action).catch((error: unknown) => {
       // The device may be stopping, or its I/O thread may have exited.
@@ -80,6 +82,10 @@ export class TruncationWatcher {
     });
   }
 
+  /**
+   * Logs a truncation and reports it to the mirror, unless the file still contains the leg's whole
+   * data area.
+   */
   private async onTruncated(leg: string, device: FileDevice): Promise<void> {
     if (await this.isDataIntact(leg, await device.readCurrentSectors())) {
       this.truncated.delete(device);

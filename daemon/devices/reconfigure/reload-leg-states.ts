@@ -26,12 +26,14 @@ import { NO_LEG_ERRORS } from '../../../core/control/status.ts';
 import type { LegRecord, SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import { parseMirrorLine } from '../../table/table.ts';
 
+/** A parsed table together with the state of its mirror. */
 export interface LiveTableState {
   readonly spec: TableSpec;
   /** The leg states, or null if the table is not a mirror. */
   readonly mirror: SuperblockUpdate | null;
 }
 
+/** The table that is being loaded, both parsed and as text. */
 export interface NextTable {
   readonly spec: TableSpec;
   readonly lines: readonly string[];
@@ -47,8 +49,11 @@ export interface NextTable {
 }
 
 /**
- * Returns the leg states with which the new table starts, or null if that table is not a mirror.
- * New legs have slot -1.
+ * Returns the leg states with which the new table starts, following the rules above, or null if
+ * that table is not a mirror. Legs of the live mirror keep their UUID, slot (permanent leg number),
+ * write-mostly flag and error counts, but are no longer marked as manually failed. New legs have
+ * slot -1. The generation, which versions the leg states, increases by one, and an unfinished scrub
+ * is dropped.
  * @throws ControlError would-lose-data
  */
 export function deriveLegStates(

@@ -42,8 +42,9 @@ export async function checkUpperMirrorSafe(
 }
 
 /**
- * Returns the name of a source from which the new table would read a range that the live table
- * reads from elsewhere, or undefined. Sectors beyond the old end are ignored.
+ * Returns the name of a source (a backing device, or "zeros" for the `zero` target) from which the
+ * new table would read a range that the live table reads from elsewhere. Returns undefined if there
+ * is none. Sectors beyond the old end are ignored.
  */
 function findChangedSource(live: LiveTableState, next: LiveTableState): string | undefined {
   for (const line of next.spec.lines) {
@@ -85,7 +86,8 @@ function listDataSources(
 
 /**
  * Returns the nearest mirror above the device and the leg that leads to the device. Returns null if
- * there is no such mirror or that leg is inactive.
+ * there is no such mirror or that leg is neither in sync nor resyncing.
+ * @throws ControlError busy if a holder is being created or removed
  */
 async function findUpperMirror(
   device: Pick<StackableDevice, 'name' | 'holder'>,

@@ -7,7 +7,9 @@
  * Resuming with an inactive table takes these steps:
  *
  * 1. Suspend the device if necessary, and freeze it, which stops the mirror's superblock updates.
- * 2. Derive the new leg states (reload-leg-states.ts), and write them to a new mirror state file.
+ *    "Thawing" undoes the freeze.
+ * 2. Derive the states of the new table's legs (reload-leg-states.ts), and write them to a new
+ *    mirror state file, the file that records which legs are in sync.
  * 3. Replace the device record, the JSON file that contains the table and identifies the state
  *    file.
  * 4. Swap the table in the I/O thread, and resume I/O.
@@ -16,9 +18,10 @@
  * Step 3 is atomic, so after a crash the daemon finds either the old table with the matching state
  * file or the new table with the matching state file.
  *
- * A "native" mirror has superblocks on the legs, and can be reloaded only with an equivalent table,
- * which changes nothing. A `disk` log is a dirty-region log on a separate device, in the format of
- * the kernel's dm-mirror.
+ * A leg is a backing store, and a leg's key is the persistent identity of the file or disk. A lower
+ * device is another device of this daemon that serves as a leg. A "native" mirror has superblocks
+ * on the legs, and can be reloaded only with an equivalent table, which changes nothing. A `disk`
+ * log is a dirty-region log on a separate device, in the format of the kernel's dm-mirror.
  */
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { errnoName } from '../../../core/base/errno.ts';
@@ -67,6 +70,8 @@ import type { LegKey } from '../../state/leg-keys.ts';
 /**
  * Validates a table, opens the new legs, and stores the table as the inactive table in place of any
  * earlier one. The live table is not affected.
+ * @param force accept legs that are stale or contain other data, and let the resume proceed after a
+ *   failed flush
  * @param isNewTailZeroed the device grows, and the added space reads as zeros on every leg
  * @throws ControlError if the table is refused. The device then has no inactive table.
  */
@@ -78,7 +83,8 @@ export async function loadTable(
   isNewTailZeroed = false,
 ): Promise<void> {
   await clearInactiveTable(device);
-  // The table may also be the live table with a larger size, from resize.ts.
+  // The table comes from the user or from resize.ts, which passes the live table with a larger
+  // size.
   const spec = parseTableText(tableText);
   const lines = splitTableLines(tableText);
   const text = lines.join('\n');
@@ -183,9 +189,10 @@ export async function suspendDevice(device: Device, flush: boolean): Promise<voi
 }
 
 /**
- * Activates the inactive table, if there is one, and resumes I/O.
- * @throws ControlError if the table cannot be activated. The live table then stays, and so does an
- *   earlier suspension.
+ * Activates the inactive table, if there is one, resumes I/O, and closes the legs that only the old
+ * table used.
+ * @throws ControlError if the table cannot be activated. The live table then stays in effect, and
+ *   the device remains suspended if it was suspended before the call.
  */
 export async function resumeDevice(device: Device): Promise<void> {
   const { inactive } = device;
@@ -208,8 +215,9 @@ export async function resumeDevice(device: Device): Promise<void> {
 }
 
 /**
- * Resumes I/O without changing the table, after completing any pending mirror restart or repair of
- * the device record.
+ * Resumes I/O without changing the table. Does nothing if the device is not suspended. First
+ * completes any mirror restart or rewrite of the device record that an earlier failure left
+ * pending. If that fails, the device stays suspended.
  */
 export async function resumeIo(device: Device): Promise<void> {
   if (!device.isSuspended) return;
@@ -230,8 +238,15 @@ async function keepNativeMirror(device: Device, inactive: InactiveTable): Promis
 }
 
 /**
- * Makes the inactive table of a suspended device live, first in the device record and then in the
- * I/O thread. The checks of `loadTable` that depend on the device's state are repeated.
+ * Makes the inactive table of a suspended device live (steps 1 to 4), first in the device record
+ * and then in the I/O thread. The checks of `loadTable` that depend on the device's state are
+ * repeated.
+ *
+ * A new mirror also claims its added legs on their NBD servers, erases other mirrors' metadata from
+ * them, and takes them from other device records. On success, the old state file is deleted. On
+ * failure, the old record is restored and the mirror is thawed, but erased metadata stays erased. A
+ * failed flush is only logged if the table was loaded with `--force` or the device was suspended
+ * with `--noflush`.
  */
 async function swapInTable(device: Device, inactive: InactiveTable): Promise<void> {
   const { runner, recordWriter } = device;
@@ -299,7 +314,11 @@ async function swapInTable(device: Device, inactive: InactiveTable): Promise<voi
   device.inactive = null;
 }
 
-/** Returns the startup plan for the new table's mirror, or null if the table is not a mirror. */
+/**
+ * Returns the startup plan (the initial leg states) for the new table's mirror, or null if the
+ * table is not a mirror. The mirror gets a new UUID. Its superblock sequence number starts at 2,
+ * because 1 would mean that the legs have no earlier state.
+ */
 function planNextMirror(
   name: string,
   table: string,
@@ -422,10 +441,10 @@ async function checkNextLog(
 }
 
 /**
- * Prepares the `disk` log of the new table. If the device and region size are unchanged, returns
- * the existing content, whose bits are still valid. Otherwise initializes the log and returns null,
- * and the `clean` flag of the new leg states says whether the legs may differ. Also returns null if
- * there is no such log.
+ * Prepares the `disk` log of the new table. If the log device and region size are unchanged,
+ * returns the existing content, whose bits are still valid. Otherwise initializes the log and
+ * returns null. The new mirror then treats all regions as dirty unless the old mirror was clean.
+ * Also returns null if there is no such log.
  */
 async function prepareNextLog(
   device: Device,
@@ -441,6 +460,7 @@ async function prepareNextLog(
   return found.bytes;
 }
 
+/** Returns true if the live table has a `disk` log with the same path and region size. */
 async function isSameLog(device: Device, next: DiskLogMirrorLine): Promise<boolean> {
   const live = parseDiskLogMirror(await getLiveTable(device));
   return live?.path === next.path && live.args.regionSectors === next.args.regionSectors;

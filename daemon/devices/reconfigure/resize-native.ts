@@ -1,10 +1,11 @@
 /**
- * Grows a mirror with the native log, which stores a superblock and bitmaps at the end of each leg.
- * resize.ts validates the size, and core/mirror/format/grow.ts moves the metadata.
+ * Grows a RAID 1 mirror with the native log, dmiod's own metadata format, which stores a superblock
+ * and bitmaps at the end of each leg (backing store). resize.ts validates the size, and
+ * core/mirror/format/grow.ts moves the metadata.
  *
  * 1. Suspend the device and freeze the mirror, which stops the superblock updates.
- * 2. Check that all legs are in sync and no region needs a resync. Otherwise thaw the mirror and
- *    refuse.
+ * 2. Check that all legs are in sync and no region needs a resync. Otherwise thaw (unfreeze) the
+ *    mirror and refuse.
  * 3. Write metadata with the new size to the legs.
  * 4. Restart the mirror from that metadata, and resume I/O.
  *
@@ -41,9 +42,9 @@ export async function getDataCapacityFn(
 }
 
 /**
- * Grows the mirror to `dataSectors` while the device is suspended.
- * @throws ControlError busy if the legs may differ; io if a metadata write fails. The device
- *   resumes unless the mirror cannot be restarted.
+ * Suspends the device, grows the mirror to `dataSectors`, and resumes the device.
+ * @throws ControlError busy if the legs may differ; io if a metadata write fails, in which case the
+ *   device may have either size. The device resumes unless the mirror cannot be restarted.
  */
 export async function growNativeMirror(device: Device, dataSectors: number): Promise<void> {
   await suspendDevice(device, true);
@@ -54,6 +55,11 @@ export async function growNativeMirror(device: Device, dataSectors: number): Pro
   }
 }
 
+/**
+ * Freezes, checks, grows and restarts the mirror of a suspended device. From step 3 until the
+ * restart has succeeded, `device.pendingRestart` is set, so that I/O cannot resume on the old
+ * mirror.
+ */
 async function growSuspended(device: Device, dataSectors: number): Promise<void> {
   const { runner, name } = device;
   const { record, eventNr } = await runner.call('freeze', { allowDataLoss: false });

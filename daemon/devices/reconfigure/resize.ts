@@ -6,9 +6,11 @@
  * the table is validated and made durable before going live, and clients only see a pause.
  *
  * The added space of a mirror must be identical on all legs. That is already true if that space is
- * a hole in every leg file. Otherwise all legs but one get a full resync, as with the kernel's core
- * log. A mirror with the native log stores the size in the superblocks on the legs, and
- * resize-native.ts grows it.
+ * a hole in every leg file. Otherwise all legs but one get a full resync, as in the kernel's
+ * dm-mirror with the in-memory `core` log.
+ *
+ * The exception to all of this is a mirror with the native log, which stores its size in
+ * superblocks on the legs. resize-native.ts grows such a mirror without a reload.
  */
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -39,7 +41,11 @@ import type { DeviceContext } from '../context.ts';
 
 /**
  * Grows a device to `sizeBytes`, or to the largest size that its legs allow if `sizeBytes` is null.
- * @throws ControlError unsupported, busy, bad-argument, bad-leg, would-lose-data, io
+ * Does nothing if the device already has that size.
+ * @throws ControlError unsupported for other tables or too many regions; busy if a leg is not in
+ *   sync, or the device is suspended or has an inactive table; bad-argument if the size is not a
+ *   multiple of the block size; bad-leg if the legs are too small; would-lose-data for a smaller
+ *   size; io
  */
 export async function growDevice(
   device: Device,
@@ -142,8 +148,8 @@ function getGrowableLegs(
 }
 
 /**
- * Refuses unless all legs are in sync, because the reload would start to resync an inactive leg
- * even if an operator had failed it.
+ * Throws `busy` unless all legs are in sync, because the reload would start to resync a failed leg
+ * even if an operator had failed it on purpose.
  */
 async function checkAllInSync({ name, runner }: Device): Promise<void> {
   const mirror = await runner.call('get-leg-states', null);
@@ -156,7 +162,10 @@ async function checkAllInSync({ name, runner }: Device): Promise<void> {
   );
 }
 
-/** Returns the number of sectors from the device's offset on a leg to the end of that leg. */
+/**
+ * Returns the number of sectors from the device's offset on a leg to the end of that leg.
+ * @throws ControlError busy if the leg is missing
+ */
 function getAvailableSectors(
   { name, currentLegs }: Device,
   { path, startSector }: DeviceReference,
@@ -171,6 +180,10 @@ function getAvailableSectors(
   return Math.max(0, open.sectors - startSector);
 }
 
+/**
+ * The requested size, the maximum that the legs allow, the logical block size, and the current size
+ * (`sectors`).
+ */
 interface Sizes {
   readonly newSectors: number;
   readonly maxSectors: number;
@@ -178,6 +191,10 @@ interface Sizes {
   readonly sectors: number;
 }
 
+/**
+ * Throws if the new size is not a multiple of the block size, is below the current size, or grows
+ * the device beyond what the legs allow.
+ */
 function checkSize(
   { name }: Device,
   { newSectors, maxSectors, blockSectors, sectors }: Sizes,
@@ -228,7 +245,7 @@ function checkRegionCountFits(name: string, table: string): void {
 
 /**
  * Returns true if the device sectors [from, to) are a hole in the leg's file, and therefore read as
- * zeros.
+ * zeros. Always false for a leg that is not local.
  */
 async function isHole(
   { currentLegs }: Device,

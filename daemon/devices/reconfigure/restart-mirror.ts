@@ -1,10 +1,13 @@
 /**
- * Restarts a mirror from the superblocks on the legs while the device is suspended. This is needed
- * after a resize, and to change options that a mirror reads only at startup, such as checksums. The
- * restart applies only to mirrors with the native log, which keeps the metadata on the legs.
+ * Restarts a RAID 1 mirror from the superblocks on the legs (backing stores) while the device is
+ * suspended. This is needed after a resize, and to change options that a mirror reads only at
+ * startup, such as checksums. The restart applies only to mirrors with the native log, dmiod's own
+ * metadata format on the legs.
  *
- * The old mirror is first "frozen", which stops the superblock updates and returns the leg states
- * (`record`) and the event counter (`eventNr`).
+ * The old mirror is first "frozen", which stops its superblock writes and returns the leg states
+ * (`record`) and the device's event counter (`eventNr`). A plan holds the state with which each leg
+ * of the new mirror starts. The device record is the JSON file from which the daemon restarts the
+ * device.
  */
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -17,7 +20,9 @@ import { checkNotSuspended, resumeIo, suspendDevice } from './reload.ts';
 import { applyPlanToLegs, planNativeMirror, formatPlanTable } from '../assemble/plan.ts';
 
 /**
- * Applies new options by restarting the mirror. Clients see only a pause.
+ * Applies new options by suspending the device, restarting the mirror, and resuming the device.
+ * Clients see only a pause. If the mirror cannot be restarted, the device stays suspended, and the
+ * next resume tries again.
  * @throws ControlError busy if the device is suspended or has no native log, or any error of the
  *   restart
  */
@@ -51,7 +56,9 @@ export async function reloadMirrorMetadata(device: Device, record: SuperblockUpd
 
 /**
  * Replaces the frozen mirror with one built from the metadata on the legs, and clears
- * `device.pendingRestart`.
+ * `device.pendingRestart`. The options in `policy` override the current ones. Also closes legs that
+ * no longer belong to the mirror, and updates `device.definition` and the device record. A failure
+ * to write the record is ignored.
  */
 export async function restartMirror(
   device: Device,
