@@ -18,7 +18,8 @@ const NBD_SOCKET = resolve(DEMO_DIR, 'nbd.sock');
 const CONTROL_SOCKET = resolve(DEMO_DIR, 'control.sock');
 
 /**
- * The device that the first run creates. Later runs restore the device from the state directory.
+ * The device that the first run creates: a mirror whose two legs (copies of the data) are the files
+ * a.img and b.img. Later runs restore the device from the daemon's state directory, var/state.
  */
 const DEMO_DEVICE: DeviceRequest = {
   name: DEVICE_NAME,
@@ -35,7 +36,10 @@ const DEMO_DEVICE: DeviceRequest = {
   content: { kind: 'refuse', hint: 'move the file away, or use it with dmio create' },
 };
 
-/** Runs the daemon until a signal arrives, and returns the exit code. */
+/**
+ * Creates ./var, starts the daemon, prints usage hints, and runs until SIGTERM, SIGINT or SIGHUP
+ * stops the daemon. Returns the exit code.
+ */
 async function runDemo(): Promise<number> {
   makeDirectory(DEMO_DIR);
   const log = openLog('warn');
@@ -58,6 +62,9 @@ async function runDemo(): Promise<number> {
   return runUntilStopped(daemon, { log, signals });
 }
 
+/**
+ * Returns the startup text, which shows the NBD URI of the demo device and some commands to try.
+ */
 function formatBanner(uri: string): string {
   const control = relative(process.cwd(), CONTROL_SOCKET);
   return `

@@ -1,7 +1,9 @@
 #!/usr/bin/env node
 /**
  * The entry point of `dmiod`. The process first re-executes itself with PR_SET_IO_FLUSHER if
- * possible (os/io-flusher.ts), and only then loads the rest of the daemon.
+ * possible (os/io-flusher.ts), and only then loads the rest of the daemon. That prctl(2) flag keeps
+ * the daemon's memory allocations from waiting for writeback to the daemon's own devices, which
+ * would deadlock.
  */
 import { writeFileSync } from 'node:fs';
 import { reexecAsIoFlusher } from './os/io-flusher.ts';

@@ -1,6 +1,7 @@
 /**
  * Implements `dmio serve`, which serves one device over NBD from a private daemon in the
- * foreground. This daemon has no config file and no state directory.
+ * foreground. This daemon has no config file and no state directory. A "leg" is a file, block
+ * device or NBD export that holds the device's data. Each leg of a mirror holds a full copy.
  */
 import { fstatSync, readFileSync } from 'node:fs';
 import { resolve } from 'node:path';
@@ -24,33 +25,63 @@ import { ENGINES, type EngineOption } from './uring/select-engine.ts';
 
 /** The command-line options of `dmio serve`. Sizes are in bytes. */
 export interface ServeOptions {
+  /** The legs of a RAID 1 mirror. Exactly one of `mirror`, `linear` and `table` must be set. */
   readonly mirror?: readonly string[];
+  /** A single leg to serve without mirroring. */
   readonly linear?: string;
+  /** The text of a device-mapper table, or `-` to read the table from stdin. */
   readonly table?: string;
   readonly size?: number;
+  /**
+   * Create missing leg files, and write mirror metadata to legs that have none if the `log` type
+   * needs it.
+   */
   readonly create?: boolean;
+  /**
+   * The type of the mirror's dirty log, which is its write-intent bitmap and is unrelated to log
+   * messages: `native` (in dmiod's own metadata, normally on the legs), `disk=PATH` (a dm-mirror
+   * log device) or `core` (in memory only).
+   */
   readonly log?: string;
+  /**
+   * Where a `native` log is stored: `internal` (at the end of each leg) or `external:DIR` (a file
+   * in DIR).
+   */
   readonly metadata?: string;
+  /** The amount of data that one bit of the write-intent bitmap covers. */
   readonly regionSize?: number;
   readonly readPolicy?: string;
+  /** The unparsed `--cache` values, which select the cache mode of all legs or of one leg. */
   readonly cache?: readonly string[];
+  /**
+   * The unparsed `--leg-timeout` values: the seconds that a request may take before its leg is
+   * failed.
+   */
   readonly legTimeout?: readonly string[];
   readonly checksums?: 'on' | 'off';
   readonly verifyReads?: boolean;
+  /** Skip the initial resync, because the user declares that the legs are identical. */
   readonly assumeClean?: boolean;
+  /** The name of the device and its NBD export. The default is `data`. */
   readonly name?: string;
   readonly socket?: string;
   readonly port?: number;
+  /** The address for `port`. The default is 127.0.0.1. */
   readonly bind?: string;
+  /** Serve a single client on stdin and stdout instead of listening on `socket` or `port`. */
   readonly stdio?: boolean;
   readonly readOnly?: boolean;
   readonly engine?: string;
+  /** The TLS mode: `off`, `selective` (the client chooses) or `required`. */
   readonly tls?: string;
   readonly tlsCertificates?: string;
   readonly tlsPsk?: string;
   readonly tlsVerifyClients?: boolean;
+  /** Access rules, such as `uid:N`, for the clients that may read and write. */
   readonly allow?: readonly string[];
+  /** Access rules for the clients that may only read. */
   readonly allowRead?: readonly string[];
+  /** Allow listening on a non-loopback address without requiring TLS. */
   readonly allowPlainTcp?: boolean;
   /** Print the startup line, which contains the name and URI of the device, as JSON. */
   readonly json?: boolean | undefined;
@@ -59,9 +90,13 @@ export interface ServeOptions {
 }
 
 /**
- * Serves the device until a signal arrives or, with `stdio`, until the client disconnects. Returns
- * the exit code.
- * @throws ControlError if the daemon cannot start, after undoing the creation of the device
+ * Serves the device until SIGTERM, SIGINT or SIGHUP arrives or, with `stdio`, until the client
+ * disconnects. Returns the exit code.
+ *
+ * Prints the device's name and URI on stdout once clients can connect, except with `stdio` or
+ * socket activation. After shutdown, may print a warning about out-of-sync legs on stderr.
+ * @throws ControlError if the options are invalid or the daemon cannot start. A device that was
+ *   already created is then undone.
  */
 export async function serve(options: ServeOptions): Promise<number> {
   const request = toDeviceRequest(options);
@@ -88,8 +123,12 @@ export async function serve(options: ServeOptions): Promise<number> {
 }
 
 /**
- * Warns about legs that were out of sync at shutdown. Without stored leg states, the next `dmio
- * serve` copies the first leg over the others, so the user must know which leg is current.
+ * Prints one warning on stderr that lists the legs that were not in sync at shutdown. Prints
+ * nothing if all legs were in sync.
+ *
+ * Only a mirror with the in-memory `core` log is reported, because the other log types store which
+ * legs are in sync. With the `core` log, the next `dmio serve` copies the first leg over the
+ * others, so listing a stale leg first would destroy the newer data.
  */
 function warnAboutStaleLegs({ manager }: Daemon): void {
   const stale = [...manager.closing.finalStates.values()].flatMap(listOutOfSyncLegs);
@@ -101,7 +140,19 @@ function warnAboutStaleLegs({ manager }: Daemon): void {
 }
 
 /**
- * Converts the options to a device request with absolute paths. The table `-` is read from stdin.
+ * Converts the options to a request for creating the device, with absolute paths. If `table` is
+ * `-`, reads the table from stdin.
+ *
+ * `--create` determines what may happen to the legs:
+ *
+ * - Without `--create`, all legs must exist, and a `native` log requires existing metadata. A new
+ *   mirror refuses legs that have the metadata of another mirror.
+ * - With `--create`, missing leg files are created, and new metadata is written if the legs have
+ *   none.
+ *
+ * In both cases, a new mirror keeps the data of the first leg. It refuses any other leg that holds
+ * recognizable data, such as a filesystem, and is not a copy of the first leg.
+ * @throws ControlError if a leg name or the table is invalid
  */
 function toDeviceRequest(options: ServeOptions): DeviceRequest {
   const { mirror, linear, table, create } = options;
@@ -123,15 +174,23 @@ function toDeviceRequest(options: ServeOptions): DeviceRequest {
     mayCreate: create === true,
     createHint: 'to create it, use --create --size SIZE',
     // The same legs are often served repeatedly, so existing data is acceptable if it is the same
-    // on all legs.
+    // on all legs. Despite its name, the policy `accept` also refuses differing legs when `source`
+    // is `serve`.
     content: create === true ? { kind: 'accept' } : REFUSE_DIFFERENT,
     metadata: create === true ? 'start-or-new' : 'start',
   };
 }
 
+/** The content policy that accepts only legs that are blank or copies of the first leg. */
 const REFUSE_DIFFERENT = { kind: 'refuse-different', hint: DIFFERENT_LEG_REMEDY } as const;
 
-/** Validates the endpoint options and returns the settings of the private daemon. */
+/**
+ * Validates the endpoint options and returns the settings of the private daemon. Exactly one of
+ * `socket`, `port` and `stdio` is required, unless the process has inherited listening sockets
+ * through socket activation. Inherited sockets are used only if none of the three is given. Removes
+ * the LISTEN_* variables from the environment.
+ * @throws ControlError bad-argument
+ */
 function toDaemonSettings(options: ServeOptions): Omit<DaemonSettings, 'initialDevice'> {
   const { socket, port, bind, stdio, control, engine } = options;
   const endpoints = [socket, port, stdio === true ? true : undefined];
@@ -162,6 +221,10 @@ function toDaemonSettings(options: ServeOptions): Omit<DaemonSettings, 'initialD
 
 /**
  * Validates the TLS and access options, and converts them to the equivalent config file settings.
+ * The TLS mode defaults to `required` if certificates or pre-shared keys are given, and otherwise
+ * to `off`.
+ * @throws ControlError bad-argument if the mode is unknown, TLS has no keys, or an access rule is
+ *   malformed or needs a TLS setting that is not enabled
  */
 function toNetworkSettings(options: ServeOptions): NetworkSettings {
   const { tlsCertificates, tlsPsk, allow, allowRead } = options;
@@ -240,6 +303,12 @@ function checkStdio(options: ServeOptions): void {
   }
 }
 
+/**
+ * Returns a list of at most one address: the Unix socket if `socket` is given, otherwise the TCP
+ * port on `bind` (127.0.0.1 by default). The list is empty if neither `socket` nor `port` is given,
+ * which is the case with `--stdio`.
+ * @throws ControlError bad-argument if the socket path is invalid or the port exceeds 65535
+ */
 function toListenAddresses(
   socket: string | undefined,
   port: number | undefined,
@@ -256,6 +325,10 @@ function toListenAddresses(
   return [{ kind: 'tcp', host: bind ?? '127.0.0.1', port }];
 }
 
+/**
+ * Returns the I/O engine that `text` names: `uring` (io_uring), `node` (thread pool) or `auto`.
+ * @throws ControlError bad-argument for any other text
+ */
 function parseEngine(text: string): EngineOption {
   const engine = ENGINES.find((name) => name === text);
   if (engine !== undefined) return engine;

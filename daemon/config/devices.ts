@@ -7,6 +7,9 @@
  * config file continues to control only how the device is served: read-only mode, caching and the
  * mirror's policies. If the file and the record disagree about the definition, the daemon logs the
  * difference.
+ *
+ * A "leg" is a backing store of a device. A mirror's "log" is its write-intent bitmap, which is
+ * `native` (in dmiod's own metadata), `disk=PATH` (on a separate device) or `core` (in memory).
  */
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
@@ -166,6 +169,7 @@ const COMPARED_KEYS = [...DEVICE_KINDS, 'size', 'log', 'metadata', 'write-mostly
 type ComparedKey = (typeof COMPARED_KEYS)[number];
 type Settings = Pick<DeviceConfig, ComparedKey>;
 
+/** Formats the given keys as `key = value, ...`, omitting those that are not set. */
 function formatSettings(settings: Settings, keys: readonly ComparedKey[]): string {
   return keys
     .filter((key) => settings[key] !== undefined)
@@ -228,8 +232,8 @@ function normalizeSetting(key: ComparedKey, value: Settings[ComparedKey]): strin
 }
 
 /**
- * Returns a canonical form of table text, ignoring spacing and the mirror arguments that do not
- * define the device.
+ * Returns a canonical form of table text, ignoring spacing and a mirror's `sync` or `nosync`
+ * argument. With the native log, the feature arguments and the order of the legs are ignored too.
  */
 function normalizeTable(text: string): string {
   const mirror = parseMirrorLine(text);

@@ -1,7 +1,8 @@
 /*
  * Loads the config file (dmiod.toml): parses the TOML (toml.ts), validates the keys (schema.ts),
  * and makes relative paths absolute. Errors name the file, the line and the key. The functions that
- * resolve the paths of legs and tables also serve for devices that are defined on the command line.
+ * resolve the paths of legs (backing files, disks or NBD exports) and of device-mapper tables also
+ * serve for devices that are defined on the command line.
  */
 
 import { readFileSync } from 'node:fs';
@@ -88,6 +89,10 @@ export function parseConfig(
   return config;
 }
 
+/**
+ * Returns a `bad-config` error with the message `FILE:LINE: message`, and the line number as
+ * machine-readable detail.
+ */
 function errorAt(file: string, line: number, message: string): ControlError {
   return new ControlError('bad-config', `${file}:${line}: ${message}`, {
     code: 'config-line',
@@ -96,9 +101,9 @@ function errorAt(file: string, line: number, message: string): ControlError {
 }
 
 /**
- * Returns the error that parsing `text` causes, or null. `parseConfig` uses this after a value
- * without quotes: if the value would be invalid even with quotes, the message that lists the
- * allowed values is more helpful than the syntax error.
+ * Returns the ControlError that parsing `text` causes, or null. When a value has no quotes,
+ * `parseConfig` calls this on a copy of the file with the quotes added. If the value is invalid
+ * even then, the message that lists the allowed values is more helpful than the syntax error.
  */
 function findError(file: string, text: string, allowPlainTcp: boolean): ControlError | null {
   try {
@@ -222,6 +227,10 @@ function withoutPrototype<T>(devices: Record<string, T>): Record<string, T> {
   return Object.assign(Object.create(null) as Record<string, T>, devices);
 }
 
+/**
+ * Returns a `[device.NAME]` section with the paths of its legs, table, log device and per-leg
+ * settings resolved against `dir`.
+ */
 function resolveDevicePaths(device: DeviceConfig, dir: string): DeviceConfig {
   const { mirror, linear, table, cache, log } = device;
   const { 'leg-timeout': legTimeout, 'write-mostly': writeMostly } = device;
@@ -245,8 +254,9 @@ type PathOptions = Pick<DeviceRequest, 'table' | 'cache' | 'legTimeout' | 'log'>
 
 /**
  * Returns the options of a new device that can contain paths, with those paths resolved against
- * `dir`.
- * @throws ControlError `bad-argument` or `bad-table` if a leg name is invalid.
+ * `dir`. `log` is the mirror's dirty log setting, such as `disk=PATH`. The option `metadata` is
+ * returned as `metadataLocation`.
+ * @throws ControlError `bad-argument` or `bad-table` if a leg name or the table is invalid.
  */
 export function resolvePathOptions(
   options: PathOptions & { readonly metadata?: string | undefined },
@@ -262,14 +272,17 @@ export function resolvePathOptions(
   };
 }
 
-/** Resolves the leg's path in a setting that applies to a single leg. */
+/**
+ * Resolves the leg's path in a setting that applies to a single leg. A setting for all legs is
+ * returned unchanged.
+ */
 function resolveLegSetting(setting: string, dir: string): string {
   return mapLegSettingName(setting, (leg) => resolveLegPath(leg, dir));
 }
 
 /**
- * Resolves the path of a leg against `dir`. NBD URIs and `dm:NAME` references are returned
- * unchanged.
+ * Resolves the path of a leg against `dir`. NBD URIs and `dm:NAME` references (to another device of
+ * this daemon) are returned unchanged.
  * @throws ControlError `bad-argument` if the leg name is invalid.
  */
 export function resolveLegPath(leg: string, dir: string): string {

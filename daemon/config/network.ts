@@ -2,6 +2,10 @@
  * The network settings of the config file: access rules, TLS and resource limits. This module
  * defines their schemas (which schema.ts includes), checks for unsafe or ineffective combinations,
  * and builds the NBD server's access policy from them.
+ *
+ * An access rule matches clients, for example by `uid:N`, by certificate (`subject:`) or by
+ * pre-shared key (`psk:`). Rules under `allow` grant read-write access, and rules under
+ * `allow-read` grant read-only access.
  */
 import { isIP } from 'node:net';
 import { join } from 'node:path';
@@ -27,6 +31,7 @@ import {
 } from '../tls/credentials.ts';
 import { describeError } from '../os/system-error.ts';
 
+/** The TLS modes. With `selective`, the client chooses, unless the export itself requires TLS. */
 export const TLS_MODE_NAMES = ['off', 'selective', 'required'] as const;
 export type TlsModeName = (typeof TLS_MODE_NAMES)[number];
 
@@ -213,7 +218,7 @@ export type TlsFileCheck = 'none' | 'usable' | 'valid';
 
 /**
  * Checks the files that `[tls]` names. Returns the first key whose files fail the check, with the
- * error message, or undefined if all pass.
+ * error message. Returns undefined if all pass or TLS is off.
  */
 export function validateTlsFiles(
   tls: NetworkConfig['tls'],
@@ -254,6 +259,10 @@ export function buildAccessPolicy(network: NetworkSettings): AccessPolicy {
   );
 }
 
+/**
+ * Parses the access rules of one device or of the whole server. An absent list stays undefined, and
+ * an invalid rule is dropped. `needsTls` is true only for a device with `tls = "required"`.
+ */
 function toExportAccess(
   input: Omit<AccessConfig, 'tls'> & { readonly tls?: unknown },
 ): ExportAccess {
@@ -268,7 +277,8 @@ function toExportAccess(
 
 /**
  * Returns true if a client must use TLS to reach the export `name` at `address`, so that the
- * export's URI needs the `nbds` scheme.
+ * export's URI needs the `nbds` scheme. `plain-unix` exempts Unix sockets from the server-wide
+ * `required` mode, but not from a device's own `tls = "required"`.
  */
 export function requiresTls(
   network: NetworkSettings,

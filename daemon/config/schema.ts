@@ -3,6 +3,10 @@
  * message for each mistake. network.ts contributes the keys for access rules, TLS and limits.
  * load.ts applies the schema and adds the file name, line and key to each message.
  * docs/configuration.md describes the file for users.
+ *
+ * A "leg" is a backing store of a device: a file, a block device, an NBD export, or another device
+ * of this daemon (`dm:NAME`). The `log` key of a device selects where a mirror stores its
+ * write-intent bitmap.
  */
 import * as z from 'zod';
 import { validateDeviceName } from '../../core/control/name.ts';
@@ -74,6 +78,7 @@ const leg = path.superRefine((input, context) => {
   if (errorText !== undefined) context.addIssue(errorText);
 });
 
+/** The legs of a mirror. Checks their number and names, and rejects duplicates. */
 const legs = z.array(path, { error: 'expected an array of legs' }).superRefine((input, context) => {
   const duplicate = input.find((leg, i) => input.indexOf(leg) !== i);
   const duplicateError =
@@ -83,7 +88,8 @@ const legs = z.array(path, { error: 'expected an array of legs' }).superRefine((
 });
 
 /**
- * A device-mapper table as text. A device that is given as a bare number is rejected as ambiguous.
+ * A device-mapper table as text. Rejects a mirror with a single leg, and a device that is given as
+ * a number, such as `5` or `8:16`, instead of a path.
  */
 const tableLines = z
   .string({ error: 'expected table lines, as a string' })
@@ -133,7 +139,14 @@ const slowLeg = z
 const METADATA_FORMAT = 'expected "internal" or "external:/DIR"';
 const LOG_FORMAT = 'expected "native", "core" or "disk=PATH"';
 
-/** A `[device.NAME]` section. The refinement checks the rules that involve several keys. */
+/**
+ * A `[device.NAME]` section. The refinement checks the rules that involve several keys:
+ *
+ * - Exactly one of `mirror`, `linear` and `table` is set, and the MIRROR_ONLY_KEYS need `mirror`.
+ * - Settings that name a leg refer to a leg of this device.
+ * - `size` is not combined with `table`, and external metadata needs the `native` log.
+ * - The region size neither exceeds `size` nor results in too many regions.
+ */
 const device = z
   .strictObject(
     {

@@ -109,6 +109,10 @@ function indexEntry(lines: Map<string, number>, base: Path, entry: AST.TOMLKeyVa
   indexValue(lines, [...base, ...keys], entry.value);
 }
 
+/**
+ * Records in `lines` the line of every key and element inside an inline table or array,
+ * recursively.
+ */
 function indexValue(lines: Map<string, number>, path: Path, value: AST.TOMLContentNode): void {
   if (value.type === 'TOMLInlineTable') {
     for (const entry of value.body) indexEntry(lines, path, entry);
@@ -123,6 +127,7 @@ function indexValue(lines: Map<string, number>, path: Path, value: AST.TOMLConte
 /**
  * Records `line` for every prefix of a dotted key. For example, `a.b.c = 1` is the location of `a`,
  * `a.b` and `a.b.c`, except for those that an earlier line already defined.
+ * @throws TomlError if a key is named `__proto__`
  */
 function indexKeys(lines: Map<string, number>, base: Path, keys: Path, line: number): void {
   // Reject this key, because it cannot be stored in an ordinary object and the line would be
@@ -134,6 +139,7 @@ function indexKeys(lines: Map<string, number>, base: Path, keys: Path, line: num
   });
 }
 
+/** Returns the line recorded for `path` or its nearest ancestor, or 1 if there is none. */
 function findNearestLine(lines: ReadonlyMap<string, number>, path: readonly PropertyKey[]): number {
   for (let length = path.length; length > 0; length -= 1) {
     const line = lines.get(pathToKey(path.slice(0, length)));

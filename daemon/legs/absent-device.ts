@@ -1,6 +1,6 @@
 /*
- * A placeholder block device, which lets a table be built or validated although one of its legs
- * cannot be accessed.
+ * A placeholder block device, which lets a device-mapper table be built or validated although one
+ * of its legs (backing devices) cannot be accessed.
  */
 
 import { ERRNO } from '../../core/base/errno.ts';
@@ -21,8 +21,9 @@ export class AbsentDevice implements BlockDevice {
   readonly loop: Loop;
 
   /**
-   * Creates the placeholder. To validate a table against a device that runs in another thread, pass
-   * the real size and queue limits of that device.
+   * Creates the placeholder. By default it has the maximum size, so that any table fits. To
+   * validate a table against a device that runs in another thread, pass the real size and queue
+   * limits of that device.
    */
   constructor(name: string, loop: Loop, sectors = MAX_SECTORS, limits = DEFAULT_LIMITS) {
     this.sectors = sectors;

@@ -10,11 +10,13 @@ const EXIT = { FOUND: 0, NOT_FOUND: 2, AMBIVALENT: 8 } as const;
 const TIMEOUT_MS = 60_000;
 
 /**
- * Probes an open file or block device.
+ * Probes an open file or block device. Returns blkid's tags, `nothing` if there is no known
+ * signature, or `ambivalent` if several signatures conflict.
  *
- * blkid opens the descriptor again through /proc. It therefore sees the same file even if the path has been replaced,
- * and it reads without O_DIRECT. It takes no lock and does not use O_EXCL, so the daemon keeps both meanwhile. It is a
- * child process and not a library call, so that a parser bug triggered by a leg's content cannot crash the daemon.
+ * blkid opens the descriptor again through /proc. It therefore sees the same file even if the path
+ * has been replaced, and it reads without O_DIRECT. It takes no lock and does not use O_EXCL, so
+ * the daemon can keep its own exclusive access meanwhile. It is a child process and not a library
+ * call, so that a parser bug triggered by the probed content cannot crash the daemon.
  *
  * @throws Error if blkid is not installed, fails or times out
  */
@@ -44,6 +46,7 @@ export async function runBlkid(fd: number): Promise<BlkidTags | 'nothing' | 'amb
   throw new Error(`blkid ${ending} (${stderr.trim().split('\n').at(-1) || 'no message'})`);
 }
 
+/** Parses the NAME=VALUE lines of `blkid -o export`. */
 function parseTags(output: string): BlkidTags {
   const lines = [...output.matchAll(/^(\w+)=(.*)$/gm)];
   return new Map(lines.map(([, name = '', value = '']) => [name, value]));

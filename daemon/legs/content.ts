@@ -1,4 +1,9 @@
-/** Refuses to overwrite a leg that holds existing data. See probe.ts for how that data is recognized. */
+/**
+ * Refuses to overwrite a leg (one copy of a mirror's data) that holds existing data. Data is
+ * recognized by its signature, such as the superblock of a filesystem or a partition table
+ * (probe.ts). A leg without a known signature counts as blank. In all checks, `remedy` is the
+ * advice that ends the error message.
+ */
 import { assert } from '../../core/base/assert.ts';
 import { sectorsFloor } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
@@ -18,6 +23,8 @@ export const DIFFERENT_LEG_REMEDY =
 
 /**
  * Throws if any of the legs has a known signature.
+ * @param isSource stored in the error, to tell the client that the leg is the resync source, whose
+ *   data would be kept
  * @throws ControlError would-lose-data, io
  */
 export async function checkNoSignature(
@@ -38,8 +45,9 @@ export async function checkNoSignature(
 }
 
 /**
- * Throws if a leg has a known signature and is not a copy of the first leg. An equal UUID is not enough, because it
- * does not show which of two diverged copies is newer.
+ * Throws if a leg has a known signature and is not a copy of the first leg. A copy has the same
+ * signature and the same first 68 KiB. An equal UUID is not enough, because it does not show which
+ * of two diverged copies is newer.
  * @throws ControlError would-lose-data, io
  */
 export async function checkCopiesOrBlank(
@@ -64,9 +72,13 @@ export async function checkCopiesOrBlank(
 }
 
 /**
- * Throws if a returning leg, which is about to get a full resync, has a known signature and is not a copy of `inSync`.
- * @param isSame the leg is the same file or disk as before. This decides for formats without a UUID, because their
- * first sectors change during use.
+ * Throws if a returning leg, which is about to get a full resync, has a known signature and is not
+ * a copy of the in-sync leg `inSync`.
+ *
+ * For a format with a UUID, an equal UUID identifies a copy. For other formats, the format must be
+ * equal, and either `isSameDevice` must be true or the first 68 KiB must be equal.
+ * @param isSameDevice the leg is the same file or disk as before. The first sectors are then not
+ *   compared, because they change during use.
  * @throws ControlError would-lose-data, io
  */
 export async function checkContentMatches(
@@ -88,8 +100,9 @@ export async function checkContentMatches(
 }
 
 /**
- * Probes a device, and names it in the error if the probe fails.
- * @throws ControlError io
+ * Returns the recognized content of a device, or undefined if it has no known signature.
+ * @param name identifies the device in the error message
+ * @throws ControlError io if the probe fails
  */
 export async function probeOrFail(
   device: BlockDevice,
@@ -103,17 +116,25 @@ export async function probeOrFail(
   }
 }
 
+/**
+ * Like `probeOrFail` for an open leg, but returns undefined without probing if the file was just
+ * created.
+ */
 async function probeLeg(legs: OpenLegs, path: string): Promise<Content | undefined> {
   return legs.created.includes(path)
     ? undefined
     : await probeOrFail(getDevice(legs, path), `leg ${path}`);
 }
 
+/**
+ * Returns true if both have the same UUID, or if neither has a UUID and both have the same format.
+ */
 function isSameContent(one: Content, other: Content | undefined): boolean {
   if (one.id !== other?.id) return false;
   return one.id !== undefined || one.description === other?.description;
 }
 
+/** Returns true if the first HEAD_SECTORS sectors of the two devices are identical. */
 async function haveEqualHeads(one: BlockDevice, other: BlockDevice): Promise<boolean> {
   const sectors = Math.min(HEAD_SECTORS, one.sectors, other.sectors);
   return (await readRange(one, 0, sectors)).equals(await readRange(other, 0, sectors));

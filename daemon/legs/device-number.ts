@@ -8,7 +8,8 @@ const DEVICE_NUMBER_PATTERN = /^\d+:\d+$/;
 
 /**
  * Returns the path of the block device with a number such as `8:16`, the form that `dmsetup table`
- * prints. Returns undefined if `token` is not a device number. The daemon stores the path, because
+ * prints. The path is /dev/mapper/NAME for a device-mapper device, and otherwise the kernel's name
+ * in /dev. Returns undefined if `token` is not a device number. The daemon stores the path, because
  * the number may belong to another device after a reboot.
  * @throws ControlError bad-table if no device has that number
  */

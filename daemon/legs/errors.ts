@@ -1,6 +1,8 @@
 /**
  * Classifies the errors from opening a leg (one copy of a mirror's data). The classification
  * determines the error code that `dmio` receives, and whether the mirror may start without the leg.
+ * An OpenError comes from opening the leg, and a ControlError is the form in which `dmio` receives
+ * an error.
  */
 import { ControlError } from '../../core/control/error.ts';
 import type { ErrorCode } from '../../core/control/error.ts';
@@ -28,7 +30,9 @@ const ERROR_CODES: Readonly<Record<OpenErrorCode, ErrorCode>> = {
 };
 
 /**
- * Converts an OpenError to a ControlError whose message starts with `role`. Returns other errors
+ * Converts an OpenError to a ControlError whose message starts with `role`, the purpose of the file
+ * (`log` is a dirty log device). The code `unfenced`, which means that an NBD server is still
+ * processing earlier connections, also gets the detail `leg-not-ready`. Returns other errors
  * unchanged.
  */
 export function openErrorToControlError(
@@ -70,7 +74,8 @@ export function isLegUnavailable(error: unknown): error is OpenError {
 
 /**
  * Returns true if the NBD server of a remote leg does not respond, or has not finished processing
- * earlier connections.
+ * earlier connections. The caller must check that the leg is remote, because a local path that does
+ * not exist also yields true.
  */
 export function isLegUnreachable(error: unknown): error is OpenError {
   return error instanceof OpenError && (error.code === 'missing' || error.code === 'unfenced');

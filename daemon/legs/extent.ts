@@ -12,11 +12,15 @@ export interface Extent {
   readonly shrinkWith?: 'resize2fs' | 'btrfs filesystem resize' | 'fdisk';
 }
 
-/** All fields that are read here lie within this many bytes of the start. */
+/**
+ * All fields that are read here lie within this many bytes of the start. A shorter buffer is padded
+ * with zeros.
+ */
 const HEADER_BYTES = 68 * 1024;
 
 /**
- * Returns the extent of the content, or undefined if it cannot be determined.
+ * Returns where the filesystem or partition table ends. Returns undefined if the format is not
+ * ext2/3/4, XFS, Btrfs, MBR or GPT, or if the header is invalid.
  * @param format blkid's TYPE or PTTYPE
  * @param head the first bytes of the device
  */
@@ -30,6 +34,7 @@ export function readExtent(
   return isPlausible === true ? extent : undefined;
 }
 
+/** Implements `readExtent`, without checking that the result is plausible. */
 function parseExtent(format: string, head: Buffer, logicalBlockBytes: number): Extent | undefined {
   switch (format) {
     case 'ext2':
@@ -54,6 +59,11 @@ function parseExtent(format: string, head: Buffer, logicalBlockBytes: number): E
   }
 }
 
+/**
+ * Returns the size of an ext2/3/4 filesystem in bytes, from s_blocks_count_lo (0x4),
+ * s_blocks_count_hi (0x150) and s_log_block_size (0x18). The high word is valid only if
+ * s_feature_incompat (0x60) has the 64-bit feature.
+ */
 function readExtBytes(superblock: Buffer): number {
   const INCOMPAT_64BIT = 0x80;
   const is64Bit = (superblock.readUInt32LE(0x60) & INCOMPAT_64BIT) !== 0;
@@ -63,13 +73,21 @@ function readExtBytes(superblock: Buffer): number {
   return blocks * blockBytes;
 }
 
-/** Returns the end of the last primary partition. Logical partitions lie inside an extended primary partition. */
+/**
+ * Returns the end of the last primary partition in logical blocks, or 1 (the MBR itself) if there
+ * is no partition. Each of the four entries has its start at offset 8 and its length at offset 12.
+ * Logical partitions lie inside an extended primary partition.
+ */
 function readMbrSectors(mbr: Buffer): number {
   const entries = [446, 462, 478, 494];
   return Math.max(1, ...entries.map((at) => mbr.readUInt32LE(at + 8) + mbr.readUInt32LE(at + 12)));
 }
 
-/** A GPT ends with its backup header, which follows all partitions. */
+/**
+ * Returns the end of a GPT with 512-byte sectors, given its primary header. A GPT ends with its
+ * backup header, which follows all partitions. Returns undefined if the header is too short, fails
+ * its CRC, or places the backup header before the end of the usable area.
+ */
 function readGptExtent(sector: Buffer): Extent | undefined {
   // blkid also accepts a GPT of which only the backup is valid, so the primary header has to be verified here.
   const header = Buffer.from(sector.subarray(0, sector.readUInt32LE(12)));

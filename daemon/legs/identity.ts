@@ -67,6 +67,10 @@ export async function readPathIdentity(path: string): Promise<LegIdentity | null
   }
 }
 
+/**
+ * Builds the identity of a file or block device, as `readLegIdentity` describes. For a block
+ * device, this reads sysfs, and `key` and `written` are null if the kernel provides no diskseq.
+ */
 function statsToIdentity(stats: BigIntStats): LegIdentity {
   if (!stats.isBlockDevice()) {
     // st_dev can change at a reboot, so it is only a fallback for filesystems without birth times.
@@ -149,6 +153,10 @@ function readDiskKey(number: string): string {
   return serial === '' ? '' : `disk ${serial}${part === '' ? '' : ` part ${part}`}`;
 }
 
+/**
+ * Returns the trimmed content of a file in sysfs or procfs, or the empty string if it cannot be
+ * read.
+ */
 function readSysfsValue(path: string): string {
   try {
     return readFileSync(path, 'ascii').trim();

@@ -4,7 +4,7 @@
  *
  * A leg can store a 4-byte checksum for each 4 KiB block of data. A "unit" is 4 KiB of checksums
  * and covers 4 MiB of data. A stored checksum is valid only if it is not CHECKSUM.UNKNOWN and the
- * block's region is not dirty in the write-intent bitmap.
+ * block's region (the range that one entry of the write-intent bitmap covers) is not dirty.
  */
 import { computeBlockChecksum } from '../../core/base/nh.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
@@ -98,7 +98,8 @@ export class LegChecksums {
   }
 
   /**
-   * Compares every block that has a valid checksum with that checksum.
+   * Compares every block that has a valid checksum with that checksum. A mismatch is reported only
+   * if it persists when the block is read a second time.
    * @param onProgress receives the number of the next block to be checked
    * @throws ControlError io
    */
@@ -187,12 +188,17 @@ export class LegChecksums {
     }
   }
 
+  /** Reads `units` units of checksums from the leg, starting at unit number `unit`. */
   private readUnits(unit: number, units: number): Promise<Buffer> {
     const sector = this.area.firstSector + unit * SECTORS_PER_UNIT;
     return readRange(this.device, sector, sector + units * SECTORS_PER_UNIT);
   }
 }
 
+/**
+ * Returns the checksum of `block`, a block number within the leg, from the unit that covers that
+ * block.
+ */
 function getStoredChecksum(unit: Buffer, block: number): number {
   return unit.readUInt32LE((block % CHECKSUMS_PER_UNIT) * 4);
 }

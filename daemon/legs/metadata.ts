@@ -2,9 +2,10 @@
  * Promise wrappers for the callback-based functions in core/mirror that read and write mirror
  * metadata.
  *
- * The metadata consists of superblocks and bitmaps, and is stored at the end of each leg or in a
- * separate mirror state file. An "assembly" is the plan for starting a mirror: the authoritative
- * superblock and the state of each leg.
+ * The metadata consists of superblocks and bitmaps, and is stored at the end of each leg (one copy
+ * of the mirror's data) or in a separate mirror state file. An "assembly" is the plan for starting
+ * a mirror: the authoritative (freshest) superblock and the state of each leg. Its "inputs" are the
+ * devices that were examined.
  */
 import { assert } from '../../core/base/assert.ts';
 import { errnoName } from '../../core/base/errno.ts';
@@ -54,8 +55,8 @@ function createIoClient([first]: readonly BlockDevice[]): DmIoClient {
 }
 
 /**
- * Reads the superblocks and the bitmap of a device. The result also describes a device without
- * metadata.
+ * Reads the superblocks and the bitmap of a device. A device without metadata is not an error: the
+ * result then has a null superblock.
  */
 export function readLegDump(device: BlockDevice): Promise<LegMetadataDump> {
   return new Promise((done) => {
@@ -73,7 +74,8 @@ export function readLegsMetadata(legs: readonly LegCandidate[]): Promise<readonl
 }
 
 /**
- * Selects the authoritative superblock and plans the state of each leg. See
+ * Selects the authoritative superblock and plans the state of each leg, or returns the reason why
+ * the legs cannot be assembled. `devices` are the open devices of `inputs`, in the same order. See
  * `planAssemblyWithBitmaps`.
  */
 export function assembleLegs(
@@ -127,9 +129,9 @@ interface LoadedMetadata {
 }
 
 /**
- * Grows a mirror that is not in use to `dataSectors`. Returns the empty string on success, and
- * otherwise an error message. After a failure, the metadata on the legs determines which size
- * applies.
+ * Grows a mirror that is not in use to `dataSectors`, by rewriting the metadata on its legs.
+ * Returns the empty string on success, and otherwise an error message. After a failure, the mirror
+ * may have the old or the new size, so the caller must read the metadata again to find out.
  * @param blocks the open devices by leg path
  */
 export function growLegs(
@@ -179,7 +181,8 @@ export function eraseLegMetadata(legs: readonly MetadataLocation[]): Promise<voi
 
 /**
  * Returns a completion callback that calls `done` on success, or `reject` with an error that names
- * the failed leg.
+ * the failed leg. The callback receives an errno and the index of that leg in `names`.
+ * @param action "written" or "erased", for the error message
  */
 function createCompletion(
   names: readonly string[],

@@ -17,8 +17,9 @@ const MAX_LINKS = 40;
 
 /**
  * Returns the entry of `legs` that refers to the same file or disk as `name`. Returns `name`
- * unchanged if there is no unique match, because `name` may be a leg number, the new path of a
- * moved leg, or no leg at all.
+ * unchanged if it is already in `legs`, is not an absolute path, or has no unique match. A missing
+ * match is not an error, because `name` may be a leg number, the new path of a moved leg, or no leg
+ * at all.
  */
 export async function matchLegName(legs: readonly string[], name: string): Promise<string> {
   if (legs.includes(name) || !isAbsolute(name)) return name;
@@ -35,7 +36,10 @@ export async function matchLegName(legs: readonly string[], name: string): Promi
   );
 }
 
-/** Returns the only path that has the same key as `name`, or undefined if none or several do. */
+/**
+ * Returns the only path for which `getKey` gives the same value as for `name`. Returns undefined if
+ * none or several do, or if the value for `name` is null.
+ */
 async function findUniqueMatch(
   paths: readonly string[],
   name: string,

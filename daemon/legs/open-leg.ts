@@ -1,9 +1,10 @@
 /**
- * Opens one leg of a device: a file, a block device or an export of an NBD server (a remote leg).
+ * Opens one leg (backing store) of a device: a file, a block device or an export of an NBD server
+ * (a remote leg).
  *
  * The control thread, which is the daemon's main thread, opens and closes all legs. With the
- * io_uring engine, a worker thread performs the I/O and receives a `LegHandle`. Legs of the form
- * `dm:NAME` are handled in stack.ts.
+ * io_uring engine, a worker thread performs the I/O and receives a `LegHandle`. A leg of the form
+ * `dm:NAME` is another device of this daemon, and is handled in stack.ts.
  */
 import { lstatSync } from 'node:fs';
 import type { Clock, Log } from '../../core/base/ports.ts';
@@ -63,7 +64,10 @@ export interface OpenLegOptions {
   readonly cache: CacheMode | undefined;
   /** The largest logical block size to present for a block device. See `OpenFileOptions`. */
   readonly maxBlockBytes?: number | undefined;
-  /** Fingerprints of data that a remote leg held when it was last open, and must still hold. */
+  /**
+   * Fingerprints (hashes of sample blocks) of data that a remote leg held when it was last open,
+   * and must still hold.
+   */
   readonly remembered?: readonly SavedFingerprint[];
   /** True if the remote leg is already known to have different content than before. */
   readonly hasContentChanged?: boolean;
@@ -88,6 +92,10 @@ export function openLeg(leg: string, options: OpenLegOptions): Promise<LegDevice
   return isRemoteLeg(leg) ? openRemoteLeg(leg, options) : openFile(leg, options);
 }
 
+/**
+ * Opens and exclusively locks a file or block device. Creates a missing file if `createBytes` is
+ * set.
+ */
 function openFile(leg: string, options: OpenLegOptions): Promise<FileDevice> {
   const { loop, readOnly, createBytes, cache, maxBlockBytes } = options;
   const create = createBytes === null ? {} : { create: { sizeBytes: createBytes } };

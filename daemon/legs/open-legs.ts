@@ -2,14 +2,15 @@
  * Opens, tracks and closes all legs of one device.
  *
  * A leg is a backing store of the device: a file, a block device, an NBD export (remote leg), or
- * another device of this daemon (stacked leg, `dm:NAME`). Opening is all or nothing: after an
- * error, all locks are released and newly created files are removed. The caller can allow legs to
- * be missing, so that a mirror can start degraded.
+ * another device of this daemon (stacked leg, `dm:NAME`, also called the lower device). Opening is
+ * all or nothing: after an error, all locks are released and newly created files are removed. The
+ * caller can allow legs to be missing, so that a mirror can start degraded. The "dirty log" is the
+ * separate device on which a mirror with a dm-mirror `disk` log stores its write-intent bitmap.
  *
- * To "claim" a leg is to register this device as the leg's only writer with the dmiod that exports
- * the leg. That server accepts the writer with the highest writer epoch and disconnects the others,
- * which fences a host that served the mirror earlier (core/nbd/writer.ts). Epoch 0 only inspects an
- * export.
+ * To "claim" a leg is to register this device as the leg's only writer (its owner) with the dmiod
+ * that exports the leg. Each writer presents a number, its writer epoch. The server accepts the
+ * writer with the highest epoch and disconnects the others, which fences a host that served the
+ * mirror earlier (core/nbd/writer.ts). Epoch 0 only inspects an export.
  */
 import { lstatSync } from 'node:fs';
 import { sectorsToBytes } from '../../core/base/units.ts';
@@ -84,8 +85,9 @@ export interface OpenLegsOptions {
   readonly createHint: string;
   /** Marks one of the paths as a dirty log device instead of a leg. */
   readonly dirtyLog?: DirtyLogFile | undefined;
-  /** Fingerprints of data that a reopened remote leg must still hold. */
+  /** Fingerprints (hashes of sample blocks) of data that a reopened remote leg must still hold. */
   readonly remembered?: readonly SavedFingerprint[];
+  /** True if a reopened remote leg is already known to have different content than before. */
   readonly hasContentChanged?: boolean;
   /** If true, an unavailable leg is recorded in `OpenLegs.missing` instead of causing an error. */
   readonly mayBeMissing: boolean;
@@ -114,7 +116,10 @@ export class OpenLegs {
   readonly devices = new Map<string, LegDevice>();
   /** The legs that are other devices of this daemon. */
   readonly stacked = new Map<string, StackedLeg>();
-  /** The open mirror state file (state/mirror-state-files.ts), or null if there is none. */
+  /**
+   * The open mirror state file, in which this host records which legs are in sync
+   * (state/mirror-state-files.ts), or null if there is none.
+   */
   stateFile: FileDevice | null = null;
   /**
    * Removes a state file that was created for a device that has not started yet. `rollBack` calls
@@ -124,13 +129,13 @@ export class OpenLegs {
   /** Maps the path of each leg that could not be opened to the reason. */
   readonly missing = new Map<string, string>();
   /**
-   * The persistent key (identity.ts) of each leg, by path. An entry remains after the leg is
-   * closed.
+   * The persistent key of each leg, by path. A key identifies the file or disk across reboots, for
+   * example by its serial number (identity.ts). An entry remains after the leg is closed.
    */
   readonly keys = new Map<string, LegKey>();
   /**
-   * The identity and modification stamp of each inactive leg after the mirror's last write to it.
-   * See devices/checks/external-writes.ts.
+   * The write stamp of each inactive (failed or stale) leg: its identity and its mtime or write
+   * counters after the mirror's last write to it. See devices/checks/external-writes.ts.
    */
   readonly writeStamps = new Map<string, WriteStamp>();
   /**
@@ -215,6 +220,10 @@ export class OpenLegs {
     }
   }
 
+  /**
+   * Opens a file, block device or remote leg with its configured cache mode, without tracking it.
+   * Presents epoch 0, and thus does not claim the leg, unless `claimOnOpen` is set.
+   */
   private openLeg(path: string, options: OpenLegsOptions): Promise<LegDevice> {
     const writer = options.claimOnOpen === true ? this.writer : { ...this.writer, number: 0 };
     const overrides = { cache: this.cache[path], maxBlockBytes: this.blockBytes, writer };
@@ -222,8 +231,8 @@ export class OpenLegs {
   }
 
   /**
-   * Claims all legs for a new mirror, with one writer epoch that is higher than any that their
-   * servers know.
+   * Claims all legs for a new mirror. First raises the epoch of `writer`, if necessary, above that
+   * of every other writer that owns one of the legs.
    * @throws ControlError taken-over if another host claimed a leg in the meantime
    */
   async takeOver(): Promise<void> {
@@ -293,8 +302,9 @@ export class OpenLegs {
   }
 
   /**
-   * Returns the device for `path`. Returns an `AbsentDevice` placeholder if the leg is missing or
-   * is a device in another thread.
+   * Returns the device for `path`. Returns an `AbsentDevice`, a placeholder that fails all I/O, if
+   * the leg is missing or is a device in another thread. In the latter case, the placeholder has
+   * the real size and queue limits.
    */
   getDeviceOrAbsent(path: string): BlockDevice {
     const device = this.devices.get(path);
@@ -334,7 +344,10 @@ export class OpenLegs {
     }));
   }
 
-  /** Returns a description of an open leg that can be sent to a worker thread. */
+  /**
+   * Returns a description of an open leg that can be sent to a worker thread. The leg must not be a
+   * stacked leg.
+   */
   getHandle(path: string): LegHandle {
     const device = this.devices.get(path);
     assert(device !== undefined, 'cannot create a handle for a leg that is not open');
@@ -346,8 +359,8 @@ export class OpenLegs {
   }
 
   /**
-   * Records `upper` as the holder of all stacked legs, for a device whose name was unknown when
-   * they were opened.
+   * Records the device named `upper` as the holder (exclusive user) of all stacked legs, for a
+   * device whose name was unknown when they were opened.
    */
   setHolder(upper: string): void {
     for (const { lower } of this.stacked.values()) lower.holder = upper;
@@ -395,13 +408,16 @@ export class OpenLegs {
 
   /**
    * Reads the size of each open device again, because a file or export may have grown since it was
-   * opened.
+   * opened. Stacked legs are skipped.
    */
   async refreshSizes(): Promise<void> {
     for (const device of this.devices.values()) await device.refreshSize();
   }
 
-  /** Moves all open legs from `added` to this object. */
+  /**
+   * Moves all open legs from `added` to this object, which then owns them. Keys and missing legs
+   * are not moved.
+   */
   adopt(added: OpenLegs): void {
     for (const [path, device] of added.devices) this.register(path, device);
     for (const [path, lower] of added.stacked) this.stacked.set(path, lower);
@@ -411,7 +427,7 @@ export class OpenLegs {
 
   /**
    * Closes each leg that is too small for the range that the table uses, and records the leg as
-   * missing.
+   * missing. Stacked legs are not checked.
    */
   async dropUndersized(references: readonly DeviceReference[]): Promise<void> {
     for (const { path, startSector, sectors } of references) {
@@ -437,8 +453,10 @@ export class OpenLegs {
   }
 
   /**
-   * Opens a new leg, or reopens a leg that was closed or missing.
-   * @throws ControlError
+   * Opens and returns a new leg, or reopens a leg that was closed or missing. Use `addStacked` for
+   * a stacked leg.
+   * @throws ControlError busy if the path is still open; any error from opening the leg, even one
+   *   that `options` tolerates
    */
   async openAdditional(path: string, options: OpenLegsOptions): Promise<LegDevice> {
     this.checkNotBeingRemoved(path);
@@ -466,8 +484,8 @@ export class OpenLegs {
   }
 
   /**
-   * Returns the open device that a handle refers to. Used when the device's I/O runs in the control
-   * thread.
+   * Returns the already open device that a handle refers to, and changes nothing. Used when the
+   * device's I/O runs in the control thread.
    */
   attach({ path }: LegHandle | StackedLegHandle): BlockDevice {
     const device = this.devices.get(path) ?? this.stacked.get(path)?.lowerInfo.device ?? null;
@@ -545,8 +563,9 @@ export class OpenLegs {
   }
 
   /**
-   * Acquires a `dm:NAME` leg. If `mayBeMissing` is set, a leg that is inactive, does not exist or
-   * is held by another device is recorded as missing.
+   * Acquires a `dm:NAME` leg, and claims it if `claimOnOpen` is set. If that fails and
+   * `mayBeMissing` is set, the leg is recorded as missing, provided that it is in `inactiveLegs`,
+   * does not exist or is held by another device. All other errors are thrown.
    */
   private async openStacked(path: string, options: OpenLegsOptions): Promise<void> {
     const { upper, stack } = options;
@@ -564,8 +583,8 @@ export class OpenLegs {
   }
 
   /**
-   * Opens a leg of any kind or the dirty log. Records a leg as missing if `options` tolerates the
-   * error.
+   * Opens and tracks a leg of any kind or the dirty log, and adds a newly created file to
+   * `created`. Records a leg as missing if `options` tolerates the error, and otherwise throws.
    */
   private async openOne(path: string, options: OpenLegsOptions): Promise<void> {
     if (path === options.dirtyLog?.path) {
@@ -599,11 +618,16 @@ export class OpenLegs {
     }
   }
 
+  /**
+   * Adds an open device to `devices`, and forwards the takeover notifications of a remote leg to
+   * `onTakenOver`.
+   */
   private register(path: string, device: LegDevice): void {
     this.devices.set(path, device);
     if (device instanceof RemoteLeg) device.onTakenOver((reason) => this.onTakenOver(path, reason));
   }
 
+  /** Calls `register`, and stores the persistent key of the device in `keys`. */
   private async registerWithKey(path: string, device: LegDevice): Promise<void> {
     this.register(path, device);
     // fstat can fail if the underlying filesystem is dead. The leg then has no key.
@@ -611,8 +635,9 @@ export class OpenLegs {
   }
 
   /**
-   * Opens or creates the dirty log device. The log is always opened for writing and is never
-   * allowed to be missing.
+   * Opens or creates the dirty log device. The log is opened for writing even if the legs are
+   * read-only, and is never allowed to be missing.
+   * @throws ControlError
    */
   private async openLog(
     { path, getSizeBytes, hint }: DirtyLogFile,

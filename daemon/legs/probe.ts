@@ -1,12 +1,15 @@
 /**
- * Identifies the existing content of a leg or log device, before dmiod overwrites or truncates it.
+ * Identifies the existing content of a leg (one copy of a mirror's data) or a dirty log device,
+ * before dmiod overwrites or truncates it.
  *
- * The probe first reads the sample: the start and the end of the device, where all signatures are. blkid reports a read
- * error and an empty device in the same way, so only our own read can tell the two apart. A sample of zeros needs no
- * blkid process. Otherwise blkid examines a local leg directly, and any other leg through a sparse in-memory file that
- * has the leg's size and holds the sample.
+ * The probe first reads the sample: the start and the end of the device, where all signatures are.
+ * blkid reports a read error and an empty device in the same way, so only our own read can tell the
+ * two apart. A sample of zeros needs no blkid process. Otherwise blkid examines a local leg
+ * directly, and any other leg through a sparse in-memory file that has the leg's size and holds the
+ * sample.
  *
- * A probe that fails throws, and conflicting signatures count as content. Neither is ever reported as empty.
+ * A probe that fails throws, and conflicting signatures count as content. Neither is ever reported
+ * as empty.
  */
 import { closeSync, ftruncateSync, writeSync } from 'node:fs';
 import { errnoName } from '../../core/base/errno.ts';
@@ -23,7 +26,7 @@ export interface Content {
   readonly description: string;
   /** The UUID or serial number, which all copies of the content share; undefined if the format has none. */
   readonly id: string | undefined;
-  /** Undefined if the end of the content cannot be determined. */
+  /** Where the content ends on the device, or undefined if that cannot be determined. */
   readonly extent: Extent | undefined;
 }
 
@@ -40,7 +43,11 @@ interface ExtraSignature {
   readonly id?: readonly [number, number];
 }
 
-/** The formats that blkid misses. They are checked first, so that local and remote copies get the same identity. */
+/**
+ * The formats that blkid misses, at least when it sees only the sample. They are checked before
+ * blkid runs, for local legs too, so that local and remote copies of the same content get the same
+ * description and ID.
+ */
 const EXTRA_SIGNATURES: readonly ExtraSignature[] = [
   // libblkid does not know qcow2, and knows bcachefs only since version 2.39.
   { description: 'a disk image (qcow2)', offset: 0, magic: 'QFI\xfb' },
@@ -60,7 +67,7 @@ const EXTRA_SIGNATURES: readonly ExtraSignature[] = [
   { description: 'a partition table (gpt)', offset: 4096, magic: 'EFI PART', id: [4152, 4168] },
 ];
 
-/** By blkid's USAGE tag. */
+/** The description for each value of blkid's USAGE tag. */
 const KINDS = new Map([
   ['filesystem', 'a filesystem'],
   ['raid', 'a member of an array or volume group'],
@@ -90,6 +97,10 @@ export async function probeContent(device: BlockDevice): Promise<Content | undef
   return describeTags(found, head, device.limits.logicalBlockSize);
 }
 
+/**
+ * Returns the content for the first of EXTRA_SIGNATURES that matches the start of the device, or
+ * undefined.
+ */
 function findExtraSignature(head: Buffer): Content | undefined {
   const found = EXTRA_SIGNATURES.find(
     ({ offset, magic }) => head.toString('latin1', offset, offset + magic.length) === magic,
@@ -99,6 +110,10 @@ function findExtraSignature(head: Buffer): Content | undefined {
   return { description: found.description, id, extent: undefined };
 }
 
+/**
+ * Runs blkid on a sparse in-memory file of `sectors` sectors that holds the sampled chunks at their
+ * offsets.
+ */
 async function runBlkidOnSample(
   sample: readonly Chunk[],
   sectors: number,
@@ -118,6 +133,10 @@ async function runBlkidOnSample(
   }
 }
 
+/**
+ * Converts blkid's tags to a `Content`, and reads the end of the content from `head`, the start of
+ * the device.
+ */
 function describeTags(tags: BlkidTags, head: Buffer, logicalBlockBytes: number): Content {
   const [type, tableType] = [tags.get('TYPE'), tags.get('PTTYPE')];
   const format = type ?? tableType ?? 'unknown';

@@ -1,6 +1,6 @@
 /**
- * Gives the control thread (the daemon's main thread) access to a device or leg whose I/O runs in
- * another thread.
+ * Gives the control thread (the daemon's main thread) access to a device or leg (backing device)
+ * whose I/O runs in another thread.
  *
  * Each bio becomes one call to that thread and carries a copy of its data. This is slow and is
  * meant for metadata. Client I/O always stays within one thread.
@@ -92,6 +92,10 @@ export class ProxyBlockDevice implements BlockDevice {
     });
   }
 
+  /**
+   * Sends the bio as a command, copies the data of a successful READ into the bio, and returns the
+   * errno. Returns ENXIO if the command cannot be delivered.
+   */
   private async forward(bio: Bio): Promise<number> {
     const { op, flags, sector, sectors } = bio;
     const bytes = op === REQ_OP.WRITE ? gather(bio) : null;

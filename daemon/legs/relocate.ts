@@ -1,6 +1,6 @@
 /**
- * Finds the legs of a mirror after their paths have changed, for mirrors that store no superblock
- * on the legs.
+ * Finds the legs (copies of the data) of a mirror after their paths have changed, for mirrors that
+ * store no superblock on the legs.
  *
  * Such a leg is known only by the path and the key in the device record (the device's JSON file in
  * the state directory). A key is a persistent identifier, such as a disk's serial number
@@ -74,13 +74,15 @@ export function locateLegs(
 
 const NO_MATCH = -1;
 
+/** Returns true if `key` occurs at most once in `keys`. */
 function isUnique(keys: readonly (string | null)[], key: string): boolean {
   return keys.indexOf(key) === keys.lastIndexOf(key);
 }
 
 /**
- * Returns the leg states in `mirror` with each leg at its current path. Afterward, exactly the legs
- * that were found remain open in `legs`.
+ * Returns the leg states in `mirror` with each leg at its current path, and logs a warning for each
+ * leg that has moved. Afterward, exactly the legs that were found and are large enough remain open
+ * in `legs`. The others are in `legs.missing`, and keep their recorded keys.
  *
  * A foreign file or disk at a leg's path is closed, and the leg is marked as manually failed. This
  * prevents an automatic re-add from overwriting what may be the good leg of another mirror.
@@ -134,7 +136,9 @@ const REPLACED_REASON = 'is not the file or disk that was previously at this pat
 
 /**
  * Combines a key with the leg's start sector. The table fixes the start sector for each path, so a
- * leg must not be matched to a path that has a different one.
+ * leg must not be matched to a path that has a different one. An empty key stays empty. An
+ * unconfirmed key, which marks a path that an operator must confirm before the mirror uses it,
+ * becomes "-".
  */
 function keyWithOffset({ startSector }: LegRecord, key: LegKey = ''): string {
   // Every other result is empty or begins with a number, so no key matches an unconfirmed leg.
@@ -143,8 +147,9 @@ function keyWithOffset({ startSector }: LegRecord, key: LegKey = ''): string {
 }
 
 /**
- * Throws if no in-sync leg is open. This check is needed only after a path has changed, because
- * otherwise assembly from the mirror state file reports the problem.
+ * Throws if no in-sync leg is open. This check is needed only after a leg has moved or been
+ * replaced. In other cases, the later step that starts the mirror from its stored leg states
+ * reports the problem.
  */
 function checkInSyncLegPresent(name: string, found: readonly LegRecord[], legs: OpenLegs): void {
   if (found.some(({ path, state }) => state === 'in-sync' && legs.isOpen(path))) return;

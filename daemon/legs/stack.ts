@@ -1,6 +1,7 @@
 /**
- * Device stacking: one device of this daemon (the lower device) serves as the leg `dm:NAME` of
- * another (the upper device, or holder).
+ * Device stacking: one device of this daemon (the lower device) serves as the leg (backing store)
+ * of another (the upper device, or holder). The upper device's table names such a "stacked leg" as
+ * `dm:NAME`.
  *
  * The holder is the only writer of the lower device. While a device is held, no other device can
  * stack on it, it cannot be removed, and its NBD clients may only read, because their writes would
@@ -71,6 +72,7 @@ export interface StackableDevice {
   readonly name: string;
   /** The name of the device that uses this device as a leg, or null. */
   holder: string | null;
+  /** The number of NBD client connections. */
   readonly connections: number;
   readonly isSuspended: boolean;
   /**
@@ -79,6 +81,7 @@ export interface StackableDevice {
   readonly inactive: { readonly addedLegs: Pick<StackableLegs, 'stacked'> } | null;
   readonly currentLegs: StackableLegs;
   readonly recordWriter: DeviceRecordWriter | null;
+  /** Runs operations on the device in the thread that performs its I/O. */
   readonly runner: {
     call<C extends keyof UpperDeviceCalls>(
       name: C,
@@ -116,11 +119,12 @@ export interface DeviceStack {
   colocate(legs: readonly string[], targetThread: DataThread | null): Promise<void>;
   /**
    * Returns the /dev/nbdN at which the device is attached for writing, even if currently
-   * disconnected.
+   * disconnected, or undefined if there is none.
    */
   getAttachedPath(name: string): string | undefined;
   /**
-   * Checks that no device other than `name` uses the mirror with this UUID in its leg superblocks.
+   * Throws if a device other than `name` already uses the mirror whose superblocks have the UUID
+   * `setUuid`.
    * @throws ControlError exists
    */
   checkMirrorUnclaimed(setUuid: string, name: string): void;
@@ -145,7 +149,8 @@ export class StackedLeg {
   }
 
   /**
-   * Makes the device named `upper` the holder of the device that `leg` names.
+   * Makes the device named `upper` the holder of the device that `leg` names, which makes the NBD
+   * export of the lower device read-only.
    * @throws ControlError no-leg, bad-leg, or busy if the lower device is in use or suspended
    */
   static async acquire(
@@ -259,8 +264,8 @@ interface UpperDevice {
 }
 
 /**
- * Returns the name of a suspended device below the given one, or null. Inactive legs are skipped,
- * because a mirror sends them no I/O.
+ * Returns the name of a suspended device below the given one, or null. Legs that are neither in
+ * sync nor resyncing are skipped, because a mirror sends them no I/O.
  */
 async function findSuspendedBelow({
   currentLegs: { stacked },
@@ -293,9 +298,12 @@ interface StackedUpper {
 }
 
 /**
- * Returns a message that explains why the given device cannot use the stacked leg `leg` right now.
- * Returns null if nothing is busy or suspended, if the lower device does not exist, or if `leg` is
- * not a `dm:NAME` leg. The given device may already hold the leg.
+ * Returns a message that explains why the given device cannot use the stacked leg `leg` right now:
+ * the lower device has another holder, has clients, or is blocked by a suspend. The given device
+ * may already hold the leg.
+ *
+ * Returns null in all other cases. That includes a `leg` that is not of the form `dm:NAME`, a lower
+ * device that does not exist, and one that would create a loop.
  */
 export async function findLowerBlocker(
   leg: string,

@@ -1,6 +1,7 @@
 /**
- * Saves sectors in memory before a forced command overwrites them with the metadata of a new
- * device, so that the old content can be restored if the command fails at a later step.
+ * Saves sectors in memory before a command, such as `dmio create --force`, overwrites them with the
+ * metadata of a new device, so that the old content can be restored if the command fails at a later
+ * step.
  */
 import { ERRNO } from '../../core/base/errno.ts';
 import { REQ_OP } from '../../core/block/op.ts';
@@ -27,7 +28,8 @@ export class SectorUndoLog {
   private readonly extents: SavedExtent[] = [];
 
   /**
-   * Saves the sector range [from, to), clipped to the size of the device. Unreadable parts are
+   * Saves the sector range [from, to), rounded outward to logical blocks and clipped to the size of
+   * the device. Only the last 64 MiB of a larger range is saved. Unreadable parts are silently
    * skipped.
    */
   async save(device: BlockDevice, from: number, to: number): Promise<void> {
@@ -43,7 +45,10 @@ export class SectorUndoLog {
     }
   }
 
-  /** Saves both superblock copies of each leg. */
+  /**
+   * Saves both superblock copies at the end of each mirror leg. Skips a device that is too small to
+   * hold them.
+   */
   async saveSuperblocks(legs: readonly MetadataLocation[]): Promise<void> {
     for (const { device, deviceSectors } of legs) {
       const { b } = locateSuperblocks(deviceSectors);
@@ -52,9 +57,9 @@ export class SectorUndoLog {
   }
 
   /**
-   * Writes all saved sectors back and flushes the devices. Extents are written newest first, so
-   * that a sector that was saved twice ends up with its original content. Errors are ignored, so
-   * that one failing device does not prevent the others from being restored.
+   * Writes all saved sectors back, flushes the devices, and empties this log. Extents are written
+   * newest first, so that a sector that was saved twice ends up with its original content. Errors
+   * are ignored, so that one failing device does not prevent the others from being restored.
    */
   async restore(): Promise<void> {
     const devices = new Set(this.extents.map(({ device }) => device));

@@ -1,10 +1,10 @@
 /**
  * Logging to the systemd journal.
  *
- * Messages about events, such as a failed leg, are sent with systemd's Native Journal Protocol.
- * They carry a message ID and structured fields, so that `journalctl MESSAGE_ID=...` or `journalctl
- * DMIOD_DEVICE=data` finds them. All other messages go to stderr as text lines with a priority
- * prefix, which systemd forwards to the journal.
+ * Messages about events, such as the failure of a mirror's leg (one copy of its data), are sent
+ * with systemd's Native Journal Protocol. They carry a message ID and structured fields, so that
+ * `journalctl MESSAGE_ID=...` or `journalctl DMIOD_DEVICE=data` finds them. All other messages go
+ * to stderr as text lines with a priority prefix, which systemd forwards to the journal.
  */
 import { fstatSync } from 'node:fs';
 import type { LogFields } from '../../core/base/ports.ts';
@@ -29,7 +29,10 @@ export function isJournalStream(environment: NodeJS.ProcessEnv, fd = 2): boolean
   }
 }
 
-/** Converts a JSON line from pino to a readable line, with the priority prefix of sd-daemon(3). */
+/**
+ * Converts a JSON line from pino to a readable line of the form `<PRIORITY>DEVICE: MESSAGE (key:
+ * value, ...)`. The priority prefix is that of sd-daemon(3). Control characters are escaped.
+ */
 export function toJournalLine(jsonLine: string): string {
   const { level, msg, ...fields } = JSON.parse(jsonLine) as {
     level: number;
@@ -47,6 +50,7 @@ function formatValue(value: LogFields[string]): string {
   return typeof value === 'object' ? JSON.stringify(value) : String(value);
 }
 
+/** Prefixes the message with "DEVICE: " if a device name is given. */
 function withDevice(device: LogFields[string] | undefined, message: string): string {
   return device === undefined ? message : `${String(device)}: ${message}`;
 }

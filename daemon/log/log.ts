@@ -19,8 +19,10 @@ export interface DaemonLog extends Log {
 }
 
 /**
- * Opens the log. The output on stderr consists of readable lines for a terminal or the journal, and
- * JSON lines otherwise. Lines are written immediately and from this thread. A pino transport in a
+ * Creates the logger, and registers an exit handler that writes any buffered lines. The output on
+ * stderr consists of readable lines for a terminal or the journal, and JSON lines otherwise.
+ *
+ * Lines are written from this thread, immediately unless stderr is blocked. A pino transport in a
  * worker thread would lose the last lines, which are the ones that explain why the daemon exited.
  */
 export function openLog(level: LogLevel): DaemonLog {
@@ -40,8 +42,9 @@ export function openLog(level: LogLevel): DaemonLog {
   const logger = pino({ level }, stream);
   const journal = toJournal ? openJournal() : () => false;
   /**
-   * Sends a message that has a message ID directly to the journal. Returns false if it must go to
-   * stderr instead.
+   * Sends a message directly to the journal, with a syslog(3) priority (3 error, 4 warning, 6
+   * info). Returns false if the message must go to stderr instead, because it has no message ID or
+   * the journal did not accept it.
    */
   const trySendToJournal = (priority: number, fields: LogFields, message: string): boolean => {
     const entry = toJournal ? formatJournalEntry(priority, fields, message) : undefined;

@@ -34,6 +34,10 @@ export class LogSink {
     this.onLinesDropped = onLinesDropped;
   }
 
+  /**
+   * Queues a line and writes the queue immediately, unless a retry is already scheduled. Drops and
+   * counts the line if the queue is full.
+   */
   write(line: string): void {
     const bytes = Buffer.from(line);
     if (this.bufferedBytes + bytes.length > MAX_BUFFERED_BYTES) {
@@ -47,7 +51,7 @@ export class LogSink {
 
   /**
    * Writes the buffered lines before the process exits, blocking for up to a second if the reader
-   * is slow.
+   * is slow. Lines that are still buffered after that are not written.
    */
   flushSync(): void {
     clearTimeout(this.retryTimer);
@@ -58,7 +62,10 @@ export class LogSink {
     }
   }
 
-  /** Writes the buffered lines, and schedules a retry if some remain. */
+  /**
+   * Writes the buffered lines. Schedules a retry if some remain, and otherwise reports any dropped
+   * lines.
+   */
   private flush(): void {
     this.retryTimer = undefined;
     if (this.tryWriteBuffered()) this.reportDropped();
@@ -66,8 +73,9 @@ export class LogSink {
   }
 
   /**
-   * Reports the number of dropped lines, if any. Returns true if it did, because the report adds a
-   * line to the log.
+   * Passes the number of dropped lines, if any, to `onLinesDropped` and resets the count. Returns
+   * true in that case, which tells the caller that the callback has probably queued another line to
+   * write.
    */
   private reportDropped(): boolean {
     const { droppedLines } = this;
@@ -78,7 +86,7 @@ export class LogSink {
 
   /**
    * Writes as much of the buffer as the descriptor accepts. Returns true if the buffer is now
-   * empty.
+   * empty. A permanent error, such as EPIPE, silently discards the whole buffer.
    */
   private tryWriteBuffered(): boolean {
     let written = 0;
@@ -103,10 +111,13 @@ export class LogSink {
 }
 
 /**
- * Returns a descriptor for stderr on which writes do not block. O_NONBLOCK belongs to the open file
- * description, which is shared with other processes that use the same pipe or terminal, and Node
- * clears that flag on terminals. A pipe or terminal is therefore opened again through /proc, which
- * gives this process its own flag. A socket, such as the journal's, cannot be opened again.
+ * Returns a descriptor for stderr on which writes do not block.
+ *
+ * O_NONBLOCK belongs to the open file description, which is shared with other processes that use
+ * the same pipe or terminal, and Node clears that flag on terminals. A pipe or terminal is
+ * therefore opened again through /proc, which gives this process its own flag. For a regular file
+ * or a socket, such as the journal's, or if opening fails, the result is the existing descriptor 2.
+ * Writes to a file or terminal can then still block.
  */
 export function openNonblockingStderr(): number {
   const { O_WRONLY, O_NONBLOCK, O_NOCTTY } = constants;

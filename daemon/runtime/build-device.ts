@@ -1,6 +1,6 @@
 /**
- * Builds a running device from a device-mapper table and its already opened legs, and replaces the
- * table of such a device.
+ * Builds a running device from a device-mapper table and its already opened legs (backing devices),
+ * and replaces the table of such a device.
  *
  * This code runs in the thread that performs the device's I/O: the control (main) thread with the
  * `node` engine, or a worker thread with the `uring` engine. A table is built completely or not at
@@ -53,12 +53,21 @@ export interface TableDefinition {
   readonly name: string;
   readonly table: string;
   readonly readOnly: boolean;
+  /** The mirror's options, such as its read policy, leg timeouts and checksums. */
   readonly rules: MirrorPolicy;
-  /** How the mirror starts, or null if the table has no mirror. */
+  /**
+   * The metadata and leg states with which the mirror starts, or null if the table has no mirror.
+   */
   readonly plan: MirrorPlan | null;
-  /** The contents of the mirror's `disk` log, or null if there is no such log or the log is to be initialized. */
+  /**
+   * The contents of the mirror's `disk` log (a write-intent bitmap on a separate device, as in
+   * dm-mirror), or null if there is no such log or the log is to be initialized.
+   */
   readonly log: Uint8Array | null;
-  /** The last event number of the mirror that this one replaces. */
+  /**
+   * The event counter (as in `dmsetup wait`) of the mirror that this one replaces, from which the
+   * new mirror continues.
+   */
   readonly eventNr: number;
 }
 
@@ -66,10 +75,13 @@ export interface TableDefinition {
 interface LegSource {
   /** Maps the path of each missing leg to the reason. */
   readonly missing: ReadonlyMap<string, string>;
+  /**
+   * Returns the open device at `path`, or a placeholder that fails all I/O if the leg is missing.
+   */
   getDeviceOrAbsent(path: string): BlockDevice;
   /**
-   * Returns the device for a leg that the control thread has just opened or, for a `dm:NAME` leg,
-   * acquired.
+   * Returns the block device for a leg that is added while the device runs. The control thread has
+   * just opened the leg or, if the leg is another device of this daemon (`dm:NAME`), acquired it.
    */
   attach(leg: LegHandle | StackedLegHandle): BlockDevice;
 }
@@ -100,14 +112,15 @@ export interface BuiltDevice {
    * The devices that a table without a mirror uses. Empty for a mirror, which manages its own legs.
    */
   lowerDevices: readonly BlockDevice[];
+  /** See `LegSource.attach`. */
   attach(leg: LegHandle | StackedLegHandle): BlockDevice;
   /** Request counts and latencies of the NBD clients. */
   readonly clientStats: IoStats;
 }
 
 /**
- * Builds a device and its NBD export. If this fails, the caller remains responsible for closing the
- * legs.
+ * Builds a device and its NBD export. A mirror is constructed but not started. If this fails, the
+ * caller remains responsible for closing the legs.
  * @throws ControlError
  */
 export function buildDevice(request: BuildRequest, environment: TargetEnvironment): BuiltDevice {
@@ -140,9 +153,12 @@ export function buildDevice(request: BuildRequest, environment: TargetEnvironmen
 }
 
 /**
- * Replaces the table of a suspended device. If the old table is a mirror, the mirror must be frozen
- * (the `freeze` call in rpc.ts). A mirror in the new table starts when the device is resumed.
- * @throws ControlError, in which case the device keeps its old table
+ * Replaces the table of a suspended device, and updates `parts` in place. If the old table is a
+ * mirror, its superblock updates must have been stopped with the `freeze` call (rpc.ts). A mirror
+ * in the new table inherits the unreported writeback errors and the resync settings of the old
+ * mirror, and starts when the device is resumed.
+ * @throws ControlError busy if the device would shrink while clients are connected, or any error
+ *   from building the table. The device then keeps its old table.
  */
 export function swapTable(
   parts: BuiltDevice,
@@ -275,6 +291,10 @@ function toLegBindings(
   });
 }
 
+/**
+ * Constructs the mirror from its loaded metadata and the options in `rules`, without starting it.
+ * @throws ControlError bad-argument if the read policy is invalid
+ */
 function createMirror(
   { name, rules, onEvent, eventNr }: BuildRequest,
   { legSuperblocks: _, ...start }: LoadedMirror,

@@ -1,5 +1,6 @@
 /**
- * Validates and initializes the log device of a mirror with a dm-mirror `disk` log.
+ * Validates and initializes the log device of a mirror with a dm-mirror `disk` log, which is a
+ * write-intent bitmap on a separate device. A "leg" is one copy of the mirror's data.
  *
  * The log consists of a header and one bit per region, in the kernel's dm-log format, where a set
  * bit means clean. The control (main) thread runs this code before the mirror starts. Afterward,
@@ -7,8 +8,8 @@
  *
  * A new log is durably zeroed before the device record (the device's file in the state directory)
  * refers to the log. After a crash at that point, the empty log marks every region as dirty. A
- * daemon without a state directory (`dmio serve`) also stores the leg states, in the format of a
- * mirror state file, at the end of the log device.
+ * daemon without a state directory (`dmio serve`) also stores the leg states (which legs are in
+ * sync) in two superblock copies at the end of the log device.
  */
 import { sectorsToBytes, sectorsFloor } from '../../core/base/units.ts';
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
@@ -57,6 +58,7 @@ export interface LoadedDiskLog {
   readonly recordedSectors?: number;
 }
 
+/** The result for a log device whose content is not used and must be initialized. */
 export const NO_LOG: LoadedDiskLog = { bytes: null, record: null };
 
 /**
@@ -79,7 +81,17 @@ export function computeLogFileBytes(sectors: number, regionSectors: number): num
 
 /**
  * Reads the log and checks that the mirror may use it. Writes nothing.
- * @param force accept or discard foreign content, unless the policy is `recorded`
+ *
+ * A device without a log header must be blank. The result is then NO_LOG, or an all-dirty log with
+ * the policy `recorded`. For a device with a valid log, the first matching rule applies:
+ *
+ * 1. With the policy `recorded`, the log is used.
+ * 2. If the device also stores states for these legs, the log and those states are used.
+ * 3. With the policy `new`, the log is refused, or discarded with `force`.
+ * 4. A log with a different region count is refused, unless `force` is set.
+ * 5. The log is used, unless the table line specifies `sync` or `nosync`.
+ * @param force also discard a damaged log or other data on the device, unless the policy is
+ *   `recorded`
  * @throws ControlError bad-leg, no-leg, would-lose-data, io
  */
 export async function loadDiskLog(
@@ -134,8 +146,12 @@ export async function loadDiskLog(
 }
 
 /**
- * Durably writes the result of `loadDiskLog` to the log device, unless the device already holds a
- * log of the right size. Call this before the new mirror is recorded or reported.
+ * Durably writes the result of `loadDiskLog` to the log device. Call this before the new mirror is
+ * recorded or reported.
+ *
+ * If `found.bytes` is null, the log is filled with zeros. Otherwise the log is rewritten with this
+ * mirror's region count, unless `found.bytes` already has a header with that count or cannot be
+ * decoded.
  * @param undoLog receives the previous content of the device
  * @throws ControlError io
  */
@@ -167,8 +183,11 @@ export async function initializeDiskLog(
 /**
  * Loads and initializes the log of a mirror that has a device record. Returns the content of the
  * log, or null if the mirror has no `disk` log.
+ *
+ * If the file or disk at the log's path is not the one that the record identifies, it is accepted
+ * only if it marks no region as clean, because its clean bits would not describe this mirror.
  * @param isAllDirty mark every region as dirty, regardless of the stored bits
- * @throws ControlError bad-leg, io
+ * @throws ControlError bad-leg, no-leg, io
  */
 export async function openRecordedLog(
   { table, keys }: DeviceRecord,
@@ -196,9 +215,14 @@ export async function openRecordedLog(
 }
 
 /**
- * Reads the leg states that a daemon without a state directory stored at the end of the log device.
- * A leg that is not listed there needs a full resync. Returns null if there are no leg states or
- * they list none of these legs.
+ * Reads the leg states that a daemon without a state directory stored at the end of the log device,
+ * and returns them with the log `bytes`. Returns null if there are no leg states or they list none
+ * of these legs.
+ *
+ * A leg that is not listed there, or that is blank while another leg has data, is marked for a full
+ * resync. If the size or region size of the mirror has changed, modifies `bytes` so that all
+ * regions are dirty.
+ * @throws ControlError no-leg if the blank legs were the only in-sync legs
  */
 async function readLogLegStates(
   device: BlockDevice,
@@ -295,7 +319,9 @@ const MAX_WRITE_SECTORS = 2048;
 
 /**
  * Writes the header block and the rest of the log in the given order, with a flush after each part.
+ * `header-first`, which is used for zeroing, invalidates an old log before its bits change.
  * `header-last` ensures that a new region count takes effect only after all bits are durable.
+ * @throws ControlError io
  */
 async function writeInOrder(
   device: BlockDevice,

@@ -1,10 +1,11 @@
 /**
  * Converts a mirror's start plan into the options for constructing the mirror.
  *
- * The control (main) thread reads the metadata and decides the state of each leg. That decision is
- * the "assembly". The plan carries the assembly to the thread that performs the mirror's I/O, where
- * this module combines the plan with the open devices. The metadata is either on the legs or in a
- * mirror state file on this host.
+ * The control (main) thread reads the metadata and decides the state of each leg (one copy of the
+ * data). That decision is the "assembly", and the devices that were examined for it are its
+ * "inputs". The plan carries the assembly to the thread that performs the mirror's I/O, where this
+ * module combines the plan with the open devices. The metadata is either on the legs or in a mirror
+ * state file on this host.
  */
 import type { BlockDevice } from '../../core/block/device.ts';
 import type { MirrorArgs } from '../../core/dm/target-mirror.ts';
@@ -81,9 +82,12 @@ export type LoadedMirror = LoadedMirrorOptions & {
 };
 
 /**
- * Returns the options for a mirror, including its superblock store and dirty log. If the
- * superblocks are on the legs, the state file receives an extra copy that detects legs that were
- * rolled back.
+ * Returns the options for a mirror, including its superblock store and dirty log (write-intent
+ * bitmap). Performs no I/O.
+ *
+ * If the superblocks are on the legs, the state file, if any, receives an extra copy that detects
+ * legs that were rolled back to older content. Otherwise the superblocks go to the state file, or
+ * to the end of the `disk` log device if there is no state file. With neither, they are not stored.
  */
 export function loadMirrorFromPlan(
   plan: MirrorPlan,
@@ -127,7 +131,8 @@ export function loadMirrorFromPlan(
 
 /**
  * Returns the legs with the path, start sector, size and failure details that the daemon knows for
- * each.
+ * each. If a leg has a stored failure reason and is also missing now, the reason why it is missing
+ * replaces the stored one.
  */
 function applyLegRecords(
   plan: MirrorPlan,
@@ -152,11 +157,13 @@ function getBoundDevice(path: string, bindings: ReadonlyMap<string, LegBinding>)
   return bindings.get(path)?.device as BlockDevice;
 }
 
+/** Converts the plan's lists of out-of-sync regions into a lookup of one bitset per leg slot. */
 function deserializeBitmap({ states, outOfSync }: NonNullable<MirrorPlan['bitmap']>): LoadedBitmap {
   const bySlot = new Map(outOfSync);
   return { states, getOutOfSync: (slot) => toRegionBitset(states.length, bySlot.get(slot)) };
 }
 
+/** Returns a bitset of `regions` bits, in which the bits listed in `numbers` are set. */
 function toRegionBitset(regions: number, numbers: Uint32Array | undefined): RegionBitset {
   const bits = new RegionBitset(regions);
   for (const region of numbers ?? []) bits.setRange(region, region);

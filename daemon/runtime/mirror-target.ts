@@ -1,6 +1,6 @@
 /**
  * Adapts a RAID 1 mirror (`MirrorDevice`) to the `Target` interface, so that a device-mapper table
- * can contain it.
+ * can contain it. A "leg" is one copy of the mirror's data.
  */
 import type { Bio } from '../../core/block/bio.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
@@ -39,13 +39,17 @@ export class MirrorTarget implements Target {
   }
 
   /**
-   * Stores the allocation status of the first extent of the range in `run`, for NBD block status.
+   * Fills the output parameter `run` with the allocation status of the first extent of the range,
+   * for NBD block status.
    */
   getAllocation(sector: number, sectors: number, run: Extent): void {
     queryMirrorAllocation(this.mirror, sector, sectors, run);
   }
 
-  /** Stores the sync status of the first extent of the range in `run`, for NBD block status. */
+  /**
+   * Fills the output parameter `run` with the sync status of the first extent of the range, for NBD
+   * block status.
+   */
   getMirrorState(sector: number, sectors: number, run: Extent): void {
     queryMirrorStatus(this.mirror, sector, sectors, run);
   }
@@ -63,6 +67,7 @@ export class MirrorTarget implements Target {
     this.mirror.lifecycle.commitClean(done);
   }
 
+  /** Resumes the mirror after a suspend, or starts the mirror if its table was just swapped in. */
   resume(): void {
     if (this.hasStarted) this.mirror.lifecycle.resume();
     else this.mirror.start();

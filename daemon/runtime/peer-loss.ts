@@ -1,9 +1,11 @@
 /**
  * Rejects management commands while a mirror's I/O is suspended by its peer-loss policy.
  *
- * With `--on-peer-loss wait` or `wait-for-fence`, a mirror that loses a leg from which another host
- * could start suspends client I/O and superblock updates. The mirror continues when the leg returns
- * or the other host is confirmed as fenced.
+ * With `--on-peer-loss wait` or `wait-for-fence`, a mirror suspends client I/O and superblock
+ * updates when it loses a leg (one copy of its data) from which another host could start the same
+ * mirror. Continuing could make the two copies diverge (split brain). The mirror continues when the
+ * leg returns or the other host is confirmed as fenced. This is unrelated to `dmio suspend`, which
+ * these functions ignore.
  */
 import { ControlError } from '../../core/control/error.ts';
 import { formatPeerLossMessage } from '../../core/control/on-peer-loss.ts';

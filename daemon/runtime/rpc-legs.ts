@@ -1,11 +1,15 @@
 /**
- * Implements the device calls (see rpc.ts) that inspect and change the legs of a running mirror.
+ * Implements the device calls (see rpc.ts) that inspect and change the legs (copies of the data) of
+ * a running mirror.
  *
  * The control (main) thread makes these calls, and the handlers run in the thread that performs the
- * mirror's I/O. A call that adds, fails or removes a leg replies only after the superblock update
- * that records the change has committed. A leg is "active" if it receives writes, which means that
- * it is in sync or resyncing. A `leg` argument is a leg's name or slot number, except in the
- * `leg-is-*` notifications, which take only a name.
+ * mirror's I/O. A call that adds, fails or removes a leg on request replies only after the
+ * superblock update that records the change has committed, which means that it is durable. A leg is
+ * "active" if it receives writes, which means that it is in sync or resyncing. A `leg` argument is
+ * a leg's name or slot number, except in the `report-leg-*` notifications, which take only a name.
+ *
+ * The "peer-loss policy" (`--on-peer-loss`) can suspend a mirror's I/O and superblock updates after
+ * the loss of a leg from which another host could start the mirror.
  */
 import type { LegMetadata } from '../../core/mirror/format/superblock.ts';
 import { errnoName } from '../../core/base/errno.ts';
@@ -52,7 +56,8 @@ export type LegInfo = Omit<LegReport, 'name'>;
 /** What is known about the content of a remote leg when its device is detached. */
 export interface DetachedRemoteState {
   /**
-   * Fingerprints of data that the leg must still hold when it is reopened. Empty if none are known.
+   * Fingerprints (hashes of sample blocks) of data that the leg must still hold when it is
+   * reopened. Empty if none are known.
    */
   readonly remembered: readonly SavedFingerprint[];
   /** True if the server has already returned content that differs from what the mirror wrote. */
@@ -65,7 +70,8 @@ export interface LegCalls {
   'get-leg-info': { readonly args: { readonly leg: string }; readonly value: LegInfo };
   /**
    * Confirms that the other host is fenced, so that a mirror suspended by its peer-loss policy
-   * stops waiting for the given legs. An empty list means all awaited legs.
+   * stops waiting for the given legs. An empty list means all awaited legs. The policy `wait`
+   * requires `force`. Returns the legs that were given up and those that are still awaited.
    */
   'confirm-fenced': {
     readonly args: { readonly legs: readonly string[]; readonly force: boolean };
@@ -79,7 +85,16 @@ export interface LegCalls {
     readonly args: { readonly leg: string; readonly order: BlockCommand };
     readonly value: BlockResult;
   };
+  /**
+   * Fails a leg at an operator's request, which also prevents its automatic re-add. Rejects with
+   * `would-lose-data` if the leg has the only up-to-date copy of some data, or if the other in-sync
+   * legs do not respond.
+   */
   'fail-leg': { readonly args: { readonly leg: string }; readonly value: LegInfo };
+  /**
+   * Removes a leg permanently. Rejects like `fail-leg`, and with `busy` if the leg is already being
+   * removed.
+   */
   'remove-leg': { readonly args: { readonly leg: string }; readonly value: LegInfo };
   /**
    * Runs the checks of `add-leg` (if `leg` is null) or `re-add-leg` without changing anything. The
@@ -97,7 +112,10 @@ export interface LegCalls {
    * Reports that the file of a leg was truncated. Has no effect on a device that is not a mirror.
    */
   'report-leg-truncated': { readonly args: { readonly leg: string }; readonly value: null };
-  /** Reports that another host has taken over a remote leg, which stops this mirror. */
+  /**
+   * Reports that another host has taken over a remote leg, which stops this mirror. Has no effect
+   * if the leg is unknown, stale or was failed by an operator.
+   */
   'report-leg-taken-over': {
     readonly args: { readonly leg: string; readonly why: string };
     readonly value: null;
@@ -109,13 +127,18 @@ export interface LegCalls {
    */
   'report-leg-deleted': { readonly args: { readonly leg: string }; readonly value: boolean };
   /**
-   * Rejects a new table that would trust only the given legs, if some data is up to date on none of
-   * them.
+   * Rejects with `would-lose-data` if some data is up to date on none of the given legs. Used
+   * before loading a new table that would trust only those legs.
    */
   'check-sync-sources': {
     readonly args: { readonly legs: readonly string[] };
     readonly value: null;
   };
+  /**
+   * Adds an open device as a new leg and starts its full resync. `replaces` names a leg to remove
+   * once the new leg is in sync, or is null. A `writeMostly` leg is read only if no other leg has
+   * the data.
+   */
   'add-leg': {
     readonly args: {
       readonly device: LegHandle;
@@ -165,8 +188,9 @@ export interface LegCalls {
     readonly value: DetachedRemoteState | null;
   };
   /**
-   * Reactivates a leg with a reopened device, whose path becomes the name of the leg. If `isSame`
-   * is false, the content is unknown and the leg gets a full resync.
+   * Reactivates an inactive, idle leg with a reopened device, whose path becomes the name of the
+   * leg. If `isSame` is true, the device still has the leg's content, and only the regions that it
+   * missed are resynced. Otherwise the leg gets a full resync.
    */
   're-add-leg': {
     readonly args: {
@@ -191,6 +215,7 @@ type LegHandlers = {
   ) => void;
 };
 
+/** The handler of each call. `LegCalls` describes what the calls do. */
 export const LEG_HANDLERS: LegHandlers = {
   'get-leg-info': (parts, { leg }, reply) => {
     const mirror = requireMirror(parts);
@@ -401,8 +426,9 @@ function rejectOnError(reply: Rejecter, action: () => void): void {
 }
 
 /**
- * Probes the other in-sync legs before `leg` is failed or removed, and then runs `action`. If the
- * probe finds that they do not respond, rejects the call and leaves `leg` unchanged.
+ * Probes the other in-sync legs before `leg` is failed or removed, and then runs `action`. Rejects
+ * the call instead if the other legs do not respond, if `leg` was removed meanwhile, or if the
+ * peer-loss policy has suspended I/O. A ControlError from `action` also rejects the call.
  */
 function whenRedundant(mirror: MirrorDevice, leg: Leg, reply: Rejecter, action: () => void): void {
   probeOtherLegs(mirror, leg, (unresponsive) => {
@@ -417,8 +443,9 @@ function whenRedundant(mirror: MirrorDevice, leg: Leg, reply: Rejecter, action: 
 }
 
 /**
- * Returns the content fingerprints of a remote leg. Such a leg is a RemoteDevice in a worker thread
- * and a RemoteLeg in the control thread.
+ * Returns the content fingerprints of a remote leg, or only `hasContentChanged` if the content is
+ * known to have changed. Returns NO_REMOTE_STATE for a local leg. A remote leg is a RemoteDevice in
+ * a worker thread and a RemoteLeg in the control thread.
  */
 function captureRemoteState(device: BlockDevice): DetachedRemoteState {
   const isRemote = device instanceof RemoteDevice || device instanceof RemoteLeg;
@@ -458,7 +485,8 @@ export function requireLeg(mirror: MirrorDevice, nameOrSlot: string): Leg {
 }
 
 /**
- * Returns the block device for a leg handle, after checking that the device fits the mirror.
+ * Returns the block device for a leg handle, after checking that the device fits the mirror. Does
+ * not add the device to the mirror.
  * @throws ControlError bad-leg
  */
 function attach(
@@ -492,8 +520,9 @@ function checkLegFits(
 }
 
 /**
- * Throws if the mirror cannot accept a new leg at `path`. Returns the leg to remove once the new
- * leg is in sync, or null.
+ * Throws if the mirror cannot accept a new leg at `path`: I/O is suspended by the peer-loss policy,
+ * the path is already a leg, no slot is free, or the leg `replaces` is unknown or already being
+ * replaced. Returns the leg to remove once the new leg is in sync, or null.
  */
 function checkCanAddLeg(mirror: MirrorDevice, path: string, replaces: string | null): Leg | null {
   checkIoNotSuspended(mirror);
@@ -530,8 +559,9 @@ function checkLegIdle(leg: Leg): void {
 }
 
 /**
- * Returns a commit callback that replies with the state of the leg. The out-of-sync byte count is
- * taken now, because the resync may already have copied some data by the time the change commits.
+ * Returns a commit callback that replies with the state of the leg, or rejects the call if the
+ * commit failed. The out-of-sync byte count is taken now, because the resync may already have
+ * copied some data by the time the change commits.
  */
 function createLegReplier(
   mirror: MirrorDevice,
@@ -550,6 +580,10 @@ function getLegInfo(mirror: MirrorDevice, leg: Leg): LegInfo {
   return { leg: name, index, state, outOfSyncBytes: countOutOfSyncBytes(mirror, leg) };
 }
 
+/**
+ * Replies when all changes so far have committed, or rejects with `io` if the superblock update
+ * fails.
+ */
 function replyWhenDurable(mirror: MirrorDevice, reply: RpcReply<null>): void {
   waitForCommit(mirror, (errno) => {
     if (errno === 0) reply.done(null);
@@ -567,6 +601,11 @@ function failNotCommittedError(mirror: MirrorDevice, { name }: Leg, errno: numbe
   return new ControlError(code, `leg ${name} is marked as failed, but only in memory: ${message}`);
 }
 
+/**
+ * Returns the error for an attempt to fail or remove a leg that has the only up-to-date copy of
+ * some data. `unresponsive` lists other in-sync legs that do not count because they did not
+ * respond.
+ */
 function lastCopyError(
   mirror: MirrorDevice,
   leg: Leg,

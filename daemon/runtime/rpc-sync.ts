@@ -1,7 +1,8 @@
 /**
  * Implements the device calls (see rpc.ts) behind `dmio scrub`, `dmio resync` and `dmio stats`. A
- * scrub compares the in-sync legs of a mirror, and a resync copies data to an out-of-date leg.
- * These functions run in the thread that performs the device's I/O.
+ * scrub compares the in-sync legs (copies of the data) of a mirror, and a resync copies data to an
+ * out-of-date leg. These functions run in the thread that performs the device's I/O. The scrub and
+ * resync commands throw ControlError `unsupported` for a device that is not a mirror.
  */
 import { assert } from '../../core/base/assert.ts';
 import { ControlError } from '../../core/control/error.ts';
@@ -18,6 +19,10 @@ import { getScrubStatus } from './status.ts';
 
 export interface ScrubCommand {
   readonly action: 'start' | 'stop' | 'show';
+  /**
+   * How to resolve a difference: only report it, use the majority of the legs, or copy from the leg
+   * `from`.
+   */
   readonly repair: 'none' | 'majority' | 'from-leg';
   /** The name or slot number of the source leg if `repair` is `from-leg`. */
   readonly from: string | null;
@@ -55,8 +60,9 @@ export interface DeviceStats {
 
 /**
  * Starts or stops a scrub, or only reports its state (`show`). Does not wait for the scrub to
- * finish.
- * @throws ControlError no-leg, busy, would-lose-data, bad-argument; io if there is no scrub to stop
+ * finish. If a `majority` repair is impossible because only two legs are in sync, starts a scrub
+ * without repair instead.
+ * @throws ControlError no-leg, busy, would-lose-data; io if there is no scrub to stop
  */
 export function runScrubCommand(parts: BuiltDevice, command: ScrubCommand): SyncCommandResult {
   const mirror = requireMirror(parts);
@@ -133,6 +139,11 @@ function toSyncResult(mirror: MirrorDevice): SyncCommandResult {
   };
 }
 
+/**
+ * Converts the repair options of a command to the mirror's form, which identifies the source leg by
+ * slot number.
+ * @throws ControlError no-leg
+ */
 function toScrubRepair(mirror: MirrorDevice, { repair, from, force }: ScrubCommand): ScrubRepair {
   if (repair !== 'from-leg') return repair;
   return { fromLeg: requireLeg(mirror, from ?? '').slot, overridesChecksums: force === true };

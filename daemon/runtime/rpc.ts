@@ -7,9 +7,10 @@
  * immediately or from a callback. Handlers must not use promises, because a worker thread never
  * returns to the Node.js event loop and would never run their continuations.
  *
- * A table is replaced with the sequence `suspend`, `freeze`, `Runner.swap`, `resume`. Independently
- * of `suspend`, a mirror's peer-loss policy can suspend I/O after the loss of a remote leg
- * (peer-loss.ts).
+ * A device-mapper table is replaced with the sequence `suspend`, `freeze`, `Runner.swap`, `resume`.
+ * Independently of `suspend`, a mirror's peer-loss policy can suspend I/O after the loss of a
+ * remote leg (peer-loss.ts). A "leg" is a backing store of a device, and an "upper device" is one
+ * that uses this device as a leg.
  */
 import { ControlError } from '../../core/control/error.ts';
 import { errnoName } from '../../core/base/errno.ts';
@@ -38,17 +39,20 @@ export interface ExportInfo {
   readonly sectors: number;
   readonly limits: QueueLimits;
   readonly logicalBlockBytes: number;
+  /** The NBD metadata contexts that the export supports for block status. */
   readonly contexts: readonly string[];
 }
 
 /** The argument and result types of every call. */
 interface DeviceCalls extends LegCalls {
   /**
-   * Returns the current status. `cells` is the width of the region map, and 0 or null omits the
-   * map.
+   * Returns the current status. `cells` is the width in characters of a text map of the mirror's
+   * regions, and 0 or null omits the map.
    */
   status: { readonly args: { readonly cells: number } | null; readonly value: RuntimeStatus };
+  /** Starts or stops a comparison of the mirror's legs, or reports its state. */
   scrub: { readonly args: ScrubCommand; readonly value: SyncCommandResult };
+  /** Pauses or resumes the resync, and sets its rate limits. */
   resync: { readonly args: ResyncCommand; readonly value: SyncCommandResult };
   stats: { readonly args: { readonly withLatencies: boolean }; readonly value: DeviceStats };
   /**
@@ -58,14 +62,18 @@ interface DeviceCalls extends LegCalls {
   'check-not-awaiting-peer': { readonly args: null; readonly value: null };
   /**
    * Suspends the device. Replies when no request is in flight and, with `flush`, when all writes
-   * are durable.
+   * are durable. The flush is skipped if `isFlushedByUpper` is true. Rejects if the flush fails, or
+   * if the peer-loss policy suspends I/O before or during the call.
    */
   suspend: { readonly args: { readonly flush: boolean }; readonly value: null };
   resume: { readonly args: null; readonly value: null };
   /**
-   * Prepares a suspended device for a table swap: flushes the device and stops the superblock
-   * updates of its mirror. With `allowDataLoss`, a device without a mirror proceeds even if the
-   * flush fails, so that a dead backing device can be replaced.
+   * Prepares a suspended device for a table swap: flushes the device, unless `isFlushedByUpper` is
+   * true, and stops the superblock updates of its mirror.
+   *
+   * Rejects with `busy` if a leg is being removed or has timed-out requests in flight. Also rejects
+   * if the flush fails. With `allowDataLoss`, a device without a mirror proceeds despite a failed
+   * flush, so that a dead backing device can be replaced.
    */
   freeze: { readonly args: { readonly allowDataLoss: boolean }; readonly value: FreezeResult };
   /** Undoes `freeze` when the table is not replaced after all. */
@@ -85,7 +93,15 @@ interface DeviceCalls extends LegCalls {
     readonly args: { readonly isHeldAsLeg: boolean };
     readonly value: ExportInfo;
   };
+  /**
+   * Returns true if a mirror that uses this export as a leg, with a writer ID other than `id`, is
+   * connected or still has requests in flight.
+   */
   'has-other-writer': { readonly args: { readonly id: string }; readonly value: boolean };
+  /**
+   * Sends a message to the target that maps `sector`, like `dmsetup message`, and returns the
+   * response.
+   */
   message: {
     readonly args: { readonly sector: number; readonly words: readonly string[] };
     readonly value: string;
@@ -115,12 +131,14 @@ type Handlers = {
 
 /**
  * Returns true if this device is not a mirror and is the leg of an upper device. Flushing is then
- * left to the upper device, because the upper device must be the one that receives any flush error.
+ * left to the upper device, because a flush error is reported only once, and the upper device must
+ * see that error to know that writes were lost.
  */
 function isFlushedByUpper({ mirror, exported }: Pick<BuiltDevice, 'mirror' | 'exported'>): boolean {
   return mirror === null && exported.isStackedOn;
 }
 
+/** The handler of each call. `DeviceCalls` describes what the calls do. */
 const HANDLERS: Handlers = {
   status: (parts, args, reply) => {
     reply.done(getRuntimeStatus(parts, args?.cells ?? 0));
@@ -232,11 +250,19 @@ export function getExportInfo({ exported, mapped }: BuiltDevice): ExportInfo {
   };
 }
 
+/**
+ * Returns the error for a table swap that is refused because `leg` still has timed-out requests in
+ * flight.
+ */
 function busyLegError(name: string, leg: string): ControlError {
   const reason = 'has timed-out requests that are still in flight';
   return new ControlError('busy', `cannot replace the table of ${name}: leg ${leg} ${reason}`);
 }
 
+/**
+ * Returns the error for a failed flush. `outcome` is the operation that is refused, such as
+ * "suspend".
+ */
 function flushFailedError(name: string, outcome: string, errno: number): ControlError {
   const reason = `the final flush or metadata update failed: ${errnoName(errno)}`;
   return new ControlError('io', `cannot ${outcome} device ${name}: ${reason}`);

@@ -1,6 +1,6 @@
 /**
  * Defines `Runner`, the interface through which the control (main) thread manages a running device
- * regardless of which thread performs the device's I/O.
+ * regardless of which thread performs the device's I/O. A "leg" is a backing store of a device.
  *
  * `LocalRunner` serves a device in the control thread itself (the `node` engine).
  * daemon/worker/runner.ts has the implementation for worker threads.
@@ -50,13 +50,20 @@ export interface Runner {
 export interface SwapPlan {
   readonly definition: DeviceDefinition;
   readonly legs: OpenLegs;
-  /** Null if the new table is not a mirror. */
+  /**
+   * The metadata and leg states with which the new mirror starts, or null if the new table is not a
+   * mirror.
+   */
   readonly plan: MirrorPlan | null;
   /**
-   * The content of the mirror's `disk` log, or null if there is no such log or the log was just
-   * initialized.
+   * The content of the mirror's `disk` log (a write-intent bitmap on a separate device), or null if
+   * there is no such log or the log was just initialized.
    */
   readonly log: Uint8Array | null;
+  /**
+   * The event counter (as in `dmsetup wait`) of the old mirror, from which the new mirror
+   * continues.
+   */
   readonly eventNr: number;
 }
 
@@ -117,8 +124,9 @@ export function shutDownDevice(
 const IDLE_POLL_MS = 50;
 
 /**
- * Calls `onIdle` once no timed-out request is in flight. A leg may still execute such a request, so
- * the leg must not be closed earlier.
+ * Calls `onIdle` once the mirror has no timed-out request in flight, which is polled every
+ * IDLE_POLL_MS. Calls `onIdle` immediately if there is no such request or no mirror. A leg may
+ * still execute a timed-out request, so the leg must not be closed earlier.
  */
 export function whenLegsIdle(mirror: MirrorDevice | null, onIdle: () => void): void {
   if (mirror?.hasAbandonedIo() !== true) onIdle();

@@ -1,6 +1,7 @@
 /**
  * Collects the status of a running device, in the thread that performs the device's I/O. The result
- * is the basis of `dmio status`, `dmio table` and `dmio info`.
+ * is the basis of `dmio status`, `dmio table` and `dmio info`. A "leg" is one copy of a mirror's
+ * data, and a "region" is the range that one entry of its write-intent bitmap covers.
  */
 import { sectorsToBytes } from '../../core/base/units.ts';
 import type {
@@ -33,9 +34,14 @@ export interface RuntimeStatus {
    * `legs`.
    */
   readonly reason: DeviceReason | null;
+  /**
+   * The peer-loss policy: whether the mirror continues or suspends I/O after losing a leg from
+   * which another host could start the mirror.
+   */
   readonly onPeerLoss: OnPeerLoss;
   /** The lost legs for which the peer-loss policy has suspended I/O. */
   readonly waitsFor: readonly string[];
+  /** The mirror's event counter, as in `dmsetup wait`. 0 for other devices. */
   readonly eventNr: number;
   readonly regions: MirrorStatus['regions'] | null;
   readonly resync: ResyncStatus | null;
@@ -48,7 +54,12 @@ export interface RuntimeStatus {
 }
 
 /**
- * Returns the current status of a device.
+ * Returns the current status of a device. The state is `suspended` both after `dmio suspend` and
+ * while the peer-loss policy suspends I/O. A device without a mirror is otherwise `in-sync`, or
+ * `failed` if a remote export that it uses is unavailable.
+ *
+ * For a device without a mirror and without clients, this call also lets a remote export recover
+ * from lost writes.
  * @param cells the width of the region map, in which each character summarizes a range of regions.
  *   0 omits the map.
  */
@@ -96,7 +107,11 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
   return { ...all, state: suspendedState ?? state, reason };
 }
 
-/** Returns the running or last scrub as clients of the control socket see it. */
+/**
+ * Returns the status of the running or last scrub (comparison of the legs), or null if there has
+ * been none. If the scrub failed, `reason` is a message and `cause` holds the machine-readable
+ * code.
+ */
 export function getScrubStatus(mirror: MirrorDevice): ScrubStatus | null {
   const scrub = mirror.scrub.status();
   if (scrub === null) return null;

@@ -38,6 +38,7 @@ const NO_IO_FLUSHER_MESSAGE =
   'cannot set PR_SET_IO_FLUSHER (requires CAP_SYS_RESOURCE); a device ' +
   'attached on this host may deadlock under memory pressure';
 
+/** The parsed command-line options. `makeProgram` describes each one. */
 interface Options {
   config?: string;
   control?: string;
@@ -111,6 +112,9 @@ export function makeProgram(): Command {
     });
 }
 
+/**
+ * Parses one `--listen` value and appends the address to those of the earlier `--listen` options.
+ */
 function parseListenOption(text: string, previous: ListenAddress[] | undefined): ListenAddress[] {
   const address = parseListenAddress(text);
   if (address === undefined) throw new InvalidArgumentError(`Expected ${LISTEN_FORMAT}.`);
@@ -131,7 +135,9 @@ function parseEngineOption(text: string): EngineOption {
 
 /**
  * Merges the options, the config file and the defaults into the daemon's settings. Sockets passed
- * by systemd are always used, and replace the default listen address.
+ * by systemd are always used, in addition to any configured addresses, and replace the default
+ * listen address. Removes the LISTEN_* variables from the environment, so only the first call sees
+ * those sockets.
  */
 export function resolveSettings(
   options: Options,
@@ -187,8 +193,10 @@ function resolveSocketAddress(address: ListenAddress, mode: number | undefined):
 }
 
 /**
- * Checks the config file (`--check-config`), or runs the daemon and reports its state to systemd.
- * Returns the exit code.
+ * With `--check-config`, validates the config file, prints OK and returns. Otherwise runs the
+ * daemon until SIGTERM or SIGINT, and reports its state and health to systemd. SIGHUP reloads the
+ * config file and the log level; a failed reload is only logged. Returns the exit code.
+ * @throws ControlError if the config file is invalid or the daemon cannot start
  */
 async function run(options: Options): Promise<number> {
   // Only `--check-config` checks the validity period of certificates, so that a wrong clock at boot
@@ -233,7 +241,11 @@ async function run(options: Options): Promise<number> {
   return runUntilStopped(daemon, { log, signals, reload, onStopping });
 }
 
-/** Prints the error, unless commander has already done so, and returns the exit code. */
+/**
+ * Prints the error on stderr, unless the option parser (commander) has already done so, and returns
+ * the exit code. The parser also throws after `--help` and `--version`, for which the exit code is
+ * 0.
+ */
 function reportFatalError(error: unknown): number {
   if (error instanceof CommanderError) return error.exitCode === 0 ? EXIT.DONE : EXIT.USAGE;
   const message = error instanceof Error ? error.message : String(error);

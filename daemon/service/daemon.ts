@@ -3,7 +3,8 @@
  *
  * The parts are the device manager, the NBD server, the kernel attachments (/dev/nbdN), the control
  * socket for `dmio`, and monitoring. A device is defined by the config file, by its device record
- * (a JSON file in the state directory), or by both.
+ * (a JSON file in the state directory), or by both. A "leg" is a file, block device or NBD export
+ * that holds a device's data.
  */
 import { tmpdir } from 'node:os';
 import { dirname } from 'node:path';
@@ -72,11 +73,17 @@ export interface DaemonSettings {
   readonly listen: readonly ListenAddress[];
   /** The address of the Prometheus endpoint, or null for none. */
   readonly metrics: MetricsAddress | null;
+  /** The `[device.NAME]` sections of the config file, by name. */
   readonly devices: Config['device'];
   readonly engine: EngineOption;
+  /** Whether, and after what delay, a mirror automatically re-adds a failed leg. */
   readonly autoReAdd: ReAddPolicy;
   /** TLS and access rules. The default allows all local clients without TLS. */
   readonly network?: NetworkSettings;
+  /**
+   * The `[hooks]` section of the config file, which names a program to run on events such as a
+   * failed leg.
+   */
   readonly hooks?: Config['hooks'];
   /** Access to the nbd devices in sysfs. The default is the real sysfs of this host. */
   readonly nbdBlocks?: NbdSysfs;
@@ -91,6 +98,7 @@ export interface DaemonSettings {
 export class Daemon {
   readonly manager: DeviceManager;
   private readonly history: StatsHistory;
+  /** Watches for legs that were missing at startup, and retries the start of their device. */
   private readonly lateLegs: LateLegWatcher;
   readonly server: NbdServer;
   private readonly log: DaemonLog;
@@ -99,6 +107,7 @@ export class Daemon {
   private readonly engine: EngineName;
   private readonly store: StateStore | null;
   private readonly tls: TlsTerminator | undefined;
+  /** The `[device.NAME]` sections of the most recently loaded config file. */
   private devices: Config['device'];
   private network: NetworkSettings;
   /** The NBD addresses as actually bound. */
@@ -168,11 +177,13 @@ export class Daemon {
   }
 
   /**
-   * Starts the devices and then the listeners. The control socket opens last, so that a successful
-   * connection proves that the daemon is serving.
+   * Locks the state directory, starts the devices, reconnects the /dev/nbdN devices that an earlier
+   * daemon left attached, and opens the listeners. The control socket opens last, so that a
+   * successful connection proves that the daemon is serving.
    *
-   * A device that cannot start is listed as failed. Any other error stops everything that has
-   * started.
+   * A device from the config file or the state directory that cannot start is listed as failed, and
+   * startup continues. Any other error, including a failure to create `initialDevice`, stops
+   * everything that has started and is thrown.
    * @param onDeviceStarting receives the name of the device that startup is waiting for
    * @throws ControlError
    */
@@ -216,8 +227,9 @@ export class Daemon {
   }
 
   /**
-   * Applies a changed config file: starts new devices, stops removed ones, and updates hooks,
-   * access rules, certificates and limits. Logs the changes that require a restart.
+   * Applies a changed config file: starts new devices, stops removed ones that are not in use, and
+   * updates hooks, access rules, certificates and limits. Other changes to an existing device are
+   * not applied and cause a warning. Does nothing once shutdown has begun.
    */
   async reload(config: Config): Promise<void> {
     if (this.stopping !== undefined) return;
@@ -255,7 +267,8 @@ export class Daemon {
 
   /**
    * Warns if a device differs from its config file entry, or if a change to the entry cannot take
-   * effect yet.
+   * effect yet. Never throws.
+   * @param hasChanged true if this reload changed the entry, apart from its TLS and access settings
    */
   private reportConfigChange(
     name: string,
@@ -285,8 +298,9 @@ export class Daemon {
   }
 
   /**
-   * Stops a device that is no longer in the config file, and keeps its record. If the device is in
-   * use, logs a warning, and the next reload tries again.
+   * Stops a device that is no longer in the config file, and keeps its device record. If the device
+   * is attached, has clients or cannot be stopped for another reason, logs a warning, and the next
+   * reload tries again.
    */
   private async removeUnconfigured(name: string): Promise<void> {
     let reason = 'clients are connected';
@@ -303,9 +317,12 @@ export class Daemon {
   }
 
   /**
-   * Applies new access rules, certificates and limits to future connections. If the TLS mode has
-   * changed, the whole previous [tls] section stays in effect, and a client is refused if the new
-   * rules require more than that section provides.
+   * Applies new access rules, certificates and limits to future connections. If the certificates
+   * cannot be loaded, logs an error and keeps the previous ones.
+   *
+   * Changing the TLS mode requires a restart. In that case, this method logs a warning and keeps
+   * the whole previous [tls] section. The new access rules still apply, so a rule that needs the
+   * new TLS settings admits no client.
    */
   private reloadNetwork(config: Config): void {
     const before = this.network;
@@ -356,6 +373,11 @@ export class Daemon {
     this.server.setPolicy(buildAccessPolicy(this.network));
   }
 
+  /**
+   * Applies new limits to the I/O threads and the NBD server. The connection limit is capped at the
+   * number of connections that the I/O threads can accept, with a warning that a higher limit
+   * requires a restart.
+   */
   private reloadLimits(limits: ServerLimits): void {
     const connectionSlots = setThreadLimits(limits);
     if (connectionSlots < limits.maxConnections) {
@@ -376,13 +398,19 @@ export class Daemon {
 
   /**
    * Refuses new requests, completes those in flight, flushes all devices, and marks mirrors as
-   * clean. Repeated calls return the same promise.
+   * clean. Also closes all sockets and unlocks the state directory. Repeated calls return the same
+   * promise.
+   * @param drainMs the time that in-flight NBD requests get to complete
    */
   stop(drainMs: number = DRAIN_MS): Promise<void> {
     this.stopping ??= this.shutDown(drainMs);
     return this.stopping;
   }
 
+  /**
+   * Performs the steps of `stop`. Suspended devices are resumed first, so that their requests can
+   * complete.
+   */
   private async shutDown(drainMs: number): Promise<void> {
     this.lateLegs.stop();
     this.history.stop();
@@ -401,6 +429,9 @@ export class Daemon {
   /**
    * Starts all devices from the state directory and the config file, and then watches for legs that
    * appear late.
+   *
+   * Deletes the record of any device that was assembled with `--no-restart`, and skips tombstones
+   * (the records of removed mirrors). A leg whose path no operator has confirmed is not watched.
    */
   private async startDevices(onDeviceStarting: (device: string) => void): Promise<void> {
     const all = (this.store?.loadAll() ?? []).filter(({ name }) => !isTombstoneName(name));
@@ -432,7 +463,7 @@ export class Daemon {
   /**
    * Starts one device. A record created with `dmio` takes precedence over a config file entry of
    * the same name. A record created from the config file is started only while the file still lists
-   * the device.
+   * the device. If the record is unreadable, the device is listed as failed.
    */
   private async startDevice(name: string, stored: LoadedRecord | undefined): Promise<void> {
     const config = this.devices[name];
@@ -462,8 +493,9 @@ export class Daemon {
   }
 
   /**
-   * Creates the initial device and opens all listeners. If a listener fails, the creation is
-   * undone.
+   * Creates the initial device unless it exists, and opens the NBD listeners, the metrics endpoint
+   * and the control socket, in that order. If one of them cannot be opened, undoes the creation of
+   * the device and throws.
    */
   private async startServing({
     initialDevice,
@@ -489,8 +521,9 @@ export class Daemon {
   }
 
   /**
-   * Restores or creates a device from the config file. On error, lists the device as failed instead
-   * of throwing.
+   * Starts a device of the config file from its device record (`stored`), or creates the device if
+   * it has no record. Warns if the record and the config file disagree. On error, lists the device
+   * as failed instead of throwing.
    */
   private async startConfigured(
     name: string,
@@ -529,6 +562,11 @@ export class Daemon {
     });
   }
 
+  /**
+   * Opens one NBD listener and adds the bound address to `addresses`. The bound address is checked
+   * again, because the real address of an inherited socket or a host name is known only then.
+   * @throws ControlError if other hosts could connect without TLS and `allow-plain-tcp` is not set
+   */
   private async listen(address: ListenAddress): Promise<void> {
     checkPlainTcpAllowed(this.network, address);
     const bound = await this.server.listen(address);
@@ -536,6 +574,10 @@ export class Daemon {
     this.addresses.push(bound);
   }
 
+  /**
+   * Opens the control socket for `dmio`, starts collecting the history of I/O statistics, and logs
+   * "ready".
+   */
   private async listenControl(path: string): Promise<void> {
     const handler = createCommandHandler({
       manager: this.manager,
@@ -576,6 +618,10 @@ export function toNetworkSettings(config: Config, allowPlainTcp: boolean): Netwo
   return { config: { ...config, ...plain }, devices: config.device };
 }
 
+/**
+ * Converts the `[limits]` section of the config file to the NBD server's limits, applying the
+ * defaults.
+ */
 function toServerLimits({ config: { limits } }: NetworkSettings): ServerLimits {
   const toMs = (seconds: number | undefined, defaultMs: number): number =>
     seconds === undefined ? defaultMs : seconds * 1000;

@@ -1,6 +1,10 @@
 /**
  * Runs the daemon as a process: handles signals, limits the time for shutdown, and determines the
  * exit code.
+ *
+ * SIGTERM and SIGINT start a clean shutdown, and abort a shutdown that is already in progress.
+ * SIGHUP reloads the configuration if the caller supports that, and otherwise starts a clean
+ * shutdown. SIGHUP never aborts a shutdown.
  */
 import { EXIT } from '../../core/control/error.ts';
 import type { Daemon } from './daemon.ts';
@@ -8,23 +12,31 @@ import type { DaemonLog } from '../log/log.ts';
 
 /**
  * Shutdown is abandoned after this long without progress, so that an unresponsive leg (backing
- * device) cannot keep the process alive forever. The value exceeds the time allowed for draining
- * requests.
+ * device) cannot keep the process alive forever. The value exceeds the 5 seconds that in-flight NBD
+ * requests get to complete, so that waiting for those requests is not mistaken for a hang.
  */
 const STOP_TIMEOUT_MS = 20_000;
 /** The number of progress checks within one timeout period. */
 const STOP_PROGRESS_CHECKS = 10;
 
 /**
- * Catches signals from before the daemon starts. A signal that arrives during startup is handled
- * after startup, so that the daemon still stops cleanly. A repeated SIGTERM or SIGINT during
- * startup kills the process immediately.
+ * Installs the handlers for SIGTERM, SIGINT and SIGHUP. Construct this before the daemon starts. A
+ * signal that arrives during startup is only remembered, and `runUntilStopped` acts on it after
+ * startup, so that the daemon still stops cleanly.
+ *
+ * The SIGTERM and SIGINT handlers each fire only once. Sending the same signal a second time during
+ * startup therefore has the default effect and kills the process. Repeated SIGHUPs during startup
+ * count as one.
  */
 export class SignalHandlers {
-  /** Resolves with the name of the first signal that requests a stop. */
+  /**
+   * Resolves with the name of the first signal that requests a stop: SIGTERM, SIGINT, or SIGHUP if
+   * SIGHUP has no reload action.
+   */
   readonly stopRequested: Promise<string>;
   private readonly requestStop: (reason: string) => void;
   private hasPendingSighup = false;
+  /** Remembers a SIGHUP that arrives before `setSighupHandler` has been called. */
   private readonly onEarlySighup = (): void => {
     this.hasPendingSighup = true;
   };
@@ -40,8 +52,10 @@ export class SignalHandlers {
   }
 
   /**
-   * Sets the action for SIGHUP, and runs it if a SIGHUP arrived during startup. With null, SIGHUP
-   * stops the daemon.
+   * Sets the action for SIGHUP, and runs that action now if a SIGHUP arrived during startup. Call
+   * this once.
+   * @param reload the action, or null to make SIGHUP resolve `stopRequested`. Reloads never
+   *   overlap: any number of SIGHUPs during a reload cause one further reload.
    */
   setSighupHandler(reload: (() => Promise<void>) | null): void {
     const handler = reload === null ? () => this.requestStop('SIGHUP') : coalesceCalls(reload);
@@ -65,8 +79,8 @@ export function exitOnUncaughtException(log: DaemonLog): void {
 }
 
 /**
- * Returns a function that starts `work`. Any number of calls while `work` is running cause exactly
- * one further run.
+ * Returns a function that starts `work` without waiting for it. Runs never overlap: any number of
+ * calls while `work` is running cause exactly one further run. `work` must not reject.
  */
 function coalesceCalls(work: () => Promise<void>): () => void {
   let isPending = false;
@@ -92,25 +106,37 @@ export interface RunOptions {
   /** Called on SIGHUP. If omitted, SIGHUP stops the daemon, as is usual when a terminal closes. */
   readonly reload?: () => Promise<void>;
   /**
-   * Called once the signal handlers are in place, so that a process that is notified can safely
-   * send a signal.
+   * Called once, after the SIGHUP action is set and before waiting for a stop request. The callback
+   * announces that the daemon is serving, and a process that sees the announcement can safely send
+   * a signal.
    */
   readonly ready?: () => void;
-  /** Stops the daemon like SIGTERM when this promise resolves. */
+  /**
+   * Resolves when the only client of `dmio serve --stdio` has disconnected. That starts a clean
+   * shutdown, as SIGTERM does. If omitted, only a signal stops the daemon.
+   */
   readonly ended?: Promise<void>;
   /**
-   * Called before shutdown begins, and again whenever a leg has made writeback progress during
-   * shutdown.
+   * Called once just before shutdown begins, and again after each periodic check that finds
+   * writeback progress during shutdown. `dmiod` uses every call to extend systemd's stop timeout,
+   * so that systemd does not kill the daemon during a slow flush.
    */
   readonly onStopping?: () => void;
-  /** Defaults to STOP_TIMEOUT_MS. */
+  /** The time without progress after which shutdown is abandoned. Defaults to STOP_TIMEOUT_MS. */
   readonly stopTimeoutMs?: number;
 }
 
 /**
- * Waits for a stop request, stops the daemon, and returns the exit code. Returns a failure code
- * without waiting further if a second signal arrives or shutdown makes no progress for
- * `stopTimeoutMs`.
+ * Waits for a stop signal or for `options.ended`, stops the daemon, and returns the exit code. The
+ * caller must then exit the process.
+ *
+ * Returns EXIT.DONE after a clean shutdown. Logs an error and returns EXIT.FAILED in these cases:
+ *
+ * - `daemon.stop` fails.
+ * - SIGTERM or SIGINT arrives during shutdown, whatever started the shutdown.
+ * - The counter `daemon.progress()` does not change for `stopTimeoutMs`.
+ *
+ * In the last two cases, the function returns without waiting for the devices to be flushed.
  */
 export async function runUntilStopped(
   daemon: Pick<Daemon, 'stop' | 'progress'>,

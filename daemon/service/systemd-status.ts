@@ -14,7 +14,11 @@ import { describeError } from '../os/system-error.ts';
 const POLL_MS = 5000;
 const MAX_NAMED_DEVICES = 5;
 
-/** Calls `report` with the current health, and again whenever the health changes, until `signal` is aborted. */
+/**
+ * Calls `report` with a one-line summary of the health of all devices, and again whenever the
+ * summary changes, until `signal` is aborted. If the status cannot be read, logs a warning and
+ * reports the health as unknown.
+ */
 export async function reportHealth(
   manager: Pick<DeviceManager, 'status' | 'watch'>,
   report: (text: string) => void,
@@ -33,7 +37,11 @@ export async function reportHealth(
   while (!signal.aborted) await manager.watch(update, POLL_MS, signal);
 }
 
-/** Returns a one-line summary that names up to MAX_NAMED_DEVICES devices that need attention. */
+/**
+ * Returns a one-line summary that names up to MAX_NAMED_DEVICES devices that need attention and
+ * counts the rest. If no device needs attention, the line starts with "HEALTHY", or is "No
+ * devices".
+ */
 export function describeHealth(devices: readonly DeviceStatus[]): string {
   if (devices.length === 0) return 'No devices';
   const unhealthy = devices.filter(needsAttention);
@@ -44,6 +52,11 @@ export function describeHealth(devices: readonly DeviceStatus[]): string {
   return `${parts.join('; ')}. For details, run: dmio status`;
 }
 
+/**
+ * Describes a device that needs attention, for example "data is DEGRADED (1 of 2 legs in sync)". A
+ * device that is otherwise healthy can need attention only because of a warning, so the text says
+ * that.
+ */
 function describeDevice(device: DeviceStatus): string {
   const health = classifyHealth(device);
   const summary = `${device.name} is ${health}`;

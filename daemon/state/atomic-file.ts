@@ -66,6 +66,10 @@ export class AtomicFile {
       await this.reserveSpare(bytes.length + SPARE_HEADROOM_BYTES);
   }
 
+  /**
+   * Writes and syncs a spare file of `bytes` zeros, creating its directory if necessary. Errors are
+   * ignored.
+   */
   private async reserveSpare(bytes: number): Promise<void> {
     const spare = getSparePath(this.path);
     try {
@@ -89,8 +93,9 @@ export async function writeFileAtomic(path: string, bytes: Buffer): Promise<void
 }
 
 /**
- * Removes a file and its spare file, and makes the removal durable.
- * @throws the error from the filesystem
+ * Removes a file and its spare file, and makes the removal of the file durable. A failure to remove
+ * the spare file is ignored.
+ * @throws the error from the filesystem, including ENOENT if the file does not exist
  */
 export async function removeFileDurably(path: string): Promise<void> {
   await unlink(getSparePath(path)).catch(() => undefined);
@@ -99,8 +104,9 @@ export async function removeFileDurably(path: string): Promise<void> {
 }
 
 /**
- * Writes and fsyncs a file. The file is truncated only after the write, so that existing blocks are
- * reused.
+ * Writes and fsyncs a file, creating it with mode 0600 if necessary. The file is truncated only
+ * after the write, so that the blocks of a spare file are reused and the write can succeed on a
+ * full filesystem.
  */
 async function writeAndSync(path: string, bytes: Buffer): Promise<void> {
   const file = await open(path, constants.O_RDWR | constants.O_CREAT, 0o600);

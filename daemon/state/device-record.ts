@@ -3,7 +3,7 @@
  * from which the daemon restarts a device.
  *
  * The record contains the device-mapper table, the options and, for a mirror, the location of each
- * leg. Which legs are in sync is stored separately in the mirror state file
+ * leg (one copy of the data). Which legs are in sync is stored separately in the mirror state file
  * (mirror-state-files.ts), which the stored key `setUuid` identifies. The "native log" is the
  * metadata format that stores a superblock and bitmaps on every leg.
  */
@@ -43,8 +43,8 @@ export type ListedLeg = Readonly<z.infer<typeof listedLegSchema>>;
 type KnownLeg = Pick<LegRecord, 'uuid' | 'path' | 'startSector' | 'deviceSectors'>;
 
 /**
- * The identity (`key`) and modification stamp (`written`) of a leg after the mirror's last write to
- * it.
+ * A "write stamp": the identity (`key`) and the mtime or write counters (`written`) of a leg after
+ * the mirror's last write to it.
  */
 const writeStampSchema = z.strictObject({ key: z.string(), written: z.string() });
 export type WriteStamp = Readonly<z.infer<typeof writeStampSchema>>;
@@ -117,6 +117,7 @@ export function normalizeMirrorPolicy(
 export interface DeviceDefinition extends MirrorPolicy {
   readonly readPolicy: string;
   readonly name: string;
+  /** What created the device: `dmio create`, the config file or `dmio serve`. */
   readonly source: DeviceSource;
   /**
    * The table in device-mapper syntax, one line per target. A mirror line lists the legs that it
@@ -132,8 +133,8 @@ export interface DeviceDefinition extends MirrorPolicy {
    */
   readonly blockBytes?: number | undefined;
   /**
-   * The ID and writer epoch presented to the servers of remote legs (core/nbd/writer.ts), if
-   * assigned yet.
+   * The ID and writer epoch presented to the servers of remote legs, if assigned yet. A server lets
+   * only the writer with the highest epoch (`number`) write (core/nbd/writer.ts).
    */
   readonly writer?: Pick<Writer, 'id' | 'number'> | undefined;
   /**
@@ -168,9 +169,11 @@ export interface DeviceFile extends DeviceDefinition {
 /** A device record combined with the leg states from the mirror state file. */
 export interface DeviceRecord extends Omit<DeviceFile, 'legs'> {
   /**
-   * The leg states according to the mirror state file, or null if the device is not a mirror. With
-   * the native log, the superblocks on the legs are authoritative, and this copy only detects legs
-   * that were rolled back to a state older than the update in its `seen` field.
+   * The leg states according to the mirror state file, or null if the device is not a mirror.
+   *
+   * With the native log, the superblocks on the legs are authoritative. The `seen` field of this
+   * copy then identifies the latest superblock write that this host knows of, which reveals legs
+   * that were rolled back to an older state.
    */
   readonly mirror: SuperblockUpdate | null;
 }
@@ -228,9 +231,10 @@ export function loadDeviceRecord(
 }
 
 /**
- * Combines the leg locations from a device record with the leg states from a superblock. A leg that
- * the superblock does not list, or every leg if `superblock` is null, is reported as resyncing with
- * slot -1.
+ * Combines the leg locations from a device record with the leg states from a superblock, matching
+ * them by UUID. A leg that the superblock does not list, or every leg if `superblock` is null, is
+ * reported as resyncing with slot -1 (no slot assigned). Without a superblock, the mirror also
+ * counts as not cleanly stopped.
  */
 export function buildMirrorState(
   listed: readonly ListedLeg[],
@@ -283,8 +287,8 @@ type RecordProblem = Extract<DeviceReason, { code: 'record-unwritable' }>;
  */
 export class DeviceRecordWriter {
   /**
-   * Called with the error when writing the record starts to fail, and with null when writing
-   * succeeds again.
+   * Called with the error when writing the record starts to fail or fails differently, and with
+   * null when writing succeeds again.
    */
   onHealthChange: (writeError: RecordProblem | null) => void = () => undefined;
   /** The error of the last write, or null if that write succeeded. */
@@ -375,6 +379,10 @@ export class DeviceRecordWriter {
     return loadDeviceRecord(this.fileContent, this.stateFiles);
   }
 
+  /**
+   * The content to write. A mirror's table line is updated to list the current legs. Empty keys,
+   * and keys and write stamps of paths that the mirror no longer uses, are omitted.
+   */
   private get fileContent(): DeviceFile {
     const { definition, legs } = this;
     const isMirror = definition.setUuid !== null;
@@ -391,8 +399,9 @@ export class DeviceRecordWriter {
   }
 
   /**
-   * Undoes a failed device creation. If this writer has not written yet, an earlier record with the
-   * same name is preserved.
+   * Undoes a failed device creation. If this writer has written the record, calls `remove`.
+   * Otherwise deletes nothing, so that an earlier record with the same name is preserved. In both
+   * cases, later saves do nothing.
    */
   async rollBack(): Promise<void> {
     if (this.hasWritten) await this.remove();
@@ -400,8 +409,9 @@ export class DeviceRecordWriter {
   }
 
   /**
-   * Waits for any write in flight, and then deletes the record and its state file. Later saves do
-   * nothing.
+   * Waits for any write in flight, and then deletes the record and the mirror's state file in the
+   * state directory. Later saves succeed without writing.
+   * @throws ControlError io
    */
   async remove(): Promise<void> {
     this.removed = true;
@@ -411,6 +421,10 @@ export class DeviceRecordWriter {
     await this.stateFiles.remove(this.definition.setUuid);
   }
 
+  /**
+   * Writes the record until no caller of `save` is waiting. Each write completes the saves that
+   * preceded it.
+   */
   private async writeAll(): Promise<void> {
     this.writing = true;
     while (this.waiters.length > 0) {
@@ -422,7 +436,10 @@ export class DeviceRecordWriter {
     this.writing = false;
   }
 
-  /** Writes the current content unless the record was removed. Returns 0 or an errno. */
+  /**
+   * Writes the current content unless the record was removed, and updates `writeError`. Returns 0
+   * or an errno.
+   */
   private async write(): Promise<number> {
     // Yield first, so that no callback runs synchronously inside `save`.
     await Promise.resolve();
@@ -441,6 +458,10 @@ export class DeviceRecordWriter {
     }
   }
 
+  /**
+   * Stores the result of a write and calls `onHealthChange`, unless the result equals the previous
+   * one.
+   */
   private setHealth(writeError: RecordProblem | null): void {
     if (writeError?.detail === this.writeError?.detail) return;
     this.writeError = writeError;

@@ -1,7 +1,7 @@
 /**
  * Defines leg keys as a device record (a device's JSON file in the state directory) stores them. A
- * key is a persistent identifier of the file or disk that holds one leg of a mirror, such as a
- * serial number. See legs/identity.ts.
+ * key is a persistent identifier, such as a serial number, of the file or disk that holds one leg
+ * (one copy of the data) of a mirror. See legs/identity.ts.
  */
 import * as z from 'zod';
 
@@ -12,15 +12,21 @@ import * as z from 'zod';
  */
 export const UNCONFIRMED_KEY = Object.freeze({ unconfirmed: true } as const);
 
-/** What distinguishes a file or disk from others at the same path. The empty string means that nothing does. */
+/**
+ * The identifier that distinguishes a file or disk from others at the same path, the empty string
+ * if no identifier is available, or UNCONFIRMED_KEY.
+ */
 export type LegKey = string | typeof UNCONFIRMED_KEY;
 
-/** How device records up to commit a24cd482 stored the marker. This is file format, so it must never be reworded. */
+/**
+ * The string with which older device records (up to commit a24cd482) stored UNCONFIRMED_KEY. This
+ * is file format, so it must never be reworded.
+ */
 const LEGACY_UNNAMED = 'named by metadata alone';
 
 /**
- * Parses a stored key. Both forms of the marker become the one `UNCONFIRMED_KEY` object, so keys
- * compare with `===`.
+ * Parses a stored key. Both `{ unconfirmed: true }` and LEGACY_UNNAMED become the one
+ * `UNCONFIRMED_KEY` object, so that keys can be compared with `===`.
  */
 export const legKeySchema = z
   .union([z.string(), z.strictObject({ unconfirmed: z.literal(true) })])

@@ -1,11 +1,12 @@
 /**
  * Creates, reads and removes mirror state files.
  *
- * A mirror state file holds two copies of a superblock that records which legs of a mirror are in
- * sync, optionally preceded by the bitmaps. The file is named after the mirror's UUID and is stored
- * in sets/ in the state directory, or in DIR if the mirror uses `external:DIR` metadata. While the
- * mirror runs, its I/O thread updates the file in place (core/mirror/superblock/state-file.ts).
- * This module reads the file without locking, possibly between two such writes.
+ * A mirror state file holds two copies of a superblock that records which legs (copies of the data)
+ * of a mirror are in sync, optionally preceded by the bitmaps. The file is named after the mirror's
+ * UUID and is stored in sets/ in the state directory, or in DIR if the mirror uses `external:DIR`
+ * metadata. While the mirror runs, its I/O thread updates the file in place
+ * (core/mirror/superblock/state-file.ts). `read` and `readAll` take no lock, so they may run
+ * between two such writes.
  */
 import { closeSync, existsSync, fstatSync, openSync, readdirSync, readSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
@@ -79,8 +80,9 @@ export class StateFileDir {
   }
 
   /**
-   * Durably creates a state file, replacing any existing one. The whole file is written, so that
-   * later updates need no new blocks.
+   * Durably creates a state file that holds the superblock `common`, replacing any existing file
+   * and creating the directory if necessary. The whole file is written, so that later updates need
+   * no new blocks.
    * @param bitmapBytes the space for bitmaps before the superblocks. It is filled with zeros, which
    *   are not a valid bitmap.
    * @throws ControlError io

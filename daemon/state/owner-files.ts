@@ -1,9 +1,10 @@
 /**
  * Stores the owner of each NBD export in owners/NAME.json in the state directory.
  *
- * The owner is the mirror that uses the export as a leg and has the highest writer epoch (`number`;
- * see core/nbd/writer.ts). Storing the owner lets the daemon keep rejecting the mirror's previous
- * host after a restart.
+ * A mirror can use an export as a leg (one copy of its data), and presents a writer epoch
+ * (`number`; see core/nbd/writer.ts) when it connects. A host that takes over the mirror presents a
+ * higher epoch. The owner is the writer with the highest epoch. Storing the owner lets the daemon
+ * keep rejecting the mirror's previous host after a restart.
  */
 import { mkdir } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
@@ -31,8 +32,8 @@ export class OwnerFiles implements OwnerStore {
 
   /**
    * Returns the owner of an export, or null if the file is missing or invalid. Ignoring a damaged
-   * file is acceptable, because the mirror's superblocks still stop an older writer, as they do on
-   * NBD servers other than dmiod.
+   * file is acceptable, because the mirror's superblocks still stop an older writer. That is also
+   * the only protection with NBD servers other than dmiod, which do not track owners.
    */
   read(name: string): Writer | null {
     return readVolatileJson(this.getPath(name), ownerSchema);

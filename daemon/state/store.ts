@@ -50,7 +50,8 @@ export class StateStore {
   private readonly lockFd: number;
   /**
    * The content of each device record by name. The cache stays current because no other process
-   * writes the records.
+   * writes the records. A "tombstone", the record of a removed mirror, is cached like any other
+   * record.
    */
   private readonly files = new Map<string, DeviceFile>();
 
@@ -94,7 +95,9 @@ export class StateStore {
   }
 
   /**
-   * Reads all device records, including tombstones. This is safe while records are being written.
+   * Reads all device records in name order, including those of removed mirrors (tombstones). An
+   * unreadable record is returned with `loadError` set. This is safe while records are being
+   * written, because they are replaced atomically.
    */
   loadAll(): readonly LoadedRecord[] {
     return readdirSync(this.dir)
@@ -104,7 +107,7 @@ export class StateStore {
   }
 
   /**
-   * Returns the cached content of all readable device records, which list the legs of all devices.
+   * Returns the cached content of all valid device records, including tombstones, without any I/O.
    */
   listDeviceFiles(): readonly DeviceFile[] {
     return [...this.files.values()];
@@ -116,8 +119,12 @@ export class StateStore {
   }
 
   /**
-   * Creates the writer for a device's record. The caller must use only one writer per device at a
-   * time.
+   * Creates the writer for a device's record, without writing anything. The caller must use only
+   * one writer per device at a time.
+   * @param keys the persistent identifier, such as a serial number, of each leg (backing device) by
+   *   path
+   * @param left the identity and mtime or write counters of each inactive leg by path, which reveal
+   *   writes by other programs
    */
   createWriter(
     definition: DeviceDefinition,
@@ -162,6 +169,10 @@ export class StateStore {
     closeSync(this.lockFd);
   }
 
+  /**
+   * Reads one device record and its mirror state file, and updates the cache. Returns any error in
+   * `loadError`.
+   */
   private read(name: string): LoadedRecord {
     const path = this.getPath(name);
     try {
@@ -180,6 +191,7 @@ export class StateStore {
     }
   }
 
+  /** Stores the content of a record in the cache. Null removes the entry. */
   private updateCache(name: string, file: DeviceFile | null): void {
     if (file === null) this.files.delete(name);
     else this.files.set(name, file);
@@ -200,6 +212,11 @@ function removeTempFiles(dir: string): void {
   }
 }
 
+/**
+ * Takes an exclusive flock on the file `lock` without waiting, and returns the descriptor that
+ * holds the lock.
+ * @throws ControlError address-in-use if another daemon holds the lock; io
+ */
 function lockStateDir(path: string, syscalls: SystemCalls): number {
   const fd = openSync(join(path, 'lock'), 'w', 0o600);
   const errno = syscalls.flock(fd, LOCK.EX | LOCK.NB);

@@ -1,9 +1,11 @@
 /**
- * Keeps tombstones, which are the device records of mirrors that `dmio remove` has removed.
+ * Keeps tombstones, which are the device records (JSON files in the state directory) of mirrors
+ * that `dmio remove` has removed.
  *
- * If the legs of a mirror have no superblocks, only the daemon's state directory records which legs
- * are stale. A tombstone preserves that information after the removal. Its name is not a valid
- * device name: `-7 data` is tombstone number 7 and belongs to a device that was named `data`.
+ * If the legs (copies of the data) of a mirror have no superblocks, only the mirror state file in
+ * the daemon's state directory records which legs are stale. A tombstone preserves that information
+ * after the removal, so that a stale leg is not later mistaken for a current one. Its name is not a
+ * valid device name: `-7 data` is tombstone number 7 and belongs to a device that was named `data`.
  */
 import { randomUUID } from 'node:crypto';
 import { splitWords } from '../../core/dm/args.ts';
@@ -46,8 +48,8 @@ export async function saveTombstone(store: StateStore, record: DeviceRecord): Pr
   const mirrorUuid = randomUUID();
   await store.stateFiles.create({ ...superblock, mirrorUuid });
   const table = record.table.map(withCoreLog);
-  // A record with the source 'config' is started only if the config file lists its name, which
-  // cannot happen here.
+  // Use the source 'config', so that the tombstone is never started. Such a record is started only
+  // if the config file lists its name, and a tombstone's name is not allowed there.
   const tombstone = { ...record, name, table, source: 'config', setUuid: mirrorUuid } as const;
   await store.createWriterForRecord(tombstone).save();
   for (const old of earlier.slice(0, 1 - MAX_TOMBSTONES)) await store.removeRecord(old);

@@ -28,8 +28,9 @@ export function parseMirrorGeometry(table: string): Geometry {
 }
 
 /**
- * Returns the smallest region size, a power of two, that keeps a mirror of this size within
- * MAX_BITMAP_REGIONS. The limit applies to all log types.
+ * Returns the smallest region size in sectors that keeps a mirror of this size within
+ * MAX_BITMAP_REGIONS regions. The result is a power of two and at least 2. The limit applies
+ * wherever the bitmap is stored, including in memory only.
  */
 export function minRegionSectors(sectors: number): number {
   let region = 2;

@@ -1,4 +1,5 @@
-// Parses a mirror's read policy, which selects the in-sync leg that serves each read.
+// Parses a mirror's read policy, which selects the in-sync leg (copy of the data) that serves each
+// read.
 
 import { DEFAULT_READ_POLICY, type ReadPolicy } from '../../core/mirror/options.ts';
 import { MAX_REGIONS } from '../../core/base/error-bits.ts';
@@ -18,9 +19,9 @@ export function parseReadPolicy(text: string): ReadPolicy | undefined {
 }
 
 /**
- * Returns the policy, or the default policy if `text` is undefined.
- * @param legCount the number of legs. The default is dm-io's limit on the destinations of one
- *   request.
+ * Parses and returns the policy, or the default policy if `text` is undefined.
+ * @param legCount the number of legs. The default, MAX_REGIONS, is the maximum number of legs of
+ *   any mirror, which is dm-io's limit on the destinations of one request.
  * @throws ControlError bad-argument if the text is invalid or the preferred leg does not exist
  */
 export function requireReadPolicy(

@@ -1,11 +1,11 @@
 /**
- * Formats a device's table for `dmio table`, so that the output can safely recreate the device with
- * dmio or dmsetup.
+ * Formats a device's device-mapper table for `dmio table`, so that the output can safely recreate
+ * the device with dmio or dmsetup.
  *
- * A new mirror copies the first leg of its table line over the other legs. The output therefore
- * lists the in-sync legs first, and keeps `nosync` only if the legs really are identical. A
- * "native" mirror needs neither change, because the superblocks on its legs record which legs are
- * in sync.
+ * A new mirror copies the first leg (copy of the data) of its table line over the other legs. The
+ * output therefore lists the in-sync legs first. It keeps `nosync`, which skips that copy, only if
+ * the legs really are identical. A "native" mirror is one with superblocks on its legs. It needs
+ * neither change, because the superblocks record which legs are in sync.
  */
 import type { MirrorArgs } from '../../core/dm/target-mirror.ts';
 import { formatMirrorLine, isNativeTable, parseMirrorLine } from './table.ts';
@@ -18,7 +18,11 @@ export interface LegSyncInfo {
   readonly areEqual: boolean;
 }
 
-/** Returns the table lines to print, given the live table with the legs in their actual order. */
+/**
+ * Returns the table lines to print, given the live table. For a mirror that is not native, moves
+ * the in-sync legs to the front and drops `nosync` unless all legs are identical. Returns any other
+ * table unchanged.
+ */
 export function formatPrintedTable(
   lines: readonly string[],
   syncInfo: LegSyncInfo,

@@ -2,9 +2,10 @@
  * Parses, validates and rewrites the text of device-mapper tables, without opening the devices that
  * they name.
  *
- * Each line has the form `START LENGTH TARGET ARGS...`. The arguments of a mirror begin with its
- * log type: `core` (in memory), `disk` (a separate log device) or `native` (dmiod's own metadata,
- * stored on the legs or in the directory given as `external:DIR`).
+ * Each line has the form `START LENGTH TARGET ARGS...`. A mirror keeps a copy of its data on each
+ * of its "legs". The arguments of a mirror begin with the type of its log (write-intent bitmap):
+ * `core` (in memory), `disk` (a separate log device) or `native` (dmiod's own metadata, stored on
+ * the legs or in the directory given as `external:DIR`).
  */
 import { resolve } from 'node:path';
 import { escapeWord, splitWords } from '../../core/dm/args.ts';
@@ -38,7 +39,8 @@ export const ALL_TARGET_TYPES: readonly TargetType[] = [
 ];
 
 /**
- * Parses a table, and checks that a mirror is the only target and that its log device is local.
+ * Parses a table. If the table has a mirror, also checks that the mirror is the only target and
+ * that any log device is a file or block device.
  * @throws ControlError bad-table
  */
 export function parseTableText(
@@ -104,7 +106,10 @@ export function findLogPath(text: string): string | undefined {
     .find((path) => path !== undefined);
 }
 
-/** Returns true if the table describes a mirror that stores its metadata on the legs. */
+/**
+ * Returns true if the table describes a mirror that stores its metadata on the legs. Returns false
+ * for a `native` log with `external:DIR`.
+ */
 export function isNativeTable(text: string): boolean {
   const lines = splitTableLines(text);
   const [, , type, log] = splitWords(lines[0] ?? '');
@@ -157,17 +162,20 @@ export function isMirrorTable(spec: TableSpec): boolean {
 }
 
 /**
- * Returns the first device name that is numeric, or undefined. A name like `5` looks like an
- * offset, and a device number like `8:16` may refer to a different disk after each boot.
+ * Returns the first device name that is numeric, or undefined if there is none or the table is
+ * invalid. Callers reject such names, because a name like `5` looks like an offset, and a device
+ * number like `8:16` may refer to a different disk after each boot.
  */
 export function findNumericLegName(text: string): string | undefined {
   return tryListTablePaths(text).find((path) => /^\d+(?::\d+)?$/.test(path));
 }
 
 /**
- * Returns the table with absolute paths. Relative paths are resolved against `dir`, the user's
- * working directory, and device numbers such as `8:16` are replaced with paths in /dev.
- * @throws ControlError bad-table
+ * Returns the table with absolute paths. Relative paths, including that in `external:DIR`, are
+ * resolved against `dir`, and device numbers such as `8:16` are replaced with paths in /dev. A
+ * rewritten table loses its comments and blank lines.
+ * @throws ControlError bad-table if the table is invalid, or a device is a plain number or an
+ *   unknown device number
  */
 export function withAbsolutePaths(text: string, dir: string): string {
   const relative = new Set(
@@ -199,6 +207,10 @@ function resolveLinePaths(line: string, relative: ReadonlySet<string>, dir: stri
   return words.map(escapeWord).join(' ');
 }
 
+/**
+ * Resolves one argument if it is `external:DIR` or is in the set `relative`. Returns any other word
+ * unchanged.
+ */
 function resolvePathToken(word: string, relative: ReadonlySet<string>, dir: string): string {
   if (word.startsWith(EXTERNAL_PREFIX))
     return EXTERNAL_PREFIX + resolve(dir, word.slice(EXTERNAL_PREFIX.length));

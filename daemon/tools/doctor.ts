@@ -1,6 +1,8 @@
 /**
  * Implements `dmio doctor`, which checks whether this host meets dmiod's requirements and suggests
- * a remedy for each problem. The checks change nothing.
+ * a remedy for each problem. The checks change nothing, and each returns its result instead of
+ * throwing. To "attach" a device is to connect it to a kernel /dev/nbdN device. A "leg" is a file,
+ * disk or NBD export that holds one copy of a mirror's data.
  */
 import { existsSync, readFileSync } from 'node:fs';
 import { release } from 'node:os';
@@ -34,7 +36,10 @@ const MIN_OPEN_FILES = 1024;
 /** The memory that io_uring locks for one device. */
 const MIN_LOCKED_BYTES = 8 * 2 ** 20;
 
-/** Runs all checks and returns the results in display order. */
+/**
+ * Runs all checks and returns the results in display order. The PR_SET_IO_FLUSHER check is omitted
+ * if system calls are unavailable.
+ */
 export async function runHostChecks(): Promise<readonly HostCheck[]> {
   const native = checkNativeCalls();
   return [
@@ -64,6 +69,7 @@ export async function runHostChecks(): Promise<readonly HostCheck[]> {
   ];
 }
 
+/** Reports `bad` for a Node.js version before 20.19. */
 function checkNodeVersion(): HostCheck {
   const [major = 0, minor = 0] = process.versions.node.split('.').map(Number);
   const isSufficient = major > 20 || (major === 20 && minor >= 19);
@@ -84,8 +90,9 @@ function checkNativeCalls(): HostCheck {
 }
 
 /**
- * Checks a kernel release such as `6.1.0-18-amd64`. Since Linux 5.7, the nbd driver resends
- * in-flight requests after a reconnect even if the device has only one connection.
+ * Warns if a kernel release such as `6.1.0-18-amd64` is older than 5.7. Only since Linux 5.7 does
+ * the nbd driver resend in-flight requests after a reconnect even if the device has only one
+ * connection.
  */
 export function checkKernelVersion(kernelRelease: string): HostCheck {
   const [, major, minor] = /^(\d+)\.(\d+)/.exec(kernelRelease) ?? [];
@@ -99,6 +106,10 @@ export function checkKernelVersion(kernelRelease: string): HostCheck {
   );
 }
 
+/**
+ * Reports `ok` if the kernel's nbd driver is loaded, `warn` if it is only installed, and otherwise
+ * `bad`.
+ */
 function checkNbdModule(): HostCheck {
   const name = 'nbd module';
   const blocks = new NbdSysfs();
@@ -126,6 +137,7 @@ function checkNbdModule(): HostCheck {
   );
 }
 
+/** Reports `bad` if nbd-client, which `dmio attach` needs, is not installed. */
 function checkNbdClient(): HostCheck {
   const path = findProgram('nbd-client');
   if (path !== undefined) return makeCheck('nbd-client', 'ok', path, null);
@@ -137,6 +149,7 @@ function checkNbdClient(): HostCheck {
   );
 }
 
+/** Warns if jq, which the Pacemaker resource agent needs, is not installed. */
 function checkJq(): HostCheck {
   const path = findProgram('jq');
   if (path !== undefined) return makeCheck('jq', 'ok', path, null);
@@ -144,6 +157,7 @@ function checkJq(): HostCheck {
   return makeCheck('jq', 'warn', finding, 'apt-get install jq');
 }
 
+/** Reports `bad` if blkid, which detects existing data on legs, is not installed. */
 function checkBlkid(): HostCheck {
   const path = findProgram('blkid');
   if (path !== undefined) return makeCheck('blkid', 'ok', path, null);
@@ -151,6 +165,7 @@ function checkBlkid(): HostCheck {
   return makeCheck('blkid', 'bad', finding, 'apt-get install util-linux');
 }
 
+/** Warns if this process does not have CAP_SYS_ADMIN, which attaching a device requires. */
 function checkPrivileges(): HostCheck {
   const uid = process.getuid?.() ?? -1;
   if (hasCapSysAdmin()) return makeCheck('privileges', 'ok', `uid ${uid}, CAP_SYS_ADMIN`, null);
@@ -164,8 +179,9 @@ function checkPrivileges(): HostCheck {
 }
 
 /**
- * Checks whether this process may use PR_SET_IO_FLUSHER. Reading the flag needs the same capability
- * as setting it.
+ * Warns if this process may not use PR_SET_IO_FLUSHER, which prevents a deadlock under memory
+ * pressure when a device is attached on this host. The check only reads the flag, which needs the
+ * same capability as setting it.
  */
 function checkIoFlusher(): HostCheck {
   const name = 'I/O flusher';
@@ -182,6 +198,7 @@ function checkIoFlusher(): HostCheck {
   );
 }
 
+/** Warns if io_uring cannot be used, in which case dmiod needs its slower thread pool engine. */
 async function checkIoUring(): Promise<HostCheck> {
   const probe = await probeUring();
   if (probe.error === undefined)
@@ -211,6 +228,7 @@ function checkRlimit(name: string, row: string, minimum: number, remedy: string)
   );
 }
 
+/** Warns if systemd is not running, because something else must then restart the daemon. */
 function checkSystemd(): HostCheck {
   if (existsSync('/run/systemd/system')) return makeCheck('systemd', 'ok', 'running', null);
   return makeCheck(

@@ -1,6 +1,7 @@
 /**
- * Implements `dmio examine`, which shows the metadata on one leg of a mirror, like `mdadm
- * --examine`. The command needs no daemon, takes no lock and writes nothing.
+ * Implements `dmio examine`, which shows the metadata on one leg of a mirror (one copy of its
+ * data), like `mdadm --examine`. The metadata consists of two copies of the superblock, A and B,
+ * and the bitmaps. The command needs no daemon, takes no lock and writes nothing.
  */
 import { SILENT_LOG } from '../../core/base/ports.ts';
 import { sectorsToBytes, formatBytes } from '../../core/base/units.ts';
@@ -41,9 +42,10 @@ export interface ExamineResult {
 
 /**
  * Reads the current metadata of a leg. A running mirror may be writing to the leg at the same time.
+ * A missing or damaged superblock is reported in `problem` and is not thrown.
  * @param path the name to display
  * @param resolvedPath the path or URI to open
- * @throws ControlError no-leg, bad-leg
+ * @throws ControlError no-leg, bad-leg, io
  */
 export async function examineLeg(
   path: string,
@@ -82,6 +84,7 @@ export function openLegReadOnly(resolvedPath: string, loop: Loop): Promise<LegDe
   return openRemoteLeg(resolvedPath, { ...options, clock: NODE_CLOCK, log: SILENT_LOG });
 }
 
+/** Returns the reason why neither superblock copy is valid, or null if one is valid. */
 function describeMetadataError({
   superblock,
   superblockA,
@@ -94,11 +97,19 @@ function describeMetadataError({
   return reasons.length === 0 ? 'no dmiod superblock found' : reasons.join('; ');
 }
 
+/**
+ * Returns the value of the "State" row: whether the leg was removed from its mirror, and otherwise
+ * whether the mirror was stopped cleanly. The text does not say whether the leg is in sync.
+ */
 function formatLegState({ superblock, removed }: LegDescription): string {
   if (removed) return 'removed from its mirror';
   return superblock?.clean === true ? 'clean' : 'in use, or not stopped cleanly';
 }
 
+/**
+ * Returns label and value rows for the superblock and the write-intent bitmap, or none without a
+ * valid superblock.
+ */
 function formatSummaryRows(path: string, description: LegDescription): Rows {
   const { superblock, superblockA, superblockB, map } = description;
   if (superblock === null) return [];
@@ -127,8 +138,9 @@ function formatSummaryRows(path: string, description: LegDescription): Rows {
 }
 
 /**
- * Returns the row that shows checksum coverage. `count` is the number of blocks with a valid
- * checksum, or undefined if the leg stores no checksums.
+ * Returns the row that shows checksum coverage, or no row if the leg has no valid superblock.
+ * `count` is the number of blocks with a valid checksum, or undefined if the leg stores no
+ * checksums.
  */
 function formatChecksumRows({ superblock }: LegMetadataDump, count: number | undefined): Rows {
   if (superblock === null) return [];
@@ -140,6 +152,10 @@ function formatChecksumRows({ superblock }: LegMetadataDump, count: number | und
   return [['Checksums:', coverage]];
 }
 
+/**
+ * Returns one row for each leg that the superblock lists: slot number, UUID, state, number of
+ * out-of-sync regions (empty for 0) and name.
+ */
 function formatLegRows({ superblock, map }: LegDescription): Rows {
   const outOfSyncBySlot = new Map(map?.lacks.map(({ slot, regions }) => [slot, regions]));
   return (superblock?.legs ?? []).map(({ slot, uuid, state, name }) => {
@@ -154,6 +170,10 @@ function formatLegRows({ superblock, map }: LegDescription): Rows {
   });
 }
 
+/**
+ * Returns the position of one superblock copy, with its sequence number if it is valid, and
+ * otherwise the reason why it is not ("none" if no superblock is there).
+ */
 function formatSuperblockCopy({
   sector,
   state,

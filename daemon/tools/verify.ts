@@ -1,6 +1,7 @@
 /**
- * Implements `dmio verify`, which compares the data on one leg of a mirror with the checksums
- * stored on that leg. The command needs no daemon, takes no lock and writes nothing.
+ * Implements `dmio verify`, which compares the data on one leg of a mirror (one copy of its data)
+ * with the checksums stored on that leg. The command needs no daemon, takes no lock and writes
+ * nothing.
  */
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
@@ -27,7 +28,8 @@ export interface VerifyReport {
 }
 
 /**
- * Verifies every block of the leg that has a valid checksum.
+ * Verifies every block of the leg that has a valid checksum. Mismatches are returned in the report
+ * and are not thrown.
  * @param leg the name to display
  * @param resolvedPath the path or URI to open
  * @throws ControlError no-leg; io; bad-leg if the leg has no superblock or no checksums
