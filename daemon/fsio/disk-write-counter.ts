@@ -39,6 +39,7 @@ export class DiskWriteCounter {
     }
   }
 
+  /** Returns the path of the disk's `stat` file in sysfs. May throw if no disk holds the file. */
   private findStatPath(): string {
     const stats = fstatSync(this.fd, { bigint: true });
     const path = this.toStatPath(stats.isBlockDevice() ? stats.rdev : stats.dev);

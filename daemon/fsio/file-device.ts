@@ -1,6 +1,7 @@
 /*
  * Implements a block device on a file or disk with Node's fs functions, which run on libuv's thread
- * pool. A bio is one block I/O request.
+ * pool. A bio is one block I/O request. A leg is one copy of a mirror's data. A description is an
+ * open file description, the kernel object that each open(2) creates.
  *
  * open-file.ts creates these devices. The `node` engine submits bios here. The `uring` engine uses
  * a FileDevice only to own the descriptors and the lock, and does the I/O itself
@@ -42,9 +43,9 @@ const MAX_ZERO_SECTORS_PER_BIO = 2097152;
 /** The size of libuv's thread pool. */
 const THREADPOOL_SIZE = Math.max(1, Number(process.env['UV_THREADPOOL_SIZE'] ?? 4) || 4);
 /**
- * The maximum number of concurrent operations per device. Even with a sync running, one pool thread
- * remains free, so that a hung device cannot block other devices or the recording of a leg failure.
- * The cap of six lets a larger pool tolerate several hung devices.
+ * The maximum number of concurrent operations per device, not counting the sync. If the pool has at
+ * least three threads, one always remains free, so that a hung device cannot block other devices or
+ * the recording of a leg failure. The cap of six lets a larger pool tolerate several hung devices.
  */
 const MAX_OPS = Math.max(1, Math.min(6, THREADPOOL_SIZE - 2));
 const PREALLOCATED_OPS = 1;
@@ -90,12 +91,15 @@ export interface OpenedFile {
  * A file or block device whose I/O runs on libuv's thread pool and completes on `loop`.
  *
  * A sync covers all writes that completed before the sync started. FLUSH and FUA bios that arrive
- * during a sync therefore share the next one. A failed sync sets a `SyncErrorLatch`, which decides
- * the result of the following ones.
+ * during a sync therefore share the next one.
  *
- * Metadata writes (REQ_FLAG.META) do not wait for a sync of the whole file, which can take minutes.
- * They use a separate O_DSYNC description, one write at a time, because Linux reports a writeback
- * error only once per description.
+ * After a failed sync, Linux drops the dirty pages and lets the next sync succeed. The device
+ * therefore latches the error (`SyncErrorLatch`): all FLUSH and FUA bios fail until the error has
+ * been delivered to a bio with REQ_FLAG.CLEAR_ERROR, whose sender recovers the lost writes.
+ *
+ * Buffered metadata writes (REQ_FLAG.META with FUA) do not wait for a sync of the whole file, which
+ * can take minutes. They use a separate O_DSYNC description, one write at a time, because Linux
+ * reports a writeback error only once per description.
  */
 export class FileDevice implements BlockDevice {
   readonly name: string;
@@ -105,12 +109,14 @@ export class FileDevice implements BlockDevice {
    * paths.
    */
   readonly identity: string;
+  /** Identifies this opening of the file. Reopening the same file yields a different number. */
   readonly openId = nextOpenId();
   private readonly file: OpenedFile;
   private currentLimits: QueueLimits;
   private currentSectors: number;
   private readonly ops: Pool<FileOp>;
   private isMetaBusy = false;
+  /** Buffered metadata writes that wait for the one in flight (`isMetaBusy`). */
   private readonly metaWaiting = new Ring<Bio>(16);
   /** Bios that are waiting for a free FileOp. */
   private readonly waiting = new Ring<Bio>(64);
@@ -267,8 +273,12 @@ export class FileDevice implements BlockDevice {
   }
 
   /**
-   * Starts a bio. The bio fails without any I/O if it is invalid, if it needs a sync while a sync
-   * error is latched, or if it would write metadata beyond the end of a truncated file.
+   * Starts a bio, which always completes later, on `loop`. A FLUSH joins the next sync, and any
+   * other bio of zero length succeeds without I/O. The bio fails without I/O in these cases:
+   *
+   * - The bio is invalid for this device.
+   * - A sync error is latched, and the bio is a FLUSH or has FUA or CLEAR_ERROR (EIO).
+   * - The bio would write metadata beyond the end of a truncated local file (ENXIO).
    */
   submit(bio: Bio): void {
     assert(!this.isClosed, 'a bio for a closed file');
@@ -331,8 +341,9 @@ export class FileDevice implements BlockDevice {
   }
 
   /**
-   * Recycles a finished FileOp, and then completes its bio or queues the sync that a FUA write
-   * needs.
+   * Recycles a finished FileOp and starts the next waiting bio. Then completes `bio`, or queues the
+   * sync that a successful FUA write needs. After EOPNOTSUPP, also updates `limits`, so that the
+   * device stops advertising the unsupported operation.
    */
   onOpComplete(op: FileOp, bio: Bio, errno: number): void {
     this.ops.put(op);
@@ -345,8 +356,10 @@ export class FileDevice implements BlockDevice {
   }
 
   /**
-   * Returns true if the bio is a metadata write that uses the O_DSYNC description. The bio must
-   * have FUA, because the sender of a plain write would not treat its error as a failed sync.
+   * Returns true if the bio uses the O_DSYNC description, which applies to a metadata write with
+   * FUA on a file without O_DIRECT. FUA is required because an O_DSYNC write can consume the
+   * writeback error of other data, and the sender of a plain write would not treat that error as a
+   * failed sync.
    */
   private isBufferedMetaWrite(bio: Bio): boolean {
     const isMeta = bio.op === REQ_OP.WRITE && (bio.flags & REQ_FLAG.META) !== 0;
@@ -365,6 +378,10 @@ export class FileDevice implements BlockDevice {
     if (next !== undefined) this.transfer(next);
   }
 
+  /**
+   * Starts a read, write, discard or zeroing, or queues the bio if all FileOps are in use. A
+   * buffered metadata write also marks the O_DSYNC description as busy.
+   */
   private transfer(bio: Bio): void {
     if (this.isBufferedMetaWrite(bio)) this.isMetaBusy = true;
     if (this.ops.isEmpty) this.waiting.push(bio);
@@ -378,21 +395,26 @@ export class FileDevice implements BlockDevice {
   }
 
   /**
-   * Passes a finished bio through the sync error latch, which may change its result and calls
-   * `completeBio`.
+   * Completes a bio by way of the sync error latch, which calls `completeBio`. While the latch is
+   * set, a FLUSH or FUA bio fails even if `errno` is 0, and a CLEAR_ERROR bio is held until the
+   * latch clears and then fails with EIO.
    */
   private endBio(bio: Bio, errno: number): void {
     this.syncError.end(bio, errno);
   }
 
   /**
-   * Syncs the descriptions that this class uses, so that neither reports an old writeback error
-   * later.
+   * Syncs `fd` and `metaFd` and ignores the results, so that neither reports an old writeback error
+   * later. The sync error latch calls this method before it clears.
    */
   consumeKernelErrors(done: () => void): void {
     fs.fdatasync(this.file.fd, () => fs.fdatasync(this.file.metaFd, () => done()));
   }
 
+  /**
+   * Stores the final result in the bio and queues its callback on `loop`. A DISCARD or WRITE_ZEROES
+   * also clears the cached extent of the hole map. Only the sync error latch calls this method.
+   */
   completeBio(bio: Bio, errno: number): void {
     assert(this.inFlightCount > 0, 'a bio completed twice');
     this.inFlightCount -= 1;
@@ -421,8 +443,8 @@ export class FileDevice implements BlockDevice {
   }
 
   /**
-   * Completes the bios of the finished sync. Then starts the next sync, or fails its bios after an
-   * error.
+   * Latches the error of a failed sync, and completes the bios that the sync covered. If more bios
+   * are waiting, starts their sync, or fails them with EIO if an error is latched.
    */
   private onSyncComplete(errno: number): void {
     this.isSyncRunning = false;
@@ -483,6 +505,10 @@ class FileOp {
     }
   }
 
+  /**
+   * Handles the result of one read or write call. Continues after a short transfer, retries EINTR
+   * and EAGAIN a limited number of times, and otherwise finishes the bio.
+   */
   private onTransferred(error: NodeJS.ErrnoException | null, bytes: number): void {
     const bio = this.bio;
     assert(bio !== null, 'a file operation completed twice');

@@ -14,7 +14,8 @@ const VOLATILE_DIRS = ['/dev', '/proc', '/sys', '/run'];
 
 /**
  * Returns the reason why a leg file must not be created at `path`, or undefined if creating it is
- * allowed.
+ * allowed. The function rejects a file name that looks like HOST:PORT, and any path whose real
+ * parent directory is in or under one of `VOLATILE_DIRS`.
  */
 export async function validateNewLegPath(path: string): Promise<string | undefined> {
   if (/.:\d{1,5}$/.test(basename(path))) {

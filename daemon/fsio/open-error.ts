@@ -17,7 +17,7 @@ export type OpenErrorCode =
   | 'busy'
   /** Writes from earlier connections to the export may still be in flight. */
   | 'unfenced'
-  /** The export's server has given ownership to a newer writer. */
+  /** The export's server has given the export to another mirror, and no longer admits this one. */
   | 'taken-over'
   /** Two paths refer to the same file. */
   | 'same-file'
@@ -29,7 +29,7 @@ export type OpenErrorCode =
   | 'no-direct'
   /** The leg exists, but returns I/O errors or times out. */
   | 'broken'
-  /** The metadata file does not belong to this leg. */
+  /** The separate file that should hold this leg's mirror metadata does not belong to this leg. */
   | 'foreign'
   /** The leg's URI is invalid. */
   | 'uri'

@@ -25,10 +25,13 @@ import { UnsupportedFallocModes, PROBE_MODE } from './zero-plan.ts';
 import { allocateAligned } from '../os/aligned-memory.ts';
 
 export interface OpenFileOptions {
-  /** The loop on which the device completes its I/O requests. */
+  /** The event loop on which the device completes its I/O requests. */
   readonly loop: Loop;
   readonly readOnly: boolean;
-  /** If the file is missing or empty, creates it as a sparse file of this size. */
+  /**
+   * If the file is missing or empty, creates it as a sparse file of this size. Ignored if
+   * `readOnly` is set.
+   */
   readonly create?: { readonly sizeBytes: number };
   /**
    * The default is `none` (O_DIRECT) for a block device that supports it, and otherwise
@@ -41,8 +44,9 @@ export interface OpenFileOptions {
    */
   readonly maxBlockBytes?: number | undefined;
   /**
-   * If true, holds an exclusive lock until the device is closed, and rejects a file that is already
-   * locked.
+   * If true, holds an exclusive flock(2) until the device is closed, and rejects a file that is
+   * already locked. A writable block device is also opened with O_EXCL, which rejects a mounted
+   * disk.
    */
   readonly exclusive: boolean;
   /** Replaces the system calls in tests. */
@@ -211,6 +215,11 @@ class FileOpener {
     }
   }
 
+  /**
+   * Creates an empty file with mode 0600, records it for `undo`, and returns its descriptor.
+   * @throws OpenError `missing` if creation was not requested, the open is read-only, the parent
+   *   directory does not exist, or the path looks like a mistake (such as a new file under /dev).
+   */
   private async createFile(): Promise<number> {
     const { path, options } = this;
     if (options.create === undefined || options.readOnly) {
@@ -292,8 +301,10 @@ class FileOpener {
   }
 
   /**
-   * Takes an exclusive flock(2), retrying for about a second, and checks that the path still names
-   * the file.
+   * Takes an exclusive flock(2), retrying for about a second, and records the file in
+   * `lockedFiles`. Then checks that the path still names the file.
+   * @throws OpenError `busy` if the file is already locked or was replaced, in which case `undo`
+   *   leaves the file alone, or `failed` for any other error from flock(2).
    */
   private async lock(fd: number, identity: string): Promise<void> {
     const { path, syscalls } = this;
@@ -322,7 +333,12 @@ class FileOpener {
     }
   }
 
-  /** Gives an empty regular file its requested size, and syncs the file and its directory. */
+  /**
+   * Gives an empty regular file its requested size, and syncs the file and its directory. Does
+   * nothing for a block device or a file that is not empty.
+   * @throws OpenError `empty` if the file is empty and may not be created, or `size` if the
+   *   requested size is invalid.
+   */
   private async initializeSize(fd: number): Promise<void> {
     const { path, options } = this;
     const stats = await fstat(fd, { bigint: true });
@@ -337,7 +353,10 @@ class FileOpener {
     await fsync(directory).finally(() => close(directory));
   }
 
-  /** Enlarges the file with a hole, and makes the new size durable. */
+  /**
+   * Enlarges the file with a hole, and makes the new size durable. The size before the first
+   * extension is remembered for `undo`.
+   */
   private async extend(fd: number, sizeBytes: number): Promise<void> {
     const { size } = await fstat(fd, { bigint: true });
     assert(Number(size) <= sizeBytes, 'a leg file must never be truncated');
@@ -354,10 +373,11 @@ async function readFileInfo(fd: number): Promise<BlockDeviceInfo> {
 }
 
 /**
- * Tests whether the filesystem can punch holes, by punching beyond the end of the file where no
- * data can be lost. The modification time is restored afterward, because it is used to detect
- * writes by other programs. If this process may not set the time, the probe is skipped and the
- * first real request discovers the answer.
+ * Tests whether the filesystem can punch holes, and adds that mode to `unsupported` if it cannot.
+ * The probe punches beyond the end of the file, where no data can be lost. The modification time is
+ * restored afterward, because the daemon uses that time to detect writes by other programs. If this
+ * process may not set the time, the probe is skipped and the first real request discovers the
+ * answer.
  */
 function probeFallocateModes(
   unsupported: UnsupportedFallocModes,
@@ -372,6 +392,10 @@ function probeFallocateModes(
   if (errno === ERRNO.EOPNOTSUPP || errno === ERRNO.ENOSYS) unsupported.add(PROBE_MODE);
 }
 
+/**
+ * Throws OpenError `directory` or `not-a-device` unless `stats` describes a regular file or block
+ * device.
+ */
 function checkFileType(path: string, stats: BigIntStats): void {
   if (stats.isFile() || stats.isBlockDevice()) return;
   const expected = 'not a file or block device';
@@ -381,6 +405,10 @@ function checkFileType(path: string, stats: BigIntStats): void {
   throw new OpenError('not-a-device', `${path} is a ${kind}, ${expected}`);
 }
 
+/**
+ * Throws OpenError `empty` for a size of 0, and `size` if the size is too large or not a whole
+ * number of sectors.
+ */
 function checkSize(path: string, sizeBytes: number): void {
   if (sizeBytes === 0) throw new OpenError('empty', `${path} is empty`);
   if (sizeBytes % SECTOR_SIZE !== 0) {
@@ -402,6 +430,10 @@ function getFileIdentity(stats: BigIntStats): string {
   return stats.isBlockDevice() ? `block:${stats.rdev}` : `${stats.dev}:${stats.ino}`;
 }
 
+/**
+ * Returns the status of `path`, or undefined if the path does not exist. Any other failure throws
+ * an OpenError.
+ */
 async function statOrUndefined(path: string): Promise<BigIntStats | undefined> {
   try {
     return await stat(path, { bigint: true });
@@ -418,8 +450,10 @@ const MAX_LOGICAL_BLOCK_BYTES = 65536;
 
 /**
  * Returns the block size that O_DIRECT requires on `fd`: the smallest size, doubling from
- * `minBytes`, for which a read succeeds. Probing is necessary because a filesystem may require
- * either the disk's block size or its own, and only recent kernels report which.
+ * `minBytes`, for which a read succeeds, or `MAX_LOGICAL_BLOCK_BYTES` if all smaller sizes fail
+ * with EINVAL. Other read errors are thrown. `sizeBytes` is the size of the file. Probing is
+ * necessary because a filesystem may require either the disk's block size or its own, and only
+ * recent kernels report which.
  */
 export async function probeDirectBlockSize(
   fd: number,

@@ -99,7 +99,9 @@ export class ZeroPlan {
 
   /**
    * Advances the plan after a call returned `errno`. Returns ZERO_CONTINUE, or the final errno (0
-   * for success).
+   * for success). After EINTR or EAGAIN, the call is repeated up to `MAX_INTERRUPTIONS` times.
+   * After EOPNOTSUPP or ENOSYS, the mode is added to `unsupported` and the plan switches to the
+   * next alternative, or ends with EOPNOTSUPP if none is left.
    */
   next(errno: number, unsupported: UnsupportedFallocModes): number {
     assert(this.step < this.sequence.length, 'the zeroing plan has no steps left');
@@ -122,6 +124,10 @@ export class ZeroPlan {
     }
   }
 
+  /**
+   * Starts the first alternative that has no unsupported mode and returns ZERO_CONTINUE. Returns
+   * EOPNOTSUPP if there is no such alternative.
+   */
   private selectSequence(unsupported: UnsupportedFallocModes): number {
     const sequence = this.sequences.find((candidate) => unsupported.allows(candidate));
     const mode = sequence?.[0];

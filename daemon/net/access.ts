@@ -4,6 +4,10 @@
  *
  * The handshake consults the policy for every NBD option that names an export, so a decision
  * reflects whether the client has started TLS by then.
+ *
+ * An internal client (kind `stdio`) is a connection that the daemon arranged itself, for an
+ * attached /dev/nbdN or on stdin and stdout. Internal clients never use TLS and may always read and
+ * write.
  */
 import { BlockList, isIP, isIPv6 } from 'node:net';
 import { ACCESS, TLS_MODE } from '../../core/nbd/directory.ts';
@@ -197,7 +201,8 @@ export class AccessPolicy {
 
   /**
    * Returns whether TLS is unavailable (OFF), optional (SELECTIVE), mandatory (FORCED) or already
-   * established (SECURED) for this client.
+   * established (SECURED) for this client. The result is always OFF for an internal client. With
+   * `allowsPlainUnix`, FORCED becomes SELECTIVE on a Unix socket.
    */
   private selectTlsMode(client: ClientIdentity): TlsMode {
     if (client.tls !== null) return TLS_MODE.SECURED;

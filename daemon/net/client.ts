@@ -44,7 +44,11 @@ export function isInternalClient({ kind }: ClientIdentity): boolean {
   return kind === 'stdio';
 }
 
-/** Returns the identity of a newly accepted TCP or Unix socket, before any TLS handshake. */
+/**
+ * Returns the identity of a newly accepted TCP or Unix socket, before any TLS handshake. An IPv6
+ * zone such as `%eth0` is removed from the address. A socket without a remote address counts as a
+ * Unix socket.
+ */
 export function identifyClient(socket: Socket): ClientIdentity {
   const { remoteAddress } = socket;
   if (remoteAddress !== undefined) {
@@ -57,8 +61,8 @@ export function identifyClient(socket: Socket): ClientIdentity {
 }
 
 /**
- * Returns log fields with the attributes that access rules can match, except for the address, which
- * callers log separately.
+ * Returns log fields with the client's uid, gid, certificate subject and pre-shared key name, as
+ * far as they are known. The address is omitted, because callers log it separately.
  */
 export function toClientLogFields({ credentials, tls }: ClientIdentity): object {
   return {

@@ -37,7 +37,7 @@ export interface ServerLimits {
 
 /**
  * Twice the largest request (32 MiB), because an unaligned request needs slightly more than its
- * payload and arena slots are powers of two.
+ * payload, and the arena rounds each buffer up to a power of two.
  */
 export const MIN_ARENA_BYTES = 64 * 2 ** 20;
 /**
@@ -55,9 +55,9 @@ export const DEFAULT_SERVER_LIMITS: ServerLimits = {
 };
 
 /**
- * The number of connections that are reserved for internal clients, in addition to
- * `maxConnections`. This covers 16 /dev/nbdN devices (the number that the kernel creates by
- * default) with 16 connections each.
+ * The number of connections that are reserved, in addition to `maxConnections`, for clients that
+ * the daemon arranges itself, such as attached /dev/nbdN devices. This covers 16 such devices (the
+ * number that the kernel creates by default) with 16 connections each.
  */
 export const INTERNAL_CONNECTIONS = 256;
 /**

@@ -40,8 +40,9 @@ export function validateSocketPath(path: string): string | undefined {
 }
 
 /**
- * Returns the URI with which a client on this machine reaches the export `name`. `isSecure` selects
- * the TLS scheme. Returns null for an inherited socket, whose address is unknown.
+ * Returns the URI with which a client on this machine reaches the export `name`. A wildcard address
+ * is replaced by the loopback address. `isSecure` selects the TLS scheme. Returns null for an
+ * inherited socket, whose address is unknown.
  */
 export function formatClientUri(
   address: ListenAddress,

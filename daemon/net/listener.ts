@@ -41,7 +41,9 @@ export interface Listener {
 
 /**
  * Listens on `address` and calls `accept` for each connection. `peer` names the client in log
- * messages: `IP:PORT`, or "unix". A stale Unix socket file is removed first.
+ * messages: `IP:PORT`, or "unix". For a Unix socket, the parent directory is created and a stale
+ * socket file is removed first. TCP connections get TCP_NODELAY and keepalive. Errors from
+ * accept(2) are ignored.
  * @throws ControlError `address-in-use` if the address is taken, or `io` for any other failure.
  */
 export async function listen(
@@ -96,6 +98,10 @@ async function bindServers(
   return [server];
 }
 
+/**
+ * Returns `requested` with the actual port for TCP, or the real address of an inherited socket if
+ * that is known.
+ */
 function getBoundAddress(server: Server, requested: ListenAddress): ListenAddress {
   if (requested.kind === 'fd') return getFdAddress(server, requested);
   if (requested.kind !== 'tcp') return requested;

@@ -46,8 +46,9 @@ import {
 } from './socket-handoff.ts';
 
 /**
- * The unit of `NodeConnection.progress`. A client that holds memory which other clients need must
- * transfer this many bytes, or complete a transfer, within each stall timeout.
+ * The unit of `NodeConnection.progress`. The server drops a client that holds memory which other
+ * clients need, unless the client transfers this many bytes, or completes a transfer, within each
+ * stall timeout (a configurable limit).
  */
 const PROGRESS_UNIT_BYTES = 2 ** 20;
 /**
@@ -110,8 +111,9 @@ export class NodeConnection implements SessionStream, ByteSink {
   private output: Writable;
   identity: ClientIdentity;
   /**
-   * If the client is a dmiod mirror that uses the export as a leg, the ID that the mirror announced
-   * in the handshake (core/nbd/writer.ts).
+   * If the client is a dmiod mirror that stores one of its copies on this export, the random ID
+   * that the mirror announced in the handshake (core/nbd/writer.ts). Undefined for ordinary
+   * clients.
    */
   writerId: string | undefined;
   /**
@@ -173,8 +175,8 @@ export class NodeConnection implements SessionStream, ByteSink {
   }
 
   /**
-   * Installs the event handlers on `input` and `output`. Runs a second time when TLS replaces the
-   * streams.
+   * Installs the event handlers on `input` and `output`. An error or an unexpected close of either
+   * stream drops the connection. This method runs a second time when TLS replaces the streams.
    */
   private attachStreams(): void {
     const { input, output } = this;
@@ -200,6 +202,9 @@ export class NodeConnection implements SessionStream, ByteSink {
     return this.handoffTarget ?? this.session?.target;
   }
 
+  /**
+   * The rate-limited log during the handshake, and the normal log once an export has been selected.
+   */
   private get log(): Log {
     return this.target === undefined ? this.context.handshakeLog : this.context.log;
   }
@@ -236,6 +241,7 @@ export class NodeConnection implements SessionStream, ByteSink {
     );
   }
 
+  /** True if the server has begun to close the connection, or the client's input has ended. */
   get isClosing(): boolean {
     return this.isCloseRequested || this.inputEnded;
   }
@@ -249,6 +255,9 @@ export class NodeConnection implements SessionStream, ByteSink {
    * requests have completed, or until `QUIESCE.MAX_POLLS` checks have passed. It then shuts down
    * the read side of the socket, so that further sends by the driver fail, and sends all replies at
    * once.
+   *
+   * After a handoff, the export's thread performs these steps. A connection that is still in the
+   * handshake, or has no descriptor, is simply closed with `close`.
    */
   quiesce(): void {
     if (this.handoff !== undefined) {
@@ -284,7 +293,12 @@ export class NodeConnection implements SessionStream, ByteSink {
     poll();
   }
 
-  /** Closes the connection gracefully, after the queued output has been sent. */
+  /**
+   * Closes the connection after the output that was already written to the stream has been sent.
+   * Further input is discarded, and requests in flight are not waited for. After a handoff, the
+   * export's thread instead answers the requests that it has received and then closes the
+   * connection.
+   */
   close(): void {
     if (this.isCloseRequested) return;
     this.isCloseRequested = true;
@@ -297,8 +311,10 @@ export class NodeConnection implements SessionStream, ByteSink {
   }
 
   /**
-   * Closes the connection immediately and logs `reason`, unless `reason` is empty. A connection
-   * that was handed off is closed gracefully instead; use `abort` to cut off such a connection.
+   * Closes the connection immediately and logs `reason`, unless `reason` is empty. Unanswered
+   * requests get no reply, a TLS handshake is canceled, the server is notified and `closed`
+   * resolves. A connection that was handed off is closed gracefully instead; use `abort` to cut off
+   * such a connection.
    */
   drop(reason: string): void {
     if (this.isClosed) return;
@@ -364,6 +380,10 @@ export class NodeConnection implements SessionStream, ByteSink {
     );
   }
 
+  /**
+   * Processes a received chunk, or appends the chunk to `unconsumed` if earlier input is still
+   * waiting.
+   */
   private onData(chunk: Buffer): void {
     this.activity += 1;
     if (this.unconsumed === undefined) this.consumeChunk(chunk, 0);
@@ -372,7 +392,8 @@ export class NodeConnection implements SessionStream, ByteSink {
 
   /**
    * Feeds `chunk`, from offset `start`, to the handshake or the session. If the receiver accepts no
-   * more bytes, keeps the rest and pauses the input.
+   * more bytes, keeps the rest and pauses the input. Once the whole chunk is consumed, handles an
+   * end-of-file that arrived in the meantime.
    */
   private consumeChunk(chunk: Buffer, start: number): void {
     let offset = start;
@@ -398,8 +419,9 @@ export class NodeConnection implements SessionStream, ByteSink {
   }
 
   /**
-   * Passes bytes of `chunk` to the session and returns the number consumed, which is 0 if the
-   * session must wait. Write payload is copied directly into the request's arena slot.
+   * Passes bytes of `chunk` to the session and returns the number consumed. The result is 0 if the
+   * session is blocked or already has its fair share of requests (`exceedsFairShare`). Write
+   * payload is copied directly into the request's arena slot.
    */
   private feedSession(session: Session, chunk: Buffer, offset: number): number {
     const wanted = session.payloadWanted;
@@ -498,8 +520,10 @@ export class NodeConnection implements SessionStream, ByteSink {
   }
 
   /**
-   * Passes the socket to the export's thread once the last handshake reply has reached the kernel.
-   * `earlyData` holds the bytes that were received after the end of the handshake.
+   * Passes the socket to the export's thread once the last handshake reply has reached the kernel,
+   * and then destroys this thread's streams. `earlyData` holds the bytes that were received after
+   * the end of the handshake. The client is dropped instead if the connection has closed by then,
+   * or if the process has no file descriptors left.
    */
   private handOff(
     handoffTarget: HandoffTarget,
@@ -530,7 +554,9 @@ export class NodeConnection implements SessionStream, ByteSink {
   }
 
   /**
-   * Passes the socket to the TLS thread, which returns a socket that carries the plaintext.
+   * Passes the socket to the TLS thread, which returns a socket that carries the plaintext. If the
+   * TLS handshake fails, the client is refused with a warning.
+   *
    * `excessBytes` is the number of bytes that followed NBD_OPT_STARTTLS in the same chunk. Any data
    * that arrives between that option and its acknowledgment closes the connection, because a
    * man-in-the-middle could have injected the data to have it treated as authenticated.
@@ -589,7 +615,10 @@ export class NodeConnection implements SessionStream, ByteSink {
     if (this.isCloseRequested) this.output.end(() => this.drop(''));
   }
 
-  /** Called when the export's thread has closed the connection. */
+  /**
+   * Marks the connection as closed after the export's thread has closed it. Releases the TLS
+   * connection, logs a nonempty `reason`, notifies the server and resolves `closed`.
+   */
   private onHandoffClosed(reason: string): void {
     this.isClosed = true;
     this.tlsAttempt?.abandon();
@@ -605,9 +634,10 @@ export class NodeConnection implements SessionStream, ByteSink {
   }
 
   /**
-   * Handles end-of-file from the client. The client may still be reading, so the requests that it
-   * has sent are answered. After a handoff there is nothing to do, because the export's thread sees
-   * the end-of-file itself.
+   * Handles end-of-file from the client. A client that is still in the handshake is dropped.
+   * Otherwise the client may still be reading, so the session ends only after all received requests
+   * have been processed and answered. After a handoff there is nothing to do, because the export's
+   * thread sees the end-of-file itself.
    */
   private onInputEnd(): void {
     this.inputEnded = true;
@@ -638,8 +668,9 @@ export class NodeConnection implements SessionStream, ByteSink {
   }
 
   /**
-   * Schedules a flush for the end of the current tick, so that replies that complete together are
-   * sent in one write.
+   * Schedules `flush` for the end of the current tick, so that replies that complete together are
+   * sent in one write. Does nothing while a write is in flight or `quiesce` holds back replies,
+   * because both end with a `flush`.
    */
   onRepliesReady(): void {
     if (this.flushScheduled || this.repliesInFlight > 0 || this.isCorked) return;

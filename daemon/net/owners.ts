@@ -1,11 +1,12 @@
 /**
- * Ensures that an export which serves as a leg of a dmiod mirror is written by only one mirror at a
- * time. core/nbd/writer.ts defines the rule, and this module enforces it on the server.
+ * Ensures that an export which serves as a leg (one copy of the data) of a dmiod mirror is written
+ * by only one mirror at a time. core/nbd/writer.ts defines the rule, and this module enforces it on
+ * the server.
  *
  * A mirror identifies itself in the handshake as a writer, with a random ID and a writer epoch
- * (`number`). The owner of an export is the writer with the highest epoch so far. Epoch 0 means
- * that the mirror only inspects the export. Ordinary NBD clients announce no writer and are not
- * affected.
+ * (`number`), which is a counter that the mirror raises in order to take over an export. The owner
+ * of an export is the writer with the highest epoch so far. Epoch 0 means that the mirror only
+ * inspects the export. Ordinary NBD clients announce no writer and are not affected.
  *
  * A writer with a higher epoch than the owner starts a takeover:
  *
@@ -91,8 +92,16 @@ export class ExportOwners {
 
   /**
    * Decides whether the mirror `candidate` may use the export `name`, and starts a takeover if the
-   * candidate has a higher epoch than the owner. `mayWrite` is the result of the access rules: a
-   * client without write access never takes over an export.
+   * candidate has a higher epoch than the owner. `mayWrite` is the result of the access rules. A
+   * client without write access never starts or waits for a takeover. The result is one of:
+   *
+   * - `taken-over`: another writer owns the export, and the candidate's epoch is neither 0 nor
+   *   higher than the owner's.
+   * - `not-yet`: a takeover is in progress, possibly the one that this call started.
+   * - `failed`: the epoch exceeds a limit that grows with the clock and keeps a client from using
+   *   up all epochs, or the new owner could not be stored. In the second case, this call also
+   *   restarts the takeover.
+   * - `admitted`: in all other cases, together with the current owner.
    */
   admitWriter(name: string, candidate: Writer, mayWrite: boolean): WriterDecision {
     const current = this.loadOwnership(name);
@@ -113,8 +122,8 @@ export class ExportOwners {
       this.takeOver(name, candidate);
     }
     const state = this.loadOwnership(name)?.state ?? 'complete';
-    // This also applies to a client with epoch 0. Such a client could write, so if it were
-    // admitted, the takeover would wait for it forever.
+    // A client with epoch 0 must wait too if it has write access. If such a client were admitted,
+    // the takeover would wait forever for its connection to close.
     if (state === 'in-progress' && mayWrite) {
       return { kind: 'not-yet', reason: 'the previous owner still has requests in flight' };
     }
@@ -154,6 +163,10 @@ export class ExportOwners {
     return this.byExport.get(name);
   }
 
+  /**
+   * Returns the connections to the export `name` that announced a writer, whether or not it is the
+   * owner.
+   */
   private listWriterConnections(name: string) {
     return [...this.connections].filter(
       ({ target, writerId }) => target?.name === name && writerId !== undefined,
@@ -180,9 +193,10 @@ export class ExportOwners {
   }
 
   /**
-   * Waits until no other writer has connections or requests in flight, and then stores the new
-   * owner. Runs after the previous takeover of the export has finished, so that the store ends up
-   * with the later owner.
+   * Waits until no other writer has connections or requests in flight, stores the new owner, and
+   * sets the state to `complete`. A newer takeover ends the wait early. An error is logged and
+   * recorded in the state instead of being thrown. The work starts only after the previous takeover
+   * of the export has finished, so that the store ends up with the later owner.
    */
   private async completeTakeover(
     name: string,

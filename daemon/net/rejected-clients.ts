@@ -34,7 +34,11 @@ export class RejectedClients {
     this.exports = exports;
   }
 
-  /** Takes over the streams of a rejected client and answers its options with `reason`. */
+  /**
+   * Takes over the streams of a rejected client and answers its options with `reason`. The client
+   * is disconnected when its handshake ends or after `TIMEOUT_MS`, or at once and without an answer
+   * if `MAX_CLIENTS` are already being answered.
+   */
   add(input: Readable, output: Writable, reason: string): void {
     const hangUp = (): void => {
       clearTimeout(timer);

@@ -63,7 +63,8 @@ export interface NbdServerOptions {
    */
   readonly tls?: TlsTerminator;
   /**
-   * Persists which mirror owns each export (owners.ts). By default, owners are kept only in memory.
+   * Persists the owner of each export, which is the one dmiod mirror that may store a copy of its
+   * data there (owners.ts). By default, owners are kept only in memory.
    */
   readonly ownerStore?: OwnerStore | undefined;
 }
@@ -159,8 +160,9 @@ export class NbdServer {
   }
 
   /**
-   * Returns the policy for one client's handshake, which combines the access rules with the check
-   * of export ownership. Only the first denial of the client is logged.
+   * Returns the policy for one client's handshake. The policy applies the current access rules and,
+   * if the client is a dmiod mirror, checks that no other mirror owns the export. Only the first
+   * denial of the client is logged.
    */
   private rulesFor(client: ClientIdentity, peer: string): ClientPolicy {
     let isLogged = false;
@@ -187,6 +189,7 @@ export class NbdServer {
     };
   }
 
+  /** Starts a timer that calls `dropStalled` `STALL_CHECKS` times per stall timeout. */
   private watchForStalls(): NodeJS.Timeout {
     return setInterval(() => this.dropStalled(), this.limits.stallTimeoutMs / STALL_CHECKS).unref();
   }
@@ -268,8 +271,8 @@ export class NbdServer {
   }
 
   /**
-   * Replaces the limits. Lower connection limits do not disconnect clients that are being served,
-   * and the arena keeps its size.
+   * Replaces the limits, and restarts the timer of the stall checks. Lower connection limits do not
+   * disconnect clients that are being served, and the arena keeps its size.
    */
   setLimits(limits: ServerLimits): void {
     this.limits = limits;
@@ -302,9 +305,15 @@ export class NbdServer {
   }
 
   /**
-   * Shuts down the server. It stops accepting clients and first quiesces the kernel's connections,
-   * so that they close without I/O errors. It then fails new requests with ESHUTDOWN, waits for
-   * requests in flight, and disconnects all clients. Each of the two waits lasts at most `drainMs`.
+   * Shuts down the server in these steps:
+   *
+   * 1. Stops accepting clients.
+   * 2. Closes the connections of the kernel's nbd driver with `quiesce`, which fails none of their
+   *    requests, and waits up to `drainMs` for them to close.
+   * 3. Fails new requests with ESHUTDOWN, waits up to `drainMs` for requests in flight, and
+   *    disconnects all clients.
+   * 4. Waits up to `FINAL_IO_GRACE_MS` for the remaining device I/O, and stops the TLS thread.
+   *
    * Repeated calls return the same promise.
    */
   close(drainMs: number = DEFAULTS.drainMs): Promise<void> {
@@ -329,7 +338,8 @@ export class NbdServer {
   /**
    * Waits until the devices have completed their requests (`idle`) and the clients have received
    * their replies, and then closes the connections. Connections that are still open after `drainMs`
-   * are dropped.
+   * are dropped, although one that an I/O thread serves is only asked to close. Finally waits up to
+   * `FINAL_IO_GRACE_MS` more for `idle`.
    */
   private async drain(
     idle: Promise<void>,
@@ -348,8 +358,9 @@ export class NbdServer {
   }
 
   /**
-   * Creates the connection for a new client. Returns undefined if the client is rejected because of
-   * a limit or a shutdown.
+   * Creates and counts the connection for a new client. If a limit or a shutdown prevents that,
+   * logs a warning, passes the client to `rejectedClients`, which explains the reason to the
+   * client, and returns undefined.
    */
   private accept(
     input: Readable,

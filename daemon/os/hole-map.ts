@@ -35,7 +35,7 @@ export class HoleMap {
 
   /**
    * Stores in `run` the type (data or hole) and length of the extent at `sector`, up to `sectors`
-   * long.
+   * long. If lseek(2) fails, the whole range is reported as data.
    */
   getAllocation(
     calls: SystemCalls,

@@ -26,8 +26,9 @@ const POOL_THREADS = '64';
 
 /**
  * Sets the flag and re-executes the program. Without CAP_SYS_RESOURCE, the exec only enlarges the
- * thread pool. Returns only if the exec has already happened, would change nothing, or fails. The
- * standard streams and systemd's activation sockets stay open across the exec.
+ * thread pool. An existing UV_THREADPOOL_SIZE is kept. Returns only if the exec has already
+ * happened, would change nothing, or fails, and a failure is not reported. The standard streams and
+ * systemd's activation sockets stay open across the exec.
  * @throws ControlError `unsupported` if the FFI library cannot be loaded.
  */
 export function reexecAsIoFlusher(): void {

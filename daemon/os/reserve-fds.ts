@@ -12,7 +12,8 @@ const CONTROL_FDS = 2;
 
 /**
  * Runs `work` while holding `sockets` + `CONTROL_FDS` descriptors, and frees those descriptors
- * afterward.
+ * afterward. `sockets` is the number of sockets that the daemon will open later. If fewer
+ * descriptors are available, `work` runs anyway.
  */
 export async function withReservedFds(sockets: number, work: () => Promise<void>): Promise<void> {
   const reserved = reserveFds(sockets + CONTROL_FDS);

@@ -13,7 +13,10 @@ const DEVICE_START_TIMEOUT_US = 90_000_000;
 const STOP_TIMEOUT_US = 30_000_000;
 
 export interface SystemdNotifier {
-  /** False if no service manager is listening, in which case all methods do nothing. */
+  /**
+   * False if NOTIFY_SOCKET was unset or no socket could be created, in which case all methods do
+   * nothing.
+   */
   readonly isConnected: boolean;
   /** Reports that a device is starting, and extends the startup timeout. */
   starting(device: string): void;
@@ -42,7 +45,8 @@ const NOOP_NOTIFIER: SystemdNotifier = {
  * Returns a notifier for the service manager named in `environment`, and removes the notification
  * variables so that child processes cannot report on the daemon's behalf. If the watchdog is
  * enabled for `pid`, a timer pings it twice per watchdog period, which proves that the event loop
- * is running.
+ * is running. The notifier does nothing if NOTIFY_SOCKET is unset or no socket can be created.
+ * Errors from sending are ignored.
  */
 export function openNotifier(environment: NodeJS.ProcessEnv, pid: number): SystemdNotifier {
   const path = environment['NOTIFY_SOCKET'];

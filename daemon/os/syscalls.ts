@@ -11,6 +11,7 @@ import { ControlError } from '../../core/control/error.ts';
 /**
  * The available system calls. `flock`, `setDirect`, `fallocate` and `setMtime` return 0 or a
  * positive errno. The other calls that return a number return their result or a negative errno.
+ * Calls that return nothing ignore errors.
  */
 export interface SystemCalls {
   /** Calls flock(2). `operation` combines `LOCK` values. */
@@ -249,6 +250,7 @@ const PROTOTYPES = {
   prctl: 'int prctl(int option, ulong a, ulong b, ulong c, ulong d)',
 } as const;
 
+/** Looks up the C functions in `PROTOTYPES` and wraps them as SystemCalls. */
 function bind(koffi: Koffi): SystemCalls {
   // Loading null searches the running process, which includes the C library.
   const library = koffi.load(null);

@@ -56,7 +56,12 @@ export function toErrno(error: unknown): number {
   return typeof errno === 'number' ? Math.abs(errno) : ERRNO.EIO;
 }
 
-/** Returns a short description for use within a message, such as `no such file or directory`. */
+/**
+ * Returns a short description for use within a message, such as `no such file or directory`. A
+ * ControlError (the daemon's own error class) yields its message. Any other error with a code
+ * yields the text from `ERRNO_MESSAGES`, or else the bare code. An error without a code yields its
+ * message.
+ */
 export function describeError(error: unknown): string {
   if (error instanceof ControlError) return error.message;
   const code = getErrorCode(error);
@@ -65,7 +70,11 @@ export function describeError(error: unknown): string {
   return typeof message === 'string' ? message : String(error);
 }
 
-/** Converts any thrown value to the form that status reports carry. Errors without a code count as `io`. */
+/**
+ * Converts any thrown value to the form that status reports carry. A ControlError keeps its code,
+ * message and `refusal` (details of a refused command). Every other value gets the code `io`, even
+ * a system error.
+ */
 export function toErrorInfo(error: unknown): ErrorInfo {
   if (!(error instanceof ControlError)) return { code: 'io', message: describeError(error) };
   const { code, message, refusal } = error;

@@ -1,6 +1,7 @@
 /**
- * Loads the TLS settings with which the daemon connects to a remote leg (an `nbds://` URI). The
- * result is plain data, so that it can be sent to the TLS thread (tunnel-main.ts).
+ * Loads the TLS settings with which the daemon connects to a remote leg, which is an NBD export
+ * (here with an `nbds://` URI) that holds one copy of a mirror's data. The result is plain data, so
+ * that it can be sent to the TLS thread (tunnel-main.ts).
  */
 import { join } from 'node:path';
 
@@ -35,8 +36,11 @@ export interface ClientTlsConfig {
 }
 
 /**
- * Reads and validates the key file or certificate directory that a leg's URI names. This is called
- * for every connection, so that replaced files take effect without a restart.
+ * Reads and validates the pre-shared key file or certificate directory that a leg's URI names. The
+ * key file takes precedence. The directory must contain ca-cert.pem, and may contain ca-crl.pem and
+ * the pair client-cert.pem and client-key.pem. If the URI names neither, only `serverName` is set.
+ * The daemon calls this function for every connection, so that replaced files take effect without a
+ * restart.
  * @throws ControlError `bad-config` with a one-line message that names the file and the problem.
  */
 export function loadClientTlsConfig({

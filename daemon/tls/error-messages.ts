@@ -1,7 +1,7 @@
 /**
  * Translates the TLS errors of Node and OpenSSL into short explanations for log and error messages.
- * The daemon is a TLS server for its NBD clients and a TLS client for its remote legs, so the
- * functions cover both directions.
+ * The daemon is a TLS server for its NBD clients, and a TLS client of the NBD servers that store
+ * copies of its mirrors, so the functions cover both directions.
  */
 
 import type { ClientTlsConfig } from './client-config.ts';
@@ -58,7 +58,8 @@ const MESSAGES_BY_PATTERN: readonly (readonly [RegExp, string])[] = [
 
 /**
  * Explains why the daemon, as a client with the settings `trust`, rejected a server or was rejected
- * by it.
+ * by it. If a pre-shared key is configured, any alert or untrusted certificate is reported as a
+ * rejection of that key.
  */
 export function describeServerTlsError(
   error: NodeJS.ErrnoException,

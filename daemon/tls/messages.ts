@@ -1,7 +1,8 @@
 /**
  * The messages between the daemon's main thread and its two TLS threads. The terminator
  * (terminator-main.ts) is the TLS server for NBD clients. The tunnel thread (tunnel-main.ts) is the
- * TLS client for remote legs. Messages are plain data, because `postMessage` clones them.
+ * TLS client for remote legs, which are NBD exports that store copies of a mirror. Messages are
+ * plain data, because `postMessage` clones them.
  */
 import type { TlsCredentials } from './credentials.ts';
 import type { ClientTlsConfig } from './client-config.ts';
@@ -33,7 +34,8 @@ export interface TlsSocketFds {
 
 /**
  * Notifies the thread that the main thread no longer needs a connection. A handshake in progress is
- * canceled.
+ * canceled. After the handshake, the terminator closes the connection within `timeoutMs`, and the
+ * tunnel thread ignores the message.
  */
 export interface AbandonMessage {
   readonly kind: 'abandon';

@@ -42,7 +42,9 @@ function post(message: FromTlsThread<TlsPeer>): void {
 
 /**
  * Performs the TLS handshake with one client and reports `secured` or `failed` to the main thread.
- * After a success, relays data until the connection closes.
+ * If client certificates are required, the handshake fails unless the client has a verified
+ * certificate or a pre-shared key. A failure closes both sockets. After a success, the function
+ * relays data until the connection closes.
  */
 function serve({ id, fd, plainFd, earlyData, timeoutMs }: AcceptMessage): void {
   assert(credentials !== null, 'a TLS client arrived before the credentials were loaded');

@@ -27,6 +27,10 @@ export interface SecuredClient {
  */
 export type TlsAttempt = HandshakeAttempt<SecuredClient>;
 
+/**
+ * Returns a message if the certificate is expired or not yet valid, and otherwise undefined. Only
+ * the dates are checked.
+ */
 function checkServerCertificate({ cert }: TlsCredentials): string | undefined {
   const error = checkCertificateDates(cert);
   return error === undefined ? undefined : `server-cert.pem: ${error}`;
@@ -83,10 +87,12 @@ export class TlsTerminator implements TlsThreadOwner<ToTerminator, TlsPeer, Secu
     await this.thread.terminate();
   }
 
+  /** Returns the current credentials as the first message for a newly started thread. */
   initialMessages(): readonly ToTerminator[] {
     return [{ kind: 'credentials', credentials: this.credentials }];
   }
 
+  /** Wraps the plaintext descriptor of a successful handshake in a half-open Socket. */
   onSecured(_id: number, fd: number, peer: TlsPeer): SecuredClient {
     const duplex = { readable: true, writable: true, allowHalfOpen: true };
     return { plain: new Socket({ fd, ...duplex }), peer };

@@ -1,6 +1,7 @@
 /**
  * Manages a TLS worker thread from the daemon's main thread. Both TLS threads use this module: the
- * server for NBD clients (terminator.ts) and the client for remote legs (tunnel.ts).
+ * terminator (terminator.ts), which is the TLS server for NBD clients, and the tunnel thread
+ * (tunnel.ts), which is the TLS client of other NBD servers.
  *
  * For each connection, the worker receives the network socket and one end of a new socket pair. The
  * other end of the pair carries the plaintext and goes to the caller once the handshake succeeds.
@@ -65,8 +66,10 @@ export class TlsThread<To, Peer, Secured> {
   }
 
   /**
-   * Starts a TLS handshake on the socket `fd`. `makeMessage` builds the request for the worker. The
-   * descriptor is duplicated before this method returns, so the caller must still close its own.
+   * Starts a TLS handshake on the socket `fd`, and starts the worker if necessary. `makeMessage`
+   * builds the request for the worker. The descriptor is duplicated before this method returns, so
+   * the caller must still close its own. If the process is out of descriptors, the attempt's `done`
+   * promise rejects.
    */
   startHandshake(fd: number, makeMessage: (fds: TlsSocketFds) => To): HandshakeAttempt<Secured> {
     const calls = systemCalls();
@@ -105,6 +108,10 @@ export class TlsThread<To, Peer, Secured> {
     await this.worker?.terminate();
   }
 
+  /**
+   * Starts the worker and sends it the owner's initial messages. The worker does not keep the
+   * process alive.
+   */
   private spawn(): Worker {
     const worker = new Worker(this.entry);
     worker.on('message', (message: FromTlsThread<Peer>) => this.onMessage(message));
@@ -134,9 +141,9 @@ export class TlsThread<To, Peer, Secured> {
   }
 
   /**
-   * Fails all pending handshakes and close waiters of a worker that has died. A crash emits 'error'
-   * and then 'exit', and a new worker may be running by the second event, so events of an old
-   * worker are ignored.
+   * Handles the death of a worker. Pending handshakes are rejected, and each `waitForClose`
+   * resolves with `closedByServer: false`. A crash emits 'error' and then 'exit', and a new worker
+   * may be running by the second event, so events of an old worker are ignored.
    */
   private onExit(worker: Worker, reason: string): void {
     if (this.worker !== worker) return;
@@ -150,6 +157,7 @@ export class TlsThread<To, Peer, Secured> {
   }
 }
 
+/** Closes the main thread's plaintext descriptor and rejects the handshake with `reason`. */
 function fail({ plainFd, reject }: PendingHandshake<never>, reason: string): void {
   systemCalls().close(plainFd);
   reject(new Error(reason));

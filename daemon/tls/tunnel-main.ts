@@ -1,11 +1,12 @@
 /**
- * The entry point of the worker thread that acts as the TLS client for remote legs (mirror legs
- * that are exports of another NBD server). It is the counterpart of terminator-main.ts.
+ * The entry point of the worker thread that acts as the TLS client for remote legs, which are
+ * exports of other NBD servers that store copies of a mirror. It is the counterpart of
+ * terminator-main.ts, the TLS server.
  *
- * For each connection, the main thread (tunnel.ts) sends the descriptor of the socket to the server
- * and one end of a socket pair. This thread performs the TLS handshake and then relays data between
- * the two. The leg uses the other end of the pair as if it were an unencrypted connection to the
- * server.
+ * For each connection (a tunnel), the main thread (tunnel.ts) sends the descriptor of the socket to
+ * the server and one end of a socket pair. This thread performs the TLS handshake and then relays
+ * data between the two. The leg uses the other end of the pair as if it were an unencrypted
+ * connection to the server.
  */
 import { Socket, isIP } from 'node:net';
 import { checkServerIdentity, connect, DEFAULT_CIPHERS, type TLSSocket } from 'node:tls';
@@ -79,8 +80,9 @@ function openTunnel({ id, fd, plainFd, trust }: ConnectMessage): void {
 }
 
 /**
- * Returns true if the server closed or reset the connection. After any other failure, such as a bad
- * record or an alert, this side gave up, and the server may still be processing requests.
+ * Returns true if the server closed or reset the connection. A `failure` of null means a close
+ * without an error. After any other failure, such as a bad TLS record or an alert, this side gave
+ * up, and the server may still be processing requests.
  */
 function isClosedByServer(failure: NodeJS.ErrnoException | null): boolean {
   return failure === null || isHangUp(failure);
@@ -122,7 +124,8 @@ function toClientOptions(trust: ClientTlsConfig): object {
 /**
  * Relays data in both directions, with backpressure. When the leg closes its end, the remaining
  * data is sent, the sending side of the TLS connection is shut down, and input is discarded until
- * the server closes too. The leg waits for that close before it sends unanswered requests again
+ * the server closes too. The leg waits for that close before it sends unanswered requests again,
+ * because until then the server could still execute an old write over newer data
  * (daemon/remote/fence.ts).
  */
 function pipeBothWays(secure: TLSSocket, plain: Socket): void {

@@ -51,7 +51,9 @@ const SHIFTED_RECVSEND_POLL_FIRST = IORING_RECVSEND_POLL_FIRST << SQE_IOPRIO_SHI
 /** Complete first words of an SQE, each of which combines an opcode with a shifted flag. */
 export const OPCODE_WITH_FLAGS = {
   RECV_POLL_FIRST: IORING_OP.RECV | SHIFTED_RECVSEND_POLL_FIRST,
-  /** See `IoUring.prepareLinked`. */
+  /**
+   * A send that must succeed before the next SQE starts. `IoUring.prepareLinked` uses this value.
+   */
   SEND_IO_LINK: IORING_OP.SEND | SHIFTED_IOSQE_IO_LINK,
 } as const;
 

@@ -21,13 +21,14 @@ const MAX_BACKOFF_ITERATIONS = 4096;
  *
  * Polling helps if the next request arrives during the poll (a hit). Polling never helps if the
  * client runs on the same CPU, because the poll then delays the client. The policy therefore scores
- * its own results: a hit adds one point, and a miss subtracts `MISS_PENALTY` points. When the score
- * drops to zero, the policy skips a number of loop iterations, and that number doubles with each
- * further miss. An idle event loop uses no CPU, because the loop polls only once after doing work
- * and then sleeps.
+ * its own results: a hit adds one point, up to `MAX_SCORE`, and a miss subtracts `MISS_PENALTY`
+ * points. When the score drops to zero, the policy skips a number of loop iterations (the backoff).
+ * That number doubles with each further miss, up to `MAX_BACKOFF_ITERATIONS`. An idle event loop
+ * uses no CPU, because the loop polls only once after doing work and then sleeps.
  *
- * The policy counts the CPUs of the machine and ignores this process's affinity mask, because
- * polling is useful precisely when the daemon is pinned to one CPU and the client runs on another.
+ * The policy never polls on a machine with one CPU. It counts the CPUs of the machine and ignores
+ * this process's affinity mask, because polling is useful precisely when the daemon is pinned to
+ * one CPU and the client runs on another.
  */
 export class BusyPollPolicy {
   private readonly hasMultipleCpus = cpus().length > 1;

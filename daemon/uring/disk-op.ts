@@ -66,15 +66,16 @@ export class DiskOp extends RingOp {
 
   /**
    * The bounce buffer for O_DIRECT transfers whose memory is not block-aligned, such as the buffers
-   * of a resync or of the dirty log. Client requests normally need none, because they use aligned
-   * slots of the arena (the shared payload memory).
+   * of a mirror's resync or write-intent bitmap. Client requests normally need none, because their
+   * payload buffers are aligned.
    */
   private bounce: MappedBytes | null = null;
   private isBounced = false;
 
   /**
-   * Starts the bio. `doneBytes` is the number of bytes that the caller has already transferred. The
-   * result is reported through `device.onTransferred`.
+   * Starts the bio. `doneBytes` is the number of bytes that the caller has already transferred. An
+   * O_DIRECT transfer with unaligned memory goes through the bounce buffer. The result is reported
+   * through `device.onTransferred`.
    */
   start(device: Device, bio: Bio, doneBytes: number): void {
     assert(this.bio === null, 'started a disk operation that is already in use');
@@ -111,9 +112,10 @@ export class DiskOp extends RingOp {
   }
 
   /**
-   * Queues an SQE for the remaining part of the bio. Reads and writes on a network or FUSE
-   * filesystem are forced onto a kernel worker thread, so that a hung server cannot block the
-   * submission.
+   * Queues a submission queue entry (SQE) for the remaining part of the bio. DISCARD and
+   * WRITE_ZEROES punch a hole with fallocate, except that WRITE_ZEROES with NOUNMAP uses
+   * ZERO_RANGE. Reads and writes on a network or FUSE filesystem are forced onto a kernel worker
+   * thread, so that a hung server cannot block the submission.
    */
   private issue(): void {
     const bio = this.bio!;
@@ -133,6 +135,11 @@ export class DiskOp extends RingOp {
     this.engine.ring.prepare(this, IORING_OP.FALLOCATE, fd, bytes, mode, offset, 0);
   }
 
+  /**
+   * Queues a read or write of the remaining bytes, which is vectored if the bio has several
+   * segments and no bounce buffer. An O_DIRECT FUA write gets RWF_DSYNC, except when `onError`
+   * repeats the write.
+   */
   private issueData(bio: Bio, fd: number, offset: number): void {
     const ring = this.engine.ring;
     const bytes = bio.sectors * SECTOR_SIZE - this.doneBytes;
@@ -198,7 +205,10 @@ export class DiskOp extends RingOp {
   }
 
   /**
-   * Handles a CQE: retries after EINTR or EAGAIN, continues a short transfer, or finishes the bio.
+   * Handles the kernel's result: retries after EINTR or EAGAIN, passes other errors to `onError`,
+   * continues a short transfer, or finishes the bio. A bounced read is copied into the bio first.
+   * The bio fails with ENXIO at the end of the file, and with EIO if a write succeeded only without
+   * RWF_DSYNC.
    */
   onComplete(result: number): void {
     const bio = this.bio!;
@@ -229,9 +239,10 @@ export class DiskOp extends RingOp {
   }
 
   /**
-   * Handles a failed operation. The error of an RWF_DSYNC write does not show whether the write or
-   * the sync failed, so the write is repeated without RWF_DSYNC. If the repeat succeeds, the sync
-   * was at fault, and `onComplete` latches a sync error on the device and fails the bio with EIO.
+   * Fails the bio with `errno`, except after the first failure of an RWF_DSYNC write. That error
+   * does not show whether the write or the sync failed, so the write is repeated without RWF_DSYNC.
+   * If the repeat succeeds, the sync was at fault. `onComplete` then fails the bio with EIO and
+   * sets the device's `syncError`, which makes later flushes fail too.
    */
   private onError(errno: number): void {
     const bio = this.bio!;
@@ -244,6 +255,7 @@ export class DiskOp extends RingOp {
     this.finish(errno);
   }
 
+  /** Returns this operation to the engine's pool, and reports the bio's result to the device. */
   private finish(errno: number): void {
     const bio = this.bio!;
     const device = this.device!;

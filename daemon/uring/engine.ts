@@ -1,6 +1,6 @@
 /*
- * Implements block devices on files and disks for the io_uring data plane (event-loop.ts). A bio is
- * one block I/O request.
+ * Implements block devices on files and disks for the io_uring event loop of an I/O thread
+ * (event-loop.ts). A bio is one block I/O request.
  *
  * A device transfers data in one of two ways. An inline transfer is a plain preadv2 or pwritev call
  * on the event loop's thread, and is used for the page cache. All other I/O is submitted to the
@@ -57,6 +57,10 @@ export class UringEngine {
    * negative.
    */
   inlineBudgetBytes = INLINE_BUDGET_BYTES;
+  /**
+   * Disables inline writes for a while when the kernel throttles writers because of too many dirty
+   * pages.
+   */
   readonly inlineWriteGate = new InlineWriteGate();
   /** A single struct iovec, which every inline transfer reuses. */
   readonly iovec: Uint32Array;
@@ -70,7 +74,7 @@ export class UringEngine {
     this.loop = loop;
     this.memory = memory;
     this.iovec = memory.allocateScratch(IOVEC_BYTES).words;
-    // The pool has no limit, because the dm-io clients that submit bios limit their own requests.
+    // The pool has no limit, because the code that submits bios limits its own requests.
     this.ops = new Pool<DiskOp>(64, Infinity, () => new DiskOp(this));
     this.writebacks = new Pool<WritebackOp>(8, 256, () => new WritebackOp(this));
   }
@@ -154,9 +158,18 @@ export class UringDevice implements BlockDevice {
   readonly loop: Loop;
   readonly fd: number;
   readonly engine: UringEngine;
+  /**
+   * Latches a failed sync, because Linux drops the dirty pages and lets the next sync succeed. All
+   * FLUSH and FUA bios then fail until the error has been delivered to a bio with
+   * REQ_FLAG.CLEAR_ERROR, whose sender recovers the lost writes.
+   */
   readonly syncError: SyncErrorLatch = new SyncErrorLatch(this);
   private readonly sync: SyncBatcher;
   readonly direct: boolean;
+  /**
+   * Splits large page cache folios, which make small ext4 writes slow. Null if the file does not
+   * need this.
+   */
   private folioSplitter: FolioSplitter | null;
   private readonly deferredBios = new Queue<Bio>(64);
   /**
@@ -211,8 +224,12 @@ export class UringDevice implements BlockDevice {
   }
 
   /**
-   * Starts a bio. The bio fails without any I/O if it is invalid, if it needs a sync while a sync
-   * error is latched, or if it would write metadata beyond the end of a truncated file.
+   * Starts a bio, which always completes later, on `loop`. A FLUSH joins the next sync, and any
+   * other bio of zero length succeeds without I/O. The bio fails without I/O in these cases:
+   *
+   * - The bio is invalid for this device.
+   * - A sync error is latched, and the bio is a FLUSH or has FUA or CLEAR_ERROR (EIO).
+   * - The bio would write metadata beyond the end of a truncated local file (ENXIO).
    */
   submit(bio: Bio): void {
     this.pending += 1;
@@ -269,11 +286,14 @@ export class UringDevice implements BlockDevice {
   }
 
   /**
-   * Adds a background write (REQ_FLAG.BACKGROUND) to the current writeback range. If the write does
-   * not fit, this method starts writeback of the range and begins a new range with the write. The
-   * bio then waits until the old range has been submitted to the disk, which limits background
-   * writes to the speed of the disk. Returns true if the bio is waiting, and false if the caller
-   * must complete it.
+   * Adds a background write (REQ_FLAG.BACKGROUND, as in a resync) to the current writeback range.
+   * If the write does not fit, this method starts writeback of the range and begins a new range
+   * with the write. The bio then waits until the old range has been submitted to the disk, which
+   * limits background writes to the speed of the disk.
+   *
+   * Returns true if the bio is waiting. Returns false, so that the caller must complete the bio, if
+   * the bio is not a background write, the write fits, the device does not support writeback, or
+   * too many writebacks are in flight.
    */
   private tryStartWriteback(bio: Bio): boolean {
     if ((bio.flags & REQ_FLAG.BACKGROUND) === 0 || bio.op !== REQ_OP.WRITE) return false;
@@ -284,8 +304,9 @@ export class UringDevice implements BlockDevice {
   }
 
   /**
-   * Completes the bio that waited for a writeback. `errno` is the result of sync_file_range(2). An
-   * interrupted or unsupported call does not fail the bio.
+   * Completes the bio that waited for a writeback. `errno` is the result of sync_file_range(2).
+   * EINVAL and EOPNOTSUPP disable further writebacks on this device. Those two errors and EINTR do
+   * not fail the bio, but any other error does.
    */
   onWritebackComplete(bio: Bio, errno: number): void {
     const isUnsupported = errno === ERRNO.EINVAL || errno === ERRNO.EOPNOTSUPP;
@@ -294,17 +315,26 @@ export class UringDevice implements BlockDevice {
   }
 
   /**
-   * Passes a finished bio through the sync error latch, which may change its result and calls
-   * `completeBio`.
+   * Completes a bio by way of the sync error latch, which calls `completeBio`. While the latch is
+   * set, a FLUSH or FUA bio fails even if `errno` is 0, and a CLEAR_ERROR bio is held until the
+   * latch clears and then fails with EIO.
    */
   endBio(bio: Bio, errno: number): void {
     this.syncError.end(bio, errno);
   }
 
+  /**
+   * Syncs each open file description and ignores the results, so that none reports an old writeback
+   * error later. The sync error latch calls this method before it clears.
+   */
   consumeKernelErrors(done: () => void): void {
     this.sync.consumeKernelErrors(done);
   }
 
+  /**
+   * Stores the final result in the bio and queues its callback on `loop`. A DISCARD or WRITE_ZEROES
+   * also clears the cached extent of the hole map. Only the sync error latch calls this method.
+   */
   completeBio(bio: Bio, errno: number): void {
     this.pending -= 1;
     this.holeMap.invalidateFor(bio.op);
@@ -312,7 +342,10 @@ export class UringDevice implements BlockDevice {
     this.loop.defer(bio);
   }
 
-  /** Transfers a bio inline, defers it if the inline budget is spent, or submits it to the ring. */
+  /**
+   * Transfers a bio inline, defers it if the inline budget is spent, or submits it to the ring.
+   * Before a small write, lets `folioSplitter` split the cached folio.
+   */
   private transfer(bio: Bio): void {
     // Writes through the ring need the split too, because the kernel cannot split a folio once it
     // is dirty.
@@ -327,7 +360,8 @@ export class UringDevice implements BlockDevice {
   }
 
   /**
-   * Returns true for a small, single-segment buffered read or write that is not expected to block.
+   * Returns true for a single-segment buffered read or write of at most `MAX_INLINE_BYTES` that is
+   * not expected to block. A write that qualifies is also counted by `inlineWriteGate`.
    */
   private canTransferInline(bio: Bio): boolean {
     if (this.direct || bio.vecCount !== 1 || bio.sectors * SECTOR_SIZE > MAX_INLINE_BYTES) {
@@ -337,6 +371,10 @@ export class UringDevice implements BlockDevice {
     return bio.op === REQ_OP.WRITE && !this.isRemoteFs && this.engine.inlineWriteGate.mayWrite();
   }
 
+  /**
+   * Reads or writes the bio with one system call, and charges its size to the inline budget. After
+   * a short transfer or an error, the ring takes over the rest of the bio.
+   */
   private transferInline(bio: Bio): void {
     const bytes = bio.sectors * SECTOR_SIZE;
     const vec = bio.vecs[0]!;
@@ -353,6 +391,7 @@ export class UringDevice implements BlockDevice {
 
   /**
    * Reads from the page cache into the engine's iovec. Returns the byte count or a negative errno.
+   * EOPNOTSUPP disables further inline reads on this device.
    */
   private readNowait(offset: number): number {
     const result = preadNowait(this.fd, this.engine.iovec, offset);

@@ -1,12 +1,15 @@
 /*
  * The event loop of an I/O thread that uses the io_uring engine. daemon/worker creates one
- * DataPlane per thread.
+ * DataPlane, which is this loop with its resources, per thread.
  *
  * Terms:
  * - A stream is the connection of one NBD client (stream.ts).
  * - A link is a connection to a remote leg, that is, to an NBD server that stores one copy of a
  *   mirror (remote-link.ts).
- * - The arena is the memory that holds the payloads of client requests.
+ * - A bio is one block I/O request.
+ * - To flush a stream or link means to send its queued messages. It is unrelated to a disk flush.
+ * - The arena is the memory that holds the payloads of client requests. When the arena is full, a
+ *   request may use one of a few small spare slots.
  * - Inline I/O is done with a plain system call instead of the ring. Each iteration has a byte
  *   budget for inline disk I/O (engine.ts).
  * - The control thread is the daemon's main thread. It writes to an eventfd after posting a message
@@ -92,6 +95,7 @@ class WakeOp extends RingOp {
  */
 export class DataPlane implements StreamHost<UringStream> {
   readonly ring: IoUring;
+  /** The queue of completed bios whose callbacks the next iteration runs. */
   readonly loop: Loop;
   readonly memory: RingMemory;
   readonly arena: Arena;
@@ -111,7 +115,10 @@ export class DataPlane implements StreamHost<UringStream> {
   private readonly flushQueue = new Queue<Flushable>(64);
   /** Streams that have yielded to others and still have input to process. */
   private readonly runQueue = new Queue<UringStream>(64);
-  /** Streams that are holding back their next receive in order to link it to a reply. */
+  /**
+   * Streams that are holding back their next receive in order to chain it to the send of a reply
+   * with IOSQE_IO_LINK.
+   */
   private readonly deferredReceives = new Queue<UringStream>(64);
   /** Links whose last reply was only peeked at and is still in the socket. */
   private readonly peekedLinks = new Queue<PeekingReceiver>(64);
@@ -184,13 +191,14 @@ export class DataPlane implements StreamHost<UringStream> {
   }
 
   /**
-   * Queues a stream or link for sending. StreamHost (stream-host.ts) documents this and the next
-   * methods.
+   * Queues a stream or link, so that its `flushReplies` is called before the loop next enters the
+   * ring.
    */
   scheduleFlush(stream: Flushable): void {
     this.flushQueue.push(stream);
   }
 
+  /** True if this iteration has used up its byte budget for inline disk I/O. */
   get isBudgetExhausted(): boolean {
     return this.engine.inlineBudgetBytes <= 0;
   }
@@ -199,26 +207,48 @@ export class DataPlane implements StreamHost<UringStream> {
     return this.runQueue.length > 0;
   }
 
+  /**
+   * Queues a stream that has yielded to other streams, so that a later iteration calls its
+   * `resume`.
+   */
   scheduleStream(stream: UringStream): void {
     this.runQueue.push(stream);
   }
 
+  /**
+   * True if recent busy polls have succeeded, so that the loop will poll again before it sleeps.
+   */
   get isBusyPolling(): boolean {
     return this.busyPoll.isEffective;
   }
 
+  /**
+   * True if the loop may busy-wait for a client's next request. This requires successful recent
+   * polls, a single stream, and no operations in flight except those that wait for input.
+   */
   get mayPollForClient(): boolean {
     return this.busyPoll.isEffective && this.streams.size === 1 && this.isIdle;
   }
 
+  /**
+   * Arranges for `stream.armDeferredReceive` to be called after this iteration's replies have been
+   * sent.
+   */
   deferReceive(stream: UringStream): void {
     this.deferredReceives.push(stream);
   }
 
+  /**
+   * Arranges for `link.consumePeeked` to be called with the next submission, or before the thread
+   * sleeps.
+   */
   deferConsume(link: PeekingReceiver): void {
     this.peekedLinks.push(link);
   }
 
+  /**
+   * Arranges for `link.confirmSend` to be called after the next completions have been dispatched.
+   */
   trackSkipCqeSend(link: SkipCqeSender): void {
     this.skipCqeSenders.push(link);
   }
@@ -232,7 +262,9 @@ export class DataPlane implements StreamHost<UringStream> {
   }
 
   /**
-   * Runs the loop until `stop` is called, then releases the ring and its memory. Blocks the thread.
+   * Runs the loop, blocking the thread, until `stop` has been called and all streams have closed.
+   * Then cancels the remaining operations and closes the ring. The memory is unmapped only if all
+   * operations ended within `CANCEL_TIMEOUT_MS`.
    */
   run(): void {
     this.armWake();
@@ -274,11 +306,19 @@ export class DataPlane implements StreamHost<UringStream> {
     this.hasWork = true;
   }
 
+  /**
+   * Handles a signal on the eventfd: queues the next read of the eventfd, and calls `onMessage`.
+   */
   onWake(): void {
     this.armWake();
     this.onMessage();
   }
 
+  /**
+   * Runs one iteration, as the class comment describes, and then fires the timers that are due and
+   * starts the checks for stalled clients if memory is scarce. The loop busy-polls or sleeps only
+   * if `maySleep` is true and no work is queued.
+   */
   private runIteration(maySleep: boolean): void {
     this.hasWork = false;
     this.engine.runDeferred();
@@ -292,8 +332,8 @@ export class DataPlane implements StreamHost<UringStream> {
     // Discard peeked replies together with the next requests, so that both share one system call.
     if (this.ring.unsubmitted > 0) this.consumePeekedReplies();
     if (this.hasWork || this.hasDeferredWork || !maySleep) this.ring.enter(0);
-    // Do not poll for a disk, which takes too long. A client that just got a reply responds in
-    // time.
+    // Do not poll for disk I/O, which takes longer than a poll lasts. A client that has just
+    // received a reply usually sends its next request within the poll.
     else if (this.busyPoll.shouldPoll && (this.isIdle || hasReplies)) this.pollOrSleep();
     else this.sleep();
     this.clock.tick();
@@ -321,7 +361,10 @@ export class DataPlane implements StreamHost<UringStream> {
     return this.ring.inFlight <= this.idleOpCount;
   }
 
-  /** Submits the queued operations, and sleeps until an operation completes or a timer is due. */
+  /**
+   * Removes peeked replies from their sockets, submits the queued operations, and sleeps until an
+   * operation completes or a timer is due.
+   */
   private sleep(): void {
     this.consumePeekedReplies();
     if (this.clock.isEmpty) {
@@ -365,8 +408,8 @@ export class DataPlane implements StreamHost<UringStream> {
   }
 
   /**
-   * Resumes queued streams in FIFO order. Streams that this iteration does not reach go first in
-   * the next.
+   * Resumes up to `STREAMS_PER_ITERATION` queued streams in FIFO order, and stops early if the
+   * inline budget is spent. Streams that this iteration does not reach go first in the next.
    */
   private runQueuedStreams(): void {
     let count = Math.min(this.runQueue.length, STREAMS_PER_ITERATION);
@@ -390,7 +433,7 @@ export class DataPlane implements StreamHost<UringStream> {
     }
   }
 
-  /** Submits the deferred receives that were not linked to a reply in this iteration. */
+  /** Queues the deferred receives that were not chained to a reply in this iteration. */
   private armDeferredReceives(): void {
     while (this.deferredReceives.length > 0) this.deferredReceives.shift()?.armDeferredReceive();
   }
@@ -412,6 +455,7 @@ export class DataPlane implements StreamHost<UringStream> {
     while (this.peekedLinks.length > 0) this.peekedLinks.shift()?.consumePeeked();
   }
 
+  /** Queues a read of the eventfd, which completes when the control thread next signals. */
   private armWake(): void {
     assert(!this.wakeOp.inFlight, 'the wake-up was armed twice');
     this.ring.prepare(this.wakeOp, IORING_OP.READ, this.wakeFd, this.wakeScratch.address, 8, 0, 0);

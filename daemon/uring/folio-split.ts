@@ -1,6 +1,7 @@
 /*
  * Works around slow small buffered writes on ext4 by splitting large folios in the page cache.
- * folios.ts decides which files need the workaround.
+ * folios.ts decides which files need the workaround. A round is a fixed number of small writes,
+ * during which each part of the file gets at most one split attempt.
  */
 
 import { splitCachedFolio } from './syscall.ts';

@@ -73,6 +73,7 @@ export class RingMemory {
     iovec[3] = 0;
   }
 
+  /** Creates an anonymous mapping of `bytes` bytes, and records it for `unmap`. */
   private map(bytes: number): Mapping {
     const mapping = mapAnonymous(bytes);
     this.mappings.push(mapping);

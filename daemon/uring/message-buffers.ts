@@ -59,8 +59,9 @@ export class MessageBuffers {
   }
 
   /**
-   * Builds the output message from as many of the oldest unsent replies as fit. Returns its size in
-   * bytes.
+   * Builds the output message from as many of the oldest unsent replies as fit, skipping any bytes
+   * that were already sent. A payload of more than `MAX_MESSAGE_BYTES` is spread over several
+   * messages. Returns the size of the message in bytes. The queue is not modified.
    */
   gather(replies: ReplyQueue): number {
     const headers = this.memory.getAddress(replies.headers);

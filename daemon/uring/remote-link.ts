@@ -103,7 +103,8 @@ class LinkOp extends RingOp {
 }
 
 /**
- * Drives the socket of one link, with at most one receive and one send in flight.
+ * Drives the socket of one link, with at most one receive and one send in flight. The constructor
+ * puts the socket into blocking mode, attaches this transport to the link, and starts receiving.
  *
  * The control thread (the daemon's main thread) owns the descriptor and closes it. When the link is
  * lost, this class sends nothing more, cancels its operations, and waits for them before it
@@ -119,6 +120,10 @@ export class UringLink implements LinkTransport, SegmentSink {
   private readonly sendOp = new LinkOp((result) => this.onSendComplete(result));
   private readonly cancelRecv = new LinkOp(() => this.tryRelease());
   private readonly cancelSend = new LinkOp(() => this.tryRelease());
+  /**
+   * Removes peeked bytes from the socket. The operation has a CQE only if it fails, which
+   * disconnects the link.
+   */
   private readonly consumeOp = new LinkOp((result) =>
     this.link.disconnect(errnoName(-result), false),
   );
@@ -145,6 +150,7 @@ export class UringLink implements LinkTransport, SegmentSink {
   private isPeek = false;
   /** The number of bytes that have been peeked at and processed, but are still in the socket. */
   private peekedBytes = 0;
+  /** True from a direct receive until the next receive into the receive buffer is queued. */
   private wasDirect = false;
   private isReleased = false;
   /**
@@ -177,8 +183,10 @@ export class UringLink implements LinkTransport, SegmentSink {
   }
 
   /**
-   * Queues one message with the link's unsent requests. The method has this name because the event
-   * loop flushes links and client connections through the same interface.
+   * Queues one message with the link's unsent requests, unless a send is in flight. A small message
+   * is sent without a CQE if the kernel supports that and the socket was not full last time. The
+   * method has this name because the event loop flushes links and client connections through the
+   * same interface.
    */
   flushReplies(): void {
     this.needsFlush = false;
@@ -221,6 +229,9 @@ export class UringLink implements LinkTransport, SegmentSink {
     this.handleSendResult(bytes);
   }
 
+  /**
+   * Handles the CQE of a send. A CQE for a send that was meant to have none sets `wasSocketFull`.
+   */
   private onSendComplete(result: number): void {
     this.wasSocketFull = this.skipCqeBytes > 0;
     this.skipCqeBytes = 0;
@@ -228,7 +239,8 @@ export class UringLink implements LinkTransport, SegmentSink {
   }
 
   /**
-   * Appends a segment to the message that is being built. Returns false if all iovecs are in use.
+   * Appends a segment to the message that is being built, merging it with the previous segment if
+   * the two are adjacent. Returns false if the segment needs another iovec and all are in use.
    */
   addSegment(page: Uint8Array, offset: number, length: number): boolean {
     const address = this.host.memory.getAddress(page) + offset;
@@ -266,8 +278,9 @@ export class UringLink implements LinkTransport, SegmentSink {
   }
 
   /**
-   * Accounts for the bytes sent and schedules the rest, or fails the link if `result` is a fatal
-   * errno.
+   * Accounts for the bytes sent and schedules the rest. Any error other than EINTR or EAGAIN fails
+   * the link. If the link is already lost, only records a network error and tries to release the
+   * link.
    */
   private handleSendResult(result: number): void {
     this.recordNetworkError(result);
@@ -287,7 +300,8 @@ export class UringLink implements LinkTransport, SegmentSink {
 
   /**
    * Queues the next receive: directly into the buffer of a large READ, as a peek, or into the
-   * receive buffer.
+   * receive buffer. Does nothing if a receive is in flight, peeked bytes are still in the socket,
+   * or the link is lost.
    */
   private receive(): void {
     if (this.recvOp.inFlight || this.peekedBytes > 0 || this.link.isLost) return;
@@ -329,6 +343,9 @@ export class UringLink implements LinkTransport, SegmentSink {
    * needlessly wakes the server thread that is waiting for the next request. With at most one
    * request in flight, the reply therefore stays in the socket until the next request is sent,
    * which wakes the server anyway.
+   *
+   * Peeking also requires that the loop is busy-polling, that the kernel can skip CQEs, and that
+   * the previous receive was not direct.
    */
   private get shouldPeek(): boolean {
     const { ring, isBusyPolling } = this.host;
@@ -357,7 +374,13 @@ export class UringLink implements LinkTransport, SegmentSink {
     this.receive();
   }
 
-  /** Passes received bytes to the protocol layer and continues receiving, or fails the link. */
+  /**
+   * Handles a completed receive. First finishes earlier operations that have no CQE. Then passes
+   * the bytes to the protocol layer and continues receiving. Peeked bytes are removed from the
+   * socket at once if requests are still in flight, and otherwise later. End of stream, or an error
+   * other than EINTR or EAGAIN, fails the link. If the link is already lost, the bytes are
+   * discarded and the method tries to release the link.
+   */
   private onReceived(result: number): void {
     if (this.consumeOp.inFlight) this.host.ring.retire(this.consumeOp);
     // Confirm the send first, because this reply may answer a request in that message. A message
@@ -384,8 +407,9 @@ export class UringLink implements LinkTransport, SegmentSink {
   // --- closing
 
   /**
-   * Remembers the first error that points to a network failure. End of stream, ECONNRESET and EPIPE
-   * do not count, because they show that the server closed the connection.
+   * Remembers the first error that points to a network failure, and sets `link.hasNetworkError`.
+   * End of stream, ECONNRESET and EPIPE do not count, because they show that the server closed the
+   * connection. EAGAIN, EINTR and ECANCELED do not count either.
    */
   private recordNetworkError(result: number): void {
     if (result >= 0 || this.networkErrno !== 0) return;

@@ -34,8 +34,8 @@ export class ReplyCoalescer {
   /** The number of replies in the last message. */
   private lastBatchSize = 0;
   /**
-   * The client's estimated queue depth: the most replies ever ready at once, minus one per expired
-   * wait.
+   * The client's estimated queue depth: the maximum number of replies that were ever ready at once,
+   * minus one for each wait that reached `MAX_COALESCE_US`.
    */
   private queueDepth = 0;
 
@@ -62,7 +62,18 @@ export class ReplyCoalescer {
   }
 
   /**
-   * Returns true if the replies should wait for another iteration. Call this once per iteration.
+   * Returns true if the replies should wait for another iteration. Call this once per iteration,
+   * because the call updates the estimated queue depth and consumes the last `onRequests`. The
+   * first rule that applies decides:
+   *
+   * 1. Send if the queue is empty or the newest reply is large.
+   * 2. With a backlog, wait until `BACKLOG_BATCH_REPLIES` replies are ready.
+   * 3. Send `BATCH_REPLIES` replies, or a single reply if the previous message also held at most
+   *    one.
+   * 4. Wait if new requests have arrived since the last call.
+   * 5. Send if `mayPoll` is false, or if at least half of the client's queue depth is held here.
+   * 6. Wait until `MAX_COALESCE_US` have passed since the last request.
+   *
    * @param mayPoll True if the thread may busy-wait for this client, because no other work needs
    *   the CPU.
    * @param hasBacklog True if the client has requests that were received but not yet started.

@@ -215,11 +215,12 @@ export class IoUring {
 
   /**
    * Queues an SQE with IOSQE_IO_LINK and IOSQE_CQE_SKIP_SUCCESS, for the buffer set by
-   * `op.setAddress`. The operation that is prepared next starts only after this one has succeeded.
+   * `op.setAddress`. The operation that the caller prepares next (the successor) starts only after
+   * `op` has succeeded.
    *
-   * Only one of the two operations produces a CQE, and the caller must `retire` the other. If this
-   * operation fails, the next one never starts and has no CQE. If the next one completes, this
-   * operation has succeeded.
+   * Only one of the two operations produces a CQE, and the caller must `retire` the other. If `op`
+   * fails, the successor never starts and has no CQE. If the successor completes, `op` has
+   * succeeded.
    */
   prepareLinked(
     op: RingOp,
@@ -285,8 +286,8 @@ export class IoUring {
   }
 
   /**
-   * Marks an operation as finished. Call this directly only if the kernel will post no CQE for the
-   * operation.
+   * Marks an operation as finished, without calling `onComplete`. `reap` does this for each CQE.
+   * Other code may call this method only if the kernel will post no CQE for the operation.
    */
   retire(op: RingOp): void {
     assert(op.inFlight, 'retired an operation that is not in flight');
@@ -309,7 +310,9 @@ export class IoUring {
 
   /**
    * Submits the prepared SQEs and waits for at least `minComplete` CQEs (0 does not block).
-   * `timeoutArgument` is the address of a struct io_uring_getevents_arg, or 0 for no timeout.
+   * `timeoutArgument` is the address of a struct io_uring_getevents_arg, or 0 for no timeout. After
+   * EINTR, ETIME, EAGAIN or EBUSY, the method returns early without reporting the error. Any other
+   * error fails an assertion.
    */
   enter(minComplete: number, timeoutArgument = 0): void {
     this.words[this.sqTailIndex] = this.tail;

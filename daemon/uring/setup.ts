@@ -79,8 +79,9 @@ const REQUIRED_FEATURES = {
 } as const;
 
 /**
- * Creates a ring, and returns its descriptor and the accepted profile flags. The kernel fills in
- * `params`, a struct io_uring_params.
+ * Creates a ring with the first flags of the profile that the kernel accepts, and returns its
+ * descriptor and those flags. Also raises the limit on kernel workers to `MAX_IOWQ_WORKERS` where
+ * possible. The kernel fills in `params`, a struct io_uring_params.
  * @throws RingSetupError if io_uring_setup(2) fails.
  * @throws MissingFeatureError if a required feature is missing.
  */

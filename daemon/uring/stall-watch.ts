@@ -62,8 +62,9 @@ export class StallWatch {
   }
 
   /**
-   * Runs one check, and drops the first stream that has pinned memory without activity for a whole
-   * timeout.
+   * Runs one check. If memory is no longer scarce, forgets all stall counts and ends the checks.
+   * Otherwise resets the count of spare slots used, drops the first stream that has held memory
+   * without activity for a whole timeout, and schedules the next check.
    */
   private dropStalled(): void {
     this.timer = null;

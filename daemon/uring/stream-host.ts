@@ -33,7 +33,8 @@ export interface StreamHost<Stream> {
   readonly mayPollForClient: boolean;
   /**
    * Arranges for `stream.armDeferredReceive` to be called after this iteration's replies have been
-   * sent.
+   * sent. Until then, the stream can chain its next receive to the send of a reply with
+   * IOSQE_IO_LINK.
    */
   deferReceive(stream: Stream): void;
   /** Reports that the stream has closed its descriptors and has no operation in flight. */

@@ -28,8 +28,8 @@ export const QUANTUM_BYTES = 512 * 1024;
  */
 export const QUANTUM_REQUESTS = 8;
 /**
- * A client that sends at most two request headers at once is served immediately, even if others are
- * waiting.
+ * If a receive returns at most this many bytes (two request headers), the client is served
+ * immediately, even if other streams are waiting.
  */
 export const LOW_DEPTH_BYTES = 2 * SIZE.REQUEST;
 /**
@@ -38,8 +38,8 @@ export const LOW_DEPTH_BYTES = 2 * SIZE.REQUEST;
  */
 export const STREAMS_PER_ITERATION = 2;
 /**
- * The largest reply payload that may be linked to the next receive. Linking requires a copy of the
- * reply.
+ * The largest reply payload whose send may be chained to the next receive with IOSQE_IO_LINK. The
+ * limit exists because such a reply must be copied.
  */
 export const MAX_LINKED_REPLY_BYTES = 4096;
 /** The requested SO_SNDBUF. The kernel doubles the value to allow for its own overhead. */

@@ -8,7 +8,12 @@
  * - The arena is the payload memory that the thread's clients share. Each request with data has a
  *   slot there.
  * - A stream yields by joining the host's run queue, so that one busy client cannot starve the
- *   others.
+ *   others. A quantum is the amount of input that a stream may process before it yields.
+ * - The budget is the number of bytes of synchronous page cache I/O that the host allows per
+ *   iteration of its loop.
+ * - A receive is linked to a reply if IOSQE_IO_LINK starts the receive after the reply has been
+ *   sent.
+ * - To flush means to send the finished replies. It is unrelated to a disk flush.
  */
 
 import { assert } from '../../core/base/assert.ts';
@@ -59,6 +64,7 @@ import { recvmsg, sendmsg, setBlocking, setSendBuffer, shutdown } from './syscal
  */
 export class UringStream implements SessionStream, StreamOpOwner {
   session: Session | null = null;
+  /** True while the stream is in the host's queue of pending `flushReplies` calls. */
   needsFlush = false;
   /** True while the stream has yielded and is waiting in the host's run queue. */
   isQueued = false;
@@ -106,6 +112,10 @@ export class UringStream implements SessionStream, StreamOpOwner {
    */
   private headersOnly = false;
   private quantumBytesLeft = QUANTUM_BYTES;
+  /**
+   * True while `intake` runs. Prevents reentry, and postpones the end of a close until `intake` is
+   * done.
+   */
   private isInIntake = false;
   /** True while replies are held back, between `cork` and `shutdownAndUncork`. */
   private isCorked = false;
@@ -146,7 +156,10 @@ export class UringStream implements SessionStream, StreamOpOwner {
     this.intake();
   }
 
-  /** Stops accepting requests. The socket closes after the accepted requests have been answered. */
+  /**
+   * Stops accepting requests. The socket closes after the accepted requests have been answered. If
+   * a receive into an arena slot is in flight, that receive is interrupted first.
+   */
   hangUp(): void {
     if (!this.recvOp.inFlight || !this.recvIsPayload) {
       this.session?.endInput();
@@ -189,6 +202,10 @@ export class UringStream implements SessionStream, StreamOpOwner {
     this.beginClose();
   }
 
+  /**
+   * True if the client can no longer receive, which the getter tests by sending an empty message. A
+   * client that has only shut down its sending side has not hung up. Always false for pipes.
+   */
   get hasClientHungUp(): boolean {
     return isPeerClosed(this.fds);
   }
@@ -229,6 +246,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
 
   /**
    * Processes buffered input, receives available payload inline, and then queues the next receive.
+   * If the stream is closing by then, tries to finish the close instead of receiving.
    */
   private intake(): void {
     this.isInIntake = true;
@@ -240,8 +258,10 @@ export class UringStream implements SessionStream, StreamOpOwner {
   }
 
   /**
-   * Passes the receive buffer to the session until the buffer is empty, the session blocks, or the
-   * stream has to yield.
+   * Passes the receive buffer to the session until the buffer is empty or the session blocks.
+   * Payload bytes are copied into their arena slot. The stream yields early if the budget is spent,
+   * or after `QUANTUM_REQUESTS` requests if other streams are waiting. An emptied buffer is
+   * rewound.
    */
   private consume(): void {
     const session = this.session!;
@@ -287,7 +307,8 @@ export class UringStream implements SessionStream, StreamOpOwner {
 
   /**
    * Returns true if a large payload is incomplete and the receive buffer is empty. More of the
-   * payload is then probably in the socket already.
+   * payload is then probably in the socket already. Returns false for pipes, during a receive, and
+   * while the stream has yielded or is closing.
    */
   private canReceiveInline(): boolean {
     return (
@@ -344,7 +365,9 @@ export class UringStream implements SessionStream, StreamOpOwner {
 
   /**
    * Queues the next receive if the stream can accept input. The receive goes into the arena slot
-   * for a large payload, and otherwise into the receive buffer, which is compacted when full.
+   * for a large payload, and otherwise into the receive buffer, which is compacted when full. If
+   * `shouldDeferReceive` is true, the receive is held back instead. A blocked session gets no
+   * receive, unless it is waiting for a suspended device.
    */
   private receive(): void {
     if (
@@ -405,6 +428,10 @@ export class UringStream implements SessionStream, StreamOpOwner {
     if (!this.isClosing && !this.isClosed) this.receiveIntoBuffer();
   }
 
+  /**
+   * Queues a receive into the free part of the receive buffer, or for one request header if
+   * `headersOnly` is set and the buffer is empty.
+   */
   private receiveIntoBuffer(): void {
     const { memory } = this.host;
     const capacity =
@@ -416,6 +443,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
     );
   }
 
+  /** Queues a RECV on a socket, or a READ on a pipe, where `flags` is ignored. */
   private prepareReceive(address: number, length: number, flags: number): void {
     this.recvOp.capacity = length;
     const { isSocket, input } = this.fds;
@@ -433,6 +461,16 @@ export class UringStream implements SessionStream, StreamOpOwner {
   /**
    * Handles a completed receive. `result` is a byte count, 0 at end of input, or a negative errno.
    * `mayBeStale` is true if the data may have been waiting in the socket for some time.
+   *
+   * - A closing stream ignores the result and tries to finish the close.
+   * - End of input, or the last receive after `hangUp`, ends the session's input. If earlier
+   *   requests are still unprocessed at end of input, the end is postponed, or the stream is
+   *   dropped if the client has disconnected.
+   * - EINTR and EAGAIN repeat the receive, and any other error drops the stream.
+   * - Possibly stale data from a client that has disconnected is discarded, and the stream is
+   *   dropped.
+   * - Other data is processed at once. If other streams are waiting and more than `LOW_DEPTH_BYTES`
+   *   arrived, the stream yields first.
    */
   onReceived(result: number, mayBeStale: boolean): void {
     const session = this.session!;
@@ -480,6 +518,10 @@ export class UringStream implements SessionStream, StreamOpOwner {
     this.requestFlush();
   }
 
+  /**
+   * Asks the host to call `flushReplies`, unless that call is already scheduled, a send is in
+   * flight, or the stream is corked or closed.
+   */
   private requestFlush(): void {
     if (this.needsFlush || this.sendOp.inFlight || this.isClosed || this.isCorked) return;
     this.needsFlush = true;
@@ -500,7 +542,8 @@ export class UringStream implements SessionStream, StreamOpOwner {
 
   /**
    * Sends the finished replies, one message at a time, until none remain or a send has to wait in
-   * the ring.
+   * the ring. If a receive is being held back, first tries `replyAndReceive`. Sends nothing while
+   * the stream is corked or closing.
    */
   flushReplies(): void {
     this.needsFlush = false;
@@ -513,8 +556,10 @@ export class UringStream implements SessionStream, StreamOpOwner {
   }
 
   /**
-   * Queues a single small reply linked to the deferred receive, so that one system call submits
-   * both. Returns false, without queuing anything, if the reply does not qualify.
+   * Queues a reply linked to the deferred receive, so that one system call submits both. The reply
+   * is copied and counts as sent at once. Returns false, without queuing anything, unless exactly
+   * one reply is ready, that reply has a payload of at most `MAX_LINKED_REPLY_BYTES`, and the
+   * stream is open and not corked.
    */
   private replyAndReceive(): boolean {
     const session = this.session!;
@@ -567,6 +612,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
     return false;
   }
 
+  /** Queues the gathered message on the ring, as SENDMSG for a socket or WRITEV for a pipe. */
   private prepareSend(): void {
     const { isSocket, output } = this.fds;
     const { ring } = this.host;
@@ -576,7 +622,10 @@ export class UringStream implements SessionStream, StreamOpOwner {
     else ring.prepare(this.sendOp, IORING_OP.WRITEV, output, iovecsAddress, iovecCount, 0, 0);
   }
 
-  /** Handles a completed send, and schedules any remaining replies. */
+  /**
+   * Handles a completed send, and schedules any remaining replies. An error other than EINTR or
+   * EAGAIN drops the stream. A closing stream only tries to finish the close.
+   */
   onSent(result: number): void {
     if (this.isClosing) {
       this.tryFinishClose();
@@ -591,7 +640,10 @@ export class UringStream implements SessionStream, StreamOpOwner {
     else if (this.session!.replies.length > 0) this.requestFlush();
   }
 
-  /** Records sent bytes, and lets the session release the replies that are now fully sent. */
+  /**
+   * Records sent bytes as client activity, and lets the session release the replies that are now
+   * fully sent.
+   */
   private accountSent(bytes: number): void {
     const session = this.session!;
     this.activity += 1;
@@ -607,7 +659,8 @@ export class UringStream implements SessionStream, StreamOpOwner {
   }
 
   /**
-   * Forces the operations in flight to complete, by shutting down the socket or canceling pipe I/O.
+   * Marks the stream as closing, and forces the operations in flight to complete by shutting down
+   * the socket or canceling pipe I/O. The close finishes at once if nothing is in flight.
    */
   private beginClose(): void {
     if (this.isClosing || this.isClosed) return;
@@ -636,7 +689,9 @@ export class UringStream implements SessionStream, StreamOpOwner {
   }
 
   /**
-   * Releases the session and the descriptors of a closing stream, once no operation is in flight.
+   * Finishes a close once no operation is in flight and `intake` is not running. Abandons the
+   * session, closes the descriptors, unregisters the operations and notifies the host, which calls
+   * `onClosed`.
    */
   private tryFinishClose(): void {
     if (
@@ -657,8 +712,8 @@ export class UringStream implements SessionStream, StreamOpOwner {
   }
 
   /**
-   * Closes the connection immediately after the event loop has failed and will reap no more
-   * completions.
+   * Closes the descriptors and calls `onClosed` with a failure, without waiting for operations in
+   * flight. The host calls this after its event loop has failed and will reap no more completions.
    */
   abort(): void {
     closeClient(this.fds);

@@ -30,9 +30,13 @@ interface Device {
  * Runs the syncs of one device. One sync serves all FLUSH and FUA bios that are waiting when the
  * sync starts.
  *
- * Linux reports a writeback error once to each open file description, so each running sync has its
- * own description. A failed sync sets the device's `SyncErrorLatch`, which decides the result of
- * the following ones.
+ * Linux reports a writeback error once to each open file description. Each running sync therefore
+ * has its own description, because otherwise one sync could consume the error and the other would
+ * report lost data as durable.
+ *
+ * A failed sync sets the device's `SyncErrorLatch`, because Linux drops the dirty pages and lets
+ * the next sync succeed. While the latch is set, bios fail with EIO. Before the latch clears, it
+ * calls `consumeKernelErrors`.
  */
 export class SyncBatcher implements Completion {
   private readonly device: Device;
@@ -69,7 +73,10 @@ export class SyncBatcher implements Completion {
     this.metaSync?.consumeKernelError();
   }
 
-  /** Records that one description has consumed its error, and calls `done` after the last one. */
+  /**
+   * Called when one description has consumed its error. After the last one, calls the `done`
+   * callback of `consumeKernelErrors`.
+   */
   errorConsumed(): void {
     if (this.metaSync?.inFlight === true) return;
     for (let i = 0; i < this.syncs.length; i += 1) if (this.syncs[i]!.inFlight) return;
@@ -96,7 +103,11 @@ export class SyncBatcher implements Completion {
     this.device.loop.defer(this);
   }
 
-  /** Starts the scheduled syncs. The device's loop calls this method. */
+  /**
+   * Starts one metadata sync and one ordinary sync, each only if it has waiting bios and a free
+   * description. Despite its name, this method completes no bio. It is the callback that the
+   * device's loop runs after `schedule`.
+   */
   complete(): void {
     this.isScheduled = false;
     if (this.canStartMeta()) this.metaSync!.begin(this.metaWaiting);
@@ -160,7 +171,10 @@ class FsyncOp extends RingOp {
     else this.issue();
   }
 
-  /** Syncs a single sector, because the kernel reports the error of the whole file for any range. */
+  /**
+   * Starts a sync that only consumes this description's pending writeback error. One sector is
+   * enough, because the kernel reports the error of the whole file for any range.
+   */
   consumeKernelError(): void {
     this.isConsumingError = true;
     this.start = 0;
@@ -168,6 +182,12 @@ class FsyncOp extends RingOp {
     this.issue();
   }
 
+  /**
+   * Handles the result of the sync, which is repeated after EINTR or EAGAIN. The result of a sync
+   * that only consumes an error is ignored. Any other sync completes its bios and schedules the
+   * next sync. A failure also latches the error, and ENOSPC is reported as EIO, because callers
+   * take ENOSPC to mean that no earlier write was lost.
+   */
   onComplete(result: number): void {
     if (result === -EINTR || result === -ERRNO.EAGAIN) {
       this.issue();
@@ -184,6 +204,10 @@ class FsyncOp extends RingOp {
     this.owner.schedule();
   }
 
+  /**
+   * Registers the operation if necessary, and queues an fdatasync of the byte range [start, end) or
+   * of the whole file.
+   */
   private issue(): void {
     const { ring } = this.device.engine;
     if (this.index === -1) ring.register(this);

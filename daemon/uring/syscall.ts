@@ -3,8 +3,10 @@ import { assert } from '../../core/base/assert.ts';
 import { SYS } from './abi.ts';
 
 /**
- * The system calls of the io_uring data plane, made through the FFI library koffi. Unless stated
- * otherwise, a wrapper returns the result of the call or a negative errno.
+ * The system calls of the io_uring I/O threads, made through the FFI library koffi. Unless stated
+ * otherwise, a wrapper returns the result of the call or a negative errno. The functions that map
+ * or unmap memory fail an assertion on error, and the other functions without a result ignore
+ * errors.
  *
  * Addresses are plain numbers, which is exact because user space ends below 2^47. Each call adds
  * 60-170 ns to the kernel's own time. Calls that are made for every request take typed arrays

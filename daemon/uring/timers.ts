@@ -16,11 +16,12 @@ interface TimerEntry {
  * A cached clock with a sorted list of timers. Timers are few and coarse, and are used only outside
  * the I/O path. The event loop checks them whenever it wakes.
  *
- * `nowMs` returns the time of the last `tick`, because each request reads the clock twice, and
- * twice more per mirror leg. The loop ticks twice per iteration: after returning from the kernel,
- * and before running the callbacks of completed I/O. Any wait of a request therefore lies between
- * two ticks. The time is stored in a typed array, because an ordinary field would allocate a heap
- * number for each value.
+ * `nowMs` returns the time of the last `tick`, on the scale of performance.now(). Caching saves
+ * many clock reads, because each request needs the time twice, and twice more for each copy of a
+ * mirror. The loop ticks twice per iteration: after returning from the kernel, and before running
+ * the callbacks of completed I/O. The cached time is therefore refreshed between the start and the
+ * completion of a request that had to wait. The time is stored in a typed array, because an
+ * ordinary field would allocate a heap number for each value.
  */
 export class DataPlaneClock implements Clock {
   private entries: TimerEntry[] = [];
@@ -56,6 +57,7 @@ export class DataPlaneClock implements Clock {
     return { cancel };
   }
 
+  /** True if no timer is pending. */
   get isEmpty(): boolean {
     return this.entries.length === 0;
   }

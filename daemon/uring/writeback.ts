@@ -27,8 +27,9 @@ export class WritebackRange {
   end = 0;
 
   /**
-   * Extends the range to cover the bio. Returns false, and changes nothing, if the range would
-   * become too large.
+   * Extends the range to cover the bio, including any gap between the two, and returns true.
+   * Returns false, and changes nothing, if the range would exceed `MAX_WRITES_PER_RANGE` times the
+   * size of the bio.
    */
   tryExtend(bio: Bio): boolean {
     const isEmpty = this.start === this.end;
@@ -75,8 +76,8 @@ export class WritebackOp extends RingOp {
   }
 
   /**
-   * Starts writeback of `range`. When the call returns, `bio` is passed to
-   * `device.onWritebackComplete`.
+   * Queues sync_file_range(2) for `range` on the ring. When the kernel completes that operation,
+   * `bio` is passed to `device.onWritebackComplete` with 0 or an errno.
    */
   start(device: Device, range: WritebackRange, bio: Bio): void {
     assert(this.bio === null, 'started a writeback that is already in use');

@@ -3,6 +3,10 @@
  * device's legs, which are its backing files, disks and NBD exports. This module builds the
  * device-mapper table on those legs, serves the device's clients, and handles the messages
  * (messages.ts) of the WorkerRunner in the control thread.
+ *
+ * The data plane (`plane`) is the thread's io_uring event loop, and a stream is the connection of
+ * one client. A stacked device uses another device of the same thread, the lower device, as a leg.
+ * To attach a leg means to create a block device for it in this thread.
  */
 import { fstatSync } from 'node:fs';
 
@@ -105,8 +109,9 @@ export class WorkerDevice {
   }
 
   /**
-   * Converts a table message to the input of `buildDevice` and `swapTable`, attaching legs as
-   * needed.
+   * Converts a table message to the input of `buildDevice` and `swapTable`. Attaches new and
+   * reopened legs, and creates a block device for the mirror's state file if there is one. A leg
+   * that is not open is represented by an AbsentDevice.
    */
   private buildRequest(table: WorkerTable): BuildRequest {
     const { loop } = this.plane;
@@ -125,6 +130,10 @@ export class WorkerDevice {
     return { ...table.definition, legs, stateFile, onEvent };
   }
 
+  /**
+   * Forwards a state change of the mirror to the control thread, and forgets a leg that the mirror
+   * has removed.
+   */
   private onMirrorEvent(event: MirrorEvent): void {
     // Forget a removed leg, because the control thread closes it on receiving this event.
     if (event.kind === 'leg-removed' && event.leg !== null) this.legs.delete(event.leg);
@@ -151,6 +160,10 @@ export class WorkerDevice {
     return this.assembled.mapped;
   }
 
+  /**
+   * Returns the block device for an NBD export, and registers the leg in `remoteLegs` so that it
+   * receives its messages.
+   */
   private createRemoteDevice(path: string, spec: RemoteLegSpec): BlockDevice {
     const leg = new WorkerRemoteLeg(path, spec, this.plane, this.log(), (message) =>
       this.post(message),
@@ -159,7 +172,11 @@ export class WorkerDevice {
     return leg.device;
   }
 
-  /** Handles one message from the control thread. */
+  /**
+   * Dispatches one message from the control thread to a client, a remote leg, the mirror or `call`.
+   * Messages for an unknown client or leg are ignored. `start-mirror` starts a mirror's background
+   * work.
+   */
   handle(message: ToWorker): void {
     switch (message.kind) {
       case 'connect':
@@ -197,9 +214,9 @@ export class WorkerDevice {
   }
 
   /**
-   * Disconnects a client gracefully, as `NodeConnection` does. Replies are held back until the
-   * client has gone quiet, or for at most `QUIESCE.MAX_POLLS` polls. The input is then shut down
-   * and the replies are sent.
+   * Disconnects a client, normally the kernel's nbd driver, without leaving a request unanswered.
+   * Replies are held back until the client has stopped sending and its requests have completed, or
+   * for at most `QUIESCE.MAX_POLLS` polls. The input is then shut down and the replies are sent.
    */
   private quiesce(id: number): void {
     let polls = 0;
@@ -219,7 +236,18 @@ export class WorkerDevice {
     poll();
   }
 
-  /** Executes a call, and posts its `answer` or `refused` message with the same `id`. */
+  /**
+   * Executes a call, and posts its `answer` or `refused` message with the same `id`. The calls are:
+   *
+   * - `device` runs a management call (daemon/runtime/rpc.ts).
+   * - `swap` replaces the table.
+   * - `shut-down` makes new requests fail with ESHUTDOWN, and answers when no client request is in
+   *   flight.
+   * - `stop` stops a mirror cleanly or flushes any other device, answers with 0 or an errno, and
+   *   then drops all clients.
+   * - `remove` waits until no timed-out request is in flight on a leg, closes the remote legs,
+   *   answers, and removes the device from the thread.
+   */
   private call(id: number, call: WorkerCall): void {
     const { mapped, mirror, exported } = this.assembled;
     switch (call.name) {
@@ -253,6 +281,10 @@ export class WorkerDevice {
     }
   }
 
+  /**
+   * Replaces the table and posts the export's new properties as the `answer`. A ControlError is
+   * posted as `refused`, and any other error is thrown.
+   */
   private handleSwap(id: number, next: WorkerTable): void {
     try {
       this.post({ kind: 'answer', id, value: this.swap(next) });
@@ -269,8 +301,9 @@ export class WorkerDevice {
   }
 
   /**
-   * Starts serving a client. Posts `closed` when the connection ends or if the thread has no free
-   * slot.
+   * Starts serving a client, with the options that the client negotiated in the handshake
+   * (`agreement`). Posts `closed` when the connection ends. If the thread is at its connection
+   * limit, closes the descriptors and posts `closed` at once.
    */
   private connect({ id, fds: { input, output }, earlyData, agreement }: ConnectMessage): void {
     const isSocket = [input, output].every((fd) => fstatSync(fd).isSocket());

@@ -66,10 +66,12 @@ export class WorkerExport implements HandoffTarget {
     return this.info.preferredBlockBytes;
   }
 
+  /** The names of the NBD metadata contexts that the export offers, such as `base:allocation`. */
   get contexts(): readonly string[] {
     return this.info.contexts;
   }
 
+  /** The number of clients that were handed to the I/O thread and have not closed. */
   get connections(): number {
     return this.clients.size;
   }
@@ -98,6 +100,10 @@ export class WorkerExport implements HandoffTarget {
     return this.shutdown;
   }
 
+  /**
+   * Resolves to true if a dmiod mirror with a writer ID other than `id` is connected to this export
+   * or still has requests in flight. A mirror announces its writer ID in the NBD handshake.
+   */
   hasOtherWriter(id: string): Promise<boolean> {
     return this.runner.call('has-other-writer', { id });
   }
@@ -105,8 +111,9 @@ export class WorkerExport implements HandoffTarget {
   /**
    * Hands a client to the I/O thread after the handshake, and returns a handle for disconnecting
    * the client. The thread gets duplicates of `fds`, so the caller still closes the originals.
-   * `earlyData` holds request bytes that were already received. Returns undefined if the
-   * descriptors cannot be duplicated.
+   * `earlyData` holds request bytes that were already received, and `agreement` holds the
+   * negotiated options. Returns undefined if the descriptors cannot be duplicated. If the thread
+   * has died, a handle is still returned, and `onClosed` is called soon afterward.
    */
   take(
     fds: ClientFds,
@@ -138,8 +145,9 @@ export class WorkerExport implements HandoffTarget {
   }
 
   /**
-   * Closes the remaining clients after the I/O thread has died. A failing thread closes and reports
-   * all clients that it knows, so the remaining ones never reached the thread.
+   * Marks the export as dead and idle after the I/O thread has died, closes the remaining clients
+   * and calls their `onClosed` callbacks. A failing thread closes and reports all clients that it
+   * knows, so the remaining ones never reached the thread.
    */
   onWorkerDied(): void {
     this.isIdle = true;

@@ -1,5 +1,7 @@
 /**
- * Hands the connections of a remote leg to the worker thread that runs the leg's device.
+ * Hands the connections of a remote leg to the worker thread that runs the leg's device. A remote
+ * leg is an NBD export that backs a device. A link is one connection to that export, and a slot is
+ * the index of a link among the leg's parallel connections.
  *
  * The main thread connects and completes the NBD handshake. The worker then receives a duplicate of
  * the socket's file descriptor and performs all further I/O through io_uring.
@@ -9,7 +11,21 @@ import type { LinkHandoffTarget } from '../remote/leg.ts';
 import { dup } from '../uring/syscall.ts';
 import type { WorkerRunner } from './runner.ts';
 
-/** Returns a target that forwards the connections and state changes of leg `id` to the worker. */
+/**
+ * Returns an object that forwards the connections and state changes of leg `id` to the worker, as
+ * messages through `runner`:
+ *
+ * - `take` duplicates the socket's descriptor, destroys the socket, and sends the duplicate with
+ *   the negotiated options (`facts`). It returns the duplicate, which the main thread must
+ *   eventually close, or undefined if the socket is closed or no descriptor is free.
+ * - `onFenced` reports that the writes of the slot's lost connection can no longer take effect, so
+ *   that the worker may send its requests again.
+ * - `onRejected` fails the leg permanently because the server is no longer acceptable.
+ *   `isTruncated` means that the export has become smaller.
+ * - `onGrown` reports the export's new size in sectors.
+ * - `reconnectAll` asks the worker to replace all connections once the leg is idle.
+ * - `onClosed` reports that the worker must no longer use the leg's connections.
+ */
 export function createLinkHandoff(id: number, runner: WorkerRunner): LinkHandoffTarget {
   return {
     take: (slot, socket, facts) => {

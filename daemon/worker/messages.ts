@@ -80,11 +80,14 @@ export type ToWorker =
   | { readonly kind: 'call'; readonly id: number; readonly call: WorkerCall };
 
 /**
- * A message about the connections of a remote leg. `id` is the leg's `RemoteLegSpec.id`, and `slot`
- * selects one of its connections.
- * - `leg-link` delivers a connection that has finished the NBD handshake.
+ * A message about the connections of a remote leg, which is a leg that is an NBD export. `id` is
+ * the leg's `RemoteLegSpec.id`, and `slot` selects one of its connections.
+ * - `leg-link` delivers a connection that has finished the NBD handshake. `isStructured` is true if
+ *   the server sends structured replies. `allocationId` is the context ID of base:allocation, or
+ *   null.
  * - `leg-fenced` confirms that the writes of a lost connection can no longer take effect.
- * - `leg-refused` reports that the server is no longer acceptable for this leg.
+ * - `leg-refused` reports that the server is no longer acceptable for this leg. `isTruncated` means
+ *   that the export has become smaller.
  * - `leg-grown` reports a larger export size.
  * - `leg-reconnect` asks for all connections to be replaced once the leg is idle.
  */
@@ -113,8 +116,9 @@ export type ToWorkerLeg =
 export type FromWorkerLeg =
   | { readonly kind: 'leg-connect'; readonly id: number; readonly slot: number }
   /**
-   * Asks the control thread to fence a lost connection that the I/O thread no longer uses. `end`
-   * says how the connection ended, or is null if that is not known yet.
+   * Asks the control thread to fence a lost connection that the I/O thread no longer uses, that is,
+   * to make sure that the connection's writes can no longer take effect. `end` says how the
+   * connection ended, or is null if that is not known yet.
    */
   | {
       readonly kind: 'leg-fence';
@@ -127,7 +131,10 @@ export type FromWorkerLeg =
 export type WorkerCall =
   /** Runs one of the calls in daemon/runtime/rpc.ts. */
   | { readonly name: 'device'; readonly call: CallName; readonly args: CallArgs<CallName> }
-  /** Replaces the table of a suspended and frozen device. The answer is the new ExportInfo. */
+  /**
+   * Replaces the table of a suspended device. The `freeze` call must have run first, which flushes
+   * the device and stops a mirror's superblock updates. The answer is the new ExportInfo.
+   */
   | { readonly name: 'swap'; readonly next: WorkerTable }
   /**
    * Makes new requests fail with ESHUTDOWN. Answered when the device has no client request in
@@ -143,7 +150,11 @@ export type WorkerCall =
 
 export type LogLevel = 'info' | 'warn' | 'error';
 
-/** A message from one device. `closed` reports the end of a client's connection. */
+/**
+ * A message from one device. `closed` reports the end of the connection of client `id`. `event`
+ * reports a state change of a mirror, and `log` carries an entry for the daemon's log. `answer` and
+ * `refused` carry the result or the error of the call `id`.
+ */
 export type FromWorker =
   | { readonly kind: 'ready'; readonly exportInfo: ExportInfo }
   /**

@@ -28,8 +28,8 @@ class DataPlaneWorker {
   }
 
   /**
-   * Runs the event loop until the `end` message or an internal error, and returns the thread's exit
-   * code.
+   * Runs the event loop until the `end` message, and returns the exit code 0. After an internal
+   * error, closes all client connections, posts `fatalError` to the control thread, and returns 1.
    */
   run(): number {
     try {
@@ -59,6 +59,11 @@ class DataPlaneWorker {
     }
   }
 
+  /**
+   * Adds a device, forwards a message to a device, changes the timeout for stalled clients, or
+   * stops the event loop. A message for an unknown device is ignored, except that the descriptors
+   * of a new client are closed.
+   */
   private handle(message: ToThread): void {
     switch (message.kind) {
       case 'add':
@@ -105,7 +110,10 @@ class DataPlaneWorker {
   }
 }
 
-/** Creates and runs the worker, and returns the thread's exit code. */
+/**
+ * Creates and runs the worker, and returns the thread's exit code. If io_uring_setup(2) fails,
+ * posts the explanation as `fatalError` and returns 1.
+ */
 function run(port: MessagePort): number {
   try {
     return new DataPlaneWorker(workerData as ThreadOptions, port).run();

@@ -14,7 +14,12 @@ import type { DataPlane } from '../uring/event-loop.ts';
 import { UringLink } from '../uring/remote-link.ts';
 import type { FromWorkerLeg, ToWorkerLeg } from './messages.ts';
 
-/** Connects a RemoteDevice (core/remote) to the ring and to the control thread's messages. */
+/**
+ * Connects a RemoteDevice (core/remote), the block device that speaks NBD to the server, to the
+ * ring and to the control thread's messages. The device uses `post` to ask for a new connection
+ * (`leg-connect`) or a fence (`leg-fence`). A slot is the index of one of the leg's parallel
+ * connections.
+ */
 export class WorkerRemoteLeg {
   readonly device: RemoteDevice;
   private readonly plane: DataPlane;
@@ -53,7 +58,18 @@ export class WorkerRemoteLeg {
     });
   }
 
-  /** Applies a message from the control thread. messages.ts describes the message kinds. */
+  /**
+   * Applies a message from the control thread:
+   *
+   * - `leg-link` starts I/O on a new connection.
+   * - `leg-fenced` reports that a lost connection is fenced, so that its requests may be sent
+   *   again.
+   * - `leg-refused` fails the device permanently, because the server is no longer acceptable.
+   * - `leg-grown` updates the size of the device.
+   * - `leg-reconnect` replaces all connections once no request is in flight and all writes are
+   *   flushed.
+   * - `leg-closed` calls `close`.
+   */
   onMessage(message: ToWorkerLeg): void {
     switch (message.kind) {
       case 'leg-link': {

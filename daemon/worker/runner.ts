@@ -22,20 +22,32 @@ import { pickThread, type DataPlaneThread, asDataPlaneThread } from './threads.t
 import { parseTableText } from '../table/table.ts';
 
 export interface WorkerRunnerOptions {
+  /** The device-mapper table of the device, with its open legs. */
   readonly spec: WorkerTable;
   /**
    * The thread that the device must share with the devices underneath it, or null if any thread
    * will do.
    */
   readonly thread: DataThread | null;
+  /**
+   * Converts a replacement table and its open legs (`plan`) to the form that can be sent to the
+   * thread.
+   */
   toWorkerTable(plan: SwapPlan): WorkerTable;
   readonly log: Log;
+  /** Called for each state change that the device's mirror reports. */
   onEvent(event: MirrorEvent): void;
-  /** Called when a remote leg needs a new connection, or needs a lost connection fenced. */
+  /**
+   * Called when a leg that is an NBD export needs a new connection, or needs a lost connection
+   * fenced, which means making sure that the connection's writes can no longer take effect.
+   */
   onLegMessage(message: FromWorkerLeg): void;
   /** Called when a client that was passed to `connect` has been closed. */
   onClosed(id: number, reason: string): void;
-  /** Called if the I/O thread exits unexpectedly. `reason` describes the error. */
+  /**
+   * Called if the I/O thread exits unexpectedly, unless `drainAndStop` has been called. `reason`
+   * describes the error.
+   */
   onDeath(reason: string): void;
 }
 
@@ -54,6 +66,10 @@ export class WorkerRunner implements Runner {
   private readonly pending = new Map<number, PendingCall>();
   private lastCallId = 0;
   private isStopping = false;
+  /**
+   * True once the thread has died or the device has been removed. Messages are then discarded, and
+   * calls are rejected.
+   */
   private isDead = false;
 
   private constructor(
@@ -69,7 +85,8 @@ export class WorkerRunner implements Runner {
   }
 
   /**
-   * Builds the device in an I/O thread, and resolves when the device is ready.
+   * Builds the device in `options.thread`, or else in a thread from the pool, and resolves when the
+   * device is ready.
    * @throws ControlError if the device cannot be built, or if the thread fails first.
    */
   static start(options: WorkerRunnerOptions): Promise<WorkerRunner> {
@@ -112,8 +129,9 @@ export class WorkerRunner implements Runner {
   }
 
   /**
-   * Hands a client to the device. The I/O thread takes ownership of `fds`, which are closed if it
-   * is dead.
+   * Hands the client `id` to the device. `earlyData` holds request bytes that were already
+   * received, and `agreement` holds the negotiated options. The I/O thread takes ownership of
+   * `fds`. If the thread is dead, this method closes `fds` instead.
    */
   connect(id: number, fds: ClientFds, earlyData: Uint8Array, agreement: NegotiatedOptions): void {
     if (this.isDead) closeClient(fds);
@@ -142,18 +160,27 @@ export class WorkerRunner implements Runner {
     this.post({ kind: 'drop', id, reason });
   }
 
+  /**
+   * Runs the management call `name` (daemon/runtime/rpc.ts) in the I/O thread and returns its
+   * result.
+   * @throws ControlError if the device refuses the call or the thread has died.
+   */
   async call<C extends CallName>(name: C, args: CallArgs<C>): Promise<CallValue<C>> {
     return (await this.request({ name: 'device', call: name, args })) as CallValue<C>;
   }
 
-  /** Replaces the table of a suspended device. If this fails, the device keeps its old table. */
+  /**
+   * Replaces the table of a suspended device with the table and legs in `plan`, and updates
+   * `exportInfo`. During the swap, `exportInfo` reports the smaller of the old and new sizes. If
+   * the swap fails, the device keeps its old table and size.
+   */
   async swap(plan: SwapPlan): Promise<void> {
     const next = this.options.toWorkerTable(plan);
     const { sizeBytes, logicalBlockBytes } = this.currentExportInfo;
     const nextBytes = sectorsToBytes(parseTableText(next.definition.table).sectors);
-    // Advertise the smaller of the two sizes during the swap. A client that connects now reaches
-    // the I/O thread after the swap, so the swap cannot detect that the client was given the old
-    // size.
+    // The I/O thread refuses to shrink a device that has clients. A client that connects now
+    // reaches that thread only after the swap and escapes the check, so it must not be given the
+    // old, larger size.
     const advertisedBytes = Math.min(sizeBytes, nextBytes - (nextBytes % logicalBlockBytes));
     this.currentExportInfo = { ...this.currentExportInfo, sizeBytes: advertisedBytes };
     try {
@@ -176,8 +203,8 @@ export class WorkerRunner implements Runner {
   }
 
   /**
-   * Sets whether this device is a leg of another device. While it is, its own clients may only
-   * read.
+   * Sets whether this device is a leg of another device, and updates `exportInfo`. While the device
+   * is a leg, its own clients may only read.
    */
   async setHeldAsLeg(isHeldAsLeg: boolean): Promise<void> {
     this.currentExportInfo = await this.call('set-held-as-leg', { isHeldAsLeg });
@@ -185,15 +212,16 @@ export class WorkerRunner implements Runner {
 
   /**
    * Makes new requests fail with ESHUTDOWN. Resolves when the device has no client request in
-   * flight.
+   * flight, or at once if the thread has already died.
    */
   async shutDown(): Promise<void> {
     if (!this.isDead) await this.request({ name: 'shut-down' });
   }
 
   /**
-   * Flushes the device and marks a mirror clean. Returns 0 or an errno, which is EIO if the thread
-   * has died.
+   * Flushes the device, marks a mirror clean, and drops all clients. Returns 0 or an errno, which
+   * is EIO if the thread has already died. Rejects if the thread dies during the call. Call this
+   * only once.
    */
   async drainAndStop(): Promise<number> {
     if (this.isDead) return ERRNO.EIO;
@@ -269,6 +297,10 @@ export class WorkerRunner implements Runner {
     return pending;
   }
 
+  /**
+   * Marks the runner as dead, rejects all pending calls, and calls `onDeath` unless the device is
+   * being stopped.
+   */
   private onThreadDied(reason: string): void {
     this.isDead = true;
     const error = new ControlError('io', 'the I/O thread of the device has exited');

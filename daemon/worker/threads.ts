@@ -35,7 +35,11 @@ const EVENTFD_INCREMENT = new BigUint64Array([1n]);
 // disk.
 process.once('exit', exitImmediately);
 
-/** The server limits that each I/O thread enforces itself. */
+/**
+ * The server limits that each I/O thread enforces itself: the number of clients, the time for which
+ * a stalled client may hold scarce memory, and the size of the memory for request payloads (the
+ * arena).
+ */
 export type ThreadLimits = Pick<ServerLimits, 'maxConnections' | 'stallTimeoutMs' | 'arenaBytes'>;
 
 let limits: ThreadLimits = DEFAULT_SERVER_LIMITS;
@@ -43,8 +47,8 @@ let limits: ThreadLimits = DEFAULT_SERVER_LIMITS;
 /** The control thread's handle for one I/O thread. */
 export class DataPlaneThread {
   /**
-   * The number of client connections that the thread can hold, in addition to
-   * `INTERNAL_CONNECTIONS`.
+   * The number of client connections that the thread can hold. Another `INTERNAL_CONNECTIONS` are
+   * reserved for clients that the daemon arranges itself, such as attached /dev/nbdN devices.
    */
   readonly connectionSlots = Math.max(limits.maxConnections, DEFAULT_SERVER_LIMITS.maxConnections);
   /** Whether the thread's ring is tuned for local files or for remote NBD exports. */
@@ -94,7 +98,7 @@ export class DataPlaneThread {
 
   /**
    * Asks the thread to build a device, and returns the number that identifies the device in
-   * messages.
+   * messages. The thread keeps the process alive while it has devices.
    */
   addDevice(spec: WorkerTable, listener: DeviceListener): number {
     this.lastDevice += 1;
@@ -109,9 +113,10 @@ export class DataPlaneThread {
   }
 
   /**
-   * Unregisters a stopped device. A thread without devices is kept for reuse, because each thread
-   * that exits leaks three memory mappings in koffi (the FFI library), and vm.max_map_count allows
-   * only 65530 by default.
+   * Unregisters a stopped device. After the last device, the thread no longer keeps the process
+   * alive, and is stopped if its limits are outdated. Otherwise the thread is kept for reuse,
+   * because each thread that exits leaks three memory mappings in koffi (the FFI library), and
+   * vm.max_map_count allows only 65530 by default.
    */
   removeDevice(device: number): void {
     this.listeners.delete(device);
@@ -120,7 +125,10 @@ export class DataPlaneThread {
     this.stopIfOutdated();
   }
 
-  /** Stops the thread if it has no devices and was created with limits that have since changed. */
+  /**
+   * Stops the thread and calls `onRetired`, if the thread has no devices and `arenaBytes` or
+   * `maxConnections` has changed since it was created.
+   */
   stopIfOutdated(): void {
     const { arenaBytes, maxConnections } = this.limits;
     const isUpToDate = arenaBytes === limits.arenaBytes && maxConnections === limits.maxConnections;
@@ -136,7 +144,7 @@ export class DataPlaneThread {
 
   /**
    * Posts a message, and wakes the thread through its eventfd because the thread sleeps in
-   * io_uring_enter(2).
+   * io_uring_enter(2). The message is discarded if the thread has died.
    */
   private post(message: ToThread): void {
     if (this.isDead) return;
@@ -144,6 +152,10 @@ export class DataPlaneThread {
     writeSync(this.wakeFd, EVENTFD_INCREMENT);
   }
 
+  /**
+   * Marks the thread as dead, calls `onRetired` unless that has already happened, and notifies and
+   * unregisters all devices. Only the first call has an effect.
+   */
   private onDied(reason: string): void {
     if (this.isDead) return;
     this.isDead = true;
