@@ -1,6 +1,7 @@
 /*
  * An in-memory bitmap with one bit per region of a RAID 1 mirror. A region is the fixed-size range
- * that one bit covers. In all methods, the range `first` to `last` includes both ends.
+ * of data that one bit covers, and a leg is one copy of the data. In all methods, the range `first`
+ * to `last` includes both ends.
  */
 
 import { assert } from '../../base/assert.ts';

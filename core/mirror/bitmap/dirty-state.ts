@@ -28,7 +28,9 @@ export const DIRTY_STATE = {
    */
   SET_PENDING: 3,
   /**
-   * The bitmap write that marks the region as dirty is in flight, or waits for a superblock update.
+   * The bitmap write that marks the region as dirty is in flight. Or that write has completed
+   * without a leg that has just failed, and the mark waits until the superblock records the
+   * failure.
    */
   SETTING: 4,
   /** The bitmap write that marks the region as clean is queued or in flight. */
@@ -41,8 +43,8 @@ export const DIRTY_STATE = {
 } as const;
 
 /**
- * The flag in a region's activity byte that is set by a write, and cleared when the region becomes
- * clean.
+ * The flag in a region's `activity` byte that a write sets. The flag is cleared when the region
+ * becomes clean.
  */
 const WRITTEN_FLAG = 0x80;
 /** The number of cleaner ticks without a write after which a region counts as idle. */
@@ -69,9 +71,10 @@ export class RegionDirtyState {
   }
 
   /**
-   * Returns true if the regions `first` to `last` (inclusive) are all dirty on disk, and restarts
-   * their idle countdown. If the result is false, the caller must have the regions marked before
-   * writing.
+   * Returns true if the regions `first` to `last` (inclusive) are all dirty on disk. In that case
+   * the method also records the write and restarts the regions' idle countdown. If the result is
+   * false, nothing has changed, and the caller must have the regions marked as dirty before
+   * writing. Always returns true if the mirror has no persistent bitmap.
    */
   tryBeginWrite(first: number, last: number): boolean {
     if (!this.isEnabled) return true;
@@ -96,6 +99,7 @@ export class RegionDirtyState {
     return ticksLeft === 1;
   }
 
+  /** Returns true if the region has had no write for IDLE_TICKS cleaner ticks, or none at all. */
   isIdle(region: number): boolean {
     return (this.activity[region]! & ~WRITTEN_FLAG) === 0;
   }

@@ -69,8 +69,10 @@ export function computeDiskLogBytes(regions: number, blockBytes: number): number
 
 /**
  * Decodes the log for a mirror with `regions` regions, or refuses a log with an unknown version.
- * Regions that the log does not cover are dirty. As in the kernel, `sync` and `nosync` override the
- * stored bits on every call: `sync` makes all regions dirty, and `nosync` makes all regions clean.
+ *
+ * As in the kernel, the `sync` argument overrides the stored bits on every call: `sync` makes all
+ * regions dirty, and `nosync` makes all regions clean. Without that argument, the regions that the
+ * log does not cover are dirty. If the magic number is missing, the log covers no region.
  */
 export function decodeDiskLog(
   bytes: Uint8Array,
@@ -106,7 +108,11 @@ export function decodeDiskLog(
   };
 }
 
-/** Writes the header and the bitmap into `bytes`, leaving bytes 16 to 1023 unchanged. */
+/**
+ * Writes the header and the bitmap into `bytes`, leaving bytes 16 to 1023 unchanged. Regions in
+ * `dirty` get a 0 bit and all other regions a 1 bit. The rest of the buffer after the bitmap is
+ * zeroed.
+ */
 export function encodeDiskLog(bytes: Uint8Array, dirty: RegionBitset): void {
   const regions = dirty.total;
   assert(

@@ -2,10 +2,13 @@
  * Computes the initial state of a RAID 1 mirror that uses the disk log, which is a write-intent
  * bitmap on a separate device in the format of the kernel's dm-mirror (../disk-log.md).
  *
- * There are two sources of information. The mirror state file, if one was saved, says which legs
- * (copies) are in sync and therefore hold every acknowledged write. The log has one bit per
- * fixed-size region, and says only where the legs may differ. Where the two disagree, the state
- * file takes precedence.
+ * There are two sources of information. The mirror state file is a file that the dmiod daemon keeps
+ * apart from the legs (the copies of the data). If that file exists, it says which legs are in sync
+ * and therefore hold every acknowledged write. The log has one bit per fixed-size region, and says
+ * only where the legs may differ. Where the two disagree, the state file takes precedence.
+ *
+ * `sync` and `nosync` are the optional arguments of a dm-mirror table line. `sync` forces a resync
+ * of all regions, and `nosync` declares the legs identical.
  */
 
 import { assert } from '../../base/assert.ts';
@@ -42,6 +45,8 @@ export type DiskLogMirrorOptions = Pick<MirrorOptions, 'legs' | 'isClean' | 'dir
 
 /**
  * Returns the initial leg states and bitmap of the mirror, and the store that writes the log.
+ * Performs no I/O. The returned `isClean` is true only if `options.isClean` is true and no region
+ * needs a resync according to the rules below.
  *
  * If there is a state file, the legs keep their saved states. A leg that is not in sync needs a
  * full resync whatever the log says. The following regions start as dirty, and are resynced between
@@ -49,9 +54,11 @@ export type DiskLogMirrorOptions = Pick<MirrorOptions, 'legs' | 'isClean' | 'dir
  *
  * - With an existing log, the regions that are not clean in the log. `sync` makes all regions
  *   dirty. `nosync` is ignored, because it applies only to the first start.
- * - With a new log, no region after a clean stop without `sync`, and otherwise all regions.
+ * - With a new log, all regions. The exception is a mirror that was stopped cleanly and has no
+ *   `sync` argument, in which no region is dirty.
  *
- * If there is no state file, no region starts as dirty, and the legs start as follows:
+ * If there is no state file, no region starts as dirty. The caller has already set the leg states
+ * in `options.legs`, and this function only narrows the resync in the second of these cases:
  *
  * - If the legs were declared identical, as with `nosync`, all legs are in sync.
  * - With an existing log and without `sync`, the kernel's rule applies: the first leg is the
@@ -81,8 +88,9 @@ export function loadDiskLog(options: DiskLogLoadOptions): DiskLogMirrorOptions {
 }
 
 /**
- * Returns the regions that are not clean according to the log, or that must be assumed so if the
- * log is new.
+ * Returns the regions in which the legs may differ. With an existing log, these are the regions
+ * that are not clean in the log, or all regions with `sync`. With a new log, the result is all
+ * regions, except that it is empty if the state file records a clean stop and `sync` is not given.
  */
 function loadDirtyRegions({
   existingLog,
@@ -101,7 +109,10 @@ function loadDirtyRegions({
   return dirty;
 }
 
-/** Returns the leg's options, with the resync of a resyncing leg limited to the `dirty` regions. */
+/**
+ * Returns the leg's options, with the resync of a resyncing leg limited to the `dirty` regions. A
+ * leg in any other state is returned unchanged.
+ */
 function withOutOfSync(leg: MirrorLegOptions, dirty: RegionBitset): MirrorLegOptions {
   if (leg.state !== 'resyncing') return leg;
   const outOfSync = new RegionBitset(dirty.total);

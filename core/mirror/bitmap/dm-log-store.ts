@@ -40,9 +40,12 @@ type LogHealth = 'A' | 'D' | 'F';
 /**
  * Keeps an image of the log in memory and writes changed blocks to the log device.
  *
- * Because dm-mirror trusts every leg in a clean region, a region is stored as clean only if it has
- * no write in flight or unflushed, is identical on the in-sync legs, and is current on all other
- * legs of the table.
+ * The kernel's dm-mirror trusts every leg in a clean region. A region is therefore stored as clean
+ * only if all of these conditions hold:
+ *
+ * - No write to the region is in flight or unflushed.
+ * - The region is identical on the in-sync legs.
+ * - No other leg of the mirror, such as a failed or resyncing one, has missed a write there.
  *
  * Each log write is flushed before it is reported as complete. A crash may persist any subset of
  * its sectors, which is safe because no sector depends on another.
@@ -91,8 +94,10 @@ export class DmLogStore implements BitmapStore, DmIoOwner {
     this.writtenOutOfSync = new RegionBitset(this.regions);
     this.unknownBlocks = new RegionBitset(this.blockCount);
     this.request.owner = this;
-    // The write carries the flag as well as the flush, because the superblock may be on the same device. Otherwise a
-    // superblock update could clear an error that has dropped a log write whose flush is not submitted yet.
+    // A device latches a failed sync until the error has been delivered to a request with
+    // CLEAR_ERROR. The log write carries this flag, and not only the flush that follows, because
+    // the superblock may be on the same device. Otherwise a superblock write could clear an error
+    // that has dropped the log write, and the log's flush would then succeed.
     this.request.flags = REQ_FLAG.CLEAR_ERROR;
   }
 
@@ -106,10 +111,15 @@ export class DmLogStore implements BitmapStore, DmIoOwner {
     this.client = new DmIoClient(this.device.loop);
   }
 
+  /** Returns the block that holds the region's bit. */
   regionToBlock(region: number): number {
     return Math.floor(regionToByteOffset(region) / LOG_BLOCK_BYTES);
   }
 
+  /**
+   * Returns the inclusive range of regions whose bits the block holds, or null if the block holds
+   * none.
+   */
   getBlockRegions(block: number): { readonly first: number; readonly last: number } | null {
     const start = Math.max(DISK_LOG_BITS_OFFSET, block * LOG_BLOCK_BYTES);
     const first = (start - DISK_LOG_BITS_OFFSET) * 8;
@@ -118,6 +128,7 @@ export class DmLogStore implements BitmapStore, DmIoOwner {
     return { first, last: Math.min(this.regions, end) - 1 };
   }
 
+  /** Adds all blocks of the log to `used`. */
   addUsedBlocks(used: RegionBitset): void {
     used.setRange(0, this.blockCount - 1);
   }
@@ -146,6 +157,11 @@ export class DmLogStore implements BitmapStore, DmIoOwner {
     this.addUsedBlocks(result);
   }
 
+  /**
+   * Updates `blocks` in the image from the region states in `source`, writes those blocks, and
+   * flushes the log device. `done` then receives 0 or an errno. A region that is stored as out of
+   * sync can become clean only if `mayClear` is true. Only one write may be in flight at a time.
+   */
   write(
     blocks: readonly number[],
     source: RegionStateSource,
@@ -171,7 +187,7 @@ export class DmLogStore implements BitmapStore, DmIoOwner {
 
   /**
    * Handles the completion of a log write by submitting a flush, and the completion of that flush
-   * by reporting the result.
+   * by reporting the result. A failed write is reported at once, without a flush.
    */
   dmIoDone(request: DmIoRequest): void {
     if (!request.errorBits.isEmpty) {
@@ -190,6 +206,10 @@ export class DmLogStore implements BitmapStore, DmIoOwner {
     }
   }
 
+  /**
+   * Ends the write in flight: records whether the content of its blocks is known, reports a change
+   * of the status letter, and calls the write's callback.
+   */
   private finishWrite(errno: number, health: LogHealth): void {
     for (const block of this.inFlightBlocks) {
       if (errno === ERRNO.OK) this.unknownBlocks.clear(block);
@@ -247,9 +267,9 @@ export class DmLogStore implements BitmapStore, DmIoOwner {
   }
 
   /**
-   * Returns the regions in which the in-sync legs may differ, or that another leg has missed. While
-   * a leg is resyncing, all unflushed regions are included, because a crash could lose what was
-   * copied to that leg.
+   * Returns the regions in which the in-sync legs may differ, or that a leg that is not in sync has
+   * missed. While a leg is resyncing, all unflushed regions are included, because a crash could
+   * lose what was copied to that leg.
    */
   private computeOutOfSync(): RegionBitset {
     const mirror = this.attachedMirror;

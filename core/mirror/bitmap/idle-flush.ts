@@ -43,7 +43,8 @@ export class IdleFlush implements IdleTask {
   }
 
   /**
-   * Flushes the legs. The final pass does nothing, because a mirror that stops is flushed anyway.
+   * Flushes the legs, and calls `done` with 0 or an errno. If `isFinal` is true, the mirror is
+   * stopping and will be flushed anyway, so the method only calls `done` with 0.
    */
   runPass(isFinal: boolean, done: (errno: number) => void): void {
     if (isFinal) done(ERRNO.OK);

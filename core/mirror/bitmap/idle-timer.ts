@@ -16,8 +16,8 @@ const DEFAULT_IDLE_MS = 5000;
 /** The number of ticks without a write after which a region or a mirror counts as idle. */
 export const IDLE_TICKS = 3;
 /**
- * The longest delay between ticks. The delay doubles after each failed pass, so that legs that
- * cannot flush are not retried constantly.
+ * The upper limit of the backoff. The delay between ticks doubles after each failed pass or probe,
+ * so that legs that cannot flush are not retried constantly.
  */
 const MAX_BACKOFF_MS = 30_000;
 
@@ -86,6 +86,7 @@ export class IdleTimer {
     else done();
   }
 
+  /** Ends a pause, and schedules a tick if the task has work or the legs need a probe. */
   resume(): void {
     this.isPaused = false;
     this.armIfNeeded();
@@ -93,7 +94,7 @@ export class IdleTimer {
 
   /**
    * Stops the ticks permanently, waits for a running pass, runs the final pass, and then calls
-   * `done`. Clients must have stopped writing.
+   * `done`. An error of the final pass is ignored. Clients must have stopped writing.
    */
   stop(done: () => void): void {
     this.isStopped = true;
@@ -109,8 +110,10 @@ export class IdleTimer {
   }
 
   /**
-   * Runs a pass if one is due, or else a probe if the mirror needs one, and then schedules the next
-   * tick.
+   * Counts one tick for the task. Runs a pass if one is due, or else a probe if the mirror needs
+   * one. Neither runs while the mirror has lost writes, which are writes that a failed flush may
+   * have dropped and that the resync has not rewritten yet. Afterward, schedules the next tick if
+   * there is still work.
    */
   private tick(): void {
     const isPassDue = this.task.tick();
@@ -134,9 +137,10 @@ export class IdleTimer {
   }
 
   /**
-   * Tests whether the legs work again, so that an idle mirror leaves the failed state without a client request. A
-   * successful flush ends that state. The superblock goes first, because a flush alone may succeed on legs that
-   * reject every write.
+   * Tests whether the legs work again, so that an idle mirror leaves the failed state without a
+   * client request. The probe writes the superblock and, if that succeeds, flushes the legs. A
+   * successful flush ends the failed state. The superblock write is needed because a flush alone
+   * may succeed on legs that reject every write.
    */
   private probe(done: (errno: number) => void): void {
     const onCommitted = (errno: number): void => {

@@ -7,12 +7,16 @@
  *
  * - A leg is one copy of the data, and a region is the fixed-size range that one bitmap entry
  *   covers.
- * - A group is the 496 regions whose states share one sector of the native bitmap. A block is the
- *   unit in which the bitmap is written.
+ * - A group is the 496 regions whose states share one sector in dmiod's own bitmap format. A block
+ *   is the unit in which the bitmap is written.
  * - Each leg also has an out-of-sync bitmap, which records the regions that the leg has missed.
  * - A region is inconsistent if the in-sync legs may differ there. Lost writes are acknowledged
  *   writes that may not be durable because a flush failed on all in-sync legs.
- * - A tick is one period of `IdleTimer`, by default a third of 5 seconds.
+ * - A tick is one period of `IdleTimer`, by default a third of 5 seconds. A region is idle after
+ *   three ticks without a write.
+ * - Each superblock has a sequence number, which increases whenever the superblock is written, and
+ *   a generation, which increases when a leg changes state and before bits are cleared. The cleared
+ *   generation is the latest generation at which bits may have been cleared.
  *
  * One pass of the cleaner has these steps:
  *
@@ -20,14 +24,15 @@
  * 2. Flush all legs.
  * 3. Select the dirty regions that are idle, flushed and consistent.
  * 4. Store a new generation in the superblocks, and then store that number as the cleared
- *    generation.
- * 5. Write the changed out-of-sync bitmaps, which take over from the dirty bits for legs that are
- *    absent.
+ *    generation. This step is skipped if the legs have no superblocks.
+ * 5. Write the changed out-of-sync bitmaps, so that the regions that an absent leg has missed stay
+ *    recorded after their dirty bits are gone.
  * 6. Write the selected regions as clean.
  *
- * A leg whose generation is older than the bits on which it depends needs a full resync (invariant
- * D1). Step 4 uses two superblock updates so that a leg that misses the first one still has a
- * generation at which nothing was cleared, and needs only the marked regions resynced. Client
+ * Step 4 exposes a leg that was restored from an old image. Such a leg has a generation below the
+ * cleared generation and needs a full resync, because the bits of the writes that it lacks may be
+ * gone (invariant D1). The step uses two superblock updates so that a leg that misses the first one
+ * does not fall below the cleared generation, and needs only the marked regions resynced. Client
  * requests do not wait for these updates.
  */
 
@@ -72,6 +77,10 @@ export class BitmapCleaner implements IdleTask {
     this.dirtyLog = dirtyLog;
   }
 
+  /**
+   * True while a leg is resyncing, a region is dirty, or out-of-sync bits or checksums have to be
+   * written.
+   */
   get hasWork(): boolean {
     const isResyncing = this.mirror.legs.some((leg) => leg.state === 'resyncing');
     if (isResyncing || this.dirtyLog.dirtyCount > 0 || this.findChangedOutOfSyncBlocks().count > 0)
@@ -95,10 +104,13 @@ export class BitmapCleaner implements IdleTask {
   }
 
   /**
-   * Writes the superblock to all legs with a higher sequence number. Under continuous writes
-   * nothing is cleaned, so the superblock would otherwise stay the same for hours. Assembly
-   * (../assemble/select-superblock.ts) could then not recognize a leg that was restored from an
-   * image taken during that time.
+   * Requests a background write of the superblock with a higher sequence number, ignores its
+   * result, and restarts the refresh interval. No write is requested if the metadata is not on the
+   * legs, or while the mirror has lost writes.
+   *
+   * Under continuous writes nothing is cleaned, so the superblock would otherwise stay the same for
+   * hours. Assembly (../assemble/select-superblock.ts) could then not recognize a leg that was
+   * restored from an image taken during that time.
    */
   refreshSuperblock(): void {
     this.ticksSinceRefresh = 0;
@@ -111,9 +123,12 @@ export class BitmapCleaner implements IdleTask {
   }
 
   /**
-   * Moves every dirty region one tick closer to idle. Returns true if some group has only idle
-   * regions, at least one of which a flush would make cleanable. Without the second condition, a
-   * region that cannot be resynced would cause endless flushes.
+   * Moves every dirty region one tick closer to idle, and sets `hasRecentWrites` if any was written
+   * during this tick.
+   *
+   * Returns true if some group meets two conditions: all its dirty regions are idle, and a flush
+   * would make at least one of them cleanable. Without the second condition, a region that cannot
+   * be resynced would cause endless flushes.
    */
   private ageDirtyRegions(): boolean {
     const { states } = this.dirtyLog.dirtyState;
@@ -146,7 +161,11 @@ export class BitmapCleaner implements IdleTask {
     else checksums.save(isIdle, () => this.flushAndClean(isFinal, done));
   }
 
-  /** Performs steps 2 to 4, and continues with the other steps if there is anything to write. */
+  /**
+   * Performs steps 2 to 4, and continues with step 5. The pass ends after step 3 if there is no
+   * region to clean and no out-of-sync bit to write. An error in any step ends the pass too, and
+   * goes to `done`.
+   */
   private flushAndClean(isFinal: boolean, done: (errno: number) => void): void {
     this.mirror.flush((errno) => {
       if (errno !== ERRNO.OK) {
@@ -199,8 +218,9 @@ export class BitmapCleaner implements IdleTask {
   }
 
   /**
-   * Returns the cleanable regions of all groups that are entirely idle. A group with a busy region
-   * is skipped, because the neighbors of that region are likely to be written soon.
+   * Returns the cleanable regions of all groups whose dirty regions are all idle. A group with a
+   * recently written region is skipped, because the neighbors of that region are likely to be
+   * written soon. With `isFinal`, every region counts as idle.
    */
   private selectCleanableRegions(isFinal: boolean): RegionBitset {
     const selected = new RegionBitset(this.mirror.regions);
@@ -224,8 +244,8 @@ export class BitmapCleaner implements IdleTask {
   }
 
   /**
-   * Returns true if the region is idle, and its data and checksums are durable and identical on all
-   * in-sync legs.
+   * Returns true if the region is dirty and idle, and its data and checksums are durable and
+   * identical on all in-sync legs. With `isFinal`, the region need not be idle.
    */
   private canClean(region: number, isFinal: boolean): boolean {
     const { mirror } = this;

@@ -1,7 +1,7 @@
 /*
- * Writes the bitmaps of a RAID 1 mirror in dmiod's native format (../format.md), either to every
- * active leg or to the mirror state file. The `BitmapStore` interface in store.ts documents the
- * public methods.
+ * Writes the bitmaps of a RAID 1 mirror in dmiod's own (native) format (../format.md), either to
+ * every active leg or to the mirror state file, which the daemon keeps apart from the legs. The
+ * `BitmapStore` interface in store.ts documents the public methods.
  *
  * Terms:
  *
@@ -12,9 +12,10 @@
  *   out-of-sync bitmap per slot follows, with a bit for each region that the leg has missed.
  * - A block, or unit, is 4 KiB of the bitmap area. Blocks are written whole, with FUA.
  *
- * Any write may set out-of-sync bits, but only a write with `mayClear` may clear them, because the
- * superblock generation has to advance first (invariant D1). Other writes repeat every bit that may
- * be on disk.
+ * Any write may set out-of-sync bits, but only a write with `mayClear` may clear them. Other writes
+ * repeat every bit that may be on disk. Before a write with `mayClear`, the caller advances the
+ * generation counter in the superblocks. Assembly can thereby recognize an older image of a leg,
+ * which may lack writes whose bits are gone (invariant D1).
  */
 
 import { assert } from '../../base/assert.ts';
@@ -118,7 +119,7 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
 
   /**
    * Returns why the device cannot be a leg, because it is too small or its logical blocks are too
-   * large, or null if the device is suitable.
+   * large. Returns null if the device is suitable, and always if the bitmaps are in the state file.
    */
   validateLegDevice(
     device: Pick<BlockDevice, 'sectors' | 'limits'>,
@@ -142,21 +143,34 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     );
   }
 
+  /** Returns the block that holds the region's state byte. */
   regionToBlock(region: number): number {
     return Math.floor(region / STATES_PER_UNIT);
   }
 
+  /**
+   * Returns the inclusive range of regions whose state bytes the block holds, or null if the block
+   * holds none.
+   */
   getBlockRegions(block: number): { readonly first: number; readonly last: number } | null {
     const first = block * STATES_PER_UNIT;
     if (first >= this.layout.regions) return null;
     return { first, last: Math.min(this.layout.regions, first + STATES_PER_UNIT) - 1 };
   }
 
+  /**
+   * Adds to `used` the blocks with region states, and the blocks with the out-of-sync bitmaps of
+   * existing legs.
+   */
   addUsedBlocks(used: RegionBitset): void {
     used.setRange(0, Math.ceil(this.layout.stateSectors / UNIT_SECTORS) - 1);
     for (const { slot } of this.listRecordedLegs()) this.addOutOfSyncBlocks(slot, used);
   }
 
+  /**
+   * Adds to `due` the blocks whose out-of-sync bits differ from those last written. If a leg's bits
+   * on disk are unknown, all blocks of that leg's out-of-sync bitmap are added.
+   */
   addChangedOutOfSyncBlocks(due: RegionBitset): void {
     for (const leg of this.listRecordedLegs()) {
       const lastWritten = this.lastWrittenBits.get(leg.slot);
@@ -175,12 +189,18 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     }
   }
 
+  /** Adds to `due` the blocks that hold the out-of-sync bitmap of `slot`. */
   addOutOfSyncBlocks(slot: number, due: RegionBitset): void {
     const first = locateOutOfSyncBitmap(this.layout, slot);
     const last = first + this.layout.outOfSyncSectors - 1;
     due.setRange(Math.floor(first / UNIT_SECTORS), Math.floor(last / UNIT_SECTORS));
   }
 
+  /**
+   * Writes the sorted `blocks`, with the region states from `source`, and calls `done` with 0 or an
+   * errno. The `beforeWrite` hook runs first. If the hook reports an error, nothing is written and
+   * `done` receives that error.
+   */
   write(
     blocks: readonly number[],
     source: RegionStateSource,
@@ -227,7 +247,10 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     this.client?.submit(request);
   }
 
-  /** Handles the completion of a batch by submitting the next batch or reporting the result. */
+  /**
+   * Handles the completion of a batch by submitting the next batch or reporting the result. A
+   * failed batch ends the write, and makes all out-of-sync bits on disk count as unknown.
+   */
   dmIoDone(request: DmIoRequest): void {
     for (const leg of this.targets) leg.finishIo();
     const errno = this.handleErrors(request);
@@ -264,9 +287,14 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
   }
 
   /**
-   * Returns 0 or an errno for the completed batch. If at least one in-sync leg stored the batch,
-   * the write succeeds and the legs with errors are failed. Otherwise the write fails and the
-   * mirror is marked as broken.
+   * Returns 0 or an errno for the completed batch.
+   *
+   * - For the state file, the result is reported to the file object and returned.
+   * - If at least one in-sync leg stored the batch, the write succeeds and the legs with errors are
+   *   failed.
+   * - Otherwise the write fails, no leg is failed, and the mirror records that writes are failing
+   *   on all legs. If the error may come from a cache flush, earlier unflushed writes are also
+   *   treated as lost.
    */
   private handleErrors(request: DmIoRequest): number {
     if (this.file !== null) {
@@ -340,8 +368,9 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
 
   /**
    * Encodes sector `index` of the bitmap area, which holds out-of-sync bits, at byte `offset` of
-   * the buffer, and records which bits were written. `outOfSyncBySlot` caches each leg's bitmap for
-   * the current batch.
+   * the buffer, and records which bits were written. Without `mayClear`, the bits that may already
+   * be on disk are included. The sector stays zero if no leg has its slot. `outOfSyncBySlot` caches
+   * each leg's bitmap for the current batch.
    */
   private encodeOutOfSyncSector(
     offset: number,
@@ -380,16 +409,17 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
 
   /**
    * Returns the legs whose out-of-sync bitmaps must be maintained. This includes legs whose removal
-   * has not committed, because such a leg is still part of the mirror after a crash.
+   * the superblock has not recorded yet, because such a leg is still part of the mirror after a
+   * crash.
    */
   private listRecordedLegs(): readonly Leg[] {
     return [...this.attachedMirror.legs, ...this.attachedMirror.removingLegs];
   }
 
   /**
-   * Returns the out-of-sync bits to store for a leg, which are none for an in-sync leg. For a
-   * resyncing leg, all unflushed regions are included, because a crash could lose what was copied
-   * there.
+   * Returns the out-of-sync bits to store for a leg: none for an in-sync leg, and otherwise the
+   * regions that the leg has missed. For a resyncing leg, all unflushed regions are added, because
+   * a crash could lose what was copied there.
    */
   private computeOutOfSync(leg: Leg): RegionBitset {
     const bits = new RegionBitset(this.layout.regions);

@@ -1,7 +1,7 @@
 /*
  * Counts the writes in progress in each region of a RAID 1 mirror. A region is the fixed-size range
- * that one entry of the write-intent bitmap covers, and must not be marked as clean while it is
- * busy, which means that its count is above 0. Ranges from `first` to `last` include both ends.
+ * that one entry of the write-intent bitmap covers. A region is busy if its count is above 0, and
+ * must not be marked as clean during that time. Ranges from `first` to `last` include both ends.
  */
 
 import { assert } from '../../base/assert.ts';

@@ -34,8 +34,8 @@ export interface BitmapStore {
    */
   readonly isOnLegs: boolean;
   /**
-   * The log's fields in the status line of dm-mirror. If absent, the fields of a `core` log are
-   * reported.
+   * The fields that describe the bitmap (the "dirty log") in the status line of the kernel's
+   * dm-mirror. If absent, the status shows the fields of dm-mirror's in-memory log type, `core`.
    */
   readonly kernelStatusArgs?: string;
   /** Returns the block that holds the region's state. */
@@ -58,8 +58,9 @@ export interface BitmapStore {
    * Durably writes the given blocks, with the current states from `source`. Out-of-sync bits that
    * are set on disk are cleared only if `mayClear` is true.
    *
-   * `done` is called once, asynchronously. It receives 0 if the blocks are stored (for a store on
-   * the legs, on every leg that remains active), or an errno if their content on disk is unknown.
+   * `done` is called once, asynchronously. `done` receives 0 if the blocks are stored, or an errno
+   * if their content on disk is unknown. A store on the legs also succeeds if only some in-sync
+   * legs stored the blocks, and then marks the legs with errors as failed.
    */
   write(
     blocks: readonly number[],

@@ -80,7 +80,8 @@ export class DirtyLog {
   private readonly pendingBlocks: RegionBitset;
   /**
    * The regions whose mark is stored on all active legs, but which stay in state SETTING until the
-   * superblock has recorded the ejection of an in-sync leg. The file header gives the reason.
+   * superblock has recorded the ejection of an in-sync leg. Until then, a restart could still trust
+   * the ejected leg, whose bitmap lacks the mark.
    */
   private readonly awaitingCommit: RegionBitset;
   private isAwaitingCommit = false;
@@ -127,10 +128,15 @@ export class DirtyLog {
     }
   }
 
+  /**
+   * True if every leg stores a copy of the bitmap. False if the bitmap is stored elsewhere or not
+   * at all.
+   */
   get isOnLegs(): boolean {
     return this.store?.isOnLegs === true;
   }
 
+  /** True if the store keeps a separate out-of-sync bitmap for each leg. */
   get storesOutOfSync(): boolean {
     return this.store?.storesOutOfSync === true;
   }
@@ -166,8 +172,8 @@ export class DirtyLog {
   }
 
   /**
-   * Starts writing the whole bitmap to all active legs, and starts the cleaner. Called once, when
-   * the mirror starts.
+   * Starts writing the whole bitmap to its store, and starts the cleaner. Called once, when the
+   * mirror starts. Does nothing if the mirror has no persistent bitmap.
    */
   start(): void {
     if (this.store === null) return;
@@ -176,7 +182,10 @@ export class DirtyLog {
     this.writeNext();
   }
 
-  /** Runs a final pass of the cleaner, stops the cleaner permanently, and calls `done`. */
+  /**
+   * Stops the cleaner permanently, runs its final pass, and calls `done`. The final pass marks
+   * regions as clean without waiting for them to become idle, and its errors are ignored.
+   */
   stop(done: () => void): void {
     this.idleTimer.stop(done);
   }
@@ -205,20 +214,24 @@ export class DirtyLog {
 
   /**
    * Schedules the cleaner for work that no write has caused, such as a change of a leg's state or
-   * new checksums from a scrub.
+   * new checksums from a scrub. Does nothing if the mirror has no persistent bitmap.
    */
   scheduleCleaner(): void {
     if (this.store !== null) this.idleTimer.arm();
   }
 
-  /** Starts the periodic test of legs that have all failed, with or without a bitmap. */
+  /**
+   * Starts the timer that periodically tests the legs after a write or flush has failed on all of
+   * them. This also works for a mirror without a persistent bitmap.
+   */
   scheduleProbe(): void {
     this.idleTimer.arm();
   }
 
   /**
-   * Marks the waiter's regions as dirty, and calls `waiter.onMarkedDirty` asynchronously once the
-   * marks are durable or a bitmap write has failed.
+   * Marks the waiter's regions as dirty, premarks their neighbors, and schedules the cleaner. Calls
+   * `waiter.onMarkedDirty` asynchronously, with 0 once the marks are durable, or with an errno if a
+   * bitmap write or the necessary superblock update has failed.
    */
   markDirty(waiter: DirtyBitWaiter): void {
     this.markRange(waiter.firstRegion, waiter.lastRegion, false);
@@ -228,7 +241,10 @@ export class DirtyLog {
     this.writeNext();
   }
 
-  /** Writes the whole bitmap to all active legs, and calls `done` with 0 or an errno. */
+  /**
+   * Writes the whole bitmap to its store, and calls `done` with 0 or an errno. Without a store,
+   * `done` is called at once with 0.
+   */
   rewriteAll(done: (errno: number) => void): void {
     if (this.store === null) {
       done(ERRNO.OK);
@@ -241,8 +257,10 @@ export class DirtyLog {
   }
 
   /**
-   * Writes the out-of-sync bitmaps of the legs in `slots`, and calls `done` with 0 or an errno.
-   * This must precede a superblock update that declares those bitmaps valid.
+   * Writes the out-of-sync bitmaps of the legs in `slots` (permanent leg numbers), and calls `done`
+   * with 0 or an errno. This must precede a superblock update that declares those bitmaps valid.
+   * Otherwise a restart could trust an outdated bitmap, and the resync would skip regions that the
+   * leg has missed.
    */
   writeOutOfSyncBitmaps(slots: readonly number[], done: (errno: number) => void): void {
     const blocks = new RegionBitset(this.pendingBlocks.total);
@@ -276,7 +294,8 @@ export class DirtyLog {
 
   /**
    * Returns true if the whole region is known to read as zeros on every in-sync leg, so that a
-   * resync need not read it.
+   * resync need not read it. That is the case if the legs were zeroed at creation and the region
+   * has never been written.
    */
   readsZeros(region: number): boolean {
     return this.zeroed && this.dirtyState.states[region] === DIRTY_STATE.NEVER_WRITTEN;
@@ -301,7 +320,8 @@ export class DirtyLog {
 
   /**
    * Queues a bitmap write for each region from `first` to `last` (inclusive) that is neither dirty
-   * nor being marked.
+   * nor being marked. With `isPremark`, regions that have never been written are also added to
+   * `premarked`, so that they can return to that state if no write comes.
    */
   private markRange(first: number, last: number, isPremark: boolean): void {
     const { states } = this.dirtyState;
@@ -317,8 +337,9 @@ export class DirtyLog {
   }
 
   /**
-   * Raises the burst level of the region's group and marks the surrounding span, because nearby
-   * regions are likely to be written next.
+   * Raises the burst level of the region's group and marks the clean regions of the surrounding
+   * span, because nearby regions are likely to be written next. Never-written regions are included
+   * from PREMARK_UNWRITTEN_LEVEL on.
    */
   private premarkNeighbors(region: number): void {
     const group = Math.floor(region / STATES_PER_SECTOR);
@@ -407,7 +428,13 @@ export class DirtyLog {
     onIdle?.();
   }
 
-  /** Advances the state of a region whose block has just been written, with result `errno`. */
+  /**
+   * Advances the state of a region whose block has just been written, with result `errno`.
+   *
+   * A region that was being marked becomes DIRTY, or joins `awaitingCommit`. A region that was
+   * being cleared becomes CLEAN or NEVER_WRITTEN, which also resets its write activity and the
+   * burst level of its group. After an error, both kinds of region become SET_PENDING.
+   */
   private applyWriteResult(region: number, errno: number): void {
     const { states } = this.dirtyState;
     const state = states[region];
@@ -432,8 +459,9 @@ export class DirtyLog {
   }
 
   /**
-   * Returns true if a leg that a restart could still trust may have missed the bitmap write,
-   * because the leg's ejection has not committed.
+   * Returns true if the bitmap is on the legs and an urgent superblock update (one that blocks
+   * reads) is not durable yet. Such an update may record the ejection of a leg that has missed the
+   * bitmap write, and that a restart would still trust.
    */
   private mustAwaitCommit(): boolean {
     return this.isOnLegs && this.mirror.updateQueue.blocksReads;
@@ -485,7 +513,10 @@ export class DirtyLog {
     for (const { done } of completed) done(errno);
   }
 
-  /** Notifies the waiters whose regions are all dirty now. After an error, fails all waiters. */
+  /**
+   * Notifies the waiters whose regions are all dirty now, and queues the missing marks of the other
+   * waiters again. After an error, fails all waiters.
+   */
   private completeWaiters(errno: number): void {
     const count = this.waiters.length;
     for (let i = 0; i < count; i += 1) {
@@ -494,8 +525,8 @@ export class DirtyLog {
       if (errno !== 0) waiter.onMarkedDirty(errno);
       else if (this.isRangeDirty(waiter)) waiter.onMarkedDirty(ERRNO.OK);
       else {
-        // A scrub does not count as a write while it waits, so the cleaner may have canceled its
-        // mark.
+        // The cleaner may have canceled this waiter's mark. That can happen to a scrub, which does
+        // not count as a write in progress while it waits.
         this.markRange(waiter.firstRegion, waiter.lastRegion, false);
         this.waiters.push(waiter);
       }

@@ -29,7 +29,11 @@ export class AlignedReader {
     this.submitRead = submitRead;
   }
 
-  /** Serves the unaligned read `original`, and completes it with the result of the widened read. */
+  /**
+   * Serves the unaligned read `original`, and completes it with the result of the widened read. If
+   * the widened read fails and a leg that timed out may still write into the bounce buffer, the
+   * read is repeated with a new buffer instead.
+   */
   submit(original: Bio): void {
     const first = Math.floor(original.sector / CHECKSUM_BLOCK_SECTORS) * CHECKSUM_BLOCK_SECTORS;
     const end =

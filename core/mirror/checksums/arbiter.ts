@@ -1,11 +1,11 @@
 /*
  * Uses the stored checksums to decide which leg (copy) of a RAID 1 mirror holds correct data, for
- * the scrub.
+ * the scrub. The input is a comparison, which holds the data that several legs returned for the
+ * same range. A `legIndex` is an index into the legs of the comparison.
  *
  * Each 4 KiB block of data has a checksum. Every leg stores its own copy of the checksums, and
  * those copies can be corrupt or unknown too. `ChecksumCache` gives access to all of them, and
- * `ChecksumTable` holds new checksums until they are written to the legs. A `legIndex` is an index
- * into the legs of the comparison.
+ * `ChecksumTable` holds new checksums until they are written to the legs.
  */
 
 import { assert } from '../../base/assert.ts';
@@ -32,8 +32,8 @@ export class ChecksumArbiter {
   }
 
   /**
-   * Reads the checksums of the compared range from the legs again, and calls `done` from the event
-   * loop.
+   * Selects the comparison for the other methods, reads the checksums of its range from the legs
+   * even if they are cached, and calls `done` from the event loop.
    */
   start(comparison: ComparedLegs, done: () => void): void {
     this.comparison = comparison;

@@ -10,7 +10,7 @@ import { sectorsFloor } from '../../base/units.ts';
 export const CHECKSUM_BLOCK_BYTES = NH_BYTES;
 export const CHECKSUM_BLOCK_SECTORS = sectorsFloor(CHECKSUM_BLOCK_BYTES);
 
-/** Reserved checksum values, which the hash of other data never produces. */
+/** Reserved checksum values. The hash of a block that is not all zeros never produces them. */
 export const CHECKSUM = {
   /** The checksum is not known, so the block cannot be verified. */
   UNKNOWN: 0,

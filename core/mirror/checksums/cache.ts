@@ -2,9 +2,9 @@
  * Looks up the data checksums of a RAID 1 mirror, which has one checksum for each 4 KiB block.
  *
  * Every leg (copy of the data) stores its own copy of the checksums. They are read on demand and
- * cached in units of 4 KiB, each of which holds the checksums of 1024 blocks. A newer checksum that
- * is not on the legs yet is in the `ChecksumTable`, and takes precedence. The parameters `first`
- * and `last` are block numbers, both inclusive.
+ * cached in units of 4 KiB, each of which holds the checksums of 1024 blocks. "The table" is the
+ * `ChecksumTable`, which holds newer checksums that are not on the legs yet and takes precedence.
+ * The parameters `first` and `last` are block numbers, both inclusive.
  */
 
 import { ERRNO } from '../../base/errno.ts';
@@ -59,8 +59,9 @@ export class ChecksumCache {
   }
 
   /**
-   * Returns true if the block has exactly one known checksum: either the table has it, or all legs
-   * store the same one.
+   * Returns true if the block has exactly one known checksum. If the table has an entry for the
+   * block, that entry must not be CHECKSUM.UNKNOWN. Otherwise all legs whose unit was read must
+   * store the same known checksum.
    */
   isUnambiguous(block: number): boolean {
     if (this.table.get(block, NOT_IN_TABLE) !== NOT_IN_TABLE)
@@ -138,7 +139,9 @@ export class ChecksumCache {
 
   /**
    * Reads a unit from all legs with valid checksums and caches the distinct versions. A leg whose
-   * read fails is ignored.
+   * read fails is ignored. If no leg supplies the unit, an empty unit is cached, whose checksums
+   * are unknown. The reads are repeated if checksums were written to the legs in the meantime,
+   * because the result may be outdated.
    */
   private readUnit(unit: number): void {
     const legs = this.mirror.legs.filter(({ hasChecksums }) => hasChecksums);

@@ -73,7 +73,8 @@ export class Checksums {
 
   /**
    * Updates the checksums for a write, WRITE_ZEROES or DISCARD that has just been submitted. The
-   * request's range lock keeps readers from using the new checksums before the data is written.
+   * checksums of discarded and of partially written blocks become unknown. The request's range lock
+   * keeps readers from using the new checksums before the data is written.
    */
   onWrite(bio: Bio): void {
     const end = bio.sector + bio.sectors;
@@ -102,7 +103,8 @@ export class Checksums {
   /**
    * Returns the number of blocks in the range whose data does not match their checksum, or
    * CHECKSUMS_NOT_LOADED if `load` has to be called first. The data starts at `byteOffset` in
-   * `vecs`. Partial blocks and blocks with an unknown checksum are not verified.
+   * `vecs`. Partial blocks and blocks with an unknown checksum are not verified. Any corrupt blocks
+   * are remembered for `firstCorruptSector` and `recordCorruptBlocks`.
    */
   countCorruptBlocks(
     vecs: readonly BioVec[],
@@ -127,11 +129,18 @@ export class Checksums {
     return corruptCount;
   }
 
+  /**
+   * The first corrupt sector from the last `countCorruptBlocks` call that found any, or 0 if no
+   * call has.
+   */
   get firstCorruptSector(): number {
     return this.corruptSectors[0] ?? 0;
   }
 
-  /** Attributes the corrupt blocks that `countCorruptBlocks` has just found to the leg. */
+  /**
+   * Adds the corrupt blocks that `countCorruptBlocks` has just found to the leg's `corruptBlocks`,
+   * up to MAX_CORRUPT_BLOCKS in total.
+   */
   recordCorruptBlocks({ corruptBlocks }: Leg): void {
     for (const sector of this.corruptSectors) {
       if (corruptBlocks.size < MAX_CORRUPT_BLOCKS) corruptBlocks.add(sector);
@@ -181,9 +190,10 @@ export class Checksums {
   }
 
   /**
-   * Computes checksums for the blocks on which independent legs agreed in a resync comparison.
-   * Blocks that differed get no checksum, even though the resync has made them equal, because the
-   * chosen version may be corrupt.
+   * Computes checksums for the blocks on which the legs agreed when the resync compared them. Does
+   * nothing unless at least two of the legs are independent (`hasIndependentCopies`). Blocks that
+   * differed get no checksum, even though the resync has made them equal, because the chosen
+   * version may be corrupt.
    */
   learnFromComparison(comparison: ComparedLegs): void {
     const { legs, sector, sectors } = comparison;
@@ -205,6 +215,10 @@ export class Checksums {
     return leg.device === null || getChecksumArea(this.mirror, leg) !== null;
   }
 
+  /**
+   * Returns a new arbiter, with which a scrub uses the checksums to decide which leg holds correct
+   * data.
+   */
   createArbiter(): ChecksumArbiter {
     return new ChecksumArbiter(this.cache, this.table);
   }
@@ -258,7 +272,8 @@ export class Checksums {
 
   /**
    * Records that the saved checksums are durable. If a backfill is thereby complete, requests a
-   * superblock update that declares the leg's checksums valid.
+   * superblock update that declares the leg's checksums valid, and ignores the result of that
+   * update.
    */
   onFlushed(): void {
     if (this.writeback.onFlushed())

@@ -80,6 +80,10 @@ export class ChecksumIo implements DmIoOwner {
     return this.bytes;
   }
 
+  /**
+   * Calls the transfer's `done` with 0 or an errno. If the request timed out, `bytes` is dropped
+   * first, because the device may still access that buffer.
+   */
   dmIoDone(request: DmIoRequest): void {
     const { leg } = this;
     assert(leg !== null, 'a checksum transfer has no leg');

@@ -57,8 +57,8 @@ export class ChecksumTable {
   }
 
   /**
-   * Sets the checksum of a block. If the table is full, all checksums of the block's sector become
-   * unknown instead.
+   * Sets the checksum of a block. If the block's sector has no entry and the table is full, all
+   * checksums of that sector become unknown instead.
    */
   put(block: number, checksum: number): void {
     const sector = Math.floor(block / CHECKSUMS_PER_SECTOR);
@@ -109,7 +109,8 @@ export class ChecksumTable {
 
   /**
    * Records that a unit is about to be written. A sector that changes after this call stays pending
-   * after `finishWriteback`.
+   * after `finishWriteback`. To track such changes, every pending sector of the unit gets an entry,
+   * even if the table is full.
    */
   beginWriteback(unit: number): void {
     const end = this.getUnitEnd(unit);

@@ -59,9 +59,13 @@ export class ChecksumWriteback {
    * not backfilled until it has been re-added.
    */
   private readonly failedLegs = new Map<Leg, number>();
-  /** Checksum sectors that were written to the legs since the cleaner's last successful flush. */
+  /**
+   * The checksum sectors that were written to the legs since the cleaner's last successful flush.
+   */
   private readonly unflushed: RegionBitset;
-  /** A failed sync may have dropped some of the `unflushed` sectors. */
+  /**
+   * True if a failed sync (a flush or FUA write) may have dropped some of the `unflushed` sectors.
+   */
   private mayHaveDropped = false;
 
   /** `sectors` is the number of checksum sectors for the whole mirror. */
@@ -79,9 +83,13 @@ export class ChecksumWriteback {
   }
 
   /**
-   * Marks all unflushed checksums as unknown, so that their regions stay dirty until the sectors are written again.
-   * Otherwise the next flush would succeed, the regions would become clean, and the old checksums on the legs would
-   * reject good data.
+   * Handles a flush or FUA write that failed on all in-sync legs. Marks all unflushed checksums as
+   * unknown, so that their regions stay dirty until the sectors are written again. Otherwise the
+   * next flush would succeed, the regions would become clean, and the old checksums on the legs
+   * would reject good data.
+   *
+   * The backfill in progress starts over, and legs on which checksum I/O had failed may be
+   * backfilled again.
    */
   handleFailedSync(): void {
     const { unflushed } = this;
@@ -119,8 +127,9 @@ export class ChecksumWriteback {
   }
 
   /**
-   * Writes one unit to all legs that store it. Returns true if `done` will be called, or false if
-   * there is no such leg and the unit is finished already.
+   * Writes one unit to all legs that store it, and then removes the unit's unchanged sectors from
+   * the table and the unit from the cache. Returns true if `done` will be called. Returns false if
+   * no leg stores the unit, in which case its pending checksums have been discarded.
    */
   private saveUnit(unit: number, done: () => void): boolean {
     const first = unit * SECTORS_PER_UNIT;
@@ -161,7 +170,7 @@ export class ChecksumWriteback {
 
   /**
    * Reads a unit from one leg, replaces the checksums that are pending in the table, and writes the
-   * unit back.
+   * unit back. An error disables the leg's checksums, and `done` is called in any case.
    */
   private mergeUnit(io: ChecksumIo, leg: Leg, unit: number, done: () => void): void {
     const range = { firstSector: unit * SECTORS_PER_UNIT, sectors: SECTORS_PER_UNIT };
@@ -219,6 +228,10 @@ export class ChecksumWriteback {
     return this.currentBackfill;
   }
 
+  /**
+   * Returns true if the leg is in sync, has space for checksums but no valid ones, and is not
+   * excluded by `failedLegs`.
+   */
   private legNeedsBackfill(leg: Leg): boolean {
     if (leg.hasChecksums || leg.state !== 'in-sync' || this.failedLegs.get(leg) === leg.reAddCount)
       return false;
@@ -227,7 +240,8 @@ export class ChecksumWriteback {
 
   /**
    * Copies the next chunk from a leg with valid checksums. If there is no such leg, writes zeros,
-   * which mean that the checksums are unknown.
+   * which mean that the checksums are unknown. A read error disables the checksums of the source
+   * leg and leaves the chunk for the next attempt.
    */
   private backfillChunk(currentBackfill: Backfill, done: () => void): void {
     const sectors = Math.min(BACKFILL_CHUNK_SECTORS, this.sectors - currentBackfill.nextSector);
@@ -250,8 +264,9 @@ export class ChecksumWriteback {
   }
 
   /**
-   * Writes the buffered chunk to the backfilled leg. A chunk of zeros uses WRITE_ZEROES if the leg
-   * supports that, so that a sparse file stays sparse.
+   * Writes the buffered chunk to the backfilled leg, and advances the backfill or, after an error,
+   * disables the leg's checksums. A chunk of zeros uses WRITE_ZEROES if the leg supports that, so
+   * that a sparse file stays sparse.
    */
   private writeBackfillChunk(
     currentBackfill: Backfill,
@@ -277,8 +292,9 @@ export class ChecksumWriteback {
   }
 
   /**
-   * Records a successful flush of all legs. Returns true if that flush has completed a backfill, in
-   * which case the caller must record in the superblock that the leg's checksums are valid.
+   * Records a successful flush of all legs. Returns true if that flush has completed a backfill.
+   * The leg's checksums are then in use, and the caller must record in the superblock that they are
+   * valid.
    */
   onFlushed(): boolean {
     this.unflushed.clearAll();
@@ -293,7 +309,10 @@ export class ChecksumWriteback {
     return true;
   }
 
-  /** Stops using the checksums on a leg after an I/O error in its checksum area. */
+  /**
+   * Stops using the checksums on a leg after an I/O error in its checksum area, and logs a warning.
+   * Also empties the cache, cancels the leg's backfill, and adds the leg to `failedLegs`.
+   */
   private disableChecksums(leg: Leg, errno: number): void {
     leg.hasChecksums = false;
     this.cache.evictAll();

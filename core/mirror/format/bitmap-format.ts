@@ -1,5 +1,7 @@
 /*
- * Encodes, validates and merges the sectors of the on-disk write-intent bitmap (../format.md).
+ * Encodes, validates and merges the sectors of the on-disk write-intent bitmap of a RAID 1 mirror
+ * (../format.md). A leg is one copy of the data, and a region is the fixed-size range of data that
+ * one bitmap entry covers.
  *
  * The bitmap area has two parts. The first holds one state byte per region (`REGION_STATE`). The
  * second holds an out-of-sync bitmap for each of the 64 slots (leg numbers), with one bit per
@@ -149,8 +151,8 @@ export class MergedBitmap {
   }
 
   /**
-   * Returns the out-of-sync bitmap of `slot`, which must have been passed to the constructor. The
-   * leg also needs all dirty regions, which this bitmap need not include.
+   * Returns the out-of-sync bitmap of `slot`, which must have been passed to the constructor. A
+   * resync of that leg must also copy all dirty regions, which this bitmap need not include.
    */
   getOutOfSync(slot: number): RegionBitset {
     const bits = this.outOfSyncBySlot.get(slot);
@@ -158,6 +160,7 @@ export class MergedBitmap {
     return bits;
   }
 
+  /** The number of sectors for which no leg had a valid copy. This is 0 until `finish` has run. */
   get badSectors(): number {
     return this.badSectorCount;
   }
@@ -212,6 +215,10 @@ export class MergedBitmap {
     return { neverWritten, clean, dirty, outOfSyncBySlot, badSectors: this.badSectorCount };
   }
 
+  /**
+   * Raises the state of each region in the sector to the stored state, if that is higher. An
+   * unknown state counts as dirty.
+   */
   private mergeStates(bytes: Uint8Array, payloadOffset: number, index: number): void {
     const first = index * STATES_PER_SECTOR;
     const end = Math.min(this.layout.regions, first + STATES_PER_SECTOR);
@@ -222,6 +229,10 @@ export class MergedBitmap {
     }
   }
 
+  /**
+   * Adds the bits of the sector to the out-of-sync bitmap of its slot. Ignores the sector if that
+   * slot was not requested.
+   */
   private mergeOutOfSync(bytes: Uint8Array, payloadOffset: number, index: number): void {
     const sectionOffset = index - this.layout.stateSectors;
     const bits = this.outOfSyncBySlot.get(Math.floor(sectionOffset / this.layout.outOfSyncSectors));

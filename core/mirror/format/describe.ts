@@ -1,11 +1,18 @@
 /*
- * Reads all metadata of a single leg, without assembling the mirror, and converts the metadata to
- * the plain data that `dmio examine` prints. ../format.md describes the fields.
+ * Reads all metadata of a single leg (one copy of a RAID 1 mirror), without assembling the mirror,
+ * and converts the metadata to the plain data that `dmio examine` prints. ../format.md describes
+ * the fields.
  *
  * A leg stores two copies of its superblock (A and B) and a bitmap area. The bitmap area holds the
- * state of each region and, for each slot (leg number), a bitmap of the regions that the leg has
- * missed. Some property names are keys of the JSON output and keep an older vocabulary: `set` is
- * the mirror, `map` is the bitmap area, and `run` is the ID of one activation of the mirror.
+ * state of each region (a fixed-size range of the data) and, for each slot (leg number), a bitmap
+ * of the regions that the leg has missed.
+ *
+ * A superblock's `sequence` increases with every write of the superblock. Its `generation`
+ * increases when a leg changes state and before bitmap bits are cleared, and `clearedGeneration` is
+ * the latest generation at which bits may have been cleared.
+ *
+ * Some property names are keys of the JSON output and keep an older vocabulary: `set` is the
+ * mirror, `map` is the bitmap area, and `run` is the ID of one activation of the mirror.
  */
 
 import { sectorsToBytes } from '../../base/units.ts';
@@ -83,7 +90,11 @@ interface BitmapDescription {
   readonly lacks: readonly { readonly slot: number; readonly regions: number }[];
 }
 
-/** All metadata read from one leg. `superblock` and `bitmap` are null if neither copy is valid. */
+/**
+ * All metadata read from one leg. `superblock` and `bitmap` are null if neither copy is valid.
+ * `isRemoved` is true whenever no regular superblock was found, so that `copies` comes from the
+ * search for a removed leg's superblock, even if that search found nothing.
+ */
 export interface LegMetadataDump {
   readonly copies: SuperblockCopies;
   readonly superblock: Superblock | null;
@@ -92,8 +103,10 @@ export interface LegMetadataDump {
 }
 
 /**
- * Reads the superblock and the bitmap at the end of `device`. If there is no regular superblock,
- * the function looks for that of a removed leg, which has a different magic number.
+ * Reads the superblock and the bitmap at the end of `device`, and passes them to `done`. Prints
+ * nothing. If neither copy has the regular magic number, the function looks for the superblock of a
+ * removed leg, which has a different magic number. Read errors appear as invalid copies or bad
+ * bitmap sectors.
  */
 export function dumpLegMetadata(
   client: DmIoClient,

@@ -1,6 +1,10 @@
 /*
- * Grows a stopped or frozen mirror whose metadata is stored on the legs. ../growing.md explains why
- * a crash at any step is safe.
+ * Grows a stopped or frozen (suspended) RAID 1 mirror whose metadata is stored on the legs, which
+ * are the copies of the data. ../growing.md explains why a crash at any step is safe.
+ *
+ * An assembly is the result of reading the superblocks of all legs: the authoritative (freshest)
+ * superblock, and for each leg a plan, which gives the state in which the leg will start and the
+ * location of its metadata. A region is the fixed-size range of data that one bitmap entry covers.
  *
  * Each leg ends with a trailer: the write-intent bitmap, followed by two copies of the superblock.
  * The optional data checksums come just before the trailer. When the underlying device has grown,
@@ -109,11 +113,11 @@ export function chooseMetadataEnd(
 }
 
 export interface GrowOptions {
-  /** The assembly plan of the frozen mirror, which must satisfy `canGrow`. */
+  /** The assembly of the frozen mirror, which must satisfy `canGrow`. */
   readonly assembly: Assembled;
   /** The current state of each region (`REGION_STATE`), from the write-intent bitmap. */
   readonly states: Uint8Array;
-  /** The devices, indexed like the inputs of the assembly. */
+  /** The devices of the legs. Each leg's `plan.input` is an index into this list. */
   readonly devices: readonly BlockDevice[];
   /** The new data size, which must exceed the current size. */
   readonly dataSectors: number;
@@ -192,9 +196,9 @@ export function growMirror(
 /** Holds two rules in an object, so that tests can replace them with injected bugs. */
 export const GROW_RULES = {
   /**
-   * Returns a region's state in the new bitmap. Existing regions keep their state. Added regions
-   * are dirty, because the legs may differ there, and so that a leg that misses the growth resyncs
-   * them.
+   * Returns a region's state in the new bitmap. Regions below `firstNewRegion` keep their state.
+   * All others are dirty, because the added space may differ between the legs. The dirty bits also
+   * make a leg that misses the growth resync the added space.
    */
   getRegionState(region: number, states: Uint8Array, firstNewRegion: number): number {
     return region < firstNewRegion ? (states[region] ?? REGION_STATE.DIRTY) : REGION_STATE.DIRTY;
@@ -235,6 +239,10 @@ function getOldChecksumArea({ plan }: GrowingLeg, oldGeometry: Geometry): Sector
  * Moves each leg's checksums to their place before the new bitmap, and then writes superblocks that
  * declare the moved checksums valid. Until then the superblocks declare no checksums, so a crash or
  * a failed move loses only the checksums.
+ *
+ * A leg is skipped if it had no valid checksums or has no space for them. A failed move is not
+ * reported: `done` receives only errors of the superblock write. If no move succeeded, no
+ * superblock is written.
  */
 function relocateChecksums(
   client: DmIoClient,
@@ -270,8 +278,9 @@ function relocateChecksums(
 }
 
 /**
- * Returns the new bitmap for `writeBitmaps`. The out-of-sync bitmaps are empty, because all legs
- * are in-sync.
+ * Returns the new bitmap for `writeBitmaps`. The added regions are dirty, including a formerly
+ * partial last region. The out-of-sync bitmaps, which record the regions that each leg has missed,
+ * are empty because all legs are in-sync.
  */
 function buildGrownBitmap({
   assembly,
@@ -298,7 +307,8 @@ function buildGrownBitmap({
 }
 
 /**
- * Writes a superblock with the new size and the next generation to every leg.
+ * Writes a superblock to every leg. The superblock has the new size and the next generation number,
+ * marks the mirror as not clean, and records the location of the leg's old metadata.
  *
  * The first call passes no `relocated` legs and overwrites the older copy. (Where the metadata has
  * moved, both copies are still empty.) The second call writes the other copy with the next sequence
@@ -349,9 +359,9 @@ function writeGrownSuperblocks(
  * No client can have written to the range, because every superblock that a running mirror writes
  * has the field cleared. Legs that are not in-sync are therefore wiped as well.
  *
- * `done` receives the assembly plan, in which an in-sync leg that failed the write is demoted to
- * resyncing, like a leg that missed the growth. If there is nothing to wipe, `done` is called
- * synchronously.
+ * `done` receives the assembly, in which an in-sync leg that failed the write is demoted to
+ * resyncing. Errors are ignored on legs that are not in-sync, and also if no in-sync leg would
+ * remain. If there is nothing to wipe, `done` is called synchronously.
  */
 export function wipeOldMetadata(
   client: DmIoClient,

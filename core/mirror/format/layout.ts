@@ -1,6 +1,6 @@
 /*
- * Computes where data and metadata are located on a leg (../format.md). All sizes and positions are
- * in 512-byte sectors unless the name says bytes.
+ * Computes where data and metadata are located on a leg, which is one copy of a RAID 1 mirror
+ * (../format.md). All sizes and positions are in 512-byte sectors unless the name says bytes.
  *
  *     0      dataSectors                          end - 32       end - 16       end
  *     | data | unused | checksums | bitmap area   | superblock B | superblock A | 0..7 unused |
@@ -37,8 +37,8 @@ export const OUT_OF_SYNC_BITS_PER_SECTOR = BITMAP_PAYLOAD_BYTES * 8;
 /** The default region size is chosen so that a mirror has at most this many regions. */
 const MAX_DEFAULT_REGIONS = 2 ** 20;
 /**
- * The limit on regions for any new mirror, whatever its log type, because memory use grows with the
- * region count.
+ * The maximum number of regions in any new mirror, wherever its bitmap is kept, because memory use
+ * grows with the region count.
  */
 export const MAX_BITMAP_REGIONS = 2 ** 26;
 const MIN_DEFAULT_REGION_SECTORS = 1024; // 512 KiB

@@ -1,10 +1,15 @@
 /*
- * Reads the superblocks and the write-intent bitmap from the legs of a mirror (../format.md).
+ * Reads the superblocks and the write-intent bitmap from the legs (the copies of the data) of a
+ * RAID 1 mirror (../format.md).
  *
- * The metadata is at the end of each leg: the bitmap area, then superblock copy B, then copy A. If
- * a device has grown since the metadata was written, the metadata is at an earlier end, so probing
- * also tries the earlier sizes that the caller knows. Read errors are reported as invalid metadata,
- * so that the other copy or another leg can be used. Sizes are in 512-byte sectors.
+ * The metadata is at the end of each leg: the bitmap area, then superblock copy B, then copy A. The
+ * bitmap area holds the state of each region (a fixed-size range of the data), and for each leg an
+ * out-of-sync bitmap of the regions that the leg has missed. An update is one version of the
+ * superblock, and a higher sequence number means a newer update.
+ *
+ * If a device has grown since the metadata was written, the metadata is at an earlier end, so
+ * probing also tries the earlier sizes that the caller knows. Read errors are reported as invalid
+ * metadata, so that the other copy or another leg can be used. Sizes are in 512-byte sectors.
  */
 
 import { ERRNO, errnoName } from '../../base/errno.ts';
@@ -67,6 +72,9 @@ export function readSectors(
  * Reads and decodes both superblock copies. If the combined read fails, each copy is read
  * separately, so that one bad sector does not hide the other copy. For a removed leg, pass
  * `decodeRemovedSuperblock` as `decode`.
+ *
+ * If the device is too small or its logical blocks are too large to hold superblocks, `done` is
+ * called synchronously with 'none' for both copies.
  */
 export function readSuperblocks(
   client: DmIoClient,
@@ -96,6 +104,10 @@ export function readSuperblocks(
   });
 }
 
+/**
+ * Reads and decodes the superblock copy at `sector`. A read error gives an 'invalid' result, with
+ * `isUnreachable` set for ENOTCONN and ETIMEDOUT.
+ */
 function readCopy(
   client: DmIoClient,
   { device, deviceSectors }: MetadataLocation,
@@ -114,7 +126,8 @@ function readCopy(
 
 /**
  * Returns the newer valid copy, or the reason why there is none. The result is confirmed if both
- * copies hold the same update, which proves that the update reached all active legs.
+ * copies hold the same update. That proves that the update reached all legs that were receiving
+ * writes, because the second copy is written only after all of them have stored the first.
  */
 export function toLegMetadata(copies: SuperblockCopies): LegMetadata {
   const newer = pickNewerCopy(copies.a, copies.b);
@@ -192,7 +205,7 @@ function probeCandidate(
  *
  * A valid superblock at the earlier end wins, unless the current end holds a newer superblock of
  * the same mirror. The reason is that a grown disk may now end where an unrelated mirror once had
- * its metadata.
+ * its metadata. If the earlier end has no valid superblock, the result is `atCurrentEnd`.
  */
 export function chooseCopies(
   atCurrentEnd: SuperblockCopies,
@@ -209,12 +222,13 @@ export function chooseCopies(
 }
 
 /**
- * Reads the bitmaps of `legs` and merges them. There must be at least one leg, and all legs must
- * have the same mirror and generation. `slots` lists the leg numbers whose out-of-sync bitmaps are
- * needed.
+ * Reads the bitmaps of `legs` and merges them into their union, in which a region is dirty or out
+ * of sync if any leg says so. There must be at least one leg, and the superblocks of all legs must
+ * have the same mirror UUID and generation number. `slots` lists the leg numbers whose out-of-sync
+ * bitmaps are needed.
  *
- * A sector that is unreadable or invalid on one leg is taken from another. If no leg has a valid
- * copy, all regions of that sector count as dirty or out of sync.
+ * The function never fails. A sector that is unreadable or invalid on one leg is taken from
+ * another. If no leg has a valid copy, all regions of that sector count as dirty or out of sync.
  */
 export function readBitmap(
   client: DmIoClient,

@@ -1,18 +1,20 @@
 /*
- * Defines the superblock of a mirror leg, encodes and decodes it, and compares the ancestry of two
- * superblocks. ../format.md gives the byte layout, and ../assemble/select-superblock.ts explains
- * how the fields decide an assembly.
+ * Defines the superblock of a leg (one copy of a RAID 1 mirror), encodes and decodes it, and
+ * compares the ancestry of two superblocks. ../format.md gives the byte layout, and
+ * ../assemble/select-superblock.ts explains how the fields decide an assembly.
  *
  * Every leg stores two copies of an 8 KiB superblock at its end. The superblock identifies the
- * mirror and the leg, and lists the state of all legs.
+ * mirror and the leg, and its leg table lists the state of all legs.
  *
  * - An incarnation is one activation of the mirror, identified by a random ID (`run`).
  * - An update is one version of the superblock, identified by incarnation and sequence number.
  * - A leg is active if it receives writes (in-sync or resyncing), and otherwise inactive.
  * - A slot is a leg's permanent number, from 0 to 63.
+ * - A region is the fixed-size range of data that one bitmap entry covers.
  * - The bitmap is the write-intent bitmap, which marks each region as never written, clean or
  *   dirty. Each slot also has an out-of-sync bitmap of the regions that the leg has missed.
- * - The mirror state file holds a superblock for the mirror as a whole, apart from the legs.
+ * - The mirror state file is a file apart from the legs that holds a superblock for the mirror as a
+ *   whole.
  */
 
 import { crc32c } from '../../base/crc32c.ts';
@@ -55,7 +57,10 @@ export interface LegEntry {
   readonly writeMostly: boolean;
   /** True if the leg was failed manually. Such a leg is never re-added automatically. */
   readonly failedByHand: boolean;
-  /** True if the leg's data counts as a vote when a scrub repairs by majority (`Leg.hasVote`). */
+  /**
+   * True if the leg's data counts as a vote when a scrub repairs by majority. A leg that has
+   * received a copy from another leg has no vote, because a copy is not independent evidence.
+   */
   readonly hasVote: boolean;
   /** The slot of the leg to remove once this leg is in-sync, or null if this leg replaces none. */
   readonly replaces: number | null;
@@ -64,6 +69,8 @@ export interface LegEntry {
   readonly changedGeneration: number;
   /**
    * For an inactive leg, the mirror's `clearedGeneration` at the time when the leg became inactive.
+   * If the leg returns with a lower generation, the bitmaps do not cover all that it has missed,
+   * and the leg needs a full resync.
    */
   readonly clearedWhenLeft: number;
   /** The newest update that the leg was known to have stored when this entry was written. */
@@ -269,6 +276,11 @@ const LONG_NAME_OMITTED = 0xffff;
 const ENTRY_WRITE_MOSTLY = 1;
 const ENTRY_FAILED_MANUALLY = 2;
 const ENTRY_HAS_VOTE = 4;
+/**
+ * The byte offsets of the 64-bit fields that must be below 2^53. The plain numbers are the offsets
+ * of the sequence number, generation, cleared generation, data size, device size, bitmap location
+ * and time of writing.
+ */
 const U64_FIELD_OFFSETS = [
   56,
   64,
@@ -355,6 +367,10 @@ export function encodeSuperblock(superblock: Superblock, bytes: Uint8Array, offs
   view.setUint32(CRC_OFFSET, crc32c(block), true);
 }
 
+/**
+ * Writes the scrub checkpoint into the superblock. The end time is rounded down to seconds, and the
+ * two 32-bit counts saturate.
+ */
 function encodeScrub(view: DataView, checkpoint: ScrubCheckpoint): void {
   const { repair, region, mismatchedSectors, repairedSectors, unreadableSectors, ranges } =
     checkpoint;
@@ -414,6 +430,10 @@ function decodeScrub(view: DataView, regions: number): ScrubCheckpoint | null {
   };
 }
 
+/**
+ * Writes one entry of the leg table at byte `offset`. The error counts saturate at 32 bits, and the
+ * name is truncated to LEG_NAME_BYTES.
+ */
 function encodeLegEntry(leg: LegEntry, block: Uint8Array, view: DataView, offset: number): void {
   putHex(block, offset, leg.uuid);
   view.setUint8(offset + 16, LEG_STATE_CODES.indexOf(leg.state));
@@ -453,7 +473,7 @@ function encodeLongNames(legs: readonly LegEntry[], block: Uint8Array, view: Dat
 
 /**
  * Returns the leg entries with their long names restored, or null if a name would end beyond the
- * superblock.
+ * superblock. A long name whose full text was not stored gets `TRUNCATION_MARK` appended.
  */
 function decodeLongNames(
   legs: readonly LegEntry[],
@@ -614,8 +634,8 @@ function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number):
 }
 
 /**
- * Returns an error message if the recorded sizes contradict each other or the actual
- * `deviceSectors`, and otherwise null.
+ * Returns an error message if the recorded sizes and bitmap location are out of range, contradict
+ * each other, or contradict the actual `deviceSectors`. Otherwise returns null.
  */
 function validateGeometry(
   dataSectors: number,

@@ -1,13 +1,16 @@
 /*
- * Writes the on-disk metadata of a mirror (../format.md): formats new legs, and writes or erases
- * superblocks and bitmaps. Every write uses FUA, so the data is durable when the callback reports
- * success.
+ * Writes the on-disk metadata of a RAID 1 mirror (../format.md): formats new legs (the copies of
+ * the data), and writes or erases superblocks and bitmaps. Every write uses FUA, so the data is
+ * durable when the callback reports success.
  *
  * The metadata is at the end of each leg: the bitmap area, then superblock copy B, then copy A. The
- * bitmap area holds the state of each region and one out-of-sync bitmap per slot (leg number). A
- * "region" of a `DmIoRequest` is something else: one range of sectors on one device, as in the
- * kernel's dm-io. Callbacks of the form `(errno, legIndex)` receive 0 and -1 on success, and
- * otherwise the first error and the index of the leg that failed.
+ * bitmap area holds the state of each region, which is a fixed-size range of the data. For each
+ * slot (leg number), the area also holds an out-of-sync bitmap of the regions that the leg has
+ * missed. A "region" of a `DmIoRequest` is something else: one range of sectors on one device, as
+ * in the kernel's dm-io.
+ *
+ * Callbacks of the form `(errno, legIndex)` receive 0 and -1 on success, and otherwise the first
+ * error and the index of the leg that failed.
  */
 
 import { ERRNO } from '../../base/errno.ts';
@@ -44,7 +47,10 @@ import {
 /** Bitmaps and zeros are written in chunks of 1 MiB. */
 const CHUNK_SECTORS = 2048;
 const NO_ERRORS = { read: 0, write: 0, flush: 0, resync: 0 };
-/** The last update of a leg that has never stored a superblock. */
+/**
+ * The placeholder for "the last superblock version that this leg stored", for a leg that has never
+ * stored a superblock.
+ */
 export const NO_UPDATE = { run: '0'.repeat(16), sequence: 0 };
 
 interface FormatLegSpec {
@@ -153,6 +159,10 @@ class WriteSequence implements DmIoOwner {
     this.request.flags = REQ_FLAG.FUA;
   }
 
+  /**
+   * Submits the next write, or reports success if the series is complete. The first call starts the
+   * series.
+   */
   next(): void {
     this.request.clearRegions();
     if (this.prepareNext(this.request)) this.client.submit(this.request);
@@ -171,10 +181,11 @@ class WriteSequence implements DmIoOwner {
 
 /**
  * Writes the metadata of a new mirror to all legs: erases any old superblocks, writes the bitmaps,
- * and writes the new superblocks last.
+ * and writes the new superblocks last. Only superblock copy B is written. The first error ends the
+ * formatting, and nothing is rolled back.
  *
- * A crash can leave superblocks on only some legs. A repeated create recognizes those by their
- * sequence number of 1 and starts over.
+ * A crash can leave superblocks on only some legs. When the mirror is created again, the caller
+ * recognizes those superblocks by their sequence number of 1 and starts over.
  */
 export function formatNativeLegs(
   client: DmIoClient,
@@ -188,6 +199,10 @@ export function formatNativeLegs(
   });
 }
 
+/**
+ * Writes the initial bitmaps and then superblock copy B to all legs. Every region is marked as
+ * never written, and a leg that is not in sync gets all of its out-of-sync bits set.
+ */
 function writeInitialMetadata(
   client: DmIoClient,
   spec: FormatSpec,
@@ -331,6 +346,7 @@ export function withFirstErrno(
 
 /**
  * Zeroes both superblock copies on each leg, so that the devices are no longer recognized as legs.
+ * Nothing is written to a device that cannot hold superblocks.
  */
 export function eraseSuperblocks(
   client: DmIoClient,
@@ -352,7 +368,8 @@ export function eraseSuperblocks(
 /**
  * Invalidates the superblocks of a leg that was removed from its mirror. A copy that declares valid
  * data checksums gets a different magic number, so that `dmio verify` can still check the leg. Any
- * other copy is zeroed.
+ * other copy is zeroed, and both are zeroed if they cannot be read. `done` receives the result of
+ * the write, or 0 at once if the device cannot hold superblocks.
  */
 export function retireSuperblocks(
   client: DmIoClient,

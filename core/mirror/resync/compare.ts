@@ -35,8 +35,9 @@ export class LegComparison {
   private readonly owner: LegComparisonOwner;
   private readonly reads: LegRead[] = [];
   /**
-   * The trust level (`Leg.getTrustLevel`) of each leg when its read was submitted, in the order of
-   * `legs`.
+   * The trust level of each leg when its read was submitted, in the order of `legs`. The level is
+   * highest if the leg has a current copy of the range, lower for any other in-sync leg, and lowest
+   * otherwise.
    */
   private readonly trustAtSubmit: number[] = [];
   private pendingReads = 0;
@@ -127,9 +128,10 @@ export class LegComparison {
    * Returns the index of the leg to copy from when any leg's data would be valid, as after a crash.
    * All reads must have succeeded.
    *
-   * With three or more legs, this prefers a leg that agrees with another leg, so that one corrupt
-   * leg does not overwrite the rest. Both legs must have a vote (`Leg.hasVote`), which means that
-   * neither is merely a resync copy of another leg. Otherwise the result is 0.
+   * With three or more legs, this returns the first leg that agrees with another leg, so that one
+   * corrupt leg does not overwrite the rest. Both of the agreeing legs must have a vote
+   * (`Leg.hasVote`), which means that neither is merely a resync copy of another leg. With fewer
+   * legs, or without such a pair, the result is 0.
    */
   chooseSourceIndex(): number {
     if (this.legs.length < 3) return 0;
@@ -176,6 +178,10 @@ class LegRead implements DmIoOwner {
     this.request.flags = REQ_FLAG.NONE;
   }
 
+  /**
+   * Submits the read of the comparison's range from `leg`. Allocates a new buffer if the size has
+   * changed or the old buffer may still be in use.
+   */
   start(mirror: Mirror, leg: Leg, bufferBytes: number): void {
     assert(leg.device !== null, 'a leg without a device was to be compared');
     if (this.buffer.length !== bufferBytes || this.request.hasAbandonedIo) {

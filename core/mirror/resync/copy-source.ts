@@ -98,8 +98,9 @@ export class CopySourceSelector {
   }
 
   /**
-   * True if a lost connection is the only kind of error that has occurred, so that a smaller chunk
-   * would not help.
+   * True if a read in this region has lost its connection, and the current chunk has had no other
+   * kind of error. A smaller chunk would then not help. This does not check that every leg has been
+   * tried.
    */
   get areAllUnreachable(): boolean {
     return this.sawDisconnect && !this.sawIoError;
@@ -158,8 +159,11 @@ export class CopySourceSelector {
 
   /**
    * Fails the legs that returned ENOSPC. Called when no source is left, which means that those legs
-   * can neither store the chunk nor supply it. Returns true if a leg was ejected, in which case the
-   * caller retries the chunk from the original source.
+   * can neither store the chunk nor supply it. All legs become eligible as a source again in any
+   * case.
+   *
+   * Returns true if a leg was ejected (marked as failed), in which case the caller retries the
+   * chunk from the original source.
    */
   failNoSpaceLegs(): boolean {
     const legs = new Set(this.noSpaceLegs);

@@ -24,8 +24,8 @@ const TARGET_FLUSH_MS = 150;
 /** The age of the oldest unflushed copy at which a flush is due, even below the byte limit. */
 const MAX_INTERVAL_MS = 2000;
 /**
- * The corresponding age while clients write heavily. After this time, the page cache writes dirty
- * data back anyway.
+ * Replaces MAX_INTERVAL_MS while clients write heavily. After this time, the page cache writes
+ * dirty data back anyway.
  */
 const MAX_BUSY_INTERVAL_MS = 30_000;
 /** Clients count as writing heavily above this number of unflushed writes per copied region. */
@@ -69,8 +69,9 @@ export class ResyncFlusher {
   }
 
   /**
-   * Starts a flush of all legs and returns true if one is due. `done` is then called once, with the
-   * legs that failed the flush but are still resyncing.
+   * If a flush is due and none is in flight, starts a flush of all legs and returns true. `done` is
+   * then called once, with the legs that failed the flush but are still resyncing. Otherwise
+   * returns false and never calls `done`.
    */
   flushIfDue(done: (failed: readonly Leg[]) => void): boolean {
     const sentMs = this.mirror.clock.nowMs();
@@ -91,6 +92,10 @@ export class ResyncFlusher {
     return true;
   }
 
+  /**
+   * Returns true if the unflushed copies have reached the byte limit or MAX_INTERVAL_MS. While
+   * clients write heavily, only MAX_BUSY_INTERVAL_MS counts, and the byte limit is ignored.
+   */
   private isDue(nowMs: number): boolean {
     const ageMs = this.firstCopyMs < 0 ? 0 : nowMs - this.firstCopyMs;
     const areClientsBusy =
@@ -100,8 +105,10 @@ export class ResyncFlusher {
   }
 
   /**
-   * Adapts the limit after a flush of `bytes` took `durationMs`. The limit shrinks in proportion if
-   * the flush exceeded the target, and grows if a full batch took less than half of the target.
+   * Adapts the limit after a flush of `bytes` took `durationMs`. Only the time in excess of the
+   * shortest flush so far counts. The limit shrinks in proportion if that excess is above
+   * TARGET_FLUSH_MS. The limit grows if `bytes` had reached the limit and the excess is below half
+   * of TARGET_FLUSH_MS.
    */
   private adjustLimit(bytes: number, durationMs: number): void {
     this.minFlushMs = Math.min(this.minFlushMs, durationMs);

@@ -100,7 +100,10 @@ export class RegionCopy
 {
   region = 0;
   isBusy = false;
-  /** Set by the superblock update queue while the copy waits for an update. */
+  /**
+   * The version of the mirror's state that must be in the superblock before the copy continues. The
+   * superblock update queue sets this field.
+   */
   requiredVersion = 0;
   /**
    * Set by `Resync` if a failed write or flush may have undone the copy's work. The region then
@@ -126,7 +129,10 @@ export class RegionCopy
   /** The data of the current chunk: either `buffer`, or the source leg's buffer in a comparison. */
   private payload: Uint8Array = NO_BYTES;
   private source: Leg | null = null;
-  /** The source's trust level (`Leg.getTrustLevel`) when the read was submitted. */
+  /**
+   * The source's trust level when the read was submitted. The level is highest if the leg has a
+   * current copy of the region, lower for any other in-sync leg, and lowest otherwise.
+   */
   private trustAtSubmit = 0;
   private sector = 0;
   private sectors = 0;
@@ -195,8 +201,10 @@ export class RegionCopy
   }
 
   /**
-   * Determines the targets and the method of the copy once the lock is held, and asks the legs for
-   * their holes.
+   * Determines the targets and the method of the copy once the lock is held, asks the legs for
+   * their holes (ranges that read as zeros), and starts the first chunk. If the region is
+   * inconsistent or has lost writes, its checksums are invalidated, because they may not describe
+   * the data.
    */
   onRangeGranted(): void {
     this.sector = this.lockRequest.start;
@@ -225,7 +233,8 @@ export class RegionCopy
 
   /**
    * Returns the legs whose holes matter: all in-sync legs for a comparison, and otherwise the
-   * likely source.
+   * likely source. The list is empty if no leg supports the asynchronous query for holes, or if the
+   * region has never been written.
    */
   private listZeroQueryLegs(): readonly Leg[] {
     const noneSupportsQuery = this.mirror.legs.every(
@@ -250,7 +259,10 @@ export class RegionCopy
     else this.readChunk();
   }
 
-  /** Reads the next chunk from all in-sync legs. The copy continues in `onLegsRead`. */
+  /**
+   * Skips any holes that all in-sync legs share, and reads the next chunk from those legs. The copy
+   * continues in `onLegsRead`.
+   */
   private compareChunk(): void {
     const inSyncLegs = this.listInSyncLegs();
     if (this.skipCommonZeroes(inSyncLegs)) return;
@@ -276,6 +288,10 @@ export class RegionCopy
   /**
    * Chooses one of the compared legs as the source, and writes the blocks that differ to the other
    * in-sync legs. The copy continues in `onRepairDone`.
+   *
+   * If a read failed or a leg has become less trustworthy, the chunk is retried as an ordinary copy
+   * instead. A read error goes to the mirror's error handler only if it shows that the leg was
+   * truncated or replaced.
    */
   onLegsRead(): void {
     const { legs, errors, sector, sectors } = this.comparison;
@@ -301,8 +317,9 @@ export class RegionCopy
   }
 
   /**
-   * Handles a failed write of differing blocks. A plain ENOSPC is left to `onRepairDone`, which
-   * retries the chunk as an ordinary copy.
+   * Handles a failed write of differing blocks, normally with `handleTargetError`. The exception is
+   * an ENOSPC that cannot have come from a flush, in a region without lost writes. `onRepairDone`
+   * then retries the chunk as an ordinary copy.
    */
   onRepairError(leg: Leg, errno: number): void {
     if (!this.hasLostWrites && isWriteOnlyEnospc(leg.device?.limits, errno)) {
@@ -313,10 +330,16 @@ export class RegionCopy
   }
 
   /**
-   * Handles a failed write to a target, normally by ejecting the leg. A leg that cannot be ejected
-   * is dropped from the targets. Returns false if the copy must fail instead, because the leg is
-   * still in sync and is either the only target or would remain different in an inconsistent
-   * region.
+   * Handles a failed write to a target, normally by ejecting the leg, and returns true if the copy
+   * can continue. A leg that cannot be ejected is dropped from the targets and added to
+   * `unwritableLegs`.
+   *
+   * Returns false, and keeps the leg as a target, if the leg is still in sync and one of these
+   * conditions holds:
+   *
+   * - The leg is the only target of the chunk.
+   * - The region is inconsistent and the leg is not the source, so the in-sync legs would still
+   *   differ.
    */
   private handleTargetError(leg: Leg, errno: number, mayBeFlushError: boolean): boolean {
     const wasInvalidated = this.isInvalidated;
@@ -343,8 +366,10 @@ export class RegionCopy
   }
 
   /**
-   * Continues after the in-sync legs have been made equal, by writing the whole chunk to the
-   * resyncing legs.
+   * Continues after the differing blocks have been written. Records checksums for the blocks on
+   * which the legs agreed, and writes the whole chunk to the resyncing legs. If a write of
+   * differing blocks failed, the copy fails instead, or after ENOSPC retries the chunk as an
+   * ordinary copy.
    */
   onRepairDone(): void {
     if (this.hasFailed) {
@@ -363,6 +388,10 @@ export class RegionCopy
   /**
    * Chooses a source and reads the chunk at `sector`, or goes straight to the write if the chunk is
    * known to be zeros. Also called to retry a chunk.
+   *
+   * The copy finishes if no active target remains. If no source remains, the legs that returned
+   * ENOSPC are failed and the chunk is retried. If that ejects no leg, the block is skipped as
+   * unreadable, or the copy fails if the sources are unreachable.
    */
   private readChunk(): void {
     this.targets = this.targets.filter((leg) => leg.isActive);
@@ -452,7 +481,8 @@ export class RegionCopy
   }
 
   /**
-   * Reports the current block, which no leg can read, and continues after it unless the selector
+   * Reports the current block, which no leg can read, and continues after it. The first such block
+   * in a region counts as a resync error on every target. The copy fails if the source selector
    * gives up on the region.
    */
   private skipBadBlock(): void {
@@ -477,8 +507,10 @@ export class RegionCopy
   }
 
   /**
-   * Verifies the chunk against its checksums, loading them first if necessary. A mismatch counts as
-   * a read error (EILSEQ), so that corrupt data never overwrites a good copy.
+   * Verifies the chunk against its checksums, loading them first if necessary, and continues with
+   * `onChunkRead`. A mismatch counts as a read error (EILSEQ), so that corrupt data never
+   * overwrites a good copy. Nothing is verified if the region is inconsistent or has lost writes,
+   * or if the source has become less trustworthy.
    */
   private verifyChunk(): void {
     const { sector, sectors, payload } = this;
@@ -499,7 +531,9 @@ export class RegionCopy
   }
 
   /**
-   * Writes the chunk to the targets after a good read. After an error, makes the source a target
+   * Writes the chunk to the targets after a good read, or repeats the read if the source has become
+   * less trustworthy. A good read also ejects legs that were unreachable during earlier attempts,
+   * unless they may hold a last copy. After an error, reports the error, makes the source a target
    * and retries from another leg.
    */
   private onChunkRead(errno: number): void {
@@ -538,13 +572,15 @@ export class RegionCopy
     return this.targets.filter((leg) => leg.isActive && !(isDurableOnSource && leg === source));
   }
 
+  /** Returns true if the region is out of sync on the leg, or the leg has lost writes there. */
   private needsRegion({ outOfSync, lostWrites }: Leg): boolean {
     return outOfSync.test(this.region) || lostWrites.test(this.region);
   }
 
   /**
    * Writes the current chunk to `legs`, with WRITE_ZEROES if the chunk is all zeros and all the
-   * legs support that.
+   * legs support that. The write may first have to wait for `ensureVotesRevoked`. If `legs` is
+   * empty, the chunk is finished at once.
    */
   private writeTo(legs: Leg[]): void {
     this.chunkTargets = legs;
@@ -560,9 +596,10 @@ export class RegionCopy
   }
 
   /**
-   * Revokes the scrub votes of the chunk's targets if some other in-sync leg keeps its own data.
-   * Otherwise the source and its copies could outvote that leg in a repair by majority. The
-   * revocation must be in the superblock before the write, so that it survives a crash.
+   * Revokes the votes of the chunk's targets if some in-sync leg is neither the source nor a
+   * target. A leg with a vote counts when a scrub repairs by majority, so the source and its copies
+   * could otherwise outvote the leg that keeps its own data. The revocation must be in the
+   * superblock before the write, so that it survives a crash.
    *
    * Returns true if the write may proceed, or false if the copy now waits for `onCommitted`.
    */
@@ -582,12 +619,17 @@ export class RegionCopy
 
   /**
    * Restarts the chunk after the superblock update, because legs may have failed in the meantime.
+   * The copy fails if the update failed.
    */
   onCommitted(errno: number): void {
     if (errno === ERRNO.OK) this.readChunk();
     else this.finish('failed');
   }
 
+  /**
+   * Submits the write of the current chunk to `chunkTargets`. The write uses FUA if the region is
+   * inconsistent, has lost writes or was corrupt on a target, and is otherwise background I/O.
+   */
   private writeChunk(): void {
     this.isWriting = true;
     // WRITE_ZEROES lets the target keep a hole instead of allocating space.
@@ -619,8 +661,17 @@ export class RegionCopy
   }
 
   /**
-   * Advances to the next chunk. After the last chunk, clears the region's bits, unless the copy was
-   * invalidated or skipped bad blocks.
+   * Advances to the next chunk. After the last chunk, marks the region as unflushed unless it is
+   * durable on all legs, and finishes the copy:
+   *
+   * - An invalidated copy leaves the region marked, and ends with `again`.
+   * - A copy that skipped bad blocks records them, leaves the region marked, and ends with
+   *   `failed`.
+   * - Otherwise the region is no longer inconsistent, out of sync, lost or corrupt on the targets,
+   *   and the copy ends with `resynced`.
+   *
+   * If some leg was unwritable, the outcome is always `failed`, and that leg still needs the
+   * region.
    */
   private finishChunk(): void {
     this.sector += this.sectors;
@@ -663,9 +714,10 @@ export class RegionCopy
   }
 
   /**
-   * Handles the errors of a chunk's write, and repeats an unsupported WRITE_ZEROES as a plain
-   * write. Returns true if the chunk is complete on the remaining targets, or false if the chunk is
-   * being retried or the copy has failed.
+   * Handles the errors of a chunk's write. An unsupported WRITE_ZEROES is repeated as a plain
+   * write, and ENOSPC may reverse the direction of the copy (`tryReverseDirection`). Returns true
+   * if the chunk is complete on the remaining targets, or false if the chunk is being retried or
+   * the copy has failed.
    */
   private handleWriteErrors(request: DmIoRequest): boolean {
     if (this.useWriteZeroes && isUnsupportedByAnyLeg(request)) {
@@ -704,10 +756,11 @@ export class RegionCopy
   }
 
   /**
-   * Handles ENOSPC on in-sync legs in an inconsistent region by choosing another source. The data
-   * of any in-sync leg is valid there, so a leg that has no space for the source's data can supply
-   * its own instead. If all legs have been tried, the chunk is halved, down to one block. Returns
-   * true if the chunk has been restarted.
+   * Handles a write that failed only with ENOSPC, and only on in-sync legs, by choosing another
+   * source. This applies only to an inconsistent region without lost writes. The data of any
+   * in-sync leg is valid there, so a leg that has no space for the source's data can supply its own
+   * instead. If all legs have been tried, the chunk is halved, down to one block. Returns true if
+   * the chunk has been restarted.
    */
   private tryReverseDirection(request: DmIoRequest): boolean {
     if (!this.isInconsistent || this.hasLostWrites || this.source === null) return false;

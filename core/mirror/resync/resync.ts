@@ -145,8 +145,10 @@ export class Resync {
   }
 
   /**
-   * Looks for work and starts it. Call this after any change that may require a copy or a
-   * promotion, or that may release a waiter.
+   * Releases the waiters whose regions are consistent, and then starts copies or a promotion, or
+   * ends the run. No work starts during a pause or a promotion, before the initial flush is done,
+   * or on a read-only mirror. Call this after any change that may require a copy or a promotion, or
+   * that may release a waiter.
    */
   kick(): void {
     this.wakeWaiters();
@@ -168,6 +170,10 @@ export class Resync {
     this.retryNow();
   }
 
+  /**
+   * Stops background copying until `resumeManually`. Copies in progress finish, and regions that a
+   * waiter needs are still copied.
+   */
   pauseManually(): void {
     this.isPausedManually = true;
   }
@@ -291,13 +297,21 @@ export class Resync {
     if (this.flusher.flushIfDue(this.onFlushed)) this.inFlight += 1;
   }
 
+  /**
+   * Continues after a periodic flush. The resync of the legs that failed the flush is postponed
+   * until the next retry.
+   */
   private readonly onFlushed = (failed: readonly Leg[]): void => {
     this.inFlight -= 1;
     for (const leg of failed) this.deferLegResync(leg);
     this.continueOrPause();
   };
 
-  /** Records the outcome of a copy, notifies the waiters, and starts further copies. */
+  /**
+   * Records the outcome of a copy, notifies the waiters, and starts further copies. A failed region
+   * is skipped until the next retry, and its waiters receive EIO if the region is still
+   * inconsistent. If all in-sync legs are unreachable, all remaining regions are skipped too.
+   */
   onCopyDone(copy: RegionCopy, outcome: CopyOutcome): void {
     this.inFlight -= 1;
     // The targets have now received everything that any leg can read of this region.
@@ -347,7 +361,8 @@ export class Resync {
 
   /**
    * Continues after the initial flush. The result is ignored, because the flush path has already
-   * failed the affected legs or recorded their lost writes.
+   * failed the affected legs or recorded their lost writes. If only one leg is in sync, no region
+   * is inconsistent any more, and the waiters are released.
    */
   private onInitialFlushDone(): void {
     this.isInitialFlushDone = true;
@@ -370,6 +385,7 @@ export class Resync {
     if (!this.madeNoProgress) this.reportStart();
   }
 
+  /** Emits `resync-started`, unless that has already been done for this run. */
   private reportStart(): void {
     if (!this.isStartUnreported) return;
     this.isStartUnreported = false;
@@ -550,13 +566,23 @@ export class Resync {
     return best;
   }
 
+  /**
+   * Returns true if a resyncing leg has received all regions, and no failed promotion is waiting
+   * for its retry.
+   */
   private canPromote(): boolean {
     return !this.isPromotionDeferred && this.mirror.legs.some((leg) => leg.isReadyForPromotion);
   }
 
   /**
-   * Once nothing is in progress, promotes the legs that are ready, or else ends the run and
-   * schedules a retry of its failed regions.
+   * Once nothing is in progress, promotes the legs that are ready, or else ends the run. The run
+   * stays open while a manual pause holds back regions, or while a promotion is not yet recorded in
+   * the superblock.
+   *
+   * Ending the run frees the buffers, emits `resync-finished`, and schedules a retry of any failed
+   * regions. The error status of reachable in-sync legs is cleared, unless every region of the run
+   * failed. If all lost writes have been rewritten, the superblock's lost-writes flag is cleared
+   * too.
    */
   private finishIfDone(): void {
     if (this.inFlight > 0 || this.throttleTimer !== null) return;
@@ -588,7 +614,9 @@ export class Resync {
 
   /**
    * Writes the bitmaps to the fully resynced legs, flushes them, and then promotes them. The flush
-   * comes first because an in-sync leg must hold all flushed data durably (invariant I4).
+   * comes first because an in-sync leg must hold all flushed data durably (invariant I4). After an
+   * error, or for a leg that has gone out of sync again, the next attempt waits for the retry
+   * timer.
    */
   private promoteResyncedLegs(): void {
     this.isPromoting = true;
@@ -635,7 +663,7 @@ export class Resync {
 
   /**
    * Retries all failed work immediately: regions, promotions, and the superblock updates that
-   * record promotions.
+   * record promotions or clear the lost-writes flag.
    */
   retryNow(): void {
     this.retryTimer?.cancel();

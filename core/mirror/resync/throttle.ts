@@ -116,6 +116,7 @@ export class ResyncThrottle {
     return this.areClientsActive ? BUSY_QUEUE_DEPTH : IDLE_QUEUE_DEPTH;
   }
 
+  /** Replaces the minimum and maximum rate, with immediate effect. */
   setLimits(limits: RateLimits): void {
     this.rateLimits = limits;
   }
@@ -132,8 +133,10 @@ export class ResyncThrottle {
   }
 
   /**
-   * Deducts `bytes` from the credit and returns 0 if the work may start now. Otherwise deducts
-   * nothing and returns the number of milliseconds after which to call again.
+   * Returns 0 if the work may start now, and deducts `bytes` from the credit. Work may start
+   * whenever the credit is not negative, even if the credit is less than `bytes`. Otherwise deducts
+   * nothing and returns the number of milliseconds after which to call again. The call also adjusts
+   * the rate if the current window has ended.
    */
   reserve(bytes: number): number {
     const nowMs = this.clock.nowMs();
@@ -161,7 +164,11 @@ export class ResyncThrottle {
     if (this.bytesPerSecond !== Infinity) this.creditBytes -= bytes;
   }
 
-  /** Adjusts the rate and starts a new window if the current window has ended. */
+  /**
+   * Adjusts the rate and starts a new window if the current window has ended. If clients have just
+   * become active, starts a probe without waiting for the end of the window. Does nothing without
+   * client statistics.
+   */
   private evaluateWindow(nowMs: number): void {
     const { window } = this;
     if (window === null) return;

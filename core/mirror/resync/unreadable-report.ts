@@ -19,8 +19,8 @@ export class UnreadableRangeReport {
   private ranges: SectorRange[] = [];
 
   /**
-   * Records a range, by extending a stored range that ends at `firstSector` or by adding a new one
-   * if the list is not full.
+   * Records a range, by extending a stored range that ends at `firstSector` or by adding a new one.
+   * If the list is full, a new range is dropped.
    */
   add(firstSector: number, sectors: number): void {
     const adjacentIndex = this.ranges.findIndex(

@@ -81,7 +81,8 @@ export class ZeroMap {
   /**
    * Returns how many consecutive sectors from `sector` on are a hole on one leg, in whole logical
    * blocks and at most `sectors`. If the result is 0, the leg may hold data there, and `extent`
-   * gives the length of that extent.
+   * gives the length of that extent. The result is also 0 while the leg has an unhandled flush
+   * error, because the leg may then have lost data.
    */
   countZeroes(leg: Leg, sector: number, sectors: number): number {
     const { extent } = this;
@@ -151,6 +152,7 @@ class LegZeroQuery implements ZeroQueryOwner {
 
   /**
    * Adds the holes of one reply to `merged`, and then sends the next query or reports completion.
+   * If the leg has failed in the meantime, the queries end and all of its holes are discarded.
    */
   onZeroQueryDone({ sector, sectors, count, starts, ends }: ZeroQuery): void {
     const { leg, merged } = this;

@@ -104,8 +104,8 @@ export class RepairWriter implements DmIoOwner {
   }
 
   /**
-   * Submits the queued writes. Returns false if there is nothing to write, in which case
-   * `onRepairDone` is not called.
+   * Submits the queued writes, except those to legs that have failed in the meantime. Returns false
+   * if there is nothing to write, in which case `onRepairDone` is not called.
    */
   start(): boolean {
     // A leg that has failed since its extents were queued must not be written.
@@ -135,7 +135,10 @@ export class RepairWriter implements DmIoOwner {
     this.mirror.ioClient.submit(request);
   }
 
-  /** Reports the errors of a batch, and then submits the next batch or reports completion. */
+  /**
+   * Reports the errors of a batch, drops the queued extents of legs that have failed, and then
+   * submits the next batch or reports completion.
+   */
   dmIoDone(request: DmIoRequest): void {
     for (const { leg } of this.inFlightExtents) leg.finishIo();
     for (const [i, { leg }] of this.inFlightExtents.entries()) {

@@ -58,6 +58,10 @@ export type RepairSource = 'none' | 'majority' | Leg;
 /** The part of `Scrub` that a RegionScrubber uses. */
 interface RegionScrubberOwner {
   readonly repair: RepairSource;
+  /**
+   * True if the specified source leg is used even where the checksums show that another leg is
+   * correct.
+   */
   readonly overridesChecksums: boolean;
   readonly findings: ScrubFindings;
   /** The slots of the legs that count toward a majority. */
@@ -88,6 +92,10 @@ export class RegionScrubber
 {
   region = 0;
   isBusy = false;
+  /**
+   * The version of the mirror's state that must be in the superblock before a repair. The
+   * superblock update queue sets this field.
+   */
   requiredVersion = 0;
   private readonly mirror: Mirror;
   private readonly scrub: RegionScrubberOwner;
@@ -119,6 +127,7 @@ export class RegionScrubber
    * The repair writes that remain for the current chunk, keyed by the `legIndex` of their source.
    */
   private readonly repairsBySource = new Map<number, RepairExtent[]>();
+  /** The number of repair writes that have failed in the current chunk. */
   private failedLegs = 0;
   private outcome: ScrubOutcome = 'checked';
 
@@ -215,9 +224,9 @@ export class RegionScrubber
    * dirty. Otherwise requests the missing mark, whose callback calls this method again. As for a
    * client write, the marks ensure that absent legs get the region resynced even after a crash.
    *
-   * The repair counts as a write in progress only from then on. If a metadata write fails on all
-   * legs, the mirror resyncs the regions with writes in progress from the first leg, which may be
-   * the corrupt one.
+   * The repair counts as a write in progress only once both marks are durable. If the write of a
+   * mark fails on all legs, the mirror resyncs every region with a write in progress from the first
+   * leg. That leg may be the corrupt one, and would then overwrite the good data.
    */
   private prepareRepair(): void {
     const { mirror, region } = this;
@@ -231,12 +240,19 @@ export class RegionScrubber
     }
   }
 
+  /**
+   * Continues to prepare the repair after the superblock or the region has been marked as dirty. If
+   * the mark failed, continues the comparison without repairs.
+   */
   onCommitted(errno: number): void {
     if (errno === 0) this.prepareRepair();
     else this.continueWithoutRepair();
   }
 
-  /** Compares the rest of the region without writing, so that its mismatches are still reported. */
+  /**
+   * Compares the rest of the region without writing, so that its mismatches are still reported. The
+   * findings are marked as partial.
+   */
   private continueWithoutRepair(): void {
     this.canWrite = false;
     this.findings.isPartial = true;
@@ -248,8 +264,10 @@ export class RegionScrubber
   }
 
   /**
-   * Reads the chunk at `sector` from all comparable legs, or finishes the region if there is
-   * nothing more to compare.
+   * Reads the chunk at `sector` from all comparable legs, after skipping their common holes, and
+   * charges the read to the throttle. Finishes the region as `checked` at its end. Finishes the
+   * region as `interrupted` if the mirror is stopping or fewer than two legs are comparable. In the
+   * latter case, the rest of the region is counted as out of sync.
    */
   private readChunk(): void {
     const { mirror } = this;
@@ -291,7 +309,13 @@ export class RegionScrubber
     this.findings.holeSectors += sectors;
   }
 
-  /** Evaluates the comparison of a chunk, as in steps 3 to 5 of the file header. */
+  /**
+   * Evaluates the comparison of a chunk, as in steps 3 to 5 of the file header.
+   *
+   * The chunk is read again if the region became inconsistent or a leg became less trustworthy
+   * during the reads. After a read error, the chunk is halved until the error is confined to one
+   * block. If all legs are unreachable, the region ends as `unreadable`.
+   */
   onLegsRead(): void {
     if (this.mirror.inconsistent.test(this.region)) {
       // The region became inconsistent during the reads, so a difference would not indicate
@@ -378,7 +402,12 @@ export class RegionScrubber
     this.startNextRepair();
   }
 
-  /** Adds the failed reads of the chunk to the findings and to the legs' error counts. */
+  /**
+   * Adds the failed reads of the chunk to the findings and to the legs' error counts. A leg that is
+   * truncated (ENXIO) or disconnected (ENOTCONN) goes to the mirror's error handler, which may mark
+   * the leg as failed. If some read succeeded, unreachable legs are marked as failed too, unless
+   * they may hold a last copy.
+   */
   private handleReadErrors(): void {
     const { legs, errors, sector, sectors } = this.comparison;
     for (const [legIndex, leg] of legs.entries()) {
@@ -397,10 +426,16 @@ export class RegionScrubber
   }
 
   /**
-   * Fills `repairsBySource` for the current chunk. Where the readable legs agree, their data goes
-   * to the unreadable legs. A mismatch with a known source goes to all legs that differ from the
-   * source or are unreadable. The checksums of such a range are invalidated unless they confirm the
-   * source.
+   * Fills `repairsBySource` for the current chunk, and marks the mismatches that have a source as
+   * repaired.
+   *
+   * Where the readable legs agree, their data goes to the unreadable legs. A mismatch with a known
+   * source goes to all legs that differ from the source or are unreadable. If the checksums confirm
+   * the source, the blocks are added to the `healedBlocks` count of the differing legs. Otherwise
+   * the checksums of the range are invalidated.
+   *
+   * Nothing is planned if the region could not be marked as dirty, or if no leg was readable. The
+   * latter makes the findings partial.
    */
   private planRepairs(): void {
     const { legs, errors, sector, sectors } = this.comparison;
@@ -440,8 +475,9 @@ export class RegionScrubber
 
   /**
    * Returns the slot of the leg from which to repair a mismatch, or null to leave the mismatch
-   * alone. A leg that the administrator specified is used only if it was readable, and against the
-   * checksums only with `overridesChecksums`.
+   * alone. In the mode `majority`, a leg that the checksums identify (`mismatch.right`) takes
+   * precedence over the votes. A leg that the administrator specified must have been readable. If
+   * the checksums show that leg to be wrong, the leg is used only with `overridesChecksums`.
    */
   private chooseRepairSource(mismatch: Mismatch): number | null {
     const { repair } = this;
@@ -467,8 +503,8 @@ export class RegionScrubber
   }
 
   /**
-   * Submits the writes for the next source leg. When none remain, reports the mismatches and
-   * finishes the chunk.
+   * Submits the writes for the next source leg, after marking the region as out of sync on the legs
+   * that are not in sync. When no writes remain, reports the mismatches and finishes the chunk.
    */
   private startNextRepair(): void {
     const [plan] = this.repairsBySource;
@@ -488,6 +524,10 @@ export class RegionScrubber
     if (!this.repairWriter.start()) this.onRepairDone();
   }
 
+  /**
+   * Counts a failed repair write and passes the error to the mirror's error handler, which normally
+   * marks the leg as failed.
+   */
   onRepairError(leg: Leg, errno: number): void {
     this.failedLegs += 1;
     const { region } = this;
@@ -497,8 +537,9 @@ export class RegionScrubber
   }
 
   /**
-   * Continues after the writes for one source leg. If any write has failed, all mismatches of the
-   * chunk are reported as not repaired.
+   * Continues after the writes for one source leg. Marks the region as unflushed, and as out of
+   * sync on the legs that are not in sync, and wakes the resync. If any write has failed, all
+   * mismatches of the chunk are reported as not repaired.
    */
   onRepairDone(): void {
     const { mirror, region } = this;
@@ -520,6 +561,10 @@ export class RegionScrubber
     }
   }
 
+  /**
+   * Counts the chunk as checked, allows the next chunk to be twice as large, and reads that chunk
+   * or finishes the region.
+   */
   private finishChunk(): void {
     this.sector += this.comparison.sectors;
     this.maxChunkSectors = this.comparison.sectors * 2;
@@ -528,12 +573,16 @@ export class RegionScrubber
     else this.finish('checked');
   }
 
+  /**
+   * Releases the range lock if it is held, and stops counting the repair as a write in progress.
+   */
   private unlock(): void {
     if (this.hasPendingWrite) this.mirror.pendingWrites.decrement(this.region, this.region);
     this.hasPendingWrite = false;
     if (this.lockRequest.isEnqueued) this.mirror.rangeLock.release(this.lockRequest);
   }
 
+  /** Unlocks the region and schedules `complete`. */
   private finish(outcome: ScrubOutcome): void {
     this.outcome = outcome;
     this.unlock();

@@ -33,7 +33,10 @@ export interface Mismatch {
    * leg.
    */
   readonly right?: number;
-  /** The repair replaced the copy that matched the checksums, because the administrator forced another source. */
+  /**
+   * True if the repair replaced the copy that matched the checksums, because the administrator
+   * forced another source.
+   */
   readonly overridden?: true;
   /** True if the differing legs were overwritten with the data of the chosen source. */
   readonly repaired: boolean;
@@ -64,7 +67,10 @@ export class ScrubFindings {
   checkedSectors = 0;
   holeSectors = 0;
   outOfSyncSectors = 0;
-  /** True if some range could not be compared on at least two legs. */
+  /**
+   * True if some range could not be compared on at least two legs, or could not be marked as dirty
+   * for a repair.
+   */
   isPartial = false;
   mismatchedSectors = 0;
   repairedSectors = 0;
@@ -98,14 +104,19 @@ export class ScrubFindings {
     if (this.mismatches.length < MAX_LISTED_RANGES) this.mismatches.push(mismatch);
   }
 
+  /**
+   * Counts an unreadable range, and lists the range unless the list is full. Adjacent ranges are
+   * not merged.
+   */
   addUnreadable(range: UnreadableRange): void {
     this.unreadableSectors += range.sectors;
     if (this.unreadable.length < MAX_LISTED_RANGES) this.unreadable.push(range);
   }
 
   /**
-   * Counts sectors that were skipped because fewer than two legs have a current copy. The resync
-   * repairs those.
+   * Counts sectors that were skipped because fewer than two legs have a current copy, and marks the
+   * findings as partial. The sectors also count as checked. The resync, not the scrub, repairs
+   * them.
    */
   addOutOfSync(sectors: number): void {
     this.checkedSectors += sectors;
@@ -113,7 +124,10 @@ export class ScrubFindings {
     this.isPartial = true;
   }
 
-  /** Restores the counts from a checkpoint. The lists of ranges are not saved, and stay empty. */
+  /**
+   * Restores the counts from a checkpoint. A checkpoint does not include the lists of ranges,
+   * `outOfSyncSectors` or `isPartial`, so those keep their initial values.
+   */
   restore(checkpoint: ScrubCheckpoint, checkedSectors: number): void {
     this.checkedSectors = checkedSectors;
     this.holeSectors = checkpoint.holeSectors;
@@ -132,6 +146,10 @@ export class ScrubFindings {
   }
 }
 
+/**
+ * Returns true if `next` starts where `last` ends, and both have the same groups of legs, correct
+ * leg and repair result.
+ */
 function canMerge(last: Mismatch, next: Mismatch): boolean {
   return (
     last.sector + last.sectors === next.sector &&
@@ -163,8 +181,8 @@ export interface ScrubCheckpoint {
   /** The end time of the last complete scrub in milliseconds since 1970, or 0 if there was none. */
   readonly doneAtMs: number;
   /**
-   * The number of sectors that earlier scrubs left mismatched. This applies until the current scrub
-   * is complete.
+   * The number of sectors that earlier scrubs left mismatched. Until the current scrub is complete,
+   * the status reports at least this many sectors as differing.
    */
   readonly differedBefore: number;
 }

@@ -52,7 +52,10 @@ export type ScrubRefusal = 'running' | 'no-second-leg' | 'no-majority' | 'leg-no
 /** Runs the scrubs of one mirror, one at a time, and keeps the findings of the latest. */
 export class Scrub {
   repair: RepairSource = 'none';
-  /** The source leg also replaces copies that match their checksums. This is not saved in the checkpoint. */
+  /**
+   * True if the source leg also replaces copies that match their checksums. This setting is not
+   * saved in the checkpoint.
+   */
   overridesChecksums = false;
   findings = new ScrubFindings();
   private readonly mirror: Mirror;
@@ -188,8 +191,9 @@ export class Scrub {
   }
 
   /**
-   * Starts a scrub and returns null, or returns the reason why it cannot start. A stopped scrub
-   * with the same repair options continues from its position, unless `fromStart` is true.
+   * Starts a scrub, emits `scrub-started` and returns null, or returns the reason why the scrub
+   * cannot start. A stopped scrub with the same repair options continues from its position, unless
+   * `fromStart` is true. Any other scrub starts at region 0 with empty findings.
    */
   start(requested: ScrubRepair, fromStart: boolean): ScrubRefusal | null {
     const repair =
@@ -226,8 +230,8 @@ export class Scrub {
   }
 
   /**
-   * Stops the scrub and keeps its position. Regions in progress are still finished. Returns false
-   * if no scrub is running.
+   * Stops the scrub, keeps its position, and emits `scrub-finished`. Regions in progress are still
+   * finished. Returns false if no scrub is running.
    */
   stop(): boolean {
     if (this.state !== 'running') return false;
@@ -289,6 +293,9 @@ export class Scrub {
 
   /**
    * Records the outcome of a region, saves a checkpoint if one is due, and starts further regions.
+   * An `unreadable` region is added to the findings. If a shutdown interrupted the region, the
+   * position moves back so that the region is scrubbed again later. The last region in progress
+   * also completes a pending `pause` or `shutdown`.
    */
   onRegionDone(scrubber: RegionScrubber, outcome: ScrubOutcome): void {
     this.inFlight -= 1;
@@ -339,6 +346,10 @@ export class Scrub {
     };
   }
 
+  /**
+   * Returns the reason why a scrub with this repair mode cannot start, or null. A repair by
+   * majority needs either checksums, or at least three in-sync legs and two votes.
+   */
   private checkCanStart(repair: RepairSource): ScrubRefusal | null {
     if (this.state === 'running') return 'running';
     const inSyncLegs = this.listInSyncLegs();
@@ -414,8 +425,9 @@ export class Scrub {
   }
 
   /**
-   * Ends a scrub that has reached the last region. Grants the votes if everything was compared and
-   * no difference remains.
+   * Ends a scrub that has reached the last region. Records the end time, and discards the mismatch
+   * count of earlier scrubs. Grants the votes if everything was compared and no difference remains.
+   * Saves a checkpoint at once if this scrub or an earlier one left mismatches.
    */
   private onPassComplete(): void {
     const { findings, differingSectors } = this;
@@ -430,6 +442,10 @@ export class Scrub {
     if (differingSectors > 0) this.saveCheckpoint();
   }
 
+  /**
+   * Sets the final state, cancels the throttle timer and emits `scrub-finished`. Does not wait for
+   * regions in progress.
+   */
   private finish(state: 'stopped' | 'done' | 'failed', reason: ScrubFailure | null): void {
     this.state = state;
     this.reason = reason;
@@ -452,8 +468,8 @@ export class Scrub {
   }
 
   /**
-   * Reports a region that could not be compared as unreadable on all in-sync legs. If the region
-   * needs a resync, the resync keeps retrying by itself.
+   * Reports a region that could not be compared as unreadable on all in-sync legs, and marks the
+   * findings as partial. If the region needs a resync, the resync keeps retrying by itself.
    */
   private recordSkippedRegion(region: number): void {
     this.findings.isPartial = true;
