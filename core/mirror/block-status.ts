@@ -22,7 +22,8 @@ const REGION_STATUS = {
   OUT_OF_SYNC: 1 << 1,
   /**
    * The region has never been written through this mirror, although the legs may hold older data.
-   * Only the native write-intent bitmap records this state.
+   * Only dmiod's own bitmap format records this state, and the kernel's dm-mirror log format does
+   * not.
    */
   NEVER_WRITTEN: 1 << 2,
   /**
@@ -66,7 +67,8 @@ export function isNeverWritten(mirror: MirrorDevice, first: number, last: number
 
 /**
  * Stores in `extent` the length and the REGION_STATUS flags of the run of regions that starts at
- * `sector` and has a uniform status. The extent is at most `sectors` long.
+ * `sector` and has a uniform status. The extent is at most `sectors` long, and covers at most
+ * MAX_REGIONS_PER_QUERY regions.
  */
 export function queryMirrorStatus(
   mirror: MirrorDevice,

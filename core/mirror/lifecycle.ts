@@ -1,9 +1,13 @@
 /*
- * Suspends, resumes and stops a RAID 1 mirror, and hands a mirror over to its successor when the
- * device is reloaded with a new table.
+ * Suspends, resumes and stops a RAID 1 mirror. When the device is reloaded with a new device-mapper
+ * table, this module also hands the legs over to the successor, the mirror object built from that
+ * table.
  *
  * The mirror's persistent state (the leg states and a clean flag) is written through a queue of
- * superblock updates. A mirror that is recorded as clean needs no resync at the next start.
+ * superblock updates. After a stop that is recorded as clean, the next start need not compare the
+ * in-sync legs. `dirtyLog` is the write-intent bitmap, and its cleaner is the background task that
+ * clears bits. `peerLossGate` makes requests wait for a lost leg that another host could start
+ * from.
  */
 
 import { assert } from '../base/assert.ts';
@@ -59,8 +63,10 @@ export class MirrorLifecycle {
 
   /**
    * Stops all background tasks, flushes the legs, and records the mirror as clean if its in-sync
-   * legs are identical. `done` receives 0, or the errno of a failure that makes the next start
-   * treat this stop as unclean.
+   * legs are identical. From now on, requests fail instead of waiting for a lost leg. `done`
+   * receives 0, or the errno of a failure that makes the next start treat this stop as unclean. A
+   * mirror whose in-sync legs may still differ is also recorded as unclean, but that is not an
+   * error.
    */
   stop(done: (errno: number) => void): void {
     const { mirror } = this;
@@ -83,7 +89,8 @@ export class MirrorLifecycle {
 
   /**
    * Pauses the scrub, the resync, the bitmap cleaner and the heartbeat until `resume`. Calls `done`
-   * when their I/O has completed.
+   * when their I/O has completed. Until `resume`, a superblock update fails instead of waiting for
+   * a lost leg.
    */
   quiesce(done: () => void): void {
     const { scrub, resync, dirtyLog, heartbeat } = this.mirror;
@@ -96,14 +103,15 @@ export class MirrorLifecycle {
   }
 
   /**
-   * Records the mirror as clean if its in-sync legs are identical. The mirror must be quiesced and
-   * flushed. `done` receives 0 or an errno.
+   * Writes a superblock update, which marks the mirror as clean if its in-sync legs are identical
+   * and no failed flush still needs repair. The mirror must be quiesced and flushed. `done`
+   * receives 0 or an errno, as described for `commitStop`.
    */
   commitClean(done: (errno: number) => void): void {
     this.commitStop(0, done);
   }
 
-  /** Restarts the background tasks that `quiesce` paused. */
+  /** Undoes `quiesce`. Does nothing once `stop` has been called. */
   resume(): void {
     // Shutdown waits only a limited time for a reconfiguration, so this call can arrive after the
     // legs were closed.
@@ -143,8 +151,8 @@ export class MirrorLifecycle {
   /**
    * Writes a superblock update and waits for all metadata writes. The update marks the mirror as
    * clean only if the preceding flush succeeded (`flushErrno` is 0), no earlier flush failure still
-   * needs repair, and no region is inconsistent. `done` receives the errno of the update, or else
-   * that of the flush.
+   * needs repair, and the in-sync legs cannot differ anywhere. `done` receives the errno of the
+   * update, or else that of the preceding or the unrepaired flush, or else 0.
    */
   private commitStop(flushErrno: number, done: (errno: number) => void): void {
     const { updateQueue, writebackErrors, inconsistent } = this.mirror;

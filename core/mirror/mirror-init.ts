@@ -25,8 +25,9 @@ export function computeMirrorLimits(legs: readonly Leg[]): QueueLimits {
 }
 
 /**
- * Creates a leg from its options. `index`, the position in the leg list, is the default slot
- * number. `regions` is the number of bits in each of the leg's per-region bitmaps.
+ * Creates a leg from its options. `index`, the position in the leg list, is the default for the
+ * slot, which is the leg's permanent number. `regions` is the number of regions (fixed-size ranges)
+ * of the mirror, and so the number of bits in each of the leg's bitmaps.
  */
 export function createLeg(
   options: MirrorOptions['legs'][number],
@@ -48,8 +49,9 @@ export function createLeg(
 }
 
 /**
- * Initializes the out-of-sync bitmap of a leg that is not in sync, from the stored bitmap
- * `outOfSync`. Without a stored bitmap, every region counts as out of sync.
+ * Initializes the bitmap of the regions that a resync must copy to the leg, from the stored bitmap
+ * `outOfSync`. Without a stored bitmap, every region must be copied. Does nothing for an in-sync
+ * leg.
  */
 export function initOutOfSync(leg: Leg, outOfSync: RegionBitset | undefined): void {
   if (leg.state === 'in-sync') return;
@@ -84,8 +86,9 @@ export function getErrorCounts({ errors: { read, write, flush, resync } }: Leg):
 
 /**
  * Waits until the store has no metadata write in flight and every pending change of the leg states
- * has committed, so that the caller can close the legs. `errno` is the result so far; after an
- * error the function waits only for the writes in flight. `done` receives the first error, or 0.
+ * is durable in the superblock, so that the caller can close the legs. `errno` is the result so
+ * far. After an error, the function waits only for the writes in flight. `done` receives the first
+ * error, or 0.
  */
 export function drainUpdates(
   updateQueue: SuperblockUpdateQueue,

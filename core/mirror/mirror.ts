@@ -107,7 +107,7 @@ export class MirrorDevice implements Mirror {
   readonly peerLossGate: PeerLossGate;
   readonly throttle: ResyncThrottle;
   readonly resync: Resync;
-  /** The write-intent bitmap. With the `core` log type, the bitmap is not persistent. */
+  /** The write-intent bitmap. Without `options.dirtyLog`, the bitmap exists only in memory. */
   readonly dirtyLog: DirtyLog;
   readonly checksums: Checksums | null;
   readonly readVerifier: Checksums | null;
@@ -157,7 +157,9 @@ export class MirrorDevice implements Mirror {
   /** True if the most recent write or flush failed on every in-sync leg. */
   private broken = false;
   private lastNoSpaceMs = -Infinity;
-  /** Set once another host has taken over the legs, and null until then. */
+  /**
+   * The typed reason why another host is known to have taken over the legs, or null if none has.
+   */
   takeoverMessage: TakenOver | null = null;
 
   constructor(options: MirrorOptions) {
@@ -235,7 +237,8 @@ export class MirrorDevice implements Mirror {
 
   /**
    * Returns the checksum subsystem, or null if checksums are disabled or impossible. They require
-   * metadata on the legs, and regions at least as large as a checksum block.
+   * metadata on the legs, and regions at least as large as a checksum block. When it returns null,
+   * the method also marks the stored checksums of all legs as invalid.
    */
   private createChecksums(): Checksums | null {
     const isEnabled =
@@ -251,8 +254,9 @@ export class MirrorDevice implements Mirror {
   }
 
   /**
-   * Records the current leg states under a new generation, and starts the background tasks,
-   * including any resync.
+   * Requests a superblock update that records the current leg states under a new generation, and
+   * starts the background tasks, including any resync. Writes wait for that update. Reads wait too
+   * if a leg is missing or the bitmap is persistent.
    */
   start(): void {
     this.generation += 1;
@@ -291,8 +295,9 @@ export class MirrorDevice implements Mirror {
   }
 
   /**
-   * Stops using the legs because `leg` shows that another host has taken over the mirror. New
-   * client requests fail with EIO, and requests in progress issue no further writes.
+   * Stops using the legs because `leg` shows that another host has taken over the mirror, and emits
+   * `device-failed`. New client requests fail with EIO, and requests in progress issue no further
+   * writes. Only the first call has an effect.
    */
   stopAfterTakeover(leg: Leg, detail: string | null = null): void {
     if (this.takeoverMessage !== null) return;
@@ -302,7 +307,11 @@ export class MirrorDevice implements Mirror {
     this.emit({ kind: 'device-failed', leg: leg.name, cause: this.takeoverMessage });
   }
 
-  /** Accepts a client request. The bio always completes asynchronously, from the event loop. */
+  /**
+   * Accepts a client request and routes it to the read, write or flush path. An empty request and
+   * an ignored DISCARD succeed without I/O, and every request fails with EIO after a takeover. The
+   * bio always completes asynchronously, from the event loop.
+   */
   map(bio: Bio): void {
     if (this.takeoverMessage !== null) {
       bio.error = ERRNO.EIO;
@@ -350,6 +359,7 @@ export class MirrorDevice implements Mirror {
     return Math.max(1, Math.floor(sectors / unitSectors / 2)) * unitSectors;
   }
 
+  /** Returns the first in-sync leg that has a device, or null. */
   findFirstInSyncLeg(): Leg | null {
     for (const leg of this.legs) {
       if (leg.state === 'in-sync' && leg.device !== null) return leg;
@@ -400,6 +410,7 @@ export class MirrorDevice implements Mirror {
     this.clean = true;
   }
 
+  /** Undoes `markBroken` after a write or flush has succeeded. */
   clearBroken(): void {
     this.broken = false;
   }
@@ -440,7 +451,10 @@ export class MirrorDevice implements Mirror {
     this.unflushedWrites = 0;
   }
 
-  /** Records that the regions `first` to `last` have completed writes that are not yet durable. */
+  /**
+   * Records that the regions `first` to `last` have completed writes that are not yet durable.
+   * Without a persistent bitmap, this also restarts the countdown to the flush of an idle mirror.
+   */
   markUnflushed(first: number, last: number): void {
     this.unflushed.setRange(first, last);
     this.dirtyLog.onUnflushedWrite();
@@ -509,7 +523,10 @@ export class MirrorDevice implements Mirror {
    * Prepares for clearing bits in the write-intent bitmap, with two superblock updates: the first
    * stores a new generation on every active leg, and the second records that generation as the
    * cleared generation. A leg with an older generation may have missed writes whose bits are gone,
-   * and therefore needs a full resync (invariant D1). `done` receives 0 or an errno.
+   * and therefore needs a full resync (invariant D1). With a single update, a leg that merely
+   * missed that update in a crash would need one too.
+   *
+   * `done` receives 0 or an errno. If the legs have no superblocks, nothing is written.
    */
   advanceClearedGeneration(done: (errno: number) => void): void {
     if (!this.dirtyLog.isOnLegs) {
@@ -542,8 +559,9 @@ export class MirrorDevice implements Mirror {
   }
 
   /**
-   * Prepares for shutdown by ending all unbounded waits. Requests that wait for a lost peer fail,
-   * and each remote leg applies its own timeout again, even if it is the last in-sync leg.
+   * Prepares for shutdown by ending all unbounded waits. Requests that wait for a lost leg on
+   * another host (`--on-peer-loss`) fail, and each remote leg applies its own timeout again, even
+   * if it is the last in-sync leg.
    */
   stopWaitingForLegs(): void {
     this.peerLossGate.shutdown();
@@ -564,7 +582,8 @@ export class MirrorDevice implements Mirror {
   }
 
   /**
-   * Recomputes the queue limits and requests a superblock update with a new generation. Call this
+   * Recomputes the queue limits, suspends or resumes I/O according to `--on-peer-loss`, requests a
+   * superblock update with a new generation, and schedules the cleaner and the heartbeat. Call this
    * after adding, re-adding or removing a leg, or after changing other persistent properties of a
    * leg.
    */
@@ -578,7 +597,10 @@ export class MirrorDevice implements Mirror {
     this.heartbeat.arm();
   }
 
-  /** The reason why the mirror state file cannot be written, or null if there is no such error. */
+  /**
+   * The reason why the mirror state file (the superblock copy that is kept apart from the legs)
+   * cannot be written, or null if there is no such error.
+   */
   get storeError(): StateFileUnwritable | null {
     return this.options.superblockStore.errorMessage ?? null;
   }
@@ -586,7 +608,7 @@ export class MirrorDevice implements Mirror {
   /**
    * Checks the metadata found on an inactive leg that is about to be re-added. Returns the reason
    * why the leg's content cannot be trusted, or null if the leg is unchanged since it became
-   * inactive.
+   * inactive. Always returns null if the legs have no superblocks.
    */
   checkReturningLeg(leg: Leg, metadata: LegMetadata): string | null {
     return this.options.superblockStore.checkReturningLeg?.(leg, metadata) ?? null;
@@ -601,8 +623,10 @@ export class MirrorDevice implements Mirror {
   }
 
   /**
-   * Changes a fully resynced and flushed leg to in-sync. The leg is reported as in-sync only after
-   * the superblock update has committed (`finishPromotions`).
+   * Changes a fully resynced and flushed leg to in-sync, and requests a superblock update. The leg
+   * is reported as in-sync only after that update has committed (`finishPromotions`). Regions that
+   * other legs could not read are marked as out of sync on those legs, so that the resync repairs
+   * them from this leg.
    */
   promoteToInSync(leg: Leg): void {
     assert(leg.state === 'resyncing', 'only a resyncing leg can become in sync');
@@ -627,7 +651,8 @@ export class MirrorDevice implements Mirror {
 
   /**
    * Clears the error status of a leg and emits `leg-in-sync`. If the leg's promotion has not
-   * committed yet, `finishPromotions` emits the event later.
+   * committed yet, `finishPromotions` emits the event later. Also starts to remove a leg whose
+   * replacement is in sync.
    */
   markRecovered(leg: Leg): void {
     leg.reason = null;
@@ -637,6 +662,10 @@ export class MirrorDevice implements Mirror {
     this.finishReplacementsIfRunning();
   }
 
+  /**
+   * Starts to remove a leg whose replacement is durably in sync. Does nothing before the first
+   * superblock update has committed, or while the mirror stops.
+   */
   private finishReplacementsIfRunning(): void {
     if (this.lastCommitted !== null && !this.lifecycle.isStopping)
       finishReplacements(this, this.lastCommitted);
@@ -654,9 +683,10 @@ export class MirrorDevice implements Mirror {
   }
 
   /**
-   * Marks an active leg as failed and requests a superblock update. Returns false and changes
-   * nothing if the leg is the last in-sync leg. The `leg-failed` event is emitted only if
-   * `isFailure` is true.
+   * Marks an active leg as failed and requests a superblock update. All unflushed regions become
+   * out of sync on the leg, or the whole leg if its device was truncated. Returns false and changes
+   * nothing if the leg is the last in-sync leg. Whether the leg has the only copy of single regions
+   * is for the caller to check. The `leg-failed` event is emitted only if `isFailure` is true.
    */
   ejectLeg(leg: Leg, reason: LegReason, isFailure = true): boolean {
     assert(leg.isActive, 'cannot fail a leg that is not active');
@@ -693,9 +723,10 @@ export class MirrorDevice implements Mirror {
   }
 
   /**
-   * Moves an active leg to `state` (failed or resyncing) and requests a superblock update.
-   * Inconsistent regions and lost writes are repaired only on in-sync legs, so they become
-   * out-of-sync regions of this leg.
+   * Moves an active leg to `state` (failed or resyncing) and requests a superblock update, which is
+   * a barrier update if the leg was in sync. The leg's checksums become invalid, and the leg no
+   * longer counts in a scrub's majority vote. Inconsistent regions and lost writes are repaired
+   * only on in-sync legs, so they become out-of-sync regions of this leg.
    */
   private downgradeLeg(leg: Leg, state: LegState): void {
     const wasInSync = leg.state === 'in-sync';
@@ -750,7 +781,8 @@ export class MirrorDevice implements Mirror {
 
   /**
    * Initializes the out-of-sync, inconsistent and lost-write bitmaps from the state found at
-   * assembly.
+   * assembly. After an unclean stop, all dirty regions are inconsistent, or all regions if the
+   * write-intent bitmap is not persistent.
    */
   private markInitialRegions(): void {
     assert(this.findFirstInSyncLeg() !== null, 'the mirror has no in-sync leg');

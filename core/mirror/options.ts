@@ -21,7 +21,8 @@ import type { MirrorEventData } from '../base/events.ts';
 
 /**
  * Selects the leg for a read when several legs have the data: the leg with the fewest reads in
- * flight, each leg in turn, or the leg whose slot number is `leg`.
+ * flight, each leg in turn, or the leg whose slot number is `leg`. Under every policy, a
+ * write-mostly or slow leg is used only if no other leg has the data.
  */
 export type ReadPolicy =
   | { readonly kind: 'least-pending' }
@@ -41,7 +42,7 @@ export interface MirrorLegOptions {
   readonly slot?: number;
   /** If true, the leg is read only when no other leg has the data. */
   readonly writeMostly?: boolean;
-  /** True if an operator failed the leg, which prevents an automatic re-add. */
+  /** True if only an operator may re-add the leg, for example because an operator failed it. */
   readonly failedByHand?: boolean;
   /**
    * True if the superblock that assembly selected lists the leg as in-sync or resyncing, regardless
@@ -54,6 +55,7 @@ export interface MirrorLegOptions {
   readonly replaces?: number | null;
   /** Why the leg is not in sync. */
   readonly reason?: LegReason;
+  /** The error counts from earlier activations of the mirror, from which counting continues. */
   readonly errors?: ErrorCounts;
   readonly uuid?: string;
   /**
@@ -78,7 +80,7 @@ export interface MirrorOptions {
   readonly log: Log;
   /** Allocates the buffers for resync and scrub. Defaults to `new Uint8Array`. */
   readonly allocate?: AllocateBytes;
-  /** Persists the leg states, in superblocks on the legs or in a state file. */
+  /** Persists the leg states, in superblocks on the legs or in a file apart from the legs. */
   readonly superblockStore: SuperblockStore;
   /** The size of the mirror in sectors. */
   readonly sectors: number;
@@ -122,16 +124,13 @@ export interface MirrorOptions {
    */
   readonly isShared?: (legName: string) => boolean;
   /**
-   * Whether to store checksums on the legs that have native metadata and space for them. Defaults
-   * to true if any leg has valid checksums.
+   * Whether to store data checksums. They are stored only if the metadata is on the legs, and only
+   * on legs with space for them. Defaults to true if any leg has valid checksums.
    */
   readonly keepsChecksums?: boolean | undefined;
-  /** If true, client reads are verified against the checksums. */
+  /** If true, client reads are verified against the checksums. Has no effect without checksums. */
   readonly verifyReads?: boolean | undefined;
-  /**
-   * The persistent write-intent bitmap. Without one (the `core` log type), all regions need a
-   * resync after a crash.
-   */
+  /** The persistent write-intent bitmap. Without one, all regions need a resync after a crash. */
   readonly dirtyLog?: DirtyLogOptions;
   /**
    * The generation at which bits of the write-intent bitmap were last cleared. Defaults to
@@ -150,6 +149,7 @@ export interface MirrorOptions {
    * client I/O.
    */
   readonly clientStats?: IoStats;
+  /** The limits on the speed of resync and scrub. */
   readonly resyncRate?: RateLimits;
   /**
    * The number of the last event of the mirror instance that this one replaces, so that numbering
@@ -161,8 +161,9 @@ export interface MirrorOptions {
 
 /**
  * What the mirror does when it loses a leg from which another host could assemble the mirror.
- * `continue` keeps serving I/O, whereas `wait-for-fence` and `wait` suspend client I/O
- * (legs/fencing.ts).
+ * `continue` keeps serving I/O. `wait-for-fence` suspends client I/O until the leg returns or `dmio
+ * confirm-fenced` states that the other host can no longer write. `wait` does the same, but that
+ * command then requires `--force` (legs/fencing.ts).
  */
 export type OnPeerLoss = 'continue' | 'wait-for-fence' | 'wait';
 

@@ -155,9 +155,11 @@ interface MirrorOps {
     pause(): void;
     probeRead(leg: Leg, sector: number, done: (errno: number) => void): boolean;
   };
+  /** Detects slow legs (legs/slow-legs.ts). `onSubmit` starts its timer when a bio is submitted. */
   readonly slowLegs: { onSubmit(isRead: boolean): void; stop(): void };
   /** `revokeVote` excludes a leg from the majority vote with which a scrub repairs differences. */
   readonly scrub: { revokeVote(leg: Leg): void };
+  /** The pool to which a finished read request returns itself. `writes` is the same for writes. */
   readonly reads: { release(read: PooledRequest): void };
   readonly writes: { release(write: PooledRequest): void };
 
@@ -181,7 +183,10 @@ interface MirrorOps {
   clearBroken(): void;
   /** Records that a write or flush failed on every in-sync leg. */
   markBroken(isOutOfSpace?: boolean): void;
-  /** The latest write or flush failed on all legs, so the legs are tested periodically (bitmap/idle-timer.ts). */
+  /**
+   * True while the latest write or flush has failed on all in-sync legs, unless another host has
+   * taken over. The legs are then tested periodically (bitmap/idle-timer.ts).
+   */
   readonly needsProbe: boolean;
   /**
    * Records that the legs may differ in these regions, and that no client has been promised either
@@ -198,6 +203,7 @@ interface MirrorOps {
   flush(done: (errno: number) => void): void;
   /** Exchanges `unflushed` and `flushingRegions` at the start of a flush of all legs. */
   swapUnflushed(): void;
+  /** Records that the regions have completed writes that are not yet durable. */
   markUnflushed(first: number, last: number): void;
   /** Records that the whole region has been written with FUA to every active leg. */
   clearUnflushed(region: number): void;
@@ -217,6 +223,7 @@ interface MirrorOps {
    * promoted.
    */
   preparePromotion(done: (errno: number) => void): void;
+  /** Changes a fully resynced and flushed leg to in-sync, and requests a superblock update. */
   promoteToInSync(leg: Leg): void;
   /** Clears the error status of a leg and reports the leg as in sync again. */
   markRecovered(leg: Leg): void;
@@ -227,11 +234,13 @@ interface MirrorOps {
   onLegsChanged(): void;
   /**
    * Stores a new generation on the active legs and then makes it the `clearedGeneration`. This must
-   * complete before bits of the write-intent bitmap are cleared.
+   * complete before bits of the write-intent bitmap are cleared, so that an old image of a leg is
+   * recognized as needing a full resync.
    */
   advanceClearedGeneration(done: (errno: number) => void): void;
   /** Stops all I/O because `leg` shows that another host has taken over the mirror. */
   stopAfterTakeover(leg: Leg): void;
+  /** Numbers an event, such as a leg failure, and passes it on for the operator. */
   emit(event: MirrorEventData): void;
 }
 
@@ -247,8 +256,8 @@ interface ResyncOps {
    */
   hasLostWritesIn(region: number): boolean;
   /**
-   * Returns the size of one resync or scrub I/O. Comparing may use smaller chunks, because each leg
-   * needs a buffer.
+   * Returns the size of one resync or scrub I/O. The size may be smaller if `isComparing` is true,
+   * because a comparison needs a buffer for each leg.
    */
   getChunkBytes(isComparing: boolean): number;
   /** Makes the resync look for new work. */
@@ -309,8 +318,9 @@ interface DirtyLogOps {
   /** Schedules the cleaner for work that did not originate from a write. */
   scheduleCleaner(): void;
   /**
-   * Writes the out-of-sync bitmaps of these legs to disk, before a superblock update declares them
-   * valid.
+   * Durably stores the out-of-sync bitmaps of the legs with these slot numbers. This must precede a
+   * superblock update that lists such a leg as resyncing, because a resync after a crash would
+   * otherwise use an outdated bitmap and skip regions.
    */
   writeOutOfSyncBitmaps(slots: readonly number[], done: (errno: number) => void): void;
   /**
@@ -418,8 +428,12 @@ interface ChecksumOps {
    * `onFlushed`.
    */
   save(isIdle: (region: number) => boolean, done: () => void): void;
+  /** Records that the checksums written by `save` are now durable. */
   onFlushed(): void;
-  /** A sync has failed on all in-sync legs, which may have dropped checksums as well as data. */
+  /**
+   * Invalidates the checksums that were saved but not flushed, after a flush or FUA write has
+   * failed on all in-sync legs. That failure may have dropped checksums as well as data.
+   */
   handleFailedSync(): void;
 }
 
@@ -432,17 +446,26 @@ export interface DirtyBitWaiter {
 }
 
 /**
- * Decides whether an error ejects a leg, and which regions need a resync. legs/errors.ts documents
- * the methods.
+ * Decides whether an error ejects a leg, and which regions need a resync. The three methods with a
+ * boolean result return true if the leg was ejected. legs/errors.ts has the details.
  */
 interface LegErrorOps {
+  /** Counts the error and ejects the leg, unless it is the last in-sync leg. */
   failLeg(leg: Leg, kind: LegErrorKind, errno: number): boolean;
+  /** Like `failLeg`, but keeps a leg with the only readable copy of some region as resyncing. */
   handleWriteError(leg: Leg, fault: WriteFault): boolean;
   handleTimeout(leg: Leg, reason: LegReason): boolean;
+  /** Marks all unflushed regions as out of sync on the leg, if the leg is resyncing. */
   markUnflushedOutOfSync(leg: Leg): void;
+  /** Counts the error, and schedules a rewrite from another leg or ejects the leg. */
   handleReadError(leg: Leg, sector: number, sectors: number, errno: number): void;
+  /** Ejects the unreachable legs after another leg has successfully read the given sectors. */
   handleUnreachableLegs(sector: number, sectors: number): void;
+  /** Restarts the resync if this successful read covered a block that no leg could read before. */
   retryBadBlocks(sector: number, sectors: number): void;
+  /**
+   * Records that the leg has shrunk or was replaced, so that it needs a full resync once inactive.
+   */
   markTruncated(leg: Leg): void;
 }
 

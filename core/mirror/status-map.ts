@@ -9,13 +9,13 @@ import type { MirrorDevice } from './mirror.ts';
 
 /**
  * Returns a map of the mirror with at most `cells` characters. Each character covers the same
- * number of regions, except that the last covers the remainder. A cell shows the first of these
- * symbols that applies:
+ * number of regions, except that the last covers the remainder. Legs that are being replaced are
+ * ignored. A cell shows the first of these symbols that applies:
  *
- *     x   a region is out of sync on some leg, or a leg could not read it
+ *     x   a region must be copied to some leg, which missed a write or had a read error
  *     ?   a region is inconsistent: the in-sync legs may differ until it is resynced
  *     d   a region has a write in flight
- *     _   no region has ever been written (only the native bitmap records this)
+ *     _   no region has ever been written (only dmiod's own bitmap format records this)
  *     .   all regions are identical on every in-sync leg
  */
 export function formatStatusMap(mirror: MirrorDevice, cells: number): string {

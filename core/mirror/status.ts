@@ -23,6 +23,7 @@ export interface MirrorStatus {
   readonly state: MirrorState;
   /** A problem of the mirror as a whole, as opposed to a problem of one leg, or null. */
   readonly reason: MirrorReason | null;
+  /** The sequence number of the most recent event, such as a leg failure. */
   readonly eventNr: number;
   readonly regions: {
     readonly sizeBytes: number;
@@ -41,6 +42,7 @@ export interface MirrorStatus {
 interface LegStatus {
   /** The leg's slot number, which does not change when other legs are removed. */
   readonly index: number;
+  /** The leg's path or URI. */
   readonly leg: string;
   readonly state: LegState;
   readonly reason: LegReason | null;
@@ -48,6 +50,7 @@ interface LegStatus {
   readonly outOfSyncBytes: number;
   /** If true, the leg is read only when no other leg has the data. */
   readonly writeMostly: boolean;
+  /** True if only an operator may re-add the leg, for example because an operator failed it. */
   readonly failedByHand: boolean;
   /** The name of the leg that will be removed once this leg is in sync. */
   readonly replaces: string | null;
@@ -141,6 +144,11 @@ function getReportedErrors(leg: Leg): ErrorCounts {
   return timeout === 0 ? getErrorCounts(leg) : { ...getErrorCounts(leg), timeout };
 }
 
+/**
+ * Returns the first state that applies: `failed`; `resyncing` if a region is inconsistent or a leg
+ * is shown as resyncing; `in-sync` if there are at least two legs and all are in sync; and
+ * otherwise `degraded`. A mirror with a single leg is therefore degraded.
+ */
 function computeMirrorState(mirror: MirrorDevice): MirrorState {
   if (mirror.isBroken) return 'failed';
   if (mirror.inconsistent.count > 0) return 'resyncing';
@@ -150,6 +158,7 @@ function computeMirrorState(mirror: MirrorDevice): MirrorState {
   return isFullyRedundant ? 'in-sync' : 'degraded';
 }
 
+/** The dm-raid1 status letter for each kind of error. */
 const HEALTH_LETTERS: Readonly<Record<LegErrorKind, string>> = {
   write: 'D',
   flush: 'F',
@@ -162,8 +171,8 @@ const HEALTH_LETTERS: Readonly<Record<LegErrorKind, string>> = {
 /**
  * Returns the status arguments in the format of dm-raid1, for example `2 /a /b 1023/1024 1 AD 1
  * core`. These are the leg count, the leg names, the in-sync and total region counts, the constant
- * 1, one health letter per leg, and the status of the dirty log. `escapeWord` escapes a leg name so
- * that it forms a single word.
+ * 1, one health letter per leg, and the type of write-intent bitmap (`core` if it is only in
+ * memory). `escapeWord` escapes a leg name so that it forms a single word.
  */
 export function formatKernelStatus(
   mirror: MirrorDevice,

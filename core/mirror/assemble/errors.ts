@@ -1,9 +1,10 @@
 /*
- * Validates the inputs of an assembly and builds the messages that explain why assembly is refused.
- * The decision itself is made in select-superblock.ts.
+ * Validates the inputs for the assembly of a RAID 1 mirror, and builds the messages that explain
+ * why assembly is refused. The decision itself is made in select-superblock.ts.
  *
  * An input is a device that the user named as a leg of the mirror, and is identified by its index
- * in the list of inputs. The generation in a message is the superblock's event counter.
+ * in the list of inputs. An update is one version of the superblock. The generation in a message is
+ * the superblock's event counter.
  */
 
 import { sectorsToBytes } from '../../base/units.ts';
@@ -119,8 +120,9 @@ export function describeGeometryMismatch(
 }
 
 /**
- * Returns the message for the case that none of the legs that the authoritative superblock,
- * `selected`, lists as in-sync is present and up to date.
+ * Returns the message for an assembly without a usable in-sync leg. `selected` is the superblock
+ * that assembly chose. Every leg that it lists as in-sync is absent or outdated, and the message
+ * names those legs.
  */
 export function describeNoInSyncLeg(
   inputs: readonly NativeLegInput[],

@@ -79,12 +79,13 @@ export function buildLineage(
 /**
  * Returns true if the superblock found on a returning leg proves that the leg has not diverged,
  * even if the superblock comes from an unknown incarnation. A host leaves such a superblock behind
- * when it crashes or loses its connection during an update.
+ * when it crashes or loses its connection during an update. The proof has two parts:
  *
- * The superblock must descend from the last update that the leg is known to have stored. It must
- * also list as in-sync some leg that has been in-sync in this mirror without interruption. Any
- * write under that superblock would first have been marked in the write-intent bitmap of that
- * in-sync leg, so this mirror knows about the write.
+ * 1. The superblock descends from the last update that the leg is known to have stored.
+ * 2. The superblock lists as in-sync another leg that has been in-sync in this mirror without
+ *    interruption and has not been rolled back. Any write under that superblock would first have
+ *    been marked in the write-intent bitmap of that in-sync leg, so this mirror knows about the
+ *    write.
  */
 export function hasNotDiverged(superblock: Superblock, lineage: LegLineage): boolean {
   const { lastUpdate, inSyncLegs, forkPoints } = lineage;

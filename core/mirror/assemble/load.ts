@@ -88,7 +88,8 @@ export type NativeMirrorOptions = LoadedMirrorOptions & {
 
 /**
  * Plans the assembly of a mirror whose legs have no metadata. `common` is the superblock from the
- * mirror state file, and is treated as if every present leg held a confirmed copy.
+ * mirror state file, a file on this host apart from the legs. The function plans as if every
+ * present leg held that superblock in both of its copies.
  */
 export function planAssemblyFromStateFile(
   common: CommonSuperblock,
@@ -239,8 +240,9 @@ export function withRollbackGuard(
 /**
  * Returns the options for a mirror whose legs have no metadata.
  *
- * `file` is the mirror state file, or null if the leg states are not persisted at all. `bitmap` is
- * the bitmap read from that file (external metadata), or null if the file stores no bitmap.
+ * `file` is the mirror state file, or null if the leg states are not persisted at all. While that
+ * file cannot be written, client writes that need a superblock update fail. `bitmap` is the bitmap
+ * read from that file (external metadata), or null if the file stores no bitmap.
  */
 export function buildStateFileOptions(
   options: MirrorLoadOptions,
@@ -264,7 +266,9 @@ export function buildStateFileOptions(
 }
 
 /**
- * Returns the identity of the new incarnation, whose history starts with the authoritative update.
+ * Returns the identity of the new incarnation. Its history, the list of superblock versions from
+ * which it and its ancestors started, begins with the authoritative superblock and is cut to
+ * MAX_HISTORY entries.
  */
 function buildIdentity({ assembly, run, wallClockMs }: MirrorLoadOptions): MirrorIdentity {
   const { authoritative, highestSequence: sequence } = assembly;
@@ -293,9 +297,9 @@ function buildBaseOptions(
 /**
  * Returns the generation in a resyncing leg's own superblock, or 0 for any other leg.
  *
- * The mirror starts from at least this generation. A leg that returns from a separate branch then
- * becomes in-sync at a higher generation than it ever had on that branch, which
- * `isContinuouslyInSync` relies on.
+ * The mirror starts from at least this generation. A leg that was assembled separately then becomes
+ * in-sync here at a higher generation than it ever had there. A later assembly relies on that to
+ * recognize that the leg has changed sides (`isContinuouslyInSync`).
  */
 function getResyncingGeneration({ onDisk, state }: NativeLegPlan): number {
   return state === 'resyncing' ? (onDisk?.superblock.generation ?? 0) : 0;
@@ -313,6 +317,10 @@ function hasValidChecksums({ state, onDisk }: NativeLegPlan): boolean {
   );
 }
 
+/**
+ * Returns what the superblock store needs to know about a leg. For a missing leg, copy B counts as
+ * the newest, so that the first write goes to copy A.
+ */
 function toInitialLegInfo({ entry, lastUpdate, onDisk }: NativeLegPlan): InitialLegInfo {
   return { entry, lastUpdate, copy: onDisk?.copy ?? 'b', onDisk };
 }
@@ -326,6 +334,9 @@ function isZeroWhereUnwritten({ onDisk, hasKnownHistory }: NativeLegPlan): boole
   return hasKnownHistory && onDisk !== null && listsSelfInSync(onDisk.superblock);
 }
 
+/**
+ * Returns a leg's options from its plan. A missing leg gets no device and keeps its recorded name.
+ */
 function buildLegOptions(
   { entry, input, state }: NativeLegPlan,
   { devices, names }: MirrorLoadOptions,

@@ -35,7 +35,8 @@ export interface NativeLegInput {
   /** The current size of the device. Defaults to the size recorded in the leg's superblock. */
   readonly sectors?: number;
   /**
-   * The result of `BITMAP_EVIDENCE.showsNoMissedWrites`, or undefined if the bitmap was not read.
+   * True if this leg's bitmaps prove that no other leg has missed a write that this leg received
+   * (`BITMAP_EVIDENCE.showsNoMissedWrites`). Undefined if the bitmaps were not read.
    */
   readonly hasNoMissedWrites?: boolean;
 }
@@ -135,8 +136,8 @@ export function wasRolledBack(candidate: Superblock, other: Superblock): boolean
 }
 
 /**
- * Returns true if `candidate` knows `update`, or if the update is too old to be in the candidate's
- * history.
+ * Returns true if `candidate` knows `update`, or if that cannot be checked because the update is
+ * older than all the ancestors that the candidate records.
  */
 function mayKnowUpdate(candidate: Superblock, update: UpdateId): boolean {
   return knowsUpdate(candidate, update) || isBeyondHistory(candidate, update);

@@ -435,7 +435,8 @@ function isHarmlessBranch(
 
 /**
  * Returns true if `other` lists its own leg as not in-sync, and every leg that `other` lists as
- * in-sync has continued without `other` or has been removed.
+ * in-sync has continued without `other` or has been removed. A removed leg counts only if `other`
+ * is just one update past its fork from the candidate.
  *
  * A leg that is not in-sync holds no acknowledged write that the in-sync legs do not also hold. Its
  * superblock matters only as evidence that those legs may have diverged from the candidate.
@@ -622,7 +623,8 @@ function classifyLeg(
 }
 
 /**
- * Returns the plan that results if `selected` is authoritative. The plan may contain no in-sync
+ * Returns the plan that results if `selected` is authoritative, together with the inputs that the
+ * plan excludes. A leg that is too small is planned as missing. The plan may contain no in-sync
  * leg, so the caller must check for one.
  */
 function buildAssembly(
@@ -784,6 +786,7 @@ function hasFailureNotice(superblock: Superblock, { state, changedGeneration }: 
   return isInactiveInBoth && ownEntry.changedGeneration === changedGeneration;
 }
 
+/** Builds a refusal. `NativeAssembly` describes the two flags. */
 function refuse(reason: string, wouldLoseData: boolean, isSplitBrain?: true): NativeAssembly {
   return { kind: 'refused', reason, wouldLoseData, ...(isSplitBrain && { isSplitBrain }) };
 }

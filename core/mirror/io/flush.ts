@@ -70,7 +70,7 @@ export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
     if (!this.busy) this.submit();
   }
 
-  /** Starts one flush on behalf of all queued requests. */
+  /** Starts one flush on behalf of all queued requests. With no leg to flush, the result is EIO. */
   private submit(): void {
     assert(!this.busy, 'two flushes of a mirror at once');
     this.busy = true;
@@ -110,7 +110,11 @@ export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
     if (!this.request.errorBits.isEmpty) this.error = this.failLegsOnError(this.request);
   }
 
-  /** Completes the batch, after waiting for any superblock update on which the result depends. */
+  /**
+   * Completes the requests that shared this flush, after waiting for any superblock update on which
+   * the result depends. A success also ends the mirror's failed state and, if this queue flushes
+   * all legs, clears `flushingRegions`.
+   */
   finish(): void {
     if (this.error === 0) {
       this.mirror.clearBroken();
@@ -122,9 +126,9 @@ export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
   }
 
   /**
-   * Handles each leg that failed the flush. Returns 0 if an in-sync leg succeeded. Otherwise all
-   * in-sync legs are kept, their unflushed regions are scheduled for rewriting, and the function
-   * returns the errno.
+   * Handles each leg that failed the flush, which normally ejects the leg. Returns 0 if an in-sync
+   * leg succeeded. Otherwise all in-sync legs are kept, their unflushed regions are scheduled for
+   * rewriting, the mirror is reported as failed, and the function returns the errno.
    */
   private failLegsOnError(request: DmIoRequest): number {
     let inSyncLegSucceeded = false;

@@ -65,8 +65,9 @@ export class PendingFlushErrors implements CompletionHook, Completion {
   }
 
   /**
-   * Declares that the owner of `request` calls `resolve` itself. The mirror's flushes need this
-   * because they may handle their errors some time after they complete.
+   * Declares that the owner of `request` calls `resolve` itself, so that `beforeComplete` does not.
+   * The mirror's flushes need this because they may handle their errors some time after they
+   * complete.
    */
   requireExplicitResolve(request: DmIoRequest): void {
     this.explicitlyResolved.push(request);
@@ -132,9 +133,9 @@ export class PendingFlushErrors implements CompletionHook, Completion {
   }
 
   /**
-   * Runs from the event loop. Completes the deferred reads again, which defers them once more if
-   * their leg still has an unhandled failure. Then resumes the waiting flushes, unless a failed
-   * request is still in flight.
+   * Runs from the event loop. Retries the completion of each deferred read: the read is deferred
+   * once more if its leg still has an unhandled failure, and fails with ETIMEDOUT if its leg was
+   * ejected. Then resumes the waiting flushes, unless a failed request is still in flight.
    */
   complete(): void {
     const { deferredReads } = this;

@@ -9,9 +9,10 @@ export class RoundRobinCursor {
 }
 
 /**
- * Returns the best leg that has a current copy of the regions `first` to `last` (inclusive), or
- * null if there is none. `tried` is indexed by slot number, and legs with a nonzero entry are
- * skipped. The round-robin policy advances `cursor` past the selected leg.
+ * Returns the best leg that has a current copy of the regions (fixed-size ranges of the mirror)
+ * `first` to `last`, inclusive, or null if there is none. `tried` is indexed by slot, the leg's
+ * permanent number, and legs with a nonzero entry are skipped. The round-robin policy advances
+ * `cursor` past the selected leg.
  */
 export function selectReadLeg(
   legs: readonly Leg[],
@@ -42,7 +43,8 @@ export function selectReadLeg(
  *    deferred.
  * 2. A leg that is not write-mostly wins.
  * 3. A leg that is not marked as slow wins.
- * 4. The policy decides.
+ * 4. The policy decides. Under `least-pending`, the leg with fewer reads in flight wins. `prefer`
+ *    does the same unless one of the two is the preferred leg. Under `round-robin`, `best` stays.
  */
 function isBetter(leg: Leg, best: Leg, policy: ReadPolicy): boolean {
   if (leg.pendingFlushErrors > 0 !== best.pendingFlushErrors > 0)

@@ -171,7 +171,8 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
 
   /**
    * Called when the leg has completed the current chunk, or when the chunk was abandoned as
-   * overdue.
+   * overdue. An abandoned chunk ends the whole read with ETIMEDOUT, because the leg may still write
+   * into the buffer. The submitter then has to retry with another buffer.
    */
   dmIoDone(request: DmIoRequest): void {
     const leg = this.leg;
@@ -191,9 +192,16 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
   }
 
   /**
-   * Handles the result of a chunk, and then submits the next chunk or completes the read. A
-   * checksum mismatch counts as the read error EILSEQ. If the leg's trust level dropped while the
-   * chunk was in flight, the data may be stale and the chunk is read again.
+   * Handles the result of a chunk, and then submits the next chunk or completes the read.
+   *
+   * - If the range has become inconsistent, the whole read starts again.
+   * - If the leg has failed or fallen out of sync while the chunk was in flight, the data may be
+   *   stale, and the chunk is read again.
+   * - If the checksums are not in memory, they are loaded and this method runs again.
+   * - An error is reported to the leg error handler, and the chunk is tried on another leg. A
+   *   checksum mismatch counts as the error EILSEQ.
+   * - A success after an error shows that some leg works, so unreachable legs can be ejected. Any
+   *   success also restarts the resync of blocks in the chunk that were unreadable before.
    */
   private onChunkRead(leg: Leg, errno: number): void {
     const { bio } = this;
@@ -248,6 +256,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     this.verifyPartialBlocks(bio);
   }
 
+  /** Resumes the verification, of one chunk or of the whole buffer, that waited for checksums. */
   onChecksumsLoaded(): void {
     const { unverifiedLeg, bio } = this;
     assert(bio !== null, 'checksum verification has no bio');
@@ -257,8 +266,8 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
   }
 
   /**
-   * Verifies the whole buffer if a checksum block was assembled from several smaller chunks, and
-   * completes the read.
+   * Completes the read. If a checksum block was assembled from several smaller chunks, the method
+   * first verifies the whole buffer, and a mismatch fails the read with EILSEQ.
    */
   private verifyPartialBlocks(bio: Bio): void {
     const verifier =
@@ -272,6 +281,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     this.completeInline();
   }
 
+  /** Returns how far the leg's data for the current chunk can be trusted. Higher is better. */
   private getChunkTrust(leg: Leg, sector: number): number {
     const { mirror } = this;
     return leg.getTrustLevel(

@@ -86,7 +86,9 @@ function handlePartialFailure(mirror: Mirror, write: CompletedWrite): void {
 
 /**
  * Handles a write that failed on every in-sync leg, which leaves the content of the range undefined
- * on each of them.
+ * on each of them. No leg is marked as failed. The function counts the errors, reports the mirror
+ * as failed, and schedules a resync of the range. After a FUA write, all unflushed writes are also
+ * treated as lost, unless the only cause was ENOSPC.
  */
 function handleTotalFailure(mirror: Mirror, write: CompletedWrite): void {
   const { request } = write;
@@ -133,7 +135,8 @@ export function isUnsupportedByAnyLeg(request: DmIoRequest): boolean {
 
 /**
  * Returns true if a WRITE_ZEROES that failed with `errno` lost no data on the leg, so that a plain
- * write of zeros is worth trying.
+ * write of zeros is worth trying. That holds for EOPNOTSUPP, and for an ENOSPC that cannot have
+ * affected earlier writes.
  */
 export function canRetryAsPlainWrite(leg: Leg, errno: number): boolean {
   return errno === ERRNO.EOPNOTSUPP || isWriteOnlyEnospc(leg.device?.limits, errno);

@@ -98,6 +98,10 @@ export class MirrorWrite
     else this.onRangeGranted();
   }
 
+  /**
+   * Performs step 3, and updates the checksums in memory. Completes the bio without I/O if it is a
+   * DISCARD that must be ignored, or with EIO if no leg is active.
+   */
   private submit(): void {
     const bio = this.bio;
     assert(bio !== null && !this.isSubmitted, 'a mirror write was issued twice');
@@ -135,7 +139,11 @@ export class MirrorWrite
     this.mirror.checksums?.onWrite(bio);
   }
 
-  /** Called when the write has completed on all legs. Performs steps 4 and 5. */
+  /**
+   * Called when the write has completed on all legs. Performs steps 4 and 5. Also invalidates the
+   * checksums of a failed write, and records the regions as unflushed unless a FUA write succeeded
+   * on all legs. A FUA write fails if a flush failed on all in-sync legs while it was in flight.
+   */
   dmIoDone(request: DmIoRequest): void {
     if (!request.errorBits.isEmpty) this.error = handleWriteErrors(this.mirror, this);
     if (this.error === 0) this.mirror.clearBroken();
@@ -210,7 +218,7 @@ export class MirrorWrite
 
   /**
    * Releases the range lock, returns this object to the pool, and returns the bio with its result
-   * set.
+   * set. For a FUA write, that result can be the error of an earlier flush (`applyWritebackError`).
    */
   private release(errno: number): Bio {
     const bio = this.bio;

@@ -46,7 +46,8 @@ export class WritebackErrors {
   private lastErrno = 0;
   private lastSerial = 0;
   /**
-   * The connection that serves as proof of delivery. If it closes uncleanly, the error counts as
+   * The connection whose receipt of the error spares later connections from receiving it. If this
+   * connection closes uncleanly, its client may not have read the reply, so the error counts as
    * undelivered again.
    */
   private firstNotified: IoOrigin | null = null;
@@ -73,7 +74,10 @@ export class WritebackErrors {
     return this.firstNotified !== null && !this.firstNotified.closedUncleanly;
   }
 
-  /** Records a new writeback error, which every connection has yet to receive. */
+  /**
+   * Records a new writeback error, which every connection has yet to receive. EOPNOTSUPP and ENOSPC
+   * are recorded as EIO.
+   */
   recordError(errno: number): void {
     // A FUA write can fail with these errors, but they make no sense as the result of a FLUSH.
     const isWriteOnlyErrno = errno === ERRNO.EOPNOTSUPP || errno === ERRNO.ENOSPC;
@@ -84,9 +88,9 @@ export class WritebackErrors {
   }
 
   /**
-   * Requests a superblock update that sets the lost-writes flag, if there are lost writes. Flushes
-   * and FUA writes wait for this update, because after a crash the next daemon has to do the
-   * rewriting.
+   * Requests a superblock update that sets the lost-writes flag, if there are lost writes and the
+   * flag is not set yet. Flushes and FUA writes wait for this update, because after a crash only
+   * the flag tells the next daemon to rewrite the data.
    */
   persistLostFlag(mirror: LostWriteContext): void {
     if (this.isPersisted || !mirror.hasLostWrites()) return;
@@ -121,7 +125,9 @@ export class WritebackErrors {
 
   /**
    * Returns the errno that an otherwise successful FLUSH or FUA write of this connection must
-   * report, or 0. Each connection receives an error at most once.
+   * report, and records it as reported. Returns 0 if there is no error, if this connection has
+   * already received it, or if the connection was opened after an error that another client has
+   * received.
    */
   consumeError(origin: IoOrigin | null): number {
     if (this.lastErrno === 0 || this.notified.has(origin ?? this.anonymousOrigin)) return 0;
@@ -134,7 +140,8 @@ export class WritebackErrors {
 
 /**
  * Handles a flush or FUA write that failed on every in-sync leg: records the lost writes, persists
- * that fact, and starts the resync that rewrites them.
+ * that fact, and starts the resync that rewrites them. Unflushed checksums and resync copies in
+ * progress are invalidated, because they may have been lost too.
  */
 export function handleLostWrites(mirror: LostWriteContext, errno: number): void {
   markLostWrites(mirror, errno);
@@ -163,8 +170,8 @@ export function markLostWrites(mirror: LostWriteContext, errno: number): void {
     lostWrites.addAll(inconsistent);
     pendingWrites.addRegionsTo(lostWrites);
   }
-  // The bad block list asserts that out-of-sync bits stand only for unreadable blocks, which may no
-  // longer be true.
+  // The list of bad blocks claims that a region is out of sync only because of blocks that no leg
+  // can read. After lost writes, that may no longer be true.
   mirror.badBlocks.clearAll();
   const [firstInSync] = inSyncLegs;
   if (inSyncLegs.length === 1 && firstInSync !== undefined) {

@@ -3,8 +3,9 @@
  * as failed), and which of its regions need a resync.
  *
  * A write error, a flush error or a timeout normally ejects the leg, whereas a read error is
- * repaired by rewriting the region from another leg. The last in-sync leg is never ejected, and
- * neither is a leg with the only readable copy of some region (invariant I10).
+ * repaired by rewriting the region from another leg. The last in-sync leg is never ejected. A leg
+ * with the only readable copy of some region is kept too (invariant I10), unless the leg is
+ * truncated or the caller uses `failLeg` directly, as after a failed superblock write.
  *
  * A region is the range that one bitmap entry covers. An active leg is in sync or resyncing. A
  * truncated leg has turned out to be too small, or to be a different NBD export than before, so
@@ -48,11 +49,14 @@ export class LegErrorHandler {
   }
 
   /**
-   * Handles a failed write or flush on an active leg. Returns true if the leg was ejected.
+   * Handles a failed write or flush on an active leg, normally by ejecting the leg. Returns true if
+   * the leg was ejected. The last in-sync leg stays, and if the error may come from a flush, its
+   * unflushed writes are treated as lost.
    *
    * A leg with the only readable copy of some region is kept as a resyncing leg, so that the leg
-   * still receives writes and serves its current regions. A truncated leg is ejected even then, if
-   * the mirror has another intact leg.
+   * still receives writes and serves its current regions. The regions that the error may have
+   * affected become out of sync. A truncated leg is ejected even then, if the mirror has another
+   * intact leg.
    */
   handleWriteError(leg: Leg, { kind, errno, mayBeFlushError, regions }: WriteFault): boolean {
     const { mirror } = this;
@@ -97,12 +101,15 @@ export class LegErrorHandler {
   }
 
   /**
-   * Handles a failed read of the given sectors. EILSEQ stands for a checksum mismatch.
+   * Counts and handles a failed read of the given sectors. EILSEQ stands for a checksum mismatch,
+   * and emits `leg-corruption`.
    *
-   * If another leg has the data, the regions are scheduled for rewriting, or the leg is ejected if
-   * it has too many errors. If no other leg has the data, the regions are only noted as unreadable.
-   * They are not marked as out of sync, because that would allow the last copy to be overwritten
-   * (invariant I10).
+   * - An error on an inactive leg, or a lost connection (ENOTCONN), has no further effect.
+   * - A truncated leg is ejected if the mirror can do without it, and is never rewritten.
+   * - If another leg has the data, the regions are scheduled for rewriting. With too many errors,
+   *   the leg is ejected instead, provided that another in-sync leg has all the data.
+   * - If no other leg has the data, the regions are only noted as unreadable. They are not marked
+   *   as out of sync, because that would allow the last copy to be overwritten (invariant I10).
    */
   handleReadError(leg: Leg, sector: number, sectors: number, errno: number): void {
     const { mirror } = this;
@@ -197,7 +204,9 @@ export class LegErrorHandler {
   }
 
   /**
-   * Handles a truncation that was detected outside the I/O path, in the same way as a read error.
+   * Handles a truncation that was detected outside the I/O path. Marks the leg as truncated, and
+   * treats an active leg as if a read had failed with ENXIO, which ejects the leg if the mirror can
+   * do without it.
    */
   handleTruncation(leg: Leg): void {
     this.markTruncated(leg);

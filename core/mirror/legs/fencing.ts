@@ -44,7 +44,11 @@ export class PeerLossGate {
     return this.mirror.takeoverMessage === null ? this.mirror.legs.filter(isAwaited) : [];
   }
 
-  /** Records that the leg may from now on receive a superblock that lists it as in-sync. */
+  /**
+   * Records that the leg may from now on receive a superblock that lists it as in-sync. If the leg
+   * is shared with another host and the policy is not `continue`, losing the leg will then suspend
+   * I/O.
+   */
   onLegInSync(leg: Leg): void {
     leg.mayStartAlone = this.isShared(leg.name);
   }
@@ -63,8 +67,9 @@ export class PeerLossGate {
   }
 
   /**
-   * Stops waiting for these legs. The caller vouches that no other host will assemble the mirror
-   * from them.
+   * Stops waiting for these legs, and requests the superblock update that records their loss. I/O
+   * resumes unless another leg is still awaited. The caller vouches that no other host will
+   * assemble the mirror from these legs.
    */
   abandonLegs(legs: readonly Leg[]): void {
     if (legs.length === 0) return;
@@ -104,6 +109,7 @@ export class PeerLossGate {
   }
 }
 
+/** Returns true for an inactive leg from which another host could still assemble the mirror. */
 function isAwaited(leg: Leg): boolean {
   return leg.mayStartAlone && !leg.isActive;
 }

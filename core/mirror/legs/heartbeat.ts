@@ -66,8 +66,8 @@ export class LegHeartbeat {
   }
 
   /**
-   * Handles a leg that timed out but could not be ejected, and probes the other legs to find out
-   * whether they respond.
+   * Handles a leg that timed out but could not be ejected. Marks the leg as unreachable, and probes
+   * the other legs to find out whether they respond.
    */
   onTimeout(leg: Leg, reason: LegReason): void {
     this.markUnreachable(leg, reason);
@@ -94,8 +94,9 @@ export class LegHeartbeat {
   }
 
   /**
-   * Reports the end of an outage. This runs from the timer and not at the first response, so that a
-   * flapping server does not cause a flood of events.
+   * Clears the error status and emits `leg-in-sync` for each reported leg that responds again and
+   * is fully in sync. A leg that has been ejected is only forgotten. This runs from the timer and
+   * not at the first response, so that a flapping server does not cause a flood of events.
    */
   private reportRecoveredLegs(): void {
     for (const leg of this.reportedLegs) {
@@ -107,7 +108,9 @@ export class LegHeartbeat {
 
   /**
    * Probes the idle in-sync remote legs. While any leg is unreachable, local legs are probed too,
-   * because a response from another leg is what allows the unreachable leg to be ejected.
+   * because a response from another leg is what allows the unreachable leg to be ejected. A failed
+   * probe counts as a read error. If one probe succeeds and another finds its leg disconnected, the
+   * unreachable legs are ejected, unless they may hold the last copy of some data.
    */
   private probeLegs(): void {
     if (this.isPaused) return;

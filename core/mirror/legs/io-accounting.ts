@@ -68,6 +68,7 @@ export class LegIoAccounting implements BioObserver, Completion {
     }
   }
 
+  /** Adds a READ or WRITE to the leg's average latency, and notes the time of a client read. */
   private recordLatency(leg: Leg, { op, request }: Bio & InFlightBio, latencyMs: number): void {
     if (op === REQ_OP.READ || op === REQ_OP.WRITE) leg.recordLatency(op, latencyMs);
     // Only client reads carry a buffer reference, which distinguishes them from internal reads.
@@ -75,10 +76,12 @@ export class LegIoAccounting implements BioObserver, Completion {
       leg.lastClientReadMs = leg.lastResponseMs;
   }
 
+  /** Marks an active leg as unreachable. */
   private onDisconnected(leg: Leg): void {
     if (leg.isActive) this.mirror.heartbeat.markUnreachable(leg, UNREACHABLE);
   }
 
+  /** Marks the leg as reachable again, and schedules `complete`. */
   private onReachable(leg: Leg): void {
     leg.isUnreachable = false;
     this.mirror.loop.defer(this);
@@ -86,8 +89,8 @@ export class LegIoAccounting implements BioObserver, Completion {
 
   /**
    * Runs from the event loop after an unreachable leg has responded, and retries the resync work
-   * that failed during the outage. This is urgent because client flushes fail until any lost writes
-   * have been rewritten.
+   * that failed during the outage. This is urgent if a flush failed on all legs, because client
+   * flushes then fail until the resync has rewritten the unflushed data.
    */
   complete(): void {
     this.mirror.resync.retryNow();
@@ -121,7 +124,8 @@ export class LegIoAccounting implements BioObserver, Completion {
 
   /**
    * Accounts for the late completion of a bio for which the mirror had stopped waiting, and drops
-   * the in-flight count that kept the leg's device open.
+   * the in-flight count that kept the leg's device open. A late success is counted as a timeout,
+   * except for a read on a leg that is still active. An error can still mark the leg as truncated.
    */
   onAbandonedBioCompleted(device: BlockDevice, bio: Bio, latencyMs: number): void {
     const leg = this.mirror.findLegByDevice(device);

@@ -19,7 +19,8 @@ interface LastCopyContext {
 
 /**
  * Returns true if `leg` is the only in-sync leg, or has a current copy of a region that is out of
- * sync on all other in-sync legs. A resyncing leg can hold a last copy too.
+ * sync on all other in-sync legs. A resyncing leg can hold a last copy too, but a failed, missing
+ * or stale leg cannot.
  */
 export function holdsLastCopy(mirror: LastCopyContext, leg: Leg): boolean {
   if (!leg.isActive) return false;

@@ -48,7 +48,7 @@ export function isActiveState(state: LegState | undefined): boolean {
 
 /**
  * The kind of a leg error. The first four correspond to the status letters R, D, F and S of
- * dm-raid1.
+ * dm-raid1, in that order.
  */
 export type LegErrorKind = 'read' | 'write' | 'flush' | 'resync' | 'timeout';
 
@@ -118,8 +118,8 @@ export class Leg {
   canResyncFromBitmap = false;
   /**
    * True if the leg's content is arbitrary. The whole leg is then recorded as out of sync, and any
-   * old metadata on it is wiped before the mirror writes its own. Has no effect if the metadata has
-   * no leg UUIDs.
+   * old metadata on it is wiped before the mirror writes its own. That wipe clears this flag,
+   * although the resync is still to come. Has no effect if the metadata has no leg UUIDs.
    */
   needsFullResync = false;
   /**
@@ -153,8 +153,9 @@ export class Leg {
    */
   readonly outOfSync: RegionBitset;
   /**
-   * The mirror's `clearedGeneration` when the leg became inactive. Regions whose dirty bits were
-   * cleared after that are recorded in the leg's persistent out-of-sync bitmap.
+   * The generation at which bits of the write-intent bitmap had last been cleared when the leg
+   * became inactive. Regions whose bits were cleared after that are recorded in the leg's
+   * persistent out-of-sync bitmap.
    */
   clearedWhenLeft = 0;
   /**
@@ -195,7 +196,10 @@ export class Leg {
   hasVote: boolean;
   /** If true, the leg is read only when no other leg has the data. */
   readonly writeMostly: boolean;
-  /** True if an operator failed the leg. Such a leg is never re-added automatically. */
+  /**
+   * True if an operator failed the leg, or a different file or disk was found at its path. Such a
+   * leg is never re-added automatically.
+   */
   failedByHand = false;
   /**
    * True if another host could assemble the mirror from this leg, because the leg's own superblock
@@ -323,7 +327,10 @@ export class Leg {
     return this.state === 'in-sync' ? TRUST.LAST_RESORT : TRUST.NONE;
   }
 
-  /** Resets the latency history and starts tracking writes when the leg is re-added. */
+  /**
+   * Counts a re-add, resets the latency history and the slow mark, and sets the baseline for
+   * `isUnwrittenSinceReAdd`.
+   */
   resetForReAdd(): void {
     this.reAddCount += 1;
     this.bytesWrittenAtReAdd = this.bytesWritten;
@@ -412,7 +419,10 @@ export class Leg {
     this.inFlightCount += 1;
   }
 
-  /** Counts a request as finished, once all of its target legs have completed. */
+  /**
+   * Counts a request as finished, and runs the `whenIdle` callbacks if it was the last one. For a
+   * request to several legs, call this only when all of them have completed.
+   */
   finishIo(): void {
     assert(this.inFlightCount > 0, 'the request count of a leg would become negative');
     this.inFlightCount -= 1;

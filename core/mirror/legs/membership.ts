@@ -94,9 +94,9 @@ export function addLeg(mirror: Mirror, options: AddLegOptions, done: LegChangeCa
 }
 
 /**
- * Rolls back an add whose superblock update failed. The failed update may still have reached a
- * disk, so the leg keeps its slot and device until an update without the leg commits
- * (`finishAbortedAdds`).
+ * Rolls back an add whose superblock update failed, unless the leg has meanwhile become a last
+ * copy. The failed update may still have reached a disk, so the leg keeps its slot (its number) and
+ * device until an update without the leg commits (`finishAbortedAdds`).
  */
 function abortAdd(mirror: Mirror, leg: Leg): void {
   leg.replaces = -1;
@@ -151,8 +151,10 @@ export function hasFreeSlot(mirror: Mirror): boolean {
 }
 
 /**
- * Ejects an active leg at an operator's request. Returns false and changes nothing if the leg holds
- * a last copy. If `isRemoval` is true, the leg is being removed, and no failure alert is emitted.
+ * Ejects an active leg at an operator's request, and prevents its automatic re-add. Client I/O is
+ * not suspended for the leg, even if it is shared with another host. Returns false and changes
+ * nothing if the leg holds a last copy. If `isRemoval` is true, the leg is being removed, and no
+ * failure alert is emitted.
  */
 export function ejectLegManually(mirror: Mirror, leg: Leg, isRemoval = false): boolean {
   if (holdsLastCopy(mirror, leg)) return false;
@@ -170,8 +172,9 @@ export function ejectLegManually(mirror: Mirror, leg: Leg, isRemoval = false): b
 }
 
 /**
- * Ejects a leg whose file has been deleted or replaced. The open file will vanish when the daemon
- * stops, and any new file at that path has none of the data, so the leg needs a full resync.
+ * Ejects a leg whose file has been deleted or replaced, and returns true. The open file will vanish
+ * when the daemon stops, and any new file at that path has none of the data, so the leg needs a
+ * full resync. A leg that is already inactive is only marked for that resync.
  *
  * Returns false if the leg holds a last copy. The leg then stays active, an alert is emitted once,
  * and the caller should try again later.
@@ -226,10 +229,12 @@ export function failLeg(mirror: Mirror, leg: Leg, done: LegChangeCallback): bool
 }
 
 /**
- * Reactivates an inactive leg on the open `device` and starts its resync. If `isUnchanged` is true,
- * the device has not been modified since the leg became inactive, and only the out-of-sync regions
- * are copied. Otherwise the whole leg is copied. If the superblock update fails, the leg is ejected
- * again.
+ * Reactivates an inactive leg on the open `device`, clears its failure status and starts its
+ * resync. If `isUnchanged` is true, the device has not been modified since the leg became inactive,
+ * and only the out-of-sync regions are copied. Otherwise the whole leg is copied.
+ *
+ * If the superblock update fails, the leg is ejected again. While updates are suspended because
+ * another leg is awaited (fencing.ts), `done` receives 0 without waiting for the update.
  */
 export function reAddLeg(
   mirror: Mirror,
@@ -328,7 +333,7 @@ export function detachDevice(leg: Leg): void {
 
 /**
  * Removes a leg permanently. Returns false, without changing anything or calling `done`, if the leg
- * holds a last copy.
+ * holds a last copy. If `done` receives an errno, the leg stays in the mirror as an inactive leg.
  *
  * The mirror uses the device until the `leg-removed` event, which can come long after `done` if the
  * leg does not respond.
@@ -375,7 +380,8 @@ export function finishReplacements(mirror: Mirror, update: SuperblockUpdate): vo
 
 /**
  * Calls `done` from the event loop once all changes of the leg states so far have committed. `done`
- * receives an errno if the update fails, or if updates are suspended because of a lost peer.
+ * receives an errno if the update fails, or EIO if updates are suspended because the mirror waits
+ * for a lost leg on another host (fencing.ts).
  */
 export function waitForCommit(mirror: Mirror, done: LegChangeCallback): void {
   if (mirror.updateQueue.blocksWrites) {
@@ -389,8 +395,8 @@ export function waitForCommit(mirror: Mirror, done: LegChangeCallback): void {
 }
 
 /**
- * Takes an inactive leg off the leg list and commits that change. If the update fails, the leg is
- * put back.
+ * Takes an inactive leg off the leg list, commits that change, and releases the leg. If the update
+ * fails, the leg is put back and needs a full resync.
  */
 function commitRemoval(mirror: Mirror, leg: Leg, done: LegChangeCallback): void {
   const index = unlistLeg(mirror, leg);
@@ -424,6 +430,9 @@ function unlistLeg(mirror: Mirror, leg: Leg): number {
   return index;
 }
 
+/**
+ * Returns the lowest leg number that is not in use, counting legs whose removal has not committed.
+ */
 function findFreeSlot(mirror: Mirror): number {
   let slot = 0;
   const isTaken = (leg: Leg): boolean => leg.slot === slot;

@@ -11,16 +11,16 @@ import { readSectors } from '../format/read.ts';
 import type { Mirror } from '../state.ts';
 
 /**
- * Reads one block from each other in-sync leg, until the legs that have responded hold all the data
- * of `leg`.
+ * Reads one block from every other in-sync leg, in parallel, and waits until the legs that have
+ * responded hold all the data of `leg`.
  *
  * `done` is called once, from the event loop, at the latest after the longest timeout of those
  * legs. The callback receives the unresponsive legs if they would be needed in place of `leg`, and
  * otherwise an empty list. No probe is sent, and the list is empty, if `leg` is not in sync or is
  * already known to hold the last copy of some data.
  *
- * A read error is handled like any other read error. A timeout or disconnect does not fail the
- * probed leg here, because `leg` may be just as unreachable.
+ * A read error counts as a response, and is handled like any other read error. A timeout or
+ * disconnect does not fail the probed leg here, because `leg` may be just as unreachable.
  */
 export function probeOtherLegs(
   mirror: Mirror,

@@ -45,7 +45,10 @@ const MIN_READ_GAP_MS = 0.25;
 const MIN_REPORTED_GAP_MS = 5;
 /** A read is never hedged before it has waited this long. */
 const HEDGE_DELAY_MS = 20;
-/** The hedge budget grows by one for this many completed reads, up to MAX_HEDGE_BUDGET. */
+/**
+ * The hedge budget is the number of reads that may still be hedged. It grows by one for this many
+ * completed reads, up to MAX_HEDGE_BUDGET.
+ */
 const READS_PER_HEDGE = 32;
 const MAX_HEDGE_BUDGET = 256;
 /** How often a leg is probed if it receives no client reads or has been ejected for being slow. */
@@ -75,7 +78,10 @@ interface Slowdown {
   readonly fastestLeg: Leg;
 }
 
-/** Monitors the leg latencies of one mirror. Without a `rule`, slow legs are never ejected. */
+/**
+ * Monitors the leg latencies of one mirror. Without a `rule`, slow legs are never ejected. If
+ * `isEnabled` is false, the monitor does nothing at all.
+ */
 export class SlowLegMonitor {
   private readonly mirror: Mirror;
   private readonly isEnabled: boolean;
@@ -103,7 +109,10 @@ export class SlowLegMonitor {
     this.rule = rule;
   }
 
-  /** Schedules a check when a bio is submitted, unless one is already due soon enough. */
+  /**
+   * Schedules a check when a bio is submitted, unless one is already due soon enough, the monitor
+   * is disabled, or the mirror has only one leg.
+   */
   onSubmit(isRead: boolean): void {
     if (this.timer !== null && !(this.isOnLongInterval && isRead)) return;
     if (this.isEnabled && this.mirror.legs.length > 1)
@@ -239,8 +248,9 @@ export class SlowLegMonitor {
 
   /**
    * Returns true if the bio is a client read that another leg would have completed long ago, and
-   * the budget allows a retry. In that case the method also marks the bio's leg as slow, so that
-   * the retry goes to the other leg.
+   * the budget allows a retry. In that case the method uses up one unit of the budget, marks the
+   * bio's leg as slow and clears that mark on the other leg, so that the retry goes there. The
+   * abandoned read stays counted as in flight on the slow leg.
    */
   private tryHedge({ request, tag, submittedMs }: InFlightBio): boolean {
     if (request === null || request.op !== REQ_OP.READ || request.bufferRef === null) return false;
@@ -272,6 +282,10 @@ export class SlowLegMonitor {
     return true;
   }
 
+  /**
+   * Returns the leg with the lowest measured latency among those that `isReadable` accepts, or
+   * null.
+   */
   private findFastestLeg(latencyKey: 'readMs' | 'writeMs'): Leg | null {
     let best: Leg | null = null;
     for (const leg of this.mirror.legs) {
@@ -299,8 +313,9 @@ export class SlowLegMonitor {
   }
 
   /**
-   * Tracks how long a leg has been slow, and ejects or reports the leg once the respective time has
-   * passed.
+   * Tracks how long a leg has been slow. Ejects the leg once it meets the `--slow-leg` rule, and
+   * abandons its bios if a write has been stalled for PROBE_INTERVAL_MS. Otherwise emits `leg-slow`
+   * once, after REPORT_DELAY_MS.
    */
   private handleSlowLeg(leg: Leg): void {
     const slowState = this.slowStates.get(leg);
@@ -352,6 +367,10 @@ export class SlowLegMonitor {
     return areOthersHealthy && !holdsLastCopy(this.mirror, leg);
   }
 
+  /**
+   * Stops tracking the leg as slow. Emits `leg-latency-recovered` if an active leg had been
+   * reported.
+   */
   private clearSlow(leg: Leg): void {
     const isReported = this.slowStates.get(leg)?.isReported === true;
     this.slowStates.delete(leg);
@@ -407,7 +426,10 @@ export class SlowLegMonitor {
   }
 }
 
-/** Returns true if the leg is a normal candidate for client reads. */
+/**
+ * Returns true if the leg is a normal candidate for client reads: in sync, present, reachable and
+ * not write-mostly.
+ */
 function isReadable({ state, isUnreachable, writeMostly, device }: Leg): boolean {
   return state === 'in-sync' && !isUnreachable && !writeMostly && device !== null;
 }

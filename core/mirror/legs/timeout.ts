@@ -89,8 +89,9 @@ export class LegTimeoutMonitor {
   }
 
   /**
-   * The timer callback. A check that is more than one period late is taken as a pause of the
-   * process.
+   * The timer callback. Samples the writeback progress, handles overdue bios, and restarts the
+   * timer while bios are in flight. A check that is more than one period late is recorded as a
+   * pause of the process.
    */
   private readonly checkTimeouts = (): void => {
     this.timer = null;
@@ -133,8 +134,8 @@ export class LegTimeoutMonitor {
   };
 
   /**
-   * Ejects each leg with overdue bios and abandons its bios. A leg that cannot be ejected is
-   * reported to the heartbeat instead, which probes the other legs.
+   * Ejects each leg with overdue bios and abandons its bios. A leg that cannot be ejected keeps its
+   * bios and is marked as unreachable, which starts probe reads on the other legs (heartbeat.ts).
    */
   private ejectOverdueLegs(): void {
     const overdue = this.listOverdueBios();
@@ -180,7 +181,7 @@ export class LegTimeoutMonitor {
 
   /**
    * Returns true if `factor` times the leg's timeout has elapsed since `fromMs`, allowing for
-   * writeback progress and process pauses.
+   * writeback progress and process pauses. Always returns false for a leg without a timeout.
    */
   private hasTimedOut(leg: Leg, request: DmIoRequest | null, fromMs: number, factor = 1): boolean {
     const sinceMs = request?.op === REQ_OP.READ ? fromMs : Math.max(fromMs, leg.lastProgressMs);
@@ -198,6 +199,10 @@ export class LegTimeoutMonitor {
     );
   }
 
+  /**
+   * Returns true if the leg holds no last copy of a region, and another leg is doing better for at
+   * least one of its overdue bios.
+   */
   private canEject(
     leg: Leg,
     overdue: readonly OverdueBio[],

@@ -1,7 +1,8 @@
 /*
- * Orders bitmap writes before superblock writes. Each leg has an out-of-sync bitmap, which records
- * the regions that the leg has missed. The superblock stores use this module to make that bitmap
- * durable before they write a superblock that depends on it.
+ * Orders bitmap writes before superblock writes in a RAID 1 mirror. The superblock records the
+ * state of each leg. Each leg also has an out-of-sync bitmap, which marks the regions (fixed-size
+ * ranges) that a resync must copy to the leg. That bitmap is stored with the mirror's other
+ * metadata, on the active legs or in an external file.
  */
 
 import type { Leg } from '../legs/leg.ts';
@@ -17,15 +18,20 @@ interface PendingLeg {
 }
 
 /**
- * Writes a leg's out-of-sync bitmap before a superblock lists the leg as resyncing. Otherwise an
- * assembly after a crash could find that superblock with an outdated bitmap, and would skip regions
- * that the leg still needs.
+ * Writes a leg's out-of-sync bitmap before a superblock lists the leg as resyncing, or lists a
+ * failed, missing or stale leg that needs a full resync. Otherwise an assembly after a crash could
+ * find that superblock with an outdated bitmap, and would skip regions that the leg still needs.
  */
 export class BitmapBarrier {
   /** The `stateKey` of each leg when its bitmap was last written. */
   private readonly writtenStateKeys = new Map<Leg, string>();
 
-  /** Returns the legs whose out-of-sync bitmaps must be written before the next superblock. */
+  /**
+   * Returns the legs whose out-of-sync bitmaps must be written before the next superblock. These
+   * are the legs that are resyncing, or are not in sync and need a full resync, unless the bitmap
+   * was already written under the same `stateKey`. Forgets the `stateKey` of all legs that need no
+   * bitmap.
+   */
   findPendingLegs(legs: readonly Leg[]): readonly PendingLeg[] {
     return legs.flatMap((leg) => {
       // An inactive leg that needs a full resync also qualifies, because the dirty regions do not
@@ -39,9 +45,9 @@ export class BitmapBarrier {
   }
 
   /**
-   * Writes the out-of-sync bitmaps of `pendingLegs`. `done` receives 0 once they are durable, or an
-   * errno. If there is nothing to write, or the log type stores no such bitmaps, `done` is called
-   * synchronously.
+   * Writes the out-of-sync bitmaps of `pendingLegs`, and after a success records their `stateKey`.
+   * `done` receives 0 once the bitmaps are durable, or an errno. If there is nothing to write, or
+   * the mirror keeps these bitmaps only in memory, `done` is called synchronously with 0.
    */
   write(
     { dirtyLog }: Mirror,

@@ -1,7 +1,12 @@
 /*
- * Persists the leg states of a mirror whose legs have no superblocks (the `core` and `disk` logs,
- * and external metadata). The only superblock is then in the mirror state file, a small file apart
- * from the legs (state-file.ts).
+ * Persists the leg states of a RAID 1 mirror whose legs have no superblocks. That is the case if
+ * the write-intent bitmap is in memory (the `core` log), in a dm-mirror log (the `disk` log), or in
+ * an external metadata file. The only superblock is then in the mirror state file, a small file
+ * apart from the legs (state-file.ts).
+ *
+ * An update is one version of the superblock. It is identified by a sequence number and by the ID
+ * of the current activation of the mirror (`run`). The generation is a separate counter that
+ * increases at each activation and whenever a leg changes state.
  */
 
 import { assert } from '../../base/assert.ts';
@@ -21,8 +26,17 @@ import type { StateFileUnwritable } from '../../base/reasons.ts';
 
 /**
  * Returns the superblock that records `update` in the mirror state file under the given sequence
- * number. The legs store no updates of their own, so every leg entry simply names this update and
- * its generation.
+ * number. Every leg must have a UUID.
+ *
+ * The format has fields with which assembly detects an old image of a leg, by comparing them with
+ * the leg's own superblock. These legs have none, so assembly uses this superblock in its place
+ * (`planAssemblyFromStateFile`). The fields therefore get values for which the comparisons always
+ * pass:
+ *
+ * - `last`, the last update that a leg has stored, is the ID of this very update, even for a failed
+ *   leg. `changedGeneration`, the generation of the leg's last state change, is the current one.
+ * - `clearedGeneration` and each leg's `clearedWhenLeft` are the lowest generations that still
+ *   allow a resync from the bitmap. They are set to the current generation and to 0.
  */
 export function buildStateFileSuperblock(
   identity: MirrorIdentity,
@@ -58,6 +72,7 @@ export class FileSuperblockStore implements SuperblockStore {
     this.sequence = identity.sequence;
   }
 
+  /** The error of the last write to the file, as a typed value, or null if that write succeeded. */
   get errorMessage(): StateFileUnwritable | null {
     return this.file.errorMessage;
   }
@@ -68,8 +83,15 @@ export class FileSuperblockStore implements SuperblockStore {
   }
 
   /**
-   * Writes any out-of-sync bitmaps that the update depends on, and then the superblock. `done`
-   * receives 0 once the update is durable, or an errno.
+   * Writes `update` to the mirror state file under the next sequence number. `done` receives 0 once
+   * the update is durable, or an errno.
+   *
+   * With external metadata, the same file also holds an out-of-sync bitmap for each leg, which
+   * marks the regions that the leg has missed. If a leg has just begun to resync or to need a full
+   * resync, its bitmap is written first, and an error there fails the commit. Otherwise a crash
+   * could leave the new leg state next to an outdated bitmap, and the next resync would skip
+   * regions that the leg needs. The `core` and `disk` logs store no such bitmaps and skip this
+   * step.
    */
   commit(update: SuperblockUpdate, done: (errno: number) => void): void {
     const { mirror } = this;

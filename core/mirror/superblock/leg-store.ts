@@ -1,16 +1,20 @@
 /*
- * Writes the superblock updates of a running mirror to its legs (native metadata), and checks the
- * superblock of a leg that is re-added. update-queue.ts calls `commit` for one update at a time.
+ * Writes the superblock updates of a running RAID 1 mirror to its legs (native metadata), and
+ * checks the superblock of a leg that is re-added. update-queue.ts calls `commit` for one update at
+ * a time.
  *
  * TERMS
  *
  * - A leg is active if it receives writes (in-sync or resyncing), and otherwise inactive.
+ * - The leg table is the list of all legs and their states in a superblock. The authoritative
+ *   superblock is the one from which assembly started the mirror.
  * - An incarnation is one activation of the mirror, identified by a random ID (`run`).
  * - An update is one version of the superblock, identified by incarnation and sequence number. The
- *   generation is a separate counter that increases when a leg changes state.
+ *   generation is a separate counter that increases, for example, when a leg changes state.
  * - Each leg has two superblock copies, A and B. An update first overwrites the older copy, so that
  *   a torn write leaves the previous update intact.
- * - A foreign leg is a leg with unknown contents (`needsFullResync`).
+ * - A foreign leg is a leg with unknown contents whose old superblocks have not been erased yet
+ *   (`needsFullResync`).
  * - A takeover means that another host has assembled the same mirror.
  *
  * STEPS OF A COMMIT
@@ -19,14 +23,18 @@
  * 2. In the first commit only, make the superblocks found at assembly durable
  *    (`rewriteLoadedCopies`).
  * 3. Erase the superblocks of foreign legs (`wipeForeignLegs`).
- * 4. Write the out-of-sync bitmaps that the update depends on (bitmap-barrier.ts).
- * 5. Write the update to legs that return after a peer loss (`writeReturningLegsFirst`).
+ * 4. If a leg has just begun to resync or to need a full resync, store the bitmap of the regions
+ *    that it has missed. With an outdated bitmap, a resync after a crash would skip regions
+ *    (bitmap-barrier.ts).
+ * 5. Write the update to re-added legs from which another host could start the mirror
+ *    (`writeReturningLegsFirst`).
  * 6. Write the update to the older copy on all active legs, with FUA (`writeFirstCopy`). If an
  *    in-sync leg stored the update, fail every leg that did not, and report success.
  * 7. If all legs stored the update, write the other copy in the background (`writeSecondCopy`), so
  *    that one corrupt copy loses nothing. Two equal copies on any leg therefore prove to a later
  *    assembly that the update reached all active legs.
- * 8. Try to write the update to the failed legs too (mark-faulty.ts).
+ * 8. Try to write the update to the failed legs too, so that they no longer list themselves as
+ *    in-sync (mark-faulty.ts).
  *
  * Failing a leg in step 6 changes the leg states, so the update queue keeps its waiters blocked
  * until another update has recorded that failure (invariant D2 in ../invariants.md).
@@ -164,8 +172,8 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   private recipients: readonly LegAttachment[] = [];
   private done: (errno: number) => void = () => undefined;
   /**
-   * True while the second copies are being written. A new commit waits in `queuedCommit` until
-   * then.
+   * True while the second copies are being written. A new commit waits in `queuedCommit` until they
+   * are done.
    */
   private isWritingSecondCopy = false;
   private queuedCommit: (() => void) | null = null;
@@ -190,7 +198,10 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     this.failureNotices.attach(mirror);
   }
 
-  /** The ID of the last update that an in-sync leg stored. */
+  /**
+   * The ID of the last update that an in-sync leg stored. Before the first commit, the ID combines
+   * this incarnation with the highest sequence number found at assembly.
+   */
   get lastUpdate(): UpdateId {
     return { run: this.identity.run, sequence: this.sequence };
   }
@@ -330,9 +341,9 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   }
 
   /**
-   * Checks the remote legs for a takeover. The bitmap store calls this before it writes, so the
-   * check precedes the first client write after an idle period. Local legs are skipped, because
-   * they are locked.
+   * Checks the remote legs for a takeover. This is called before each write to the write-intent
+   * bitmap, so the check precedes the first client write after an idle period. Local legs are
+   * skipped, because they are locked.
    *
    * `proceed` receives 0, or EIO after a takeover. If there is no leg to check, `proceed` is called
    * synchronously.
@@ -359,6 +370,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   /**
    * Reads the superblocks of `legs` and stops the mirror if another host wrote one of them. The
    * check is needed because two hosts can share a leg's server, while locks work on one host only.
+   * A leg without a readable superblock passes the check.
    *
    * `proceed` is called asynchronously with 0, or with EIO if the mirror has been taken over.
    */
@@ -395,9 +407,10 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   }
 
   /**
-   * Erases both superblock copies of each foreign leg, one leg at a time, and fails a leg on error.
-   * An old copy must not survive next to the new one, because it might have a higher sequence
-   * number and win at assembly.
+   * Erases both superblock copies of each foreign leg that is still active, one leg at a time, and
+   * fails a leg on error. An old copy must not survive next to the new one, because it might have a
+   * higher sequence number and win at assembly. If a leg's device has grown, the metadata at its
+   * former end is zeroed too.
    */
   private wipeForeignLegs(foreignLegs: readonly Leg[], done: () => void): void {
     const [leg, ...remainingLegs] = foreignLegs;
@@ -418,6 +431,10 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     });
   }
 
+  /**
+   * Ends the wipe of one leg, and continues with the remaining legs. An error fails the leg. A
+   * success clears `needsFullResync`, but the leg's regions stay out of sync.
+   */
   private onWiped(leg: Leg, errno: number, remainingLegs: readonly Leg[], done: () => void): void {
     leg.finishIo();
     if (errno !== 0) this.failLeg(leg, errno);
@@ -524,6 +541,8 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
 
   /**
    * Returns the leg's entry for the next leg table, and notes any state change in `trackedLegs`.
+   * The entry's `changedGeneration` is the generation of that change. Its `clearedWhenLeft` is the
+   * generation at which bitmap bits had last been cleared when the leg became inactive.
    */
   private buildLegEntry(leg: Leg, record: LegRecord | undefined, generation: number): LegEntry {
     assert(
@@ -550,6 +569,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     };
   }
 
+  /** Returns the store's view of a leg, and creates one for a leg that was added since assembly. */
   private getOrTrackLeg(uuid: string, state: LegState, generation: number): TrackedLeg {
     let tracked = this.trackedLegs.get(uuid);
     if (tracked === undefined) {
@@ -647,8 +667,10 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   }
 
   /**
-   * Completes the commit, fails the legs that missed the update, and starts the second copy if no
-   * leg missed it.
+   * Completes the commit. If an in-sync leg stored the update, the method consumes the sequence
+   * number, fails the legs that returned an error, starts the second copy if no leg missed the
+   * update, and reports 0. Otherwise it reports `UPDATE_SUPERSEDED` or the errno from
+   * `handleMetadataWriteFailure`.
    */
   private onFirstCopyDone(request: DmIoRequest): void {
     // The update itself must list the leg as in-sync. A leg that was promoted after the update was
@@ -735,6 +757,10 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     this.attachedMirror.ioClient.submit(this.request);
   }
 
+  /**
+   * Fails the legs on which the second copy could not be written. Then starts the queued commit or,
+   * if there is none, the writes to failed legs.
+   */
   private onSecondCopyDone(request: DmIoRequest): void {
     // Failing a leg starts another commit, which reuses `request`. `isWritingSecondCopy` therefore
     // stays true until all results have been examined, so that the new commit is queued.
@@ -767,6 +793,10 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     this.failureNotices.waitForNotice(leg, done);
   }
 
+  /**
+   * Counts a write error and marks the leg as failed, unless it is already inactive. The last
+   * in-sync leg stays, and its unflushed writes are treated as lost (`LegErrorHandler.failLeg`).
+   */
   private failLeg(leg: Leg, errno: number): void {
     if (leg.isActive) this.attachedMirror.legErrors.failLeg(leg, 'write', errno);
   }

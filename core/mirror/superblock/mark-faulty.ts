@@ -1,6 +1,10 @@
 /*
- * Writes failure notices. A failure notice is the mirror's current superblock, written to a leg
- * that this superblock lists as failed or stale.
+ * Writes failure notices. A failure notice is the current superblock of a RAID 1 mirror, written to
+ * a leg that this superblock lists as failed or stale (present at assembly, but outdated).
+ *
+ * An update is one version of the superblock, and is committed once all active (in-sync or
+ * resyncing) legs have stored it. The generation is a counter in the superblock that increases
+ * whenever a leg changes state.
  *
  * Without a notice, a failed leg still lists itself as in-sync, so assembling that leg alone would
  * silently serve outdated data. Notices are best effort, because a failed leg often cannot be
@@ -75,8 +79,9 @@ export class FailureNotices implements Completion {
   /** The leg to which a notice is being written, or null. */
   private currentLeg: Leg | null = null;
   /**
-   * True while waiting for the update queue. An update can be on the legs but not yet committed,
-   * because the mirror state file is written afterward.
+   * True while waiting for the pending update to commit. The legs can hold an update before the
+   * update queue reports the commit, because the update is first also copied to a file on this host
+   * (rollback-guard.ts).
    */
   private isAwaitingCommit = false;
   private onDrained: (() => void) | null = null;
@@ -106,7 +111,10 @@ export class FailureNotices implements Completion {
     this.common = null;
   }
 
-  /** Sends the notices that can be sent now, then pauses and calls `done`. */
+  /**
+   * Sends the notices that can be sent now, then pauses and calls `done`, possibly synchronously.
+   * Does not wait for a notice that is held up by other I/O on its leg or by an uncommitted update.
+   */
   drain(done: () => void): void {
     this.onDrained = done;
     if (this.currentLeg === null) this.sendNext();
@@ -196,10 +204,14 @@ export class FailureNotices implements Completion {
     return null;
   }
 
+  /**
+   * Returns true if a notice was attempted, successfully or not, for the leg's latest state change.
+   */
   private wasNotified({ uuid, changedGeneration }: LegEntry): boolean {
     return this.notifiedGenerations.get(uuid) === changedGeneration;
   }
 
+  /** Arranges for sending to resume if the pending update commits. */
   private awaitCommit(): void {
     if (this.isAwaitingCommit) return;
     this.isAwaitingCommit = true;
@@ -211,6 +223,7 @@ export class FailureNotices implements Completion {
     this.attachedMirror.updateQueue.wait({ requiredVersion: 0, onCommitted });
   }
 
+  /** Arranges for sending to resume when the leg has no I/O in flight. */
   private awaitLegIdle(leg: Leg): void {
     if (this.drainingLegs.has(leg)) return;
     this.drainingLegs.add(leg);
@@ -221,8 +234,9 @@ export class FailureNotices implements Completion {
   }
 
   /**
-   * Writes the notice to the leg's older copy and then, in a second call, to the other copy. An
-   * error is only logged.
+   * Writes the notice to the leg's older copy and then, in a second call, to the other copy, and
+   * updates the leg's `SuperblockLocation`. An error is logged and ends the attempt. In both cases
+   * the method continues with the next leg.
    */
   private writeNotice(leg: Leg, common: CommonSuperblock, isSecondCopy: boolean): void {
     const { device } = leg;
@@ -273,12 +287,13 @@ export class FailureNotices implements Completion {
 }
 
 /**
- * Returns true if the leg is reachable, is not being removed, and is either failed or stale with
- * known contents.
+ * Returns true if the leg is failed, or is stale with contents that the bitmaps account for. The
+ * leg must also have a device, and must not be unreachable, being removed or in need of a full
+ * resync.
  *
  * A stale leg qualifies because the previous activation of the mirror may not have written its
- * notice. A leg that may have run separately does not qualify, because its superblock is the only
- * evidence of that.
+ * notice. A leg that may have been assembled separately does not qualify, because the notice would
+ * overwrite the only evidence of that split brain.
  */
 function canReceiveNotice(leg: Leg): boolean {
   const isKnownStale = leg.state === 'stale' && leg.canResyncFromBitmap;

@@ -1,6 +1,7 @@
 /*
- * Keeps a copy of the latest superblock in the mirror state file, a file on this host apart from
- * the legs, so that the next assembly can detect outdated legs.
+ * Keeps a copy of a recent superblock of a RAID 1 mirror in the mirror state file, a file on this
+ * host apart from the legs, so that the next assembly can detect outdated legs. An update is one
+ * version of the superblock, and to commit an update is to make it durable.
  *
  * The superblocks on the legs decide which legs are in sync, but they cannot reveal that all
  * present legs are old, for example after a restore from images. The daemon therefore refuses to
@@ -40,7 +41,7 @@ const GUARD_WRITE_INTERVAL = 12;
 export class RollbackGuardStore implements SuperblockStore {
   private readonly legStore: GuardedStore;
   private readonly file: MirrorStateFile;
-  /** The last superblock that the legs stored. */
+  /** The last superblock that an in-sync leg stored. Its `lost` flag may have been set since. */
   private latest: CommonSuperblock;
   private savedMembership = '';
   private savedSequence = 0;
@@ -52,6 +53,7 @@ export class RollbackGuardStore implements SuperblockStore {
     this.latest = latest;
   }
 
+  /** The error of the last write to the file, as a typed value, or null if that write succeeded. */
   get errorMessage(): StateFileUnwritable | null {
     return this.file.errorMessage;
   }
@@ -65,13 +67,19 @@ export class RollbackGuardStore implements SuperblockStore {
     return this.legStore.checkReturningLeg(leg, metadata);
   }
 
+  /** Calls `done` when the background writes to the legs and to the file have finished. */
   drain(done: () => void): void {
     this.legStore.drain(() => this.file.drain(done));
   }
 
   /**
-   * Commits `update` to the legs, and writes the file if the membership has changed or the interval
-   * has passed. `done` always receives the result from the legs.
+   * Commits `update` to the legs. If at least one in-sync leg stored the update, the method then
+   * copies it to the file, provided that the fields in `serializeMembership` have changed or
+   * GUARD_WRITE_INTERVAL updates have passed. `done` always receives the result from the legs.
+   *
+   * If the commit to the legs fails, the file is normally left alone. The exception is an update
+   * with the `lost` flag, which means that a flush failed on all in-sync legs. The previous
+   * superblock is then saved with that flag set.
    */
   commit(update: SuperblockUpdate, done: (errno: number) => void): void {
     this.legStore.commit(update, (errno) => {
@@ -102,8 +110,9 @@ export class RollbackGuardStore implements SuperblockStore {
 }
 
 /**
- * Returns a string for comparing the membership: the fields that the next assembly relies on, and
- * whose changes must therefore reach the file immediately.
+ * Returns a string of the fields that the next assembly relies on: the `clean` and `lost` flags,
+ * and the identity, state and settings of each leg. A change of this string must reach the file
+ * immediately.
  */
 function serializeMembership({ clean, lost, legs }: CommonSuperblock): string {
   const entries = legs.map(({ uuid, name, state, writeMostly, failedByHand, replaces }) => {

@@ -32,8 +32,9 @@ import type { Mirror } from '../state.ts';
 import type { StateFileUnwritable } from '../../base/reasons.ts';
 
 /**
- * Returns `common` with placeholders in the per-leg fields: an all-zero leg UUID and the smallest
- * possible leg size.
+ * Completes `common`, the superblock fields that describe the whole mirror, with placeholders for
+ * the fields that describe one leg: an all-zero leg UUID, slot 0 and the smallest possible leg
+ * size.
  */
 export function toStateFileSuperblock(common: CommonSuperblock): Superblock {
   const deviceSectors = computeMinLegSectors(common.dataSectors, common.regionSectors);
@@ -129,7 +130,10 @@ export class MirrorStateFile implements DmIoOwner {
     else done();
   }
 
-  /** Writes one copy, reports the result to `done`, and after a success writes the other copy. */
+  /**
+   * Writes one copy, reports the result to `done`, and after a success writes the other copy. An
+   * error on that second copy is ignored.
+   */
   private writeBothCopies(done: (errno: number) => void): void {
     this.writeOlderCopy((errno) => {
       done(errno);
@@ -139,9 +143,10 @@ export class MirrorStateFile implements DmIoOwner {
   }
 
   /**
-   * Before the first update, reads the file and rewrites the newest valid copy in place with FUA. A
+   * On the first write, reads the file and rewrites the newest valid copy in place with FUA. A
    * killed daemon may have left that copy only in a volatile cache, and the other copy is about to
-   * be overwritten.
+   * be overwritten, so a power failure could destroy both. `done` receives 0 or the errno of the
+   * rewrite. If no valid copy can be read, nothing is rewritten and `done` receives 0.
    */
   private rewriteExistingCopy(done: (errno: number) => void): void {
     if (this.olderCopy !== null) {
@@ -185,6 +190,7 @@ export class MirrorStateFile implements DmIoOwner {
     this.onCopyWritten(errno);
   }
 
+  /** Starts the queued write if there is one, and otherwise completes a pending `drain`. */
   private finishWrite(): void {
     this.isBusy = false;
     const { queuedWrite, onDrained } = this;

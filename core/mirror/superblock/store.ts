@@ -1,7 +1,8 @@
 /*
- * Defines how a running mirror persists its superblock, which records the state of every leg. The
- * implementations are in leg-store.ts (on the legs), file-store.ts (in the mirror state file on
- * this host) and rollback-guard.ts (both).
+ * Defines how a running RAID 1 mirror persists its superblock, which records the state of every
+ * leg. An update is one version of the superblock. The implementations are in leg-store.ts (on the
+ * legs), file-store.ts (in the mirror state file, a file on this host apart from the legs) and
+ * rollback-guard.ts (both).
  */
 
 import type { Loop } from '../../block/loop.ts';
@@ -18,7 +19,8 @@ import type { StateFileUnwritable } from '../../base/reasons.ts';
 export interface SuperblockStore {
   /**
    * Writes `update`. `done` is called once, asynchronously, with 0 when this update or a newer one
-   * is durable. Otherwise `done` receives an errno or `UPDATE_SUPERSEDED`.
+   * is durable. Otherwise `done` receives an errno, or `UPDATE_SUPERSEDED` if the leg states
+   * changed during the write so that a new update is needed.
    */
   commit(update: SuperblockUpdate, done: (errno: number) => void): void;
   /**
@@ -28,8 +30,9 @@ export interface SuperblockStore {
   drain?(done: () => void): void;
   /**
    * Checks the superblock of a leg that is being re-added. Returns null if the leg is unchanged
-   * since it left the mirror, and otherwise the reason why its contents cannot be trusted. Only
-   * stores that keep superblocks on the legs have this method.
+   * since it left the mirror, and otherwise the reason why its contents cannot be trusted. On
+   * success, the store also records where the leg's superblock is. Only stores that keep
+   * superblocks on the legs have this method.
    */
   checkReturningLeg?(leg: Leg, metadata: LegMetadata): string | null;
   /**
@@ -42,8 +45,8 @@ export interface SuperblockStore {
 }
 
 /**
- * A store that persists nothing and reports success for every commit. It serves mirrors with the
- * in-memory (`core`) log and no state directory.
+ * A store that persists nothing and reports success for every commit. It serves mirrors that have
+ * neither metadata on the legs nor a mirror state file.
  */
 export class NullSuperblockStore implements SuperblockStore {
   private loop: Loop | null = null;

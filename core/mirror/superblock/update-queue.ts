@@ -1,6 +1,7 @@
 /*
- * Serializes the superblock updates of a mirror, and makes requests wait until the state changes
- * that they depend on are durable.
+ * Serializes the superblock updates of a RAID 1 mirror, and makes requests wait until the state
+ * changes that they depend on are durable. An update is one version of the superblock, which
+ * records the state of every leg. To commit an update is to write it durably.
  *
  * This enforces invariant D2 (../invariants.md): a write that missed a leg is acknowledged only
  * after the remaining legs have recorded that leg's failure. Otherwise, after a crash, the failed
@@ -18,9 +19,9 @@
  * The I/O paths test `blocksReads`, `blocksWrites` or `blocksFlushes`, and call `wait` if
  * necessary.
  *
- * Commits can be stopped in two ways. The queue is frozen while the mirror as a whole is frozen
- * (../lifecycle.ts). It is suspended while the peer-loss policy waits for an unreachable leg from
- * which another host could start the mirror (../legs/fencing.ts).
+ * Commits can be stopped in two ways. The queue is frozen while a reload hands the legs over to a
+ * new mirror object (../lifecycle.ts). It is suspended while the `--on-peer-loss` policy waits for
+ * an unreachable leg from which another host could start the mirror (../legs/fencing.ts).
  */
 
 import { assert } from '../../base/assert.ts';
@@ -150,7 +151,8 @@ export class SuperblockUpdateQueue implements Completion {
 
   /**
    * Calls `waiter.onCommitted`, asynchronously, when all changes so far are durable or a commit
-   * fails. `blocksFlushes` must be true.
+   * fails. Starts a commit if none is in flight, which retries an earlier failed one. Call this
+   * only while `blocksFlushes` is true.
    */
   wait(waiter: CommitWaiter): void {
     assert(this.blocksFlushes, 'waiting for a metadata update that is already durable');
@@ -218,6 +220,7 @@ export class SuperblockUpdateQueue implements Completion {
 
   /**
    * Commits the current state, unless a commit is in flight or the queue is frozen or suspended.
+   * While the queue is suspended, the method schedules `complete` instead.
    */
   private startCommit(): void {
     if (this.suspended && !this.isDeferred) {
@@ -252,7 +255,11 @@ export class SuperblockUpdateQueue implements Completion {
     return version < this.ackVersion;
   }
 
-  /** Notifies the waiters that this commit decides, and starts the next commit if one is needed. */
+  /**
+   * Handles the end of a commit. A success releases the waiters whose version it covers, an errno
+   * fails all waiters, and `UPDATE_SUPERSEDED` keeps all of them waiting. The method then completes
+   * a pending `freeze`, and starts the next commit if one is needed.
+   */
   private onCommitDone(version: number, update: SuperblockUpdate, errno: number): void {
     assert(this.isCommitting, 'completed a metadata update that was not in flight');
     this.isCommitting = false;

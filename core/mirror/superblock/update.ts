@@ -18,7 +18,10 @@ import type { LegReason } from '../../base/reasons.ts';
  * sync, as of which generation, and whether the mirror was stopped cleanly.
  */
 export interface SuperblockUpdate {
-  /** Increases whenever a leg changes state, and before bitmap bits are cleared. */
+  /**
+   * A counter that increases at each activation, whenever a leg changes state, and before bits of
+   * the write-intent bitmap are cleared.
+   */
   readonly generation: number;
   /** True if all in-sync legs are flushed and identical, and nothing has been written since. */
   readonly clean: boolean;
@@ -30,8 +33,9 @@ export interface SuperblockUpdate {
   readonly lost: boolean;
   readonly legs: readonly LegRecord[];
   /**
-   * For legs with superblocks, the last update that this host recorded (rollback-guard.ts).
-   * Undefined if there is none.
+   * The ID of the superblock in this host's mirror state file, which the legs must not be behind
+   * (rollback-guard.ts). Set only when this state is loaded from that file, and undefined
+   * otherwise.
    */
   readonly seen?: UpdateId | undefined;
   /** The progress or result of the last scrub, if known. */
@@ -152,9 +156,9 @@ export function toLegEntryFields(
 }
 
 /**
- * Returns the superblock for one leg: `common` plus the leg's own fields. `oldMetadata` is always
- * null, because assembly wipes the metadata left over from growing the mirror before the first
- * update.
+ * Returns the superblock for one leg: `common` plus the leg's own fields. `oldMetadata`, the
+ * location of metadata left over from growing the mirror, is always null, because assembly wipes
+ * that metadata before the first update.
  */
 export function buildLegSuperblock(common: CommonSuperblock, leg: Leg): Superblock {
   const { uuid: legUuid, slot, deviceSectors, hasChecksums } = leg;

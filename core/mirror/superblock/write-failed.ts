@@ -8,13 +8,16 @@ import type { Mirror } from '../state.ts';
 
 /**
  * Handles a metadata write that no in-sync leg accepted, and returns the errno to report. `errnos`
- * holds the result for each of `legs`. No leg is failed, because no better leg would remain.
+ * holds the result for each of `legs`. No leg is marked as failed, because no better leg would
+ * remain.
  *
  * Metadata is written with FUA, so an error may come from a failed cache flush, which can lose
- * earlier unflushed writes too (invariant D8 in ../invariants.md). In that case the function marks
- * the unflushed regions as out of sync on the affected resyncing legs, and starts the recovery of
- * lost writes. The exception is ENOSPC from a device that never returns it for a flush, because
- * that error concerns only this write.
+ * earlier unflushed writes too (invariant D8 in ../invariants.md). The function therefore marks the
+ * unflushed regions as out of sync on the affected resyncing legs. It also has those regions
+ * rewritten on the in-sync legs, and client flushes fail until then (`handleLostWrites`).
+ *
+ * Nothing of this happens if every error is an ENOSPC from a device that never returns ENOSPC for a
+ * flush, because such an error concerns only this write.
  */
 export function handleMetadataWriteFailure(
   mirror: Mirror,
