@@ -106,6 +106,7 @@ export const CACHE_HELP = reflow(`
   single leg. May be repeated (default: none for block devices, writeback for files)
 `);
 
+/** The help text of `--log`, which selects where a mirror keeps its write-intent bitmap. */
 export const LOG_HELP = reflow(`
   type of dirty log, which holds the write-intent bitmap: "native" (in dmiod's metadata,
   normally on the legs), "disk=PATH" (a separate log device in the format of the kernel's dm-mirror) or
@@ -173,8 +174,8 @@ export function parseSocketOption(text: string): string {
 }
 
 /**
- * Returns the leg name unchanged, and rejects a name that starts with `-`. Otherwise, in `--mirror
- * --size 1G a.img`, the option `--size` would be taken as a leg.
+ * Returns the leg name unchanged, and rejects a name that starts with `-`. Without this check,
+ * commander would take `--size` for a leg in `--mirror --size 1G a.img`.
  */
 export function parseLegOption(text: string): string {
   if (!text.startsWith('-')) return text;

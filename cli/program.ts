@@ -137,8 +137,9 @@ export function makeProgram(): Command {
 }
 
 /**
- * Runs one command line (`args` excludes the program name). On failure, sets `process.exitCode` and
- * prints one line to standard error, with the reason and, if possible, a suggested next command.
+ * Runs one command line (`args` excludes the program name). On failure, does not throw, but sets
+ * `process.exitCode` and prints one line to standard error, with the reason and, if possible, a
+ * suggested next command. With `--json`, that line is a JSON object.
  */
 export async function runCommandLine(args: readonly string[]): Promise<void> {
   const program = makeProgram();
@@ -161,8 +162,9 @@ export async function runCommandLine(args: readonly string[]): Promise<void> {
 }
 
 /**
- * Converts an error to the JSON form used by the control protocol. With `--json`, a failure is one
- * JSON line on standard error, so that standard output carries only results.
+ * Converts an error to the JSON form used by the control protocol, with `message` as the text. A
+ * commander error gets the code `bad-argument`, and any other error that is not a `ControlError`
+ * gets the code `internal`.
  */
 function toJsonError(error: unknown, message: string): ReplyError {
   if (error instanceof ControlError) return { ...toReplyError(error), message };
@@ -172,7 +174,8 @@ function toJsonError(error: unknown, message: string): ReplyError {
 
 /**
  * Returns the error's message. Only a commander error can have a second line, which holds
- * commander's "Did you mean" suggestion.
+ * commander's "Did you mean" suggestion. In all other messages, newlines and other control
+ * characters are escaped.
  */
 function getErrorMessage(error: unknown): string {
   if (error instanceof CommanderError) return error.message.replace(/^error: /, '');
@@ -180,8 +183,9 @@ function getErrorMessage(error: unknown): string {
 }
 
 /**
- * Returns the exit code for an error. Commander's errors are usage errors, except those that follow
- * a requested help or version text.
+ * Returns the exit code for an error. Commander's errors are usage errors, except that commander
+ * also throws after printing a requested help or version text, which counts as success. A
+ * `ControlError` carries its own exit code, and any other error gives exit code 1.
  */
 function getExitCode(error: unknown): number {
   if (error instanceof CommanderError) return error.exitCode === 0 ? EXIT.DONE : EXIT.USAGE;

@@ -1,16 +1,17 @@
-// Shows how to use dmiod/core with files. The library needs a completion loop and objects that
+// Shows how to use dmiod/core, a user-space implementation of the kernel's dm-io, with files. The
+// library needs a completion loop, which runs the callbacks of finished requests, and objects that
 // implement `BlockDevice`. This module builds the loop on the Node.js event loop and the device on
 // node:fs.
 //
 // A bio (one I/O request) normally runs in the Node.js thread pool, concurrently with other bios. A
-// bio with the SYNC flag runs immediately on the calling thread, because that thread is blocked and
-// cannot run callbacks.
+// bio with the SYNC flag runs immediately on the calling thread, because the caller waits for the
+// result and cannot run the thread pool's callbacks meanwhile.
 import * as fs from 'node:fs';
 import { bioError, DEFAULT_LIMITS, ERRNO, Loop, MAX_SECTORS, REQ_FLAG, REQ_OP } from 'dmiod/core';
 
 /**
- * Creates a loop that delivers completions through setImmediate. `block` returns false, because
- * thread-pool I/O cannot complete while the main thread is blocked.
+ * Creates a loop that delivers completions through setImmediate. The loop refuses to block while it
+ * waits for I/O, because thread-pool I/O cannot complete while the main thread is blocked.
  */
 export function makeLoop() {
   const loop = new Loop({ wake: () => setImmediate(() => loop.run()), block: () => false });
@@ -37,6 +38,7 @@ const toErrno = (error) => (error === null ? 0 : -error.errno || ERRNO.EIO);
 /**
  * Yields [page, offset, length, file position] for each memory segment of a READ or WRITE. A WRITE
  * is truncated at byte `end`, so that a file whose size is not a multiple of 512 does not grow.
+ * Yields nothing for a FLUSH.
  */
 function* iterateSegments({ op, sector, sectors, vecs }, end) {
   let position = sector * 512;
@@ -69,7 +71,10 @@ export class FileDevice {
     this.limits = { ...DEFAULT_LIMITS, ...none, readOnly: flags === 'r' };
   }
 
-  /** Validates and starts a bio. */
+  /**
+   * Starts a bio, or completes an invalid bio with an error. A bio with the SYNC flag is performed
+   * before this method returns.
+   */
   submit(bio) {
     const error = bioError(this, bio);
     if (error !== 0) this.complete(bio, error);
@@ -96,7 +101,11 @@ export class FileDevice {
     else fs.fsync(this.fd, (error) => this.complete(bio, toErrno(error)));
   }
 
-  /** Transfers one segment asynchronously, and continues after a short read or write. */
+  /**
+   * Transfers one segment asynchronously, retrying the rest after a short read or write, and then
+   * goes on to the next segment. A read past the end of the file returns zeros. An error completes
+   * the bio, and a write that makes no progress counts as EIO.
+   */
   transferSegment(bio, segments, page, offset, length, position) {
     const step = bio.op === REQ_OP.READ ? fs.read : fs.write;
     step(this.fd, page, offset, length, position, (error, count) => {
@@ -111,7 +120,10 @@ export class FileDevice {
     });
   }
 
-  /** Performs the whole bio synchronously on the calling thread. */
+  /**
+   * Performs the whole bio, including any fsync, on the calling thread, and then completes the bio
+   * through the loop. A read past the end of the file returns zeros.
+   */
   performNow(bio) {
     const step = bio.op === REQ_OP.READ ? fs.readSync : fs.writeSync;
     try {

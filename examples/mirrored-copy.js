@@ -15,7 +15,7 @@ import { errnoName, READ, REQ_OP, WRITE } from 'dmiod/core';
 import { makeLoop, openFile } from './file-device.js';
 
 const CHUNK_SECTORS = 256; // In sectors (128 KiB). Failures are located to within one chunk.
-const LANES = 4; // Chunks in flight. One page of the dm-io reserve allows four requests.
+const LANES = 4; // Buffers that copy chunks concurrently. `dmIoGet(1)` reserves four requests.
 const [src, ...names] = process.argv.slice(2);
 if (names.length < 1 || names.length > 64) stop('usage: mirrored-copy.js SRC DST1 DST2 [DST3...]');
 
@@ -30,8 +30,8 @@ dmIoGet(1, loop);
 for (let i = 0; i < LANES; i += 1) copyNext({ data: new Uint8Array(CHUNK_SECTORS * 512) });
 
 /**
- * Starts reading the next chunk into this lane's buffer. The last lane to finish flushes the
- * destinations.
+ * Starts reading the next chunk of SRC into `chunk.data`, the buffer of one lane. If no data is
+ * left, the lane is finished, and the last lane to finish flushes the destinations.
  */
 function copyNext(chunk) {
   chunk.sector = next;
@@ -42,6 +42,10 @@ function copyNext(chunk) {
   } else if (--lanes === 0) flushDestinations();
 }
 
+/**
+ * Writes the chunk to the destinations that have not failed. Exits with status 2 if the read
+ * failed.
+ */
 function onChunkRead(errorBits, chunk) {
   if (!errorBits.isEmpty) stop(`${src}: cannot be read at byte ${chunk.sector * 512}`);
   dmIoAsyncVm(makeRegions(chunk), WRITE, chunk.data, onChunkWritten, chunk);
@@ -65,6 +69,10 @@ function onChunkWritten(errorBits, chunk, { regions }) {
   copyNext(chunk);
 }
 
+/**
+ * Starts one FLUSH request for all destinations, including failed ones, which calls `report` when
+ * it completes.
+ */
 function flushDestinations() {
   const flush = Object.assign(new DmIoRequest(), {
     op: REQ_OP.FLUSH,
@@ -75,7 +83,8 @@ function flushDestinations() {
 }
 
 /**
- * Prints each destination that failed during the copy or the final flush, and sets the exit status.
+ * Prints each destination that failed during the copy or the final flush, and sets the exit status
+ * to 1 if any did. Then releases the requests that `dmIoGet` reserved.
  */
 function report({ regions }) {
   for (const [i, name] of names.entries()) {
@@ -88,6 +97,7 @@ function report({ regions }) {
   dmIoPut(1);
 }
 
+/** Prints an error message and exits with status 2. */
 function stop(message) {
   console.error(message);
   process.exit(2);

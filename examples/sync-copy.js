@@ -42,8 +42,8 @@ dmIoPut(1);
 process.exitCode = targets.length === names.length ? 0 : 1;
 
 /**
- * Reports and removes the destinations that failed at `sector`. `errnos[i]` is the result for
- * targets[i].
+ * Reports the destinations that failed at `sector`, and removes them from `targets`, so that they
+ * get no further I/O. `errnos[i]` is the result for targets[i].
  */
 function dropFailed(errnos, sector) {
   targets = targets.filter(({ name }, i) => {
@@ -54,9 +54,10 @@ function dropFailed(errnos, sector) {
 }
 
 /**
- * Reads a chunk back, taking each page from the next destination in turn, and removes any
- * destination whose data differs. `inParts` gives each page a separate position in the `found`
- * buffer. The data of a character device is not checked.
+ * Reads `count` sectors back from sector `start`, and compares them with the source data in `sent`.
+ * Each page is read from only one destination, and the destinations take turns. A destination whose
+ * read fails or whose data differs is reported and removed from `targets`. The data of a character
+ * device is not compared. `inParts` gives each page a separate position in the `found` buffer.
  */
 function compare(start, count) {
   const alive = targets;
@@ -76,10 +77,12 @@ function compare(start, count) {
   }
 }
 
+/** Allocates the buffer for one chunk, as bio vectors of one page each. */
 function makePages() {
   return Array.from({ length: PAGES }, () => new BioVec(new Uint8Array(PAGE_SIZE), 0, PAGE_SIZE));
 }
 
+/** Prints an error message and exits with status 2. */
 function stop(message) {
   console.error(message);
   process.exit(2);

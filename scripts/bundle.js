@@ -1,7 +1,8 @@
 // Bundles the compiled code into the executables in dist/bin and the Cockpit page in dist/cockpit.
 // Loading a few bundles instead of about three hundred modules halves the startup time. The
 // unbundled code in dist/core, dist/daemon and dist/cli remains in use for tests and for the
-// `dmiod/core` library. Nothing is rebuilt if dist/bin is up to date.
+// `dmiod/core` library. The script also creates the links ./dmio and ./dmiod. It does nothing if
+// dist/bin is up to date.
 import { build } from 'esbuild';
 import { chmodSync, copyFileSync, readFileSync, readdirSync, rmSync } from 'node:fs';
 import { statSync, symlinkSync, writeFileSync } from 'node:fs';
@@ -58,8 +59,9 @@ if (changed > getNewestMtimeMs(['bin'])) {
 }
 
 /**
- * Bundles the data plane (I/O) worker thread separately. With shared chunks, the thread would load
- * unneeded code, including zod, before it could start.
+ * Bundles the data plane, the worker thread that performs the I/O, as one self-contained file. If
+ * the thread shared code files with the other bundles, it would have to load unneeded code,
+ * including the zod validation library, before it could start.
  */
 async function bundleDataPlane() {
   await build({
@@ -74,7 +76,10 @@ async function bundleDataPlane() {
   });
 }
 
-/** Builds the web page in the directory layout of a Cockpit package. */
+/**
+ * Replaces dist/cockpit with the script, style sheet, HTML file and manifest of dmiod's page for
+ * Cockpit, the web console for Linux servers.
+ */
 async function bundlePage() {
   const source = join(dist, '../cli/page');
   const cockpit = join(dist, 'cockpit');

@@ -1,6 +1,7 @@
-// The project's own ESLint restrictions: core/ never uses Node, and hot functions never allocate.
-// They are separate from eslint.config.js so that test/repository/eslint-rules.test.ts can load
-// them without the plugins, which do not work inside Jest's module sandbox.
+// The project's own ESLint restrictions: core/ must not use Node.js, and hot files (those whose
+// code runs for every I/O request) must not allocate memory per request. The rules are separate
+// from eslint.config.js so that test/repository/eslint-rules.test.ts can load them without the
+// ESLint plugins, which do not work inside Jest's module sandbox.
 import { builtinModules } from 'node:module';
 
 /** The files on the per-request I/O path, to which the `hotSyntax` rules apply. */
@@ -72,11 +73,16 @@ const NOT_THROWN = ':not(ThrowStatement *)';
 // factory runs only when the pool grows.
 const NOT_A_FACTORY = ':not(NewExpression > ArrowFunctionExpression > NewExpression)';
 
+/**
+ * Returns a selector for calls, outside constructors, of the methods that match the regular
+ * expression `names`.
+ */
 const selectCalls = (names) => `${HOT} CallExpression[callee.property.name=/^(${names})$/]`;
 
 /**
- * Returns the `no-restricted-syntax` entries for hot files. `calls` is a regular expression for the
- * banned method names.
+ * Returns the `no-restricted-syntax` entries for hot files. They ban syntax that allocates, such as
+ * closures, async functions, object and array literals, `new`, spread and bigint. `calls` is a
+ * regular expression for the names of the methods that are banned as well.
  */
 export const hotSyntax = (calls = 'subarray|slice|map|filter|bind') => [
   { selector: `${HOT} :function`, message: 'Hot file: no nested function; make it a method.' },
@@ -109,8 +115,9 @@ export const hotSyntax = (calls = 'subarray|slice|map|filter|bind') => [
 ];
 
 /**
- * The rules for core/, which may reach the outside world only through its port interfaces (Clock,
- * Log, BlockDevice, ByteStream).
+ * The rules for core/, which may reach the outside world only through interfaces that its caller
+ * implements (Clock, Log, BlockDevice, ByteStream). The rules ban Node.js modules and globals,
+ * clocks, timers and Math.random.
  */
 export const coreRules = {
   'no-restricted-imports': [

@@ -43,6 +43,7 @@ try {
   rmSync(tree, { recursive: true, force: true });
 }
 
+/** Returns the text of DEBIAN/control. The installed size is measured from the files in `tree`. */
 function formatControlFile() {
   return `Package: dmiod
 Version: ${version}

@@ -1,5 +1,6 @@
-// `npm test` runs the quick tier. `npm test -- NAME...` runs every test file with NAME in its path, from any tier
-// except the guest tests.
+// Implements `npm test`. Without arguments, runs the subset of the tests that jest.config.js calls
+// the quick tier. `npm test -- NAME...` runs every test file with NAME in its path, except the
+// tests that need a virtual machine.
 import { spawnSync } from 'node:child_process';
 
 const names = process.argv.slice(2);

@@ -1,6 +1,9 @@
 // Implements `npm run uninstall:system`, which removes what `npm run install:system` installed. Run
 // it as root, or set DESTDIR. The configuration and state files are kept unless --purge is given.
 // The legs (the files and disks that hold mirror data) are never removed.
+//
+// On a running system, the script first detaches all devices and stops the services. If the Debian
+// package is also installed, the script starts the package's daemon afterward.
 import { execFileSync, spawnSync } from 'node:child_process';
 import { existsSync, readdirSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
@@ -51,7 +54,8 @@ for (const file of files) {
 if (process.argv.includes('--purge')) purgeState();
 if (isLive) {
   execFileSync('systemctl', ['daemon-reload']);
-  // The attach units failed on stop, because their devices were already detached.
+  // Clear the failed state of the dmiod-attach@ units. Stopping those units failed, because
+  // `detachAll` had already detached their devices.
   if (isInstalled) execFileSync('systemctl', ['reset-failed', 'dmiod*']);
   if (isInstalled && hasPackage) {
     const enable = ['enable', '--now', ...services, ...attachments];
@@ -76,14 +80,15 @@ function purgeState() {
 }
 
 /**
- * Detaches every /dev/nbdN that dmiod serves. If a device stays attached, for example because it is
- * mounted, exits before anything is uninstalled.
+ * Detaches every /dev/nbdN that dmiod serves. Exits with status 1, before anything is uninstalled,
+ * if a device cannot be detached (for example because it is mounted) or if a stopped daemon has left
+ * a device attached.
  */
 function detachAll() {
   const dmio = join(root, paths.bin, 'dmio');
   const result = spawnSync(dmio, ['--json', 'attached'], { encoding: 'utf8' });
-  // The command fails (with status 3) if no daemon is running. The left-attached script covers that
-  // case.
+  // The command fails (with status 3) if no daemon is running. In that case, the left-attached
+  // script below finds the attached devices in the daemon's state file.
   const attached = result.status === 0 ? JSON.parse(result.stdout).attached : [];
   for (const { device } of attached) {
     if (spawnSync(dmio, ['detach', device], { stdio: 'inherit' }).status !== 0)

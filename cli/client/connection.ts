@@ -35,7 +35,11 @@ export class ControlConnection {
     this.socket?.destroy();
   }
 
-  /** Connects to the daemon and forwards received text to the pending calls. */
+  /**
+   * Starts connecting to the daemon, and returns the socket without waiting for the connection.
+   * Received text goes to the pending calls. A socket error, a closed socket or an invalid reply
+   * makes all pending calls fail.
+   */
   private openSocket(): Socket {
     const socket = connect(this.socketPath);
     socket.setEncoding('utf8');

@@ -67,11 +67,12 @@ export class PendingCalls {
   }
 
   /**
-   * Resolves or rejects the call that the reply belongs to. A reply with an unknown ID is ignored.
+   * Resolves or rejects the call that the reply belongs to. A reply with an unknown ID is ignored,
+   * and a reply with a null ID applies to the latest call.
    */
   private dispatchReply(reply: Reply): void {
-    // An error has a null ID if the daemon refused without reading the request's ID. Attribute such
-    // an error to the latest call.
+    // An error reply has a null ID if the daemon refused a request without reading the request's
+    // ID.
     const id = reply.id ?? this.lastId;
     const call = this.pending.get(id);
     this.pending.delete(id);

@@ -1,6 +1,7 @@
 /*
  * `dmio assemble` asks the daemon to start an existing RAID 1 mirror from the metadata on its legs
- * (the files or devices that each hold one copy of the data).
+ * (the files or devices that each hold one copy of the data). Only a mirror with the native log,
+ * which is dmiod's own format for the superblock and the write-intent bitmap, has such metadata.
  */
 
 import type { Command } from 'commander';
@@ -17,10 +18,13 @@ import {
 
 interface AssembleOptions {
   name?: string;
+  /** Skips legs that are damaged or belong to another mirror, instead of failing. */
   force?: boolean;
+  /** The location of the metadata: `internal` (on the legs) or `external:DIR`. */
   metadata?: string;
   /** False with `--no-restart`: the daemon does not start the mirror again after a restart. */
   restart: boolean;
+  /** Whether the mirror continues or suspends I/O when it loses a leg on another host. */
   onPeerLoss?: OnPeerLoss;
 }
 

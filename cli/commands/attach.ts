@@ -9,14 +9,16 @@ import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, parseCountOption, withExample } from '../context.ts';
 
 /**
- * The default is one NBD connection per CPU, up to this limit. More than four connections brought
- * no gain in measurements.
+ * Without `--connections`, the kernel gets one NBD connection per CPU, up to this limit. More than
+ * four connections brought no gain in measurements.
  */
 const MAX_DEFAULT_CONNECTIONS = 4;
 
 interface AttachOptions {
   connections?: number;
+  /** Seconds after which the kernel resends a request that has had no reply. */
   timeout?: number;
+  /** Seconds that I/O waits for a stopped daemon to return before the I/O fails. */
   deadTimeout?: number;
 }
 

@@ -1,7 +1,7 @@
 /*
- * `dmio checksums` turns data checksums on or off for a running RAID 1 mirror. Each leg (one copy
- * of the data) stores a checksum for every 4 KiB block, so that a scrub can determine which copy is
- * correct.
+ * `dmio checksums` turns data checksums on or off for a running RAID 1 mirror. With checksums on,
+ * each leg (one copy of the data) stores a checksum for every 4 KiB block, so that a scrub can
+ * determine which copy is correct.
  */
 
 import { Argument, type Command } from 'commander';
@@ -10,8 +10,9 @@ import { shellQuote } from '../../core/control/shell-quote.ts';
 import { CommandContext, withExample } from '../context.ts';
 
 /**
- * Registers `dmio checksums`. After turning checksums on, the command reminds the user that
- * existing data gets checksums only from a scrub.
+ * Registers `dmio checksums`, which prints the new setting and the daemon's warnings. After turning
+ * checksums on, the command also reminds the user to run a scrub, because existing data has no
+ * checksums until a scrub computes them.
  */
 export function addChecksums(program: Command): void {
   const command = program

@@ -32,8 +32,9 @@ export function addCompletion(program: Command): void {
 
 /**
  * Registers the hidden command `dmio complete`, which the completion scripts run. The command
- * prints one candidate per line, with a tab before the description. Device names are omitted if the
- * daemon is unreachable.
+ * prints one candidate per line, with a tab before the description. The candidates are subcommands,
+ * options and, if the command being typed takes a device, the names of the daemon's devices. If the
+ * daemon cannot list its devices, the names are silently omitted.
  */
 export function addComplete(program: Command): void {
   const command = program

@@ -11,7 +11,8 @@ import { CommandContext, resolveLegOrIndex, withExample } from '../context.ts';
 
 /**
  * Registers `dmio confirm-fenced`. The command prints the legs that the mirror has stopped waiting
- * for, and the legs that the mirror is still waiting for.
+ * for, and the legs that the mirror is still waiting for. If the mirror was not waiting for any
+ * leg, the command says so and succeeds.
  */
 export function addConfirmFenced(program: Command): void {
   const command = program

@@ -31,9 +31,15 @@ import {
 } from '../context.ts';
 
 interface CreateOptions {
+  /** The legs. A single value is split at commas. */
   mirror?: string[];
+  /** The text of a device-mapper table, or `-` to read the table from standard input. */
   table?: string;
   size?: number;
+  /**
+   * Where the write-intent bitmap is kept: `native` (in dmiod's own metadata), `disk=PATH` (on a
+   * log device in the format of dm-mirror) or `core` (only in memory).
+   */
   log?: string;
   metadata?: string;
   regionSize?: number;
@@ -51,8 +57,9 @@ interface CreateOptions {
 }
 
 /**
- * Registers `dmio create`. The command prints the leg files that were created, the device's size
- * and NBD URI, and a warning if the new files could outgrow their filesystem.
+ * Registers `dmio create`, which requires exactly one of `--mirror` and `--table`. The command
+ * prints the leg files that were created, the device's size and NBD URI, and a warning if the new
+ * files could outgrow their filesystem.
  */
 export function addCreate(program: Command): void {
   const command = program
@@ -169,7 +176,8 @@ function addTuningOptions(command: Command): void {
 
 /**
  * Returns a warning for each filesystem that has too little free space for the leg files created on
- * it. New leg files are sparse, so the shortage would otherwise show up only when writes fail.
+ * it. New leg files are sparse, so the shortage would otherwise show up only when writes fail. A
+ * leg whose directory this process cannot examine is silently skipped.
  */
 function formatFreeSpaceWarnings({ createdLegs, sizeBytes }: CreateReport): string[] {
   const disks = new Map<number, { readonly freeBytes: number; readonly legs: string[] }>();

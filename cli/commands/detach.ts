@@ -24,7 +24,11 @@ interface DetachOptions {
   timeout?: number;
 }
 
-/** Registers `dmio detach`. With `--all`, the command detaches the devices concurrently. */
+/**
+ * Registers `dmio detach`, which takes either one target (a device name or a /dev/nbdN) or `--all`,
+ * and prints each /dev/nbdN that was detached. With `--all`, the command detaches the devices
+ * concurrently, and reports only the first error if any of them fails.
+ */
 export function addDetach(program: Command): void {
   const command = program
     .command('detach')
@@ -81,8 +85,10 @@ async function listManagedAttachments(context: CommandContext): Promise<readonly
 
 /**
  * Unmounts the filesystems on `target` (a device name or a /dev/nbdN) and detaches the target,
- * retrying while the target is busy. This process runs umount itself, because the daemon may be in
- * a different mount namespace.
+ * repeating both steps while the target is busy. Errors of umount are ignored. Nothing is unmounted
+ * from a manual attachment, which is a /dev/nbdN that a user connected with nbd-client.
+ *
+ * This process runs umount itself, because the daemon may be in a different mount namespace.
  * @throws ControlError `busy` after `timeoutSeconds`, or any other error from the daemon
  *   immediately.
  */

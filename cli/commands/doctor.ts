@@ -40,8 +40,8 @@ export function addDoctor(program: Command): void {
 const VERDICT_LABELS = { ok: 'ok', warn: 'warn', bad: 'BAD' } as const;
 
 /**
- * Returns a check result that says whether the daemon answers on the control socket. An unreachable
- * daemon is only a warning.
+ * Returns a check result that says whether the daemon answers on the control socket. If the daemon
+ * is unreachable or replies with an error, the verdict is only a warning.
  */
 async function checkDaemon(context: CommandContext) {
   const name = 'daemon';

@@ -18,8 +18,11 @@ interface EventsOptions {
 const WAIT_MS = 60_000;
 
 /**
- * Registers `dmio events`. If events after the requested position have already been dropped from
- * the log, the command prints a warning to standard error.
+ * Registers `dmio events`. With `--follow`, the command keeps printing events until it is
+ * interrupted or the named device is removed.
+ *
+ * The daemon keeps a limited number of events. If it has already discarded events that follow
+ * `--after` or the last printed event, the command prints a warning to standard error.
  */
 export function addEvents(program: Command): void {
   const command = program

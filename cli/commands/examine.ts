@@ -12,8 +12,9 @@ import { resolveLegPath, CommandContext, withExample } from '../context.ts';
 import { formatColumns } from '../format/text.ts';
 
 /**
- * Registers `dmio examine`. If the leg has no usable superblock, the command fails with `bad-leg`,
- * but still prints its findings with `--json`.
+ * Registers `dmio examine`, which prints the fields of the superblock and the leg states recorded
+ * there. If the leg has no usable superblock, the command fails with `bad-leg`. With `--json`, the
+ * command prints what it found on the leg even in that case.
  */
 export function addExamine(program: Command): void {
   const command = program

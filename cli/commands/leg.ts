@@ -14,7 +14,9 @@ import { formatHealth } from '../format/health.ts';
 
 interface NewLegOptions {
   writeMostly?: boolean;
+  /** Creates the leg file if it does not exist. */
   create?: boolean;
+  /** Overwrites the leg even if it contains a filesystem or other data. */
   force?: boolean;
 }
 
@@ -51,6 +53,7 @@ export function addLeg(program: Command): void {
   addLegReplace(leg);
 }
 
+/** Registers `dmio leg add`, which adds a leg and does not wait for the leg's resync. */
 function addLegAdd(leg: Command): void {
   const command = leg
     .command('add')
@@ -78,6 +81,10 @@ function addLegAdd(leg: Command): void {
   });
 }
 
+/**
+ * Registers `dmio leg fail`, which marks a leg as failed and then prints the leg's state and the
+ * mirror's health.
+ */
 function addLegFail(leg: Command): void {
   const command = leg
     .command('fail')
@@ -104,6 +111,10 @@ function addLegFail(leg: Command): void {
   });
 }
 
+/**
+ * Registers `dmio leg remove`, which removes a leg permanently without erasing its data, and then
+ * prints the mirror's health. The output notes if outstanding I/O still keeps the leg open.
+ */
 function addLegRemove(leg: Command): void {
   const command = leg
     .command('remove')
@@ -141,6 +152,10 @@ async function fetchHealthLines(name: string, context: CommandContext): Promise<
   return devices.map(formatHealth);
 }
 
+/**
+ * Registers `dmio leg re-add`, which returns a failed, missing or stale leg to the mirror. The
+ * command prints how much data must be copied, and does not wait for the resync.
+ */
 function addLegReAdd(leg: Command): void {
   const command = leg
     .command('re-add')
@@ -176,6 +191,10 @@ function addLegReAdd(leg: Command): void {
   });
 }
 
+/**
+ * Registers `dmio leg replace`, which adds a new leg and does not wait for the leg's resync. The
+ * daemon removes the old leg when the new leg is in sync.
+ */
 function addLegReplace(leg: Command): void {
   const command = leg
     .command('replace')
@@ -235,11 +254,15 @@ function formatLegAdded(report: LegAddReport): string[] {
   ].concat(report.warnings);
 }
 
+/** Returns a label such as "data: leg 1 (/srv/b.img)", where "data" is the mirror. */
 function formatLegName({ name, index, leg }: LegReport): string {
   return `${name}: leg ${index} (${leg})`;
 }
 
-/** Returns a suffix such as ", 320 MiB to copy", or an empty string if the leg needed no resync. */
+/**
+ * Returns a suffix such as ", 320 MiB to copy", or ", 320 MiB copied" if the leg is already in
+ * sync. Returns an empty string if the leg needed no resync.
+ */
 function formatBytesToCopy({ outOfSyncBytes, state }: LegReport): string {
   if (outOfSyncBytes === 0) return '';
   const isDone = state === 'in-sync';

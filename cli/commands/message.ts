@@ -8,8 +8,9 @@ import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, withExample } from '../context.ts';
 
 /**
- * Registers `dmio message`. Unlike in dmsetup, the sector is optional: the first word is taken as
- * the sector only if that word is a number.
+ * Registers `dmio message`, which prints the target's reply, if any. The message goes to the target
+ * that contains a given sector. Unlike in dmsetup, the sector is optional: the first word is taken
+ * as the sector only if that word is a number, and the default is sector 0.
  */
 export function addMessage(program: Command): void {
   const command = program

@@ -1,7 +1,7 @@
 /*
  * `dmio monitor` delivers alerts about the daemon's RAID 1 mirrors by mail, by webhook or by
  * running a program. cli/monitor/alerts.ts decides what raises an alert, and yields the alerts in
- * batches.
+ * batches. A batch holds the alerts that one poll of the daemon found.
  */
 
 import { spawnSync } from 'node:child_process';
@@ -17,6 +17,7 @@ import { CommandContext, withExample } from '../context.ts';
 interface MonitorOptions {
   mail?: string;
   webhook?: string;
+  /** The program to run for each alert. */
   run?: string;
   test?: boolean;
 }
@@ -30,8 +31,8 @@ type Delivery = () => Promise<string | null>;
 const SENDMAIL = '/usr/sbin/sendmail';
 const SEND_TIMEOUT_MS = 30_000;
 /**
- * Attempts per delivery, spread over about ten minutes. Retries matter because a network outage can
- * be the cause of the alert.
+ * The maximum number of attempts per delivery, which are spread over about ten minutes. Retries
+ * matter because the network outage that caused an alert can also prevent its delivery.
  */
 const MAX_ATTEMPTS = 20;
 const RETRY_MS = 30_000;
@@ -47,8 +48,13 @@ const TEST_ALERT: Alert = {
 };
 
 /**
- * Registers `dmio monitor`. The command runs until it is stopped, and waits for the daemon if
- * necessary. A delivery that fails `MAX_ATTEMPTS` times is dropped.
+ * Registers `dmio monitor`. The command prints each alert and delivers it to every configured
+ * destination. It runs until it is stopped, and waits for the daemon if necessary. Later alerts
+ * wait while a failed delivery is retried, and a delivery that fails `MAX_ATTEMPTS` times is
+ * dropped.
+ *
+ * With `--test`, the command instead sends one test alert without retries and exits. It does not
+ * contact the daemon in that case.
  */
 export function addMonitor(program: Command): void {
   const command = program
@@ -122,8 +128,10 @@ async function deliverAll(deliveries: readonly Delivery[]): Promise<readonly Del
 }
 
 /**
- * Returns one delivery for each configured destination. The webhook and the program receive
- * `alert`. The mail contains `mailAlerts`, and no mail is sent if that list is empty.
+ * Returns one delivery for each configured destination, without sending anything yet. The webhook
+ * and the program receive `alert` as JSON, and the program also gets the alert's kind, device and
+ * leg (if any) as arguments. The mail contains `mailAlerts`, and no mail is sent if that list is
+ * empty.
  */
 function createDeliveries(
   alert: Alert,
@@ -146,8 +154,9 @@ function createDeliveries(
 }
 
 /**
- * Runs a program synchronously with `input` on standard input. Resolves to null if the program
- * exits with status 0, and otherwise to a description of the failure.
+ * Runs a program synchronously with `input` on standard input, and terminates the program after
+ * `SEND_TIMEOUT_MS`. Resolves to null if the program exits with status 0, and otherwise to a
+ * description of the failure.
  */
 function runProgram(
   program: string,

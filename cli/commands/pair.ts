@@ -42,8 +42,11 @@ export function addPair(program: Command): void {
 const NO_PAIRS_MESSAGE = 'No mirrors that span this host and another host were found.';
 
 /**
- * Returns a sentence that says which host serves the mirror and what the mirror is waiting for. An
- * awaited leg on another host is identified by that host's name, if known.
+ * Returns a summary that says whether this host, another host or no host serves the mirror. The
+ * summary also names the legs that are awaited, by the name of their remote host if known:
+ * - If no host serves the mirror, an awaited leg may have newer data.
+ * - If this host serves the mirror, an awaited leg was lost and I/O is suspended. The summary then
+ *   suggests `dmio confirm-fenced`.
  */
 function formatPairSummary({ name, host, served, waitsFor, sides }: Pair): string {
   const getSideName = ({ leg, host: sideHost, isHere }: PairSide): string =>
@@ -63,8 +66,8 @@ function formatPairSummary({ name, host, served, waitsFor, sides }: Pair): strin
 }
 
 /**
- * Returns the cells for one leg: location, host, state, whether a takeover from the leg keeps all
- * acknowledged writes, and name.
+ * Returns the table cells for one leg: "local" or "remote", the host, the leg's state, whether a
+ * takeover from the leg keeps all acknowledged writes (which can be unknown), and the leg's name.
  */
 function formatSideRow({ leg, host, state, isHere, mayTakeOver }: PairSide): readonly string[] {
   const unknown = 'can take over, unless the peer has written without this leg';

@@ -9,8 +9,9 @@ import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, TABLE_HELP, withExample } from '../context.ts';
 
 /**
- * Registers `dmio reload`. The request includes the working directory, so that the daemon can
- * resolve relative paths in the table.
+ * Registers `dmio reload` and its alias `dmio load`. `--table -` reads the table from standard
+ * input. The request includes the working directory, so that the daemon can resolve relative paths
+ * in the table. The command prints nothing on success, except with `--json`.
  */
 export function addReload(program: Command): void {
   const command = program

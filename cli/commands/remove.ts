@@ -1,6 +1,7 @@
 /*
- * `dmio remove` stops a device and deletes the daemon's record of that device. The data stays on
- * the legs (the underlying files or devices), so the command prints how to start the device again.
+ * `dmio remove` stops a device and deletes the device's saved definition, so that the daemon does
+ * not start the device again after a restart. The data stays on the legs (the underlying files or
+ * devices), so the command prints how to start the device again.
  */
 
 import type { Command } from 'commander';
@@ -10,8 +11,12 @@ import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, withExample } from '../context.ts';
 
 /**
- * Registers `dmio remove`. The hint for starting the device again is built first, because the hint
- * needs the device's table and status.
+ * Registers `dmio remove`. The command warns about legs that were not in sync, and prints a hint
+ * for starting the device again. The hint is built before the removal, because the device's table
+ * and status are unavailable afterward.
+ *
+ * A device that is defined in the configuration file will return by itself, so the command prints a
+ * reminder to edit that file instead of the hint.
  */
 export function addRemove(program: Command): void {
   const command = program
@@ -49,9 +54,11 @@ export function addRemove(program: Command): void {
 }
 
 /**
- * Returns a line with the command that starts the device again with its data: `dmio assemble` with
- * the in-sync legs for a mirror with the native log (dmiod's own metadata), and otherwise `dmio
- * create` with the current table. Returns no line if no such command can be built.
+ * Returns a line with the command that starts the device again with its data. For a mirror with the
+ * native log (dmiod's own on-disk metadata), the command is `dmio assemble` with the in-sync legs.
+ * For any other device, the command is `dmio create` with the current table.
+ *
+ * Returns no line if the table is unknown, or if a mirror with the native log has no in-sync leg.
  */
 async function buildRestoreHint(name: string, context: CommandContext): Promise<readonly string[]> {
   const [{ devices: tables }, { devices }, { devices: infos }] = await Promise.all([
@@ -75,7 +82,9 @@ async function buildRestoreHint(name: string, context: CommandContext): Promise<
     const access = isReadOnly ? ' as a writable device' : '';
     return [`To start it again${access}, run: dmio assemble ${args.map(shellQuote).join(' ')}`];
   }
-  // A mirror needs --force because it may overwrite its legs, which a read-only mirror with the core log never does.
+  // Creating a mirror on legs that contain data requires --force, because the mirror may overwrite
+  // the legs. The exception is a read-only mirror with the core log (a bitmap that is kept only in
+  // memory), which never writes.
   const needsForce = / mirror /.test(table) && !(isReadOnly && / mirror core /.test(table));
   const options = `${isReadOnly ? ' --read-only' : ''}${needsForce ? ' --force' : ''}`;
   return [

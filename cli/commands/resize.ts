@@ -26,8 +26,10 @@ interface RequestedSize {
 }
 
 /**
- * Registers `dmio resize`. After the device has grown, the command shows the progress of the resync
- * of the new space on a terminal.
+ * Registers `dmio resize`. Without a size, the device grows as far as its legs allow. The command
+ * prints the old and new sizes, and how to grow the filesystem on each attached /dev/nbdN. If the
+ * device has grown and standard error is a terminal, the command then shows the progress of the
+ * resync of the new space until that resync finishes or is paused.
  */
 export function addResize(program: Command): void {
   const command = program
@@ -85,7 +87,8 @@ function parseRequestedSize(text: string): RequestedSize {
 }
 
 /**
- * Asks the daemon to grow the device to the requested size, and returns the daemon's report.
+ * Asks the daemon to grow the device to the requested size, and returns the daemon's report. An
+ * increment is added to the current size, which this function queries first.
  * @throws ControlError with the daemon's error. If the legs are too small, the message is replaced
  *   by one that explains how to enlarge them.
  */

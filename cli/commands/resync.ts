@@ -10,12 +10,15 @@ import { formatResyncReport } from '../format/scrub-resync.ts';
 
 interface ResyncOptions {
   pause?: boolean;
+  /** The rate in bytes per second that the resync maintains even if clients are busy. */
   minRate?: number;
+  /** The rate limit in bytes per second. 0 means unlimited. */
   maxRate?: number;
 }
 
 /**
- * Registers `dmio resync`. The command prints the current progress and rate limits, and does not
+ * Registers `dmio resync`. Without `--pause`, the command resumes a paused resync, even if it was
+ * run only to change a rate. The command prints the current progress and rate limits, and does not
  * wait for the resync to finish.
  */
 export function addResync(program: Command): void {

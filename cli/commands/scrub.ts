@@ -21,9 +21,12 @@ import { ProgressLine } from '../terminal/screen.ts';
 
 interface ScrubOptions {
   repair?: boolean;
+  /** The path, URI or index of the leg to copy from in a repair. */
   from?: string;
+  /** Copies from the leg `from` even where the checksums show that another leg is correct. */
   force?: boolean;
   stop?: boolean;
+  /** Starts from the beginning instead of continuing a stopped scrub. */
   restart?: boolean;
   background?: boolean;
 }
@@ -31,9 +34,9 @@ interface ScrubOptions {
 const POLL_INTERVAL_MS = 250;
 
 /**
- * Registers `dmio scrub`. Without a name, the command scrubs all mirrors one after another. If
- * mismatches remain on any mirror, the command fails with `legs-differ` (exit code 13) after the
- * last scrub.
+ * Registers `dmio scrub`. Without a name, the command scrubs, one after another, all mirrors that
+ * have at least two in-sync legs. If a completed scrub leaves mismatches on any mirror, the command
+ * fails with `legs-differ` (exit code 13) after the last scrub.
  */
 export function addScrub(program: Command): void {
   const command = program

@@ -23,7 +23,10 @@ import {
   collectRepeatedOption,
 } from '../context.ts';
 
-/** Registers `dmio serve`. The command exits the process with the code that `serve` returns. */
+/**
+ * Registers `dmio serve`. The command serves the device until it is interrupted, ignores errors on
+ * standard output, and then exits the process with the exit code from daemon/serve.ts.
+ */
 export function addServe(program: Command): void {
   const command = program
     .command('serve')
@@ -91,7 +94,10 @@ export function addServe(program: Command): void {
   });
 }
 
-/** Adds the options that control how the device is exported. */
+/**
+ * Adds the options for the export name, the listening address, read-only mode, the I/O engine, TLS
+ * and access control.
+ */
 function addServerOptions(command: Command): void {
   command
     .option('--name <NAME>', 'NBD export name', 'data')

@@ -13,7 +13,9 @@ import { isTerminal, Screen, wrapLine } from '../terminal/screen.ts';
 import { plainText } from '../format/text.ts';
 
 interface StatusOptions {
+  /** Prints status lines in the format of `dmsetup status`. */
   dm?: boolean;
+  /** Reports the worst state of the selected devices in the exit code. */
   check?: boolean;
   verbose?: boolean;
   /**
@@ -24,8 +26,10 @@ interface StatusOptions {
 }
 
 /**
- * Registers `dmio status`. `--dm` and `--check` print one report, and take precedence over
- * `--watch` and `--verbose`.
+ * Registers `dmio status`. By default, the command prints the status once, and `--watch` repeats
+ * it. `--dm` prints lines in the format of `dmsetup status` instead. `--check` sets the exit code
+ * according to the worst device state, and prints a short summary unless `--dm` is also given. With
+ * `--dm` or `--check`, the options `--watch` and `--verbose` are ignored.
  */
 export function addStatus(program: Command): void {
   const command = program
@@ -101,8 +105,10 @@ export function addStatus(program: Command): void {
 }
 
 /**
- * Polls the status every `seconds` until interrupted. On a terminal, redraws the full screen and
- * keeps retrying if the daemon becomes unreachable. Otherwise, prints each changed status (with
+ * Polls the status every `seconds` until interrupted.
+ *
+ * On a terminal without `--json`, redraws the full screen, and keeps retrying if the daemon becomes
+ * unreachable after the first successful poll. Otherwise, prints each changed status (with
  * `--json`, every status) and fails on the first error.
  */
 async function watch(
@@ -141,8 +147,9 @@ async function watch(
 
 /**
  * Returns the number of characters to request for the region map, a one-line picture of the
- * mirror's dirty and out-of-sync regions. The map fills the terminal line after the label. Returns
- * undefined if no map is shown.
+ * mirror's dirty and out-of-sync regions. The map fills the terminal line after the label, within
+ * the limits `MIN_CELLS` and `MAX_CELLS`. Returns undefined with `--json` or without `--verbose`,
+ * because no map is shown then.
  */
 function getMapWidth({ isJson }: CommandContext, isVerbose: boolean): number | undefined {
   if (!isVerbose || isJson) return undefined;

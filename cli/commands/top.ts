@@ -90,7 +90,10 @@ async function printJson(
   }
 }
 
-/** Prints a timestamp and a table of rates for each interval. */
+/**
+ * Prints a timestamp and a table of rates for each interval, like iostat. This is the output when
+ * standard output is not a terminal.
+ */
 async function printBlocks(
   context: CommandContext,
   daemon: ControlConnection,
@@ -113,7 +116,8 @@ async function printBlocks(
 
 /**
  * Runs the interactive full-screen display. If the daemon becomes unreachable after the first
- * sample, the display shows the error and keeps polling.
+ * sample, the display shows the error and keeps polling. After `count` polls, restores the terminal
+ * and prints the last frame as ordinary output.
  */
 async function drawScreen(
   daemon: ControlConnection,

@@ -6,7 +6,10 @@ import { ControlError } from '../../core/control/error.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, withExample } from '../context.ts';
 
-/** Registers `dmio version`. */
+/**
+ * Registers `dmio version`. If the daemon is unreachable, the command prints only the client's
+ * version and then fails with exit code 3.
+ */
 export function addVersion(program: Command): void {
   const command = program
     .command('version')

@@ -1,7 +1,7 @@
 /*
  * `dmio wait` blocks until one of the daemon's devices has started, is in sync, or has had a new
- * event. The command sends one request, which the daemon answers when the condition holds or the
- * timeout expires.
+ * event, such as a change in the state of a mirror. The command sends one request, which the daemon
+ * answers when the condition holds, the device fails or the timeout expires.
  */
 
 import type { Command } from 'commander';
@@ -13,11 +13,17 @@ import { callWithProgress } from '../terminal/progress.ts';
 interface WaitOptions {
   started?: boolean;
   inSync?: boolean;
+  /** Waits until the device's event counter is greater than this number, like `dmsetup wait`. */
   event?: number;
+  /** The time limit in seconds. By default, there is no limit. */
   timeout?: number;
 }
 
-/** Registers `dmio wait`. On a terminal, the command shows resync progress while waiting. */
+/**
+ * Registers `dmio wait`, which requires exactly one of `--started`, `--in-sync` and `--event`. On a
+ * terminal, the command shows resync progress while waiting. On success, it prints the device's
+ * state and event counter.
+ */
 export function addWait(program: Command): void {
   const command = program
     .command('wait')

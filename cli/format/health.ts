@@ -28,7 +28,11 @@ const HEALTH_COLORS: Readonly<Record<Health, Color>> = {
   FAILED: 'red',
 };
 
-/** Returns one line for each summarized device, or a single line if several devices are all healthy. */
+/**
+ * Returns the health summary of each device that `summarizedDevices` selects, one per line. If
+ * there are several devices and none needs attention, returns a single line that says so. Returns
+ * no lines if there are no devices.
+ */
 export function formatHealthLines(devices: readonly DeviceStatus[]): Line[] {
   const summarized = summarizedDevices(devices);
   if (summarized.length === 0 && devices.length > 0) {
@@ -40,7 +44,11 @@ export function formatHealthLines(devices: readonly DeviceStatus[]): Line[] {
   );
 }
 
-/** Returns the devices that get a summary line of their own: the only device, or those that need attention. */
+/**
+ * Returns the devices that get a summary line of their own. A single device always does. Of several
+ * devices, only those that need attention do, which means that they have a warning or are degraded,
+ * resyncing, inconsistent, suspended or failed.
+ */
 export function summarizedDevices(devices: readonly DeviceStatus[]): readonly DeviceStatus[] {
   return devices.length === 1 ? devices : devices.filter(needsAttention);
 }
@@ -94,9 +102,13 @@ function describeRedundancy(device: DeviceStatus): string {
 }
 
 /**
- * Returns advice for a degraded or resyncing mirror. The advice covers one leg: the first leg that
- * is inactive or unreachable, or else the first leg that is resyncing. A degraded mirror with
- * neither kind of leg needs an additional leg.
+ * Returns advice for a degraded or resyncing mirror. The first case that applies supplies the
+ * advice:
+ * 1. A leg is failed, missing, stale or unreachable: how to recover the first such leg. A leg that
+ *    is already being replaced does not count.
+ * 2. The resync is paused: how to resume it.
+ * 3. A resync is running: how to wait for it.
+ * 4. Otherwise, the mirror has too few legs: how to add one.
  */
 function describeNextStep(device: DeviceStatus): string {
   const { legs, resync, state } = device;
@@ -117,8 +129,12 @@ function describeNextStep(device: DeviceStatus): string {
 }
 
 /**
- * Returns advice on how to recover or replace an inactive or unreachable leg. `name` is the device
- * name, quoted for the shell.
+ * Returns advice for a leg that is failed, missing, stale or unreachable. The advice is to check
+ * the network if the leg is still in sync, and to replace the leg after EIO or after dmiod has
+ * given up re-adding it. In the other cases, the advice gives the command that re-adds the leg, or
+ * says that dmiod will retry by itself.
+ *
+ * `name` is the device name, already quoted for the shell.
  */
 function describeRemedy(name: string, { leg, state, cause, recovery }: LegStatus): string {
   if (state === 'in-sync') return `${leg} is unreachable. Check its server and the network.`;

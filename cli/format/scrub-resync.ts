@@ -1,6 +1,6 @@
 /**
- * Formats scrub results, resync progress and events for the output of `dmio`. These functions do no
- * I/O.
+ * Formats scrub results, resync progress and entries of the daemon's event log for the output of
+ * `dmio`. These functions do no I/O.
  *
  * A leg is one copy of a RAID 1 mirror's data. A scrub compares the in-sync legs, and a mismatch is
  * a range of 512-byte sectors in which they differ. A resync copies data to a leg that is new or
@@ -61,10 +61,14 @@ function formatComparedBytes({ doneBytes, outOfSyncSectors, holeSectors }: Scrub
 
 /**
  * Returns a description of the unrepaired mismatches and the command that repairs them, or null if
- * no mismatch is known. In order of preference, the advice is to repair by checksum, by majority
- * vote (unless the last scrub already tried that), or from a leg that the user chooses. If the
- * checksums contradict the leg that the user chose for the last scrub, the advice also shows how to
- * force that choice.
+ * no mismatch is known. The first case that applies supplies the advice:
+ * 1. The checksums identify the correct copy: repair from that copy. If the user chose another leg
+ *    with `--from` in the last scrub, the advice also shows how to enforce that choice with
+ *    `--force`.
+ * 2. More than two legs are in sync, at least two of them may vote, and the last scrub did not
+ *    already try a vote: repair by majority vote. A leg that was resynced from another leg may not
+ *    vote, because it is not an independent copy.
+ * 3. Otherwise: repair from a leg that the user chooses.
  */
 export function formatMismatchAdvice(
   name: string,
@@ -121,8 +125,9 @@ function formatScrubFindings(scrub: ScrubStatus): string {
 }
 
 /**
- * Returns the output of `dmio scrub`: the summary line, followed by the mismatched and unreadable
- * ranges. `legs` supplies the name for each leg index.
+ * Returns the output of `dmio scrub`: the summary line, followed by up to `MAX_RANGES_SHOWN`
+ * mismatched ranges and as many unreadable ranges. `legs` supplies the name for each leg index. If
+ * `scrub` is null, the output says that no scrub has run.
  */
 export function formatScrubReport(
   name: string,
@@ -164,6 +169,10 @@ function formatMismatch(found: ScrubMismatch, getLegName: (leg: number) => strin
     : `${summary}; ${correctLeg} is correct${end}`;
 }
 
+/**
+ * Returns text such as "sectors 8-15 (byte 4096, 4 KiB)" for `sectors` sectors starting at
+ * `sector`.
+ */
 function formatSectorRange(sector: number, sectors: number): string {
   const range = sectors === 1 ? `sector ${sector}` : `sectors ${sector}-${sector + sectors - 1}`;
   return `${range} (byte ${sectorsToBytes(sector)}, ${formatBytes(sectorsToBytes(sectors))})`;

@@ -58,6 +58,7 @@ function formatOpRows(label: string, io: IoCounts): string[][] {
   return used.map(([op, counts], i) => [i === 0 ? label : '', op, ...formatCountCells(counts)]);
 }
 
+/** Returns the cells from "requests" to "max", in the order of `STATS_HEADER`. */
 function formatCountCells({
   requests,
   errors,
@@ -163,8 +164,9 @@ function diffIoCounts(before: IoCounts | undefined, now: IoCounts): IoCounts {
 }
 
 /**
- * Subtracts the counters and the latency histogram of one operation. If the request count went
- * down, the device was restarted, so the earlier sample is ignored.
+ * Returns the counters of one operation for the interval between two samples. The mean, the
+ * percentiles and the maximum latency are computed for that interval alone. If the request count
+ * went down, the device was restarted, so the earlier sample is ignored.
  */
 function diffOpCounts(earlier: OpCounts | undefined, now: OpCounts): OpCounts {
   const before = earlier === undefined || earlier.requests > now.requests ? undefined : earlier;

@@ -59,7 +59,8 @@ export function formatDeviceList(report: ListReport): Line[] {
 
 /**
  * Returns the output of `dmio status`: the health summary, followed by a block for each device.
- * `isVerbose` adds the region counts, the region map and the event number.
+ * `isVerbose` adds the region counts, the region map (a one-line picture of the dirty and
+ * out-of-sync regions) and the device's event counter.
  */
 export function formatStatus(devices: readonly DeviceStatus[], isVerbose: boolean): Line[] {
   if (devices.length === 0) return ['no devices'];
@@ -161,8 +162,9 @@ export function formatAttached({ attached }: AttachedReport): string[] {
 }
 
 /**
- * Returns the cells for a leg: state, name and details. If another of `legs` is replacing this leg,
- * a note about the replacement is shown instead of the leg's own recovery note.
+ * Returns the cells for a leg: state, name and details. The details normally include the recovery
+ * note, which says whether and when dmiod will retry the leg. If another of `legs` is replacing
+ * this leg, a note about the replacement is shown instead.
  */
 function formatLegRow(leg: LegStatus, legs: readonly LegStatus[]): string[] {
   const next = legs.find(({ replaces }) => replaces === leg.leg);
@@ -171,8 +173,9 @@ function formatLegRow(leg: LegStatus, legs: readonly LegStatus[]): string[] {
 }
 
 /**
- * Returns the leg's flags and nonzero counters, the reason for the leg's state, and the recovery
- * note.
+ * Returns one string with the amount of out-of-sync data, the write-mostly flag, the leg that this
+ * leg replaces, the error and repair counts, the reason for the leg's state, and the recovery note.
+ * Parts that are zero or absent are omitted.
  */
 function formatLegDetails({ outOfSyncBytes, errors, reason, ...leg }: LegStatus): string {
   const parts = formatErrorCounts(errors);
@@ -186,6 +189,7 @@ function formatLegDetails({ outOfSyncBytes, errors, reason, ...leg }: LegStatus)
   return [counts, reason, leg.note].filter((part) => part !== null).join('; ');
 }
 
+/** Returns a phrase such as "2 read errors" for each nonzero counter. */
 function formatErrorCounts({ read, write, flush, resync, timeout = 0 }: LegErrors): string[] {
   const kinds: [number, string][] = [
     [read, 'read error'],
@@ -220,8 +224,9 @@ function formatRegionMap(map: string, regions: number): string[][] {
 }
 
 /**
- * Returns the progress of a resync. If every leg is in sync, as during a resync after a crash, the
- * text notes that no leg is being rebuilt.
+ * Returns the progress of a resync, and says if the resync is paused. If every leg is in sync, as
+ * during a resync after a crash, the text adds "(all legs are active)" to show that no leg is being
+ * rebuilt.
  */
 function formatResync({ paused, ...progress }: ResyncStatus, legs: readonly LegStatus[]): string {
   const parts = formatProgressParts(progress);
@@ -287,8 +292,9 @@ const CHECK_EXIT_CODES: readonly (readonly [DeviceState, number])[] = [
 ];
 
 /**
- * Returns the exit code for the worst state among the devices. If all devices are in sync but a
- * scrub found mismatches that remain unrepaired, returns `EXIT.DIFFER`.
+ * Returns the exit code for the worst state among the devices, or 0 if there are no devices. If all
+ * devices are in sync but a scrub found mismatches that remain unrepaired, returns `EXIT.DIFFER`
+ * (13).
  */
 export function getCheckExitCode(devices: readonly DeviceStatus[]): number {
   const worst = CHECK_EXIT_CODES.find(([state]) =>

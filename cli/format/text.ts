@@ -25,7 +25,8 @@ const STATE_COLORS: Readonly<Record<DeviceState | LegState | 'slow', Color>> = {
 };
 
 /**
- * A state of a device or leg as displayed. `slow` is an in-sync leg with unusually high latency.
+ * The displayed state of a device or of a leg (one copy of a RAID 1 mirror's data). `slow` is an
+ * in-sync leg with unusually high latency.
  */
 export type ShownState = keyof typeof STATE_COLORS;
 
@@ -45,8 +46,8 @@ export function withText(line: Line, text: string): Line {
 }
 
 /**
- * Returns the index at which `formatColumns` places the given column (numbered from 0), not
- * counting the indent.
+ * Returns the character position at which `formatColumns` places the given column (numbered from
+ * 0), not counting the indent.
  */
 export function columnStart(rows: readonly (readonly string[])[], column: number): number {
   const widths = Array.from({ length: column }, (_, i) =>
@@ -111,8 +112,8 @@ export function formatProgressParts(progress: Progress): string[] {
 }
 
 /**
- * Returns the progress as one line. The byte counts are omitted if the line would be longer than
- * `width`.
+ * Returns the progress as one line, which ends with "paused" if the work is paused. The byte counts
+ * are omitted if the line would be longer than `width`. The result can still exceed `width`.
  */
 export function formatProgress(progress: Progress, width: number): string {
   const parts = formatProgressParts(progress);

@@ -86,6 +86,7 @@ export function appendHistory(
   return next;
 }
 
+/** Returns the bytes read and written. Discards and write-zeroes requests do not count. */
 const sumTransferredBytes = ({ read, write }: IoCounts): number => read.bytes + write.bytes;
 
 /**
@@ -98,8 +99,13 @@ function computeLatencyUs({ read, write }: IoCounts, ratio: number): number | nu
 }
 
 /**
- * Returns the view after a key press. `key` is a character or a key name from `parseKeys`. Unknown
- * keys leave the view unchanged.
+ * Returns the view after a key press. `key` is a character or the name of a special key.
+ * - `up` or `k`, and `down` or `j`, move the selection.
+ * - `enter` shows the details of the selected device, and `escape` returns to the list.
+ * - A digit from 1 to 9 shows the details of the device at that position in the list.
+ * - `s` switches to the next sort order.
+ *
+ * Other keys leave the view unchanged.
  */
 export function handleKey(view: TopView, key: string, model: TopModel): TopView {
   const names = sortDevices(model, view).map(({ name }) => name);
@@ -128,8 +134,8 @@ const STATES_BY_SEVERITY: readonly DeviceState[] = [
 
 /**
  * Returns the devices in display order: by name, or with the highest throughput, highest p99
- * latency or worst state first. Among devices in the same state, those with a slow leg come first.
- * Ties are sorted by name.
+ * latency or worst state first. When sorting by state, a device with a slow leg comes before the
+ * other devices in the same state. Ties are sorted by name.
  */
 function sortDevices({ devices, counts }: TopModel, { sort }: TopView): readonly DeviceStatus[] {
   const findIoCounts = (name: string): IoCounts | undefined =>
@@ -151,7 +157,11 @@ interface Terminal extends TerminalSize {
   readonly ramp: string;
 }
 
-/** Returns the lines of the whole screen. The last line lists the available keys. */
+/**
+ * Returns the lines of the whole screen: either the details of the selected device, or the health
+ * summary and the list of devices. The list is scrolled so that the selected device is visible. The
+ * last line lists the available keys.
+ */
 export function renderTopFrame(
   model: TopModel,
   view: TopView,
@@ -197,8 +207,9 @@ function padFrame(rows: number, columns: number, body: readonly Line[], keys: st
 }
 
 /**
- * Returns the first health summary, wrapped to `columns`, and a count of the other devices that
- * need attention.
+ * Returns the health summary of the first device that needs attention, wrapped to `columns`, and a
+ * line with the number of other such devices. If no device needs attention, the summary says that
+ * the devices are healthy.
  */
 function formatHealthSummary(devices: readonly DeviceStatus[], columns: number): readonly Line[] {
   const [first = '', ...more] = formatHealthLines(devices);
@@ -267,8 +278,8 @@ function formatTableHeader({ label, history }: Layout, seconds: number): string 
 
 /**
  * Returns the rows of one device in the list view: the device, each leg, and the progress of a
- * running resync or scrub. A device with a problem, or an inactive leg, shows the reason instead of
- * rates. `position` is the device's index in the list.
+ * running resync or scrub. A device with a problem, and a leg that is failed, missing or stale,
+ * show the reason instead of rates. `position` is the device's index in the list.
  */
 function formatDeviceRows(
   device: DeviceStatus,
@@ -330,8 +341,8 @@ function truncateMiddle(text: string, width: number): string {
 const PROGRESS_INDENT = '   resync  ';
 
 /**
- * Returns the reason why a leg is inactive, preceded by the leg's path unless the label already
- * shows the path.
+ * Returns the reason why a leg is failed, missing or stale. The leg's path precedes the reason
+ * unless `hasPath` says that the label already shows the path.
  */
 function formatInactiveReason({ leg, reason, note }: LegStatus, hasPath: boolean): string {
   const why = reason ?? note ?? '';
@@ -352,7 +363,10 @@ function findPeakThroughput(
   return Math.max(1, ...keys.flatMap((key) => history.get(key)?.slice(-width) ?? []));
 }
 
-/** Returns the numeric cells of a row, right-aligned under `COLUMN_HEADERS`. */
+/**
+ * Returns the numeric cells of a row, right-aligned under `COLUMN_HEADERS`: bytes read and written
+ * per second, requests of all types per second, and the p50 and p99 latency of reads and writes.
+ */
 function formatRateCells(io: IoCounts, seconds: number): string[] {
   const requests = Object.values(io).reduce((sum, op) => sum + op.requests, 0);
   const cells = [
@@ -424,11 +438,13 @@ function formatOpRows(label: string, io: IoCounts, seconds: number): string[][] 
 
 /** Formats a byte count with at most three digits and a binary unit, for example `1.2M`. */
 const formatShortBytes = (value: number): string => formatScaled(value, 1024, 'BKMGTP');
+/** Formats a count with at most three digits and a decimal unit, for example `1.2k`. */
 const formatShortCount = (value: number): string => formatScaled(value, 1000, ' kMG').trim();
 
 /**
- * Divides `value` by `step` until at most three digits remain, and appends the matching character
- * of `units`.
+ * Divides `value` by `step` until at most three digits remain before the decimal point, and appends
+ * the character of `units` whose index is the number of divisions. A divided value below 10 gets
+ * one decimal place.
  */
 function formatScaled(value: number, step: number, units: string): string {
   let unit = 0;

@@ -45,8 +45,9 @@ interface Completions {
 }
 
 /**
- * Finds the deepest subcommand that the words in `typed` name, and returns the candidates that can
- * follow that subcommand.
+ * Finds the deepest subcommand that the words in `typed` name, and returns all subcommands and
+ * options that can follow that subcommand. Other typed words are ignored. The shell, not this
+ * function, matches the candidates against the word being completed.
  */
 export function findCompletions(program: Command, typed: readonly string[]): Completions {
   let command = program;

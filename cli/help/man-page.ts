@@ -95,8 +95,9 @@ export function renderManPage(program: Command): string {
 }
 
 /**
- * Returns a subsection for each visible subcommand, descending into groups such as `dmio leg`.
- * `path` is the full name of `command`.
+ * Returns the roff lines of a subsection for each visible subcommand except `help`. A group such as
+ * `dmio leg` gets no subsection of its own, but one for each of its subcommands. `path` is the full
+ * name of `command`, such as "dmio leg".
  */
 function renderCommands(command: Command, path: string): readonly string[] {
   const help = command.createHelp();

@@ -1,7 +1,8 @@
 /**
  * Suggests what to type next after a `dmio` command has failed. The suggestion is appended to the
  * error message. All guessing about what the user meant is kept in this module, whether the
- * argument parser (commander) or the daemon detected the error.
+ * argument parser (commander) or the daemon detected the error. A leg is a file or device that
+ * holds one copy of a RAID 1 mirror's data.
  */
 import { resolve } from 'node:path';
 import type { Command } from 'commander';
@@ -49,7 +50,12 @@ const ERRORS_NEEDING_EXAMPLE = new Set([
 
 /**
  * Returns text to append to the error message, starting with ". ", or an empty string if there is
- * no suggestion.
+ * no suggestion. The first of these cases that applies supplies the text:
+ * 1. After a usage or "not found" error, a corrected command line, if `COMMAND_REWRITES` changes
+ *    the line.
+ * 2. If the first leg of a new mirror was refused because it contains data, a wipefs command.
+ * 3. After any other `ControlError`, the result of `suggestFromStatus`, which may query the daemon.
+ * 4. After a parser error in `ERRORS_NEEDING_EXAMPLE`, an example of the subcommand.
  */
 export async function suggestNextStep(error: unknown, program: Command): Promise<string> {
   const isUsage = error instanceof CommanderError;
@@ -65,7 +71,8 @@ export async function suggestNextStep(error: unknown, program: Command): Promise
   }
   const refusal = isUsage ? undefined : error.refusal;
   // The first leg of a new mirror is the source of the initial resync, so `--force` would keep the
-  // data on that leg. To start with an empty mirror, the user has to erase the signature.
+  // data on that leg. To start with an empty mirror, the user has to erase the leg's filesystem
+  // signature.
   if (refusal?.code === 'leg-has-data' && refusal.isSource) {
     return `. To erase the existing data instead, run: wipefs -a ${shellQuote(refusal.leg)}`;
   }

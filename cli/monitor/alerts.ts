@@ -47,7 +47,8 @@ const ALERT_EVENT_KINDS = new Set([
 const WAIT_MS = 60_000;
 const RETRY_MS = 1000;
 /**
- * How long the daemon may be unreachable before an alert is raised. The delay allows for a restart.
+ * How long a request to the daemon is retried before an alert is raised. The delay gives the daemon
+ * time to restart.
  */
 const DAEMON_DOWN_TIMEOUT_MS = 60_000;
 const DAEMON_DOWN_MESSAGE =
@@ -57,8 +58,8 @@ const DAEMON_DOWN_MESSAGE =
 const WITH_HEALTH = new Set(['leg-failed', 'device-io-suspended']);
 
 /**
- * The condition of a whole device. Every change raises an alert. `safe` means that the device has
- * no known problem.
+ * The condition of a whole device. Every change of the kind or the cause raises an alert. `safe`
+ * means that the device has no known problem.
  */
 interface Condition {
   readonly kind: 'safe' | 'degraded' | 'failed';
@@ -70,10 +71,12 @@ const HEALTHY_CONDITION: Condition = { kind: 'safe', cause: null };
 type DaemonClient = Pick<CommandContext, 'call'>;
 
 /**
- * Yields batches of alerts forever. A batch holds the alerts found in one poll of the daemon, and
- * the first poll reports the problems that already exist. If the daemon is unreachable, the
- * generator keeps retrying and yields an alert after `timeoutMs`. The daemon's event log survives a
- * restart, so the generator then continues after the last event that it has seen.
+ * Yields batches of alerts forever. A batch holds the alerts found in one poll of the daemon. The
+ * first poll reports the devices that are already degraded or failed, but no earlier events.
+ *
+ * If the daemon is unreachable, the generator keeps retrying and yields an alert after `timeoutMs`.
+ * The daemon's event log survives a restart, so the generator then continues after the last event
+ * that it has seen.
  */
 export async function* followAlerts(
   daemon: DaemonClient,
@@ -124,8 +127,12 @@ function eventToAlert(event: EventStatus, devices: readonly DeviceStatus[]): Ale
 }
 
 /**
- * Returns the current condition of a device. Returns undefined during a resync, because the
- * previous condition lasts until the resync finishes.
+ * Returns the current condition of a device:
+ * - `failed` if the device has failed.
+ * - `safe` if the device is in sync and has no warning. A mirror must also be able to lose any one
+ *   leg without losing data.
+ * - undefined during a resync, because the previous condition lasts until the resync finishes.
+ * - `degraded` in all other cases, including a suspended device.
  */
 function getCondition(device: DeviceStatus): Condition | undefined {
   const { state, cause, legs } = device;
@@ -136,9 +143,10 @@ function getCondition(device: DeviceStatus): Condition | undefined {
 }
 
 /**
- * Returns one mail, including headers, for a batch of alerts. `prefix` starts the subject and the
- * body. An alert about a device's condition is left out if another alert already includes that
- * device's health.
+ * Returns one mail, including headers, for a batch of alerts. The first alert supplies the subject,
+ * and the body has one line per distinct message. `prefix` starts the subject and the body. An
+ * alert about a device's condition is left out if another alert already includes that device's
+ * health.
  */
 export function formatMail(alerts: readonly Alert[], address: string, prefix: string): string {
   const covered = new Set(
@@ -154,9 +162,10 @@ export function formatMail(alerts: readonly Alert[], address: string, prefix: st
 }
 
 /**
- * Repeats `request` until the daemon is reachable, and returns the result. If the daemon stays
- * unreachable for `timeoutMs`, yields a `daemon-gone` alert, because no device is being served, and
- * later a `daemon-back` alert. Other errors are rethrown.
+ * Repeats `request` every second until the daemon is reachable, and returns the result. If the
+ * daemon is unreachable `timeoutMs` or more after the start of the first attempt, yields one
+ * `daemon-gone` alert, and then a `daemon-back` alert when the request succeeds. Errors other than
+ * `unreachable` are rethrown.
  */
 async function* retryUntilReachable<T>(
   request: () => Promise<T>,

@@ -71,8 +71,8 @@ export function getDeviceActions({ name, attached }: DeviceStatus): readonly Act
 }
 
 /**
- * Returns the actions for a leg of the named device: replace, and either fail an active leg or
- * re-add an inactive leg.
+ * Returns the actions for a leg of the named device. Every leg can be replaced. A leg that is in
+ * sync or resyncing can also be marked as failed, and any other leg can be re-added.
  */
 export function getLegActions(device: string, { leg, state }: LegStatus): readonly Action[] {
   const isActive = state === 'in-sync' || state === 'resyncing';

@@ -10,16 +10,21 @@ import type { HistoryReport, IoHistory } from '../../core/control/status.ts';
 import { formatLatency } from '../format/stats.ts';
 
 /**
- * The CSS variables for the line colors. The legend lists the legs in order, so that values
- * can be matched to legs without distinguishing the colors.
+ * The CSS variables for the line colors, which are reused if there are more than four lines. The
+ * legend lists the legs in order, so that values can be matched to legs without distinguishing the
+ * colors.
  */
 const LINE_COLORS = ['--line-0', '--line-1', '--line-2', '--line-3'];
 const HEIGHT = 160;
+/**
+ * The grid steps of the throughput chart, so that its labels are round numbers of KiB/s or MiB/s.
+ */
 const POWERS_OF_TWO = Array.from({ length: 45 }, (_, i) => 2 ** i);
 
 interface ChartProps {
   readonly title: string;
   readonly history: HistoryReport;
+  /** Picks the values to plot from the history of the clients or of one leg. Null is a gap. */
   readonly selectSeries: (io: IoHistory) => readonly (number | null)[];
   readonly formatValue: (value: number) => string;
   /**

@@ -76,8 +76,8 @@ export class CockpitClient {
 }
 
 /**
- * Runs `dmio` on the host with the privileges of the Cockpit session, and returns the standard
- * output.
+ * Runs `dmio` on the host, with administrative access if the Cockpit session has it, and returns
+ * the standard output.
  * @throws Error with the message that `dmio` or Cockpit reported.
  */
 export async function runDmio(args: readonly string[]): Promise<string> {

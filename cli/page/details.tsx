@@ -13,7 +13,10 @@ interface DetailsProps {
   readonly details: DeviceDetails | null;
 }
 
-/** Renders the action buttons and each available detail, with the newest event first. */
+/**
+ * Renders the device's action buttons, followed by the region map, the charts and the events, each
+ * only if the daemon has sent it. The newest event comes first.
+ */
 export function Details({ device, details }: DetailsProps) {
   const { map = null, history = null, events = [] } = details ?? {};
   return (

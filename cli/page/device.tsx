@@ -36,6 +36,11 @@ interface DeviceProps {
  */
 export const Device = memo(DeviceSection);
 
+/**
+ * Renders the device's name, state, size, resync progress and legs. The name is a link that opens
+ * or closes the section. An open section also has the health summary, the action buttons and the
+ * details.
+ */
 function DeviceSection({ device, isOpen, details, isHealthShownAbove }: DeviceProps) {
   const { name, state, sizeBytes, legs, resync } = device;
   const address = `#/${encodeURIComponent(name)}`;
@@ -69,7 +74,10 @@ interface LegProps {
   readonly children: ComponentChildren;
 }
 
-/** Renders the row of one leg. `children` holds the leg's action buttons. */
+/**
+ * Renders the row of one leg: its state, path and index, and any read latency, out-of-sync amount
+ * and explanation of the state. `children` holds the leg's action buttons.
+ */
 function Leg({ leg, children }: LegProps) {
   const { index, state, readLatencyUs, outOfSyncBytes, reason, note, replaces } = leg;
   const details = [

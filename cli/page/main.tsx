@@ -18,6 +18,7 @@ import { plainText } from '../format/text.ts';
 interface Overview {
   /** The status of all devices, or null if the daemon has not answered. */
   readonly devices: readonly DeviceStatus[] | null;
+  /** The region map, I/O history and events of each device that a tab has open. */
   readonly details: readonly DeviceDetails[];
   /** The reason why the last poll failed, or null if the poll succeeded. */
   readonly connectionError: string | null;
@@ -50,7 +51,8 @@ function getDeviceFromUrl(): string | null {
 
 /**
  * Merges a poll result into the displayed data. The previous device list is kept if the poll
- * failed, and the previous details of this tab's open device are kept if the result has none.
+ * failed. The previous details of this tab's open device are kept if the result has none for that
+ * device.
  */
 function mergeOverview(
   before: Overview,
@@ -67,8 +69,8 @@ function mergeOverview(
 }
 
 /**
- * Renders the health summary and a section for each device. If there is only one device, that
- * device is always open.
+ * Starts the polling, and renders any connection error, the health summary and a section for each
+ * device. The URL selects the open device. If there is only one device, that device is always open.
  */
 function Page() {
   const [overview, setOverview] = useState<Overview>({
@@ -116,9 +118,9 @@ function Page() {
 const deviceCache = new Map<string, { readonly text: string; readonly device: DeviceStatus }>();
 
 /**
- * Returns the previous status object of a device if the content is unchanged. The memoized `Device`
- * component compares props by identity, so a change to one of 200 devices renders only that device
- * again.
+ * Returns the cached status object of a device if the content is unchanged, and otherwise caches
+ * and returns `device`. The memoized `Device` component compares props by identity, so a change to
+ * one of 200 devices renders only that device again.
  */
 function reuseIfUnchanged(device: DeviceStatus): DeviceStatus {
   const text = JSON.stringify(device);

@@ -1,10 +1,11 @@
 /*
- * Shares one polling loop among all browser tabs that show dmiod's Cockpit page, so that ten tabs
- * cost the daemon as much as one.
+ * Shares one polling loop among all browser tabs that show dmiod's page in Cockpit (the web console
+ * for Linux servers), so that ten tabs cost the daemon as much as one.
  *
- * Each visible tab requests the same Web Lock. The tab that holds the lock is the leader: it polls
- * once per second and broadcasts each result to the other tabs. The leader releases the lock when
- * it becomes hidden, because browsers throttle the timers of hidden tabs.
+ * Each visible tab requests the same Web Lock, which is a mutex that the browser shares between
+ * tabs. The tab that holds the lock is the leader: it polls once per second and broadcasts each
+ * result to the other tabs. The leader releases the lock when it becomes hidden, because browsers
+ * throttle the timers of hidden tabs.
  *
  * A tab can have one subscription, which is a key for extra data that the leader should fetch (in
  * practice, the name of the device whose details the tab shows).
@@ -80,8 +81,8 @@ export class SharedPoll<T> {
   }
 
   /**
-   * Waits for the lock and then polls until this tab is hidden. Does nothing if the tab is hidden
-   * or is already a candidate.
+   * Waits for the lock and then polls until this tab is hidden. If the browser offers no Web Locks,
+   * polls without the lock. Does nothing if the tab is hidden, or already holds or awaits the lock.
    */
   private async runForLeader(): Promise<void> {
     if (document.hidden || this.isCandidate) return;
@@ -94,6 +95,10 @@ export class SharedPoll<T> {
     void this.runForLeader();
   }
 
+  /**
+   * Polls once per second until this tab is hidden, and passes each result to this tab and to all
+   * other tabs.
+   */
   private async pollWhileVisible(): Promise<void> {
     while (!document.hidden) {
       const updateJson = JSON.stringify(await this.fetchUpdate(this.listSubscriptions()));

@@ -7,9 +7,9 @@ import { styleText } from 'node:util';
 import type { Line } from '../format/text.ts';
 
 /**
- * Returns the lines with their marked ranges colored, if standard output supports color and
- * NO_COLOR is not set. The code that formats a line marks the state word, so colors do not depend
- * on wording, and a path that contains "failed" is not colored.
+ * Returns the lines as strings, with their marked ranges colored if standard output supports color
+ * and NO_COLOR is not set. This function does not search the text for words such as "failed", so a
+ * path that contains such a word is not colored.
  */
 export function colorize(lines: readonly Line[]): readonly string[] {
   return lines.map((line) => {

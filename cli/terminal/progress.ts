@@ -20,8 +20,9 @@ export function shouldShowProgress({ isJson }: CommandContext): boolean {
 }
 
 /**
- * Sends a long-running command to the daemon and returns the result. While the command runs, shows
- * the state and resync progress of the device `args.name`.
+ * Sends a long-running command to the daemon and returns the result. If `shouldShowProgress` is
+ * true, shows the state and resync progress of the device `args.name` while the command runs, and
+ * erases that line afterward.
  */
 export async function callWithProgress<C extends CommandName>(
   context: CommandContext,
@@ -53,9 +54,11 @@ export async function callWithProgress<C extends CommandName>(
 }
 
 /**
- * Shows the progress of a device's resync until the resync finishes or is paused. Returns
- * immediately if progress is not to be shown. The user's request has already succeeded at this
- * point, so Ctrl-C exits successfully and a following `&& COMMAND` still runs.
+ * Shows the progress of a device's resync until the resync finishes or is paused, or the status
+ * becomes unavailable. Returns immediately if `shouldShowProgress` is false.
+ *
+ * Call this after the user's request has succeeded. Ctrl-C then exits the process with status 0, so
+ * that a following `&& COMMAND` still runs.
  */
 export async function showProgressUntilSynced(
   context: CommandContext,
@@ -73,6 +76,7 @@ export async function showProgressUntilSynced(
   }
 }
 
+/** Waits for one polling interval. The timer does not keep the process alive. */
 const waitForNextPoll = (): Promise<void> => sleep(POLL_INTERVAL_MS, undefined, { ref: false });
 
 /**

@@ -12,9 +12,9 @@ import { plainText, withText, type Line } from '../format/text.ts';
 
 const ESC = '\u001b[';
 /**
- * Switches to the alternate screen, hides the cursor and disables line wrapping. This module counts
- * a double-width character as one column, so a line can be wider than computed and must then be cut
- * off by the terminal.
+ * Switches to the alternate screen, hides the cursor and disables line wrapping. Wrapping is
+ * disabled because this module counts a double-width character as one column. A line can therefore
+ * be wider than computed, and the terminal must cut that line off instead of wrapping it.
  */
 const ENTER_ALT_SCREEN = `${ESC}?1049h${ESC}?25l${ESC}?7l`;
 const LEAVE_ALT_SCREEN = `${ESC}?7h${ESC}?25h${ESC}?1049l`;
@@ -73,8 +73,9 @@ export function clipToSize(
 }
 
 /**
- * Wraps a line at spaces and indents the continuation lines. Messages are wrapped instead of
- * clipped because they often end with a command to run. Only the first line keeps the color mark.
+ * Wraps a line to `columns` at spaces, or inside a word that is too long, and indents the
+ * continuation lines. Messages are wrapped instead of clipped because they often end with a command
+ * to run. Only the first line keeps the color mark.
  */
 export function wrapLine(columns: number, line: Line): readonly Line[] {
   let rest = plainText(line);
@@ -89,6 +90,10 @@ export function wrapLine(columns: number, line: Line): readonly Line[] {
   return [...lines, rest].map((text, i) => (i === 0 ? withText(line, text) : text));
 }
 
+/**
+ * The names of special keys, by their input sequence. Backspace (0x7f) acts as Escape, and Ctrl-C
+ * and Ctrl-Z are named after their signals.
+ */
 const KEY_NAMES: Readonly<Record<string, string>> = {
   '\r': 'enter',
   '\n': 'enter',
@@ -135,8 +140,9 @@ export class Screen {
   readonly redraw = (): void => this.draw(this.frame);
 
   /**
-   * Draws the lines that `frame` returns for the current terminal size. The callback is kept and is
-   * called again when the terminal is resized.
+   * Draws the lines that `frame` returns for the current terminal size, after escaping control
+   * characters and clipping the lines to the screen. The callback is kept and is called again when
+   * the terminal is resized.
    */
   draw(frame: (size: TerminalSize) => readonly Line[]): void {
     this.frame = frame;
@@ -170,16 +176,24 @@ export class Screen {
     this.restoreTerminal();
   }
 
+  /**
+   * Switches to the alternate screen, and puts standard input into raw mode if it is a terminal.
+   */
   private enterAltScreen(): void {
     if (process.stdin.isTTY) process.stdin.setRawMode(true);
     this.stream.write(ENTER_ALT_SCREEN);
   }
 
+  /** Returns to the normal screen and turns raw mode off. */
   private leaveAltScreen(): void {
     this.stream.write(LEAVE_ALT_SCREEN);
     if (process.stdin.isTTY) process.stdin.setRawMode(false);
   }
 
+  /**
+   * Handles typed text: `q` exits the process, Ctrl-C and Ctrl-Z raise their signals, and other
+   * keys go to `onKey`.
+   */
   private readonly onInput = (text: string): void => {
     for (const key of parseKeys(text)) {
       if (key === 'q') process.exit();
@@ -212,7 +226,10 @@ export class ProgressLine {
   private readonly stream: WriteStream = process.stderr;
   private readonly restoreTerminal = registerCleanup(() => this.stream.write(`\r${CLEAR_LINE}`));
 
-  /** Replaces the line with the result of `text`, which receives the available width. */
+  /**
+   * Replaces the line with the result of `text`, which receives the available width. Control
+   * characters are escaped, and a result that is too long is clipped.
+   */
   show(text: (columns: number) => string): void {
     // Leave the last column empty, because some terminals start a new line after writing there.
     const columns = getTerminalSize(this.stream).columns - 1;
@@ -229,8 +246,8 @@ const SIGNALS = ['SIGINT', 'SIGTERM', 'SIGHUP'] as const;
 
 /**
  * Arranges for `restore` to run at the first of these events: a call of the returned function,
- * process exit, or one of `SIGNALS`. A signal is then raised again, so that the process still
- * terminates.
+ * process exit, or one of `SIGNALS`. After `restore` has run for a signal, that signal is raised
+ * again, so that the process still terminates.
  */
 function registerCleanup(restore: () => void): () => void {
   const close = (): void => {

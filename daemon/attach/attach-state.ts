@@ -45,10 +45,12 @@ export function getAttachStatePath(dir: string): string {
 }
 
 /**
- * Creates a symbolic link to attached.json in the service's runtime directory, because the
- * uninstaller (scripts/system/left-attached) does not know where the state directory is.
+ * Creates or replaces a symbolic link to attached.json in the service's runtime directory. The
+ * uninstaller (scripts/system/left-attached) reads the file to detect devices that are still
+ * attached, and needs the link because it does not know where the state directory is.
+ *
  * `runtimeDir` is systemd's RUNTIME_DIRECTORY, a colon-separated list of which the first entry is
- * used. Does nothing if `runtimeDir` is undefined, and only logs a failure.
+ * used. Does nothing if `runtimeDir` is undefined. A failure is logged and not thrown.
  */
 export function linkAttachState(runtimeDir: string | undefined, stateDir: string, log: Log): void {
   const [dir] = runtimeDir?.split(':') ?? [];

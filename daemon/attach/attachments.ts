@@ -1,14 +1,15 @@
 /**
  * Implements `dmio attach` and `dmio detach`. An attachment connects a device of this daemon to the
- * kernel's nbd driver, so that the device appears as /dev/nbdN. Throughout this file, `name` is the
- * name of the dmiod device and `index` is the N of /dev/nbdN.
+ * kernel's nbd driver, so that the device appears as /dev/nbdN. Throughout this file, "device" and
+ * `name` refer to the dmiod device, "nbd device" means /dev/nbdN, and `index` is that N.
  *
  * The system's nbd-client program makes the first connection. From then on, a `Reconnector`
  * (reconnector.ts) replaces any connection that dies. Attachments are recorded in a state file
  * (attach-state.ts), so that the next daemon can reconnect them after a restart or crash.
  *
- * A manual attachment is one that a user made by running nbd-client directly. The daemon reports
- * such attachments but does not manage them.
+ * A managed attachment is one that `dmio attach` made. A manual attachment is one that a user made
+ * by running nbd-client directly. The daemon reports manual attachments, but never reconnects,
+ * resizes or detaches them.
  */
 import { open } from 'node:fs/promises';
 import { constants, mkdtempSync, rmSync } from 'node:fs';
@@ -90,8 +91,9 @@ export class Attachments {
   }
 
   /**
-   * Loads the attachments that the previous daemon left. Call this before starting the devices, so
-   * that a device that the kernel is waiting for counts as in use.
+   * Loads the attachments that the previous daemon left during this boot, without reconnecting them
+   * yet. Call this before starting the devices, so that a device that the kernel is waiting for
+   * counts as in use.
    */
   loadState(): void {
     const { statePath, sysfs, log } = this.options;
@@ -152,8 +154,9 @@ export class Attachments {
   }
 
   /**
-   * Sets the size of the device's nbd devices after the device has grown. The kernel notifies their
-   * users of the change.
+   * Sets the size of the device's managed nbd devices after the device has grown, and saves the new
+   * size in the state file. The kernel notifies their users of the change. A failure is returned as
+   * a warning.
    */
   propagateSize(name: string, sizeBytes: number): ResizeResult {
     const attached: string[] = [];
@@ -196,9 +199,13 @@ export class Attachments {
   }
 
   /**
-   * Attaches a device as the requested /dev/nbdN, or as the first free one.
-   * @throws ControlError `no-device`, `bad-argument`, `exists`, `busy`, `unsupported` or `io`. No
-   *   attachment is made in that case.
+   * Attaches a device as the requested /dev/nbdN, or as the first free one, and loads the nbd
+   * kernel module if necessary. The report has a warning if the attachment will not survive a
+   * restart of the daemon.
+   * @throws ControlError `exists` if the device is already attached, even manually; `no-device` if
+   *   the device or the nbd device does not exist; `busy` if no suitable nbd device is free or the
+   *   device is being attached; `bad-argument` for an invalid request; `unsupported` if the host
+   *   cannot attach devices; or `io` if nbd-client fails.
    */
   async attach(request: AttachRequest): Promise<AttachReport> {
     const { name } = request;
@@ -227,8 +234,9 @@ export class Attachments {
   }
 
   /**
-   * Connects the nbd device `index` and records the attachment. The caller has reserved `index`,
-   * and this method always releases the reservation.
+   * Connects the nbd device `index`, sets its timeouts, creates its `Reconnector` and saves the
+   * state file. If the timeouts cannot be set, the attach still succeeds with a warning. The caller
+   * has reserved `index`, and this method always releases the reservation.
    */
   private async attachAs(
     index: number,
@@ -250,8 +258,8 @@ export class Attachments {
   }
 
   /**
-   * Detaches `target`, which is either a /dev/nbdN path or a device name. A name detaches all of
-   * that device's attachments.
+   * Flushes and detaches `target`, which is either a /dev/nbdN path or a device name. A name
+   * detaches all of that device's managed attachments.
    * @throws ControlError `no-device` if the target is not attached, `exists` if it was attached
    *   manually, `busy` if it is in use, or `io`.
    */
@@ -269,6 +277,10 @@ export class Attachments {
     return { detached: found.map((attached) => nbdPath(attached.index)) };
   }
 
+  /**
+   * Returns the error message for a target that has no attachment. The message distinguishes a
+   * device that is not attached from one that does not exist or is not running.
+   */
   private formatNotAttached(target: string): string {
     if (target.startsWith('/')) return `${target} is not attached to a device of this daemon`;
     const isKnown = this.options.exports.list().some(({ name }) => name === target);
@@ -278,8 +290,8 @@ export class Attachments {
   }
 
   /**
-   * Disconnects the device's nbd devices even if they are in use, which makes their I/O fail. Used
-   * when a device is removed by force.
+   * Disconnects the device's managed nbd devices without flushing them, even if they are in use,
+   * which makes their I/O fail. Used when a device is removed by force.
    */
   async forceDetach(name: string): Promise<void> {
     for (const attached of this.listLive().filter((entry) => entry.name === name)) {
@@ -288,8 +300,9 @@ export class Attachments {
   }
 
   /**
-   * Returns the managed attachments, after forgetting those whose nbd device was disconnected or
-   * reconnected by another process.
+   * Returns the managed attachments that are still connected. As a side effect, forgets each
+   * attachment whose nbd device another process has disconnected or reconnected: stops its
+   * `Reconnector` and removes it from the state file.
    */
   private listLive(): readonly AttachedDevice[] {
     const { sysfs } = this.options;
@@ -302,6 +315,9 @@ export class Attachments {
     return [...this.reconnectors.values()].map(({ attached }) => attached);
   }
 
+  /**
+   * Returns the manual attachments. An nbd device with an attach in progress does not count as one.
+   */
   private listManual(): readonly ManualAttachment[] {
     const isKnown = (index: number): boolean =>
       this.reconnectors.has(index) || this.reserved.has(index);
@@ -317,7 +333,11 @@ export class Attachments {
     if (entry !== undefined) throw new ControlError('exists', formatManualAttachment(entry));
   }
 
-  /** Creates and registers the `Reconnector` for an attachment. */
+  /**
+   * Creates and registers the `Reconnector` for an attachment, replacing any earlier one for the
+   * same index. After `stop`, the new `Reconnector` is stopped immediately. Does not save the state
+   * file.
+   */
   private track(attached: AttachedDevice): Reconnector {
     const reconnector = new Reconnector(attached, {
       ...this.options,
@@ -328,6 +348,10 @@ export class Attachments {
     return reconnector;
   }
 
+  /**
+   * Writes the managed attachments to the state file, if there is one. A failure is logged and not
+   * thrown.
+   */
   private saveState(): void {
     const { statePath, sysfs, log } = this.options;
     if (statePath === null) return;
@@ -388,8 +412,13 @@ export class Attachments {
   }
 
   /**
-   * Runs nbd-client against a temporary private socket. The server therefore knows that every
-   * connection on that socket is the kernel's, and names it after the nbd device.
+   * Connects the nbd device `index` by running nbd-client, and returns the description of the
+   * attachment for the state file.
+   *
+   * nbd-client connects to a temporary private socket, which is removed afterward. The server
+   * therefore knows that every connection on that socket is the kernel's, and labels the connection
+   * with the path /dev/nbdN. When such a connection ends, a reconnect is scheduled.
+   * @throws ControlError `io` if nbd-client fails or leaves the nbd device unconnected.
    */
   private async connect(
     index: number,
@@ -436,9 +465,10 @@ export class Attachments {
   }
 
   /**
-   * Sets the timeouts through netlink, because nbd-client 3.24 has no option for the
-   * dead-connection timeout. Without that timeout, all I/O fails as soon as the connections die.
-   * Returns a warning on failure, and null on success.
+   * Sets the request timeout and the dead-connection timeout, which is how long the kernel holds
+   * I/O while the nbd device has no live connection. Without the dead-connection timeout, all I/O
+   * fails as soon as the connections die. This method uses netlink, because nbd-client 3.24 has no
+   * option for that timeout. Logs and returns a warning on failure, and returns null on success.
    */
   private applyTimeouts({ index, timeoutSeconds, deadSeconds }: AttachedDevice): string | null {
     const errno = this.options.reconfigure({ index, timeoutSeconds, deadSeconds });
@@ -450,6 +480,10 @@ export class Attachments {
     return warning;
   }
 
+  /**
+   * Throws the ControlError `busy` if the nbd device or one of its partitions is mounted, is used
+   * for swap, or has another device stacked on it.
+   */
   private rejectIfInUse(index: number): void {
     const users = this.options.sysfs.listUsers(index);
     if (users.length === 0) return;
@@ -457,8 +491,9 @@ export class Attachments {
   }
 
   /**
-   * Waits for udev, flushes the nbd device, and disconnects it. The nbd device is held open with
-   * O_EXCL meanwhile, so that it cannot be mounted while it is being detached.
+   * Waits for udev to settle, flushes the nbd device, and disconnects it. During the flush and the
+   * disconnect, the nbd device is held open with O_EXCL, so that it cannot be mounted.
+   * @throws ControlError `busy` if the exclusive open is refused, or `io` for other failures.
    */
   private async detachOne(attached: AttachedDevice): Promise<void> {
     const path = nbdPath(attached.index);
@@ -490,8 +525,8 @@ export class Attachments {
   }
 
   /**
-   * Runs `nbd-client -d` and forgets the attachment. If nbd-client fails, the attachment stays
-   * managed.
+   * Stops reconnecting, runs `nbd-client -d`, and removes the attachment from the state file. If
+   * nbd-client fails, resumes reconnecting and rethrows the error.
    */
   private async disconnect({ index, name }: AttachedDevice): Promise<void> {
     const reconnector = this.reconnectors.get(index);
@@ -517,8 +552,8 @@ export interface ManualAttachment {
 }
 
 /**
- * Finds the connections that a local process made through a Unix socket. The result has one export
- * name per connection.
+ * The NBD server's lookup of the connections that a local process made through a Unix socket. The
+ * result has one export name per connection.
  */
 export interface ClientProcessLookup {
   listExportsForPid(pid: number): readonly string[];

@@ -1,7 +1,7 @@
 /**
  * Sends generic netlink requests to the kernel's nbd driver, for changes that nbd-client has no
- * option for: the dead-connection timeout, replacement sockets and a new size. netlink.ts encodes
- * the messages.
+ * option for: the dead-connection timeout (how long I/O waits while there is no live connection),
+ * replacement sockets and a new size. netlink.ts encodes the messages.
  */
 import { ERRNO } from '../../core/base/errno.ts';
 import { AF, SOCK, systemCalls } from '../os/syscalls.ts';
@@ -13,8 +13,9 @@ const NETLINK_GENERIC = 16;
 const REPLY_BUFFER_BYTES = 64 * 1024;
 
 /**
- * Reconfigures a connected /dev/nbdN, after looking up the ID of the "nbd" netlink family. Returns
- * 0 or a positive errno: EPERM without CAP_SYS_ADMIN, and ENOENT if the nbd module is not loaded.
+ * Reconfigures a connected /dev/nbdN synchronously, after looking up the ID of the "nbd" netlink
+ * family. Returns 0 or a positive errno, such as EPERM without CAP_SYS_ADMIN, ENOENT if the nbd
+ * module is not loaded, or EIO if the kernel's reply is missing.
  */
 export function reconfigureNbd(change: NbdReconfigure): number {
   const { errno, family } = sendRequest(encodeGetFamily('nbd'));
@@ -23,7 +24,8 @@ export function reconfigureNbd(change: NbdReconfigure): number {
 }
 
 /**
- * Sends one request on a new netlink socket and returns the reply. Reading does not block, because
+ * Sends one request on a new netlink socket, closes the socket and returns the reply. A failure to
+ * create the socket or to send is returned in the reply's `errno`. Reading does not block, because
  * the kernel processes a generic netlink request before sendto returns.
  */
 function sendRequest(message: Uint8Array): NetlinkReply {
@@ -40,9 +42,9 @@ function sendRequest(message: Uint8Array): NetlinkReply {
 }
 
 /**
- * Reads datagrams until the acknowledgment arrives. A request for data is answered with two
- * datagrams: the data, and then the acknowledgment. `errno` is undefined if no acknowledgment could
- * be read.
+ * Reads datagrams until the acknowledgment arrives, and returns the acknowledgment's errno and any
+ * family ID. The kernel answers a family lookup with two datagrams: the ID, and then the
+ * acknowledgment. `errno` is undefined if no acknowledgment could be read.
  */
 function receiveReply(fd: number): NetlinkReply {
   let errno: number | undefined;

@@ -1,7 +1,8 @@
 /**
- * Creates replacement connections from the kernel's nbd driver to this daemon. Each one is a socket
- * pair, so no listener is needed. The driver expects a socket that is already in the NBD
- * transmission phase, so this module performs the client's side of the handshake.
+ * Creates connections from the kernel's nbd driver to this daemon, to replace connections that have
+ * died. Each one is a Unix socket pair, so no listener is needed. The driver expects a socket that
+ * is already in the NBD transmission phase, so this module performs the client's side of the
+ * handshake.
  */
 import { Socket } from 'node:net';
 import { CLIENT_FLAG, OPTION, OPTION_MAGIC } from '../../core/nbd/proto.ts';
@@ -57,8 +58,9 @@ export async function openLoopbackConnection(
 }
 
 /**
- * Performs the client's side of the handshake. Resolves to false if the server closes the
- * connection or the handshake times out.
+ * Performs the client's side of the handshake without validating the server's replies, and then
+ * stops reading from the socket. Resolves to true on success, and to false if the socket fails or
+ * closes or the handshake times out.
  */
 function handshake(socket: Socket, exportName: string): Promise<boolean> {
   return new Promise((resolve) => {

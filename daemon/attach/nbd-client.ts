@@ -16,6 +16,7 @@ import { nbdPath } from './nbd-sysfs.ts';
  */
 const FALLBACK_PATH = ['/usr/local/sbin', '/usr/sbin', '/sbin', '/usr/bin', '/bin'];
 
+/** The number of the capability's bit, from linux/capability.h. */
 const CAP_SYS_ADMIN = 21;
 
 export const NO_NBD_CLIENT =
@@ -64,8 +65,8 @@ export function hasCapSysAdmin(status = readProcStatus()): boolean {
 }
 
 /**
- * Runs nbd-client and waits for it to exit. The program exits as soon as it has passed the
- * connections to the kernel.
+ * Runs nbd-client and waits for it to exit. When connecting, the program exits as soon as it has
+ * passed the connections to the kernel.
  * @throws ControlError `unsupported` if nbd-client is not installed, or `io` with its last error
  *   line if it fails or times out.
  */
@@ -88,10 +89,12 @@ interface ProcessResult {
 }
 
 /**
- * Runs a program and resolves with its exit code and the last line of its stderr. The code is null
- * if a signal killed the program, as happens after `timeoutMs`, and 127 if the program could not be
- * started. The call must be asynchronous, because the program may read from a device that this
- * daemon serves.
+ * Runs a program and resolves with its exit code and the last line of its stderr that is not a
+ * warning. The code is null if a signal killed the program, as happens after `timeoutMs`, and 127
+ * if the program could not be started.
+ *
+ * The call must be asynchronous, because the program may read from a device that this daemon
+ * serves. A blocked daemon could not answer that read.
  */
 export function runProgram(
   program: string,
@@ -114,6 +117,9 @@ export function runProgram(
   });
 }
 
+/**
+ * Returns the last line that does not start with "Warning: ", or an empty string if there is none.
+ */
 function findLastErrorLine(text: string): string {
   const lines = text.trim().split('\n');
   // Skip warnings, because nbd-client prints an irrelevant one whenever -unix is used.
@@ -129,6 +135,7 @@ function isExecutable(path: string): boolean {
   }
 }
 
+/** Returns the text of /proc/self/status, or an empty string if the file cannot be read. */
 function readProcStatus(): string {
   try {
     return readFileSync('/proc/self/status', 'utf8');

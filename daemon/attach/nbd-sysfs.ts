@@ -19,7 +19,10 @@ export function nbdPath(index: number): string {
   return `/dev/nbd${index}`;
 }
 
-/** Provides access to the files below `root`, which tests point at a fake directory tree. */
+/**
+ * Reads the nbd devices' entries in /sys and /proc below `root`, which tests point at a fake
+ * directory tree. A file or directory that cannot be read counts as absent and causes no error.
+ */
 export class NbdSysfs {
   private readonly root: string;
 
@@ -49,6 +52,7 @@ export class NbdSysfs {
     return text === undefined ? null : Number(text);
   }
 
+  /** Returns the size of the device in bytes, or 0 if the size cannot be read. */
   readSizeBytes(index: number): number {
     return Number(tryReadFile(this.path(`sys/block/nbd${index}/size`)) ?? '0') * 512;
   }
@@ -74,8 +78,8 @@ export class NbdSysfs {
   }
 
   /**
-   * Describes everything that uses the device or its partitions, for error messages: mounts, swap
-   * areas and stacked devices.
+   * Describes the mounts, swap areas and stacked devices that use the device or its partitions, for
+   * example "mounted on /mnt". Processes that merely have the device open are not found.
    */
   listUsers(index: number): readonly string[] {
     const users = this.listMounts(index).map((point) => `mounted on ${point}`);
@@ -91,8 +95,8 @@ export class NbdSysfs {
   }
 
   /**
-   * The kernel's ID for the current boot, or "" if it is unreadable. A recorded attachment with
-   * another boot ID is obsolete.
+   * The kernel's ID for the current boot, or "" if it is unreadable. The daemon saves this ID with
+   * its list of attached devices, because a list from another boot is obsolete.
    */
   get bootId(): string {
     return tryReadFile(this.path('proc/sys/kernel/random/boot_id')) ?? '';
@@ -132,6 +136,7 @@ function tryReadFile(path: string): string | undefined {
   }
 }
 
+/** Returns the names in a directory, or an empty list if the directory cannot be read. */
 function tryReadDir(path: string): readonly string[] {
   try {
     return readdirSync(path);

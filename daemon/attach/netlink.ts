@@ -85,7 +85,11 @@ export interface NetlinkReply {
   readonly family: number | undefined;
 }
 
-/** Decodes all messages in one datagram from the kernel. Stops at a truncated message. */
+/**
+ * Decodes all messages in one datagram from the kernel, and returns the errno of the acknowledgment
+ * and the family ID, if present. Other messages are ignored, and decoding stops at a truncated
+ * message.
+ */
 export function parseNetlinkReply(bytes: Uint8Array): NetlinkReply {
   const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.byteLength);
   let errno: number | undefined;
@@ -147,6 +151,7 @@ function encodeAttribute(type: number, data: Uint8Array): Buffer {
   return attribute;
 }
 
+/** Rounds `length` up to a multiple of 4, like the kernel's NLA_ALIGN. */
 function nlaAlign(length: number): number {
   return (length + 3) & ~3;
 }

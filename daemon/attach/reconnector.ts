@@ -27,7 +27,8 @@ const MAX_BACKOFF_MS = 5000;
 const BACKOFF_RESET_MS = 30_000;
 /**
  * How often per dead-connection timeout to check for connections that the kernel has closed. The
- * server does not end such a connection by itself while its requests are stuck in the device.
+ * server does not end such a connection by itself while its requests are stuck in the device, so
+ * without the check the connection would not be replaced.
  */
 const POLLS_PER_DEAD_TIMEOUT = 4;
 
@@ -46,15 +47,25 @@ export interface ReconnectorOptions {
  * Replaces the dead connections of one attachment, and keeps the size of the nbd device up to date.
  */
 export class Reconnector {
+  /**
+   * The attachment's settings, such as the N of /dev/nbdN, the export name, the size and the number
+   * of connections. `setSize` replaces this object.
+   */
   attached: AttachedDevice;
   private readonly options: ReconnectorOptions;
   private timer: NodeJS.Timeout | null = null;
   private readonly pollTimer: NodeJS.Timeout;
   private backoffMs = MIN_BACKOFF_MS;
+  /** The time (`performance.now()`) of the last successful reconnect. */
   private connectedAtMs = 0;
   private isReconnecting = false;
   private isStopped = false;
 
+  /**
+   * Starts a timer that periodically aborts the server's end of each connection that the kernel has
+   * closed, so that the connection is replaced. Does not reconnect until `scheduleReconnect` is
+   * called.
+   */
   constructor(attached: AttachedDevice, options: ReconnectorOptions) {
     this.attached = attached;
     this.options = options;
@@ -64,8 +75,9 @@ export class Reconnector {
   }
 
   /**
-   * Schedules a check that replaces any missing connections. Call this whenever a connection has
-   * ended or may have ended. Calls in quick succession result in one check.
+   * Schedules a check that replaces any missing connections after the backoff delay, and doubles
+   * the delay for next time. Call this whenever a connection has ended or may have ended. Does
+   * nothing after `stop`, or while a check is already scheduled or running.
    */
   scheduleReconnect(): void {
     if (this.isStopped || this.timer !== null || this.isReconnecting) return;
@@ -87,7 +99,8 @@ export class Reconnector {
 
   /**
    * Sets the size of the nbd device after the export has grown. The kernel notifies the users of
-   * the nbd device. Returns 0 or an errno.
+   * the nbd device. On success, updates `attached`, calls `onChange` and returns 0. On failure,
+   * logs a warning and returns the errno.
    */
   setSize(sizeBytes: number): number {
     const { index, name } = this.attached;
@@ -102,6 +115,10 @@ export class Reconnector {
     return errno;
   }
 
+  /**
+   * Makes one attempt to reconnect. Then stops permanently if the attempt says so, or schedules
+   * another attempt if this one failed or connections are still missing.
+   */
   private async reconnect(): Promise<void> {
     this.isReconnecting = true;
     const outcome = await this.tryReconnect();
@@ -117,10 +134,12 @@ export class Reconnector {
   }
 
   /**
-   * Makes one attempt to replace all missing connections. The result says whether the attempt
-   * succeeded, should be repeated, or must not be repeated. The last case applies if the nbd device
-   * is no longer ours, the export has shrunk, or the daemon is not permitted to reconfigure the
-   * device.
+   * Makes one attempt to open all missing connections and pass them to the kernel. After
+   * reconnecting, also enlarges the nbd device if the export has grown. Returns:
+   * - `done` if the connections were replaced or none was missing.
+   * - `retry` if the export is not running yet, or a handshake or the netlink request failed.
+   * - `stop` if another process has disconnected or reconnected the nbd device, the export has
+   *   shrunk, or the daemon is not permitted to reconfigure the nbd device.
    */
   private async tryReconnect(): Promise<'done' | 'retry' | 'stop'> {
     const { attached, options } = this;
@@ -130,7 +149,8 @@ export class Reconnector {
     if (sysfs.readPid(index) !== pid) return 'stop';
     const { missingConnections } = this;
     if (missingConnections <= 0) return 'done';
-    // A device that failed to start may still come up, and the kernel waits `deadSeconds` for it.
+    // The export is missing if its dmiod device failed to start. That device may still start while
+    // the kernel holds I/O, so keep retrying.
     const getExportSize = (): number | undefined =>
       exports.list().find((exported) => exported.name === name)?.sizeBytes;
     if (getExportSize() === undefined) return 'retry';

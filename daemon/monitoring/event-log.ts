@@ -1,16 +1,16 @@
 /**
- * Keeps a bounded history of device events, such as leg failures, for `dmio events`. Each event has
- * an increasing sequence number (`seq`). The history is also written to a file, so that it survives
- * a restart.
+ * Keeps a bounded history of device events, such as the failure of a mirror leg, for `dmio events`.
+ * Each event has an increasing sequence number (`seq`). The history can also be written to a file,
+ * so that it survives a restart.
  */
 import { readFileSync } from 'node:fs';
 import { appendFile, writeFile } from 'node:fs/promises';
 import type { EventsReport, EventStatus } from '../../core/control/status.ts';
 
 /**
- * The maximum number of events in memory. Beyond this limit, the older half of the events of the
- * device with the most events is evicted, so that one noisy device does not displace the history of
- * the others. A reader that falls behind receives the number of events that it missed.
+ * The maximum number of events in memory. When the limit is exceeded, the device that has the
+ * largest number of events loses the older half of them, so that one noisy device does not displace
+ * the history of the others.
  */
 const MAX_EVENTS = 2000;
 
@@ -22,6 +22,7 @@ type NewEvent = Omit<EventStatus, 'seq' | 'time'>;
 /** The event history of all devices, optionally backed by a file. */
 export class EventLog {
   private events: EventStatus[] = [];
+  /** The sequence number of the latest event, or 0 if there has been none. */
   private count = 0;
   /** For each device, the number of evicted events and the sequence number of the last one. */
   private readonly evictedByDevice = new Map<
@@ -47,7 +48,11 @@ export class EventLog {
     this.linesInFile = MAX_FILE_LINES;
   }
 
-  /** Assigns a sequence number and timestamp to an event, passes it to `onEvent`, and stores it. */
+  /**
+   * Assigns a sequence number and timestamp to an event, stores the event and passes it to
+   * `onEvent`. Evicts old events if the history exceeds `MAX_EVENTS`. The file is written in the
+   * background.
+   */
   add(event: NewEvent): void {
     this.count += 1;
     const added = { seq: this.count, time: new Date().toISOString(), ...event };
@@ -58,8 +63,10 @@ export class EventLog {
   }
 
   /**
-   * Queues a write of the event to the file. Errors such as ENOSPC are ignored, because nothing
-   * depends on the file and a later write may succeed.
+   * Queues a write that appends the event to the file. For the first event after startup, and
+   * whenever the file has reached `MAX_FILE_LINES`, the write instead replaces the file with all
+   * events in memory. Errors such as ENOSPC are ignored, because nothing depends on the file and a
+   * later write may succeed.
    */
   private persist(file: string, added: EventStatus): void {
     const needsRewrite = this.linesInFile >= MAX_FILE_LINES;
@@ -78,6 +85,10 @@ export class EventLog {
     return this.pendingWrite;
   }
 
+  /**
+   * Evicts the older half of the events of the device that has the largest number of events, and
+   * notes the eviction in `evictedByDevice`.
+   */
   private evictOldest(): void {
     const counts = new Map<string, number>();
     for (const { device } of this.events) counts.set(device, (counts.get(device) ?? 0) + 1);
@@ -107,11 +118,13 @@ export class EventLog {
 
   /**
    * Returns the events with a sequence number above `after`, for the device `name` or for all
-   * devices. `lost` is an upper bound on the number of such events that were evicted.
+   * devices. If `after` is above the latest sequence number, returns the events from the beginning.
+   * `lost` is an upper bound on the number of matching events that this log has evicted since it
+   * was created.
    */
   listSince(after: number, name: string | undefined): Omit<EventsReport, 'isGone'> {
-    // A number above the latest one comes from an earlier daemon, so the reader has seen none of
-    // these events.
+    // A number above the latest one comes from an earlier daemon whose history was lost, so the
+    // reader has seen none of the current events.
     const from = after > this.count ? 0 : after;
     const matchesDevice = (device: string): boolean => name === undefined || device === name;
     const events = this.events.filter(({ seq, device }) => seq > from && matchesDevice(device));
@@ -137,8 +150,9 @@ const RENAMED_KINDS: ReadonlyMap<string, string> = new Map([
 ]);
 
 /**
- * Returns the latest events in the file, skipping lines that are not valid JSON, such as a line
- * truncated by a crash.
+ * Returns the last `MAX_EVENTS` events in the file, with old names of event kinds replaced by the
+ * current names. Skips lines that are not valid JSON, such as a line truncated by a crash. Returns
+ * an empty list if the file cannot be read.
  */
 function readEventFile(file: string): EventStatus[] {
   let text = '';

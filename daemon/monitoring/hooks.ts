@@ -1,9 +1,10 @@
 /**
- * Runs the program from the `[hooks]` section of the config file for each device event, such as a
- * leg failure.
+ * Runs the program from the `[hooks]` section of the config file for each device event, such as the
+ * failure of a mirror leg.
  *
- * The program receives the event as JSON on stdin. One instance runs at a time. Each device has its
- * own queue of events, and the queues are served round-robin.
+ * The program receives the event as JSON on stdin, and the event's kind and device in the
+ * environment variables DMIOD_EVENT and DMIOD_DEVICE. One instance runs at a time. Each device has
+ * its own queue of events, and the queues are served round-robin.
  */
 import { spawn } from 'node:child_process';
 import type { ChildProcess } from 'node:child_process';
@@ -30,7 +31,7 @@ export interface HooksConfig {
   readonly run: readonly string[];
   /** The events that trigger the program. The default is all events. */
   readonly events?: readonly EventKind[] | undefined;
-  /** The time limit for one run, in seconds. */
+  /** The time limit for one run, in seconds. The default is `TIMEOUT_SECONDS`. */
   readonly timeout?: number | undefined;
 }
 
@@ -50,8 +51,8 @@ export class HookRunner {
   }
 
   /**
-   * Replaces the configuration after a reload. Events that are already queued also run the new
-   * program.
+   * Replaces the configuration after a reload. Events that are already queued run the new program,
+   * or are discarded if `config` is undefined.
    */
   setConfig(config: HooksConfig | undefined): void {
     this.config = config;
@@ -59,7 +60,7 @@ export class HookRunner {
 
   /**
    * Queues a run of the program if the configuration selects this kind of event. Does not wait for
-   * the run.
+   * the run. If the device's queue is full, logs an error and drops the event.
    */
   fire(event: EventStatus): void {
     const { config } = this;
@@ -78,6 +79,7 @@ export class HookRunner {
     if (!this.isRunning) void this.drainQueues();
   }
 
+  /** Runs the program for each queued event, one at a time, until all queues are empty. */
   private async drainQueues(): Promise<void> {
     this.isRunning = true;
     for (let event = this.dequeue(); event !== undefined; event = this.dequeue()) {
@@ -99,6 +101,10 @@ export class HookRunner {
     return first;
   }
 
+  /**
+   * Runs the program for one event. A failure is logged as a warning, and is neither thrown nor
+   * retried.
+   */
   private async runHook(config: HooksConfig, event: EventStatus): Promise<void> {
     const { failure, stderr: stderrTail } = await spawnHook(config, event).catch(
       (error: unknown) => {
@@ -119,9 +125,10 @@ interface HookResult {
 }
 
 /**
- * Runs the program for one event, and kills its process group after the timeout. Node.js reports
- * some spawn errors by throwing and others by an event, so the caller must handle both a rejection
- * and a `failure`.
+ * Runs the program for one event and resolves with the result. The program's standard output is
+ * discarded, and its process group is killed after the timeout. Node.js reports some spawn errors
+ * by throwing and others through an `error` event, so the caller must handle both a rejected
+ * promise and a result with a `failure`.
  */
 function spawnHook(
   { run: [program = '', ...args], timeout }: HooksConfig,
@@ -168,8 +175,9 @@ function spawnHook(
 }
 
 /**
- * Builds the result of a run. A shell error such as `dmiod: 1: exec: /no/such/hook: not found`
- * becomes the failure reason "cannot be started: not found".
+ * Builds the result of a run. If the shell could not start the program (exit code 126 or 127), a
+ * message such as `dmiod: 1: exec: /no/such/hook: not found` becomes the failure reason "cannot be
+ * started: not found". Otherwise, `failure` and `stderrTail` are returned unchanged.
  */
 function toHookResult(failure: string, stderrTail: string, exitCode: number | null): HookResult {
   const isShellError =
@@ -179,6 +187,10 @@ function toHookResult(failure: string, stderrTail: string, exitCode: number | nu
   return { failure: `cannot be started: ${reason}`, stderr: '' };
 }
 
+/**
+ * Sends SIGKILL to the process group of `pid`, and ignores errors. Does nothing if `pid` is
+ * undefined.
+ */
 function killGroup(pid: number | undefined): void {
   if (pid === undefined) return;
   try {

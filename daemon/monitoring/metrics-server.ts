@@ -32,8 +32,11 @@ export class MetricsServer {
   }
 
   /**
-   * Starts serving /metrics on every address of the host. Calls `renderPage` for each request.
-   * @throws ControlError address-in-use, io
+   * Starts serving /metrics on every address of the host, and calls `renderPage` for each GET or
+   * HEAD request for that path. A request gets status 403 if `isAllowedHostHeader` refuses it, 404
+   * for any other path or method, and 500 if `renderPage` fails. Errors of the listening sockets
+   * after startup are ignored.
+   * @throws ControlError `address-in-use` or `io` if the server cannot listen.
    */
   static async listen(
     { host, port }: MetricsAddress,
@@ -105,6 +108,7 @@ export class MetricsServer {
     }
   }
 
+  /** Stops listening and closes all connections, including those with a request in progress. */
   close(): void {
     for (const server of this.servers) {
       server.close();
@@ -131,10 +135,12 @@ export function isAllowedHostHeader(header: string | undefined, listenHost: stri
   );
 }
 
+/** Returns the host as written in a URL, with brackets around an IPv6 address. */
 function formatHost(host: string): string {
   return isIP(host) === 6 ? `[${host}]` : host;
 }
 
+/** Sends a complete response with the content type of the Prometheus text format. */
 function respond(response: ServerResponse, status: number, text: string): void {
   response.writeHead(status, { 'content-type': 'text/plain; version=0.0.4; charset=utf-8' });
   response.end(text);

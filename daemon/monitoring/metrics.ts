@@ -1,6 +1,9 @@
 /**
  * Renders the data of `dmio status` and `dmio stats` in the Prometheus text format, and parses the
  * address of the metrics endpoint. metrics-server.ts serves the page.
+ *
+ * Most devices are RAID 1 mirrors. A leg is one copy of a mirror's data, and a region is the range
+ * that one bit of the write-intent bitmap covers.
  */
 import { isRedundant } from '../../core/control/redundancy.ts';
 import type {
@@ -17,6 +20,7 @@ export interface MetricsAddress {
   readonly port: number;
 }
 
+/** The accepted syntax of the endpoint's address, for use in messages. */
 export const METRICS_FORMAT = 'HOST:PORT, [IPV6]:PORT or :PORT (localhost only)';
 
 /**
@@ -64,8 +68,8 @@ class Metric {
   }
 
   /**
-   * Adds a sample. `suffix` selects a series of a summary or histogram, such as `_sum` or
-   * `_bucket`.
+   * Adds a sample. `labels` is the result of `formatLabels`. `suffix` selects a series of a summary
+   * or histogram, such as `_sum` or `_bucket`.
    */
   add(labels: string, value: number, suffix = ''): void {
     this.lines += `${this.name}${suffix}{${labels}} ${value}\n`;
@@ -136,7 +140,11 @@ export function renderMetricsPage(
   return page.toString();
 }
 
-/** Adds the state, resync and scrub metrics of one device, and the metrics of its legs. */
+/**
+ * Adds the metrics for one device's state, redundancy, size, connections, event counter, regions,
+ * resync and scrub, and the metrics of its legs. A metric whose value is unknown or does not apply
+ * is omitted.
+ */
 function addStatus(page: Page, device: DeviceStatus): void {
   const { name, state, sizeBytes, connections, eventNr, regions, resync, scrub, legs } = device;
   const deviceLabels = formatLabels({ device: name });
@@ -209,7 +217,10 @@ function addStatus(page: Page, device: DeviceStatus): void {
   for (const legStatus of legs) addLeg(page, name, legStatus);
 }
 
-/** Adds the state, latency and error metrics of one leg of a mirror. */
+/**
+ * Adds the metrics for one leg's state, slowness, read latency, out-of-sync bytes, repaired blocks
+ * and I/O errors. The read latency and the out-of-sync bytes are omitted if unknown.
+ */
 function addLeg(page: Page, device: string, status: LegStatus): void {
   const { leg, state, errors, outOfSyncBytes, readLatencyUs, slow, healedBlocks } = status;
   const legLabels = formatLabels({ device, leg });
@@ -250,8 +261,9 @@ function addLeg(page: Page, device: string, status: LegStatus): void {
 
 /**
  * The upper bounds of the histogram buckets, in microseconds. The bounds double from 64 µs to 16
- * ms, the normal range of disks and networks, and quadruple above that. Powers of two are also
- * bucket bounds in core/stats, so the counts are exact.
+ * ms, the normal range of disks and networks, and quadruple above that. The daemon's finer internal
+ * histogram (core/stats) also has a bucket boundary at every power of two, so converting its counts
+ * to these buckets is exact.
  */
 const BUCKET_BOUNDS_US = [6, 7, 8, 9, 10, 11, 12, 13, 14, 16, 18, 20, 22].map(
   (exponent) => 2 ** exponent,
@@ -288,14 +300,20 @@ class RequestMetrics {
     );
   }
 
+  /**
+   * Adds the samples of one device or leg for every type of operation, with an `op` label added to
+   * `baseLabels`.
+   */
   add(baseLabels: Readonly<Record<string, string>>, io: IoCounts): void {
     for (const [op, counts] of Object.entries(io))
       this.addOp(formatLabels({ ...baseLabels, op }), counts);
   }
 
   /**
-   * Adds the samples for one type of operation. `latencies` is a sorted list of [microseconds,
-   * count] pairs, which is converted to cumulative buckets.
+   * Adds the counters, latency quantiles and latency histogram for one type of operation. The
+   * histogram is omitted if there were no requests. `op.latencies` is a sorted list of
+   * [microseconds, count] pairs, which is converted to the cumulative buckets that Prometheus
+   * expects.
    */
   private addOp(labels: string, op: OpCounts): void {
     const { requests, errors, bytes, totalUs, p50Us, p99Us, p999Us, latencies = [] } = op;

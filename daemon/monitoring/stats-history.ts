@@ -15,22 +15,26 @@ const SAMPLE_INTERVAL_MS = 15_000;
 const SAMPLE_COUNT = 3_600_000 / SAMPLE_INTERVAL_MS;
 
 /**
- * One hour of samples, oldest first, for reads and writes combined. Two 4-byte values every 15
- * seconds take about 2 KB. The mean latency is NaN, reported as null, for an interval without
- * requests.
+ * One hour of samples of one device or leg, oldest first. A sample consists of the throughput and
+ * the mean latency of reads and writes combined. Two 4-byte values every 15 seconds take about 2 KB
+ * per hour. The mean latency is NaN, reported as null, for an interval without requests.
  */
 class IoSeries {
   private readonly bytesPerSecond = new Float32Array(SAMPLE_COUNT);
   private readonly latencyUs = new Float32Array(SAMPLE_COUNT).fill(NaN);
   private previous: IoCounts;
 
+  /**
+   * Creates a series with zero throughput for the past hour. `io` is the baseline for the first
+   * sample.
+   */
   constructor(io: IoCounts) {
     this.previous = io;
   }
 
   /**
-   * Appends a sample, given the current cumulative counters and the seconds since the previous
-   * sample.
+   * Appends a sample and drops the oldest one, given the current cumulative counters and the
+   * seconds since the previous sample. If the counters went down, the sample shows no I/O.
    */
   add(io: IoCounts, seconds: number): void {
     const sumReadWrite = (
@@ -53,6 +57,7 @@ class IoSeries {
   }
 }
 
+/** Drops the oldest value and stores `value` as the last element. */
 function pushSample(values: Float32Array, value: number): void {
   values.copyWithin(0, 1);
   values[SAMPLE_COUNT - 1] = value;
@@ -60,7 +65,7 @@ function pushSample(values: Float32Array, value: number): void {
 
 interface DeviceSeries {
   readonly io: IoSeries;
-  /** The series of each leg, keyed by slot number and name. */
+  /** The series of each leg, keyed by the leg's index in the mirror and the leg's name. */
   readonly legs: ReadonlyMap<
     string,
     { readonly index: number; readonly leg: string; readonly io: IoSeries }
@@ -92,9 +97,13 @@ export class StatsHistory {
     if (this.timer !== null) clearInterval(this.timer);
   }
 
+  /**
+   * Fetches the counters of all devices and appends a sample. Does nothing if the previous fetch is
+   * still in progress. A failed fetch is silently ignored.
+   */
   private async sample(): Promise<void> {
-    // If a device is slow to respond, skip this sample for all devices. A short gap matters little
-    // in an hour of history.
+    // One device that is slow to respond delays the whole fetch, so this sample is skipped for all
+    // devices. A missed sample matters little in an hour of history.
     if (this.isSampling) return;
     this.isSampling = true;
     await this.fetchStats().then(
@@ -127,7 +136,8 @@ export class StatsHistory {
   }
 
   /**
-   * Returns the history of a device and its legs.
+   * Returns the history of a device and its legs. For a device that has not been sampled yet,
+   * starts and returns an empty history.
    * @throws ControlError from `fetchStats`, for example if the device does not exist
    */
   async getReport(name: string): Promise<HistoryReport> {
@@ -138,8 +148,9 @@ export class StatsHistory {
 }
 
 /**
- * Appends a sample to the series of a device and its legs. For a new device or leg, only records
- * the initial counters.
+ * Appends a sample to the series of a device and its legs, modifying the series in `previous`, and
+ * returns the device's current series. A new device or leg gets an empty series with the current
+ * counters as its baseline. Legs that are no longer reported are dropped.
  */
 function appendSample(
   previous: DeviceSeries | undefined,

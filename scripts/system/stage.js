@@ -53,8 +53,9 @@ export function layout(prefix) {
 }
 
 /**
- * Installs all files under `root`, and returns the installed paths. An existing configuration file
- * is not overwritten.
+ * Installs the programs, systemd units, manual pages, shell completions, web page, cluster files and
+ * documentation under `root`, and returns the installed paths. `prefix` is as for `layout`. An
+ * existing configuration file is not overwritten. Also sets the umask of this process to 022.
  */
 export function stage(root, prefix) {
   // Root may have a restrictive umask, but every user must be able to run dmio.
@@ -118,7 +119,8 @@ export function stage(root, prefix) {
 
 /**
  * Copies the bundled programs, their npm dependencies and the running Node.js binary into `lib`.
- * Node.js is included because the distribution's version may be too old.
+ * Deletes the previous contents of `lib` first, and makes the result readable by all users. Node.js
+ * is included because the distribution's version may be too old.
  */
 function stageProgram(lib) {
   rmSync(lib, { recursive: true, force: true });
