@@ -23,6 +23,7 @@ import { isActiveState } from '../../../core/mirror/legs/leg.ts';
 import {
   recordToDefinition,
   type DeviceDefinition,
+  type DeviceRecordWriter,
   type DeviceRecord,
 } from '../../state/device-record.ts';
 import {
@@ -69,6 +70,7 @@ import { describeError } from '../../os/system-error.ts';
 import type { MirrorPlan } from '../../runtime/mirror-plan.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import { createWriter } from '../../legs/writer.ts';
+import type { Runner } from '../../runtime/runner.ts';
 import type { DeviceContext } from '../context.ts';
 
 /**
@@ -284,16 +286,7 @@ export async function activateDevice(
     logExternalWrites(name, plan.legs, log);
   }
   if (plan !== null && currentLegs.stateFile === null) {
-    currentLegs.stateFile = await openStateFile(
-      definition.table,
-      plan,
-      persistMode === 'new',
-      context,
-    );
-    const { mirrorUuid } = plan.assembly.authoritative;
-    const stateFiles = getStateFileDir(definition.table, store);
-    if (persistMode === 'new')
-      currentLegs.removeNewStateFile = async () => stateFiles?.remove(mirrorUuid);
+    await attachStateFile(currentLegs, definition, plan, persistMode === 'new', context);
   }
   const runtimeOptions = { definition, legs: currentLegs, ...startOptions };
   const runtime =
@@ -325,6 +318,51 @@ export async function activateDevice(
   const initialLegs = runtime.runner.call('status', null).then(({ legs: all }) => all, noLegs);
   runtime.start();
   const { exported, runner } = runtime;
+  const { legManager, autoReAdd } = startLegManagement(
+    name,
+    runner,
+    currentLegs,
+    recordWriter,
+    context,
+  );
+  void initialLegs.then((all) => {
+    for (const leg of all.filter(({ state }) => !isActiveState(state))) {
+      legManager.onInactiveAtStart(leg);
+      context.onLegInactive(name, leg);
+    }
+  });
+  const parts = { definition, exported, runner, legManager, autoReAdd, recordWriter, log };
+  return new Device({ ...parts, legs: currentLegs });
+}
+
+/**
+ * Opens the mirror state file and stores it in `legs`. For a new device (`isNew`), also arranges
+ * for the file to be deleted if the creation is rolled back.
+ */
+async function attachStateFile(
+  legs: OpenLegs,
+  { table }: DeviceDefinition,
+  plan: MirrorPlan,
+  isNew: boolean,
+  context: DeviceContext,
+): Promise<void> {
+  legs.stateFile = await openStateFile(table, plan, isNew, context);
+  const { mirrorUuid } = plan.assembly.authoritative;
+  const stateFiles = getStateFileDir(table, context.store);
+  if (isNew) legs.removeNewStateFile = async () => stateFiles?.remove(mirrorUuid);
+}
+
+/**
+ * Creates the handler of the `dmio leg` commands and starts the automatic re-adding of inactive
+ * legs. Also forwards to the mirror any report that another host has taken over a remote leg.
+ */
+function startLegManagement(
+  name: string,
+  runner: Runner,
+  currentLegs: OpenLegs,
+  recordWriter: DeviceRecordWriter | null,
+  context: DeviceContext,
+): { legManager: LegManager; autoReAdd: AutoReAdd } {
   currentLegs.onTakenOver = (leg, reason) =>
     void runner.call('report-leg-taken-over', { leg, why: reason }).catch(noLegs);
   const legManager = new LegManager({
@@ -339,25 +377,10 @@ export async function activateDevice(
   });
   const isAutomatic = context.reAddPolicy.isAutomatic && !currentLegs.isReadOnly;
   const policy = { ...context.reAddPolicy, isAutomatic };
-  const autoReAdd = new AutoReAdd(name, runner, legManager, policy, log);
+  const autoReAdd = new AutoReAdd(name, runner, legManager, policy, context.environment.log);
   // A leg may be missing or failed from the start, in which case no event would trigger the re-add.
   autoReAdd.schedule();
-  void initialLegs.then((all) => {
-    for (const leg of all.filter(({ state }) => !isActiveState(state))) {
-      legManager.onInactiveAtStart(leg);
-      context.onLegInactive(name, leg);
-    }
-  });
-  return new Device({
-    definition,
-    exported,
-    runner,
-    legs: currentLegs,
-    legManager,
-    autoReAdd,
-    recordWriter,
-    log,
-  });
+  return { legManager, autoReAdd };
 }
 
 /**

@@ -159,47 +159,8 @@ export async function createDevice(
     );
     const undoLog = new SectorUndoLog();
     try {
-      const existingPlan = nativeSetup?.plan ?? externalPlan;
-      const table =
-        existingPlan === null
-          ? await buildTableText(request, legs)
-          : formatPlanTable(existingPlan, metadataDir);
-      const log = parseDiskLogMirror(table);
-      const rule = request.table === undefined ? 'new' : 'from-table';
-      const isForced = request.content.kind === 'accept' && request.source !== 'config';
-      const found = log === undefined ? NO_LOG : await loadDiskLog(log, legs, rule, isForced);
-      const plan = existingPlan ?? planWithoutMetadata(request, table, areEqual, found.record);
-      const definition = buildDeviceDefinition(request, table, plan);
-      // Inspect the content only for a mirror without recorded leg states. A daemon without a state
-      // directory stores those states on the log device, and they are more reliable than the
-      // content.
-      const hasNoHistory = existingPlan === null && found.record === null && plan !== null;
-      if (hasNoHistory) await checkLegContent(request, legs, listLegPaths(table), marked);
-      if (found.record !== null) await refuseContentOfAddedLegs(request, legs, found.record);
-      const isShrinking = log !== undefined && log.sectors < (found.recordedSectors ?? 0);
-      if (hasNoHistory || isShrinking) await refuseTruncation(request, legs, table, marked);
-      if (nativeSetup === null && plan !== null) await legs.takeOver();
-      // The checks above allowed these legs to be reused, so erase the other mirror's metadata. The
-      // dry run first ensures that the table is valid.
-      if (hasNoHistory && marked.length > 0) {
-        dryRunTable(definition, legs, plan, context.environment);
-        await undoLog.saveSuperblocks(marked);
-        await eraseLegMetadata(marked);
-      }
-      if (log !== undefined) {
-        if (context.store === null) checkLogFitsState(log, legs);
-        if (found.record === null) await eraseLogLegStates(log, legs, undoLog);
-        await initializeDiskLog(log, legs, found, undoLog);
-      }
-      if (plan !== null) await reconcileLegsWithPlan(legs, plan, null);
-      const startOptions = { plan, log: found.bytes, thread: null, persistMode: 'new' } as const;
-      const device = await activateDevice(definition, legs, context, startOptions);
-      // The state directory now stores the leg states, so the copy on the log device would become
-      // outdated.
-      if (log !== undefined && context.store !== null) await eraseLogLegStates(log, legs);
-      if (metadataDir !== null)
-        await removeReplacedStateFiles(metadataDir, listLegPaths(table), definition.setUuid);
-      await recreateLegs(device, nativeSetup?.legsToRecreate ?? [], context.environment.log);
+      const creation = { request, legs, marked, areEqual, metadataDir, externalPlan, nativeSetup };
+      const device = await buildAndActivate(creation, undoLog, context);
       return { device, createdLegs: [...legs.created] };
     } catch (error) {
       await undoLog.restore();
@@ -210,6 +171,76 @@ export async function createDevice(
     await legs.rollBack();
     throw error;
   }
+}
+
+/** What `createDevice` has found out about the requested legs. */
+interface Creation {
+  readonly request: DeviceRequest;
+  readonly legs: OpenLegs;
+  /** The legs that already carry dmiod metadata. */
+  readonly marked: readonly LegWithMetadata[];
+  /** True if the legs are known or declared to be identical, so that no initial resync is needed. */
+  readonly areEqual: boolean;
+  /** The directory for external metadata, or null if the mirror does not use one. */
+  readonly metadataDir: string | null;
+  /** How to start a mirror that already exists in that directory, or null if there is none. */
+  readonly externalPlan: MirrorPlan | null;
+  /** The result of writing or adopting metadata on the legs, or null if they hold no metadata. */
+  readonly nativeSetup: NativeSetup | null;
+}
+
+/**
+ * Builds the table, refuses legs whose data would be lost, takes over remote legs, initializes a
+ * disk log if there is one, and starts the device. Sectors that are overwritten on the way are
+ * saved in `undoLog`, which the caller must restore if this function throws.
+ */
+async function buildAndActivate(
+  { request, legs, marked, areEqual, metadataDir, externalPlan, nativeSetup }: Creation,
+  undoLog: SectorUndoLog,
+  context: DeviceContext,
+): Promise<Device> {
+  const existingPlan = nativeSetup?.plan ?? externalPlan;
+  const table =
+    existingPlan === null
+      ? await buildTableText(request, legs)
+      : formatPlanTable(existingPlan, metadataDir);
+  const log = parseDiskLogMirror(table);
+  const rule = request.table === undefined ? 'new' : 'from-table';
+  const isForced = request.content.kind === 'accept' && request.source !== 'config';
+  const found = log === undefined ? NO_LOG : await loadDiskLog(log, legs, rule, isForced);
+  const plan = existingPlan ?? planWithoutMetadata(request, table, areEqual, found.record);
+  const definition = buildDeviceDefinition(request, table, plan);
+  // Inspect the content only for a mirror without recorded leg states. A daemon without a state
+  // directory stores those states on the log device, and they are more reliable than the
+  // content.
+  const hasNoHistory = existingPlan === null && found.record === null && plan !== null;
+  if (hasNoHistory) await checkLegContent(request, legs, listLegPaths(table), marked);
+  if (found.record !== null) await refuseContentOfAddedLegs(request, legs, found.record);
+  const isShrinking = log !== undefined && log.sectors < (found.recordedSectors ?? 0);
+  if (hasNoHistory || isShrinking) await refuseTruncation(request, legs, table, marked);
+  if (nativeSetup === null && plan !== null) await legs.takeOver();
+  // The checks above allowed these legs to be reused, so erase the other mirror's metadata. The
+  // dry run first ensures that the table is valid.
+  if (hasNoHistory && marked.length > 0) {
+    dryRunTable(definition, legs, plan, context.environment);
+    await undoLog.saveSuperblocks(marked);
+    await eraseLegMetadata(marked);
+  }
+  if (log !== undefined) {
+    if (context.store === null) checkLogFitsState(log, legs);
+    if (found.record === null) await eraseLogLegStates(log, legs, undoLog);
+    await initializeDiskLog(log, legs, found, undoLog);
+  }
+  if (plan !== null) await reconcileLegsWithPlan(legs, plan, null);
+  const startOptions = { plan, log: found.bytes, thread: null, persistMode: 'new' } as const;
+  const device = await activateDevice(definition, legs, context, startOptions);
+  // The state directory now stores the leg states, so the copy on the log device would become
+  // outdated.
+  if (log !== undefined && context.store !== null) await eraseLogLegStates(log, legs);
+  if (metadataDir !== null)
+    await removeReplacedStateFiles(metadataDir, listLegPaths(table), definition.setUuid);
+  await recreateLegs(device, nativeSetup?.legsToRecreate ?? [], context.environment.log);
+  return device;
 }
 
 /**

@@ -117,12 +117,9 @@ export async function loadTable(
       : [];
     if (isMirrorTable(spec) && !force) {
       checkNoForeignMetadata(foreignMetadata, [], RELOAD_OVERWRITE_HINT);
-      const log = findLogPath(text);
-      await checkNoSignature(
-        addedLegs,
-        addedPaths.filter((path) => path !== log),
-        RELOAD_OVERWRITE_HINT,
-      );
+      const logPath = findLogPath(text);
+      const dataPaths = addedPaths.filter((path) => path !== logPath);
+      await checkNoSignature(addedLegs, dataPaths, RELOAD_OVERWRITE_HINT);
     }
     await checkNextLog(device, spec, text, force, addedLegs);
     const syncSources = record?.legs.filter(
@@ -136,17 +133,8 @@ export async function loadTable(
     const definition = { ...device.definition, table: lines };
     const plan = planNextMirror(device.name, text, record);
     dryRunNextTable(device, definition, addedLegs, plan, context);
-    const table = {
-      definition,
-      addedLegs,
-      foreignMetadata,
-      spec,
-      lines,
-      force,
-      isNewTailZeroed,
-      context,
-    };
-    device.inactive = { ...table, isSameMirror: false };
+    const table = { definition, addedLegs, foreignMetadata, spec, lines, force, context };
+    device.inactive = { ...table, isNewTailZeroed, isSameMirror: false };
   } catch (error) {
     await addedLegs.rollBack();
     throw error;
