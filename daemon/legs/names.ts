@@ -10,7 +10,7 @@ import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
 import { checkDistinctFiles } from '../fsio/open-file.ts';
 import { checkDistinctExports } from '../remote/leg.ts';
-import { openErrorToControlError } from './errors.ts';
+import { openErrorToControlError } from '../fsio/classify-open-error.ts';
 
 /** The kernel's limit on symbolic links in one path lookup (MAXSYMLINKS). */
 const MAX_LINKS = 40;

@@ -36,7 +36,7 @@ import {
   isLegUnavailable,
   isLegUnusable,
   isLegUnreachable,
-} from './errors.ts';
+} from '../fsio/classify-open-error.ts';
 import { readPersistentKey } from './identity.ts';
 import { ProxyBlockDevice, type BlockResult, type BlockCommand } from './proxy-device.ts';
 import { hasHolder, StackedLeg, type DeviceStack, type StackedLegHandle } from './stack.ts';

@@ -25,7 +25,7 @@ import {
 } from '../../core/mirror/format/superblock.ts';
 import { openFileDevice } from '../fsio/open-file.ts';
 import type { FileDevice } from '../fsio/file-device.ts';
-import { openErrorToControlError } from '../legs/errors.ts';
+import { openErrorToControlError } from '../fsio/classify-open-error.ts';
 import { makeDirectory } from '../os/mkdir.ts';
 import { getErrorCode, describeError } from '../os/system-error.ts';
 import { removeFileDurably, writeFileAtomic } from './atomic-file.ts';

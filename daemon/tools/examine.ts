@@ -16,7 +16,7 @@ import { NODE_CLOCK } from '../os/clock.ts';
 import { CHECKSUM_BLOCK_BYTES } from '../../core/mirror/checksums/block-checksum.ts';
 import { LegChecksums } from '../legs/leg-checksums.ts';
 import { readLegDump } from '../legs/metadata.ts';
-import { openErrorToControlError } from '../legs/errors.ts';
+import { openErrorToControlError } from '../fsio/classify-open-error.ts';
 import type { LegDevice } from '../legs/open-leg.ts';
 import { openFileDevice } from '../fsio/open-file.ts';
 import { createNodeLoop } from '../os/node-loop.ts';

@@ -7,7 +7,7 @@ import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { CHECKSUM_BLOCK_BYTES } from '../../core/mirror/checksums/block-checksum.ts';
 import { openLegReadOnly } from './examine.ts';
-import { openErrorToControlError } from '../legs/errors.ts';
+import { openErrorToControlError } from '../fsio/classify-open-error.ts';
 import { LegChecksums } from '../legs/leg-checksums.ts';
 import { readLegDump } from '../legs/metadata.ts';
 import { createNodeLoop } from '../os/node-loop.ts';

@@ -20,7 +20,7 @@ import type { LegMetadata } from '../../../core/mirror/format/superblock.ts';
 import { locateBitmap, computeMinLegSectors } from '../../../core/mirror/format/layout.ts';
 import { FileDevice } from '../../fsio/file-device.ts';
 import { OpenError } from '../../fsio/open-error.ts';
-import { openErrorToControlError } from '../../legs/errors.ts';
+import { openErrorToControlError } from '../../fsio/classify-open-error.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
 import { formatOption, type DeviceRequest } from './spec.ts';
 import { isNativeTable } from '../../table/table.ts';

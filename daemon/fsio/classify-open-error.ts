@@ -6,8 +6,8 @@
  */
 import { ControlError } from '../../core/control/error.ts';
 import type { ErrorCode } from '../../core/control/error.ts';
-import { OpenError } from '../fsio/open-error.ts';
-import type { OpenErrorCode } from '../fsio/open-error.ts';
+import { OpenError } from './open-error.ts';
+import type { OpenErrorCode } from './open-error.ts';
 
 const ERROR_CODES: Readonly<Record<OpenErrorCode, ErrorCode>> = {
   missing: 'no-leg',
