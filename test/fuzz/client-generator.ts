@@ -20,7 +20,8 @@ const { FUA, NO_HOLE, DF, REQ_ONE, FAST_ZERO, PAYLOAD_LEN } = COMMAND_FLAG;
 const EMPTY = new Uint8Array(0);
 
 /**
- * The export names to request. `ServerFixture` has the first two, and the last two do not exist.
+ * The export names to request. The fuzzed server has the first two, but no export with either of
+ * the last two names. The last name is one byte longer than NBD allows.
  */
 const EXPORT_NAMES = ['disk', 'ro/é', '', 'nope', 'x'.repeat(4097)] as const;
 
@@ -50,7 +51,7 @@ export function genValidHandshake(prng: Prng): Uint8Array {
 
 /**
  * Returns a handshake of random, sometimes corrupted options. It usually ends with a valid sequence
- * that enters the transmission phase.
+ * that enters the transmission phase. One handshake in twenty is only random bytes.
  */
 export function genFuzzedHandshake(prng: Prng): Uint8Array {
   if (prng.ratio(1, 20)) return randomBytes(prng, prng.between(1, 200));
@@ -68,6 +69,10 @@ export function genFuzzedHandshake(prng: Prng): Uint8Array {
   return prng.ratio(1, 6) ? mutateBytes(prng, stream) : stream;
 }
 
+/**
+ * Returns one random option, which may have trailing garbage, an invalid export name or an unknown
+ * type.
+ */
 function genOption(prng: Prng): Uint8Array {
   const name = prng.pick(EXPORT_NAMES);
   const noise = prng.ratio(1, 6) ? randomBytes(prng, prng.between(1, 30)) : EMPTY;
@@ -109,6 +114,10 @@ function genOption(prng: Prng): Uint8Array {
   }
 }
 
+/**
+ * Returns metadata context queries: usually valid names, and otherwise a mix that includes bare
+ * namespaces and malformed names.
+ */
 function genContextQueries(prng: Prng): readonly string[] {
   const candidates = [
     CONTEXT.ALLOCATION,
@@ -151,6 +160,10 @@ const FLAGS_BY_COMMAND = {
   [BLOCK_STATUS]: REQ_ONE,
 };
 
+/**
+ * Returns one request with a random command, flags and range, any of which may be invalid. Unless
+ * `isWellBehaved` is set, it may also be a DISC or be framed incorrectly.
+ */
 function genRequest(
   prng: Prng,
   style: ReplyStyle,
@@ -187,12 +200,20 @@ function genRequest(
   return { ...fields, bytes: encode(fields, payload) };
 }
 
+/**
+ * Returns a byte offset, which is usually inside the export and occasionally at or far beyond its
+ * end.
+ */
 function genOffset(prng: Prng, sizeBytes: number): number {
   if (prng.ratio(1, 12)) return prng.pick([sizeBytes - 1, sizeBytes, 2 ** 40, 2 ** 53 - 1]);
   const offset = prng.below(sizeBytes);
   return prng.ratio(1, 2) ? offset - (offset % 4096) : offset;
 }
 
+/**
+ * Returns a length in bytes, which is usually small and occasionally 0, the export size or a
+ * protocol limit.
+ */
 function genLength(prng: Prng, style: ReplyStyle, sizeBytes: number): number {
   if (prng.ratio(1, 15)) {
     const edges = [0, sizeBytes, sizeBytes + 1, 2 ** 25, 2 ** 25 + 1, 2 ** 32 - 1];
@@ -202,6 +223,11 @@ function genLength(prng: Prng, style: ReplyStyle, sizeBytes: number): number {
   return prng.pick([1, 511, 512, 513, 4096, 5000, 65_536, 70_000]);
 }
 
+/**
+ * Returns random data for a WRITE. Other commands get no payload, except with extended headers,
+ * where BLOCK_STATUS may get a context list and a misbehaving client may attach garbage to any
+ * command.
+ */
 function genPayload(
   prng: Prng,
   type: number,

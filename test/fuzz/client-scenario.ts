@@ -21,6 +21,10 @@ import {
  * The maximum number of fuzzed handshakes in one run. There are several because many fail early.
  */
 const MAX_HANDSHAKES = 6;
+/**
+ * The export of the control device. The flags 0x16d are HAS_FLAGS, SEND_FLUSH, SEND_FUA, SEND_TRIM,
+ * SEND_WRITE_ZEROES and CAN_MULTI_CONN.
+ */
 const CONFORMING_EXPORT: ExportOffer = {
   sizeBytes: 2 ** 24,
   flags: 0x16d,
@@ -57,6 +61,10 @@ export function fuzzClient(seed: number, stats: FuzzStats): void {
   for (const harness of [...harnesses, control]) harness.checkTeardown();
 }
 
+/**
+ * Returns a server's handshake for a random export. Most are well-formed, and the others are
+ * malformed, corrupted or only random bytes.
+ */
 function genServerHandshake(prng: Prng): Uint8Array {
   const offer: ExportOffer = {
     sizeBytes: prng.pick([2 ** 24, 2 ** 24, 2 ** 40]),
@@ -87,7 +95,9 @@ function withTls(bytes: Uint8Array): Uint8Array {
 
 /**
  * Feeds `serverBytes` to a client handshake in random pieces. Returns the export's properties, or
- * undefined if the handshake did not succeed.
+ * undefined if the handshake did not succeed. In one call of five, the client asks for TLS and an
+ * acknowledgment is inserted into the bytes. Throws if the client leaves bytes unconsumed during
+ * negotiation, or refuses the server without giving a reason.
  */
 function negotiate(prng: Prng, stats: FuzzStats, serverBytes: Uint8Array): ServerInfo | undefined {
   const wantsTls = prng.ratio(1, 5);

@@ -1,6 +1,10 @@
 // An in-memory replacement for the socket of one NBD client connection (`RemoteLink`). The fuzzer
 // decides when sends start and complete and how replies are split. The transport checks that the
 // link never touches the memory of a completed bio.
+//
+// The link is the client's protocol state for the connection. It abandons the transport when it has
+// lost the connection, and the transport then releases the link by reporting that no send uses its
+// buffers anymore.
 import type { Prng } from '../../core/base/prng.ts';
 import type { LinkTransport, SegmentSink, RemoteLink } from '../../core/remote/link.ts';
 import { concatBytes } from '../support/util/hex.ts';
@@ -33,13 +37,17 @@ export class FakeTransport implements LinkTransport, SegmentSink {
     link.attach(this);
   }
 
+  /**
+   * Starts a send in half of the calls. Otherwise the data waits until the fuzzer calls
+   * `startSend`.
+   */
   sendSoon(): void {
     if (this.prng.ratio(1, 2)) this.startSend();
   }
 
   /**
    * Starts a send of the link's queued data, unless one is in flight. The server receives all of it
-   * or a random prefix.
+   * or a random prefix. Does nothing if the transport is abandoned.
    */
   startSend(): void {
     const { link, prng } = this;
@@ -54,6 +62,10 @@ export class FakeTransport implements LinkTransport, SegmentSink {
     this.receivedRequests.push(...this.reader.feed(bytes.subarray(0, this.acceptedBytes)));
   }
 
+  /**
+   * Copies a segment into the current send. Returns false if the send already has nine segments.
+   * Throws if the buffer belongs to a completed bio.
+   */
   addSegment(page: Uint8Array, offset: number, length: number): boolean {
     if (this.gathered.length === 9) return false;
     assertThat(!this.isCompletedPage(page), 'the buffer of a completed bio was sent');
@@ -61,7 +73,10 @@ export class FakeTransport implements LinkTransport, SegmentSink {
     return true;
   }
 
-  /** Completes the send in flight and notifies the link. */
+  /**
+   * Completes the send in flight, if any, and notifies the link. If the transport is abandoned,
+   * releases the link instead. Throws if a bio completed while its buffer was being sent.
+   */
   completeSend(): void {
     if (this.acceptedBytes === 0) return;
     for (const { page } of this.gathered) {
@@ -74,12 +89,18 @@ export class FakeTransport implements LinkTransport, SegmentSink {
     else this.link.onSent(bytes);
   }
 
+  /**
+   * Stops further sends. If no send is in flight, releases the link at once in half of the calls.
+   */
   abandon(): void {
     this.isAbandoned = true;
     if (this.acceptedBytes === 0 && this.prng.ratio(1, 2)) this.release();
   }
 
-  /** Notifies an abandoned link that its buffers are free, once no send is in flight. */
+  /**
+   * Notifies the link that its buffers are free. Does nothing if a send is in flight or the link
+   * has already been released.
+   */
   release(): void {
     if (this.isReleased || this.acceptedBytes > 0) return;
     this.isReleased = true;
@@ -88,7 +109,7 @@ export class FakeTransport implements LinkTransport, SegmentSink {
 
   /**
    * Delivers server bytes in random pieces. Read data sometimes goes directly into the bio's
-   * buffer.
+   * buffer. Stops if the link drops the connection.
    */
   deliver(bytes: Uint8Array, stats: FuzzStats): void {
     const { link, prng } = this;

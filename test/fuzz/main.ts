@@ -46,6 +46,11 @@ function runFuzzer(target: FuzzTarget, firstSeed: number, bytes: number): number
   return failed;
 }
 
+/**
+ * Fuzzes the selected targets, or with `--mutants` checks that the fuzzer detects deliberately
+ * injected bugs. Returns the exit code: 0 for success, 1 if a seed failed or a bug went undetected,
+ * and 2 for a usage error.
+ */
 function main(): number {
   const { values } = parseArgs({
     options: {

@@ -1,6 +1,7 @@
 // Tests the NBD protocol fuzzer itself. A mutant is a deliberate bug that is injected into the NBD
 // server or client by replacing a method at run time. The fuzzer must detect every mutant, because
-// a clean fuzzing run proves little if the fuzzer misses known bugs.
+// a clean fuzzing run proves little if the fuzzer misses known bugs. A mutant that no seed detects
+// has "survived".
 import { Session } from '../../core/export/session.ts';
 import { ReplyQueue } from '../../core/export/reply-queue.ts';
 import { ExportRequest } from '../../core/export/request.ts';
@@ -209,8 +210,8 @@ const MAX_SEEDS_PER_MUTANT = 600;
 
 /**
  * Returns the first seed that fails with the mutant injected, or null if the mutant survives. Tries
- * `firstSeed`, and then counts up from 1.
- * A `TypeError` does not count as a failure (see `isInconclusive`).
+ * `firstSeed`, and then counts up from 1. A `TypeError` or an `InjectionError` does not count as a
+ * failure, because it indicates that the mutant itself did not work.
  */
 export function findKillingSeed({ target, inject }: FuzzMutant, firstSeed = 1): Detection | null {
   for (let seed = firstSeed, tried = 0; tried <= MAX_SEEDS_PER_MUTANT; tried += 1, seed = tried) {

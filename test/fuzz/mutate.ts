@@ -33,6 +33,10 @@ export function mutateBytes(prng: Prng, bytes: Uint8Array): Uint8Array {
   return mutated;
 }
 
+/**
+ * Applies one random mutation, possibly in place, and returns the result. A stream of fewer than
+ * eight bytes gets four random bytes appended instead.
+ */
 function mutateOnce(prng: Prng, bytes: Uint8Array): Uint8Array {
   if (bytes.length < 8) return concatBytes(bytes, randomBytes(prng, 4));
   const position = prng.below(bytes.length - 4);

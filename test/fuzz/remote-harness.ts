@@ -1,11 +1,13 @@
-// Fuzzes the transmission phase of the NBD client (`RemoteDevice` in core/remote). The harness
-// acts as both neighbors: the caller that submits bios, and the server. A conforming server always
+// Fuzzes the transmission phase of the NBD client (`RemoteDevice` in core/remote). The harness acts
+// as both neighbors: the caller that submits bios, and the server. A conforming server always
 // replies correctly. Any other server also returns errors, violates the protocol, times out and
 // disconnects.
 //
 // A "slot" is the position of one of the device's parallel connections. After losing a connection,
 // the device asks for it to be "fenced", which confirms that its requests can no longer take
-// effect.
+// effect. A "link" is the client's state for one connection, and a "transport" is the fake socket
+// below a link. An "extent" is one of the equal ranges at the start of the export that bios
+// address.
 import { SILENT_LOG } from '../../core/base/ports.ts';
 import type { Prng } from '../../core/base/prng.ts';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
@@ -115,7 +117,8 @@ export class RemoteHarness {
 
   /**
    * Performs one random action: submits a bio, advances a send, replies to a request or injects a
-   * fault.
+   * fault. Faults are injected only for a nonconforming server. In half of the calls, also runs the
+   * queued completions.
    */
   step(): void {
     const { prng } = this;
@@ -145,6 +148,10 @@ export class RemoteHarness {
     return this.prng.pick(this.transports);
   }
 
+  /**
+   * Fulfills the device's oldest request for a connection, if any, and usually answers the new
+   * connection's identity check.
+   */
   private connect(): void {
     const slot = this.pendingConnects.shift();
     if (slot === undefined) return;
@@ -178,6 +185,11 @@ export class RemoteHarness {
     }
   }
 
+  /**
+   * Performs one random action: closes a connection, advances the clock so that requests may time
+   * out, makes the device reject the server permanently, or fulfills pending requests for fences
+   * and connections.
+   */
   private injectFault(): void {
     const { prng, stats } = this;
     const transport = this.pickTransport();
@@ -209,6 +221,7 @@ export class RemoteHarness {
     }
   }
 
+  /** Releases all abandoned transports, and then confirms the oldest pending fence, if any. */
   private fence(): void {
     for (const transport of this.transports)
       if (transport?.isAbandoned === true) this.releaseTransport(transport);
@@ -218,6 +231,7 @@ export class RemoteHarness {
     this.device.onFenced(slot);
   }
 
+  /** Completes any send in flight, and reports to the link that its buffers are free. */
   private releaseTransport(transport: FakeTransport): void {
     transport.completeSend();
     transport.release();
@@ -225,6 +239,10 @@ export class RemoteHarness {
 
   // --- The caller's side
 
+  /**
+   * Submits a random bio for a random extent. Does nothing if that extent already has a bio in
+   * flight.
+   */
   private submit(): void {
     const { prng, extentBytes, device } = this;
     const extent = prng.below(EXTENT_COUNT);
@@ -268,6 +286,11 @@ export class RemoteHarness {
     bio.vecCount = vecLengths.length;
   }
 
+  /**
+   * Checks that the bio completes only once and that its guard zones are intact. With a conforming
+   * server, also checks the data of a READ. Updates the extent's expected content, which is unknown
+   * after a DISCARD or a failed write.
+   */
   private onBioDone(tracked: TrackedBio): void {
     const { bio, page, extent, pattern } = tracked;
     tracked.completions += 1;
@@ -285,6 +308,7 @@ export class RemoteHarness {
     else this.expectedPatterns.set(extent, bio.op === REQ_OP.WRITE ? pattern : 0);
   }
 
+  /** Checks that a READ returned the extent's expected content, if that content is known. */
   private checkReadData({ page, extent }: TrackedBio): void {
     const pattern = this.expectedPatterns.get(extent);
     if (pattern === undefined) return;
@@ -309,7 +333,8 @@ export class RemoteHarness {
 
   /**
    * Answers a random received request with a valid reply, an error, a corrupted reply or a protocol
-   * violation.
+   * violation. A conforming server always sends a valid reply. Does nothing if the randomly chosen
+   * connection is abandoned or has no request.
    */
   private replyToOne(): void {
     const { prng, stats } = this;
@@ -343,7 +368,10 @@ export class RemoteHarness {
     else this.sendValidReply(transport, validReply);
   }
 
-  /** Delivers a valid reply and checks that the client keeps the connection. */
+  /**
+   * Delivers a valid reply and checks that the client keeps the connection. The check is skipped if
+   * the connection was already lost or had received a corrupted reply, or if the device has failed.
+   */
   private sendValidReply(transport: FakeTransport, bytes: Uint8Array): void {
     const wasLost = transport.link.isLost;
     transport.deliver(bytes, this.stats);
@@ -353,7 +381,10 @@ export class RemoteHarness {
     assertThat(isExcused || !transport.link.isLost, 'a valid reply closed the link');
   }
 
-  /** Delivers a protocol violation and checks that the client drops the connection. */
+  /**
+   * Delivers a protocol violation and checks that the client drops the connection. Delivers nothing
+   * if the connection is abandoned or has received a corrupted reply.
+   */
   private sendInvalidReply(
     transport: FakeTransport,
     header: ReceivedRequest['header'],
@@ -375,7 +406,10 @@ export class RemoteHarness {
     assertThat(transport.link.isLost, `the link stayed open after ${name}`);
   }
 
-  /** Applies the request to the server's data. For a READ, returns the data. */
+  /**
+   * Applies a WRITE or WRITE_ZEROES to the server's data, and ignores FLUSH and TRIM. Returns the
+   * data for a READ, and the request's payload otherwise.
+   */
   private executeRequest({ header, payload }: ReceivedRequest): Uint8Array {
     const { offset, lengthBytes, type } = header;
     if (type === COMMAND.READ) {

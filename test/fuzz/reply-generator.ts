@@ -88,10 +88,12 @@ type InvalidReplyBuilder = (
   isStructured: boolean,
 ) => Uint8Array | undefined;
 
+/** Wraps `build` so that it applies only to a READ on a connection with structured replies. */
 const forStructuredRead =
   (build: (request: PendingRequest) => Uint8Array): InvalidReplyBuilder =>
   (request, isRead, isStructured) =>
     isRead && isStructured ? build(request) : undefined;
+/** Wraps `build` so that it applies only on a connection with structured replies. */
 const forStructured =
   (build: (request: PendingRequest) => Uint8Array): InvalidReplyBuilder =>
   (request, _, isStructured) =>

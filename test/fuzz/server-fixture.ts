@@ -19,6 +19,10 @@ import { assertThat } from './finding.ts';
 class SparseDisk extends MemoryDevice {
   readonly hasMirrorState = true;
 
+  /**
+   * Stores in `run` the extent from `sector` to the end of its 64-sector stripe, limited to
+   * `sectors`. Every third stripe is a hole that reads as zeros.
+   */
   getAllocation(sector: number, sectors: number, run: Extent): void {
     const stripe = sector >> 6;
     run.set(
@@ -27,6 +31,10 @@ class SparseDisk extends MemoryDevice {
     );
   }
 
+  /**
+   * Stores in `run` the extent from `sector` to the end of its 128-sector stripe, limited to
+   * `sectors`. The flags of the `x-dmiod:mirror` context cycle from 0 to 4.
+   */
   getMirrorState(sector: number, sectors: number, run: Extent): void {
     const stripe = sector >> 7;
     run.set(Math.min(sectors, ((stripe + 1) << 7) - sector), stripe % 5);
@@ -111,6 +119,10 @@ export class ServerFixture {
     );
   }
 
+  /**
+   * Begins the shutdown of the first export, `disk`, without waiting for it. The other exports keep
+   * running.
+   */
   shutDown(): void {
     const [disk] = this.exports;
     if (this.isShutDown || disk === undefined) return;
@@ -118,13 +130,14 @@ export class ServerFixture {
     void disk.beginShutdown();
   }
 
+  /** Whether no disk has a bio in flight. */
   get isIdle(): boolean {
     return this.devices.every(({ inFlight }) => inFlight === 0);
   }
 
   /**
    * Checks that no arena memory, range lock, bio, request or connection remains after all clients
-   * have disconnected.
+   * have disconnected. Also checks that no export is shutting down, unless `shutDown` was called.
    */
   checkNoLeaks(): void {
     const { arena } = this;

@@ -135,6 +135,11 @@ export function genFuzzedServerHandshake(prng: Prng, offer: ExportOffer): Uint8A
   return concatBytes(encodeGreeting(flags), structured, ...replies, suffix);
 }
 
+/**
+ * Returns random output for the option phase, usually addressed to NBD_OPT_GO: information with
+ * extreme or garbage values, an error, an arbitrary reply type, a reply to NBD_OPT_EXPORT_NAME, 70
+ * repeated replies, or an oversized reply.
+ */
 function genFuzzedOptionReply(prng: Prng, offer: ExportOffer): Uint8Array {
   const option = prng.ratio(1, 10) ? prng.below(13) : OPTION.GO;
   switch (prng.below(9)) {

@@ -50,7 +50,9 @@ const BLOCK_BYTES = 512;
 class ControlClient {
   private readonly client: SessionClient;
   private readonly prng: Prng;
+  /** The byte with which each written block was last filled, by block number. */
   private readonly model = new Map<number, number>();
+  /** The byte that each READ must return, by cookie. */
   private readonly expected = new Map<number, number>();
   private cookie = 0;
 
@@ -85,6 +87,10 @@ class ControlClient {
     }
   }
 
+  /**
+   * Checks that the client is still connected, that every request has succeeded, and that each READ
+   * returned the data written last.
+   */
   checkAllServed(): void {
     const { replies, endReason } = this.client;
     assertThat(endReason === undefined, `the control client was dropped: ${endReason ?? ''}`);

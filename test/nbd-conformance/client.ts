@@ -51,6 +51,7 @@ export function expectThat(condition: boolean, message: string): void {
 
 export type Endpoint = Pick<NbdUri, 'address' | 'exportName'>;
 
+/** Parses an NBD URI, and throws if it is invalid. */
 export function parseUri(text: string): Endpoint {
   const uri = parseNbdUri(text);
   if (typeof uri === 'string') throw new Error(`${text}: ${uri}`);
@@ -112,6 +113,7 @@ export class ProbeClient {
     }
   }
 
+  /** Connects without reading the greeting. */
   static open(endpoint: Endpoint): Promise<ProbeClient> {
     return new Promise((resolve, reject) => {
       const socket = connect({ ...endpoint.address, noDelay: true });
@@ -134,6 +136,7 @@ export class ProbeClient {
     return client;
   }
 
+  /** Writes raw bytes. They are silently dropped if the socket has been destroyed. */
   send(bytes: Uint8Array): void {
     if (!this.socket.destroyed) this.socket.write(bytes);
   }
@@ -158,6 +161,7 @@ export class ProbeClient {
     this.socket.destroy();
   }
 
+  /** Waits for exactly `count` bytes and consumes them. */
   async read(count: number): Promise<Buffer> {
     while (this.received.length < count) {
       if (this.isClosed) throw new ProtocolViolation('the server closed the connection');
@@ -212,6 +216,10 @@ export class ProbeClient {
     return this.readOptionReplies(type);
   }
 
+  /**
+   * Reads replies up to and including the first that is not SERVER, INFO or META_CONTEXT. Throws
+   * ProtocolViolation if a reply has the wrong magic or belongs to an option other than `type`.
+   */
   async readOptionReplies(type: number): Promise<readonly OptionReply[]> {
     const replies: OptionReply[] = [];
     for (;;) {
@@ -235,19 +243,24 @@ export class ProbeClient {
     return (await this.sendOption(type, data)).at(-1)?.type ?? 0;
   }
 
+  /** Enables structured replies, or throws NotSupported if the server refuses. */
   async negotiateStructured(): Promise<void> {
     const type = await this.optionResult(OPTION.STRUCTURED_REPLY);
     if (type !== REPLY.ACK) throw new NotSupported('structured replies');
     this.style = REPLY_STYLE.STRUCTURED;
   }
 
+  /** Enables extended headers, or throws NotSupported if the server refuses. */
   async negotiateExtended(): Promise<void> {
     const type = await this.optionResult(OPTION.EXTENDED_HEADERS);
     if (type !== REPLY.ACK) throw new NotSupported('extended headers');
     this.style = REPLY_STYLE.EXTENDED;
   }
 
-  /** Sends NBD_OPT_SET_META_CONTEXT and returns the IDs of the selected contexts. */
+  /**
+   * Sends NBD_OPT_SET_META_CONTEXT and returns the IDs of the selected contexts. Throws
+   * NotSupported if the server rejects the option.
+   */
   async setMetaContexts(...queries: readonly string[]): Promise<readonly number[]> {
     const data = encodeMetaContextData(this.endpoint.exportName, queries);
     const replies = await this.sendOption(OPTION.SET_META_CONTEXT, data);
@@ -255,7 +268,11 @@ export class ProbeClient {
     return replies.slice(0, -1).map((reply) => reply.data.readUInt32BE(0));
   }
 
-  /** Enters the transmission phase with NBD_OPT_GO, and records the export's size and flags. */
+  /**
+   * Enters the transmission phase with NBD_OPT_GO, and records the export's size and flags.
+   * Requests the information types in `infos`, and returns the option replies. Throws
+   * ProtocolViolation if the server refuses or omits NBD_INFO_EXPORT.
+   */
   async go(infos: readonly number[] = []): Promise<readonly OptionReply[]> {
     const replies = await this.sendOption(
       OPTION.GO,
@@ -347,6 +364,7 @@ export async function expectStillServing(client: ProbeClient): Promise<void> {
   expectReply(await client.transact({ type: COMMAND.READ, length: 512 }), 'OK');
 }
 
+/** Asserts that the reply has the named error code, where `OK` means success. */
 export function expectReply(reply: ParsedReply, error: keyof typeof NBD_ERROR): void {
   const actual = getConstantName(NBD_ERROR, reply.error);
   expectThat(reply.error === NBD_ERROR[error], `got ${actual}, expected ${error}`);
@@ -363,6 +381,10 @@ export function requireFlag(client: ProbeClient, flag: keyof typeof TRANSMISSION
 export const withStructuredReplies = (client: ProbeClient): Promise<void> =>
   client.negotiateStructured();
 
+/**
+ * Enables structured replies and selects the `base:allocation` context. Throws NotSupported unless
+ * the server offers both.
+ */
 export async function withAllocation(client: ProbeClient): Promise<void> {
   await client.negotiateStructured();
   const ids = await client.setMetaContexts('base:allocation');

@@ -22,6 +22,10 @@ const BLOCK = 65536;
 const openExtended = (endpoint: Endpoint): Promise<ProbeClient> =>
   openInTransmission(endpoint, (client) => client.negotiateExtended());
 
+/**
+ * Returns a client in the transmission phase with extended headers and `base:allocation`, and the
+ * IDs of the selected contexts. Throws NotSupported if the server does not offer both features.
+ */
 async function openWithContexts(
   endpoint: Endpoint,
 ): Promise<{ readonly client: ProbeClient; readonly ids: readonly number[] }> {

@@ -39,8 +39,8 @@ export interface ReplyMessage {
 }
 
 /**
- * One way to violate the protocol. Each hook returns the replacement for a server message, or null
- * to disconnect.
+ * One way to violate the protocol. Each hook returns the replacement for a server message. The
+ * `option` and `reply` hooks can return null to disconnect.
  */
 export interface ProtocolFault {
   readonly greeting?: (bytes: Buffer) => Buffer;
@@ -86,6 +86,10 @@ export class FaultyProxy {
     await new Promise<void>((done) => this.server.listen(path, done));
   }
 
+  /**
+   * Selects the fault for future connections, and restarts the count of clients for
+   * `servesOneClient`.
+   */
   setFault(fault: ProtocolFault): void {
     this.fault = fault;
     this.clients = 0;
@@ -119,6 +123,10 @@ class MessageBuffer {
   }
 }
 
+/**
+ * Relays one connection. It parses both directions, because the length of a server message can
+ * depend on what the client sent.
+ */
 class ProxyConnection {
   private readonly clientSocket: Socket;
   private readonly serverSocket: Socket;
@@ -160,6 +168,7 @@ class ProxyConnection {
     this.serverSocket.destroy();
   }
 
+  /** Sends `bytes` to the client, or closes both sockets if `bytes` is null. */
   private write(bytes: Buffer | null): void {
     if (bytes === null) this.disconnect();
     else if (!this.clientSocket.destroyed) this.clientSocket.write(bytes);
@@ -197,6 +206,10 @@ class ProxyConnection {
     return request !== undefined;
   }
 
+  /**
+   * Returns the request with the reply's cookie, or a placeholder with the invalid type 99 if there
+   * is none.
+   */
   private findRequest(reply: Buffer): RequestInfo {
     return this.requests.get(reply.toString('hex', 8, 16)) ?? { type: 99, flags: 0, length: 0 };
   }
@@ -220,6 +233,10 @@ class ProxyConnection {
     return true;
   }
 
+  /**
+   * Forwards one option reply with the fault applied, and notes whether the server has accepted
+   * extended headers or NBD_OPT_GO. Returns false if no complete reply is buffered.
+   */
   private forwardOptionReply(): boolean {
     const bytes = this.fromServer.take(SIZE.OPTION_REPLY, (header) => header.readUInt32BE(16));
     if (bytes === undefined) return false;
@@ -241,6 +258,10 @@ class ProxyConnection {
     return true;
   }
 
+  /**
+   * Forwards one simple reply or chunk with the fault applied. Returns false if no complete one is
+   * buffered.
+   */
   private forwardReply(): boolean {
     const { bytes } = this.fromServer;
     if (bytes.length < 4) return false;

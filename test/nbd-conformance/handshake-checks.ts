@@ -77,6 +77,7 @@ async function requireNamedExports(endpoint: Endpoint, name = UNKNOWN_EXPORT): P
 
 /**
  * Returns a check body that requires NBD_OPT_GO to fail for `name` and the negotiation to continue.
+ * The check does not apply to a server that accepts `name` in NBD_OPT_INFO.
  */
 function checkRejectsName(name: string) {
   return async (endpoint: Endpoint): Promise<void> => {
@@ -109,6 +110,10 @@ function checkClearsContexts(action: (client: ProbeClient) => Promise<unknown>) 
   };
 }
 
+/**
+ * Returns the context names that NBD_OPT_LIST_META_CONTEXT reports for `queries`. Throws
+ * NotSupported for ERR_UNSUP, and ProtocolViolation for any other error.
+ */
 async function listContexts(client: ProbeClient, ...queries: readonly string[]): Promise<string[]> {
   const data = encodeMetaContextData(client.endpoint.exportName, queries);
   const replies = await client.sendOption(OPTION.LIST_META_CONTEXT, data);

@@ -34,15 +34,20 @@ function mutateInfo(
   };
 }
 
+/** Returns a fault that maps the transmission flags in NBD_INFO_EXPORT through `mutate`. */
 function mutateFlags(mutate: (bits: number) => number): ProtocolFault {
   return mutateInfo(INFO.EXPORT, (data) => data.writeUInt16BE(mutate(data.readUInt16BE(10)), 10));
 }
 
+/** Returns a fault that replaces the type of every option reply with the result of `mutate`. */
 function mutateReplyType(mutate: (message: OptionReplyMessage) => number): ProtocolFault {
   return { option: (message) => [{ ...message, type: mutate(message) }] };
 }
 
-/** Serializes a reply, and turns an error into a success. */
+/**
+ * Serializes a reply, and turns an error into a success. A failed READ with a simple reply gets
+ * zeros as its data, up to 1 MiB. An error chunk becomes a final NONE chunk.
+ */
 function maskFailure(message: ReplyMessage): Buffer {
   if (!isFailure(message)) return serialize(message);
   if (message.isSimple) {
@@ -71,7 +76,7 @@ function rebuildChunk(
 
 /**
  * Serializes a reply with its error code (0 for success) mapped by `mapError`. Any error text is
- * dropped.
+ * dropped. If `mapError` returns 0 for a chunk, the chunk is left unchanged.
  */
 function replaceError(message: ReplyMessage, mapError: (error: number) => number): Buffer {
   const { header, data, isSimple } = message;

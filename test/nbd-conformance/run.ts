@@ -18,6 +18,11 @@ export const CHECKS: readonly ProtocolCheck[] = [
   ...TRANSMISSION_CHECKS,
 ];
 
+/**
+ * The outcome of one check: `yes` if the server follows the rule, `no` if it violates the rule, and
+ * `not offered` if it does not have the feature. `reason` names the violation or the missing
+ * feature.
+ */
 export interface CheckResult {
   readonly check: ProtocolCheck;
   readonly result: 'yes' | 'no' | 'not offered';

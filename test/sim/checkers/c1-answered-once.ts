@@ -1,6 +1,7 @@
 /*
  * Simulator checker for invariant C1: the NBD server answers every request on a live connection
  * exactly once, with a well-formed reply. A link is the client's end of one simulated connection.
+ * The simulation is idle when no I/O is in flight and only timers are pending.
  */
 
 import { fail, type Checker } from './checker.ts';

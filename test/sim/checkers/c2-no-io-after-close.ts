@@ -1,5 +1,8 @@
 /*
  * Simulator checker for invariant C2: a closed NBD connection causes no further I/O on the device.
+ *
+ * The reference model is the simulator's record of the values that each sector may hold. An
+ * `IoOrigin` is the object that identifies the connection from which a bio came.
  */
 
 import type { Bio } from '../../../core/block/bio.ts';
@@ -20,8 +23,9 @@ export const noIoAfterCloseChecker: Checker = {
 };
 
 /**
- * Identifies a closed connection. The serial number of the connection's `IoOrigin` lies strictly
- * between these two values.
+ * Identifies a closed connection by two serial numbers, which were drawn just before and just after
+ * the connection's session was created. The serial number of the session's `IoOrigin` lies strictly
+ * between them.
  */
 interface ClosedConnection {
   readonly serialBefore: number;

@@ -14,9 +14,10 @@ const TIMEOUT_FACTOR = 1.25;
 const SLACK_MS = 60_000;
 
 /**
- * Checks the latency of each request of a well-behaved client. The check is skipped if all legs can
- * stall, or if the request overlapped a period in which I/O was legitimately blocked. Data
- * corruption by a misbehaving client is left to the checkers that use the reference model.
+ * Checks the latency of each request of a well-behaved client. The check is skipped if the run has
+ * no NBD clients or if all legs can stall. It is also skipped if the request overlapped a period in
+ * which I/O was suspended or no leg was healthy. Data corruption by a misbehaving client is left to
+ * the checkers that verify sector contents.
  */
 export const clientIsolationChecker: Checker = {
   name: 'C3',

@@ -1,6 +1,8 @@
 /*
  * Simulator checker for invariant C4: the NBD server leaks nothing, even if connections end with
- * requests in flight. The arena is the server's pool of request buffers.
+ * requests in flight. The arena is the server's pool of request buffers. A session is the server's
+ * state for one connection after the handshake. The simulation is idle when no I/O is in flight and
+ * only timers are pending.
  */
 
 import { fail, type Checker } from './checker.ts';

@@ -17,9 +17,9 @@ export const allocationChecker: Checker = {
 };
 
 /**
- * Fails if the extent has the zero flag, but a read of one of its sectors could not have returned
- * zeros. `submitStep` is the simulation step at which the BLOCK_STATUS request was submitted. The
- * extent's offset and length are in bytes.
+ * Fails if the extent has the zero flag, but one of its sectors cannot have held zeros at any time
+ * since the BLOCK_STATUS request was submitted. `submitStep` is the simulator's logical time of
+ * that submission. The extent's offset and length are in bytes.
  */
 export function checkAllocation(
   sim: Simulation,

@@ -5,6 +5,9 @@
  * A leg number in these helpers is an index into `sim.disks`. A sector's visible value is what a
  * read from that disk would return now, which includes data in the disk's volatile cache. Sector
  * numbers are relative to the start of the mirror's data.
+ *
+ * The reference model is the simulator's record of the values that each sector may hold. A remote
+ * leg is a disk behind a simulated NBD server.
  */
 
 import { at, wordAt } from '../util/at.ts';
@@ -46,7 +49,10 @@ export function getTrustedLegs(sim: Simulation): readonly number[] {
   return sim.durable.getTrustedLegs();
 }
 
-/** Returns the visible value of a sector on a leg. Leftover metadata counts as zeros. */
+/**
+ * Returns the visible value of a sector on a leg. A sector for which `isOldMetadata` is true counts
+ * as zeros.
+ */
 export function readVisible(sim: Simulation, leg: number, sector: number): SectorValue {
   if (isOldMetadata(sim, leg, sector)) return ZEROS;
   return wordAt(at(sim.disks, leg).medium.visible, sim.options.dataOffset + sector);
@@ -75,7 +81,8 @@ export function hasNoWriteInFlight(sim: Simulation, sector: number): boolean {
 
 /**
  * Returns the legs that have a current copy of the sector according to the mirror's in-memory
- * bitmaps, except those with an undetected loss. The list is empty if the region is inconsistent.
+ * bitmaps, except those for which `hasUndetectedLoss` is true. The list is empty if the mirror has
+ * marked the sector's region as inconsistent, which means that the in-sync legs may differ there.
  *
  * The result is valid only until the next call. The array is reused because this function runs for
  * every sector of every request.
@@ -95,8 +102,9 @@ export function getUpToDateLegs(sim: Simulation, sector: number): readonly numbe
 const UP_TO_DATE_SCRATCH: number[] = [];
 
 /**
- * Returns true if the NBD server of this remote leg has returned with different data. Checkers
- * exempt the leg until the mirror has noticed.
+ * Returns true if the NBD server of this remote leg has restarted with an empty or older disk
+ * image, and the leg has not been reopened for a full resync since. Checkers exempt such a leg.
+ * Returns false for a local leg.
  */
 export function isContentSwapped(sim: Simulation, disk: number): boolean {
   return sim.remoteSites[disk]?.isContentSwapped === true;

@@ -2,6 +2,10 @@
  * Simulator checker for invariant D3: wherever the trusted legs may differ, the write-intent bitmap
  * on each of those legs marks the region as dirty. A trusted leg is one that a restart could treat
  * as in-sync. The check applies only to native metadata, where every leg stores a bitmap.
+ *
+ * The check runs before each daemon start, after each client write, and whenever no I/O is in
+ * flight. A leg "shows" the value that a read from its disk would return now, including cached
+ * data.
  */
 
 import { locateBitmap, STATES_PER_SECTOR } from '../../../core/mirror/format/layout.ts';
@@ -110,7 +114,7 @@ function isMarkedDirty(
   const regions = Math.ceil(options.sectors / options.regionSectors);
   const index = Math.floor(region / STATES_PER_SECTOR);
   const sector = locateBitmap(native.getFormattedSectors(leg), regions) + index;
-  // Assembly treats all regions of an invalid bitmap sector as dirty.
+  // At startup, the mirror treats all regions of an invalid bitmap sector as dirty.
   const decodesAsDirty = (content: SectorValue): boolean => {
     const states = native.decodeBitmapSector(leg, content, index);
     return states === null || states[region] === REGION_STATE.DIRTY;

@@ -1,8 +1,15 @@
 /*
  * Simulator checker for invariant D2: a write that missed a leg is acknowledged only after all
- * remaining legs have recorded that leg's failure. The check applies only to native metadata.
+ * remaining legs have recorded that leg's failure. The check applies only to native metadata, where
+ * each leg stores its own superblock.
  *
- * The I4 and I5 checkers examine the legs that are in sync when all disks are assembled together.
+ * Assembly is the decision at startup, based on the superblocks, which legs are in sync. An update
+ * is one write of the leg states to the superblocks, and it has committed once all in-sync legs
+ * store it. The reference model is the simulator's record of the values that each sector may hold.
+ * A leg "shows" the value that a read from its disk would return now, including cached data.
+ *
+ * The checkers for I4 (flushed data is durable on each in-sync leg) and I5 (any in-sync leg
+ * suffices for a restart) examine the legs that are in sync when all disks are assembled together.
  * That assembly follows the newest superblock, even if the superblock reached only one leg, so
  * those checkers cannot tell whether an update has committed. This checker examines the legs that
  * an assembly without the newest superblock would also trust.
@@ -50,7 +57,12 @@ export const failureCommittedChecker: Checker = {
   },
 };
 
-/** Returns the disks that an in-sync leg lists as in-sync while it lags behind the newest update. */
+/**
+ * Finds the lagging legs, which the newest superblock lists as in-sync but which do not store that
+ * superblock yet. Returns each disk that the older superblock of a lagging leg lists as in-sync,
+ * with the lagging leg's disk in `listedBy`. Returns an empty list without native metadata, or if
+ * assembly would be refused.
+ */
 function findTrustedDisks({ native, disks }: Simulation): { disk: number; listedBy: number }[] {
   if (native === null) return [];
   const assembly = native.planAssembly(disks.map((_, disk) => disk));
@@ -67,8 +79,9 @@ function findTrustedDisks({ native, disks }: Simulation): { disk: number; listed
 }
 
 /**
- * Returns true if the disk shows a value that the reference model allows in the sector. With
- * `mustBeDurable`, every value that a power cut could leave there must be allowed too.
+ * Returns true if the disk shows a value that the reference model allows in the sector. That
+ * comparison is skipped while a write to the sector is in flight. With `mustBeDurable`, every value
+ * that a power cut could leave there must be allowed too.
  */
 function holdsSector(
   sim: Simulation,

@@ -3,7 +3,9 @@
  * must receive a writeback error before any of its later FLUSH or FUA requests succeeds.
  *
  * `sim.unreportedErrors` maps each client (origin) that has not yet received the error to the
- * simulation step at which the error occurred.
+ * simulation step at which the error occurred. A step is the simulator's unit of logical time. The
+ * checker removes a client from that map when a FLUSH or FUA request of the client fails with an
+ * error other than EOPNOTSUPP.
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';

@@ -1,7 +1,10 @@
 /*
  * Simulator checker for failure notices. When a leg fails, the mirror tries to record the failure
- * in that leg's own superblock, so that the stale leg cannot later be assembled alone (invariant
- * I7). The check applies only to native metadata.
+ * in that leg's own superblock. That write is the failure notice. It prevents a later start from
+ * the stale leg alone, which would serve old data (invariant I7).
+ *
+ * The check runs whenever no I/O is in flight, and only with native metadata, where each leg stores
+ * its own superblock. Legs that are closed, are being removed or need a full resync are exempt.
  */
 
 import { getDiskIndex } from '../util/disk-index.ts';

@@ -1,7 +1,13 @@
 /*
  * Simulator checkers for the five invariants on the data that reads return. The reference model
- * (model/model.ts) gives a verdict for each sector of a completed read, and each verdict other than
- * `allowed` violates one of these invariants.
+ * (model/model.ts) tracks the values that each sector may hold, and gives a verdict for each sector
+ * of a completed read. Each verdict other than `allowed` violates one invariant:
+ *
+ * - `stale` (I1): an acknowledged write had superseded the value.
+ * - `unseen` (I2): an earlier read had already returned a newer value.
+ * - `lost` (I3): the value had been durably superseded, but came back after a power cut.
+ * - `flipped` (I6): a crash left the value uncertain, and an earlier read returned another one.
+ * - `invented` (I15): the value was never written to the sector.
  */
 
 import type { ReadVerdict } from '../model/model.ts';

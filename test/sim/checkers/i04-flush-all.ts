@@ -1,6 +1,7 @@
 /*
  * Simulator checker for invariant I4: when a FLUSH or FUA write is acknowledged, the data that it
- * covers is durable on each in-sync leg individually.
+ * covers is durable on each in-sync leg individually. The reference model is the simulator's record
+ * of the values that each sector may hold.
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
@@ -21,7 +22,8 @@ export const flushDurabilityChecker: Checker = {
 
 /**
  * Checks the sectors in [first, end) on each leg that a restart could treat as in-sync. The
- * reference model must allow every value that a power cut could leave there.
+ * reference model must allow every value that a power cut could leave there. Skips remote legs
+ * whose server has restarted with an empty or older disk image.
  */
 function check(sim: Simulation, first: number, end: number): void {
   for (const leg of getTrustedLegs(sim)) {

@@ -1,6 +1,12 @@
 /*
  * Simulator checker for invariant I5: at every acknowledgment, the mirror could restart from any
- * single in-sync leg without returning stale data.
+ * single in-sync leg without returning stale data. The check also runs on all sectors whenever no
+ * I/O is in flight.
+ *
+ * The reference model is the simulator's record of the values that each sector may hold. A leg
+ * "shows" the value that a read from its disk would return now, including cached data. I1 and I2
+ * require that a read returns nothing older than an acknowledged write or an earlier read,
+ * respectively.
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
@@ -22,9 +28,9 @@ export const anyLegAloneChecker: Checker = {
     if (op.error === ERRNO.OK) check(sim, op.sector, op.sector + op.sectors);
   },
   onIdle(sim) {
-    // A leg that lost its cache may have been ejected while no other leg can store that fact. The
-    // leg then still looks in-sync on disk, which is allowed because the mirror acknowledges
-    // nothing.
+    // A leg that lost its cache may have been ejected while no other leg can store the ejection in
+    // its superblock. The leg then still looks in-sync on disk. That state is allowed because the
+    // mirror acknowledges nothing until the ejection is stored.
     if (sim.daemon.mirror.updateQueue.blocksReads) return;
     check(sim, 0, sim.options.sectors);
   },

@@ -14,7 +14,10 @@ export const noStaleReadChecker: Checker = {
   description: 'an inactive leg or an out-of-sync region is never read for a client or a resync',
 };
 
-/** Checks a bio as it is submitted to the disk with this index. Ignores metadata reads. */
+/**
+ * Checks a bio as it is submitted to the disk with this index, and fails the run if the bio reads
+ * stale data. Ignores everything except reads of the data area.
+ */
 export function checkLegRead(sim: Simulation, index: number, bio: Bio): void {
   if (bio.op !== REQ_OP.READ || bio.sector >= sim.metadataStart) return;
   const { mirror } = sim.daemon;

@@ -1,7 +1,12 @@
 /*
  * Simulator checker for invariant I8: if a region is not marked in a leg's out-of-sync bitmap, the
- * leg holds correct data there, unless the whole mirror has the region marked as inconsistent.
- * After all repairs, no bit remains on an active leg. The reference model decides what is correct.
+ * leg holds correct data there. The exception is a region that the mirror has marked as
+ * inconsistent, which means that the in-sync legs may differ there. The reference model, which
+ * tracks the values that each sector may hold, decides what is correct.
+ *
+ * After all repairs, an active (in-sync or resyncing) leg must have no out-of-sync bit. It must
+ * also have no lost writes, which are regions that still need rewriting after a flush failed on all
+ * in-sync legs.
  */
 
 import { at } from '../util/at.ts';
@@ -40,7 +45,10 @@ export const outOfSyncBitmapChecker: Checker = {
   },
 };
 
-/** Checks the sectors in [first, end) on the legs that the mirror considers up to date. */
+/**
+ * Checks the sectors in [first, end) on the legs that have a current copy according to the mirror's
+ * in-memory bitmaps. Skips sectors with a write in flight.
+ */
 function check(sim: Simulation, first: number, end: number): void {
   for (let sector = first; sector < end; sector += 1) {
     if (!hasNoWriteInFlight(sim, sector)) continue;
@@ -59,7 +67,8 @@ function check(sim: Simulation, first: number, end: number): void {
 /**
  * Checks the legs that were in sync under the current daemon and have since failed. Every write
  * that such a leg missed must be marked, so that a later bitmap resync is complete. A failed leg is
- * no longer flushed, so the unmarked regions must also be correct after a power cut.
+ * no longer flushed, so the unmarked regions must also be correct after a power cut. Skips remote
+ * legs whose server has restarted with an empty or older disk image.
  */
 function checkFailedLegs(sim: Simulation): void {
   const { mirror } = sim.daemon;

@@ -6,6 +6,9 @@
  * legitimate. With `calm` there are no disk faults. With `anchor`, one leg (the anchor) has none.
  * With `latent`, legs have unreadable sectors, but each sector is readable on some leg. With
  * `broken`, every leg can fail.
+ *
+ * A writeback error is the error that each client must receive once after a flush has failed on all
+ * in-sync legs. The writes that the flush should have covered are then called lost.
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
@@ -28,7 +31,11 @@ export const lastCopyChecker: Checker = {
 
 /**
  * Returns true if a leg on which the atlas relies is not in sync, so that a good copy is no longer
- * guaranteed. For example, the anchor needs a resync if a crash interrupted its superblock update.
+ * guaranteed. With `latent`, the atlas relies on every leg that held a copy of a sector when
+ * another copy was made unreadable. Otherwise it relies on the anchor. For example, the anchor
+ * needs a resync if a crash interrupted a write of its superblock.
+ *
+ * Always returns false if the legs store no metadata of their own.
  */
 export function isAnchorOutOfSync(sim: Simulation): boolean {
   // This function runs after every event, so return early where possible.
@@ -49,7 +56,12 @@ export function isAnchorStalled(sim: Simulation): boolean {
   return metaFaultEvery > 0 && at(sim.disks, anchor).stalledUntilMs > sim.clock.nowMs();
 }
 
-/** Returns true if the injected faults justify the error with which `op` completed. */
+/**
+ * Returns true if the injected faults justify the error with which `op` completed. Some errors are
+ * accepted with every atlas: EOPNOTSUPP for WRITE_ZEROES or DISCARD, any other error if the
+ * mirror's state file failed during the request, and any other error while `isAnchorOutOfSync` is
+ * true.
+ */
 function isErrorAllowed(sim: Simulation, op: ClientOp): boolean {
   if (op.error === ERRNO.EOPNOTSUPP) {
     return op.op === REQ_OP.WRITE_ZEROES || op.op === REQ_OP.DISCARD;

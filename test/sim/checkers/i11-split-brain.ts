@@ -1,7 +1,8 @@
 /*
  * Simulator checker for invariant I11: assembly never merges two groups of legs that ran separately
  * and both acknowledged writes. scenarios/split-brain.ts creates the groups and calls
- * `checkSplitBrain`.
+ * `checkSplitBrain`. Assembly is the decision at startup, based on the superblocks, which legs are
+ * in sync.
  */
 
 import { listInSyncDisks } from '../devices/native-legs.ts';
@@ -24,7 +25,9 @@ export interface Partition {
 
 /**
  * Checks what assembly would decide if all legs were present again. If both groups acknowledged
- * writes, assembly must refuse with a split brain.
+ * writes, assembly must refuse with a split brain, and each group must still be able to start
+ * alone. If only one group acknowledged writes, assembly must either refuse or treat a leg of that
+ * group as in-sync. Does nothing if the legs store no superblocks.
  */
 export function checkSplitBrain(sim: Simulation, first: Partition, second: Partition): void {
   const { native } = sim;

@@ -14,7 +14,11 @@ export const fencingChecker: Checker = {
   description: 'no write of an earlier daemon lands after the first acknowledgment of a later one',
 };
 
-/** Checks a write of a dead daemon at the moment at which the write reaches the disk. */
+/**
+ * Checks a write of a dead daemon at the moment at which the write reaches the disk. Fails if
+ * `successorHasAcked`, which says that the next daemon has already acknowledged a write. `disk` and
+ * `block` are used only in the message.
+ */
 export function checkOrphanedWrite(disk: string, block: number, successorHasAcked: boolean): void {
   if (successorHasAcked)
     fail(

@@ -1,6 +1,10 @@
 /*
  * Simulator checker for invariant I13: overlapping writes take effect in the same order on all
  * legs, so that the legs are identical once the writes have completed.
+ *
+ * A leg is up to date in a region if the mirror's in-memory bitmaps say that the leg has a current
+ * copy of the region. A leg "shows" the value that a read from its disk would return now, including
+ * cached data.
  */
 
 import type { Simulation } from '../harness/simulation.ts';

@@ -1,7 +1,7 @@
 /*
  * Simulator checker for invariant I14: while one leg works, each stalled leg delays a client
  * request by at most about one leg timeout. `latencyUs` has one entry per leg, so its length is the
- * number of legs.
+ * number of legs. The check applies only to runs that stall legs and keep one leg free of faults.
  */
 
 import { fail, type Checker } from './checker.ts';

@@ -1,7 +1,8 @@
 /*
  * Simulator checker for invariant I16: the mirror never trusts torn or corrupt metadata. Before
- * each daemon start, this checker verifies the checksum of every superblock that the product's
- * decoder accepts. A corrupt bitmap that is trusted shows up in the data checkers instead.
+ * each daemon start, this checker verifies the checksum of every superblock that dmiod's decoder
+ * accepts. If the mirror trusts a corrupt bitmap, the checkers that verify sector contents detect
+ * the result instead.
  */
 
 import { SUPERBLOCK_BYTES, locateSuperblocks } from '../../../core/mirror/format/layout.ts';

@@ -1,6 +1,8 @@
 /*
  * Simulator checker for invariant I17: after a successful WRITE_ZEROES, all up-to-date legs read
- * zeros. After a successful DISCARD they may read any value, but all must read the same one.
+ * zeros. After a successful DISCARD they may read any value, but all must read the same one. A leg
+ * is up to date in a region if the mirror's in-memory bitmaps say that the leg has a current copy
+ * of the region. Sectors with a write in flight are skipped.
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
@@ -28,7 +30,8 @@ export const zeroesChecker: Checker = {
 
 /**
  * Returns true if a later write can explain the visible value. Over an NBD connection the reply
- * takes time to arrive, so another write may have completed in the meantime.
+ * takes time to arrive, so another write may have completed in the meantime. Always returns false
+ * in runs without NBD clients.
  */
 function isOverwritten(sim: Simulation, sector: number, visible: SectorValue | undefined): boolean {
   return sim.frontend !== null && visible !== undefined && sim.model.allows(sector, visible);

@@ -1,10 +1,12 @@
 /*
- * Simulator checker for invariant I18: an idle mirror holds no bios, request objects, range locks
- * or removed legs, and has no timers without a purpose.
+ * Simulator checker for invariant I18: an idle mirror, which has no I/O in flight, holds no bios,
+ * request objects, range locks or removed legs, and has no timers without a purpose.
  *
  * An idle mirror may have three general timers, for retries and rate limits. It may also have one
- * each for the bitmap cleaner, the leg timeout monitor and leg probes, and one per remote leg for
- * connection renewal. After all repairs have finished, only the timers of leg probes may remain.
+ * each for clearing dirty bits, for detecting leg timeouts and for leg probes, which are periodic
+ * tests of whether a leg responds. In runs that periodically replace the connections of remote
+ * legs, each leg may have one more. After all repairs have finished, only the timers of leg probes
+ * may remain.
  */
 
 import type { Leg } from '../../../core/mirror/legs/leg.ts';

@@ -1,6 +1,6 @@
 /*
  * A simulated NBD client. It queues the simulator's requests and distributes them over its
- * connections (`ClientLink`).
+ * connections (`ClientLink`). An attempt is one transmission of a request on one connection.
  */
 
 import type { NbdFrontend } from './frontend.ts';
@@ -34,18 +34,26 @@ export class SimClient {
     this.links = Array.from({ length: config.connections }, (_, i) => new ClientLink(this, i));
   }
 
+  /** Queues the request, and sends it at once if a connection can take it. */
   enqueue(request: ClientRequest): void {
     this.queue.push(request);
     this.dispatch();
   }
 
-  /** Queues a new attempt for a request that was unanswered, or rejected without any effect. */
+  /**
+   * Queues a new attempt for a request that was unanswered, or rejected without any effect. The
+   * simulator tracks the new attempt as a separate request. With `avoidFastZero`, the attempt does
+   * not use NBD_CMD_FLAG_FAST_ZERO.
+   */
   retry({ op }: ClientRequest, avoidFastZero: boolean): void {
     const next = this.frontend.sim.createRetry(op);
     this.enqueue({ ...next, avoidFastZero });
   }
 
-  /** Sends queued requests on random connections that are ready and below their queue depth. */
+  /**
+   * Sends queued requests on random connections that are ready and below their queue depth. Sends
+   * nothing while the daemon is shutting down.
+   */
   dispatch(): void {
     const { frontend, config } = this;
     while (this.queue.length > 0) {

@@ -26,7 +26,10 @@ const MAX_STALL_CHECKS = 3;
  */
 const MAX_CLOSED_KEPT = 32;
 
-/** The export, arena and connections of one run of the daemon. */
+/**
+ * The export, arena and connections of one run of the daemon. The constructor also installs two
+ * checks, which detect the use of a released buffer and a bio from a closed connection.
+ */
 export class ExportHost {
   readonly table = new ExportTable();
   readonly target: Export;
@@ -65,8 +68,9 @@ export class ExportHost {
   }
 
   /**
-   * Runs after each simulation event. Retires drained connections, completes a shutdown, and
-   * schedules a stall check while requests wait for memory.
+   * Runs after each simulation event. Moves connections that are closed and have no request in
+   * flight to `closedConnections`. Closes all connections if a shutdown is waiting and no request
+   * is in flight. Schedules a stall check while requests wait for memory.
    */
   tick(): void {
     for (const connection of this.connections) {
@@ -102,7 +106,9 @@ export class ExportHost {
 
   /**
    * Drops each connection that has pinned memory without any progress for `MAX_STALL_CHECKS` checks
-   * while other requests wait. This imitates the stall detection in daemon/net and daemon/uring.
+   * while other requests wait. This imitates the stall detection in daemon/net and daemon/uring. A
+   * connection pins memory if it holds buffers that are released only when its client reads replies
+   * or sends the rest of a payload.
    */
   private dropStalled(): void {
     for (const connection of this.connections) {

@@ -1,6 +1,7 @@
 /*
  * Disturbs the simulated NBD clients. A disturbance is a connection fault, a misbehaving ("rogue")
- * client, or a probe request that changes no data. proto.md is the NBD protocol specification.
+ * client, or a probe request that changes no data. proto.md is the NBD protocol specification. A
+ * link is the client's end of one connection, and the trace is the event log of a simulation run.
  */
 
 import type { Prng } from '../../../core/base/prng.ts';
@@ -18,7 +19,10 @@ const { EINVAL, EIO, ENOSPC, ESHUTDOWN } = NBD_ERROR;
 /** The mask of the four status bits that the `x-dmiod:mirror` metadata context defines. */
 const MIRROR_BITS = 15;
 
-/** Applies one random disturbance and returns a description for the trace. */
+/**
+ * Applies one random disturbance and returns a description for the trace. Returns "nothing" if the
+ * daemon is down or shutting down, or if no connection is ready for the chosen disturbance.
+ */
 export function injectClientFault(frontend: NbdFrontend, prng: Prng): string {
   if (frontend.host === null || frontend.isShuttingDown) return 'nothing';
   if (prng.ratio(1, 8)) {
@@ -35,7 +39,12 @@ export function injectClientFault(frontend: NbdFrontend, prng: Prng): string {
   return `${link.name}: ${description}`;
 }
 
-/** Resets, stalls or closes the link's connection, and returns a description for the trace. */
+/**
+ * Injects one random fault into the link's connection, and returns a description for the trace. The
+ * fault is a reset (at once or after some more bytes), a stall, a pause in reading replies, the
+ * silent loss of either end, or an orderly close. Also marks the link, so that the resulting delay
+ * or disconnect does not count as a bug.
+ */
 function injectConnectionFault(link: ClientLink, prng: Prng): string {
   const { wire } = link;
   if (wire === null) return 'nothing';
@@ -85,8 +94,8 @@ function injectConnectionFault(link: ClientLink, prng: Prng): string {
 }
 
 /**
- * Sends a request that changes no data, so the reference model need not track it, and checks the
- * reply.
+ * Sends a request that changes no data, and checks the reply. The simulator's model of the sector
+ * contents need not track such a request.
  */
 class ProbeRequest {
   private readonly link: ClientLink;
@@ -145,6 +154,7 @@ class ProbeRequest {
     );
   }
 
+  /** Returns the byte offset and length of a random nonempty range within the export. */
   private pickRange(): readonly [number, number] {
     const { prng, frontend } = this;
     const offset = prng.below(frontend.sizeBytes);
@@ -172,6 +182,7 @@ class ProbeRequest {
     return 'invalid request';
   }
 
+  /** Sends a READ, WRITE_ZEROES, TRIM or CACHE of length 0, which must succeed. */
   private sendZeroLength(): string {
     const type = this.prng.pick([COMMAND.READ, COMMAND.WRITE_ZEROES, COMMAND.TRIM, COMMAND.CACHE]);
     this.send(type, 0, [0, 0], [0]);
@@ -179,8 +190,9 @@ class ProbeRequest {
   }
 
   /**
-   * Sends a READ or WRITE beyond the end of the export. The WRITE's payload consists of valid
-   * requests, which the server would execute if it failed to skip the payload.
+   * Sends a READ or WRITE that crosses the end of the export, and expects EINVAL or ENOSPC,
+   * respectively. The WRITE's payload consists of valid requests, which the server would execute if
+   * it failed to skip the payload.
    */
   private sendOutOfRange(): string {
     const { prng, frontend } = this;
@@ -199,7 +211,8 @@ class ProbeRequest {
 
   /**
    * Sends NBD_CMD_BLOCK_STATUS and checks the extents. With extended headers, a payload sometimes
-   * selects a single metadata context.
+   * selects a single metadata context. If the connection has negotiated no context, the server must
+   * reply EINVAL.
    */
   private sendBlockStatus(): string {
     const { link, prng, frontend, isExtended } = this;

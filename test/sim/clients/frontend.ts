@@ -4,6 +4,9 @@
 // Each write stores a unique tag, and the simulator's reference model tracks which tags a sector
 // may hold. The "arena" is the server's pool of request buffers. A buffer is "quarantined" while a
 // timed-out request on a stuck leg may still access it.
+//
+// A "link" is the client's end of one connection. An "attempt" is one transmission of a request. A
+// connection is "drained" when it is closed and the server has none of its requests in flight.
 import { Prng } from '../../../core/base/prng.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import type { SimClock } from '../harness/clock.ts';
@@ -25,8 +28,8 @@ export interface FrontendConfig {
   /** Whether READs may start and end at any byte. */
   readonly hasByteReads: boolean;
   /**
-   * The scenario injects a connection fault or a probe request in one of this many rounds. 0 means
-   * never.
+   * The scenario injects a connection fault, a misbehaving client or a request that changes no data
+   * in one of this many iterations of its main loop. 0 means never.
    */
   readonly faultEvery: number;
 }
@@ -69,6 +72,7 @@ export class NbdFrontend {
   faultUntilMs = 0;
   /** The link that received the latest reply. */
   replyingLink: ClientLink | null = null;
+  /** The clients that deliberately violate the protocol or try to exhaust the server. */
   readonly rogues = new Set<RogueClient>();
   private readonly arena: Uint8Array;
   private orphans: OrphanedOp[] = [];
@@ -85,6 +89,7 @@ export class NbdFrontend {
     this.links = this.clients.flatMap(({ links }) => links);
   }
 
+  /** Adds a line to the simulation's trace. */
   log(line: () => string): void {
     this.sim.log(() => `nbd: ${line()}`);
   }
@@ -105,8 +110,10 @@ export class NbdFrontend {
   }
 
   /**
-   * Runs after each simulation event, and resolves the orphaned attempts of drained connections. An
-   * attempt that the server did not receive completely must have had no effect.
+   * Runs after each simulation event. Lets the server side do its housekeeping, updates which links
+   * may be waiting for quarantined memory, and resolves the orphaned attempts of drained
+   * connections. An attempt that the server did not receive completely must have had no effect. Any
+   * other orphaned attempt may or may not have been executed.
    */
   tick(): void {
     this.host?.tick();
@@ -130,8 +137,9 @@ export class NbdFrontend {
   }
 
   /**
-   * Marks the links that may be waiting for quarantined memory: those with a large request, or all
-   * if half of the arena is quarantined.
+   * Sets `memoryStallUntilMs` to the current time on the links that may be waiting for quarantined
+   * memory. Those are the links with a large request, or all links if at least half of the arena is
+   * quarantined. Does nothing if no memory is quarantined.
    */
   private trackMemoryStalls(): void {
     const { host } = this;
@@ -197,6 +205,9 @@ export class NbdFrontend {
 
   // --- Called by the clients
 
+  /**
+   * Registers the connection as a client to which the mirror must report future writeback errors.
+   */
   onConnected({ origin }: SimServerConnection): void {
     this.sim.origins = [...this.sim.origins, origin];
   }
@@ -207,10 +218,15 @@ export class NbdFrontend {
     this.sim.unreportedErrors.delete(origin);
   }
 
+  /** Remembers an unanswered attempt of a lost connection until `tick` resolves it. */
   addOrphan(op: ClientOp, connection: SimServerConnection, streamEndOffset: number): void {
     this.orphans.push({ op, connection, streamEndOffset });
   }
 
+  /**
+   * Forgets the server side, the orphaned attempts, the misbehaving clients and any network fault.
+   * Does not reset the links.
+   */
   private reset(): void {
     this.host = null;
     this.orphans = [];

@@ -2,6 +2,10 @@
  * One connection of a simulated NBD client. It translates the simulator's requests (`ClientOp`)
  * into NBD commands, and fails the run if the server closes the connection without a reason.
  * `ReplyChecker` validates the replies against proto.md, the NBD specification.
+ *
+ * The reference model is the simulator's record of the values that each sector may hold. An attempt
+ * is one transmission of a request. A connection pins memory if the server holds buffers for it
+ * that are released only when the client reads replies or sends a payload.
  */
 
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
@@ -77,16 +81,25 @@ export class ClientLink implements Peer {
     return this.replies?.pending.size ?? 0;
   }
 
+  /** The descriptions of all commands that await a reply, for failure messages. */
   get unanswered(): readonly string[] {
     return [...(this.replies?.pending.values() ?? [])].map(({ label }) => label);
   }
 
+  /**
+   * The unanswered requests that the reference model tracks. Commands sent directly with
+   * `sendRequest` are not included.
+   */
   get pendingRequests(): readonly ClientRequest[] {
     return [...this.requests.values()];
   }
 
   // --- Connection lifecycle
 
+  /**
+   * Opens a new connection and starts the handshake. Does nothing if no daemon runs or the link is
+   * not down.
+   */
   connect(): void {
     const { frontend } = this.client;
     const { host, clock, prng } = frontend;
@@ -106,6 +119,10 @@ export class ClientLink implements Peer {
     frontend.log(() => `${this.name} connects`);
   }
 
+  /**
+   * Passes server bytes to the handshake or the reply checker, and returns the number consumed,
+   * which is 0 while reading is paused. Resets the connection if the server refuses the handshake.
+   */
   onData(bytes: Uint8Array): number {
     if (this.isReadPaused) return 0;
     if (this.negotiation === null) {
@@ -122,8 +139,9 @@ export class ClientLink implements Peer {
   }
 
   /**
-   * Handles end of file from the server. After the client's own disconnect, the server must first
-   * have answered every request.
+   * Handles end of file from the server, and then continues with `onClosed`. After the client's own
+   * disconnect, the run fails if the server left a request unanswered, unless a shutdown or an
+   * injected fault explains that.
    */
   onEnd(): void {
     const { frontend } = this.client;
@@ -154,6 +172,9 @@ export class ClientLink implements Peer {
     this.memoryStallUntilMs = 0;
   }
 
+  /**
+   * Makes the link ready, registers the connection with the simulation, and sends queued requests.
+   */
   private onNegotiated(negotiation: ClientNegotiation): void {
     this.negotiation = null;
     this.contexts = negotiation.contexts;
@@ -224,7 +245,7 @@ export class ClientLink implements Peer {
 
   /**
    * Sends NBD_CMD_DISC or half-closes the socket. In both cases the server must still answer all
-   * earlier requests.
+   * earlier requests. Does nothing unless the link is ready.
    */
   disconnect(sendsDisc: boolean): void {
     if (this.state !== 'ready') return;
@@ -319,7 +340,8 @@ export class ClientLink implements Peer {
 
   /**
    * Returns how many bytes an unaligned READ skips at the start and at the end. At least
-   * `PAIR_BYTES` of each sector remain, so that its content can be identified.
+   * `PAIR_BYTES` of each sector remain, so that its content can be identified. Most READs skip
+   * nothing, and so do all READs in runs without `hasByteReads`.
    */
   private pickUnalignedEdges(bytes: number): readonly [number, number] {
     const { frontend } = this.client;
@@ -369,6 +391,10 @@ export class ClientLink implements Peer {
     return pending;
   }
 
+  /**
+   * Writes as many queued bytes as the socket accepts. If a half-close was requested, performs it
+   * after the last byte.
+   */
   private writeOutput(): void {
     const { wire } = this;
     if (wire === null) return;
@@ -382,8 +408,8 @@ export class ClientLink implements Peer {
 }
 
 /**
- * A simulated sector repeats an 8-byte pair of its write's tag and its sector number
- * (model/content.ts).
+ * A simulated sector is filled with repetitions of one pair of 32-bit words: the tag that
+ * identifies the write, and the sector number (model/content.ts).
  */
 const PAIR_BYTES = 8;
 
@@ -402,7 +428,7 @@ function fillSkippedEdges(
     memory[offset] = memory[first < from ? first + PAIR_BYTES : first] ?? 0;
   };
   for (let i = 0; i < headSkip; i += 1) copyPatternByte(i, headSkip);
-  // Pairs are aligned within a sector, so the last eight bytes read determine all bytes behind
+  // Pairs are aligned within a sector, so the last eight bytes read determine all bytes that follow
   // them.
   for (let i = bytes - tailSkip; i < bytes; i += 1)
     copyPatternByte(i, bytes - tailSkip - PAIR_BYTES);

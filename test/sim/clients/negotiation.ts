@@ -71,7 +71,11 @@ export class ClientNegotiation {
     }
   }
 
-  /** Handles the first buffered message and returns its length, or 0 if it is incomplete. */
+  /**
+   * Handles the first buffered message and returns its length, or 0 if it is incomplete. The
+   * greeting is answered with the client flags (FIXED_NEWSTYLE and NO_ZEROES) and the first option.
+   * A later message may record a context, trigger the next option or set `outcome`.
+   */
   private parseMessage(): number {
     const { buffered } = this;
     const isLast = this.options.length === 0;

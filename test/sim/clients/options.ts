@@ -18,14 +18,16 @@ const EDGES_BYTES = 2 * 4096;
 /** More than a BLOCK_STATUS reply needs. Recorded seeds depend on this value. */
 const STATUS_BYTES = 2 ** 15;
 /**
- * The minimum arena size if legs can hang. Buffers of timed-out requests stay reserved (rule D5),
- * so a smaller arena would block all clients.
+ * The minimum arena size that `genFrontendConfig` chooses if legs can hang. The buffer of a
+ * timed-out request stays reserved while the leg may still access it (invariant D5), so a smaller
+ * arena would block all clients.
  */
 const STALL_ARENA_BYTES = 2 ** 18;
 
 /**
- * Returns the seed's basic options with NBD clients added. A third of the seeds use the native log,
- * and the rest the core log.
+ * Returns the seed's basic options with NBD clients added, and with the device size and request mix
+ * adjusted for them. A third of the seeds store the write-intent bitmap on the legs (the native
+ * log), and the rest keep it only in memory (the core log).
  */
 export function genClientOptions(seed: number): SimOptions {
   const prng = new Prng(seed + 2 ** 52 + 2 ** 21);
@@ -37,8 +39,8 @@ export function genClientOptions(seed: number): SimOptions {
   const sectors = base.sectors * scale;
   const hasLargeBlocks = base.blockSizes.includes(4096);
   const isUnaligned = hasLargeBlocks && prng.ratio(2, 3);
-  // Unaligned runs omit TRIM, because the model cannot predict the result of a TRIM next to a
-  // read-modify-write (core/export).
+  // Unaligned runs omit TRIM, because the simulator's model of the sector contents cannot predict
+  // the result of a TRIM next to a read-modify-write (core/export).
   const { discard, zeroes, ...others } = base.weights;
   const weights = {
     ...others,
@@ -58,7 +60,8 @@ export function genClientOptions(seed: number): SimOptions {
 
 /**
  * Returns client options with one fault-free leg, other legs that hang repeatedly, and the smallest
- * possible arena. Memory that a stuck leg holds then affects other requests at once.
+ * possible arena. Memory that a stuck leg holds then affects other requests at once. The runs have
+ * no crashes, suspensions or state file failures.
  */
 export function genStalledClientOptions(seed: number): SimOptions {
   const base = genClientOptions(seed);
@@ -85,6 +88,10 @@ function computeMinArenaBytes(sectors: number): number {
   return 2 ** Math.ceil(Math.log2(Math.max(STATUS_BYTES, sectors * 512 + EDGES_BYTES)));
 }
 
+/**
+ * Draws one to three clients, the arena size, whether READs may be byte-aligned, and the rate of
+ * connection faults.
+ */
 function genFrontendConfig(
   prng: Prng,
   { sectors, stallEvery }: SimOptions,

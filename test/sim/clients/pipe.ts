@@ -18,7 +18,7 @@ export interface Receiver {
 
 const NULL_RECEIVER: Receiver = { onData: (bytes) => bytes.length, onEnd: () => undefined };
 
-/** The maximum latency of a segment. */
+/** The maximum delay before each delivery of bytes (a segment) to the receiver. */
 const MAX_LATENCY_US = 200;
 /**
  * Short segments are about as long as an NBD header, so that headers get split at every position.
@@ -84,7 +84,10 @@ export class Pipe {
     this.arm();
   }
 
-  /** Discards all buffered and future bytes without notifying the writer of an error. */
+  /**
+   * Discards all buffered and future bytes without notifying the writer of an error. A writer that
+   * was waiting for space is woken.
+   */
   stop(): void {
     this.isStopped = true;
     this.length = 0;
@@ -113,6 +116,7 @@ export class Pipe {
     if (!this.isStopped && !this.isPaused) this.deliver(Math.min(maxBytes, this.length));
   }
 
+  /** Clears `isFull` and schedules a call of `onWritable`. */
   private notifyWritable(): void {
     this.isFull = false;
     this.clock.schedule(0, () => this.onWritable());
@@ -130,6 +134,12 @@ export class Pipe {
     });
   }
 
+  /**
+   * Runs a scheduled delivery: passes all buffered bytes or a short segment to the receiver, and
+   * schedules the next delivery. If the buffer is empty and the writer has closed the pipe, calls
+   * `onEnd` instead. Postpones the delivery during a stall, and does nothing if the pipe is stopped
+   * or paused.
+   */
   private fire(): void {
     if (this.isStopped || this.isPaused) return;
     if (this.stalledUntilUs > this.clock.nowMs() * 1000) {
@@ -148,6 +158,11 @@ export class Pipe {
     this.arm();
   }
 
+  /**
+   * Offers `count` bytes to the receiver, or fewer if the limit of `cutAfter` comes first. Pauses
+   * the pipe if the receiver does not consume them all, wakes a waiting writer if space was freed,
+   * and calls `onCut` at the limit.
+   */
   private deliver(count: number): void {
     const bytes = new Uint8Array(Math.min(count, this.bytesUntilCut));
     if (bytes.length === 0) return;

@@ -32,6 +32,9 @@ export interface PendingCommand {
   readonly data: Uint8Array | null;
   /** Called with the reply's NBD error code, which is 0 on success. */
   onDone(error: number): void;
+  /**
+   * Called for each extent of a successful BLOCK_STATUS reply, with the ID of its metadata context.
+   */
   onExtent(context: number, offset: number, bytes: number, flags: number): void;
 }
 
@@ -56,10 +59,15 @@ export class ReplyChecker {
     });
   }
 
+  /** Registers a command as awaiting its reply. */
   add(command: PendingCommand): void {
     this.pending.set(joinCookie(command.head), command);
   }
 
+  /**
+   * Parses bytes from the server, and checks and completes each command whose reply is now
+   * complete.
+   */
   read(bytes: Uint8Array): void {
     this.reader.feed(bytes);
     for (const reply of this.reader.replies.splice(0)) this.checkReply(reply);
@@ -70,6 +78,11 @@ export class ReplyChecker {
     return this.reader.unreadBytes > 0;
   }
 
+  /**
+   * Fails the run unless the reply matches a pending command and has a valid format, error code,
+   * data length and set of contexts. Copies READ data into the command's buffer, removes the
+   * command from `pending` and calls its `onDone`.
+   */
   private checkReply(reply: ParsedReply): void {
     const { cookie, error, chunks } = reply;
     const command = this.pending.get(cookie);
@@ -113,8 +126,9 @@ export class ReplyChecker {
   }
 
   /**
-   * Checks that the extents are nonempty and lie within the queried range. Only the last one may
-   * extend beyond it, and not with REQ_ONE.
+   * Checks that the extents are nonempty and lie within the queried range, and passes each one to
+   * the command's `onExtent`. Without REQ_ONE, the last extent may extend beyond the range. With
+   * REQ_ONE, there must be exactly one extent.
    */
   private checkExtents(
     command: PendingCommand,

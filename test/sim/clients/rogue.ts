@@ -96,11 +96,19 @@ export class RogueClient implements Peer {
     clock.schedule(1000 * prng.pick(LIFETIMES_MS), () => this.disconnect());
   }
 
+  /**
+   * Resets the connection after one millisecond. In half of the cases, half-closes the connection
+   * first.
+   */
   disconnect(): void {
     if (this.frontend.prng.ratio(1, 2)) this.wire.toServer.end();
     this.frontend.clock.schedule(1000, () => this.wire.reset());
   }
 
+  /**
+   * Discards the server's output. The client that never reads replies consumes nothing, so that the
+   * server's socket fills up.
+   */
   onData(bytes: Uint8Array): number {
     return this.misbehavior === 'never reads replies' ? 0 : bytes.length;
   }
@@ -109,6 +117,7 @@ export class RogueClient implements Peer {
     this.wire.reset();
   }
 
+  /** Stops sending. */
   onLost(): void {
     this.sentBytes = this.bytes.length;
   }
@@ -122,10 +131,12 @@ function genGarbage({ prng }: NbdFrontend): Uint8Array {
   return Uint8Array.from({ length: prng.between(1, 400) }, () => prng.below(256));
 }
 
+/** Returns a random prefix of `bytes`, which is never the whole and may be empty. */
 function truncateRandomly({ prng }: NbdFrontend, bytes: Uint8Array): Uint8Array {
   return bytes.subarray(0, prng.below(bytes.length));
 }
 
+/** Encodes a request header with a random cookie and no payload. */
 function buildRequest(
   { prng }: NbdFrontend,
   type: number,

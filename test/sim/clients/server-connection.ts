@@ -1,7 +1,9 @@
 /*
  * The daemon's end of a simulated NBD connection. It drives the real handshake (core/nbd) and
  * session (core/export) from a simulated socket, as daemon/net and daemon/uring do from a real one.
- * The "arena" is the server's pool of request buffers.
+ * The "arena" is the server's pool of request buffers. The session is the server's state for the
+ * transmission phase. It is "blocked" while it accepts no input, for example because a request
+ * waits for arena memory. An `IoOrigin` identifies the client from which a request came.
  */
 
 import { IoOrigin, nextSerial } from '../../../core/block/buffer-ref.ts';
@@ -35,8 +37,8 @@ const MAX_REPLIES_PER_WRITE = 64;
  */
 export class SimServerConnection implements SessionStream, ByteSink, Peer {
   /**
-   * Identifies this connection in the reference model. The session has a separate `IoOrigin` of its
-   * own.
+   * Identifies this connection in the simulator's own bookkeeping. The session has a separate
+   * `IoOrigin`.
    */
   readonly origin = new IoOrigin();
   session: Session | null = null;
@@ -51,16 +53,17 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
    */
   activity = 0;
   /**
-   * The serial number of the session's own `IoOrigin` lies between these two, which lets a checker
-   * attribute bios to this connection.
+   * Serial numbers drawn just before and just after the session was created. The serial number of
+   * the session's `IoOrigin` lies between them, which lets a checker attribute bios to this
+   * connection.
    */
   serialBefore = 0;
   serialAfter = 0;
   /** Whether the connection is closed, so that further input is discarded. */
   isClosed = false;
   /**
-   * The reason why the server ended the connection: empty for an orderly end, and null if it has
-   * not.
+   * The reason with which the handshake or the session ended: empty for an orderly end, and null if
+   * neither has reported an end.
    */
   failure: string | null = null;
   private readonly host: ExportHost;
@@ -104,6 +107,10 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
 
   // --- Input from the client
 
+  /**
+   * Passes client bytes to the handshake or the session, and returns the number consumed, which is
+   * less than all if the session blocks. A closed connection discards all input.
+   */
   onData(bytes: Uint8Array): number {
     this.activity += 1;
     let position = 0;
@@ -117,6 +124,10 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
     return position;
   }
 
+  /**
+   * Handles end of file from the client. During the handshake, drops the connection. Afterward,
+   * ends the session's input, or leaves that to `onInputResumed` if the session is blocked.
+   */
   onEnd(): void {
     this.isInputEnded = true;
     const { session } = this;
@@ -125,8 +136,9 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
   }
 
   /**
-   * Handles a reset. Like the real daemon, this code does not notice a reset while the session is
-   * blocked and not reading, except while the device is suspended.
+   * Handles a reset by dropping the connection. The real daemon does not notice a reset while a
+   * blocked session is not reading, so in that case this method only records the hangup. A session
+   * that waits for a suspended device is dropped even though it is blocked.
    */
   onLost(): void {
     const { session } = this;
@@ -144,6 +156,10 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
 
   // --- Session callbacks (`SessionStream`)
 
+  /**
+   * Schedules a send of the session's replies after a short random delay, unless a send is already
+   * scheduled or in flight.
+   */
   onRepliesReady(): void {
     if (this.isFlushScheduled || this.repliesInFlight > 0) return;
     this.isFlushScheduled = true;
@@ -154,6 +170,11 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
     });
   }
 
+  /**
+   * Resumes the delivery of input after the session was blocked, including a postponed end of file.
+   * Fails the run if the client has hung up and the connection is still open, because the blocked
+   * request must then not start.
+   */
   onInputResumed(): void {
     if (this.isHungUp && !this.isClosed)
       fail(noIoAfterCloseChecker, 'a blocked request resumed after its client hung up');
@@ -164,6 +185,7 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
     });
   }
 
+  /** Closes the connection gracefully if `failure` is empty, and otherwise schedules a reset. */
   onSessionEnded(failure: string): void {
     this.failure = failure;
     if (failure === '') this.close();
@@ -190,6 +212,7 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
     this.session?.abandon();
   }
 
+  /** Marks the connection as closed, sends end of file to the client and abandons the session. */
   private endOutput(): void {
     if (this.isClosed) return;
     this.isClosed = true;
@@ -199,7 +222,8 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
 
   /**
    * Feeds the handshake, creates the session when it completes, and returns the number of bytes
-   * consumed.
+   * consumed. If the handshake ends without selecting an export, closes the connection, or resets
+   * it after a failure.
    */
   private negotiate(bytes: Uint8Array, position: number): number {
     const { handshake } = this;
@@ -282,6 +306,10 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
     );
   }
 
+  /**
+   * Completes a send of `count` replies: notifies the session, starts the next send, and finishes a
+   * pending close.
+   */
   private onSent(count: number): void {
     this.isSendCompletionPending = false;
     if (this.isClosed) return;

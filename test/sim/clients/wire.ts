@@ -61,7 +61,7 @@ export class SimWire {
 
   /**
    * Resets the connection. Bytes in transit are lost, and both sides are notified shortly
-   * afterward.
+   * afterward. Does nothing if the connection is already lost.
    */
   reset(): void {
     if (this.isLost) return;
@@ -84,7 +84,7 @@ export class SimWire {
   /**
    * Makes the client abandon the connection without notifying the server. Requests already sent may
    * still arrive, late, and replies fill the server's socket. Returns the milliseconds until the
-   * server notices.
+   * server notices. Does nothing and returns 0 if the connection is already lost.
    */
   dropClientSide(): number {
     if (this.isLost) return 0;
@@ -105,7 +105,7 @@ export class SimWire {
 
   /**
    * Drops the server's end at once while the client keeps waiting. Returns the milliseconds until
-   * the client notices.
+   * the client notices. Does nothing and returns 0 if the connection is already lost.
    */
   dropServerSide(): number {
     if (this.isLost) return 0;
@@ -120,6 +120,7 @@ export class SimWire {
     return ms;
   }
 
+  /** Suspends delivery in both directions for `us` microseconds. */
   stall(us: number): void {
     this.toServer.stall(us);
     this.toClient.stall(us);

@@ -38,6 +38,10 @@ const metadataFaultMutant = mutantFactory((seed) =>
 const singleLegMutant = mutantFactory((seed) =>
   runSwarm({ ...genSingleLegOptions(seed), ...SINGLE_LEG_CHECKSUMS, cleanAfterMs: 10 }),
 );
+/**
+ * Enables checksums, which requires the `native` log type (metadata stored on the legs). Regions
+ * are 4 KiB.
+ */
 const SINGLE_LEG_CHECKSUMS = {
   log: 'native',
   dataOffset: 0,
@@ -55,8 +59,8 @@ export const CHECKSUM_MUTANTS: readonly Mutant[] = [
     patchMethod(ChecksumCache.prototype, 'matches', () => true),
   ),
   defineMutant('mark a region clean before its checksums are on the legs', 6, () =>
-    // Skip only every second write. If all writes were skipped, no leg would ever store a checksum
-    // that could become outdated.
+    // Skip only every second write of a unit (a piece of the checksum table). If all writes were
+    // skipped, no leg would ever store a checksum that could become outdated.
     patchMethod<{ table: ChecksumTable; calls?: number }, [number]>(
       ChecksumWriteback.prototype,
       'saveUnit',

@@ -25,6 +25,9 @@ import { patchMethod, mutantFactory, type Mutant } from './inject.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
 
 const clientMutant = mutantFactory((seed) => runSwarm(genClientOptions(seed)));
+/**
+ * Defines a mutant whose scenario has legs that hang repeatedly and the smallest possible arena.
+ */
 const stalledClientMutant = mutantFactory((seed) => runSwarm(genStalledClientOptions(seed)));
 
 /** The members of `Session`, mostly private, that the mutants use. */
@@ -73,7 +76,10 @@ const isWriteCommand = (type: number): boolean =>
 
 type SessionPatch<Args> = (session: SessionInternals, call: () => unknown, args: Args) => unknown;
 
-/** Patches the method `name` of `Session`. By default the method takes one request. */
+/**
+ * Patches the method `name` of `Session`. By default the method takes one request. The patch
+ * receives the session, a function that calls the original method, and the arguments.
+ */
 function patchSession<Args extends readonly unknown[] = [ExportRequest]>(
   name: string,
   patch: SessionPatch<Args>,

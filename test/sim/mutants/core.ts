@@ -5,7 +5,9 @@
  *
  * A region is inconsistent if the in-sync legs may differ there, for example after a crash. A
  * region is out of sync on a leg if that leg has missed a write. To promote a leg is to change its
- * state from resyncing to in-sync.
+ * state from resyncing to in-sync. An active leg is in-sync or resyncing. A leg failure is durable
+ * once the stored metadata records it. That metadata also records whether the mirror is clean,
+ * which means that all in-sync legs are identical.
  */
 
 import { Bio } from '../../../core/block/bio.ts';
@@ -37,8 +39,8 @@ interface RegionCopyInternals {
 }
 
 /**
- * Bugs in code that all log types share. They run with the core log, which has no persistent
- * bitmap.
+ * Bugs in code that does not depend on where the write-intent bitmap is stored. They run with the
+ * core log, which keeps that bitmap only in memory.
  */
 export const CORE_MUTANTS: readonly Mutant[] = [
   defineMutant('acknowledge a write before the leg failure is durable', 26, () =>

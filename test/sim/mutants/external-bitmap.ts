@@ -1,7 +1,10 @@
-// Mutants (injected bugs, see inject.ts) for the `external:DIR` metadata mode, which keeps the
-// bitmaps in the mirror state file instead of on the legs. The simulator calls this log type
-// `folder`. Each entry gives the bug, a seed with which the simulator detects the bug, and the
-// patch that injects it.
+// Mutants (injected bugs, see inject.ts) for the `external:DIR` metadata mode. That mode keeps the
+// bitmaps in the mirror state file, a metadata file in the directory DIR, instead of on the legs.
+// The simulator's name for the mode is `folder`.
+//
+// Each entry gives the bug, a seed with which the simulator detects the bug, and the patch that
+// injects it. `reuseNativeMutant` takes a bug from native.ts, which tests bitmaps stored on the
+// legs, and gives it a seed for this mode.
 import { NativeBitmapStore } from '../../../core/mirror/bitmap/native-store.ts';
 import { BitmapBarrier } from '../../../core/mirror/superblock/bitmap-barrier.ts';
 import { reuseNativeMutant } from './native.ts';

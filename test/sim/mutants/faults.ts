@@ -5,6 +5,10 @@
  *
  * If a flush fails on every in-sync leg, the unflushed writes count as lost. The mirror must
  * rewrite those regions, persist a "lost" flag, and report a writeback error to each client.
+ *
+ * A log type (`LogType`) says where the mirror keeps its write-intent bitmap: in memory, on a log
+ * device, on the legs or in a state file. A superblock update is one write of the leg states and
+ * flags to the mirror's metadata.
  */
 
 import type { IoOrigin } from '../../../core/block/buffer-ref.ts';
@@ -53,6 +57,7 @@ const createCrashRunner =
     runSwarm({ ...genWriteLossOptions(seed, log), crashEvery: 100, powerCutPercent: 20 });
 
 const writeLossMutant = mutantFactory((seed) => runSwarm(genWriteLossOptions(seed)));
+/** Defines a mutant whose scenario truncates legs. */
 const truncationMutant = mutantFactory((seed) => runSwarm(genTruncationOptions(seed)));
 /**
  * Defines a mutant whose scenario stalls legs. One leg (the anchor) never has a fault, so any
@@ -62,7 +67,10 @@ const stallMutant = mutantFactory((seed) =>
   runSwarm({ ...genOptions(seed), atlas: 'anchor', legTimeoutMs: 500, stallEvery: 30 }),
 );
 
-/** Overrides fields of every superblock update, regardless of the mirror's real state. */
+/**
+ * Injects a bug that overrides fields of every later superblock update, regardless of the mirror's
+ * real state.
+ */
 export function patchSuperblockUpdate(overrides: Partial<SuperblockUpdate>): void {
   patchMethod(MirrorDevice.prototype, 'buildUpdate', (_, call) => ({
     ...(call() as object),

@@ -1,7 +1,8 @@
 /*
  * Support for mutation testing of the simulator and the fuzzer. A mutant is a deliberate bug that
  * is injected into the product by replacing a method at run time. If no seed fails with the mutant
- * in place, the tests have a blind spot. runner.ts runs the simulator's mutants.
+ * in place, the tests have a blind spot. runner.ts runs the simulator's mutants. A suite is a group
+ * of mutants with a common default scenario.
  */
 
 import type { SimResult } from '../harness/scenario.ts';
@@ -79,7 +80,10 @@ export function restorePatches(): void {
   for (const restore of undoStack.splice(0).reverse()) restore();
 }
 
-/** Thrown by a mutant that cannot inject its bug in the current state. */
+/**
+ * Thrown by a mutant that cannot inject its bug in the current state of the run. Such a run does
+ * not count as detecting the mutant.
+ */
 export class InjectionError extends Error {
   override readonly name = 'InjectionError';
 }

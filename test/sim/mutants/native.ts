@@ -2,6 +2,12 @@
 // superblocks, the write-intent and out-of-sync bitmaps, assembly, and the cleaner that clears
 // dirty bits in the background. Each entry gives the bug, a seed with which the simulator detects
 // the bug, and the patch that injects it.
+//
+// Assembly is the decision at startup, based on the superblocks, which legs are in sync. An update
+// is one write of the leg states to the superblocks, and its generation is its sequence number. An
+// incarnation is one activation of the mirror. A failure notice is a superblock written to an
+// ejected leg that records the failure of that leg. A suite is a group of mutants with a common
+// default scenario.
 import { SELECTION_RULES } from '../../../core/mirror/assemble/select-superblock.ts';
 import type { Leg } from '../../../core/mirror/legs/leg.ts';
 import { FailureNotices } from '../../../core/mirror/superblock/mark-faulty.ts';
@@ -47,7 +53,9 @@ const metadataLegMutant = mutantFactory((seed) =>
 const metadataFaultMutant = mutantFactory((seed) =>
   runSwarm(withMetadataFaults(genOptions(seed, 'native'))),
 );
+/** Defines a mutant whose scenario runs two groups of legs separately and then reunites them. */
 const splitBrainMutant = mutantFactory(runSplitBrain);
+/** Defines a mutant whose scenario enlarges the legs and grows the mirror. */
 const growMutant = mutantFactory((seed) => runSwarm(genGrowOptions(seed)));
 /** Defines a mutant whose scenario crashes often and rolls a leg back to an earlier image. */
 const rollbackMutant = mutantFactory((seed) =>
@@ -62,7 +70,10 @@ const rollbackMutant = mutantFactory((seed) =>
   }),
 );
 
-/** Lets an update commit although a leg failed while the update was in flight. */
+/**
+ * Injects a bug that lets an update count as committed although a leg failed while the update was
+ * in flight, so that the stored leg states omit that failure.
+ */
 function commitOutdatedUpdates(): void {
   patchMethod<SuperblockUpdateQueue>(
     SuperblockUpdateQueue.prototype,
@@ -232,7 +243,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
 
 /**
  * Returns the native mutant called `bug` with another seed, for use in another suite. This works
- * for bugs in the code that all persistent bitmaps share.
+ * for bugs in the code that all persistent bitmaps share. Throws if there is no such mutant.
  */
 export function reuseNativeMutant(bug: string, killingSeed: number): Mutant {
   const mutant = NATIVE_MUTANTS.find((candidate) => candidate.bug === bug);

@@ -4,7 +4,8 @@
  *
  * A region is inconsistent if the in-sync legs may differ there, for example after a crash. A
  * comparing resync repairs such a region by reading all legs and writing only the blocks that
- * differ.
+ * differ. A scrub compares all legs, and can repair a mismatch from the data that the majority of
+ * the voting legs hold.
  */
 
 import type { DmIoRequest } from '../../../core/dm-io/request.ts';
@@ -41,6 +42,10 @@ const scrubCrashMutant = mutantFactory((seed) =>
   runSwarm({ ...genCrashOptions(seed), crashEvery: 25, scrubEvery: 10, actions: 500 }),
 );
 const scrubMutant = mutantFactory(runScrub);
+/**
+ * Defines a mutant whose scenario resyncs to a slow disk (odd seeds) or repeatedly interrupts a
+ * resync with crashes (even seeds).
+ */
 const slowResyncMutant = mutantFactory(runSlowResync);
 
 /** The members of `RegionScrubber`, mostly private, that the mutants use. */
@@ -172,8 +177,8 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
 ];
 
 /**
- * Duplicates a voter of the first group until that group has the majority. Each group lists the
- * legs that hold the same data.
+ * Repeats the first leg of the first group, in place, until that group has the majority of all
+ * entries. Each group lists the legs that hold the same data.
  */
 function padToMajority(groups: number[][]): void {
   const [first = []] = groups;

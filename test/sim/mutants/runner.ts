@@ -28,9 +28,10 @@ import type { SimResult } from '../harness/scenario.ts';
 const MAX_SEEDS_PER_MUTANT = 2500;
 
 /**
- * A group of mutants with a common default scenario. There is one suite for each log type (the
- * place where the mirror keeps its bitmap), and one each for the NBD server, checksums and two-host
- * operation.
+ * A group of mutants with a common default scenario. There is one suite for each log type, which
+ * says where the mirror keeps its write-intent bitmap: in memory (`core`), on a log device
+ * (`disk`), on the legs (`native`) or in a state file (`folder`). The other suites cover the NBD
+ * server (`clients`), checksums (`sums`) and two-host operation.
  */
 export type MutantSuite = LogType | 'clients' | 'sums' | 'two-hosts';
 
@@ -73,8 +74,10 @@ function findKillingSeed(mutant: Mutant, suite: MutantSuite): string | null {
 }
 
 /**
- * Returns the table cells if this seed detects the mutant, and null otherwise. A seed that also
- * fails without the mutant does not count, and neither does a `TypeError`.
+ * Runs the seed with the mutant injected and, if that run fails, again without the mutant. Returns
+ * the table cells "CHECKER | SEED" if only the first run fails, and null otherwise. A `TypeError`
+ * or an `InjectionError` does not count as a failure, because it indicates that the mutant itself
+ * did not work.
  */
 export function trySeed(mutant: Mutant, suite: MutantSuite, seed: number): string | null {
   const run =
@@ -87,8 +90,8 @@ export function trySeed(mutant: Mutant, suite: MutantSuite, seed: number): strin
 }
 
 /**
- * Returns the options of the suite's default scenario. In the native suite, even seeds also inject
- * metadata faults.
+ * Returns the options of the suite's default scenario. In the `native` suite, where the metadata is
+ * stored on the legs, even-numbered seeds also inject metadata faults.
  */
 function genSuiteOptions(seed: number, suite: MutantSuite): SimOptions {
   if (suite === 'clients') return genClientOptions(seed);

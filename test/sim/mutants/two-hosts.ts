@@ -5,6 +5,8 @@
 // First, a host that loses a leg from which the other host could start suspends I/O until the
 // operator confirms that the other host is fenced. Second, the server of a leg accepts only the
 // writer with the newest epoch. The last three mutants patch the simulator's model of that server.
+// A writer is one activation of the mirror on one host, and its epoch is a number that increases at
+// each takeover. The peer is the other host.
 import { SuperblockUpdateQueue } from '../../../core/mirror/superblock/update-queue.ts';
 import { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
 import { PeerLossGate } from '../../../core/mirror/legs/fencing.ts';

@@ -41,6 +41,10 @@ class Channel {
     this.prng = prng;
   }
 
+  /**
+   * Schedules the delivery of `bytes`, without copying them. A closed channel silently discards
+   * them.
+   */
   send(bytes: Uint8Array): void {
     if (this.isClosed || bytes.length === 0) return;
     const { prng } = this;
@@ -63,6 +67,10 @@ class Channel {
     this.stalledUntilUs = Math.max(this.stalledUntilUs, this.clock.nowMs() * 1000 + us);
   }
 
+  /**
+   * Schedules `deliver` after a random latency, but not before the end of a stall or before an
+   * earlier delivery.
+   */
   private scheduleDelivery(deliver: () => void): void {
     const nowUs = this.clock.nowMs() * 1000;
     const deliveryUs = Math.max(

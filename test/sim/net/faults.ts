@@ -1,6 +1,7 @@
 /*
- * Injects faults into the remote legs of a simulated mirror. The fault atlas (faults/atlas.ts)
- * decides which legs may be disturbed, so that a good copy of the data remains.
+ * Injects faults into the remote legs of a simulated mirror, which are disks behind simulated NBD
+ * servers. The fault atlas (faults/atlas.ts) is the policy that decides which legs may be
+ * disturbed, so that a good copy of the data remains.
  */
 
 import type { Prng } from '../../../core/base/prng.ts';
@@ -22,8 +23,9 @@ export class NetworkFaults {
   }
 
   /**
-   * Picks a remote leg that the mirror can do without, and re-adds it, renews its connections or
-   * injects a fault.
+   * Picks a random remote leg that the atlas allows to be disturbed, and does one of three things:
+   * re-adds the leg if it was ejected, replaces its working connections with new ones, or injects a
+   * network or server fault. Does nothing if there is no such leg.
    */
   injectFault(): void {
     const { sim, atlas, prng } = this;
@@ -48,9 +50,12 @@ export class NetworkFaults {
   }
 
   /**
-   * Re-adds a leg as the daemon's automatic re-add does, and returns whether it did. The leg must
-   * be durably recorded as not in sync and have no I/O in flight. Its server must be up, and
-   * requests on its old connections must be unable to take effect.
+   * Starts re-adding a leg as the daemon's automatic re-add does, and returns whether it did. The
+   * result of the re-add is ignored.
+   *
+   * The leg must be neither in-sync, resyncing nor being removed. It must be durably recorded as
+   * not in sync, have no I/O in flight, and be compatible with the mirror. Its server must be up,
+   * and requests on its old connections must be unable to take effect.
    */
   private reopen(disk: number): boolean {
     const { sim } = this;

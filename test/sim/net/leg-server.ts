@@ -30,6 +30,7 @@ interface WriterConnection {
 export class LegServer {
   readonly name: string;
   readonly bytes: Uint8Array;
+  /** The writer whose connection attempt was accepted last, or null. */
   owner: Writer | null = null;
   isUp = true;
   /**
@@ -66,6 +67,7 @@ export class LegServer {
     });
   }
 
+  /** Lets `host` reach the server again, and resends the packets that were held. */
   healPartition(host: string): void {
     const heldPackets = this.partitions.get(host) ?? [];
     this.partitions.delete(host);
@@ -81,8 +83,9 @@ export class LegServer {
 
   /**
    * Handles a connection attempt. `reply` receives null if the writer is refused. Otherwise the
-   * server closes all earlier connections, including the same writer's, and replies once their
-   * requests have finished. A server that is down never replies.
+   * writer becomes the owner. The server closes all earlier connections, including the same
+   * writer's, and replies once their requests have finished. There is no reply if the server is
+   * down, or if the new connection is closed in the meantime.
    */
   accept(writer: Writer, reply: (connection: WriterConnection | null) => void): void {
     if (!this.isUp) return;
@@ -104,7 +107,8 @@ export class LegServer {
   /**
    * Executes a request after a random delay. `bytes` is the data to write at byte `offset`, or null
    * for other requests. The run fails if a write lands after a writer with a higher epoch was
-   * admitted.
+   * admitted. A request on a closed connection is ignored. If the connection closes during the
+   * delay, the write still lands unless the server was killed, but `done` is not called.
    */
   serve(
     connection: WriterConnection,
@@ -125,6 +129,7 @@ export class LegServer {
     });
   }
 
+  /** Returns whether the arbitration refuses `writer` in favor of the current owner. */
   private isStaleWriter(writer: Writer): boolean {
     return arbitrateWriter(this.owner, writer) === 'refused';
   }
@@ -133,6 +138,7 @@ export class LegServer {
     for (const connection of this.connections.splice(0)) connection.isOpen = false;
   }
 
+  /** Calls `done` as soon as no request is in flight, which it checks every millisecond. */
   private whenIdle(done: () => void): void {
     if (this.inFlight.size === 0) done();
     else this.clock.schedule(1000, () => this.whenIdle(done));
@@ -190,6 +196,10 @@ export class LegClient implements BlockDevice {
     });
   }
 
+  /**
+   * Sends the bio to the server. The bio fails with ENOTCONN if there is no connection, or if any
+   * request on the connection times out.
+   */
   submit(bio: Bio): void {
     const { server, connection } = this;
     this.inFlightBios.add(bio);

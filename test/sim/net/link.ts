@@ -1,6 +1,7 @@
 /*
  * Connects the real NBD client (`RemoteLink` in core/remote) to a simulated network connection, in
- * place of a socket.
+ * place of a socket. A `RemoteLink`, or link, is the client's protocol state for one connection.
+ * The link is lost once the client has stopped using the connection.
  */
 
 import type { Prng } from '../../../core/base/prng.ts';
@@ -8,7 +9,7 @@ import type { LinkTransport, SegmentSink, RemoteLink } from '../../../core/remot
 import type { SimClock } from '../harness/clock.ts';
 import type { SimConnection, ConnectionEnd, Endpoint } from './connection.ts';
 
-/** The minimum number of bytes that the simulated kernel accepts in one send. */
+/** The simulated kernel has space for between one and two times this many bytes in each send. */
 const SOCKET_BYTES = 64 * 1024;
 
 /** The client's end of a simulated connection. */
@@ -62,16 +63,25 @@ export class SimTransport implements LinkTransport, SegmentSink, Endpoint {
     this.clock.schedule(this.prng.below(2000), () => this.link.onReleased());
   }
 
+  /** Passes server bytes to the link, or discards them if the link is lost. */
   onData(bytes: Uint8Array): void {
     if (!this.link.isLost) this.link.consume(bytes, 0, bytes.length);
   }
 
+  /**
+   * Records how the connection ended and disconnects the link. If the link is already lost, calls
+   * `onEnd` instead.
+   */
   onClose(cause: ConnectionEnd): void {
     this.endCause = cause;
     if (this.link.isLost) this.onEnd?.();
     else this.link.disconnect('the connection has ended', cause === 'closed by peer');
   }
 
+  /**
+   * Sends as much of the link's queued data as fits. After a random delay, reports the completion
+   * to the link and schedules another send if data remains.
+   */
   private send(): void {
     if (!this.link.hasUnsent) {
       this.isScheduled = false;

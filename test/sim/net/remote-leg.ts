@@ -39,12 +39,13 @@ const DOWNTIMES_MS = [1, 50, 1000, 8000];
 const INITIAL_BACKOFF_MS = 100;
 const MAX_BACKOFF_MS = 5000;
 /**
- * How long an aborted request may take to complete, which it does once its buffer has been
- * released.
+ * The maximum time that a bio may remain in flight after the device was aborted. The bio completes
+ * as soon as its connection has released the bio's buffer.
  */
 const ABANDON_GRACE_MS = 50;
 /**
- * Legs with this timeout (a third of them) flush automatically after `UNFLUSHED_BYTES` of writes.
+ * Legs whose request timeout has this value, which is a third of all legs, flush automatically
+ * after `UNFLUSHED_BYTES` of writes.
  */
 const UNFLUSHED_TIMEOUT_MS = 2000;
 const UNFLUSHED_BYTES = 8192;
@@ -83,8 +84,9 @@ export class RemoteSite {
   hasLostCache = false;
   device: RemoteDevice | null = null;
   /**
-   * Whether blocks lost by a failed flush stay readable after the server restarts. Runs without a
-   * fault-free leg need this, because no mirror could recover such blocks without another copy.
+   * Whether the blocks that a failed flush did not make durable stay readable after the server
+   * restarts. Runs without a fault-free leg need this, because no mirror could recover such blocks
+   * without another copy.
    */
   keepsCache = false;
   /** Called for each bio that the mirror submits to the leg. */
@@ -92,6 +94,7 @@ export class RemoteSite {
   private readonly options: RemoteConfig;
   private readonly clock: SimClock;
   private readonly prng: Prng;
+  /** Adds a line to the simulation's trace. */
   private readonly log: (line: () => string) => void;
   /** The current connection of each slot. */
   private readonly transports = new Map<number, SimTransport>();
@@ -175,7 +178,11 @@ export class RemoteSite {
     return this.server.isUp && this.unfencedCount === 0;
   }
 
-  /** Opens the leg with a new client device and new connections, and closes the previous ones. */
+  /**
+   * Opens the leg with a new client device and new connections, and closes the previous ones. The
+   * new device inherits the previous device's fingerprints. Slot 0 is connected at once, and the
+   * other slots connect asynchronously.
+   */
   open(loop: Loop): RemoteDevice {
     const { remembered: savedFingerprints } = this;
     // The leg will be fully resynced, so its earlier content no longer matters.
@@ -195,8 +202,8 @@ export class RemoteSite {
       timeoutMs,
       links,
       loop: observedLoop,
-      // The device's timers are scheduled as hardware events, so that they do not count as timers
-      // of the mirror.
+      // The device's timers are scheduled as plain simulation events, so that the check for leaked
+      // timers does not count them as timers of the mirror. They cannot be canceled.
       clock: {
         nowMs: () => this.clock.nowMs(),
         after: (ms, fire) => {
@@ -243,6 +250,10 @@ export class RemoteSite {
     };
   }
 
+  /**
+   * Fails the run if the bio has already completed. After a FLUSH, triggers a pending power cut of
+   * the server. Records a timeout on a slow disk as an injected fault.
+   */
   private onBioDone(bio: Bio): void {
     if (!this.inFlight.delete(bio)) {
       throw new SimFailure('endings', `${this.name}: a bio completed twice`);
@@ -288,6 +299,10 @@ export class RemoteSite {
     });
   }
 
+  /**
+   * Connects a slot to the server at once, without a handshake, and hands the connection to the
+   * device. Does nothing if the leg is not open.
+   */
   private establish(slot: number): void {
     const { device, server } = this;
     if (device === null) return;
@@ -301,8 +316,9 @@ export class RemoteSite {
   // --- Fencing
 
   /**
-   * Waits for the lost link's connection to end and for the fencing delay, and then notifies the
-   * device.
+   * Waits for the connection of the lost `link` to end and for the fencing delay, and then notifies
+   * the device, unless the leg has been reopened since. Fails the run if the device has rejected
+   * the server for having different content although the content has not changed.
    */
   private fence(openSerial: number, link: RemoteLink): void {
     // A server that lost only unflushed writes must not be rejected as having different content.
@@ -340,7 +356,8 @@ export class RemoteSite {
 
   /**
    * Injects a random network or server fault and returns a description for the trace. Power cuts
-   * and content swaps happen only if `mayLoseData` is set.
+   * and content swaps happen only if `mayLoseData` is set. Returns "nothing" if the server is down
+   * or has no connection to disturb.
    */
   injectFault(prng: Prng, mayLoseData: boolean): string {
     const { server } = this;
@@ -389,13 +406,15 @@ export class RemoteSite {
     }
   }
 
+  /** Saves a copy of the disk's durable content, which a later content swap may restore. */
   private captureImage(): void {
     this.images.push(this.server.disk.medium.durable.slice());
   }
 
   /**
    * Cuts the server's power and replaces its disk content with zeros or an older image. Returns a
-   * description for the trace.
+   * description for the trace. Only the power cut happens if the client's fingerprints could not
+   * reveal the swap.
    */
   private swapContent(prng: Prng): string {
     const { disk } = this.server;
@@ -424,12 +443,16 @@ export class RemoteSite {
     return isEmpty ? 'restarts with an empty disk' : 'restarts with an old image';
   }
 
-  /** Kills the server or cuts its power, and restarts it after `downMs`. */
+  /**
+   * Kills the server or cuts its power, and restarts it after `downMs`. Does nothing if the server
+   * is already down. Records in `hasLostCache` and `hasChanged` whether data may have been lost.
+   */
   private crashServer(isPowerCut: boolean, downMs: number): void {
     if (!this.server.isUp) return;
     this.hasChanged ||= this.server.disk.medium.hasLostBlocks;
     this.server.crash(isPowerCut);
-    // The client may not have received the reply to the failed flush yet.
+    // Blocks that a failed flush did not make durable disappear at the restart. The mirror may not
+    // know of that loss, because the client may not have received the reply to the flush yet.
     if (isPowerCut || (this.server.disk.medium.hasLostBlocks && !this.keepsCache))
       this.hasLostCache = true;
     this.clock.schedule(downMs * 1000, () => {
@@ -445,7 +468,10 @@ export class RemoteSite {
     if (!this.server.isUp) this.server.start(this.keepsCache);
   }
 
-  /** Drops all connections and client state after the daemon has crashed. */
+  /**
+   * Drops all connections and client state after the daemon has crashed. Also undoes a content
+   * swap.
+   */
   onDaemonCrash(): void {
     this.server.connections.clear();
     this.openSerial += 1;

@@ -53,7 +53,8 @@ export class SimServer {
 
   /**
    * Draws the export's capabilities. FUA and structured replies are each offered by half of the
-   * servers.
+   * servers. The transmission flags are HAS_FLAGS (bit 0), SEND_FLUSH (2), SEND_FUA (3), SEND_TRIM
+   * (5), SEND_WRITE_ZEROES (6) and CAN_MULTI_CONN (8).
    */
   private genServerInfo(): ServerInfo {
     const { limits, sectors } = this.disk;
@@ -72,7 +73,11 @@ export class SimServer {
     };
   }
 
-  /** Starts the server without any connections. `isTrusted` is passed to `SimDisk.open`. */
+  /**
+   * Starts the server without any connections. `isTrusted` decides what happens to blocks that a
+   * failed flush did not make durable. If it is false they are dropped. If it is true they stay
+   * readable, unless the mirror has persisted their loss.
+   */
   start(isTrusted: boolean): void {
     this.isUp = true;
     this.connections.clear();
@@ -80,13 +85,20 @@ export class SimServer {
     this.disk.open(createSimLoop(this.clock, this.prng), isTrusted);
   }
 
+  /**
+   * Creates a connection with its server-side session, and returns the connection for the client to
+   * use.
+   */
   accept(): SimConnection {
     const connection = new SimConnection(this.clock, this.prng);
     this.connections.add(new ServerSession(this, connection, this.prng));
     return connection;
   }
 
-  /** Kills the server process. A power cut also drops the disk's volatile cache. */
+  /**
+   * Kills the server process, which aborts its disk requests and closes all its sockets. A power
+   * cut also drops the disk's volatile cache.
+   */
   crash(isPowerCut: boolean): void {
     this.isUp = false;
     if (isPowerCut) this.disk.powerCut();
@@ -114,6 +126,10 @@ export class ServerSession implements Endpoint {
     connection.toServer.receiver = this;
   }
 
+  /**
+   * Starts each request that is now complete. NBD_CMD_DISC closes the connection after the requests
+   * in flight. Input is ignored once the session is closing.
+   */
   onData(bytes: Uint8Array): void {
     if (this.isClosing) return;
     for (const { header, payload } of this.reader.feed(bytes)) {
@@ -128,6 +144,10 @@ export class ServerSession implements Endpoint {
     this.close('after draining');
   }
 
+  /**
+   * Stops accepting requests and closes the socket, at once or after the requests in flight. In
+   * both modes those requests still execute.
+   */
   close(mode: CloseMode): void {
     this.isClosing = true;
     this.server.connections.delete(this);
@@ -154,6 +174,10 @@ export class ServerSession implements Endpoint {
     this.connection.closeServerSide();
   }
 
+  /**
+   * Submits the request to the disk, and replies on completion unless the socket has been closed.
+   * Throws for an unsupported command.
+   */
   private serve(header: RequestHeader, payload: Uint8Array): void {
     const op = OP_BY_COMMAND[header.type];
     if (op === undefined)
