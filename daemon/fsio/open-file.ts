@@ -455,7 +455,7 @@ const MAX_LOGICAL_BLOCK_BYTES = 65536;
  * necessary because a filesystem may require either the disk's block size or its own, and only
  * recent kernels report which.
  */
-export async function probeDirectBlockSize(
+async function probeDirectBlockSize(
   fd: number,
   minBytes: number,
   sizeBytes: number,

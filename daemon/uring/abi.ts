@@ -58,9 +58,7 @@ export const OPCODE_WITH_FLAGS = {
 } as const;
 
 /** The first word of an SQE: a plain opcode, or an opcode with flags. */
-export type Opcode =
-  | (typeof IORING_OP)[keyof typeof IORING_OP]
-  | (typeof OPCODE_WITH_FLAGS)[keyof typeof OPCODE_WITH_FLAGS];
+export type Opcode = number;
 
 /** The IORING_SETUP_* flags of io_uring_setup(2). */
 export const IORING_SETUP = {

@@ -232,12 +232,13 @@ describe('a device above a suspended device', () => {
     // On io_uring, a device may have to move to another thread to become a leg, which its inactive
     // table prevents. If no move is needed, the create succeeds.
     const { code, stderr } = await dmio(createCommand);
-    if (code === 0) return;
-    expect(stderr).toContain(
-      'To activate the table, run: dmio resume y. To discard it, run: dmio clear y',
-    );
+    if (code !== 0) {
+      expect(stderr).toContain(
+        'To activate the table, run: dmio resume y. To discard it, run: dmio clear y',
+      );
+    }
     await ok('resume y');
     expect(await ok('deps y')).toContain(path('c'));
-    await ok(createCommand);
+    if (code !== 0) await ok(createCommand);
   });
 });

@@ -174,8 +174,8 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     '--help shows an example': ['commands/cli', '--help has an example'],
     '--json prints machine-readable output': [
-      'commands/cli',
-      'completes commands, options and device names, and generates a working bash script',
+      'commands/codes',
+      'gives a failed leg the same cause in its status and in its event',
     ],
     'status --check reports health through its exit code': ['unit/cli/format', 'exits %d'],
     'invalid input is rejected with a one-line error and changes nothing': [

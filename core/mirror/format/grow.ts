@@ -407,7 +407,7 @@ function demoteLegs(assembly: Assembled, demoted: readonly NativeLegPlan[]): Ass
 /** Checksums are moved in chunks of 1 MiB, which covers 1 GiB of data. */
 const CHUNK_SECTORS = 2048;
 
-export interface ChecksumMove {
+interface ChecksumMove {
   readonly device: BlockDevice;
   readonly from: SectorRange;
   /** The destination, which is at least as large as `from` and may overlap it. */
@@ -418,7 +418,7 @@ export interface ChecksumMove {
  * Copies a leg's checksums to their new location. `done` receives 0 or an errno. After an error,
  * the checksums are unusable.
  */
-export function moveChecksums(
+function moveChecksums(
   client: DmIoClient,
   { device, from, to }: ChecksumMove,
   done: (errno: number) => void,

@@ -297,7 +297,7 @@ const MAX_PAUSES = 16;
  * Records the intervals in which this process did not run, because the process or its machine was
  * paused.
  */
-export class ProcessPauses {
+class ProcessPauses {
   private intervals: { readonly startMs: number; readonly endMs: number }[] = [];
 
   /** Records a pause that has just ended. */

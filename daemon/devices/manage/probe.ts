@@ -195,7 +195,7 @@ const SAMPLE_COUNT = 64;
  * Samples evenly spaced blocks. Returns true if at least one sampled block has data on the local
  * in-sync leg, and every such block is all zeros on the export.
  */
-export async function isExportWiped(leg: RemoteLeg, inSyncPath: string): Promise<boolean> {
+async function isExportWiped(leg: RemoteLeg, inSyncPath: string): Promise<boolean> {
   const block = Math.max(leg.limits.logicalBlockSize, 4096);
   const blocks = Math.floor(sectorsToBytes(leg.sectors) / block);
   const step = Math.max(1, Math.floor(blocks / SAMPLE_COUNT));

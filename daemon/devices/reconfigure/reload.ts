@@ -543,7 +543,7 @@ function dryRunNextTable(
  * @throws ControlError would-lose-data if the live table is native; unsupported if only the new
  *   table is
  */
-export function checkSameNativeMirror(name: string, live: string, next: string): boolean {
+function checkSameNativeMirror(name: string, live: string, next: string): boolean {
   const isNative = isNativeTable(live);
   if (!isNative && !isNativeTable(next)) return false;
   // A table with `sync` requests a full resync, and is therefore not equivalent.
