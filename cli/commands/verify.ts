@@ -56,10 +56,12 @@ export function addVerify(program: Command): void {
       .slice(0, MAX_RANGES_SHOWN)
       .map(({ byte, bytes }) => `  byte ${byte}: ${formatBytes(bytes)}`);
     const rest = wrong.length - shown.length;
+    let result = `${formatBytes(wrongBytes)} corrupt`;
+    if (wrong.length === 0) {
+      result = checkedBytes === 0 ? 'so nothing was verified' : 'no corruption found';
+    }
     context.print(report, [
-      `${leg}: ${formatBytes(checkedBytes)} of ${formatBytes(dataBytes)} covered by checksums, ${
-        wrong.length === 0 ? 'no corruption found' : `${formatBytes(wrongBytes)} corrupt`
-      }`,
+      `${leg}: ${formatBytes(checkedBytes)} of ${formatBytes(dataBytes)} covered by checksums, ${result}`,
       ...shown,
       ...(rest > 0 ? [`  and ${rest} more`] : []),
     ]);

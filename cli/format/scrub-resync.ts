@@ -104,8 +104,8 @@ export function formatMismatchAdvice(
     inSyncLegs.length > 2 && nonVoters.length > 0
       ? ` (${nonVoters.join(', ')} cannot count toward a majority until a scrub finds all legs identical)`
       : '';
-  const fromOptions = inSyncLegs.map(({ leg }) => `--from ${shellQuote(leg)}`).join(' or ');
-  return `${summary}, and dmiod cannot tell which copy is correct${nonVoterNote}. To overwrite the other legs from the one you trust, run: ${command} ${fromOptions}`;
+  const candidates = inSyncLegs.map(({ leg }) => shellQuote(leg)).join(' or ');
+  return `${summary}, and dmiod cannot tell which copy is correct${nonVoterNote}. To overwrite the other legs from the one you trust (${candidates}), run: ${command} --from LEG`;
 }
 
 /** Summarizes the mismatches, repairs and unreadable sectors that a scrub has counted. */

@@ -116,7 +116,7 @@ function describeResyncOutcome(outcome: ResyncOutcome): string {
   }
   if (unreadable.length === 0) return summary;
   const ranges = unreadable.map(
-    ({ firstSector, sectors }) => `${firstSector}..${firstSector + sectors - 1}`,
+    ({ firstSector, sectors }) => `${firstSector}-${firstSector + sectors - 1}`,
   );
   return `${summary}: no leg can read sectors ${ranges.join(', ')}${hasMoreUnreadable ? ' and others' : ''}. Overwriting these sectors repairs them`;
 }
@@ -135,7 +135,7 @@ function describeMismatch({
   overridden,
   repaired,
 }: MismatchFound): string {
-  const where = sectors === 1 ? `sector ${sector}` : `sectors ${sector}..${sector + sectors - 1}`;
+  const where = sectors === 1 ? `sector ${sector}` : `sectors ${sector}-${sector + sectors - 1}`;
   const sides = groups.map((legs) => legs.join(' = ')).join(' differs from ');
   const summary = `mismatch at ${where} (byte ${sectorsToBytes(sector)}): ${sides}`;
   if (overridden === true && repaired)

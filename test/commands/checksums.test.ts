@@ -144,6 +144,15 @@ it('verifies a backup of a leg, and lists its corrupt ranges', async () => {
   expect(report).toMatchObject({ wrong: [{ byte: 20480, bytes: 8192 }] });
 });
 
+it('says that nothing was verified if no block of the leg has a checksum', async () => {
+  await start();
+  await ok('create data --mirror a.img b.img --size 16M');
+  await ok('remove data');
+  expect(await ok('verify a.img')).toContain(
+    'a.img: 0 B of 16 MiB covered by checksums, so nothing was verified\n',
+  );
+});
+
 it('verifies a leg that was removed from its mirror to serve as a backup', async () => {
   await startWithChecksums('--checksums on');
   await ok('leg remove data b.img');

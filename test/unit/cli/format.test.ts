@@ -244,7 +244,7 @@ describe('the advice for legs that differ', () => {
       2,
       [0, 1],
       'none',
-      'and dmiod cannot tell which copy is correct. To overwrite the other legs from the one you trust, run: dmio scrub data --repair --from /srv/0 or --from /srv/1',
+      'and dmiod cannot tell which copy is correct. To overwrite the other legs from the one you trust (/srv/0 or /srv/1), run: dmio scrub data --repair --from LEG',
     ],
     [3, [0, 1, 2], 'none', 'To repair the mirror by majority vote, run: dmio scrub data --repair'],
     [3, [0, 1, 2], 'majority', 'and dmiod cannot tell which copy is correct. To overwrite'],
