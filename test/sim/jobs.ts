@@ -1,5 +1,7 @@
 // Runs simulator seeds in parallel worker processes (seed-worker.ts). Seeds are independent of each
-// other, so the results do not depend on how the seeds are distributed.
+// other, so the results do not depend on how the seeds are distributed. A seed selects one
+// reproducible run from a family of scenarios, called a kind. With `mix`, the seed also selects the
+// kind.
 import { fork } from 'node:child_process';
 import { once } from 'node:events';
 import { fileURLToPath } from 'node:url';

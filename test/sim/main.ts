@@ -1,6 +1,10 @@
 /*
  * The command line of the deterministic mirror simulator (`npm run test:sim`). See README.md for an
  * overview and `USAGE` for the options.
+ *
+ * A seed selects one reproducible run from a family of scenarios, called a kind. A mutant is a
+ * deliberately injected bug that the simulator must detect. With `--small`, `--kind` instead
+ * selects the log type, which is the place where the mirror keeps its write-intent bitmap.
  */
 
 import { availableParallelism } from 'node:os';

@@ -1,6 +1,7 @@
 // Tests the minimization of failing simulator runs (runner/minimize.ts). An injected bug that drops
 // the FUA flag makes seed 4 violate invariant I4, which requires FUA writes to be durable on every
-// in-sync leg.
+// in-sync leg. Minimization removes the steps of a run (requests, faults, crashes) that the failure
+// does not need. In the trace, each line with `call` is one client request.
 import { minimize, replaySteps } from './runner/minimize.ts';
 import { CORE_MUTANTS } from './mutants/core.ts';
 import { genOptions } from './harness/options.ts';

@@ -1,5 +1,7 @@
 // Tests the simulator itself. Deliberate bugs (mutants/) are injected into the product one at a
-// time, and the simulator must detect each of them.
+// time, and the simulator must detect each of them. A bug that is not detected is printed as
+// SURVIVED. A `TypeError` must not count as a detection, because it can simply mean that the
+// injected code refers to a member that has been renamed.
 import { SIM_TIMEOUT_MS, runSimCli } from './runner/spawn.ts';
 import { RangeLock } from '../../core/block/range-lock.ts';
 import { defineMutant, patchMethod } from './mutants/inject.ts';

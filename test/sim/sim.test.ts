@@ -1,6 +1,8 @@
 // The simulator tests of `npm test`. They run the mirror on simulated disks with every seed that
-// once exposed a bug, and with a few seeds of each scenario kind. CI also runs many more seeds
-// (swarm.test.ts), the exhaustive scenarios and the injected bugs; see README.md.
+// once exposed a bug, and with the first fiftieth of CI's seeds for each kind (family) of
+// scenarios. A seed selects one reproducible run, which passes if none of the simulator's invariant
+// checks fails. CI also runs many more seeds (swarm.test.ts), the exhaustive scenarios and the
+// injected bugs; see README.md.
 import { genClientOptions } from './clients/options.ts';
 import { collectFailures, KIND_NAMES, SCENARIO_KINDS, type KindName } from './runner/kinds.ts';
 import { REGRESSIONS } from './runner/regressions.ts';

@@ -1,5 +1,7 @@
-// Runs the mirror in the simulator with thousands of seeds, covering every scenario kind. All seeds
-// run in one process, because V8 needs several seconds to optimize the simulator.
+// Runs the mirror in the simulator with thousands of seeds, covering every kind (family) of
+// scenarios. A seed selects one reproducible run, which passes if none of the simulator's invariant
+// checks fails. All seeds run in one process, because V8 needs several seconds to optimize the
+// simulator.
 import { SIM_TIMEOUT_MS } from './runner/spawn.ts';
 import type { ZeroReporting } from './devices/disk.ts';
 import { collectFailures, KIND_NAMES, SCENARIO_KINDS, type ScenarioKind } from './runner/kinds.ts';
@@ -17,7 +19,8 @@ describe('the simulated mirror', () => {
 });
 
 // A resync does not read ranges that a leg reports as zero. Files report those ranges synchronously
-// ('at once'), and NBD servers in reply to a query ('when asked').
+// ('at once'), and NBD servers in reply to a query ('when asked'). The mode 'falsely' reports all
+// data as zero. It must cause a failure, which proves that the resync uses the reports.
 describe('the simulated mirror on legs that report zero ranges', () => {
   const withZeroReporting =
     (zeroReporting: ZeroReporting): ScenarioKind['run'] =>

@@ -1,6 +1,7 @@
 /*
  * Builds the simulated disks of a run from its options. Data sectors hold a numeric tag instead of
- * real bytes. With the `native` log, each disk also has a metadata area behind the data.
+ * real bytes. In the `native` metadata mode (`options.log`), which keeps superblocks and bitmaps on
+ * the legs, each disk also has a metadata area behind the data.
  */
 
 import { Prng } from '../../../core/base/prng.ts';
@@ -45,6 +46,11 @@ export function createDisk(options: SimOptions, index: number, clock: SimClock):
   );
 }
 
+/**
+ * Returns the initial size of a disk. Without native metadata, the disk extends one block beyond
+ * the mirror's data. With native metadata, it also has space for that metadata, and may already
+ * have the size to which it would later be enlarged.
+ */
 function computeDiskSectors(options: SimOptions, index: number): number {
   if (options.log !== 'native')
     return options.dataOffset + options.sectors + Math.max(...options.blockSizes) / 512;
@@ -55,7 +61,7 @@ function computeDiskSectors(options: SimOptions, index: number): number {
 
 /**
  * Returns the tag that initially fills a disk. In-sync legs share one tag and every other disk has
- * its own. A spare is never zeroed, even if the legs are.
+ * its own. With `options.zeroed`, all initial legs hold zeros instead, but the spares do not.
  */
 function getInitialFill(options: SimOptions, index: number): SectorValue {
   if (options.zeroed && index < options.legs) return ZEROS;

@@ -1,6 +1,7 @@
 /*
- * Simulates the separate device on which a mirror with the `disk` log type stores its write-intent
- * bitmap.
+ * Simulates the separate log device on which a mirror with the `disk` log type stores its
+ * write-intent bitmap (the "dirty log"), like the disk log of dm-mirror. The device has no faults
+ * in runs with the fault mode `calm`.
  */
 
 import { Prng } from '../../../core/base/prng.ts';
@@ -48,7 +49,11 @@ export class SimDiskLog {
     return Math.ceil(this.options.sectors / this.options.regionSectors);
   }
 
-  /** Reads the log device and returns `start` combined with the dirty log options that result. */
+  /**
+   * Returns the mirror options `start`, extended by the write-intent bitmap on the log device.
+   * Inspects the device's content directly, without simulated I/O. The first call treats the log as
+   * new and reads nothing.
+   */
   load(start: DaemonStart): DaemonStart {
     const { disk } = this;
     const existingLog = this.isNew
@@ -98,6 +103,7 @@ export class SimDiskLog {
     return isNewFailure;
   }
 
+  /** Aborts the I/O in flight and closes the device. A power cut also drops the volatile cache. */
   onCrash(isPowerCut: boolean): void {
     if (isPowerCut) this.disk.powerCut();
     else this.disk.abortTransfers();

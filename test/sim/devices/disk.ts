@@ -5,6 +5,9 @@
  * as one number, the tag of the write that produced it. Metadata sectors need real bytes, which
  * `RawSectorStore` maps to such numbers. An "orphaned" write is one that the kernel still has in
  * flight after the daemon that submitted it was killed.
+ *
+ * A "lost" block is one that a failed flush dropped from writeback. Reads still return its new data
+ * until it is evicted from the cache, as in the Linux page cache.
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
@@ -53,8 +56,8 @@ export interface DiskOptions {
   readonly sectors: number;
   readonly limits: QueueLimits;
   /**
-   * The first sector of the leg's data. Sector contents encode their position relative to this
-   * offset.
+   * The first sector of the leg's data. Each data sector embeds its sector number relative to this
+   * offset, so that misplaced data is detected.
    */
   readonly dataOffset: number;
   /** The initial content of every sector. */
@@ -93,7 +96,10 @@ export class SimDisk implements BlockDevice {
   lastFaultStep = -1;
   /** Whether a latency fault has ever slowed a request. */
   hasBeenSlow = false;
-  /** Returns the current simulation step. */
+  /**
+   * Returns the simulation's logical time. The owner of the disk replaces this function, which is
+   * called once for each request that a fault hits.
+   */
   getStep = (): number => 0;
   metadataStart: number;
   /**
@@ -188,8 +194,11 @@ export class SimDisk implements BlockDevice {
 
   /**
    * Opens the disk on a daemon's loop. `isTrusted` says whether the stored metadata lists the leg
-   * as in sync. Blocks that a failed flush lost are evicted from an untrusted disk, and restored on
-   * a trusted one unless the loss was persisted.
+   * as in sync.
+   *
+   * An untrusted disk evicts its lost blocks, so that reads return the older data. A trusted disk
+   * puts them back into the cache, unless the previous daemon noted the loss in its metadata,
+   * because the new daemon cannot know of a loss that was never noted.
    */
   open(loop: Loop, isTrusted: boolean): void {
     if (isTrusted) this.medium.restoreUnrecordedLoss();
@@ -198,8 +207,9 @@ export class SimDisk implements BlockDevice {
   }
 
   /**
-   * Makes the disk latch a failed sync as both engines do. Only for scenarios without a restart, because the latch
-   * belongs to one daemon.
+   * Makes the disk remember a failed flush or FUA write as the product's file I/O engines do:
+   * requests that need a sync keep failing with EIO until `SyncErrorLatch` has cleared the error.
+   * Only for scenarios without a restart, because the latch belongs to one daemon.
    */
   latchSyncErrors(): void {
     this.syncError = new SyncErrorLatch({
@@ -222,8 +232,10 @@ export class SimDisk implements BlockDevice {
   }
 
   /**
-   * Schedules the bio's completion. A third of the multi-block writes apply some of their blocks
-   * early.
+   * Calls `onSubmit` and schedules the bio's completion after a random latency. A third of the
+   * multi-block writes apply some of their blocks early. A bio that the sync error latch rejects
+   * fails with EIO without being executed.
+   * @throws SimFailure if the disk is closed.
    */
   submit(bio: Bio): void {
     if (this.openLoop === null)
@@ -257,8 +269,9 @@ export class SimDisk implements BlockDevice {
   private orphanedWrites: Transfer[] = [];
 
   /**
-   * Handles the death of the daemon. With `writesLinger`, in-flight writes become orphans until
-   * `resolveOrphanedWrites`. Otherwise they are resolved at once.
+   * Closes the disk because the daemon has died. No request in flight completes. With
+   * `writesLinger`, in-flight writes become orphans until `resolveOrphanedWrites`. Otherwise each
+   * of them lands fully, partly or not at all right now.
    */
   onDaemonKilled(writesLinger: boolean): void {
     const writes = [...this.transfers].filter(
@@ -318,7 +331,7 @@ export class SimDisk implements BlockDevice {
     return this.faults.truncatedAt !== Infinity;
   }
 
-  /** Undoes a truncation. The sectors behind the truncation point then read as zeros. */
+  /** Undoes a truncation. The sectors from the truncation point on then read as zeros. */
   restoreSize(): void {
     const { blockSectors } = this.medium;
     this.medium.discardFrom(Math.floor(this.faults.truncatedAt / blockSectors) * blockSectors);
@@ -336,16 +349,24 @@ export class SimDisk implements BlockDevice {
       this.medium.clearFrom(this.metadataStart);
   }
 
+  /**
+   * Aborts all I/O, closes the disk, and drops the cache. A random part of the cached data reaches
+   * stable storage.
+   */
   powerCut(): void {
     this.abortTransfers();
     this.medium.powerCut(this.prng);
   }
 
+  /** Returns whether the sector is in the data area and reads as zeros. */
   private isZeroAt(sector: number): boolean {
     return sector < this.metadataStart && wordAt(this.medium.visible, sector) === ZEROS;
   }
 
-  /** Sets `run` to the extent of zero or nonzero sectors that starts at `sector`. */
+  /**
+   * Sets `run` to the extent of zero or nonzero sectors that starts at `sector`. The extent is at
+   * most `sectors` long. With `reportsFalseZeroes`, it is flagged as zero even if it holds data.
+   */
   private reportAllocation(
     sector: number,
     sectors: number,
@@ -405,6 +426,10 @@ export class SimDisk implements BlockDevice {
     return base * tail * latencyFactor + stall;
   }
 
+  /**
+   * Validates and executes the bio, latches a sync error if the latch is enabled, and queues the
+   * completion.
+   */
   private finish(transfer: Transfer): void {
     const { bio } = transfer;
     const validationErrno = bioError(this, bio);
@@ -447,6 +472,11 @@ export class SimDisk implements BlockDevice {
     else this.medium.loseRandomBlocks(this.prng);
   }
 
+  /**
+   * Applies a write, WRITE_ZEROES or DISCARD to the cache, and makes it durable if it has FUA and
+   * succeeds. With EIO, a random subset of the blocks lands, and a FUA write also loses random
+   * cached blocks. With any other error, no further block lands.
+   */
   private write(transfer: Transfer, errno: number): void {
     const { bio } = transfer;
     const { blockSectors } = this.medium;
@@ -478,6 +508,10 @@ export class SimDisk implements BlockDevice {
     transfer.cachedBlocks = count;
   }
 
+  /**
+   * Writes each block of the transfer that is not yet in the cache with a probability of one half
+   * (a torn write).
+   */
   private applyRandomBlocks(transfer: Transfer): void {
     const values = transfer.values ?? this.decodePayload(transfer.bio);
     for (let i = transfer.cachedBlocks; i < this.countBlocks(transfer.bio); i += 1) {

@@ -4,6 +4,9 @@
  *
  * A "lost" block is one that a failed flush dropped from writeback. As in the Linux page cache,
  * reads still return the new data until the block is evicted, but no later flush writes it.
+ *
+ * A loss is "recorded" or "persisted" once the daemon has noted the failed flush in its metadata.
+ * The medium's sequence number counts completed writes, and determines which writes a flush covers.
  */
 
 import type { Prng } from '../../../core/base/prng.ts';
@@ -59,18 +62,25 @@ export class Medium {
   }
 
   /**
-   * The number of durable or visible changes at or behind `watchFrom`. Callers use it to cache
-   * decoded metadata.
+   * A counter that increases with each durable or visible change at or after sector `watchFrom`.
+   * Callers use it to cache decoded metadata.
    */
   get metadataVersion(): number {
     return this.watchedChanges;
   }
 
+  /**
+   * Increases `metadataVersion` if a change that ends before sector `end` reaches the watched
+   * sectors.
+   */
   private countChange(end: number): void {
     if (end > this.watchFrom) this.watchedChanges += 1;
   }
 
-  /** Zeroes the durable and visible content from `sector` to the end. */
+  /**
+   * Zeroes the durable and visible content from `sector` to the end. Leaves the cached versions
+   * alone, unlike `discardFrom`.
+   */
   clearFrom(sector: number): void {
     this.stateVersion += 1;
     this.countChange(Infinity);
@@ -141,7 +151,10 @@ export class Medium {
     return this.sequence;
   }
 
-  /** Adds a new version of a whole block to the cache and makes it visible. */
+  /**
+   * Adds a new version of a whole block to the cache and makes it visible. The block no longer
+   * counts as lost. Flushes do not cover the new version until `onWriteDone`.
+   */
   writeToCache(block: number, values: readonly SectorValue[]): void {
     const versions = this.versions.get(block);
     const version: CachedVersion = { values, completedSeq: Infinity };
@@ -166,7 +179,10 @@ export class Medium {
     for (let i = 0; i < values.length; i += 1) this.durable[first + i] = at(values, i);
   }
 
-  /** Silently changes a block, both durably and visibly. */
+  /**
+   * Silently changes a block, both durably and visibly. The block's cached versions are dropped,
+   * and it no longer counts as lost.
+   */
   corruptBlock(block: number, values: readonly SectorValue[]): void {
     this.versions.delete(block);
     this.lostBlocks.delete(block);
@@ -256,9 +272,9 @@ export class Medium {
   }
 
   /**
-   * Returns to the cache the lost blocks whose loss was not persisted. If the daemon died before it
-   * could record a failed flush, no implementation could know of the loss, so the simulator does
-   * not count it as a bug.
+   * Puts the lost blocks whose loss was not persisted back into the cache, so that a later flush
+   * writes them. This undoes a loss if the daemon died before it could record the failed flush. No
+   * implementation could know of such a loss, so the simulator must not report it as a bug.
    */
   restoreUnrecordedLoss(): void {
     for (const block of this.lostBlocks) {

@@ -7,6 +7,11 @@
  * corrupts metadata and rolls legs back. "Visible" content is what a read returns now, and
  * "durable" content is what has reached stable storage. A disk is "trusted" if an assembly would
  * consider it in sync.
+ *
+ * "Assembly" means reading the superblocks to decide which legs are in sync. Disks are passed as
+ * indexes into `disks`. To "roll back" a disk is to restore it from an older image. An
+ * "incarnation" is one activation of the mirror, and each superblock keeps a history of the last
+ * 14. A `SectorValue` is a number that stands for the content of one sector.
  */
 
 import { Prng } from '../../../core/base/prng.ts';
@@ -118,6 +123,10 @@ export class NativeLegs {
     this.format();
   }
 
+  /**
+   * Writes the initial metadata to all disks except the spares, and runs the clock until that has
+   * finished.
+   */
   private format(): void {
     const initialDisks = this.disks.slice(0, this.options.legs);
     const loop = this.openAll(initialDisks.map((_, i) => i));
@@ -210,7 +219,8 @@ export class NativeLegs {
 
   /**
    * Returns the disks that an assembly of all disks would consider in sync, from either the visible
-   * or the durable content.
+   * or the durable content. The result is the union of the two, because a restart may or may not
+   * follow a power cut.
    */
   getTrustedLegs(): readonly number[] {
     this.invalidateIfChanged();
@@ -328,7 +338,8 @@ export class NativeLegs {
 
   /**
    * Opens the present disks in random order, assembles them with the real code, and runs the clock
-   * until that has finished.
+   * until that has finished. Then discards all timers. A successful assembly also applies and
+   * clears `reAddRequests`.
    */
   assemble(present: readonly number[]): NativeStartResult {
     const order = shuffled(present, this.prng);
@@ -373,6 +384,10 @@ export class NativeLegs {
     });
   }
 
+  /**
+   * Reads the legs' bitmaps, builds the options for a new incarnation, applies `reAddRequests`, and
+   * passes the result to `done`.
+   */
   private loadBitmap(
     client: DmIoClient,
     planned: Assembled,
@@ -404,7 +419,9 @@ export class NativeLegs {
 
   /**
    * Corrupts the older superblock copy, or either one if they are equally new, so that the newest
-   * state survives. Returns a description for the trace.
+   * state survives. The copy is zeroed, partly overwritten with noise, or has one bit flipped.
+   * Returns a description for the trace, which is `nothing` if the disk was left alone because it
+   * has no valid copy or the other copy is not durable yet.
    */
   corruptSuperblock(disk: number, prng: Prng): string {
     const { medium, raw } = at(this.disks, disk);
@@ -444,7 +461,8 @@ export class NativeLegs {
 
   /**
    * Corrupts one bitmap sector and returns a description for the trace. A trusted disk is corrupted
-   * only if it is the only one, or if another trusted disk has an identical sector.
+   * only if it is the only trusted disk, or if another trusted disk has an identical sector.
+   * Otherwise the description is `nothing`.
    */
   corruptBitmap(disk: number, prng: Prng): string {
     const trusted = this.getTrustedLegs();
@@ -471,8 +489,9 @@ export class NativeLegs {
   }
 
   /**
-   * Returns the sector with one bit flipped. Usually clears a set payload bit, which hides a dirty
-   * or out-of-sync region, and otherwise returns `randomFlip`.
+   * Returns the bitmap sector `old` with one bit flipped. In two of three cases, clears a bit that
+   * is set in the bitmap itself, which hides a dirty or out-of-sync region. Otherwise, or if no bit
+   * is set, returns `randomFlip`, which the caller has made by flipping an arbitrary bit.
    */
   private flipBitmapBit(disk: number, old: SectorValue, randomFlip: SectorValue): SectorValue {
     const { raw } = at(this.disks, disk);
@@ -493,7 +512,10 @@ export class NativeLegs {
     }
   }
 
-  /** Usually restores the disk from its saved image, if it has one. Returns whether it did. */
+  /**
+   * Restores the disk from its saved image, if it has one, with a probability of two thirds.
+   * Returns whether the disk was restored.
+   */
   rollBack(disk: number, prng: Prng): boolean {
     const image = this.images.get(disk);
     if (image === undefined || prng.ratio(1, 3)) return false;
@@ -503,9 +525,9 @@ export class NativeLegs {
   }
 
   /**
-   * Whether a rolled-back leg lists itself as in sync in an activation that is too old for the
+   * Whether a rolled-back leg lists itself as in sync in an incarnation that is too old for the
    * newest superblock's history. Assembly then cannot rule out that the leg was activated
-   * separately.
+   * separately, and reports a split brain.
    */
   get isRollbackBeyondHistory(): boolean {
     const superblocks = this.allDisks.flatMap((disk) => {
@@ -525,6 +547,7 @@ export class NativeLegs {
     );
   }
 
+  /** Creates a completion loop, opens the given disks on it, and returns the loop. */
   private openAll(disks: readonly number[]): Loop {
     const trusted = this.getTrustedLegs();
     const loop = createSimLoop(this.clock, this.prng);

@@ -2,6 +2,9 @@
  * Simulates the mirror state file, which stores the leg states of a mirror whose legs have no
  * superblocks. The file contains two superblock copies and, with the `folder` log type, the
  * write-intent bitmap.
+ *
+ * An "update" is one write of the leg states to the file. An "incarnation" is one activation of the
+ * mirror. A "table reload" replaces the running mirror with a new one while I/O is suspended.
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
@@ -54,7 +57,10 @@ export class SimStateFile {
   /** One in this many updates and renames fails. 0 means none. */
   failureEvery = 0;
   private readonly options: SimOptions;
-  /** The size of the bitmap that precedes the superblocks with `external:DIR`, and otherwise 0. */
+  /**
+   * The size of the bitmap that precedes the superblocks with the `folder` log type, and otherwise
+   * 0.
+   */
   private readonly bitmapSectors: number;
   private readonly sectors: number;
   private readonly clock: SimClock;
@@ -109,8 +115,9 @@ export class SimStateFile {
   }
 
   /**
-   * Adds recent I/O faults to `failures` if the file contains the bitmap, because a failed bitmap
-   * write is also a failure.
+   * Resets the count of I/O faults that have hit the file. If the file contains the bitmap, first
+   * adds that count to `failures`, because a failed bitmap write justifies a client error just as a
+   * failed update does.
    */
   countBitmapFaults(): void {
     if (this.bitmapSectors > 0) this.failures += this.uncountedFaults;
@@ -129,7 +136,8 @@ export class SimStateFile {
 
   /**
    * Returns the options for a new mirror on the present disks, or null if no in-sync leg is
-   * present. Applies and clears `reAddRequests`.
+   * present. On success, starts a new incarnation, makes the installed file the one that the mirror
+   * writes, marks the stale legs in `reAddRequests` as resyncing, and clears those requests.
    */
   assemble(disks: readonly SimDisk[], present: readonly boolean[]): LoadedMirrorOptions | null {
     const { superblock } = this;
@@ -170,8 +178,8 @@ export class SimStateFile {
   }
 
   /**
-   * Creates a file for a new table and renames it into place. `done` receives 0 or an errno. The
-   * rename may have taken effect despite an error.
+   * Creates a file that holds `update`, for a table reload, and renames it into place. `done`
+   * receives 0 or an errno. The rename may have taken effect despite an error.
    */
   replace(update: SuperblockUpdate, done: (errno: number) => void): void {
     this.renameInto(this.createFile(update), () => this.prng.ratio(1, 2), done);
@@ -182,6 +190,10 @@ export class SimStateFile {
     this.renameInto(this.liveDisk, () => false, done);
   }
 
+  /**
+   * Aborts the I/O in flight on the installed file and forgets the pending update. A power cut also
+   * drops the volatile cache.
+   */
   onDaemonCrash(isPowerCut: boolean): void {
     if (isPowerCut) this.disk.powerCut();
     else this.disk.abortTransfers();
@@ -282,6 +294,10 @@ export class SimStateFile {
     return bitmap;
   }
 
+  /**
+   * Decodes the newer valid superblock copy of the installed file, without simulated I/O.
+   * @throws SimFailure if neither copy is valid.
+   */
   private readSuperblock(): Superblock {
     const { raw, medium } = this.disk;
     const readCopy = (sector: number): DecodedSuperblock =>

@@ -1,6 +1,6 @@
 /*
- * The fault atlas decides where the simulator may inject disk faults, so that a correct mirror can
- * always survive them. `SimOptions.atlas` selects one of four modes:
+ * The fault atlas decides where the simulator may inject disk faults, so that the checkers know
+ * whether a correct mirror must survive them. `SimOptions.atlas` selects one of four modes:
  *
  * - `calm`: no faults.
  * - `anchor`: one leg, the anchor, has no faults, and the others may have any.
@@ -38,15 +38,19 @@ export class FaultAtlas {
     this.prng = prng;
   }
 
-  /** Returns whether the leg may be failed manually, stalled, or missing at startup. */
+  /**
+   * Returns whether the leg may be failed manually, stalled, or missing at startup. This holds for
+   * every leg in `broken` mode, for no leg in `latent` mode, and otherwise for every leg except
+   * `options.anchor`.
+   */
   isExpendable(leg: number): boolean {
     const { atlas, anchor } = this.options;
     return atlas === 'broken' || ((atlas === 'anchor' || atlas === 'calm') && leg !== anchor);
   }
 
   /**
-   * Makes a random expendable leg hang for minutes, or ends its stall. Returns a description for
-   * the trace.
+   * Picks a random leg and makes it hang for minutes, or ends its stall. Returns a description for
+   * the trace, which is `nothing` if the leg is not expendable.
    */
   toggleStall(prng: Prng): string {
     const leg = prng.below(this.disks.length);
@@ -74,6 +78,10 @@ export class FaultAtlas {
     }
   }
 
+  /**
+   * Adds one random fault to the disk and returns a description. The fault is a temporary or
+   * permanent error for one type of request, a range of bad blocks, or a new latency factor.
+   */
   private injectAnyFault(disk: SimDisk): string {
     const { prng } = this;
     const kind = prng.pick(['read', 'read', 'latent', 'write', 'flush', 'zeroes', 'slow'] as const);
@@ -95,7 +103,13 @@ export class FaultAtlas {
     return kind === 'write' && this.prng.ratio(1, 3) ? ERRNO.ENOSPC : ERRNO.EIO;
   }
 
-  /** Injects a read fault, but only if another in-sync leg can read the affected sectors. */
+  /**
+   * Adds bad blocks or one or two read errors to the leg, and returns a description. Returns
+   * `nothing` instead if no other in-sync leg can read the affected sectors, if `MAX_READ_ERRORS`
+   * is reached, or if a request that was in flight at the last I/O error is still in flight. Also
+   * adds the other in-sync legs to `sim.redundantLegs`, which tells the checkers that the data now
+   * depends on them.
+   */
   private injectReadFault(sim: Simulation, leg: number): string {
     const { first, last } = this.pickRange();
     const oldestSubmitStep = sim.getOldestSubmitStep();

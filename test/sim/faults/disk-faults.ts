@@ -92,7 +92,8 @@ export class DiskFaults {
   }
 
   /**
-   * Removes all faults, delays and stalls. Bad blocks, a truncation and the writeback rate remain.
+   * Removes all faults, delays, slowdowns and stalls. Bad blocks, a truncation and the writeback
+   * rate remain.
    */
   clear(): void {
     this.faults = [];
@@ -118,13 +119,15 @@ export class DiskFaults {
     );
   }
 
+  /** Makes a bad block readable again, as a disk does by remapping the block when it is written. */
   onBlockWritten(block: number): void {
     this.badBlocks.delete(block);
   }
 
   /**
    * Returns the errno with which the bio must fail, or 0, and consumes one use of the matching
-   * fault.
+   * fault. A truncation (ENXIO) takes precedence over a bad block (EIO), and both take precedence
+   * over the added faults. Also updates `ioCounts` and `hasReportedTruncation`.
    */
   trigger(bio: Bio): number {
     this.countIo(bio.op);

@@ -1,7 +1,9 @@
 /*
  * Simulates an administrator changing the legs of a running mirror. A leg is "recorded" if the
  * durable metadata lists it, which means that a restart would find it. The operator touches only
- * the legs that the fault atlas considers expendable, so a good copy of the data always remains.
+ * "expendable" legs, which `FaultAtlas` (the policy for where faults may be injected) selects. That
+ * normally excludes one fault-free leg, so that a good copy of the data remains. In the `broken`
+ * fault mode, every leg is expendable.
  */
 
 import type { Prng } from '../../../core/base/prng.ts';
@@ -28,7 +30,8 @@ import type { Simulation } from '../harness/simulation.ts';
 /**
  * Adds, fails, removes, re-adds and replaces legs at random, and checks each reported success
  * against the durable metadata. A removed disk is overwritten at once, so that any further use of
- * it is detected.
+ * it is detected. The constructor takes over the hooks `sim.onEvent` and `sim.onCommit` for these
+ * checks, and a failed check throws `SimFailure`.
  */
 export class LegOperator {
   private readonly sim: Simulation;
@@ -60,6 +63,10 @@ export class LegOperator {
     sim.onCommit = (before, after) => this.checkReplacementOrder(before, after);
   }
 
+  /**
+   * Starts one random change, without waiting for it. A re-add is twice as likely as each of the
+   * others. Does nothing if no leg or spare is suitable for the chosen change.
+   */
   runRandomAction(): void {
     const reAdd = (): void => this.reAdd();
     const actions = [
@@ -73,13 +80,18 @@ export class LegOperator {
     this.prng.pick(actions)();
   }
 
+  /** Adds a spare as the replacement for a random expendable leg that has no replacement yet. */
   private replace(): void {
     const { legs } = this.sim.daemon.mirror;
     const replaced = this.pickLeg((leg) => legs.every(({ replaces }) => replaces !== leg.slot));
     if (replaced !== null) this.add(replaced);
   }
 
-  /** Adds an unused spare disk, if there is one, optionally as the replacement for a leg. */
+  /**
+   * Adds an unused spare disk, if there is one, optionally as the replacement for a leg. Does
+   * nothing if the mirror is full or the spare is incompatible. When the add succeeds, checks that
+   * the new leg is recorded, unless it is already being removed.
+   */
   private add(replaces: Leg | null): void {
     const { sim, prng } = this;
     const { mirror, loop } = sim.daemon;
@@ -89,7 +101,8 @@ export class LegOperator {
     if (validateLegDevice(mirror, spare, sim.options.dataOffset) !== null) return;
     spare.open(loop, false);
     const name = spare.name;
-    // The leg may disappear from the metadata again until the add has succeeded.
+    // Until the add has succeeded, the leg may disappear from the metadata again, which
+    // `checkReplacementOrder` must not report.
     this.adding.add(name);
     sim.attached.add(name);
     this.removed.delete(name);
@@ -115,6 +128,10 @@ export class LegOperator {
     });
   }
 
+  /**
+   * Asks the mirror to fail a random expendable leg, as `dmio leg fail` does. On success, checks
+   * that the leg is no longer recorded as in sync, unless it is active again.
+   */
   private fail(): void {
     const leg = this.pickLeg(() => true);
     if (leg === null || leg.isRemoving) return;
@@ -128,6 +145,10 @@ export class LegOperator {
     if (!isAccepted) sim.log(() => `fail ${leg.name}: refused`);
   }
 
+  /**
+   * Asks the mirror to remove a random expendable leg. On success, checks that the leg is no longer
+   * recorded.
+   */
   private remove(): void {
     const leg = this.pickLeg((candidate) => !candidate.isRemoving);
     if (leg === null) return;
@@ -143,8 +164,10 @@ export class LegOperator {
   }
 
   /**
-   * Re-adds a random ejected leg, as an operator or the automatic re-add would. Sometimes the disk
-   * is first overwritten or rolled back.
+   * Re-adds a random ejected local leg, as an operator or the automatic re-add would. Sometimes the
+   * disk is first overwritten or restored from an old image. With on-leg metadata, checks that the
+   * mirror does not take an overwritten disk for unchanged. On success, checks that the leg is no
+   * longer recorded as failed.
    */
   reAdd(): void {
     // `NetworkFaults` re-adds remote legs, because they need new connections.
@@ -193,8 +216,9 @@ export class LegOperator {
 
   /**
    * Returns whether the daemon would reopen the leg: it is inactive, idle and no longer recorded as
-   * in sync. Reopening exposes blocks that a failed flush lost, so it must wait until a restart
-   * would not trust the leg.
+   * in sync. Reopening evicts the cached blocks that a failed flush never wrote, so the disk then
+   * returns older data. A restart that still found the leg recorded as in sync would serve that
+   * data.
    */
   private canReopen(leg: Leg): boolean {
     const isInactive = !leg.isActive && !leg.isRemoving && leg.inFlight === 0;
@@ -202,7 +226,9 @@ export class LegOperator {
   }
 
   /**
-   * Checks that a removed leg is no longer recorded and has no superblock, and overwrites its data.
+   * Checks that a removed leg is no longer recorded, closes its disk and overwrites its data. Also
+   * checks that the mirror has wiped the superblock, unless the leg was missing or injected faults
+   * may have prevented that.
    */
   private onLegRemoved(name: string): void {
     this.sim.log(() => `${name} is released`);
@@ -225,7 +251,8 @@ export class LegOperator {
 
   /**
    * Checks that a replaced leg leaves the metadata only after its replacement has been recorded as
-   * in sync.
+   * in sync. `before` and `after` are consecutive durable versions of the leg states. Legs that the
+   * operator removed explicitly or is still adding are exempt.
    */
   private checkReplacementOrder(before: SuperblockUpdate, after: SuperblockUpdate): void {
     for (const { path, state, replaces } of after.legs) {

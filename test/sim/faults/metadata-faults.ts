@@ -1,4 +1,10 @@
-/* Injects faults into the metadata area (superblocks, bitmaps and checksums) of simulated legs. */
+/*
+ * Injects faults into the metadata area (superblocks, bitmaps and checksums) of simulated legs.
+ *
+ * An "event" is one callback of the simulated clock, such as an I/O completion. `options.atlas` is
+ * the run's fault mode: no errors (`calm`), only recoverable read errors (`latent`), any fault
+ * except on one leg called the anchor (`anchor`), or any fault on any leg (`broken`).
+ */
 
 import { Prng } from '../../../core/base/prng.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
@@ -17,7 +23,7 @@ import type { FaultKind } from './disk-faults.ts';
 import type { SimOptions } from '../harness/options.ts';
 
 /**
- * The delays for metadata I/O. For comparison, ordinary requests take 20 to 20,000 microseconds.
+ * The delays for metadata I/O. For comparison, ordinary requests take at most 20,000 microseconds.
  */
 const DELAYS_US = [50_000, 300_000, 900_000, 20_000_000] as const;
 const MAX_SHORT_DELAY_US = 900_000;
@@ -34,8 +40,8 @@ interface MetadataRange {
  * Injects transient and permanent I/O errors, bad blocks and long delays, and schedules crashes
  * shortly after metadata writes.
  *
- * Legs that must remain usable are only delayed. These are the fault-free leg (the anchor), and all
- * legs in the `calm` and `latent` modes of faults/atlas.ts.
+ * Legs that must remain usable are only delayed. These are the anchor in `anchor` mode, and all
+ * legs in the `calm` and `latent` modes.
  */
 export class MetadataFaults {
   private readonly options: SimOptions;
@@ -64,8 +70,9 @@ export class MetadataFaults {
   }
 
   /**
-   * Occasionally schedules a crash if the bio writes metadata, because crashes at that point are
-   * the most revealing.
+   * Occasionally schedules a crash if the bio writes metadata, so that crashes often interrupt a
+   * sequence of metadata writes. Does nothing if a crash is already scheduled. The caller performs
+   * the crash when `tickCrashCountdown` returns true.
    */
   onBioSubmitted(bio: Bio, metadataStart: number): void {
     if (this.eventsUntilCrash > 0 || bio.sector < metadataStart || !isWriteOp(bio.op)) return;
@@ -81,6 +88,10 @@ export class MetadataFaults {
     return this.eventsUntilCrash === 0;
   }
 
+  /**
+   * Adds a write error, a read error, bad blocks or a delay to a random part of the leg's metadata,
+   * and returns a description. Bad blocks never cover both superblock copies at once.
+   */
   private injectFault(leg: number): string {
     const { prng } = this;
     const { faults, name } = at(this.disks, leg);
@@ -103,10 +114,14 @@ export class MetadataFaults {
     return `${kind} of ${range.name} on ${name}`;
   }
 
+  /**
+   * Delays the next one or two requests to a random part of the leg's metadata, and returns a
+   * description.
+   */
   private injectDelay(leg: number): string {
     const range = this.pickRange(leg, false);
-    // If the bitmap cleaner runs every few milliseconds or faster, a long delay would produce too
-    // many events.
+    // If the periodic task that clears dirty bits runs every few milliseconds, it would run too
+    // often during a long delay.
     const maxDelayUs = this.options.cleanAfterMs < 10 ? MAX_SHORT_DELAY_US : Infinity;
     const delayUs = Math.min(maxDelayUs, this.prng.pick(DELAYS_US));
     const remaining = this.prng.pick([1, 1, 2]);

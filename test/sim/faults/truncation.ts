@@ -1,6 +1,7 @@
 /*
  * Simulates leg devices that are truncated while the mirror uses them and are later extended to
- * their old size.
+ * their old size. A leg is "trusted" if the stored metadata lists it as in sync, so that a restart
+ * would read from it.
  */
 
 import type { Prng } from '../../../core/base/prng.ts';
@@ -11,12 +12,13 @@ import { SimFailure } from '../harness/failure.ts';
 import type { Simulation } from '../harness/simulation.ts';
 
 /**
- * Truncates and restores the legs that the fault atlas considers expendable. The data behind the
- * truncation point is lost.
+ * Truncates and restores "expendable" legs, which are those that the fault policy (`FaultAtlas`)
+ * allows to fail. The data after the truncation point is lost.
  *
- * The first request behind that point fails with ENXIO, and the mirror must then eject the leg and
- * require a full resync. The size is restored only after a restart would no longer trust the leg,
- * because the mirror could not detect the loss otherwise.
+ * The first request that reaches past that point fails with ENXIO, and the mirror must then eject
+ * the leg and require a full resync. The size is restored only when the leg is no longer trusted.
+ * Otherwise the lost range would read as zeros without an error, and the mirror could not detect
+ * the loss.
  */
 export class TruncationFaults {
   private readonly sim: Simulation;
@@ -29,7 +31,10 @@ export class TruncationFaults {
     this.prng = prng;
   }
 
-  /** Picks a random leg and truncates it, or tries to restore it if it is already truncated. */
+  /**
+   * Picks a random leg and truncates it, or tries to restore it if it is already truncated. Does
+   * nothing if the leg is not expendable. Only a trusted leg whose disk is open is truncated.
+   */
   injectFault(): void {
     const { sim, prng } = this;
     const leg = prng.below(sim.disks.length);
@@ -47,8 +52,8 @@ export class TruncationFaults {
   }
 
   /**
-   * Ends the truncations. First writes the mirror's last block, so that the mirror notices every
-   * truncated leg.
+   * Tries to restore the size of every truncated leg, at the end of a run. First writes the
+   * mirror's last block, so that the mirror notices every truncated leg.
    * @throws SimFailure if a truncated leg is still recorded as in sync afterward.
    */
   finish(): void {

@@ -24,8 +24,8 @@ export class SimClock implements Clock {
   /** The number of scheduled events. It is 0 when only timers remain. */
   pendingEvents = 0;
   /**
-   * The number of events so far. Timers do not count, because they keep firing while I/O waits for
-   * a stuck leg.
+   * The number of events that have run so far. Callers use this count to detect a livelock. Timers
+   * do not count, because they keep firing while I/O waits for a stuck leg.
    */
   eventCount = 0;
   /**
@@ -68,8 +68,8 @@ export class SimClock implements Clock {
   }
 
   /**
-   * Advances the time to the next event or timer and runs it. Returns false if none is due by
-   * `untilMs`.
+   * Advances the time to the next event or timer and runs it. Returns false, and leaves the time
+   * unchanged, if none is due by `untilMs`.
    */
   step(untilMs = Infinity): boolean {
     const next = this.queue.at(-1);
@@ -84,6 +84,10 @@ export class SimClock implements Clock {
     return true;
   }
 
+  /**
+   * Inserts an entry into the sorted queue, so that it runs after all entries with the same or an
+   * earlier due time.
+   */
   private add(delayUs: number, isTimer: boolean, fire: () => void): SimEvent {
     const event = { atUs: this.nowUs + delayUs, isTimer, fire };
     const { queue } = this;
@@ -94,7 +98,10 @@ export class SimClock implements Clock {
   }
 }
 
-/** Creates a completion loop that runs 0 to 2 simulated microseconds after each wakeup. */
+/**
+ * Creates the loop that delivers I/O completions to the code under test. Each wakeup schedules a
+ * pass of the loop 0 to 2 simulated microseconds later. The loop cannot block to wait for I/O.
+ */
 export function createSimLoop(clock: SimClock, prng: Prng): Loop {
   const loop: Loop = new Loop({
     wake: () => clock.schedule(prng.below(3), () => loop.run()),

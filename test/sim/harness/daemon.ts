@@ -1,6 +1,10 @@
 /*
  * The simulator's replacement for the daemon process. It builds the real mirror and mapped device
  * on simulated disks and exposes the operations that scenarios need.
+ *
+ * "Assembly" means reading the stored metadata to decide which legs are in sync. The "dirty log" is
+ * the write-intent bitmap. A "superblock update" is one write of the leg states to the metadata. A
+ * "table reload" replaces the mirror behind the suspended mapped device, as in device-mapper.
  */
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
@@ -77,6 +81,10 @@ export class SimDaemon {
     this.device.submit(bio);
   }
 
+  /**
+   * Suspends the device as `dmsetup suspend` does, or without `flush` as `dmsetup suspend
+   * --noflush` does. `done` receives 0 or an errno.
+   */
   suspend(flush: boolean, done: (errno: number) => void): void {
     suspend(this.device, flush, done);
   }
@@ -104,7 +112,8 @@ export class SimDaemon {
 
   /**
    * Performs the second half of a table reload: replaces the frozen mirror with a new one that was
-   * assembled from the same legs. The event number and the unreported writeback errors carry over.
+   * assembled from the same legs. The device-mapper event counter and the unreported writeback
+   * errors carry over. The caller must resume the device.
    */
   swap(start: DaemonStart): void {
     const next = this.createMirror(start, this.mirror.eventNr);

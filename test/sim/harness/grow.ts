@@ -1,6 +1,8 @@
 /*
  * Simulates growing a mirror online. An operator first enlarges the leg devices, and a later table
- * reload moves the metadata to their new ends.
+ * reload (the replacement of the running mirror while I/O is suspended) moves the metadata to their
+ * new ends. During a reload, the old mirror is "frozen": it no longer writes superblocks.
+ * "Assembly" means reading the superblocks to build the new mirror.
  *
  * The "trailer" is the metadata at the end of a leg. The "tail" is the space that a device gains
  * behind its old end. Simulated sectors hold a numeric tag that identifies their content instead of
@@ -33,8 +35,10 @@ export interface GrowConfig {
 }
 
 /**
- * Returns the options of `base` (by default the seed's `native` options) with legs and a mirror
- * that grow.
+ * Returns the options of `base` with legs and a mirror that grow. By default, `base` is the seed's
+ * options for metadata on the legs (`native`). The mirror grows beyond the initial size of the
+ * legs, so that the new data area covers the old trailers. Also overrides the rates of suspends,
+ * crashes and rollbacks. Suspends are frequent, because the mirror grows only during one.
  */
 export function genGrowOptions(
   seed: number,
@@ -76,11 +80,19 @@ export function listTailValues({ grow, latencyUs }: SimOptions): readonly Sector
   return grow?.hasDirtyTail === true ? [0, ...latencyUs.map((_, i) => getTailTag(i))] : [0];
 }
 
+/**
+ * Returns the tag that fills a leg's tail if `hasDirtyTail` is set. Each leg has its own, so that
+ * unsynchronized tails differ.
+ */
 function getTailTag(leg: number): SectorValue {
   return FIRST_TAG + 500 + leg;
 }
 
-/** Enlarges a random half of the disks, or all of them, without notifying the daemon. */
+/**
+ * Enlarges each disk to its final size with a probability of one half, or every disk with
+ * `enlargesAll`, without notifying the daemon. With `hasDirtyTail`, also fills the new space with
+ * the leg's tail tag.
+ */
 export function enlargeLegs(sim: Simulation, prng: Prng, enlargesAll = false): void {
   const { disks, options } = sim;
   for (const [i, disk] of disks.entries()) {
@@ -101,8 +113,9 @@ function fillTail({ medium, sectors }: SimDisk, end: number, value: SectorValue)
 }
 
 /**
- * Grows the frozen mirror as `dmio resize` does, if all legs are large enough. Calls `next` in
- * every case, so that the caller can assemble whatever is then on the legs.
+ * Grows the frozen mirror as `dmio resize` does, if the mirror is clean and not yet grown, and all
+ * legs are in sync and large enough. Calls `next` in every case, even if growing fails, so that the
+ * caller can assemble whatever is then on the legs.
  */
 export function growFrozenMirror(
   sim: Simulation,
@@ -152,7 +165,10 @@ function eraseOldTrailers({ disks, options }: Simulation, end: number): void {
   }
 }
 
-/** Returns whether the mirror can grow and every leg has room for `requiredSectors` of data. */
+/**
+ * Returns whether the mirror is clean, and every leg is present, is in sync and has space for
+ * `requiredSectors` of data.
+ */
 function hasCapacity({ assembly, parts }: AssembledResult, requiredSectors: number): boolean {
   return (
     canGrow(assembly) &&

@@ -7,7 +7,9 @@
  *
  * A run consists of "actions": rounds in which the scenario may submit a request or inject a fault.
  * An option named `xEvery` makes x happen in one of that many actions on average, and 0 disables x.
- * The "anchor" is the leg that is kept free of faults.
+ * The "anchor" is the leg that is kept free of faults in the `anchor` fault mode. "Log" means the
+ * metadata mode (`LOG_TYPES`), and with the "native log" each leg stores its own superblocks and
+ * write-intent bitmap. In the other modes, a separate state file stores the leg states.
  */
 
 import { Prng } from '../../../core/base/prng.ts';
@@ -18,7 +20,8 @@ import type { ZeroReporting } from '../devices/disk.ts';
 import type { GrowConfig } from './grow.ts';
 
 /**
- * Limits where faults may be injected (see faults/atlas.ts).
+ * The fault mode, which limits where disk faults may be injected. faults/atlas.ts (the "fault
+ * atlas") implements the modes.
  *
  * - `calm`: no faults.
  * - `anchor`: the anchor leg has no faults, and the other legs may have any.
@@ -49,7 +52,9 @@ export interface RemoteConfig {
 export interface SimOptions {
   readonly seed: number;
   readonly atlas: AtlasMode;
+  /** The initial number of legs. */
   readonly legs: number;
+  /** The index of the anchor leg. */
   readonly anchor: number;
   /** The legs that start in sync. The others need a full resync. */
   readonly initialInSyncLegs: readonly number[];
@@ -59,13 +64,22 @@ export interface SimOptions {
    * the options.
    */
   sectors: number;
+  /** The logical block size of each disk, in bytes. */
   readonly blockSizes: readonly number[];
+  /** The maximum request size of each disk. */
   readonly maxSectors: readonly number[];
   readonly maxSegments: number;
+  /** For each disk, true if it does not support WRITE_ZEROES. */
   readonly noZeroes: readonly boolean[];
   readonly noDiscard: boolean;
+  /** The sector of each disk at which the mirror's data starts. */
   readonly dataOffset: number;
+  /**
+   * The upper bound of each disk's usual latency. The length of this array is the number of disks,
+   * including spares.
+   */
   readonly latencyUs: readonly number[];
+  /** The upper bound of the state file's usual latency. */
   readonly storeLatencyUs: number;
   /** One in this many updates of the mirror state file fails. 0 means none. */
   readonly storeFailureEvery: number;
@@ -75,6 +89,7 @@ export interface SimOptions {
   readonly maxOpSectors: number;
   /** The percentage of requests that target the first few blocks, so that they overlap. */
   readonly hotPercent: number;
+  /** The relative frequency of each type of client request. */
   readonly weights: {
     readonly read: number;
     readonly write: number;
@@ -88,11 +103,15 @@ export interface SimOptions {
   readonly crashEvery: number;
   /** How often an operator fails a leg manually or restarts the daemon cleanly. */
   readonly operatorEvery: number;
+  /** How often the device is suspended and resumed, sometimes with a table reload in between. */
   readonly suspendEvery: number;
+  /** How often the scenario waits until all I/O has completed. */
   readonly drainEvery: number;
+  /** The percentage of crashes that are power cuts. The others only kill the daemon. */
   readonly powerCutPercent: number;
   /** The chance that a leg is missing when the daemon starts. */
   readonly absentPercent: number;
+  /** The chance that an operator re-adds a stale leg at a restart. */
   readonly reAddPercent: number;
   /** Where the mirror stores its leg states and write-intent bitmap. */
   readonly log: LogType;
@@ -123,11 +142,14 @@ export interface SimOptions {
   /** The I/O timeout of each local leg. 0 means no timeout. */
   readonly legTimeoutMs: number;
   /**
-   * See `MirrorOptions`. Off by default, because the periodic latency checks would change how older
-   * seeds replay.
+   * Whether reads avoid slow legs. Off by default, because the periodic latency checks would change
+   * how older seeds replay.
    */
   readonly avoidsSlowLegs: boolean;
-  /** The rule for ejecting a slow leg. See `MirrorOptions`. */
+  /**
+   * If present, the mirror ejects a leg that has been `times` times slower than the fastest leg for
+   * `ms` milliseconds.
+   */
   readonly slowLeg?: SlowLegRule | undefined;
   /** How often a leg starts or stops hanging. */
   readonly stallEvery: number;
@@ -146,8 +168,8 @@ export interface SimOptions {
    */
   readonly clients?: FrontendConfig;
   /**
-   * The percentage of scrubs that run in repair mode. No data is corrupted in these runs, so they
-   * must find nothing.
+   * The percentage of scrubs that run in repair mode. No data is corrupted in these runs, so the
+   * scrubs must find no mismatch.
    */
   readonly repairPercent: number;
 }
@@ -160,6 +182,10 @@ export interface SimOptions {
 export const LOG_TYPES = ['core', 'native', 'disk', 'folder'] as const;
 export type LogType = (typeof LOG_TYPES)[number];
 
+/**
+ * The fault modes from which a seed picks one. `anchor` is repeated, so that half of the seeds use
+ * it.
+ */
 const ATLAS_MODES: readonly AtlasMode[] = [
   'calm',
   'anchor',
@@ -254,7 +280,11 @@ export function genOptions(seed: number, log: LogType = 'core'): SimOptions {
   };
 }
 
-/** Returns options for a mirror of four two-sector regions, with identical legs and no faults. */
+/**
+ * Returns options for a mirror of four two-sector regions, with identical in-sync legs and the
+ * fault mode `calm`. Options that are not overridden here, such as the state file's failure rate,
+ * still depend on the seed.
+ */
 export function smallMirrorOptions(
   { seed, legs }: Pick<SimOptions, 'seed' | 'legs'>,
   log: LogType = 'native',
@@ -293,7 +323,10 @@ export function withMetadataFaults(options: SimOptions): SimOptions {
   };
 }
 
-/** Draws the leg timeout and the rate at which legs hang for minutes. Most seeds have neither. */
+/**
+ * Draws the leg timeout and the rate at which legs hang for minutes. Most seeds have neither. Only
+ * a quarter of the seeds in the `anchor` and `broken` modes do.
+ */
 function genStallOptions(
   seed: number,
   atlas: AtlasMode,
@@ -304,7 +337,10 @@ function genStallOptions(
   return { legTimeoutMs: prng.pick([500, 2000, 5000]), stallEvery: prng.pick([20, 60, 150]) };
 }
 
-/** Returns options in which one leg is permanently slow and legs hang repeatedly. */
+/**
+ * Returns options in which one leg is permanently slow and legs hang repeatedly. The mirror avoids
+ * slow legs for reads, and for two thirds of the seeds it also ejects them.
+ */
 export function genSlowLegOptions(seed: number): SimOptions {
   const prng = new Prng(seed + 2 ** 43);
   const base = genOptions(seed, prng.pick(LOG_TYPES));
@@ -333,7 +369,10 @@ function genBackgroundOptions(
   };
 }
 
-/** Returns the seed's options with spare disks and an operator that changes the legs. */
+/**
+ * Returns the seed's options with spare disks and an operator that changes the legs. The `latent`
+ * fault mode is replaced by `anchor`.
+ */
 export function genLegChangeOptions(seed: number, log: LogType = 'core'): SimOptions {
   const base = genOptions(seed, log);
   const prng = new Prng(seed + 2 ** 46);
@@ -367,7 +406,10 @@ export function genChecksumOptions(seed: number): SimOptions {
   return withChecksums(prng.ratio(1, 2) ? base : withMetadataFaults(base), prng);
 }
 
-/** Returns `base` with checksums enabled. Even seeds also verify reads. */
+/**
+ * Returns `base` with checksums enabled. Even seeds also verify reads. Also enlarges regions and
+ * requests to at least one 4 KiB checksum block, and draws a new `cleanAfterMs`.
+ */
 export function withChecksums(base: SimOptions, prng: Prng): SimOptions {
   return {
     ...base,
@@ -398,7 +440,7 @@ export function genSingleLegOptions(seed: number): SimOptions {
 
 /**
  * Returns the seed's options with at least one remote leg. `variant` enables `swapsContent` or
- * `renewsConnections`.
+ * `renewsConnections`. The `latent` fault mode is replaced by `anchor`.
  */
 export function genRemoteOptions(
   seed: number,

@@ -2,6 +2,11 @@
  * Simulates a device-mapper table reload: the suspended daemon replaces its mirror with a new one
  * on the same legs. The steps are to freeze the old mirror (stop its superblock updates), assemble
  * the new mirror, and swap the tables.
+ *
+ * A superblock update is one write of the leg states. With native metadata, it goes to the
+ * superblocks on the legs. Otherwise it goes to a separate state file, which a reload replaces by
+ * renaming a new file over it. To "assemble" is to build a mirror from that metadata, and to "thaw"
+ * is to undo a freeze.
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
@@ -58,7 +63,8 @@ export function reload(sim: Simulation, done: (errno: number) => void): void {
 
 /**
  * Freezes the mirror and passes its pending superblock update to `onFrozen`. On failure, the mirror
- * keeps running and `done` receives an errno.
+ * keeps running and `done` receives an errno. The errno is EBUSY if a timed-out request is still
+ * outstanding on a leg, because that request could overwrite data of the new mirror.
  */
 function freeze(
   { daemon }: Simulation,
@@ -78,7 +84,12 @@ function freeze(
 
 /**
  * Reloads a mirror with on-leg metadata by assembling it again from the superblocks. Grows the
- * mirror if the run asks for that.
+ * mirror if `options.grow` is set and the legs are large enough, and re-adds each stale leg with a
+ * probability of one half.
+ *
+ * Assembly may be refused or may take a stale leg for in-sync. In runs with injected metadata
+ * faults, the old mirror is then thawed and `done` receives EIO. In other runs, the simulation
+ * fails.
  */
 function reloadNative(sim: Simulation, native: NativeLegs, done: (errno: number) => void): void {
   const { daemon } = sim;
@@ -113,8 +124,9 @@ function reloadNative(sim: Simulation, native: NativeLegs, done: (errno: number)
 }
 
 /**
- * Restores the live table's state file, retrying until that succeeds, and then thaws the mirror.
- * I/O must not resume earlier, because the failed rename may have installed the new table's file.
+ * Renames the running mirror's state file back into place, retrying until that succeeds, and then
+ * thaws the mirror. I/O must not resume earlier, because the failed rename may have installed the
+ * new table's file. A restart would then not see the running mirror's later updates.
  */
 function revertToLiveTable(sim: Simulation, done: () => void): void {
   sim.stateFile.revertToLive((errno) => {

@@ -7,15 +7,18 @@ import type { SimOptions } from './options.ts';
 import { Simulation, type Trace } from './simulation.ts';
 
 /**
- * The outcome of one run. `failure` is null if all checks passed, and `events` counts the
- * simulation steps.
+ * The outcome of one run. `failure` is null if all checks passed, and `events` is the run's length
+ * in steps of logical time (request submissions, completions and clock callbacks).
  */
 export interface SimResult {
   readonly failure: SimFailure | null;
   readonly events: number;
 }
 
-/** Runs `scenario` in a new simulation until it finishes or a check fails. */
+/**
+ * Runs `scenario` in a new simulation until it finishes or a check fails. An exception from the
+ * scenario is returned as the failure, but one from constructing the simulation propagates.
+ */
 export function runScenario(
   options: SimOptions,
   trace: Trace,

@@ -11,9 +11,18 @@
  *
  * - op: one client request (`ClientOp`).
  * - origin: the client connection from which a request came.
- * - step: the model's logical time, which increases with each submission, completion and event.
- * - anchor: the leg that is kept free of faults, so that the mirror has no excuse for an error.
+ * - event: a scheduled action of the simulated hardware, such as an I/O completion. A `MirrorEvent`
+ *   is something else: a notification from the mirror, for example that a leg has failed.
+ * - anchor: the leg that is kept free of faults, so that the mirror must be able to serve every
+ *   request. `options.atlas` selects the fault mode, and in the `latent` and `broken` modes every
+ *   leg can have faults.
  * - loss: a flush failed on every in-sync leg. Each client must then receive one writeback error.
+ * - step: the model's logical time, which increases with each submission, completion and event.
+ * - idle: no event is scheduled, although timers may be armed.
+ * - native log: the metadata mode with superblocks and a write-intent bitmap on each leg. In the
+ *   other modes, a separate state file stores the leg states.
+ * - update: one write of the leg states to the superblocks or to the state file.
+ * - assembly: reading that metadata at startup to decide which legs are in sync.
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
@@ -56,7 +65,12 @@ import { updateModel } from '../model/update-model.ts';
 import type { OpSpec } from './workload.ts';
 
 const OP_CHECKERS = CHECKERS.filter((checker) => checker.onOpDone !== undefined);
+/**
+ * Request number n writes the tag `FIRST_WRITE_TAG` + n. Lower tags identify the initial content of
+ * the disks.
+ */
 const FIRST_WRITE_TAG = 1000;
+/** The maximum length of `Simulation.poisonedOps`. */
 const MAX_POISONED_OPS = 8;
 /** The number of origins to which requests are assigned in turn. */
 const CLIENT_COUNT = 3;
@@ -90,7 +104,10 @@ export class Simulation {
   readonly stateFile: SimStateFile;
   /** The on-leg metadata, or null if the mirror uses the state file. */
   readonly native: NativeLegs | null;
-  /** The dirty log device, or null if the log type is not `disk`. */
+  /**
+   * The separate device that holds the write-intent bitmap if the metadata mode (`options.log`) is
+   * `disk`, and otherwise null.
+   */
   readonly diskLog: SimDiskLog | null;
   /** The leg states that a restart would find. */
   readonly durable = new DurableState(this);
@@ -116,8 +133,8 @@ export class Simulation {
    */
   hasLostLineage = false;
   /**
-   * In `latent` fault mode: the in-sync legs that held a copy of a sector when another leg's copy
-   * was made unreadable.
+   * In `latent` fault mode, which injects only read errors: the in-sync legs that held a copy of a
+   * sector when another leg's copy was made unreadable. These legs take the role of the anchor.
    */
   readonly redundantLegs = new Set<number>();
   /** The names of the legs whose devices the current mirror has opened at some time. */
@@ -146,18 +163,24 @@ export class Simulation {
   /** Called when a request completes, after the model has been updated. */
   onOpDone: ((op: ClientOp) => void) | null = null;
   acknowledgedWrites = 0;
-  /** Called for each mirror event. */
+  /** Called for each notification from the mirror. */
   onEvent: ((event: MirrorEvent) => void) | null = null;
   /** Called for each bio that is submitted to a leg's disk. */
   onBio: ((bio: Bio) => void) | null = null;
-  /** Called for each superblock update that becomes durable. */
+  /**
+   * Called for each update that becomes durable, except for the first one after an assembly, which
+   * has no predecessor.
+   */
   onCommit: ((before: SuperblockUpdate, after: SuperblockUpdate) => void) | null = null;
   /** The model's logical time. */
   step = 0;
   private readonly prng: Prng;
   private readonly trace: Trace;
   private readonly pages: PagePool;
-  /** The last step at which requests may have been suspended or had no healthy leg. */
+  /**
+   * The last step at which requests may have had to wait for a valid reason: the device was
+   * suspended, or the anchor was stalled or out of sync.
+   */
   lastBlockedStep = 0;
   private opCount = 0;
   private lastErrorSerial = 0;
@@ -198,9 +221,9 @@ export class Simulation {
   }
 
   /**
-   * A counter that increases whenever the outcome of a crash would change: the disks, the state
-   * file, or the replies that clients have received. Two crashes at the same version differ only in
-   * their random draws.
+   * Returns a counter that increases whenever the outcome of a crash would change: the disks, the
+   * state file, or the replies that clients have received. Two crashes at the same version differ
+   * only in their random draws.
    */
   get stateVersion(): number {
     let sum = this.changeCount + this.stateFile.stateVersion;
@@ -210,7 +233,7 @@ export class Simulation {
 
   /**
    * Resets the simulation's and the disks' generators, so that their later draws depend only on the
-   * seed and `salt`.
+   * seed and `salt`. The state file and the log device are not reseeded.
    */
   reseed(salt: number): void {
     const { seed } = this.options;
@@ -227,7 +250,10 @@ export class Simulation {
     return this.prng.ratio(1, 2);
   }
 
-  /** Reads the whole mirror and runs until idle, so that the checkers verify every sector. */
+  /**
+   * Reads the whole mirror in one request and runs until idle, so that the checkers verify every
+   * sector.
+   */
   readAll(): void {
     this.submit({ op: REQ_OP.READ, flags: 0, sector: 0, sectors: this.options.sectors });
     this.runUntilIdle();
@@ -249,7 +275,8 @@ export class Simulation {
   }
 
   /**
-   * Creates a request with a unique tag and registers it as in flight, both here and in the model.
+   * Creates a request with a unique tag, assigns it to the next client in turn, and registers it as
+   * in flight, both here and in the model. Does not send the request.
    */
   private createOp(spec: OpSpec): ClientOp {
     this.opCount += 1;
@@ -274,6 +301,10 @@ export class Simulation {
     return op;
   }
 
+  /**
+   * Passes the request to a simulated NBD client if there are any, and otherwise directly to the
+   * mapped device.
+   */
   private send(op: ClientOp): void {
     this.isSubmitting = true;
     if (this.frontend === null) this.daemon.submit(op.buildBio(this.pages));
@@ -288,8 +319,8 @@ export class Simulation {
   }
 
   /**
-   * Creates a new attempt for an unanswered request. The model treats a retried write as a separate
-   * write with a new tag.
+   * Creates, but does not send, a new attempt for a request that an NBD client must repeat because
+   * it received no answer. The model treats a retried write as a separate write with a new tag.
    */
   createRetry({ op, flags, sector, sectors }: ClientOp): { op: ClientOp; bio: Bio } {
     const next = this.createOp({ op, flags, sector, sectors });
@@ -318,7 +349,11 @@ export class Simulation {
     op.releaseBuffer(this.pages);
   }
 
-  /** Runs the next event or timer. Returns false if none is due by `untilMs`. */
+  /**
+   * Runs the next event or timer, and updates the tracking of NBD clients, losses and
+   * `lastBlockedStep`. Returns false if nothing is due by `untilMs`. `step` increases in either
+   * case.
+   */
   advance(untilMs = Infinity): boolean {
     this.step += 1;
     const hasMore = this.clock.step(untilMs);
@@ -333,7 +368,10 @@ export class Simulation {
     for (let i = 0; i < events && this.clock.pendingEvents > 0; i += 1) this.advance();
   }
 
-  /** Advances the clock by `ms`, even if nothing is scheduled in that time. */
+  /**
+   * Runs the events and timers of the next `ms` milliseconds. The clock advances by `ms` even if
+   * nothing is scheduled in that time.
+   */
   advanceTime(ms: number): void {
     const untilMs = this.clock.nowMs() + ms;
     this.clock.schedule(ms * 1000, () => undefined);
@@ -348,7 +386,11 @@ export class Simulation {
     return this.clock.nowMs() - Math.max(op.submittedMs, this.frontend?.delayedUntilMs ?? 0);
   }
 
-  /** Detects a new loss and notes that every client must now receive a writeback error. */
+  /**
+   * Detects a new loss and notes that every client must now receive a writeback error. Also sets
+   * `hasLossWithoutAnchor` if the anchor is out of sync, or if requests were blocked at this step
+   * or the previous one.
+   */
   private trackWritebackError(): void {
     const { serial } = this.daemon.mirror.writebackErrors;
     if (serial <= this.lastErrorSerial) return;
@@ -363,8 +405,13 @@ export class Simulation {
 
   /**
    * Marks the last loss as persisted when a FLUSH or FUA request completes, because the mirror must
-   * persist a loss before it answers such a request. From then on, a restart no longer restores the
-   * lost blocks, so the next daemon must know of the loss.
+   * write a loss to its metadata before it answers such a request. Does not do so for a DISCARD,
+   * for a successful request that was submitted before the loss, or if the mirror could not write
+   * its metadata.
+   *
+   * At a restart, the simulator puts blocks back into the disk cache if their loss was not
+   * persisted, because the next daemon cannot know of that loss. After this call the blocks stay
+   * lost, so the next daemon has to handle the loss.
    */
   private trackLossRecorded(op: ClientOp): void {
     // A DISCARD is only a hint, so the mirror may complete it without any I/O.
@@ -404,11 +451,13 @@ export class Simulation {
   }
 
   /**
-   * Runs until only timers remain, and then runs the idle checkers.
+   * Runs until only timers remain, and then runs the idle checkers, unless the checkers are paused
+   * or the model is disabled.
    *
    * Stalls end after `MAX_STALL_MS`. The mirror retries failed writes after a pause, so a leg that
    * takes minutes per attempt would otherwise always have one in flight.
-   * @throws SimFailure if the mirror never becomes idle or a request never completes.
+   * @throws SimFailure if the mirror never becomes idle or a request never completes. Requests that
+   *   an NBD client will resend after a restart are exempt.
    */
   runUntilIdle(): void {
     const isLivelocked = this.createLivelockDetector();
@@ -428,9 +477,10 @@ export class Simulation {
   }
 
   /**
-   * Kills the daemon as SIGKILL does. A power cut also drops all volatile caches. With
-   * `writesLinger`, the kernel keeps the dead daemon's writes in flight, and the caller must call
-   * `fence` before the next start.
+   * Kills the daemon as SIGKILL does. All scheduled events and timers are discarded, requests in
+   * flight never complete, and the model allows each interrupted write to have taken effect or not.
+   * A power cut also drops all volatile caches. With `writesLinger`, the kernel keeps the dead
+   * daemon's writes in flight, and the caller must call `fence` before the next start.
    */
   crash(isPowerCut: boolean, writesLinger = false): void {
     this.step += 1;
@@ -458,7 +508,8 @@ export class Simulation {
   }
 
   /**
-   * Completes or drops the dead daemon's lingering writes. A real daemon waits for this by locking
+   * Completes or drops the writes that the kernel still has in flight for the dead daemon, so that
+   * they cannot overwrite data of the next daemon. A real daemon waits for such writes by locking
    * each leg (rule D6).
    */
   fence(): void {
@@ -466,9 +517,10 @@ export class Simulation {
   }
 
   /**
-   * Stops the daemon as SIGTERM does, after shutting down the export.
-   * @throws SimFailure if the stop hangs, leaves a timer armed, or fails although a healthy leg was
-   *   in sync.
+   * Stops the daemon as SIGTERM does, after shutting down the NBD export and waiting for all
+   * requests.
+   * @throws SimFailure if the stop hangs, leaves a timer armed, or fails although the anchor was in
+   *   sync. The stop may fail in the `broken` fault mode and in runs with state file faults.
    */
   stopCleanly(): void {
     this.frontend?.shutDown();
@@ -494,7 +546,7 @@ export class Simulation {
 
   /**
    * Starts a new daemon on the disks marked in `present`. If those disks cannot be assembled, the
-   * missing ones are added.
+   * daemon starts on all disks instead.
    */
   restart(present: readonly boolean[]): void {
     this.present = present;
@@ -512,7 +564,7 @@ export class Simulation {
 
   /**
    * Like `restart`, but returns false and starts nothing if assembly would refuse these disks.
-   * Requires the native log.
+   * Always returns false without the native log.
    */
   tryRestart(present: readonly boolean[]): boolean {
     const { native } = this;
@@ -522,7 +574,12 @@ export class Simulation {
     return true;
   }
 
-  /** Assembles the mirror from the present disks, installs the observers and builds a daemon. */
+  /**
+   * Assembles the mirror from the present disks, opens the disks, and builds a daemon with a new
+   * set of clients. The mirror is not started yet. Also installs the hooks that trace and check
+   * each bio to a leg, and that fail the run if the mirror reports that the whole device has
+   * failed.
+   */
   private createDaemon(): SimDaemon {
     this.step += 1;
     this.origins = Array.from({ length: CLIENT_COUNT }, () => new IoOrigin());
@@ -565,7 +622,7 @@ export class Simulation {
 
   /**
    * Handles a completed request: updates the model, runs the checkers and poisons the request's
-   * buffer.
+   * buffer. If the model is disabled, only the counters and the tracking of losses are updated.
    */
   private completeOp(op: ClientOp): void {
     this.trackWritebackError();

@@ -1,6 +1,10 @@
 // Assembles the mirror when a simulated daemon starts, either from the superblocks on the legs (the
 // native log) or from the mirror state file. This module also simulates an operator resolving a
 // refused assembly.
+//
+// To assemble is to read the stored leg states and decide which legs are in sync. An "update" is
+// one write of those states. A leg's "ancestry" is the history of earlier activations in its
+// superblock, from which assembly detects a split brain.
 import { Prng } from '../../../core/base/prng.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import type { SuperblockStore } from '../../../core/mirror/superblock/store.ts';
@@ -29,8 +33,16 @@ export interface StartupResult {
 }
 
 /**
- * Assembles the mirror from the superblocks on the present legs. If assembly is refused, tries
- * again with all legs, and updates `sim.present` accordingly.
+ * Assembles the mirror from the superblocks on the present legs, after running the startup
+ * checkers. Sets `sim.present` to the legs that were used. A simulated operator intervenes in three
+ * cases:
+ *
+ * - In the `broken` fault mode (any fault on any leg), all legs are used if the present ones alone
+ *   would trust a stale leg.
+ * - If assembly is refused or trusts a stale leg, the operator clears any injected metadata faults
+ *   and tries again with all legs.
+ * - If assembly is still refused and a leg's ancestry is known to be lost, the operator wipes the
+ *   legs that were never in sync under the previous daemon and assembles the others.
  * @throws SimFailure if the mirror cannot be assembled at all.
  */
 export function assembleNativeLog(sim: Simulation, native: NativeLegs): StartupResult {
@@ -79,8 +91,11 @@ export function assembleNativeLog(sim: Simulation, native: NativeLegs): StartupR
 
 /**
  * Returns whether assembly took a stale leg for in-sync because injected faults hid the newer
- * superblocks. In a real daemon, only the rollback check in the state directory would detect and
- * refuse this.
+ * superblocks. `trustedWithAll` lists the disks that are in sync according to all superblocks.
+ * Always returns false in runs without metadata faults.
+ *
+ * A real daemon would refuse such an assembly by comparing it with the last update noted in its
+ * state directory. The simulator does not include that rollback check.
  */
 export function trustsStaleLeg(
   sim: Simulation,
@@ -93,6 +108,10 @@ export function trustsStaleLeg(
   );
 }
 
+/**
+ * Clears the injected errors and delays of all disks, including those of the data area. Bad blocks
+ * are cleared only in the metadata area.
+ */
 function clearMetadataFaults(sim: Simulation): void {
   for (const { faults } of sim.disks) {
     faults.clear();
@@ -102,7 +121,8 @@ function clearMetadataFaults(sim: Simulation): void {
 
 /**
  * Wraps `store.commit` so that `sim.onCommit` sees each durable update together with its
- * predecessor. Also notes when a leg's metadata has moved to a new device end.
+ * predecessor. The first update has no predecessor and is not reported. Also notes when a leg's
+ * metadata has moved to a new device end.
  */
 export function observeCommits(sim: Simulation, store: SuperblockStore): void {
   let previous: SuperblockUpdate | null = null;
@@ -127,6 +147,7 @@ export function observeCommits(sim: Simulation, store: SuperblockStore): void {
 /**
  * Assembles the mirror from the state file. If no in-sync leg is present, makes all disks present
  * and tries again.
+ * @throws SimFailure if that assembly is refused too.
  */
 export function assembleFromStateFile(sim: Simulation): StartupResult {
   const { stateFile, disks } = sim;
@@ -142,8 +163,8 @@ export function assembleFromStateFile(sim: Simulation): StartupResult {
 }
 
 /**
- * Completes the options of a state-file mirror: observes its updates and loads the `disk` dirty
- * log, if there is one.
+ * Completes the options of a mirror that uses a state file: reports its updates to `sim.onCommit`,
+ * and loads the write-intent bitmap from the separate log device, if the run has one.
  */
 export function withDirtyLog(sim: Simulation, parts: LoadedMirrorOptions): DaemonStart {
   observeCommits(sim, parts.superblockStore);

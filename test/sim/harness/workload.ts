@@ -13,8 +13,9 @@ export interface OpSpec {
 }
 
 /**
- * A stream of block-aligned requests. A share of them targets the first four blocks, so that
- * requests overlap.
+ * A stream of random client requests, aligned to the largest block size of any disk, or only to
+ * sectors if the NBD clients are configured as unaligned. `options.hotPercent` of the requests
+ * start in the first four blocks, so that requests overlap.
  */
 export class Workload {
   private readonly options: SimOptions;
@@ -58,6 +59,10 @@ export class Workload {
     return { op: REQ_OP.WRITE, flags: 0, sector, sectors: this.blockSectors };
   }
 
+  /**
+   * Returns a random aligned range within the mirror, of at most `options.maxOpSectors`. At least a
+   * third of the ranges are a single block.
+   */
   private pickRange(): { sector: number; sectors: number } {
     const { sectors, maxOpSectors, hotPercent } = this.options;
     const { prng, blockSectors } = this;

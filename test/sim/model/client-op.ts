@@ -4,6 +4,10 @@
  * A buffer is pinned while a leg that timed out may still access it, and a pinned buffer must not
  * be reused. After a request has completed, the simulator poisons the buffer by filling it with
  * `GARBAGE`, so that the checkers notice any later access by the mirror.
+ *
+ * A sector's "value" is a number that identifies the write that produced its content. The reference
+ * model tracks which values each sector may hold, and a "step" is a unit of the model's logical
+ * time.
  */
 
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
@@ -104,6 +108,7 @@ export class ClientOp implements BioOwner {
     this.onDone = onDone;
   }
 
+  /** True for WRITE, WRITE_ZEROES and DISCARD. */
   get isWrite(): boolean {
     return this.op !== REQ_OP.READ && this.op !== REQ_OP.FLUSH;
   }
@@ -130,7 +135,11 @@ export class ClientOp implements BioOwner {
     return bio;
   }
 
-  /** Completes the request, or retries a read that failed after a leg timed out with its buffer. */
+  /**
+   * Completes the request and calls `onDone`. The exception is a failed read whose buffer was
+   * pinned by a leg that timed out: that read gives up its buffer and is resubmitted through
+   * `onRetry`. Throws if the request has already completed.
+   */
   endIo(bio: Bio): void {
     if (this.isCompleted) throw new Error('a bio completed twice');
     if (bio.error !== 0 && this.op === REQ_OP.READ && this.bufferRef.wasPinned) {
@@ -178,7 +187,8 @@ export class ClientOp implements BioOwner {
 
   /**
    * Returns false if the buffer was modified after `poison`. Only the first and last word of each
-   * sector are checked.
+   * sector are checked. Always returns true if there is no buffer, or if `poison` skipped a pinned
+   * buffer.
    */
   isStillPoisoned(): boolean {
     if (this.bio.vecCount === 0 || this.isStillReferenced) return true;

@@ -25,7 +25,10 @@ export type SectorValue = number;
 export const ZEROS: SectorValue = 0;
 /** Bytes that no client has written, such as mixed data, misplaced data or a poisoned buffer. */
 export const GARBAGE: SectorValue = 0xffffffff;
-/** A sector of leg n that has never been written holds FIRST_TAG + n. */
+/**
+ * The initial content of the legs that start in sync, unless they start zeroed. Any other disk n
+ * starts with FIRST_TAG + 1 + n.
+ */
 export const FIRST_TAG: SectorValue = 1;
 /** The content of a disk that has been used for something else. */
 export const FOREIGN_TAG: SectorValue = 500;
@@ -187,7 +190,10 @@ export class RawSectorStore {
     return flipped;
   }
 
-  /** Writes the bytes of the sector `value` into `words` at `wordOffset`. */
+  /**
+   * Writes the bytes of the sector `value` into `words` at `wordOffset`. If `value` is not a
+   * metadata sector, every word is set to `value` itself.
+   */
   copyTo(words: Uint32Array, wordOffset: number, value: SectorValue): void {
     // Client data is never valid metadata, so the exact pattern does not matter here.
     if (value < FIRST_RAW || value === GARBAGE)

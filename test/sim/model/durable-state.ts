@@ -16,8 +16,10 @@ export interface RecordedLeg {
 }
 
 /**
- * A view of the mirror's persistent state. With native metadata (`sim.native`), the state comes
- * from planning an assembly of the legs. Otherwise the state comes from the mirror state file.
+ * A view of the mirror's persistent state. If the legs have their own superblocks (native metadata,
+ * `sim.native`), the view predicts what a startup with all disks would conclude from them (an
+ * "assembly"). Otherwise it reads the mirror state file, which then stores the leg states. A leg is
+ * "trusted" if a restart could treat it as in sync.
  */
 export class DurableState {
   private readonly sim: Simulation;
@@ -73,7 +75,10 @@ export class DurableState {
     return listInSyncDisks(native.planAssembly(all), all).filter((i) => afterPowerCut.includes(i));
   }
 
-  /** Records that the operator re-adds an inactive leg, which then needs a full resync. */
+  /**
+   * Asks the next assembly to re-add the leg. If the leg is stale at that time, it starts to
+   * resync.
+   */
   requestReAdd(leg: number): void {
     (this.sim.native ?? this.sim.stateFile).reAddRequests.add(leg);
   }

@@ -2,8 +2,9 @@
  * The simulator's reference model, which specifies the values that a block device may return.
  *
  * The model knows nothing about legs. It treats each sector as a linearizable register with a
- * volatile cache, and keeps a list of the writes that the sector may hold. Times are simulation
- * steps.
+ * volatile cache, and keeps a list of the writes that the sector may hold. A value is a number that
+ * identifies the write that stored it, except that all zeroed sectors have the value 0. Times are
+ * steps of a logical clock, which advances with each submission and completion.
  *
  * 1. A write takes effect at one instant between its submission and its completion. A write that
  *    fails or is interrupted may or may not take effect.
@@ -142,6 +143,10 @@ export class ReferenceModel {
     entry.crashNumber = this.crashes + 1;
   }
 
+  /**
+   * Counts a crash of the daemon. The possible values do not change, because the disks keep their
+   * caches.
+   */
   onDaemonCrash(): void {
     this.crashes += 1;
   }
@@ -188,8 +193,8 @@ export class ReferenceModel {
 
   /**
    * Records a successful flush. Values that were superseded before `submitStep` are now durably
-   * superseded. `oldestRead` is the submission step of the oldest request in flight, which limits
-   * the entries that can be discarded.
+   * superseded. Also discards old entries, but keeps those that a read in flight may still return.
+   * `oldestRead` is the submission step of the oldest request in flight.
    */
   onFlushed(submitStep: number, oldestRead: number): void {
     this.supersededPrefix = [];
@@ -203,7 +208,9 @@ export class ReferenceModel {
 
   /**
    * Returns the verdict on a read that was submitted at `submitStep` and returned `value`. An
-   * allowed read also supersedes the other values that preceded its submission.
+   * allowed read also supersedes the other values that preceded its submission. If the value
+   * survived a power cut, it is on stable storage, so the other values from before that power cut
+   * become durably superseded.
    */
   observeRead(sector: number, value: SectorValue, submitStep: number, now: number): ReadVerdict {
     const entries = at(this.entries, sector);

@@ -10,8 +10,9 @@ import type { Simulation } from '../harness/simulation.ts';
 
 /**
  * Updates the model for a completed request. For a successful read, also stores the model's verdict
- * on each sector in `op.verdicts`. A DISCARD is treated like a failed write, because a DISCARD may
- * leave the data unchanged.
+ * on each sector in `op.verdicts`. A failed read changes nothing. After a failed flush, the model
+ * allows unflushed writes to be lost. After a failed write, it allows both the old and the new
+ * data, and likewise after any DISCARD, because a DISCARD may leave the data unchanged.
  */
 export function updateModel(sim: Simulation, op: ClientOp): void {
   const { model, step } = sim;

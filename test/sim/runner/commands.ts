@@ -1,6 +1,7 @@
 // Implements the commands of the simulator's command line (../main.ts): running one seed, running
 // many seeds, and minimizing a failing seed. A kind is a family of scenarios (kinds.ts), and a seed
-// selects one reproducible run of that kind.
+// selects one reproducible run of that kind. A "step" is one decision of a random run, such as a
+// request, a fault or a crash. Minimizing removes the steps that a failure does not need.
 import { runInWorkers, type SeedBatch } from '../jobs.ts';
 import { SCENARIO_KINDS, resolveKind, type KindName } from './kinds.ts';
 import { minimize, replaySteps } from './minimize.ts';
@@ -20,8 +21,8 @@ function formatReplayCommand(kind: KindName, seed: number): string {
 }
 
 /**
- * Runs one seed and prints its options, its result and, with `trace`, every event. Returns 1 if the
- * seed failed, and 0 otherwise.
+ * Runs one seed and prints its result. Also prints the generated options if the kind has any and,
+ * with `trace`, a log of the run. Returns 1 if the seed failed, and 0 otherwise.
  */
 export function runSingleSeed(seed: number, kind: KindName, trace: boolean): number {
   const { genOptions, run } = SCENARIO_KINDS[kind];
@@ -37,7 +38,8 @@ export function runSingleSeed(seed: number, kind: KindName, trace: boolean): num
 }
 
 /**
- * Runs a batch of seeds in worker processes, and prints each failure as soon as it occurs. Returns
+ * Runs a batch of seeds in worker processes, and prints each failure as soon as it occurs, with the
+ * command that replays it. Also prints a progress line every minute and a final summary. Returns
  * the number of failed seeds.
  */
 export async function runSeedBatch(batch: SeedBatch): Promise<number> {
@@ -94,7 +96,10 @@ export function runKeptSteps(seed: number, kind: KindName, keep: string, trace: 
   return failure === null ? 0 : 1;
 }
 
-/** Returns the options of a seed. Throws for a scripted kind, which cannot be minimized. */
+/**
+ * Returns the options of a seed. Throws for a kind that has its own scenario code, because only the
+ * generic random scenario records steps and can be minimized.
+ */
 function genKindOptions(seed: number, kind: KindName): SimOptions {
   const { genOptions } = SCENARIO_KINDS[kind];
   if (genOptions === null)

@@ -5,6 +5,10 @@
  * of crash (a kill or a power cut). A scenario adds up to two disk faults to a base scenario. A
  * case adds the crash point `crashAt`, which is the number of events before the crash.
  * scenarios/small-case.ts runs a single case and applies the checkers.
+ *
+ * An event is one callback of the simulated clock, such as an I/O completion. The `log` parameters
+ * select where the mirror keeps its write-intent bitmap, which is in memory for the `core` log. I/O
+ * counts say how many requests of each type each leg has executed.
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
@@ -63,7 +67,10 @@ export function* generateBaseScenarios(length: number): Generator<BaseScenario> 
   }
 }
 
-/** Returns every relevant combination of one fault and one leg. */
+/**
+ * Returns every combination of one fault and one leg. Omits the fault that rejects WRITE_ZEROES and
+ * DISCARD if the scenario has no such request.
+ */
 function listLegFaults({ ops, legs }: BaseScenario): LegFault[] {
   const kinds = FAULTS.filter(({ kind }) => kind !== 'zeroes' || hasZeroes(ops));
   return Array.from({ length: legs }, (_, leg) => kinds.map((fault) => ({ fault, leg }))).flat();
@@ -191,7 +198,9 @@ export class ExhaustiveRunner {
 
   /**
    * Returns an outcome derived from the `previous` crash point if the event in between changed
-   * nothing that survives a crash. Returns undefined if the case must be executed.
+   * nothing that survives a crash. Returns undefined if the case must be executed. Cases are reused
+   * in this way only with the `core` log, and only if `checkpoints`, the states after each event of
+   * a run without a crash, are available.
    */
   private reusePreviousOutcome(
     checkpoints: readonly Checkpoint[] | null,
@@ -255,9 +264,9 @@ function addIoCounts(previous: IoCounts, atPrevious: IoCounts, atCurrent: IoCoun
 }
 
 /**
- * Returns true if the fault would trigger `times` times, judging by the I/O counts of a case
- * without that fault. Also returns true if `outcome` is undefined, which means that the other
- * scenario ended before this crash point.
+ * Returns true if the fault would trigger at least `times` times, judging by the I/O counts of a
+ * case without that fault. Also returns true if `outcome` is undefined, which means that the other
+ * scenario ended before this crash point, so that nothing is known and the case must be executed.
  */
 function wouldTrigger(
   outcome: CaseOutcome | undefined,
@@ -279,6 +288,7 @@ function isZeroing({ op }: OpSpec): boolean {
   return op === REQ_OP.WRITE_ZEROES || op === REQ_OP.DISCARD;
 }
 
+/** Generates every sequence of zero to `length` requests from `OPS`, with repetitions. */
 function* generateOpSequences(length: number): Generator<readonly OpSpec[]> {
   yield [];
   if (length === 0) return;

@@ -3,6 +3,12 @@
  *
  * A swarm kind derives options such as the workload and the fault rates from the seed, and passes
  * them to the generic random scenario, `runSwarm`. A scripted kind has its own scenario code.
+ *
+ * Several kinds are named after the place of the write-intent bitmap: memory (`core`), a separate
+ * device (`disk`), the mirror state file (`folder`), or the legs (`native`). The suffix `-legs`
+ * adds leg changes, `-meta` adds metadata faults, and `-sums` adds data checksums. `cut` truncates
+ * legs, `rot` corrupts data, `apart` provokes a split brain, and `departures` fails two legs in
+ * quick succession.
  */
 
 import { Prng } from '../../../core/base/prng.ts';
@@ -118,7 +124,10 @@ const WEIGHTED_KINDS: readonly KindName[] = KIND_NAMES.flatMap((name) =>
   new Array<KindName>(SCENARIO_KINDS[name].weight).fill(name),
 );
 
-/** Returns the kind with which to run a seed. For `mix`, the kind depends only on the seed. */
+/**
+ * Returns the kind with which to run a seed. Any `kind` other than `mix` is returned unchanged. For
+ * `mix`, the seed selects a kind according to the weights.
+ */
 export function resolveKind(kind: KindName | 'mix', seed: number): KindName {
   if (kind !== 'mix') return kind;
   // The stride of 7 spreads consecutive seeds over different kinds. The stride must be coprime to

@@ -19,8 +19,8 @@ export interface MinimizedRun {
 }
 
 /**
- * Removes steps from a failing run for as long as the same checker still fails. Returns null if the
- * run does not fail.
+ * Removes steps from a failing run for as long as the replay still fails the same check
+ * (`SimFailure.checker`). Returns null if the run does not fail.
  */
 export function minimize(options: SimOptions): MinimizedRun | null {
   const script = new ActionScript();
@@ -46,7 +46,10 @@ export function minimize(options: SimOptions): MinimizedRun | null {
   }
 }
 
-/** Replays only the named steps of a run. Returns the failure, or null if the replay passes. */
+/**
+ * Runs the seed once to record its steps, and then replays only the named ones. Returns the
+ * replay's failure, or null if the replay passes.
+ */
 export function replaySteps(
   options: SimOptions,
   keptSteps: readonly string[],

@@ -1,10 +1,21 @@
 // Lists the simulator seeds that once exposed a bug. sim.test.ts runs all of them.
+//
+// The descriptions use these terms:
+//
+// - update: one write of the leg states to the superblocks. Each leg has two superblock copies.
+// - incarnation: one activation of the mirror. A superblock keeps a history of the recent ones.
+// - assembly: reading the superblocks at startup to decide which legs are in sync ("trusted").
+// - loss: unflushed data that a failed flush may have dropped. Clients learn of it through a
+//   writeback error.
+// - rollback: restoring a leg from an older image.
+// - bitmap cleaner: the background task that clears dirty bits.
+// - arena: the NBD server's pool of request buffers.
 
 import type { KindName } from './kinds.ts';
 
 /**
- * Maps a scenario kind and a seed to the checker that failed (see core/mirror/invariants.md) and a
- * description of the bug, which has since been fixed.
+ * Maps a scenario kind (a family of runs, as in `--kind`) and a seed to the checker that failed
+ * (see core/mirror/invariants.md) and a description of the bug, which has since been fixed.
  *
  * A seed reproduces its scenario only while the random choices in harness/options.ts stay the same.
  * After changing those, find new seeds on the commit before each fix.

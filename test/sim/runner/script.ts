@@ -2,13 +2,27 @@
  * Records the decisions of a random simulator run, so that minimize.ts can replay a subset of them.
  *
  * A run is a sequence of actions. Each action performs zero or more steps, such as submitting a
- * request or injecting a fault, and then lets the simulation process some events.
+ * request or injecting a fault, and then lets the simulation process some events, such as I/O
+ * completions and timers.
  */
 
 import { Prng } from '../../../core/base/prng.ts';
 import { at } from '../util/at.ts';
 
-/** The kinds of steps, in the order in which an action considers them. */
+/**
+ * The kinds of steps, in the order in which an action considers them.
+ *
+ * - `fault`, `stall`: inject a disk fault, or start or end a disk hang.
+ * - `crash`: crash and restart the daemon.
+ * - `operate`: fail a leg manually, or restart the daemon cleanly.
+ * - `legs`: add, fail, remove, re-add or replace a leg.
+ * - `rest`: wait until all I/O has completed.
+ * - `scrub`, `suspend`: start or stop a scrub, or suspend and resume the device.
+ * - `network`, `wire`: inject a fault on the connection to a remote leg, or on that of an NBD
+ *   client.
+ * - `cut`: truncate a leg or restore its size.
+ * - `call`: submit a client request.
+ */
 export const STEP_KINDS = [
   'fault',
   'crash',

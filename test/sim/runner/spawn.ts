@@ -10,7 +10,10 @@ import { V8_FLAGS } from './v8-flags.ts';
  */
 export const SIM_TIMEOUT_MS = 1_800_000;
 
-/** Runs ../main.ts to completion, and returns its exit status (null after a signal) and output. */
+/**
+ * Runs ../main.ts to completion, and returns its exit status (null after a signal) and standard
+ * output. Standard error is passed through.
+ */
 export function runSimCli(...args: readonly string[]): { status: number | null; stdout: string } {
   const mainPath = join(ROOT, 'dist/test/sim/main.js');
   return spawnSync(process.execPath, [...V8_FLAGS, mainPath, ...args], {

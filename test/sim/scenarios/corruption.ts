@@ -4,6 +4,10 @@
  * Each round writes random data, corrupts one leg, and checks that verified reads return correct
  * data, that a scrub blames the corrupt leg, and that a repair restores all legs. Simulated sectors
  * hold a numeric tag, and the reference model (`sim.model`) knows which tags each sector may hold.
+ *
+ * The simulation's checkers, which verify the mirror's invariants, are paused while a leg is
+ * corrupt. A scrub in mode `none` only reports mismatches, and one in mode `majority` also repairs
+ * them.
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
@@ -26,6 +30,7 @@ import type { Trace, Simulation } from '../harness/simulation.ts';
 const FIRST_CORRUPT_TAG = 900_000_000;
 const WRITES = 30;
 const ROUNDS = 3;
+/** A scrub that takes more simulated I/O completions and timers than this is reported as hung. */
 const MAX_EVENTS = 200_000;
 /** Enough time for all dirty bits to be cleared and all repairs to finish. */
 const BITMAP_CLEAN_MS = 60_000;
@@ -37,6 +42,10 @@ export function runCorruption(seed: number, trace: Trace = null): SimResult {
   });
 }
 
+/**
+ * Returns options for a mirror with on-leg metadata, checksums and verified reads, in which all
+ * legs start in sync and no I/O errors are injected.
+ */
 function genScenarioOptions(seed: number): SimOptions {
   const base = withChecksums(genOptions(seed, 'native'), new Prng(seed + 2 ** 46));
   return {
@@ -96,6 +105,10 @@ class CorruptionScenario {
     }
   }
 
+  /**
+   * Draws `WRITES` random requests, submits only the writes and flushes among them, and waits for
+   * their completion.
+   */
   private writeRandomly(): void {
     const { sim } = this;
     for (let remaining = WRITES; remaining > 0;) {
@@ -112,7 +125,7 @@ class CorruptionScenario {
 
   /**
    * Corrupts one to four data blocks of the leg, and sometimes its checksums. Returns the indexes
-   * of the affected checksum blocks.
+   * of the 4 KiB blocks whose data was corrupted.
    */
   private corruptLeg(leg: number): ReadonlySet<number> {
     const { prng } = this;
@@ -126,6 +139,7 @@ class CorruptionScenario {
     return corruptBlocks;
   }
 
+  /** Fills the leg's whole logical block that contains `sector` with a new corrupt tag. */
   private corruptSector(leg: number, sector: number): void {
     this.corruptionCount += 1;
     const { medium } = at(this.sim.disks, leg);
@@ -136,6 +150,7 @@ class CorruptionScenario {
     );
   }
 
+  /** Flips one random bit in each sector of the first block of the leg's checksum area. */
   private corruptChecksums(leg: number): void {
     const { disks } = this.sim;
     const { medium, raw } = at(disks, leg);
@@ -164,6 +179,7 @@ class CorruptionScenario {
 
   /**
    * Reads the whole mirror in requests of random size, and checks that each returns correct data.
+   * Then allows time for the mirror to repair the corruption that the reads have found.
    */
   private readAndVerify(): void {
     const { sim, options, prng } = this;
@@ -226,8 +242,8 @@ class CorruptionScenario {
   }
 
   /**
-   * Checks that the scrub reported exactly the corrupt blocks, and always identified another leg
-   * than `leg` as correct.
+   * Checks that the scrub reported exactly the corrupt blocks, and that each mismatch splits the
+   * legs into two groups and names a leg other than the corrupt `leg` as correct.
    */
   private checkReport(
     { mismatches }: ScrubStatus,
@@ -266,6 +282,10 @@ class CorruptionScenario {
   }
 }
 
+/**
+ * Fails the run if the request is a read that failed or returned data that the model does not
+ * allow.
+ */
 function checkRead(op: ClientOp): void {
   if (op.op !== REQ_OP.READ) return;
   if (op.error !== ERRNO.OK) fail(`${String(op)} failed with errno ${op.error}`);

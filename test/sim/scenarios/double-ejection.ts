@@ -2,6 +2,9 @@
 // a write, and the daemon is then killed. It tests rule D3: before a region is written, its dirty
 // bit must be on every leg that a restart would consider in sync. The simulation's checkers verify
 // the rule.
+//
+// The seed selects the timing, which is measured in events. An event is one callback of the
+// simulated clock, such as an I/O completion.
 import { failLeg } from '../../../core/mirror/legs/membership.ts';
 import { locateSuperblocks } from '../../../core/mirror/format/layout.ts';
 import { at } from '../util/at.ts';
@@ -37,7 +40,10 @@ export function runDoubleEjection(seed: number, trace: Trace = null): SimResult 
   });
 }
 
-/** Delays superblock I/O, so that many bitmap writes fit into one superblock update. */
+/**
+ * Delays superblock I/O by 1 ms. This widens the window in which a leg has been ejected but the
+ * superblocks still list it as in sync, so that many bitmap writes fit into that window.
+ */
 function delaySuperblockWrites({ disks }: Simulation): void {
   for (const { faults, formattedSectors } of disks) {
     const { a, b } = locateSuperblocks(formattedSectors);
@@ -50,6 +56,10 @@ function delaySuperblockWrites({ disks }: Simulation): void {
   }
 }
 
+/**
+ * Starts to fail the leg, and submits a write to the region without waiting until the failure is
+ * durable.
+ */
 function failLegAndWrite(sim: Simulation, leg: number, region: number): void {
   failLeg(sim.daemon.mirror, at(sim.daemon.mirror.legs, leg), () => undefined);
   sim.writeRegion(region);

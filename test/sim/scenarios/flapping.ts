@@ -1,6 +1,8 @@
-// A simulator scenario in which leg 1 alternates between slow and fast. The `--slow-leg` rule
-// ejects the leg, and the daemon's re-add backoff brings it back. Clients must see no error, and
-// the cycle must stop after the maximum number of re-add attempts.
+// A simulator scenario in which leg 1 of a two-leg mirror alternates between slow and fast. The
+// mirror ejects a leg that has been ten times slower than the other for one second (the
+// `--slow-leg` rule), and the leg is then re-added after increasing delays, as the daemon would do.
+// Clients must see no error. The leg must be ejected once initially and once after each of the
+// `MAX_RE_ADD_ATTEMPTS` re-adds, and the cycle must then stop.
 import { Prng } from '../../../core/base/prng.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { detachDevice, reAddLeg } from '../../../core/mirror/legs/membership.ts';
@@ -14,6 +16,7 @@ import type { Trace, Simulation } from '../harness/simulation.ts';
 const DURATION_MS = 1_200_000;
 /** The time between client requests. */
 const REQUEST_INTERVAL_MS = 250;
+/** The factor by which the latency of leg 1 increases during a slow phase. */
 const SLOW_FACTOR = 2000;
 /**
  * The initial re-add delay. With backoff, all attempts together take about half of `DURATION_MS`.
@@ -56,7 +59,7 @@ export function runFlapping(seed: number, trace: Trace = null): SimResult {
 
 /**
  * Re-adds the ejected leg when its backoff has expired and it is no longer slow, as the daemon's
- * `AutoReAdd` does.
+ * `AutoReAdd` does. Postpones the attempt if the leg is still slow or has I/O in flight.
  */
 function reAddDueLegs(sim: Simulation, backoff: ReAddBackoff): void {
   const { mirror, loop } = sim.daemon;

@@ -1,6 +1,9 @@
 // A simulator scenario that grows a two-leg mirror under load and interrupts it with a kill or a
 // power cut after each possible number of events. The mirror then restarts with both legs, or first
 // with one leg and later with both. The simulation's checkers verify every read.
+//
+// An "event" is one callback of the simulated clock, such as an I/O completion. The mirror grows
+// during a table reload, which replaces the running mirror while I/O is suspended.
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import { at } from '../util/at.ts';
@@ -57,8 +60,9 @@ export function runGrow(seed: number, trace: Trace = null): SimResult {
 }
 
 /**
- * Starts a suspend, reload and resume, which grows the mirror. The last write crosses the mirror's
- * old end.
+ * Starts a suspend, reload and resume, which grows the mirror, and returns without waiting. One
+ * write is submitted before the suspend, one during the reload, and one after the resume. The last
+ * write crosses the mirror's old end.
  */
 function growUnderLoad(sim: Simulation): void {
   write(sim, 4, 8, REQ_FLAG.NONE);
@@ -72,6 +76,10 @@ function growUnderLoad(sim: Simulation): void {
   });
 }
 
+/**
+ * Reads the whole mirror, submits a FUA write, reads the mirror again, and stops the daemon
+ * cleanly.
+ */
 function exerciseAndStop(sim: Simulation): void {
   sim.readAll();
   write(sim, 2, 4, REQ_FLAG.FUA);

@@ -1,6 +1,11 @@
 // A simulator scenario in which a leg is backed up while the mirror is being written, so that the
 // copy's data is older than its metadata. After a power cut, the leg is restored from that copy.
 // Reads must still return current data, which the simulation's checkers verify.
+//
+// The copy's bitmap may show regions as clean whose data the copy has missed, so the mirror must
+// recognize from the copy's older superblock that the leg was restored. For this purpose, a mirror
+// that is being written periodically rewrites ("refreshes") its superblocks with a higher sequence
+// number.
 import { Prng } from '../../../core/base/prng.ts';
 import { REQ_FLAG } from '../../../core/block/op.ts';
 import { at } from '../util/at.ts';

@@ -3,7 +3,8 @@
  *
  * The scenario silently corrupts some blocks, may fully resync one leg from the others, and makes
  * other blocks unreadable. It then scrubs while clients write. The report must give the exact
- * positions and the exact groups of agreeing legs, and a repair must follow `chooseExpectedSource`.
+ * positions and the exact groups of agreeing legs, and a repair must copy from the leg that the
+ * operator named or from the majority of the legs.
  *
  * A leg has a "vote" in majority repairs unless it was resynced from another leg, because a copy is
  * no independent evidence. Simulated sectors hold a numeric tag, and the reference model
@@ -27,6 +28,10 @@ import type { Trace, Simulation } from '../harness/simulation.ts';
 const FIRST_CORRUPT_TAG = 900_000_000;
 const WRITES_BEFORE = 20;
 const WRITES_DURING = 30;
+/**
+ * A scrub or resync that takes more simulated I/O completions and timers than this is reported as
+ * hung.
+ */
 const MAX_EVENTS = 100_000;
 
 /** Runs the scenario for one seed. */
@@ -35,6 +40,10 @@ export function runScrub(seed: number, trace: Trace = null): SimResult {
   return runScenario(options, trace, (sim) => new ScrubScenario(sim, options).run());
 }
 
+/**
+ * Returns options in which all legs start in sync and the only faults are those that this scenario
+ * injects.
+ */
 function genScenarioOptions(seed: number): SimOptions {
   const base = genOptions(seed);
   const prng = new Prng(seed + 2 ** 46);
@@ -71,6 +80,10 @@ class ScrubScenario {
     this.blockSectors = Math.max(...options.blockSizes) / 512;
   }
 
+  /**
+   * Runs the scenario with a random repair mode. Ends early, without a failure, if a two-leg mirror
+   * refuses a majority repair.
+   */
   run(): void {
     const { sim, prng } = this;
     sim.start();
@@ -118,7 +131,11 @@ class ScrubScenario {
     }
   }
 
-  /** Ejects the leg and resyncs it fully, which copies any corruption from the source legs. */
+  /**
+   * Ejects the leg and resyncs it fully, which copies any corruption from the source legs. The
+   * checkers are paused meanwhile, because the legs differ on purpose. Afterward, updates
+   * `corrupted` and `resyncedLeg`.
+   */
   private resyncLeg(index: number): void {
     const { sim } = this;
     const { mirror } = sim.daemon;
@@ -191,6 +208,10 @@ class ScrubScenario {
     if (sim.inFlightOps.size > 0) throw new SimFailure('liveness', 'a request never completes');
   }
 
+  /**
+   * Draws a request, and submits it only if it is a WRITE, a WRITE_ZEROES that all legs support, or
+   * a read of undamaged sectors. Adds written sectors to `rewritten`.
+   */
   private submitOne(): void {
     const spec = this.workload.next();
     // A WRITE_ZEROES that a leg does not support writes nothing, so it would leave the corruption
@@ -206,6 +227,7 @@ class ScrubScenario {
     this.sim.submit(spec);
   }
 
+  /** Returns whether any of the sectors was corrupted or made unreadable. */
   private overlapsCorruption(sector: number, sectors: number): boolean {
     for (let s = sector; s < sector + sectors; s += 1) {
       // A client read of an unreadable sector triggers a resync of the whole region, which this
@@ -271,6 +293,10 @@ class ScrubScenario {
     return this.sim.disks.map((_, leg) => rows.map((visible) => visible?.[leg]).join());
   }
 
+  /**
+   * Checks every sector of every leg after the scrub, and that the scrub has made the unreadable
+   * blocks readable again.
+   */
   private checkLegs(repair: ScrubRepair): void {
     const { sim } = this;
     for (let sector = 0; sector < this.options.sectors; sector += 1) {
@@ -283,7 +309,11 @@ class ScrubScenario {
     this.checkUnreadableRepaired();
   }
 
-  /** Checks that the resynced leg has regained its vote exactly if the scrub left no mismatch. */
+  /**
+   * Checks that the resynced leg has regained its vote if and only if the scrub reports no
+   * mismatched bytes, and that all other legs have a vote. Also checks that the legs are identical
+   * if the scrub reports no mismatched bytes.
+   */
   private checkVotes({ mismatchedBytes }: ScrubStatus): void {
     const { sim } = this;
     const isEqual = [...this.corrupted.keys()].every(
@@ -342,7 +372,7 @@ class ScrubScenario {
 /**
  * Returns the leg whose content a repair must copy, or null if nothing may change. This is the leg
  * that the operator named or, in a majority repair, a leg whose content is on at least two and more
- * than half of the voting legs.
+ * than half of the voting legs. `visible` holds each leg's content of the block.
  */
 function chooseExpectedSource(
   visible: readonly string[],

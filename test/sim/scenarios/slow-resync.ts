@@ -50,6 +50,10 @@ function isFullySynced({ daemon }: Simulation): boolean {
   return daemon.mirror.legs.every(({ reportedState: state }) => state === 'in-sync');
 }
 
+/**
+ * Limits the writeback rate of leg 1, and submits a FUA write and a flush every 50 ms until the
+ * resync has finished. Fails the run if a request takes longer than `MAX_LATENCY_MS`.
+ */
 function resyncToSlowDisk(sim: Simulation): void {
   at(sim.disks, 1).faults.bytesPerMs = SLOW_BYTES_PER_MS;
   for (let write = 0; !isFullySynced(sim); write += 1) {
@@ -81,6 +85,10 @@ function submitAndCheckLatency(
     throw new SimFailure('liveness', `a request waited ${latencyMs.toFixed(0)} ms for the resync`);
 }
 
+/**
+ * Crashes and restarts the daemon every `UPTIME_MS` until the resync has finished. Fails the run
+ * after `MAX_RESTARTS` restarts.
+ */
 function resyncAcrossCrashes(sim: Simulation, isPowerCut: boolean): void {
   for (let restart = 0; restart < MAX_RESTARTS; restart += 1) {
     sim.advanceTime(UPTIME_MS);

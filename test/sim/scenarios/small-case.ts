@@ -1,6 +1,12 @@
-// Runs one case of the exhaustive crash test (runner/exhaustive.ts). A scenario is a few requests
-// and faults on a tiny mirror, and a case is a scenario plus the event after which the daemon
-// crashes. The checkpoints and I/O counts let the runner skip equivalent cases.
+// Runs one case of the exhaustive crash test (runner/exhaustive.ts) on simulated disks.
+//
+// A scenario is a few concurrent requests and disk faults on a tiny mirror. An event is one
+// callback of the simulated clock, such as the completion of a disk request. A case is a scenario
+// plus the number of events after which the daemon crashes. The simulation's checkers verify each
+// reply and the disks' content throughout.
+//
+// The checkpoints and I/O counts let the exhaustive test skip equivalent cases. The `log`
+// parameters select where the mirror keeps its write-intent bitmap and leg states.
 import { at } from '../util/at.ts';
 import type { Fault, FaultKind } from '../faults/disk-faults.ts';
 import type { SimFailure } from '../harness/failure.ts';
@@ -19,9 +25,13 @@ export interface LegFault {
 }
 
 export interface SmallCase {
+  /** The number of legs. */
   readonly legs: number;
   readonly ops: readonly OpSpec[];
   readonly faults: readonly LegFault[];
+  /**
+   * True if the crash also drops the disks' volatile caches. Otherwise only the daemon is killed.
+   */
   readonly isPowerCut: boolean;
   /** The number of events before the crash. */
   readonly crashAt: number;
@@ -34,7 +44,8 @@ export type IoCounts = readonly Readonly<Record<FaultKind, number>>[];
 
 /**
  * The outcome of a case. `isFinished` means that the mirror was idle before the crash point, so
- * later crash points add nothing. `ioCounts` shows which further faults would have had no effect.
+ * later crash points add nothing. `ioCounts` covers the whole case, including the restart. A count
+ * of 0 shows that adding such a fault would have had no effect.
  */
 export interface CaseOutcome {
   readonly isFinished: boolean;
@@ -44,15 +55,24 @@ export interface CaseOutcome {
 /** The state of a scenario after some number of events, without a crash. */
 export interface Checkpoint {
   /**
-   * Crashes at checkpoints with the same version are equivalent (see `Simulation.stateVersion`).
+   * A counter that increases whenever the disks, the metadata or the replies to clients change.
+   * Crashes at checkpoints with the same version are therefore equivalent.
    */
   readonly stateVersion: number;
   readonly ioCounts: IoCounts;
 }
 
 /**
- * Runs a case: crashes the daemon, restarts it, and reads everything twice. The random generators
- * are reseeded from the state at the crash, so that equivalent crash points behave identically.
+ * Runs a case: submits the requests, crashes the daemon after `crashAt` events, restarts it with
+ * all legs, reads the whole mirror twice, and stops cleanly. A failed check is returned as
+ * `failure` instead of being thrown.
+ *
+ * An interrupted write may leave the old or the new data, so the first read may return either. The
+ * second read, which another leg may serve, checks that the data then stays the same (invariant
+ * I6).
+ *
+ * The random generators are reseeded from the state version at the crash, so that equivalent crash
+ * points behave identically.
  */
 export function runSmallCase(
   testCase: SmallCase,
@@ -98,25 +118,37 @@ export function collectCheckpoints(
   return checkpoints;
 }
 
+/** Injects the faults, starts the mirror, and submits all requests at once. */
 function startScenario(sim: Simulation, { faults, ops }: SmallScenario): void {
   for (const { fault, leg } of faults) at(sim.disks, leg).faults.add({ ...fault });
   sim.start();
   for (const op of ops) sim.submit(op);
 }
 
+/** Runs the next event or timer and returns true. Returns false if only timers remain. */
 function stepUnlessIdle(sim: Simulation): boolean {
   if (sim.clock.pendingEvents === 0) return false;
   sim.advance();
   return true;
 }
 
+/**
+ * Returns the simulator options for a scenario.
+ *
+ * `atlas` is the fault mode, from which the checkers decide whether a client may see an error. If
+ * some leg has no fault, the mode is `anchor` and that leg is called the anchor: the mirror must
+ * use it to hide the faults from clients. If every leg has a fault, the mode is `broken`, which
+ * allows errors but never wrong data.
+ *
+ * Leg 0 accepts at most two sectors per request, and the other legs have no practical limit. A
+ * longer request is therefore split on leg 0 only, and a crash or a fault can hit between its
+ * parts.
+ */
 function buildOptions({ seed, legs, faults }: SmallScenario, log: LogType): SimOptions {
   const all = Array.from({ length: legs }, (_, leg) => leg);
   const faultFreeLeg = all.find((leg) => faults.every((legFault) => legFault.leg !== leg));
   return {
     ...smallMirrorOptions({ seed, legs }, log),
-    // If every leg has a fault, clients may see errors (`broken`). Otherwise the fault-free leg
-    // (`anchor`) must hide them.
     atlas: faultFreeLeg === undefined ? 'broken' : 'anchor',
     anchor: faultFreeLeg ?? 0,
     maxSectors: all.map((leg) => (leg === 0 ? 2 : 65536)),

@@ -3,6 +3,10 @@
 // The mirror runs once with all legs and then once with each of two disjoint groups of legs
 // (partitions). Each run submits one write. The scenario then checks what an assembly of all legs
 // decides. Reads are not checked, because the reference model cannot represent two histories.
+//
+// "Assembly" is the startup step that reads the legs' superblocks and either selects the in-sync
+// legs or refuses to start. An "event" is one callback of the simulated clock, such as an I/O
+// completion. An "incarnation" is one run of the daemon.
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { checkSplitBrain, type Partition } from '../checkers/i11-split-brain.ts';
 import { Prng } from '../../../core/base/prng.ts';
@@ -52,7 +56,8 @@ export function runSplitBrain(seed: number, trace: Trace = null): SimResult {
 }
 
 /**
- * Runs the daemon on these legs only. `ackedWrites` in the result is -1 if assembly was refused.
+ * Runs the daemon on these legs only, submits one write, and ends the run according to `stopMode`.
+ * `ackedWrites` in the result is -1 if assembly was refused.
  */
 function runPartition(sim: Simulation, legs: readonly number[], stopMode: StopMode): Partition {
   const isStarted = sim.tryRestart(sim.disks.map((_, i) => legs.includes(i)));
@@ -60,9 +65,10 @@ function runPartition(sim: Simulation, legs: readonly number[], stopMode: StopMo
 }
 
 /**
- * Checks that the write survives if exactly one partition acknowledged a write. Repeatedly starts
- * all legs or all but one and kills the daemon early. Every leg that the next assembly would
- * consider in sync must then hold the write.
+ * Checks that the write survives if exactly one partition acknowledged a write, and otherwise does
+ * nothing. Up to four times, starts all legs or all but one and kills the daemon early. Every leg
+ * that the next assembly would consider in sync must then hold the write. Ends without a failure if
+ * that assembly would be refused.
  */
 function runRejoined(sim: Simulation, first: Partition, second: Partition): void {
   const sidesWithWrites = [first, second].filter(({ ackedWrites }) => ackedWrites > 0);

@@ -4,11 +4,15 @@
  *
  * A run is a sequence of "actions". In each action, every handler (submit a request, inject a
  * fault, crash, suspend and so on) runs with its configured probability, and the clock then
- * advances by a few events. Finally all faults stop, and the mirror must recover, stop cleanly and
- * return correct data. The simulation's checkers verify each request along the way.
+ * advances by a few events (simulated I/O completions, packet deliveries or timers). Finally all
+ * faults stop, and the mirror must recover, stop cleanly and return correct data. The simulation's
+ * checkers verify each request along the way.
  *
- * The fault atlas (faults/atlas.ts) keeps a good copy of all data, except in its `broken` mode. The
- * order and number of random draws must not change, because recorded seeds are regression tests.
+ * The fault atlas (faults/atlas.ts) is the policy for where faults may be injected. It keeps a good
+ * copy of all data, except in its `broken` mode, which allows any fault on any leg. A leg is
+ * "expendable" if the atlas allows it to fail. "Native" metadata means superblocks and bitmaps on
+ * the legs, and to "roll back" a leg is to restore it from an old image. The order and number of
+ * random draws must not change, because recorded seeds are regression tests.
  */
 
 import { Prng } from '../../../core/base/prng.ts';
@@ -36,7 +40,14 @@ import type { Trace, Simulation } from '../harness/simulation.ts';
 
 /** The time within which the mirror must recover once faults have stopped (invariant I9). */
 const RECOVERY_MS = 120_000;
+/**
+ * The minimum number of writes to region 0, the "hot region", which is kept busy during the final
+ * recovery.
+ */
 const MIN_HOT_WRITES = 80;
+/**
+ * The resync of the hot region counts as starved only after this many writes and after its timeout.
+ */
 const MAX_HOT_WRITES = 5000;
 /**
  * The resync of the hot region may take this many times as long as writing every leg once at the
@@ -56,7 +67,10 @@ export function recordSwarm(options: SimOptions, script: ActionScript): SimResul
   return runScenario({ ...options }, null, (sim) => new SwarmScenario(sim).record(script));
 }
 
-/** Replays a recorded script, from which the minimizer may have removed steps. */
+/**
+ * Replays a recorded script, from which the minimizer may have removed steps. A step is one run of
+ * a handler.
+ */
 export function replayScript(
   options: SimOptions,
   script: ActionScript,
@@ -144,6 +158,17 @@ class SwarmScenario {
     sim.stateFile.failureEvery = options.storeFailureEvery;
   }
 
+  /**
+   * Returns the handler for each kind of step. The less obvious kinds are:
+   *
+   * - `operate`: fails a leg manually or restarts the daemon cleanly.
+   * - `legs`: adds, fails, removes, re-adds or replaces a leg.
+   * - `rest`: waits until all I/O has completed.
+   * - `network`: injects a fault between the mirror and a remote leg.
+   * - `wire`: injects a fault between an NBD client and the export.
+   * - `cut`: truncates a leg or restores its size.
+   * - `call`: submits a client request, in half of the actions in which the queue is not full.
+   */
   private createHandlers(): Readonly<Record<StepKind, ActionHandler>> {
     const { sim, options, prng, prngs } = this;
     const oneIn =
@@ -182,6 +207,7 @@ class SwarmScenario {
     this.recoverAndStop();
   }
 
+  /** Like `run`, but also records each step in `script`, even if the run fails. */
   record(script: ActionScript): void {
     this.script = script;
     try {
@@ -191,6 +217,10 @@ class SwarmScenario {
     }
   }
 
+  /**
+   * Runs the steps of `script`, each with the random generators restored to their recorded state,
+   * and then the final recovery. Metadata faults are not recorded, so they are drawn again.
+   */
   replay(script: ActionScript): void {
     this.sim.start();
     for (const { steps, events } of script.actions) {
@@ -204,6 +234,10 @@ class SwarmScenario {
     this.recoverAndStop();
   }
 
+  /**
+   * Runs each handler that is due, possibly injects metadata faults, and advances by one to eight
+   * events. Records the steps if a recording is active.
+   */
   private runAction(): void {
     for (const effect of STEP_KINDS) {
       const handler = this.handlers[effect];
@@ -257,6 +291,7 @@ class SwarmScenario {
     while (sim.advance(untilMs));
   }
 
+  /** Injects a fault into an NBD client or its connection, if the run has NBD clients. */
   private injectWireFault(): void {
     const { sim } = this;
     const description =
@@ -270,6 +305,10 @@ class SwarmScenario {
     sim.log(() => `fault: ${description}`);
   }
 
+  /**
+   * Occasionally injects a fault into the separate bitmap device, if there is one, and into the
+   * metadata area of a leg.
+   */
   private injectLogFaults(): void {
     const logFault = this.sim.diskLog?.maybeInjectFault() ?? null;
     if (logFault !== null) this.sim.log(() => `log: ${logFault}`);
@@ -279,7 +318,8 @@ class SwarmScenario {
 
   /**
    * Suspends the device, sometimes reloads its table, and resumes it. Clients keep submitting, and
-   * the daemon may crash.
+   * the daemon may crash. In runs in which the mirror grows, first enlarges some legs. Returns
+   * without resuming if the suspend fails or the daemon crashes.
    */
   private suspend(): void {
     const { sim } = this;
@@ -335,6 +375,10 @@ class SwarmScenario {
     return result;
   }
 
+  /**
+   * Kills the daemon or cuts the power, lets any lingering writes finish, and restarts the daemon.
+   * Before the restart, legs may be marked for re-adding, corrupted, rolled back or missing.
+   */
   private crash(): void {
     const { sim, options, prng } = this;
     sim.crash(prng.below(100) < options.powerCutPercent, this.prngs.orphanedWrites.ratio(1, 3));
@@ -346,7 +390,7 @@ class SwarmScenario {
 
   /**
    * While the daemon is down, sometimes corrupts on-leg metadata or restores a leg from an old
-   * image.
+   * image. Also saves images for later rollbacks. Does nothing without native metadata.
    */
   private corruptWhileStopped(): void {
     const { sim, options, prng } = this;
@@ -375,8 +419,9 @@ class SwarmScenario {
   }
 
   /**
-   * Sometimes rolls back a former spare. Its old image may hold arbitrary data, even though the
-   * mirror was created zeroed.
+   * Sometimes rolls back a leg that started as a spare, unless it is the only in-sync leg or the
+   * mode is `broken`. Its old image may hold arbitrary data, even though the mirror was created
+   * zeroed.
    */
   private rollBackSpares(native: NativeLegs): void {
     const { sim, options } = this;
@@ -393,7 +438,11 @@ class SwarmScenario {
     }
   }
 
-  /** Either fails a leg manually, or stops the daemon cleanly and restarts it. */
+  /**
+   * Either fails a random leg manually, if that leg is active and expendable, or stops the daemon
+   * cleanly and restarts it. Before the restart, legs may be marked for re-adding, corrupted,
+   * rolled back or missing.
+   */
   private runOperatorAction(): void {
     const { sim, prng } = this;
     if (prng.ratio(1, 2)) {
@@ -426,6 +475,10 @@ class SwarmScenario {
     sim.log(() => `scrub: ${refusal ?? 'started'}`);
   }
 
+  /**
+   * Marks each leg, with a chance of `reAddPercent`, to be re-added at the next start if it is
+   * stale.
+   */
   private requestRandomReAdds(): void {
     const { native, stateFile, disks } = this.sim;
     const legs = native === null ? stateFile.superblock.legs.length : disks.length;
@@ -434,6 +487,10 @@ class SwarmScenario {
     }
   }
 
+  /**
+   * Returns for each disk whether the next daemon finds it. Truncated disks and a random share of
+   * the expendable ones are missing.
+   */
   private pickPresentLegs(): boolean[] {
     const { absentPercent, latencyUs } = this.options;
     return latencyUs.map((_, i) => {
@@ -453,8 +510,9 @@ class SwarmScenario {
     for (const site of sim.remoteSites) site?.clearFaults();
     for (const disk of sim.disks) {
       disk.faults.clear();
-      // A leg that failed a superblock write has been ejected, so the last remaining copy may have
-      // bad blocks.
+      // Also clear the bad blocks. The mirror ejects a leg that fails a superblock write even if
+      // that leg has the only readable copy of a block, so the remaining legs could otherwise never
+      // converge.
       if (this.options.atlas === 'broken' || sim.native !== null) disk.faults.clearBadBlocks();
     }
     sim.diskLog?.disk.faults.clear();
@@ -493,7 +551,11 @@ class SwarmScenario {
     sim.runUntilIdle();
   }
 
-  /** Writes region 0 continuously until it is in sync, and fails the run if that takes too long. */
+  /**
+   * Writes region 0 at least `MIN_HOT_WRITES` times, and continues until the region is in sync or
+   * the resync is waiting to retry unreadable regions. Fails the run if both `MAX_HOT_WRITES` and
+   * the timeout are exceeded.
+   */
   private writeHotRegion(): void {
     const { sim, options } = this;
     const depth = Math.min(4, options.queueDepth);

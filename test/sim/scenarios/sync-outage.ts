@@ -1,6 +1,7 @@
 // A simulator scenario in which the storage below all legs fails for a while, as a full thin pool
-// does, and then works again. The disks latch sync errors as the real engines do. The mirror must
-// recover without a restart, a command or a client request.
+// does, and then works again. As in the product's file I/O engines, a failed flush or FUA write
+// sets an error on the disk, which also fails later syncs until the error has been cleared. The
+// mirror must recover without a restart, a command or a client request.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
@@ -12,6 +13,11 @@ import { smallMirrorOptions, type LogType } from '../harness/options.ts';
 import { runScenario, type SimResult } from '../harness/scenario.ts';
 import type { Trace, Simulation } from '../harness/simulation.ts';
 
+/**
+ * The metadata modes from which a seed picks one. `native` keeps superblocks, bitmaps and checksums
+ * on the legs. The others keep the bitmap in memory (`core`), on a separate device (`disk`) or in
+ * the state file (`folder`).
+ */
 const LOGS: readonly LogType[] = ['native', 'native', 'core', 'disk', 'folder'];
 const REGIONS = 4;
 /** One sector of checksums covers this much data, so each region has its own. */
@@ -57,6 +63,7 @@ function writeBlock(sim: Simulation, region: number, flags: number = REQ_FLAG.NO
   sim.submit({ op: REQ_OP.WRITE, flags, sector: region * REGION_SECTORS, sectors: 8 });
 }
 
+/** Submits up to three random writes or flushes. Some of them may still be in flight on return. */
 function sendRequests(sim: Simulation, prng: Prng): void {
   for (let left = prng.below(4); left > 0; left -= 1) {
     if (prng.ratio(1, 4)) sim.submit(FLUSH);
@@ -65,6 +72,10 @@ function sendRequests(sim: Simulation, prng: Prng): void {
   }
 }
 
+/**
+ * Makes requests fail with EIO until the faults are cleared: only flushes, all writes and flushes,
+ * or only writes to the metadata area.
+ */
 function inject(disk: SimDisk, fault: 'flush' | 'all writes' | 'metadata writes'): void {
   const add = (kind: FaultKind, first: number): void =>
     disk.faults.add({ kind, first, last: disk.sectors - 1, errno: ERRNO.EIO, remaining: Infinity });
@@ -76,6 +87,10 @@ function inject(disk: SimDisk, fault: 'flush' | 'all writes' | 'metadata writes'
 /**
  * Checks that the mirror serves I/O and keeps checksums again. A leg that was ejected during the
  * outage may stay ejected, because re-adding it is the daemon's task.
+ *
+ * Also evicts the cached blocks that a failed flush never wrote, so that the checkers see what is
+ * really on the disks. Each client's first flush may still fail, to report lost writes. A read, a
+ * FUA write and another flush must then succeed.
  */
 function checkRecovered(sim: Simulation): void {
   const { state } = getMirrorStatus(sim.daemon.mirror);

@@ -2,13 +2,17 @@
 // Links are cut, packets arrive late, hosts are killed, and either host may take over at any
 // moment. No acknowledged write may be lost, and no split brain may arise.
 //
-// The cluster manager behaves like Pacemaker. Under the `wait-for-fence` policy, a mirror that
-// loses a leg suspends I/O until `dmio confirm-fenced` lets it abandon that leg. The manager kills
-// the other host before confirming, and never confirms for a mirror whose in-sync legs have all
-// been abandoned earlier.
+// Each server accepts I/O from one writer, its "owner". A host takes over by connecting with a
+// higher "writer epoch", a number that locks out writers with lower ones.
 //
-// This scenario does not use `Simulation`. Its disks have no caches, and each write stores an
-// increasing number in its region.
+// The cluster manager behaves like Pacemaker. Under the `continue` policy, a mirror that loses a
+// leg ejects the leg and carries on. Under the `wait-for-fence` policy, the mirror suspends I/O
+// until `dmio confirm-fenced` lets it "abandon" that leg, which means to continue without it. The
+// manager kills the other host before confirming. The manager never confirms for a mirror whose
+// in-sync legs have all been abandoned earlier, because the other host may have newer data.
+//
+// This scenario does not use the general `Simulation` class. Its disks have no caches, and each
+// write stores an increasing number in its region.
 import { SILENT_LOG, type Clock } from '../../../core/base/ports.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
@@ -49,8 +53,10 @@ const SECTORS = REGIONS * REGION_SECTORS;
  * machine.
  */
 const HOSTS = ['A', 'B'];
+/** The number of random faults or cluster actions in a run. */
 const TURNS = 30;
 
+/** Formats `n` as the ID of an incarnation, which is one activation of the mirror. */
 const makeIncarnationId = (n: number): string => n.toString(16).padStart(16, '0');
 
 /** Runs the scenario for one seed. */
@@ -101,6 +107,10 @@ class Cluster {
     this.trace?.(`${this.clock.nowMs().toFixed(1)} ${line}`);
   }
 
+  /**
+   * Creates the mirror on host A, alternates between letting time pass and injecting a fault, and
+   * then verifies the recovery.
+   */
   run(): void {
     const { prng, clock } = this;
     this.log(`${this.servers.length} legs, ${this.peerLossPolicy}`);
@@ -115,7 +125,15 @@ class Cluster {
     this.recoverAndVerify();
   }
 
-  /** Boots `host` if it is down. Otherwise applies a random fault or cluster action to it. */
+  /**
+   * Boots `host` if it is down. Otherwise picks one of these actions, and skips it if it does not
+   * apply:
+   *
+   * - Cut the host's link to one server, or heal all of its links.
+   * - Kill the host, or make it take over the mirror.
+   * - If the host's mirror is waiting for fencing, kill the other host and confirm that. If the
+   *   host cannot confirm and no host is serving, take over instead.
+   */
   private injectFault(host: string): void {
     const { prng, servers } = this;
     const localServer = at(servers, HOSTS.indexOf(host));
@@ -154,6 +172,7 @@ class Cluster {
     }
   }
 
+  /** Kills the host, including both its mirror instance and the leg server that runs on it. */
   private kill(host: string): void {
     this.log(`${host} is killed`);
     this.instances.get(host)?.terminate('killed');
@@ -208,6 +227,7 @@ class Cluster {
     }
   }
 
+  /** Runs the clock until `isDone` returns true. Fails the run after two simulated minutes. */
   private runUntil(label: string, isDone: () => boolean): void {
     const endMs = this.clock.nowMs() + 120_000;
     while (!isDone()) {
@@ -233,6 +253,10 @@ function checkRead(bytes: Uint8Array, region: number, acked: number): number {
 class MirrorInstance {
   readonly host: string;
   mirror: MirrorDevice | null = null;
+  /**
+   * True once the instance was terminated or has noticed a takeover. After a takeover, its loop and
+   * its client keep running.
+   */
   isStopped = false;
   mayWrite = true;
   private isDead = false;
@@ -264,6 +288,10 @@ class MirrorInstance {
     this.links = servers.map((server) => new LegClient(server, writer, this.loop, clock));
   }
 
+  /**
+   * True if the instance is neither stopped nor waiting for fencing. This includes an instance that
+   * is still starting.
+   */
   get isServing(): boolean {
     return !this.isStopped && this.mirror?.updateQueue.isSuspended !== true;
   }
@@ -277,6 +305,9 @@ class MirrorInstance {
     );
   }
 
+  /**
+   * True if the instance is waiting for fencing and has an in-sync leg that no host has abandoned.
+   */
   get canConfirmFenced(): boolean {
     return !this.isStopped && this.mirror?.updateQueue.isSuspended === true && !this.isOutdated;
   }
@@ -339,7 +370,8 @@ class MirrorInstance {
 
   /**
    * Connects to all reachable legs and passes them to `done`. Connecting locks out the previous
-   * writer, so it must precede reading the superblocks.
+   * writer, so it must precede reading the superblocks. If a server refuses the connection because
+   * it has a newer owner, terminates the instance instead.
    */
   private acquireLegs(done: (links: readonly LegClient[]) => void): void {
     let remaining = this.links.length;
@@ -354,7 +386,8 @@ class MirrorInstance {
 
   /**
    * Assembles the mirror from `devices` and starts the workload. A refusal fails the run if it
-   * reports a split brain or if all legs are present.
+   * reports a split brain or if all legs are present. After any other refusal, or if a leg
+   * disconnects during the assembly, the instance terminates.
    */
   private start(devices: readonly LegClient[]): void {
     const { client, loop, clock, cluster } = this;
@@ -426,6 +459,11 @@ class MirrorInstance {
     this.clock.after(prng.below(prng.pick([5, 100, 600])), () => this.runWorkload(mirror));
   }
 
+  /**
+   * Reads or writes the first sector of the region, unless the region has a request in flight. A
+   * read must not return an older write than was acknowledged before its submission. A successful
+   * request updates `ackedWrites`, and a failed one is ignored.
+   */
   private submitRequest(mirror: MirrorDevice, region: number): void {
     const { cluster } = this;
     if (this.busy.has(region)) return;
@@ -447,7 +485,10 @@ class MirrorInstance {
     mirror.map(Object.assign(new Bio(), range, memory, { op, owner: { endIo } }));
   }
 
-  /** Reconnects a disconnected leg or re-adds an ejected one, as the daemon does. */
+  /**
+   * Reconnects a disconnected leg or re-adds an ejected one, as the daemon does. If the server
+   * refuses the connection, another host has taken over, and the mirror is stopped.
+   */
   private recoverLeg(mirror: MirrorDevice, leg: Leg): void {
     const link = at(this.links, leg.slot);
     if (link.connection === null) {
@@ -472,8 +513,13 @@ class MirrorInstance {
   }
 
   /**
-   * Re-adds a leg, and fails the run if the leg has diverged or needs a full resync without a valid
-   * reason.
+   * Re-adds a leg whose superblock has been read. Fails the run if the leg needs a full resync
+   * although it was not already resyncing. Also fails the run if the leg has diverged (was
+   * activated separately), with two exceptions:
+   *
+   * - If another host may have newer data, this instance terminates instead.
+   * - With three legs, a leg that lists another leg as in sync is re-added anyway, as an operator
+   *   would force it.
    */
   private reAdd(mirror: MirrorDevice, leg: Leg, metadata: LegMetadata): void {
     const { resyncingLegs } = this.cluster;
