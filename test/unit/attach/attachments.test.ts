@@ -18,6 +18,7 @@ import { writeFakeFile, root } from './fake-sysfs.ts';
 
 const SIZE_BYTES = 2 ** 20;
 const BOOT_ID = 'boot-1';
+/** The process that connected /dev/nbd0, according to both the fake sysfs and attached.json. */
 const PID = 812;
 
 const statePath = join(root, 'attached.json');
@@ -39,7 +40,8 @@ afterEach(async () => {
 
 /**
  * Returns an Attachments object that serves one device, `data`, of SIZE_BYTES. Netlink requests are
- * appended to `reconfigures`, and logged errors to `errors`.
+ * appended to `reconfigures` and always succeed. Logged errors are appended to `errors`. The object
+ * and its NBD server are stopped after the test.
  */
 function createAttachments(reconfigures: NbdReconfigure[], errors: string[] = []): Attachments {
   const loop = createNodeLoop();
@@ -63,7 +65,10 @@ function createAttachments(reconfigures: NbdReconfigure[], errors: string[] = []
   return attachments;
 }
 
-/** Writes the state file of a previous daemon that left `data` attached as /dev/nbd0. */
+/**
+ * Writes attached.json as a previous daemon would have left it, with `data` attached as /dev/nbd0
+ * at a size of `sizeBytes`.
+ */
 function writeRecordWithSize(sizeBytes: number): void {
   const timeouts = { timeoutSeconds: 10, deadSeconds: 300 };
   writeAttachState(statePath, BOOT_ID, [
@@ -71,6 +76,7 @@ function writeRecordWithSize(sizeBytes: number): void {
   ]);
 }
 
+/** Returns the size of the first attachment in attached.json, or undefined if there is none. */
 const readRecordedSize = (): number | undefined =>
   readAttachState(statePath, BOOT_ID)[0]?.sizeBytes;
 

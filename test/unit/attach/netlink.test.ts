@@ -33,6 +33,7 @@ it.each<[string, Uint8Array, string]>([
 });
 
 it('parses the errno and the family ID, also from several messages in one datagram', () => {
+  /** Returns an NLMSG_ERROR message in hex. An errno of 0 makes it an acknowledgment. */
   const errorMessage = (errno: number): string => {
     const code = Buffer.alloc(4);
     code.writeInt32LE(-errno);

@@ -22,8 +22,9 @@ import { pollUntil } from '../../support/util/poll.ts';
 const ATTACHED = { index: 0, name: 'data', sizeBytes: 4096, pid: 812 };
 
 /**
- * Returns an NBD server that exports the memory device `data`, and the other services that a
- * Reconnector needs.
+ * Returns the memory device `data`, an NBD server that exports the device, and the other services
+ * that a Reconnector needs. The fake sysfs always reports /dev/nbd0 as connected by the expected
+ * process.
  */
 function serveData() {
   const loop = createNodeLoop();
@@ -45,8 +46,9 @@ it('replaces a connection that is lost while another one is being replaced', asy
     countConnectionsFrom: () => liveConnections,
     serve: async (...client) => {
       void realServer.serve(...client);
-      // Never resolve, so that no closing connection triggers another reconnect. The only
-      // notification is the one that arrives while the Reconnector is busy.
+      // Never resolve, so that no closing connection triggers another reconnect. The second
+      // reconnect can then only come from the `scheduleReconnect` call that `reconfigure` makes
+      // below, while the Reconnector is busy.
       await new Promise(() => undefined);
     },
   };

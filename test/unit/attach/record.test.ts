@@ -53,8 +53,9 @@ it.each(['', '{', '[]', '{"format":2,"bootId":"boot-1","attached":[]}', '{"forma
 const recordPath = join(root, 'var/lib/dmiod/attached.json');
 
 /**
- * Runs the left-attached script and returns its output. The script runs before dmiod is
- * uninstalled, and lists the devices that a stopped daemon has left attached.
+ * Runs the left-attached script on the fake root directory, asserts that it succeeds, and returns
+ * its output. In production, the script runs before dmiod is uninstalled, and lists the devices
+ * that a stopped daemon has left attached.
  */
 function runLeftAttached(): string {
   const { code, stdout, stderr } = runSync(

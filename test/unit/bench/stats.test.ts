@@ -1,6 +1,7 @@
 /*
- * Tests the statistics of the benchmark suite. A cell holds the results of one contender on one
- * workload, with one sample per round.
+ * Tests the statistics of the benchmark suite. A benchmark runs in several rounds, each of which
+ * measures every contender (a program under comparison). A cell holds the results of one contender
+ * on one workload, with one sample per round.
  */
 
 import {
@@ -77,8 +78,10 @@ describe('medianRatio', () => {
 });
 
 describe('confidenceInterval', () => {
+  /** Returns a cell with one sample per value, in rounds numbered from 1. */
   const cell = (label: string, values: readonly number[]) =>
     makeCell(label, Object.fromEntries(values.map((value, i) => [i + 1, value])));
+  /** Returns a cell of `count` rounds with the value 1, so that dividing by it changes nothing. */
   const ones = (count: number) => cell('other', new Array<number>(count).fill(1));
 
   it('excludes the five lowest and five highest ratios of 20 rounds', () => {

@@ -1,6 +1,8 @@
 /*
  * Tests the text that `dmio status`, `ls`, `table` and `info` print, and the exit codes of `dmio
- * status --check`, using hand-built status objects.
+ * status --check`, using hand-built status objects. A scrub compares the legs of a mirror. Its
+ * voters are the legs that count in a repair by majority vote, which excludes a leg that was copied
+ * from another leg.
  */
 
 import {
@@ -21,6 +23,7 @@ import {
   makeLegStatus,
 } from '../../support/daemon/status-builders.ts';
 
+/** Returns the lines that `dmio status` prints for `devices`, without colors. */
 const statusText = (devices: readonly DeviceStatus[], isVerbose: boolean): string[] =>
   formatStatus(devices, isVerbose).map(plainText);
 

@@ -1,6 +1,6 @@
 // Tests the first line of `dmio status`, which states the health of a device and suggests the next
-// command. Each table row has the expected line, the status, and whether the device can survive the
-// loss of a leg.
+// command. Each table row has the expected line, the status, and whether the device counts as
+// redundant. A redundant device is serving I/O and can survive the loss of any one leg.
 import { formatHealthLines, formatHealth } from '../../../cli/format/health.ts';
 import { plainText } from '../../../cli/format/text.ts';
 import { deviceReasonFields } from '../../../core/control/device-text.ts';
@@ -9,11 +9,15 @@ import type { DeviceStatus, LegStatus } from '../../../core/control/status.ts';
 import { describeHealth } from '../../../daemon/service/systemd-status.ts';
 import { makeDeviceStatus, makeLegStatus } from '../../support/daemon/status-builders.ts';
 
+/** The status fields of a leg that failed because of a write error. */
 const failed = {
   state: 'failed',
   cause: { code: 'io-error', operation: 'write', errno: 'EIO' },
 } as const;
-/** Returns the status of a degraded two-leg mirror, with `second` applied to leg 1. */
+/**
+ * Returns the status of a degraded two-leg mirror. Leg 0 is in sync. Leg 1 has the fields in
+ * `second`, and is missing unless `second` gives another state.
+ */
 const degraded = (second: Partial<LegStatus>): DeviceStatus =>
   makeDeviceStatus({
     state: 'degraded',

@@ -17,6 +17,7 @@ class FakeDeviceStats {
   private readonly clients = new IoStats();
   private readonly legs = [new IoStats(), new IoStats()];
 
+  /** Counts `times` writes with a latency of `ms` each, for the device and for both legs. */
   write(times: number, ms: number): void {
     for (let i = 0; i < times; i += 1) {
       this.clients.record(WRITE, MIB_SECTORS, ms, 0);
@@ -24,6 +25,7 @@ class FakeDeviceStats {
     }
   }
 
+  /** Returns the cumulative counters, with `timeMs` as their timestamp. */
   report(timeMs: number): StatsReport {
     const legs = this.legs.map((stats, index) => {
       return { index, leg: makeLegStatus(index).leg, io: toIoReport(stats, true) };
@@ -53,7 +55,9 @@ const SAMPLE: TopModel = {
   seconds: 2,
   history: appendHistory(appendHistory(new Map(), COUNTS, 4), COUNTS, 2),
 };
+/** The characters of a sparkline, from the lowest value to the highest. */
 const RAMP = ' .:-=+*#@';
+/** Returns the lines of one screen, without colors. */
 const renderFrame = (
   sample: TopModel,
   view: TopView = INITIAL_VIEW,
@@ -104,7 +108,7 @@ it.each([
   [8, 60],
   [3, 20],
   [1, 1],
-])('fits every view into %i rows and %i columns', (rows, columns) => {
+])('renders every view in %i rows and %i columns, and fits the terminal unless it is tiny', (rows, columns) => {
   const manyDevices = Array.from({ length: 20 }, (_, i) =>
     makeDeviceStatus({ name: `a-device-with-name-${i}` }),
   );
@@ -136,6 +140,7 @@ it('handles the keys that select, sort, open the detail view and go back', () =>
     ...SAMPLE,
     devices: [makeDeviceStatus(), degraded, makeDeviceStatus({ name: 'a' })],
   };
+  /** Returns the view that results from pressing `keys` in the initial view. */
   const pressKeys = (...keys: readonly string[]): TopView =>
     keys.reduce((view, key) => handleKey(view, key, sample), INITIAL_VIEW);
   expect(pressKeys('down', 'down', 'down')).toMatchObject({ selected: 'vm', isDetailView: false });

@@ -1,6 +1,10 @@
-// Tests how a [device.NAME] section of the config file relates to the stored device record. The
-// config file only creates a device. After that, the record determines the legs and the size, and a
-// difference (drift) causes only a warning.
+// Tests how a [device.NAME] section of the config file relates to the device record, the JSON file
+// in which the daemon stores a device. The config file creates the device. After that, the record
+// determines the legs and the size, and a difference (drift) causes only a warning. The read-only,
+// read-policy and cache settings are an exception: the file's values apply at each start.
+//
+// The `log` setting selects a mirror's metadata. `native` means dmiod's own superblocks and
+// bitmaps, and `core` means a bitmap in memory only.
 import {
   describeConfigDrift,
   needsRestart,

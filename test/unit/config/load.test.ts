@@ -1,6 +1,6 @@
 /*
- * Tests parsing and validation of dmiod.toml. Each error message must name the file, the line and
- * the key.
+ * Tests parsing and validation of dmiod.toml. The error message for an invalid setting must name
+ * the file, the line and the key. A TOML syntax error names only the file and the line.
  */
 
 import { mkdirSync, writeFileSync } from 'node:fs';
@@ -245,6 +245,10 @@ const BAD_CONFIGS: readonly (readonly [string, number, string])[] = [
 describe('a bad config file', () => {
   const dir = createTempDir();
 
+  /**
+   * Asserts that parsing `text` as x.toml throws a bad-config error. `message` is the expected text
+   * after "x.toml:", and starts with the line number.
+   */
   function expectRefused(text: string, message: string): void {
     const expectedError = { code: 'bad-config', exit: 1, message: `x.toml:${message}` };
     expect(() => parseConfig('x.toml', text)).toThrow(
@@ -267,7 +271,7 @@ describe('a bad config file', () => {
     expectRefused(text, `${line}: ${message}`);
   });
 
-  it('is reported if its path does not exist or is a directory', () => {
+  it('is reported if its path does not exist or is a directory, unlike a valid file', () => {
     expect(() => loadConfig(join(dir, 'none.toml'))).toThrow(
       `${dir}/none.toml: no such file or directory`,
     );

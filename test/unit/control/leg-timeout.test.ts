@@ -1,4 +1,6 @@
-// Tests how the I/O timeout of a leg is derived from `--leg-timeout` and the leg's URI.
+// Tests how the I/O timeout of a leg is derived from `--leg-timeout` and the leg's URI. The default
+// is 10 seconds for a remote leg, 90 seconds for `dm:NAME` (another device of the same daemon), and
+// no timeout (undefined) for a local file.
 
 import { resolveLegTimeoutMs } from '../../../core/control/leg-timeout.ts';
 

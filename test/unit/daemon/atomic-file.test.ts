@@ -1,5 +1,6 @@
-// Tests AtomicFile, which stores device records, on a full 1 MiB tmpfs. AtomicFile keeps a
-// preallocated spare file, so that a record can be replaced when the filesystem has no free space.
+// Tests AtomicFile on a full 1 MiB tmpfs. The daemon uses AtomicFile for the JSON file that
+// describes each device. AtomicFile keeps a preallocated spare file, so that the contents can be
+// replaced when the filesystem has no free space.
 import {
   existsSync,
   mkdirSync,
@@ -19,6 +20,7 @@ import { createTempDir } from '../../support/util/temp-dir.ts';
 
 const PAGE_BYTES = 4096;
 const dir = createTempDir();
+/** Returns file contents that start with `generation` and need two pages. */
 const makeText = (generation: number): string => `${generation} ${'x'.repeat(6000)}\n`;
 
 describeAsRoot('a file on a full disk', () => {
@@ -29,6 +31,7 @@ describeAsRoot('a file on a full disk', () => {
   const onReplaced = (): void => {
     replaceCount += 1;
   };
+  /** Uses up all free space with the file `filler`, and asserts that the write ends in ENOSPC. */
   const fillDisk = (): void => {
     expect(() => writeFileSync(join(mountPoint, 'filler'), Buffer.alloc(2 ** 21))).toThrow(
       'ENOSPC',

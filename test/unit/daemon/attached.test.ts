@@ -1,5 +1,6 @@
 // Tests a daemon that starts or stops while one of its devices is attached as /dev/nbdN. The daemon
-// runs in this process, with a fake /sys.
+// runs in this process, with a fake /sys. The leg `dm:data` refers to the daemon's own device
+// `data`.
 import { mkdirSync, writeFileSync } from 'node:fs';
 import { dirname, join } from 'node:path';
 
@@ -24,6 +25,10 @@ function writeFakeFile(path: string, text: string): void {
   writeFileSync(path, text);
 }
 
+/**
+ * Starts a daemon without NBD listeners. `root` holds its state directory and its fake /sys and
+ * /proc. `control` is the path of the control socket, or null for none.
+ */
 function startDaemon(
   root: string,
   devices: DaemonSettings['devices'],

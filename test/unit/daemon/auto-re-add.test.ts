@@ -29,19 +29,26 @@ const FAILED_LEG: LegStatus = {
 };
 
 interface RetryState {
+  /** The number of re-adds that the fake mirror has received. */
   readonly attempts: number;
+  /** What `dmio status` would report about the retries for the leg. */
   readonly recovery: LegRecovery | null;
 }
 
-/** The number of further status polls within which any pending retry would have happened. */
+/**
+ * The number of times that AutoReAdd may poll the mirror's status before a test concludes that no
+ * further attempt is coming.
+ */
 const EXTRA_POLLS = 4;
 
 /**
- * Runs AutoReAdd on `leg` until `isDone` holds, and then for EXTRA_POLLS more polls. Returns the
- * final number of attempts, and the recovery state at the moment when `isDone` held.
+ * Runs AutoReAdd on `leg` until `isDone` holds, and then for EXTRA_POLLS more polls or until
+ * AutoReAdd stops polling. Returns the final number of attempts, and the recovery state at the
+ * moment when `isDone` held.
  *
- * `isInitiallyOpen` means that the daemon still has the leg open. `loaded` is the reason why a loaded table
- * blocks the re-add, or null.
+ * `isAutomatic` enables automatic re-add. `isInitiallyOpen` means that the daemon still has the leg
+ * open. `loaded` is null, or the message with which the re-add is blocked because a table from
+ * `dmio reload` uses the leg.
  */
 async function runUntil(
   leg: LegStatus,
@@ -84,8 +91,10 @@ async function runUntil(
   return { ...getState(), recovery: stateAtDone.recovery };
 }
 
+/** A condition for `runUntil` that holds at once. */
 const immediately = (): boolean => true;
 const wasAttempted = ({ attempts }: RetryState): boolean => attempts > 0;
+/** Returns true if AutoReAdd has recorded an error and intends to try again. */
 const isRefused = ({ recovery }: RetryState): boolean =>
   recovery?.code === 'retrying' && recovery.lastError !== null;
 const hasGivenUp = ({ recovery }: RetryState): boolean => recovery?.code === 'gave-up';

@@ -5,9 +5,10 @@ import type { Device } from '../../../daemon/devices/device.ts';
 import { ClosingDevices } from '../../../daemon/devices/close.ts';
 
 /**
- * Closes a device whose flush completes at the fifth progress poll, and whose progress counter
- * advances for the first `progressPolls` polls. Returns the number of polls, and whether the flush
- * had completed when `close` returned.
+ * Closes a fake device. While `close` waits, it polls the device's progress counter every 10 ms.
+ * The counter advances for the first `progressPolls` polls, and the device's flush completes at the
+ * fifth poll. Returns the number of polls, and whether the flush had completed when `close`
+ * returned.
  */
 async function closeBusyDevice(
   progressPolls: number,

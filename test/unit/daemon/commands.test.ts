@@ -1,6 +1,6 @@
 // Tests how control commands interact with attachments (/dev/nbdN) and the statistics history. The
-// device manager is real, and the attachments are a fake in which only the device `low` is
-// attached.
+// device manager is real and is shared by all tests. The attachments are a fake in which only the
+// device `low` is attached. The leg `dm:low` stacks another device on `low`.
 import { EXIT } from '../../../core/control/error.ts';
 import type { CommandName, ControlRequest } from '../../../core/control/messages.ts';
 import type { OverviewReport } from '../../../core/control/status.ts';
@@ -10,7 +10,9 @@ import { createCommandHandler } from '../../../daemon/control/commands.ts';
 import { createDeviceManager } from '../../support/daemon/device-manager.ts';
 
 const manager = createDeviceManager(null);
+/** The names of the devices for which a forced detach was requested. */
 const dropped: string[] = [];
+/** The arguments of each request to pass a new size to the kernel: device name and bytes. */
 const sizeUpdates: unknown[] = [];
 const attachments: Partial<Attachments> = {
   listNbdPaths: (name) => (name === 'low' ? ['/dev/nbd0'] : []),
@@ -74,7 +76,7 @@ it('remove requires force for an attached device, even without a kernel connecti
   });
 });
 
-it('remove leaves a device attached if it refuses despite force', async () => {
+it('a forced remove that is refused leaves the device attached', async () => {
   await sendCommand('create', { name: 'top', table: '0 2048 linear dm:low 0' });
   await expect(sendCommand('remove', { name: 'low', force: true })).rejects.toMatchObject({
     message: 'device low is in use as a leg of top',

@@ -1,7 +1,11 @@
-// Tests how a new daemon learns the fate of the remote-leg connections of a killed daemon. Writes
-// on such a connection may still take effect until the server closes it, and until then the
-// connection is "unfenced". The sources are the kernel's socket tables and the ledger file
-// connections.json.
+// Tests how a new daemon learns what happened to the connections that a killed daemon had to its
+// remote legs (NBD exports). Writes on such an orphaned connection may still take effect until the
+// server closes the connection, and until then the connection is "unfenced".
+//
+// The killed daemon listed its connections in the ledger file, connections.json. Each entry has
+// keys, which identify the export, and a trace, which identifies the socket in the kernel's tables
+// under /proc/net. A connection is "unobservable" if those tables do not reveal whether the server
+// has closed it.
 import { existsSync, readFileSync, readlinkSync, renameSync, writeFileSync } from 'node:fs';
 import { createConnection, createServer, type AddressInfo, type Socket } from 'node:net';
 import { join } from 'node:path';
@@ -36,6 +40,7 @@ afterAll(() => {
   for (const server of servers) server.close();
 });
 
+/** Returns the state of the traced connection: 'open', 'closed by the server' or 'unobservable'. */
 const getSocketState = (trace: SocketTrace): string => readOrphanStates([trace])[0] ?? 'none';
 
 async function waitForState(trace: SocketTrace, state: string): Promise<void> {
@@ -116,7 +121,12 @@ describe('the ledger file', () => {
     expect(existsSync(path)).toBe(false);
   });
 
-  /** Simulates the start of a daemon whose predecessor had a connection to the export `key`. */
+  /**
+   * Simulates the start of a daemon whose predecessor had a connection to the export `key`: writes
+   * a ledger file with that one entry, and opens the ledger. `boot` is the boot ID under which the
+   * predecessor ran. `timeoutMs` is how long the connection counts as unfenced if it is
+   * unobservable.
+   */
   function startWithRecord(
     key: string,
     boot: string,

@@ -1,4 +1,7 @@
-/* Tests the control server on a real Unix socket: framing, limits, backpressure and shutdown. */
+/*
+ * Tests the control server, which receives the commands of `dmio` as one JSON object per line, on a
+ * real Unix socket: framing, limits, backpressure and shutdown.
+ */
 
 import { statSync } from 'node:fs';
 import { connect } from 'node:net';
@@ -24,7 +27,7 @@ let server: ControlServer;
 /**
  * A fake command handler. `ls` succeeds, `targets` returns 1 MB, `deps` fails with a ControlError,
  * `create` waits for `finishCreate`, `wait` blocks until it is aborted, and any other command
- * throws an unexpected error.
+ * throws an unexpected error. The handler also updates the three counters below.
  */
 const handler: CommandHandler = async ({ command }, signal) => {
   if (command === 'ls') return { devices: [] };
@@ -47,8 +50,11 @@ const handler: CommandHandler = async ({ command }, signal) => {
   }
   throw new Error('injected bug');
 };
+/** The number of `targets` commands that were handled. */
 let largeReplyCount = 0;
+/** The number of `wait` commands that were aborted. */
 let aborted = 0;
+/** The number of `wait` commands that were started, including those that have ended. */
 let waiting = 0;
 let finishCreate: (() => void) | null = null;
 
@@ -63,8 +69,8 @@ afterEach(() => {
 });
 
 /**
- * Sends `chunks` on a new connection. Returns the reply lines once `replyCount` lines have arrived
- * or the connection has closed.
+ * Sends `chunks` on a new connection. Once `replyCount` lines have arrived, or the connection has
+ * closed or failed, closes the socket and returns the lines received.
  */
 function exchange(chunks: readonly string[], replyCount: number): Promise<string[]> {
   return new Promise((resolve) => {

@@ -1,5 +1,7 @@
-// Tests the life cycle of the worker threads that run the io_uring data plane. However a thread
-// ends, its clients must be disconnected, and its ring and payload memory (arena) must be released.
+// Tests the life cycle of the worker threads that run the data plane, the io_uring event loop that
+// serves NBD requests. The control thread (here, the test) hands connected clients to a worker.
+// However a worker ends, its clients must be disconnected, and its ring and payload memory (arena)
+// must be released.
 import {
   closeSync,
   openSync,
@@ -30,18 +32,25 @@ import { pollUntil } from '../../support/util/poll.ts';
 
 const LEG_BYTES = 2 ** 20;
 const path = join(createTempDir(), 'leg');
-/** A placeholder. The harness ignores the plan and always swaps to a table of half the size. */
+/**
+ * A placeholder argument for `swap`, which replaces the device's table. The harness ignores the
+ * argument and always supplies a table of half the size.
+ */
 const NO_PLAN = {} as SwapPlan;
 
 interface TestClient {
+  /** The client's end of the connection. */
   readonly socket: Socket;
   readonly closeReason: Promise<string>;
+  /** The server's handle for the connection, or undefined if the handover failed. */
   readonly taken: HandedOffClient | undefined;
 }
 
 /** A linear device on one file, served by a real worker thread. */
 class Harness {
+  /** The control thread's handle for the device in the worker thread. */
   readonly host: WorkerRunner;
+  /** The reasons that were reported for the death of the worker thread. */
   readonly failures: string[];
   readonly workerExport: WorkerExport;
   private readonly fd: number;
@@ -58,6 +67,7 @@ class Harness {
     this.failures = failures;
   }
 
+  /** Overwrites the leg file with zeros, opens it, and starts the device in a worker thread. */
   static async start(): Promise<Harness> {
     writeFileSync(path, new Uint8Array(LEG_BYTES));
     const fd = openSync(path, 'r+');
@@ -122,12 +132,17 @@ class Harness {
     }
   }
 
+  /**
+   * Stops the device, asserts that the stop reports no error, and closes the leg file. The worker
+   * thread stays alive for reuse.
+   */
   async stop(): Promise<void> {
     expect(await this.host.drainAndStop()).toBe(0);
     await this.host.waitUntilIdle();
     this.close();
   }
 
+  /** Closes only the leg file. A test calls this directly if the worker thread has died. */
   close(): void {
     closeSync(this.fd);
   }
@@ -197,6 +212,9 @@ it('disconnects existing and arriving clients when a thread fails with an intern
     id: 99,
     call: { name: 'swap', next: { legs: [], lower: [{ path: 'dm:x', number: 99 }] } as never },
   });
+  /**
+   * Waits until the client is disconnected, and asserts that the reason is the thread's failure.
+   */
   const expectHungUp = async ({ socket, closeReason }: TestClient): Promise<void> => {
     await once(socket.resume(), 'close');
     expect(await closeReason).toBe('the I/O thread of the device has failed');

@@ -1,5 +1,7 @@
-// Tests the initialization of a dm-mirror `disk` log on an in-memory device. A failed write stands
-// in for a crash, because nothing is written after the failure.
+// Tests the initialization of a dm-mirror `disk` log, which is a separate device with a header and
+// one bit per region of the mirror. A dirty region is one that needs a resync. The log is on an
+// in-memory device. A failed write stands in for a crash, because nothing is written after the
+// failure.
 import { assert } from '../../../core/base/assert.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';

@@ -1,4 +1,6 @@
-// Tests the event log behind `dmio events`, for failed devices and for devices with many events.
+// Tests the event log behind `dmio events`, for failed devices and for devices with many events. An
+// event is a state change of a device, such as a leg failure. The log has a limited size, and
+// `lost` counts the requested events that were already evicted.
 import { createDeviceManager } from '../../support/daemon/device-manager.ts';
 import { EventLog } from '../../../daemon/monitoring/event-log.ts';
 

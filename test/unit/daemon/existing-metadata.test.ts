@@ -10,6 +10,7 @@ import { TestHost } from '../../support/daemon/device-manager.ts';
 
 const host = new TestHost();
 
+/** Creates the mirror `name` on the leg paths in `mirror`, without an initial resync. */
 const create = (name: string, mirror: string[]): Promise<unknown> =>
   host.create(name, { mirror, 'assume-clean': true });
 
@@ -29,7 +30,10 @@ it('refuses the legs of a mirror that exists as a failed device', async () => {
 });
 
 describe('a mirror whose creation was interrupted by a crash', () => {
-  /** Returns two legs, of which only the first has received the initial superblock. */
+  /**
+   * Returns the paths of two legs of the mirror `other`, of which only the first has the initial
+   * superblock. The function formats both legs, and then overwrites the second with zeros.
+   */
   async function createHalfFormatted(): Promise<readonly [string, string]> {
     const loop = createNodeLoop();
     const options = { loop, readOnly: false, exclusive: true };

@@ -8,7 +8,10 @@ import { SEEK, type SystemCalls } from '../../../daemon/os/syscalls.ts';
 
 const FILE_BYTES = 1000 * 512;
 
-/** Implements lseek(2) for a file with one hole, and counts the calls. */
+/**
+ * Implements lseek(2) for a file of 1000 sectors with one hole, initially sectors 600 to 699, and
+ * counts the calls.
+ */
 class FakeKernel {
   lseekCalls = 0;
   hole = { from: 600 * 512, to: 700 * 512 };
@@ -25,7 +28,10 @@ class FakeKernel {
   } satisfies Partial<Record<keyof SystemCalls, unknown>> as unknown as SystemCalls;
 }
 
-/** Returns the length in sectors and the flags of the extent that starts at `sector`. */
+/**
+ * Returns the length in sectors and the flags of the extent that starts at `sector`. The length is
+ * limited to `sectors`.
+ */
 function queryAllocation(
   map: HoleMap,
   kernel: FakeKernel,

@@ -27,6 +27,7 @@ it('splits once for each 256 KiB range that receives small writes', () => {
 
 describe('splitCachedFolio', () => {
   const contents = randomBytes(4 * MIB + 100);
+  /** Rewrites the file `leg` with `contents`, and returns a new read-write descriptor for it. */
   const open = (): number => {
     const path = join(directory, 'leg');
     writeFileSync(path, contents);

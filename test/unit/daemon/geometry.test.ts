@@ -1,9 +1,15 @@
-// Tests the limit on the number of regions of a mirror, and the default region size.
+// Tests the limit on the number of regions of a mirror, and the default region size. A region is
+// the part of a mirror that one bit of the write-intent bitmap covers.
 import { checkRegionCount } from '../../../daemon/table/geometry.ts';
 import { chooseRegionSectors } from '../../../daemon/devices/create/spec.ts';
 
 const TIB_SECTORS = 2 ** 31;
 
+/**
+ * Returns the table line of a two-leg mirror. `log` is the log type, its argument count, and any
+ * arguments before the region size. The bitmap is in memory for `core`, in dmiod's own metadata for
+ * `native`, and on a separate device for `disk`.
+ */
 function mirrorTable(sectors: number, regionSectors: number, log = 'core 1'): string {
   return `0 ${sectors} mirror ${log} ${regionSectors} 2 /a 0 /b 0`;
 }

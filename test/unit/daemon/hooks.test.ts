@@ -1,5 +1,6 @@
-// Tests HookRunner, which runs the program configured in [hooks] for each event. A hook that cannot
-// start or that hangs must cause only a warning, and must never block the daemon.
+// Tests HookRunner, which runs the program configured in [hooks] for each event, such as a leg
+// failure. A hook that cannot start or that hangs must cause only a warning, and must never block
+// the daemon.
 import { existsSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { setTimeout as delay } from 'node:timers/promises';
@@ -16,7 +17,10 @@ const dir = createTempDir();
 const HOOKS_MODULE_URL = new URL('../../../daemon/monitoring/hooks.js', import.meta.url).href;
 const event = { kind: 'leg-failed', device: 'data' } as EventStatus;
 
-/** Fires `eventCount` events at the hook `program`, and returns the logged warnings. */
+/**
+ * Fires `eventCount` events at the hook `program`, waits until as many warnings have been logged,
+ * and returns their fields.
+ */
 async function collectWarnings(program: string, eventCount: number): Promise<readonly LogFields[]> {
   const warnings: LogFields[] = [];
   await new Promise<void>((done) => {
@@ -30,6 +34,7 @@ async function collectWarnings(program: string, eventCount: number): Promise<rea
   return warnings;
 }
 
+/** Stands in for the log levels that a test does not expect to be used. */
 function fail(): never {
   throw new Error('unexpected log message');
 }

@@ -1,5 +1,6 @@
 // Tests a leg whose logical block size is larger than the block size that the mirror advertises to
-// clients. The leg is a loop device, so the test needs root.
+// clients. The leg is a loop device, so the test needs root. With the native log the legs have
+// superblocks, and with the core log they have no metadata.
 import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -26,7 +27,8 @@ describeAsRoot('a disk with 4096-byte blocks in a mirror with 512-byte blocks', 
   });
 
   /**
-   * Checks that a 512-byte write succeeds, and returns the block size that the export advertises.
+   * Asserts that a 512-byte write to the mirror `m` succeeds, and waits until the mirror is in
+   * sync. Returns the logical block size of the mirror's export, in bytes.
    */
   async function probeBlockSize(): Promise<number> {
     let blockBytes = 0;

@@ -17,6 +17,7 @@ import { createDeviceManager } from '../../support/daemon/device-manager.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 
 const dir = createTempDir();
+/** The status that the fake mirror reports: 1 MiB, in 16 regions. */
 const RUNTIME_STATUS = {
   sizeBytes: 2 ** 20,
   regions: { sizeBytes: 65536, total: 16 },
@@ -36,6 +37,7 @@ it.each([
       throw ioError;
     };
   }
+  /** A fake of the calls to the running mirror. `add-leg` always fails with an I/O error. */
   const call = async (name: Parameters<Runner['call']>[0]): Promise<unknown> => {
     if (name === 'add-leg') throw ioError;
     return name === 'status' ? RUNTIME_STATUS : null;

@@ -1,6 +1,9 @@
 // Tests two safety rules with a real device manager (TestHost). The daemon writes to a leg only if
-// the leg's identity is verified or an operator confirms it. The daemon trusts a leg's data only if
-// no other program has written to the leg.
+// the leg's identity is verified or an operator confirms it. After a clean stop, the daemon trusts
+// a leg's data only if no other program has written to the leg since.
+//
+// A mirror's log type says where its metadata is: in superblocks and bitmaps on the legs
+// (`native`), in a bitmap in memory (`core`), or in a bitmap on a separate device (`disk`).
 import { readFileSync, renameSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs';
 
 import { TestHost } from '../../support/daemon/device-manager.ts';
@@ -17,11 +20,15 @@ beforeEach(() => {
   legs = [host.createZeroFile('a', 2 * MIB), host.createZeroFile('b', 2 * MIB)];
 });
 
+/**
+ * Creates the 1 MiB mirror `data` on `legs` with the log type `kind`, without an initial resync.
+ */
 async function create(kind: string): Promise<void> {
   const log = kind === 'disk' ? `disk=${host.createZeroFile('log', 2 ** 16)}` : kind;
   await host.create('data', { mirror: legs, log, size: MIB, 'assume-clean': true });
 }
 
+/** Makes one attempt to re-add leg 1, as the daemon would without an operator's confirmation. */
 const autoReadd = (): Promise<unknown> =>
   host.manager.getLegManager('data').reAdd(legs[1], 'automatic');
 
@@ -75,15 +82,24 @@ it('does not open a path that only a superblock names until the operator confirm
 describe.each(['native', 'core', 'disk'])(
   'legs written to while the daemon was down (log %s)',
   (log) => {
+    /** Returns the first MiB of a leg file, which holds the mirror's data but no metadata. */
     const readData = (leg: string): Buffer => readFileSync(leg).subarray(0, MIB);
 
-    /** Modifies a leg and sets an old modification time, as a restore from a backup would. */
+    /**
+     * Fills the second 4 KiB block of a leg with `byte`, and sets an old modification time, as a
+     * restore from a backup would.
+     */
     function writeExternally(leg: string, byte: number): void {
       const contents = readFileSync(leg);
       writeFileSync(leg, contents.fill(byte, 4096, 8192));
       utimesSync(leg, byte, byte);
     }
 
+    /**
+     * Creates the mirror, and asserts that a plain restart leaves it in sync. Then stops the
+     * daemon, modifies the legs with the given indexes, and starts the daemon again. Leg i is
+     * written with the byte i + 1.
+     */
     async function restartAfterWrites(...writtenLegs: readonly number[]): Promise<void> {
       await create(log);
       await host.restart('data');

@@ -1,5 +1,6 @@
 // Tests that commands find a leg under any path that leads to the same file. matchLegName returns
-// the mirror's own name for the leg, or the query itself if no single leg matches.
+// the mirror's own name for the leg, or the query itself if no single leg matches. A leg can also
+// be named by its number, by an NBD URI, or as `dm:NAME` (another device of the daemon).
 import { linkSync, mkdirSync, rmSync, symlinkSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 

@@ -1,6 +1,7 @@
 // Tests legs that move from one mirror to another within a daemon. The previous mirror (`x`) must
-// neither re-add nor trust a leg that the new mirror (`y`) has taken. The mirrors use the core log,
-// so the legs have no superblocks and only the state directory records their owner.
+// neither re-add nor trust a leg that the new mirror (`y`) has taken. The mirrors use the core log
+// (a bitmap in memory), so the legs have no superblocks. Only the daemon's state directory records
+// which mirror owns a leg, and a state file there lists the leg states of each mirror.
 import { renameSync } from 'node:fs';
 
 import { loadTable, resumeDevice } from '../../../daemon/devices/reconfigure/reload.ts';
@@ -22,6 +23,11 @@ async function create(name: string, legs: readonly string[]): Promise<void> {
   await host.waitForSync(name);
 }
 
+/**
+ * Returns one string per leg of the mirror `name`, such as "b missing manually": the file name, the
+ * state, and "manually" if the leg is marked as failed manually, which prevents an automatic
+ * re-add.
+ */
 async function getLegStates(name: string): Promise<readonly string[]> {
   const status = await host.getStatus(name);
   return status.legs.map(({ leg, state, failedByHand }) => {
@@ -41,6 +47,7 @@ async function markFailed(name: string, leg: string): Promise<void> {
   await host.store.stateFiles.create({ ...stateFile, legs });
 }
 
+/** Creates the linear device `name` on the whole of one leg file. */
 const createLinear = (name: string, leg: string): Promise<unknown> =>
   host.create(name, { table: `0 ${SECTORS} linear ${legPath(leg)} 0` }, { source: 'create' });
 
@@ -109,6 +116,7 @@ it('transfers a leg when a linear device on that leg is reloaded as a mirror', a
   await host.restart();
   await createLinear('y', 'b');
   const nextTable = `0 ${SECTORS} mirror core 1 64 2 ${legPath('b')} 0 ${legPath('c')} 0`;
+  /** Loads the mirror table into `y`, as `dmio reload` does. The table takes effect on resume. */
   const loaded = (force: boolean) =>
     host.manager.modify('y', (device, context) => loadTable(device, nextTable, force, context));
   await markFailed('x', 'b');

@@ -1,6 +1,7 @@
 // Tests how a worker thread handles legs that are opened and closed. A reopened leg may reuse its
-// old descriptor number but is a different device. A remote leg that the mirror refused must be
-// ignored.
+// old descriptor number but is a different device, which the worker recognizes by a new `openId`.
+// Messages about a remote leg that the mirror refused must be ignored. The worker's code runs in
+// the test's thread, on a DataPlane (the io_uring event loop).
 import { closeSync, openSync, truncateSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { setImmediate as turn } from 'node:timers/promises';
@@ -24,6 +25,10 @@ const ZERO_TABLE: WorkerTable = {
   },
 };
 
+/**
+ * Creates the worker's side of a device. Its messages to the control thread are appended to
+ * `messages`.
+ */
 function createDevice(
   plane: DataPlane,
   table: WorkerTable,
@@ -40,7 +45,10 @@ it('syncs a reopened leg through its new descriptors, not its old ones', async (
   truncateSync(path, SECTORS * 512);
   const fds = [1, 2, 3, 4, 5].map(() => openSync(path, 'r+'));
   const [fd = -1, ...others] = fds;
-  /** Returns a linear table on the leg. The last of `syncFds` is reserved for metadata. */
+  /**
+   * Returns a linear table on the leg. `syncFds` are additional descriptors for concurrent syncs,
+   * and the last one is reserved for metadata.
+   */
   const makeTable = (openId: number, syncFds: readonly number[]): WorkerTable => {
     const info = { direct: false, sectors: SECTORS, limits: DEFAULT_LIMITS, remote: null };
     const legs = [{ path, openId, fd, syncFds, ...info }];
@@ -50,6 +58,7 @@ it('syncs a reopened leg through its new descriptors, not its old ones', async (
   const { plane, stop } = startPollingPlane();
   const messages: FromWorker[] = [];
   const device = createDevice(plane, makeTable(1, others.slice(0, 2)), messages);
+  /** Sends a request to the device as the control thread would, and waits for the answer. */
   const call = async (id: number, request: WorkerCall): Promise<void> => {
     device.handle({ kind: 'call', id, call: request });
     while (!messages.some((item) => item.kind === 'answer' && item.id === id)) await turn();

@@ -1,6 +1,11 @@
-// Device records written before `--when-alone` was renamed to `--on-peer-loss` keep their policy.
+// Tests that device records (the JSON files that describe devices) keep their peer-loss policy if
+// they were written before `--when-alone` was renamed to `--on-peer-loss`. The policy decides
+// whether a mirror continues I/O when it loses contact with the other host.
 import { parseDeviceFile } from '../../../daemon/state/device-record.ts';
 
+/**
+ * Parses an old record with the given `whenAlone` value. Returns the record or an error message.
+ */
 function parseWith(whenAlone: string): ReturnType<typeof parseDeviceFile> {
   const record = {
     format: 2,

@@ -7,6 +7,10 @@ import { ManualClock } from '../../support/fakes/manual-clock.ts';
 it('logs the first five messages of a burst, and then one summary with a count per interval', () => {
   const clock = new ManualClock();
   const lines: string[] = [];
+  /**
+   * Appends "PEER COUNT MESSAGE" to `lines`, without the part of the message after a semicolon.
+   * Only a summary has a count.
+   */
   const write = ({ peer, count }: LogFields, message: string): void => {
     lines.push(`${String(peer)} ${String(count)} ${message.replace(/;.*/, '')}`);
   };

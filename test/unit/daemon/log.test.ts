@@ -10,10 +10,10 @@ import { createTempDir } from '../../support/util/temp-dir.ts';
 const dir = createTempDir();
 
 /**
- * Runs a Python program and returns its output. Python is used because it can create pipes,
- * terminals and datagram sockets. In the program, `node(TEXT)` starts Node.js on the module TEXT,
- * with `DAEMON/` replaced by the daemon's directory. A program that hangs is killed after 90
- * seconds.
+ * Runs a Python program, asserts that it succeeds with nothing on stderr, and returns its output.
+ * Python is used because it can create pipes, terminals and datagram sockets. In the program,
+ * `node(TEXT)` starts Node.js on the module TEXT, with `DAEMON/` replaced by the daemon's
+ * directory. A program that hangs is killed after 90 seconds.
  */
 function runPython(text: string): string {
   const modules = new URL('../../../daemon/', import.meta.url).href;
@@ -28,6 +28,10 @@ ${text}`;
   return stdout;
 }
 
+/**
+ * Returns the source of a module that logs `lines` lines to stderr, and then prints "running" to
+ * stdout to show that logging did not block.
+ */
 const loggingScript = (lines: number): string => `
 import { openLog } from 'DAEMON/log/log.js';
 const log = openLog('info');

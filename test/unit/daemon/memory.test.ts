@@ -17,7 +17,10 @@ it.each([512, 4096, 65_536, 2 ** 19, 2 ** 26])(
   },
 );
 
-/** Returns the two-letter VmFlags (see proc(5)) of the mapping that contains `address`. */
+/**
+ * Returns the two-letter VmFlags (see proc(5)) of the mapping that contains `address`, or an empty
+ * array if there is no such mapping. The flag `dc` means "do not copy on fork".
+ */
 function readVmFlags(address: number): readonly string[] {
   for (const mapping of readFileSync('/proc/self/smaps', 'utf8').split(/^(?=[0-9a-f]+-)/m)) {
     const [begin = 0, end = 0] = (mapping.split(' ', 1)[0] ?? '')

@@ -12,6 +12,7 @@ import {
   MAX_METRICS_CONNECTIONS,
 } from '../../../daemon/monitoring/metrics-server.ts';
 
+/** The fields of the messages that the server has logged since it started listening. */
 const lines: LogFields[] = [];
 const write = (fields: LogFields): void => void lines.push(fields);
 let server: MetricsServer;
@@ -24,6 +25,10 @@ beforeAll(async () => {
 });
 afterAll(() => server.close());
 
+/**
+ * Requests /metrics from 127.0.0.1 with `host` as the Host header, and returns the HTTP status
+ * code.
+ */
 async function fetchStatus(host: string): Promise<number | undefined> {
   const httpRequest = request({
     host: '127.0.0.1',

@@ -12,6 +12,7 @@ import {
   makeLegStatus,
 } from '../../support/daemon/status-builders.ts';
 
+/** A path with the characters that a Prometheus label value must escape. */
 const LEG = '/srv/a "b"\\c';
 
 const DEVICE = makeDeviceStatus({

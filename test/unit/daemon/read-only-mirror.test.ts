@@ -1,4 +1,5 @@
-// Tests mirrors created with `--read-only`, which must never modify their legs.
+// Tests mirrors created with `--read-only`, which must never modify their legs. TestHost runs a
+// real device manager on temporary files. A stale leg is present, but has missed writes.
 import { readFileSync, renameSync } from 'node:fs';
 
 import { REQ_OP } from '../../../core/block/op.ts';
@@ -14,6 +15,7 @@ import {
 const host = new TestHost();
 const [OLD, NEW] = [Buffer.alloc(4096, 1), Buffer.alloc(4096, 2)];
 
+/** Writes `bytes` to sector 0 of the writable mirror `m`, and asserts that the write succeeds. */
 async function write(bytes: Uint8Array): Promise<void> {
   await host.manager.modify('m', async (device) => {
     expect(await submitOneRequest(getBlockDevice(device), REQ_OP.WRITE, 0, bytes)).toBe(0);
@@ -21,8 +23,8 @@ async function write(bytes: Uint8Array): Promise<void> {
 }
 
 /**
- * Asserts that the device `ro` is read-only, that repeated reads all return `expected`, and that
- * the legs have the given states.
+ * Asserts that the device `ro` is read-only, that repeated reads of its first 4 KiB all return
+ * `expected`, that a flush succeeds, and that the legs have the given states.
  */
 async function expectRead(
   manager: DeviceManager,

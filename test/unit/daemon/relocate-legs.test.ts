@@ -1,6 +1,7 @@
-// Tests locateLegs, which works out which recorded leg is at each path after files or disks may
-// have been renamed. A key identifies a file or disk, for example by serial number. An empty key
-// means that the identity is unknown.
+// Tests locateLegs, which works out which leg of a mirror is at each path after files or disks may
+// have been renamed. A key identifies a file or disk, for example by serial number. locateLegs
+// compares the keys that the daemon recorded for the legs with the keys found at the paths now. An
+// empty key means that the identity is unknown, and null means that nothing is at the path.
 import { locateLegs } from '../../../daemon/legs/relocate.ts';
 
 /** Yields every sequence of `length` items from `alphabet`. */
@@ -13,8 +14,9 @@ function* sequences<T>(alphabet: readonly T[], length: number): Generator<readon
 
 describe('locateLegs', () => {
   /**
-   * Returns every assignment of distinct disks to the paths. -1 means no disk, and the highest
-   * number is a foreign disk.
+   * Returns every assignment of distinct disks to `legs` paths, as one disk number per path. Disks
+   * 0 to `legs - 1` are the mirror's own, disk `legs` is foreign, and -1 means no disk. `legs` must
+   * be at most 3.
    */
   const listArrangements = (legs: number): readonly (readonly number[])[] =>
     [...sequences([-1, 0, 1, 2, 3].slice(0, legs + 2), legs)].filter((disks) =>

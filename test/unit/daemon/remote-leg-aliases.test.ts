@@ -21,8 +21,9 @@ const exports = new ExportTable();
 exports.add(new Export({ name: 'x', device: new MemoryDevice({ loop, sectors: 64 }) }));
 const server = new NbdServer({ exports, loop });
 /**
- * The sockets of `proxy`, which forwards to the server but never closes a connection that its
- * client has abandoned.
+ * The sockets of `proxy`, which forwards TCP connections to the server. The proxy never passes the
+ * server's close back to the client, so to the client the server seems to keep an abandoned
+ * connection open.
  */
 const sockets: Socket[] = [];
 const proxy = createServer({ allowHalfOpen: true }, (downstream) => {
@@ -45,6 +46,7 @@ afterAll(async () => {
   await server.close();
 });
 
+/** Opens the NBD export at `uri` as a writable remote leg. */
 const open = (uri: string): Promise<RemoteLeg> =>
   openRemoteLeg(uri, { loop, clock: NODE_CLOCK, log: SILENT_LOG, readOnly: false });
 

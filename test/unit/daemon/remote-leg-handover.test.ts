@@ -1,6 +1,6 @@
-// Tests handing the connections of a remote leg to a worker thread, and closing the leg, while the
-// leg still has a request of its own in flight. Such a request is the FLUSH that a new connection
-// waits for before it is verified.
+// Tests handing the connections of a remote leg (an NBD export) to a worker thread, and closing the
+// leg, while the leg still has a request of its own in flight. Here that request is a FLUSH, which
+// the leg sends on an existing connection and waits for before it uses a new connection.
 import { createConnection, createServer, type Socket } from 'node:net';
 import { join } from 'node:path';
 import { setImmediate as turn } from 'node:timers/promises';
@@ -25,6 +25,7 @@ import { pollUntil } from '../../support/util/poll.ts';
 const dir = createTempDir();
 const path = join(dir, 'nbd.sock');
 const proxyPath = join(dir, 'proxy.sock');
+/** The default I/O timeout of a remote leg. */
 const TIMEOUT_MS = 10_000;
 const loop = createNodeLoop();
 const memory = new MemoryDevice({ loop, sectors: 64 });
@@ -41,6 +42,7 @@ const proxy = createServer((downstream) => {
   if (clients.length !== 2) forward(downstream);
 });
 
+/** Connects a client of the proxy to the NBD server, in both directions. */
 function forward(downstream: Socket | undefined): void {
   const upstream = createConnection({ path }).on('error', () => undefined);
   downstream?.pipe(upstream).pipe(downstream);
@@ -56,7 +58,10 @@ afterAll(async () => {
   await server.close();
 });
 
-/** Opens a leg whose second connection arrived late and is waiting for a reply on the first. */
+/**
+ * Opens a leg whose second connection arrived late and is waiting for a reply on the first. The
+ * server's device stays stalled until the caller calls `memory.release()`.
+ */
 async function openWithPendingLink(clock: ManualClock): Promise<RemoteLeg> {
   clients = [];
   const uri = `nbd+unix:///x?socket=${proxyPath}`;

@@ -1,5 +1,9 @@
-// Tests how a restarted daemon restores devices from their records. TestHost runs a real device
-// manager on temporary files.
+// Tests how a restarted daemon restores devices from their records, the JSON files in its state
+// directory. TestHost runs a real device manager on temporary files.
+//
+// A mirror's log type says where its metadata is: in superblocks and bitmaps on the legs
+// (`native`), in a bitmap in memory (`core`), or in a bitmap on a separate device (`disk`). A
+// separate mirror state file lists the leg states.
 import {
   closeSync,
   copyFileSync,
@@ -54,6 +58,7 @@ it.each([
 
 describe('a mirror with a leg that was missing at the last stop', () => {
   let [a, b] = ['', ''];
+  /** Writes 4 KiB of zeros to sector 0 of `device`, and asserts that the write succeeds. */
   const write = async (device: Device): Promise<void> => {
     expect(
       await submitOneRequest(getBlockDevice(device), REQ_OP.WRITE, 0, new Uint8Array(4096)),
@@ -72,6 +77,10 @@ describe('a mirror with a leg that was missing at the last stop', () => {
     renameSync(`${b}.away`, b);
   }
 
+  /**
+   * Restarts the daemon, and asserts that `m` is degraded, with leg `b` reported as missing for a
+   * reason that matches `reason`.
+   */
   async function expectDegradedStart(reason: RegExp): Promise<void> {
     await host.restart('m');
     const status = await host.getStatus('m');

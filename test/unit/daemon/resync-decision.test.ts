@@ -1,7 +1,10 @@
 // Tests decideResync, which classifies a leg that returns to a running mirror. `same` is the
 // mirror's leg with unchanged data, `changed` may have been modified externally, `other` is a
-// different file or disk, and `unknown` cannot be identified. NativeFixture is an in-memory mirror
-// with superblocks.
+// different file or disk, and `unknown` cannot be identified. A leg without a superblock is
+// identified by its key, such as a serial number. An empty key means that the identity is unknown.
+//
+// NativeFixture is an in-memory mirror with superblocks. Its `start` restarts the mirror from the
+// listed legs.
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import { failLeg } from '../../../core/mirror/legs/membership.ts';
 import type { LegMetadata } from '../../../core/mirror/format/superblock.ts';
@@ -12,6 +15,10 @@ import { at } from '../../sim/util/at.ts';
 import { makeUuid } from '../mirror/superblock-builders.ts';
 import { NativeFixture } from '../mirror/native-fixture.ts';
 
+/**
+ * Reads the superblock of the leg with the index `leg`.
+ * @throws Error if the leg has no valid superblock.
+ */
 function readSuperblock(
   fixture: NativeFixture,
   leg: number,
@@ -40,6 +47,10 @@ const UNPROVEN: ProbeResult = {
   keys: { previous: 'one', current: 'one' },
 };
 
+/**
+ * Returns the probe result for the leg with the index `leg`, built from the leg's superblock and
+ * from the history that the running mirror has for that leg.
+ */
 function probeLeg(fixture: NativeFixture, leg: number): ProbeResult {
   const metadata = readSuperblock(fixture, leg);
   return {
@@ -90,7 +101,8 @@ it('refuses a leg that continued alone after the state from which the mirror was
   const rolledBack = at(fixture.legs, 0);
   expect(fixture.write(1, 1)).toBe(0);
   const earlierImage = fixture.readImage(rolledBack);
-  // In the same incarnation, leg 1 then receives the only copy of an acknowledged write.
+  // Without a restart of the mirror, leg 0 is then failed, and leg 1 receives the only copy of an
+  // acknowledged write.
   failLeg(fixture.mirror, at(fixture.mirror.legs, 0), () => undefined);
   expect(fixture.write(1, 2)).toBe(0);
   fixture.stop();

@@ -21,8 +21,8 @@ for i in range(int(sys.argv[2])):
 `;
 
 /**
- * Calls `send` with the path of a datagram socket, and returns the Python repr of the first `count`
- * datagrams.
+ * Calls `send` with the path of a datagram socket, waits for `count` datagrams, and returns the
+ * Python repr of each.
  */
 async function captureDatagrams(count: number, send: (path: string) => void): Promise<string[]> {
   const path = join(dir, 'notify');
@@ -62,6 +62,10 @@ it('does nothing without NOTIFY_SOCKET, and ignores a watchdog for another proce
 });
 
 it('turns a JSON log line into one readable line with its priority', () => {
+  /**
+   * Returns the journal line for a JSON log line with `fields`. The levels 30, 40 and 50 mean info,
+   * warning and error.
+   */
   const line = (fields: object): string =>
     toJournalLine(JSON.stringify({ time: 1, pid: 2, hostname: 'h', ...fields }));
   expect(line({ level: 30, msg: 'stopped' })).toBe('<6>stopped\n');

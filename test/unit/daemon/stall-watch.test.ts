@@ -1,12 +1,14 @@
-// Tests StallWatch, which disconnects clients that pin payload memory without making progress. It
-// drops one client per periodic check, and only while other clients are waiting for memory.
+// Tests StallWatch, which disconnects clients that hold part of the arena (the payload memory that
+// all clients share) without making progress. StallWatch drops at most one client per periodic
+// check, and only while other clients are short of memory.
 import { StallWatch } from '../../../daemon/uring/stall-watch.ts';
 import type { UringStream } from '../../../daemon/uring/stream.ts';
 
 /**
  * Runs `checks` periodic checks on two stalled clients, `a` and `b`, and returns the names of those
- * dropped. `countWaiters` gives the number of clients waiting for memory. `sparedPerCheck` is the
- * number of requests per check that had to use a small spare slot instead of the arena.
+ * dropped. `countWaiters` receives the number of clients dropped so far, and returns the number of
+ * clients waiting for memory. `sparedPerCheck` is the number of requests per check that had to use
+ * a spare slot, which is a small buffer for use when the arena is full.
  */
 function runStallChecks(
   checks: number,

@@ -1,15 +1,19 @@
 /*
- * Tests startConcurrently, which starts the recorded devices in parallel when the daemon starts.
+ * Tests startConcurrently, which starts the stored devices in parallel when the daemon starts. A
+ * leg named `dm:NAME` is another device of the daemon, which must start first.
  */
 
 import { startConcurrently } from '../../../daemon/devices/assemble/start-order.ts';
 
 /** Records device starts, each of which completes only when the test calls `finish`. */
 class FakeStarts {
+  /** The devices whose start has begun, in order. */
   readonly started: string[] = [];
+  /** The device names that startConcurrently has reported as the one that it is waiting for. */
   readonly waitedFor: string[] = [];
   private readonly resolvers = new Map<string, () => void>();
 
+  /** Runs startConcurrently. `legs` maps each device name to the device's legs. */
   startAll(legs: Readonly<Record<string, readonly string[]>>): Promise<void> {
     const start = (name: string): Promise<void> => {
       this.started.push(name);
@@ -19,11 +23,13 @@ class FakeStarts {
     return startConcurrently(Object.keys(legs), (name) => legs[name] ?? [], start, waitingFor);
   }
 
+  /** Completes the start of `name`, if it has begun, and lets startConcurrently react. */
   async finish(name: string): Promise<void> {
     this.resolvers.get(name)?.();
     await this.flush();
   }
 
+  /** Waits for one event loop iteration, so that pending promise callbacks run. */
   flush(): Promise<void> {
     return new Promise((settled) => setImmediate(settled));
   }

@@ -1,5 +1,6 @@
-// Tests StateStore on a state directory that is damaged or cannot be locked. test/commands/restart
-// covers what the directory stores in normal operation.
+// Tests StateStore on a state directory that is damaged or cannot be locked. The directory holds
+// one record per device, which is a JSON file with the device's table and options.
+// test/commands/restart covers what the directory stores in normal operation.
 import {
   existsSync,
   mkdirSync,
@@ -39,6 +40,10 @@ function writeRecordVersion(
   return writer.replace({ ...IDENTITY, name, blockBytes: version }, LEGS);
 }
 
+/**
+ * Returns the version marker that `writeRecordVersion` stored, or undefined if no record was
+ * loaded.
+ */
 const getVersion = (found: LoadedRecord | undefined): number | undefined =>
   found?.record?.blockBytes;
 
@@ -82,6 +87,7 @@ describe('the state directory', () => {
     expect(existsSync(`${file}.tmp`)).toBe(true);
   });
 
+  /** Replaces the first occurrence of `search` in the record file of the device `data`. */
   const replace = (search: string, replacement: string): void => {
     writeFileSync(file, readFileSync(file, 'utf8').replace(search, replacement));
   };

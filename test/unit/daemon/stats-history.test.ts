@@ -8,6 +8,7 @@ import { StatsHistory } from '../../../daemon/monitoring/stats-history.ts';
 
 const NOW_MS = Date.now();
 
+/** Returns the cumulative counters of one operation type. `totalUs` is the sum of all latencies. */
 const makeOpCounts = (requests: number, bytes: number, totalUs: number): OpCounts => {
   const none = { meanUs: null, p50Us: null, p99Us: null, p999Us: null, maxUs: null };
   return { requests, errors: 0, bytes, totalUs, ...none };
@@ -17,6 +18,7 @@ const makeIoCounts = (read: OpCounts, write = zeroCounts): IoCounts => {
   return { read, write, flush: zeroCounts, discard: zeroCounts, zeroes: zeroCounts };
 };
 
+/** Returns the counters of the device `data` and its one leg, as sampled `seconds` after NOW_MS. */
 function makeReport(seconds: number, deviceIo: IoCounts, legIo: IoCounts): StatsReport {
   const legs = [{ index: 0, leg: '/a.img', io: legIo }];
   return { timeMs: NOW_MS + seconds * 1000, devices: [{ name: 'data', io: deviceIo, legs }] };

@@ -4,15 +4,16 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { runUntilStopped, SignalHandlers } from '../../../daemon/service/process.ts';
 import type { DaemonLog } from '../../../daemon/log/log.ts';
 
+/** The stop timeout: how long the daemon waits for its legs to make progress. */
 const LIMIT_MS = 50;
 const SIGNALS = ['SIGHUP', 'SIGINT', 'SIGTERM'] as const;
 
 afterEach(() => SIGNALS.forEach((name) => process.removeAllListeners(name)));
 
 /**
- * Stops a fake daemon whose final flush completes at the 40th progress poll, and whose legs make
- * progress for the first `progressPolls` polls. Returns the exit code, and how often systemd was
- * asked to extend the stop timeout.
+ * Stops a fake daemon. While the stop is pending, the daemon's progress counter is polled. The
+ * counter advances for the first `progressPolls` polls, and the final flush completes at the 40th
+ * poll. Returns the exit code, and how often systemd was asked to extend the stop timeout.
  */
 async function runStop(
   progressPolls: number,

@@ -1,10 +1,16 @@
-// Tests the table that `dmio table` prints. Without superblocks, a mirror is resynced from its
-// first leg, so the printed table lists the in-sync legs first. Each row has a description, the
-// live table, the in-sync legs and the expected output.
+// Tests the table that `dmio table` prints. A mirror that is created from a table without
+// superblocks (the `core` and `disk` logs) is resynced from its first leg, so the printed table
+// lists the in-sync legs first. `nosync` skips that resync, and is therefore printed only if all
+// legs are identical. Each test case has a description, the live table, the in-sync legs and the
+// expected output.
 import { formatPrintedTable } from '../../../daemon/table/print.ts';
 
+/**
+ * Returns the table line of a mirror. `log` is the log type with its argument count and arguments.
+ */
 const mirrorLine = (log: string, ...legs: readonly string[]): string =>
   `0 4096 mirror ${log} ${legs.length} ${legs.map((leg) => `${leg} 0`).join(' ')}`;
+/** Returns the table line of a mirror with the `core` log, which keeps its bitmap in memory. */
 const coreLine = (...legs: readonly string[]): string => mirrorLine('core 1 64', ...legs);
 
 it.each([

@@ -10,14 +10,15 @@ it('refuses a leg that another host used alone while this host used the other le
   await host.create('data', { mirror: [a, b], 'assume-clean': true });
   await host.stop();
 
-  // Assemble leg `a` often enough that its generation exceeds any that the first host has seen.
+  // Each assembly increases the generation (event count) in the superblock. Assemble leg `a` often
+  // enough that its generation exceeds any that the first host has seen.
   const otherHost = createDeviceManager(null);
   for (let i = 0; i < 3; i += 1) {
     await otherHost.assemble([a], 'data', { force: false, metadataDir: null });
     await otherHost.remove('data', false, () => Promise.resolve());
   }
 
-  /** Restarts the first host while `leg` is missing. */
+  /** Restarts the first host while `leg` is missing, and then puts the file back. */
   const startWithout = async (leg: string): Promise<void> => {
     await host.stop();
     renameSync(leg, `${leg}.away`);

@@ -8,7 +8,10 @@ import { ManualClock } from '../../support/fakes/manual-clock.ts';
 
 const MIB_SECTORS = 2048;
 
-/** Runs six bios in sequence on a device that needs `msPerMiB`, and returns their sizes in MiB. */
+/**
+ * Simulates six bios in sequence, with the sizes that `throttle` chooses, on a device that needs
+ * `msPerMiB`. Advances `clock` accordingly, and returns the sizes in MiB.
+ */
 function runZeroing(
   throttle: ZeroingThrottle,
   clock: ManualClock,
@@ -24,7 +27,7 @@ function runZeroing(
 }
 
 describe('the bios of a long zeroing request', () => {
-  it('shrink to about a second of work on a slow device, and never exceed 32 MiB', () => {
+  it('shrink to about a second of work on a slow device, but stay between 4 and 32 MiB', () => {
     const clock = new ManualClock();
     const throttle = new ZeroingThrottle(clock);
     expect(runZeroing(throttle, clock, 0)).toEqual([32, 32, 32, 32, 32, 32]);

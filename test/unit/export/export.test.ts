@@ -12,6 +12,7 @@ const createExport = (name: string): Export => new Export({ name, device });
 
 describe('an export', () => {
   it('advertises the same features for every device, plus READ_ONLY if requested', () => {
+    /** Returns the names of the NBD transmission flags that an export advertises. */
     const listFlags = ({ transmissionFlags }: Export): readonly string[] =>
       Object.entries(TRANSMISSION_FLAG).flatMap(([flag, bit]) =>
         (transmissionFlags & bit) === 0 ? [] : [flag],

@@ -1,6 +1,8 @@
 // Tests the session, which turns the NBD requests of one connection into bios and replies.
 // SessionFixture provides a 1 MiB memory device, an arena (the shared payload memory) and a manual
-// event loop.
+// event loop. Replies are compared as "COOKIE ERROR". A client's `endReason` is an empty string if
+// its session ended without an error. `session.abandon()` simulates a lost connection, and
+// `session.endInput()` a half-close.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { DEFAULT_NEGOTIATED } from '../../../core/nbd/negotiated.ts';
@@ -61,6 +63,7 @@ describe('commands', () => {
     for (const type of [READ, TRIM, WRITE_ZEROES])
       client.send(encodeRequest({ type, length: 20_480 }));
     fixture.run();
+    /** Returns the recorded bios of the operation `op`, each as "SECTOR+LENGTH" in sectors. */
     const formatBios = (op: number): string =>
       (fixture.device.recorded ?? [])
         .filter((bio) => bio.op === op)

@@ -37,6 +37,7 @@ let disk: MemoryDevice;
 let slow: MemoryDevice;
 let mapped: MappedDevice;
 let target: Export;
+/** The clients with which `stallArena` has filled the arena. */
 let stalled: readonly SessionClient[];
 
 beforeEach(() => {
@@ -61,13 +62,17 @@ afterEach(() => {
 const newClient = (negotiated?: NegotiatedOptions): SessionClient =>
   new SessionClient(target, arena, negotiated);
 /**
- * Returns a READ that must wait for the arena, because it exceeds a spare slot and DF forbids
- * splitting it.
+ * Returns a READ that must wait while the arena is full, because it exceeds a spare slot and the DF
+ * (don't fragment) flag forbids splitting it.
  */
 const longRead = (): Uint8Array =>
   encodeRequest({ type: READ, cookie: 1, flags: COMMAND_FLAG.DF, length: 160 * 1024 });
 const STRUCTURED = { ...DEFAULT_NEGOTIATED, style: REPLY_STYLE.STRUCTURED };
 
+/**
+ * Returns an encoded WRITE request at `offset`, with a payload of LENGTH bytes. `byte` is both the
+ * fill value and the cookie.
+ */
 const write = (byte: number, offset = 0): Uint8Array =>
   encodeRequest({ type: WRITE, cookie: byte, offset }, filledBytes(LENGTH, byte));
 
@@ -80,14 +85,18 @@ function stallArena(): void {
   expect(arena.usedBytes).toBe(ARENA_BYTES);
 }
 
+/**
+ * Disconnects the clients of `stallArena`, which frees the arena, and runs the requests that were
+ * waiting.
+ */
 function disconnectStalled(): void {
   for (const client of stalled) client.session.abandon();
   runUntilIdle(loop);
 }
 
 /**
- * Closes the client's end of `first`, then resends the OLD write and sends the NEW one on a new
- * connection.
+ * Marks the client of `first` as gone, without notifying its session. Then resends the OLD write
+ * and sends the NEW one on a new connection, and asserts that both succeed.
  */
 function retryOnNewConnection(first: SessionClient): void {
   first.hasClientHungUp = true;
@@ -99,6 +108,9 @@ function retryOnNewConnection(first: SessionClient): void {
   expect(formatReplies(second)).toEqual([`${OLD} OK`, `${NEW} OK`]);
 }
 
+/**
+ * Asserts that the disk holds the data of the NEW write, and that `first` has received no reply.
+ */
 function expectNewest(first: SessionClient): void {
   expect(disk.bytes.subarray(0, LENGTH)).toEqual(filledBytes(LENGTH, NEW));
   expect(first.replies).toEqual([]);
@@ -203,8 +215,9 @@ it('releases the range lock of a write that needs a new buffer after a device ti
   second.send(encodeRequest({ type: WRITE, cookie: 2 }, filledBytes(half, NEW)));
   disk.release();
   runUntilIdle(loop);
-  // The device still pins half of the arena. The second write has the other half, so it must go
-  // first and free it.
+  // The device still holds the timed-out buffer, which is half of the arena. The second write has
+  // the other half, so the first write can get a new buffer only after the second write has
+  // completed.
   expect(formatReplies(second)).toEqual(['2 OK']);
   expect(formatReplies(first)).toEqual(['1 OK']);
   expect(disk.bytes.subarray(0, 101)).toEqual(Uint8Array.of(...filledBytes(100, NEW), OLD));

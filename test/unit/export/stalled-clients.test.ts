@@ -1,6 +1,7 @@
 // Tests that stalled clients cannot block other clients, even if they hold the whole arena (the
-// shared payload memory). Other requests then use small spare slots, and a request that is larger
-// than a slot is served in parts.
+// shared payload memory). Other requests then use spare slots, which are small buffers outside the
+// arena, and a request that is larger than a slot is served in parts. A request waits only if the
+// spare slots are exhausted too, or if it cannot be split.
 import { SPARE_SLOT_BYTES } from '../../../core/block/arena.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
 import { DEFAULT_NEGOTIATED, type NegotiatedOptions } from '../../../core/nbd/negotiated.ts';
@@ -21,8 +22,9 @@ const STALLED_CLIENTS = 24;
 const STRUCTURED: NegotiatedOptions = { ...DEFAULT_NEGOTIATED, style: REPLY_STYLE.STRUCTURED };
 
 /**
- * Returns a fixture in which stalled clients hold the whole arena and as many spare slots as they
- * can get.
+ * Returns a fixture and its STALLED_CLIENTS stalled clients, which hold the whole arena and as many
+ * of the `spares` spare slots as they can get. Each client has sent one request of `type` for half
+ * of the arena. A client never reads the reply to a READ, and never sends the payload of a WRITE.
  */
 function createStalledFixture(type: number, spares = STALLED_CLIENTS + 1) {
   const fixture = new SessionFixture({ arenaBytes: ARENA_BYTES, spares });
@@ -38,6 +40,10 @@ function createStalledFixture(type: number, spares = STALLED_CLIENTS + 1) {
   return { fixture, stalled };
 }
 
+/**
+ * Disconnects `clients`, and asserts that no resources are still in use and that a spare slot is
+ * free.
+ */
 function disconnectAll(fixture: SessionFixture, clients: readonly SessionClient[]): void {
   for (const peer of clients) peer.session.abandon();
   fixture.run();
@@ -45,7 +51,10 @@ function disconnectAll(fixture: SessionFixture, clients: readonly SessionClient[
   expect(fixture.arena.hasSpareSlot(SPARE_SLOT_BYTES)).toBe(true);
 }
 
-/** Compares two buffers. Jest's toEqual takes seconds for buffers of this size. */
+/**
+ * Returns true if `a` is defined and equal to `b`. Jest's toEqual takes seconds for buffers of this
+ * size.
+ */
 const areEqual = (a: Uint8Array | undefined, b: Uint8Array): boolean =>
   a !== undefined && Buffer.compare(a, b) === 0;
 
@@ -81,7 +90,7 @@ describe.each([
     const data = pattern(700_001);
     for (const offset of [0, 4096, 77]) {
       const length = data.length;
-      // Send everything at once, because no later reply may be interleaved with the parts.
+      // Send everything at once, to check that no later reply is interleaved with the parts.
       client.send(encodeRequest({ type: WRITE, cookie: 1, offset }, data));
       client.send(encodeRequest({ type: READ, cookie: 2, offset, length }));
       client.send(encodeRequest({ type: READ, cookie: 3, offset: offset + 600_000, length: 512 }));

@@ -29,11 +29,13 @@ import {
 const { READ, WRITE, FLUSH, BLOCK_STATUS } = COMMAND;
 const { DF, PAYLOAD_LEN } = COMMAND_FLAG;
 const KIB = 1024;
+/** Structured replies with only base:allocation (context ID 1). `contexts` is a bitmask. */
 const STRUCTURED: NegotiatedOptions = {
   ...DEFAULT_NEGOTIATED,
   style: REPLY_STYLE.STRUCTURED,
   contexts: 1,
 };
+/** Extended replies with base:allocation (ID 1) and dmiod's own x-dmiod:mirror (ID 2). */
 const EXTENDED: NegotiatedOptions = {
   ...DEFAULT_NEGOTIATED,
   style: REPLY_STYLE.EXTENDED,
@@ -60,6 +62,10 @@ function findRun(layout: Layout, sector: number, sectors: number, run: Extent): 
   run.set(sectors, EXTENT_FLAG.DATA);
 }
 
+/**
+ * Returns a session fixture with a zero-filled 1 MiB device that reports `layout` for
+ * base:allocation. If `mirror` is given, the device also reports those extents for x-dmiod:mirror.
+ */
 function createFixture(layout: Layout, mirror?: Layout): SessionFixture {
   const fixture = new SessionFixture();
   const device: BlockDevice & { hasMirrorState?: boolean } = fixture.device;
@@ -84,8 +90,8 @@ function parseLayout(text: string): Layout {
 }
 
 /**
- * Formats the chunks of a reply as `DATA@0+4096`, `HOLE@...`, `NONE` or `ERROR`. A final `.` marks
- * the DONE flag.
+ * Formats each chunk of a reply as its type. Data and hole chunks also get their offset and length
+ * in bytes, as in `DATA@0+4096`. A final `.` marks the DONE flag.
  */
 function formatChunks(reply: ParsedReply | undefined): string[] {
   return (reply?.chunks ?? []).map(({ type, isDone, payload }) => {
@@ -190,6 +196,10 @@ describe('a sparse READ', () => {
 
 describe('BLOCK_STATUS', () => {
   const ZERO_HOLE = EXTENT_FLAG.HOLE | EXTENT_FLAG.ZERO;
+  /**
+   * Sends one BLOCK_STATUS request to a new device with fixed layouts for both contexts, asserts
+   * that nothing leaks, and returns the reply.
+   */
   const queryBlockStatus = (
     negotiated: NegotiatedOptions,
     offset: number,
@@ -238,6 +248,9 @@ describe('BLOCK_STATUS', () => {
   });
 
   it('describes only the first 64 extents of a fragmented range, even if they merge', () => {
+    /**
+     * Returns a layout of 2048 extents of 512 bytes, in which extent i has the flags `flags(i)`.
+     */
     const makeFragmented = (flags: (i: number) => number): Layout =>
       Array.from({ length: 2048 }, (_, i) => [flags(i), 0.5]);
     for (const negotiated of [STRUCTURED, EXTENDED]) {

@@ -17,6 +17,7 @@ const { READ, WRITE, WRITE_ZEROES, FLUSH, TRIM } = COMMAND;
 const ARENA_BYTES = 2 ** 16;
 const HALF = ARENA_BYTES / 2;
 
+/** An export (`target`) of a linear device (`mapped`) on 128 KiB of memory (`backing`). */
 class Disk {
   readonly backing: MemoryDevice;
   readonly mapped: MappedDevice;
@@ -31,6 +32,7 @@ class Disk {
     this.target = new Export({ name, device: this.mapped });
   }
 
+  /** Starts suspending the device, without waiting for bios in flight. */
   suspend(): void {
     this.mapped.suspendIo({ complete: () => undefined });
   }
@@ -169,7 +171,7 @@ it('releases the memory and range locks of partly executed requests, and restart
   expect(seen).toEqual([10, 11, 12, 13, 1, 1, 0, 0, 1]);
 });
 
-it('defers a long chain of writes to one block', () => {
+it('holds no memory for a long chain of writes to one block while suspended, and answers all on resume', () => {
   a.backing.stall();
   const clients = Array.from({ length: 16 }, () => createClient(a));
   for (const client of clients) {

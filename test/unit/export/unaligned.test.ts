@@ -22,6 +22,10 @@ function expectSameBytes(bytes: Uint8Array, expected: Uint8Array): void {
 }
 
 describe('an unaligned request', () => {
+  /**
+   * Returns a 32 KiB device with 4096-byte blocks that is filled with a pattern, and a connected
+   * client.
+   */
   function setUp(): { fixture: SessionFixture; client: SessionClient } {
     const fixture = new SessionFixture({
       device: { sectors: 64, limits: { logicalBlockSize: 4096 } },
@@ -29,6 +33,7 @@ describe('an unaligned request', () => {
     fixture.device.bytes.forEach((_, i) => (fixture.device.bytes[i] = i % 251));
     return { fixture, client: fixture.connect() };
   }
+  /** The initial contents of the device. */
   const before = setUp().fixture.device.bytes;
 
   it.each([

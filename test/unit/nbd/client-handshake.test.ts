@@ -1,5 +1,6 @@
 // Tests the client side of the NBD handshake against scripted server replies, both valid and
-// malformed. WRITER is dmiod's own option, with which a mirror claims an export for fencing.
+// malformed. WRITER is dmiod's own option, with which a mirror claims an export, so that the server
+// fences (locks out) the mirror's previous host.
 import { ClientHandshake } from '../../../core/nbd/client-handshake.ts';
 import { INFO, OPTION, REPLY } from '../../../core/nbd/proto.ts';
 import {
@@ -9,14 +10,17 @@ import {
   writeOptionReply,
 } from '../../../core/nbd/wire.ts';
 
+/** Returns a new buffer of `length` bytes after `write` has filled it in. */
 function buildBytes(length: number, write: (view: DataView) => void): Uint8Array {
   const result = new Uint8Array(length);
   write(new DataView(result.buffer));
   return result;
 }
 
+/** Returns the server's greeting. The default flags are FIXED_NEWSTYLE (1) and NO_ZEROES (2). */
 const greeting = (flags = 3): Uint8Array => buildBytes(18, (view) => writeGreeting(view, 0, flags));
 
+/** Returns the server's reply of `type` to `option`, with `data` as its payload. */
 function reply(option: number, type: number, data: Uint8Array = new Uint8Array(0)): Uint8Array {
   const result = buildBytes(20 + data.length, (view) =>
     writeOptionReply(view, 0, option, type, data.length),
@@ -25,8 +29,12 @@ function reply(option: number, type: number, data: Uint8Array = new Uint8Array(0
   return result;
 }
 
+/**
+ * Returns the payload of an NBD_INFO_EXPORT reply: the size in bytes and the transmission flags.
+ */
 const exportInfo = (size: number, flags: number): Uint8Array =>
   buildBytes(12, (view) => writeInfoExport(view, 0, size, flags));
+/** Returns the payload of an NBD_INFO_BLOCK_SIZE reply. */
 const blockInfo = (min: number, preferred: number, max: number): Uint8Array =>
   buildBytes(14, (view) => writeInfoBlockSize(view, 0, min, preferred, max));
 
@@ -42,6 +50,7 @@ function feedClient(parts: readonly Uint8Array[], byteByByte = false): ClientHan
   return client;
 }
 
+/** Returns the payload of a META_CONTEXT reply. */
 function contextReply(id: number, name = 'base:allocation'): Uint8Array {
   const result = buildBytes(4 + name.length, (view) => view.setUint32(0, id));
   result.set(new TextEncoder().encode(name), 4);
@@ -146,6 +155,9 @@ describe('ClientHandshake', () => {
     },
   );
 
+  /**
+   * Returns the messages of a server that refuses structured replies and answers GO with `type`.
+   */
   const repliesUpToGo = (type: number, data?: Uint8Array): readonly Uint8Array[] => [
     greeting(),
     NO_STRUCTURED,
@@ -175,6 +187,10 @@ describe('ClientHandshake', () => {
 });
 
 describe('an error reply to WRITER', () => {
+  /**
+   * Returns a client that has sent WRITER and received a reply of `type`, followed by the rest of a
+   * valid handshake.
+   */
   function answerWriterWith(type: number): ClientHandshake {
     const writer = { id: 'a'.repeat(16), number: 1, host: 'a' };
     const client = new ClientHandshake('data', { write: () => undefined }, false, writer);

@@ -17,6 +17,10 @@ import { encodeMetaContextData, encodeInfoData, encodeOption } from '../../suppo
 
 describe('metadata contexts', () => {
   const { SET_META_CONTEXT, STRUCTURED_REPLY, GO } = OPTION;
+  /**
+   * Consumes the server's replies. Returns "ID NAME" for each META_CONTEXT reply, and the reply
+   * type for any other.
+   */
   const listContexts = (session: HandshakeClient): string[] =>
     session.replies().map((line) => {
       const [, type = '', data = ''] = line.split(' ');
@@ -56,10 +60,18 @@ describe('metadata contexts', () => {
 });
 
 describe('TLS and access', () => {
+  /**
+   * Returns a policy with the TLS mode `tls`, which grants `access` to export `a` and write access
+   * to all others.
+   */
   const rules = (tls: TlsMode, access: Access = ACCESS.WRITE): ClientPolicy => ({
     tls,
     getAccess: ({ name }) => (name === 'a' ? access : ACCESS.WRITE),
   });
+  /**
+   * Starts a handshake with a server that has the exports `a` and `b` and the policy from `rules`.
+   * The client has already sent its flags.
+   */
   const startWithRules = (tls: TlsMode, access?: Access): HandshakeClient => {
     const session = new HandshakeClient(
       new FakeExportDirectory([makeExport('a'), makeExport('b')]),
@@ -68,7 +80,9 @@ describe('TLS and access', () => {
     session.send(DEFAULT_CLIENT_FLAGS);
     return session;
   };
+  /** Returns an encoded NBD_OPT_GO for the export `name`. */
   const go = (name: string): Uint8Array => encodeOption(OPTION.GO, encodeInfoData(name));
+  /** Consumes the server's replies and returns their types. */
   const listReplyTypes = (session: HandshakeClient): (string | undefined)[] =>
     session.replies().map((line) => line.split(' ')[1]);
 

@@ -1,6 +1,7 @@
-// Tests the server side of the fixed newstyle NBD handshake: its replies, limits and shutdown. The
-// rules that the NBD specification (proto.md) sets for every server are in test/nbd-conformance,
-// which test/unit/net/conformance.test.ts runs.
+// Tests the server side of the fixed newstyle NBD handshake: its replies, limits and shutdown.
+// Replies are compared as "OPTION TYPE PAYLOAD", with the payload in hex, or as text for an error.
+// The rules that the NBD specification (proto.md) sets for every server are in
+// test/nbd-conformance, which test/unit/net/conformance.test.ts runs.
 import { HANDSHAKE_STATES } from '../../../core/nbd/handshake.ts';
 import { INFO, LIMIT, OPTION } from '../../../core/nbd/proto.ts';
 import {
@@ -68,7 +69,7 @@ describe('INFO and GO', () => {
     expect(session.handshake.state).toBe('OPTION');
   });
 
-  it('refuse a name above 4096 bytes, and data above the limit, without buffering it', () => {
+  it('refuse a name above 4096 bytes, and data above the limit', () => {
     const session = startHandshake(makeExport('a'));
     session.send(encodeOption(OPTION.GO, encodeInfoData('x'.repeat(LIMIT.STRING_BYTES + 1))));
     session.send(encodeOption(OPTION.GO, encodeInfoData('x'.repeat(LIMIT.STRING_BYTES))));

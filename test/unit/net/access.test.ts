@@ -1,5 +1,7 @@
 // Tests the access rules (`allow`, `allow-read`) and the TLS policy against Unix, TCP and TLS
-// clients.
+// clients. Among the TLS modes, SELECTIVE offers TLS, FORCED requires it, and SECURED means that
+// the client already uses it. The access level TLS_FIRST means that the client must start TLS
+// first.
 import { ACCESS, TLS_MODE, type NegotiableExport } from '../../../core/nbd/directory.ts';
 import {
   isLoopback,
@@ -10,9 +12,11 @@ import { matchesRule, parseAccessRule } from '../../../daemon/net/access.ts';
 import { STDIO_CLIENT, type ClientIdentity } from '../../../daemon/net/client.ts';
 import type { TlsPeer } from '../../../daemon/tls/messages.ts';
 
+/** Returns the identity of a TCP client. `tls` is its TLS identity, or null without TLS. */
 const tcp = (address: string, tls: TlsPeer | null = null): ClientIdentity => {
   return { kind: 'tcp', address, credentials: null, tls };
 };
+/** Returns the identity of a Unix socket client. `groups` are its supplementary groups. */
 const unix = (uid: number, gid = uid, ...groups: readonly number[]): ClientIdentity => {
   return { kind: 'unix', address: null, credentials: { pid: 7, uid, gid, groups }, tls: null };
 };
@@ -83,6 +87,10 @@ describe('a rule', () => {
 });
 
 describe('a policy', () => {
+  /**
+   * Returns the ACCESS level that `client` gets to the device `data`, given the global settings in
+   * `config` and the device's settings in `device`.
+   */
   const checkAccess = (config: object, device: object, client: ClientIdentity): number =>
     buildAccessPolicy({ config, devices: { data: device } })
       .rulesFor(client)
@@ -138,6 +146,9 @@ describe('a policy', () => {
 
   it('exempts only Unix sockets from required TLS with plain-unix', () => {
     const required = { mode: 'required', certificates: '/x' } as const;
+    /**
+     * Returns the TLS_MODE for `client` if TLS is required and `plain-unix` has the value `plain`.
+     */
     const getTlsMode = (plain: boolean, client: ClientIdentity): number =>
       buildAccessPolicy({
         config: { tls: { ...required, 'plain-unix': plain } },
@@ -160,6 +171,10 @@ describe('listening', () => {
 
   it('on an external address needs required TLS or allow-plain-tcp', () => {
     const address = { kind: 'tcp', host: '0.0.0.0', port: 1 } as const;
+    /**
+     * Returns a function that throws if `config` does not allow listening on 0.0.0.0. Opens no
+     * socket.
+     */
     const listen = (config: Parameters<typeof checkPlainTcpAllowed>[0]['config']) => (): void =>
       checkPlainTcpAllowed({ config, devices: {} }, address);
     expect(listen({})).toThrow('TLS is not required');

@@ -11,6 +11,7 @@ import { runSync } from '../../support/process/run.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 
 const ADDRESSES = ['127.0.0.1', '127.0.0.2'];
+/** Returns a server, not yet listening, that closes each connection at once. */
 const createTestServer = () => createServer((socket) => socket.destroy());
 
 it('listens on all available addresses with the same port', async () => {

@@ -39,6 +39,10 @@ afterEach(async () => {
   await Promise.all(servers.splice(0).map((server) => server.close(200)));
 });
 
+/**
+ * Starts an NBD server on a new Unix socket, with a handshake timeout that no test reaches. The
+ * server is closed after the test.
+ */
 async function listen(options: NbdServerOptions): Promise<readonly [NbdServer, ListenAddress]> {
   const server = new NbdServer({ ...options, limits: { handshakeTimeoutMs: 200_000 } });
   servers.push(server);
@@ -47,8 +51,10 @@ async function listen(options: NbdServerOptions): Promise<readonly [NbdServer, L
 }
 
 /**
- * Returns a fake export that records the early bytes of each client in `earlyData`. Without
- * `hasCapacity`, the export refuses every client, as if no descriptors were left.
+ * Returns a fake export named `disk`. When a client is handed over, the export appends to
+ * `earlyData` the bytes that the client had already sent, and then reports the connection as
+ * closed. If `hasCapacity` is false, the export records the bytes but refuses the client, as if no
+ * descriptors were left.
  */
 function createRecordingExport(earlyData: Buffer[], hasCapacity = true): HandoffTarget {
   return {
@@ -187,6 +193,10 @@ it('leaks no descriptors for clients that send data before STARTTLS is acknowled
   const tls = new TlsTerminator(loadTlsCredentials(KEYS));
   const policy = new AccessPolicy(TLS_MODE.SELECTIVE);
   const [server, address] = await listen({ exports, tls, policy });
+  /**
+   * Runs a client that sends garbage before its STARTTLS is acknowledged. Returns the number of
+   * open descriptors once the client has been disconnected.
+   */
   const connectOnce = async (): Promise<number> => {
     const client = await fillSocketBuffer(server, address, encodeOption(OPTION.STARTTLS));
     await sendAndWait(client, Buffer.from('no TLS at all'));

@@ -1,7 +1,10 @@
-// Tests export ownership, which fences the previous host after a takeover. A mirror identifies
-// itself as a writer with an epoch (`number`), and an export accepts only the writer with the
-// highest epoch. Epoch 0 only queries the owner. The tests connect our NBD client to our server, on
-// a memory device that can be stalled.
+// Tests export ownership, which fences (locks out) a mirror's previous host after another host has
+// taken the mirror over. A mirror identifies itself to the server as a writer with an epoch
+// (`number`), and the writer with the highest epoch owns the export. Other writers are refused, but
+// clients that do not identify as writers are not. Epoch 0 only queries the owner. The server also
+// refuses epochs above a limit that grows with time, so that no client can exhaust them.
+//
+// The tests connect our NBD client to our server, on a memory device that can be stalled.
 import { join } from 'node:path';
 
 import { Export } from '../../../core/export/export.ts';
@@ -25,7 +28,12 @@ import { encodeRequest } from '../../support/nbd/messages.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { pollUntil } from '../../support/util/poll.ts';
 
+/** A timeout that even a busy machine does not reach. */
 const NEVER_MS = 200_000;
+/**
+ * Returns a writer with the epoch `number`. `host` is one character, which is repeated to form the
+ * ID.
+ */
 const makeWriter = (host: string, number: number): Writer => ({
   id: host.repeat(16),
   number,
@@ -37,6 +45,11 @@ const TAKEN_BY_B = { replyCode: REPLY.ERR_TAKEN_OVER, message: 'host b has taken
 const servers: NbdServer[] = [];
 afterEach(() => Promise.all(servers.splice(0).map((server) => server.close(0))));
 
+/**
+ * Starts a server that exports one memory device and persists its owner in `ownerStore`, if given.
+ * The returned `connectWriter` connects as the given writer, or as an ordinary client without one.
+ * The server is closed after the test.
+ */
 async function serve(ownerStore?: OwnerStore, readOnly = false) {
   const path = join(createTempDir(), 'nbd.sock');
   const loop = createNodeLoop();
@@ -52,6 +65,7 @@ async function serve(ownerStore?: OwnerStore, readOnly = false) {
   return { disk, server, uri, connectWriter };
 }
 
+/** Discards incoming data, and resolves when the server closes the connection. */
 function waitForHangUp({ socket }: NbdConnection): Promise<unknown> {
   return new Promise((closed) => socket.socket.on('end', closed).resume());
 }
@@ -116,7 +130,8 @@ it('keeps the owner when a client only queries, is read-only, or is not a mirror
   expect(readOnly.server.owners.getOwner('disk')).toBeNull();
 });
 
-describe('the writer number space', () => {
+describe('the range of writer epochs', () => {
+  /** Starts a server whose export is already owned by host `c`, with the epoch `number`. */
   async function serveWithOwnerFile(number: number) {
     const files = new OwnerFiles(join(createTempDir(), 'owners'));
     await files.write('disk', makeWriter('c', number));

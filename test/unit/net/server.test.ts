@@ -1,6 +1,10 @@
 // Tests NbdServer on real sockets: listeners, limits, timeouts, clients that do not read, and
 // shutdown. conformance.test.ts covers the protocol itself. The arena is the 64 MiB of payload
-// memory that all connections share.
+// memory that all connections share, and spare slots are small buffers for use when the arena is
+// full.
+//
+// Byte counts in the tests: the greeting has 18 bytes, an option reply header 20, the replies to a
+// successful GO 52, and a simple reply header 16. Option 3 is LIST, and option 7 is GO.
 import { once } from 'node:events';
 import { readFileSync, statSync, writeFileSync } from 'node:fs';
 import { createServer } from 'node:net';
@@ -43,6 +47,7 @@ afterEach(async () => {
   await Promise.all(servers.splice(0).map((server) => server.close(200)));
 });
 
+/** Returns a new, unused Unix socket address on each call. */
 function unixAddress(): ListenAddress & { kind: 'unix' } {
   socketCount += 1;
   return { kind: 'unix', path: join(dir, `${socketCount}.sock`) };
@@ -55,6 +60,10 @@ interface TestServer {
   readonly target: Export;
 }
 
+/**
+ * Creates a server that exports a 64 MiB memory device as `disk`. The server is not listening yet,
+ * and is closed after the test.
+ */
 function serve(options: Partial<NbdServerOptions> = {}): TestServer {
   const loop = createNodeLoop();
   const table = new ExportTable();
@@ -68,9 +77,9 @@ function serve(options: Partial<NbdServerOptions> = {}): TestServer {
 }
 
 /**
- * Connects as a client over the limit, and returns the reply code and text of the refusal. The
- * server gives such a client one second to send its option, so the function retries if a busy
- * machine missed that.
+ * Connects while the server is at its connection limit, and returns the reply code and text of the
+ * refusal. The server gives such a client one second to send its option, so the function retries if
+ * the connection closes before the reply, as can happen on a busy machine.
  */
 async function readRefusal(
   address: ListenAddress,
@@ -141,8 +150,8 @@ describe('a client', () => {
   it('is dropped by the handshake timeout if it is silent, but not once it is in transmission', async () => {
     const { server, target } = serve({ limits: { handshakeTimeoutMs: 100 } });
     const address = await server.listen(unixAddress());
-    // Queue the whole handshake before the timer starts, so that a busy machine cannot miss the
-    // timeout.
+    // Queue the whole handshake before the timer starts, so that the handshake finishes in time
+    // even on a busy machine.
     const [input, output] = [new PassThrough(), new PassThrough()];
     input.write(Buffer.concat([encodeClientFlags(3), encodeOption(7, encodeInfoData('disk'))]));
     const served = server.serve(input, output, 'pipe');
@@ -256,6 +265,7 @@ describe('a client', () => {
 describe('a client that never reads', () => {
   const COUNT = 20_000;
 
+  /** Connects a client that sends COUNT READs of `length` bytes each and reads no replies. */
   async function openNonReading(address: ListenAddress, length = 2 ** 20): Promise<RawClient> {
     const slow = await RawClient.open(address, '');
     slow.socket.pause();
@@ -403,7 +413,7 @@ describe('a client that never reads', () => {
     const readTimer = setInterval(() => void slow.socket.read(2 ** 16), 1);
     await pollUntil(() => progress() > before + 2);
     clearInterval(readTimer);
-    // The reply is still a single socket write in flight.
+    // The reply is still being sent, so the progress was counted within a single socket write.
     expect(connection?.isPinningMemory).toBe(true);
     slow.socket.destroy();
   });

@@ -32,6 +32,7 @@ const connectClient = useTlsListener([certServer, pskServer, dualServer]);
 /** Long enough that only a client whose failure the server has missed reaches this timeout. */
 const HANDSHAKE_MS = 60_000;
 
+/** Returns the server side of TLS, with the certificates and keys in `files`. */
 function createTerminator(files: Parameters<typeof loadTlsCredentials>[0]): TlsTerminator {
   return new TlsTerminator(loadTlsCredentials(files));
 }
@@ -60,6 +61,10 @@ async function identifyClient(
   }
 }
 
+/**
+ * Returns a client behavior that starts a TLS handshake with `options`. The client does not check
+ * the server's host name, and ignores errors.
+ */
 const startTls =
   (options: ConnectionOptions): ClientBehavior =>
   (socket) =>
@@ -68,10 +73,14 @@ const startTls =
       () => undefined,
     );
 const ca = readFileSync(join(certificates, 'ca-cert.pem'));
+/** Returns a client behavior that trusts the test CA and presents the certificate in `certDir`. */
 const withCertificate = (certDir: string): ClientBehavior => {
   const readPem = (kind: string): Buffer => readFileSync(join(certDir, `client-${kind}.pem`));
   return startTls({ ca, cert: readPem('cert'), key: readPem('key') });
 };
+/**
+ * Returns a client behavior that offers the PSK `key` (in hex) and accepts any server certificate.
+ */
 const withPsk = (identity: string, key: string, options: ConnectionOptions): ClientBehavior => {
   const psk = Buffer.from(key, 'hex');
   return startTls({

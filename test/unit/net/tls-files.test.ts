@@ -45,8 +45,10 @@ function getErrorMessage(load: () => unknown): string {
 }
 
 /**
- * Loads a config file with the lines `tls` in its [tls] section. Returns the error without the file
- * name, or 'OK'.
+ * Writes and loads a config file that requires TLS and has the additional lines `tls`, from line 3
+ * on, in its [tls] section. Returns the error without the config file's name, or 'OK'. With `check`
+ * set to 'usable', the TLS files only have to load. With 'valid', the certificate must also be
+ * within its validity period.
  */
 function checkTlsConfig(tls: string, check: TlsFileCheck = 'valid'): string {
   const file = join(dir, 'dmiod.toml');

@@ -26,14 +26,17 @@ afterAll(() => {
 const connectClient = useTlsListener([terminator]);
 
 interface TlsSession {
+  /** The server's socket for the decrypted data. */
   readonly plain: Socket;
   readonly client: TLSSocket;
+  /** The server's handle for the connection in the TLS thread. */
   readonly attempt: TlsAttempt;
 }
 
 /**
- * Opens a TLS session whose client never closes its socket. `timeoutMs` limits the handshake, and
- * also how long the server waits for the client to read the remaining data.
+ * Opens a TLS session whose client never closes its socket, and retries if the handshake times out.
+ * `timeoutMs` limits the handshake, and also how long the server waits for the client to read the
+ * remaining data.
  */
 async function openSession(timeoutMs: number): Promise<TlsSession> {
   const { socket, attempt } = await connectClient(terminator, timeoutMs);
@@ -59,7 +62,10 @@ function countOpenFds(): number {
   return readdirSync('/proc/self/fd').length;
 }
 
-/** Waits until at most `expected` file descriptors are open, and returns their number. */
+/**
+ * Waits until at most `expected` file descriptors are open, and returns their number. Rejects after
+ * one minute.
+ */
 async function waitForFdCount(expected: number): Promise<number> {
   await pollUntil(() => countOpenFds() <= expected, {
     description: () => `at most ${expected} file descriptors are open (now ${countOpenFds()})`,

@@ -45,8 +45,8 @@ it.each([
   );
 });
 
-// Every leg has the filesystem's label and UUID too, so mounting by either could mount and modify a
-// single leg.
+// Every leg carries the same filesystem label and UUID as the mirror, so mounting by label or UUID
+// could mount and modify a single leg.
 it.each(['systemd/README.md', 'systemd/fstab.example'])(
   '%s mounts the /dev/nbdN path that the attach unit is configured to use',
   (page) => {

@@ -13,7 +13,10 @@ import { createTempDir } from '../../support/util/temp-dir.ts';
 
 const dir = createTempDir();
 
-/** Runs promtool, and returns an empty string on success or its output on failure. */
+/**
+ * Runs promtool with the shell arguments in `command`, and returns an empty string on success or
+ * its output on failure.
+ */
 function promtool(command: string): string {
   const { code, stdout, stderr } = runSync(dir, 'sh', '-c', `promtool ${command}`);
   return code === 0 ? '' : `${stdout}${stderr}`;

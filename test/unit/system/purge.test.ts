@@ -1,5 +1,5 @@
 // Tests that a purge removes the daemon's own files, but not legs or other user files in the state
-// directory.
+// directory. DpkgSandbox is a temporary root directory in which the real dpkg runs.
 import { randomUUID } from 'node:crypto';
 import { existsSync, mkdirSync, readdirSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
@@ -27,8 +27,9 @@ const PURGE_METHODS: Readonly<Record<string, (machine: DpkgSandbox) => void>> = 
 };
 
 /**
- * Returns a sandbox with the records of one attached device, and the temporary files that a crash
- * leaves.
+ * Returns a new sandbox in the directory `name`. Its state directory holds the files that the
+ * daemon keeps for one attached device, and the temporary files that a crash leaves. The package is
+ * not installed yet.
  */
 async function machineWithRecords(name: string): Promise<DpkgSandbox> {
   const machine = new DpkgSandbox(join(dir, name));

@@ -1,5 +1,7 @@
 // Tests DiskWriteCounter, which reads the sysfs `stat` file of the disk under a leg. The counter
-// shows that the disk is making progress during a sync that takes minutes.
+// shows that the disk is making progress during a sync that takes minutes. Fields 5, 12 and 16 of
+// the file count writes, discards and flushes. The two engines are the daemon's I/O backends,
+// Node.js and io_uring.
 import { closeSync, mkdirSync, openSync, statSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -48,7 +50,7 @@ it('is reported as the progress of a mirror and its legs, on both engines', asyn
   );
   expect(manager.progress() > 0).toBe(isCounted);
   if (!(mirror.exported instanceof Export)) throw new Error('the device runs in a worker thread');
-  // A mirror that is stacked on this device would make the same call.
+  // A mirror that uses this device as a leg would call `progress` in the same way.
   expect((mirror.exported.device.progress?.() ?? 0) > 0).toBe(isCounted);
   await manager.stopAll(0);
 

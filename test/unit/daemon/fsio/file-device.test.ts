@@ -1,6 +1,8 @@
 /*
- * Tests FileDevice, the block device of the `node` engine, on real files. Faults are injected by
- * replacing functions of node:fs and fallocate(2).
+ * Tests FileDevice on real files. FileDevice is the block device of the `node` engine, the I/O
+ * backend that uses node:fs instead of io_uring. Faults are injected by replacing functions of
+ * node:fs and fallocate(2). DeviceHarness submits bios to the device, and its `turn` waits for one
+ * event loop iteration.
  */
 
 import fs from 'node:fs';
@@ -27,6 +29,9 @@ let fileCount = 0;
 const PUNCH = FALLOC_FL.PUNCH_HOLE | FALLOC_FL.KEEP_SIZE;
 const ZERO_RANGE = FALLOC_FL.ZERO_RANGE | FALLOC_FL.KEEP_SIZE;
 
+/**
+ * Creates a new file of SECTORS sectors and opens it. `syscalls` replaces the real system calls.
+ */
 async function openNew(syscalls?: SystemCalls): Promise<FileDevice> {
   fileCount += 1;
   return openFileDevice(join(directory, `leg-${fileCount}.img`), {
@@ -73,13 +78,17 @@ afterEach(() => {
 });
 
 describe('transfers', () => {
+  /** Opens a new device for one check of the generic block device suite. */
   const file: DeviceFactory = async () => {
     const device = await openNew();
     return { device, close: () => device.close() };
   };
   const supports = { storesData: true, startsZeroed: true, readOnly: false, sync: false };
 
-  /** Makes reads and writes transfer only a random part of their data, or fail with EINTR. */
+  /**
+   * Makes reads and writes transfer only a random part of their data. One in four non-vectored
+   * calls fails with EINTR instead.
+   */
   function injectShortTransfers(prng: Prng): void {
     const interrupted = (): Error =>
       Object.assign(new Error('EINTR'), { errno: -4, code: 'EINTR' });
@@ -159,7 +168,10 @@ describe('transfers', () => {
 describe('syncs', () => {
   type SyncDone = (error: NodeJS.ErrnoException | null) => void;
 
-  /** Intercepts fdatasync and returns the pending callbacks, so that a test can complete them. */
+  /**
+   * Replaces fdatasync with a function that does not sync. Returns an array that receives the
+   * callback of each call, so that a test can complete the syncs.
+   */
   function interceptSyncs(): SyncDone[] {
     const syncs: SyncDone[] = [];
     calls.fdatasync = (_fd, done) => syncs.push(done as SyncDone);
@@ -260,8 +272,8 @@ describe('syncs', () => {
     };
     const flush = { op: REQ_OP.FLUSH, flags: REQ_FLAG.CLEAR_ERROR };
     await harness.expectErrno(ERRNO.EIO, 'the first FLUSH with CLEAR_ERROR', flush);
-    // Both open file descriptions that this engine syncs have consumed the kernel's writeback
-    // error.
+    // The device syncs through two open file descriptions, and the kernel reports a writeback error
+    // once to each. Both must have been synced, or the old error would fail a later flush.
     expect(synced.size).toBe(2);
     await harness.expectErrno(ERRNO.OK, 'the next FLUSH', flush);
     await device.close();
@@ -283,6 +295,7 @@ describe('zeroing requests', () => {
   const zeroes = { op: REQ_OP.WRITE_ZEROES, sectors: 16 };
   const noUnmapZeroes = { ...zeroes, flags: REQ_FLAG.NOUNMAP };
 
+  /** Opens a new device and fills its first 32 sectors with the byte 5. */
   async function openFilled(
     syscalls: SystemCalls,
   ): Promise<{ device: FileDevice; harness: DeviceHarness }> {

@@ -1,6 +1,6 @@
 /*
- * Tests openFileDevice on real files: which paths it refuses, how it creates leg files, and what
- * `abandon` undoes.
+ * Tests openFileDevice on real files: which paths it refuses and how it creates leg files. Also
+ * tests `abandon`, which closes a device and undoes the creation or extension of its file.
  */
 
 import fs from 'node:fs';
@@ -23,11 +23,13 @@ function tempPath(name: string): string {
   return join(directory, name);
 }
 
+/** Creates a file of `bytes` bytes with the value 7 in the test directory, and returns its path. */
 function makeFile(name: string, bytes = MIB): string {
   fs.writeFileSync(tempPath(name), Buffer.alloc(bytes, 7));
   return tempPath(name);
 }
 
+/** Asserts that opening `path` fails with an OpenError that has exactly this code and message. */
 async function expectRefused(
   code: string,
   message: string,

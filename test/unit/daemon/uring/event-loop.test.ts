@@ -27,6 +27,7 @@ const path = join(createTempDir(), 'leg');
 
 const FLUSH = encodeRequest({ type: COMMAND.FLUSH, cookie: 99, offset: 0, length: 0 });
 
+/** Returns READ requests for the first `count` blocks, each with its block number as the cookie. */
 function makeReads(count: number): Uint8Array[] {
   return Array.from({ length: count }, (_, cookie) =>
     encodeRequest({ type: COMMAND.READ, cookie, offset: cookie * BLOCK, length: BLOCK }),
@@ -36,12 +37,17 @@ function makeReads(count: number): Uint8Array[] {
 /** A data plane that exports one file to NBD clients on socket pairs. */
 class Harness {
   readonly plane = createDataPlane(8);
+  /** The descriptor of the exported file. */
   readonly leg = openSync(path, 'r+');
   readonly device = createUringFile(this.plane, this.leg, BYTES);
   private readonly target = new Export({ name: 'x', device: this.device });
   private readonly replyBuffer = new SocketMessage(this.plane, 64 * REPLY_BYTES);
   private readonly clients: number[] = [];
 
+  /**
+   * Connects a client that is past the handshake, runs one turn, and returns the client's
+   * descriptor.
+   */
   connect(): number {
     const client = connectClient(this.plane, this.target);
     this.clients.push(client);
@@ -49,12 +55,14 @@ class Harness {
     return client;
   }
 
+  /** Writes `bytes` to the client's socket and asserts that all were accepted. Runs no turn. */
   send(client: number, bytes: Uint8Array): void {
     const message = new SocketMessage(this.plane, bytes.length);
     message.bytes.set(bytes);
     expect(message.send(client)).toBe(bytes.length);
   }
 
+  /** Sends `count` READ requests in one message. Does not wait for the replies. */
   read(client: number, count: number): void {
     this.send(client, Buffer.concat(makeReads(count)));
   }
@@ -75,6 +83,10 @@ class Harness {
     return sizes;
   }
 
+  /**
+   * Disconnects all clients, polls until the server has released them, and closes the file and
+   * ring.
+   */
   close(): void {
     for (const client of this.clients) closeSync(client);
     this.pollUntil(() => this.plane.streams.size === 0);
@@ -82,6 +94,10 @@ class Harness {
     this.plane.close();
   }
 
+  /**
+   * Runs turns until `isDone` holds.
+   * @throws Error after MAX_TURNS turns.
+   */
   private pollUntil(isDone: () => boolean): void {
     for (let turns = 0; !isDone(); turns += 1) {
       if (turns === MAX_TURNS) throw new Error('the condition was not reached within MAX_TURNS');

@@ -1,5 +1,5 @@
-// Tests that one data plane thread serves many NBD clients fairly: all clients make progress, and a
-// client with a deep queue cannot starve the others.
+// Tests that one data plane (the io_uring event loop of a thread) serves many NBD clients fairly:
+// all clients make progress, and a client with a deep queue cannot starve the others.
 import { closeSync, openSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -32,6 +32,7 @@ class Client {
   private readonly replyBytes: number;
   private partialBytes = 0;
 
+  /** Sends the first `depth` READs, of `length` bytes each, on the connected socket `fd`. */
   constructor(plane: DataPlane, fd: number, length: number, depth: number) {
     this.fd = fd;
     this.replyBytes = SIZE.SIMPLE_REPLY + length;
@@ -41,6 +42,9 @@ class Client {
     for (let i = 0; i < depth; i += 1) this.requestBuffer.send(fd);
   }
 
+  /**
+   * Receives the available bytes without blocking, and sends a new READ for each complete reply.
+   */
   pump(): void {
     const received = this.replyBuffer.receive(this.fd);
     if (received <= 0) return;
@@ -54,8 +58,9 @@ class Client {
 }
 
 /**
- * Connects one client per queue depth in `depths`, each to its own device. Every read has `bytes`
- * bytes.
+ * Creates a data plane and connects one client per queue depth in `depths`. Each client has its own
+ * device, but all devices use the same file. Every READ has `bytes` bytes. The returned `close`
+ * disconnects the clients and closes the data plane.
  */
 function connectClients(
   depths: readonly number[],
@@ -113,8 +118,8 @@ it('does not make a client with queue depth 1 wait for the full queues of 16 oth
     plane.poll();
     for (const client of clients) client.pump();
   }
-  // The others have 1024 requests in flight, but each read of the shallow client waits for few of
-  // them.
+  // The others have 1024 requests in flight, but fewer than 50 of them complete per read of the
+  // shallow client.
   expect(countReplies(clients) / REPLIES_PER_CLIENT).toBeLessThan(50);
   close();
 });

@@ -1,12 +1,15 @@
 /*
- * Tests InlineWriteGate, which decides whether the data plane thread may write to the page cache
- * itself. When such writes start to block, the gate closes for a while, and kernel worker threads
- * do the writes instead.
+ * Tests InlineWriteGate, which decides whether the thread that runs the io_uring event loop may
+ * write to the page cache itself. When such writes start to block, the gate closes for a while, and
+ * kernel worker threads do the writes instead. In the tests, a write that takes 10 ms counts as
+ * blocking, and one that takes 250 microseconds does not.
  */
 
 import { InlineWriteGate } from '../../../../daemon/uring/inline-write-gate.ts';
 
-/** Returns a gate on a manual clock. */
+/**
+ * Returns a gate on a manual clock, and a function that advances the clock by `us` microseconds.
+ */
 function createGate(): { readonly gate: InlineWriteGate; advanceUs(us: number): void } {
   let nowUs = 0;
   return {

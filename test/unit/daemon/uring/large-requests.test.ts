@@ -23,6 +23,10 @@ const MIB = 2 ** 20;
 const CHUNK_BYTES = 32 * 1024;
 const dir = createTempDir();
 
+/**
+ * Both ends of one connection. The client reads replies from `input` and writes requests to
+ * `output`.
+ */
 interface Endpoints {
   /** The descriptors that the server's stream uses. The other two fields are the client's. */
   readonly serverEnd: {
@@ -43,6 +47,7 @@ function createSocketEnds(): Endpoints {
   };
 }
 
+/** Returns a connection made of two FIFOs. The FIFOs have fixed names, so call this only once. */
 function createPipeEnds(): Endpoints {
   const [to, from] = ['to', 'from'].map((name) => {
     const path = join(dir, name);
@@ -59,11 +64,18 @@ interface Pipe {
   readonly writeFd: number;
 }
 
+/**
+ * An io_uring event loop (DataPlane) that runs only when the test polls it. Its arena is the
+ * payload memory that all clients share.
+ */
 class Harness {
   readonly plane = createDataPlane();
   private readonly fds: number[] = [];
 
-  /** Connects a client to a new device on the file `name`, and returns the server's stream. */
+  /**
+   * Creates the zero-filled file `name` of `bytes` bytes, and serves it on the given connection.
+   * Returns the stream, which is the server's object for the connection.
+   */
   connect(name: string, { serverEnd, input, output }: Endpoints, bytes = MIB): UringStream {
     writeFileSync(join(dir, name), new Uint8Array(bytes));
     const fd = openSync(join(dir, name), 'r+');
@@ -83,10 +95,14 @@ class Harness {
     }
   }
 
+  /** Runs 20 iterations of the event loop. */
   runTurns(): void {
     for (let i = 0; i < 20; i += 1) this.plane.poll();
   }
 
+  /**
+   * Closes all clients and files, asserts that the arena is empty again, and closes the event loop.
+   */
   close(): void {
     for (const fd of this.fds) closeSync(fd);
     while (this.plane.streams.size > 0) this.plane.poll();
@@ -162,6 +178,7 @@ it('sees progress in a slow client long before its transfer completes', () => {
   expect(stream.activity - before).toBeGreaterThan(2);
   harness.send(endpoints.output, length / 2 - CHUNK_BYTES, 'A');
   const chunk = new SocketMessage(harness.plane, CHUNK_BYTES);
+  /** Polls the server, and receives and discards at least `bytes` bytes of replies. */
   const read = (bytes: number): void => {
     let left = bytes;
     while (left > 0) {

@@ -22,10 +22,16 @@ const REPLY_BYTES = SIZE.SIMPLE_REPLY + BLOCK;
 const MAX_TURNS = 100_000;
 const path = join(createTempDir(), 'leg');
 
-/** A data plane with one client, which reads from a file whose bytes depend on their offset. */
+/**
+ * A data plane (the io_uring event loop) with one client, which reads from a file whose bytes
+ * depend on their offset.
+ */
 class Harness {
   readonly plane = createDataPlane();
   readonly client: number;
+  /**
+   * The reason that the server reported when the connection ended. An empty string means no error.
+   */
   readonly closeReasons: string[] = [];
   /** The number of replies that were linked to a receive. */
   linkedReplies = 0;
@@ -50,7 +56,10 @@ class Harness {
     this.client = connectClient(this.plane, target, (failure) => this.closeReasons.push(failure));
   }
 
-  /** Sends a READ whose cookie is `block`. Returns false if the socket is full. */
+  /**
+   * Sends a READ of block `block % BLOCKS`, with `block` as its cookie. Returns false if the socket
+   * is full.
+   */
   sendRead(block: number): boolean {
     const offset = (block % BLOCKS) * BLOCK;
     this.requestBuffer.bytes.set(
@@ -59,7 +68,10 @@ class Harness {
     return this.requestBuffer.send(this.client) === SIZE.REQUEST;
   }
 
-  /** Asserts that the next reply answers the READ of `block` successfully, with the right data. */
+  /**
+   * Polls until the next reply arrives, and asserts that it answers the READ of `block`
+   * successfully, with the right data.
+   */
   expectReply(block: number): void {
     this.pollUntil(() => this.replyBuffer.receive(this.client) === REPLY_BYTES);
     const { bytes } = this.replyBuffer;
@@ -73,6 +85,10 @@ class Harness {
     expect(firstMismatch).toBe(-1);
   }
 
+  /**
+   * Runs turns until `isDone` holds.
+   * @throws Error after MAX_TURNS turns.
+   */
   pollUntil(isDone: () => boolean): void {
     for (let turns = 0; !isDone(); turns += 1) {
       if (turns === MAX_TURNS) throw new Error('the condition was not reached within MAX_TURNS');
@@ -85,7 +101,10 @@ class Harness {
     closeSync(this.client);
   }
 
-  /** Disconnects the client, and asserts that no ring operation or arena memory is left. */
+  /**
+   * Disconnects the client if necessary, and asserts that no ring operation or payload memory is
+   * still in use. Then closes the file and the data plane.
+   */
   close(): void {
     if (!this.isDisconnected) this.disconnect();
     this.pollUntil(() => this.plane.streams.size === 0);

@@ -1,5 +1,5 @@
-// Tests UringLink, which carries the NBD connections of remote legs over io_uring. The server is a
-// real nbdkit.
+// Tests UringLink, which carries one NBD connection (a link) of a remote leg over io_uring. The
+// server is a real nbdkit, and `plane` is the io_uring event loop.
 import { closeSync } from 'node:fs';
 import { connect, createServer, type AddressInfo, type Socket } from 'node:net';
 import { join } from 'node:path';
@@ -50,6 +50,7 @@ afterEach(() => server.kill());
 const makeUri = (connections: number): string =>
   `nbd+unix:///?socket=${socketPath}&connections=${connections}&timeout=200`;
 
+/** Stands in for the callbacks that must not be called while the link is in use. */
 function fail(): never {
   throw new Error('the link is in use');
 }
@@ -65,6 +66,7 @@ describe('a request', () => {
     const { plane, stop } = startPollingPlane('remote');
     const { device, close } = await openLegOnPlane(plane, makeUri(1), false);
     const memory = plane.memory.allocatePages(BLOCKS * BLOCK).bytes;
+    /** Reads or writes block `i` of the leg, using block `i` of `memory`, and returns the errno. */
     const transfer = (op: ReqOp, i: number): Promise<number> =>
       submitBio(device, op, {
         sector: (i * BLOCK) / SECTOR_SIZE,
@@ -122,6 +124,10 @@ describe('a request', () => {
       retire: (op: RingOp) =>
         void Object.assign(op, { inFlight: false, skipsCqe: false } satisfies Partial<RingOp>),
     } satisfies Partial<Record<keyof IoUring, unknown>>;
+    /**
+     * Delivers the completion of a prepared operation. `result` is a byte count or a negative
+     * errno.
+     */
     const complete = ([op]: (typeof prepared)[number], result: number): void => {
       ring.retire(op);
       op.onComplete(result, 0);
@@ -236,6 +242,9 @@ describe('a link that peeks at replies on a Unix socket', () => {
     writeNext();
     // From here on the loop may sleep. The loop stops once it has noticed the lost connection.
     let { linkCount } = plane;
+    /**
+     * Intercepts updates of the number of open links, and stops the event loop when none is left.
+     */
     const setLinkCount = (left: number): void => {
       linkCount = left;
       if (left === 0) plane.stop();
@@ -250,7 +259,7 @@ describe('a link that peeks at replies on a Unix socket', () => {
   });
 });
 
-// The socket reports the error to the device's thread only once.
+// A socket reports ETIMEDOUT only once. A later receive looks like an orderly close by the server.
 describe('a connection that fails with a TCP timeout', () => {
   const MIB = 2 ** 20;
   /** More 1 MiB writes than the socket buffers of both sides can hold. */

@@ -5,6 +5,7 @@ import { MAX_COALESCE_US, ReplyCoalescer } from '../../../../daemon/uring/reply-
 
 const LARGE_BYTES = 131072;
 
+/** Returns a queue of `length` unsent replies, each with a payload of `payloadBytes`. */
 function fakeQueue(length: number, payloadBytes = 4096): ReplyQueue {
   return { length, getPayloadBytes: () => payloadBytes } satisfies Partial<
     Record<keyof ReplyQueue, unknown>
@@ -42,8 +43,10 @@ it.each([
 
 describe('a client that has had a queue depth of 12', () => {
   /**
-   * Simulates `times` rounds in which the client sends `count` requests and then waits. Returns the
-   * delay of each round's replies in microseconds. A turn takes 1 microsecond.
+   * Simulates a client that first has 12 requests answered at once, followed by `times` rounds in
+   * which it sends `count` requests and then waits. Returns the delay of each round's replies in
+   * microseconds. A turn takes 1 microsecond. `maySpin` says whether the thread may busy-wait for
+   * more requests.
    */
   function measureWaits(count: number, maySpin: boolean, times = 1): number[] {
     let nowUs = 0;

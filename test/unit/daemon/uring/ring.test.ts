@@ -18,6 +18,7 @@ const STUCK_OPS = 300;
 const LIMIT_MS = 100_000;
 const dir = createTempDir();
 
+/** An operation that stores its CQE result. `result` is null until the operation completes. */
 class TestOp extends RingOp {
   result: number | null = null;
 
@@ -28,6 +29,7 @@ class TestOp extends RingOp {
 
 it('does not treat a failed operation as successful while the completion queue is overflowing', () => {
   const ring = new IoUring(1, 'remote');
+  /** Returns a new operation that is registered with the ring. */
   const op = (): TestOp => {
     const created = new TestOp();
     ring.register(created);
@@ -59,6 +61,7 @@ it('completes a sync while many other operations are blocked', async () => {
   writeFileSync(join(dir, 'healthy'), 'x');
   const [frozenFd, healthyFd] = [openSync(leg.path, 'r+'), openSync(join(dir, 'healthy'), 'r+')];
   const ring = new IoUring();
+  /** Queues an operation on `fd`. The next `ring.enter` passes it to the kernel. */
   const submitOp = (
     opcode: typeof IORING_OP.FALLOCATE | typeof IORING_OP.FSYNC,
     fd: number,
@@ -69,6 +72,9 @@ it('completes a sync while many other operations are blocked', async () => {
     ring.prepare(op, opcode, fd, opcode === IORING_OP.FALLOCATE ? 4096 : 0, 0, 0, 0);
     return op;
   };
+  /**
+   * Submits queued operations and reaps completions until `isDone` holds. Rejects after LIMIT_MS.
+   */
   const reapUntil = (isDone: () => boolean): Promise<void> =>
     pollUntil(
       () => {

@@ -1,4 +1,5 @@
-// Tests that reopening a leg does not leak slots in the ring's operation table.
+// Tests that reopening a leg does not leak slots in the table with which the io_uring wrapper maps
+// completions to operation objects. `plane` is the io_uring event loop.
 import { closeSync, openSync, truncateSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 

@@ -1,5 +1,6 @@
-// Tests a client that disconnects and continues on a new connection. Its old requests may still be
-// in the old socket after newer writes have been acknowledged, and must then not be executed.
+// Tests, on the io_uring event loop, a client that disconnects and continues on a new connection.
+// Its old requests may still be in the old socket after newer writes have been acknowledged, and
+// must then not be executed, because they would overwrite the newer data.
 import { closeSync } from 'node:fs';
 
 import { Export } from '../../../../core/export/export.ts';
@@ -17,7 +18,12 @@ import { connectClient, createDataPlane } from '../../../support/uring/data-plan
  * one receive.
  */
 const LENGTH = 12 * 1024;
+/** The send buffer size of the old connection, which is Linux's usual default. */
 const SEND_BYTES = 212_992;
+/**
+ * The number of writes that fill the server's first receive, so that the stale write behind them
+ * stays in the socket.
+ */
 const FILLER_WRITES = Math.ceil(RECV_BUFFER_BYTES / LENGTH);
 const HALF_SECTORS = 64;
 const [OLD, NEW] = [1, 2];
@@ -34,6 +40,10 @@ it('does not overwrite newer data with a write left in the socket of a disconnec
     name: 'x',
     device: createMappedDevice(table, { loop, devices: { disk, slow } }),
   });
+  /**
+   * Returns an unsent WRITE request at `offset`, with a payload of LENGTH bytes of the value
+   * `byte`.
+   */
   const makeWrite = (byte: number, offset = 0): SocketMessage => {
     const message = new SocketMessage(plane, SIZE.REQUEST + LENGTH);
     message.bytes.set(

@@ -1,5 +1,6 @@
-// Tests clients of a suspended device on the io_uring engine. A client that disconnects frees its
-// connection slot, and a client that only half-closes still receives its replies.
+// Tests clients of a suspended device on the io_uring engine. A client that disconnects must stop
+// counting toward the connection limit (free its slot), and a client that only half-closes must
+// still receive its replies.
 import { closeSync } from 'node:fs';
 
 import type { MappedDevice } from '../../../../core/dm/mapped-device.ts';
@@ -18,13 +19,17 @@ const BLOCK = 4096;
 const SHUT_WR = 1;
 const TURNS = 20;
 
+/**
+ * An io_uring event loop (DataPlane) that exports `mapped`, a linear device in memory that the
+ * tests suspend. The loop runs only when it is polled.
+ */
 class Harness {
   readonly plane = createDataPlane();
   readonly mapped: MappedDevice;
   private readonly target: Export;
   private readonly length: number;
 
-  /** `length` is the size of each READ in bytes. */
+  /** `length` is the size in bytes of each READ, and also of the device. */
   constructor(length = BLOCK) {
     const { loop } = this.plane;
     const sectors = length / 512;
@@ -34,7 +39,10 @@ class Harness {
     this.target = new Export({ name: 'x', device: this.mapped });
   }
 
-  /** Connects a client, sends one READ per cookie, and returns the client's descriptor. */
+  /**
+   * Connects a client, sends one READ per cookie, lets the server run, and returns the client's
+   * descriptor.
+   */
   connect(...cookies: readonly number[]): number {
     const clientFd = connectClient(this.plane, this.target);
     const message = new SocketMessage(this.plane, cookies.length * SIZE.REQUEST);
@@ -47,7 +55,7 @@ class Harness {
     return clientFd;
   }
 
-  /** Returns the cookies of the replies that have arrived. */
+  /** Consumes the replies that have arrived, and returns their cookies. */
   readReplyCookies(client: number): readonly number[] {
     const replyBytes = SIZE.SIMPLE_REPLY + this.length;
     const replyBuffer = new SocketMessage(this.plane, replyBytes);
@@ -70,6 +78,7 @@ class Harness {
     return bytes;
   }
 
+  /** Runs TURNS iterations of the event loop. */
   runTurns(): void {
     for (let i = 0; i < TURNS; i += 1) this.plane.poll();
   }

@@ -1,5 +1,6 @@
 // Tests that the io_uring engine starts writeback for background writes, such as those of a resync,
-// with sync_file_range(2) in batches of sixteen writes. The operations run on the real kernel.
+// with sync_file_range(2). A batch ends after sixteen writes, or earlier if the next write is far
+// from the batch. The operations run on the real kernel.
 import { closeSync, mkdirSync, mkdtempSync, openSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -30,6 +31,7 @@ interface SyncRange {
   readonly bytes: number;
 }
 
+/** A device of BLOCKS blocks on a temporary file, whose SYNC_FILE_RANGE operations are recorded. */
 class Harness {
   /** The ranges that were submitted as SYNC_FILE_RANGE. */
   readonly syncRanges: SyncRange[] = [];
@@ -61,6 +63,7 @@ class Harness {
     return submitBio(this.device, REQ_OP.WRITE, { flags, sector, bytes: this.memory });
   }
 
+  /** Asserts that no bio is in flight, stops the event loop, and deletes the file. */
   async close(): Promise<void> {
     expect(this.device.inFlight).toBe(0);
     await this.polling.stop();
