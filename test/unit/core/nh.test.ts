@@ -18,7 +18,11 @@ const SOURCE = new URL('../../../../core/base/nh.wat', import.meta.url);
 
 const MASK = (1n << 64n) - 1n;
 
-/** Returns the checksum of a block as core/mirror/format.md defines it. */
+/**
+ * Returns the checksum of a block as core/mirror/format.md defines it. A block with the same NH
+ * hash as zeros gives 1. Otherwise, the hash is mixed with the low 32 bits of `blockNumber` and
+ * reduced to a 32-bit value of at least 2.
+ */
 function referenceChecksum(block: Uint8Array, blockNumber: number): number {
   const view = new DataView(block.buffer, block.byteOffset, NH_BYTES);
   const sum = computeNh((i) => view.getUint32(4 * i, true));
@@ -80,14 +84,14 @@ describe('the checksum of a block', () => {
     }
   });
 
-  it('is 1 for zeros at any block number', () => {
+  it('is 1 for zeros at two different block numbers', () => {
     const zeros = new Uint8Array(NH_BYTES);
     expect([0, 9].map((blockNumber) => computeBlockChecksum(zeros, 0, blockNumber))).toEqual([
       1, 1,
     ]);
   });
 
-  it('changes with every single-bit flip', () => {
+  it('changes with every single-bit flip of a sample block', () => {
     const expected = computeBlockChecksum(bytes, 0, 3);
     const block = bytes.slice(0, NH_BYTES);
     const undetected: number[] = [];

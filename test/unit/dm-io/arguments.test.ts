@@ -5,6 +5,9 @@
 // (Bvec) and a plain buffer (Vm). They need a reserve of requests, which `dmIoGet` creates. `dmIo`
 // is the newer call that takes a request object. A region is a range of sectors on one device. All
 // devices are fake disks.
+//
+// The reserve is the maximum number of requests in flight. `memorySector` is the offset of a
+// region's data in the buffer, in sectors. A synchronous call returns 0 or -EIO (-5) in `ret`.
 import { BioVec } from '../../../core/block/bio.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { DmIoArgumentError } from '../../../core/dm-io/errors.ts';
@@ -33,6 +36,7 @@ const disk4k = new FakeDisk(fixture.scheduler, 64, { logicalBlockSize: 4096 }, '
 const otherLoopDisk = new FakeDisk(new DiskScheduler(), 64, {}, 'elsewhere');
 const region: IoRegionSpec = { device: disk, sector: 0, count: 8 };
 const data = makePattern(8);
+/** A callback that throws, for calls that must be rejected without calling back. */
 const failIfCalled = (): never => {
   throw new Error('a rejected call invoked its callback');
 };
@@ -65,6 +69,10 @@ const deviceLike = { submit: failIfCalled, loop: fixture.scheduler.loop, limits:
 const withBadDevice = (overrides: Partial<Record<keyof BlockDevice, unknown>>): IoRegionSpec[] =>
   withBadRegion({ device: { ...deviceLike, ...overrides } });
 
+/**
+ * A description, the argument that the error must name, the regions, and the direction (by default
+ * WRITE).
+ */
 type Row = readonly [what: string, argument: string, regions: IoRegionSpec[], rw?: Rw];
 
 const BAD_REGIONS: readonly Row[] = [
@@ -110,6 +118,7 @@ const BAD_REGIONS: readonly Row[] = [
 ];
 
 const list = makePageList([makePattern(8)]);
+/** Returns a table of one bio vector, without checking the types of its fields. */
 const vec = (offset: unknown, length: unknown, page: unknown = data): BioVec[] => [
   untyped({ page, offset, length }),
 ];
@@ -293,7 +302,7 @@ describe('rule 23: argument checks before any I/O', () => {
     expectRefused('regions', () => services.asyncVm([], WRITE, data, failIfCalled, null));
   });
 
-  it('the services accept boundary values', () => {
+  it('the services do not throw for boundary values, although the device may return EIO', () => {
     const localFixture = new DmIoFixture();
     const device: BlockDevice = localFixture.createDisk(64);
     const last = { device, sector: MAX_SECTORS - 8, count: 8 };

@@ -1,6 +1,9 @@
-// Tests `DmIoClient` with devices that misbehave: they hang, complete a bio twice, or complete
-// other bios from inside `submit`. The clients have tiny bio pools, so that requests must wait for
-// a bio.
+// Tests `DmIoClient`, which splits requests into bios, with devices that misbehave: they hang,
+// complete a bio twice, or complete other bios from inside `submit`. Two tests limit the client's
+// pool to two bios, so that requests must wait for a bio.
+//
+// A request has one region (a range of sectors) per device. `abandon` gives up on a hung device,
+// and fails that device's regions with the given errno. The errno 110 is ETIMEDOUT.
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
@@ -12,7 +15,10 @@ let fixture: DmIoFixture;
 
 beforeEach(() => (fixture = new DmIoFixture()));
 
-/** Submits one request that writes the first 8 sectors of each disk, and returns the request. */
+/**
+ * Submits one request that writes the first 8 sectors of each disk, and returns the request.
+ * `onDone` is called when the request completes, with or without errors.
+ */
 function submitWrite(
   client: DmIoClient,
   disks: readonly FakeDisk[],
@@ -25,7 +31,7 @@ function submitWrite(
   return request;
 }
 
-it('sends no more bios to an abandoned device for requests that were waiting for the pool', () => {
+it('fails the regions of an abandoned device, and sends it no bios for requests that were waiting', () => {
   const client = new DmIoClient(fixture.scheduler.loop, 1, 2);
   const [dead, healthy] = fixture.createDisks(2, 8);
   if (dead === undefined || healthy === undefined)

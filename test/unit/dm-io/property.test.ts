@@ -1,8 +1,10 @@
-// Runs batches of random dm-io requests and compares the results with a simple model. The error
-// bits, the errnos, the contents of every device, the buffers after reads and the number of
-// callbacks must all agree. Injected bugs (mutants) then show that the comparison detects faulty
-// clients.
+// Runs batches of random requests through dm-io, which reads one range of sectors or writes the
+// same data to several, and compares the results with a simple model. The error bits (one per
+// range), the errnos, the contents of every device, the buffers after reads and the number of
+// callbacks must all agree. Bugs that are injected into the dm-io client (mutants) then show that
+// the comparison detects faults.
 //
+// `runBatch` runs the batch for one seed, returns its number of cases, and throws on a difference.
 // To repeat one batch, set DMIO_SEED to its seed and DMIO_CASES to 1.
 import { runBatch } from '../../support/dm-io/batch.ts';
 import { DM_IO_MUTANTS } from '../../support/dm-io/mutants.ts';

@@ -1,9 +1,14 @@
-// Tests rules 21 and 24 of core/dm-io/README.md. The reserve limits how many requests are in
-// flight, and further requests wait in a queue. Users enlarge the reserve with `get(pages)` and
-// shrink it with `put(pages)`, at four requests per page. Even the smallest reserve must guarantee
-// progress, and a callback that throws must not stall other requests.
+// Tests the reserve of dm-io (rules 21 and 24 of core/dm-io/README.md). The dm-io services are the
+// synchronous and asynchronous calls that read one region (a range of sectors on one device) or
+// write several. The reserve limits how many of their requests are in flight, and further requests
+// wait in a queue. Users enlarge the reserve with `get(pages)` and shrink it with `put(pages)`, at
+// four requests per page. After the last `put`, the services are torn down as soon as no request
+// remains. Even the smallest reserve must guarantee progress, and a callback that throws must not
+// stall other requests.
 //
-// `DmIoFixture` provides fake disks and services that start with a reserve of one page.
+// `DmIoFixture` provides fake disks and services that start with a reserve of one page. Bios
+// complete when the scheduler is drained. A callback receives one error bit per region, and a
+// synchronous call returns 0 in `ret` on success.
 import { READ, WRITE, DmIoServices, MAX_PAGES } from '../../../core/dm-io/services.ts';
 import {
   dmIoAsync,
@@ -204,7 +209,7 @@ describe('rule 21: get and put', () => {
     ).toBe(0);
   });
 
-  it('delay the teardown until a multi-region READ, which rule 1 fails, has completed', () => {
+  it('delay the teardown until a READ that fails for having two regions has completed', () => {
     const fixture = new DmIoFixture();
     fixture.services.asyncVm(
       [wholeDeviceRegion(fixture.createDisk()), wholeDeviceRegion(fixture.createDisk())],

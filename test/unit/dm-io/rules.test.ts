@@ -1,10 +1,16 @@
-// Tests those numbered rules of core/dm-io/README.md that the randomized model in property.test.ts
-// cannot check. The model covers everything that is visible in error bits, errnos, data and bios:
-// rules 1 to 7, 9 to 11, 14, 16, 18, 19, 22, 27 and 28. Rules 15 and 23 are tested in
-// arguments.test.ts, and rules 21 and 24 in reserve.test.ts.
+// Tests dm-io, a re-implementation of the kernel's service that reads one region or writes the same
+// data to several. A region is a range of sectors on one device. This file covers those numbered
+// rules of core/dm-io/README.md that the randomized model in property.test.ts cannot check. The
+// model covers everything that is visible in error bits, errnos, data and bios: rules 1 to 7, 9 to
+// 11, 14, 16, 18, 19, 22, 27 and 28. Rules 15 and 23 are tested in arguments.test.ts, and rules 21
+// and 24 in reserve.test.ts.
 //
-// A region is a range of sectors on one device. `DmIoFixture` provides fake disks whose bios
-// complete when the scheduler is drained, and services with a reserve of four requests.
+// `DmIoFixture` provides fake disks whose bios complete when the scheduler is drained, and
+// `scheduler.log` lists all submitted bios. `submittedBios` formats each bio as "DISK OP
+// SECTOR+COUNT", where operation 1 is WRITE. The fixture's `services` are the synchronous and
+// asynchronous calls for a page list, a bio vector table (Bvec) and a plain buffer (Vm). Their
+// reserve, the maximum number of requests in flight, is four. `makePattern(n, first)` returns n
+// sectors, of which sector i is filled with the byte `first + i` (by default, `first` is 1).
 import { ERRNO } from '../../../core/base/errno.ts';
 import { BioVec } from '../../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
@@ -80,7 +86,7 @@ it('rule 13: the bios of all regions and requests are submitted before any compl
 });
 
 describe('rule 17: a pool of one bio', () => {
-  it('completes many requests with many regions and bios, in arrival order', () => {
+  it('completes five requests of 64 bios each in arrival order, except for one with PREFLUSH', () => {
     const client = new DmIoClient(fixture.scheduler.loop, 1, 1);
     const disks = Array.from(
       { length: 8 },
@@ -106,7 +112,10 @@ describe('rule 17: a pool of one bio', () => {
 });
 
 describe('rule 20: bios respect the queue limits of their device', () => {
-  /** Returns one vector per length in sectors. Together they hold one continuous test pattern. */
+  /**
+   * Returns one bio vector for each entry of `lengths`, which is its size in sectors. Together, the
+   * vectors hold one continuous test pattern.
+   */
   const makeVecs = (lengths: number[]): BioVec[] => {
     let first = 1;
     return lengths.map((sectors) => {

@@ -5,6 +5,11 @@
 // The tests explore every sequence of up to two incarnations and then assemble all legs. Assembly
 // must never discard an incarnation that may have acknowledged writes, and must never report a
 // split brain that cannot have happened.
+//
+// An update is one version of the superblock, and an active leg is in sync or resyncing. A split
+// brain means that two incarnations ran independently, so that each may have writes that the other
+// does not. The generation is a counter in the superblock that increases whenever the leg states
+// change.
 import { SELECTION_RULES } from '../../../core/mirror/assemble/select-superblock.ts';
 import {
   assembleModel,
@@ -43,8 +48,11 @@ interface Counts {
 }
 
 /**
- * Assembles all legs of `state` and adds the outcome to `counts`.
- * @throws Error if the outcome contradicts the true history in `state`.
+ * Assembles all legs of `state` and adds the outcome to `counts`. Every refusal other than a split
+ * brain is counted as `noInSyncLeg`, without further checks.
+ * @throws Error if assembly reports a split brain that cannot have happened, discards an
+ *   incarnation that may have acknowledged writes, reports a leg as rolled back, or treats a leg
+ *   with an old generation as in sync.
  */
 function checkAssembly(state: ModelState, counts: Counts): void {
   const { legs, incarnations } = state;
@@ -101,7 +109,7 @@ describe('assembly after every combination of present legs and crash points', ()
     expect(counts.splitBrain).toBeGreaterThan(50);
   });
 
-  it('detects selection rules that are too lenient or too strict', () => {
+  it('makes the check fail if the selection rule is replaced with a too lenient or a too strict one', () => {
     const { isSuperseded } = SELECTION_RULES;
     try {
       SELECTION_RULES.isSuperseded = () => true;

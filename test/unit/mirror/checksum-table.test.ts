@@ -6,6 +6,10 @@
 // 128 checksums, so blocks 0 to 127 belong to sector 0, blocks 128 to 255 to sector 1, and so on.
 // `put` and `get` take block numbers, while `invalidate` and `isPending` take an inclusive range of
 // checksum sectors.
+//
+// The constructor of the table takes the number of checksum sectors, and optionally the maximum
+// number of sectors for which the table can hold checksums. A sector is pending until it has been
+// written back. `nextPending` returns the first pending sector at or after its argument, or -1.
 import { computeBlockChecksum } from '../../../core/base/nh.ts';
 import { BioVec } from '../../../core/block/bio.ts';
 import { CHECKSUM_BLOCK_BYTES } from '../../../core/mirror/checksums/block-checksum.ts';
@@ -92,6 +96,7 @@ describe('ChecksumTable', () => {
 });
 
 const page = new Uint8Array(8 * CHECKSUM_BLOCK_BYTES).map((_, i) => (i * 31 + (i >> 8)) & 255);
+/** Returns a bio segment that covers `length` bytes of the patterned buffer `page`. */
 const vec = (offset: number, length: number): BioVec => new BioVec(page, offset, length);
 
 it.each([

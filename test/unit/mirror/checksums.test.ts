@@ -5,6 +5,9 @@
  * The tests use `NativeFixture`, a mirror on in-memory legs with real on-disk metadata. One region
  * is one 4 KiB block, so region and block numbers are equal. Calling `start` without `stop`
  * simulates a crash. A stored checksum of 0 means unknown.
+ *
+ * A region is dirty from a write until the mirror clears its bit in the write-intent bitmap, and
+ * clean afterward. `start([0])` starts the mirror with leg 0 alone.
  */
 
 import { computeBlockChecksum } from '../../../core/base/nh.ts';
@@ -39,8 +42,8 @@ function readChecksums(
 }
 
 /**
- * Returns, for both superblock copies of `leg`, whether the copy declares the leg's checksums
- * valid.
+ * Returns, for superblock copies A and B of `leg`, whether the copy declares the leg's checksums
+ * valid. An invalid copy gives false.
  */
 function readChecksumFlags(leg: NativeLeg): boolean[] {
   const { a, b } = locateSuperblocks(leg.sectors);
@@ -137,7 +140,7 @@ describe('a mirror with checksums', () => {
     expect([first, second].map((leg) => leg && readChecksumFlags(leg)[0])).toEqual([true, false]);
   });
 
-  it('invalidates the stored checksums when it starts with checksums disabled', () => {
+  it('invalidates the stored checksums when it starts with checksums disabled, and resets them once enabled', () => {
     const fixture = createWrittenFixture();
     fixture.stop();
     fixture.keepsChecksums = false;

@@ -1,6 +1,10 @@
 // Tests invariant D2 (core/mirror/invariants.md): after a leg fails, nothing is acknowledged until
 // a superblock update that lists every leg failure so far has reached all the remaining legs. Each
 // test makes a second leg fail while the update for the first failure is in flight.
+//
+// An update is one version of the superblock. The mirror state file holds the superblock of a
+// mirror whose legs have no metadata, and the last group of tests imitates that file with a fake
+// store. A split brain means that two sets of legs were written independently.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
@@ -44,8 +48,9 @@ const WAITERS = [
 
 describe('a superblock update that records one leg failure and fails on a second leg', () => {
   /**
-   * Fails leg 0 of three. Leg 1 rejects the resulting superblock update. Leg 2, the survivor,
-   * stores that update but delays the next one until the test calls `resume`.
+   * Calls `start`, which fails leg 0 of three. Leg 1 rejects the resulting superblock update, and
+   * so fails too. Leg 2, the survivor, stores that update but delays the next one until the test
+   * calls `resume`. `result` is the live result of the operation that `start` submitted.
    */
   function failTwoLegs(start: Start) {
     const fixture = new NativeFixture(16, { legs: 3 });

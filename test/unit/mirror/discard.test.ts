@@ -1,7 +1,8 @@
 // Tests invariant I17, which requires the legs to stay identical after a DISCARD. A DISCARD is only
 // a hint, so the mirror passes it on only if all legs read zeros afterward. Here the DISCARD waits
-// behind an overlapping write while a leg without that property is added. An errno of -1 means that
-// the request is still pending.
+// behind an overlapping write, which `interceptNext` holds back until `release` is called.
+// Meanwhile, a failed leg is re-added on a device that does not guarantee zeros. An errno of -1
+// means that the request is still pending.
 import { REQ_OP } from '../../../core/block/op.ts';
 import { failLeg, reAddLeg } from '../../../core/mirror/legs/membership.ts';
 import { at } from '../../sim/util/at.ts';

@@ -2,6 +2,10 @@
 // mirror whose log device fails. The expected bytes are those that dm-log.c writes on an x86-64
 // host: a header with the magic number, version and region count, and from byte 1024 a bitmap in
 // which a set bit means clean. End-to-end tests are in test/commands/disk-log.test.ts.
+//
+// The log records which regions (fixed-size parts of the mirror) may differ between the legs. In
+// the kernel status line, the last letter is the health of the log: A if it works, D after a failed
+// write, and F after a failed flush.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { escapeWord } from '../../../core/dm/args.ts';
@@ -31,7 +35,11 @@ function buildLog(bytes: number, parts: Readonly<Record<number, string>>): Uint8
   return log;
 }
 
-/** Returns the dirty regions of `log`, or the error message if the log is refused. */
+/**
+ * Decodes `log` for a mirror of `regions` regions. Returns the dirty regions, or the error message
+ * if the log is refused. `sync` is the table argument that overrides the stored bits: "sync" makes
+ * all regions dirty, and "nosync" makes all regions clean.
+ */
 function decodeDirtyRegions(
   log: Uint8Array,
   regions: number,
@@ -109,7 +117,7 @@ it.each([
   [WRITE, 'D', 'write'],
   [FLUSH, 'F', 'flush'],
 ] as const)(
-  'fails a write without touching the legs if operation %d fails on the log device',
+  'fails writes without touching the legs and reports it, while operation %d fails on the log device',
   (failingOp, letter, operation) => {
     const loop = createManualLoop();
     const legs = ['a', 'b'].map((name) => new MemoryDevice({ loop, sectors: 512, name }));

@@ -2,6 +2,10 @@
 // incarnation) uses some of the legs, may write, and ends with a clean stop or a crash. When all
 // legs are finally assembled, either every leg must end up with every write, or assembly must
 // report a split brain. The tests run the real mirror code on in-memory legs (`NativeFixture`).
+//
+// A branch is a series of incarnations that each continue from the previous one. A split brain
+// means that assembly refuses the legs because two branches may each have writes that the other
+// does not.
 import { Prng } from '../../../core/base/prng.ts';
 import { failLeg } from '../../../core/mirror/legs/membership.ts';
 import { at } from '../../sim/util/at.ts';
@@ -11,6 +15,10 @@ const LEGS = [0, 1, 2];
 const SUBSETS = [[0], [1], [2], [0, 1], [0, 2], [1, 2], LEGS];
 const REGIONS = 8;
 
+/**
+ * One activation of the mirror: the legs that take part, whether a client writes, and whether the
+ * activation ends with a crash instead of a clean stop.
+ */
 interface Incarnation {
   readonly present: readonly number[];
   readonly isWritten: boolean;
@@ -75,7 +83,10 @@ class Scenario {
 
 /**
  * Runs the incarnations and then assembles all legs. Returns true if assembly reports a split
- * brain. Otherwise, asserts that all legs are in sync and contain every write.
+ * brain, and false if the mirror starts.
+ *
+ * If the mirror starts, asserts that all legs are in sync and contain every write. After a split
+ * brain with at most two incarnations, asserts that no single leg had all the writes.
  */
 function isRefused(incarnations: readonly Incarnation[]): boolean {
   const scenario = new Scenario(incarnations);
@@ -91,8 +102,7 @@ function isRefused(incarnations: readonly Incarnation[]): boolean {
     expect({ label, hasAllWrites }).toEqual({ label, hasAllWrites: [true, true, true] });
   } else if (incarnations.length <= 2) {
     // A refusal is justified only if no leg has all the writes. This check is limited to short
-    // histories, because in longer ones a leg may have missed what another leg of its own branch
-    // has.
+    // histories, because in longer ones the legs of one branch can differ from each other.
     expect({ label, anyLegHasAllWrites }).toEqual({ label, anyLegHasAllWrites: false });
   }
   return !hasStarted;

@@ -1,6 +1,11 @@
 // Tests a mirror in which two problems overlap, such as an error on one leg while another hangs or
 // is resyncing. The legs are in-memory devices, and the tests drive the event loop and the clock.
 // An errno of -1 means that a request is still pending.
+//
+// A region is the range of the mirror that one bitmap entry covers. A bitmap resync copies only the
+// regions that a leg has missed. A stalled device holds back its bios until `release`. In the
+// kernel status line, "15/16" counts the regions in sync, "AD" means that leg 0 is alive and leg 1
+// had a write error, and "core" is the in-memory dirty log.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import { escapeWord } from '../../../core/dm/args.ts';
@@ -18,6 +23,7 @@ const REGION_SECTORS = 64;
 const loop = createManualLoop();
 const clock = new ManualClock();
 
+/** Returns one in-memory device of `sectors` sectors per name. */
 const createLegs = (sectors: number, ...names: readonly string[]): readonly MemoryDevice[] =>
   names.map((name) => new MemoryDevice({ loop, sectors, name }));
 
@@ -39,6 +45,7 @@ function advanceSeconds(seconds: number): void {
   }
 }
 
+/** Returns the states of all legs, for example "in-sync failed". */
 const formatStates = ({ legs }: MirrorDevice): string => legs.map(({ state }) => state).join(' ');
 
 /** Makes the next bio with operation `op` fail with EIO. All other bios succeed. */
@@ -54,22 +61,25 @@ function failOnce(device: MemoryDevice, op: ReqOp): void {
 it.each([
   ['a FLUSH', REQ_OP.FLUSH, REQ_FLAG.NONE],
   ['a FUA write', REQ_OP.WRITE, REQ_FLAG.FUA],
-])('completes %s that fails on one leg and hangs on the other', (_, op, flags) => {
-  const legs = createLegs(1024, 'a', 'b');
-  const mirror = startMirror(legs);
-  failOnce(at(legs, 0), op);
-  at(legs, 1).stall();
-  const request = submitToMirror(mirror, op, { flags });
-  // The hanging leg would be the better copy if it recovered, so it gets more than the usual
-  // timeout.
-  advanceSeconds(60);
-  expect(request.errno).toBe(-1);
-  expect(formatStates(mirror)).toBe('in-sync in-sync');
-  advanceSeconds(90);
-  expect(request.errno).toBe(ERRNO.EIO);
-  expect(formatStates(mirror)).toBe('in-sync failed');
-  expect(submitToMirror(mirror, REQ_OP.READ, { sector: 100 }).errno).toBe(0);
-});
+])(
+  'fails %s with EIO and ejects the hung leg, if one leg returns an error and the other hangs',
+  (_, op, flags) => {
+    const legs = createLegs(1024, 'a', 'b');
+    const mirror = startMirror(legs);
+    failOnce(at(legs, 0), op);
+    at(legs, 1).stall();
+    const request = submitToMirror(mirror, op, { flags });
+    // The hung leg would be the better copy if it recovered, so the mirror waits longer than the
+    // usual leg timeout of 30 seconds.
+    advanceSeconds(60);
+    expect(request.errno).toBe(-1);
+    expect(formatStates(mirror)).toBe('in-sync in-sync');
+    advanceSeconds(90);
+    expect(request.errno).toBe(ERRNO.EIO);
+    expect(formatStates(mirror)).toBe('in-sync failed');
+    expect(submitToMirror(mirror, REQ_OP.READ, { sector: 100 }).errno).toBe(0);
+  },
+);
 
 it('finishes a short bitmap resync without waiting for the full resync of another leg', () => {
   const legs = createLegs(512 * REGION_SECTORS, 'a', 'b', 'new');

@@ -16,8 +16,8 @@ export const REGION_SECTORS = 1024;
 const REGIONS = 32;
 
 /**
- * Makes reads of the given sectors fail with EIO until they are overwritten, like bad sectors that
- * a disk remaps on write. Replaces any earlier fault of the device.
+ * Makes reads of the given sectors fail with EIO until they are overwritten, zeroed or discarded,
+ * like bad sectors that a disk remaps on write. Replaces any earlier fault of the device.
  */
 export function addBadSectors(device: MemoryDevice, ...sectors: number[]): void {
   const bad = new Set(sectors);
@@ -82,8 +82,10 @@ interface FaultyFixtureOptions {
  * named leg0, leg1, and so on, and `a` and `b` are the devices of the first two. Reads alternate
  * between the legs, so a test reads a sector once per leg to reach all of them.
  *
- * `submit`, `read`, `write` and `flush` run the loop until it is idle. A request that is still
- * pending then has the errno -1. `events` collects the mirror's events.
+ * `start`, `submit`, `read`, `write` and `flush` run the loop until it is idle. A request that is
+ * still pending then has the errno -1. `submit` returns a result that is updated when the request
+ * completes, and `flush` returns the errno. `events` collects the mirror's events. `createLeg`
+ * returns one more device of the same kind, without adding it to the mirror.
  */
 export function createFaultyFixture({
   isClean = true,
@@ -105,7 +107,10 @@ export function createFaultyFixture({
   const mirror = createMirror(devices, { clock, onEvent, regionSectors: REGION_SECTORS, isClean });
   const submit = (op: ReqOp, sector = 0, bytes?: Uint8Array, flags = 0): RequestResult =>
     submitToMirror(mirror, op, { sector, flags, ...(bytes !== undefined && { bytes }) });
-  /** Returns the first byte of the sector, or the negated errno if the read fails. */
+  /**
+   * Returns the first byte of the sector, or the negated errno if the read fails. A read that is
+   * still pending therefore gives 1.
+   */
   const read = (sector: number): number => {
     const { errno, bytes } = submit(REQ_OP.READ, sector);
     return errno === 0 ? at(bytes, 0) : -errno;

@@ -2,14 +2,18 @@
 // writing without a FLUSH, the mirror flushes the legs itself, so that it soon notices a leg that
 // has lost its cache. The fixture is a two-leg mirror on the in-memory devices `a` and `b`, with a
 // manual clock.
+//
+// A region is the fixed-size unit in which the mirror tracks writes. `dirtyLog.isArmed` is true
+// while the timer for the idle flush is running. `lostWrites` holds the regions whose data may not
+// be durable because a flush failed on all in-sync legs.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import type { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { startFaultyFixture } from './faulty-fixture.ts';
 
 /**
- * Makes FLUSH and FUA requests on `device` complete with `errno`. Returns a function that reports
- * the number of flushes since this call.
+ * Makes FLUSH and FUA requests on `device` complete with `errno`, and all other requests succeed.
+ * Returns a function that reports the number of FLUSH requests since this call.
  */
 function countFlushes(device: MemoryDevice, errno: number = ERRNO.OK): () => number {
   let count = 0;
@@ -21,7 +25,7 @@ function countFlushes(device: MemoryDevice, errno: number = ERRNO.OK): () => num
 }
 
 describe('a mirror without a persistent bitmap', () => {
-  it('detects within 5 seconds that a leg has lost unflushed writes', () => {
+  it('ejects a leg that fails the idle flush within 5 seconds, and marks the written region out of sync', () => {
     const { b, write, advanceSeconds, states, mirror } = startFaultyFixture();
     countFlushes(b, ERRNO.ENOTCONN);
     write(0, 1);
@@ -66,7 +70,7 @@ describe('a mirror without a persistent bitmap', () => {
     expect(flushes()).toBeLessThan(15);
   });
 
-  it('does no idle flush while suspended or after stopping', () => {
+  it('does no idle flush while suspended, and flushes once after a resume and once at a stop', () => {
     const { a, write, advanceSeconds, mirror } = startFaultyFixture();
     const flushes = countFlushes(a);
     write(0, 1);

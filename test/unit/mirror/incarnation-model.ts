@@ -11,6 +11,9 @@
 // - An active leg is in sync or resyncing. A slot is the index of a leg.
 // - The home host keeps a rollback guard: a copy of the last superblock that this host committed.
 //   The legs can also be activated on another host, which neither checks nor updates the guard.
+//
+// The generation is a counter in the superblock that increases at each activation and each change
+// of a leg's state. In the model, it increases with every update.
 import {
   planAssembly,
   type NativeAssembly,
@@ -53,7 +56,9 @@ export interface Incarnation {
   readonly slots: readonly number[];
 }
 
-/** Returns the node of the history that wrote the given superblock. */
+/**
+ * Returns the node of the history that wrote the given superblock, or undefined if there is none.
+ */
 export function findIncarnation(
   { incarnations }: ModelState,
   { run, sequence }: Superblock,
@@ -65,6 +70,7 @@ export function findIncarnation(
     .at(-1);
 }
 
+/** What is stored on the legs and in the rollback guard at one point, and the true history. */
 export interface ModelState {
   /** The superblock on each leg, or null if the leg has been wiped. */
   readonly legs: readonly (Superblock | null)[];
@@ -76,6 +82,7 @@ export interface ModelState {
 
 /** Describes one incarnation: the legs on which it starts, and how far its updates get. */
 export interface IncarnationStep {
+  /** The slots of the legs that are available for assembly. */
   readonly present: readonly number[];
   /** The legs that store the first update. */
   readonly firstUpdateLegs: readonly number[];
@@ -90,6 +97,7 @@ export interface IncarnationStep {
   readonly guardedUpdate: 0 | 1 | 2 | null;
 }
 
+/** Returns all subsets of `items`, including the empty set and the full set. */
 function subsets(items: readonly number[]): number[][] {
   const [item, ...rest] = items;
   if (item === undefined) return [[]];
@@ -97,9 +105,13 @@ function subsets(items: readonly number[]): number[][] {
 }
 
 /**
- * Returns every possible incarnation on the other host. For each nonempty subset of `legs`, there
- * are three kinds: the first update is interrupted, the second update reaches any subset of the
- * legs, or the second update fails some of the legs.
+ * Returns every step that an incarnation on the other host can take. For each nonempty subset of
+ * `legs` as the present legs, there are three kinds of step:
+ *
+ * - A crash interrupts the first update before it has reached all present legs.
+ * - The first update completes, and the second update reaches any subset of the present legs.
+ * - The first update completes, and the second update marks some, but not all, present legs as
+ *   failed.
  */
 export function listSteps(legs: readonly number[]): readonly IncarnationStep[] {
   return subsets(legs).flatMap((present) => {
@@ -138,6 +150,7 @@ export function listSteps(legs: readonly number[]): readonly IncarnationStep[] {
 /**
  * Returns the steps of `listSteps` for both hosts. On the home host, the daemon may crash before an
  * update reaches the rollback guard, so each step appears once for each value of `guardedUpdate`.
+ * The value 2 is omitted for steps without a second update.
  */
 export function listTwoHostSteps(legs: readonly number[]): readonly IncarnationStep[] {
   return listSteps(legs).flatMap((step) => {
@@ -198,8 +211,10 @@ export function createInitialState(slots: readonly number[], inSyncSlots = slots
 }
 
 /**
- * Returns the entry for a leg in the leg table of a new incarnation. This imitates assemble/load.ts
- * and superblock/leg-store.ts in core/mirror.
+ * Returns the entry for a leg in the leg table (the superblock's list of legs) of a new
+ * incarnation, given the state that assembly planned for the leg. A leg planned as failed is
+ * recorded as missing, and a change of state is stamped with `generation`. This imitates
+ * assemble/load.ts and superblock/leg-store.ts in core/mirror.
  */
 function buildEntry(
   { entry: old, lastUpdate, state: now }: NativeLegPlan,
@@ -217,7 +232,11 @@ function buildEntry(
   };
 }
 
-/** Returns the fields that change in the update after `first`, which may fail some active legs. */
+/**
+ * Returns the fields that change in the update after `first`. The sequence number and the
+ * generation increase by one, `first` becomes the last known update of each leg in `activeSlots`,
+ * and those of these legs that are in `failedSlots` are marked as failed.
+ */
 function buildSecondUpdate(
   first: Superblock,
   activeSlots: readonly number[],
@@ -305,7 +324,11 @@ export function applyStep(
   return { legs: next, incarnations, guardSuperblock };
 }
 
-/** Returns a child node that continues the incarnation of `parent` from update `firstSequence`. */
+/**
+ * Returns a child node that continues the incarnation of `parent` from update `firstSequence`, with
+ * `slots` as its active legs. The child may always have acknowledged writes. `cause` is used only
+ * in the label.
+ */
 function forkIncarnation(
   parent: Incarnation,
   cause: string,
@@ -322,7 +345,10 @@ function forkIncarnation(
   };
 }
 
-/** A change that an operator makes to a running mirror. */
+/**
+ * A change that an operator makes to a running mirror. "remove" drops the leg in `slot`, "replace"
+ * also adds an in-sync leg in slot NEW_LEG, and "grow" doubles the size of the mirror.
+ */
 export type LegChange =
   { readonly kind: 'remove' | 'replace'; readonly slot: number } | { readonly kind: 'grow' };
 
@@ -394,7 +420,8 @@ export function applyLegChange(
 }
 
 /**
- * Calls `check` with the state after every possible sequence of 1 to `depth` steps.
+ * Calls `check` with the state after every sequence of 1 to `depth` entries of `steps`, except for
+ * sequences in which `applyStep` rejects a step as impossible.
  * @throws Error if `check` throws. The message includes the steps that led to the failure.
  */
 export function exploreIncarnations(
@@ -437,9 +464,9 @@ export interface Counts {
 }
 
 /**
- * Tries to start every nonempty subset of the legs on the home host, and counts the decisions of
- * the rollback guard. The guard must refuse if and only if the legs may be missing writes that the
- * home host acknowledged.
+ * Tries to start every nonempty subset of the legs on the home host, and adds the decisions of the
+ * rollback guard to `counts`. Subsets that assembly itself refuses are skipped. The guard must
+ * refuse if and only if the legs may be missing writes that the home host acknowledged.
  * @throws Error if the guard decides wrongly.
  */
 export function checkRollbackGuard(state: ModelState, counts: Counts): void {

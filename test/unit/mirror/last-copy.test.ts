@@ -1,6 +1,9 @@
-// Tests the detection of legs that hold the last good copy of a region (invariant I10).
-// `holdsLastCopy` decides whether one leg may be removed. `findDroppedLastCopy` checks a new table
-// that keeps only some of the legs.
+// Tests the detection of legs that hold the last good copy of a region (a fixed-size part of the
+// mirror). Invariant I10 forbids ejecting such a leg. `holdsLastCopy` is true for a leg that is the
+// only in-sync leg, or that has a region which is out of sync on all other in-sync legs.
+// `findDroppedLastCopy` checks a new table that keeps only the named legs, and returns a dropped
+// leg that has a region which the kept in-sync legs cannot supply. It returns null if there is no
+// such leg, or if the table keeps no in-sync leg.
 //
 // Each row lists the legs, the names of those that hold a last copy, and the leg whose data would
 // be lost if only leg "a" were kept.

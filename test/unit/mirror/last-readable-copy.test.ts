@@ -5,6 +5,11 @@
 // byte starts as 7. `read` returns the first byte of a sector or a negated errno. Reads alternate
 // between the legs, so the tests read twice to reach both. A read error marks the region as out of
 // sync on that leg until the resync repairs it, so the tests often pause the resync.
+//
+// A region is the range of the mirror that one bitmap entry covers. `write` and `flush` return the
+// errno, and -1 means that a request is still pending. `addBadSectors` makes sectors unreadable
+// until they are overwritten, `failWrites` fails the given number of writes to one sector, and
+// `interceptNext` holds back a bio and returns a function that completes it.
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import {
   addLeg,
@@ -117,8 +122,8 @@ it('resyncs writes that were in flight when the last-copy leg failed a FUA write
   runUntilIdle(mirror.loop);
   addBadSectors(a, bad);
   expect([read(bad), read(bad)]).toEqual([7, 7]);
-  // Both writes are in flight on `a` when `b` fails the FUA write and loses the other from its
-  // cache.
+  // Both writes are in flight on `a` when `b` fails the FUA write. The test then simulates that `b`
+  // has also lost the second write from its cache.
   failWrites(b, 1, synced);
   a.stall();
   const fuaWrite = submit(REQ_OP.WRITE, synced, new Uint8Array(512).fill(9), REQ_FLAG.FUA);
@@ -139,7 +144,10 @@ it('resyncs writes that were in flight when the last-copy leg failed a FUA write
   expect(write(late, 8)).toBe(0);
 });
 
-/** Makes every read and write that covers `sector` fail with EIO. */
+/**
+ * Makes every bio that covers `sector` fail with EIO, even after a write. Flushes succeed. Replaces
+ * any earlier fault of the device.
+ */
 function failSectorPermanently(device: MemoryDevice, sector: number): void {
   device.fault = (bio) =>
     bio.op !== REQ_OP.FLUSH && bio.sector <= sector && sector < bio.sector + bio.sectors
@@ -337,8 +345,8 @@ it('treats a write as lost if one of two concurrent flushes fails, although the 
   detachDevice(leg);
   reAddLeg(mirror, leg, b, true, () => undefined);
   runUntilIdle(mirror.loop);
-  // The newest interceptor on a device catches the first bio, so the client's FLUSH goes to the
-  // second one.
+  // The newest interceptor on a device catches the first bio. The client's FLUSH arrives first, so
+  // `endClientFlush` is the second interceptor on `a`.
   const [endMirrorFlush, endClientFlush, endResyncFlush] = [
     interceptNext(a, REQ_OP.FLUSH),
     interceptNext(a, REQ_OP.FLUSH),

@@ -1,6 +1,7 @@
-// Tests a mirror that is stopped while it is suspended or being suspended (`quiesce`). The fixture
-// is a mirror on the in-memory legs `a` and `b`, whose `recorded` arrays collect the bios they
-// receive.
+// Tests a mirror that is stopped while it is suspended or being suspended. `quiesce` suspends the
+// mirror's background work, such as the resync, and calls back when that I/O has completed. The
+// fixture is a mirror on the in-memory legs `a` and `b`, whose `recorded` arrays collect the bios
+// they receive. A stalled leg holds back its bios until `release`.
 import type { BlockDevice, RemoteControl } from '../../../core/block/device.ts';
 import { startFaultyFixture } from './faulty-fixture.ts';
 
@@ -22,7 +23,7 @@ it('starts no I/O on a resume after the stop, because the legs may already be cl
   expect(b.recorded).toEqual([]);
 });
 
-it('completes a suspend and a stop after the resync copies in flight, and starts no more copies', () => {
+it('completes a suspend and a stop after the resync copies in flight, and leaves the resync unfinished', () => {
   const { a, b, mirror, advanceSeconds } = startFaultyFixture();
   const completions: string[] = [];
   a.stall();

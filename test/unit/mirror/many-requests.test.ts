@@ -1,6 +1,8 @@
 // Tests a mirror with more concurrent requests than its pools have request objects. This happens
 // when the legs stall and clients keep submitting. The mirror has two in-memory legs and a single
 // region.
+//
+// The errno 5 is EIO.
 import { REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
@@ -14,8 +16,8 @@ const SECTORS = 2 ** 17;
  */
 const READS = 70_000;
 /**
- * More than twice the size of the pool. The number is smaller than READS because each write is
- * compared with all writes in flight.
+ * More than twice the size of the pool for write requests. The number is smaller than READS to keep
+ * the test fast, because the mirror compares each write with all writes in flight.
  */
 const WRITES = 10_000;
 

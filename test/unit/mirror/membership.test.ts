@@ -1,5 +1,8 @@
 // Tests what a mirror records in its superblock, and reports in events and status, when legs are
 // added, failed or removed. A fake superblock store collects the updates and can be made to fail.
+//
+// An update is one version of the superblock, which lists the state of every leg. An event is a
+// notification for the operator.
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import {
@@ -17,6 +20,7 @@ import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { createMirror } from '../../support/fakes/mirror.ts';
 
 const SECTORS = 1024;
+/** Long enough for the mirror to retry a failed superblock update. */
 const RETRY_MS = 30_000;
 
 /** The superblock updates that the fake store accepted, and the kinds of the mirror's events. */
@@ -140,7 +144,7 @@ it('leaves an already failed leg unchanged if its manual failure cannot be recor
 // A leg whose file was deleted is ejected and needs a full resync, unless it is the last in-sync
 // leg. That leg stays, and the deletion is reported once.
 it.each([false, true])(
-  'ejects a deleted leg unless it holds the last copy (already failed manually: %s)',
+  'ejects a deleted leg unless it is the last in-sync leg (already failed manually: %s)',
   (isAlreadyFailed) => {
     const { mirror, loop, recorded } = createRecordingMirror();
     const [first, last] = [at(mirror.legs, 0), at(mirror.legs, 1)];

@@ -1,6 +1,9 @@
 // Counts the I/O that the native write-intent bitmap (the one stored at the end of each leg) costs
 // and saves: metadata writes per client write, and the data that a resync has to copy.
 // `NativeFixture` runs a real mirror on in-memory legs and logs every bio in `submitted`.
+//
+// A region is the range of the mirror that one bitmap entry covers. `write` takes a region number
+// and returns the errno.
 import { Prng } from '../../../core/base/prng.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { addLeg, ejectLegManually } from '../../../core/mirror/legs/membership.ts';
@@ -50,14 +53,16 @@ describe('regions that were never written', () => {
   const WRITTEN = [0, 40, 99];
 
   /**
-   * Writes three of 100 regions, adds a leg that is full of garbage, and asserts that the resync
-   * succeeds. `zeroed` says whether the mirror was created on legs known to contain only zeros.
+   * Writes three of 100 regions, adds a third leg that is full of garbage, and asserts that the
+   * resync makes that leg identical to leg 0. `zeroed` says whether the mirror was created on legs
+   * known to contain only zeros. In the returned fixture, `submitted` holds only the bios since the
+   * addition.
    */
   function addForeignLeg(zeroed: boolean): NativeFixture {
     const fixture = new NativeFixture(100, { zeroed });
     for (const region of WRITTEN) fixture.write(region, 5);
-    // Wait until regions that were marked dirty in advance, but not written, count as never written
-    // again.
+    // The mirror also marks some regions as dirty in advance of a write. Wait until those that were
+    // not written count as never written again, because the resync would otherwise read them.
     fixture.advanceTime(20_000);
     const foreignLeg = new NativeLeg(fixture, 2);
     foreignLeg.overwrite(new Uint8Array(foreignLeg.sectors * 512).fill(0xee));
@@ -82,6 +87,9 @@ describe('regions that were never written', () => {
     return fixture;
   }
 
+  /**
+   * Returns the number of logged data sectors that were read from legs 0 and 1, the resync sources.
+   */
   const countSectorsRead = (fixture: NativeFixture): number =>
     fixture.countDataSectors(0, REQ_OP.READ) + fixture.countDataSectors(1, REQ_OP.READ);
 
@@ -100,7 +108,7 @@ describe('regions that were never written', () => {
 });
 
 // Snapshots are meant to build on this behavior (core/mirror/format.md, "Room for snapshots").
-it('tracks exactly the regions written since a leg left, even across a crash', () => {
+it('marks regions written after a leg left as out of sync, but not earlier ones, even across a crash', () => {
   const fixture = new NativeFixture(4000, { legs: 3 });
   for (const region of [1, 2000]) fixture.write(region);
   fixture.advanceTime(20_000);

@@ -103,8 +103,8 @@ export class NativeLeg extends MemoryDevice {
   }
 
   /**
-   * Writes `bytes` as another program would, bypassing the mirror, the log, `failureRule` and
-   * `heldArea`.
+   * Writes `bytes` as another program would, bypassing the mirror, `failureRule` and `heldArea`.
+   * The write does not appear in the fixture's `submitted` list.
    */
   overwriteAt(sector: number, bytes: Uint8Array): void {
     const sectors = bytes.length / 512;
@@ -115,7 +115,12 @@ export class NativeLeg extends MemoryDevice {
   }
 }
 
-/** Formats a set of legs and runs a mirror on them. The constructor starts the first mirror. */
+/**
+ * Formats a set of legs and runs a mirror of `regions` regions on them. The constructor starts the
+ * first mirror, with all legs in sync. Its options are the number of `legs`, whether the
+ * superblocks declare that unwritten regions read as zeros (`zeroed`), and whether the mirror keeps
+ * data `checksums`.
+ */
 export class NativeFixture {
   readonly loop = createManualLoop();
   readonly clock = new ManualClock();
@@ -128,7 +133,10 @@ export class NativeFixture {
   mirror: MirrorDevice;
   /** The superblock store of the mirror that was started last. */
   store: LegSuperblockStore | null = null;
-  /** If true, `start` re-adds every stale leg, as an operator would. */
+  /**
+   * If true, `start` re-adds every stale leg (one that is present but has missed writes), as an
+   * operator would, so that the leg is resynced.
+   */
   reAddsStaleLegs = false;
   /** Whether the next `start` enables data checksums. */
   keepsChecksums: boolean;
@@ -166,9 +174,10 @@ export class NativeFixture {
   }
 
   /**
-   * Assembles and starts a new mirror on the legs whose indexes are in `present`. The previous
-   * mirror is not stopped, so calling this without `stop` simulates a crash, or a second host that
-   * uses the same legs.
+   * Assembles and starts a new mirror on the legs whose indexes are in `present`, and runs the loop
+   * until it is idle. Stores the new mirror in `mirror` and returns it. The previous mirror is not
+   * stopped, so calling this without `stop` simulates a crash, or a second host that uses the same
+   * legs.
    * @throws Error if assembly refuses the legs.
    */
   start(present: readonly number[] = this.legs.map((_, i) => i)): MirrorDevice {
@@ -194,7 +203,10 @@ export class NativeFixture {
     return mirror;
   }
 
-  /** Loads the bitmaps, creates the mirror, and appends it to `created` when the loop has run. */
+  /**
+   * Starts loading the bitmaps. Once the loop has completed those reads, creates a mirror with a
+   * new incarnation ID, sets `store`, and appends the mirror to `created` without starting it.
+   */
   private loadMirror(
     client: DmIoClient,
     assembly: Assembled,
@@ -246,19 +258,27 @@ export class NativeFixture {
   }
 
   /**
-   * Fills a region with the byte `fill`. Returns the errno, or -1 if the write is still pending.
+   * Fills a region with the byte `fill` through the mirror, and runs the loop until it is idle.
+   * Returns the errno, or -1 if the write is still pending.
    */
   write(region: number, fill = 1): number {
     return this.submitAndDrain(createWriteBio(region * REGION_SECTORS, BLOCK_SECTORS, fill));
   }
 
-  /** Reads a region. Returns the errno, or -1 if the read is still pending. */
+  /**
+   * Reads a region through the mirror, discards the data, and runs the loop until it is idle.
+   * Returns the errno, or -1 if the read is still pending.
+   */
   read(region: number): number {
     const bio = createWriteBio(region * REGION_SECTORS, BLOCK_SECTORS, 0);
     bio.op = REQ_OP.READ;
     return this.submitAndDrain(bio);
   }
 
+  /**
+   * Submits `bio` to the mirror and runs the loop. Returns the errno, or -1 if the bio is still
+   * pending. Whenever the bio completes, its errno is appended to `completedErrnos`.
+   */
   private submitAndDrain(bio: Bio): number {
     let errno = -1;
     bio.owner = {
@@ -272,7 +292,10 @@ export class NativeFixture {
     return errno;
   }
 
-  /** Advances the clock by `ms` in steps of `stepMs`, and runs the loop after each step. */
+  /**
+   * Advances the clock by `ms`, rounded up to whole steps of `stepMs`, and runs the loop after each
+   * step.
+   */
   advanceTime(ms: number, stepMs = 500): void {
     for (let elapsedMs = 0; elapsedMs < ms; elapsedMs += stepMs) {
       this.clock.advance(stepMs);
@@ -292,7 +315,7 @@ export class NativeFixture {
     return bytes;
   }
 
-  /** Rolls a leg back to an image from `readImage`, and clears the log of bios. */
+  /** Rolls a leg back to an image from `readImage`, runs the loop, and clears `submitted`. */
   restoreImage(leg: NativeLeg, image: Uint8Array): void {
     leg.overwrite(image);
     this.drain();
@@ -306,6 +329,7 @@ export class NativeFixture {
   }
 }
 
+/** Returns a WRITE bio whose new buffer is filled with the byte `fill`. */
 function createWriteBio(sector: number, sectors: number, fill: number): Bio {
   const bio = new Bio();
   bio.op = REQ_OP.WRITE;

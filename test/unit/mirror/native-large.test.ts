@@ -1,5 +1,8 @@
 // Checks that assembling a 16 TiB mirror reads only a little metadata from the end of each leg, in
 // a few large requests. This is what keeps the assembly time under a second.
+//
+// The metadata consists of two superblocks and the bitmaps, which have one entry for each of the
+// mirror's 2^20 regions.
 import type { Bio } from '../../../core/block/bio.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';

@@ -1,6 +1,11 @@
 /*
- * Tests the arithmetic that places the data, bitmaps and superblocks on a leg with native metadata
- * (core/mirror/format.md), and the check for UUIDs. Positions and sizes are in 512-byte sectors.
+ * Tests the arithmetic that places the data, bitmaps and superblocks on a leg with native metadata,
+ * and the check for UUIDs. Native metadata is dmiod's own format (core/mirror/format.md): the data
+ * comes first, and the leg ends with the bitmaps and two copies of the superblock, `a` and `b`.
+ *
+ * A region is the range of data that one bitmap entry covers. The bitmap area holds the
+ * write-intent state of each region (`stateSectors`), and one out-of-sync bitmap
+ * (`outOfSyncSectors`) for each of 64 possible legs. Positions and sizes are in 512-byte sectors.
  */
 
 import { isUuid } from '../../../core/mirror/format/bytes.ts';
@@ -69,7 +74,7 @@ describe('the layout of a native leg', () => {
     }
   });
 
-  it('sizes a mirror to the capacity of its smallest leg', () => {
+  it('sizes a mirror to the capacity of its smallest leg, or to 0 if that leg is too small', () => {
     const small = computeMinLegSectors(4096, 8);
     expect(computeMirrorSectors([GIB_SECTORS, small, TIB_SECTORS], 8)).toBe(
       computeDataSectors(small, 8),

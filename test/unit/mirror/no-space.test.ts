@@ -38,9 +38,12 @@ function makeSparse(device: MemoryDevice, capacityBlocks: number): void {
 }
 
 /**
- * Creates a mirror with one leg per entry of `capacities`, which gives the free blocks of that
- * leg's filesystem. `isClean` false simulates a start after a crash. The returned `submit` takes a
- * range in blocks and returns the errno.
+ * Creates a mirror, without starting it, with one leg per entry of `capacities`. The entry gives
+ * the free blocks of that leg's filesystem. `isClean` false simulates a start after a crash.
+ *
+ * The returned `submit` takes a first block and a block count, and returns the errno. `state`
+ * returns the leg states, the number of regions in which the legs may differ, and whether all legs
+ * hold the same bytes. Setting `time.nowMs` moves the clock, but no timer ever fires.
  */
 function createFixture(capacities: readonly number[], isClean = true) {
   const loop = createManualLoop();

@@ -1,5 +1,7 @@
-// Tests the metadata that a leg leaves behind when its trailer moves to the end of an enlarged
-// device. A growth of the mirror turns that range into data (core/mirror/growing.md).
+// Tests the old metadata that remains on a leg after its device has been enlarged. A leg keeps its
+// metadata (checksums, bitmaps and superblocks) at the end of the device, so the metadata moves to
+// the new end. When the mirror grows, the old location becomes part of the data area and must be
+// zeroed (core/mirror/growing.md). `NativeFixture` runs the real mirror code on in-memory legs.
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
@@ -17,6 +19,7 @@ const REGIONS = 16;
 const GROWN_SECTORS = 4 * computeMinLegSectors(REGIONS * REGION_SECTORS, REGION_SECTORS);
 const GROWN_LEG_SECTORS = computeMinLegSectors(GROWN_SECTORS, REGION_SECTORS);
 
+/** Makes the device of `leg` large enough for GROWN_SECTORS of data. The metadata does not move. */
 function enlarge(leg: NativeLeg): void {
   Object.assign(leg, { sectors: GROWN_LEG_SECTORS });
 }
@@ -40,6 +43,7 @@ function grow(fixture: NativeFixture): void {
   expect(errnos).toEqual([0, 0]);
 }
 
+/** Makes the next WRITE to `leg` fail with EIO. Later writes succeed. */
 function failNextWrite(leg: NativeLeg): void {
   const submit = leg.submit.bind(leg);
   leg.submit = (bio: Bio): void => {
@@ -53,7 +57,10 @@ function failNextWrite(leg: NativeLeg): void {
   };
 }
 
-/** Starts the grown mirror, lets it resync, and returns the added data range of each leg. */
+/**
+ * Starts the grown mirror, lets it resync, and asserts that both legs are in sync. Returns, for
+ * each leg, the contents of the data range that the growth added.
+ */
 function startAndReadAddedSpace(fixture: NativeFixture): Buffer[] {
   fixture.start();
   fixture.advanceTime(60_000);

@@ -4,6 +4,10 @@
 //
 // `NativeFixture` runs the mirror on in-memory legs. Its `read` and `write` return the errno, or -1
 // while the request is pending.
+//
+// To fence a host means to make sure that it can no longer write to the mirror. `abandonLegs` gives
+// that confirmation. `completedErrnos` lists the results of all reads and writes that have
+// completed, and `start([0])` restarts the mirror with leg 0 alone.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { failLeg, reAddLeg, waitForCommit } from '../../../core/mirror/legs/membership.ts';
@@ -19,13 +23,14 @@ function createFixture(legs = 2): NativeFixture {
   return fixture;
 }
 
+/** Makes every later write to the leg, whether of data or metadata, fail with EIO. */
 function failLegWrites(fixture: NativeFixture, leg: number): void {
   at(fixture.legs, leg).failureRule = { op: REQ_OP.WRITE, area: 'anywhere' };
 }
 
 /**
- * Re-adds a leg, by default after removing its fault. Returns the errnos passed to the callback so
- * far.
+ * Re-adds a leg with a bitmap resync and runs the loop. Unless `clearsFault` is false, first lets
+ * writes to the leg succeed again. Returns a live array of the errnos passed to the callback.
  */
 function reAdd(fixture: NativeFixture, leg: number, clearsFault = true): readonly number[] {
   const errnos: number[] = [];
@@ -41,6 +46,7 @@ function reAdd(fixture: NativeFixture, leg: number, clearsFault = true): readonl
 /** Returns the comma-separated names of the lost legs for which I/O is suspended. */
 const formatAwaitedLegs = ({ mirror }: NativeFixture): string =>
   mirror.peerLossGate.awaitedLegs.map(({ name }) => name).join();
+/** Counts the superblock writes to a leg since the test last reset `fixture.submitted`. */
 const countSuperblockWrites = ({ submitted }: NativeFixture, legIndex: number): number =>
   submitted.filter(
     ({ leg, op, area }) => leg === legIndex && op === REQ_OP.WRITE && area === 'superblock',

@@ -15,9 +15,10 @@ import {
 } from './faulty-fixture.ts';
 
 /**
- * Probes the legs other than `leg`. Returns a live array with one entry per callback, which lists
- * the names of the unresponsive legs. So `[]` means that the probe is pending, and `[[]]` that no
- * needed leg is unresponsive.
+ * Probes the legs other than `leg`, asserts that the callback is not called synchronously, and runs
+ * the loop. Returns a live array with one entry per callback, which lists the names of the
+ * unresponsive legs. So `[]` means that the probe is pending, and `[[]]` that no needed leg is
+ * unresponsive. A leg is not needed if a responding leg other than `leg` has all the data.
  */
 function probe({ mirror }: FaultyFixture, leg: number): string[][] {
   const results: string[][] = [];

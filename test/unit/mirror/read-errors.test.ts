@@ -3,6 +3,9 @@
 // The fixture (faulty-fixture.ts) is a mirror on the in-memory legs `a` and `b`, in which every
 // byte starts as 7. `read` returns the first byte of a sector or a negated errno. Reads alternate
 // between the legs, so the tests read twice to reach both.
+//
+// A region is the range of the mirror that one bitmap entry covers. `addBadSectors` makes sectors
+// unreadable until they are overwritten.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { MemoryDevice } from '../../support/fakes/memory-device.ts';
@@ -14,8 +17,9 @@ import {
 } from './faulty-fixture.ts';
 
 /**
- * Simulates a file that was truncated to `sectors`. A read beyond the end fails with ENXIO, and a
- * write beyond the end extends the file with zeros.
+ * Simulates a file that was truncated to `sectors`. The data beyond the new end is zeroed, and a
+ * read beyond the end fails with ENXIO. A write beyond the end extends the file again, so that the
+ * gap reads as zeros.
  */
 function truncate(device: MemoryDevice, sectors: number): void {
   let end = sectors;

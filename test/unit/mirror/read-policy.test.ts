@@ -1,5 +1,5 @@
-// Tests `selectReadLeg`. Under every read policy, a write-mostly leg is read only if no other leg
-// can serve the request.
+// Tests `selectReadLeg`, which chooses the leg of a mirror that serves a read. Under every read
+// policy, a write-mostly leg is read only if no other leg can serve the request.
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { selectReadLeg, RoundRobinCursor } from '../../../core/mirror/io/read-policy.ts';
 import { Leg, MAX_LEGS } from '../../../core/mirror/legs/leg.ts';
@@ -14,8 +14,9 @@ const POLICIES: readonly ReadPolicy[] = [
 ];
 
 /**
- * Returns one in-sync leg per flag. The slots are in reverse order, to expose code that confuses a
- * leg's slot with its position in the array.
+ * Returns one in-sync leg per argument, named leg0, leg1, and so on. True makes the leg
+ * write-mostly. The slots (the legs' permanent numbers) are in reverse order, to expose code that
+ * confuses a leg's slot with its position in the array.
  */
 function createLegs(...writeMostly: readonly boolean[]): Leg[] {
   return writeMostly.map((flag, i) => {
@@ -51,7 +52,7 @@ describe.each(POLICIES)('the read policy $kind', (policy) => {
     expect(choose(legs, policy)).toBe('leg0');
   });
 
-  it('never selects a leg that was already tried', () => {
+  it('selects no leg if all legs were already tried', () => {
     const legs = createLegs(true, false, false);
     expect(choose(legs, policy, legs)).toBe('none');
   });

@@ -1,6 +1,9 @@
 // Tests `RegionBitset` (one bit per mirror region) and `PendingWrites` (the writes in flight per
 // region). The risky cases are ranges that cover partial 32-bit words, and indexes from 2^31 up,
 // where JavaScript's shift operators overflow. All ranges are inclusive.
+//
+// A region is a fixed-size part of the mirror. In both classes, `next` returns the first set or
+// busy region at or after its argument, or -1 if there is none.
 import { Prng } from '../../../core/base/prng.ts';
 import { PendingWrites } from '../../../core/mirror/bitmap/pending-writes.ts';
 import { RegionBitset } from '../../../core/mirror/bitmap/bitset.ts';

@@ -1,6 +1,9 @@
 // Tests how often a resync flushes its target leg. Copied data that has not been flushed must be
 // copied again if the leg fails, but every flush takes time. test/sim/scenarios/slow-resync.ts
 // checks that clients do not wait for this data, and that progress survives a crash of the daemon.
+//
+// A region is the unit of the resync, 512 KiB here. `outOfSync` holds the regions that remain to be
+// copied to a leg.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import type { Bio } from '../../../core/block/bio.ts';
@@ -78,7 +81,7 @@ class Fixture {
   }
 }
 
-it('copies more between flushes if each flush has a high fixed cost', () => {
+it('resyncs 200 MiB in under 12 seconds although each flush of the target takes 300 ms', () => {
   const fixture = new Fixture();
   fixture.slow.flushMs = 300;
   fixture.slow.bytesPerMs = 1e6;
@@ -87,7 +90,7 @@ it('copies more between flushes if each flush has a high fixed cost', () => {
   expect(fixture.clock.nowMs()).toBeLessThan(12_000);
 });
 
-it('rarely flushes the target if clients write much more often than the resync', () => {
+it('flushes the target fewer than three times in 10 seconds while clients write continuously', () => {
   const { fixture, mirror, advanceTime } = startSlowResync();
   for (let i = 0; i < 1000; i += 1) {
     for (let write = 0; write < 4; write += 1) submitToMirror(mirror, REQ_OP.WRITE);

@@ -9,7 +9,11 @@ import { IoStats } from '../../../core/stats/io-stats.ts';
 const MIB = 2 ** 20;
 const REGION_BYTES = MIB / 2;
 
-/** Simulates a resync that copies as fast as the throttle allows, alongside client reads. */
+/**
+ * Simulates a resync that copies as fast as the throttle allows, alongside client reads. The
+ * constructor takes the minimum and maximum rate in bytes per second. The resync copies at most one
+ * region per millisecond, so the unthrottled rate is `REGION_BYTES * 1000`.
+ */
 class ThrottleHarness {
   nowMs = 0;
   readonly clientStats = new IoStats();
@@ -63,7 +67,7 @@ describe('ResyncThrottle', () => {
     expect(harness.run(2000, 0, () => 0)).toBe(REGION_BYTES * 1000);
   });
 
-  it('raises the rate while client latency is unaffected', () => {
+  it('allows more than 60 MiB/s while client latency is unaffected', () => {
     const harness = new ThrottleHarness();
     harness.run(10_000, 2, () => 0.2);
     expect(harness.run(5000, 2, () => 0.2)).toBeGreaterThan(60 * MIB);
@@ -79,7 +83,7 @@ describe('ResyncThrottle', () => {
     expect(capped.run(1000, 0, () => 0)).toBe(REGION_BYTES * 1000);
   });
 
-  it('reduces the queue depth while clients are active', () => {
+  it('reduces the queue depth from 8 to 2 while clients are active', () => {
     const harness = new ThrottleHarness();
     expect(harness.throttle.queueDepth).toBe(8);
     harness.run(1000, 2, () => 0.2);

@@ -5,6 +5,8 @@
 // exactly those sets of legs that may be missing writes it has acknowledged, even if another host
 // has used the legs meanwhile. incarnation-model.ts generates the histories and checks each
 // decision. The expected totals show that the test still explores all cases.
+//
+// The home host is the only one that keeps and checks the guard.
 import {
   applyLegChange,
   createInitialState,
@@ -29,8 +31,9 @@ const CHANGES: readonly LegChange[] = [
 ];
 
 /**
- * Yields each state that one more incarnation on either host can produce, together with the step
- * that produced it. The incarnation IDs are numbered from `run`.
+ * Yields each state that one more incarnation on any subset of `legs`, on either host, can produce,
+ * together with the step that produced it. A step says which legs were present and how far the
+ * incarnation's superblock updates got. The incarnation IDs are numbered from `run`.
  */
 function* generateNextStates(
   state: ModelState,
@@ -46,7 +49,9 @@ function* generateNextStates(
 it('refuses exactly the legs that are missing writes which this host acknowledged', () => {
   const counts: Counts = { started: 0, refused: 0 };
   for (const [first, step] of generateNextStates(createInitialState(LEGS), 2000, LEGS)) {
-    // On the home host, a change can follow only if the guard has received both earlier updates.
+    // An incarnation in the model writes up to two superblock updates. On the home host, a change
+    // can follow only if the guard has received both. Null means that the step ran on the other
+    // host.
     if (step.guardedUpdate === 0 || step.guardedUpdate === 1) continue;
     for (const legChange of CHANGES) {
       const changed = applyLegChange(first, legChange, step.guardedUpdate === 2);

@@ -4,6 +4,9 @@
 // exactly those sets of legs that may be missing writes it has acknowledged. incarnation-model.ts
 // generates every history of up to two incarnations (activations of the mirror) and checks each
 // decision. The expected totals show that the test still explores all cases.
+//
+// The home host is the only one that keeps and checks the guard. The other host can change the legs
+// without updating the guard.
 import {
   createInitialState,
   checkRollbackGuard,

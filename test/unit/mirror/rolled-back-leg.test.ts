@@ -2,6 +2,9 @@
 // is then started alone, both it and the other legs may hold writes that the other side does not
 // have. Assembling all legs must either bring every write to every leg or report a split brain. The
 // tests run the real mirror code on in-memory legs (`NativeFixture`).
+//
+// A region is the range of the mirror that one bitmap entry covers. A region is marked as clean
+// some time after its last write. A stale leg is present but has missed writes.
 import { REQ_OP } from '../../../core/block/op.ts';
 import { STATES_PER_SECTOR } from '../../../core/mirror/format/layout.ts';
 import { DIRTY_STATE } from '../../../core/mirror/bitmap/dirty-state.ts';
@@ -56,8 +59,8 @@ class Scenario {
   }
 
   /**
-   * Rolls back the first leg, runs it alone with or without a write, and returns the result of
-   * `startAll`.
+   * Rolls back the first leg with `restore`, starts it alone, writes once if `isWritten` is true,
+   * and stops the mirror. Then returns the result of `startAll`.
    */
   restoreAndDiverge(restore: () => void, isWritten: boolean): string {
     restore();
@@ -170,8 +173,9 @@ describe('a leg restored from an image that was taken during continuous writes',
   const FAR_REGION = STATES_PER_SECTOR;
 
   /**
-   * Writes regions 1 to 6 in turn, one per second, so that they never stay idle long enough to
-   * become clean. `first` is the first fill byte.
+   * Writes regions 1 to 6 in turn for `seconds` seconds, one region per second, so that they never
+   * stay idle long enough to become clean. The fill byte starts at `first` and increases with each
+   * write.
    */
   function writeFor(fixture: NativeFixture, seconds: number, first: number): void {
     for (let i = 0; i < seconds; i += 1) {
@@ -182,7 +186,8 @@ describe('a leg restored from an image that was taken during continuous writes',
 
   /**
    * Returns an image as a sequential copy of a live leg would produce it: the data is read first,
-   * and the metadata `seconds` later.
+   * and the metadata `seconds` later. In between, this function writes FAR_REGION through the
+   * mirror and advances the clock.
    */
   function copyLiveLeg(fixture: NativeFixture, leg: number, seconds: number): Uint8Array {
     const copy = fixture.readImage(at(fixture.legs, leg));

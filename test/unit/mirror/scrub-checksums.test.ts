@@ -20,6 +20,7 @@ function createFixture(): NativeFixture {
   return fixture;
 }
 
+/** Fills a region of one leg with the byte `fill`, bypassing the mirror and its checksums. */
 function corruptRegion(fixture: NativeFixture, leg: number, region: number, fill = 99): void {
   at(fixture.legs, leg).overwriteAt(region * REGION_SECTORS, new Uint8Array(4096).fill(fill));
   fixture.drain();
@@ -41,8 +42,9 @@ function corruptChecksums(fixture: NativeFixture, leg: number, fill: number): vo
 }
 
 /**
- * Runs a complete scrub and returns its mismatches. `right` is the leg found to be correct, or null
- * if undecided.
+ * Runs a complete scrub and returns its mismatches. With `repair` "none", the scrub only compares.
+ * With "majority", it repairs from the leg that matches the checksum. `right` is the leg found to
+ * be correct, or null if undecided.
  */
 function runScrub(fixture: NativeFixture, repair: ScrubRepair = 'none') {
   expect(fixture.mirror.scrub.start(repair, true)).toBeNull();

@@ -1,6 +1,9 @@
 // Checks that a scrub skips ranges that are holes on all legs, but still compares a hole on one leg
 // with data on another. The in-memory legs report holes either synchronously, like files, or
 // through a query, like NBD servers.
+//
+// A region (4 KiB here) is the unit in which a scrub advances. A mismatch lists the legs in
+// `groups` of identical data.
 import { REQ_OP } from '../../../core/block/op.ts';
 import {
   EXTENT_FLAG,
@@ -28,7 +31,10 @@ function addAllocationMap(leg: NativeLeg, dataRegion: number): void {
   Object.assign(leg, { getAllocation } satisfies ExtentSource);
 }
 
-/** Like `addAllocationMap`, but `leg` answers asynchronous queries, as an NBD server does. */
+/**
+ * Like `addAllocationMap`, but `leg` answers asynchronous queries, as an NBD server does. A query
+ * that starts in `dataRegion` finds no zeros, and any other query finds only zeros.
+ */
 function addZeroQuery(leg: NativeLeg, dataRegion: number): void {
   const queryZeroes = (query: ZeroQuery): void => {
     const { sector, sectors } = query;

@@ -1,6 +1,10 @@
-// Tests scrubs of a mirror from which a leg is removed before or during the scrub. After a removal,
-// a leg's slot number no longer equals its position in the list, and a new leg can reuse the slot.
-// The fixture has three in-memory legs, of which `a` is leg0 and `b` is leg1.
+// Tests scrubs of a mirror from which a leg is removed before or during the scrub. A slot is the
+// permanent number of a leg. After a removal, the slot no longer equals the leg's position in the
+// list, and a new leg can reuse the free slot.
+//
+// The fixture has three in-memory legs, of which `a` is leg0 and `b` is leg1. The arguments of
+// `scrub.start` are the repair mode and whether to start from the beginning instead of resuming. A
+// mismatch lists the legs in `groups` of identical data.
 import { addLeg, removeLeg } from '../../../core/mirror/legs/membership.ts';
 import { at } from '../../sim/util/at.ts';
 import { REGION_SECTORS, startFaultyFixture } from './faulty-fixture.ts';

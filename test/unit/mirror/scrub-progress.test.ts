@@ -1,6 +1,8 @@
 // Tests the progress that a scrub reports, and that a scrub resumes from its checkpoint after a
 // restart. `NativeFixture` runs the mirror on in-memory legs with real metadata. The progress of a
 // resync is tested in test/sim/scenarios/slow-resync.ts.
+//
+// A region (4 KiB here) is the unit in which a scrub advances.
 import { formatScrubSummary } from '../../../cli/format/scrub-resync.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { ScrubRepair } from '../../../core/mirror/scrub/scrub-report.ts';
@@ -12,7 +14,8 @@ const REGION_BYTES = REGION_SECTORS * 512;
 
 /**
  * Runs the loop until the scrub has checked at least `regions` regions, and returns the actual
- * number. More regions are still in flight.
+ * number. The reads for later regions may still be in flight.
+ * @throws Error if the scrub does not get that far in 100,000 runs of the loop.
  */
 function scrubUntil(fixture: NativeFixture, regions: number): number {
   for (let turn = 0; turn < 100_000; turn += 1) {
@@ -24,15 +27,19 @@ function scrubUntil(fixture: NativeFixture, regions: number): number {
 }
 
 /**
- * Clears the log of bios and starts a scrub, which resumes from a matching checkpoint if there is
- * one.
+ * Clears `fixture.submitted`, the list of bios that the legs received, and starts a scrub. The
+ * scrub resumes from the checkpoint (the saved position) of an unfinished scrub with the same
+ * repair mode, if there is one.
  */
 function startScrub(fixture: NativeFixture, repair: ScrubRepair = 'none'): void {
   fixture.submitted = [];
   expect(fixture.mirror.scrub.start(repair, false)).toBeNull();
 }
 
-/** Runs a scrub to the end, and returns the number of regions that it read from leg 0. */
+/**
+ * Starts or resumes a scrub, runs it to the end, and returns the number of regions that it read
+ * from leg 0.
+ */
 function scrubAndCountReads(fixture: NativeFixture, repair: ScrubRepair = 'none'): number {
   startScrub(fixture, repair);
   fixture.drain();

@@ -2,6 +2,9 @@
 // resynced from another leg is no independent evidence, because it may have copied corruption. Such
 // a leg has no vote until a scrub has found or made the legs identical. `NativeFixture` runs the
 // mirror on in-memory legs, and calling `start` without `stop` simulates a crash.
+//
+// A region is the range of the mirror that one bitmap entry covers. A clean region has no recent
+// writes, so it needs no resync after a crash.
 import { REQ_OP } from '../../../core/block/op.ts';
 import { detachDevice, ejectLegManually, reAddLeg } from '../../../core/mirror/legs/membership.ts';
 import type { ScrubRepair } from '../../../core/mirror/scrub/scrub-report.ts';
@@ -22,13 +25,16 @@ function createWrittenFixture(legs: number): NativeFixture {
   return fixture;
 }
 
-/** Overwrites all data of a leg without the mirror's knowledge. */
+/** Fills the data area of a leg with the byte 9, without the mirror's knowledge. */
 function corruptLeg(fixture: NativeFixture, leg: number): void {
   at(fixture.legs, leg).overwrite(new Uint8Array(TOTAL_SECTORS * 512).fill(9));
   fixture.drain();
 }
 
-/** Fails a leg and re-adds it with a full resync from the other legs. */
+/**
+ * Fails a leg, re-adds it with a full resync from the other legs, and asserts that the resync has
+ * ended two seconds later.
+ */
 function resyncLeg(fixture: NativeFixture, index: number): void {
   const leg = at(fixture.mirror.legs, index);
   ejectLegManually(fixture.mirror, leg);
@@ -38,7 +44,11 @@ function resyncLeg(fixture: NativeFixture, index: number): void {
   expect(fixture.states()).not.toContain('resyncing');
 }
 
-/** Runs a scrub from the beginning and returns its final status. */
+/**
+ * Runs a scrub from the beginning and returns its final status. `repair` is "none" to only compare
+ * the legs, "majority" to repair by vote, or `{ fromLeg }` to repair from that leg. In the status,
+ * `mismatchedSectors` counts the differences found, and `mismatchedBytes` those that remain.
+ */
 function runScrub(fixture: NativeFixture, repair: ScrubRepair): object | null {
   expect(fixture.mirror.scrub.start(repair, true)).toBeNull();
   fixture.drain();
@@ -155,7 +165,8 @@ it.each([
   expect(fixture.mirror.scrub.status()).toMatchObject({ mismatchedBytes: 0 });
 });
 
-// A repair is a write, so it must be recorded in the out-of-sync bitmaps of inactive legs.
+// A repair is a write, so the mirror must mark the region as out of sync on every inactive (for
+// example, failed) leg. Otherwise, the bitmap resync of such a leg would skip the repaired region.
 it.each([
   ['the daemon keeps running', false],
   ['the daemon is killed', true],

@@ -15,6 +15,10 @@
 //
 // `makeSuperblock(slot)` defaults to incarnation 1, sequence 10, generation 5 and cleared
 // generation 3, with legs 0 and 1 in sync.
+//
+// A slot is the number of a leg. An active leg is in sync or resyncing, and a stale leg is present
+// but has missed writes and is not being resynced yet. A branch is a series of incarnations that
+// each continue from the previous one. A rolled-back leg was restored from an old image.
 import { planAssembly } from '../../../core/mirror/assemble/select-superblock.ts';
 import type { NativeLegInput } from '../../../core/mirror/assemble/no-divergent-writes.ts';
 import type { LegState } from '../../../core/mirror/legs/leg.ts';
@@ -32,10 +36,12 @@ import {
 } from './superblock-builders.ts';
 
 const STATES: readonly LegState[] = ['in-sync', 'resyncing', 'failed', 'missing', 'stale'];
+/** Wraps a superblock as an assembly input whose device is named /dev/SLOT. */
 const toInput = (sb: Superblock): NativeLegInput => ({
   name: `/dev/${sb.slot}`,
   metadata: { kind: 'superblock', superblock: sb, copy: 'a' },
 });
+/** Returns the assembly plan, or the refusal, for legs that hold the given superblocks. */
 const assemble = (...superblocks: Superblock[]) => planAssembly(superblocks.map(toInput));
 /**
  * Formats a plan as "SLOT:STATE" per leg, for example "0:in-sync+ 1:resyncing". A "+" means that
@@ -88,7 +94,8 @@ const HISTORY = [
  */
 describe('the planned state of a leg, given its recorded state and its own superblock', () => {
   /**
-   * Returns the plan for leg 1 if leg 0 records it as `state`. `clearedWhenLeft` is the cleared
+   * Returns the planned state of leg 1, in the notation of `summarize`, if leg 0 records leg 1 as
+   * `state`. `relation` selects the superblock on leg 1. `clearedWhenLeft` is the cleared
    * generation at the time leg 1 became inactive.
    */
   const classify = (state: LegState, relation: Relation, clearedWhenLeft = 3): string => {
@@ -140,6 +147,7 @@ describe('the planned state of a leg, given its recorded state and its own super
 });
 
 describe('assembly scenarios', () => {
+  /** Returns a leg table entry for a leg that entered `state` at `changedGeneration`. */
   const changedEntry = (slot: number, state: LegState, changedGeneration: number) =>
     makeLegEntry(slot, state, { changedGeneration });
 
@@ -188,8 +196,8 @@ describe('assembly scenarios', () => {
     const leg0 = startedAlone(0, 2);
     const leg1 = startedAlone(1, 3);
     /**
-     * Summarizes the plan for superblocks that are each paired with whether the bitmaps prove that
-     * the branch wrote nothing.
+     * Summarizes the plan for the given legs. Each leg is a superblock and a flag, which is true if
+     * the bitmaps prove that the leg's branch wrote nothing.
      */
     const assembleWithEvidence = (...legs: readonly (readonly [Superblock, boolean])[]) =>
       summarize(
@@ -335,6 +343,7 @@ describe('assembly scenarios', () => {
         legs: [changedEntry(0, 'resyncing', 12), makeLegEntry(2, 'in-sync')],
         ...more,
       });
+    /** Asserts that assembling both superblocks gives a mirror with leg 1 as its only leg. */
     const expectExcluded = (one: Superblock, other: Superblock) => {
       expect(summarize(assemble(one, other))).toBe('1:in-sync+');
     };
@@ -375,7 +384,8 @@ describe('assembly scenarios', () => {
         legs: [makeLegEntry(0, 'in-sync'), changedEntry(2, 'failed', 12)],
       });
       expect(summarize(assemble(later, startedAlone))).toBe('refused: split brain');
-      // The in-sync leg that it names may have been started separately too.
+      // The old superblock of leg 0 names leg 2 as in sync, and leg 2 may have been started
+      // separately too.
       const named = authoritative({
         ...later,
         legs: [...legs, { ...changedEntry(2, 'missing', 15), last: makeUpdateId(1, 9) }],
@@ -450,14 +460,19 @@ describe('assembly scenarios', () => {
 
 describe('a leg whose superblock predates the history of the authoritative superblock', () => {
   const history = Array.from({ length: MAX_HISTORY }, (_, i) => makeUpdateId(90 - i, 60 - i));
-  /** No bitmap bit has been cleared since generation 3, so generations alone allow a bitmap resync. */
+  /**
+   * Returns the superblock of leg 0 with the given leg table and a full history. No bitmap bit has
+   * been cleared since generation 3, so the generations alone would allow a bitmap resync.
+   */
   const authoritative = (...legs: LegEntry[]): Superblock =>
     makeSuperblock(0, { run: makeIncarnationId(91), sequence: 70, generation: 30, history, legs });
 
   it.each(['resyncing', 'in-sync'] as const)(
     'gets a full resync if it was rolled back to a time when it was %s',
     (ownState) => {
-      // Only leg 2, which has been inactive since, links the image of leg 1 to leg 0.
+      // The old image on leg 1 is not in the history of leg 0. Only the superblock of leg 2 links
+      // the two: it has that image in its history, and leg 0 records it as the last update of leg
+      // 2.
       const legs = [
         makeLegEntry(0, 'missing'),
         makeLegEntry(1, ownState),

@@ -1,6 +1,9 @@
 // Tests a mirror with one slow or stalled leg. Reads move to the other leg within milliseconds,
 // lasting slowness is reported, and the optional `slowLeg` policy ejects the leg. While the mirror
 // avoids a leg, it sends its own probe reads to find out when the leg has recovered.
+//
+// A stalled device holds back its bios until `release`. The policy `{ times, ms }` ejects a leg
+// whose latency has been at least `times` times that of the fastest leg for `ms` milliseconds.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { IoOrigin } from '../../../core/block/buffer-ref.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
@@ -52,8 +55,8 @@ it('times out a read on a stalled leg early, and sends later reads to the other 
   advanceTime(10);
   expect(pending.errno).toBe(-1);
   advanceTime(20);
-  // The stalled device may still write to the buffer, so the client's layer must retry with another
-  // buffer.
+  // The stalled device may still write to the buffer, so the mirror cannot retry with that buffer.
+  // The layer that submitted the read must retry with another one.
   expect(pending.errno).toBe(ERRNO.ETIMEDOUT);
   expect([read().errno, read().errno]).toEqual([0, 0]);
   expect(mirror.legs.map(({ state }) => state)).toEqual(['in-sync', 'in-sync']);

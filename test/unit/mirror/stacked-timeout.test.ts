@@ -16,9 +16,10 @@ import { makeLegOptions, createMirror } from '../../support/fakes/mirror.ts';
 const SECTORS = 256;
 
 /**
- * Builds the mirror `upper` on `lower` and disk c, and `lower` on disks x and y. Both mirrors
- * prefer their first leg, so reads go to x, which is stalled. The first byte of each sector is its
- * number. The returned `timeOutX` advances the clock until `lower` ejects x.
+ * Builds the mirror `upper` on `lower` and disk c, and `lower` on disks x and y. `stateOfC` is the
+ * initial state of c as a leg. Only `lower` is started. Both mirrors prefer their first leg, so
+ * reads go to x, which is stalled. The first byte of each sector is its number. The returned
+ * `timeOutX` advances the clock until `lower` ejects x.
  */
 function createFixture(stateOfC: LegState) {
   const loop = createManualLoop();
@@ -88,7 +89,8 @@ it('does not complete a client read successfully while a late read can still ove
   upper.map(bio);
   runUntilIdle(loop);
   timeOutX();
-  // The owner of the buffer sees that it is pinned, and is expected to retry with another buffer.
+  // The buffer is pinned, which means that a device may still write to it. The owner of the buffer
+  // is expected to retry with another buffer.
   expect(errno).toBe(ERRNO.ETIMEDOUT);
   expect(bio.bufferRef.isPinned).toBe(true);
   expect(upper.legs[0]?.state).toBe('in-sync');

@@ -23,8 +23,10 @@ const [WRITTEN, BUSY] = [2 * REGION_SECTORS + 8, 2 * REGION_SECTORS + 100];
 const EMPTY = new Uint8Array(0);
 
 /**
- * Returns a mirror with a paused resync, in which only leg `b` can read ONLY_ON_B, so that `b` is
- * not ejected when it fails a flush. Sector WRITTEN holds an unflushed write of the byte 9.
+ * Returns a mirror with a paused resync, in which leg `a` cannot read ONLY_ON_B and BAD_ON_A. The
+ * mirror has so far found only the first of these errors. Leg `b` therefore holds the last copy of
+ * a region, and is not ejected when it fails a flush. Sector WRITTEN holds an unflushed write of
+ * the byte 9.
  */
 function createFixture() {
   const fixture = startFaultyFixture();
@@ -43,7 +45,8 @@ it('does not overwrite a good leg with old data from a resync source that has lo
   const { a, b, mirror, submit, read, write, loseCache, runResync, states } = createFixture();
   const [endFlush, failFlush] = [interceptNext(a, REQ_OP.FLUSH), interceptNext(b, REQ_OP.FLUSH)];
   const eights = new Uint8Array(512).fill(8);
-  // Keep a write in flight in both damaged regions, so that their repairs have to wait.
+  // Keep a write in flight in each region that has a bad sector on `a`, so that the repairs of
+  // these regions have to wait.
   const endOther = interceptNext(a, REQ_OP.WRITE);
   const other = submit(REQ_OP.WRITE, ONLY_ON_B + 1, eights);
   const endWrite = interceptNext(a, REQ_OP.WRITE);
@@ -112,7 +115,8 @@ it('returns data that stays stable if both legs fail a flush while the read is i
   expect([read(WRITTEN), read(WRITTEN)]).toEqual([returned, returned]);
 });
 
-// The simulator checks that such a leg is not read either (remote profile, seed 580).
+// The simulator (test/sim, remote profile, seed 580) checks the related rule that the mirror does
+// not read from a leg whose failed FLUSH has not been handled yet.
 it('treats a successful FUA write as failed on a leg that failed a FLUSH which is still pending', () => {
   const { a, b, mirror, submit, write, states } = startFaultyFixture();
   expect(write(0, 9)).toBe(0);

@@ -1,6 +1,10 @@
 // Tests the mirror state file, which holds two copies of a superblock for the whole mirror and is
 // overwritten in place. Also tests `RollbackGuardStore`, which copies the legs' superblock updates
 // to that file so that the next assembly can detect rolled-back legs.
+//
+// An update is one version of the superblock, and each update has a higher sequence number than the
+// one before. A rolled-back leg is one that was restored from an old image. The `lost` flag of an
+// update records that a flush failed on all in-sync legs.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { STATE_FILE_BYTES, SUPERBLOCK_BYTES } from '../../../core/mirror/format/layout.ts';
@@ -18,7 +22,11 @@ import { makeSuperblock } from './superblock-builders.ts';
 
 const UPDATE: SuperblockUpdate = { generation: 1, clean: false, lost: false, legs: [] };
 
-/** Returns an in-memory state file, with helpers to write a superblock and inspect both copies. */
+/**
+ * Returns an in-memory device for the state file, with two helpers. `readSequences` inspects both
+ * superblock copies. `write` starts writing a superblock with the given sequence number, and
+ * returns a result whose errno is -1 until the write completes.
+ */
 function createFixture() {
   const loop = createManualLoop();
   const device = new MemoryDevice({ loop, sectors: STATE_FILE_BYTES / 512, name: 'file' });
@@ -68,10 +76,14 @@ describe('MirrorStateFile', () => {
 
 describe('RollbackGuardStore', () => {
   /**
-   * Returns a guard around a fake store for the legs' superblocks. That store fails with its
-   * `errno`, or writes the next sequence number with the overrides in `next`. `observedSequences`
-   * collects the sequence number in the file at each commit to the legs. `record` commits an update
-   * and returns the errno.
+   * Returns a `RollbackGuardStore` (`guard`) that wraps `legStore`, a fake store for the
+   * superblocks on the legs.
+   *
+   * - If `legStore.errno` is nonzero, each commit fails with that errno. Otherwise, the commit
+   *   produces a superblock with the next sequence number and the overrides in `legStore.next`.
+   * - `observedSequences` collects the highest sequence number in the state file at the time of
+   *   each commit to the legs.
+   * - `record` commits an update through the guard, runs the loop, and returns the errno.
    */
   function createGuardedFixture() {
     const fixture = createFixture();
@@ -105,7 +117,7 @@ describe('RollbackGuardStore', () => {
     return { ...fixture, legStore, guard, record, observedSequences };
   }
 
-  it('writes the file after the legs: at once if the membership changes, otherwise every 12th update', () => {
+  it('writes the file after the legs: for every 12th update, and at once when the clean flag changes', () => {
     const { readSequences, legStore, record, observedSequences } = createGuardedFixture();
     for (let i = 0; i < 30; i += 1) expect(record()).toBe(0);
     expect([...new Set(observedSequences)]).toEqual([0, 1, 13, 25]);

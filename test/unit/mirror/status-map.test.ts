@@ -1,6 +1,7 @@
-// Tests `formatStatusMap`, which draws a mirror's regions as a line of at most `cells` characters.
-// Every character but the last covers the same number of regions. "x" means that a region is out of
-// sync on some leg, and "." that all are in sync.
+// Tests `formatStatusMap`, which draws a mirror's regions (its fixed-size units of resync) as a
+// line of at most `cells` characters. Every character but the last covers the same number of
+// regions. "x" means that one of these regions is out of sync on some leg, and "." that all are in
+// sync. A leg that another leg is replacing does not count.
 import { formatStatusMap } from '../../../core/mirror/status-map.ts';
 import type { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { createManualLoop } from '../../support/fakes/manual-loop.ts';

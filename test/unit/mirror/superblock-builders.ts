@@ -2,6 +2,10 @@
  * Builds superblocks and their parts for tests, with predictable IDs and defaults that a test can
  * override. core/mirror/format.md describes the fields. An incarnation is one activation of a
  * mirror, and a superblock stores its ID in `run`.
+ *
+ * An update is one version of the superblock, numbered by `sequence`. The generation is a counter
+ * that increases at each activation and each change of a leg's state. A region is the range that
+ * one bitmap entry covers.
  */
 
 import type { LegState } from '../../../core/mirror/legs/leg.ts';
@@ -15,7 +19,10 @@ export const makeUuid = (n: number): string =>
 /** Returns `n` as an incarnation ID of 16 hexadecimal digits. */
 export const makeIncarnationId = (n: number): string => n.toString(16).padStart(16, '0');
 
-/** Returns a leg table entry without errors or flags, whose UUID and name derive from `slot`. */
+/**
+ * Returns the entry for leg number `slot` in a superblock's list of legs. The entry has no errors
+ * or flags, and its UUID and name derive from `slot`. `overrides` replaces any field.
+ */
 export function makeLegEntry(
   slot: number,
   state: LegState,
@@ -39,8 +46,9 @@ export function makeLegEntry(
 }
 
 /**
- * Returns the superblock of leg `slot` in a running mirror with two in-sync legs, 1000 data sectors
- * and 8 sectors per region.
+ * Returns the superblock of leg number `slot` in a running mirror with two in-sync legs, 1000 data
+ * sectors and 8 sectors per region. The superblock is update 10 (`sequence`) of incarnation 1, at
+ * generation 5. `overrides` replaces any field.
  */
 export function makeSuperblock(slot: number, overrides: Partial<Superblock> = {}): Superblock {
   return {

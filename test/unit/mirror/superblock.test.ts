@@ -18,13 +18,15 @@ import { makeLegEntry, makeUpdateId, makeSuperblock } from './superblock-builder
 
 const STATES = ['in-sync', 'resyncing', 'failed', 'missing', 'stale'] as const;
 /**
- * Encodes the default superblock of leg 1, on a device of 2000 sectors, with `overrides` applied.
+ * Returns a buffer that holds, from byte 512, the default superblock of leg 1 with `overrides`
+ * applied. The default superblock describes a device of 2000 sectors.
  */
 const encode = (overrides: Partial<Superblock> = {}): Uint8Array => {
   const bytes = new Uint8Array(SUPERBLOCK_BYTES + 512);
   encodeSuperblock(makeSuperblock(1, overrides), bytes, 512);
   return bytes;
 };
+/** Decodes the superblock at byte 512, as if it had been read from a device of `deviceSectors`. */
 const decode = (bytes: Uint8Array, deviceSectors = 2000) =>
   decodeSuperblock(bytes, 512, deviceSectors);
 
@@ -98,7 +100,12 @@ describe('a superblock', () => {
     );
   });
 
-  /** Overwrites the length field of the first leg's long name, and recomputes the checksum. */
+  /**
+   * Overwrites the field that holds the length of the first leg's full name, recomputes the
+   * checksum, and returns the modified `bytes`. A length of 0 imitates an older version, which
+   * stored only the first 48 bytes of a name. The field is at byte 38 of the leg table, which
+   * starts at byte 512 of the superblock. The checksum is at byte 8.
+   */
   const withLongNameLength = (bytes: Uint8Array, length: number): Uint8Array => {
     const view = new DataView(bytes.buffer);
     view.setUint16(512 + 512 + 38, length, true);
@@ -130,7 +137,7 @@ describe('a superblock', () => {
   });
 
   it.each(['none', 'majority', { fromSlot: 63 }] as const)(
-    'stores a scrub checkpoint with repair mode %j',
+    'stores a scrub checkpoint with repair mode %j, and drops one that is out of range',
     (repair) => {
       const counts = { mismatchedSectors: 2 ** 40, repairedSectors: 3, unreadableSectors: 4 };
       const progress = {
@@ -154,7 +161,7 @@ describe('a superblock', () => {
     },
   );
 
-  it('is invalid after a bit flip or a torn write', () => {
+  it('is invalid after a flip of any of a sample of bits, and after a torn write', () => {
     const good = encode();
     for (let bit = 8 * 8; bit < SUPERBLOCK_BYTES * 8; bit += 97) {
       const bytes = good.slice();

@@ -2,6 +2,9 @@
 // apply to only one host. The first host must notice the second host's superblock and stop writing.
 // Both hosts are mirrors on the same in-memory legs, and assigning `fixture.mirror` selects the
 // host that receives the requests.
+//
+// `write` and `read` of the fixture take a region number and return the errno. `submitted` lists
+// the bios that the legs received, and `start([0])` starts another mirror on leg 0 alone.
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { BlockDevice, RemoteControl } from '../../../core/block/device.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
@@ -12,7 +15,10 @@ import { NativeFixture } from './native-fixture.ts';
 /** Longer than the interval at which a mirror that is being written refreshes its superblock. */
 const SUPERBLOCK_REFRESH_MS = 15_000;
 
-/** Starts a second mirror on the legs of a running one. `fixture.mirror` is the second mirror. */
+/**
+ * Starts a mirror and writes to it, and then starts a second mirror on the same legs without
+ * stopping the first. `fixture.mirror` is the second mirror.
+ */
 function startTwice(): {
   readonly fixture: NativeFixture;
   readonly first: NativeFixture['mirror'];
@@ -64,7 +70,8 @@ it('detects a takeover even if the other host started with only one of the legs'
   expect(fixture.write(3)).toBe(0);
   fixture.advanceTime(SUPERBLOCK_REFRESH_MS);
   expect(getMirrorStatus(first).state).toBe('failed');
-  // The write that the other host acknowledged is on both legs after the next start.
+  // The write that the other host acknowledged (the byte 7 in region 2, at 8 sectors per region) is
+  // on both legs after the next start.
   fixture.reAddsStaleLegs = true;
   fixture.start();
   for (const leg of fixture.legs) expect(at([...fixture.readImage(leg)], 2 * 8 * 512)).toBe(7);

@@ -4,6 +4,10 @@
 // The fixture (faulty-fixture.ts) is a mirror of 32 regions on the in-memory legs `a` and `b`, in
 // which every byte starts as 7. `read` returns the first byte of a sector or a negated errno, and
 // `write` and `flush` return the errno.
+//
+// A mirror "is broken" while it cannot serve I/O. An event is a notification for the operator. In a
+// `leg-failed` event, `isKept` means that the leg stays in the mirror. The fourth argument of
+// `reAddLeg` is true for a resync of only the out-of-sync regions, and false for a full resync.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { failLeg, reAddLeg } from '../../../core/mirror/legs/membership.ts';
 import type { Leg } from '../../../core/mirror/legs/leg.ts';
@@ -28,18 +32,21 @@ function reconnect(device: MemoryDevice): void {
 }
 
 describe('a mirror whose legs are all unreachable', () => {
-  it.each([0, 1])('keeps both legs, and serves reads when only leg %i returns', (returningLeg) => {
-    const { a, b, read, write, states } = startFaultyFixture();
-    expect(write(0, 8)).toBe(0);
-    disconnect(a);
-    disconnect(b);
-    for (let i = 0; i < 5; i += 1) expect(read(i * REGION_SECTORS)).toBe(-ERRNO.ENOTCONN);
-    expect(states()).toBe('in-sync in-sync');
-    reconnect(at([a, b], returningLeg));
-    expect([read(0), read(0)]).toEqual([8, 8]);
-    expect([read(REGION_SECTORS), read(REGION_SECTORS)]).toEqual([7, 7]);
-    expect(states()).toBe(returningLeg === 0 ? 'in-sync failed' : 'failed in-sync');
-  });
+  it.each([0, 1])(
+    'keeps both legs until leg %i returns, then reads from that leg and ejects the other',
+    (returningLeg) => {
+      const { a, b, read, write, states } = startFaultyFixture();
+      expect(write(0, 8)).toBe(0);
+      disconnect(a);
+      disconnect(b);
+      for (let i = 0; i < 5; i += 1) expect(read(i * REGION_SECTORS)).toBe(-ERRNO.ENOTCONN);
+      expect(states()).toBe('in-sync in-sync');
+      reconnect(at([a, b], returningLeg));
+      expect([read(0), read(0)]).toEqual([8, 8]);
+      expect([read(REGION_SECTORS), read(REGION_SECTORS)]).toEqual([7, 7]);
+      expect(states()).toBe(returningLeg === 0 ? 'in-sync failed' : 'failed in-sync');
+    },
+  );
 
   it('is no longer broken once a FLUSH reaches one leg', () => {
     const { a, b, mirror, write, flush } = startFaultyFixture();
@@ -79,6 +86,10 @@ describe('a mirror whose legs are all unreachable', () => {
   });
 });
 
+/**
+ * Fails leg 1 (device `b`) as an operator would, runs the loop until it is idle, and returns the
+ * leg.
+ */
 function failSecondLeg(mirror: MirrorDevice): Leg {
   const leg = at(mirror.legs, 1);
   expect(failLeg(mirror, leg, () => undefined)).toBe(true);

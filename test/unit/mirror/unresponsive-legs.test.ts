@@ -3,6 +3,10 @@
 //
 // The fixture is a mirror on the in-memory legs `a` and `b`, with a manual clock and a leg timeout
 // of 30 seconds. An errno of -1 means that a request is still pending.
+//
+// A stalled device holds back its bios until `release`. A mirror "is broken" while it cannot serve
+// I/O. An event is a notification for the operator. In a `leg-failed` event, `isKept` means that
+// the leg stays in the mirror.
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { BlockDevice, RemoteControl } from '../../../core/block/device.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
@@ -31,7 +35,10 @@ class FakeRemote implements RemoteControl {
   }
 }
 
-/** Starts a mirror on two fake remote legs, and discards the events from its start. */
+/**
+ * Starts a mirror on two fake remote legs, and discards the events from its start. `servers` holds
+ * the `FakeRemote` of each leg, and `states` returns the leg states as users see them.
+ */
 function createFixture() {
   const servers: FakeRemote[] = [];
   const fixture = startFaultyFixture({ prepare: (device) => servers.push(new FakeRemote(device)) });
@@ -44,7 +51,8 @@ function createFixture() {
 
 it('keeps requests waiting while both legs hang, and completes them when the legs recover', () => {
   const { a, b, submit, advanceSeconds, states, mirror, events, servers } = createFixture();
-  // Without this flag, the remote devices would fail the requests after their own timeout.
+  // The mirror sets `isTimeoutDeferred` on its remote legs, which would otherwise fail the requests
+  // after their own timeout.
   expect(servers.map(({ isTimeoutDeferred }) => isTimeoutDeferred)).toEqual([true, true]);
   a.stall();
   b.stall();

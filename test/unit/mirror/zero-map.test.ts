@@ -43,8 +43,9 @@ class SparseDevice extends MemoryDevice implements Required<Pick<ExtentSource, '
 }
 
 /**
- * Queries the first 4.5 GiB of a leg. Returns the device and the resulting extents as [sectors,
- * flags].
+ * Queries the first 4.5 GiB of a leg on a new `SparseDevice`, and asserts that the query finishes
+ * exactly once with nothing left in flight. `onQuery` is called before the device answers each
+ * part. Returns the device and the resulting extents as [sectors, flags].
  */
 function queryAll(onQuery: (leg: Leg) => void = () => undefined): {
   readonly device: SparseDevice;

@@ -1,7 +1,12 @@
-// Tests the connections (links) of a remote leg: which server changes make a reconnect
-// incompatible, how idle connections are replaced, and late send completions. RemoteFixture lets
-// the test play the NBD server. A closed connection is "fenced" once none of its requests can take
-// effect any more.
+// Tests the connections (links) of a remote leg, which is an NBD client: which server changes make
+// a reconnect incompatible, how idle connections are replaced, and late send completions. The last
+// argument of `findIncompatibleChange` is the number of connections.
+//
+// RemoteFixture lets the test act as the NBD server. A closed connection is "fenced" once none of
+// its requests can take effect any more, and the test reports this with `fenced(N)`. `hostCalls`
+// lists the device's unanswered requests to open or fence connection N, as "connect N" or "fence
+// N". Each `tick` is one second, and a request fails with ETIMEDOUT (110) after 8 seconds. An
+// undefined errno means that a request is still pending.
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { COMMAND, TRANSMISSION_FLAG } from '../../../core/nbd/proto.ts';
 import { findIncompatibleChange } from '../../../core/remote/capabilities.ts';
@@ -14,6 +19,7 @@ import {
   FakeTransport,
 } from '../../support/nbd/remote-fixture.ts';
 
+/** The interval at which `reconnectWhenIdle` checks whether the device is idle. */
 const PAUSE_MS = 10;
 const DATA = new Uint8Array(512);
 
@@ -35,7 +41,7 @@ it('accepts a server that returns with a larger export, but not with a smaller o
   ).toBe(`its size changed from ${sizeBytes} to ${sizeBytes - 512} bytes`);
 });
 
-it('a server may not lose CAN_MULTI_CONN while several connections are used', () => {
+it('rejects the loss of CAN_MULTI_CONN only if several connections are used', () => {
   const { transmissionFlags } = DEFAULT_SERVER_INFO;
   const single = {
     ...DEFAULT_SERVER_INFO,
@@ -98,8 +104,9 @@ it('reconnects a device that has timed out without waiting for a flush', () => {
 });
 
 /**
- * A transport that collects outgoing data only if `mayGather` is set, and leaves the send
- * completion to the test.
+ * A transport that, when the link has data to send, collects (gathers) that data only if
+ * `mayGather` is set. The transport never reports the data as sent, so the test must call
+ * `link.onSent`.
  */
 class DeferredSendWire extends FakeTransport {
   mayGather = false;
@@ -110,9 +117,9 @@ class DeferredSendWire extends FakeTransport {
 }
 
 describe('a link whose send completion arrives late', () => {
-  it('accepts a new request while it handles the send completion', () => {
-    // The server supports FLUSH but not FUA, so a FUA write is followed by a FLUSH once the write
-    // has completed.
+  it('sends the FLUSH for an answered FUA write while it handles the send completion', () => {
+    // The server supports FLUSH but not FUA (0x5 is HAS_FLAGS and SEND_FLUSH), so a FUA write is
+    // followed by a FLUSH once the write has completed.
     const fixture = new RemoteFixture({ transmissionFlags: 0x5 }, 1);
     fixture.transport().link.onClosed('replaced by a link with deferred sends');
     fixture.fenced(0);

@@ -1,10 +1,19 @@
-// Tests how RemoteDevice, the block device of a remote leg, handles lost connections and timeouts
-// (see core/remote/README.md): what it resends, when it fails, and when it recovers.
+// Tests how RemoteDevice, the NBD client behind a remote leg, handles lost connections and timeouts
+// (see core/remote/README.md): what it resends, when it fails, and when it recovers. The device
+// fails if a lost connection may have cost it unflushed writes. `onWritersGone` tells the device
+// that all clients which wrote data have disconnected. While `isTimeoutDeferred` is set, requests
+// wait for up to four timeouts, or until `abort`.
 //
-// RemoteFixture lets the test act as the NBD server, with one fake transport per connection slot.
-// Each `tick` is one second, and the timeout is 8 s. `fenced` reports that no request of
-// a closed connection can take effect any more. A new connection is verified with reads before it
-// is used.
+// RemoteFixture lets the test act as the NBD server. Its arguments are overrides for the handshake,
+// the number of connections, and whether to answer the device's initial FLUSH. A slot is the index
+// of a connection, and each slot has a fake transport. `fenced` reports that no request of a closed
+// connection can take effect any more. `hostCalls` lists the device's unanswered requests to open
+// or fence a connection. Before using a new connection, the device verifies with reads that the
+// server still has the expected data. `connect(slot, false)` leaves these reads to the test.
+//
+// Each `tick` is one second, and the timeout is 8 s. An undefined errno means that a request is
+// still pending. The transmission flags 0x1 describe a server without FLUSH, and the NBD errors 22
+// and 108 are EINVAL and ESHUTDOWN.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { ZeroQuery } from '../../../core/block/extent.ts';
@@ -140,7 +149,7 @@ describe('a remote device', () => {
     expect(fixture.transport(1 - slot).takeRequestTypes()).toEqual([COMMAND.READ]);
   });
 
-  it('verifies a new connection only after a FLUSH that an older one sent since it arrived', () => {
+  it('verifies a new connection only after an older one has completed a FLUSH that was sent later', () => {
     const fixture = new RemoteFixture({}, 3);
     for (const slot of [1, 2]) {
       fixture.transport(slot).link.onClosed('gone');
@@ -209,7 +218,7 @@ describe('a remote device', () => {
     expect(write.errno).toBe(ERRNO.ETIMEDOUT);
   });
 
-  it('times out eventually even if the timeout is deferred', () => {
+  it('times out after four timeouts even if the timeout is deferred', () => {
     const fixture = new RemoteFixture();
     fixture.device.isTimeoutDeferred = true;
     const read = fixture.submit(REQ_OP.READ, 0, 1);
@@ -253,8 +262,8 @@ describe('a remote device', () => {
 
   describe('when queried for zero ranges', () => {
     /**
-     * Encodes a final BLOCK_STATUS chunk from 32-bit words: the context ID, then the length and
-     * flags of each extent.
+     * Encodes a final BLOCK_STATUS chunk from 32-bit words: the context ID, then the length in
+     * bytes and the flags of each extent. Flag 1 is HOLE, and flag 2 is ZERO.
      */
     function statusChunk(request: RequestHeader, ...words: readonly number[]): Uint8Array {
       const payload = new DataView(new ArrayBuffer(4 * words.length));
@@ -263,8 +272,9 @@ describe('a remote device', () => {
     }
 
     /**
-     * Starts a query, and returns a getter for its result as [start, end, ...] in sectors, or
-     * undefined while pending.
+     * Asks the device which parts of a range read as zeros, and runs the loop. Returns a getter for
+     * the zero ranges as [start, end, ...] in sectors, with exclusive ends. The getter returns
+     * undefined while the query is pending.
      */
     function queryZeroes(
       fixture: RemoteFixture,

@@ -2,6 +2,12 @@
 // digests (fingerprints) of some durable sectors, and reads those sectors back on each new
 // connection. A mismatch makes the device stale. RemoteFixture lets the test act as the NBD server,
 // whose data is `content`.
+//
+// A stale device fails permanently with ESTALE. `fenced` reports that no request of a closed
+// connection can take effect any more. `hostCalls` lists the device's unanswered requests to open
+// or fence a connection. Each `tick` is one second, and the timeout is 8 seconds. The arguments of
+// RemoteFixture are overrides for the handshake, the number of connections, whether to answer the
+// initial FLUSH, a function that initializes `content`, and saved fingerprints.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import { BioVec } from '../../../core/block/bio.ts';
@@ -11,7 +17,7 @@ import { Digest } from '../../../core/remote/digest.ts';
 import { RemoteFixture } from '../../support/nbd/remote-fixture.ts';
 
 describe('a digest', () => {
-  it('is independent of how the bytes are split, and changes with any byte in its range', () => {
+  it('is independent of how the bytes are split, and changes with a bit flip only within its range', () => {
     const prng = new Prng(7);
     const bytes = Uint8Array.from({ length: 600 }, () => prng.below(256));
     const computeDigest = (cuts: readonly number[], source = bytes): Digest => {
@@ -53,6 +59,7 @@ function write(fixture: RemoteFixture, sector: number, flags: number = REQ_FLAG.
   fixture.run();
 }
 
+/** Submits a FLUSH and acknowledges it as the server. */
 function flush(fixture: RemoteFixture): void {
   fixture.submit(REQ_OP.FLUSH);
   fixture.transport().reply(fixture.transport().takeRequest());
@@ -61,6 +68,8 @@ function flush(fixture: RemoteFixture): void {
 
 /**
  * Drops the connection, reconnects, and returns the errno of a READ that was submitted in between.
+ * The server answers the verification reads from `content`, and then answers the READ unless the
+ * device has failed.
  */
 function reconnectAndRead(fixture: RemoteFixture): number | undefined {
   fixture.transport().link.onClosed('gone');

@@ -1,12 +1,19 @@
-// Tests that a remote leg bounds the unflushed data on its server, because the duration of a FLUSH
-// grows with that amount. RemoteFixture lets the test act as the NBD server.
+// Tests that a remote leg (an NBD client) bounds the unflushed data on its server. The duration of
+// a FLUSH grows with that amount, and a long FLUSH could time out on a healthy server.
+// RemoteFixture lets the test act as the NBD server. Each `tick` is one second, and the request
+// timeout is 8 seconds. An undefined errno means that a request is still pending.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { COMMAND } from '../../../core/nbd/proto.ts';
 import { RemoteFixture } from '../../support/nbd/remote-fixture.ts';
 
+/** 32 MiB, which is half of the export and equals the initial limit on unflushed data. */
 const HALF_SECTORS = 2 ** 16;
 
+/**
+ * Submits a WRITE_ZEROES of 32 MiB at `sector`, acknowledges it as the server, and returns its
+ * errno.
+ */
 function writeZeroes(fixture: RemoteFixture, sector: number): number | undefined {
   const zeroes = fixture.submit(REQ_OP.WRITE_ZEROES, sector, HALF_SECTORS);
   fixture.transport().reply(fixture.transport().takeRequest());
@@ -32,7 +39,7 @@ describe('the writeback limiter', () => {
     expect(throttled.errno).toBe(0);
   });
 
-  it('never delays a FLUSH or a FUA write', () => {
+  it('does not delay a FLUSH or a FUA write after the limit is reached', () => {
     const fixture = new RemoteFixture({ sizeBytes: 2 ** 26 });
     writeZeroes(fixture, 0);
     const [flush] = fixture.transport().takeRequests();

@@ -1,7 +1,11 @@
 /*
  * Tests the latency histogram and the I/O counters of core/stats. Latencies are recorded in
- * milliseconds and reported in microseconds. `IoStats.record` takes the operation, the number of
- * sectors, the latency and the errno.
+ * milliseconds and reported in whole microseconds. The histogram has eight buckets per power of
+ * two, and covers 0 to 2^31 - 1 microseconds.
+ *
+ * `IoStats.record` takes the operation, the number of 512-byte sectors, the latency and the errno
+ * (0 for success, 5 for EIO). A `StatsWindow` reports the number and the latency of the reads and
+ * writes that were recorded since the window was created or restarted.
  */
 
 import { Prng } from '../../../core/base/prng.ts';
@@ -17,7 +21,7 @@ import { toIoReport } from '../../../core/stats/report.ts';
 import { StatsWindow } from '../../../core/stats/window.ts';
 
 describe('a histogram', () => {
-  it('maps each latency to the bucket whose bounds contain it', () => {
+  it('maps each latency below 5000 us to the bucket that contains it, and has a bucket for the maximum', () => {
     for (let us = 0; us < 5000; us += 1) {
       const bucket = getBucketIndex(us);
       expect(bucketStartUs(bucket)).toBeLessThanOrEqual(us);
@@ -26,7 +30,7 @@ describe('a histogram', () => {
     expect(getBucketIndex(2 ** 31 - 1)).toBeLessThan(BUCKETS);
   });
 
-  it('overestimates quantiles by at most one eighth, and never underestimates them', () => {
+  it('estimates quantiles at most 1 us too low, and at most one eighth plus 1 us too high', () => {
     const prng = new Prng(1);
     const histogram = new Histogram();
     const samples: number[] = [];
@@ -39,12 +43,13 @@ describe('a histogram', () => {
     for (const ratio of [0.5, 0.9, 0.99, 0.999, 1]) {
       const exact = samples[Math.ceil(samples.length * ratio) - 1] ?? 0;
       const estimate = histogram.quantileUs(ratio);
+      // The conversion to milliseconds and back can round a sample down by 1 us.
       expect(estimate).toBeGreaterThanOrEqual(exact - 1);
       expect(estimate).toBeLessThanOrEqual(exact * 1.125 + 1);
     }
   });
 
-  it('reports 0 when empty, and clamps negative and huge latencies', () => {
+  it('reports a median of 0 when empty, counts a negative and a huge latency, and clamps the huge one', () => {
     const histogram = new Histogram();
     expect(histogram.quantileUs(0.5)).toBe(0);
     histogram.record(-1);
@@ -55,7 +60,7 @@ describe('a histogram', () => {
 });
 
 describe('I/O counters', () => {
-  it('count requests, bytes and errors separately for each operation', () => {
+  it('report requests, errors, successful bytes and latency per operation, with null latency if unused', () => {
     const stats = new IoStats();
     stats.record(REQ_OP.READ, 8, 1, 0);
     stats.record(REQ_OP.WRITE_ZEROES, 16, 2, 0);
@@ -67,7 +72,7 @@ describe('I/O counters', () => {
     expect(report.flush).toMatchObject({ requests: 0, meanUs: null, p50Us: null, maxUs: null });
   });
 
-  it('in a window include only the reads and writes since the window started', () => {
+  it('in a window exclude earlier requests and flushes, and count from 0 again after a restart', () => {
     const stats = new IoStats();
     for (let i = 0; i < 100; i += 1) stats.record(REQ_OP.READ, 8, 1000, 0);
     const window = new StatsWindow(stats);

@@ -1,7 +1,7 @@
 /*
  * Tests the small utilities in core/base: errno names, the 64-bit error mask, the object pool, the
- * ring buffer, the random number generator and the size helpers. The randomized tests compare each
- * structure with a simple model, and show their seed in the title.
+ * ring buffer, the random number generator and the size helpers. The tests of the error mask and
+ * the ring buffer compare random operations with a simple model, and show their seed in the title.
  */
 
 import { ERRNO, errnoName } from '../../../../core/base/errno.ts';
@@ -81,7 +81,7 @@ describe('Pool', () => {
 });
 
 describe(`Ring (seed ${SEED})`, () => {
-  it('behaves as a FIFO queue for any initial capacity', () => {
+  it('behaves as a FIFO queue for initial capacities from 1 to 64', () => {
     for (const capacity of [1, 2, 8, 64]) {
       const prng = new Prng(SEED + capacity);
       const ring = new Ring<number>(capacity);

@@ -35,7 +35,7 @@ describe('UTF-8', () => {
     expect(encodeUtf8('\ud800')).toBeUndefined();
   });
 
-  it('decodes only the given range', () => {
+  it('decodes only the given range, and an empty range as an empty string', () => {
     expect(decodeUtf8(new TextEncoder().encode('abcdef'), 2, 4)).toBe('cd');
     expect(decodeUtf8(new Uint8Array(0), 0, 0)).toBe('');
   });

@@ -82,6 +82,7 @@ describe('allocation', () => {
 
 /**
  * Asserts that the slots, given as offset and length, do not overlap and lie within a 4 MiB arena.
+ * `seed` appears only in the failure message.
  */
 function expectDisjoint(allocated: ReadonlyMap<number, number>, seed: number): void {
   let end = 0;
@@ -158,13 +159,15 @@ describe('a quarantined slot', () => {
     return wait;
   }
 
-  it('is replaced ahead of the queue, because its owner may hold a lock that other slot holders need', () => {
+  it('is replaced ahead of the queue by a priority allocation, which may also wait for memory', () => {
     const loop = createManualLoop();
     const arena = new Arena(new Uint8Array(64 * KIB), loop);
     const half = arena.allocate(32 * KIB);
     const quarter = arena.allocate(16 * KIB);
     const quarantined = arena.allocate(4 * KIB);
-    // This waiter needs `half`, whose holder may be waiting for the owner of the quarantined slot.
+    // This waiter needs the memory of `half`, whose holder may be waiting for a lock that the
+    // request with the quarantined slot holds. That request must not wait behind this waiter for a
+    // new slot, or all three would deadlock.
     const big = enqueueWait(arena, 32 * KIB);
     arena.quarantine(quarantined);
     expect(arena.allocate(4 * KIB)).toBe(NO_SLOT);

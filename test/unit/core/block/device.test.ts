@@ -1,6 +1,8 @@
 /*
  * Tests two basics of the block layer: `stackLimits`, which derives the queue limits of a stacked
- * device from the devices below it, and `Loop`, which runs deferred completions in batches.
+ * device from the devices below it, and `Loop`, which runs deferred completions in batches. The
+ * loop calls `wake` on its driver to ask for a call to `run`. `run` returns the number of
+ * completions that it ran, which is 0 if it is called from inside a completion.
  */
 
 import { DEFAULT_LIMITS, stackLimits } from '../../../../core/block/limits.ts';

@@ -31,6 +31,10 @@ class Model implements RangeLockOwner {
   entries: Entry[] = [];
   private nextOrder = 0;
 
+  /**
+   * Requests a range from the real lock, and asserts that the lock grants it at once exactly if no
+   * earlier request, granted or waiting, conflicts with it.
+   */
   acquire(start: number, sectors: number, exclusive: boolean): void {
     const request = new RangeLockRequest();
     request.start = start;
@@ -45,12 +49,14 @@ class Model implements RangeLockOwner {
     expect(entry.granted).toBe(isFree);
   }
 
+  /** Called by the lock for a request that had to wait. Asserts that it was not granted before. */
   onRangeGranted(request: RangeLockRequest): void {
     const entry = this.entries.find((candidate) => candidate.request === request);
     expect(entry?.granted).toBe(false);
     if (entry !== undefined) entry.granted = true;
   }
 
+  /** Releases a request, which must have been granted, and then runs `check`. */
   release(entry: Entry): void {
     expect(entry.granted).toBe(true);
     this.entries = this.entries.filter((candidate) => candidate !== entry);
@@ -96,7 +102,7 @@ const WORKLOADS: Readonly<Record<string, Workload>> = {
   'writers only': { spanSectors: 64, maxSectors: 32, writePercent: 100 },
   'narrow and wide': { spanSectors: 2048 * 40, maxSectors: 2048 * 30, writePercent: 40 },
   'far apart, in buckets that wrap': { spanSectors: 2 ** 33, maxSectors: 4096, writePercent: 60 },
-  'at the end of the largest device': { spanSectors: 2 ** 44, maxSectors: 2048, writePercent: 60 },
+  'anywhere on the largest device': { spanSectors: 2 ** 44, maxSectors: 2048, writePercent: 60 },
 };
 
 describe(`RangeLock (seed ${SEED})`, () => {

@@ -6,6 +6,10 @@
  * no sync is in flight and the device has consumed the kernel's pending errors. The tests act as
  * the device: `results` collects the completed bios, and calling an entry of `consuming` finishes
  * consuming the errors.
+ *
+ * The flag CLEAR_ERROR declares that the sender treats all its unflushed writes as lost if the bio
+ * fails. `latch.set` reports a failed sync, and `latch.end` reports the device's own result for a
+ * bio.
  */
 
 import { ERRNO } from '../../../../core/base/errno.ts';
@@ -27,8 +31,9 @@ beforeEach(() => {
 });
 
 /**
- * Offers a bio to the latch. An admitted bio stays in flight until the test calls `latch.end`, and
- * any other bio is passed to `end` at once.
+ * Offers a new bio to the latch and returns the bio. If the latch admits the bio (lets the device
+ * execute it), the bio stays in flight until the test calls `latch.end`. Otherwise, this function
+ * calls `latch.end` at once, and the latch decides the result.
  */
 function submit(op: ReqOp, flags: number): Bio {
   const bio = Object.assign(new Bio(), { op, flags } satisfies Partial<Bio>);

@@ -1,6 +1,7 @@
 /*
- * Tests how a mapped device splits a bio that crosses target boundaries into child bios, and how it
- * combines their results.
+ * Tests how a mapped device (a block device defined by a device-mapper table) splits a bio that
+ * crosses target boundaries into child bios, and how it combines their results. The harness submits
+ * the bios. Its `turn` runs the event loop once, and `drain` runs it until all bios have completed.
  */
 
 import { ERRNO } from '../../../../core/base/errno.ts';
@@ -20,7 +21,8 @@ const TABLE = '0 10 linear a 5\n10 10 linear b 0\n20 10 linear c 7';
 const TINY_POOLS: MappedDevicePools = { splits: 1, children: 1 };
 
 /**
- * Maps TABLE onto in-memory devices that record their bios and complete them after random delays.
+ * Maps TABLE onto in-memory devices (`legs`) that record their bios and complete them after random
+ * delays, which derive from `seed`. `pools` overrides the default pool sizes of the mapped device.
  */
 function setUp(seed = 1, pools?: MappedDevicePools) {
   const loop = createManualLoop();

@@ -1,6 +1,9 @@
 /*
  * Sample device-mapper tables for parse.test.ts. Each line of a table has the form "START LENGTH
- * TARGET ARGS...", in 512-byte sectors. To test a new parsing rule, add an entry here.
+ * TARGET ARGS...", in 512-byte sectors. The targets take the same arguments as in the kernel. A
+ * device can also be an NBD URI, or `dm:NAME` for another device of the same daemon. The maximum
+ * device size is 2^44 - 1 = 17592186044415 sectors, so that byte offsets stay below 2^53. To test a
+ * new parsing rule, add an entry here.
  */
 
 /** Tables that the parser must accept, each with its canonical form. */

@@ -3,6 +3,10 @@
  * the kernel's dm-mirror, with the additional log type `native`:
  *
  *     LOG_TYPE #LOG_ARGS LOG_ARGS... #LEGS (DEVICE OFFSET)... [#FEATURES FEATURES...]
+ *
+ * The log tracks which regions (fixed-size parts of the mirror) may differ between the legs. The
+ * `core` log is kept in memory, and the `disk` log on a separate device. The `native` log is
+ * dmiod's own metadata, stored at the end of each leg or in the directory given by `external:DIR`.
  */
 
 import { splitWords } from '../../../../core/dm/args.ts';
@@ -23,6 +27,7 @@ function parse(line: string): ReturnType<typeof parseMirrorArgs> {
   return parseMirrorArgs(SECTORS, splitWords(line));
 }
 
+/** The arguments for 64 legs, which is the maximum. */
 const legs64 = Array.from({ length: 64 }, (_, i) => `/dev/leg${i} 0`).join(' ');
 
 describe('a mirror table line', () => {
@@ -138,7 +143,7 @@ describe('withMirrorLegs', () => {
     );
   });
 
-  it('can produce a line with a single leg that can be parsed again', () => {
+  it('can produce a line with a single leg, which the parser accepts', () => {
     const one = withMirrorLegs(line, [{ path: '/dev/b', startSector: 8 }]);
     expect(one).toBe('0 1048576 mirror core 2 1024 nosync 1 /dev/b 8 1 handle_errors');
     expect(withMirrorLegs(one, [{ path: '/dev/c', startSector: 0 }])).toContain(' 1 /dev/c 0 ');

@@ -1,6 +1,13 @@
 // Tests the behavior that is specific to the striped, delay, flakey and dust targets, which follow
 // the kernel's targets of the same names. test/conformance covers the behavior that all block
 // devices share.
+//
+// After "START LENGTH", the targets take these arguments:
+//
+//     striped STRIPES CHUNK_SECTORS (DEV OFFSET)...
+//     delay   DEV OFFSET MS [WRITE_DEV OFFSET MS [FLUSH_DEV OFFSET MS]]
+//     flakey  DEV OFFSET UP_SECONDS DOWN_SECONDS [#FEATURE_ARGS FEATURE_ARGS...]
+//     dust    DEV OFFSET BLOCK_BYTES
 import { ERRNO } from '../../../../core/base/errno.ts';
 import { REQ_OP } from '../../../../core/block/op.ts';
 import { TableError } from '../../../../core/dm/target.ts';
@@ -14,8 +21,10 @@ import { MemoryDevice } from '../../../support/fakes/memory-device.ts';
 const SECTORS = 64;
 
 /**
- * Maps `table` onto the in-memory devices a, b and c, with a manual clock. `target` is the table's
- * first target, and `sendMessage` sends it a message as `dmsetup message` would.
+ * Maps `table` onto the in-memory devices a, b and c (`legs`), with a manual clock. `harness`
+ * submits bios to the mapped device. `target` is the table's first target. `sendMessage` sends the
+ * target a message as `dmsetup message` would, and returns the reply, or "no messages" if the
+ * target does not support messages.
  */
 function setUp(table: string) {
   const loop = createManualLoop();
@@ -270,7 +279,7 @@ describe('dust', () => {
     await harness.expectErrno(0, 'a READ after the block', read(4));
   });
 
-  it('answers messages with the same text as the kernel', () => {
+  it('replies to messages with the same text as the kernel', () => {
     const { sendMessage } = setUp(TABLE);
     sendMessage('addbadblock', '31');
     sendMessage('addbadblock', '7');
