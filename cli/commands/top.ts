@@ -64,7 +64,7 @@ Keys:
     try {
       if (context.isJson) await printJson(context, daemon, interval, count);
       else if (isTerminal(process.stdout)) await drawScreen(daemon, interval, count);
-      else await printBlocks(context, daemon, interval, count);
+      else await printTables(context, daemon, interval, count);
     } finally {
       daemon.close();
     }
@@ -94,7 +94,7 @@ async function printJson(
  * Prints a timestamp and a table of rates for each interval, like iostat. This is the output when
  * standard output is not a terminal.
  */
-async function printBlocks(
+async function printTables(
   context: CommandContext,
   daemon: ControlConnection,
   interval: number,

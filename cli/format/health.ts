@@ -29,12 +29,12 @@ const HEALTH_COLORS: Readonly<Record<Health, Color>> = {
 };
 
 /**
- * Returns the health summary of each device that `summarizedDevices` selects, one per line. If
+ * Returns the health summary of each device that `selectSummarizedDevices` selects, one per line. If
  * there are several devices and none needs attention, returns a single line that says so. Returns
  * no lines if there are no devices.
  */
 export function formatHealthLines(devices: readonly DeviceStatus[]): Line[] {
-  const summarized = summarizedDevices(devices);
+  const summarized = selectSummarizedDevices(devices);
   if (summarized.length === 0 && devices.length > 0) {
     const text = `All devices are HEALTHY: ${describeHealthyDevices(devices)}.`;
     return [markHealth(text, 'All devices are '.length, 'HEALTHY')];
@@ -49,7 +49,7 @@ export function formatHealthLines(devices: readonly DeviceStatus[]): Line[] {
  * devices, only those that need attention do, which means that they have a warning or are degraded,
  * resyncing, inconsistent, suspended or failed.
  */
-export function summarizedDevices(devices: readonly DeviceStatus[]): readonly DeviceStatus[] {
+export function selectSummarizedDevices(devices: readonly DeviceStatus[]): readonly DeviceStatus[] {
   return devices.length === 1 ? devices : devices.filter(needsAttention);
 }
 

@@ -58,9 +58,9 @@ const ERRORS_NEEDING_EXAMPLE = new Set([
  * 4. After a parser error in `ERRORS_NEEDING_EXAMPLE`, an example of the subcommand.
  */
 export async function suggestNextStep(error: unknown, program: Command): Promise<string> {
-  const isUsage = error instanceof CommanderError;
-  if (!isUsage && !(error instanceof ControlError)) return '';
-  const exit = isUsage ? EXIT.USAGE : error.exit;
+  const isParserError = error instanceof CommanderError;
+  if (!isParserError && !(error instanceof ControlError)) return '';
+  const exit = isParserError ? EXIT.USAGE : error.exit;
   const typed = program.args.join(' ').trim();
   const corrected = COMMAND_REWRITES.reduce(
     (line, [from, to]) => line.replace(from, to),
@@ -69,14 +69,14 @@ export async function suggestNextStep(error: unknown, program: Command): Promise
   if (corrected !== typed && (exit === EXIT.USAGE || exit === EXIT.NOT_FOUND)) {
     return `. Did you mean: dmio ${corrected}`;
   }
-  const refusal = isUsage ? undefined : error.refusal;
+  const refusal = isParserError ? undefined : error.refusal;
   // The first leg of a new mirror is the source of the initial resync, so `--force` would keep the
   // data on that leg. To start with an empty mirror, the user has to erase the leg's filesystem
   // signature.
   if (refusal?.code === 'leg-has-data' && refusal.isSource) {
     return `. To erase the existing data instead, run: wipefs -a ${shellQuote(refusal.leg)}`;
   }
-  if (!isUsage) return suggestFromStatus(error, program);
+  if (!isParserError) return suggestFromStatus(error, program);
   return ERRORS_NEEDING_EXAMPLE.has(error.code)
     ? `. Example: ${getFirstExample(findSubcommand(program))}`
     : '';

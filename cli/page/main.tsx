@@ -8,7 +8,7 @@
 import { render } from 'preact';
 import { useEffect, useState } from 'preact/hooks';
 import type { DeviceDetails, DeviceStatus } from '../../core/control/status.ts';
-import { formatHealthLines, summarizedDevices } from '../format/health.ts';
+import { formatHealthLines, selectSummarizedDevices } from '../format/health.ts';
 import { CockpitClient } from './cockpit.ts';
 import { Device } from './device.tsx';
 import { SharedPoll } from './shared-poll.ts';
@@ -87,7 +87,7 @@ function Page() {
     addEventListener('hashchange', () => setUrlDevice(getDeviceFromUrl()));
   }, []);
   const healthLines = devices === null ? [] : formatHealthLines(devices).map(plainText);
-  const summarized = new Set(summarizedDevices(devices ?? []));
+  const summarized = new Set(selectSummarizedDevices(devices ?? []));
   const openDetails = details.find(({ name }) => name === open) ?? null;
   return (
     <>

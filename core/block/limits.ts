@@ -93,6 +93,6 @@ export function toFlushErrno(errno: number): number {
  * Returns true if `errno` is an ENOSPC that affects only the failed write, and not any earlier
  * writes. That is every ENOSPC, unless `limits` is given and has `flushMayReturnEnospc` set.
  */
-export function isWriteOnlyEnospc(limits: QueueLimits | undefined, errno: number): boolean {
+export function isEnospcWithoutLoss(limits: QueueLimits | undefined, errno: number): boolean {
   return errno === ERRNO.ENOSPC && limits?.flushMayReturnEnospc !== true;
 }

@@ -121,7 +121,10 @@ export function createMirrorTargetType(build: BuildMirror): TargetType {
     parse(startSector, sectors, words) {
       const args = parseMirrorArgs(sectors, words);
       const legs = args.legs.map((leg) => ({ ...leg, sectors, writable: true }));
-      const devices: readonly DeviceReference[] = [...legs, ...logReferences(sectors, args)];
+      const devices: readonly DeviceReference[] = [
+        ...legs,
+        ...listLogDeviceReferences(sectors, args),
+      ];
       const config = { type, startSector, sectors, args };
       return {
         type,
@@ -263,7 +266,7 @@ function parseExternalDir(externalArg: string): string {
  * Returns the range of the log device that a `disk` log needs, or an empty list for the other log
  * types.
  */
-function logReferences(
+function listLogDeviceReferences(
   sectors: number,
   { logDevice, regionSectors }: MirrorArgs,
 ): readonly DeviceReference[] {

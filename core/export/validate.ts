@@ -61,7 +61,7 @@ export function validateRequest(
     return REJECTION.TOO_LONG;
   return isWithinExport(target, header.offset, header.lengthBytes)
     ? REJECTION.NONE
-    : isWrite(header.type)
+    : failsWithEnospcPastEnd(header.type)
       ? REJECTION.WRITE_PAST_END
       : REJECTION.READ_PAST_END;
 }
@@ -98,6 +98,6 @@ function hasPayload(type: number): boolean {
  * Returns true if the command fails with ENOSPC beyond the end of the export. TRIM, like READ, gets
  * EINVAL.
  */
-function isWrite(type: number): boolean {
+function failsWithEnospcPastEnd(type: number): boolean {
   return type === COMMAND.WRITE || type === COMMAND.WRITE_ZEROES;
 }

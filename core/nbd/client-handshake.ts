@@ -222,7 +222,7 @@ export class ClientHandshake {
       this.buffer.set(bytes.subarray(at, at + count), this.receivedBytes);
       this.receivedBytes += count;
       at += count;
-      while (this.receivedBytes === this.expectedBytes && this.isOpen) this.step();
+      while (this.receivedBytes === this.expectedBytes && this.isParsing) this.step();
     }
     return at - start;
   }
@@ -237,7 +237,7 @@ export class ClientHandshake {
   }
 
   /** True while the handshake parses input. False in TLS, TRANSMISSION and CLOSED. */
-  private get isOpen(): boolean {
+  private get isParsing(): boolean {
     return !INACTIVE_STATES.has(this.currentState);
   }
 
@@ -300,7 +300,7 @@ export class ClientHandshake {
    */
   private sendFirstOption(): void {
     if (this.writer === undefined) {
-      this.sendStructuredReply();
+      this.requestStructuredReplies();
       return;
     }
     this.sendOption(OPTION.WRITER, encodeWriter(this.writer));
@@ -316,14 +316,14 @@ export class ClientHandshake {
   private onWriter(lengthBytes: number): void {
     const type = this.replyType;
     if (type === REPLY.ACK) this.owner = null;
-    if (type === REPLY.ACK || type === REPLY.ERR_UNSUP) this.sendStructuredReply();
+    if (type === REPLY.ACK || type === REPLY.ERR_UNSUP) this.requestStructuredReplies();
     else if (type === REPLY.ERR_TLS_REQD) this.fail(TLS_REQUIRED);
     else if (isErrorReply(type)) this.refuseExport(lengthBytes);
     else this.fail(`unexpected reply ${getConstantName(REPLY, type)} to WRITER`);
   }
 
   /** Sends the STRUCTURED_REPLY option, which asks the server to use structured replies. */
-  private sendStructuredReply(): void {
+  private requestStructuredReplies(): void {
     this.sendOption(OPTION.STRUCTURED_REPLY, new Uint8Array(0));
     this.transition('STRUCTURED', SIZE.OPTION_REPLY);
   }
@@ -539,7 +539,7 @@ export class ClientHandshake {
    */
   private onExportName(): void {
     this.onExport(0);
-    if (this.isOpen) this.finish();
+    if (this.isParsing) this.finish();
   }
 
   /** Sets `serverInfo` and enters TRANSMISSION. */

@@ -70,10 +70,10 @@ export class LinkVerifier {
   prepareNextRead(flushedWrites: number): boolean {
     const { count } = this.fingerprints;
     for (this.step += 1; this.step < 2 * count; this.step += 1) {
-      const isSecondRound = this.step >= count;
-      if (isSecondRound && this.hasMatch) return false;
-      this.index = isSecondRound ? this.step - count : this.step;
-      if (this.fingerprints.isSlow(this.index) === isSecondRound && this.setBio(flushedWrites))
+      const isSecondPass = this.step >= count;
+      if (isSecondPass && this.hasMatch) return false;
+      this.index = isSecondPass ? this.step - count : this.step;
+      if (this.fingerprints.isSlow(this.index) === isSecondPass && this.setBio(flushedWrites))
         return true;
     }
     return false;

@@ -125,7 +125,7 @@ export class Attachments {
 
   /** Returns the /dev/nbdN paths of the device's managed attachments that are still connected. */
   listNbdPaths(name: string): readonly string[] {
-    return this.listLive()
+    return this.pruneAndListManaged()
       .filter((attached) => attached.name === name)
       .map(({ index }) => nbdPath(index));
   }
@@ -136,7 +136,7 @@ export class Attachments {
    */
   findWritableNbdPath(name: string): string | undefined {
     const { sysfs } = this.options;
-    const found = this.listLive().find(
+    const found = this.pruneAndListManaged().find(
       (entry) => entry.name === name && !sysfs.isReadOnly(entry.index),
     );
     return found === undefined ? undefined : nbdPath(found.index);
@@ -146,7 +146,7 @@ export class Attachments {
    * Returns the nbd device and the mount point of every mount on the device's managed attachments.
    */
   listMounts(name: string): readonly { readonly device: string; readonly path: string }[] {
-    return this.listLive()
+    return this.pruneAndListManaged()
       .filter((attached) => attached.name === name)
       .flatMap(({ index }) =>
         this.options.sysfs.listMounts(index).map((path) => ({ device: nbdPath(index), path })),
@@ -161,7 +161,7 @@ export class Attachments {
   propagateSize(name: string, sizeBytes: number): ResizeResult {
     const attached: string[] = [];
     const warnings: string[] = [];
-    for (const { index } of this.listLive().filter((entry) => entry.name === name)) {
+    for (const { index } of this.pruneAndListManaged().filter((entry) => entry.name === name)) {
       const errno = this.reconnectors.get(index)?.setSize(sizeBytes);
       const device = nbdPath(index);
       if (errno === ERRNO.OK) attached.push(device);
@@ -178,7 +178,7 @@ export class Attachments {
   /** Lists all managed and manual attachments, ordered by index. */
   report(): AttachedReport {
     const { sysfs, server } = this.options;
-    const managed = this.listLive().map(({ index, name }) => {
+    const managed = this.pruneAndListManaged().map(({ index, name }) => {
       return {
         index,
         name,
@@ -265,7 +265,7 @@ export class Attachments {
    */
   async detach(target: string): Promise<DetachReport> {
     const index = target.startsWith('/') ? parseNbdIndex(target) : undefined;
-    const found = this.listLive().filter((attached) =>
+    const found = this.pruneAndListManaged().filter((attached) =>
       target.startsWith('/') ? attached.index === index : attached.name === target,
     );
     if (found.length === 0) {
@@ -294,7 +294,7 @@ export class Attachments {
    * which makes their I/O fail. Used when a device is removed by force.
    */
   async forceDetach(name: string): Promise<void> {
-    for (const attached of this.listLive().filter((entry) => entry.name === name)) {
+    for (const attached of this.pruneAndListManaged().filter((entry) => entry.name === name)) {
       await this.disconnect(attached);
     }
   }
@@ -304,7 +304,7 @@ export class Attachments {
    * attachment whose nbd device another process has disconnected or reconnected: stops its
    * `Reconnector` and removes it from the state file.
    */
-  private listLive(): readonly AttachedDevice[] {
+  private pruneAndListManaged(): readonly AttachedDevice[] {
     const { sysfs } = this.options;
     for (const [index, reconnector] of this.reconnectors) {
       if (sysfs.readPid(index) === reconnector.attached.pid) continue;

@@ -277,11 +277,14 @@ export class DeviceManager {
   /**
    * Tries again to start a failed device. Does nothing if the device has not failed. A device whose
    * I/O thread died is never restarted.
-   * @param makePlan returns the record or creation request to start from. An error from this
+   * @param getRecordOrRequest returns the record or creation request to start from. An error from this
    *   callback becomes the new failure reason.
    * @throws ControlError busy, or the reason why the device still cannot start
    */
-  async retryStart(name: string, makePlan: () => DeviceRecord | DeviceRequest): Promise<void> {
+  async retryStart(
+    name: string,
+    getRecordOrRequest: () => DeviceRecord | DeviceRequest,
+  ): Promise<void> {
     await this.withNameLock(name, async () => {
       const failed = this.devices.getFailed(name);
       if (failed === undefined) return;
@@ -290,12 +293,12 @@ export class DeviceManager {
       if (failed.hasDied) this.devices.getRunning(name);
       let { record } = failed;
       try {
-        const plan = makePlan();
-        record = 'format' in plan ? plan : null;
+        const recordOrRequest = getRecordOrRequest();
+        record = 'format' in recordOrRequest ? recordOrRequest : null;
         const device =
-          'format' in plan
-            ? await startRecordedDevice(plan, this.context)
-            : (await createDevice(plan, this.context)).device;
+          'format' in recordOrRequest
+            ? await startRecordedDevice(recordOrRequest, this.context)
+            : (await createDevice(recordOrRequest, this.context)).device;
         this.devices.set(name, device);
         this.publish(name, { kind: 'device-created', leg: null, how: 'restarted' });
       } catch (error) {

@@ -323,17 +323,19 @@ export class OpenLegs {
    * Returns the largest logical block size, in bytes, of all open devices except the dirty log at
    * the path `log`.
    */
-  maxBlockBytes(log: string | undefined): number {
-    const open = [...this.devices].flatMap(([path, { limits }]) => (path === log ? [] : [limits]));
+  maxBlockBytes(logPath: string | undefined): number {
+    const open = [...this.devices].flatMap(([path, { limits }]) =>
+      path === logPath ? [] : [limits],
+    );
     const lower = [...this.stacked.values()].map(({ lowerInfo: { limits } }) => limits);
     return stackLimits([...open, ...lower]).logicalBlockSize;
   }
 
   /** Returns the name and size of every open device except the dirty log at the path `log`. */
   listSizes(
-    log: string | null = null,
+    logPath: string | null = null,
   ): readonly { readonly name: string; readonly bytes: number }[] {
-    const open = [...this.devices].flatMap(([path, device]) => (path === log ? [] : [device]));
+    const open = [...this.devices].flatMap(([path, device]) => (path === logPath ? [] : [device]));
     const lower = [...this.stacked.values()].map(({ name, lowerInfo: { sectors } }) => ({
       name,
       sectors,

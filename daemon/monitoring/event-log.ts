@@ -58,7 +58,7 @@ export class EventLog {
     const added = { seq: this.count, time: new Date().toISOString(), ...event };
     this.events.push(added);
     this.onEvent(added);
-    if (this.events.length > MAX_EVENTS) this.evictOldest();
+    if (this.events.length > MAX_EVENTS) this.evictFromBusiestDevice();
     if (this.file !== null) this.persist(this.file, added);
   }
 
@@ -89,7 +89,7 @@ export class EventLog {
    * Evicts the older half of the events of the device that has the largest number of events, and
    * notes the eviction in `evictedByDevice`.
    */
-  private evictOldest(): void {
+  private evictFromBusiestDevice(): void {
     const counts = new Map<string, number>();
     for (const { device } of this.events) counts.set(device, (counts.get(device) ?? 0) + 1);
     const [[busiestDevice, eventCount] = ['', 0]] = [...counts].sort(([, a], [, b]) => b - a);

@@ -47,7 +47,7 @@ export async function listenOnAddresses<S extends Server>(
 ): Promise<readonly [S, ...S[]]> {
   for (let tries = 1; ; tries += 1) {
     try {
-      return await listenOnEach(addresses, port, makeServer);
+      return await tryListenOnce(addresses, port, makeServer);
     } catch (error) {
       if (port !== 0 || getErrorCode(error) !== 'EADDRINUSE' || tries === MAX_PORT_TRIES)
         throw error;
@@ -59,7 +59,7 @@ export async function listenOnAddresses<S extends Server>(
  * Makes one attempt to listen on all addresses, using the port of the first server for the others.
  * On failure, or if no address is available, closes the servers that were opened and throws.
  */
-async function listenOnEach<S extends Server>(
+async function tryListenOnce<S extends Server>(
   addresses: readonly string[],
   port: number,
   makeServer: () => S,

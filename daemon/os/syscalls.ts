@@ -136,7 +136,7 @@ let loaded: SystemCalls | undefined;
  */
 export function systemCalls(): SystemCalls {
   try {
-    loaded ??= bind(createRequire(import.meta.url)('koffi') as Koffi);
+    loaded ??= createSystemCalls(createRequire(import.meta.url)('koffi') as Koffi);
     return loaded;
   } catch (error) {
     const [reason = ''] = String(error).split('\n');
@@ -251,7 +251,7 @@ const PROTOTYPES = {
 } as const;
 
 /** Looks up the C functions in `PROTOTYPES` and wraps them as SystemCalls. */
-function bind(koffi: Koffi): SystemCalls {
+function createSystemCalls(koffi: Koffi): SystemCalls {
   // Loading null searches the running process, which includes the C library.
   const library = koffi.load(null);
   const entries = Object.entries(PROTOTYPES).map(

@@ -69,14 +69,14 @@ export interface ConnectAttempt {
 export function connectNbd(uri: NbdUri, timeoutMs: number, writer?: Writer): ConnectAttempt {
   let cancel = (): void => undefined;
   const connected = new Promise<NbdConnection>((resolve, reject) => {
-    let trust: ClientTlsConfig | null;
+    let tlsConfig: ClientTlsConfig | null;
     try {
-      trust = uri.tls === null ? null : loadClientTlsConfig(uri.tls);
+      tlsConfig = uri.tls === null ? null : loadClientTlsConfig(uri.tls);
     } catch (error) {
       reject(new ConnectError((error as Error).message, false));
       return;
     }
-    const connector = new Connector({ uri, trust, timeoutMs, writer }, resolve, reject);
+    const connector = new Connector({ uri, tlsConfig, timeoutMs, writer }, resolve, reject);
     cancel = () => connector.fail('the connection attempt was canceled', true);
   });
   return { connected, cancel: () => cancel() };
@@ -136,7 +136,7 @@ export function isServerReachable(uri: NbdUri, timeoutMs: number): Promise<boole
 interface ConnectOptions {
   readonly uri: NbdUri;
   /** The loaded certificates or pre-shared key, or null for a plaintext connection. */
-  readonly trust: ClientTlsConfig | null;
+  readonly tlsConfig: ClientTlsConfig | null;
   readonly timeoutMs: number;
   readonly writer: Writer | undefined;
 }
@@ -151,7 +151,7 @@ class Connector {
    * tunnel.
    */
   private socket: RemoteSocket;
-  private readonly trust: ClientTlsConfig | null;
+  private readonly tlsConfig: ClientTlsConfig | null;
   private tunnel: TunnelAttempt | null = null;
   private readonly handshake: ClientHandshake;
   private readonly timer: NodeJS.Timeout;
@@ -162,11 +162,11 @@ class Connector {
   private isAborted = false;
 
   constructor(
-    { uri, trust, timeoutMs, writer }: ConnectOptions,
+    { uri, tlsConfig, timeoutMs, writer }: ConnectOptions,
     resolve: (connected: NbdConnection) => void,
     reject: (error: ConnectError) => void,
   ) {
-    this.trust = trust;
+    this.tlsConfig = tlsConfig;
     this.resolve = resolve;
     this.reject = reject;
     this.timer = setTimeout(() => {
@@ -179,7 +179,7 @@ class Connector {
       this.isOpen = true;
     });
     const sink = { write: (bytes: Uint8Array) => this.socket.socket.write(bytes) };
-    this.handshake = new ClientHandshake(uri.exportName, sink, trust !== null, writer);
+    this.handshake = new ClientHandshake(uri.exportName, sink, tlsConfig !== null, writer);
     this.attachListener();
   }
 
@@ -204,11 +204,11 @@ class Connector {
    * alert.
    */
   private describeHangup(): string {
-    if (this.tunnel === null || this.trust?.psk !== null) {
+    if (this.tunnel === null || this.tlsConfig?.psk !== null) {
       return 'the server closed the connection during the handshake';
     }
     const reason =
-      this.trust.cert === null ? 'require a client certificate' : 'not trust our certificate';
+      this.tlsConfig.cert === null ? 'require a client certificate' : 'not trust our certificate';
     return `the server closed the connection after the TLS handshake: it may ${reason}`;
   }
 
@@ -251,14 +251,14 @@ class Connector {
    * new socket is closed.
    */
   private async startTls(): Promise<void> {
-    const { trust, socket } = this;
+    const { tlsConfig, socket } = this;
     const fd = getSocketFd(socket.socket);
-    if (trust === null || fd === undefined) {
+    if (tlsConfig === null || fd === undefined) {
       this.fail('the server closed the connection during the handshake', true);
       return;
     }
     const [peer, trace] = [socket.peer(), socket.trace()];
-    this.tunnel = startTunnel(fd, trust);
+    this.tunnel = startTunnel(fd, tlsConfig);
     socket.destroy();
     try {
       this.socket = RemoteSocket.fromTlsTunnel(await this.tunnel.done, peer, trace);

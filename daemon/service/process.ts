@@ -156,14 +156,14 @@ export async function runUntilStopped(
       clearInterval(progressTimer);
       resolve(code);
     };
-    const onSecondSignal = (signal: string): void => {
+    const onAbortSignal = (signal: string): void => {
       log.error(
         { signal },
         'second signal received; exiting without flushing. Dirty regions will be resynced at the next start',
       );
       exit(EXIT.FAILED);
     };
-    for (const signal of ['SIGTERM', 'SIGINT']) process.once(signal, onSecondSignal);
+    for (const signal of ['SIGTERM', 'SIGINT']) process.once(signal, onAbortSignal);
     let progress = daemon.progress();
     let lastProgressMs = performance.now();
     const progressTimer = setInterval(() => {

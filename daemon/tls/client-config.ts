@@ -11,7 +11,7 @@ import {
   validatePems,
   loadPskFile,
   readOptionalPem,
-  readPem,
+  readCredentialFile,
 } from './credentials.ts';
 
 /**
@@ -58,7 +58,7 @@ export function loadClientTlsConfig({
   if (dir === null) return empty;
   const config = {
     ...empty,
-    ca: readPem(join(dir, 'ca-cert.pem')),
+    ca: readCredentialFile(join(dir, 'ca-cert.pem')),
     crl: readOptionalPem(join(dir, 'ca-crl.pem')),
     cert: readOptionalPem(join(dir, 'client-cert.pem')),
     key: readOptionalPem(join(dir, 'client-key.pem')),

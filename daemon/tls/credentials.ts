@@ -68,9 +68,9 @@ const NO_CERTIFICATES: Pems = { cert: null, key: null, ca: null, crl: null };
  */
 export function loadCertificates(dir: string, verifyClients: boolean): Pems {
   const pems = {
-    cert: readPem(join(dir, 'server-cert.pem')),
-    key: readPem(join(dir, 'server-key.pem')),
-    ca: verifyClients ? readPem(join(dir, 'ca-cert.pem')) : null,
+    cert: readCredentialFile(join(dir, 'server-cert.pem')),
+    key: readCredentialFile(join(dir, 'server-key.pem')),
+    ca: verifyClients ? readCredentialFile(join(dir, 'ca-cert.pem')) : null,
     crl: verifyClients ? readOptionalPem(join(dir, 'ca-crl.pem')) : null,
   };
   validatePems(pems, dir, 'server');
@@ -163,7 +163,7 @@ function formatTime(ms: number): string {
  *   key.
  */
 export function loadPskFile(file: string): TlsCredentials['psk'] {
-  return parsePsk(file, readPem(file));
+  return parsePsk(file, readCredentialFile(file));
 }
 
 function parsePsk(file: string, text: string): TlsCredentials['psk'] {
@@ -189,7 +189,7 @@ function parsePsk(file: string, text: string): TlsCredentials['psk'] {
  * Returns the text of a credential file.
  * @throws ControlError `bad-config` if the file cannot be read.
  */
-export function readPem(file: string): string {
+export function readCredentialFile(file: string): string {
   try {
     return readFileSync(file, 'utf8');
   } catch (error) {
@@ -200,7 +200,7 @@ export function readPem(file: string): string {
 
 /** Like `readPem`, but returns null if the file does not exist. */
 export function readOptionalPem(file: string): string | null {
-  return existsSync(file) ? readPem(file) : null;
+  return existsSync(file) ? readCredentialFile(file) : null;
 }
 
 export function tlsConfigError(message: string): ControlError {

@@ -101,7 +101,7 @@ function describeMetadataError({
  * Returns the value of the "State" row: whether the leg was removed from its mirror, and otherwise
  * whether the mirror was stopped cleanly. The text does not say whether the leg is in sync.
  */
-function formatLegState({ superblock, removed }: LegDescription): string {
+function formatShutdownState({ superblock, removed }: LegDescription): string {
   if (removed) return 'removed from its mirror';
   return superblock?.clean === true ? 'clean' : 'in use, or not stopped cleanly';
 }
@@ -120,7 +120,7 @@ function formatSummaryRows(path: string, description: LegDescription): Rows {
     ['Mirror name:', set.name],
     ['Leg UUID:', `${leg.uuid} (slot ${leg.slot})`],
     ['Generation:', `${generation} (bitmap last cleared at generation ${clearedGeneration})`],
-    ['State:', formatLegState(description)],
+    ['State:', formatShutdownState(description)],
     ['Written:', superblock.writtenAt],
     [
       'Data:',

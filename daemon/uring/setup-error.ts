@@ -5,7 +5,7 @@ import { ERRNO, errnoName } from '../../core/base/errno.ts';
 
 /** Returns a message with the name of the errno, the likely cause and, where known, the remedy. */
 export function describeRingSetupError(errno: number): string {
-  return `io_uring_setup: ${errnoName(errno)}; ${suggestRemedy(errno)}`;
+  return `io_uring_setup: ${errnoName(errno)}; ${describeLikelyCause(errno)}`;
 }
 
 /**
@@ -13,7 +13,7 @@ export function describeRingSetupError(errno: number): string {
  * memory limit. For any other errno, the candidates are, in order, the sysctl
  * kernel.io_uring_disabled, a 4.x kernel, and a seccomp filter or a kernel built without io_uring.
  */
-function suggestRemedy(errno: number): string {
+function describeLikelyCause(errno: number): string {
   if (errno === ERRNO.ENOMEM) {
     return (
       'the locked memory limit is too low. Set LimitMEMLOCK=infinity, ' +

@@ -73,7 +73,7 @@ export class WorkerDevice {
     this.thread = thread;
     this.plane = thread.plane;
     const { loop, clock } = this.plane;
-    this.environment = { loop, clock, log: this.log(), allocate: allocateAligned };
+    this.environment = { loop, clock, log: this.createLog(), allocate: allocateAligned };
     this.assembled = buildDevice(this.buildRequest(table), this.environment);
     this.post({ kind: 'ready', exportInfo: this.getExportInfo() });
   }
@@ -165,7 +165,7 @@ export class WorkerDevice {
    * receives its messages.
    */
   private createRemoteDevice(path: string, spec: RemoteLegSpec): BlockDevice {
-    const leg = new WorkerRemoteLeg(path, spec, this.plane, this.log(), (message) =>
+    const leg = new WorkerRemoteLeg(path, spec, this.plane, this.createLog(), (message) =>
       this.post(message),
     );
     this.remoteLegs.set(spec.id, leg);
@@ -327,7 +327,7 @@ export class WorkerDevice {
   }
 
   /** Returns a logger that forwards its entries to the control thread. */
-  private log(): Log {
+  private createLog(): Log {
     const forLevel =
       (level: LogLevel) =>
       (fields: LogFields, message: string): void => {

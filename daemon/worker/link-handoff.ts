@@ -28,14 +28,14 @@ import type { WorkerRunner } from './runner.ts';
  */
 export function createLinkHandoff(id: number, runner: WorkerRunner): LinkHandoffTarget {
   return {
-    take: (slot, socket, facts) => {
+    take: (slot, socket, serverInfo) => {
       const fd = getSocketFd(socket.socket);
       if (fd === undefined) return undefined;
       const copy = dup(fd);
       socket.destroy();
       // The process has no free file descriptor. The leg keeps reconnecting.
       if (copy < 0) return undefined;
-      const { isStructured, allocationId = null } = facts;
+      const { isStructured, allocationId = null } = serverInfo;
       runner.postToLeg({ kind: 'leg-link', id, slot, fd: copy, isStructured, allocationId });
       return copy;
     },

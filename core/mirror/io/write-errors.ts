@@ -8,7 +8,7 @@
  */
 
 import { ERRNO } from '../../base/errno.ts';
-import { isWriteOnlyEnospc } from '../../block/limits.ts';
+import { isEnospcWithoutLoss } from '../../block/limits.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import type { DmIoRequest } from '../../dm-io/request.ts';
 import type { Leg } from '../legs/leg.ts';
@@ -119,7 +119,7 @@ function handleTotalFailure(mirror: Mirror, write: CompletedWrite): void {
 export function failedOnlyForNoSpace(request: DmIoRequest, legs: readonly Leg[]): boolean {
   for (let i = 0; i < request.regionCount; i += 1) {
     const errno = request.regions[i]?.error ?? ERRNO.EIO;
-    if (request.errorBits.test(i) && !isWriteOnlyEnospc(legs[i]?.device?.limits, errno))
+    if (request.errorBits.test(i) && !isEnospcWithoutLoss(legs[i]?.device?.limits, errno))
       return false;
   }
   return true;
@@ -139,7 +139,7 @@ export function isUnsupportedByAnyLeg(request: DmIoRequest): boolean {
  * affected earlier writes.
  */
 export function canRetryAsPlainWrite(leg: Leg, errno: number): boolean {
-  return errno === ERRNO.EOPNOTSUPP || isWriteOnlyEnospc(leg.device?.limits, errno);
+  return errno === ERRNO.EOPNOTSUPP || isEnospcWithoutLoss(leg.device?.limits, errno);
 }
 
 /** Returns the errno of the first in-sync leg that failed, or EIO if there is none. */

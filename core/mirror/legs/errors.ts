@@ -13,7 +13,7 @@
  */
 
 import { ERRNO, errnoName } from '../../base/errno.ts';
-import { isWriteOnlyEnospc } from '../../block/limits.ts';
+import { isEnospcWithoutLoss } from '../../block/limits.ts';
 import { ioErrorReason, isTruncatedErrno, type Leg, type LegErrorKind } from './leg.ts';
 import { holdsLastCopy } from './last-copy.ts';
 import { handleLostWrites } from '../io/writeback-errors.ts';
@@ -44,7 +44,7 @@ export class LegErrorHandler {
   failLeg(leg: Leg, kind: LegErrorKind, errno: number): boolean {
     leg.recordError(kind, errno);
     if (this.mirror.ejectLeg(leg, ioErrorReason(kind, errno))) return true;
-    if (!isWriteOnlyEnospc(leg.device?.limits, errno)) handleLostWrites(this.mirror, errno);
+    if (!isEnospcWithoutLoss(leg.device?.limits, errno)) handleLostWrites(this.mirror, errno);
     return false;
   }
 

@@ -11,7 +11,7 @@ import { ERRNO } from '../../base/errno.ts';
 import type { Clock } from '../../base/ports.ts';
 import type { Bio } from '../../block/bio.ts';
 import type { BlockDevice } from '../../block/device.ts';
-import { isWriteOnlyEnospc } from '../../block/limits.ts';
+import { isEnospcWithoutLoss } from '../../block/limits.ts';
 import type { Completion } from '../../block/loop.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../block/op.ts';
 import type { BioObserver, InFlightBio } from '../../dm-io/client.ts';
@@ -107,7 +107,7 @@ export class LegIoAccounting implements BioObserver, Completion {
     if (isTruncatedErrno(error)) this.mirror.legErrors.markTruncated(leg);
     const isFlushOrFua = op === REQ_OP.FLUSH || (flags & REQ_FLAG.FUA) !== 0;
     if (!isFlushOrFua || request === null || !leg.isActive) return;
-    if (error === ERRNO.EOPNOTSUPP || isWriteOnlyEnospc(device.limits, error)) return;
+    if (error === ERRNO.EOPNOTSUPP || isEnospcWithoutLoss(device.limits, error)) return;
     this.mirror.pendingFlushErrors.add(request, leg);
   }
 

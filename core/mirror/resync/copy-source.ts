@@ -102,7 +102,7 @@ export class CopySourceSelector {
    * kind of error. A smaller chunk would then not help. This does not check that every leg has been
    * tried.
    */
-  get areAllUnreachable(): boolean {
+  get sawOnlyDisconnects(): boolean {
     return this.sawDisconnect && !this.sawIoError;
   }
 
@@ -116,7 +116,7 @@ export class CopySourceSelector {
       this.chunkSectors = this.getChunkSectors(remainingSectors);
       const leg = this.chooseLeg(region, isInconsistent);
       const minSectors = this.sawCorruption ? CHECKSUM_BLOCK_SECTORS : this.mirror.blockSectors;
-      if (leg !== null || this.areAllUnreachable || this.chunkSectors <= minSectors) return leg;
+      if (leg !== null || this.sawOnlyDisconnects || this.chunkSectors <= minSectors) return leg;
       this.halveChunk(this.chunkSectors);
     }
   }

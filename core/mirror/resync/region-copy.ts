@@ -32,7 +32,7 @@ import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes, sectorsFloor } from '../../base/units.ts';
 import { BioVec } from '../../block/bio.ts';
-import { isWriteOnlyEnospc } from '../../block/limits.ts';
+import { isEnospcWithoutLoss } from '../../block/limits.ts';
 import type { Completion } from '../../block/loop.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import { RangeLockRequest, type RangeLockOwner } from '../../block/range-lock.ts';
@@ -322,7 +322,7 @@ export class RegionCopy
    * then retries the chunk as an ordinary copy.
    */
   onRepairError(leg: Leg, errno: number): void {
-    if (!this.hasLostWrites && isWriteOnlyEnospc(leg.device?.limits, errno)) {
+    if (!this.hasLostWrites && isEnospcWithoutLoss(leg.device?.limits, errno)) {
       this.repairHitNoSpace = true;
       return;
     }
@@ -415,7 +415,7 @@ export class RegionCopy
         this.readChunk();
         return;
       }
-      if (this.sourceSelector.areAllUnreachable) this.finish('failed');
+      if (this.sourceSelector.sawOnlyDisconnects) this.finish('failed');
       else this.skipBadBlock();
       return;
     }

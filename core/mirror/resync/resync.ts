@@ -556,7 +556,7 @@ export class Resync {
   }
 
   /** Returns the first region at or above `from` that needs a copy for any reason, or -1. */
-  private findNextOutOfSync(from: number): number {
+  private findNextNeedingCopy(from: number): number {
     let best = this.mirror.inconsistent.next(from);
     for (const leg of this.mirror.legs) {
       if (!leg.isActive) continue;
@@ -687,9 +687,9 @@ export class Resync {
   private countRemainingSectors(): number {
     let sectors = 0;
     for (
-      let region = this.findNextOutOfSync(0);
+      let region = this.findNextNeedingCopy(0);
       region >= 0;
-      region = this.findNextOutOfSync(region + 1)
+      region = this.findNextNeedingCopy(region + 1)
     ) {
       sectors += this.mirror.getRegionSectors(region);
     }

@@ -128,7 +128,7 @@ export class RegionScrubber
    */
   private readonly repairsBySource = new Map<number, RepairExtent[]>();
   /** The number of repair writes that have failed in the current chunk. */
-  private failedLegs = 0;
+  private failedWrites = 0;
   private outcome: ScrubOutcome = 'checked';
 
   constructor(mirror: Mirror, scrub: RegionScrubberOwner) {
@@ -397,7 +397,7 @@ export class RegionScrubber
   }
 
   private planAndRepair(): void {
-    this.failedLegs = 0;
+    this.failedWrites = 0;
     this.planRepairs();
     this.startNextRepair();
   }
@@ -529,7 +529,7 @@ export class RegionScrubber
    * marks the leg as failed.
    */
   onRepairError(leg: Leg, errno: number): void {
-    this.failedLegs += 1;
+    this.failedWrites += 1;
     const { region } = this;
     const regions = { first: region, last: region };
     const fault = { kind: 'resync', errno, mayBeFlushError: true, regions } as const;
@@ -546,7 +546,7 @@ export class RegionScrubber
     mirror.markUnflushed(region, region);
     this.markOtherLegsOutOfSync();
     mirror.resync.kick();
-    if (this.failedLegs > 0)
+    if (this.failedWrites > 0)
       this.mismatches = this.mismatches.map((mismatch) => ({ ...mismatch, repaired: false }));
     this.startNextRepair();
   }

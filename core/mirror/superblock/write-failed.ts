@@ -1,7 +1,7 @@
 // Handles a write of mirror metadata that failed on every in-sync leg.
 
 import { ERRNO } from '../../base/errno.ts';
-import { isWriteOnlyEnospc } from '../../block/limits.ts';
+import { isEnospcWithoutLoss } from '../../block/limits.ts';
 import type { Leg } from '../legs/leg.ts';
 import { handleLostWrites } from '../io/writeback-errors.ts';
 import type { Mirror } from '../state.ts';
@@ -25,7 +25,7 @@ export function handleMetadataWriteFailure(
   errnos: readonly number[],
 ): number {
   const mayBeFlushError = (errno: number, i: number): boolean =>
-    errno !== ERRNO.OK && !isWriteOnlyEnospc(legs[i]?.device?.limits, errno);
+    errno !== ERRNO.OK && !isEnospcWithoutLoss(legs[i]?.device?.limits, errno);
   const errno = errnos.find(mayBeFlushError);
   // No error can have come from a flush. If there is no error at all, as when `legs` is empty,
   // report EIO.

@@ -84,15 +84,15 @@ export async function planReadOnlyMirror(
   legs: OpenLegs,
   mirrorUuid: string,
 ): Promise<MirrorPlan | null> {
-  const marked = await findLegsWithMetadata(legs, paths);
-  const invalid = marked.find(({ metadata }) => metadata.kind === 'invalid');
+  const legsWithMetadata = await findLegsWithMetadata(legs, paths);
+  const invalid = legsWithMetadata.find(({ metadata }) => metadata.kind === 'invalid');
   if (invalid?.metadata.kind === 'invalid') {
     throw new ControlError(
       'bad-leg',
       `cannot use leg ${invalid.path}: ${invalid.metadata.reason}. Omit this leg`,
     );
   }
-  if (marked.length === 0) return null;
+  if (legsWithMetadata.length === 0) return null;
   const known = { setUuid: null, record: null };
   const plan = await planNativeMirror(legs.getBlockDevices(paths), known);
   const authoritative = { ...plan.assembly.authoritative, mirrorUuid };

@@ -47,10 +47,11 @@ type LegsWithMetadata = readonly { readonly path: string; readonly metadata: Leg
 export function findFullDataFiles(
   { mirror = [], sizeBytes }: DeviceRequest,
   legs: OpenLegs,
-  marked: LegsWithMetadata,
+  legsWithMetadata: LegsWithMetadata,
 ): ReadonlySet<string> {
   const isAllData = (path: string): boolean =>
-    getExtendableFile(legs, path) !== undefined && !marked.some((leg) => leg.path === path);
+    getExtendableFile(legs, path) !== undefined &&
+    !legsWithMetadata.some((leg) => leg.path === path);
   return new Set(sizeBytes === undefined ? mirror.filter(isAllData) : []);
 }
 

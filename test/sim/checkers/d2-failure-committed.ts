@@ -42,7 +42,7 @@ export const failureCommittedChecker: Checker = {
     const mustBeDurable = isFlush || (op.flags & REQ_FLAG.FUA) !== 0;
     const first = isFlush ? 0 : op.sector;
     const end = isFlush ? sim.options.sectors : op.sector + op.sectors;
-    for (const { disk, listedBy } of findTrustedDisks(sim)) {
+    for (const { disk, listedBy } of findDisksListedByLaggingLegs(sim)) {
       if (!at(sim.present, disk) || hasUndetectedLoss(sim, disk) || isContentSwapped(sim, disk))
         continue;
       for (let sector = first; sector < end; sector += 1) {
@@ -63,7 +63,10 @@ export const failureCommittedChecker: Checker = {
  * with the lagging leg's disk in `listedBy`. Returns an empty list without native metadata, or if
  * assembly would be refused.
  */
-function findTrustedDisks({ native, disks }: Simulation): { disk: number; listedBy: number }[] {
+function findDisksListedByLaggingLegs({
+  native,
+  disks,
+}: Simulation): { disk: number; listedBy: number }[] {
   if (native === null) return [];
   const assembly = native.planAssembly(disks.map((_, disk) => disk));
   if (assembly.kind === 'refused') return [];

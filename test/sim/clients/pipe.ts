@@ -130,7 +130,7 @@ export class Pipe {
     const waitUs = this.stalledUntilUs - this.clock.nowMs() * 1000;
     this.clock.schedule(Math.max(waitUs, 1 + this.prng.below(MAX_LATENCY_US)), () => {
       this.isArmed = false;
-      this.fire();
+      this.runScheduledDelivery();
     });
   }
 
@@ -140,7 +140,7 @@ export class Pipe {
    * `onEnd` instead. Postpones the delivery during a stall, and does nothing if the pipe is stopped
    * or paused.
    */
-  private fire(): void {
+  private runScheduledDelivery(): void {
     if (this.isStopped || this.isPaused) return;
     if (this.stalledUntilUs > this.clock.nowMs() * 1000) {
       this.arm();

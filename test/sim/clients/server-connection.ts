@@ -165,7 +165,7 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
     this.isFlushScheduled = true;
     this.host.clock.schedule(this.host.prng.below(20), () => {
       this.isFlushScheduled = false;
-      this.flush();
+      this.sendReadyReplies();
       this.closeIfSent();
     });
   }
@@ -261,7 +261,7 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
   }
 
   /** Combines a random number of the ready replies into one send, unless a send is in flight. */
-  private flush(): void {
+  private sendReadyReplies(): void {
     const { session, host } = this;
     if (session === null || this.isClosed || this.repliesInFlight > 0) return;
     const { replies } = session;
@@ -316,7 +316,7 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
     this.repliesInFlight = 0;
     this.activity += 1;
     this.session?.onRepliesSent(count);
-    this.flush();
+    this.sendReadyReplies();
     this.closeIfSent();
   }
 }

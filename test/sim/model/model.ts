@@ -194,15 +194,15 @@ export class ReferenceModel {
   /**
    * Records a successful flush. Values that were superseded before `submitStep` are now durably
    * superseded. Also discards old entries, but keeps those that a read in flight may still return.
-   * `oldestRead` is the submission step of the oldest request in flight.
+   * `oldestSubmitStep` is the submission step of the oldest request in flight.
    */
-  onFlushed(submitStep: number, oldestRead: number): void {
+  onFlushed(submitStep: number, oldestSubmitStep: number): void {
     this.supersededPrefix = [];
     this.durablePrefix = [];
     for (const entries of this.entries) {
       for (const entry of entries)
         if (entry.supersededAt < submitStep) entry.isDurablySuperseded = true;
-      prune(entries, oldestRead);
+      prune(entries, oldestSubmitStep);
     }
   }
 
@@ -320,10 +320,12 @@ function supersede(entry: WriteEntry, now: number, cause: WriteEntry['superseded
  * Discards entries that no read in flight may return and no power cut can bring back. Keeps a few
  * entries for failure messages.
  */
-function prune(entries: WriteEntry[], oldestRead: number): void {
+function prune(entries: WriteEntry[], oldestSubmitStep: number): void {
   const MIN_KEPT = 6;
   while (entries.length > MIN_KEPT) {
-    const index = entries.findIndex((e) => e.isDurablySuperseded && e.supersededAt < oldestRead);
+    const index = entries.findIndex(
+      (e) => e.isDurablySuperseded && e.supersededAt < oldestSubmitStep,
+    );
     if (index < 0) return;
     entries.splice(index, 1);
   }

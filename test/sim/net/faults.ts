@@ -71,7 +71,7 @@ export class NetworkFaults {
     // A leg that was missing at startup may have a larger block size than the mirror now uses.
     if (validateLegDevice(mirror, at(sim.disks, disk), leg.startSector) !== null) return false;
     sim.log(() => `net: ${leg.name} is re-added, ${leg.outOfSync.count} regions out of sync`);
-    const isUnchanged = site.remembered.length > 0;
+    const isUnchanged = site.inheritedFingerprints.length > 0;
     if (leg.device !== null) detachDevice(leg);
     sim.present = sim.present.map((isPresent, i) => isPresent || i === disk);
     sim.attached.add(leg.name);

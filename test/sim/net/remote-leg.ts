@@ -47,7 +47,7 @@ const ABANDON_GRACE_MS = 50;
  * Legs whose request timeout has this value, which is a third of all legs, flush automatically
  * after `UNFLUSHED_BYTES` of writes.
  */
-const UNFLUSHED_TIMEOUT_MS = 2000;
+const AUTO_FLUSH_LEG_TIMEOUT_MS = 2000;
 const UNFLUSHED_BYTES = 8192;
 
 /**
@@ -153,7 +153,7 @@ export class RemoteSite {
    * The fingerprints that the next open inherits, as in daemon/remote. If there are none, the leg
    * needs a full resync.
    */
-  get remembered(): readonly SavedFingerprint[] {
+  get inheritedFingerprints(): readonly SavedFingerprint[] {
     return this.device === null || this.device.isStale ? [] : this.device.exportFingerprints();
   }
 
@@ -184,7 +184,7 @@ export class RemoteSite {
    * other slots connect asynchronously.
    */
   open(loop: Loop): RemoteDevice {
-    const { remembered: savedFingerprints } = this;
+    const { inheritedFingerprints: savedFingerprints } = this;
     // The leg will be fully resynced, so its earlier content no longer matters.
     if (savedFingerprints.length === 0) this.originalImage = null;
     this.hasChanged = this.isContentSwapped;
@@ -214,7 +214,7 @@ export class RemoteSite {
       logger: new RemoteLegLogger(this.name, SILENT_LOG),
       savedFingerprints,
       // A small limit makes these legs flush automatically very often.
-      ...(timeoutMs === UNFLUSHED_TIMEOUT_MS && { unflushedBytes: UNFLUSHED_BYTES }),
+      ...(timeoutMs === AUTO_FLUSH_LEG_TIMEOUT_MS && { unflushedBytes: UNFLUSHED_BYTES }),
       connector: {
         connect: (slot) => this.connect(openSerial, slot, INITIAL_BACKOFF_MS),
         fence: (link) => this.fence(openSerial, link),
@@ -418,7 +418,7 @@ export class RemoteSite {
    */
   private swapContent(prng: Prng): string {
     const { disk } = this.server;
-    const fingerprints = this.remembered;
+    const fingerprints = this.inheritedFingerprints;
     this.crashServer(true, prng.pick(DOWNTIMES_MS));
     const { medium } = disk;
     // After an earlier swap, the correct content is the original image plus all writes since.

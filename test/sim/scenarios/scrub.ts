@@ -201,7 +201,7 @@ class ScrubScenario {
       if (events > MAX_EVENTS) throw new SimFailure('liveness', 'the scrub does not end');
       if (remaining > 0 && sim.inFlightOps.size < options.queueDepth && this.prng.ratio(1, 4)) {
         remaining -= 1;
-        this.submitOne();
+        this.maybeSubmitRequest();
       }
       sim.advance();
     }
@@ -212,14 +212,13 @@ class ScrubScenario {
    * Draws a request, and submits it only if it is a WRITE, a WRITE_ZEROES that all legs support, or
    * a read of undamaged sectors. Adds written sectors to `rewritten`.
    */
-  private submitOne(): void {
+  private maybeSubmitRequest(): void {
     const spec = this.workload.next();
     // A WRITE_ZEROES that a leg does not support writes nothing, so it would leave the corruption
     // in place.
     const mayZero = !this.options.noZeroes.includes(true);
     const isWrite = spec.op === REQ_OP.WRITE || (mayZero && spec.op === REQ_OP.WRITE_ZEROES);
-    const isHarmless =
-      spec.op === REQ_OP.READ && !this.overlapsCorruption(spec.sector, spec.sectors);
+    const isHarmless = spec.op === REQ_OP.READ && !this.overlapsDamage(spec.sector, spec.sectors);
     if (!isWrite && !isHarmless) return;
     if (isWrite) {
       for (let i = 0; i < spec.sectors; i += 1) this.rewritten.add(spec.sector + i);
@@ -228,7 +227,7 @@ class ScrubScenario {
   }
 
   /** Returns whether any of the sectors was corrupted or made unreadable. */
-  private overlapsCorruption(sector: number, sectors: number): boolean {
+  private overlapsDamage(sector: number, sectors: number): boolean {
     for (let s = sector; s < sector + sectors; s += 1) {
       // A client read of an unreadable sector triggers a resync of the whole region, which this
       // scenario does not model.

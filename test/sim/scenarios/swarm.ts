@@ -188,7 +188,7 @@ class SwarmScenario {
       stall: { isDue: oneIn(options.stallEvery, prngs.stalls), run: () => this.injectStall() },
       wire: {
         isDue: oneIn(options.clients?.faultEvery, prngs.wires),
-        run: () => this.injectWireFault(),
+        run: () => this.injectNbdClientFault(),
       },
       cut: {
         isDue: oneIn(options.truncateEvery, prngs.truncations),
@@ -228,7 +228,7 @@ class SwarmScenario {
         restorePrngs(Object.values(this.prngs), prngs);
         this.handlers[kind].run();
       }
-      this.injectLogFaults();
+      this.injectMetadataFaults();
       this.advanceEvents(events);
     }
     this.recoverAndStop();
@@ -245,7 +245,7 @@ class SwarmScenario {
         this.script?.recordStep(this.actionCount, effect, Object.values(this.prngs));
         handler.run();
       }
-      if (effect === 'fault') this.injectLogFaults();
+      if (effect === 'fault') this.injectMetadataFaults();
     }
     const events = 1 + this.prng.below(8);
     this.script?.endAction(events);
@@ -292,7 +292,7 @@ class SwarmScenario {
   }
 
   /** Injects a fault into an NBD client or its connection, if the run has NBD clients. */
-  private injectWireFault(): void {
+  private injectNbdClientFault(): void {
     const { sim } = this;
     const description =
       sim.frontend === null ? 'nothing' : injectClientFault(sim.frontend, this.prngs.wires);
@@ -309,7 +309,7 @@ class SwarmScenario {
    * Occasionally injects a fault into the separate bitmap device, if there is one, and into the
    * metadata area of a leg.
    */
-  private injectLogFaults(): void {
+  private injectMetadataFaults(): void {
     const logFault = this.sim.diskLog?.maybeInjectFault() ?? null;
     if (logFault !== null) this.sim.log(() => `log: ${logFault}`);
     const metaFault = this.metadataFaults.maybeInjectFault();

@@ -95,7 +95,7 @@ async function runUntil(
 const immediately = (): boolean => true;
 const wasAttempted = ({ attempts }: RetryState): boolean => attempts > 0;
 /** Returns true if AutoReAdd has recorded an error and intends to try again. */
-const isRefused = ({ recovery }: RetryState): boolean =>
+const isRetryingAfterError = ({ recovery }: RetryState): boolean =>
   recovery?.code === 'retrying' && recovery.lastError !== null;
 const hasGivenUp = ({ recovery }: RetryState): boolean => recovery?.code === 'gave-up';
 
@@ -111,7 +111,7 @@ describe('an inactive leg', () => {
   });
 
   it('is reported as retrying, with the error of the last attempt', async () => {
-    const { attempts, recovery } = await runUntil(FAILED_LEG, isRefused);
+    const { attempts, recovery } = await runUntil(FAILED_LEG, isRetryingAfterError);
     expect(attempts).toBeGreaterThan(0);
     expect(recovery).toMatchObject({ code: 'retrying', lastError: { code: 'bad-leg' } });
   });
@@ -125,7 +125,7 @@ describe('an inactive leg', () => {
     ['a loaded table uses it', FAILED_LEG, 'a table has it'],
     ['it is slow', { ...FAILED_LEG, slow: true }, null],
   ])('uses up no attempt while %s, and is reported as busy', async (_, leg, loaded) => {
-    const { attempts, recovery } = await runUntil(leg, isRefused, { loaded });
+    const { attempts, recovery } = await runUntil(leg, isRetryingAfterError, { loaded });
     expect(attempts).toBe(0);
     expect(recovery).toMatchObject({ code: 'retrying', attempts: 0, lastError: { code: 'busy' } });
   });

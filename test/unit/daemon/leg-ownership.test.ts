@@ -117,16 +117,16 @@ it('transfers a leg when a linear device on that leg is reloaded as a mirror', a
   await createLinear('y', 'b');
   const nextTable = `0 ${SECTORS} mirror core 1 64 2 ${legPath('b')} 0 ${legPath('c')} 0`;
   /** Loads the mirror table into `y`, as `dmio reload` does. The table takes effect on resume. */
-  const loaded = (force: boolean) =>
+  const reload = (force: boolean) =>
     host.manager.modify('y', (device, context) => loadTable(device, nextTable, force, context));
   await markFailed('x', 'b');
-  await expect(loaded(false)).rejects.toMatchObject({
+  await expect(reload(false)).rejects.toMatchObject({
     code: 'would-lose-data',
     message: expect.stringMatching(
       /b was failed in device x and is missing writes that are on .*a\./,
     ) as string,
   });
-  await loaded(true);
+  await reload(true);
   await host.manager.modify('y', resumeDevice);
   for (const _ of ['once', 'again']) {
     await host.restart('x', 'y');

@@ -18,7 +18,7 @@ import { createTempDir } from '../../support/util/temp-dir.ts';
 import { systemCalls } from '../../../daemon/os/syscalls.ts';
 import { makeUuid } from '../mirror/superblock-builders.ts';
 
-const IDENTITY: DeviceDefinition = {
+const DEFINITION: DeviceDefinition = {
   name: 'data',
   source: 'create',
   table: ['0 8 mirror core 1 2 2 /a 0 /b 0'],
@@ -35,9 +35,9 @@ const LEGS = ['/a', '/b'].map((path, slot) => ({ uuid: makeUuid(slot), path, ...
 function writeRecordVersion(
   writer: DeviceRecordWriter,
   version: number,
-  { name } = IDENTITY,
+  { name } = DEFINITION,
 ): Promise<void> {
-  return writer.replace({ ...IDENTITY, name, blockBytes: version }, LEGS);
+  return writer.replace({ ...DEFINITION, name, blockBytes: version }, LEGS);
 }
 
 /**
@@ -73,7 +73,7 @@ describe('the state directory', () => {
   });
 
   it('keeps the old record and removes the temporary file after a crash before the rename', async () => {
-    await writeRecordVersion(store.createWriter(IDENTITY, []), 5);
+    await writeRecordVersion(store.createWriter(DEFINITION, []), 5);
     store.close();
     writeFileSync(`${file}.tmp`, '{"format":1,"na');
     store = StateStore.open(dir);
@@ -105,8 +105,8 @@ describe('the state directory', () => {
       /: is a directory$/,
     ],
   ])('reports a record that is %s, and loads the others', async (_, damage, message) => {
-    await writeRecordVersion(store.createWriter(IDENTITY, []), 5);
-    const other = { ...IDENTITY, name: 'other' };
+    await writeRecordVersion(store.createWriter(DEFINITION, []), 5);
+    const other = { ...DEFINITION, name: 'other' };
     await writeRecordVersion(store.createWriter(other, []), 6, other);
     damage();
     const [found, second] = store.loadAll();

@@ -73,7 +73,7 @@ const STRUCTURED = { ...DEFAULT_NEGOTIATED, style: REPLY_STYLE.STRUCTURED };
  * Returns an encoded WRITE request at `offset`, with a payload of LENGTH bytes. `byte` is both the
  * fill value and the cookie.
  */
-const write = (byte: number, offset = 0): Uint8Array =>
+const encodeWrite = (byte: number, offset = 0): Uint8Array =>
   encodeRequest({ type: WRITE, cookie: byte, offset }, filledBytes(LENGTH, byte));
 
 /** Fills the arena with two clients of another export that send WRITE headers but no payloads. */
@@ -102,7 +102,7 @@ function retryOnNewConnection(first: SessionClient): void {
   first.hasClientHungUp = true;
   const second = newClient();
   for (const byte of [OLD, NEW]) {
-    second.send(write(byte));
+    second.send(encodeWrite(byte));
     runUntilIdle(loop);
   }
   expect(formatReplies(second)).toEqual([`${OLD} OK`, `${NEW} OK`]);
@@ -121,7 +121,7 @@ describe('a WRITE of a disconnected client is not started', () => {
     stallArena();
     const first = newClient(STRUCTURED);
     first.send(longRead());
-    first.send(write(OLD));
+    first.send(encodeWrite(OLD));
     retryOnNewConnection(first);
     disconnectStalled();
     expectNewest(first);
@@ -138,7 +138,7 @@ describe('a WRITE of a disconnected client is not started', () => {
     const length = type === READ ? ARENA_BYTES / 16 : 0;
     const offset = type === READ ? ARENA_BYTES : 0;
     for (let i = 0; i < count; i += 1) first.send(encodeRequest({ type, offset, length }));
-    first.send(write(OLD));
+    first.send(encodeWrite(OLD));
     expect(first.session.isBlocked).toBe(true);
     retryOnNewConnection(first);
     slow.release();
@@ -154,9 +154,9 @@ describe('a WRITE of a disconnected client is not started', () => {
     ['had partly arrived', 1000],
   ])('on resume, if the device was suspended when the WRITE %s', (_, bytesBeforeSuspend) => {
     const first = newClient();
-    first.send(write(OLD).subarray(0, bytesBeforeSuspend));
+    first.send(encodeWrite(OLD).subarray(0, bytesBeforeSuspend));
     mapped.suspendIo({ complete: () => undefined });
-    first.send(write(OLD).subarray(bytesBeforeSuspend));
+    first.send(encodeWrite(OLD).subarray(bytesBeforeSuspend));
     if (bytesBeforeSuspend > 0) first.session.endInput();
     runUntilIdle(loop);
     first.hasClientHungUp = true;
@@ -172,7 +172,7 @@ it('answers a half-closed client, however long its requests have waited', () => 
   stallArena();
   const client = newClient(STRUCTURED);
   client.send(longRead());
-  client.send(write(OLD));
+  client.send(encodeWrite(OLD));
   disconnectStalled();
   client.session.endInput();
   runUntilIdle(loop);
@@ -263,17 +263,17 @@ describe('an overlapping write', () => {
   const trim = encodeRequest({ type: TRIM, cookie: 7, offset: 100, length: 2 * LENGTH });
 
   it.each([
-    ['a WRITE', write(7)],
+    ['a WRITE', encodeWrite(7)],
     ['a WRITE_ZEROES', zeroes],
     ['a TRIM', trim],
   ])('waits for %s that arrived earlier on another connection', (_, message) => {
     const [first, second, third] = [newClient(), newClient(), newClient()];
     disk.stall();
     first.send(message);
-    second.send(write(OLD, 512));
-    third.send(write(NEW, 512));
+    second.send(encodeWrite(OLD, 512));
+    third.send(encodeWrite(NEW, 512));
     // A write that does not overlap is not delayed.
-    first.send(write(9, 4 * LENGTH));
+    first.send(encodeWrite(9, 4 * LENGTH));
     const order: (readonly string[])[] = [];
     while (disk.stalledCount > 0) {
       disk.release(1);
@@ -299,8 +299,8 @@ describe('an overlapping write', () => {
     ];
     device.stall();
     first.send(encodeRequest({ type: TRIM, cookie: 7, length: 40 * pieceSectors * 512 }));
-    second.send(write(OLD));
-    second.send(write(NEW, 2 * pieceSectors * 512));
+    second.send(encodeWrite(OLD));
+    second.send(encodeWrite(NEW, 2 * pieceSectors * 512));
     expect(device.stalledCount).toBe(2);
     device.release(2);
     runUntilIdle(loop);
