@@ -207,8 +207,8 @@ export function parseIntervalOption(text: string): number {
 /**
  * Makes a leg's path absolute, because the daemon has a different working directory. An NBD URI, a
  * `dm:NAME` leg and an empty string are returned unchanged.
- * @throws ControlError `bad-argument` if the name looks like a mistyped NBD address, such as
- *   `backup:10809`.
+ * @throws ControlError with code `bad-argument` if the name looks like a mistyped NBD address, such
+ *   as `backup:10809`.
  */
 export function resolveLegPath(leg: string): string {
   const error = validateLegNames([leg]);

@@ -189,7 +189,7 @@ const REFUSE_DIFFERENT = { kind: 'refuse-different', hint: DIFFERENT_LEG_REMEDY 
  * `socket`, `port` and `stdio` is required, unless the process has inherited listening sockets
  * through socket activation. Inherited sockets are used only if none of the three is given. Removes
  * the LISTEN_* variables from the environment.
- * @throws ControlError bad-argument
+ * @throws ControlError with code `bad-argument`
  */
 function toDaemonSettings(options: ServeOptions): Omit<DaemonSettings, 'initialDevice'> {
   const { socket, port, bind, stdio, control, engine } = options;
@@ -223,8 +223,8 @@ function toDaemonSettings(options: ServeOptions): Omit<DaemonSettings, 'initialD
  * Validates the TLS and access options, and converts them to the equivalent config file settings.
  * The TLS mode defaults to `required` if certificates or pre-shared keys are given, and otherwise
  * to `off`.
- * @throws ControlError bad-argument if the mode is unknown, TLS has no keys, or an access rule is
- *   malformed or needs a TLS setting that is not enabled
+ * @throws ControlError with code `bad-argument` if the mode is unknown, TLS has no keys, or an
+ *   access rule is malformed or needs a TLS setting that is not enabled
  */
 function toNetworkSettings(options: ServeOptions): NetworkSettings {
   const { tlsCertificates, tlsPsk, allow, allowRead } = options;
@@ -307,7 +307,8 @@ function checkStdio(options: ServeOptions): void {
  * Returns a list of at most one address: the Unix socket if `socket` is given, otherwise the TCP
  * port on `bind` (127.0.0.1 by default). The list is empty if neither `socket` nor `port` is given,
  * which is the case with `--stdio`.
- * @throws ControlError bad-argument if the socket path is invalid or the port exceeds 65535
+ * @throws ControlError with code `bad-argument` if the socket path is invalid or the port exceeds
+ *   65535
  */
 function toListenAddresses(
   socket: string | undefined,
@@ -327,7 +328,7 @@ function toListenAddresses(
 
 /**
  * Returns the I/O engine that `text` names: `uring` (io_uring), `node` (thread pool) or `auto`.
- * @throws ControlError bad-argument for any other text
+ * @throws ControlError with code `bad-argument` for any other text
  */
 function parseEngine(text: string): EngineOption {
   const engine = ENGINES.find((name) => name === text);

@@ -89,7 +89,7 @@ async function listManagedAttachments(context: CommandContext): Promise<readonly
  * from a manual attachment, which is a /dev/nbdN that a user connected with nbd-client.
  *
  * This process runs umount itself, because the daemon may be in a different mount namespace.
- * @throws ControlError `busy` after `timeoutSeconds`, or any other error from the daemon
+ * @throws ControlError with code `busy` after `timeoutSeconds`, or any other error from the daemon
  *   immediately.
  */
 async function unmountAndDetach(

@@ -329,7 +329,7 @@ export interface ControlRequest {
 
 /**
  * Parses one line from a client, without validating the command's arguments.
- * @throws ControlError `bad-request` if the line is malformed or the command is unknown.
+ * @throws ControlError with code `bad-request` if the line is malformed or the command is unknown.
  */
 export function parseRequest(line: string): ControlRequest {
   const parsed = envelope.safeParse(parseJson(line));
@@ -355,7 +355,7 @@ export function extractRequestId(line: string): number | null {
 
 /**
  * Validates a command's arguments against the command's schema, and returns them with their type.
- * @throws ControlError `bad-request` if a key is unknown, missing or of the wrong type.
+ * @throws ControlError with code `bad-request` if a key is unknown, missing or of the wrong type.
  */
 export function parseArgs<C extends CommandName>(
   command: C,

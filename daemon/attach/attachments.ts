@@ -202,10 +202,11 @@ export class Attachments {
    * Attaches a device as the requested /dev/nbdN, or as the first free one, and loads the nbd
    * kernel module if necessary. The report has a warning if the attachment will not survive a
    * restart of the daemon.
-   * @throws ControlError `exists` if the device is already attached, even manually; `no-device` if
-   *   the device or the nbd device does not exist; `busy` if no suitable nbd device is free or the
-   *   device is being attached; `bad-argument` for an invalid request; `unsupported` if the host
-   *   cannot attach devices; or `io` if nbd-client fails.
+   * @throws ControlError with code `exists` if the device is already attached, even manually; with
+   *   code `no-device` if the device or the nbd device does not exist; with code `busy` if no
+   *   suitable nbd device is free or the device is being attached; with code `bad-argument` for an
+   *   invalid request; with code `unsupported` if the host cannot attach devices; or `io` if
+   *   nbd-client fails.
    */
   async attach(request: AttachRequest): Promise<AttachReport> {
     const { name } = request;
@@ -260,8 +261,8 @@ export class Attachments {
   /**
    * Flushes and detaches `target`, which is either a /dev/nbdN path or a device name. A name
    * detaches all of that device's managed attachments.
-   * @throws ControlError `no-device` if the target is not attached, `exists` if it was attached
-   *   manually, `busy` if it is in use, or `io`.
+   * @throws ControlError with code `no-device` if the target is not attached, `exists` if it was
+   *   attached manually, `busy` if it is in use, or `io`.
    */
   async detach(target: string): Promise<DetachReport> {
     const index = target.startsWith('/') ? parseNbdIndex(target) : undefined;
@@ -326,7 +327,7 @@ export class Attachments {
 
   /**
    * Refuses to act on a manual attachment.
-   * @throws ControlError `exists` if a manual attachment satisfies `predicate`.
+   * @throws ControlError with code `exists` if a manual attachment satisfies `predicate`.
    */
   private rejectIfManuallyAttached(predicate: (entry: ManualAttachment) => boolean): void {
     const entry = this.listManual().find(predicate);
@@ -369,7 +370,7 @@ export class Attachments {
   /**
    * Checks for nbd-client, the nbd kernel module and CAP_SYS_ADMIN. Tries to load the module if
    * necessary.
-   * @throws ControlError `unsupported` if one of them is missing.
+   * @throws ControlError with code `unsupported` if one of them is missing.
    */
   private async checkHostSupport(): Promise<void> {
     const { sysfs } = this.options;
@@ -386,8 +387,8 @@ export class Attachments {
 
   /**
    * Reserves and returns the requested index, or the first free index if none was requested.
-   * @throws ControlError `no-device` if the nbd device does not exist, or `busy` if it is in use or
-   *   none is free.
+   * @throws ControlError with code `no-device` if the nbd device does not exist, or `busy` if it is
+   *   in use or none is free.
    */
   private reserve(requestedIndex: number | undefined): number {
     const { sysfs } = this.options;
@@ -418,7 +419,7 @@ export class Attachments {
    * nbd-client connects to a temporary private socket, which is removed afterward. The server
    * therefore knows that every connection on that socket is the kernel's, and labels the connection
    * with the path /dev/nbdN. When such a connection ends, a reconnect is scheduled.
-   * @throws ControlError `io` if nbd-client fails or leaves the nbd device unconnected.
+   * @throws ControlError with code `io` if nbd-client fails or leaves the nbd device unconnected.
    */
   private async connect(
     index: number,
@@ -493,7 +494,8 @@ export class Attachments {
   /**
    * Waits for udev to settle, flushes the nbd device, and disconnects it. During the flush and the
    * disconnect, the nbd device is held open with O_EXCL, so that it cannot be mounted.
-   * @throws ControlError `busy` if the exclusive open is refused, or `io` for other failures.
+   * @throws ControlError with code `busy` if the exclusive open is refused, or `io` for other
+   *   failures.
    */
   private async detachOne(attached: AttachedDevice): Promise<void> {
     const path = nbdPath(attached.index);

@@ -67,8 +67,8 @@ export function hasCapSysAdmin(status = readProcStatus()): boolean {
 /**
  * Runs nbd-client and waits for it to exit. When connecting, the program exits as soon as it has
  * passed the connections to the kernel.
- * @throws ControlError `unsupported` if nbd-client is not installed, or `io` with its last error
- *   line if it fails or times out.
+ * @throws ControlError with code `unsupported` if nbd-client is not installed, or `io` with its
+ *   last error line if it fails or times out.
  */
 export async function runNbdClient(args: readonly string[], timeoutMs: number): Promise<void> {
   const program = findProgram('nbd-client');

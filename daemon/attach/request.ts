@@ -33,7 +33,7 @@ export interface AttachRequest {
 
 /**
  * Returns the N of a requested /dev/nbdN, or undefined if no particular device was requested.
- * @throws ControlError `bad-argument` if `device` does not name an nbd device.
+ * @throws ControlError with code `bad-argument` if `device` does not name an nbd device.
  */
 export function parseRequestedIndex(device: string | undefined): number | undefined {
   if (device === undefined) return undefined;
@@ -44,7 +44,7 @@ export function parseRequestedIndex(device: string | undefined): number | undefi
 
 /**
  * Checks the number of connections and both timeouts.
- * @throws ControlError `bad-argument` if a value is out of range.
+ * @throws ControlError with code `bad-argument` if a value is out of range.
  */
 export function validateAttachRequest({
   connections,

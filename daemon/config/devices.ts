@@ -74,8 +74,8 @@ export function configToDeviceRequest(name: string, config: DeviceConfig): Devic
  * Returns what to start a device from. That is its record if there is one, with the config file's
  * overrides if the file created the device. Otherwise it is a request to create the device from
  * `config`.
- * @throws ControlError `bad-config` if the record could not be loaded, or if there is neither a
- *   record nor a section.
+ * @throws ControlError with code `bad-config` if the record could not be loaded, or if there is
+ *   neither a record nor a section.
  */
 export function resolveStartSource(
   name: string,

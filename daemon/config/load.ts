@@ -29,7 +29,7 @@ export const NO_CONFIG: Config = { device: withoutPrototype({}) };
  * may be absent, in which case the configuration is empty. `allowPlainTcp` is true if
  * --allow-plain-tcp was given. `tlsFiles` selects how thoroughly the files named in `[tls]` are
  * checked.
- * @throws ControlError `bad-config`. For a mistake in the file, the message has the form
+ * @throws ControlError with code `bad-config`. For a mistake in the file, the message has the form
  *   `FILE:LINE: key "x": problem`.
  */
 export function loadConfig(
@@ -256,7 +256,8 @@ type PathOptions = Pick<DeviceRequest, 'table' | 'cache' | 'legTimeout' | 'log'>
  * Returns the options of a new device that can contain paths, with those paths resolved against
  * `dir`. `log` is the mirror's dirty log setting, such as `disk=PATH`. The option `metadata` is
  * returned as `metadataLocation`.
- * @throws ControlError `bad-argument` or `bad-table` if a leg name or the table is invalid.
+ * @throws ControlError with code `bad-argument` or `bad-table` if a leg name or the table is
+ *   invalid.
  */
 export function resolvePathOptions(
   options: PathOptions & { readonly metadata?: string | undefined },
@@ -283,7 +284,7 @@ function resolveLegSetting(setting: string, dir: string): string {
 /**
  * Resolves the path of a leg against `dir`. NBD URIs and `dm:NAME` references (to another device of
  * this daemon) are returned unchanged.
- * @throws ControlError `bad-argument` if the leg name is invalid.
+ * @throws ControlError with code `bad-argument` if the leg name is invalid.
  */
 export function resolveLegPath(leg: string, dir: string): string {
   const errorText = validateLegNames([leg]);
@@ -293,7 +294,7 @@ export function resolveLegPath(leg: string, dir: string): string {
 
 /**
  * Returns the table text with the paths of its legs resolved against `dir`.
- * @throws ControlError `bad-table` if a leg name is invalid.
+ * @throws ControlError with code `bad-table` if a leg name is invalid.
  */
 export function resolveTablePaths(text: string, dir: string): string {
   const errorText = validateLegNames(tryListTablePaths(text));

@@ -322,7 +322,7 @@ export function validateMetricsHost(host: string): string | undefined {
 
 /**
  * Like `validatePlainTcp`, but throws the message.
- * @throws ControlError `bad-argument`
+ * @throws ControlError with code `bad-argument`
  */
 export function checkPlainTcpAllowed({ config }: NetworkSettings, address: ListenAddress): void {
   const errorText = validatePlainTcp(config, address);

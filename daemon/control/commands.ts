@@ -444,7 +444,8 @@ function checkAbsolutePath(leg: string): void {
  * Converts the arguments of `create` to a request for the device manager, resolving relative paths
  * in options against `cwd`. The request permits creating missing leg files. `force` permits legs
  * that contain data.
- * @throws ControlError bad-argument if a mirror leg is neither a URI nor an absolute path
+ * @throws ControlError with code `bad-argument` if a mirror leg is neither a URI nor an absolute
+ *   path
  */
 function argsToDeviceRequest(args: CommandArgs<'create'>): DeviceRequest {
   const { cwd, force, ...rest } = args;

@@ -81,7 +81,8 @@ export class ControlServer {
 
   /**
    * Starts listening at `path`, replacing a stale socket that a dead daemon left behind.
-   * @throws ControlError address-in-use if another daemon is listening there; io
+   * @throws ControlError with code `address-in-use` if another daemon is listening there; with code
+   *   `io`
    */
   static async listen(path: string, log: Log, handle: CommandHandler): Promise<ControlServer> {
     await removeStaleSocket(path, 'control socket');

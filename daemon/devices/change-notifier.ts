@@ -83,9 +83,9 @@ export interface WaitCondition {
  * Waits until a device satisfies the condition, and returns the device's state and event number.
  * @param find looks up the device, and is called for every check, because the device can be
  *   replaced or removed.
- * @throws ControlError timeout; unreachable if `signal` is aborted; any error of `find`; io if the
- *   device could not start or its I/O thread died. With `isStarted`, the wait continues instead if
- *   that device has a leg that may still appear.
+ * @throws ControlError with code `timeout`; with code `unreachable` if `signal` is aborted; any
+ *   error of `find`; with code `io` if the device could not start or its I/O thread died. With
+ *   `isStarted`, the wait continues instead if that device has a leg that may still appear.
  */
 export async function waitForDevice(
   find: () => Device | FailedDevice,

@@ -35,7 +35,8 @@ export function listOutOfSyncLegs(mirror: SuperblockUpdate | null): RemoveReport
 
 /**
  * Checks that a device can be stopped. `force` ignores client connections.
- * @throws ControlError busy if the device has a holder or clients, or a lower device is suspended
+ * @throws ControlError with code `busy` if the device has a holder or clients, or a lower device is
+ *   suspended
  */
 export async function checkNotInUse(device: Device, force: boolean): Promise<void> {
   const { name, holder, connections } = device;
@@ -73,7 +74,10 @@ export class ClosingDevices {
     return [...this.closing.values()].reduce((sum, device) => sum + device.progress(), 0);
   }
 
-  /** @throws ControlError busy if a removed device with this name still has its legs open */
+  /**
+   * @throws ControlError with code `busy` if a removed device with this name still has its legs
+   *   open
+   */
   checkNotClosing(name: string): void {
     if (!this.closing.has(name)) return;
     throw new ControlError(

@@ -129,8 +129,9 @@ export class DeviceManager {
 
   /**
    * Creates and starts a new device, and publishes a `device-created` event.
-   * @throws ControlError exists; busy; would-lose-data if an old record with this name is the only
-   *   evidence of a stale leg; any error of `createDevice`. No device is created in these cases.
+   * @throws ControlError with code `exists`; with code `busy`; with code `would-lose-data` if an
+   *   old record with this name is the only evidence of a stale leg; any error of `createDevice`.
+   *   No device is created in these cases.
    */
   async create(request: DeviceRequest): Promise<CreateResult> {
     const { name } = request;
@@ -155,7 +156,7 @@ export class DeviceManager {
    * but has lost all legs, it is stopped first, and its clients are disconnected.
    * @param requestedName the device name, or null to use the name of the existing device or the
    *   name in the metadata
-   * @throws ControlError exists, busy, bad-leg, would-lose-data
+   * @throws ControlError with code `exists`, `busy`, `bad-leg` or `would-lose-data`
    */
   async assemble(
     paths: readonly string[],
@@ -237,7 +238,7 @@ export class DeviceManager {
 
   /**
    * Starts a device from the device record. A device that cannot start is listed as failed.
-   * @throws ControlError busy if another operation holds the name
+   * @throws ControlError with code `busy` if another operation holds the name
    */
   async restore(record: DeviceRecord): Promise<void> {
     await this.withNameLock(record.name, () => this.startFromRecord(record));
@@ -257,7 +258,10 @@ export class DeviceManager {
     }
   }
 
-  /** @throws ControlError no-device if the device does not exist; io if the device has failed */
+  /**
+   * @throws ControlError with code `no-device` if the device does not exist; with code `io` if the
+   *   device has failed
+   */
   checkRunning(name: string): void {
     this.devices.getRunning(name);
   }
@@ -279,7 +283,7 @@ export class DeviceManager {
    * I/O thread died is never restarted.
    * @param getRecordOrRequest returns the record or creation request to start from. An error from this
    *   callback becomes the new failure reason.
-   * @throws ControlError busy, or the reason why the device still cannot start
+   * @throws ControlError with code `busy`, or the reason why the device still cannot start
    */
   async retryStart(
     name: string,
@@ -333,10 +337,10 @@ export class DeviceManager {
    * The record's leg states are kept if they are the only evidence of a stale leg or the config
    * file still needs them (checks/ownership.ts). The data on the legs is not changed. Returns the
    * final leg states of a mirror, or null.
-   * @throws ControlError no-device; busy if the device has a holder, or has clients and `force` is
-   *   false; would-lose-data if `force` is false and only the record says where the metadata of a
-   *   grown leg is; io if the record cannot be deleted, in which case the device is stopped and
-   *   listed as failed
+   * @throws ControlError with code `no-device`; with code `busy` if the device has a holder, or has
+   *   clients and `force` is false; with code `would-lose-data` if `force` is false and only the
+   *   record says where the metadata of a grown leg is; with code `io` if the record cannot be
+   *   deleted, in which case the device is stopped and listed as failed
    */
   async remove(
     name: string,
@@ -375,7 +379,8 @@ export class DeviceManager {
   /**
    * Stops a device that was removed from the config file, but keeps the record in case the device
    * is added again. Returns false, and leaves the device running, if it has clients or a holder.
-   * @throws ControlError busy if the device is being changed, or a lower device is suspended
+   * @throws ControlError with code `busy` if the device is being changed, or a lower device is
+   *   suspended
    */
   async stopKeepingRecord(name: string): Promise<boolean> {
     const entry = this.devices.getOrThrow(name);
@@ -421,8 +426,8 @@ export class DeviceManager {
 
   /**
    * Returns the running device that the leg `dm:NAME` refers to.
-   * @throws ControlError no-leg if the device does not exist or has failed; busy if the device is
-   *   being changed or is attached as /dev/nbdN
+   * @throws ControlError with code `no-leg` if the device does not exist or has failed; with code
+   *   `busy` if the device is being changed or is attached as /dev/nbdN
    */
   private findLower(name: string): Device {
     const entry = this.devices.get(name);
@@ -468,7 +473,8 @@ export class DeviceManager {
    * Stops a device and restarts it in another I/O thread, together with the devices below it. Does
    * nothing if the device has a holder or clients, is attached, or has no record. If the restart
    * fails, the device is listed as failed.
-   * @throws ControlError busy if the device or one below it is suspended or has an inactive table
+   * @throws ControlError with code `busy` if the device or one below it is suspended or has an
+   *   inactive table
    */
   private async moveToThread(device: Device, thread: DataThread): Promise<void> {
     const { name, recordWriter } = device;
@@ -533,7 +539,7 @@ export class DeviceManager {
   /**
    * Returns the two-host mirrors that this daemon runs or provides a leg for, optionally only the
    * mirror `name`.
-   * @throws ControlError no-device
+   * @throws ControlError with code `no-device`
    */
   pairs(name?: string): Promise<readonly Pair[]> {
     return listPairs(this.devices.listRunning(), this.options.server.owners, name);
@@ -557,8 +563,8 @@ export class DeviceManager {
   /**
    * Like `runExclusive`, for an action that changes the table, the size or the metadata of a
    * device.
-   * @throws ControlError unsupported if the device's legs are open read-only, and everything that
-   *   `runExclusive` throws
+   * @throws ControlError with code `unsupported` if the device's legs are open read-only, and
+   *   everything that `runExclusive` throws
    */
   async modify(...args: Parameters<DeviceManager['runExclusive']>): Promise<Device> {
     const [name] = args;
@@ -571,7 +577,8 @@ export class DeviceManager {
    * change, and returns the device. This also works on a read-only device, so use `modify` for an
    * action that must be refused there. `signal` cancels the action while it is still queued behind
    * a leg command.
-   * @throws ControlError no-device; io if the device has failed; busy; any error of the action
+   * @throws ControlError with code `no-device`; with code `io` if the device has failed; with code
+   *   `busy`; any error of the action
    */
   async runExclusive(
     name: string,
@@ -607,8 +614,8 @@ export class DeviceManager {
 
   /**
    * Returns the object that adds, fails and removes the legs of a running device.
-   * @throws ControlError no-device; io if the device has failed; unsupported if the device is
-   *   read-only
+   * @throws ControlError with code `no-device`; with code `io` if the device has failed; with code
+   *   `unsupported` if the device is read-only
    */
   getLegManager(name: string): LegManager {
     this.checkModifiable(name);
@@ -618,8 +625,8 @@ export class DeviceManager {
   /**
    * Throws if the device's legs are open read-only. Every command that would change the data, legs,
    * size or table must make this check, because the layers below silently skip writes to such legs.
-   * @throws ControlError no-device; io if the device has failed; unsupported if the legs are
-   *   read-only
+   * @throws ControlError with code `no-device`; with code `io` if the device has failed; with code
+   *   `unsupported` if the legs are read-only
    */
   private checkModifiable(name: string): void {
     if (!this.devices.getRunning(name).currentLegs.isReadOnly) return;
@@ -632,8 +639,8 @@ export class DeviceManager {
 
   /**
    * Runs a scrub command (a comparison of the legs), and returns the scrub status.
-   * @throws ControlError no-device, no-leg, busy, would-lose-data; unsupported for a repair on
-   *   read-only legs
+   * @throws ControlError with code `no-device`, `no-leg`, `busy` or `would-lose-data`; with code
+   *   `unsupported` for a repair on read-only legs
    */
   async scrub(name: string, command: CallArgs<'scrub'>): Promise<ScrubReport> {
     const { legManager } = this.devices.getRunning(name);
@@ -645,7 +652,7 @@ export class DeviceManager {
 
   /**
    * Runs a resync command on a mirror, and returns the resync status.
-   * @throws ControlError no-device, no-leg, bad-argument
+   * @throws ControlError with code `no-device`, `no-leg` or `bad-argument`
    */
   async resync(name: string, command: CallArgs<'resync'>): Promise<ResyncReport> {
     this.checkModifiable(name);
@@ -687,8 +694,8 @@ export class DeviceManager {
 
   /**
    * Waits until the device satisfies `condition`, which by default means being in sync.
-   * @throws ControlError no-device, also if the device is removed during the wait; timeout; io if
-   *   the device has failed
+   * @throws ControlError with code `no-device`, also if the device is removed during the wait; with
+   *   code `timeout`; with code `io` if the device has failed
    */
   wait(name: string, condition: WaitCondition, signal: AbortSignal): Promise<WaitReport> {
     return waitForDevice(() => this.devices.getOrThrow(name), condition, this.notifier, signal);

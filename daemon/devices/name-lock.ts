@@ -21,8 +21,8 @@ export class NameLock {
 
   /**
    * Runs `action` while holding the lock for `name`, and returns the result.
-   * @throws ControlError busy if the name is locked or `close` has been called; any error of
-   *   `action`
+   * @throws ControlError with code `busy` if the name is locked or `close` has been called; any
+   *   error of `action`
    */
   async withLock<T>(name: string, action: () => Promise<T>): Promise<T> {
     if (this.isClosed) throw new ControlError('busy', 'the daemon is shutting down');

@@ -28,7 +28,7 @@ interface ServedLeg {
 
 /**
  * Returns the pairs in which this host is active or standby, or only the pair of the mirror `name`.
- * @throws ControlError no-device if `name` matches no pair
+ * @throws ControlError with code `no-device` if `name` matches no pair
  */
 export async function listPairs(
   devices: readonly Device[],

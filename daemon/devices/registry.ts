@@ -19,7 +19,7 @@ type Entry = Device | FailedDevice;
 export class DeviceRegistry extends Map<string, Entry> {
   /**
    * Returns the running or failed device with this name.
-   * @throws ControlError no-device
+   * @throws ControlError with code `no-device`
    */
   getOrThrow(name: string): Entry {
     const entry = this.get(name);
@@ -29,7 +29,7 @@ export class DeviceRegistry extends Map<string, Entry> {
 
   /**
    * Returns the running device with this name.
-   * @throws ControlError no-device; io if the device has failed
+   * @throws ControlError with code `no-device`; with code `io` if the device has failed
    */
   getRunning(name: string): Device {
     const entry = this.getOrThrow(name);
@@ -50,8 +50,8 @@ export class DeviceRegistry extends Map<string, Entry> {
    * Chooses the device for a mirror that `dmio assemble` has found on the legs. If a failed device
    * has the same UUID, returns that device's name and record. Otherwise returns `requestedName`, or
    * else `mirrorName` from the superblock, with a null record.
-   * @throws ControlError exists if the mirror is running, has another name here, or the name is
-   *   taken; bad-argument if the name is invalid
+   * @throws ControlError with code `exists` if the mirror is running, has another name here, or the
+   *   name is taken; with code `bad-argument` if the name is invalid
    */
   resolveAssembleTarget(
     mirrorUuid: string,
@@ -79,7 +79,8 @@ export class DeviceRegistry extends Map<string, Entry> {
    * Checks that a mirror may start as device `name`. The mirror must not start under a second name
    * while a failed device has its record. That record knows which legs were last in sync, and a
    * start without the record could accept outdated legs.
-   * @throws ControlError exists if the mirror is running, or is a failed device with another name
+   * @throws ControlError with code `exists` if the mirror is running, or is a failed device with
+   *   another name
    */
   checkMirrorUnclaimed(mirrorUuid: string, name: string): void {
     const existing = this.findFailedByUuid(mirrorUuid);
@@ -93,7 +94,7 @@ export class DeviceRegistry extends Map<string, Entry> {
 
   /**
    * Returns the failed device with this mirror UUID, if any.
-   * @throws ControlError exists if the mirror is running
+   * @throws ControlError with code `exists` if the mirror is running
    */
   private findFailedByUuid(mirrorUuid: string): FailedDevice | undefined {
     const running = this.listRunning().find(({ definition }) => definition.setUuid === mirrorUuid);

@@ -97,7 +97,7 @@ async function sampleContent(path: string, bytes: number): Promise<LegContent> {
  * cannot be the file that was recorded as in sync, so it needs a full resync. If no leg is known to
  * contain data, `record` is returned unchanged.
  * @param log the name of the device or directory that stored the states, for the error message
- * @throws ControlError no-leg if no in-sync leg remains
+ * @throws ControlError with code `no-leg` if no in-sync leg remains
  */
 export async function demoteBlankLegs(
   record: SuperblockUpdate,

@@ -25,7 +25,7 @@ export const DIFFERENT_LEG_REMEDY =
  * Throws if any of the legs has a known signature.
  * @param isSource stored in the error, to tell the client that the leg is the resync source, whose
  *   data would be kept
- * @throws ControlError would-lose-data, io
+ * @throws ControlError with code `would-lose-data` or `io`
  */
 export async function checkNoSignature(
   legs: OpenLegs,
@@ -48,7 +48,7 @@ export async function checkNoSignature(
  * Throws if a leg has a known signature and is not a copy of the first leg. A copy has the same
  * signature and the same first 68 KiB. An equal UUID is not enough, because it does not show which
  * of two diverged copies is newer.
- * @throws ControlError would-lose-data, io
+ * @throws ControlError with code `would-lose-data` or `io`
  */
 export async function checkCopiesOrBlank(
   legs: OpenLegs,
@@ -79,7 +79,7 @@ export async function checkCopiesOrBlank(
  * equal, and either `isSameDevice` must be true or the first 68 KiB must be equal.
  * @param isSameDevice the leg is the same file or disk as before. The first sectors are then not
  *   compared, because they change during use.
- * @throws ControlError would-lose-data, io
+ * @throws ControlError with code `would-lose-data` or `io`
  */
 export async function checkContentMatches(
   legs: OpenLegs,
@@ -102,7 +102,7 @@ export async function checkContentMatches(
 /**
  * Returns the recognized content of a device, or undefined if it has no known signature.
  * @param name identifies the device in the error message
- * @throws ControlError io if the probe fails
+ * @throws ControlError with code `io` if the probe fails
  */
 export async function probeOrFail(
   device: BlockDevice,

@@ -11,7 +11,7 @@ const DEVICE_NUMBER_PATTERN = /^\d+:\d+$/;
  * prints. The path is /dev/mapper/NAME for a device-mapper device, and otherwise the kernel's name
  * in /dev. Returns undefined if `token` is not a device number. The daemon stores the path, because
  * the number may belong to another device after a reboot.
- * @throws ControlError bad-table if no device has that number
+ * @throws ControlError with code `bad-table` if no device has that number
  */
 export function resolveDeviceNumber(token: string, sys = '/sys/dev/block'): string | undefined {
   if (!DEVICE_NUMBER_PATTERN.test(token)) return undefined;

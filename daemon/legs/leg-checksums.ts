@@ -88,7 +88,7 @@ export class LegChecksums {
 
   /**
    * Returns the number of blocks that have a valid checksum.
-   * @throws ControlError io
+   * @throws ControlError with code `io`
    */
   async count(): Promise<number> {
     let count = 0;
@@ -101,7 +101,7 @@ export class LegChecksums {
    * Compares every block that has a valid checksum with that checksum. A mismatch is reported only
    * if it persists when the block is read a second time.
    * @param onProgress receives the number of the next block to be checked
-   * @throws ControlError io
+   * @throws ControlError with code `io`
    */
   async verify(onProgress: (block: number) => void): Promise<VerifyResult> {
     let checked = 0;
@@ -131,7 +131,7 @@ export class LegChecksums {
    * Returns true if a block in the first 2 MiB does not match its valid checksum. This detects use
    * of the leg outside the mirror, because mounting or checking a filesystem modifies its
    * superblock.
-   * @throws ControlError io
+   * @throws ControlError with code `io`
    */
   async hasModifiedHead(): Promise<boolean> {
     const checksums = await this.readUnits(0, 1);

@@ -152,7 +152,7 @@ export function growLegs(
 
 /**
  * Writes the metadata of a new mirror to its legs.
- * @throws ControlError io, in which case only some of the legs may have been formatted
+ * @throws ControlError with code `io`, in which case only some of the legs may have been formatted
  */
 export function formatLegs(spec: FormatSpec): Promise<void> {
   const names = spec.legs.map(({ name }) => name);
@@ -164,7 +164,7 @@ export function formatLegs(spec: FormatSpec): Promise<void> {
 
 /**
  * Erases the superblocks, so that the devices are no longer recognized as legs of a mirror.
- * @throws ControlError io
+ * @throws ControlError with code `io`
  */
 export function eraseLegMetadata(legs: readonly MetadataLocation[]): Promise<void> {
   if (legs.length === 0) return Promise.resolve();

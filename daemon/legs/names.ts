@@ -64,7 +64,7 @@ async function resolveSymlinks(path: string, linksLeft = MAX_LINKS): Promise<str
 /**
  * Throws if two paths refer to the same file, disk or NBD export, because such a mirror would have
  * no redundancy.
- * @throws ControlError bad-leg
+ * @throws ControlError with code `bad-leg`
  */
 export async function checkNoDuplicateLegs(paths: readonly string[]): Promise<void> {
   const duplicate = paths.find((path, i) => paths.indexOf(path) !== i);

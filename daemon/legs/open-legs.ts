@@ -233,7 +233,7 @@ export class OpenLegs {
   /**
    * Claims all legs for a new mirror. First raises the epoch of `writer`, if necessary, above that
    * of every other writer that owns one of the legs.
-   * @throws ControlError taken-over if another host claimed a leg in the meantime
+   * @throws ControlError with code `taken-over` if another host claimed a leg in the meantime
    */
   async takeOver(): Promise<void> {
     const paths = [...this.devices.keys(), ...this.stacked.keys()];
@@ -265,7 +265,7 @@ export class OpenLegs {
    * block device.
    * @param force use an epoch above that of the current owner, so that a newer writer is displaced
    *   too
-   * @throws ControlError taken-over if a writer with a higher epoch owns the leg
+   * @throws ControlError with code `taken-over` if a writer with a higher epoch owns the leg
    */
   async claim(path: string, force: boolean): Promise<void> {
     const writer = force ? withHigherEpoch(this.writer, [this.getOwner(path)]) : this.writer;
@@ -457,8 +457,8 @@ export class OpenLegs {
   /**
    * Opens and returns a new leg, or reopens a leg that was closed or missing. Use `addStacked` for
    * a stacked leg.
-   * @throws ControlError busy if the path is still open; any error from opening the leg, even one
-   *   that `options` tolerates
+   * @throws ControlError with code `busy` if the path is still open; any error from opening the
+   *   leg, even one that `options` tolerates
    */
   async openAdditional(path: string, options: OpenLegsOptions): Promise<LegDevice> {
     this.checkNotBeingRemoved(path);
@@ -475,7 +475,7 @@ export class OpenLegs {
 
   /**
    * Throws if `path` is still open. A removed leg stays open until its last request has completed.
-   * @throws ControlError busy
+   * @throws ControlError with code `busy`
    */
   checkNotBeingRemoved(path: string): void {
     if (!this.isOpen(path)) return;

@@ -86,7 +86,8 @@ function isUnique(keys: readonly (string | null)[], key: string): boolean {
  *
  * A foreign file or disk at a leg's path is closed, and the leg is marked as manually failed. This
  * prevents an automatic re-add from overwriting what may be the good leg of another mirror.
- * @throws ControlError no-leg if a leg has moved or been replaced and no in-sync leg is present
+ * @throws ControlError with code `no-leg` if a leg has moved or been replaced and no in-sync leg is
+ *   present
  */
 export async function relocateLegs(
   { name, keys }: DeviceRecord,

@@ -18,7 +18,7 @@ const CHUNK_SECTORS = sectorsFloor(2 ** 20);
 /**
  * Reads the first `startSectors` and the last `endSectors` of the sector range [from, to), in
  * chunks of up to 1 MiB. Returns the chunks that are not all zeros.
- * @throws ControlError io
+ * @throws ControlError with code `io`
  */
 export async function readNonZeroChunks(
   device: BlockDevice,
@@ -44,7 +44,7 @@ export async function readNonZeroChunks(
 /**
  * Reads the sector range [from, to), which can have any length and need not be aligned to logical
  * blocks.
- * @throws ControlError io
+ * @throws ControlError with code `io`
  */
 export async function readRange(device: BlockDevice, from: number, to: number): Promise<Buffer> {
   const block = sectorsCeil(device.limits.logicalBlockSize);
@@ -60,7 +60,7 @@ export async function readRange(device: BlockDevice, from: number, to: number): 
 
 /**
  * Reads sectors with one request, which must satisfy the queue limits of the device.
- * @throws ControlError io
+ * @throws ControlError with code `io`
  */
 export async function readSectors(
   device: BlockDevice,

@@ -108,7 +108,8 @@ interface StackableLegs {
 export interface DeviceStack {
   /**
    * Returns the running device with this name.
-   * @throws ControlError no-leg if the device does not exist or has failed; busy
+   * @throws ControlError with code `no-leg` if the device does not exist or has failed; with code
+   *   `busy`
    */
   find(name: string): StackableDevice;
   listRunning(): readonly StackableDevice[];
@@ -125,7 +126,7 @@ export interface DeviceStack {
   /**
    * Throws if a device other than `name` already uses the mirror whose superblocks have the UUID
    * `setUuid`.
-   * @throws ControlError exists
+   * @throws ControlError with code `exists`
    */
   checkMirrorUnclaimed(setUuid: string, name: string): void;
   /**
@@ -151,7 +152,8 @@ export class StackedLeg {
   /**
    * Makes the device named `upper` the holder of the device that `leg` names, which makes the NBD
    * export of the lower device read-only.
-   * @throws ControlError no-leg, bad-leg, or busy if the lower device is in use or suspended
+   * @throws ControlError with code `no-leg`, `bad-leg` or `busy` if the lower device is in use or
+   *   suspended
    */
   static async acquire(
     leg: string,
@@ -176,7 +178,7 @@ export class StackedLeg {
   /**
    * Acquires a leg for a device that is already running, after moving the lower device to that
    * device's thread.
-   * @throws ControlError no-leg, bad-leg, busy
+   * @throws ControlError with code `no-leg`, `bad-leg` or `busy`
    */
   static async acquireForRunning(
     leg: string,
@@ -212,8 +214,8 @@ export class StackedLeg {
 
 /**
  * Returns the device that `leg` names, after checking that `upper` may use it as a leg.
- * @throws ControlError no-leg; bad-leg if the stack would contain a loop; busy if the device has a
- *   holder or clients
+ * @throws ControlError with code `no-leg`; with code `bad-leg` if the stack would contain a loop;
+ *   with code `busy` if the device has a holder or clients
  */
 export function findStackable(
   leg: string,
@@ -284,7 +286,7 @@ async function findSuspendedBelow({
 /**
  * Throws if a lower device is suspended. Call this before an operation that starts with a FLUSH,
  * because the FLUSH would block until `dmio resume`.
- * @throws ControlError busy
+ * @throws ControlError with code `busy`
  */
 export async function checkNoSuspendedLower(device: UpperDevice): Promise<void> {
   const suspended = await findSuspendedBelow(device);
@@ -328,7 +330,7 @@ function formatSuspendedHint(name: string): string {
 /**
  * Throws if `device` or a device below it is suspended or has an inactive table. That state exists
  * only in memory, so a restart in another thread would lose it.
- * @throws ControlError busy
+ * @throws ControlError with code `busy`
  */
 export function checkRestartable(leg: string, device: StackableDevice): void {
   const name = shellQuote(device.name);

@@ -36,7 +36,7 @@ export class MetricsServer {
    * HEAD request for that path. A request gets status 403 if `isAllowedHostHeader` refuses it, 404
    * for any other path or method, and 500 if `renderPage` fails. Errors of the listening sockets
    * after startup are ignored.
-   * @throws ControlError `address-in-use` or `io` if the server cannot listen.
+   * @throws ControlError with code `address-in-use` or `io` if the server cannot listen.
    */
   static async listen(
     { host, port }: MetricsAddress,

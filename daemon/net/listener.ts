@@ -44,7 +44,8 @@ export interface Listener {
  * messages: `IP:PORT`, or "unix". For a Unix socket, the parent directory is created and a stale
  * socket file is removed first. TCP connections get TCP_NODELAY and keepalive. Errors from
  * accept(2) are ignored.
- * @throws ControlError `address-in-use` if the address is taken, or `io` for any other failure.
+ * @throws ControlError with code `address-in-use` if the address is taken, or `io` for any other
+ *   failure.
  */
 export async function listen(
   address: ListenAddress,

@@ -197,7 +197,7 @@ export class NbdServer {
   /**
    * Starts accepting clients on `address`. Returns the address as bound, in which port 0 is
    * replaced by the actual port.
-   * @throws ControlError `address-in-use` or `io` if the socket cannot be opened.
+   * @throws ControlError with code `address-in-use` or `io` if the socket cannot be opened.
    */
   async listen(address: ListenAddress): Promise<ListenAddress> {
     assert(this.closed === undefined, 'listen() was called on a closed server');
@@ -215,7 +215,7 @@ export class NbdServer {
    * Opens a Unix socket for internal clients, accessible only to the daemon's user. Every
    * connection is named `peer`, and `onClosed` is called whenever one of them closes. The caller
    * must close the listener.
-   * @throws ControlError `address-in-use` or `io` if the socket cannot be opened.
+   * @throws ControlError with code `address-in-use` or `io` if the socket cannot be opened.
    */
   listenInternal(path: string, peer: string, onClosed: () => void): Promise<Listener> {
     // Access rules do not apply here, because the control socket already decides which users may

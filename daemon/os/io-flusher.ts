@@ -29,7 +29,7 @@ const POOL_THREADS = '64';
  * thread pool. An existing UV_THREADPOOL_SIZE is kept. Returns only if the exec has already
  * happened, would change nothing, or fails, and a failure is not reported. The standard streams and
  * systemd's activation sockets stay open across the exec.
- * @throws ControlError `unsupported` if the FFI library cannot be loaded.
+ * @throws ControlError with code `unsupported` if the FFI library cannot be loaded.
  */
 export function reexecAsIoFlusher(): void {
   if (process.env[REEXEC_ENV] !== undefined) return;

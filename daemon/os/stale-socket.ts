@@ -12,8 +12,8 @@ import { getErrorCode, describeError } from './system-error.ts';
 /**
  * Creates the parent directory of `path`, and removes a socket that a dead process left there.
  * `label` names the socket in error messages.
- * @throws ControlError `address-in-use` if a process may still be listening, or `io` if the path is
- *   invalid, is not a socket, or cannot be prepared.
+ * @throws ControlError with code `address-in-use` if a process may still be listening, or `io` if
+ *   the path is invalid, is not a socket, or cannot be prepared.
  */
 export async function removeStaleSocket(path: string, label: string): Promise<void> {
   const problem = validateSocketPath(path);

@@ -131,8 +131,8 @@ let loaded: SystemCalls | undefined;
 
 /**
  * Returns the system calls, loading koffi on first use.
- * @throws ControlError `unsupported` if koffi cannot be loaded, for example because it has no
- *   binary for this machine.
+ * @throws ControlError with code `unsupported` if koffi cannot be loaded, for example because it
+ *   has no binary for this machine.
  */
 export function systemCalls(): SystemCalls {
   try {

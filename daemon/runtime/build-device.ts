@@ -157,8 +157,8 @@ export function buildDevice(request: BuildRequest, environment: TargetEnvironmen
  * mirror, its superblock updates must have been stopped with the `freeze` call (rpc.ts). A mirror
  * in the new table inherits the unreported writeback errors and the resync settings of the old
  * mirror, and starts when the device is resumed.
- * @throws ControlError busy if the device would shrink while clients are connected, or any error
- *   from building the table. The device then keeps its old table.
+ * @throws ControlError with code `busy` if the device would shrink while clients are connected, or
+ *   any error from building the table. The device then keeps its old table.
  */
 export function swapTable(
   parts: BuiltDevice,
@@ -293,7 +293,7 @@ function toLegBindings(
 
 /**
  * Constructs the mirror from its loaded metadata and the options in `rules`, without starting it.
- * @throws ControlError bad-argument if the read policy is invalid
+ * @throws ControlError with code `bad-argument` if the read policy is invalid
  */
 function createMirror(
   { name, rules, onEvent, eventNr }: BuildRequest,

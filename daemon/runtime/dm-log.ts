@@ -92,7 +92,7 @@ export function computeLogFileBytes(sectors: number, regionSectors: number): num
  * 5. The log is used, unless the table line specifies `sync` or `nosync`.
  * @param force also discard a damaged log or other data on the device, unless the policy is
  *   `recorded`
- * @throws ControlError bad-leg, no-leg, would-lose-data, io
+ * @throws ControlError with code `bad-leg`, `no-leg`, `would-lose-data` or `io`
  */
 export async function loadDiskLog(
   mirror: DiskLogMirrorLine,
@@ -153,7 +153,7 @@ export async function loadDiskLog(
  * mirror's region count, unless `found.bytes` already has a header with that count or cannot be
  * decoded.
  * @param undoLog receives the previous content of the device
- * @throws ControlError io
+ * @throws ControlError with code `io`
  */
 export async function initializeDiskLog(
   mirror: DiskLogMirrorLine,
@@ -187,7 +187,7 @@ export async function initializeDiskLog(
  * If the file or disk at the log's path is not the one that the record identifies, it is accepted
  * only if it marks no region as clean, because its clean bits would not describe this mirror.
  * @param isAllDirty mark every region as dirty, regardless of the stored bits
- * @throws ControlError bad-leg, no-leg, io
+ * @throws ControlError with code `bad-leg`, `no-leg` or `io`
  */
 export async function openRecordedLog(
   { table, keys }: DeviceRecord,
@@ -222,7 +222,7 @@ export async function openRecordedLog(
  * A leg that is not listed there, or that is blank while another leg has data, is marked for a full
  * resync. If the size or region size of the mirror has changed, modifies `bytes` so that all
  * regions are dirty.
- * @throws ControlError no-leg if the blank legs were the only in-sync legs
+ * @throws ControlError with code `no-leg` if the blank legs were the only in-sync legs
  */
 async function readLogLegStates(
   device: BlockDevice,
@@ -249,7 +249,7 @@ async function readLogLegStates(
 /**
  * Throws if the log device has no space for the leg states, which a daemon without a state
  * directory stores there.
- * @throws ControlError bad-leg
+ * @throws ControlError with code `bad-leg`
  */
 export function checkLogFitsState(mirror: DiskLogMirrorLine, legs: OpenLegs): void {
   const { sectors, limits } = getLogDevice(mirror, legs);
@@ -321,7 +321,7 @@ const MAX_WRITE_SECTORS = 2048;
  * Writes the header block and the rest of the log in the given order, with a flush after each part.
  * `header-first`, which is used for zeroing, invalidates an old log before its bits change.
  * `header-last` ensures that a new region count takes effect only after all bits are durable.
- * @throws ControlError io
+ * @throws ControlError with code `io`
  */
 async function writeInOrder(
   device: BlockDevice,
@@ -346,7 +346,7 @@ async function writeInOrder(
 
 /**
  * Submits one write or flush to the log device.
- * @throws ControlError io
+ * @throws ControlError with code `io`
  */
 async function submit(
   device: BlockDevice,

@@ -31,7 +31,7 @@ export function ioSuspendedError(mirror: MirrorDevice | null): ControlError | nu
 
 /**
  * Throws if I/O is suspended. Call this before an operation that needs a superblock update.
- * @throws ControlError busy
+ * @throws ControlError with code `busy`
  */
 export function checkIoNotSuspended(mirror: MirrorDevice | null): void {
   const error = ioSuspendedError(mirror);

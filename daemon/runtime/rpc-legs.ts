@@ -459,7 +459,7 @@ export const NO_REMOTE_STATE: DetachedRemoteState = { remembered: [], hasContent
 
 /**
  * Returns the mirror of a device.
- * @throws ControlError unsupported if the device is not a mirror
+ * @throws ControlError with code `unsupported` if the device is not a mirror
  */
 export function requireMirror({
   mapped,
@@ -471,7 +471,7 @@ export function requireMirror({
 
 /**
  * Returns the leg with the given name or slot number.
- * @throws ControlError no-leg
+ * @throws ControlError with code `no-leg`
  */
 export function requireLeg(mirror: MirrorDevice, nameOrSlot: string): Leg {
   const leg =
@@ -487,7 +487,7 @@ export function requireLeg(mirror: MirrorDevice, nameOrSlot: string): Leg {
 /**
  * Returns the block device for a leg handle, after checking that the device fits the mirror. Does
  * not add the device to the mirror.
- * @throws ControlError bad-leg
+ * @throws ControlError with code `bad-leg`
  */
 function attach(
   parts: BuiltDevice,

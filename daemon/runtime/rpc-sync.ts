@@ -62,7 +62,8 @@ export interface DeviceStats {
  * Starts or stops a scrub, or only reports its state (`show`). Does not wait for the scrub to
  * finish. If a `majority` repair is impossible because only two legs are in sync, starts a scrub
  * without repair instead.
- * @throws ControlError no-leg, busy, would-lose-data; io if there is no scrub to stop
+ * @throws ControlError with code `no-leg`, `busy` or `would-lose-data`; with code `io` if there is
+ *   no scrub to stop
  */
 export function runScrubCommand(parts: BuiltDevice, command: ScrubCommand): SyncCommandResult {
   const mirror = requireMirror(parts);
@@ -89,7 +90,7 @@ export function runScrubCommand(parts: BuiltDevice, command: ScrubCommand): Sync
 
 /**
  * Applies the rate limits, and then pauses or resumes the resync.
- * @throws ControlError bad-argument if the maximum rate is below the minimum
+ * @throws ControlError with code `bad-argument` if the maximum rate is below the minimum
  */
 export function runResyncCommand(parts: BuiltDevice, command: ResyncCommand): SyncCommandResult {
   const mirror = requireMirror(parts);
@@ -142,7 +143,7 @@ function toSyncResult(mirror: MirrorDevice): SyncCommandResult {
 /**
  * Converts the repair options of a command to the mirror's form, which identifies the source leg by
  * slot number.
- * @throws ControlError no-leg
+ * @throws ControlError with code `no-leg`
  */
 function toScrubRepair(mirror: MirrorDevice, { repair, from, force }: ScrubCommand): ScrubRepair {
   if (repair !== 'from-leg') return repair;

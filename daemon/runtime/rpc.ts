@@ -271,7 +271,7 @@ function flushFailedError(name: string, outcome: string, errno: number): Control
 /**
  * Sends a message to the target that maps `sector`, like `dmsetup message`, and returns the
  * response.
- * @throws ControlError bad-argument, unsupported
+ * @throws ControlError with code `bad-argument` or `unsupported`
  */
 function message(mapped: MappedDevice, sector: number, words: readonly string[]): string {
   if (sector >= mapped.sectors) {

@@ -166,8 +166,8 @@ export function resolveSettings(
 
 /**
  * Returns the address of the metrics endpoint, or null if metrics are disabled.
- * @throws ControlError bad-argument if `--metrics` is not a loopback address and remote access is
- *   not allowed
+ * @throws ControlError with code `bad-argument` if `--metrics` is not a loopback address and remote
+ *   access is not allowed
  */
 function resolveMetricsAddress(options: Options, config: Config): MetricsAddress | null {
   const { metrics } = options;

@@ -263,7 +263,7 @@ export function buildMirrorState(
 
 /**
  * Durably deletes a device record. Succeeds if the file does not exist.
- * @throws ControlError io
+ * @throws ControlError with code `io`
  */
 export async function removeDeviceFile(path: string): Promise<void> {
   try {
@@ -339,7 +339,7 @@ export class DeviceRecordWriter {
 
   /**
    * Durably stores a new list of legs.
-   * @throws ControlError io
+   * @throws ControlError with code `io`
    */
   saveLegs(legs: readonly KnownLeg[]): Promise<void> {
     return this.replace(this.definition, legs);
@@ -348,7 +348,7 @@ export class DeviceRecordWriter {
   /**
    * Durably writes the current content. A new device must be saved before its creation is reported
    * to the user.
-   * @throws ControlError io
+   * @throws ControlError with code `io`
    */
   async save(): Promise<void> {
     const errno = await new Promise<number>((resolve) => {
@@ -363,7 +363,7 @@ export class DeviceRecordWriter {
   /**
    * Durably stores a new definition and its legs. The change is atomic, because both are in one
    * file.
-   * @throws ControlError io
+   * @throws ControlError with code `io`
    */
   replace(definition: DeviceDefinition, legs: readonly KnownLeg[]): Promise<void> {
     this.definition = definition;
@@ -411,7 +411,7 @@ export class DeviceRecordWriter {
   /**
    * Waits for any write in flight, and then deletes the record and the mirror's state file in the
    * state directory. Later saves succeed without writing.
-   * @throws ControlError io
+   * @throws ControlError with code `io`
    */
   async remove(): Promise<void> {
     this.removed = true;

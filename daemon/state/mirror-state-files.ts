@@ -66,7 +66,7 @@ export class StateFileDir {
 
   /**
    * Returns the superblocks of all valid state files in the directory.
-   * @throws ControlError bad-argument if the directory cannot be read
+   * @throws ControlError with code `bad-argument` if the directory cannot be read
    */
   readAll(): readonly Superblock[] {
     try {
@@ -85,7 +85,7 @@ export class StateFileDir {
    * no new blocks.
    * @param bitmapBytes the space for bitmaps before the superblocks. It is filled with zeros, which
    *   are not a valid bitmap.
-   * @throws ControlError io
+   * @throws ControlError with code `io`
    */
   async create(common: CommonSuperblock, bitmapBytes = 0): Promise<void> {
     const bytes = Buffer.alloc(bitmapBytes + STATE_FILE_BYTES);
@@ -105,7 +105,8 @@ export class StateFileDir {
 
   /**
    * Opens and locks the state file of a mirror that is about to start.
-   * @throws ControlError busy: another mirror is using the file; any other reason why a file cannot be opened
+   * @throws ControlError with code `busy`: another mirror is using the file; any other reason why a
+   *   file cannot be opened
    */
   async open(mirrorUuid: string, loop: Loop): Promise<FileDevice> {
     const options = { loop, readOnly: false, exclusive: true, cache: 'writeback' } as const;
@@ -118,7 +119,7 @@ export class StateFileDir {
 
   /**
    * Durably deletes a state file. Does nothing if the UUID is null or the file does not exist.
-   * @throws ControlError io
+   * @throws ControlError with code `io`
    */
   async remove(mirrorUuid: string | null): Promise<void> {
     if (mirrorUuid === null) return;

@@ -36,7 +36,7 @@ export function stripTombstonePrefix(name: string): string {
  *
  * The tombstone gets a new mirror UUID and its own mirror state file, which holds the leg states
  * but no bitmap. Does nothing if the mirror has no valid state file.
- * @throws ControlError io
+ * @throws ControlError with code `io`
  */
 export async function saveTombstone(store: StateStore, record: DeviceRecord): Promise<void> {
   const parseSequence = (name: string): number => Number(TOMBSTONE_PREFIX.exec(name)?.[1] ?? 0);

@@ -51,7 +51,7 @@ export function validateRegionCount(sizeBytes: number, regionBytes: number): str
 /**
  * Throws if the table describes a mirror with too many regions. The count is limited because each
  * region uses memory, and because some operations process all regions while client I/O waits.
- * @throws ControlError bad-argument
+ * @throws ControlError with code `bad-argument`
  */
 export function checkRegionCount(table: string): void {
   const errorText = validateTableRegions(table);

@@ -22,7 +22,8 @@ export function parseReadPolicy(text: string): ReadPolicy | undefined {
  * Parses and returns the policy, or the default policy if `text` is undefined.
  * @param legCount the number of legs. The default, MAX_REGIONS, is the maximum number of legs of
  *   any mirror, which is dm-io's limit on the destinations of one request.
- * @throws ControlError bad-argument if the text is invalid or the preferred leg does not exist
+ * @throws ControlError with code `bad-argument` if the text is invalid or the preferred leg does
+ *   not exist
  */
 export function requireReadPolicy(
   text: string | undefined,

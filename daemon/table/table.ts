@@ -41,7 +41,7 @@ export const ALL_TARGET_TYPES: readonly TargetType[] = [
 /**
  * Parses a table. If the table has a mirror, also checks that the mirror is the only target and
  * that any log device is a file or block device.
- * @throws ControlError bad-table
+ * @throws ControlError with code `bad-table`
  */
 export function parseTableText(
   text: string,
@@ -140,7 +140,7 @@ export function tryListTablePaths(text: string): readonly string[] {
 
 /**
  * Returns the device paths in a table, except for a mirror's `disk` log.
- * @throws ControlError bad-table
+ * @throws ControlError with code `bad-table`
  */
 export function listLegPaths(text: string): readonly string[] {
   const log = findLogPath(text);
@@ -174,8 +174,8 @@ export function findNumericLegName(text: string): string | undefined {
  * Returns the table with absolute paths. Relative paths, including that in `external:DIR`, are
  * resolved against `dir`, and device numbers such as `8:16` are replaced with paths in /dev. A
  * rewritten table loses its comments and blank lines.
- * @throws ControlError bad-table if the table is invalid, or a device is a plain number or an
- *   unknown device number
+ * @throws ControlError with code `bad-table` if the table is invalid, or a device is a plain number
+ *   or an unknown device number
  */
 export function withAbsolutePaths(text: string, dir: string): string {
   const relative = new Set(

@@ -46,7 +46,8 @@ export interface TlsCredentials {
 /**
  * Reads and validates the server's certificates and pre-shared keys. At least one of the two must
  * be configured.
- * @throws ControlError `bad-config` with a one-line message that names the file and the problem.
+ * @throws ControlError with code `bad-config` with a one-line message that names the file and the
+ *   problem.
  */
 export function loadTlsCredentials(files: TlsFiles): TlsCredentials {
   const { certificates: dir, pskFile, verifyClients } = files;
@@ -64,7 +65,7 @@ const NO_CERTIFICATES: Pems = { cert: null, key: null, ca: null, crl: null };
 /**
  * Reads and validates the server's certificate and key from `dir`. With `verifyClients`, also reads
  * the authority and the optional revocation list.
- * @throws ControlError `bad-config` if a file is missing or unusable.
+ * @throws ControlError with code `bad-config` if a file is missing or unusable.
  */
 export function loadCertificates(dir: string, verifyClients: boolean): Pems {
   const pems = {
@@ -99,7 +100,8 @@ export function toSecureContextOptions({ cert, key, ca, crl }: Pems): {
  * connection. Creating a TLS context is not a sufficient check, because OpenSSL accepts a key of a
  * different type than the certificate, and an authority file that contains no certificate. `dir`
  * and `role` determine the file names in messages.
- * @throws ControlError `bad-config` if a file is invalid or the key does not match the certificate.
+ * @throws ControlError with code `bad-config` if a file is invalid or the key does not match the
+ *   certificate.
  */
 export function validatePems(pems: Pems, dir: string, role: 'server' | 'client'): void {
   const { cert, key, ca, crl } = pems;
@@ -159,8 +161,8 @@ function formatTime(ms: number): string {
 /**
  * Reads a file of pre-shared keys and returns pairs of identity and hexadecimal key. Empty lines
  * and lines that start with `#` are ignored.
- * @throws ControlError `bad-config` if the file is unreadable, has a malformed line, or contains no
- *   key.
+ * @throws ControlError with code `bad-config` if the file is unreadable, has a malformed line, or
+ *   contains no key.
  */
 export function loadPskFile(file: string): TlsCredentials['psk'] {
   return parsePsk(file, readCredentialFile(file));
@@ -187,7 +189,7 @@ function parsePsk(file: string, text: string): TlsCredentials['psk'] {
 
 /**
  * Returns the text of a credential file.
- * @throws ControlError `bad-config` if the file cannot be read.
+ * @throws ControlError with code `bad-config` if the file cannot be read.
  */
 export function readCredentialFile(file: string): string {
   try {

@@ -55,8 +55,8 @@ export class TlsTerminator implements TlsThreadOwner<ToTerminator, TlsPeer, Secu
 
   /**
    * Replaces the credentials for future clients. Established connections are not affected.
-   * @throws ControlError `bad-config` if the certificate has changed and the new one is expired or
-   *   not yet valid.
+   * @throws ControlError with code `bad-config` if the certificate has changed and the new one is
+   *   expired or not yet valid.
    */
   reload(credentials: TlsCredentials): void {
     // Check only a changed certificate, so that new keys and revocations take effect even if the

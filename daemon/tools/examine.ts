@@ -45,7 +45,7 @@ export interface ExamineResult {
  * A missing or damaged superblock is reported in `problem` and is not thrown.
  * @param path the name to display
  * @param resolvedPath the path or URI to open
- * @throws ControlError no-leg, bad-leg, io
+ * @throws ControlError with code `no-leg`, `bad-leg` or `io`
  */
 export async function examineLeg(
   path: string,

@@ -22,8 +22,8 @@ export interface SelectedEngine {
 /**
  * Resolves the `--engine` option. `auto` selects io_uring if it is available, and otherwise the
  * node engine, which is slower but has the same features.
- * @throws ControlError `unsupported` if `uring` was requested but is unavailable. The message gives
- *   the reason.
+ * @throws ControlError with code `unsupported` if `uring` was requested but is unavailable. The
+ *   message gives the reason.
  */
 export async function selectEngine(requested: EngineOption): Promise<SelectedEngine> {
   if (requested === 'node') {

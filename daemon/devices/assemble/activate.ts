@@ -260,8 +260,8 @@ export function toDirtyLogOptions(
  * For a mirror, also opens or creates the mirror state file, reports the legs that start inactive,
  * and schedules their automatic re-add. A new writable mirror takes its legs away from any older
  * device records that list them.
- * @throws ControlError exists if the mirror is already another device; io if a required record
- *   cannot be written
+ * @throws ControlError with code `exists` if the mirror is already another device; with code `io`
+ *   if a required record cannot be written
  */
 export async function activateDevice(
   requested: DeviceDefinition,
@@ -412,7 +412,7 @@ export function getStateFileDir(
  * Opens the mirror state file, which is created first if the mirror is new or the file is
  * unreadable. Returns null if there is no directory for the file. If the mirror is not new and has
  * superblocks on the legs, an error is only logged, and the result is null too.
- * @throws ControlError io
+ * @throws ControlError with code `io`
  */
 export async function openStateFile(
   table: readonly string[],

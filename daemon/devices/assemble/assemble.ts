@@ -65,8 +65,8 @@ export interface AssembleOptions {
 
 /**
  * Opens the legs and plans the assembly, without taking the legs over.
- * @throws ControlError bad-leg, would-lose-data, or any error from opening a leg. All legs are then
- *   closed.
+ * @throws ControlError with code `bad-leg` or `would-lose-data`, or any error from opening a leg.
+ *   All legs are then closed.
  */
 export async function openMirror(
   paths: readonly string[],
@@ -120,7 +120,7 @@ function buildOpenOptions(
  * Reads the metadata on the legs or in the external directory, and returns the plan. A leg that
  * does not belong to the mirror is refused, or excluded with `force`. With external metadata, also
  * opens and locks the mirror state file, which holds that metadata.
- * @throws ControlError no-leg, bad-leg, would-lose-data
+ * @throws ControlError with code `no-leg`, `bad-leg` or `would-lose-data`
  */
 async function planFromMetadata(
   paths: readonly string[],
@@ -158,7 +158,8 @@ async function planFromMetadata(
  * returns a new plan from their current metadata. Legs that the plan excludes are closed first so
  * that they are not taken over. If all legs are local paths, does nothing and returns the existing
  * plan.
- * @throws ControlError taken-over if another host was faster, or any error of `openMirror`
+ * @throws ControlError with code `taken-over` if another host was faster, or any error of
+ *   `openMirror`
  */
 async function takeOver({ legs, plan, paths, options }: OpenedMirror): Promise<MirrorPlan> {
   if (!paths.some(isLegUri)) return plan;
@@ -193,8 +194,8 @@ function matchUnreachableLegs(plan: MirrorPlan, unreachable: readonly string[]):
 /**
  * Returns the superblock that the external metadata directory has for these legs. With `force`,
  * closes the legs that the superblock does not list.
- * @throws ControlError bad-leg if no mirror is found; would-lose-data if a leg is not listed and
- *   `force` is false
+ * @throws ControlError with code `bad-leg` if no mirror is found; with code `would-lose-data` if a
+ *   leg is not listed and `force` is false
  */
 async function findExternalMirror(
   paths: readonly string[],

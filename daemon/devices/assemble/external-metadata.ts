@@ -22,7 +22,7 @@ import { planFromStateFile, serializeBitmap } from './plan.ts';
 /**
  * Returns the most recently written superblock in `dir` that lists one of `paths`, or null if there
  * is none.
- * @throws ControlError bad-argument
+ * @throws ControlError with code `bad-argument`
  */
 export function findMirrorInDir(dir: string, paths: readonly string[]): Superblock | null {
   const found = new StateFileDir(dir)
@@ -42,8 +42,8 @@ export function filterMirrorLegs(
 /**
  * Plans the start of the mirror from the open legs, and opens the state file as `legs.stateFile`. A
  * leg that has become blank is not trusted as in sync.
- * @throws ControlError no-leg if no in-sync leg is present; bad-leg if a leg is too small; busy if
- *   another daemon has locked the state file
+ * @throws ControlError with code `no-leg` if no in-sync leg is present; with code `bad-leg` if a
+ *   leg is too small; with code `busy` if another daemon has locked the state file
  */
 export async function planExternalMirror(
   superblock: Superblock,

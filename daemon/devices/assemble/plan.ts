@@ -89,8 +89,9 @@ export interface KnownMirrorState {
  * Reads the superblocks and bitmaps on the legs, and returns the plan. The legs are not modified,
  * with one exception: if the mirror has grown, the area that held the metadata before may be
  * zeroed.
- * @throws ControlError bad-leg if the legs do not form the expected mirror; would-lose-data if they
- *   are stale, rolled back (restored from an older image) or have a split brain
+ * @throws ControlError with code `bad-leg` if the legs do not form the expected mirror; with code
+ *   `would-lose-data` if they are stale, rolled back (restored from an older image) or have a split
+ *   brain
  */
 export async function planNativeMirror(
   devices: LegDevices,
@@ -292,7 +293,7 @@ export function serializeBitmap(map: MergedBitmap, assembly: MirrorAssembly): Mi
  * file's `superblock`. `record` supplies the paths of the legs. The plan has no bitmap.
  * @param externallyWritten the paths of legs that another program has modified. They get a full
  *   resync, unless no unmodified in-sync leg remains.
- * @throws ControlError no-leg if no in-sync leg is present
+ * @throws ControlError with code `no-leg` if no in-sync leg is present
  */
 export function planFromStateFile(
   superblock: CommonSuperblock,

@@ -56,7 +56,7 @@ function isCoreLogMirror(table: string): boolean {
 /**
  * Checks that a table covers exactly the data that the metadata on the legs describes. The leg
  * states in the metadata say nothing about any other range.
- * @throws ControlError bad-table
+ * @throws ControlError with code `bad-table`
  */
 export function checkTableMatchesMetadata(table: string, { assembly }: MirrorPlan): void {
   const { dataSectors } = assembly.authoritative;
@@ -77,7 +77,8 @@ export function checkTableMatchesMetadata(table: string, { assembly }: MirrorPla
  * In the plan, `mirrorUuid` replaces the UUID from the superblocks. The daemon identifies a mirror
  * and its state file by UUID, so with the stored UUID it would mistake this device for the writable
  * mirror that the legs belong to.
- * @throws ControlError bad-leg if a superblock is damaged, or any error of `planNativeMirror`
+ * @throws ControlError with code `bad-leg` if a superblock is damaged, or any error of
+ *   `planNativeMirror`
  */
 export async function planReadOnlyMirror(
   paths: readonly string[],

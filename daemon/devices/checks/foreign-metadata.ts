@@ -51,7 +51,10 @@ export async function findLegsWithMetadata(
   });
 }
 
-/** @throws ControlError no-leg if the metadata could not be read because the leg is unreachable */
+/**
+ * @throws ControlError with code `no-leg` if the metadata could not be read because the leg is
+ *   unreachable
+ */
 export function checkLegReachable(path: string, metadata: LegMetadata): void {
   if (metadata.kind !== 'invalid' || metadata.isUnreachable !== true) return;
   throw new ControlError('no-leg', `leg ${path} is unreachable (${metadata.reason})`);
@@ -64,7 +67,8 @@ export function checkLegReachable(path: string, metadata: LegMetadata): void {
  * @param marked the legs with metadata, from `findLegsWithMetadata`
  * @param paths all legs of a new mirror, or an empty list when legs are added to an existing device
  * @param remedy the advice to include in the error message
- * @throws ControlError would-lose-data; no-leg if the first leg with metadata is unreachable
+ * @throws ControlError with code `would-lose-data`; with code `no-leg` if the first leg with
+ *   metadata is unreachable
  */
 export function checkNoForeignMetadata(
   marked: readonly LegWithMetadata[],
@@ -124,7 +128,7 @@ export function isPartiallyCreated(
  * no metadata on the legs. A superblock that the mirror's leg `inSyncLeg` also has is not foreign.
  * That superblock is part of the mirrored data, written by an upper mirror that uses this whole
  * mirror as a leg.
- * @throws ControlError no-leg if the leg is unreachable
+ * @throws ControlError with code `no-leg` if the leg is unreachable
  */
 export async function findForeignMetadata(
   { runner, currentLegs }: LegContext,

@@ -53,7 +53,7 @@ export function getRecordedLegSizes(store: StateStore | null): FormattedSizes {
  * Checks that a device's record can be deleted without losing the position of any leg's metadata.
  * Does nothing unless the device is a recorded mirror with metadata on the legs. A leg whose size
  * cannot be determined passes the check.
- * @throws ControlError would-lose-data if a leg is larger than its recorded size
+ * @throws ControlError with code `would-lose-data` if a leg is larger than its recorded size
  */
 export async function checkNoGrownLegs({
   name,

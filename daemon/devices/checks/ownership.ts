@@ -98,7 +98,7 @@ interface ProposedMirror {
  *
  * @param recordWriter null for a failed device
  * @param force ignore the config file, so that the device is later created from scratch
- * @throws ControlError io
+ * @throws ControlError with code `io`
  */
 export async function removeDeviceRecord(
   {
@@ -138,8 +138,8 @@ export async function removeDeviceRecord(
 /**
  * Checks that a new device may overwrite an existing record with the same name. Such a record
  * remains when a device from the config file is not running.
- * @throws ControlError would-lose-data if the record is the only evidence of a stale leg and
- *   `force` is false
+ * @throws ControlError with code `would-lose-data` if the record is the only evidence of a stale
+ *   leg and `force` is false
  */
 export function checkRecordDisposable(
   store: StateStore | null,
@@ -164,7 +164,7 @@ export function checkRecordDisposable(
  * Applies rules 1 and 2 to a request for a new mirror. The sync source is the first leg, or every
  * leg if the request declares the legs identical. The check is skipped with `--force`, without a
  * state directory, or if all legs were just created.
- * @throws ControlError would-lose-data
+ * @throws ControlError with code `would-lose-data`
  */
 export function checkRequestNotStale(
   request: DeviceRequest,
@@ -195,7 +195,7 @@ export function checkRequestNotStale(
  * Applies rules 1 and 2 against every record in the state directory. For a reload, `syncSources`
  * must contain only legs that are new to the mirror.
  * @param force how the error message tells the user to override the check
- * @throws ControlError would-lose-data
+ * @throws ControlError with code `would-lose-data`
  */
 export function checkSourcesNotStale(
   store: StateStore,
@@ -245,7 +245,7 @@ export function checkSourcesNotStale(
  *
  * All code that gives a mirror a leg must call this before writing to the leg. Otherwise the old
  * mirror could later start from the overwritten leg.
- * @throws ControlError io
+ * @throws ControlError with code `io`
  */
 export async function transferLegOwnership(
   { store, stack }: Pick<DeviceContext, 'store' | 'stack'>,

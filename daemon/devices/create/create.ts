@@ -337,7 +337,7 @@ async function recreateLegs(
 /**
  * Refuses a mirror table with only one leg, which is usually a mistake. `--force` allows such a
  * table, so that a mirror that was reduced to one leg can be recreated.
- * @throws ControlError bad-table
+ * @throws ControlError with code `bad-table`
  */
 function checkNotSingleLeg({ table = '', content, source }: DeviceRequest): void {
   const isForced = content.kind === 'accept' && source !== 'serve';
@@ -352,8 +352,8 @@ function checkNotSingleLeg({ table = '', content, source }: DeviceRequest): void
  * the metadata of a new mirror. Either way, remote legs are taken over, so that their servers
  * reject the host that used them before. Returns null if the request is not for a mirror with
  * metadata on the legs.
- * @throws ControlError bad-leg if the request requires an existing mirror and there is none;
- *   would-lose-data
+ * @throws ControlError with code `bad-leg` if the request requires an existing mirror and there is
+ *   none; with code `would-lose-data`
  */
 async function setUpNativeMetadata(
   request: DeviceRequest,
@@ -387,8 +387,8 @@ async function setUpNativeMetadata(
 /**
  * Returns the plan for the existing mirror that `metadataDir` has for these legs, or null if a new
  * mirror is to be created.
- * @throws ControlError would-lose-data if a new mirror would replace an existing one without
- *   `--force`; bad-leg if a required mirror is not found
+ * @throws ControlError with code `would-lose-data` if a new mirror would replace an existing one
+ *   without `--force`; with code `bad-leg` if a required mirror is not found
  */
 async function planExistingExternal(
   request: DeviceRequest,
@@ -479,7 +479,7 @@ function getNewLogSizer(request: DeviceRequest): LogSizeFn | null {
  * - `refuse-different` refuses dmiod metadata, and signatures on legs that are not copies of the
  *   first leg.
  *
- * @throws ControlError would-lose-data
+ * @throws ControlError with code `would-lose-data`
  */
 async function checkLegContent(
   request: DeviceRequest,
@@ -513,7 +513,7 @@ const WIPE_REMEDY =
  * Refuses a leg that is absent from the leg states on the `disk` log device (`record`) and holds
  * recognizable data that differs from an in-sync leg, because a full resync would overwrite that
  * data. `dmio create --force` skips the check.
- * @throws ControlError would-lose-data
+ * @throws ControlError with code `would-lose-data`
  */
 async function refuseContentOfAddedLegs(
   { content, source }: DeviceRequest,
@@ -531,7 +531,7 @@ async function refuseContentOfAddedLegs(
  * Refuses a leg with recognizable data that differs from the first leg's, and a log device with any
  * recognizable data. This is the check for `dmio serve --create`, which keeps the data of the first
  * leg but, unlike `--force`, must not overwrite other data.
- * @throws ControlError would-lose-data
+ * @throws ControlError with code `would-lose-data`
  */
 async function refuseDifferentContent(
   request: DeviceRequest,
@@ -552,7 +552,7 @@ async function refuseDifferentContent(
 /**
  * Returns the request's table if it has one, and otherwise builds a linear or mirror table. Without
  * an explicit size, the device is as large as the smallest leg.
- * @throws ControlError bad-leg if a leg is smaller than the requested size
+ * @throws ControlError with code `bad-leg` if a leg is smaller than the requested size
  */
 async function buildTableText(request: DeviceRequest, legs: OpenLegs): Promise<string> {
   if (request.table !== undefined) return request.table;

@@ -49,7 +49,7 @@ interface NewMirror {
  * the first leg, or every leg if they are declared to be in sync. Legs that were just created or
  * are mapped at a nonzero offset are not checked. Writes nothing.
  * @param marked the legs that contain the metadata of an earlier mirror
- * @throws ControlError would-lose-data
+ * @throws ControlError with code `would-lose-data`
  */
 export async function refuseTruncation(
   request: DeviceRequest,

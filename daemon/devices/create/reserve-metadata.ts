@@ -124,7 +124,7 @@ function getExtendableFile(legs: OpenLegs, path: string): FileDevice | undefined
 /**
  * Checks that a leg can hold `sectors` of data, not counting metadata. Skips `dm:NAME` legs and
  * legs that are not open.
- * @throws ControlError bad-leg
+ * @throws ControlError with code `bad-leg`
  */
 export function checkLegSize(path: string, legs: OpenLegs, sectors: number): void {
   const legSectors = legs.devices.get(path)?.sectors ?? sectors;

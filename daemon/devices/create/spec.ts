@@ -110,7 +110,7 @@ const DEFAULT_REGION_BYTES = 512 * 1024;
 /**
  * Checks that the options of a request are valid and compatible with each other, and that an
  * external metadata directory exists.
- * @throws ControlError bad-argument
+ * @throws ControlError with code `bad-argument`
  */
 export function checkDeviceRequest(request: DeviceRequest): void {
   const { name, mirror, sizeBytes, regionSizeBytes, log } = request;
@@ -190,7 +190,7 @@ function checkChecksums(request: DeviceRequest): void {
 
 /**
  * Checks that the `--leg-timeout` values are valid for these legs.
- * @throws ControlError bad-argument
+ * @throws ControlError with code `bad-argument`
  */
 export function checkLegTimeouts({ legTimeout }: DeviceRequest, legs: readonly string[]): void {
   const errorText = validateLegTimeouts(legTimeout ?? [], legs);
@@ -199,7 +199,7 @@ export function checkLegTimeouts({ legTimeout }: DeviceRequest, legs: readonly s
 
 /**
  * Returns the table line for a mirror of `sectors` whose data starts at offset 0 of each leg.
- * @throws ControlError bad-argument if a region would be larger than the mirror
+ * @throws ControlError with code `bad-argument` if a region would be larger than the mirror
  */
 export function formatMirrorTable(
   request: DeviceRequest,
@@ -253,7 +253,7 @@ export function isRegionSize(bytes: number): boolean {
 
 /**
  * Returns the cache mode by path for the legs to which `settings` apply.
- * @throws ControlError bad-argument
+ * @throws ControlError with code `bad-argument`
  */
 export function parseCacheSettings(
   settings: readonly string[] | undefined,
@@ -385,7 +385,7 @@ function checkMetadata(request: DeviceRequest): void {
 
 /**
  * Returns the DIR of `external:DIR`, or null if the metadata location is `internal` or unspecified.
- * @throws ControlError bad-argument if the value is malformed or DIR is not absolute
+ * @throws ControlError with code `bad-argument` if the value is malformed or DIR is not absolute
  */
 export function parseExternalDir(metadata: string | undefined): string | null {
   if (metadata === undefined || metadata === 'internal') return null;
@@ -399,7 +399,7 @@ export function parseExternalDir(metadata: string | undefined): string | null {
 /**
  * Returns the external metadata directory from the request's options or table, or null if there is
  * none.
- * @throws ControlError bad-argument
+ * @throws ControlError with code `bad-argument`
  */
 export function getSpecMetadataDir({ metadataLocation, table }: DeviceRequest): string | null {
   return parseExternalDir(metadataLocation) ?? parseMetadataDir(splitTableLines(table ?? ''));

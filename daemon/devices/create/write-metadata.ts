@@ -144,7 +144,7 @@ type LegDevices = ReadonlyMap<string, BlockDevice>;
  * Without an explicit size, the mirror is as large as all legs allow.
  * @param fullDataLegs the files that will be extended for the metadata, so that their whole current
  *   size is available for data
- * @throws ControlError bad-leg if the metadata leaves no space for data
+ * @throws ControlError with code `bad-leg` if the metadata leaves no space for data
  */
 function buildNativeTable(
   request: DeviceRequest,
@@ -196,7 +196,7 @@ function maxRegionSectors(sectors: number): number {
 
 /**
  * Checks that each leg has a supported block size and enough space for the data and the metadata.
- * @throws ControlError bad-leg, bad-argument
+ * @throws ControlError with code `bad-leg` or `bad-argument`
  */
 function checkLegsFitMetadata(request: DeviceRequest, table: string, legs: LegDevices): void {
   const geometry = parseMirrorGeometry(table);
@@ -239,8 +239,8 @@ export interface NativeSetup {
 
 /**
  * Formats the legs as a new mirror, after extending leg files that have no space for the metadata.
- * @throws ControlError would-lose-data, bad-leg, io. The content of the legs is then unchanged, but
- *   files may have been extended.
+ * @throws ControlError with code `would-lose-data`, `bad-leg` or `io`. The content of the legs is
+ *   then unchanged, but files may have been extended.
  */
 export async function createNativeMirror(
   request: DeviceRequest,
@@ -265,8 +265,9 @@ export async function createNativeMirror(
  * Writes new metadata to all legs, and builds the plan by reading the metadata back. The metadata
  * of other mirrors is erased only after all checks have passed. Only the first leg starts in sync,
  * unless the legs are known or declared to be identical.
- * @throws ControlError bad-leg, bad-argument, io; `newLegs.sourceError` (would-lose-data) if an
- *   empty leg would be copied over data. Overwritten sectors are then restored.
+ * @throws ControlError with code `bad-leg`, `bad-argument` or `io`; `newLegs.sourceError`
+ *   (would-lose-data) if an empty leg would be copied over data. Overwritten sectors are then
+ *   restored.
  */
 async function writeInitialMetadata(
   request: DeviceRequest,
@@ -314,8 +315,8 @@ async function writeInitialMetadata(
  * Plans the start of the mirror that the legs already belong to, so that the command that created a
  * mirror can also restart it. Leg files that this command has just created are deleted again, and
  * returned in `legsToRecreate`.
- * @throws ControlError bad-leg if a leg is not part of the mirror; bad-argument if the requested
- *   size or region size differs; would-lose-data
+ * @throws ControlError with code `bad-leg` if a leg is not part of the mirror; with code
+ *   `bad-argument` if the requested size or region size differs; with code `would-lose-data`
  */
 export async function adoptMirror(
   request: DeviceRequest,
@@ -372,7 +373,7 @@ function mapMovedDirs({ assembly, legs }: MirrorPlan): ReadonlyMap<string, strin
 /**
  * Assigns each path in `legsToRecreate` to the missing leg with the same name, allowing for a
  * directory that has moved.
- * @throws ControlError would-lose-data if a path matches no missing leg
+ * @throws ControlError with code `would-lose-data` if a path matches no missing leg
  */
 function assignRecreatedLegs(plan: MirrorPlan, legsToRecreate: readonly string[]): MirrorPlan {
   const isMissing = ({ state }: { readonly state: string }): boolean => state === 'missing';

@@ -138,7 +138,8 @@ export class LegManager {
    * Marks a leg as failed at the operator's request, which also excludes the leg from automatic
    * re-adds. Then waits briefly for the leg's timestamp or write counter to be saved, so that later
    * writes by other programs can be detected.
-   * @throws ControlError no-leg; would-lose-data if the leg holds the last good copy; io
+   * @throws ControlError with code `no-leg`; with code `would-lose-data` if the leg holds the last
+   *   good copy; with code `io`
    */
   async fail(legName: string, signal?: AbortSignal): Promise<LegInfo> {
     const leg = await this.resolveLegName(legName);
@@ -153,8 +154,9 @@ export class LegManager {
 
   /**
    * Adds a new leg, which then gets a full resync.
-   * @throws ControlError exists; would-lose-data if the leg contains data and `force` is not set;
-   *   unsupported for a `dm:NAME` leg; busy; bad-leg; io; any error from opening the leg
+   * @throws ControlError with code `exists`; with code `would-lose-data` if the leg contains data
+   *   and `force` is not set; with code `unsupported` for a `dm:NAME` leg; with code `busy`; with
+   *   code `bad-leg`; with code `io`; any error from opening the leg
    */
   async add(path: string, options: LegAddOptions, signal?: AbortSignal): Promise<LegAddResult> {
     const replaces = options.replaces === null ? null : await this.resolveLegName(options.replaces);
@@ -163,7 +165,8 @@ export class LegManager {
 
   /**
    * Removes a leg from the mirror, and waits up to LEG_DRAIN_TIMEOUT_MS for the leg to be closed.
-   * @throws ControlError no-leg; would-lose-data if the leg holds the last good copy; io
+   * @throws ControlError with code `no-leg`; with code `would-lose-data` if the leg holds the last
+   *   good copy; with code `io`
    */
   async remove(legName: string, signal?: AbortSignal): Promise<LegRemoveResult> {
     const leg = await this.resolveLegName(legName);
@@ -176,8 +179,8 @@ export class LegManager {
    * @param initiator `automatic` is refused for a manually failed or unconfirmed leg, and `force`
    *   may overwrite foreign data
    * @param create create the leg file if it does not exist
-   * @throws ControlError no-leg; busy; would-lose-data if the device is not a copy of this mirror;
-   *   bad-leg; io
+   * @throws ControlError with code `no-leg`; with code `busy`; with code `would-lose-data` if the
+   *   device is not a copy of this mirror; with code `bad-leg`; with code `io`
    */
   async reAdd(
     legName: string,
@@ -206,7 +209,7 @@ export class LegManager {
    * Confirms that the host of the given legs can no longer write, so that a mirror that suspended
    * I/O on losing those legs continues. This bypasses the change queue, because the change in
    * progress may itself be waiting for the confirmation.
-   * @throws ControlError no-leg, busy, io
+   * @throws ControlError with code `no-leg`, `busy` or `io`
    */
   async confirmFenced(legNames: readonly string[], force: boolean): Promise<ConfirmFencedReport> {
     const legs = await Promise.all(legNames.map((leg) => this.resolveLegName(leg)));
@@ -264,8 +267,8 @@ export class LegManager {
 
   /**
    * Runs `change` after all earlier changes have finished. Table changes use the same queue.
-   * @throws ControlError busy if the device is stopping or `signal` was aborted; any error of
-   *   `change`
+   * @throws ControlError with code `busy` if the device is stopping or `signal` was aborted; any
+   *   error of `change`
    */
   runExclusive<T>(change: () => Promise<T>, signal?: AbortSignal): Promise<T> {
     const result = this.queueTail.then(async () => {

@@ -33,7 +33,7 @@ export interface LegContext {
    * Durably saves the device record, including each open leg's key (the persistent identity of the
    * file or disk) and write stamp (a timestamp or write counter that reveals writes by other
    * programs).
-   * @throws ControlError io
+   * @throws ControlError with code `io`
    */
   readonly saveRecord: () => Promise<void>;
   /**
@@ -45,7 +45,7 @@ export interface LegContext {
 
 /**
  * Returns the current status of the mirror.
- * @throws ControlError unsupported if the device is not a mirror
+ * @throws ControlError with code `unsupported` if the device is not a mirror
  */
 export async function requireMirrorStatus({ name, runner }: LegContext): Promise<RuntimeStatus> {
   const status = await runner.call('status', null);
@@ -68,7 +68,7 @@ export class PersistedLegList {
 
   /**
    * Durably lists a leg that is about to be added, or the new path of a leg that has moved.
-   * @throws ControlError io, in which case the leg must not be used
+   * @throws ControlError with code `io`, in which case the leg must not be used
    */
   async add(leg: ListedLeg): Promise<void> {
     const legs = (await this.currentLegs()).filter(({ uuid }) => uuid !== leg.uuid);

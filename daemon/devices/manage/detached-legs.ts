@@ -52,7 +52,8 @@ export class LegDetacher {
   /**
    * Detaches an inactive leg from the mirror, closes the leg, and returns its last known state. A
    * `dm:NAME` leg is neither detached nor closed.
-   * @throws ControlError busy if requests are still in flight on the leg after LEG_DRAIN_TIMEOUT_MS
+   * @throws ControlError with code `busy` if requests are still in flight on the leg after
+   *   LEG_DRAIN_TIMEOUT_MS
    */
   async detachAndClose(leg: string): Promise<DetachedLeg> {
     const { runner, currentLegs } = this.context;

@@ -110,8 +110,8 @@ export class LegHotAdder {
    * Opens, validates and adds a leg, and returns the leg's new state. A re-add first closes the
    * leg's old descriptor or connection. On failure, closes the leg and deletes a newly created leg
    * file, except after a LegNotPersistedError.
-   * @throws ControlError no-leg, bad-leg, busy, exists, would-lose-data, taken-over, io;
-   *   LegNotPersistedError
+   * @throws ControlError with code `no-leg`, `bad-leg`, `busy`, `exists`, `would-lose-data`,
+   *   `taken-over` or `io`; LegNotPersistedError
    */
   async hotAdd(request: AddLegRequest): Promise<LegInfo> {
     const { currentLegs } = this.context;
@@ -214,7 +214,7 @@ export class LegHotAdder {
    * Compares a returning leg with an in-sync leg, so that a full resync does not destroy unrelated
    * data.
    * @param previousKey the leg's key before reopening
-   * @throws ControlError would-lose-data; busy if no leg is in sync
+   * @throws ControlError with code `would-lose-data`; with code `busy` if no leg is in sync
    */
   private async checkContent(path: string, previousKey: LegKey): Promise<void> {
     const { name, runner, currentLegs } = this.context;
@@ -269,7 +269,7 @@ export class LegHotAdder {
    * Registers this mirror as the writer of a remote leg on the leg's server, which then rejects
    * writes from the previous host. If that host was still connected and `force` is false, the claim
    * takes effect, but the method throws so that a second attempt validates the leg again.
-   * @throws ControlError taken-over; busy in the case above
+   * @throws ControlError with code `taken-over`; busy in the case above
    */
   private async claim(path: string, force: boolean): Promise<void> {
     const { currentLegs } = this.context;

@@ -37,7 +37,7 @@ const NO_METADATA: LegMetadata = { kind: 'none' };
  * Compares the device that is now open at `path` with what was known about the leg before closing,
  * and returns the evidence. Logs a warning if another program has modified the leg. A `dm:NAME` leg
  * is flushed first.
- * @throws ControlError no-leg if a `dm:NAME` leg does not respond
+ * @throws ControlError with code `no-leg` if a `dm:NAME` leg does not respond
  */
 export async function probeLeg(
   context: LegContext,
@@ -106,8 +106,8 @@ async function isExportIntact(context: LegContext, device: RemoteLeg): Promise<b
  * Returns the mirror's name for the inactive leg whose superblock is found at the unknown `path`.
  * If the mirror still considers that leg active, first makes the mirror rewrite its superblocks,
  * which fails the leg if it has vanished from the old path.
- * @throws ControlError no-leg if the device is not a leg of this mirror; would-lose-data if the
- *   device is a copy of an active leg
+ * @throws ControlError with code `no-leg` if the device is not a leg of this mirror; with code
+ *   `would-lose-data` if the device is a copy of an active leg
  */
 export async function identifyMovedLeg(context: LegContext, path: string): Promise<string> {
   const { name, runner } = context;
@@ -140,7 +140,7 @@ export async function identifyMovedLeg(context: LegContext, path: string): Promi
  * the mirror rewrite its superblocks with a higher sequence number, which an alias then shows and a
  * copy does not.
  * @param marked the metadata found at `path`
- * @throws ControlError exists
+ * @throws ControlError with code `exists`
  */
 export async function checkNotAlias(
   { name, runner, currentLegs }: LegContext,

@@ -75,8 +75,8 @@ export interface ProbeResult {
 
 /**
  * Classifies the device as described at the top of this file.
- * @throws ControlError would-lose-data if the superblock is foreign or has diverged, and `force` is
- *   false
+ * @throws ControlError with code `would-lose-data` if the superblock is foreign or has diverged,
+ *   and `force` is false
  */
 export function decideResync(
   path: string,
@@ -103,8 +103,8 @@ export function decideResync(
 
 /**
  * Checks that a superblock belongs to the expected leg and that the leg was not used separately.
- * @throws ControlError would-lose-data if the superblock belongs to another mirror or leg, or shows
- *   a split brain
+ * @throws ControlError with code `would-lose-data` if the superblock belongs to another mirror or
+ *   leg, or shows a split brain
  */
 export function checkNotDiverged(path: string, superblock: Superblock, history: LegLineage): void {
   const divergence = describeDivergence(superblock, history);

@@ -54,7 +54,7 @@ export interface NextTable {
  * write-mostly flag and error counts, but are no longer marked as manually failed. New legs have
  * slot -1. The generation, which versions the leg states, increases by one, and an unfinished scrub
  * is dropped.
- * @throws ControlError would-lose-data
+ * @throws ControlError with code `would-lose-data`
  */
 export function deriveLegStates(
   name: string,

@@ -20,7 +20,8 @@ import { shellQuote } from '../../../core/control/shell-quote.ts';
  * Refuses a new table that would change the data of an active (in-sync or resyncing) leg of an
  * upper mirror. `--force` does not override this check, because that option applies to this
  * device's data and not to the mirror's.
- * @throws ControlError would-lose-data; busy if the holder is being created or removed
+ * @throws ControlError with code `would-lose-data`; with code `busy` if the holder is being created
+ *   or removed
  */
 export async function checkUpperMirrorSafe(
   device: Device,
@@ -87,7 +88,7 @@ function listDataSources(
 /**
  * Returns the nearest mirror above the device and the leg that leads to the device. Returns null if
  * there is no such mirror or that leg is neither in sync nor resyncing.
- * @throws ControlError busy if a holder is being created or removed
+ * @throws ControlError with code `busy` if a holder is being created or removed
  */
 async function findUpperMirror(
   device: Pick<StackableDevice, 'name' | 'holder'>,

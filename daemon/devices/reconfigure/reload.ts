@@ -154,7 +154,7 @@ export async function clearInactiveTable(device: Device): Promise<void> {
  * Refuses a command that suspends and resumes the device internally, because that would end the
  * operator's suspension.
  * @param action completes "cannot ... NAME", for example "resize"
- * @throws ControlError busy
+ * @throws ControlError with code `busy`
  */
 export function checkNotSuspended({ name, isSuspended }: Device, action: string): void {
   if (!isSuspended) return;
@@ -166,7 +166,7 @@ export function checkNotSuspended({ name, isSuspended }: Device, action: string)
 
 /**
  * Suspends I/O, and flushes if `flush` is set. Does nothing if the device is already suspended.
- * @throws ControlError busy if the flush would block on a suspended lower device
+ * @throws ControlError with code `busy` if the flush would block on a suspended lower device
  */
 export async function suspendDevice(device: Device, flush: boolean): Promise<void> {
   if (device.isSuspended) return;
@@ -218,7 +218,7 @@ export async function resumeIo(device: Device): Promise<void> {
 /**
  * Discards an inactive table that is equivalent to the live native mirror. The comparison is
  * repeated because legs may have been added or removed since the reload.
- * @throws ControlError would-lose-data
+ * @throws ControlError with code `would-lose-data`
  */
 async function keepNativeMirror(device: Device, inactive: InactiveTable): Promise<void> {
   checkSameNativeMirror(device.name, await getLiveTable(device), inactive.lines.join('\n'));
@@ -351,7 +351,7 @@ function getAddedLegKeys(
 /**
  * Refuses the inactive table if it relies on a leg that the live table has since closed or removed.
  * Such a leg may now be in other use or be kept as a backup, so the leg must be validated again.
- * @throws ControlError would-lose-data
+ * @throws ControlError with code `would-lose-data`
  */
 function checkLegsStillOpen(
   { name, currentLegs }: Device,
@@ -371,7 +371,7 @@ function checkLegsStillOpen(
 /**
  * Asks the running mirror whether the legs that the new table trusts hold all current data. An
  * in-sync leg can have unreadable regions, which only the running mirror knows about.
- * @throws ControlError would-lose-data
+ * @throws ControlError with code `would-lose-data`
  */
 async function checkNoDataLoss(
   runner: Runner,
@@ -387,7 +387,7 @@ async function checkNoDataLoss(
  * Recovers from a failed swap by writing the live table back to the device record. The mirror is
  * thawed even if that write fails, because the mirror must be able to record leg changes while the
  * device stays suspended.
- * @throws ControlError io
+ * @throws ControlError with code `io`
  */
 async function rollBackSwap(device: Device): Promise<void> {
   device.isRecordUncertain = true;
@@ -402,7 +402,7 @@ async function rollBackSwap(device: Device): Promise<void> {
  * Rewrites the device record with the live table if a failed swap may have changed the record. This
  * must succeed before I/O resumes or another swap starts. Otherwise a crash would start the
  * abandoned table, whose state file knows nothing of later writes.
- * @throws ControlError io
+ * @throws ControlError with code `io`
  */
 async function restoreRecord(device: Device): Promise<void> {
   const { recordWriter, definition, runner } = device;
@@ -464,7 +464,7 @@ async function getLiveTable(device: Device): Promise<string> {
 
 /**
  * Refuses to shrink a device that is in use, because NBD cannot notify clients of a smaller size.
- * @throws ControlError busy
+ * @throws ControlError with code `busy`
  */
 function checkShrinkAllowed(
   { name, connections, holder }: Device,
@@ -540,8 +540,8 @@ function dryRunNextTable(
  * Returns true if both tables describe the same native mirror, and false if neither is a native
  * mirror. Any other combination is refused, because the superblocks and bitmaps on the legs are
  * valid for only one layout.
- * @throws ControlError would-lose-data if the live table is native; unsupported if only the new
- *   table is
+ * @throws ControlError with code `would-lose-data` if the live table is native; with code
+ *   `unsupported` if only the new table is
  */
 function checkSameNativeMirror(name: string, live: string, next: string): boolean {
   const isNative = isNativeTable(live);

@@ -43,8 +43,9 @@ export async function getDataCapacityFn(
 
 /**
  * Suspends the device, grows the mirror to `dataSectors`, and resumes the device.
- * @throws ControlError busy if the legs may differ; io if a metadata write fails, in which case the
- *   device may have either size. The device resumes unless the mirror cannot be restarted.
+ * @throws ControlError with code `busy` if the legs may differ; with code `io` if a metadata write
+ *   fails, in which case the device may have either size. The device resumes unless the mirror
+ *   cannot be restarted.
  */
 export async function growNativeMirror(device: Device, dataSectors: number): Promise<void> {
   await suspendDevice(device, true);

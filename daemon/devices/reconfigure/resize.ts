@@ -42,10 +42,10 @@ import type { DeviceContext } from '../context.ts';
 /**
  * Grows a device to `sizeBytes`, or to the largest size that its legs allow if `sizeBytes` is null.
  * Does nothing if the device already has that size.
- * @throws ControlError unsupported for other tables or too many regions; busy if a leg is not in
- *   sync, or the device is suspended or has an inactive table; bad-argument if the size is not a
- *   multiple of the block size; bad-leg if the legs are too small; would-lose-data for a smaller
- *   size; io
+ * @throws ControlError with code `unsupported` for other tables or too many regions; with code
+ *   `busy` if a leg is not in sync, or the device is suspended or has an inactive table; with code
+ *   `bad-argument` if the size is not a multiple of the block size; with code `bad-leg` if the legs
+ *   are too small; with code `would-lose-data` for a smaller size; with code `io`
  */
 export async function growDevice(
   device: Device,
@@ -88,7 +88,7 @@ export async function growDevice(
 /**
  * Reconnects the remote legs that have grown, because NBD reports the size of an export only in the
  * handshake. Client I/O is suspended meanwhile.
- * @throws ControlError busy if a server does not respond
+ * @throws ControlError with code `busy` if a server does not respond
  */
 async function reconnectGrownExports(device: Device): Promise<void> {
   const remote = [...device.currentLegs.devices.values()].filter((leg) => leg instanceof RemoteLeg);
@@ -116,8 +116,8 @@ const fullCapacity = (_path: string, sectors: number): number => sectors;
 
 /**
  * Returns the path and offset of each leg, excluding a log device.
- * @throws ControlError unsupported unless the table is a single linear or mirror target; busy if
- *   the device is suspended or has an inactive table
+ * @throws ControlError with code `unsupported` unless the table is a single linear or mirror
+ *   target; with code `busy` if the device is suspended or has an inactive table
  */
 function getGrowableLegs(
   device: Device,
@@ -164,7 +164,7 @@ async function checkAllInSync({ name, runner }: Device): Promise<void> {
 
 /**
  * Returns the number of sectors from the device's offset on a leg to the end of that leg.
- * @throws ControlError busy if the leg is missing
+ * @throws ControlError with code `busy` if the leg is missing
  */
 function getAvailableSectors(
   { name, currentLegs }: Device,
@@ -226,7 +226,7 @@ function checkSize(
 /**
  * Refuses a size that needs too many regions. A resize keeps the region size, so the error suggests
  * a reload with larger regions.
- * @throws ControlError unsupported
+ * @throws ControlError with code `unsupported`
  */
 function checkRegionCountFits(name: string, table: string): void {
   const mirror = parseMirrorLine(table);

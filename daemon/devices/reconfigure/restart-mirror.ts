@@ -23,8 +23,8 @@ import { applyPlanToLegs, planNativeMirror, formatPlanTable } from '../assemble/
  * Applies new options by suspending the device, restarting the mirror, and resuming the device.
  * Clients see only a pause. If the mirror cannot be restarted, the device stays suspended, and the
  * next resume tries again.
- * @throws ControlError busy if the device is suspended or has no native log, or any error of the
- *   restart
+ * @throws ControlError with code `busy` if the device is suspended or has no native log, or any
+ *   error of the restart
  */
 export async function changeMirrorPolicy(device: Device, policy: MirrorPolicy): Promise<void> {
   if (!device.isNative) {
