@@ -2,11 +2,16 @@
 // write-intent bitmap at the end of each leg. To assemble a mirror is to start it from that
 // metadata. Both commands must refuse to proceed if data would be lost.
 //
+// In a split brain, two legs have run separately, so each may have writes that the other lacks. A
+// stale leg is present but has missed writes. The core log tracks dirty regions in memory only, and
+// stores no metadata on the legs. A leg written as `dm:NAME` is another device of the same daemon.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
 // mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
 // take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
-// the expected exit code.
+// the expected exit code: 1 (failed), 2 (invalid usage), 4 (no such device or leg), 5 (busy or data
+// would be lost).
 import {
   copyFileSync,
   existsSync,
@@ -76,7 +81,8 @@ describe('dmio assemble', () => {
     await ok('remove data');
     await ok('assemble', legs[0] ?? '');
     expect((await status()).legs.map(({ leg }) => leg)).toEqual(legs);
-    // A path read from metadata is untrusted, so the operator has to confirm it with a re-add.
+    // The paths of the other legs come from the metadata, which is untrusted. The daemon does not
+    // use those legs until the operator confirms each path with a re-add.
     for (const leg of legs.slice(1)) await ok('leg re-add data', leg);
     await waitForSync();
     expect(readdirSync(dir)).toEqual(['first', 'second', 'third']);
@@ -108,8 +114,8 @@ describe('dmio assemble', () => {
     await ok('assemble a.img');
     await write(3, 0, 1);
     await ok('remove data');
-    // The superblock on b.img does not show that a.img ran alone, so b.img also starts alone, as it
-    // would with md. The write then causes a split brain.
+    // The superblock on b.img does not show that a.img has run alone, so b.img also starts alone,
+    // as it would with md. After the next write, each leg has data that the other leg lacks.
     await ok('assemble b.img');
     await write(4, 0, 1);
     await ok('remove data');
@@ -218,7 +224,7 @@ describe('when legs appear at the paths of other legs, as after disks are renumb
   });
 });
 
-describe('create', () => {
+describe('dmio create', () => {
   it('creates leg files with space for the metadata, and enlarges existing files', async () => {
     await startMirror();
     expect(await status()).toMatchObject({ state: 'in-sync', sizeBytes: DEVICE_BYTES });
@@ -264,7 +270,11 @@ describe('create', () => {
     await expectRefused(5, ownMetadataError, 'create x --log core --mirror a.img b.img');
     await expectRefused(5, overwriteError, `${native} free.img b.img`);
     await expectRefused(1, tooSmallError, `${native} free.img dm:small --size 1M`);
-    await expectRefused(1, /dm:small \(1048576 bytes\) is too small/, `${native} new.img dm:small --size 1M`);
+    await expectRefused(
+      1,
+      /dm:small \(1048576 bytes\) is too small/,
+      `${native} new.img dm:small --size 1M`,
+    );
     await expectRefused(
       1,
       /dm:tiny \(8192 bytes\) is too small for the/,
@@ -340,7 +350,7 @@ describe('a mirror in the config file without a log setting', () => {
 });
 
 describe('leg states', () => {
-  it('are read from the superblocks after a clean stop, with swapped paths, and with a missing leg', async () => {
+  it('are read from the superblocks after a clean stop, also with swapped paths or a missing leg', async () => {
     await startMirror();
     expect(await ok('table data')).toMatch(/^0 32768 mirror native 1 128 2 /);
     expect(await ok('status data --dm')).toMatch(/ 256\/256 1 AA 1 native$/m);
@@ -378,6 +388,7 @@ describe('leg states', () => {
     await startMirror();
     await write(9, 1, 1);
     await kill();
+    // The mirror has 256 regions, and the write of 1 MiB has touched 16 of them.
     const { dirty = 0, neverWritten = 0 } = (await examine('a.img')).map ?? {};
     expect(dirty).toBeGreaterThanOrEqual(16);
     expect(neverWritten).toBe(256 - dirty);

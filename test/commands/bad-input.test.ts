@@ -4,7 +4,8 @@
 //
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. The first argument of `expectRefused` is the
-// expected exit code.
+// expected exit code: 1 (failed), 2 (invalid usage), 3 (daemon unreachable), 4 (no such device or
+// leg), 5 (busy or data would be lost).
 import {
   copyFileSync,
   existsSync,
@@ -51,8 +52,9 @@ function makeBadLegs(): void {
 }
 
 /**
- * Returns the name and SHA-256 hash of every file, except for the event log, which the daemon may
- * append to at any time.
+ * Returns one sorted entry for each path below the test's directory: the name and the SHA-256 hash
+ * of the content. Anything other than a regular file counts as empty. The daemon's event history,
+ * state/events, is left out because the daemon may append to it at any time.
  */
 function hashFiles(): readonly string[] {
   const names = readdirSync('.', { recursive: true, encoding: 'utf8' }).sort();
@@ -63,8 +65,11 @@ function hashFiles(): readonly string[] {
   });
 }
 
+/** The start of the error for fs.img, on which `makeBadLegs` creates an ext2 filesystem. */
 const EXT4_MESSAGE = 'leg F/fs.img contains a filesystem (ext2)';
+/** The error if fs.img is the first leg, which a new mirror (RAID 1) copies to its other legs. */
 const FIRST_LEG_MESSAGE = `${EXT4_MESSAGE}; because it is the first leg, its data would be kept and would overwrite the other legs`;
+/** The device-mapper targets that dmiod implements, as an error message lists them. */
 const TARGETS = 'delay, dust, error, flakey, linear, mirror, striped, zero';
 
 /**
@@ -158,7 +163,7 @@ it.each(Object.entries(BAD_INPUTS))(
   '%s: refuses every bad input with a one-line error, and changes nothing',
   async (command, text) => {
     makeBadLegs();
-    // `dmio serve` runs its own daemon.
+    // `dmio serve` runs its own daemon, so the fixture must not start one.
     if (command !== 'serve') await start();
     const before = hashFiles();
     let transcript = '\n';
@@ -166,7 +171,7 @@ it.each(Object.entries(BAD_INPUTS))(
       const { code, stdout, stderr } = await dmio(commandLine);
       transcript += `$ ${commandLine}\n${code} ${stdout}${stderr.replace('dmio: ', '')}`;
     }
-    // Compare the whole transcript, so that a changed message shows all affected rows in one diff.
+    // Compare the whole transcript, so that one diff shows every command whose message has changed.
     expect(transcript).toBe(text.replaceAll('F/', path('/')));
     expect(hashFiles()).toEqual(before);
     if (command === 'serve') await start();

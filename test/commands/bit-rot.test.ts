@@ -1,7 +1,8 @@
-// Tests that a scrub uses checksums to identify and repair the corrupt leg of a two-leg mirror.
-// Each scenario flips random bits in the data, the checksums and the write-intent bitmap of one leg
-// file. A round runs ten scenarios, and the environment variable ROT_ROUNDS sets the number of
-// rounds.
+// Tests that a scrub (a comparison of all copies) uses checksums to identify and repair the corrupt
+// leg (copy) of a two-leg RAID 1 mirror. Each scenario flips random bits in the data of one leg
+// file. Some scenarios also flip bits in the checksums and the write-intent bitmap, which follow
+// the data in that file. A round runs ten scenarios, and the environment variable ROT_ROUNDS sets
+// the number of rounds.
 //
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test.
@@ -26,8 +27,10 @@ import {
 } from '../support/daemon/in-process.ts';
 
 const BYTES = 4 * MIB;
+/** The number of data bytes that one checksum covers. */
 const BLOCK = 4096;
 const BLOCKS = BYTES / BLOCK;
+/** The default size of a region, the range that one bitmap entry covers: 512 KiB. */
 const REGION_SECTORS = 1024;
 /** Number of mirrors that one daemon runs concurrently in a round. */
 const MIRRORS = 10;
@@ -51,8 +54,9 @@ function flipBit(leg: string, offset: number): void {
 }
 
 /**
- * Flips bits in the data of the corrupt leg, and possibly in its checksums and bitmap. Returns the
- * sorted numbers of the corrupted data blocks.
+ * Flips one to five bits in the data of the corrupt leg. Also flips zero to two bits in that leg's
+ * checksums, and the same number in its bitmap. Returns the sorted numbers of the corrupted data
+ * blocks.
  */
 async function injectCorruption({ prng, corruptLeg }: Scenario): Promise<readonly number[]> {
   const { superblock } = await examine(corruptLeg);
@@ -76,8 +80,9 @@ async function injectCorruption({ prng, corruptLeg }: Scenario): Promise<readonl
 
 /**
  * Creates and fills a mirror, waits until its checksums are on disk, and corrupts one leg. Then
- * checks that a scrub reports exactly the corrupted blocks (exit code 13), and that a repair
- * restores them.
+ * checks that a scrub exits with 13 (corruption found), reports exactly the corrupted blocks, and
+ * names the other leg as correct. Finally checks that a repair leaves the original data on both
+ * legs.
  */
 async function expectCorruptionRepaired(scenario: Scenario): Promise<void> {
   const { name, prng, goodLeg, corruptLeg } = scenario;

@@ -4,7 +4,7 @@
 //
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. The first argument of `expectRefused` is the
-// expected exit code.
+// expected exit code: 1 (failed), 2 (invalid usage).
 import { constants, mkdirSync, readdirSync, readFileSync, readlinkSync } from 'node:fs';
 
 import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
@@ -21,8 +21,8 @@ import {
 } from '../support/daemon/in-process.ts';
 
 /**
- * Returns true if this process has the leg open with O_DIRECT. Fails the test if the leg is not
- * open.
+ * Returns true if any descriptor of this process has the leg open with O_DIRECT. `leg` must be an
+ * absolute path. Fails the test if the leg is not open.
  */
 function isDirect(leg: string): boolean {
   const fds = readdirSync('/proc/self/fd').filter((fd) => readFdLink(fd) === leg);
@@ -33,6 +33,7 @@ function isDirect(leg: string): boolean {
   });
 }
 
+/** Returns the path that the descriptor `fd` of this process refers to, or "" if it is closed. */
 function readFdLink(fd: string): string {
   try {
     return readlinkSync(`/proc/self/fd/${fd}`);
@@ -42,6 +43,7 @@ function readFdLink(fd: string): string {
 }
 
 it.each([
+  // Each row has the options and the expected message, in which F/ stands for the test's directory.
   ['--cache off', 'cache "off": expected none, writeback, LEG=none or LEG=writeback'],
   ['--cache b.img=none', 'the device has no leg F/b.img'],
   ['--cache none --cache writeback', 'cache writeback: specified twice for all legs'],

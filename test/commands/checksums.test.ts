@@ -2,10 +2,14 @@
 // the correct leg (copy), `--verify-reads` checks client reads against them, and `dmio verify`
 // checks a single leg. Exit code 13 means that corruption was found.
 //
+// A scrub reads and compares all legs. The native log, which is the default, is the metadata at the
+// end of each leg. The core log tracks dirty regions in memory only, and stores no metadata on the
+// legs. A leg written as `dm:NAME` is another device of the same daemon.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
 // offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
-// code.
+// code: 1 (failed), 2 (invalid usage), 5 (busy or data would be lost).
 import { execFileSync } from 'node:child_process';
 import { copyFileSync, truncateSync } from 'node:fs';
 
@@ -37,6 +41,7 @@ function corruptBlock(leg: string, block: number): void {
   overwrite(leg, block * 4096 + 100, 'rot');
 }
 
+/** Removes the test's directory from every path in `text`. */
 const stripDir = (text: string): string => text.replaceAll(path('/'), '');
 
 /** Returns the number of repaired blocks for each leg. */
@@ -44,8 +49,9 @@ const getRepairedCounts = async (): Promise<number[]> =>
   (await status('data')).legs.map(({ healedBlocks }) => healedBlocks);
 
 /**
- * Scrubs the mirror, then waits until the checksums of the first MiB are stored on a.img. The
- * daemon stores them after a few seconds without writes.
+ * Scrubs the mirror, which computes the missing checksums, and then waits until the checksums of
+ * the first MiB are stored on a.img. The daemon stores checksums after a few seconds without
+ * writes.
  */
 async function waitForChecksums(): Promise<void> {
   await ok('scrub data');
@@ -53,9 +59,10 @@ async function waitForChecksums(): Promise<void> {
 }
 
 /**
- * Creates a mirror with the given option, fills its first MiB with the byte 7, and calls `persist`
- * to get the checksums onto the legs. The default is a restart, because a clean stop writes them
- * immediately.
+ * Starts a daemon and creates the 16 MiB mirror "data" from a.img and b.img, with `option` as an
+ * additional argument of `dmio create`. Fills the first MiB with the byte 7, and calls `persist` to
+ * get the checksums onto the legs. By default `persist` restarts the daemon, because a clean stop
+ * writes the checksums immediately.
  */
 async function startWithChecksums(
   option: string,
@@ -190,6 +197,7 @@ it('keeps checksums across a crash, a leg replacement and a resize', async () =>
 });
 
 it.each([
+  // Each row has the end of the title, the number of the block to corrupt, and the scrub's output.
   ['at its start, as by a mount, and fully resyncs the leg', 0, /no mismatches/],
   [
     'elsewhere, and repairs the block in a scrub',

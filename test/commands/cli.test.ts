@@ -4,7 +4,8 @@
 //
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. I/O commands use the syntax of qemu-io. The first
-// argument of `expectRefused` is the expected exit code.
+// argument of `expectRefused` is the expected exit code: 1 (failed), 2 (invalid usage), 4 (no such
+// device or leg), 5 (busy or data would be lost).
 import { chmodSync, existsSync, mkdirSync, readFileSync, statSync, writeFileSync } from 'node:fs';
 
 import { makeProgram } from '../../cli/program.ts';
@@ -25,6 +26,7 @@ import {
 } from '../support/daemon/in-process.ts';
 
 const SIZE = 16 * MIB;
+/** Returns the NBD URI under which the test's daemon exports the device `name`. */
 const formatUri = (name: string): string => `nbd+unix:///${name}?socket=${path('nbd.sock')}`;
 
 describe('a mirror', () => {
@@ -110,8 +112,8 @@ describe('a mirror', () => {
       'dmio: device data does not exist. There are no devices\n',
       'status data',
     );
-    // A leg holds the data, 20 KiB for checksums, 36 KiB of bitmaps and two superblocks
-    // (core/mirror/format.md).
+    // A leg file holds the data, 20 KiB for checksums, 36 KiB of bitmaps, and 16 KiB for two
+    // superblocks (core/mirror/format.md).
     expect(statSync(a).size).toBe(SIZE + (20 + 36 + 16) * 1024);
   });
 
@@ -175,15 +177,16 @@ it('waits for the next event, or until the timeout expires', async () => {
   expect(await waiting).toBe(`x: degraded, event ${eventNr + 1}\n`);
 });
 
+/** The commands whose help is checked, separated by commas. The test adds "" for `dmio --help`. */
 const COMMANDS = 'serve,create,remove,ls,status,table,info,deps,wait,leg,targets,version,leg fail';
 it.each(['', ...COMMANDS.split(',')])('%s --help has an example', async (command) => {
   expect(await ok(`${command} --help`.trim())).toMatch(/\nExamples?:\n  dmio /);
 });
 
-it('gives every command a summary and a separate description', () => {
+it('gives every visible command a summary and a description', () => {
   const commands = makeProgram().commands.flatMap((command) => [command, ...command.commands]);
   const incomplete = commands.filter((one) => one.summary() === '' || one.description() === '');
-  // These two are hidden from the help.
+  // The commands "complete" and "manual" are exempt because they are hidden from the help.
   expect(incomplete.map((command) => command.name())).toEqual(['complete', 'manual']);
 });
 
@@ -201,6 +204,7 @@ describe('without the nbd kernel driver', () => {
     expect(await ok('attached')).toBe('no devices are attached\n');
     expect(JSON.parse(await ok('attached --json'))).toEqual({ attached: [] });
     expect(await status('data')).toMatchObject({ attached: [], mounts: [] });
+    // The remaining check applies only to a machine on which the driver is really absent.
     if (existsSync('/sys/module/nbd') || existsSync('/sys/block/nbd0')) return;
     const message =
       /^dmio: (the nbd kernel module is not loaded.*modprobe nbd|nbd-client is not installed)/;
@@ -248,6 +252,8 @@ it('completes commands, options and device names, and generates a working bash s
   expect(JSON.parse(await ok('completion bash --json'))).toMatchObject({ script });
   writeFileSync('dmio.bash', script);
   mkdirSync('bin');
+  // This stand-in for `dmio` offers its own arguments, "data" and "bulk" as completions, so the
+  // results show what the bash script has passed to it.
   writeFileSync('bin/dmio', '#!/bin/sh\nprintf "%s\\ta b\\n" "$@" data bulk\n');
   chmodSync('bin/dmio', 0o755);
   const complete = (compWords: string, cursor: number): string => {

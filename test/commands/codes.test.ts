@@ -2,6 +2,10 @@
 // states without parsing messages. The codes are defined in core/control/refusal.ts and
 // core/base/reasons.ts.
 //
+// A stale leg is present but has missed writes. In a split brain, two legs have run separately, so
+// each may have writes that the other lacks. A rollback means that a leg was replaced with an older
+// image of itself.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
 // mirror with 64 KiB regions whose legs (copies) are a.img and b.img.
@@ -20,7 +24,11 @@ import {
   stop,
 } from '../support/daemon/in-process.ts';
 
-/** Runs a command that must fail, and returns the error that it prints. */
+/**
+ * Runs the `dmio` command `line` with --json, and returns the error object that it prints to
+ * stderr. Checks that stdout is empty, and that the object has a message and the command's exit
+ * code.
+ */
 async function failure(line: string): Promise<unknown> {
   const { code, stdout, stderr } = await dmio(`--json ${line}`);
   const { error } = JSON.parse(stderr) as { error: unknown };
@@ -36,7 +44,7 @@ it('prints the code of an error', async () => {
   expect(await failure('status --no-such-option')).toMatchObject({ code: 'bad-argument', exit: 2 });
 });
 
-it('reports an unknown leg from a data-plane thread', async () => {
+it('prints the code of an error that arises in the I/O thread of a device', async () => {
   await start('engine = "auto"');
   await ok('create data --mirror a.img b.img --size 1M');
   expect(await failure('leg fail data c.img')).toMatchObject({

@@ -6,10 +6,16 @@
 // device is removed. A new mirror copies its first leg to the others, which makes a stale first leg
 // dangerous.
 //
+// A leg is one copy of a RAID 1 mirror's data, and a stale leg is one that has missed writes. The
+// core log is a dirty-region log in memory, whereas the native log is stored on the legs. The
+// device record is a JSON file with a device's legs and their states. `--assume-clean` declares the
+// legs identical and skips the initial copy.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
 // offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
-// code. `reload` replaces the config file and reloads it.
+// code: 1 (failed), 5 (busy or data would be lost). `reload` replaces the config file and reloads
+// it.
 import { readdirSync, readFileSync, rmdirSync, writeFileSync } from 'node:fs';
 import {
   MIB,
@@ -35,8 +41,8 @@ const deviceConfig = (name: string, legs: string, extraConfig = ''): string =>
   `[device.${name}]\nmirror = ${legs}\nlog = "core"\n${extraConfig}`;
 
 /**
- * Starts the mirror "data" from the config file, with legs a and b in sync and filled with 0x11.
- * Also creates the spare files x and y.
+ * Starts a daemon with the 4 MiB mirror "data" in its config file, and leaves legs a and b in sync
+ * and filled with 0x11. Also creates the spare files x and y.
  */
 async function startInSync(): Promise<void> {
   for (const leg of ['a', 'b', 'x', 'y']) createSparseFile(leg, 4 * MIB);
@@ -52,7 +58,7 @@ async function startWithStaleLeg(): Promise<void> {
   await write(0x22, 0, 4);
 }
 
-/** Checks that a leg file holds the latest write (0x22). */
+/** Checks that the whole leg file is filled with 0x22, the pattern of the latest write. */
 function expectLatestData(leg: string): void {
   expect(readFileSync(leg).equals(Buffer.alloc(4 * MIB, 0x22))).toBe(true);
 }
@@ -75,8 +81,8 @@ describe('a configured device whose first leg is stale', () => {
     await expectRefused(5, message, 'create vol2 --log native --mirror a x');
     expectLatestData('b');
 
-    // With the up-to-date leg first, the device starts. Its record then supersedes the record of
-    // the old name.
+    // With the up-to-date leg first, the device "vol" starts. The device record of "vol" then
+    // supersedes the record of "data".
     await reload('');
     await reload(deviceConfig('vol', '["b", "a"]'));
     await waitForSync('vol');
@@ -147,6 +153,7 @@ describe('a configured device whose first configured leg was removed or replaced
   ];
   const message =
     /leg .*\/a was not a leg of device data and is missing writes .*Specify .*\/b first/;
+  /** Runs `dmio leg` with the given arguments. After a replacement, also waits for the resync. */
   const dropLeg = async (legCommand: readonly string[]): Promise<void> => {
     await ok('leg', ...legCommand);
     // After a removal the mirror has one leg and stays degraded, so there is nothing to wait for.
@@ -246,6 +253,8 @@ it('keeps the records of only the 100 most recently removed devices', async () =
   await ok('create data --log core --assume-clean --mirror a b');
   await ok('leg fail data b');
   await ok('remove data');
+  // The record of a removed device is named "-N NAME.json", where N counts the removals. Copy the
+  // first record to simulate 99 more removals.
   const record = readFileSync('state/devices/-1 data.json', 'utf8');
   for (let n = 2; n <= 100; n += 1) {
     writeFileSync(`state/devices/-${n} data.json`, record.replace('"-1 data"', `"-${n} data"`));

@@ -1,5 +1,9 @@
 // Tests how `dmio` reacts to replies that a real daemon gives only with the kernel's nbd driver or
 // after rare faults. A real control server with a scripted handler stands in for the daemon.
+//
+// `dmio` is the CLI, and sends its commands to the daemon over a control socket. An attachment is a
+// /dev/nbdN that is connected to a device, and a manual attachment is one that the daemon did not
+// set up. A leg is a file or disk that stores a device's data.
 import { mkdirSync, readFileSync, writeFileSync } from 'node:fs';
 
 import { SILENT_LOG } from '../../core/base/ports.ts';
@@ -10,6 +14,7 @@ import { expectRefused, ok, path } from '../support/daemon/in-process.ts';
 const originalPath = process.env['PATH'];
 let server: ControlServer;
 
+/** Starts the stand-in daemon on the test's control socket. `handler` answers every command. */
 async function listen(handler: CommandHandler): Promise<void> {
   server = await ControlServer.listen(path('control.sock'), SILENT_LOG, handler);
 }
@@ -35,7 +40,7 @@ it('detach --unmount leaves the filesystems of a manual attachment mounted', asy
   expect(readFileSync('unmounted', 'utf8')).toBe(`${path('managed')}\n`);
 });
 
-it('resize reports a bad-leg error unchanged unless the legs are too small', async () => {
+it('resize prints a bad-leg error unchanged if the error is not about the size of the legs', async () => {
   const message = 'leg /srv/a.img has no dmiod superblock';
   await listen(({ command }) =>
     command === 'resize'

@@ -2,12 +2,15 @@
 // counts as a copy of the data, the mirror continues without it, and errors explain how to restore
 // it.
 //
+// A re-add returns a failed or missing leg to the mirror and resyncs it.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
 // mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
 // take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
-// the expected exit code. The log type selects where a mirror tracks dirty regions: "native" in
-// metadata at the end of each leg, "core" in memory, and "disk" in a separate file.
+// the expected exit code: 4 (no such device or leg), 5 (busy or data would be lost). The log type
+// selects where a mirror tracks dirty regions: "native" in metadata at the end of each leg, "core"
+// in memory, and "disk" in a separate file.
 import {
   copyFileSync,
   existsSync,
@@ -44,12 +47,13 @@ import {
 
 describe('a leg file that is deleted while its mirror runs', () => {
   it.each(['native', 'core'])(
-    'prevents removal of the other leg, and can be recreated (%s log)',
+    'makes the daemon refuse to remove the other leg, and can be recreated (%s log)',
     async (logType) => {
       await startMirror('--log', logType);
       await write(1, 0, 3);
       rmSync('b.img');
-      // The command must detect the deletion itself, because the periodic check has not run yet.
+      // The command must detect the deletion itself, because the daemon's periodic check of the leg
+      // files has not run yet.
       await expectRefused(5, 'only up-to-date copy', 'leg remove data a.img');
       const cause = { code: 'file-deleted' };
       expect(await status()).toMatchObject({
@@ -77,7 +81,7 @@ describe('a leg file that is deleted while its mirror runs', () => {
     expect(await legStates()).toEqual(['a.img failed', 'b.img in-sync']);
     expect((await status()).legs[1]?.cause).toEqual({ code: 'last-copy-deleted' });
     await ok('leg re-add data 0 --create');
-    // The deleted file is failed as soon as another leg has all the data.
+    // The daemon marks the deleted b.img as failed as soon as another leg has all the data.
     await waitUntil(async () => (await legStates()).join() === 'a.img in-sync,b.img failed');
     await ok('leg re-add data 1 --create');
     await waitForSync();
@@ -137,6 +141,7 @@ describe('at startup', () => {
     ['a directory', () => replaceLegFile(() => mkdirSync('b.img')), /is a directory/],
     ['a FIFO', () => replaceLegFile(() => runSync(path('.'), 'mkfifo', 'b.img')), /a FIFO/],
   ];
+  /** Deletes b.img, and calls `make` to create something else at that path. */
   const replaceLegFile = (make: () => unknown): void => {
     rmSync('b.img');
     make();

@@ -3,9 +3,14 @@
 // and 0 means that the legs (the mirror's copies) may differ. The tests cover the contents of the
 // log, invalid logs, and the resync after a crash.
 //
+// A stale leg is present but has missed writes. The core log tracks dirty regions in memory only,
+// and stores no metadata on the legs. `dmio serve` runs one device without the state directory in
+// which a daemon remembers leg states.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. I/O commands use the syntax of qemu-io. The first
-// argument of `expectRefused` is the expected exit code.
+// argument of `expectRefused` is the expected exit code: 1 (failed), 2 (invalid usage), 4 (no such
+// device or leg), 5 (busy or data would be lost).
 import {
   existsSync,
   readFileSync,
@@ -34,15 +39,18 @@ import {
 } from '../support/daemon/in-process.ts';
 import { expectError } from '../support/daemon/command-error.ts';
 
+/** The size of a region in bytes. The 16 MiB mirror has 32 regions. */
 const REGION = 512 * 1024;
 const REGIONS = 32;
+/** The byte offset of the bitmap in the log file, after the header. */
 const BITMAP_OFFSET = 1024;
 
+/** Creates the mirror "data". The caller appends the value of --log. */
 const CREATE_COMMAND = 'create data --mirror a.img b.img --size 16M --log';
 
 /**
- * Starts a daemon, creates a mirror with the disk log "log", and returns the output of `dmio
- * create`.
+ * Starts a daemon, creates the mirror "data" from a.img and b.img with its disk log in the file
+ * "log", and waits until the mirror is in sync. Returns the output of `dmio create`.
  */
 async function startMirror(): Promise<string> {
   await start();
@@ -63,7 +71,11 @@ function readDirtyRegions(log = 'log'): number[] {
   return regions.filter((r) => (((bytes[BITMAP_OFFSET + (r >> 3)] ?? 0) >> (r & 7)) & 1) === 0);
 }
 
-/** Returns a log in the kernel's format. `bits` is the bitmap in hexadecimal. */
+/**
+ * Returns the 4 KiB content of a log file in the kernel's format. `bits` is the start of the bitmap
+ * as hexadecimal bytes, with region 0 in the lowest bit of the first byte. The remaining regions
+ * are dirty.
+ */
 function makeKernelLog(bits: string, regions = REGIONS): Buffer {
   const log = Buffer.alloc(4096);
   Buffer.from('7252694d02000000', 'hex').copy(log);
@@ -138,7 +150,7 @@ describe('a mirror with a disk log', () => {
     expect(resynced[10 * REGION]).toBe(0x66);
   });
 
-  it('keeps the regions that a failed leg missed dirty, and does not trust that leg if the log is clean', async () => {
+  it('keeps the regions that a failed leg missed dirty, and treats that leg as stale even if the log is marked clean', async () => {
     await startMirror();
     await expectIo('data', 'write -P 1 0 16M', 'flush');
     await ok('leg fail data 0');
@@ -199,8 +211,9 @@ describe('a mirror with a disk log', () => {
 });
 
 describe('a missing or empty log file', () => {
-  it('is created with the size that the legs need, and is restored if the mirror is refused', async () => {
+  it('is sized for the legs, and is left missing or empty if the mirror is refused', async () => {
     for (const leg of ['a.img', 'b.img']) writeFileSync(leg, Buffer.alloc(16 * MIB));
+    // The qcow2 magic number makes b.img look used, so that the mirror is refused.
     writeFileSync('b.img', 'QFI\xfb', { encoding: 'latin1', flag: 'r+' });
     writeFileSync('empty', '');
     await start();
@@ -297,15 +310,19 @@ describe('serve without a state directory', () => {
     await ok('leg fail data 0');
     await expectIo('data', 'write -P 2 0 64k');
     await kill();
-    // The write to region 1 reached both legs, so that region becomes clean after a few seconds.
+    // Region 0 stays dirty because the failed leg missed a write to it. The only write to region 1
+    // reached both legs, so region 1 becomes clean after a few seconds, which may or may not have
+    // passed.
     expect([[0], [0, 1]]).toContainEqual(readDirtyRegions());
-    // The failed leg is the first one, which the kernel would copy over the other leg.
+    // The failed leg is the first leg. The kernel's dm-mirror would copy it over the up-to-date
+    // leg.
     await serve(`${legs} --size 16M`);
     expect(await legStates()).toEqual(['a.img stale', 'b.img in-sync']);
     await expectIo('data', 'read -P 2 0 64k', 'read -P 1 64k 900k');
   });
 
   it.each([
+    // Each row has a label, the new size of the legs in MiB, and the new region size.
     ['fewer regions', 16, '1M'],
     ['the same number of regions on a larger device', 32, '128K'],
   ])(

@@ -3,9 +3,15 @@
 // default stores metadata at the end of each leg. The images come from the real mkfs and sfdisk
 // programs.
 //
+// The log type selects where a mirror tracks dirty regions: "native" (the default) in metadata at
+// the end of each leg, "core" in memory, and "disk" in a separate file. With `--metadata
+// external:DIR`, the metadata is in a file in DIR instead of on the legs. A leg written as
+// `dm:NAME` is another device of the same daemon. `dmio serve` runs one device without a separate
+// daemon.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. The first argument of `expectRefused` is the
-// expected exit code.
+// expected exit code: 1 (failed), 5 (busy or data would be lost).
 import { execFileSync } from 'node:child_process';
 import { createHash } from 'node:crypto';
 import { copyFileSync, mkdirSync, readFileSync, truncateSync, writeFileSync } from 'node:fs';
@@ -30,21 +36,31 @@ import { describeAsRoot } from '../support/process/root-only.ts';
 import { CHILD_ENV } from '../support/process/run.ts';
 
 const LEG_BYTES = 16 * MIB;
+/** The start of a `dmio serve` command line, for tests that expect the command to fail. */
 const SERVE = 'serve --socket nbd.sock --engine node';
 
-/** Runs a shell command in the test's directory and returns its trimmed output. */
+/**
+ * Runs a shell command in the test's directory and returns its trimmed stdout. Throws if the
+ * command fails.
+ */
 function shell(line: string): string {
   const options = { cwd: path('.'), env: CHILD_ENV, encoding: 'utf8', stdio: 'pipe' } as const;
   return execFileSync('/bin/sh', ['-ec', line], options).trim();
 }
 
-/** Creates an image and runs `command`, in which `@` stands for the image. */
+/**
+ * Creates the sparse file `name`, and runs the shell command `command`, in which `@` stands for
+ * that file.
+ */
 function makeImage(name: string, command: string, bytes = LEG_BYTES): void {
   createSparseFile(name, bytes);
   shell(command.replaceAll('@', name));
 }
 
-/** Writes an md 0.90 superblock 64 KiB before the end. mdadm cannot do this without the md driver. */
+/**
+ * Writes an md 0.90 superblock 64 KiB before the end of a 16 MiB file, so that blkid identifies the
+ * file as a RAID member. mdadm cannot do this without the md driver.
+ */
 function addMdSuperblock(name: string): void {
   const words = [0xa92b4efc, 0, 90, 0, 0, 1, 1, 5, LEG_BYTES / 1024 - 64, 3, 3, 0, 0, 2, 3, 4];
   const image = readFileSync(name);
@@ -68,14 +84,17 @@ async function exportFile(name: string, ...more: readonly string[]): Promise<str
   return `nbd+unix:///?socket=${path(name)}.sock`;
 }
 
-/** Runs `body` with a shell script in place of blkid. */
+/**
+ * Runs `body` with PATH set to a directory that contains only a fake blkid, which runs the shell
+ * code `script`.
+ */
 async function withFakeBlkid(script: string, body: () => Promise<void>): Promise<void> {
   mkdirSync('bin');
   writeFileSync('bin/blkid', `#!/bin/sh\n${script}\n`, { mode: 0o755 });
   await withSearchPath(path('bin'), body);
 }
 
-/** Runs `body` with PATH set to `directory`. */
+/** Runs `body` with PATH set to `directory`, and then restores PATH. */
 async function withSearchPath(directory: string, body: () => Promise<void>): Promise<void> {
   const before = process.env['PATH'];
   process.env['PATH'] = directory;
@@ -93,7 +112,10 @@ describe('an md member whose superblock is at its end', () => {
     refusal: { code: 'leg-has-data', isSource: false },
     message: MEMBER,
   } as const;
-  /** A disk log is not a leg, so its error has no `leg-has-data` refusal. */
+  /**
+   * Returns the error expected from the command line `args`. The error has the refusal code
+   * `leg-has-data` if md.img is used as a leg, but not if md.img is used as the disk log.
+   */
   const expectedError = (args: string): ExpectedError =>
     args.includes('disk=md.img') ? { code: 'would-lose-data', message: MEMBER } : MEMBER_ERROR;
   let before = '';
@@ -306,7 +328,7 @@ describe('the size of a mirror that keeps the data of a leg', () => {
     await ok('create m --mirror a.img b.img --force');
   });
 
-  it('does not rely on the metadata of an earlier mirror that a later filesystem covers', async () => {
+  it('is checked against the filesystem, not against old mirror metadata that the filesystem has grown over', async () => {
     await start();
     await ok('create m --mirror a.img b.img --size 16M');
     await ok('remove m');
@@ -319,11 +341,13 @@ describe('the size of a mirror that keeps the data of a leg', () => {
   });
 
   it.each([
+    // Each row has the format, the command that creates it, and the number of bytes that it
+    // occupies.
     ['ext2', 'mkfs.ext2 -q -b 4096 @', 8 * MIB],
     ['ext4', 'mkfs.ext4 -q -O 64bit @', 8 * MIB],
     ['xfs', 'mkfs.xfs -q @', 300 * MIB],
     ['dos', 'echo , | sfdisk --no-tell-kernel -X dos @', 8 * MIB],
-    // The partition ends at 2 MiB, so only the backup GPT is at stake.
+    // The partition ends at 2 MiB, so a smaller size would cut off only the backup GPT at the end.
     ['gpt', 'echo ,1M | sfdisk --no-tell-kernel -X gpt @', 8 * MIB],
   ])('may equal the extent of %s, but not be one sector less', async (format, command, bytes) => {
     makeImage('a.img', command, bytes);

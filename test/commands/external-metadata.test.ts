@@ -1,11 +1,16 @@
 // Tests `--metadata external:DIR`. With this option the legs hold only data, and the mirror keeps
 // its leg states and write-intent bitmap in a mirror state file in DIR.
 //
+// The device record is the JSON file in the daemon's state directory that lists a device's legs and
+// options. A stale leg is present but has missed writes. To assemble a mirror is to start it from
+// its metadata.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
 // mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
 // take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
-// the expected exit code.
+// the expected exit code: 1 (failed), 2 (invalid usage), 4 (no such device or leg), 5 (busy or data
+// would be lost).
 import {
   existsSync,
   mkdirSync,
@@ -72,7 +77,10 @@ it('uses the full size of the legs, shows the directory in the table, and resync
 });
 
 describe('a daemon without a device record for the mirror', () => {
-  /** Leaves a stopped mirror whose leg b.img has missed a write of 1 MiB. */
+  /**
+   * Starts a daemon, and leaves the legs and the state file of a removed mirror. The first 4 MiB
+   * were filled with 1. Then b.img was failed, so that it missed a write of 2 to the second MiB.
+   */
   async function createDegradedAndRemove(): Promise<void> {
     await startMirror(...METADATA_ARGS);
     await write(1, 0, 4);
@@ -144,7 +152,7 @@ describe('a daemon without a device record for the mirror', () => {
   });
 });
 
-it('refuses invalid metadata options with a one-line error, and changes nothing', async () => {
+it('refuses invalid metadata options without side effects, and starts a mirror only with its state file', async () => {
   await start();
   const createCommand = 'create x --mirror a.img b.img --size 16M --log';
   const native = `${createCommand} native --metadata`;

@@ -1,10 +1,15 @@
 // Tests a foreign file that appears at the path of a mirror's leg (one copy of its data). The
 // automatic re-add must never overwrite such a file. Only an operator's command may do so.
 //
+// A foreign file is any file other than the one that the mirror last used at that path. A re-add
+// returns a failed or missing leg to the mirror and resyncs it. The daemon attempts re-adds by
+// itself, and `re-add-delay = 0.1` makes it do so quickly.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. The first argument of `expectRefused` is the
-// expected exit code. The log type selects where a mirror tracks dirty regions: "native" in
-// metadata at the end of each leg, "core" in memory, and "disk" in a separate file.
+// expected exit code: 5 (busy or data would be lost). The log type selects where a mirror tracks
+// dirty regions: "native" in metadata at the end of each leg, "core" in memory, and "disk" in a
+// separate file.
 import { renameSync, truncateSync, writeFileSync } from 'node:fs';
 import { COMMAND } from '../../core/nbd/proto.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';
@@ -24,7 +29,7 @@ import {
 } from '../support/daemon/in-process.ts';
 
 it.each(['core', 'native'])(
-  'does not overwrite a file that appears at the path of a missing leg (log %s)',
+  'overwrites a file that appears at the path of a missing leg only on a manual re-add (log %s)',
   async (logType) => {
     await start('re-add-delay = 0.1\n');
     await ok('create data --size 8M --log', logType, '--mirror', 'a.img', 'b.img');
@@ -43,8 +48,8 @@ it.each(['core', 'native'])(
     );
     expect(readLegData('b.img', 16 * MIB).equals(foreignBytes)).toBe(true);
 
-    // The refused attempt must not change the recorded identity, so the original file is still
-    // re-added automatically.
+    // The refused attempt must not change which file the daemon remembers as the leg, so the
+    // original file is still re-added automatically.
     renameSync('b.img', 'theirs.img');
     renameSync('away.img', 'b.img');
     await waitForSync();
@@ -60,7 +65,11 @@ it.each(['core', 'native'])(
 describe('a leg whose filesystem has no UUID and has changed since the leg left the mirror', () => {
   const SUPERBLOCK_OFFSET = 1024;
 
-  /** Returns the superblock of a real minix filesystem, with an unused byte that stands for what changes in use. */
+  /**
+   * Creates a minix filesystem in minix.img, and returns the sector with its superblock.
+   * `mountCount` is stored in an unused byte, to simulate the fields that change when a filesystem
+   * is mounted.
+   */
   function makeSuperblock(mountCount: number): Buffer {
     writeFileSync('minix.img', Buffer.alloc(MIB));
     expect(runSync(path('.'), 'mkfs.minix', '-3', 'minix.img')).toMatchObject({ code: 0 });

@@ -2,11 +2,17 @@
 // command must leave that metadata intact, and a forced command must erase it. The metadata is at
 // the end of a leg, so the tests also cover leg files that have grown.
 //
+// The log type selects where a mirror tracks dirty regions: "native" (the default) in metadata at
+// the end of each leg, "core" in memory, and "disk" in a separate file. The device record is the
+// JSON file in the daemon's state directory that lists a device's legs and options. A leg written
+// as `dm:NAME` is another device of the same daemon. To assemble a mirror is to start it from its
+// metadata.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
 // mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
 // take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
-// the expected exit code.
+// the expected exit code: 1 (failed), 2 (invalid usage), 5 (busy or data would be lost).
 import {
   copyFileSync,
   readFileSync,
@@ -36,11 +42,12 @@ import {
   startMirror,
 } from '../support/daemon/in-process.ts';
 
+/** The error for a leg that still carries the metadata of the mirror "data". */
 const HAS_METADATA = /belongs to mirror data .*--force/;
 
 /**
- * Leaves a.img and b.img as the legs of the removed mirror "data", whose first MiB is filled with
- * 1.
+ * Starts a daemon, and leaves a.img and b.img as the legs of the removed mirror "data". The first
+ * MiB of that mirror is filled with the byte 1.
  */
 async function createAndRemoveMirror(): Promise<void> {
   await startMirror();
@@ -54,6 +61,7 @@ function coreTable(legs: readonly string[], sectors = DEVICE_BYTES / 512): strin
   return `0 ${sectors} mirror core 1 128 ${legs.length} ${legArgs}`;
 }
 
+/** Checks that `dmio examine` finds no superblock at the end of the leg. */
 async function expectNoMetadata(leg: string): Promise<void> {
   await expectRefused(1, /no dmiod superblock/, 'examine', path(leg));
 }
@@ -66,6 +74,7 @@ async function expectMirrorIntact(): Promise<void> {
 }
 
 describe('legs that have grown since their metadata was written', () => {
+  /** Sets the size of a.img and b.img to `bytes`, which may also shrink them. */
   const grow = (bytes: number): void => {
     for (const leg of ['a.img', 'b.img']) truncateSync(leg, bytes);
   };
@@ -90,6 +99,7 @@ describe('legs that have grown since their metadata was written', () => {
   });
 
   it.each([
+    // Each row has the end of the title, and the number of bytes to add to a.img and to b.img.
     ['only one leg has grown', 0, DEVICE_BYTES],
     ['they have grown too little', 8192, 8192],
   ])('must be shrunk again if resize cannot move the metadata because %s', async (_, a, b) => {

@@ -2,10 +2,15 @@
 // must preserve what the operator has set on the device: a suspend, a paused resync and the resync
 // rates.
 //
+// The log type selects where a mirror tracks dirty regions: "native" (the default) in metadata at
+// the end of each leg, and "core" in memory. The engine is the I/O backend: "node" uses the I/O
+// functions of Node.js, and "auto" selects io_uring where available.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `create` makes "data", a 16 MiB RAID 1 mirror
 // whose legs (copies) are a.img and b.img. `write` and `expectPattern` take a fill byte, an offset
-// and a length, both in MiB. The first argument of `expectRefused` is the expected exit code.
+// and a length, both in MiB. The first argument of `expectRefused` is the expected exit code: 5
+// (busy or data would be lost).
 import { truncateSync } from 'node:fs';
 
 import type { ResyncReport } from '../../core/control/status.ts';
@@ -21,11 +26,13 @@ import {
   write,
 } from '../support/daemon/in-process.ts';
 
+/** Loads the current table of "data" again and activates it, which replaces the running mirror. */
 async function reloadSameTable(): Promise<void> {
   await ok('reload data --table', (await ok('table data')).trim());
   await ok('resume data');
 }
 
+/** Enlarges both leg files to 32 MiB, and grows the mirror to fill them. */
 async function growLegsAndResize(): Promise<void> {
   for (const leg of ['a.img', 'b.img']) truncateSync(leg, 32 * MIB);
   await ok('resize data');
@@ -35,7 +42,7 @@ describe.each(['node', 'auto'])('on the engine %s', (engine) => {
   beforeEach(() => start(`engine = "${engine}"\n`));
 
   it.each(['checksums data off', 'checksums data on', 'resize data'])(
-    '%s leaves a suspended device suspended',
+    '%s is refused on a suspended device, which stays suspended',
     async (command) => {
       await create();
       await ok('suspend data');
@@ -45,6 +52,7 @@ describe.each(['node', 'auto'])('on the engine %s', (engine) => {
   );
 
   it.each([
+    // Each row has the command's name, the log type, and a function that runs the command.
     ['checksums', 'native', () => ok('checksums data off')],
     ['resize', 'native', growLegsAndResize],
     ['resize', 'core', growLegsAndResize],
@@ -62,7 +70,7 @@ describe.each(['node', 'auto'])('on the engine %s', (engine) => {
     expectEqualData('a.img', 'c.img');
   });
 
-  it('checksums does not continue a resync that is paused midway', async () => {
+  it('disabling checksums does not continue a paused resync', async () => {
     await create();
     await write(7, 0, 1);
     await ok('resync data --pause');

@@ -1,11 +1,17 @@
 // Tests `dmio leg add`, `fail`, `remove`, `re-add` and `replace` on a running mirror.
 //
+// A re-add returns a failed or missing leg to the mirror and resyncs it. The device record is the
+// JSON file in the daemon's state directory that lists a device's legs and options. A
+// `TaggedWriter` is a client that keeps writing, and its `WriteOracle` knows which contents each
+// block may have.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
 // mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
 // take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
-// the expected exit code. The log type selects where a mirror tracks dirty regions: "native" in
-// metadata at the end of each leg, "core" in memory, and "disk" in a separate file.
+// the expected exit code: 1 (failed), 2 (invalid usage), 4 (no such device or leg), 5 (busy or data
+// would be lost). The log type selects where a mirror tracks dirty regions: "native" in metadata at
+// the end of each leg, "core" in memory, and "disk" in a separate file.
 import { existsSync, linkSync, mkdirSync, readFileSync, rmSync, rmdirSync } from 'node:fs';
 
 import { Prng } from '../../core/base/prng.ts';
@@ -42,11 +48,13 @@ import {
 } from '../support/daemon/in-process.ts';
 import { expectError } from '../support/daemon/command-error.ts';
 
+/** The size of a region in bytes. A resync copies whole regions. */
 const REGION = 64 * 1024;
 
 /** Writes directly to b.img, as mounting the leg or running fsck on it would. */
 const writeExternally = (): void => overwrite('b.img', 5 * MIB, 'MINE');
 
+/** Creates the file `name` with a size of `mib` MiB, and an ext4 filesystem on it. */
 function makeFilesystem(name: string, mib: number): void {
   createSparseFile(name, mib * MIB);
   expect(runSync(path('.'), 'mkfs.ext4', '-q', name)).toMatchObject({ code: 0 });
@@ -54,7 +62,8 @@ function makeFilesystem(name: string, mib: number): void {
 
 it('changes legs under traffic without client errors, and keeps the new legs across a restart', async () => {
   await start('engine = "auto"\n');
-  // With checksums, a removed leg would keep the metadata that `dmio verify` needs.
+  // Disable checksums, because a removed leg would otherwise keep its superblock for `dmio verify`,
+  // and this test checks that the superblock is erased.
   await create('--checksums', 'off');
   const oracle = new WriteOracle(DEVICE_BYTES);
   const client = await TaggedWriter.start(path('nbd.sock'), 'data', oracle, new Prng(7));
@@ -74,7 +83,7 @@ it('changes legs under traffic without client errors, and keeps the new legs acr
   const table = await ok('table data');
   expect(table).toContain(`2 ${path('a.img')} 0 ${path('d.img')} 0`);
   expect(await ok('deps data')).toContain(`(${path('a.img')}) (${path('d.img')})`);
-  // A removed or replaced leg has no superblock, and is free for another mirror.
+  // Without checksums, a removed or replaced leg has no superblock, and is free for another mirror.
   await expectRefused(1, /b\.img: no dmiod superblock/, 'examine b.img');
   await ok('create other --mirror b.img c.img --force --assume-clean');
   await stop();
@@ -124,11 +133,12 @@ describe('a re-added leg', () => {
   );
 
   it.each<[string, (() => unknown)[], number]>([
+    // Each row has a label, the steps after the leg has failed, and the number of bytes to resync.
     ['before the daemon stopped', [writeExternally, restart, restart], DEVICE_BYTES],
     ['while the daemon was stopped', [stop, writeExternally, start], DEVICE_BYTES],
     ['never', [restart, restart], REGION],
   ])(
-    'gets the right amount of resync across restarts (external write: %s)',
+    'gets a full resync across restarts only after an external write (external write: %s)',
     async (_, steps, outOfSyncBytes) => {
       await startMirror();
       await ok('leg fail data b.img');

@@ -3,6 +3,10 @@
 // device. Each scenario therefore checks an effect that clients or the leg files show, and ignores
 // the command's reply.
 //
+// The engines are "uring" (io_uring) and "node" (the I/O functions of Node.js). `runIo` takes
+// commands in the syntax of qemu-io and returns those that failed, each followed by its NBD error
+// (5 is EIO) or by "other bytes" for wrong data.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `create` makes "data", a 16 MiB RAID 1 mirror
 // whose legs (copies) are a.img and b.img. `write` and `expectPattern` take a fill byte, an offset
@@ -33,14 +37,20 @@ import {
 import { effectiveEngine } from '../support/process/programs.ts';
 import { createNbdkit } from '../support/process/nbd-servers.ts';
 
+/** Returns the first byte of a leg file, read directly and not through the daemon. */
 const readFirstByte = (file: string): number | undefined => readLegData(file, 1)[0];
 
+/** Creates the 1 MiB files a.img and b.img, and the linear device "data", which maps only a.img. */
 async function createLinear(): Promise<void> {
   for (const file of ['a.img', 'b.img']) createSparseFile(file, MIB);
   await ok("create data --table '0 2048 linear a.img 0'");
 }
 
-/** Starts a write, and checks that it reaches a.img only after `release`. */
+/**
+ * Starts a write of the byte 7, and waits until the client is connected and the device is
+ * suspended. Checks that the write is not acknowledged yet. Then calls `release`, and checks that
+ * the write completes and reaches a.img.
+ */
 async function expectWriteBlockedUntil(release: () => Promise<unknown>): Promise<void> {
   let isAcknowledged = false;
   const written = write(7, 0, 1).then(() => (isAcknowledged = true));
@@ -52,11 +62,12 @@ async function expectWriteBlockedUntil(release: () => Promise<unknown>): Promise
   expect(readFirstByte('a.img')).toBe(7);
 }
 
+/** Maps the title of each test to its body, which runs with a daemon that has no devices yet. */
 type Scenarios = Readonly<Record<string, () => Promise<void>>>;
 
 /**
- * The scenarios for each control command. The type makes a new command a compile error until it is
- * classified here.
+ * The scenarios for each command of the daemon's control protocol, or the reason why the command
+ * has none. The type makes a new command a compile error until it is classified here.
  */
 const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 'see test/vm'> = {
   checksums: {
@@ -240,7 +251,9 @@ const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 's
       await write(7, 0, 2);
       await ok('resync data --min-rate 1 --max-rate 1');
       await ok('leg add data c.img --create');
-      // At one byte per second, the pause after the first region outlasts the test unless the new limit ends it.
+      // At one byte per second, the resync pauses after its first region for longer than the test
+      // may run. The resync can therefore finish only if removing the limit (--max-rate 0) ends
+      // that pause.
       expect((await dmio('wait data --in-sync --timeout 0.3')).code).toBe(1);
       expect(readLegData('c.img', 2 * MIB).includes(0)).toBe(true);
       await ok('resync data --max-rate 0');
@@ -258,7 +271,7 @@ const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 's
       await expectPattern(7, 0, 1);
     },
   },
-  // These need the kernel's nbd driver.
+  // Attaching and detaching need the kernel's nbd driver.
   attach: 'see test/vm',
   detach: 'see test/vm',
   assemble: 'changes no running device',

@@ -1,10 +1,13 @@
 // Tests `dmio scrub`, `resync`, `stats` and `events`, and the event hooks. A scrub compares the
 // legs (copies) of a mirror. The tests create mismatches by writing directly to the leg files.
 //
+// An event is an entry in the daemon's history of state changes, such as a leg failure. A hook is a
+// program that the daemon runs for each event of the selected kinds.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
 // offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
-// code.
+// code: 1 (failed), 2 (invalid usage), 5 (busy or data would be lost).
 import { existsSync, readFileSync, writeFileSync } from 'node:fs';
 import { randomBytes } from 'node:crypto';
 
@@ -32,8 +35,9 @@ import {
 import { expectError } from '../support/daemon/command-error.ts';
 
 /**
- * Runs a scrub and returns its result. Checks that the scrub and `status --check` both exit with 13
- * if the legs differ and 0 otherwise, and that the status shows this scrub.
+ * Scrubs the mirror "data" with the additional arguments `args`, and returns the result. Checks
+ * that the scrub and `status --check` both exit with 13 if mismatches remain unrepaired, and with 0
+ * otherwise. Also checks that the status shows this scrub.
  */
 async function scrub(...args: readonly string[]): Promise<NonNullable<ScrubReport['scrub']>> {
   const { code, stdout } = await dmio('--json scrub data', ...args);
@@ -47,7 +51,11 @@ async function scrub(...args: readonly string[]): Promise<NonNullable<ScrubRepor
   return result;
 }
 
-/** Starts a daemon with the 16 MiB mirror "data", whose first 8 MiB are filled with 7. */
+/**
+ * Starts a daemon with the 16 MiB mirror "data", which has no checksums and whose first 8 MiB are
+ * filled with the byte 7. `legs` is a space-separated list of leg files, optionally followed by
+ * options of `dmio create`.
+ */
 async function startMirror(legs: string): Promise<void> {
   await start();
   // Without checksums, a scrub can only compare the legs with each other.
@@ -78,6 +86,7 @@ describe('scrub', () => {
     const result = await scrub();
     expect(result).toMatchObject({ state: 'done', repair: 'none', mismatchedSectors: 5 });
     expect(result.mismatches).toEqual([
+      // Each group lists the numbers of the legs that agree with each other.
       { sector: 9, sectors: 1, groups: [[0, 2], [1]], repaired: false },
       { sector: 10, sectors: 3, groups: [[0, 1], [2]], repaired: false },
       { sector: 32767, sectors: 1, groups: [[1, 2], [0]], repaired: false },
@@ -93,7 +102,7 @@ describe('scrub', () => {
     expect(await scrub()).toMatchObject({ mismatchedSectors: 0 });
   });
 
-  it('does not guess which of two differing legs is correct', async () => {
+  it('does not guess which of two differing legs is correct, obeys --from, and refuses invalid requests', async () => {
     await startMirror('a b');
     expect(await ok('scrub data --repair')).toMatch(/^data: scrub done, no mismatches/);
     overwrite('b', 4096, 'x');
@@ -189,8 +198,8 @@ describe('resync', () => {
 
 describe('counters and events', () => {
   it('report the I/O of clients and legs, and the history of the device', async () => {
-    // Use the core (in-memory) log, because the native log would add metadata writes to the
-    // counters of the legs.
+    // Use the core log, which tracks dirty regions in memory. The default native log is stored on
+    // the legs, so its writes would show up in the counters of the legs.
     await startMirror('a b --log core');
     await ok('leg fail data b');
     const { devices } = JSON.parse(await ok('--json stats data')) as StatsReport;

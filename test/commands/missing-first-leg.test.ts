@@ -2,11 +2,16 @@
 // new mirror copies its first leg to the others, so a newly created, empty first leg must never
 // become the resync source.
 //
+// A leg is one copy of a RAID 1 mirror's data. `dmio serve` runs one device without a state
+// directory, so it remembers nothing between runs except what the legs or the disk log store. Its
+// option --create creates missing leg files.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
 // offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
-// code. The log type selects where a mirror tracks dirty regions: "native" in metadata at the end
-// of each leg, "core" in memory, and "disk" in a separate file.
+// code: 1 (failed), 4 (no such device or leg), 5 (busy or data would be lost). The log type selects
+// where a mirror tracks dirty regions: "native" in metadata at the end of each leg, "core" in
+// memory, and "disk" in a separate file.
 import {
   copyFileSync,
   existsSync,
@@ -44,7 +49,9 @@ const hasTestData = (leg: string): boolean =>
   readLegData(leg, BYTES).equals(Buffer.alloc(BYTES, 17));
 
 /**
- * Runs `dmio serve` on legs a and b, fills the mirror with the test pattern, and stops the server.
+ * Runs `dmio serve` on legs a and b, fills the mirror with the byte 17, stops the server, and
+ * checks that leg b has the data. `extraArgs` is appended to the command line and must start with a
+ * space.
  */
 async function serveOnce(extraArgs = ''): Promise<void> {
   await serve(`--mirror a b ${CREATE_ARGS}${extraArgs}`);
@@ -191,7 +198,7 @@ describe('dmio create, when the first leg does not exist and another leg holds d
     },
   );
 
-  it('does not block on opening a FIFO', async () => {
+  it('refuses a FIFO as the other leg, and does not block on opening it', async () => {
     await start();
     expect(runSync(path('.'), 'mkfifo', 'pipe').code).toBe(0);
     await expectRefused(1, /leg .*\/pipe/, 'create data --log core --size 4M --mirror a pipe');

@@ -1,5 +1,8 @@
 // Tests the alerts that `dmio monitor` produces, and their delivery by mail, program and webhook.
 //
+// The monitor follows the daemon's events and the health of its devices. It yields alerts in
+// batches, and the alerts of one batch are sent as one mail.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
 // mirror with 64 KiB regions whose legs (copies) are a.img and b.img.
@@ -22,8 +25,8 @@ import {
 } from '../support/daemon/in-process.ts';
 
 /**
- * Returns the batches of alerts for the test's daemon. `timeoutMs` is how long the daemon may be
- * unreachable before that causes an alert.
+ * Returns an endless generator of the alert batches for the test's daemon. `timeoutMs` is how long
+ * the daemon may be unreachable before the generator reports that the daemon is gone.
  */
 function watchAlerts(timeoutMs?: number): AsyncGenerator<readonly Alert[], never> {
   return followAlerts(
@@ -71,6 +74,7 @@ it('formats one mail for a leg failure, with the advice included once', async ()
   const listening = new Promise<void>((resolve) => (onListening = resolve));
   const alerts = followAlerts({
     call: (command, args) => {
+      // A request with `waitMs` waits for new events, so the monitor has finished its startup.
       if ('waitMs' in args) onListening();
       return call(path('control.sock'), command, args);
     },

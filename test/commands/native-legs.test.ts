@@ -2,11 +2,15 @@
 // log stores a superblock on each leg, so a leg is identified by its content and not by its path.
 // The device record is the daemon's own list of a device's legs, kept in the state directory.
 //
+// A table is a device-mapper table. `dmio reload` loads an inactive table, and `dmio resume`
+// activates it. A stacked leg, written `dm:NAME`, is another device of the same daemon. To assemble
+// a mirror is to start it from the superblocks.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
 // mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
 // take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
-// the expected exit code.
+// the expected exit code: 1 (failed), 4 (no such device or leg), 5 (busy or data would be lost).
 import { copyFileSync, renameSync, rmdirSync, symlinkSync } from 'node:fs';
 import {
   MIB,
@@ -33,8 +37,8 @@ import {
 import { expectError } from '../support/daemon/command-error.ts';
 
 /**
- * Returns the table line of a native mirror. `logArgs` holds the log arguments: their count, the
- * region size in sectors, and any flags.
+ * Returns the table line of a mirror with the native log that is `sectors` sectors long. `logArgs`
+ * holds the log arguments: their count, the region size in sectors, and any flags.
  */
 function nativeTable(sectors: number, logArgs: string, ...legs: readonly string[]): string {
   const legArgs = legs.map((leg) => `${path(leg)} 0`).join(' ');
@@ -104,8 +108,8 @@ describe('a leg that was moved', () => {
       { code: 'no-leg', refusal: { code: 'unknown-leg', leg: path('none.img') } },
       'leg re-add data none.img',
     );
-    // The re-add must fail if the new path cannot be recorded, because the next start would not
-    // find the leg.
+    // The re-add must fail if the new path cannot be written to the device record, because the next
+    // start would not find the leg.
     const blockingDir = await blockRecordWrites('data');
     await expectRefused(
       1,
@@ -152,7 +156,8 @@ describe('a device record that is older than the superblocks', () => {
     renameSync('b.old', 'b.img');
     renameSync('backup', 'state/devices/data.json');
     await start();
-    // A path that only a superblock lists is not opened until an operator confirms it.
+    // The old device record does not list c.img. The daemon does not open a path that only a
+    // superblock lists until an operator confirms that path.
     const { state, cause, reason } = await status('data');
     expect(state).toBe('failed');
     const refusal = { code: 'unrecorded-legs', legs: [path('c.img')] };

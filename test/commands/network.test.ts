@@ -24,6 +24,10 @@ import {
   createSparseFile,
 } from '../support/daemon/in-process.ts';
 
+/**
+ * The config file section for the device "disk". It comes last, so that a test can append device
+ * keys.
+ */
 const DISK = '\n[device.disk]\nlinear = "disk.img"\n';
 const uid = process.getuid?.() ?? 0;
 const clients: RawClient[] = [];
@@ -45,6 +49,7 @@ const expectRejected = (): Promise<void> =>
   expect(expectIo('disk', 'read -P 0 0 512')).rejects.toThrow();
 
 describe('[limits]', () => {
+  /** Returns a config file with the device "disk" and the given maximum numbers of connections. */
   const limits = (total: number, perClient: number): string =>
     `[limits]\nconnections = ${total}\nconnections-per-client = ${perClient}${DISK}`;
 
@@ -85,8 +90,10 @@ describe('[limits]', () => {
     const memory = (perConnection: string): string =>
       `[limits]\nmemory-per-connection = "${perConnection}"${DISK}[device.other]\ntable = "0 8 zero"\n`;
     /**
-     * Sends 60 reads of 256 KiB without reading the replies. Returns the device's total of
-     * completed reads once that total has stayed unchanged over 20 requests to another device.
+     * Opens a connection and sends 60 reads of 256 KiB without reading the replies. Waits until the
+     * daemon has stopped serving them, which is assumed once the read counter of "disk" has stayed
+     * unchanged during 20 requests to another device. Returns that counter, which includes the
+     * reads of earlier calls.
      */
     const countCompletedReads = async (): Promise<number> => {
       const client = await open();
@@ -130,12 +137,12 @@ describe('access', () => {
     );
     existingClient.send(encodeRequest({ type: COMMAND.WRITE }, new Uint8Array(512)));
     expect((await existingClient.readReply()).error).toBe(0);
-    // The rules of a device replace those of the server.
+    // Access rules in the section of a device replace the server-wide rules.
     await reload(`allow = ["uid:54321"]${DISK}allow = ["gid:${process.getgid?.() ?? 0}"]\n`);
     await expectIo('disk', write);
   });
 
-  it('keeps the rules of a busy device that was removed from the config file, across reloads', async () => {
+  it('keeps the rules of a connected device that was removed from the config file, across reloads', async () => {
     await start(`${DISK}allow-read = ["uid:${uid}"]\n`);
     await open();
     const write = 'write -P 1 0 512';

@@ -3,10 +3,14 @@
 // "wait" and "wait-for-fence" therefore suspend client I/O until the leg returns or the operator
 // confirms that the peer is fenced. An nbdkit process acts as the peer.
 //
+// A leg is one copy of a RAID 1 mirror's data, and a remote leg is an NBD export. A fenced host can
+// no longer write to the mirror, for example because it is powered off. With the policy "wait",
+// `dmio confirm-fenced` also requires --force.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
 // offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
-// code.
+// code: 2 (invalid usage), 5 (busy or data would be lost).
 import { createNbdkit, type ServerProcess } from '../support/process/nbd-servers.ts';
 import {
   MIB,
@@ -27,16 +31,18 @@ import {
 
 let server: ServerProcess;
 /**
- * Returns the URI of the remote leg. The timeout is short because tests wait for it, but long
- * enough not to expire on a busy machine.
+ * Returns the URI of the remote leg, with a timeout of 3 seconds. The timeout is short because
+ * tests wait for it, but long enough not to expire on a busy machine.
  */
 const remoteUri = (): string => `nbd+unix:///?socket=${path('far.sock')}&timeout=3`;
+/** Waits until the mirror has suspended client I/O in order to wait for an unreachable leg. */
 const waitForIoSuspended = (): Promise<void> =>
   waitUntil(async () => (await status()).waitsFor.length > 0);
 
 /**
- * Creates a mirror of a.img and the remote leg, then kills the leg's server. The mirror has not
- * noticed the loss yet.
+ * Starts nbdkit and a daemon, and creates the mirror "data" from a.img and the remote leg, with
+ * `policy` as the value of --on-peer-loss. Waits until the mirror is in sync, and then kills
+ * nbdkit. The mirror has not noticed the loss yet when the function returns.
  */
 async function startAndKillPeer(policy: string): Promise<void> {
   createSparseFile('far.img', 9 * MIB);

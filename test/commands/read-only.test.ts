@@ -1,10 +1,14 @@
 // Tests commands on devices that were created with `--read-only`, and the restart command that
 // `dmio remove` suggests for them.
 //
+// A scrub reads and compares all legs. With `--metadata external:DIR`, the metadata is in a file in
+// DIR instead of on the legs. A stale leg is present but has missed writes.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `create` makes "data", a 16 MiB RAID 1 mirror
 // whose legs (copies) are a.img and b.img. `write` and `expectPattern` take a fill byte, an offset
-// and a length, both in MiB. The first argument of `expectRefused` is the expected exit code.
+// and a length, both in MiB. The first argument of `expectRefused` is the expected exit code: 1
+// (failed).
 import { readFileSync } from 'node:fs';
 
 import {
@@ -24,9 +28,14 @@ import {
   write,
 } from '../support/daemon/in-process.ts';
 
+/** Returns the complete contents of a.img and b.img, including their metadata, as one buffer. */
 const readLegs = (): Buffer => Buffer.concat([readFileSync('a.img'), readFileSync('b.img')]);
 
-/** Leaves a.img and b.img behind as the legs of a stopped native mirror, with a mismatch in the first block. */
+/**
+ * Starts a daemon, and leaves a.img and b.img as the legs of a removed mirror, with their metadata
+ * at the end of each file. The first MiB is filled with the byte 7, except that the first bytes of
+ * b.img are then corrupted.
+ */
 async function createStoppedMirror(): Promise<void> {
   await start();
   await create();
@@ -35,7 +44,11 @@ async function createStoppedMirror(): Promise<void> {
   overwrite('b.img', 0, 'corrupt');
 }
 
-/** Removes the device "data", runs the command that `dmio remove` suggests, and returns that command. */
+/**
+ * Removes the device "data", and runs the command that `dmio remove` suggests for starting it
+ * again. Returns that command without the leading "dmio". The command must contain one
+ * single-quoted argument, the table.
+ */
 async function removeAndFollowHint(): Promise<string> {
   const hint = /^To start it again, run: dmio (.*)$/m.exec(await ok('remove data'))?.[1] ?? '';
   const [command = '', table = '', options = ''] = hint.split("'");
@@ -116,7 +129,7 @@ describe('the restart hint of "dmio remove"', () => {
     expect(readLegs().equals(before)).toBe(true);
   });
 
-  it('keeps an outdated leg of a read-only mirror out of use', async () => {
+  it('keeps a stale leg of a read-only mirror out of use', async () => {
     await start();
     await create();
     await ok('leg fail data a.img');

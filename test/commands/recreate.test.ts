@@ -2,12 +2,17 @@
 // `dmio resume`, `dmio assemble`, `dmio create --table`, and the command that `dmio remove`
 // suggests.
 //
+// To assemble a mirror is to start it from its metadata. A stale leg is present but has missed
+// writes. In a split brain, two legs have run separately, so each may have writes that the other
+// lacks.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
 // mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
 // take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
-// the expected exit code. The log type selects where a mirror tracks dirty regions: "native" in
-// metadata at the end of each leg, "core" in memory, and "disk" in a separate file.
+// the expected exit code: 1 (failed), 4 (no such device or leg), 5 (busy or data would be lost).
+// The log type selects where a mirror tracks dirty regions: "native" in metadata at the end of each
+// leg, "core" in memory, and "disk" in a separate file.
 import { mkdirSync, renameSync, symlinkSync } from 'node:fs';
 
 import type { RemoveReport } from '../../core/control/status.ts';
@@ -151,6 +156,10 @@ describe('dmio create --table with the output of dmio table', () => {
   });
 });
 
+/**
+ * Creates the 16 MiB mirror "data" from a.img and b.img on the running daemon, without an initial
+ * resync. Reads prefer leg 1, which is b.img.
+ */
 async function createMirror(logType: string): Promise<void> {
   const sizes = '--size 16M --assume-clean --read-policy prefer=1';
   await ok(`create data --mirror a.img b.img ${sizes} --log ${logType}`);
@@ -165,8 +174,8 @@ it.each(['core', 'disk=log', 'native'])(
     await ok('leg remove data a.img');
     const table = (await ok('table data')).trim();
     await ok('remove data');
-    // With the native log, the superblock shows that the mirror already exists, so --force is not
-    // needed.
+    // A new mirror with only one leg requires --force. With the native log, the superblock shows
+    // that the mirror already exists, so --force is not needed.
     if (logType !== 'native') {
       await expectRefused(
         1,
@@ -202,7 +211,8 @@ describe.each(['core', 'disk=log'])('with the log %s', (logType) => {
     expect(table).toMatch(/ 2 \S*b\.img 0 \S*a\.img 0 /);
     expect(table).not.toContain('nosync');
     expect(await ok('status data --dm')).toMatch(/a\.img \S*b\.img .* DA /);
-    // Reloading this table does not reorder the legs of the running device.
+    // The table lists b.img first, but reloading it does not reorder the legs of the running
+    // device.
     await ok('reload data --table', table);
     await ok('resume data');
     await waitForSync();
@@ -223,7 +233,7 @@ describe.each(['core', 'disk=log'])('with the log %s', (logType) => {
   });
 });
 
-/** Runs the last `dmio` command that appears in `output`. */
+/** Runs the `dmio` command with which `output` ends, and checks that it succeeds. */
 async function runSuggestedCommand(output: string): Promise<void> {
   await ok(/.*dmio (.*)\n$/s.exec(output)?.[1] ?? '');
 }

@@ -3,9 +3,16 @@
 // table, `resume` activates it, and `clear` discards it. A leg is a file or device that a table
 // maps to, such as one copy of a mirror.
 //
+// The core log tracks dirty regions in memory only, and stores no metadata on the legs. The device
+// record is the JSON file in the daemon's state directory that lists a device's legs and options. A
+// leg written as `dm:NAME` is another device of the same daemon. A `TaggedWriter` is a client that
+// keeps writing, and its `WriteOracle` knows which contents each block may have. The dust target,
+// like the kernel's dm-dust, fails reads of the blocks that a message has marked as bad.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. I/O commands use the syntax of qemu-io. The first
-// argument of `expectRefused` is the expected exit code.
+// argument of `expectRefused` is the expected exit code: 1 (failed), 2 (invalid usage), 5 (busy or
+// data would be lost).
 import { readFileSync, renameSync, rmdirSync, writeFileSync } from 'node:fs';
 
 import type { InfoReport } from '../../core/control/status.ts';
@@ -37,17 +44,21 @@ function createSparseLegs(legs: string): void {
   for (const leg of legs) createSparseFile(leg, 8 * MIB);
 }
 
+/** Returns the report of `dmio info` for a device: its state, its tables and its open count. */
 async function getInfo(name: string) {
   const { devices } = JSON.parse(await ok('info', name, '--json')) as InfoReport;
   return devices[0];
 }
 
+/** Returns the table of an 8 MiB mirror of `legs`, with the core log and 64 KiB regions. */
 const mirrorTable = (...legs: readonly string[]): string => {
   const legArgs = legs.map((leg) => `${path(leg)} 0`).join(' ');
   return `0 ${SECTORS} mirror core 1 128 ${legs.length} ${legArgs} 1 handle_errors`;
 };
+/** Returns the table of an 8 MiB linear device that maps the start of `leg`. */
 const linearTable = (leg: string): string => `0 ${SECTORS} linear ${path(leg)} 0`;
 
+/** Loads `table` and activates it. `extraArgs` are passed to `dmio reload` only. */
 async function reloadAndResume(
   name: string,
   table: string,
@@ -106,7 +117,8 @@ describe('reload', () => {
     await ok('create d --table', linearTable('a'));
     await expectIo('d', 'write -P 1 0 8M');
 
-    // The existing disk is the second leg of the new table, but must still be the resync source.
+    // The file "a" has the data. It is the second leg of the new table, but must still be the
+    // resync source.
     await ok('reload d --table', mirrorTable('b', 'a'));
     expect(await getInfo('d')).toMatchObject({ tables: ['live', 'inactive'] });
     expect(await ok('table d')).toBe(`${linearTable('a')}\n`);
@@ -114,7 +126,8 @@ describe('reload', () => {
     await waitForSync('d');
     expect(readFileSync('b').equals(readFileSync('a'))).toBe(true);
 
-    // A failed leg is not trusted at any position in the table.
+    // Leg b misses a write after it is failed, so no new table may serve its data, even as the
+    // first leg.
     await ok('leg fail d b');
     await expectIo('d', 'write -P 2 0 4M');
     const staleError = /leg .*\/b of d is failed, .* clients would read stale data/;
@@ -252,7 +265,8 @@ describe('reload', () => {
       await ok('create d --table', mirrorTable('a', 'b'));
       await waitForSync('d');
       await ok('leg fail d b');
-      // The failed re-add makes the running device close the leg.
+      // Attempt a re-add while the file is absent, because that makes the running device close the
+      // leg.
       renameSync('b', 'away');
       await expectError({ code: 'no-leg' }, 'leg re-add d b');
       renameSync('away', 'b');
@@ -272,7 +286,8 @@ describe('reload', () => {
     await ok('create d --table', linearTable('a'));
     await expectIo('d', 'write -P 1 0 8M');
     await ok('reload d --table', mirrorTable('b', 'a'));
-    // Block the write with a directory, because file permissions would not stop root.
+    // Block the write of the device record with a directory, because file permissions would not
+    // stop root.
     const blockingDir = await blockRecordWrites('d');
     const writeError = 'dmio: cannot write the device record of d: EISDIR';
     await expectRefused(1, writeError, 'resume d');

@@ -2,10 +2,16 @@
 // by clients. The servers are real nbdkit processes that are killed, stopped, given other contents
 // and restarted. test/unit/remote covers the connection handling itself.
 //
+// A mirror is a RAID 1 device, and its legs are the copies of its data. A re-add returns a failed
+// leg to the mirror. It starts a bitmap resync, which copies only the regions that the leg missed,
+// or else a full resync. The native log (the default) stores a superblock and bitmaps at the end of
+// each leg, while the core log tracks dirty regions in memory only. A `TaggedWriter` is a client
+// that keeps writing, and its `WriteOracle` knows which contents each block may have.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
 // offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
-// code.
+// code: 1 (failed), 2 (invalid usage), 5 (busy or data would be lost).
 import { copyFileSync, existsSync, readFileSync, renameSync, truncateSync } from 'node:fs';
 
 import { Prng } from '../../core/base/prng.ts';
@@ -39,7 +45,10 @@ import {
 } from '../support/daemon/in-process.ts';
 import { expectError } from '../support/daemon/command-error.ts';
 
-/** Disables the automatic re-add, so that the test decides when a leg returns. */
+/**
+ * Selects io_uring where available, and disables the automatic re-add so that the test decides when
+ * a leg returns.
+ */
 const MANUAL_READD_CONFIG = 'engine = "auto"\nauto-re-add = false\n';
 /**
  * Size of the mirror's data. An export cannot grow, so by default the exports are 1 MiB larger to
@@ -52,7 +61,10 @@ afterEach(async () => {
   for (const server of servers.splice(0)) await server.kill();
 });
 
-/** Starts nbdkit on NAME.img, and first creates that file if it does not exist. */
+/**
+ * Starts nbdkit on the file NAME.img and the socket NAME.sock. If the file does not exist, first
+ * creates it with a size of `bytes`. The server is killed after the test.
+ */
 async function startServer(name = 'far', bytes = SIZE + MIB): Promise<ServerProcess> {
   if (!existsSync(`${name}.img`)) createSparseFile(`${name}.img`, bytes);
   const server = createNbdkit(path('.'), name, 'file', path(`${name}.img`));
@@ -61,8 +73,9 @@ async function startServer(name = 'far', bytes = SIZE + MIB): Promise<ServerProc
 }
 
 /**
- * Returns the URI of a server. Requests to a dead server wait for the timeout, so the timeout is
- * short, but long enough not to expire on a busy machine.
+ * Returns the URI of the server `name`, with a timeout of 3 seconds and the query parameters
+ * `extra`. Requests to a dead server wait for the timeout, so the timeout is short, but long enough
+ * not to expire on a busy machine.
  */
 const uri = (name = 'far', extra = ''): string =>
   `nbd+unix:///?socket=${path(`${name}.sock`)}&timeout=3${extra}`;
@@ -74,8 +87,9 @@ async function create(...extra: readonly string[]): Promise<void> {
 }
 
 /**
- * Runs `dmio leg re-add`, and retries while the server has not closed the old connections or
- * requests are still in flight.
+ * Runs `dmio --json leg re-add data` with `args`. Retries for as long as the daemon answers that
+ * the leg is not ready, which means that the server has not closed the old connections or that
+ * requests are still in flight. Returns the first other result, which may be a failure.
  */
 async function retryReadd(...args: readonly string[]): Promise<RunResult> {
   for (;;) {
@@ -84,7 +98,10 @@ async function retryReadd(...args: readonly string[]): Promise<RunResult> {
   }
 }
 
-/** Re-adds leg 1 and returns the JSON report of the command. */
+/**
+ * Re-adds leg 1 as soon as it is ready, checks that the command succeeds, and returns its JSON
+ * report.
+ */
 async function readd(...extra: readonly string[]): Promise<LegReport> {
   const result = await retryReadd('1', ...extra);
   expect(result).toMatchObject({ code: 0, stderr: '' });
@@ -92,14 +109,17 @@ async function readd(...extra: readonly string[]): Promise<LegReport> {
 }
 
 /**
- * Issues I/O until leg 1 has failed, because a mirror notices a change of the server only through a
- * request.
+ * Issues reads and flushes until leg 1 has failed, because a mirror notices a change of the server
+ * only through a request. The first 4 KiB of the mirror must be filled with the byte 1.
  */
 async function waitForLegFailure(): Promise<void> {
   while ((await status()).legs[1]?.state !== 'failed')
     await expectIo('data', 'read -P 1 0 4k', 'flush');
 }
 
+/**
+ * Waits until the mirror is in sync, and checks that a scrub finds no difference between the legs.
+ */
 async function expectLegsEqual(): Promise<void> {
   await waitForSync();
   expect(await ok('scrub data')).toContain('no mismatches');
@@ -143,6 +163,7 @@ describe('a mirror of a file and an export', () => {
   });
 
   it.each<[string, string, string, () => void]>([
+    // Each row has a label, the log type, URI parameters, and a function that replaces the image.
     ['an empty image', 'native', '&connections=1', () => createSparseFile('far.img', SIZE + MIB)],
     ['an empty image', 'core', '&connections=1', () => createSparseFile('far.img', SIZE + MIB)],
     ['an older image', 'native', '&connections=4', () => copyFileSync('old.img', 'far.img')],
@@ -267,7 +288,8 @@ describe('a linear device on an export', () => {
     const server = await startServer();
     await ok('create lin --table', table());
     await server.kill();
-    // The daemon may not have given up on the server yet.
+    // Wait, because the daemon may still be trying to reconnect before it reports the device as
+    // failed.
     await waitUntil(
       async () => /: connection refused$/.test((await status('lin')).reason ?? ''),
       'lin',
@@ -327,13 +349,14 @@ describe('devices whose servers start after the daemon', () => {
     expect((await ok('events data')).match(/failed/g) ?? []).toHaveLength(1);
   });
 
-  it('do not terminate a server that exits with its last client by probing it', async () => {
+  it('do not probe their server with a connection that would make a one-shot server exit', async () => {
     const server = await startServer();
     await start(MANUAL_READD_CONFIG);
     await ok('create lin --table', `0 ${SIZE / 512} linear ${uri()} 0`);
     await stop();
     await server.kill();
     await start();
+    // Without --persistent, qemu-nbd exits when its last client disconnects.
     const args = ['--format=raw', `--socket=${path('far.sock')}`, path('far.img')];
     const oneShotServer = new ServerProcess(path('.'), path('far.sock'), 'qemu-nbd', ...args);
     servers.push(await oneShotServer.start());
@@ -363,7 +386,10 @@ describe('a slow leg', () => {
     return devices[0]?.legs[leg]?.io.read.requests ?? NaN;
   }
 
-  /** Runs `reads` and returns the fraction of them that the leg served. */
+  /**
+   * Runs the 1000 reads in `reads`, and returns the fraction of them that the leg with the number
+   * `leg` served.
+   */
   async function measureReadShare(leg: number): Promise<number> {
     const before = await countReads(leg);
     await expectIo('data', ...reads);

@@ -2,9 +2,11 @@
 // its data). The device must disappear immediately, and its legs must be released when the requests
 // complete. `createFaultyLeg` provides a file whose I/O the test can pause.
 //
+// A leg written as `dm:NAME` is another device of the same daemon.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. I/O commands use the syntax of qemu-io. The first
-// argument of `expectRefused` is the expected exit code.
+// argument of `expectRefused` is the expected exit code: 5 (busy or data would be lost).
 import { readdirSync } from 'node:fs';
 
 import {
@@ -28,8 +30,9 @@ it('releases the legs of a removed mirror when its in-flight write completes', a
   const leg = await createFaultyLeg(path('.'), 'stuck', 'pwrite', 4);
   await start();
   await ok('create slow --table', `0 ${SECTORS} linear ${leg.path} 0`);
-  // Use the zero target instead of a file. The daemon keeps waiting for a file as long as its disk
-  // makes progress, which other processes can cause.
+  // Use the zero target instead of a file for the other leg. The daemon keeps waiting for a file as
+  // long as the underlying disk makes progress, and the I/O of other processes could prolong that
+  // wait.
   await ok('create quick --table', `0 ${SECTORS} zero`);
   const legs = '2 dm:quick 0 dm:slow 0';
   await ok('create g --table', `0 ${SECTORS} mirror core 2 1024 nosync ${legs}`);
@@ -52,7 +55,8 @@ it('releases the legs of a removed mirror when its in-flight write completes', a
 it('removes a mirror that has a timed-out leg, and releases the legs when that I/O completes', async () => {
   const leg = await createFaultyLeg(path('.'), 'stuck', 'pwrite', 4);
   await start();
-  // The timeout must be long enough not to expire on a busy machine while the leg still responds.
+  // Disable the timeout (0) for all legs except the one that will be paused. Its 3 seconds must be
+  // long enough not to expire on a busy machine while the leg still responds.
   const timeouts = ['--leg-timeout', '0', '--leg-timeout', `${leg.path}=3`];
   await ok('create data --size 4M --assume-clean --mirror good.img', leg.path, ...timeouts);
   leg.pauseServer();
@@ -76,7 +80,8 @@ it('leaks no file descriptors when devices are created and removed', async () =>
   await createAndRemove();
   const before = countOpenFds();
   for (let i = 0; i < 4; i += 1) await createAndRemove();
-  // A device's thread exits after the reply to "remove", so its descriptors may close late.
+  // A device's thread exits after the reply to "remove", so its descriptors may close late. With a
+  // real leak, this loop never ends and the test times out.
   while (countOpenFds() > before) await createAndRemove();
   expect(countOpenFds()).toBeLessThanOrEqual(before);
 });

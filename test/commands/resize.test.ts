@@ -1,11 +1,12 @@
 // Tests growing a running device with `dmio resize` after its legs (the files that store its data)
-// were enlarged. Connected clients must see neither errors nor wrong data.
+// were enlarged. Connected clients must see no errors.
 //
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. I/O commands use the syntax of qemu-io. The first
-// argument of `expectRefused` is the expected exit code. The log type selects where a mirror tracks
-// dirty regions: "native" in metadata at the end of each leg, "core" in memory, and "disk" in a
-// separate file.
+// argument of `expectRefused` is the expected exit code: 1 (failed), 2 (invalid usage), 4 (no such
+// device or leg), 5 (busy or data would be lost). The log type selects where a mirror tracks dirty
+// regions: "native" in metadata at the end of each leg, "core" in memory, and "disk" in a separate
+// file. With `--metadata external:DIR`, the native metadata is in a file in DIR instead.
 import { readFileSync, truncateSync, writeFileSync } from 'node:fs';
 
 import { sectorsToBytes, sectorsFloor } from '../../core/base/units.ts';
@@ -39,13 +40,18 @@ function setFileSizes(mib: number, ...names: readonly string[]): void {
   }
 }
 
+/**
+ * Runs `dmio resize` on the device "d", checks that it succeeds, and returns its JSON report.
+ * Without a size in `args`, the device grows to fill its legs.
+ */
 async function resize(...args: readonly string[]): Promise<ResizeReport> {
   return JSON.parse(await ok('resize d', ...args, '--json')) as ResizeReport;
 }
 
 /**
- * Returns the size in bytes of a mirror whose legs have `mib` MiB. Only the native log with
- * internal metadata takes space from the legs.
+ * Returns the size in bytes of a mirror whose legs have `mib` MiB each. Space for metadata is
+ * subtracted only if `logType` is exactly "native", because the other variants store nothing on the
+ * legs.
  */
 function computeDataBytes(mib: number, logType: string): number {
   const sectors = sectorsFloor(mib * MIB);
@@ -65,7 +71,7 @@ it.each(['core', 'native', 'native --metadata external:.', 'disk=log'])(
       setFileSizes(mib, 'a', 'b');
       const sizeBytes = computeDataBytes(mib, logType);
       expect(await resize()).toMatchObject({ sizeBytes, attached: [], warnings: [] });
-      // The new space is a hole on both legs, so there is nothing to copy.
+      // The new space is a hole in both leg files, so the resync has nothing to copy.
       if (logType === 'core') expect((await status('d')).state).toBe('in-sync');
       await waitForSync('d');
       expect((await status('d')).sizeBytes).toBe(sizeBytes);
@@ -104,7 +110,7 @@ it.each(['core', 'native'])(
   },
 );
 
-it('resyncs new space that is not a hole from the first leg, and refuses invalid resizes', async () => {
+it('copies the first leg over new space that is not a hole, and refuses invalid resizes', async () => {
   setFileSizes(8, 'a', 'b');
   await start();
   await ok('create d --mirror a b --log core --assume-clean');

@@ -2,11 +2,14 @@
 // the core (in-memory) log, so the leg states are stored only in the device records in the state
 // directory. assemble.test.ts covers starting from metadata on the legs.
 //
+// A stale leg is present but has missed writes. A device record is a JSON file with a device's legs
+// and options. One test also uses a disk log, which tracks dirty regions in a separate file.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
 // mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
 // take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
-// the expected exit code.
+// the expected exit code: 1 (failed).
 import { copyFileSync, existsSync, mkdirSync, renameSync, rmSync, truncateSync } from 'node:fs';
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
@@ -77,6 +80,7 @@ describe('after a clean stop', () => {
       sizeBytes: DEVICE_BYTES,
       legs: [{ state: 'stale' }, { state: 'missing', reason: expect.any(String) as string }],
     });
+    // Exit code 12 means that a device has failed.
     expect((await dmio('status --check')).code).toBe(12);
   });
 
@@ -240,7 +244,8 @@ describe('devices in the config file', () => {
     try {
       await start(`[device.old]\nlinear = "nbd+unix:///?socket=${path('far.sock')}&timeout=600"\n`);
       await expectIo('old', 'write -P 1 0 512');
-      // With the server stopped, the suspend blocks in its flush and keeps the device busy.
+      // While the NBD server is stopped, `dmio suspend` blocks in its flush and keeps the device
+      // busy.
       server.signal('SIGSTOP');
       const suspended = ok('suspend old');
       while (!(await dmio('suspend old')).stderr.includes('is busy with another operation'));

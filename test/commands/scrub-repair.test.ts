@@ -1,6 +1,9 @@
 // Tests how `dmio scrub --repair` uses the checksums of 4 KiB blocks to choose which leg (copy) of
 // a mirror is the source of a repair. Exit code 13 means that the legs still differ.
 //
+// `--from LEG` names the source explicitly. `create` makes "data", a 16 MiB RAID 1 mirror whose
+// legs are a.img and b.img.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
 // offset and a length, both in MiB.
@@ -19,15 +22,20 @@ import {
   write,
 } from '../support/daemon/in-process.ts';
 
+/** Removes the test's directory from every path in `text`. */
 const stripDir = (text: string): string => text.replaceAll(path('/'), '');
 
 /** Returns the byte at `offset` on a.img and on b.img. */
 const readBytes = (offset: number): (number | undefined)[] =>
   ['a.img', 'b.img'].map((leg) => readLegData(leg)[offset]);
 
+/** The byte with which the tests corrupt a leg. The correct data is the byte 7. */
 const CHANGED = 'x'.charCodeAt(0);
 
-/** Starts a mirror with checksums, in which block 0 is corrupt on a.img and block 2 is corrupt on b.img. */
+/**
+ * Starts a daemon and a mirror with checksums, and fills the first MiB with the byte 7. Then
+ * corrupts the first byte of block 0 on a.img, and the first byte of block 2 on b.img.
+ */
 async function startCorruptMirror(): Promise<void> {
   await start();
   await create('--checksums', 'on');

@@ -1,5 +1,9 @@
 // Tests that a Unix socket never admits more users than its mode allows. Permissions are checked
 // only at connect time, so a client that connects before a chmod would keep its connection.
+//
+// The daemon must therefore create its sockets with mode 0700, whatever the umask is, and set the
+// final mode afterward. The final mode is `socket-mode` for the NBD socket, and 0660 for the
+// control socket, which the `dmio` CLI uses. The daemon runs inside the test process.
 import { statSync } from 'node:fs';
 import { Server } from 'node:net';
 
@@ -9,7 +13,8 @@ it('creates the NBD and control sockets without the wider permissions of the uma
   const firstModes = new Map<string, number>();
   const original = Object.getOwnPropertyDescriptor(Server.prototype, 'listen') ?? {};
   const listen = original.value as (this: Server, ...args: unknown[]) => Server;
-  // `listen` binds synchronously, so a client can connect as soon as the call returns.
+  // Wrap `listen` to record the initial mode of each socket. `listen` binds synchronously, so a
+  // client can connect as soon as the call returns.
   Server.prototype.listen = function (this: Server, ...args: unknown[]): Server {
     listen.apply(this, args);
     for (const name of ['nbd.sock', 'control.sock']) {

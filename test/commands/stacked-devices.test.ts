@@ -1,9 +1,15 @@
 // Tests stacked devices. A device can use another device of the same daemon as a leg (backing
 // store) by specifying `dm:NAME`.
 //
+// The device that serves as the leg is the lower device. A mirror is a RAID 1 device. `dmio reload`
+// loads an inactive device-mapper table, and `dmio resume` activates it. The log type selects where
+// a mirror tracks dirty regions: "native" (the default) in metadata at the end of each leg, and
+// "core" in memory.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. I/O commands use the syntax of qemu-io. The first
-// argument of `expectRefused` is the expected exit code.
+// argument of `expectRefused` is the expected exit code: 1 (failed), 4 (no such device or leg), 5
+// (busy or data would be lost).
 import { readFileSync, writeFileSync } from 'node:fs';
 import { runSync } from '../support/process/run.ts';
 import {
@@ -34,7 +40,7 @@ const linearTable = (leg: string): string => `0 ${SECTORS} linear ${leg} 0`;
 describe('a stacked device', () => {
   it('uses its lower devices exclusively, and is stopped before and started after them', async () => {
     await start(THREADED_CONFIG);
-    // Create three lower devices, so that some of them run in a different thread than the first.
+    // Create three lower devices, so that they do not all start in the same thread.
     for (const [name, leg] of [
       ['x', 'a'],
       ['y', 'b'],
@@ -44,8 +50,8 @@ describe('a stacked device', () => {
       await ok('create', name, '--table', linearTable(path(leg)));
     }
     await ok('create m --mirror dm:y dm:x --log core');
-    // The name "a-top" sorts first, so starting in name order would start it before its lower
-    // devices.
+    // The name "a-top" sorts first, so a daemon that started devices in name order would wrongly
+    // start "a-top" before its lower devices.
     await ok('create a-top --table', `0 ${SECTORS} linear dm:m 0\n${SECTORS} 8 linear dm:z 0`);
     await waitForSync('m');
     await expectIo('a-top', 'write -P 7 0 4M', 'write -P 8 4M 4k', 'read -P 7 0 4M');
@@ -145,6 +151,7 @@ describe('a stacked device', () => {
   });
 
   it.each([
+    // Each row has the log type and the reason for which the daemon refuses the foreign data.
     ['core', /contains a filesystem \(ext\d\) that does not match/],
     ['native', /may not be the file or disk/],
   ])(

@@ -3,9 +3,14 @@
 // an explanation, other commands must keep working, and the leg must return once the device is
 // available.
 //
+// A re-add returns a failed or missing leg to the mirror and resyncs it. The log type selects where
+// a mirror tracks dirty regions: "native" (the default) in metadata at the end of each leg, and
+// "core" in memory.
+//
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. I/O commands use the syntax of qemu-io. The first
-// argument of `expectRefused` is the expected exit code.
+// argument of `expectRefused` is the expected exit code: 4 (no such device or leg), 5 (busy or data
+// would be lost).
 import { readFileSync, renameSync, writeFileSync } from 'node:fs';
 import {
   MIB,
@@ -34,17 +39,20 @@ const THREADED_CONFIG = 'engine = "auto"\n';
 const SECTORS = (4 * MIB) / 512;
 const linearTable = (leg: string): string => `0 ${SECTORS} linear ${leg} 0`;
 
+/** Creates each file with 4 MiB of zeros. */
 function createLegFiles(...legs: readonly string[]): void {
   for (const leg of legs) writeFileSync(leg, Buffer.alloc(4 * MIB));
 }
 
 describe('a lower device that starts after the mirror above it', () => {
+  /** Creates the lower device "low", which maps the file "a". */
   const createLow = (): Promise<string> => ok('create low --table', linearTable(path('a')));
 
   /**
-   * Creates the mirror "top" from the file "near" and the device "low", which maps the file "a".
-   * Then restarts the daemon without that file, so that "low" fails to start, and writes to the
-   * degraded mirror.
+   * Starts a daemon, creates the mirror "top" from the file "near" and the device "low", and fills
+   * the mirror. Then renames the file "a" and restarts the daemon, so that "low" fails to start.
+   * Finally writes 64 KiB to the degraded mirror. By default, `config` disables the automatic
+   * re-add.
    */
   async function startWithoutLow(logType: string, config = 'auto-re-add = false\n'): Promise<void> {
     await start(`${THREADED_CONFIG}${config}`);
@@ -59,6 +67,7 @@ describe('a lower device that starts after the mirror above it', () => {
     await expectIo('top', 'write -P 8 1M 64k');
   }
 
+  /** Moves the file "a" back, and starts the failed device "low" with `dmio resume`. */
   async function restoreLow(): Promise<void> {
     renameSync('away', 'a');
     await ok('resume low');
@@ -150,7 +159,8 @@ describe('a leg on a stalled lower device', () => {
         'u',
       );
       await expectRefused(5, expectedError, 'leg re-add u dm:x');
-      // Only the timeout can go away by itself.
+      // Only the timeout is reported as a temporary condition that is worth a retry, because a
+      // suspended device stays suspended until an operator resumes it.
       const refused = await dmio('--json leg re-add u dm:x');
       expect(isLegNotReady(refused)).toBe(expectedError === timeoutError);
 
@@ -170,7 +180,7 @@ describe('a leg on a stalled lower device', () => {
 describe('a device above a suspended device', () => {
   const suspendedError = 'device low is suspended. To resume it, run: dmio resume low';
 
-  it('cannot be created, suspended or removed, and those commands fail immediately', async () => {
+  it('cannot be created, suspended or removed, not even by a config reload, and fails instead of blocking', async () => {
     await start(THREADED_CONFIG);
     createLegFiles('a', 'b');
     await ok('create low --table', linearTable(path('a')));
@@ -229,8 +239,9 @@ describe('a device above a suspended device', () => {
     await ok('create y --table', linearTable(path('b')));
     await ok('reload y --table', linearTable(path('c')));
     const createCommand = 'create u --mirror dm:x dm:y --log core';
-    // On io_uring, a device may have to move to another thread to become a leg, which its inactive
-    // table prevents. If no move is needed, the create succeeds.
+    // On io_uring, stacked devices must share a thread, so "y" may have to move to another thread
+    // to become a leg. A device with an inactive table (loaded but not yet resumed) cannot move, so
+    // the create is refused. If no move is needed, the create succeeds and the test ends here.
     const { code, stderr } = await dmio(createCommand);
     if (code !== 0) {
       expect(stderr).toContain(

@@ -17,11 +17,13 @@ import {
 } from '../support/daemon/in-process.ts';
 
 /**
- * A command line, text that its output must contain, and an optional setup step. The setup step is
- * a `dmio` command, "no daemon" or "no sudo".
+ * A command line, text that its output must contain, and an optional setup step. The output is
+ * stdout if the command succeeds, and otherwise stderr, which must be a single line. The setup step
+ * is a `dmio` command, "no daemon" (stops the daemon) or "no sudo" (denies access to the control
+ * socket).
  *
- * In every test, "data" is a mirror of a.img and b.img, c.img is a file of the same size, "disks"
- * is a directory, and new.img does not exist.
+ * In every test, "data" is a RAID 1 mirror whose legs (copies) are a.img and b.img, c.img is a file
+ * of the same size, "disks" is a directory, and new.img does not exist.
  */
 type UsageError = [commandLine: string, hint: string, setup?: string];
 
@@ -116,8 +118,8 @@ it.each(USAGE_ERRORS)('dmio %s', async (commandLine, hint, setup = '') => {
 });
 
 /**
- * Makes the control socket inaccessible. Root ignores file modes, so root also switches to an
- * unprivileged user.
+ * Makes the control socket inaccessible by setting its mode to 0. Root ignores file modes, so a
+ * root process also changes its effective user to "nobody". The caller must restore the user.
  */
 function dropPrivileges(): void {
   chmodSync('control.sock', 0);

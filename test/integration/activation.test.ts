@@ -13,6 +13,10 @@ import { runAsync } from '../support/process/run.ts';
 import { DMIOD, type TestProcess } from '../support/process/test-process.ts';
 
 const sandbox = new Sandbox();
+/**
+ * The Python launcher. Its arguments are the `names` and `kinds` of `activate`, followed by the
+ * daemon's command line. The Unix socket at position N is named "by N.sock".
+ */
 const LAUNCHER = `
 import os, socket, sys
 names, kinds, command = sys.argv[1], sys.argv[2].split(','), sys.argv[3:]
@@ -36,7 +40,8 @@ os.execvp(command[0], command)
 `;
 
 /**
- * Starts the daemon through the launcher, with one 1 MiB device named "disk".
+ * Starts the daemon through the launcher, with one 1 MiB device named "disk". Returns the process
+ * without waiting until it is ready.
  *
  * `names` is the value of LISTEN_FDNAMES, or "-" to leave it unset. `kinds` is a comma-separated
  * list of descriptors: "unix", "tcp" (loopback), "public" (TCP on all addresses) or "file" (not a
@@ -54,6 +59,10 @@ function activate(names: string, kinds: string, settings = ''): TestProcess {
   return startWithWrapper(wrapper, sandbox.dir, DMIOD, ...args, ...engine);
 }
 
+/**
+ * The line that the daemon logs for each listening socket. `socket` is the name from
+ * LISTEN_FDNAMES.
+ */
 interface ListenerLogLine {
   readonly address: string;
   readonly socket?: string;
@@ -110,9 +119,12 @@ describe('inherited sockets', () => {
   it.each([
     ['a regular file', 'unix,file', 'socket odd, file descriptor 4'],
     ['unencrypted TCP on a public address', 'unix,public', 'reachable from other hosts'],
-  ])('are refused with an explanation: %s', async (_, kinds, message) => {
-    const daemon = activate('good:odd', kinds);
-    expect(await daemon.exited).not.toBe(0);
-    expect(daemon.stderr).toContain(message);
-  });
+  ])(
+    'make the daemon exit with an explanation if one is unsuitable: %s',
+    async (_, kinds, message) => {
+      const daemon = activate('good:odd', kinds);
+      expect(await daemon.exited).not.toBe(0);
+      expect(daemon.stderr).toContain(message);
+    },
+  );
 });

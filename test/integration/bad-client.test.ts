@@ -21,7 +21,10 @@ const sandbox = new Sandbox();
 
 const status = (): DeviceStatus => sandbox.getStatus('data');
 
-/** Runs the verifying fio job for two seconds, and returns its exit code and stderr. */
+/**
+ * Runs two fio jobs for two seconds, which issue verified random I/O to the first half of the
+ * device. Returns fio's exit code and output.
+ */
 function runFio(): Promise<RunResult> {
   const args = [
     ...['--name=good', '--ioengine=nbd', `--uri=${sandbox.exportUri('data')}`, '--rw=randrw'],
@@ -32,10 +35,13 @@ function runFio(): Promise<RunResult> {
 }
 
 const unixAddress = { kind: 'unix', path: '' } as const;
+/** Opens a connection to the daemon's NBD socket without selecting an export. */
 const connect = (): Promise<RawClient> =>
   RawClient.connect({ ...unixAddress, path: sandbox.path('nbd.sock') });
+/** Opens a connection and completes the handshake for the export "data". */
 const open = (): Promise<RawClient> =>
   RawClient.open({ ...unixAddress, path: sandbox.path('nbd.sock') }, 'data');
+/** The byte offset of the second half of the device, which the bad clients access. */
 const offset = HALF_MIB * 2 ** 20;
 
 /**
@@ -115,6 +121,7 @@ it('stops cleanly although a connected client has requests that would run for mi
   const daemon = await startDaemon(sandbox.dir);
   sandbox.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '8G');
   const client = await open();
+  // Each CACHE request asks the daemon to prefetch almost 4 GiB.
   const length = 2 ** 32 - 2 ** 20;
   for (let cookie = 1; cookie <= 200; cookie += 1) {
     client.send(encodeRequest({ type: COMMAND.CACHE, cookie, length }));

@@ -1,6 +1,9 @@
 // Tests that the dmiod daemon reports a startup error in one line, with exit code 2 for a usage
 // error and 1 otherwise. These tests check the wording of the messages.
 //
+// The control socket is the Unix socket through which the `dmio` CLI sends commands. The state
+// directory is where the daemon stores the devices to start.
+//
 // The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
 // runs a `dmio` command that must succeed.
 import { writeFileSync } from 'node:fs';
@@ -91,8 +94,8 @@ it.each([
       'connections with --allow-plain-tcp (in the config file: allow-plain-tcp = true)',
   ],
   [
-    // If the metrics address were wrongly accepted, the invalid control path would still end the
-    // daemon.
+    // The control path is deliberately invalid. If the daemon wrongly accepted the metrics address,
+    // it would still exit, and the test would fail instead of hanging.
     ['--metrics', '0.0.0.0:0', '--control', 'a.img/c.sock'],
     '--metrics: 0.0.0.0 is reachable from other hosts, and the metrics page has no authentication. To ' +
       'allow this, use --allow-remote-metrics (in the config file: allow-remote-metrics = true)',

@@ -2,6 +2,9 @@
 // provides a file on which the test can make one operation fail. Clients must see no error as long
 // as one leg works. The simulator in test/sim covers combinations and orderings of faults.
 //
+// The log type selects where a mirror tracks dirty regions: "native" (the default) in metadata at
+// the end of each leg, and "core" in memory.
+//
 // The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
 // runs a `dmio` command that must succeed.
 import { join } from 'node:path';
@@ -37,6 +40,7 @@ it('fails a leg with write errors under traffic without client errors, and shows
   expect(legs[0]).toMatchObject({ state: 'in-sync', errors: NO_LEG_ERRORS });
   expect(legs[1]).toMatchObject({ state: 'failed', cause: { code: 'io-error', errno: 'EIO' } });
   expect(legs[1]?.outOfSyncBytes).toBeGreaterThan(0);
+  // Exit code 10 means that a device is degraded.
   expect(dmio(sandbox.dir, 'status', '--check').code).toBe(10);
   expect(ok('status', 'data')).toContain('write error: EIO');
 });
@@ -93,7 +97,7 @@ it.each(['core', 'native'])(
     expect(await daemon.stop('SIGKILL')).toBe('SIGKILL');
     for (const leg of legs) leg.clearFault();
     // The new daemon reopens the leg files, so the kernel no longer reports the earlier writeback
-    // error.
+    // error. The next flush can fail only if the first daemon has persisted that error.
     await startDaemon(sandbox.dir);
     expect(writeAndFlush()).toBe(1);
     ok('wait', 'data', '--in-sync');

@@ -20,6 +20,10 @@ beforeEach(() => {
 });
 afterEach(() => rmSync(dir, { recursive: true, force: true }));
 
+/**
+ * Runs the benchmark with `args` and a size of 16 MiB. Its data and temporary files go to the
+ * test's directory.
+ */
 function runBench(...args: readonly string[]): Promise<RunResult> {
   const command = [process.execPath, BENCH, '--dir', dir, '--size', '16M', ...args];
   return runAsync(ROOT, 'env', `TMPDIR=${dir}`, ...command);
@@ -41,6 +45,8 @@ function findLeftoverProcesses(): readonly string[] {
 
 it('prints each kind of result row, saves the results as JSON, and leaves nothing behind', async () => {
   const json = join(dir, 'out.json');
+  // A row is one line of the result table. In its name, d32 is the queue depth and c64 is the
+  // number of connections.
   const rows = ['randrw-4k-d32', 'randwrite-4k-d1-fua', 'memory-c64', 'control-stats-dmiod-node'];
   const only = ['--only', `^(${rows.join('|')})$`, '--servers', 'nbdkit,dmiod-node'];
   const shortRunArgs = ['--rounds', '1', '--seconds', '0.2', '--json', json];
@@ -61,7 +67,7 @@ it('prints each kind of result row, saves the results as JSON, and leaves nothin
   expect(findLeftoverProcesses()).toEqual([]);
 });
 
-it('compares two builds and prints a confidence interval', async () => {
+it('compares the build with itself as the baseline, and prints a confidence interval', async () => {
   const baselineArgs = ['--before', join(ROOT, 'dist'), '--only', '^randread-4k-d32$'];
   const { code, stdout } = await runBench(...baselineArgs, '--rounds', '2', '--seconds', '0.8');
   expect({ code, stdout }).toMatchObject({ code: 0 });

@@ -1,6 +1,10 @@
 // Tests re-adding a mirror leg (one copy of the data) that is a block device, with a real daemon
 // and loop devices. The daemon must detect whether another program wrote to the disk while the leg
 // was failed. test/commands/cache.test.ts covers client I/O on 4096-byte sectors.
+//
+// A re-add returns a failed leg to the mirror. A bitmap resync then copies only the 64 KiB regions
+// that the leg missed. After a write by another program, only a full resync makes the legs
+// identical again.
 import { join } from 'node:path';
 
 import type { LegReport } from '../../core/control/status.ts';
@@ -29,18 +33,27 @@ afterAll(() => {
 describeAsRoot('a re-added disk', () => {
   const file = join(dir, 'file.img');
 
-  /** Runs `dmio`, checks its exit code, and returns its output. */
+  /**
+   * Runs `dmio`, checks that it exits with `code`, and returns its stdout. If `code` is 0, also
+   * checks that stderr is empty.
+   */
   function expectDmio(code: number, ...args: readonly string[]): string {
     const result = dmio(dir, ...args);
     expect(result).toMatchObject(code === 0 ? { code, stderr: '' } : { code });
     return result.stdout;
   }
 
+  /** Runs one qemu-io command on the mirror "data", and checks that it succeeds. */
   function write(command: string): void {
     const uri = `nbd+unix:///data?socket=${dir}/nbd.sock`;
     expect(runSync(dir, 'qemu-io', '-f', 'raw', '-c', command, uri).code).toBe(0);
   }
 
+  /**
+   * Starts a daemon, creates the mirror "data" from a regular file and `disk`, fills the mirror
+   * with the byte 7, and waits until it is in sync. The mirror tracks dirty regions in memory (the
+   * core log).
+   */
   async function createMirrorWith(disk: string): Promise<void> {
     await startDaemon(dir);
     const args = ['--size', '16M', '--log', 'core', '--region-size', '64K'];
@@ -58,6 +71,7 @@ describeAsRoot('a re-added disk', () => {
     return report.outOfSyncBytes;
   }
 
+  /** Removes the mirror, and then checks that `disk` and the file leg have identical contents. */
   function expectLegsEqual(disk: string): void {
     expectDmio(0, 'remove', 'data');
     expect(runSync(dir, 'cmp', file, disk)).toMatchObject({ code: 0 });
@@ -75,6 +89,8 @@ describeAsRoot('a re-added disk', () => {
         expectDmio(0, 'leg', 'fail', 'data', disk);
         write('write -P 8 1M 4k');
         if (variant === 'closed in between') {
+          // A re-add that fails, here because the disk is read-only, makes the daemon close the
+          // disk.
           runProgram('blockdev', '--setro', disk);
           expectDmio(1, 'leg', 're-add', 'data', disk);
           runProgram('blockdev', '--setrw', disk);

@@ -1,6 +1,9 @@
 // Tests the behavior of dmiod, `dmio` and `dmio serve` that needs real processes: sockets, standard
 // streams, terminals and signals. test/commands covers what the individual commands do.
 //
+// `dmio serve` serves a single device without a separate daemon. A leg is one copy of a RAID 1
+// mirror's data.
+//
 // The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
 // runs a `dmio` command that must succeed.
 import { writeFileSync } from 'node:fs';
@@ -64,6 +67,7 @@ it('status --watch shows state changes', async () => {
   await startDaemon(sandbox.dir);
   ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '1M');
   const watch = startProgram(sandbox.dir, DMIO, '--control', 'control.sock', 'status', '--watch');
+  // The status shows one letter per leg: U for in sync, and F for failed.
   await watch.waitUntil(() => watch.stdout.includes('[UU]'));
   ok('leg', 'fail', 'data', 'b.img');
   await watch.waitUntil(() => watch.stdout.includes('[UF]'));
@@ -95,6 +99,7 @@ describe('dmio serve', () => {
   });
 
   it.each([
+    // Each row has a label, the libnbd method that starts the server, and a prefix for its command.
     ['a socket that the client passes in', 'connect_systemd_socket_activation', []],
     ['stdin and stdout', 'connect_command', []],
     ['a socket and a pipe', 'connect_command', ['sh', '-c', '"$@" | cat', 'sh']],
@@ -124,7 +129,7 @@ describe('dmio serve', () => {
     ['SIGTERM', true],
     ['the client of --stdio', true],
   ])(
-    'warns about out-of-sync legs without metadata when it is ended by %s (degraded: %s)',
+    'warns at exit only if a leg without metadata is out of sync: ended by %s, degraded: %s',
     async (stopMethod, isDegraded) => {
       for (const leg of ['a.img', 'b.img']) writeFileSync(sandbox.path(leg), Buffer.alloc(2 ** 20));
       const isStdio = stopMethod !== 'SIGTERM';
@@ -141,7 +146,7 @@ describe('dmio serve', () => {
       if (isStdio) writeFileSync(sandbox.path('gone'), '');
       expect(await (isStdio ? serve.exited : serve.stop())).toBe(0);
       const warning = `these legs are not in sync, so do not use them as the source (first) leg of a new mirror: ${sandbox.path('a.img')} (failed)`;
-      // Log lines precede the warning.
+      // Check only the last line of stderr, because log lines may precede the warning.
       expect(serve.stderr.trimEnd().split('\n').at(-1)).toBe(isDegraded ? warning : '');
     },
   );

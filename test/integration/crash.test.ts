@@ -3,6 +3,9 @@
 // `WriteOracle`, which then knows the contents that each block may have. test/stress covers other
 // crashes.
 //
+// A leg is one copy of a RAID 1 mirror's data, and a stale leg is one that has missed writes. The
+// state directory holds the device record, a JSON file with a device's legs and their states.
+//
 // The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
 // runs a `dmio` command that must succeed.
 import { readFileSync, renameSync, rmSync, writeFileSync } from 'node:fs';
@@ -32,6 +35,7 @@ const path = (name: string): string => sandbox.path(name);
 
 const ok = (...args: readonly string[]): string => sandbox.ok(...args);
 
+/** Creates the 16 MiB mirror "data" with 64 KiB regions. Does not wait for the initial resync. */
 function create(legs: readonly string[], ...extraArgs: readonly string[]): void {
   const sizes = ['--size', `${SIZE_MIB}M`, '--region-size', '64K'];
   ok('create', 'data', '--mirror', ...legs, ...sizes, ...extraArgs);
@@ -39,17 +43,19 @@ function create(legs: readonly string[], ...extraArgs: readonly string[]): void 
 
 const status = (): DeviceStatus => sandbox.getStatus('data');
 
+/** Starts a client that keeps writing to the mirror, and records its writes in `oracle`. */
 function startWriter(): Promise<TaggedWriter> {
   return TaggedWriter.start(path('nbd.sock'), 'data', oracle, new Prng(prng.u32()));
 }
 
+/** Waits until the daemon has acknowledged at least 15 writes of `writer` in total. */
 async function waitForWrites(writer: TaggedWriter): Promise<void> {
   await pollUntil(() => writer.acknowledged >= 15);
 }
 
 /**
- * Reads the whole device and checks it against the oracle. Records the contents, so that later
- * reads must return the same data.
+ * Reads the whole device over NBD, and checks that no acknowledged write is lost. Records the
+ * contents in the oracle, so that later reads must return the same data.
  */
 function expectAcknowledged(): void {
   rmSync(path('image'), { force: true });
@@ -83,7 +89,7 @@ describe('SIGTERM under traffic', () => {
     expectEqualLegs(path('a.img'), path('b.img'));
     await startDaemon(sandbox.dir);
     expect(status()).toMatchObject({ state: 'in-sync', resync: null });
-    // After a clean stop there is no resync, and therefore no new event.
+    // After a clean stop there is no resync, so the device's event history has no new entry.
     expect(ok('events', 'data')).toBe(events);
     expectAcknowledged();
   });
@@ -91,8 +97,9 @@ describe('SIGTERM under traffic', () => {
 
 describeAsRoot('a state directory on a full disk', () => {
   /**
-   * Fills the filesystem. Unless `keepSpare` is set, this also takes the space that the daemon
-   * reserves in state/spare for the next device record.
+   * Fills the 1 MiB tmpfs until it returns ENOSPC. The daemon reserves space in state/spare for the
+   * next device record. Unless `keepSpare` is set, the function deletes that reserve first and
+   * fills its space too.
    */
   function fillFilesystem(tmpfsDir: string, keepSpare = false): void {
     if (!keepSpare) rmSync(join(tmpfsDir, 'state/spare'), { recursive: true });

@@ -1,6 +1,9 @@
 // Tests a mirror leg (one copy of the data) on a filesystem that has shut down, as XFS does when
 // its disk dies. After the shutdown, even stat(2) on the leg file fails.
 //
+// The log type selects where a mirror tracks dirty regions: "native" (the default) in metadata at
+// the end of each leg, and "core" in memory.
+//
 // The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
 // runs a `dmio` command that must succeed.
 import { mkdirSync } from 'node:fs';
@@ -14,6 +17,7 @@ import { runSync } from '../support/process/run.ts';
 const sandbox = new Sandbox();
 let mount = '';
 
+/** Runs a program in the test's directory, and checks that it exits with code 0. */
 function expectSuccess(program: string, ...args: readonly string[]): void {
   expect(runSync(sandbox.dir, program, ...args)).toMatchObject({ code: 0 });
 }
@@ -40,7 +44,8 @@ describeAsRoot('a leg whose filesystem has shut down', () => {
       sandbox.ok('wait', 'data', '--in-sync', '--timeout', '60');
 
       expectSuccess('xfs_io', '-x', '-c', 'shutdown', mount);
-      // Both the periodic check for truncated files and every leg command query the dead file.
+      // The daemon queries the dead file in its periodic check for truncated legs and in every leg
+      // command. Neither may crash it.
       sandbox.ok('leg', 'fail', 'data', deadLeg);
       expect(await daemon.stop('SIGTERM')).toBe(0);
       await startDaemon(sandbox.dir);
@@ -62,6 +67,8 @@ describeAsRoot('a leg whose filesystem has shut down', () => {
     expectSuccess('xfs_io', '-x', '-c', 'shutdown', mount);
     expectSuccess('umount', mount);
     expectSuccess('mount', '-o', 'loop', 'disk', mount);
+    // The shutdown has discarded unsynced metadata, like a power cut. If the leg's modification
+    // time were lost, the daemon would assume that another program had changed the leg.
     const next = await startDaemon(sandbox.dir);
     expect(sandbox.getStatus('data')).toMatchObject({ state: 'in-sync', eventNr: 0 });
     expect(await next.stop('SIGTERM')).toBe(0);

@@ -1,5 +1,8 @@
 // Tests the demo that `npm start` runs, with the standard NBD clients: nbdinfo, nbdcopy, qemu-img,
 // qemu-io and fio.
+//
+// The demo runs a daemon that exports a 1 GiB device named "demo", and keeps its files in var/
+// below the working directory.
 import { join } from 'node:path';
 
 import { startProgram } from '../support/process/programs.ts';
@@ -11,6 +14,7 @@ import { createTempDir } from '../support/util/temp-dir.ts';
 const dir = createTempDir();
 const uri = `nbd+unix:///demo?socket=${dir}/var/nbd.sock`;
 
+/** Starts the demo in the test's directory, and waits until it is serving. */
 async function startDemo(): Promise<TestProcess> {
   const demo = startProgram(dir, join(ROOT, 'dist/bin/demo.js'));
   return demo.waitUntil(() => demo.stdout.includes('Ctrl-C to stop'));

@@ -21,6 +21,10 @@ import { DMIO, DMIOD } from '../support/process/test-process.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 
 const RECIPES = readFileSync(join(ROOT, 'docs/recipes.md'), 'utf8');
+/**
+ * The pages in docs/ that show at least one command, each with its commands and their documented
+ * output.
+ */
 const PAGES = readdirSync(join(ROOT, 'docs'))
   .map((name) => `docs/${name}`)
   .map((path) => ({
@@ -73,7 +77,8 @@ it.each(PAGES)('the commands in $path print the documented output', async ({ com
   expect(commands.flatMap((command, i) => diffOutput(command, outputs[i] ?? []) ?? [])).toEqual([]);
 });
 
-it('posts JSON that ntfy and chat services understand', () => {
+// This test checks the requests that the documented commands sent in the tests above.
+it('the documented webhook commands post JSON that ntfy and chat services understand', () => {
   const message = { text: expect.stringMatching(/: This is a test/) as string };
   expect(posted.map(({ url }) => url)).toEqual([
     // ntfy replaces {{.text}} with the "text" field of the message.
@@ -92,8 +97,8 @@ it('the documented QEMU drive options keep I/O waiting while the daemon restarts
   const dir = createTempDir();
   const daemon = await startDaemon(dir);
   expect(dmio(dir, 'create', 'data', '--table', '0 2048 zero').stderr).toBe('');
-  // qemu-io accepts the options of -drive without the "file." prefix and the options for the guest
-  // device.
+  // Take the -drive options from docs/recipes.md and adapt them for qemu-io, which needs neither
+  // the "file." prefix nor the options for the guest device.
   const [, drive = ''] = /-drive (file\.driver=\S+),format=raw/.exec(RECIPES) ?? [];
   const options = drive.replaceAll('file.', '').replace('/run/dmiod', dir);
   const qemuIo = spawn('qemu-io', ['--image-opts', options], { env: CHILD_ENV });

@@ -1,6 +1,9 @@
 /*
  * Tests how a real daemon selects its I/O engine, "uring" (io_uring) or "node" (the I/O functions
  * of Node.js), in particular when RLIMIT_MEMLOCK is too low for io_uring.
+ *
+ * The two tests of the limit check nothing if this test run uses the node engine. `effectiveEngine`
+ * returns the engine that the run's daemons are expected to select.
  */
 
 import { mkdtempSync } from 'node:fs';
@@ -22,7 +25,7 @@ const dir = createTempDir();
 
 it(`the daemons of this test run use the ${effectiveEngine()} engine`, async () => {
   const daemon = await startDaemon(dir);
-  // The daemon logs the engine after "ready", when startup can no longer fail.
+  // Wait for the line with the engine, because the daemon logs it only after "ready".
   await daemon.waitUntil(() => daemon.stderr.includes('"engine":'));
   expect(daemon.stderr).toContain(`"engine":"${effectiveEngine()}"`);
 });
@@ -48,7 +51,10 @@ function ringsUseLockedMemory(): boolean {
   return Number(stdout) < 0;
 }
 
-/** Starts a daemon that may lock `kib` KiB of memory, and calls `test` once the daemon is ready. */
+/**
+ * Starts a daemon that may lock `kib` KiB of memory, in a new directory. Calls `test` with the
+ * process and that directory once the daemon is ready and has logged its engine.
+ */
 async function withMemlockLimit(kib: number, test: (daemon: TestProcess, dir: string) => void) {
   const daemonDir = mkdtempSync(join(dir, 'locked-'));
   const daemon = startWithWrapper(memlockWrapper(kib), daemonDir, ...DAEMON_ARGS);
@@ -56,6 +62,7 @@ async function withMemlockLimit(kib: number, test: (daemon: TestProcess, dir: st
   test(daemon, daemonDir);
 }
 
+/** The explanation that the daemon gives when it cannot create a ring under the limit. */
 const MEMLOCK_HINT =
   'io_uring_setup: ENOMEM; the locked memory limit is too low. Set ' +
   'LimitMEMLOCK=infinity, run ulimit -l unlimited, or use --engine node';
@@ -71,6 +78,7 @@ it('falls back to the node engine if the locked memory limit is too low for io_u
 
 it('refuses a device with a one-line error if its thread exceeds the locked memory limit', async () => {
   if (effectiveEngine() !== 'uring') return;
+  // 384 KiB is enough for the first device, but not for the ring of a second I/O thread.
   await withMemlockLimit(384, (_, daemonDir) => {
     expect(dmio(daemonDir, 'create', 'x', '--table', '0 8 zero').stderr).toBe('');
     const refusal = {

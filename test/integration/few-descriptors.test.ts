@@ -7,6 +7,7 @@ import { DAEMON_ARGS, dmio, isReady, startWithWrapper } from '../support/process
 import { createSparseFile } from '../support/process/nbd-servers.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 
+/** More devices than the daemon can open under the test's limit of 72 file descriptors. */
 const DEVICES = 40;
 const dir = createTempDir();
 

@@ -23,7 +23,8 @@ import type { TestProcess } from '../support/process/test-process.ts';
 const sandbox = new Sandbox();
 
 /**
- * Opens a client that requests 8 MiB and stops reading the replies, which delays a clean shutdown.
+ * Opens a client that requests 8 MiB and stops reading after the header of the first reply. The
+ * unsent replies delay a clean shutdown.
  */
 async function openStalledClient(): Promise<RawClient> {
   const stalled = await RawClient.open({ kind: 'unix', path: sandbox.path('nbd.sock') }, 'data');
@@ -40,8 +41,9 @@ async function openStalledClient(): Promise<RawClient> {
 }
 
 /**
- * Creates a linear device, whose I/O thread sleeps until it has work. A mirror would be an easier
- * case, because its timers wake the thread periodically.
+ * Creates the linear device "data", whose I/O thread sleeps until it has work, so that the exit has
+ * to cope with a sleeping thread. A mirror would hide such a hang, because its timers wake the
+ * thread periodically.
  */
 function createDevice(): void {
   sandbox.ok('create', 'data', '--table', `0 8192 linear ${sandbox.path('leg')} 0`);
@@ -53,6 +55,9 @@ async function startDaemonWithDevice(): Promise<TestProcess> {
   return started;
 }
 
+/**
+ * Starts `dmio serve`, which exports the file "leg" as the device "data" without a separate daemon.
+ */
 const serve = (): Promise<TestProcess> =>
   startServe(sandbox.dir, '--linear', 'leg', '--socket', 'nbd.sock');
 
@@ -74,8 +79,8 @@ it.each([
 });
 
 /**
- * Starts a program with a stalled client and sends SIGTERM twice. Returns the process and its exit
- * code or signal.
+ * Deletes the state directory of any earlier attempt, starts a program with `launch`, connects a
+ * stalled client, and sends SIGTERM twice. Returns the process and its exit code or signal.
  */
 async function signalTwice(
   launch: () => Promise<TestProcess>,
@@ -95,8 +100,9 @@ async function signalTwice(
 
 it('exits although a request never completes', async () => {
   const slow = await startDaemon(sandbox.dir);
-  // Use the zero target instead of a file. The daemon keeps waiting for a file as long as its disk
-  // makes progress, which other processes can cause.
+  // Use the zero target instead of a file. The daemon keeps waiting for a file as long as the
+  // underlying disk makes progress, and the I/O of other processes could prolong that wait. The
+  // device "data" is stacked on the device "low" (dm:low), and delays each read by an hour.
   sandbox.ok('create', 'low', '--table', '0 8 zero');
   sandbox.ok('create', 'data', '--table', '0 8 delay dm:low 0 3600000 dm:low 0 0 dm:low 0 0');
   const rawClient = await RawClient.open({ kind: 'unix', path: sandbox.path('nbd.sock') }, 'data');
@@ -114,7 +120,8 @@ it('stops cleanly on a signal during startup, so that the next start needs no re
   sandbox.ok('wait', 'data', '--in-sync');
   expect(await first.stop()).toBe(0);
   const early = startProgram(sandbox.dir, ...DAEMON_ARGS);
-  // The sockets exist before the daemon reports that it is ready.
+  // The sockets exist before the daemon reports that it is ready, so the signals arrive during
+  // startup.
   await early.waitUntil(() => existsSync(sandbox.path('nbd.sock')));
   early.signal('SIGHUP');
   expect(await early.stop('SIGINT')).toBe(0);

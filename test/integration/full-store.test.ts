@@ -1,5 +1,10 @@
-// All legs are loop devices on one thin store (a small tmpfs) that is full for a moment. With a writeback cache the
-// writes succeed and the following sync fails on every leg.
+// Tests devices whose backing storage is temporarily full, as thin-provisioned storage can be. The
+// legs (the disks that hold a device's data) are loop devices on sparse files in one 16 MiB tmpfs,
+// called the store. With a writeback cache, a write to the full store succeeds, and the following
+// sync fails on every leg.
+//
+// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
+// runs a `dmio` command that must succeed.
 import { mkdirSync, rmSync, truncateSync, writeFileSync } from 'node:fs';
 
 import { Sandbox } from '../support/process/sandbox.ts';
@@ -13,7 +18,10 @@ const sandbox = new Sandbox();
 let daemon: TestProcess;
 let disks: string[] = [];
 
-/** Runs qemu-io with a writeback cache, so that only an explicit `flush` syncs. */
+/**
+ * Runs qemu-io commands on the device "data", and returns the exit code and output. The cache mode
+ * is writeback, so that qemu-io does not sync after each write.
+ */
 function qemuIo(...commands: readonly string[]): RunResult {
   const args = commands.flatMap((command) => ['-c', command]);
   return runSync(
@@ -28,6 +36,7 @@ function qemuIo(...commands: readonly string[]): RunResult {
   );
 }
 
+/** Returns true if `dmio examine` reports that the leg `disk` stores checksums of its data. */
 function hasChecksums(disk: string): boolean {
   const examined = JSON.parse(sandbox.ok('--json', 'examine', disk)) as {
     checksumBytes: number | null;
@@ -35,6 +44,9 @@ function hasChecksums(disk: string): boolean {
   return examined.checksumBytes !== null;
 }
 
+/**
+ * Uses up the free space of the store with the file store/fill. Deleting that file ends the fault.
+ */
 function fillStore(): void {
   const fill = (): void => writeFileSync(sandbox.path('store/fill'), Buffer.alloc(17 * MIB, 1));
   expect(fill).toThrow('ENOSPC');
@@ -74,7 +86,9 @@ describeAsRoot('after a sync has failed on a full store', () => {
     rmSync(sandbox.path('store/fill'));
     await daemon.waitUntil(() => sandbox.getStatus('data').state === 'in-sync', 100_000);
     expect(qemuIo('read -P 1 0 1M', 'write -P 3 8M 64k', 'flush').code).toBe(0);
-    // Concurrent syncs use the other file descriptions, which must not report the old error again.
+    // The daemon opens each leg several times for concurrent syncs, and Linux reports a writeback
+    // error once per open file description. Concurrent FUA writes must not bring up the old error
+    // again.
     const before = sandbox.getStatus('data').legs.map(({ errors }) => errors);
     const writes = Array.from({ length: 32 }, (_, i) => `aio_write -f -P 4 ${9216 + 4 * i}k 4k`);
     expect(qemuIo(...writes, 'aio_flush').stdout).not.toContain('failed');
@@ -84,7 +98,8 @@ describeAsRoot('after a sync has failed on a full store', () => {
     // A leg that was failed and re-added receives its checksums in the background.
     await daemon.waitUntil(() => disks.every(hasChecksums), 100_000);
 
-    // Closing the loop devices drops their page cache, so what follows sees the stored bytes.
+    // Stopping the daemon closes the loop devices, which drops their page cache. The checks below
+    // therefore see the bytes that are really in the store.
     expect(await daemon.stop()).toBe(0);
     const stored = sandbox.readLegData('store/a', sizeBytes ?? 0);
     expect(stored.equals(sandbox.readLegData('store/b', sizeBytes ?? 0))).toBe(true);

@@ -25,6 +25,8 @@ const sandbox = new Sandbox();
 it('uses almost no CPU while clients are idle', async () => {
   const legs = ['a.img', 'b.img', '--create', '--size', '16M', '--assume-clean'];
   const serve = await startServe(sandbox.dir, '--mirror', ...legs, '--socket', 'nbd.sock');
+  // The first client is the benchmark's load generator, which completes the handshake and stays
+  // idle.
   const load = { pattern: 'idle', blockBytes: 4096, depth: 1, connections: 1 } as const;
   const connection = new LoadConnection(
     {

@@ -2,6 +2,10 @@
 // while the NBD server of a remote leg is still processing a write. The server completes that write
 // only after a new daemon has started, and the newer write of that daemon must survive.
 //
+// A leg is a file or NBD export that stores a device's data, and a remote leg is an export. The
+// daemon lists its connections to remote legs in state/connections.json, so that the next daemon
+// knows which servers may still be executing old writes.
+//
 // The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
 // runs a `dmio` command that must succeed.
 import { existsSync, rmSync, writeFileSync } from 'node:fs';
@@ -14,6 +18,7 @@ import type { TestProcess } from '../support/process/test-process.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
 const BLOCK = 4096;
+/** The size of far.img in bytes. */
 const LENGTH = 2 * 2 ** 20;
 const sandbox = new Sandbox();
 let server: ServerProcess | undefined;
@@ -21,9 +26,10 @@ let server: ServerProcess | undefined;
 afterEach(async () => server?.kill());
 
 /**
- * Starts nbdkit on far.img, listening on a socket path or a TCP port. Marker files control one
- * stalled write: if "hold" exists when offset 0 is written, the server renames it to "held", waits
- * until "held" is deleted, performs the write, and creates "landed".
+ * Creates far.img filled with zeros, and starts nbdkit on it. `endpoint` is a socket path or a TCP
+ * port. Marker files control one stalled write: if "hold" exists when offset 0 is written, the
+ * server renames it to "held", waits until "held" is deleted, performs the write, and creates
+ * "landed".
  */
 async function startServer(endpoint: string | number): Promise<void> {
   const names = ['far.img', 'hold', 'held', 'landed'];
@@ -43,6 +49,7 @@ async function startServer(endpoint: string | number): Promise<void> {
   await server.start();
 }
 
+/** Waits until the server has received the write to offset 0 and is holding it back. */
 async function waitForStalledWrite(): Promise<void> {
   await pollUntil(() => existsSync(sandbox.path('held')));
 }
@@ -53,7 +60,10 @@ async function releaseStalledWrite(): Promise<void> {
   await pollUntil(() => existsSync(sandbox.path('landed')));
 }
 
-/** Fills the first block of the device with `letter`, and flushes. */
+/**
+ * Fills the first block of the device with `letter` and flushes, using nbdsh. Returns the result of
+ * nbdsh without checking it.
+ */
 const write = (letter: string): Promise<RunResult> =>
   runAsync(
     sandbox.dir,
@@ -66,6 +76,7 @@ const formatUri = (endpoint: string | number): string =>
   typeof endpoint === 'string' ? `nbd+unix:///?socket=${endpoint}` : `nbd://127.0.0.1:${endpoint}/`;
 
 it.each([
+  // Each row has a label, a function that returns the endpoint, and whether the device is a mirror.
   ['a mirror on a Unix socket', socketPath, true],
   ['a linear device on TCP', findFreePort, false],
 ])('a delayed old write does not overwrite a newer one: %s', async (_, getEndpoint, isMirror) => {
@@ -73,7 +84,8 @@ it.each([
   const waitForSync = (): unknown =>
     isMirror && sandbox.ok('wait', 'data', '--in-sync', '--timeout', '60');
   await startServer(endpoint);
-  // A leg that the killed daemon was using must return even with the automatic re-add disabled.
+  // Disable the automatic re-add of failed legs. The remote leg must return anyway once the old
+  // write has completed.
   writeFileSync(sandbox.path('dmiod.toml'), 'auto-re-add = false\n');
   const start = (): Promise<TestProcess> => startDaemon(sandbox.dir, '--config', 'dmiod.toml');
   const killed = await start();

@@ -14,12 +14,13 @@ const RELOADED_MESSAGE = 'config file reloaded';
 const REJECTED_MESSAGE = 'cannot reload the config file';
 
 /**
- * Reloads the daemon with `text` as its configuration, and returns how many successful reloads the
- * daemon has logged in total.
+ * Reloads the daemon with `text` as its configuration. Returns the total number of "config file
+ * reloaded" messages that the daemon has logged.
  *
- * That message has level "info" and may be suppressed, so the function cannot wait for it. It waits
- * for a new device to appear instead, and then for the error from a second, invalid reload, which
- * follows the message in the log.
+ * That message has level "info" and may be suppressed, so the function cannot wait for it. Instead,
+ * the function adds a new device to the configuration and waits for that device to appear. It then
+ * reloads an invalid file and waits for the error, which the daemon logs after the message. The
+ * config file is left invalid.
  */
 async function reloadAndCount(daemon: TestProcess, text: string): Promise<number> {
   const name = `d${daemon.stderr.length}`;

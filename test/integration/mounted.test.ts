@@ -1,6 +1,8 @@
 // Tests ext4 and XFS on a mirror without a virtual machine or the nbd kernel driver. nbdfuse
 // presents the export as a file, and the host kernel mounts that file through a loop device.
 //
+// A mirror is a RAID 1 device, and its legs are the files that hold the copies.
+//
 // The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
 // runs a `dmio` command that must succeed.
 import { mkdirSync, readFileSync } from 'node:fs';
@@ -21,6 +23,7 @@ const FILE_SYSTEMS = [
   { name: 'xfs', make: ['mkfs.xfs', '-q'], check: ['xfs_repair', '-n'] },
 ];
 
+/** The fio workload: random writes of mixed sizes to a 24 MiB file. */
 const FIO = ['--name=x', '--size=24M', '--bsrange=512-128k', '--rw=randwrite', '--ioengine=psync'];
 const VERIFY = ['--direct=1', '--end_fsync=1', '--verify=crc32c', '--verify_fatal=1'];
 
@@ -34,8 +37,9 @@ afterEach(() => {
 });
 
 /**
- * Runs `command`, checks that it succeeds, and returns its trimmed output. Registers `undoCommand`
- * as a cleanup step, whose failure is ignored because the test may have undone the command already.
+ * Runs `command`, checks that it succeeds, and returns its trimmed stdout. If `undoCommand` is
+ * given, registers it as a cleanup step. A failure of that step is ignored, because the test may
+ * have undone the command already.
  */
 function expectSuccess(
   command: readonly [string, ...string[]],
@@ -54,8 +58,8 @@ function expectSuccess(
 }
 
 /**
- * Mounts the export with nbdfuse, which opens several connections, and returns the path of the
- * resulting file.
+ * Mounts the export with nbdfuse, which opens several connections. Waits for the mount, registers a
+ * cleanup step that unmounts it, and returns the path of the file that represents the export.
  */
 async function mountWithNbdfuse(daemon: TestProcess, uri: string): Promise<string> {
   const dir = sandbox.path('fuse');

@@ -1,5 +1,10 @@
-// The Pacemaker agent against a real daemon, without a cluster. Pacemaker starts the mirror on the peer as soon as the
-// agent reports it as stopped, so that report must never be a guess. test/cluster covers the agent in a real cluster.
+// Tests the Pacemaker resource agent (systemd/pair/device) against a real daemon, without a
+// cluster. Pacemaker starts the mirror on the other host as soon as the agent reports it as
+// stopped. A wrong report would let two hosts serve the mirror, so the agent must fail whenever it
+// cannot determine the state. test/cluster covers the agent in a real cluster.
+//
+// Each test starts with a daemon that serves the RAID 1 mirror "data". The agent queries the daemon
+// with the `dmio` CLI, through the daemon's control socket.
 import { once } from 'node:events';
 import { existsSync, mkdirSync, rmSync, symlinkSync, writeFileSync } from 'node:fs';
 import { connect } from 'node:net';
@@ -12,6 +17,7 @@ import { ROOT } from '../support/root.ts';
 import { runSync, type RunResult } from '../support/process/run.ts';
 import { DMIO, type TestProcess } from '../support/process/test-process.ts';
 
+/** The exit codes of an OCF resource agent. */
 const OCF = { SUCCESS: 0, ERR_GENERIC: 1, NOT_RUNNING: 7 } as const;
 
 const sandbox = new Sandbox();
@@ -25,7 +31,10 @@ beforeEach(async () => {
   sandbox.ok(...'create data --mirror a.img b.img --size 4M'.split(' '));
 });
 
-/** Runs one OCF action of the resource agent for the device "data". */
+/**
+ * Runs one OCF action of the resource agent for the device "data", and returns the exit code and
+ * output. `controlPath` is the control socket that the agent queries.
+ */
 function runAgent(action: string, controlPath = sandbox.path('control.sock')): RunResult {
   const environment = [
     `PATH=${sandbox.path('bin')}:/usr/sbin:/usr/bin:/sbin:/bin`,
@@ -60,6 +69,7 @@ function expectUnknownState(controlPath?: string): void {
   }
 }
 
+/** Checks that "monitor" reports the device as not running, and that "stop" succeeds. */
 function expectStopped(): void {
   expect(runAgent('monitor').code).toBe(OCF.NOT_RUNNING);
   expect(runAgent('stop').code).toBe(OCF.SUCCESS);
@@ -68,6 +78,7 @@ function expectStopped(): void {
 it('removes a running device, and then reports it as stopped', () => {
   expect(runAgent('monitor').stderr).toContain('data was not started by the cluster');
   expect(runAgent('stop').code).toBe(OCF.SUCCESS);
+  // Exit code 4 means that the device does not exist.
   expect(dmio(sandbox.dir, 'status', 'data').code).toBe(4);
   expectStopped();
 });
@@ -90,7 +101,8 @@ it('fails while a second daemon answers on the control path of the first one', a
     sandbox.path('control.sock'),
   );
   expectUnknownState();
-  // Removing a device of the same name from the second daemon does not stop the mirror either.
+  // The agent can remove a device of the same name from the second daemon, but must still fail,
+  // because the first daemon keeps serving the mirror.
   sandbox.ok('create', 'data', '--table', '0 8 zero');
   expect(runAgent('stop').code).toBe(OCF.ERR_GENERIC);
   await second.stop();

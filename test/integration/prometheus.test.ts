@@ -16,10 +16,12 @@ import { TestProcess } from '../support/process/test-process.ts';
 /** Guards against a query that never returns data. The test normally takes a few seconds. */
 const TIMEOUT_MS = 120_000;
 
+/** The parts of a Grafana dashboard that contain queries: its variables and its panels. */
 interface Dashboard {
   readonly templating: { readonly list: readonly { readonly query: { query?: string } }[] };
   readonly panels: readonly { title: string; targets?: readonly { readonly expr: string }[] }[];
 }
+/** A response of the Prometheus query API. Each `value` is a timestamp and a number as text. */
 interface QueryResponse {
   readonly error?: string;
   readonly data: { readonly result: readonly { readonly value: readonly [number, string] }[] };
@@ -29,8 +31,8 @@ const DASHBOARD = JSON.parse(
   readFileSync(join(ROOT, 'systemd/grafana-dashboard.json'), 'utf8'),
 ) as Dashboard;
 /**
- * The alert rules. test/unit/system/monitoring.test.ts covers when the alerts fire and their
- * wording.
+ * The text of the alert rules. test/unit/system/monitoring.test.ts covers when the alerts fire and
+ * their wording.
  */
 const ALERTS = readFileSync(join(ROOT, 'systemd/prometheus-alerts.yml'), 'utf8');
 
@@ -82,6 +84,7 @@ function queries(): readonly string[] {
   );
 }
 
+/** Runs qemu-io commands on the export `device`, and checks that qemu-io succeeds. */
 function io(device: string, ...commands: readonly string[]): void {
   const args = commands.flatMap((command) => ['-c', command]);
   const result = runSync(sandbox.dir, 'qemu-io', '-f', 'raw', ...args, sandbox.exportUri(device));
@@ -111,7 +114,8 @@ it('returns data for every dashboard query and every alert metric', async () => 
   const metricsAddress = /"metrics":"http:\/\/([^/"]+)/.exec(daemon.stderr)?.[1] ?? '';
   // Start Prometheus early, because its first scrape happens only after five seconds.
   const url = await startPrometheus(metricsAddress);
-  // "data" is degraded, and "filled" resyncs slowly enough to be scraped in that state.
+  // Put the mirrors into the states that the metrics describe: "data" is scrubbed and degraded, and
+  // "filled" resyncs slowly enough to be scraped during the resync.
   sandbox.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '16M');
   sandbox.ok('create', 'filled', '--mirror', 'c.img', 'd.img', '--size', '256M');
   sandbox.ok('scrub', 'data');
@@ -125,7 +129,7 @@ it('returns data for every dashboard query and every alert metric', async () => 
   expect(emptyQueries.length).toBeGreaterThan(15);
   const deadlineMs = performance.now() + TIMEOUT_MS;
   while (emptyQueries.length > 0 && performance.now() < deadlineMs) {
-    // A rate needs requests between two scrapes.
+    // Keep issuing I/O, because a query for a rate needs requests between two scrapes.
     io('data', 'write 0 64k', 'read 0 64k', 'flush');
     emptyQueries = await findEmptyQueries(url, emptyQueries);
   }

@@ -3,6 +3,9 @@
 // leg. A `TaggedWriter` client records its writes in a `WriteOracle`, against which the leg is
 // checked.
 //
+// A leg is one copy of a RAID 1 mirror's data. The daemon must re-add the failed leg by itself when
+// the host returns.
+//
 // The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
 // runs a `dmio` command that must succeed.
 import { spawn } from 'node:child_process';
@@ -29,7 +32,8 @@ let daemon: TestProcess;
 let server: TestProcess | null = null;
 
 /**
- * Starts nbdkit on the remote host, and waits until the export is reachable from the local host.
+ * Starts nbdkit for the file `image` on the remote host, and stores the process in `server`. Waits
+ * until the export is reachable from the local host.
  */
 async function serve(image: string): Promise<void> {
   const { address, localExec, remoteExec } = host;
@@ -40,7 +44,10 @@ async function serve(image: string): Promise<void> {
   await server.waitUntil(() => runSync(sandbox.dir, ip, ...probeArgs).code === 0);
 }
 
-/** Returns the bytes read from the local leg, by both clients and resyncs. */
+/**
+ * Returns the total number of bytes that clients and resyncs have read from the local leg. That leg
+ * is the source of every resync, so the increase shows how much was copied.
+ */
 function sourceBytesRead(): number {
   const { devices } = JSON.parse(sandbox.ok('stats', 'data', '--json')) as StatsReport;
   return devices[0]?.legs[0]?.io.read.bytes ?? NaN;
@@ -73,7 +80,7 @@ describeAsRoot('a mirror across hosts', () => {
       const image = sandbox.path('far.img');
       createSparseFile(image, (SIZE_MIB + 1) * MIB);
       await serve(image);
-      // The timeout must be long enough not to expire on a busy machine.
+      // The leg's timeout of 3 seconds must be long enough not to expire on a busy machine.
       const leg = `nbd://${host.address}:${PORT}/?timeout=3`;
       sandbox.ok('create', 'data', '--mirror', 'here.img', leg, '--size', `${SIZE_MIB}M`);
       const fill = ['-f', 'raw', '-c', `write -P 1 1M ${SIZE_MIB - 1}M`, sandbox.exportUri('data')];

@@ -1,5 +1,7 @@
-// A short version of the stress test in test/stress. It injects each fault once, in sequence, into
-// one mirror of a real daemon while clients write and verify data.
+// A short version of the stress test in test/stress. It injects the faults of `STRESS_FAULTS`,
+// except those in `SKIPPED_FAULTS`, into one RAID 1 mirror of a real daemon while clients write and
+// verify data. Each fault is injected once, in sequence. `runRound` injects one fault and returns
+// the problems that it found. A leg is one copy of the mirror's data.
 import { TEST_ENGINE } from '../support/process/programs.ts';
 import { describeAsRoot } from '../support/process/root-only.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
@@ -8,8 +10,8 @@ import { STRESS_FAULTS } from '../stress/faults.ts';
 
 const SEED = Date.now() % 2 ** 32;
 /**
- * Faults left to `npm run test:stress`. legs.test.ts and reload.test.ts in test/commands also cover
- * these operations under traffic.
+ * The faults that only `npm run test:stress` injects. "nothing" is a round without a fault.
+ * legs.test.ts and reload.test.ts in test/commands cover the other three operations under traffic.
  */
 const SKIPPED_FAULTS = [
   'nothing',

@@ -16,8 +16,10 @@ import { runSync, runAsync } from '../support/process/run.ts';
 const sandbox = new Sandbox();
 
 /**
- * Starts a daemon with the mirror "data", made of good.img and a stoppable leg with a timeout of
- * one second. Returns that leg.
+ * Starts a daemon with the 4 MiB mirror "data", made of good.img and a leg that the test can pause.
+ * Only that leg has a timeout, of one second, and the daemon re-adds it automatically after a
+ * failure. `extraArgs` are passed to `dmio create`. Waits until the mirror is in sync, and returns
+ * the pausable leg.
  */
 async function create(...extraArgs: readonly string[]): Promise<FaultyLeg> {
   const leg = await createFaultyLeg(sandbox.dir, 'stuck', 'pwrite', 4);
@@ -46,11 +48,13 @@ async function expectServed(...job: readonly string[]): Promise<void> {
   expect(fio).toMatchObject({ code: 0, stderr: '' });
 }
 
+/** The fio options for random 4 KiB reads and writes with data verification. */
 const VERIFY = ['--rw=randrw', '--bs=4k', '--iodepth=8', '--verify=crc32c', '--verify_fatal=1'];
 
 it('fails a stuck leg after its timeout, and resyncs it when its requests have completed', async () => {
   const leg = await create();
-  // On a busy machine, the leg may already have timed out once.
+  // Record the number of timeouts so far, because on a busy machine the leg may already have timed
+  // out.
   const before = sandbox.getStatus('data').legs[1]?.errors.timeout ?? 0;
   leg.pauseServer();
   await expectServed(...VERIFY, '--fsync=32');
@@ -74,7 +78,8 @@ it('serves many concurrent reads and accepts leg commands while the filesystem o
   await expectServed('--rw=randread', '--bs=128k', '--iodepth=128', '--number_ios=500');
   leg.thaw();
   sandbox.ok('wait', 'data', '--in-sync', '--timeout', '100');
-  // Leg commands must not block on the frozen filesystem, whichever path they specify.
+  // Leg commands must not block on the frozen filesystem, whether they name the frozen leg or an
+  // unknown path. Exit code 4 means that the mirror has no such leg.
   leg.freeze();
   expect(dmio(sandbox.dir, 'leg', 'fail', 'data', '/no/such')).toMatchObject({ code: 4 });
   sandbox.ok('leg', 'fail', 'data', leg.path);

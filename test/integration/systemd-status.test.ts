@@ -9,7 +9,10 @@ import { createTempDir } from '../support/util/temp-dir.ts';
 
 const dir = createTempDir();
 
-/** Prints each notification. It is written in Python because Node has no Unix datagram sockets. */
+/**
+ * A script that binds the socket "notify", prints "listening", and then prints each notification.
+ * It is written in Python because Node has no Unix datagram sockets.
+ */
 const LISTENER = `
 import socket
 s = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -17,8 +20,14 @@ s.bind('notify')
 print('listening', flush=True)
 while True: print(s.recv(4096).decode(), flush=True)`;
 
+/**
+ * A shell wrapper that sets the variables that systemd would set, and then executes its arguments.
+ * JOURNAL_STREAM holds the device and inode of stderr, which tells the daemon that stderr is the
+ * journal.
+ */
 const UNDER_SYSTEMD = `export NOTIFY_SOCKET="$PWD/notify" JOURNAL_STREAM=$(stat -L -c %d:%i /proc/$$/fd/2); exec "$@"`;
 
+/** The process that runs `LISTENER` in place of systemd. Its stdout collects the notifications. */
 const systemd = new TestProcess(dir, [], [], spawn('python3', ['-c', LISTENER], { cwd: dir }));
 afterAll(() => systemd.stop());
 
@@ -27,7 +36,10 @@ function lastStatus(): string | undefined {
   return [...systemd.stdout.matchAll(/^STATUS=(.*)\n/gm)].at(-1)?.[1];
 }
 
-/** Runs a `dmio` command, and waits until the daemon has sent `status`. */
+/**
+ * Runs a `dmio` command, checks that it succeeds, and waits until the most recent STATUS=
+ * notification equals `status`.
+ */
 async function expectStatusAfter(command: string, status: string): Promise<void> {
   expect(dmio(dir, ...command.split(' ')).code).toBe(0);
   await systemd.waitUntil(() => lastStatus() === status);
@@ -54,6 +66,8 @@ it('updates the service status when the health changes, and logs readable lines'
   expect(lastStatus()).toMatch(/^Stopping/);
 
   const lines = daemon.stderr.trimEnd().split('\n');
+  // For the journal, each line is plain text instead of JSON, with a syslog priority such as <6>
+  // (info).
   expect(lines).toContain(`<6>ready (control: ${join(dir, 'control.sock')})`);
   expect(lines.filter((line) => !/^<[2-7]>[^{]/.test(line))).toEqual([]);
 });

@@ -5,6 +5,11 @@
 // `TaggedWriter` clients record their writes in a `WriteOracle`, against which the disks are
 // checked. test/unit/net/owners.test.ts covers the ownership rule itself, and test/cluster covers
 // takeovers that Pacemaker decides.
+//
+// To assemble a mirror is to start it from its metadata. That metadata is at the end of each leg
+// or, with `--metadata external:DIR`, in a state file in DIR. `dm:disk` refers to a host's own disk
+// directly instead of through NBD. `dmio pair` shows which host serves the mirror. To fence a host
+// is to make sure that it can no longer write.
 import { cpSync, mkdirSync, writeFileSync } from 'node:fs';
 import { hostname } from 'node:os';
 import { join } from 'node:path';
@@ -30,6 +35,7 @@ class Host {
   readonly leg: string;
   private daemon: TestProcess | undefined;
 
+  /** Creates the directory, the disk file and the config file. Does not start the daemon. */
   constructor(dir: string) {
     this.dir = dir;
     this.leg = `nbd+unix:///disk?socket=${dir}/nbd.sock`;
@@ -39,26 +45,33 @@ class Host {
     writeFileSync(join(dir, 'dmiod.toml'), config);
   }
 
+  /** Starts the daemon, also after `kill`, and waits until it is ready. */
   async start(): Promise<this> {
     this.daemon = await startDaemon(this.dir, '--config', 'dmiod.toml');
     return this;
   }
 
+  /** Kills the daemon with SIGKILL, which simulates a crash of the host. */
   async kill(): Promise<void> {
     await this.daemon?.stop('SIGKILL');
   }
 
+  /** Runs a `dmio` command against this host's daemon. `line` is split at spaces. */
   dmio(line: string): Promise<RunResult> {
     const args = ['--control', 'control.sock', ...line.split(' ')];
     return runAsync(this.dir, process.execPath, DMIO, ...args);
   }
 
+  /**
+   * Runs a `dmio` command, checks that it succeeds with an empty stderr, and returns its stdout.
+   */
   async ok(line: string): Promise<string> {
     const { code, stdout, stderr } = await this.dmio(line);
     expect({ code, stderr }).toEqual({ code: 0, stderr: '' });
     return stdout;
   }
 
+  /** Returns the status of the mirror "data" on this host. */
   async status(): Promise<DeviceStatus> {
     const { devices } = await call(join(this.dir, 'control.sock'), 'status', { name: 'data' });
     return devices[0] as DeviceStatus;
@@ -74,7 +87,10 @@ class Host {
     return writer;
   }
 
-  /** Runs a client briefly, and checks that it gets no errors. */
+  /**
+   * Runs a client until at least 100 writes are acknowledged, stops it, and checks that it got no
+   * errors.
+   */
   async write(oracle: WriteOracle): Promise<void> {
     const writer = await this.startWriter(oracle);
     await writer.stop();
@@ -92,6 +108,10 @@ async function startTwoHosts(): Promise<readonly [Host, Host]> {
   return Promise.all([new Host(join(dir, 'a')).start(), new Host(join(dir, 'b')).start()]);
 }
 
+/**
+ * Creates the 64 MiB mirror "data" on `host`, and waits until it is in sync. `legs` may end with
+ * options of `dmio create`.
+ */
 async function create(host: Host, ...legs: readonly string[]): Promise<void> {
   await host.ok(`create data --size 64M --region-size 64K --mirror ${legs.join(' ')}`);
   await host.ok('wait data --in-sync');
@@ -102,7 +122,8 @@ it('assemble takes over under traffic, and the previous host stays locked out af
   await create(a, a.leg, b.leg);
   const oracle = new WriteOracle(MIB);
   const oldWriter = await a.startWriter(oracle);
-  // Refused commands must not disturb the current owner.
+  // Host b runs commands that are refused (exit code 5 means busy or unsafe). They must not lock
+  // out host a, which owns the legs.
   expect((await b.dmio(`assemble ${a.leg} ${b.leg} --name disk`)).code).toBe(5);
   expect((await b.dmio(`create other --mirror ${a.leg} ${b.leg}`)).code).toBe(5);
   const serve = `serve --mirror ${a.leg} ${b.leg} --size 1G --socket private.sock --control own.sock`;
@@ -139,6 +160,11 @@ it('assemble takes over under traffic, and the previous host stays locked out af
 });
 
 describe('a mirror of remote legs with external metadata', () => {
+  /**
+   * Starts two hosts, creates the mirror on host a with its metadata in a new directory, and writes
+   * to it. In the result, `assemble` builds the command line that assembles the mirror from a given
+   * metadata directory.
+   */
   async function createWithExternalMetadata() {
     const [a, b] = await startTwoHosts();
     const metadataDir = createTempDir();
@@ -155,7 +181,7 @@ describe('a mirror of remote legs with external metadata', () => {
     const refused = await b.dmio(assemble(metadataDir));
     expect(refused.stderr).toMatch(/^dmio: mirror state file \S+ is in use/);
     expect(refused.code).toBe(5);
-    // The refusal has not fenced the first host.
+    // The refused command has not locked out host a, which can still write.
     await a.write(oracle);
     await a.ok('remove data');
     await b.ok(assemble(metadataDir));
@@ -204,8 +230,9 @@ it('waits for an unreachable host, continues after fencing, and re-adds the leg 
   await a.kill();
   await oldWriter.stop();
   expect(await b.ok('pair')).toContain(`Waiting for ${a.leg}, which may have newer data.`);
-  // Without a peer-loss policy that suspends I/O, assemble refuses an unreachable address, because
-  // it may be a typo.
+  // By default, assemble refuses an unreachable address (exit code 4), because the address may be a
+  // typo. Assemble accepts the address with an --on-peer-loss policy that suspends I/O until the
+  // other host returns or is fenced.
   expect((await b.dmio(`assemble ${a.leg} ${b.leg}`)).code).toBe(4);
   await b.ok(assemble);
   expect(await b.ok('pair')).toContain(`while waiting for ${a.leg}. After fencing the peer`);

@@ -13,10 +13,11 @@ const sandbox = new Sandbox();
 /**
  * Runs `dmio COMMAND` on a terminal of 24 rows and 80 columns, driven by the Python code in
  * `script`. The script can call `until(text)` to wait for output, `press(keys)` to type, and
- * `size(rows, columns)` to resize the terminal.
+ * `size(rows, columns)` to resize the terminal. Fails the test if the script fails or the run takes
+ * more than 90 seconds.
  *
- * Returns a line with the exit code (negative for a signal), followed by "True" if the terminal
- * settings were restored.
+ * Returns one line with the command's exit code (negative for a signal), followed by "True" if the
+ * terminal settings were restored and "False" otherwise.
  */
 function runOnPty(command: string, script: string): string {
   const program = `
@@ -49,6 +50,11 @@ print(os.waitstatus_to_exitcode(status), termios.tcgetattr(slave) == before)
   return stdout;
 }
 
+/**
+ * The end of the escape sequence that leaves the alternate screen. The scripts also wait for
+ * "?1049h" (enter the alternate screen), "?25h" (show the cursor) and "[K" (erase the rest of the
+ * line).
+ */
 const LEAVE_ALT_SCREEN = '?1049l';
 
 it('top redraws in place, reacts to keys and resizing, and restores the terminal', async () => {

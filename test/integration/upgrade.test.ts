@@ -2,6 +2,10 @@
 // version, commit a24cd482, and keeps their safety markers. A marker is an entry in the device
 // record that forbids opening a leg until an operator confirms it. test/fixtures/make-a24cd482.sh
 // generates the fixture and describes its mirrors.
+//
+// A leg is one copy of a RAID 1 mirror's data, and the device record is the JSON file in the state
+// directory that lists a device's legs. Each mirror NAME has the legs NAME-a.img and NAME-b.img,
+// and starts with 4 KiB of the byte 0x61.
 import { mkdtempSync, readdirSync, readFileSync, readlinkSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -12,7 +16,18 @@ import { runSync } from '../support/process/run.ts';
 import type { TestProcess } from '../support/process/test-process.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 
+/**
+ * The directory in which the fixture was generated. The paths in its device records start with it.
+ */
 const FIXTURE_ROOT = '/var/tmp/dmiod-fixture';
+/**
+ * The mirrors of the fixture:
+ * - "healthy" has both legs in sync.
+ * - "manual", "core" and "external" each have a second leg that was failed manually. Their metadata
+ *   is on the legs, in the state directory only, and in an external directory, respectively.
+ * - "unnamed" was assembled from its first leg alone, so its second leg has a marker.
+ * - "taken" has a marker on its second leg because another mirror has used that file since.
+ */
 const MIRRORS = ['core', 'external', 'healthy', 'manual', 'taken', 'unnamed'];
 const parent = createTempDir();
 let dir = '';
@@ -35,12 +50,14 @@ beforeEach(() => {
 });
 
 const recordPath = (name: string): string => join(dir, 'state/devices', `${name}.json`);
+/** Returns the path of the second leg of the mirror `name`. */
 const secondLeg = (name: string): string => join(dir, `${name}-b.img`);
 
 function status(name: string): DeviceStatus | undefined {
   return (JSON.parse(dmio(dir, '--json', 'status', name).stdout) as StatusReport).devices[0];
 }
 
+/** Runs one qemu-io command on the mirror `name`, and returns the exit code. */
 function qemuIo(name: string, command: string): number | null {
   const uri = `nbd+unix:///${name}?socket=nbd.sock`;
   return runSync(dir, 'qemu-io', '-f', 'raw', '-c', command, uri).code;
@@ -84,6 +101,7 @@ it.each(['unnamed', 'taken'])(
     const storedKey = (): unknown =>
       (JSON.parse(readFileSync(recordPath(name), 'utf8')) as { keys: Record<string, unknown> })
         .keys[leg];
+    // The old version stored the marker as this text. The daemon rewrites it as an object.
     expect(storedKey()).toBe('named by metadata alone');
     for (let start = 0; start < 2; start += 1) {
       const daemon = await startDaemon(dir);
