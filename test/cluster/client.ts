@@ -15,14 +15,17 @@ const BLOCK_BYTES = 4096;
 const USED_BYTES = 2 * 2 ** 20;
 const BLOCKS = USED_BYTES / BLOCK_BYTES;
 
+/** The delay before each request on a connection. */
 const PAUSE_MS = 25;
 const RECONNECT_MS = 250;
 
+/** A host's name, and the path of the Unix socket on which its daemon serves NBD. */
 interface HostEndpoint {
   readonly name: string;
   readonly socket: string;
 }
 
+/** A write that a host has acknowledged. The times are values of `Date.now()`. */
 export interface AckedWrite {
   readonly host: string;
   /** The sequence number of the connection, counted across both hosts. */
@@ -36,7 +39,8 @@ export class FailoverClient {
   readonly ackedWrites: AckedWrite[] = [];
   readonly violations: string[] = [];
   /**
-   * The tags that each block may contain: that of the last acknowledged write, and any sent later.
+   * The tags that each block may contain: the tag of the last acknowledged write, and the tags of
+   * later writes that failed or are unanswered. Tag 0 stands for the initial zeros.
    */
   private readonly allowedTags = Array.from({ length: BLOCKS }, () => [0]);
   /** The blocks with a request in flight to either host. */
@@ -53,15 +57,21 @@ export class FailoverClient {
     this.servers = servers;
   }
 
+  /**
+   * Starts one background loop per host, which connects and sends requests until `close` is called.
+   */
   start(): void {
     for (const server of this.servers) void this.connectLoop(server);
   }
 
+  /** Tells the background loops to end, without waiting for them. */
   close(): void {
     this.isClosed = true;
   }
 
-  /** Pauses new requests, waits for those in flight, and runs `action`. */
+  /**
+   * Pauses new requests, waits for those in flight, runs `action`, and then resumes the requests.
+   */
   async whilePaused(action: () => Promise<void>): Promise<void> {
     this.isPaused = true;
     try {
@@ -76,7 +86,11 @@ export class FailoverClient {
     }
   }
 
-  /** Reads all blocks from `server` and records a violation for each block with wrong content. */
+  /**
+   * Pauses the random requests, reads all used blocks from `server` on a new connection, and
+   * records a violation for each block with wrong content.
+   * @throws Error if the connection or the read fails.
+   */
   verifyAll(server: HostEndpoint): Promise<void> {
     return this.whilePaused(async () => {
       const client = await open(server);
@@ -90,6 +104,10 @@ export class FailoverClient {
     });
   }
 
+  /**
+   * Connects to the host and runs I/O, again and again until the client is closed. Connection
+   * errors are ignored, because normally only one of the hosts serves.
+   */
   private async connectLoop(server: HostEndpoint): Promise<void> {
     while (!this.isClosed) {
       const client = await open(server).catch(() => null);
@@ -98,7 +116,10 @@ export class FailoverClient {
     }
   }
 
-  /** Sends one random request at a time until a request fails or the client is closed. */
+  /**
+   * Sends one random request at a time, two writes for each read on average, until a request fails
+   * or the client is closed. Then disconnects. A failed request is not a violation.
+   */
   private async runIo(server: HostEndpoint, client: RawClient): Promise<void> {
     this.connections += 1;
     const connection = this.connections;
@@ -116,6 +137,10 @@ export class FailoverClient {
     client.socket.destroy();
   }
 
+  /**
+   * Reads the block and records a violation if its content is wrong. Returns false if the server
+   * replies with an error.
+   */
   private async read(server: HostEndpoint, client: RawClient, block: number): Promise<boolean> {
     client.send(encodeRequest({ type: COMMAND.READ, ...blockRange(block) }));
     if ((await client.readReply()).error !== 0) return false;
@@ -123,7 +148,12 @@ export class FailoverClient {
     return true;
   }
 
-  /** Writes a new tag to the block. Returns false if the server replies with an error. */
+  /**
+   * Writes a new tag to the block, with FUA in one of ten cases. Returns false if the server
+   * replies with an error. Otherwise the new tag becomes the only allowed one, the write is added
+   * to `ackedWrites`, and a violation is recorded if the write proves that both hosts served at
+   * once.
+   */
   private async write(
     server: HostEndpoint,
     client: RawClient,
@@ -160,6 +190,9 @@ export class FailoverClient {
     return first !== undefined && other !== undefined && other.sentMs > first.ackedMs;
   }
 
+  /**
+   * Records a violation unless `content` is entirely filled with one of the block's allowed tags.
+   */
   private verifyBlock(server: HostEndpoint, block: number, content: Buffer): void {
     const allowedTags = this.allowedTags[block] ?? [];
     if (allowedTags.some((tag) => content.equals(makeBlock(tag)))) return;
@@ -178,10 +211,15 @@ function open({ socket }: HostEndpoint): Promise<RawClient> {
   return RawClient.open({ kind: 'unix', path: socket }, 'data');
 }
 
+/**
+ * Returns the request fields that address a block. The cookie is constant, because a connection has
+ * only one request in flight.
+ */
 function blockRange(block: number): { cookie: number; offset: number; length: number } {
   return { cookie: 1, offset: block * BLOCK_BYTES, length: BLOCK_BYTES };
 }
 
+/** Returns a block that repeats `tag` as a 32-bit little-endian number. */
 function makeBlock(tag: number): Buffer {
   const word = Buffer.alloc(4);
   word.writeUInt32LE(tag);

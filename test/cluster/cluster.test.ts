@@ -1,6 +1,7 @@
-// Tests the OCF resource agent alone, and then runs two rounds of the cluster test (README.md), on
-// two hosts made of namespaces. Outage durations are not checked here, because the machine may be
-// busy.
+// Tests dmiod's OCF resource agent on two simulated hosts (Linux namespaces), which each hold one
+// leg of a mirror. The agent first runs alone, and then under Pacemaker for two rounds. A round
+// injects one fault while a client writes, waits for recovery, and checks the data (cluster.ts).
+// Outage durations are not checked here, because the machine may be busy.
 import { describeAsRoot } from '../support/process/root-only.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 import { Cluster } from './cluster.ts';
@@ -9,10 +10,11 @@ import { AGENT, LEGS, cibLoadCommand, HostPair, QUOTED_LEGS } from './pair.ts';
 import { CLUSTER_FAULTS } from './faults.ts';
 
 const SEED = Date.now() % 2 ** 31;
+/** Corosync's token timeout: the time after which a silent host is declared lost. */
 const TOKEN_MS = 5000;
 /**
- * A round consists of many waits. This limit is long so that their own timeouts (host.ts), which
- * name the missing event, fire first.
+ * The time limit of one round. Each wait within a round has a shorter timeout (host.ts), whose
+ * error names the missing event. This limit is long so that the more helpful error comes first.
  */
 const ROUND_TIMEOUT_MS = 900_000;
 

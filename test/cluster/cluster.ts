@@ -1,6 +1,7 @@
 // Runs the rounds of the cluster test (README.md). Two hosts under Pacemaker share a mirror with
 // one leg on each host, while a client writes continuously. A round injects a fault (faults.ts),
-// waits for recovery, and checks the data.
+// waits for recovery, and checks the data. A violation is a message that describes a failed check.
+// "The agent" is the OCF resource agent through which Pacemaker starts and monitors the mirror.
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Prng } from '../../core/base/prng.ts';
@@ -9,9 +10,10 @@ import { waitUntil, type ClusterHost } from './host.ts';
 import { SIZE_BYTES, UNTOUCHED_OFFSET, type HostPair } from './pair.ts';
 
 /**
- * The most I/O that a round may cause in the area that the client never writes. A full resync
- * exceeds this limit, because it reads the whole area on one disk and reads or writes it on the
- * other.
+ * The maximum number of bytes that a round may transfer, on both disks together, in the area that
+ * the client never writes. A bitmap resync copies only dirty regions and stays below this limit. A
+ * full resync exceeds the limit, because it reads the whole area on one disk and reads or writes it
+ * on the other.
  */
 const MAX_BITMAP_RESYNC_BYTES = (SIZE_BYTES - UNTOUCHED_OFFSET) / 4;
 
@@ -19,8 +21,9 @@ const MAX_BITMAP_RESYNC_BYTES = (SIZE_BYTES - UNTOUCHED_OFFSET) / 4;
 export interface Outage {
   readonly totalMs: number;
   /**
-   * Pacemaker's share: the time until it had fenced and had called the agent action that ended the
-   * outage.
+   * The part of `totalMs` that was spent waiting for Pacemaker. It ends with the later of two
+   * events: the last fencing, or the start of the agent action that restored service. It is 0 if
+   * neither happened during the outage.
    */
   readonly pacemakerMs: number;
 }
@@ -46,16 +49,20 @@ export class Cluster {
     this.client = new FailoverClient(pair.hosts, new Prng(seed + 1));
   }
 
-  /** The host that acknowledged the last write. */
+  /**
+   * The host that acknowledged the last write, or the second host if no write has been acknowledged
+   * yet.
+   */
   get activeHost(): ClusterHost {
     const [first, second] = this.pair.hosts;
     return this.client.ackedWrites.at(-1)?.host === first.name ? first : second;
   }
 
   /**
-   * Starts Pacemaker and the client, and waits until the cluster is healthy. First confirms that
-   * the initial full resync was visible in the disk logs, because otherwise the resync check would
-   * prove nothing.
+   * Starts Pacemaker and the client, waits until the cluster is healthy, and clears the disks'
+   * request logs.
+   * @throws Error if the mirror's initial full resync does not appear in those logs, because the
+   *   check for unwanted full resyncs would then prove nothing.
    */
   async start(): Promise<void> {
     if (this.pair.takeCopiedBytes() <= MAX_BITMAP_RESYNC_BYTES)
@@ -67,7 +74,11 @@ export class Cluster {
     this.pair.takeCopiedBytes();
   }
 
-  /** Runs one round. Exceptions are returned as violations. */
+  /**
+   * Runs one round: waits for up to 2 s, injects the fault, waits until the cluster is healthy
+   * again, and checks the data. Returns the round's outages and violations, including the client's.
+   * An exception ends the round and is returned as a violation.
+   */
   async runRound(fault: FaultScenario): Promise<RoundResult> {
     [this.violations, this.outages] = [[], []];
     try {
@@ -89,8 +100,9 @@ export class Cluster {
   }
 
   /**
-   * Runs `cause` and records the time until a write is acknowledged again, by `host` if given. Then
-   * verifies the client's data.
+   * Runs `cause` and waits until a write that was sent afterward is acknowledged, by `host` if
+   * given. Records the time since the start of `cause` as an outage of this round, and then
+   * verifies all of the client's data.
    */
   async measureOutage(cause: () => Promise<unknown>, host?: ClusterHost): Promise<void> {
     const fromMs = Date.now();
@@ -132,7 +144,11 @@ export class Cluster {
     await waitUntil(`crm_mon on ${host.name} shows ${String(pattern)}`, isMatch, 1000);
   }
 
-  /** Boots any host that is off, and waits until either host could take over. */
+  /**
+   * Boots any host that is off, and waits until either host could take over: both are online,
+   * Pacemaker shows no failed action, the agent has marked both legs as current, and the mirror is
+   * in sync. Then waits for ten more acknowledged writes.
+   */
   private async waitUntilHealthy(): Promise<void> {
     const { pair } = this;
     await Promise.all(pair.hosts.filter(({ isOn }) => !isOn).map((host) => pair.boot(host)));
@@ -148,8 +164,9 @@ export class Cluster {
   }
 
   /**
-   * Checks that the client's data is intact, only one host has the mirror, the legs are identical,
-   * and no full resync took place.
+   * Records a violation unless the client's data is intact, only the active host runs the mirror,
+   * the legs are identical, and no full resync took place. Clears the disks' request logs for the
+   * next round.
    */
   private async checkInvariants(): Promise<void> {
     const { pair, client, activeHost } = this;

@@ -1,6 +1,11 @@
-// The fault scenarios of the cluster test (README.md). The active host is the one that serves the
-// mirror, and the other host is the standby. A scenario may leave hosts powered off, because
-// Cluster.runRound boots them afterward.
+// The fault scenarios of the cluster test (README.md). Two hosts under Pacemaker each hold one leg
+// of the mirror `data`, while a client writes continuously. The active host is the one that serves
+// the mirror, and the other host is the standby. To fence a host means that Pacemaker powers it
+// off.
+//
+// `measureOutage` runs an action, waits until writes succeed again, and verifies the data. A
+// violation is a failed check, which fails the test. A scenario may leave hosts powered off,
+// because Cluster.runRound boots them afterward.
 import type { Cluster, FaultScenario } from './cluster.ts';
 import { waitUntil, type ClusterHost } from './host.ts';
 
@@ -9,7 +14,10 @@ function pickHost({ pair, prng, activeHost }: Cluster): ClusterHost {
   return prng.ratio(2, 3) ? activeHost : pair.peer(activeHost);
 }
 
-/** Powers off a host, and waits until the other host has acknowledged writes on its own. */
+/**
+ * Powers off a host, measures the outage, and waits until the other host has acknowledged 40 more
+ * writes, which make the leg of the dead host stale.
+ */
 async function killHost(cluster: Cluster, host: ClusterHost): Promise<void> {
   await cluster.measureOutage(() => host.powerOff(), cluster.pair.peer(host));
   await cluster.waitForWrites(40);
@@ -35,7 +43,8 @@ async function expectNoService(cluster: Cluster, action: () => Promise<void>): P
 
 /**
  * One host fails, and the survivor accepts writes alone before it fails too. The first host then
- * boots with stale data, and must not serve until the survivor is back.
+ * boots with stale data and must not serve, even after the quorum rule is overridden. Finally the
+ * survivor boots, and service must resume.
  */
 async function bootStaleHostAlone(cluster: Cluster): Promise<void> {
   const staleHost = pickHost(cluster);
@@ -60,7 +69,17 @@ async function bootStaleHostAlone(cluster: Cluster): Promise<void> {
   await cluster.measureOutage(() => cluster.pair.boot(survivor));
 }
 
-/** The scenarios by name, as accepted by `--only`. */
+/**
+ * The scenarios by name, as accepted by the `--only` option of main.ts.
+ * - `node killed`: a host loses power, and the other host must continue alone.
+ * - `link cut`: the hosts lose contact, and exactly one of them must be fenced.
+ * - `disk failing`: one disk returns EIO for a while, and no host may be fenced.
+ * - `planned move`: Pacemaker moves the mirror to the standby, and no host may be fenced.
+ * - `both restarted`: both hosts lose power and boot again.
+ * - `long shutdown`: a host shuts down cleanly, and no host may be fenced.
+ * - `link cut without fencing`: the hosts lose contact while fencing is disabled. Neither may serve
+ *   until the operator has powered off the standby and confirmed that to the active host.
+ */
 export const CLUSTER_FAULTS = {
   'node killed': (cluster) => killHost(cluster, pickHost(cluster)),
 

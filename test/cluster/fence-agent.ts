@@ -1,9 +1,11 @@
-// The fence agent that the simulated hosts have in place of fence_ipmilan. Usage: `fence-agent.js
-// SOCKET`, with Pacemaker's KEY=VALUE lines on stdin.
+// The fence agent that the simulated hosts of the cluster test have in place of fence_ipmilan.
+// Usage: `fence-agent.js SOCKET`, with Pacemaker's KEY=VALUE lines on stdin.
 //
-// To fence a host, the agent sends its own hostname and that of the target to the test's power
-// switch, which listens on SOCKET (pair.ts). The switch replies once the target is off, and only
-// then does the agent exit with 0.
+// For the actions `off` and `reboot`, the agent sends its own hostname and that of the target (the
+// parameter `plug`) to the test's power switch, which listens on SOCKET (pair.ts). The switch
+// replies once the target is off, and only then does the agent exit with 0. Even `reboot` leaves
+// the target off. The action `metadata` prints the agent's description, and all other actions
+// succeed without doing anything.
 import { readFileSync } from 'node:fs';
 import { connect } from 'node:net';
 import { hostname } from 'node:os';
@@ -15,6 +17,7 @@ const METADATA = `<?xml version="1.0"?>
 </resource-agent>`;
 
 const input = readFileSync(0, 'utf8');
+/** Returns the value of `key` on stdin, or '' if the key is absent. */
 const getParameter = (key: string): string =>
   new RegExp(`^${key}=(.*)$`, 'm').exec(input)?.[1] ?? '';
 const action = getParameter('action');

@@ -25,7 +25,9 @@ export function waitUntil(
 }
 
 /**
- * Starts unshare(1) and waits for the line `booted`. Returns the process and its earlier output.
+ * Starts unshare(1) and waits until the program prints the line `booted`. Returns the running
+ * process and the earlier lines of its stdout, joined without separators.
+ * @throws Error if the output ends before that line.
  */
 async function unshare(...args: string[]): Promise<[ChildProcessWithoutNullStreams, string]> {
   const child = spawn('unshare', args, { env: CHILD_ENV });
@@ -41,6 +43,7 @@ async function unshare(...args: string[]): Promise<[ChildProcessWithoutNullStrea
 
 /** A bridge in a network namespace of its own, which leaves the machine's network untouched. */
 export class NetworkSwitch {
+  /** An idle process that keeps the namespace alive until its stdin is closed. */
   private readonly holder: ChildProcessWithoutNullStreams;
 
   private constructor(holder: ChildProcessWithoutNullStreams) {
@@ -58,6 +61,7 @@ export class NetworkSwitch {
     await runOrThrow('nsenter', ['-t', String(this.holder.pid), '-n', 'ip', ...command.split(' ')]);
   }
 
+  /** Lets the holder process exit, which destroys the namespace and the bridge. */
   close(): void {
     this.holder.stdin.end();
   }
@@ -69,6 +73,10 @@ export class ClusterHost {
   readonly address: string;
   readonly dir: string;
   private readonly network: NetworkSwitch;
+  /**
+   * The running host's unshare process and the PID of its init process as the test sees it, or null
+   * while the host is off.
+   */
   private init: { readonly child: ChildProcessWithoutNullStreams; readonly pid: number } | null;
   private bootCount = 0;
   private poweringOff = Promise.resolve();
@@ -85,7 +93,10 @@ export class ClusterHost {
     return this.init !== null;
   }
 
-  /** The path through which the test can reach the NBD socket of the host's daemon. */
+  /**
+   * The path through which the test can reach the NBD socket of the host's daemon. The path changes
+   * at each boot, and does not exist while the host is off.
+   */
   get socket(): string {
     return `/proc/${this.init?.pid ?? 0}/root/run/dmiod/nbd.sock`;
   }
@@ -101,6 +112,7 @@ export class ClusterHost {
     chmodSync(fullPath, mode);
   }
 
+  /** Reads a file in the host's directory. This also works while the host is off. */
   getFile(path: string): Buffer {
     return readFileSync(join(this.dir, path));
   }
@@ -118,7 +130,11 @@ export class ClusterHost {
     await this.sh(`ip addr add ${this.address}/24 dev eth0 && ip link set eth0 up`);
   }
 
-  /** Simulates a power loss. The network is cut first, so the other host sees no TCP FIN or RST. */
+  /**
+   * Simulates a power loss by killing all processes of the host. The network is cut first, so that
+   * the other host sees no TCP FIN or RST. If the host is already off, only waits for the earlier
+   * power-off to complete.
+   */
   powerOff(): Promise<void> {
     const { init } = this;
     if (init === null) return this.poweringOff;
@@ -150,12 +166,18 @@ export class ClusterHost {
     rmSync(join(this.dir, 'broken'), { force: true });
   }
 
-  /** Has the host's init process start a shell command in the background. */
+  /**
+   * Has the host's init process start a shell command in the background. Does nothing if the host
+   * is off.
+   */
   startInBackground(command: string): void {
     this.init?.child.stdin.write(`${command}\n`);
   }
 
-  /** Runs a shell command on the host to completion. */
+  /**
+   * Runs a shell command on the host to completion, and returns its exit code and output even if
+   * the command fails.
+   */
   run(command: string): Promise<RunResult> {
     const nsenterArgs = ['-t', String(this.init?.pid ?? 0), '-n', '-m', '-u', '-i', '-p'];
     return runAsync('/', 'nsenter', ...nsenterArgs, 'sh', '-c', command);

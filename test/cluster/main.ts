@@ -1,6 +1,7 @@
-// The entry point of `npm run test:cluster` (see README.md for the options). It sets up two hosts
-// under Pacemaker, injects one fault per round, and prints statistics of the outages. The run stops
-// at the first failed round, exits with 1 and keeps its directory.
+// The entry point of `npm run test:cluster` (see README.md for the options). It sets up two
+// simulated hosts under Pacemaker, injects one fault per round, and prints statistics of the
+// outages. An outage is the time from a fault to the next acknowledged write. At the first failed
+// round, the run stops, exits with 1 and keeps its directory for inspection.
 import { mkdtempSync, rmSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
@@ -13,6 +14,7 @@ import { Cluster, type Outage } from './cluster.ts';
 import { HostPair } from './pair.ts';
 import { CLUSTER_FAULTS } from './faults.ts';
 
+/** A longer outage fails the round. */
 const MAX_OUTAGE_MS = 30_000;
 
 const { values } = parseArgs({
@@ -33,7 +35,10 @@ if (unknown !== undefined) {
 }
 if (!ensureRequirements([...REQUIREMENTS, ...CLUSTER_REQUIREMENTS])) process.exit(1);
 
-/** Returns one fault per round in random order. Every fault occurs once before any is repeated. */
+/**
+ * Returns one fault per round in random order. Every selected fault occurs once before any is
+ * repeated. Shuffles the global list `faults` in place.
+ */
 function drawFaults(rounds: number, prng: Prng): typeof faults {
   const drawn: typeof faults = [];
   while (drawn.length < rounds) {
@@ -47,6 +52,10 @@ function formatSeconds(ms: number): string {
   return `${(ms / 1000).toFixed(1)} s`;
 }
 
+/**
+ * Formats the median and the longest duration of the outages, and the median time that was spent
+ * waiting for Pacemaker.
+ */
 function formatOutages(outages: readonly Outage[]): string {
   const totals = outages.map(({ totalMs }) => totalMs);
   const pacemaker = median(outages.map(({ pacemakerMs }) => pacemakerMs));

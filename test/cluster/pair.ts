@@ -1,6 +1,8 @@
-// Sets up the two hosts of the cluster test as docs/pair.md describes, from the configuration files
-// in systemd/pair. Each host exports its disk as one leg of the mirror `data`. This module also
-// provides the power switch that the fence agent uses.
+// Sets up the two simulated hosts of the cluster test (the "pair") as docs/pair.md describes, from
+// the configuration files that dmiod ships in systemd/pair. Each host exports its disk as one leg
+// of the mirror `data`. Pacemaker runs the mirror on one of the hosts through dmiod's resource
+// agent. This module also provides the power switch, a Unix socket through which the fence agent
+// powers off a host.
 import { randomBytes } from 'node:crypto';
 import { chmodSync, mkdirSync, readFileSync } from 'node:fs';
 import { createServer, type Server } from 'node:net';
@@ -11,6 +13,7 @@ import { ROOT } from '../support/root.ts';
 import { DMIO, DMIOD } from '../support/process/test-process.ts';
 import { ClusterHost, NetworkSwitch, waitUntil } from './host.ts';
 
+/** The size of the mirror. */
 export const SIZE_BYTES = 24 * 2 ** 20;
 /** The client never accesses the data beyond this offset, so I/O there indicates a full resync. */
 export const UNTOUCHED_OFFSET = 16 * 2 ** 20;
@@ -22,6 +25,7 @@ const REGION_BYTES = 32 * 2 ** 10;
 /** The space after the data on each disk, for the mirror's metadata. */
 const METADATA_BYTES = 4 * 2 ** 20;
 
+/** The path of the resource agent on each host. */
 export const AGENT = '/usr/lib/ocf/resource.d/dmiod/device';
 
 function readShippedFile(file: string): string {
@@ -32,6 +36,7 @@ function readShippedFile(file: string): string {
 export const LEGS =
   /name="legs" value="(.*)"/.exec(readShippedFile('cluster.xml'))?.[1]?.replaceAll('&amp;', '&') ??
   '';
+/** The URIs of LEGS, each in single quotes for a shell command. */
 export const QUOTED_LEGS = LEGS.replaceAll(/\S+/g, "'$&'");
 
 /**
@@ -47,6 +52,7 @@ exec ${process.execPath} ${DMIO} "$@"
 
 export class HostPair {
   readonly hosts: readonly [ClusterHost, ClusterHost];
+  /** The hosts that the fence agent has powered off so far, each with the time of completion. */
   readonly fencings: { readonly host: ClusterHost; readonly atMs: number }[] = [];
   private readonly dir: string;
   private readonly network: NetworkSwitch;
@@ -69,13 +75,16 @@ export class HostPair {
     }).listen(join(dir, 'power.sock'));
   }
 
+  /** Starts the network and the power switch. Both hosts stay off until `setUp` is called. */
   static async create(dir: string): Promise<HostPair> {
     return new HostPair(dir, await NetworkSwitch.start());
   }
 
   /**
-   * Boots both hosts with dmiod, creates and syncs the mirror, and stops the mirror again.
-   * `tokenMs` overrides Corosync's token timeout, and null keeps the shipped value.
+   * Installs the programs, keys, configuration and disk image of both hosts, and boots them with
+   * dmiod but without Pacemaker. Then creates the mirror, waits for its initial resync, and stops
+   * the mirror again. `tokenMs` overrides Corosync's token timeout, and null keeps the shipped
+   * value.
    */
   async setUp(tokenMs: number | null): Promise<void> {
     const [first] = this.hosts;
@@ -125,6 +134,10 @@ export class HostPair {
     this.startPacemaker(host);
   }
 
+  /**
+   * Starts Corosync in the background, and Pacemaker as soon as Corosync answers. Waits for
+   * neither.
+   */
   startPacemaker(host: ClusterHost): void {
     host.startInBackground(
       'corosync -f >>/var/log/corosync.log 2>&1 & ' +
@@ -137,7 +150,10 @@ export class HostPair {
     return this.hosts[host === this.hosts[0] ? 1 : 0];
   }
 
-  /** Returns the mirror's status on the host, or null if the host does not run the mirror. */
+  /**
+   * Returns the mirror's status on the host, or null if `dmio status` fails there, as it does if
+   * the host does not run the mirror.
+   */
   async status(host: ClusterHost): Promise<DeviceStatus | null> {
     const { code, stdout } = await host.run('dmio --json status data');
     return code === 0 ? ((JSON.parse(stdout) as StatusReport).devices[0] ?? null) : null;
@@ -178,12 +194,14 @@ export class HostPair {
     return Number(first?.[0] ?? 0);
   }
 
+  /** Powers off both hosts, and stops the power switch and the network. */
   async close(): Promise<void> {
     this.powerSwitch.close();
     await Promise.all(this.hosts.map((host) => host.powerOff()));
     this.network.close();
   }
 
+  /** Powers on the host, starts dmiod, and waits until the daemon logs that it is ready. */
   private async startDaemon(host: ClusterHost): Promise<void> {
     const countReadyLines = (): number =>
       host.getFile('log/dmiod.log').toString().split('"ready"').length;
@@ -193,7 +211,10 @@ export class HostPair {
     await waitUntil(`dmiod runs on ${host.name}`, () => countReadyLines() > before);
   }
 
-  /** Installs the fence agent, `dmio`, the resource agent and the directories that they need. */
+  /**
+   * Writes the fence agent, `dmio`, the resource agent, /etc/hosts, an empty daemon log and the
+   * directories of Corosync and Pacemaker into the host's directory.
+   */
   private install(host: ClusterHost): void {
     const fence = join(ROOT, 'dist/test/cluster/fence-agent.js');
     const powerSwitch = join(this.dir, 'power.sock');
@@ -216,8 +237,10 @@ export class HostPair {
   }
 
   /**
-   * Handles the message "REQUESTER VICTIM" from the fence agent by powering off the victim, which
-   * stays off until the test boots it. A request from a host that is itself off is ignored.
+   * Handles the message "REQUESTER VICTIM" from the fence agent: powers off the victim and adds it
+   * to `fencings`. The victim stays off until the test boots it. A request from a host that is
+   * itself off is ignored.
+   * @throws Error if the victim is not one of the two hosts.
    */
   private async fence(message: string): Promise<void> {
     const [requester, victim] = message
@@ -230,7 +253,11 @@ export class HostPair {
   }
 }
 
-/** Returns the `cibadmin` command that a file in systemd/pair documents for loading that file. */
+/**
+ * Returns the `cibadmin` command that loads an XML file of systemd/pair into Pacemaker's
+ * configuration. The command is taken from a comment in that file, so that the documented command
+ * is the one tested. If there is no such comment, the returned command fails.
+ */
 export function cibLoadCommand(file: string): string {
   const [, command = 'false'] = /(cibadmin .*) -->/.exec(readShippedFile(file)) ?? [];
   return `sh -c 'cd ${join(ROOT, 'systemd/pair')} && ${command}'`;

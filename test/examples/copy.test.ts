@@ -20,6 +20,10 @@ function createRandomFile(name: string, bytes: number): Buffer {
   return content;
 }
 
+/**
+ * Runs the example program `tool`. The first name is the source, and the others are the
+ * destinations.
+ */
 function runCopy(tool: string, ...names: string[]): Omit<RunResult, 'stdout'> {
   const { code, stderr } = runSync(sandbox.dir, process.execPath, join(EXAMPLES, tool), ...names);
   return { code, stderr };

@@ -12,7 +12,7 @@ const sources = [...readSourceFiles('.ts'), ...readSourceFiles('.tsx')];
 const markdownFiles = readSourceFiles('.md');
 
 describe('the repository', () => {
-  it('is scanned completely, except for generated directories', () => {
+  it('is scanned for sources and Markdown pages, but not in generated directories', () => {
     expect(sources.map(({ path }) => path)).toContain('test/repository/conventions.test.ts');
     expect(markdownFiles.map(({ path }) => path)).toContain('README.md');
     expect(sources.filter(({ path }) => /node_modules|dist/.test(path))).toEqual([]);
@@ -26,7 +26,7 @@ describe('the repository', () => {
     expect(markdownFiles.flatMap(findBrokenLinks)).toEqual([]);
   });
 
-  it('has a README in every layer of core', () => {
+  it('has a README in every directory directly below core/', () => {
     expect(checkLayerReadmes(sources, markdownFiles)).toEqual([]);
   });
 });

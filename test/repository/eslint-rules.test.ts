@@ -16,12 +16,20 @@ import { ROOT } from '../support/root.ts';
 interface EslintConfigModule {
   readonly HOT_FILES: readonly string[];
   readonly coreRules: Linter.RulesRecord;
+  /**
+   * Returns the syntax that hot files must not use. `calls` replaces the list of banned method
+   * names, which are separated by `|`.
+   */
   hotSyntax(calls?: string): readonly object[];
 }
 const eslintConfig = (await import(
   pathToFileURL(join(ROOT, 'scripts/eslint-rules.js')).href
 )) as EslintConfigModule;
 
+/**
+ * Lints a TypeScript snippet and returns the number of rule violations. Fails the test if the
+ * snippet does not parse.
+ */
 function countLintErrors(code: string, rules: Linter.RulesRecord): number {
   const parser = tseslint.parser as Linter.Parser;
   const config: Linter.Config = { files: ['**/*.ts'], languageOptions: { parser }, rules };

@@ -1,6 +1,10 @@
 /*
- * Keeps the table in guarantees.ts accurate: every test that the table refers to must exist, and
- * every `dmio` command must have a row. The referenced tests are not run here.
+ * Keeps the table in guarantees.ts accurate. That table maps each guarantee of dmiod to a test file
+ * and a part of a test title. The file must exist and contain that text, and every `dmio` command
+ * must have an entry. The referenced tests are not run here.
+ *
+ * The last test checks that test/sim/checkers has a file for each numbered invariant of the mirror
+ * (core/mirror/invariants.md).
  */
 
 import { existsSync, readdirSync, readFileSync } from 'node:fs';

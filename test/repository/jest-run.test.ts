@@ -44,6 +44,10 @@ describe('a run of Jest', () => {
     writeFileSync(join(dir, 'package.json'), '{"type":"module"}');
   });
 
+  /**
+   * Writes `files` (name to content) into the test's directory, and runs Jest there with the
+   * project's reporter and environment. Returns the last line of the output and the exit code.
+   */
   function runJest(files: Record<string, string>): {
     lastLine: string | undefined;
     status: number | null;
@@ -78,7 +82,8 @@ describe('a run of Jest', () => {
 
   it('exits with 0 after the closing line, and removes temporary directories after the last hook', () => {
     // The afterAll hook proves that the directory still exists. The timer keeps the process alive,
-    // so that Jest prints its "did not exit" warning after onRunComplete.
+    // so that Jest prints its "did not exit" warning after the results. The closing line must
+    // follow even that warning.
     const files = {
       'some.test.js': `
         import { writeFileSync } from 'node:fs';

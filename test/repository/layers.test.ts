@@ -1,7 +1,8 @@
 // Enforces the project's layering by parsing the imports of every source file. A layer is a
 // directory of core/, or one of daemon/, cli/ and test/. LAYERS lists what each layer may import,
 // and type-only imports count too. This file also rejects import cycles, checks the order of the
-// directories in daemon/, and inspects the bundle that worker threads load.
+// directories in daemon/, and inspects the JavaScript bundle of the data plane, the worker thread
+// that performs I/O with io_uring.
 import { readFileSync } from 'node:fs';
 import { posix } from 'node:path';
 import ts from 'typescript';
@@ -56,8 +57,9 @@ const DYNAMIC_IMPORT_EXCEPTIONS = [
 ];
 
 /**
- * The ordered directories of daemon/. Each may import only from earlier ones. Directories that are
- * not listed rank lowest, and may not import from any listed directory.
+ * The ordered directories of daemon/. Each may import from earlier ones, but not from later ones.
+ * Directories that are not listed rank lowest, and may not import from any listed directory. Files
+ * directly in daemon/ are exempt.
  */
 const DAEMON_LAYERS = [
   'state',
@@ -74,6 +76,7 @@ const DAEMON_LAYERS = [
 
 interface Import {
   readonly specifier: string;
+  /** True for a call of `import()`. */
   readonly dynamic: boolean;
 }
 
@@ -126,11 +129,18 @@ function getLayer(path: string): string {
   return top === 'core' && second !== undefined ? `core/${second}` : top;
 }
 
+/**
+ * Returns whether `name` equals one of the patterns. A trailing `*` in a pattern matches any
+ * suffix.
+ */
 function matchesAny(patterns: readonly string[], name: string): boolean {
   return patterns.some((p) => (p.endsWith('*') ? name.startsWith(p.slice(0, -1)) : name === p));
 }
 
-/** Returns one message for each import of the file that LAYERS does not allow. */
+/**
+ * Returns one message for each import of the file that `isAllowed` rejects, or a single message if
+ * LAYERS does not list the file's layer.
+ */
 function findViolations(file: SourceFile): readonly string[] {
   const from = getLayer(file.path);
   const rule = LAYERS[from];
@@ -140,6 +150,13 @@ function findViolations(file: SourceFile): readonly string[] {
     .map(({ specifier }) => `${file.path}: ${from} may not import ${specifier}`);
 }
 
+/**
+ * Returns whether the file `path` in the layer `from` may have this import. Imports within a layer
+ * are allowed, and `rule` decides about other layers and packages, with three exceptions:
+ * - Only tests may use a computed specifier or import the package `dmiod` by name.
+ * - Only KOFFI_DIRS may import koffi.
+ * - The dynamic imports in DYNAMIC_IMPORT_EXCEPTIONS are allowed.
+ */
 function isAllowed(path: string, from: string, rule: LayerRule, imported: Import): boolean {
   const { specifier, dynamic } = imported;
   if (specifier.startsWith('computed: ')) return from === 'test';
@@ -273,7 +290,8 @@ describe("the bundle of the data plane's worker thread", () => {
 
   it('declares constants in a form that V8 can fold into the I/O path', () => {
     expect(bundle.match(/^(var|function) .*/m)).toBeNull();
-    // esbuild wraps a dynamically imported module in __esm, and assigns its constants only later.
+    // esbuild wraps a dynamically imported module in __esm and assigns its constants only later, so
+    // V8 would treat them as variables.
     expect(bundle.match(/.*__esm\(.*/)).toBeNull();
     // Class fields must likewise not be declared before their assignment (see core/tsconfig.json).
     expect(/Session = class \{\s+(\w+)/.exec(bundle)?.[1]).toBe('constructor');

@@ -14,7 +14,7 @@ describe('pollUntil', () => {
     );
   });
 
-  it('builds the description at the timeout', async () => {
+  it('calls a description function only at the timeout, so that it can include recent output', async () => {
     let output = '';
     const condition = (): boolean => {
       output = 'starting';

@@ -1,6 +1,8 @@
 /*
  * Tests the check for the external programs that the test suite needs (support/requirements.ts). No
- * package is installed, because the tests only inspect the installation plan.
+ * package is installed, because the tests only inspect the plan that `planInstall` returns: the
+ * message to print and the apt-get commands to run. The second argument of `planInstall` says
+ * whether the user is root.
  */
 
 import { chmodSync, writeFileSync } from 'node:fs';

@@ -1,7 +1,7 @@
 // The clients of the stress test (README.md), which keep running across daemon restarts. fio
 // connects through nbdkit's retry filter, which reconnects and resends requests. Tagged writers
 // (../support/nbd/tagged-writer.ts) stamp each write with a unique number, so that lost writes can
-// be detected.
+// be detected. A violation is a message that fails the test.
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
@@ -14,8 +14,8 @@ import { pollUntil } from '../support/util/poll.ts';
 import { TIMEOUT_SECONDS } from './legs.ts';
 
 /**
- * The device has three areas, in this order: for the tagged writers, fio's verified writes, and
- * trims.
+ * The device has three consecutive areas: the first for the tagged writers, the second for fio's
+ * verified writes, and the third for fio's trims.
  */
 const TAGGED_MIB = 16;
 const FIO_MIB = 32;
@@ -23,11 +23,19 @@ const TRIM_MIB = 8;
 export const DEVICE_MIB = TAGGED_MIB + FIO_MIB + TRIM_MIB;
 
 export class StressClients {
+  /** Tracks which tags each part of the tagged area may contain. */
   readonly oracle = new WriteOracle(TAGGED_MIB * 2 ** 20);
+  /** The number of acknowledged writes of all tagged writers that have stopped. */
   acknowledged = 0;
-  /** One message for each error that a client has seen. */
+  /**
+   * One message for each failed fio run and for each kind of unexpected error reply to a tagged
+   * writer.
+   */
   readonly violations: string[] = [];
-  /** The nbdkit process between fio and the daemon. It runs for the whole test. */
+  /**
+   * The nbdkit process between fio and the daemon. The caller starts it, and it runs for the whole
+   * test.
+   */
   readonly retryProxy: ServerProcess;
   private readonly dir: string;
   private readonly prng: Prng;
@@ -43,13 +51,13 @@ export class StressClients {
     );
   }
 
-  /** Runs fio and two tagged writers for `seconds`. */
+  /** Runs fio for `seconds`, and two tagged writers until fio exits. */
   async run(seconds: number): Promise<void> {
     const fioRun = this.runFio(seconds);
     await Promise.all([this.writeDuring(fioRun), this.writeDuring(fioRun)]);
   }
 
-  /** Runs one tagged writer until `work` settles. */
+  /** Runs one tagged writer until `work` settles. Rejects if `work` rejects. */
   async writeDuring(work: Promise<void>): Promise<void> {
     let isDone = false;
     await Promise.all([work.finally(() => (isDone = true)), this.writeUntil(() => isDone)]);
@@ -73,8 +81,9 @@ export class StressClients {
   }
 
   /**
-   * Writes until `isDone`, and reconnects whenever the connection closes. Any error reply other
-   * than ESHUTDOWN, which a stopping daemon sends, is a violation.
+   * Runs a tagged writer until `isDone` returns true, and reconnects whenever the connection closes
+   * or fails. A stopping daemon replies with ESHUTDOWN, so that error is ignored. Any other error
+   * reply is recorded as a violation.
    */
   private async writeUntil(isDone: () => boolean): Promise<void> {
     const socket = join(this.dir, 'nbd.sock');

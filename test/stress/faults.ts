@@ -11,7 +11,12 @@ type FaultScenario = (stress: StressTest) => Promise<void>;
 const DEVICE_NAME = 'data';
 const TIMEOUT_ARGS = ['--timeout', String(TIMEOUT_SECONDS)];
 
-/** The scenarios by name, as accepted by `--only`. */
+/**
+ * The scenarios by name, as accepted by the `--only` option of main.ts. The names `kill -9` and
+ * `stop and start` refer to the daemon. `nothing` runs the traffic without a fault, `replace` swaps
+ * a random leg for the spare, and `reload` loads the device's unchanged table and activates it with
+ * a suspend and a resume.
+ */
 export const STRESS_FAULTS: Readonly<Record<string, FaultScenario>> = {
   nothing: () => Promise.resolve(),
   'a client killed': (stress) => stress.killClient(),
@@ -87,7 +92,9 @@ function pickLeg({ prng, legs }: StressTest): StressLeg {
 }
 
 /**
- * Returns a scenario that keeps a leg faulty until shortly after the mirror has failed that leg.
+ * Returns a scenario that applies `injectFault` to a random leg, and writes until the mirror has
+ * marked that leg as failed. Up to a second later, the scenario removes the fault and re-adds the
+ * leg if necessary.
  */
 function failAndRestore(injectFault: (leg: StressLeg) => Promise<void> | void): FaultScenario {
   return async (stress) => {
@@ -100,7 +107,10 @@ function failAndRestore(injectFault: (leg: StressLeg) => Promise<void> | void): 
   };
 }
 
-/** Re-adds the leg manually, unless the leg is already active. */
+/**
+ * Re-adds the leg manually, unless the leg is already in sync or resyncing. With `--json`,
+ * `stress.dmio` retries while the daemon reports that the leg is not ready yet.
+ */
 async function ensureReAdded(stress: StressTest, leg: StressLeg): Promise<void> {
   if (!(await stress.isLegActive(leg)))
     await stress.dmio('--json', 'leg', 're-add', DEVICE_NAME, leg.path);

@@ -1,6 +1,7 @@
 /*
- * Detects leaks of memory, file descriptors and threads in the daemon during a long stress test, by
- * comparing the usage in early and late rounds.
+ * Detects leaks of memory, file descriptors and threads in the daemon during a long stress test.
+ * The test consists of rounds, each with one injected fault, and the detector compares the usage
+ * after early and late rounds.
  */
 
 import { readdirSync, readFileSync } from 'node:fs';
@@ -20,7 +21,10 @@ const MAX_AFTER_GROWTH = {
 type Resource = keyof typeof MAX_AFTER_GROWTH;
 const RESOURCES = Object.keys(MAX_AFTER_GROWTH) as readonly Resource[];
 
-/** The share of samples to ignore because of one-time costs, such as buffers and compiled code. */
+/**
+ * The share of the earliest samples to ignore, because usage still grows then through one-time
+ * costs such as buffers and compiled code.
+ */
 const WARM_UP_FRACTION = 0.1;
 /** Fewer samples do not show a reliable trend. */
 const MIN_SAMPLES = 30;
@@ -42,7 +46,10 @@ export class LeakDetector {
   private pid = 0;
   private samples: Readonly<Record<Resource, number>>[] = [];
 
-  /** Takes a sample. If the daemon has restarted, the earlier samples are discarded. */
+  /**
+   * Records the resident memory and the numbers of descriptors and threads of the process. If `pid`
+   * has changed, the daemon has restarted, and the earlier samples are discarded.
+   */
   sample(pid: number): void {
     if (pid !== this.pid) this.samples = [];
     this.pid = pid;

@@ -19,6 +19,7 @@ import { pollUntil } from '../support/util/poll.ts';
 export const TIMEOUT_SECONDS = 600;
 /** The bandwidth of a throttled leg in bits per second, about a hundredth of a normal leg's. */
 const SLOW_RATE = '24M';
+/** A bandwidth so high that the leg is effectively not throttled. */
 const FULL_RATE = '100G';
 
 export class StressLeg {
@@ -30,6 +31,10 @@ export class StressLeg {
   private readonly server: ServerProcess;
   private fuse: ChildProcess | null = null;
 
+  /**
+   * Creates the directory `name` in `dir` with a zeroed backing file. The leg is unusable until
+   * `start` is called.
+   */
   constructor(dir: string, name: string, sizeMib: number) {
     this.dir = join(dir, name);
     mkdirSync(join(this.dir, 'd'), { recursive: true });
@@ -56,7 +61,7 @@ export class StressLeg {
     );
   }
 
-  /** Starts nbdkit and nbdfuse, and waits until `path` exists. */
+  /** Starts nbdkit at full bandwidth and nbdfuse, and waits until `path` exists. */
   async start(): Promise<void> {
     this.setRate(FULL_RATE);
     await this.server.start();
@@ -65,7 +70,10 @@ export class StressLeg {
     await waitUntil(() => existsSync(this.path), 'nbdfuse has mounted the leg');
   }
 
-  /** Simulates the loss of the disk: `path` disappears, and open descriptors fail permanently. */
+  /**
+   * Simulates the loss of the disk by killing nbdkit and nbdfuse: `path` disappears, and open
+   * descriptors fail permanently. The backing file keeps its data.
+   */
   async kill(): Promise<void> {
     await this.server.kill();
     spawnSync('fusermount3', ['-uz', this.filePath('d')]);
@@ -79,10 +87,15 @@ export class StressLeg {
     writeFileSync(this.filePath('full'), '');
   }
 
+  /**
+   * Makes writes, including writes of zeroes, fail with ENOSPC until `restore` is called. Reads
+   * still succeed.
+   */
   injectEnospc(): void {
     writeFileSync(this.filePath('full'), '');
   }
 
+  /** Limits the bandwidth to SLOW_RATE until `restore` is called. */
   throttle(): void {
     this.setRate(SLOW_RATE);
   }

@@ -1,6 +1,10 @@
-// The entry point of `npm run test:stress` (see README.md for the options). It injects one random
-// fault per round into a real daemon under load, and finally checks the daemon for resource leaks.
-// The run stops at the first failed round, exits with 1 and keeps its directory.
+// The entry point of `npm run test:stress` (see README.md for the options). Each round injects one
+// random fault into a real daemon under load, and then checks the mirror's data. After the last
+// round, the daemon is checked for resource leaks. At the first failure, the run stops, exits with
+// 1 and keeps its directory for inspection.
+//
+// The option `--log` selects where the mirror keeps its metadata (see StressOptions), and has
+// nothing to do with log messages.
 import { mkdtempSync, rmSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';

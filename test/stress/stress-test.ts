@@ -1,7 +1,11 @@
 // The fixture of the stress test (README.md): a real daemon with a three-leg mirror named `data`.
 // Each round runs verified client traffic (clients.ts) and injects one fault (faults.ts). Afterward
 // the mirror must return to being in sync, with identical legs that contain every acknowledged
-// write.
+// write. A violation is a message that describes a failed check.
+//
+// The traffic comes from fio and from tagged writers, which fill each write with a unique number so
+// that a lost write can be detected. fio connects through the retry proxy, an nbdkit process whose
+// retry filter reconnects after a daemon restart.
 import { mkdirSync, readFileSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -19,9 +23,14 @@ import { STRESS_FAULTS } from './faults.ts';
 export interface StressOptions {
   readonly dir: string;
   readonly seed: number;
+  /** The daemon's I/O engine, as passed to `dmiod --engine`. */
   readonly engine: string;
   /**
-   * The mirror's metadata type: `native`, `core`, `disk`, or `external` for a metadata directory.
+   * Where the mirror keeps its write-intent bitmap:
+   * - `native`: in dmiod's own metadata at the end of each leg.
+   * - `external`: in the same format, but in a separate directory.
+   * - `disk`: in a separate log file, like dm-mirror's disk log.
+   * - `core`: in memory only.
    */
   readonly log: string;
   /** The minimum duration of the traffic in each round. */
@@ -33,7 +42,7 @@ export interface StressOptions {
 /** Legs are larger than the device, to leave space for the metadata. */
 const LEG_MIB = DEVICE_MIB + 16;
 const LEG_NAMES = ['a', 'b', 'c'];
-/** Two tagged writers, and two fio jobs through the retry filter. */
+/** The number of client connections while all traffic runs: two tagged writers and two fio jobs. */
 const EXPECTED_CONNECTIONS = 4;
 
 export class StressTest {
@@ -68,7 +77,10 @@ export class StressTest {
     return this.daemon?.pid ?? 0;
   }
 
-  /** Starts the legs and the daemon, and creates the mirror. */
+  /**
+   * Starts the legs, the spare and the daemon, creates the mirror without an initial resync, and
+   * starts the retry proxy.
+   */
   async open(): Promise<void> {
     for (const leg of [...this.legs, this.spare]) await leg.start();
     await this.startDaemon();
@@ -78,6 +90,10 @@ export class StressTest {
     await this.clients.retryProxy.start();
   }
 
+  /**
+   * Returns the options of `dmio create` that select `options.log`. For `external`, also creates
+   * the metadata directory.
+   */
   private logArgs(): readonly string[] {
     const { log, dir } = this.options;
     if (log === 'disk') return ['--log', `disk=${join(dir, 'log')}`];
@@ -93,7 +109,12 @@ export class StressTest {
     for (const leg of [...this.legs, this.spare]) await leg.kill();
   }
 
-  /** Runs one round with the named fault. Returns one message per violation. */
+  /**
+   * Runs one round: starts the traffic, runs the named fault scenario, waits for the traffic to
+   * end, and checks the mirror. Returns one message per violation. An exception in the scenario
+   * counts as a violation.
+   * @throws Error if there is no fault with this name.
+   */
   async runRound(name: string): Promise<readonly string[]> {
     const fault = STRESS_FAULTS[name];
     if (fault === undefined) throw new Error(`unknown fault "${name}"`);
@@ -121,7 +142,11 @@ export class StressTest {
     return this.prng.pick(this.faultNames);
   }
 
-  /** Runs `dmio ARGS...` and returns its output. With `--json`, retries while a leg is not ready. @throws on failure */
+  /**
+   * Runs `dmio ARGS...` and returns its stdout. If the arguments include `--json` and the daemon
+   * refuses with the code `leg-not-ready`, the command is repeated for up to TIMEOUT_SECONDS.
+   * @throws Error if the command fails.
+   */
   async dmio(...args: readonly string[]): Promise<string> {
     const argv = [DMIO, '--control', 'control.sock', ...args];
     const deadlineMs = performance.now() + TIMEOUT_SECONDS * 1000;
@@ -144,7 +169,10 @@ export class StressTest {
     return device;
   }
 
-  /** Returns whether the leg receives writes, that is, whether it is in sync or resyncing. */
+  /**
+   * Returns whether the leg receives writes, that is, whether it is in sync or resyncing.
+   * @throws Error if the leg is not part of the mirror.
+   */
   async isLegActive({ path }: StressLeg): Promise<boolean> {
     const legStatus = (await this.status()).legs.find(({ leg }) => leg === path);
     if (legStatus === undefined) throw new Error(`${path} is no longer a leg of the mirror`);
@@ -160,7 +188,10 @@ export class StressTest {
     return this.clients.writeDuring(waitUntil(isInactive, `${leg.path} is inactive`));
   }
 
-  /** Signals the daemon and waits for its exit. After SIGTERM, the exit code must be 0. */
+  /**
+   * Signals the daemon and waits for its exit.
+   * @throws Error if the signal was SIGTERM and the daemon did not exit with 0.
+   */
   async killDaemon(signal: 'SIGKILL' | 'SIGTERM'): Promise<void> {
     const code = await this.daemon?.stop(signal);
     if (signal === 'SIGTERM' && code !== 0) {
@@ -177,6 +208,7 @@ export class StressTest {
     await runAsync(dir, 'timeout', '--signal=KILL', '1', ...fio, '--runtime=60');
   }
 
+  /** Starts dmiod on the test's sockets and state directory, and waits until it is ready. */
   async startDaemon(): Promise<void> {
     const pathArgs = ['--control', 'control.sock', '--state-dir', 'state'];
     const listen = ['--listen', 'unix:nbd.sock', '--engine', this.options.engine];
@@ -186,8 +218,9 @@ export class StressTest {
   }
 
   /**
-   * Waits until the mirror is in sync, and checks that every acknowledged write is present and that
-   * all legs are identical. Returns the violations.
+   * Waits until the mirror is in sync, and checks that every acknowledged tagged write is present
+   * and that all legs are identical. Returns the violations. An exception is returned as a
+   * violation, together with the output of `dmio status`.
    */
   private async checkInvariants(): Promise<readonly string[]> {
     try {
@@ -200,6 +233,7 @@ export class StressTest {
     }
   }
 
+  /** Returns the whole content of the mirror, read through NBD. */
   private async readDevice(): Promise<Buffer> {
     const { dir } = this.options;
     const image = join(dir, 'image');
@@ -208,12 +242,21 @@ export class StressTest {
     return readFileSync(image);
   }
 
+  /**
+   * Returns up to five violations for tagged data that is wrong in `image`. Where an unacknowledged
+   * write allowed several contents, later rounds must find the content seen here, unless it is
+   * overwritten.
+   */
   private checkTaggedWrites(image: Buffer): readonly string[] {
     const violations = this.clients.oracle.findViolations(image);
     this.clients.oracle.observe(image);
     return violations.slice(0, 5);
   }
 
+  /**
+   * Returns a violation for each leg whose backing file differs from `image`, or a single violation
+   * if the mirror has the wrong number of legs.
+   */
   private async checkLegsEqual(image: Buffer): Promise<readonly string[]> {
     const { legs } = await this.status();
     if (legs.length !== this.legs.length)

@@ -44,6 +44,10 @@ const EMPTY_RESULTS: RunResults = {
 export default class ClosingLineReporter {
   private summary: RunSummary = summarizeRun(EMPTY_RESULTS);
 
+  /**
+   * Registers an exit listener that prints the closing line, and that changes an exit code of 0 to
+   * 1 if the run failed.
+   */
   constructor() {
     process.on('exit', (code) => {
       process.stdout.write(`${this.summary.line}\n`);
@@ -51,6 +55,7 @@ export default class ClosingLineReporter {
     });
   }
 
+  /** Called by Jest after the last test. Only stores the summary, which is printed at exit. */
   onRunComplete(_contexts: unknown, results: RunResults): void {
     this.summary = summarizeRun(results);
   }

@@ -44,6 +44,7 @@ vm.createContext = () => createContext(vm.constants.DONT_CONTEXTIFY);
 export default class Environment extends TestEnvironment {
   private readonly tempDirs: string[] = [];
 
+  /** Gives the test file its own `process` object, which inherits from the real one. */
   constructor(...args: ConstructorParameters<typeof TestEnvironment>) {
     super(...args);
     // A derived object, so that a test's changes to `process` are discarded with the test file.
@@ -51,11 +52,19 @@ export default class Environment extends TestEnvironment {
     globalThis.process = this.global.process;
   }
 
+  /**
+   * Publishes the list of temporary directories as the global TEST_TEMP_DIRS, to which
+   * `createTempDir` adds.
+   */
   override async setup(): Promise<void> {
     await super.setup();
     this.global['TEST_TEMP_DIRS'] = this.tempDirs;
   }
 
+  /**
+   * Restores the real `process` object with its stdout and stderr, which a test may have replaced,
+   * and removes the temporary directories.
+   */
   override async teardown(): Promise<void> {
     await super.teardown();
     globalThis.process = REAL_PROCESS;

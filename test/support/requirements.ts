@@ -8,6 +8,7 @@ import { join } from 'node:path';
 export interface Requirement {
   readonly command: string;
   readonly debianPackage: string;
+  /** What the tests use the program for. The text is shown if the program is missing. */
   readonly reason: string;
 }
 
@@ -126,8 +127,9 @@ const FULL_SUITE_REQUIREMENTS: readonly Requirement[] = [
 ];
 
 /**
- * Returns the directories of `path` followed by Debian's standard program directories, because an
- * ordinary user's PATH does not include sbin, where programs such as mke2fs are.
+ * Returns the directories of `path` (a PATH value), followed by Debian's standard program
+ * directories and Cockpit's, without duplicates. They are added because an ordinary user's PATH
+ * does not include sbin, where programs such as mke2fs are.
  */
 export function buildSearchPath(path: string | undefined): readonly string[] {
   const dirs = (path ?? '').split(':').filter((dir) => dir !== '');
@@ -165,12 +167,19 @@ export function findMissing(
   return requirements.filter(({ command }) => findExecutable(command, dirs) === undefined);
 }
 
+/**
+ * What to do about missing programs: nothing (`ready`), print `message` and run apt-get with each
+ * argument list in `commands` (`install`), or print `message` and fail (`stop`).
+ */
 export type InstallPlan =
   | { readonly kind: 'ready' }
   | { readonly kind: 'install'; readonly message: string; readonly commands: readonly string[][] }
   | { readonly kind: 'stop'; readonly message: string };
 
-/** The parts of a plan's message that depend on the caller. */
+/**
+ * The parts of a plan's message that depend on the caller: its first words, and what to do after
+ * the installation.
+ */
 interface PlanWording {
   readonly subject: string;
   readonly retryHint: string;
@@ -178,8 +187,8 @@ interface PlanWording {
 const TEST_WORDING: PlanWording = { subject: 'The tests need', retryHint: 'run the tests again' };
 
 /**
- * Decides what to do about missing programs. This function runs nothing, so that it is easy to
- * test.
+ * Returns `ready` if nothing is missing, otherwise `install` for root and `stop` for other users.
+ * This function runs nothing, so that it is easy to test.
  */
 export function planInstall(
   missing: readonly Requirement[],
@@ -232,6 +241,10 @@ export function ensureRequirements(
   }
 }
 
+/**
+ * Runs apt-get noninteractively. Returns true on success, and otherwise prints an error and returns
+ * false.
+ */
 function aptGet(args: readonly string[]): boolean {
   const env = { ...process.env, DEBIAN_FRONTEND: 'noninteractive' };
   // Send apt-get's stdout to stderr, because stdout is reserved for the test results.
@@ -241,6 +254,7 @@ function aptGet(args: readonly string[]): boolean {
   return false;
 }
 
+/** Prints an error for each program that is still missing, and returns true if there is none. */
 function verifyInstalled(requirements: readonly Requirement[], dirs: readonly string[]): boolean {
   const stillMissing = findMissing(requirements, dirs);
   for (const { command, debianPackage } of stillMissing) {

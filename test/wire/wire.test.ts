@@ -1,6 +1,6 @@
 // Tests the encoders and decoders of the fixed-size NBD messages. The expected bytes were typed
-// manually from the NBD specification (proto.md), so they are independent of the product's
-// constants.
+// manually from the NBD specification (proto.md), so they are independent of dmiod's own constants.
+// In the hexadecimal strings, spaces separate the fields of a message.
 import {
   U64_OVERFLOW,
   isOption,
@@ -29,17 +29,30 @@ import { hex, toHex } from '../support/util/hex.ts';
 
 const { COMMAND_FLAG, OPTION, REPLY } = proto;
 
+/** NBDMAGIC, IHAVEOPT, and the handshake flags FIXED_NEWSTYLE and NO_ZEROES. */
 const GREETING = '4e42444d41474943 49484156454f5054 0003';
+/** IHAVEOPT, NBD_OPT_GO, and a data length of 6. */
 const GO = '49484156454f5054 00000007 00000006';
+/** The reply magic, NBD_OPT_GO, NBD_REP_ERR_UNKNOWN, and a data length of 16. */
 const GO_REPLY = '0003e889045565a9 00000007 80000006 00000010';
+/** The export's size (SIZE) and its transmission flags. */
 const EXPORT = '0000010000000200 016d';
+/** NBD_INFO_BLOCK_SIZE, and the minimum, preferred and maximum sizes. */
 const BLOCK_SIZE = '0003 00000001 00001000 02000000';
+/**
+ * The magic, the flags FUA and NO_HOLE, NBD_CMD_WRITE_ZEROES, the cookie, the offset and the
+ * length.
+ */
 const REQUEST = '25609513 0003 0006 0123456789abcdef 0000000100000200 80000000';
+/** The magic, the error ENOSPC (28), and the cookie. */
 const SIMPLE_REPLY = '67446698 0000001c fedcba9876543210';
 const SIZE = 2 ** 40 + 512;
 
 const hexToView = (text: string): DataView => new DataView(hex(text).buffer);
 
+/**
+ * Decodes a request header from hexadecimal text. Returns undefined if the magic number is wrong.
+ */
 function parseRequest(text: string): RequestHeader | undefined {
   const header = new RequestHeader();
   return readRequest(hexToView(text), 0, header) ? header : undefined;
@@ -123,7 +136,7 @@ describe('64-bit numbers', () => {
 
 // The common NBD tools do not use extended headers, so no interoperability test would catch a wrong
 // constant for them. Each flag table must list consecutive bits, starting at bit 0.
-it('defines the flags and magic numbers as in proto.md', () => {
+it('defines each flag table as consecutive bits, and the structured and extended magic numbers as in proto.md', () => {
   const { ALLOCATION, CHUNK_FLAG, CLIENT_FLAG, HANDSHAKE_FLAG, TRANSMISSION_FLAG } = proto;
   const flags = { ALLOCATION, CHUNK_FLAG, CLIENT_FLAG, COMMAND_FLAG, HANDSHAKE_FLAG };
   for (const table of Object.values({ ...flags, TRANSMISSION_FLAG })) {

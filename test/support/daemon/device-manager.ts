@@ -1,7 +1,8 @@
 /*
  * Fixtures for unit tests of the daemon's DeviceManager, which creates, restores and removes
  * devices. The manager runs in the test process and uses real files, but has no control socket and
- * no NBD listener.
+ * no NBD listener. In its state directory, the manager keeps one record per device: a JSON file
+ * from which the device can be started again after a restart.
  */
 
 import { writeFileSync } from 'node:fs';
@@ -28,7 +29,11 @@ import { createTempDir } from '../util/temp-dir.ts';
  */
 const DELAYED_RE_ADD = { isAutomatic: true, delayMs: 3_600_000 };
 
-/** Creates a DeviceManager on the node engine. If `store` is null, there is no state directory. */
+/**
+ * Creates a DeviceManager on the node engine, which performs I/O in the calling thread without
+ * io_uring. If `store` is null, there is no state directory. `log` receives the manager's own
+ * messages.
+ */
 export function createDeviceManager(
   store: StateStore | null,
   log: Log = SILENT_LOG,
@@ -50,7 +55,10 @@ export function createDeviceManager(
   });
 }
 
-/** Returns the request that the daemon would derive from this section of the configuration file. */
+/**
+ * Returns the request to create the device `name` that the daemon would derive from `config`, the
+ * device's section of the configuration file.
+ */
 export function toDeviceRequest(name: string, config: DeviceConfig): DeviceRequest {
   return resolveStartSource(name, config, undefined) as DeviceRequest;
 }
@@ -100,7 +108,10 @@ export class TestHost {
     this.isRunning = true;
   }
 
-  /** Stops all devices and closes the state directory. Does nothing if already stopped. */
+  /**
+   * Stops all devices without waiting for clients, keeps their records, and closes the state
+   * directory. Does nothing if already stopped.
+   */
   async stop(): Promise<void> {
     if (!this.isRunning) return;
     this.isRunning = false;
@@ -132,6 +143,7 @@ export class TestHost {
     return device;
   }
 
+  /** Stops the device and deletes its record, like `dmio remove` without `--force`. */
   remove(name: string): Promise<unknown> {
     return this.manager.remove(name, false, () => Promise.resolve());
   }

@@ -5,6 +5,9 @@
 // Importing this module registers Jest hooks. Each test runs with a new working directory, so a
 // relative path such as `a.img` means the same file to `dmio` and to the test. The daemon is
 // stopped after each test. Most helpers default to the mirror `data` that `create` builds.
+//
+// The module also replaces stdout, stderr, `process.exitCode` and `process.exit`, in order to
+// capture the result of each command.
 import { AsyncLocalStorage } from 'node:async_hooks';
 import {
   closeSync,
@@ -78,13 +81,20 @@ class CapturingLog implements DaemonLog {
   readonly error = this.info;
   readonly setLevel = (): void => undefined;
 
-  /** Waits until the log contains `text` at or after the character index `from`. */
+  /**
+   * Waits until the log contains `text` at or after the character index `from`. There is no
+   * timeout, and only one caller may wait at a time.
+   */
   async waitFor(text: string, from = 0): Promise<void> {
     while (!this.lines.includes(text, from)) {
       await new Promise<void>((onLine) => (this.onLine = onLine));
     }
   }
 
+  /**
+   * Appends a line with the fields as JSON and the message, and wakes `waitFor`. The log level is
+   * not recorded.
+   */
   private add(fields: object, message: string): void {
     this.lines += `${JSON.stringify(fields)} ${message}\n`;
     this.onLine();
@@ -97,7 +107,9 @@ export const log = new CapturingLog();
 export const path = (name: string): string => join(testDir, name);
 
 /**
- * Starts a daemon like `dmiod --config dmiod.toml`. If given, `config` replaces the file's content.
+ * Starts a daemon like `dmiod --config dmiod.toml`, with control.sock, nbd.sock and state/ in the
+ * test's directory. If given, `config` replaces the file's content. Otherwise an existing file is
+ * kept, or an empty one is created.
  */
 export async function start(config?: string): Promise<void> {
   if (config !== undefined || !existsSync('dmiod.toml')) writeFileSync('dmiod.toml', config ?? '');
@@ -106,14 +118,16 @@ export async function start(config?: string): Promise<void> {
     control: path('control.sock'),
     stateDir: path('state'),
     listen: [{ kind: 'unix', path: path('nbd.sock') } as const],
-    // The node engine starts fastest. A test that needs io_uring selects it in the configuration.
+    // The node engine, which uses Node's own I/O calls, starts fastest. A test that needs io_uring
+    // selects it in the configuration.
     engine: loaded.engine ?? ('node' as const),
   };
   daemon = await Daemon.start(resolveSettings(options, loaded), log);
 }
 
 /**
- * Runs `dmio serve`, a daemon without a state directory, until `stop` is called. For example:
+ * Starts `dmio serve`, a daemon without a state directory, and resolves once it is ready. Fails the
+ * test if the command exits instead. The server runs until `stop` is called. For example:
  * `serve('--mirror a b --create --size 4M')`.
  */
 export async function serve(...[line = '', ...extraArgs]: readonly string[]): Promise<void> {
@@ -125,7 +139,11 @@ export async function serve(...[line = '', ...extraArgs]: readonly string[]): Pr
   expect(failure).toBeUndefined();
 }
 
-/** Stops the daemon cleanly, as SIGTERM does: all data is flushed and all metadata is written. */
+/**
+ * Stops the daemon or `dmio serve` cleanly, as SIGTERM does: all data is flushed and all metadata
+ * is written. Also removes the signal and exception listeners that the daemon added to the process.
+ * Harmless if nothing is running.
+ */
 export async function stop(): Promise<void> {
   await daemon?.stop();
   daemon = null;
@@ -138,14 +156,19 @@ export async function stop(): Promise<void> {
   }
 }
 
+/**
+ * Stops the daemon cleanly and starts a new one. If given, `config` replaces the configuration
+ * file's content.
+ */
 export async function restart(config?: string): Promise<void> {
   await stop();
   await start(config);
 }
 
 /**
- * Simulates SIGKILL. Saves the content of every file, stops the daemon, and then restores the
- * files, so that the next daemon sees nothing of the clean shutdown.
+ * Simulates SIGKILL. Saves the content of every file in the test's directory, stops the daemon, and
+ * then restores those files, so that the next daemon sees nothing of the clean shutdown. A file
+ * that the shutdown creates is not removed.
  */
 export async function kill(): Promise<void> {
   const files = readdirSync('.', { recursive: true, encoding: 'utf8' });
@@ -164,7 +187,8 @@ export async function reload(config: string): Promise<void> {
 }
 
 /**
- * The exit code and output of the current `dmio` command. Several commands can run concurrently.
+ * The exit code and output of the `dmio` command on whose behalf the calling code runs. They are
+ * stored per asynchronous context, so that several commands can run concurrently.
  */
 const currentCommand = new AsyncLocalStorage<{ code: number; stdout: string; stderr: string }>();
 
@@ -226,7 +250,8 @@ export async function expectRefused(
 }
 
 /**
- * Creates the mirror `data` on the new files `a.img` and `b.img`, and waits until it is in sync.
+ * Creates the 16 MiB mirror `data`, with 64 KiB regions, on the new files `a.img` and `b.img`, and
+ * waits until it is in sync. `extraArgs` are further options of `dmio create`.
  */
 export async function create(...extraArgs: readonly string[]): Promise<void> {
   await ok('create data --mirror a.img b.img --size 16M --region-size 64K', ...extraArgs);
@@ -239,6 +264,7 @@ export async function startMirror(...extraArgs: readonly string[]): Promise<void
   await create(...extraArgs);
 }
 
+/** Waits until the device is in sync, and fails the test after 60 s. */
 export async function waitForSync(name = 'data'): Promise<void> {
   await ok(`wait ${name} --in-sync --timeout 60`);
 }
@@ -255,10 +281,17 @@ export async function legStates(name = 'data'): Promise<readonly string[]> {
   return legs.map(({ leg, state }) => `${leg.replace(`${testDir}/`, '')} ${state}`);
 }
 
+/**
+ * Runs `dmio leg re-add` on the mirror `data`, expects success, and returns the command's JSON
+ * report.
+ */
 export async function reAddLeg(leg: string, ...extraArgs: readonly string[]): Promise<LegReport> {
   return JSON.parse(await ok('leg re-add data', leg, ...extraArgs, '--json')) as LegReport;
 }
 
+/**
+ * Runs `dmio examine`, expects success, and returns the description of the leg's on-disk metadata.
+ */
 export async function examine(
   leg: string,
   ...extraArgs: readonly string[]
@@ -267,8 +300,9 @@ export async function examine(
 }
 
 /**
- * Polls until `condition` is true. Between checks it runs a `dmio wait` of 20 ms on the device
- * `name`, for an event number that is never reached.
+ * Polls until `condition` is true. As the pause between checks, it runs `dmio wait` on the device
+ * `name` for an event counter value that is never reached, so that the command times out after 20
+ * ms.
  */
 export function waitUntil(
   condition: () => boolean | Promise<boolean>,
@@ -291,8 +325,9 @@ export async function expectIo(name: string, ...commands: readonly string[]): Pr
 }
 
 /**
- * Runs I/O commands like `expectIo`, and returns one line for each command that failed. The line
- * ends with the NBD error number, or with `other bytes` if a read returned the wrong data.
+ * Runs I/O commands in the syntax of `expectIo` one after another on a new connection, and then
+ * waits until the daemon has noticed the disconnect. Returns one line for each command that failed.
+ * The line ends with the NBD error number, or with `other bytes` if a read returned the wrong data.
  */
 export async function runIo(
   name: string,
@@ -314,13 +349,20 @@ export async function runIo(
   return errors;
 }
 
-/** Returns the number of client connections of a device, or 0 if the device no longer exists. */
+/**
+ * Returns the number of client connections of a device, or 0 if `dmio status` fails, for example
+ * because the device no longer exists.
+ */
 async function countConnections(name: string): Promise<number> {
   const { code, stdout } = await dmio('status', name, '--json');
   return code === 0 ? ((JSON.parse(stdout) as StatusReport).devices[0]?.connections ?? 0) : 0;
 }
 
-/** Runs one command. Returns 0, an NBD error number, or a text if a read returned wrong data. */
+/**
+ * Runs one I/O command. Returns 0, an NBD error number, or `other bytes` if a read returned wrong
+ * data.
+ * @throws Error if the command's syntax is not supported.
+ */
 async function runIoCommand(client: RawClient, command: string): Promise<number | string> {
   if (command === 'flush') return sendRequest(client, { type: COMMAND.FLUSH });
   const [, verb, byte, offsetText = '', size = ''] =
@@ -341,6 +383,10 @@ async function runIoCommand(client: RawClient, command: string): Promise<number 
   return 0;
 }
 
+/**
+ * Sends one request, waits for the reply header, and returns its NBD error number. The caller must
+ * read the data of a READ.
+ */
 async function sendRequest(
   client: RawClient,
   fields: RequestFields,
@@ -370,20 +416,21 @@ export function overwrite(file: string, offset: number, text: string): void {
 /** Returns the data area of a leg file, without the metadata that follows it. */
 export const readLegData = (leg: string, bytes = DEVICE_BYTES): Buffer => readFileStart(leg, bytes);
 
-/** Expects the data areas of the leg files to be identical. */
+/** Expects the first DEVICE_BYTES of the leg files to be identical. */
 export function expectEqualData(...legs: readonly string[]): void {
   const [first, ...others] = legs.map((leg) => readLegData(leg));
   for (const other of others) expect(first?.equals(other)).toBe(true);
 }
 
 /**
- * Makes every write of the device's record in the state directory fail, by creating a directory at
- * the path of the record's temporary file. Returns that path. Removing the directory ends the
- * fault.
+ * Makes every write of the device's record fail. The record is the JSON file in the state directory
+ * from which the daemon restarts the device. The daemon writes it through a temporary file, so this
+ * function creates a directory at the path of that file. Returns that path. Removing the directory
+ * ends the fault.
  */
 export async function blockRecordWrites(name: string): Promise<string> {
   const blockerPath = `state/devices/${name}.json.tmp`;
-  // The daemon may be writing the temporary file at this moment.
+  // Wait if the path exists, because the daemon may be writing the temporary file at this moment.
   await pollUntil(() => {
     if (existsSync(blockerPath)) return false;
     mkdirSync(blockerPath);

@@ -10,7 +10,10 @@ import {
   type ScrubStatus,
 } from '../../../core/control/status.ts';
 
-/** Returns the status of an in-sync leg, with `overrides` applied. */
+/**
+ * Returns the status of an in-sync leg, with `overrides` applied. Legs 0, 1 and 2 have the paths
+ * /srv/a.img, /srv/b.img and /srv/c.img.
+ */
 export function makeLegStatus(index: number, overrides: Partial<LegStatus> = {}): LegStatus {
   return {
     index,
@@ -32,7 +35,10 @@ export function makeLegStatus(index: number, overrides: Partial<LegStatus> = {})
   };
 }
 
-/** Returns the status of a healthy mirror with two legs, with `overrides` applied. */
+/**
+ * Returns the status of `data`, a healthy 1 GiB mirror with two legs and no clients, with
+ * `overrides` applied.
+ */
 export function makeDeviceStatus(overrides: Partial<DeviceStatus> = {}): DeviceStatus {
   return {
     name: 'data',

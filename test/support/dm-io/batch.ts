@@ -1,7 +1,11 @@
 // The driver of the randomized dm-io test. dm-io splits a request for one or more regions (sector
 // ranges on devices) into bios. A batch runs several random requests ("cases", see cases.ts)
 // concurrently on fake disks, often with a very small bio pool, and then checks the outcome against
-// model.ts.
+// the reference model in model.ts.
+//
+// A case uses one of three APIs: DmIoServices (the "services", modeled on the kernel's dm_io_sync
+// and dm_io_async, which hide the request object), `dmIo`, or `client.submit`. The "log" is the
+// scheduler's list of all bios that the disks have received.
 import { Prng } from '../../../core/base/prng.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { Loop } from '../../../core/block/loop.ts';
@@ -27,7 +31,10 @@ export function runBatch(seed: number): number {
   return batch.cases.length;
 }
 
-/** DmIoServices with a given bio pool size, so that requests have to wait for free bios. */
+/**
+ * DmIoServices with a given bio pool size, so that requests have to wait for free bios. The pool
+ * starts with `reserve` bios and may grow to `limit`.
+ */
 class SmallPoolServices extends DmIoServices {
   private readonly poolSize: readonly [reserve: number, limit: number];
 
@@ -47,10 +54,13 @@ class Batch {
   private readonly scheduler: DiskScheduler;
   private readonly client: DmIoClient;
   private readonly services: DmIoServices;
+  /** The case that each logged bio belongs to. An entry is added when its case completes. */
   private readonly entryOwners = new Map<BioLogEntry, DmIoCase>();
   private startedCount = 0;
+  /** A copy of each disk's content from before the first case. */
   private readonly initialContents;
 
+  /** Draws the disks (1 to 8, or 64), 4 to MAX_CASES cases, and the size of the bio pools. */
   constructor(prng: Prng) {
     this.prng = prng;
     this.scheduler = new DiskScheduler(prng);
@@ -64,7 +74,11 @@ class Batch {
     this.services = new SmallPoolServices(reserve, limit);
   }
 
-  /** Starts all cases in random bursts, completes their I/O, and checks the results. */
+  /**
+   * Starts all cases in random bursts, and completes their I/O.
+   * @throws Error if dm-io has not released all of its resources afterward, or if a result differs
+   *   from the model.
+   */
   run(): void {
     this.services.get(1, this.scheduler.loop);
     while (this.startedCount < this.cases.length) {
@@ -92,8 +106,10 @@ class Batch {
   }
 
   /**
-   * Records the result of a case. Sometimes starts the next case from within the completion
-   * callback. `isInsideCall` is true if the call that submitted the case has not returned yet.
+   * Records the result of a case and assigns the logged bios to it. Sometimes starts the next case
+   * from within the completion callback, if that case is asynchronous. `isInsideCall` is true if
+   * the call that submitted the case has not returned yet. For an asynchronous case that is a bug,
+   * which the model reports later.
    */
   private onCaseComplete(testCase: DmIoCase, request: DmIoRequest, isInsideCall: boolean): void {
     testCase.completionCount += 1;
@@ -105,7 +121,10 @@ class Batch {
     if (this.scheduler.loop.isRunning && this.prng.ratio(1, 2)) this.startNext(false);
   }
 
-  /** Submits a case through the DmIoServices method that matches its mode and memory type. */
+  /**
+   * Submits a case through the DmIoServices method that matches its mode (synchronous or
+   * asynchronous) and memory type. A synchronous case has completed on return.
+   */
   private startService(testCase: DmIoCase): void {
     const { regions, memory } = testCase;
     const { services } = this;
@@ -128,6 +147,10 @@ class Batch {
     isInsideCall = false;
   }
 
+  /**
+   * Records the result of a synchronous DmIoServices call in its case, and assigns the logged bios
+   * to the case.
+   */
   private recordSyncResult(testCase: DmIoCase, result: DmIoSyncResult): void {
     testCase.completionCount += 1;
     testCase.ret = result.ret;
@@ -136,7 +159,10 @@ class Batch {
     assignLogEntries(this.scheduler, this.entryOwners, testCase);
   }
 
-  /** Submits a case with an explicit request object, through `dmIo` or `client.submit`. */
+  /**
+   * Submits a case with an explicit request object, through `dmIo` or `client.submit`. A
+   * synchronous case has completed on return.
+   */
   private startRequest(testCase: DmIoCase): void {
     const request = makeRequest(testCase);
     markExplicitRequest(request);
@@ -163,6 +189,10 @@ class Batch {
   }
 }
 
+/**
+ * Returns a request with the case's operation, flags and memory. The caller adds the regions, the
+ * client and the completion callback.
+ */
 function makeRequest({ op, flags, memory }: DmIoCase): DmIoCall {
   const request = new DmIoCall();
   request.op = op;

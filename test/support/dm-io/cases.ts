@@ -19,7 +19,8 @@ type Api = 'services' | 'dmIo' | 'submit';
 
 /**
  * The memory of one request. All segments lie in `backing`, separated by guard bytes, so that one
- * comparison detects any stray write.
+ * comparison detects any stray write. `shape` says which field the request uses: `list` for
+ * `pages`, `vecs` for `vecs`, `data` for `vm`, and none for an operation without data.
  */
 interface CaseMemory {
   readonly shape: 'none' | 'pages' | 'vecs' | 'vm';
@@ -35,6 +36,10 @@ interface CaseMemory {
   readonly offset: number;
 }
 
+/**
+ * A range of `count` sectors on one disk. `memorySector` is the sector of the request's memory at
+ * which the region's data starts, and defaults to 0.
+ */
 export interface TestRegion {
   readonly device: FakeDisk;
   readonly sector: number;
@@ -51,12 +56,19 @@ export interface DmIoCase {
   readonly memory: CaseMemory;
   // The remaining fields record the outcome. batch.ts and model.ts fill them in.
   completionCount: number;
+  /**
+   * True if an asynchronous request completed before the submitting call returned, which is a bug.
+   */
   completedInline: boolean;
+  /** The return value of the submitting call: 0 or a negative errno. */
   ret: number;
+  /** Bit i is set if region i failed. `errnos[i]` then holds the error. */
   errorBits: bigint;
   errnos: readonly number[];
   request: DmIoRequest | null;
+  /** The length of the scheduler's list of submitted bios when the case started. */
   logStart: number;
+  /** The bios that dm-io submitted for this case. */
   entries: BioLogEntry[];
 }
 
@@ -65,7 +77,9 @@ interface MutablePage {
   next: MutablePage | null;
 }
 
+/** The maximum size of a disk. */
 const DISK_SECTORS = 64;
+/** Fixed pseudorandom bytes from which the content of disks and buffers is copied. */
 const RANDOM_POOL = makeRandomPool(1 << 20);
 const disks: FakeDisk[] = [];
 
@@ -76,6 +90,7 @@ function makeRandomPool(bytes: number): Uint8Array {
   return new Uint8Array(words.buffer);
 }
 
+/** Returns a view, not a copy, of `bytes` bytes at a random position in RANDOM_POOL. */
 function randomSlice(prng: Prng, bytes: number): Uint8Array {
   const start = prng.below(RANDOM_POOL.length - bytes);
   return RANDOM_POOL.subarray(start, start + bytes);
@@ -124,6 +139,10 @@ export function makeDisks(
   return disks.slice(0, count);
 }
 
+/**
+ * Adds one to three faults to the disk. Each makes one type of operation fail on a random range of
+ * sectors.
+ */
 function addFaults(prng: Prng, disk: FakeDisk): void {
   const ops = [REQ_OP.READ, REQ_OP.WRITE, REQ_OP.WRITE, REQ_OP.FLUSH, REQ_OP.DISCARD] as const;
   for (let faults = prng.between(1, 3); faults > 0; faults -= 1) {
@@ -134,7 +153,10 @@ function addFaults(prng: Prng, disk: FakeDisk): void {
   }
 }
 
-/** Returns a random request for regions on the disks in `candidates`. */
+/**
+ * Returns a case with a random API, operation, flags and memory, for regions on the disks in
+ * `candidates`. The outcome fields are still empty.
+ */
 export function makeCase(prng: Prng, candidates: readonly FakeDisk[]): DmIoCase {
   const api = prng.pick<Api>(['services', 'services', 'dmIo', 'submit']);
   const op = api === 'services' || prng.ratio(3, 5) ? prng.pick(DATA_OPS) : prng.pick(OTHER_OPS);
@@ -163,6 +185,7 @@ export function makeCase(prng: Prng, candidates: readonly FakeDisk[]): DmIoCase 
 const DATA_OPS = [REQ_OP.READ, REQ_OP.WRITE, REQ_OP.WRITE] as const;
 const OTHER_OPS = [REQ_OP.FLUSH, REQ_OP.DISCARD, REQ_OP.WRITE_ZEROES] as const;
 
+/** Returns a random combination of PREFLUSH, FUA, SYNC and NOUNMAP. */
 function makeFlags(prng: Prng): number {
   let flags: number = REQ_FLAG.NONE;
   if (prng.ratio(1, 3)) flags |= REQ_FLAG.PREFLUSH;
@@ -172,7 +195,10 @@ function makeFlags(prng: Prng): number {
   return flags;
 }
 
-/** Returns 0 to 64. A read occasionally gets several regions, which dm-io must reject. */
+/**
+ * Returns a number of regions from 0 to 64. A read usually gets one. Occasionally a read gets
+ * several, which dm-io must reject, but never through `client.submit`, which skips validation.
+ */
 function pickRegionCount(prng: Prng, op: ReqOp, api: Api): number {
   const roll = prng.below(100);
   if (roll < 2) return 0;
@@ -184,8 +210,9 @@ function pickRegionCount(prng: Prng, op: ReqOp, api: Api): number {
 }
 
 /**
- * Returns random regions. Usually all of them map to the start of the memory, but sometimes they
- * map to consecutive or to random parts of it.
+ * Returns random regions on consecutive disks of `candidates`, wrapping around if necessary.
+ * Usually the data of every region starts at the beginning of the request's memory. Sometimes the
+ * regions use consecutive parts of the memory instead, or start at random sectors of it.
  */
 function makeRegions(
   prng: Prng,
@@ -206,6 +233,10 @@ function makeRegions(
   return regions;
 }
 
+/**
+ * Returns a random region of at most `maxSectors`, aligned to the disk's logical block size. The
+ * region may be empty or end one block past the end of the disk.
+ */
 function makeRegion(prng: Prng, device: FakeDisk, maxSectors: number): TestRegion {
   const blockSectors = device.limits.logicalBlockSize / SECTOR_SIZE;
   const blocks = device.sectors / blockSectors;
@@ -233,6 +264,10 @@ const NO_MEMORY: CaseMemory = {
   offset: 0,
 };
 
+/**
+ * Returns memory of a random type, with random content, that provides at least `neededSectors`
+ * sectors.
+ */
 function makeMemory(prng: Prng, op: ReqOp, neededSectors: number, api: Api): CaseMemory {
   const shape = prng.pick(['pages', 'vecs', 'vm'] as const);
   if (shape === 'pages') return makePages(prng, op, neededSectors);
@@ -273,7 +308,8 @@ function makeBacking(prng: Prng, sectors: number): { backing: Uint8Array; pieces
 }
 
 /**
- * Returns memory as a page list. The list of a write is sometimes circular, so its data repeats.
+ * Returns memory as a page list whose data may start in the middle of the first page. The list of a
+ * write is sometimes circular, so its data repeats.
  */
 function makePages(prng: Prng, op: ReqOp, neededSectors: number): CaseMemory {
   const isCyclic = op === REQ_OP.WRITE && prng.ratio(1, 6);

@@ -1,6 +1,7 @@
-// Fake disks for dm-io tests. The disks fail on configured sector ranges and reject any bio that
-// exceeds their queue limits. A shared scheduler completes the bios in a reproducible order and
-// logs each of them.
+// Fake disks for tests of dm-io, which splits a request for several regions (sector ranges on
+// devices) into bios. The disks fail on configured sector ranges, and throw on any bio that exceeds
+// their queue limits. A shared scheduler completes the bios in a reproducible order and logs each
+// of them. Completion callbacks are queued on a Loop, and run only when the loop is run.
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Prng } from '../../../core/base/prng.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
@@ -47,11 +48,13 @@ interface PendingBio {
 
 /**
  * Holds the in-flight bios of all disks, and completes them in random order, or in submission order
- * if `prng` is null. A synchronous request that blocks on the loop also completes bios.
+ * if `prng` is null. Bios complete in `completeOne` and `drain`, and while a synchronous dm-io
+ * request waits for its result.
  */
 export class DiskScheduler {
   readonly loop: Loop;
   readonly prng: Prng | null;
+  /** One entry for every bio submitted so far, in submission order. */
   readonly log: BioLogEntry[] = [];
   /** A logical clock that advances at every submission and completion. */
   clock = 0;
@@ -66,6 +69,7 @@ export class DiskScheduler {
     return this.pending.length;
   }
 
+  /** Logs the bio and holds it as in flight. The bio's I/O is not performed yet. */
   enqueue(bio: Bio, disk: FakeDisk): void {
     const { request = null } = bio as Bio & { request?: DmIoRequest | null };
     this.clock += 1;
@@ -142,12 +146,21 @@ export class FakeDisk implements BlockDevice {
     return this;
   }
 
+  /**
+   * Passes the bio to the scheduler, which executes it later.
+   * @throws Error if the bio is malformed or exceeds the queue limits.
+   */
   submit(bio: Bio): void {
     this.checkLimits(bio);
     this.scheduler.enqueue(bio, this);
   }
 
-  /** Performs the bio's I/O, and records the result in the bio and in its log entry. */
+  /**
+   * Performs the bio's I/O, and records the result in the bio and in its log entry. The bio fails
+   * if it hits a fault or is invalid for this disk, for example out of range. A failed write still
+   * stores the sectors before the fault, and a failed read fills its buffer with 0xee. A successful
+   * DISCARD or WRITE_ZEROES zeroes the range.
+   */
   execute(bio: Bio, entry: BioLogEntry): void {
     const validationError = bioError(this, bio);
     const fault = validationError === 0 ? this.findFirstFault(bio) : undefined;
@@ -206,8 +219,8 @@ export class FakeDisk implements BlockDevice {
   }
 
   /**
-   * Throws if the bio is malformed or exceeds the disk's queue limits. dm-io must never send such a
-   * bio.
+   * Throws if the bio is malformed, exceeds the disk's queue limits, or has the PREFLUSH flag,
+   * which dm-io must turn into a separate FLUSH. dm-io must never send such a bio.
    */
   private checkLimits(bio: Bio): void {
     const { logicalBlockSize, maxSectors, maxSegments } = this.limits;

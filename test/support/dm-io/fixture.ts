@@ -1,4 +1,5 @@
-// The fixture and data builders for the unit tests of dm-io.
+// The fixture and data builders for the unit tests of dm-io, which splits a request for one or more
+// regions (sector ranges on devices) into bios.
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import type { PageList } from '../../../core/dm-io/memory.ts';
@@ -9,7 +10,11 @@ import { FakeDisk, DiskScheduler } from './fake-disk.ts';
 
 export const SECTOR = 512;
 
-/** The dm-io services on fake disks that complete their bios in submission order. */
+/**
+ * An instance of DmIoServices, the API modeled on the kernel's dm_io_sync and dm_io_async, with
+ * fake disks that complete their bios in submission order. Asynchronous requests progress only when
+ * the test drives `scheduler`.
+ */
 export class DmIoFixture {
   readonly scheduler = new DiskScheduler();
   /** The constructor reserves the smallest possible bio pool for these services. */
@@ -19,6 +24,7 @@ export class DmIoFixture {
     this.services.get(1, this.scheduler.loop);
   }
 
+  /** Returns `count` new zeroed disks named disk0, disk1 and so on. */
   createDisks(count: number, sectors = 16): FakeDisk[] {
     return Array.from(
       { length: count },
@@ -30,7 +36,10 @@ export class DmIoFixture {
     return new FakeDisk(this.scheduler, sectors, {}, 'disk0');
   }
 
-  /** Creates a request for `dmIo`. The request is synchronous unless the test assigns an owner. */
+  /**
+   * Creates a request for `dmIo`, with a new dm-io client of its own. The request is synchronous
+   * unless the test assigns `owner`, the receiver of the completion callback.
+   */
   createRequest(op: DmIoCall['op'], flags: number, data?: Uint8Array): DmIoCall {
     const call = new DmIoCall();
     call.op = op;

@@ -1,9 +1,11 @@
 // The reference model of the randomized dm-io test (batch.ts). A "case" is one request, and a
 // region is a range of sectors on one disk. The model derives each case's expected result from its
-// regions and the disks' faults, and compares that result with the recorded outcome and the log of
-// bios. The model is independent of how dm-io queues and counts bios.
+// regions and the disks' faults, and compares that result with the recorded outcome and with the
+// log, the list of all bios that the fake disks received. The model is independent of how dm-io
+// queues and counts bios.
 //
-// Labels such as R6 in the messages refer to the numbered rules in core/dm-io/README.md.
+// All checks throw ModelError. Labels such as R6 in the messages refer to the numbered rules in
+// core/dm-io/README.md.
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { hasData, REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import type { DmIoCase, TestRegion } from './cases.ts';
@@ -14,6 +16,7 @@ import {
   type BioLogEntry,
 } from './fake-disk.ts';
 
+/** -EIO, the return value of a failed dm-io call. */
 const EIO_RETURN = -5;
 
 class ModelError extends Error {
@@ -30,8 +33,9 @@ export function copyDisks(disks: readonly FakeDisk[]): Map<FakeDisk, Uint8Array>
 }
 
 /**
- * Assigns the logged bios of a case's request to that case, and checks that they have all
- * completed. Call this when the case completes, because dm-io reuses the request object afterward.
+ * Finds the logged bios of a case's request, checks that they have all completed, and records them
+ * in `testCase.entries` and `entryOwners`. Call this when the case completes, because dm-io reuses
+ * the request object afterward.
  */
 export function assignLogEntries(
   scheduler: DiskScheduler,
@@ -42,8 +46,8 @@ export function assignLogEntries(
     const entry = scheduler.log[i] as BioLogEntry;
     if (entryOwners.has(entry)) continue;
     if (testCase.request === null) {
-      // A synchronous service call does not expose its request object. Its bios are those that have
-      // the SYNC flag and do not belong to a request that the test created.
+      // A synchronous call of DmIoServices does not expose its request object. Its bios are those
+      // that have the SYNC flag and do not belong to a request that the test created.
       const { request, flags } = entry;
       if ((flags & REQ_FLAG.SYNC) === 0 || request === null || explicitRequests.has(request))
         continue;
@@ -59,14 +63,18 @@ export function assignLogEntries(
 
 const explicitRequests = new WeakSet<object>();
 
-/** Marks a request as created by the test, so that its bios are not assigned to a service call. */
+/**
+ * Marks a request object as created by the test, so that `assignLogEntries` does not attribute its
+ * bios to a synchronous call of DmIoServices, whose request object is unknown.
+ */
 export function markExplicitRequest(request: object): void {
   explicitRequests.add(request);
 }
 
 /**
- * Checks the outcome of every case, and the final content of all buffers and disks. `bytes` holds
- * the disks' initial content and is modified.
+ * Checks the outcome of every case, and that every logged bio belongs to a case and has completed.
+ * Then checks the final content of all disks, and of the buffers of all cases that submitted a bio.
+ * `bytes` holds the disks' initial content and is modified.
  * @throws ModelError that describes the first difference.
  */
 export function checkBatch(
@@ -101,7 +109,9 @@ function isMultiRegionRead(testCase: DmIoCase): boolean {
 }
 
 /**
- * Checks one case's number of completions, error bits, per-region errnos, return value and bios.
+ * Checks that a case completed exactly once, and not inside the submitting call if it is
+ * asynchronous. Also checks its error bits, per-region errnos, return value and bios. A read of
+ * several regions must instead return -EIO without any I/O. `name` is the prefix of error messages.
  */
 function checkOutcome(testCase: DmIoCase, name: string): void {
   assertModel(
@@ -145,11 +155,16 @@ function checkOutcome(testCase: DmIoCase, name: string): void {
   checkPhases(testCase, name);
 }
 
+/** Returns whether the case is a FLUSH or has the PREFLUSH flag. */
 function hasFlush(testCase: DmIoCase): boolean {
   return testCase.op === REQ_OP.FLUSH || (testCase.flags & REQ_FLAG.PREFLUSH) !== 0;
 }
 
-/** Returns the errnos that the region may report. An empty result means that it must succeed. */
+/**
+ * Returns the errnos that the region may report. An empty result means that the region must
+ * succeed. If the request includes a flush that must fail, only the errnos of that flush are
+ * returned, because no data is sent then.
+ */
 function expectedErrnos(
   testCase: DmIoCase,
   { device, sector, count }: TestRegion,
@@ -161,8 +176,9 @@ function expectedErrnos(
 
 /**
  * Checks that a region received one flush if the request asked for it, and that the data bios cover
- * the region exactly once, in order. A failed flush must suppress the data bios. Unless the memory
- * is segmented, the number of bios must also be minimal.
+ * the region exactly once, in order. There must be no data bios if the flush failed or the disk
+ * does not support the operation. Unless the memory is a page list or an array of BioVecs, the
+ * number of bios must also be minimal.
  */
 function checkRegionEntries(
   testCase: DmIoCase,
@@ -214,8 +230,9 @@ function maxBioSectors({ op }: DmIoCase, { limits }: FakeDisk): number {
 }
 
 /**
- * Checks the flags of every bio, and that no data bio was submitted before the last flush
- * completed.
+ * Checks that no data bio was submitted before the request's last flush completed, and checks the
+ * flags of every bio. A data bio has the request's flags without PREFLUSH, and a flush keeps only
+ * SYNC. All bios of a synchronous request have SYNC.
  */
 function checkPhases(testCase: DmIoCase, name: string): void {
   const sync = testCase.isSync ? REQ_FLAG.SYNC : 0;
@@ -234,7 +251,7 @@ function checkPhases(testCase: DmIoCase, name: string): void {
 
 /**
  * Applies the logged bios, in completion order, to the disk copies in `bytes`. Returns the expected
- * content of each case's memory.
+ * memory content of each case that submitted a bio.
  */
 function replay(
   scheduler: DiskScheduler,
@@ -258,7 +275,11 @@ function replay(
   return memories;
 }
 
-/** Applies one bio to the expected memory and disk content. A failed read must zero its memory. */
+/**
+ * Applies one bio to the expected memory and disk content. A failed read must zero its memory, and
+ * a failed write stores only the sectors that were transferred. A successful DISCARD or
+ * WRITE_ZEROES zeroes the range on the disk.
+ */
 function applyEntry(
   entry: BioLogEntry,
   testCase: DmIoCase,

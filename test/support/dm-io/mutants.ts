@@ -1,6 +1,10 @@
 // Bugs ("mutants") that a test injects into dm-io one at a time, by patching its methods, to prove
-// that the model in model.ts detects each of them. Without this test, a model that checks nothing
-// would be indistinguishable from correct code.
+// that the reference model in model.ts detects each of them. Without this test, a model that checks
+// nothing would pass unnoticed.
+//
+// dm-io splits a request for up to 64 regions (sector ranges on devices) into bios, and reports one
+// error bit per region. A bio's `tag` is the index of its region. An injector is a function that
+// installs a bug.
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import { DmIoMemory } from '../../../core/dm-io/memory.ts';
@@ -11,8 +15,9 @@ import { patchMethod } from '../../sim/mutants/inject.ts';
 type CompletedBio = Parameters<DmIoClient['onBioCompleted']>[0];
 
 interface DmIoMutant {
+  /** Installs the bug, which stays until the test calls `restorePatches`. */
   readonly inject: () => void;
-  /** Matches the error with which the model must report this bug. */
+  /** Matches the error with which the model or the fake disk must report this bug. */
   readonly expectedError: RegExp;
 }
 
@@ -45,6 +50,7 @@ const beforeCompletion = (bug: (bio: CompletedBio, request: DmIoRequest) => void
 
 type FillArgs = Parameters<DmIoMemory['fill']>;
 
+/** The bugs, each under a description of what the patched dm-io does wrong. */
 export const DM_IO_MUTANTS: Readonly<Record<string, DmIoMutant>> = {
   'also sets the error bit of the next region': {
     inject: beforeCompletion((bio, request) => {

@@ -4,6 +4,7 @@ import type { Clock, Timer } from '../../../core/base/ports.ts';
 
 interface PendingTimer {
   readonly atMs: number;
+  /** The callback, or null once the timer has fired or was canceled. */
   fire: (() => void) | null;
 }
 
@@ -21,6 +22,7 @@ export class ManualClock implements Clock {
     return this.pending.filter(({ fire }) => fire !== null).length;
   }
 
+  /** Starts a one-shot timer. The timer fires only during `advance`, even if `delayMs` is 0. */
   after(delayMs: number, fire: () => void): Timer {
     const timer: PendingTimer = { atMs: this.now + delayMs, fire };
     this.pending.push(timer);
@@ -39,7 +41,11 @@ export class ManualClock implements Clock {
     this.now += ms;
   }
 
-  /** Moves the time forward by `ms` and fires the timers that become due, earliest first. */
+  /**
+   * Moves the time forward by `ms` and fires the timers that become due, earliest first, including
+   * timers that the callbacks start. Each callback sees the clock at its due time, or at the
+   * current time if it was already overdue.
+   */
   advance(ms: number): void {
     const endMs = this.now + ms;
     for (;;) {

@@ -23,9 +23,11 @@ const STOPPED_CLOCK: Clock = {
 };
 
 export interface MappedDeviceOptions {
+  /** The queue through which the devices deliver I/O completions. */
   readonly loop: Loop;
   /** The device that each path in the table refers to. */
   readonly devices: Readonly<Record<string, BlockDevice>>;
+  /** The target types that the table may use. Defaults to the built-in types. */
   readonly types?: readonly TargetType[];
   readonly pools?: MappedDevicePools;
   /** Required if a target starts a timer. */

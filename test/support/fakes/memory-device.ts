@@ -1,5 +1,7 @@
 /*
- * An in-memory block device with fault injection, which unit tests use as a leg or as an export.
+ * An in-memory block device with fault injection, which unit tests use as a mirror leg or as the
+ * device behind an NBD export. Completion callbacks are queued on a Loop, and a "turn" is one run
+ * of that loop.
  */
 
 import type { Prng } from '../../../core/base/prng.ts';
@@ -50,7 +52,7 @@ export class MemoryDevice implements BlockDevice {
   readonly bytes: Uint8Array;
   /** The number of submitted bios that the device has not completed yet. */
   inFlight = 0;
-  /** If a test assigns an array, every submitted bio is appended to the array. */
+  /** If a test assigns an array, the fields of every submitted bio are appended to the array. */
   recorded: RecordedBio[] | undefined;
   /** Called in `submit` for each valid bio. Returns the errno to fail the bio with, or 0. */
   fault: (bio: Bio) => number = () => 0;
@@ -72,6 +74,11 @@ export class MemoryDevice implements BlockDevice {
     this.maxDelayTurns = options.maxDelayTurns ?? 0;
   }
 
+  /**
+   * Accepts a bio and decides at once whether it fails, because it is invalid or because `fault`
+   * says so. The bio is then stalled, delayed or executed immediately. Its callback never runs
+   * inside this call.
+   */
   submit(bio: Bio): void {
     this.inFlight += 1;
     this.recorded?.push({ op: bio.op, flags: bio.flags, sector: bio.sector, sectors: bio.sectors });
@@ -97,7 +104,8 @@ export class MemoryDevice implements BlockDevice {
   }
 
   /**
-   * Completes the `count` oldest stalled bios. Without `count`, completes all and ends the stall.
+   * Executes the `count` oldest stalled bios and queues their completions, while the device stays
+   * stalled. Without `count`, executes all of them and ends the stall.
    */
   release(count = Infinity): void {
     const stalled = this.stalled ?? [];
@@ -111,13 +119,17 @@ export class MemoryDevice implements BlockDevice {
     this.release();
   }
 
+  /** Performs the bio's I/O unless the bio has failed, and queues its completion on the loop. */
   private finish(bio: Bio): void {
     if (bio.error === 0) this.transfer(bio);
     this.inFlight -= 1;
     this.loop.defer(bio);
   }
 
-  /** Applies a bio to the device's content, or copies the content into the buffers of a read. */
+  /**
+   * Applies a bio to the device's content, or copies the content into the buffers of a read. A
+   * FLUSH does nothing, and a DISCARD zeroes its range only if `limits.discardZeroes` is set.
+   */
   private transfer(bio: Bio): void {
     const start = sectorsToBytes(bio.sector);
     const end = start + sectorsToBytes(bio.sectors);
@@ -141,13 +153,17 @@ export class MemoryDevice implements BlockDevice {
     if (offset !== end) throw new Error('a bio has less memory than sectors');
   }
 
+  /** Schedules `runTurn` for the next run of the loop, unless it is already scheduled. */
   private startTicking(): void {
     if (this.ticking) return;
     this.ticking = true;
     this.loop.defer(this.tick);
   }
 
-  /** Completes the delayed bios that are due, in random order, and counts down the others. */
+  /**
+   * Completes the delayed bios that are due, in random order, and counts down the others. Schedules
+   * itself again while delayed bios remain.
+   */
   private runTurn(): void {
     this.ticking = false;
     const due = this.pending.filter(({ turns }) => turns === 0);

@@ -1,6 +1,7 @@
 /*
- * Helpers that build a real MirrorDevice on fake legs and submit requests to it. The mirror stores
- * no metadata and runs on the legs' loop, which the test drives.
+ * Helpers that build a real MirrorDevice (RAID 1) on fake legs and submit requests to it. The
+ * mirror stores no metadata. It shares the legs' loop, the queue of I/O completions, which runs
+ * only when the test or `submitToMirror` runs it.
  */
 
 import { SILENT_LOG, type Clock } from '../../../core/base/ports.ts';
@@ -33,8 +34,9 @@ export function makeLegOptions(
 }
 
 /**
- * Creates a mirror with one leg per device, but does not start it. By default, all legs are in
- * sync, no superblocks are written, and reads use round-robin.
+ * Creates a mirror with one leg per device, but does not start it. By default, the mirror is as
+ * large as the first device and has regions of 64 sectors, all legs are in sync, no superblocks are
+ * written, timers never fire, and reads use round-robin.
  */
 export function createMirror(
   devices: readonly BlockDevice[],
@@ -66,6 +68,10 @@ interface RequestOptions {
    * The data buffer, in whole sectors. Defaults to one zeroed sector, or to no data for a FLUSH.
    */
   readonly bytes?: Uint8Array;
+  /**
+   * The client connection that sends the request. The mirror reports writeback errors per
+   * connection.
+   */
   readonly issuer?: IoOrigin;
 }
 
@@ -76,7 +82,10 @@ export interface RequestResult {
   readonly bytes: Uint8Array;
 }
 
-/** Submits one request to the mirror and runs the loop until the loop is idle. */
+/**
+ * Submits one request to the mirror and runs the loop until the loop is idle. The request may still
+ * be in flight on return, for example if a leg is stalled.
+ */
 export function submitToMirror(
   mirror: MirrorDevice,
   op: ReqOp,

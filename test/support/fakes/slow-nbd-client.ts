@@ -15,8 +15,9 @@ export interface SlowNbdClient {
 }
 
 /**
- * Puts the fake program first on PATH. The program "connects" /dev/nbd`index` by writing `pid` to
- * the device's pid file in the fake sysfs below `root`.
+ * Writes the fake program to `root`/bin and puts that directory first on this process's PATH. When
+ * run, the program "connects" /dev/nbd`index` by writing `pid` to `root`/sys/block/nbd`index`/pid,
+ * in a fake sysfs whose directories the caller must have created.
  */
 export function installSlowNbdClient(root: string, index: number, pid: number): SlowNbdClient {
   const originalPath = process.env['PATH'];

@@ -9,6 +9,7 @@ interface CertificateOptions {
    * The subject alternative names in OpenSSL's syntax, for example `DNS:localhost,IP:127.0.0.1`.
    */
   readonly hosts?: string;
+  /** The validity period, two days by default. */
   readonly days?: number;
 }
 
@@ -20,6 +21,10 @@ interface CertificateOptions {
 export class TestCa {
   readonly dir: string;
 
+  /**
+   * Creates `dir`, and generates the authority's key and a self-signed certificate that is valid
+   * for two days.
+   */
   constructor(dir: string) {
     this.dir = dir;
     mkdirSync(dir, { recursive: true });
@@ -31,7 +36,8 @@ export class TestCa {
 
   /**
    * Issues a key and a certificate into the subdirectory `name`, and returns that directory's path.
-   * A negative `days` produces a certificate that expired that many days ago.
+   * `subject` is a name such as `/CN=localhost`. By default, the certificate is valid for localhost
+   * and 127.0.0.1. A negative `days` produces a certificate that expired that many days ago.
    */
   issue(
     name: string,
@@ -62,8 +68,8 @@ export class TestCa {
   }
 
   /**
-   * Writes a revocation list for the certificates in `dirs`, which `issue` returned. Returns its
-   * path.
+   * Uses `tool` to write a list that revokes the certificates in `dirs`, which are directories
+   * returned by `issue`. Returns the path of the list. Each call overwrites the same file.
    */
   createCrl(tool: 'openssl' | 'certtool', dirs: readonly string[]): string {
     const file = join(this.dir, 'list.pem');
@@ -105,6 +111,7 @@ export class TestCa {
     if (result.code !== 0) throw new Error(`certtool: ${result.stderr}`);
   }
 
+  /** Runs openssl in the authority's directory, and throws if it fails. */
   private openssl(...args: readonly string[]): void {
     const result = runSync(this.dir, 'openssl', ...args);
     if (result.code !== 0) throw new Error(`openssl ${args[0] ?? ''}: ${result.stderr}`);

@@ -60,12 +60,19 @@ export class FakeExportDirectory implements ExportDirectory<NegotiableExport> {
   }
 }
 
+/**
+ * The client side of one handshake. The server's replies are available as soon as `send` returns.
+ */
 export class HandshakeClient {
   readonly handshake: ServerHandshake<NegotiableExport>;
   /** All bytes that the server has sent, including the greeting. */
   received: Uint8Array = new Uint8Array(0);
   private readOffset = SIZE.GREETING;
 
+  /**
+   * Starts a server handshake, which sends its greeting at once. `rules` is the server's access
+   * policy for this client.
+   */
   constructor(exports: ExportDirectory<NegotiableExport>, rules: ClientPolicy = ALLOW_ALL_POLICY) {
     const write = (bytes: Uint8Array): void => {
       this.received = concatBytes(this.received, bytes);
@@ -79,8 +86,9 @@ export class HandshakeClient {
   }
 
   /**
-   * Returns the option replies since the last call, for example `GO ERR_UNKNOWN text`. The payload
-   * is shown as text for errors and in hexadecimal otherwise.
+   * Returns the option replies since the last call, each as the option, the reply type and the
+   * payload, for example `GO ERR_UNKNOWN text`. The payload is shown as text for errors and in
+   * hexadecimal otherwise. Fails the test if the server sent anything else after its greeting.
    */
   replies(): string[] {
     const replies: string[] = [];

@@ -8,13 +8,17 @@ import type { ListenAddress } from '../../../daemon/net/address.ts';
 import { encodeClientFlags, encodeInfoData, encodeOption } from './messages.ts';
 import { readSimpleReply, SimpleReplyHeader } from './simple-reply.ts';
 
-/** A connection from which the test reads exact numbers of bytes. */
+/**
+ * A connection from which the test reads exact numbers of bytes. Socket errors are ignored, and
+ * appear only as a closed connection. Only one read may be pending at a time.
+ */
 export class RawClient {
   readonly socket: Socket;
   /** Resolves when either side has closed the connection. */
   readonly closed: Promise<unknown>;
   /**
-   * Received bytes that the test has not read yet. They are joined only when a read can complete.
+   * Received bytes that the test has not read yet. The chunks are concatenated only when a read can
+   * complete, so that a large reply is not copied repeatedly.
    */
   private chunks: Buffer[] = [];
   private unreadBytes = 0;
@@ -32,7 +36,10 @@ export class RawClient {
     socket.on('close', () => this.wake());
   }
 
-  /** Connects without starting the handshake. */
+  /**
+   * Connects without starting the handshake.
+   * @throws Error if the connection fails, or if `address` is an inherited descriptor.
+   */
   static async connect(address: ListenAddress): Promise<RawClient> {
     if (address.kind === 'fd') throw new Error('a descriptor cannot be connected to');
     const socket =
@@ -86,7 +93,10 @@ export class RawClient {
     return received.subarray(0, count);
   }
 
-  /** Reads the header of a simple reply. The caller must read any data that follows. */
+  /**
+   * Reads the header of a simple reply. The caller must read any data that follows.
+   * @throws Error if the magic number is wrong or the connection closes first.
+   */
   async readReply(): Promise<SimpleReplyHeader> {
     const bytes = await this.read(16);
     const header = new SimpleReplyHeader();

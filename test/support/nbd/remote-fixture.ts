@@ -2,8 +2,10 @@
 // The test acts as the server: it takes the requests that the device sent, and feeds replies back.
 //
 // A link is one connection of the device, and a slot is the index of a link. To fence a link means
-// to make sure that the server can no longer execute its requests. Before using a new link, the
-// device verifies with READs that the server still has the expected content.
+// to make sure that the server can no longer execute its requests. The device asks its connector,
+// which this fixture fakes, to connect and to fence links. Before using a new link, the device
+// verifies with READs that the server still has the expected content. For that purpose the device
+// keeps fingerprints, which are hashes of a few sector ranges.
 import type { Timer } from '../../../core/base/ports.ts';
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { Bio } from '../../../core/block/bio.ts';
@@ -33,9 +35,11 @@ export const DEFAULT_SERVER_INFO: ServerInfo = {
 /** The transport of one link. It appends all outgoing bytes to `sent` immediately. */
 export class FakeTransport implements LinkTransport, SegmentSink {
   readonly link: RemoteLink;
+  /** The bytes that the device has sent and the test has not taken yet. */
   sent: number[] = [];
   isAbandoned = false;
   private readonly content: Uint8Array;
+  /** The data of each WRITE that the test has taken, for `reply` to apply. */
   private readonly payloads = new Map<RequestHeader, Uint8Array>();
 
   /** `content` is the server's data. `reply` applies each successful write to it. */
@@ -45,23 +49,32 @@ export class FakeTransport implements LinkTransport, SegmentSink {
     link.attach(this);
   }
 
+  /**
+   * Called by the link when it has data to send. Despite the name, this fake moves the data to
+   * `sent` at once.
+   */
   sendSoon(): void {
     this.link.onSent(this.link.gather(this));
   }
 
+  /** Appends outgoing bytes to `sent`. Always returns true, because the fake is never full. */
   addSegment(page: Uint8Array, offset: number, length: number): boolean {
     for (let i = 0; i < length; i += 1) this.sent.push(page[offset + i] ?? 0);
     return true;
   }
 
+  /**
+   * Called by the link when it gives up the connection. Sets `isAbandoned`, and confirms at once
+   * that the transport no longer accesses the requests' buffers.
+   */
   abandon(): void {
     this.isAbandoned = true;
     this.link.onReleased();
   }
 
   /**
-   * Removes the requests from `sent` and returns their headers. The first `from` bytes stay in
-   * `sent`.
+   * Removes the requests from `sent` and returns their headers. The first `from` bytes are skipped
+   * and stay in `sent`. The data of each WRITE is kept for `reply`.
    */
   takeRequests(from = 0): readonly RequestHeader[] {
     const bytes = Uint8Array.from(this.sent.splice(from));
@@ -91,6 +104,7 @@ export class FakeTransport implements LinkTransport, SegmentSink {
     return first;
   }
 
+  /** Takes all requests and returns the first two. Throws if there are fewer. */
   takeTwoRequests(): readonly [RequestHeader, RequestHeader] {
     const [first, second] = this.takeRequests();
     if (first === undefined || second === undefined) throw new Error('fewer than two were sent');
@@ -102,7 +116,11 @@ export class FakeTransport implements LinkTransport, SegmentSink {
     for (const part of parts) this.link.consume(part, 0, part.length);
   }
 
-  /** Answers a request with a simple reply, followed by `data`. */
+  /**
+   * Answers a request with a simple reply, followed by `data`. If `error` is 0, a WRITE or
+   * WRITE_ZEROES is first applied to the server's data. The data of a READ must come from the
+   * caller.
+   */
   reply(request: RequestHeader, error = 0, data: Uint8Array = new Uint8Array(0)): void {
     const { offset, lengthBytes, type } = request;
     if (error === 0 && type === COMMAND.WRITE)
@@ -122,10 +140,11 @@ export class RemoteFixture {
   readonly content: Uint8Array;
   readonly loop = createManualLoop();
   readonly device: RemoteDevice;
+  /** The transport of the most recent link in each slot. */
   readonly transports: (FakeTransport | undefined)[] = [];
   /**
-   * The device's calls to its connector that the test has not completed yet: `connect 0`, `fence
-   * 1`.
+   * The device's calls to its connector, such as `connect 0` or `fence 1`, where the number is the
+   * slot. An entry is removed when the test answers it with `connect` or `fenced`.
    */
   hostCalls: string[] = [];
   /** The reason (`why`) of each error that the device logged. */
@@ -137,6 +156,7 @@ export class RemoteFixture {
    * Creates the device and connects all of its links.
    * @param ackInitialFlush Whether to answer the FLUSH that the device sends on its first link.
    * @param fill Initializes the server's data.
+   * @param savedFingerprints Fingerprints from an earlier device that used the same export.
    */
   constructor(
     serverInfo: Partial<ServerInfo> = {},
@@ -217,6 +237,10 @@ export class RemoteFixture {
     this.device.onFenced(slot);
   }
 
+  /**
+   * Returns the transport of the most recent link in `slot`. Throws if the slot was never
+   * connected.
+   */
   transport(slot = 0): FakeTransport {
     const transport = this.transports[slot];
     if (transport === undefined) throw new Error(`no link ${slot}`);
@@ -224,8 +248,8 @@ export class RemoteFixture {
   }
 
   /**
-   * Submits a bio whose buffer is filled with `byte`. The result's `errno` is undefined until
-   * completion.
+   * Submits a bio whose buffer is filled with `byte`, without running the loop. The result's
+   * `errno` is undefined until the bio has completed and `run` has delivered the completion.
    */
   submit(
     op: ReqOp,
@@ -246,13 +270,15 @@ export class RemoteFixture {
     return state;
   }
 
+  /** Delivers all queued bio completions. */
   run(): void {
     runUntilIdle(this.loop);
   }
 
   /**
-   * Fires all pending timers `times` times, and then runs the loop. Nine ticks exceed the request
-   * timeout.
+   * Fires all pending timers, regardless of their delay, and repeats that `times` times in total.
+   * Then delivers queued completions. The device divides its request timeout into eight timer
+   * ticks, so nine ticks make a request time out.
    */
   tick(times: number): void {
     for (let i = 0; i < times; i += 1) {
@@ -262,6 +288,7 @@ export class RemoteFixture {
     this.run();
   }
 
+  /** Registers a timer that fires at the next `tick`. */
   private after(fire: () => void): Timer {
     const timer = { fire };
     this.timers.push(timer);

@@ -51,7 +51,8 @@ export interface ParsedReply {
 }
 
 /**
- * Returns how many data bytes follow a simple reply, because the reply's header does not say so.
+ * Returns how many data bytes follow the successful simple reply with this cookie, because the
+ * reply's header does not say so.
  */
 export type DataLengthLookup = (cookie: number) => number;
 
@@ -103,7 +104,10 @@ export class ReplyReader {
     this.replies.push({ ...last, data: concatBytes(last.data, data) });
   }
 
-  /** Returns whether `buffer` has this many bytes, and records the number for `feed`. */
+  /**
+   * Returns whether `buffer` holds at least `bytes` bytes. Also stores the number in `neededBytes`,
+   * so that `feed` does not try to parse again before that many have arrived.
+   */
   private hasBytes(bytes: number): boolean {
     this.neededBytes = bytes;
     return this.buffer.length >= bytes;
@@ -119,6 +123,11 @@ export class ReplyReader {
     return isSimple ? this.parseSimpleReply(view) : this.parseChunk(view);
   }
 
+  /**
+   * Moves a simple reply and its data from `buffer` to `replies`. Returns false if more bytes are
+   * needed.
+   * @throws Error if the reply carries data although structured replies were negotiated.
+   */
   private parseSimpleReply(view: DataView): boolean {
     const header = new SimpleReplyHeader();
     if (!readSimpleReply(view, 0, header)) throw new Error('a bad reply magic');
@@ -135,6 +144,11 @@ export class ReplyReader {
     return true;
   }
 
+  /**
+   * Removes one chunk from `buffer` and stores it under its cookie. A chunk with the DONE flag
+   * completes the reply, which is added to `replies`. Returns false if more bytes are needed.
+   * @throws Error if the magic number is wrong or only simple replies were negotiated.
+   */
   private parseChunk(view: DataView): boolean {
     if (this.style === REPLY_STYLE.SIMPLE) throw new Error('a bad reply magic');
     const headerBytes = chunkHeaderBytes(this.style);
@@ -166,7 +180,11 @@ export function joinCookie({ cookieHigh, cookieLow }: Cookie): number {
   return cookieHigh * 2 ** 32 + cookieLow;
 }
 
-/** Combines all chunks of one reply. */
+/**
+ * Combines all chunks of one reply. Data and holes are concatenated in the order of the chunks,
+ * ignoring their offsets. Of several error chunks, the last one determines the error.
+ * @throws Error if a chunk has an unknown type.
+ */
 function assembleReply(
   cookie: number,
   chunks: readonly ParsedChunk[],

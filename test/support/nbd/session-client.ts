@@ -13,9 +13,9 @@ import { ReplyReader, type ParsedReply } from './reply-reader.ts';
 import { concatBytes } from '../util/hex.ts';
 
 /**
- * Acts as both the client and the stream of a session, with no socket. Sent bytes are queued until the
- * session accepts them. Replies are collected in the next run of the loop, unless `isReading` is
- * false.
+ * Acts as both the client and the transport (SessionStream) of a session, with no socket. Sent
+ * bytes are queued until the session accepts them. Replies are collected in the next run of the
+ * loop, the device's queue of I/O completions, unless `isReading` is false.
  */
 export class SessionClient implements SessionStream {
   readonly session: Session;
@@ -34,8 +34,8 @@ export class SessionClient implements SessionStream {
   private backlog: Uint8Array[] = [];
   private isFeeding = false;
   /**
-   * The payload length of the current reply, from the session, because a simple reply has no
-   * length.
+   * The payload length of the reply being parsed. The value comes from the session's reply queue,
+   * because the header of a simple reply has no length.
    */
   private payloadBytes = 0;
   private readonly reader: ReplyReader;
@@ -49,12 +49,17 @@ export class SessionClient implements SessionStream {
     this.replies = this.reader.replies;
   }
 
+  /** Queues bytes for the session, and immediately delivers as many as the session accepts. */
   send(bytes: Uint8Array): void {
     if (bytes.length > 0) this.backlog.push(bytes);
     this.feed();
   }
 
-  /** Collects all queued replies, including those queued while `isReading` was false. */
+  /**
+   * Parses all replies that the session has queued into `replies`, even if `isReading` is false,
+   * and tells the session that they were sent.
+   * @throws Error if a reply is incomplete or malformed.
+   */
   takeReplies(): void {
     const { replies } = this.session;
     const count = replies.length;
@@ -72,12 +77,19 @@ export class SessionClient implements SessionStream {
     this.session.onRepliesSent(count);
   }
 
+  /**
+   * Called by the session when it has queued replies. Schedules `takeReplies`, unless `isReading`
+   * is false.
+   */
   onRepliesReady(): void {
     if (!this.isReading) return;
     // Defer, because a real stream never sends from within this callback either.
     this.session.target.device.loop.defer({ complete: () => this.takeReplies() });
   }
 
+  /**
+   * Called by the session when it accepts input again. Delivers the bytes that are still queued.
+   */
   onInputResumed(): void {
     this.feed();
   }
@@ -101,8 +113,9 @@ export class SessionClient implements SessionStream {
   }
 
   /**
-   * Passes header bytes to the session, or copies payload into the arena. Returns the bytes
-   * consumed.
+   * Passes bytes to the session's parser or, if the session is waiting for a request's payload,
+   * copies them directly into the arena. Returns the number of bytes consumed, which is 0 if the
+   * session accepts no input.
    */
   private deliver(chunk: Uint8Array): number {
     const wanted = this.session.payloadWanted;

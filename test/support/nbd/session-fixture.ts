@@ -1,6 +1,7 @@
 /*
- * The fixture for unit tests of NBD sessions (connections after the handshake). It needs no
- * sockets, and makes progress only when the test calls `run`.
+ * The fixture for unit tests of NBD sessions (the server's side of connections after the
+ * handshake). It needs no sockets. I/O completions are queued on a loop, and are delivered only
+ * when the test calls `run`.
  */
 
 import { Arena, SPARE_SLOT_BYTES } from '../../../core/block/arena.ts';
@@ -13,10 +14,16 @@ import { MemoryDevice, type MemoryDeviceOptions } from '../fakes/memory-device.t
 import { SessionClient } from './session-client.ts';
 
 export interface SessionFixtureOptions {
+  /** Options of the memory device, which has 1 MiB by default. */
   readonly device?: Partial<Omit<MemoryDeviceOptions, 'loop'>>;
+  /** Options of the NBD export, which is named `disk` by default. */
   readonly target?: Partial<Omit<ExportOptions, 'device'>>;
+  /** The size of the arena, the memory for request payloads. Defaults to 4 MiB. */
   readonly arenaBytes?: number;
-  /** The number of spare buffer slots that the arena has in addition to `arenaBytes`. */
+  /**
+   * The number of spare 128 KiB buffers in addition to `arenaBytes`, which let connections make
+   * progress while stalled clients hold the rest of the arena. Defaults to 0.
+   */
   readonly spares?: number;
 }
 
@@ -38,10 +45,15 @@ export class SessionFixture {
     this.arena = new Arena(bytes, this.loop, arenaBytes, spares);
   }
 
+  /**
+   * Returns a client with a new session on the export, as if a handshake had produced `negotiated`.
+   * The default is a writable connection with simple replies.
+   */
   connect(negotiated: NegotiatedOptions = DEFAULT_NEGOTIATED): SessionClient {
     return new SessionClient(this.target, this.arena, negotiated);
   }
 
+  /** Delivers queued completions and replies until none is left. */
   run(): void {
     runUntilIdle(this.loop);
   }

@@ -1,5 +1,5 @@
-// Decodes the 16-byte header of an NBD simple reply for tests. The product uses ReplyFramer
-// instead, which also handles headers that arrive in pieces.
+// Decodes the 16-byte header of an NBD simple reply for tests. dmiod's own NBD client uses
+// ReplyFramer instead, which also handles headers that arrive in pieces.
 import { SIMPLE_REPLY_MAGIC } from '../../../core/nbd/proto.ts';
 
 /** The NBD error number and the two 32-bit halves of the request's cookie. */

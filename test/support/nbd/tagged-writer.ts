@@ -1,8 +1,10 @@
-// Detects lost writes across daemon crashes and leg failures. The device is divided into slots.
-// Each write fills one slot with a unique 32-bit number, its tag. Tag 0 stands for zeros.
+// Detects lost writes across daemon crashes and leg failures. The device is divided into slots of
+// SLOT_BYTES. Each write fills one slot with copies of a unique 32-bit number, its tag. Tag 0
+// stands for zeros.
 //
 // The oracle tracks which tags each slot may contain: the tag of the last acknowledged write, and
-// the tags of later writes that failed or were never answered. Any other content is a violation.
+// the tags of later writes that failed or were never answered. Such a write may be torn, so a slot
+// may contain a mixture of its allowed tags. Any other content is a violation.
 import type { Prng } from '../../../core/base/prng.ts';
 import { COMMAND, COMMAND_FLAG } from '../../../core/nbd/proto.ts';
 import { encodeRequest } from './messages.ts';
@@ -45,17 +47,22 @@ export class WriteOracle {
     return this.lastTag;
   }
 
+  /**
+   * Adds `tag` to the slot's allowed tags, because a write that has been sent may reach the device.
+   */
   onIssued(slot: number, tag: number): void {
     this.allowedTags[slot]?.add(tag);
   }
 
+  /** Makes `tag` the only allowed tag of the slot. */
   onAcknowledged(slot: number, tag: number): void {
     this.allowedTags[slot] = new Set([tag]);
   }
 
   /**
-   * Records an image of the device that a client has read. If a slot held one of several allowed
-   * tags, only that tag remains allowed, because later reads must return the same data.
+   * Records an image of the device that a client has read. If a slot is entirely filled with one of
+   * its allowed tags, only that tag remains allowed, because later reads must return the same data.
+   * The allowed tags of all other slots stay unchanged.
    */
   observe(image: Buffer): void {
     for (let slot = 0; slot < this.slotCount; slot += 1) {
@@ -84,6 +91,7 @@ export class WriteOracle {
 
 /** An NBD client that writes to random slots until `stop` is called or the connection closes. */
 export class TaggedWriter {
+  /** The number of successful writes. */
   acknowledged = 0;
   /** The number of error replies for each NBD error number. */
   readonly errors = new Map<number, number>();
@@ -134,6 +142,10 @@ export class TaggedWriter {
     this.client.socket.destroy();
   }
 
+  /**
+   * Keeps QUEUE_DEPTH writes in flight until `stop` is called, and then waits for the remaining
+   * replies. Ends silently if the connection closes or a reply is invalid.
+   */
   private async run(): Promise<void> {
     for (let i = 0; i < QUEUE_DEPTH; i += 1) this.sendOne();
     while (this.inFlight.size > 0) {
@@ -141,13 +153,16 @@ export class TaggedWriter {
         const { error, cookieLow } = await this.client.readReply();
         this.onReply(cookieLow, error);
       } catch {
-        return; // The connection has closed.
+        return; // The connection has closed, or the reply was invalid.
       }
       if (!this.isStopping) this.sendOne();
     }
   }
 
-  /** Sends a WRITE, or sometimes a WRITE_ZEROES, to a random slot that is not busy. */
+  /**
+   * Sends a WRITE, or sometimes a WRITE_ZEROES, to a random slot that is not busy, occasionally
+   * with FUA. Marks the slot as busy and reports the tag to the oracle.
+   */
   private sendOne(): void {
     let slot = this.prng.below(this.oracle.slotCount);
     while (this.oracle.busySlots.has(slot)) slot = this.prng.below(this.oracle.slotCount);
@@ -169,6 +184,11 @@ export class TaggedWriter {
     );
   }
 
+  /**
+   * Releases the slot of the answered write. Counts an error in `errors`, or counts a success and
+   * reports it to the oracle.
+   * @throws Error if no write in flight has this cookie.
+   */
   private onReply(cookie: number, error: number): void {
     const pending = this.inFlight.get(cookie);
     if (pending === undefined)
@@ -184,6 +204,7 @@ export class TaggedWriter {
   }
 }
 
+/** Returns the content of a slot that holds `tag`. */
 function makePayload(tag: number): Uint8Array {
   const bytes = Buffer.alloc(SLOT_BYTES);
   for (let offset = 0; offset < SLOT_BYTES; offset += 4) bytes.writeUInt32LE(tag, offset);

@@ -7,7 +7,10 @@ import { getStreamFds } from '../../../daemon/net/socket-handoff.ts';
 import type { TlsAttempt, TlsTerminator } from '../../../daemon/tls/terminator.ts';
 
 interface TlsTestClient {
-  /** The client's TCP socket, without TLS. It stays half-open until the test closes it. */
+  /**
+   * The client's TCP socket, without TLS. When the server closes its side, the socket stays open
+   * until the test closes it.
+   */
   readonly socket: Socket;
   /** The terminator's handshake attempt for this connection. */
   readonly attempt: TlsAttempt;
@@ -17,8 +20,11 @@ type ConnectTlsClient = (terminator: TlsTerminator, timeoutMs: number) => Promis
 
 /**
  * Registers hooks that run the listener during the test file and close the terminators afterward.
- * Call this at the top level of the file. Returns a function that connects a new client to a
- * terminator.
+ * Call this at the top level of the file.
+ *
+ * Returns a function that opens a TCP connection to the listener and hands the accepted socket to a
+ * terminator, which then waits up to `timeoutMs` for the TLS handshake. The test performs the
+ * client's side of the handshake.
  */
 export function useTlsListener(terminators: readonly TlsTerminator[]): ConnectTlsClient {
   const listener = createServer({ pauseOnConnect: true });

@@ -1,7 +1,7 @@
 /**
- * Tests the maintainer scripts of the Debian package in a temporary root directory. dpkg and
- * Debian's helper programs are real. systemctl is a fake that logs its arguments and tracks each
- * running unit with a marker file.
+ * A fixture for testing the maintainer scripts of the Debian package in a temporary root directory.
+ * dpkg and Debian's helper programs are real. systemctl is a fake that logs its arguments and
+ * tracks each running unit with a marker file.
  */
 import {
   chmodSync,
@@ -45,6 +45,10 @@ export class DpkgSandbox {
   readonly root: string;
   private readonly toolsDir: string;
 
+  /**
+   * Creates the dpkg database, a boot ID and /run/systemd/system below `root`, so that the scripts
+   * see a running systemd. The fake systemctl goes into the sibling directory `ROOT.tools`.
+   */
   constructor(root: string) {
     this.root = root;
     this.toolsDir = `${root}.tools`;
@@ -61,6 +65,7 @@ export class DpkgSandbox {
     return join(this.root, path);
   }
 
+  /** Writes a file below the root directory, and creates its parent directories. */
   write(path: string, text: string): void {
     mkdirSync(dirname(this.path(path)), { recursive: true });
     writeFileSync(this.path(path), text);
@@ -78,6 +83,7 @@ export class DpkgSandbox {
       : '';
   }
 
+  /** Runs the fake systemctl, for example to mark a unit as running. */
   systemctl(...args: readonly string[]): void {
     this.runChecked('systemctl', ...args);
   }
@@ -118,11 +124,19 @@ export class DpkgSandbox {
     return this.dpkg('--install', file);
   }
 
+  /**
+   * Runs dpkg on the root directory. The maintainer scripts run without chroot, and the test need
+   * not be root.
+   */
   dpkg(...args: readonly string[]): RunResult {
     const forceArgs = ['--force-script-chrootless', '--force-not-root'];
     return this.runChecked('dpkg', `--root=${this.root}`, ...forceArgs, ...args);
   }
 
+  /**
+   * Runs a command with DPKG_ROOT set and the fake systemctl first on PATH. Throws unless the exit
+   * code is 0.
+   */
   private runChecked(...command: readonly string[]): RunResult {
     const path = `PATH=${this.toolsDir}:/usr/sbin:/usr/bin:/sbin:/bin`;
     const result = runSync(this.root, 'env', path, `DPKG_ROOT=${this.root}`, ...command);

@@ -1,6 +1,6 @@
 // Legs that fail while a real daemon uses them. A faulty leg is an nbdkit export that nbdfuse
-// presents as a regular file. A small tmpfs provides a filesystem that fills up. All servers and
-// mounts are removed after each test.
+// presents as a regular file. `mountSmallTmpfs` provides a filesystem that fills up quickly.
+// Importing this module registers a hook that removes all servers and mounts after each test.
 import { spawnSync } from 'node:child_process';
 import { existsSync, mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
@@ -29,9 +29,10 @@ afterEach(() => {
 });
 
 /**
- * Returns the nbdkit arguments for an export on which `operation` fails while the file `trigger`
- * exists. Flush errors use the eval plugin, because the error filter in Debian 12 cannot fail a
- * flush.
+ * Returns the nbdkit arguments for an export on which `operation` fails with EIO while the file
+ * `trigger` exists. For read and write errors, the data is kept in memory and `file` is unused. For
+ * flush errors, the eval plugin stores the data in `file`, because the error filter in Debian 12
+ * cannot fail a flush.
  */
 function buildNbdkitArgs(
   operation: string,
@@ -59,8 +60,9 @@ function buildNbdkitArgs(
 }
 
 /**
- * Creates a leg in `dir` on which `operation` can be made to fail. The file is 1 MiB larger than
- * `sizeMib`, to leave space for the mirror's metadata.
+ * Creates a leg in `dir` on which `operation` can be made to fail, and waits until the leg is
+ * mounted. The leg starts without a fault. The file is 1 MiB larger than `sizeMib`, to leave space
+ * for the mirror's metadata.
  */
 export async function createFaultyLeg(
   dir: string,
@@ -89,7 +91,8 @@ export async function createFaultyLeg(
     timeoutMs: 60_000,
     intervalMs: 20,
   });
-  // Thaw nbdfuse before the unmount. The kill fails harmlessly if nbdfuse has already exited.
+  // Cleanups run in reverse order, so this one resumes a frozen nbdfuse before the unmount. The
+  // kill fails harmlessly if nbdfuse has already exited.
   cleanups.push(() => spawnSync('sh', ['-c', `kill -CONT $(cat ${fusePid})`]));
   return {
     path: fuse,

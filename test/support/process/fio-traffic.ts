@@ -3,13 +3,17 @@
 import { runAsync } from './run.ts';
 
 export interface FioTraffic {
-  /** Waits for the current fio run to finish, and returns the exit codes of all runs. */
+  /**
+   * Starts no further fio run, waits for the current one to finish, and returns the exit codes of
+   * all runs. Null means that the run was killed by a signal.
+   */
   stop(): Promise<readonly (number | null)[]>;
 }
 
 /**
- * Repeats two-second fio runs of random 4 KiB reads and writes on the export `uri`, until a run
- * fails or `stop` is called. `extraArgs` are further fio options, such as the offset and size.
+ * Repeats two-second fio runs of random 4 KiB reads and writes with CRC verification on the NBD
+ * export `uri`, until a run fails or `stop` is called. `dir` is fio's working directory.
+ * `extraArgs` are further fio options, such as the offset and size.
  */
 export function startFioTraffic(
   dir: string,

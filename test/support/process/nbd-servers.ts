@@ -30,7 +30,8 @@ export class ServerProcess {
   }
 
   /**
-   * Starts the program and waits until it accepts connections.
+   * Removes any old socket file, starts the program with its output discarded, and waits until it
+   * accepts connections.
    * @throws Error if the program exits first or the wait times out.
    */
   async start(): Promise<this> {
@@ -66,7 +67,7 @@ export class ServerProcess {
     else this.child?.kill(signal);
   }
 
-  /** Kills the server, if it is running, and waits for its exit. */
+  /** Kills the server with SIGKILL, if it is running or paused, and waits for its exit. */
   async kill(): Promise<void> {
     const { child } = this;
     if (child === undefined || child.exitCode !== null || child.signalCode !== null) return;
@@ -93,6 +94,10 @@ export interface FileServer {
 
 type FileServerFactory = (dir: string, file: string) => Promise<FileServer>;
 
+/**
+ * Returns a function that exports a file with nbdkit's file plugin. `options` come before the
+ * plugin's name on the command line, and `parameters` come after the file.
+ */
 function nbdkitFactory(
   options: readonly string[] = [],
   parameters: readonly string[] = [],
@@ -114,6 +119,7 @@ const qemuNbdArgv = (
 
 /**
  * Functions that export a file, one for each server and configuration that dmiod is tested against.
+ * Each starts its server and keeps sockets and keys in `dir`. The caller must stop the server.
  */
 export const FILE_SERVERS: Readonly<Record<string, FileServerFactory>> = {
   nbdkit: nbdkitFactory(),
@@ -150,7 +156,11 @@ export const FILE_SERVERS: Readonly<Record<string, FileServerFactory>> = {
     ]),
 };
 
-/** Starts a server on a Unix socket. A nonempty `query` holds the TLS parameters of the URI. */
+/**
+ * Starts a server on the Unix socket `NAME.sock` in `dir`. `argv` builds the command line from the
+ * socket's path. A nonempty `query` holds the URI's TLS parameters, starting with `&`, and selects
+ * the scheme `nbds`. `user` is the URI's user name, including the `@`.
+ */
 async function serveOnSocket(
   dir: string,
   name: string,
@@ -168,8 +178,9 @@ async function serveOnSocket(
 }
 
 /**
- * Starts nbd-server on a free port. The server daemonizes and is tracked by its PID file, because
- * its foreground mode (-d) exits after one connection.
+ * Starts nbd-server on a free loopback port, with `file` as the export `data`. `features` are the
+ * boolean options to enable in its configuration, such as `flush`. The server daemonizes and is
+ * tracked by its PID file, because its foreground mode (-d) exits after one connection.
  */
 async function startNbdServer(
   dir: string,
@@ -209,8 +220,8 @@ async function startNbdServer(
 }
 
 /**
- * Creates a sparse file of zeros. An existing file keeps its inode, so open descriptors see the
- * zeros.
+ * Creates a sparse file of zeros. An existing file loses its content but keeps its inode, so open
+ * descriptors see the zeros.
  */
 export function createSparseFile(file: string, sizeBytes: number): void {
   writeFileSync(file, '', { flag: 'a' });
@@ -218,6 +229,10 @@ export function createSparseFile(file: string, sizeBytes: number): void {
   truncateSync(file, sizeBytes);
 }
 
+/**
+ * Returns whether a connection to the Unix socket path or loopback TCP port succeeds. The
+ * connection is closed at once.
+ */
 function isListening(endpoint: string | number): Promise<boolean> {
   return new Promise((done) => {
     const options =

@@ -14,6 +14,7 @@ function ip(...args: readonly string[]): void {
 }
 
 export interface RemoteHost {
+  /** The IP address of the remote host. */
   readonly address: string;
   /** Command prefixes that run a program on the daemon's host and on the remote host. */
   readonly localExec: readonly string[];
@@ -21,10 +22,14 @@ export interface RemoteHost {
   /** Takes the link down, so that both ends lose their carrier. */
   linkDown(): void;
   linkUp(): void;
+  /** Deletes both namespaces. */
   close(): void;
 }
 
-/** Creates both namespaces and the link. The caller must call `close` to delete them. */
+/**
+ * Creates both namespaces and the link. The caller must call `close` to delete them. The namespaces
+ * are named after the test's PID, so only one pair can exist per process.
+ */
 export function createRemoteHost(): RemoteHost {
   const [localNs, remoteNs] = [`dmiod-${process.pid}-local`, `dmiod-${process.pid}-remote`];
   ip('netns', 'add', localNs);

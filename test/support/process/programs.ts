@@ -5,7 +5,10 @@ import { runSync } from './run.ts';
 import type { RunResult } from './run.ts';
 import { DMIO, DMIOD, TestProcess } from './test-process.ts';
 
-/** The I/O engine that the current Jest project selects (see jest.config.js): `auto` or `node`. */
+/**
+ * The I/O engine that the current Jest project selects (see jest.config.js): `node` for Node's own
+ * I/O calls, or `auto` for io_uring where the kernel supports it.
+ */
 export const TEST_ENGINE = readTestEngine();
 const ENGINE_ARGS = ['--engine', TEST_ENGINE];
 
@@ -16,7 +19,10 @@ function readTestEngine(): string {
   return chosen;
 }
 
-/** Returns the engine that a test daemon reports, with `auto` resolved for this machine. */
+/**
+ * Returns the engine that a test daemon reports, `uring` or `node`. For `auto`, probes whether
+ * io_uring is usable on this machine.
+ */
 export function effectiveEngine(): string {
   if (TEST_ENGINE !== 'auto') return TEST_ENGINE;
   const { errno, missingFeature } = probeRing();
@@ -78,7 +84,7 @@ export async function startDaemon(
   return daemon.waitUntil(() => isReady(daemon));
 }
 
-/** Starts `dmio serve` and waits until it prints its address. */
+/** Starts `dmio serve` on TEST_ENGINE and waits until it prints its address. */
 export async function startServe(dir: string, ...args: readonly string[]): Promise<TestProcess> {
   const serve = startProgram(dir, DMIO, 'serve', ...args, ...ENGINE_ARGS);
   return serve.waitUntil(() => /^serving .* at .*\n/.test(serve.stdout));

@@ -8,7 +8,7 @@ export const isRoot = process.getuid?.() === 0;
 
 /**
  * Like `describe`, for tests that need root. For other users the body is replaced by one
- * placeholder test, whose title shows that the tests did not run.
+ * placeholder test that always passes, and whose title shows that the tests did not run.
  */
 export function describeAsRoot(name: string, body: () => void): void {
   describe(name, () => {

@@ -6,7 +6,7 @@ import { tmpdir } from 'node:os';
 /**
  * The environment of every child process. The system directories come first on PATH because
  * Debian's tools, such as nbdsh, need Debian's Python. NODE_OPTIONS is cleared because it holds
- * Jest's flags.
+ * Jest's flags. DMIO_CONTROL is removed so that `dmio` does not inherit the user's control socket.
  */
 export const CHILD_ENV = {
   ...process.env,
@@ -17,21 +17,25 @@ export const CHILD_ENV = {
 
 const SYNC_TIMEOUT_MS = 120_000;
 /**
- * This limit can be long because the event loop keeps running, so the caller's own timeout still
- * works.
+ * The time after which `runAsync` terminates a program. This limit can be long because the event
+ * loop keeps running, so the caller's own timeout still works.
  */
 const ASYNC_TIMEOUT_MS = 900_000;
 const MAX_OUTPUT_BYTES = 64 * 1024 * 1024;
 
 export interface RunResult {
-  /** The exit code, or null if a signal terminated the program. */
+  /**
+   * The exit code, or null if a signal terminated the program. Negative if `runAsync` could not
+   * start the program.
+   */
   readonly code: number | null;
   readonly stdout: string;
   readonly stderr: string;
 }
 
 /**
- * Runs a program in `dir` and blocks the event loop until the program exits.
+ * Runs a program in `dir` and blocks the event loop until the program exits. A nonzero exit code is
+ * returned, not thrown.
  * @throws Error if the program cannot start, times out or prints too much.
  */
 export function runSync(dir: string, command: string, ...args: readonly string[]): RunResult {
@@ -47,8 +51,9 @@ export function runSync(dir: string, command: string, ...args: readonly string[]
 }
 
 /**
- * Runs a program in `dir` without blocking the event loop, which a client of a server in the test
- * process requires. Never rejects: a failure to start is reported in `stderr`.
+ * Runs a program in `dir` without blocking the event loop. Use this if the program connects to a
+ * server inside the test process, which could not answer otherwise. Never rejects: a failure to
+ * start is reported in `stderr`, and a program that times out or prints too much is terminated.
  */
 export function runAsync(
   dir: string,

@@ -11,7 +11,10 @@ import { createTempDir } from '../util/temp-dir.ts';
 /** Only catches hangs, so it is generous enough for a busy machine. */
 const RETRY_TIMEOUT_MS = 60_000;
 
-/** Returns the first `bytes` bytes of a leg. This excludes the metadata at the end of the leg. */
+/**
+ * Returns the first `bytes` bytes of the leg file at the path `leg`, and fails the test if the file
+ * is smaller. Pass the mirror's size to get the data without the metadata that follows it.
+ */
 export function readLegData(leg: string, bytes: number): Buffer {
   const data = Buffer.alloc(bytes);
   const fd = openSync(leg, 'r');
@@ -20,7 +23,10 @@ export function readLegData(leg: string, bytes: number): Buffer {
   return data;
 }
 
-/** Create one instance per test file. The constructor registers a beforeEach hook. */
+/**
+ * Gives each test a new empty directory. Create one instance per test file, because the constructor
+ * registers a beforeEach hook. The test starts the daemon itself.
+ */
 export class Sandbox {
   /** The directory of the current test. */
   dir = '';
@@ -46,7 +52,11 @@ export class Sandbox {
     return result.stdout;
   }
 
-  /** Re-adds a leg as soon as the I/O from before its failure has completed. */
+  /**
+   * Runs `dmio leg re-add` on the mirror `name` and expects success. Retries for up to
+   * RETRY_TIMEOUT_MS while the daemon reports that the leg is not ready, for example because I/O
+   * from before the leg's failure is still in flight.
+   */
   reAddLeg(name: string, leg: string): void {
     const deadlineMs = performance.now() + RETRY_TIMEOUT_MS;
     let result;
@@ -65,7 +75,7 @@ export class Sandbox {
     return devices[0] as DeviceStatus;
   }
 
-  /** Returns the NBD URI of a device of the daemon in the current directory. */
+  /** Returns the NBD URI of the device `name` on the daemon in the current test's directory. */
   exportUri(name: string): string {
     return `nbd+unix:///${name}?socket=${this.dir}/nbd.sock`;
   }

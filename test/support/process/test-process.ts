@@ -47,7 +47,10 @@ export class TestProcess {
     return this.child.pid ?? 0;
   }
 
-  /** Sends the signal and returns the value of `exited`, or 'still running' after a timeout. */
+  /**
+   * Sends the signal, waits for the process to exit, and returns the value of `exited`. After
+   * STOP_TIMEOUT_MS, returns 'still running' and leaves the process alone.
+   */
   async stop(signal: NodeJS.Signals = 'SIGTERM'): Promise<number | string> {
     this.child.kill(signal);
     const timeout = sleep(STOP_TIMEOUT_MS, 'still running', { ref: false });
@@ -85,14 +88,21 @@ function spawnNode(dir: string, args: readonly string[], wrapper: readonly strin
   });
 }
 
-/** Sends SIGSTOP and busy-waits until all threads of the process have stopped. */
+/**
+ * Sends SIGSTOP and busy-waits, without a timeout, until all threads of the process have stopped.
+ */
 export function pauseProcess(pid: number): void {
   process.kill(pid, 'SIGSTOP');
-  // Signals are asynchronous, so a thread on another CPU could still answer one request. If that
-  // answer were "not supported", the client would remember it for all later requests.
+  // Signals are asynchronous, so without this wait a server thread on another CPU could still
+  // answer a request that the test expects to hang. If that answer were "not supported", the client
+  // would remember it and never send such a request to the paused server again.
   while (!isStopped(pid));
 }
 
+/**
+ * Returns whether every thread of the process is stopped (state T). A thread that exits during the
+ * check counts as stopped.
+ */
 function isStopped(pid: number): boolean {
   const states = readdirSync(`/proc/${pid}/task`).map((thread) => {
     try {

@@ -29,9 +29,9 @@ export function parseDocCommands(path: string, markdown: string): readonly DocCo
 }
 
 /**
- * Returns a shell script made of the code blocks in the section `## title`. Blocks without a type
- * are copied as commands, TOML blocks are appended to the daemon's configuration, and other blocks
- * are ignored.
+ * Returns a shell script made of the code blocks in the section `## title`. A block without a type
+ * is copied as commands. A TOML block becomes a command that appends its text to
+ * /etc/dmiod/dmiod.toml. Other blocks are ignored.
  * @throws Error if there is no such section.
  */
 export function sectionToScript(markdown: string, title: string): string {
@@ -46,11 +46,12 @@ export function sectionToScript(markdown: string, title: string): string {
     .join('');
 }
 
+/** The ASCII record separator, which marks the start of each command's output. */
 const SEPARATOR = '\u001e';
 
 /**
- * Returns a script that runs the commands in order, prints a separator before each, and exits with
- * 0.
+ * Returns a script that runs the commands in order and prints a line with SEPARATOR before each.
+ * The script continues after a failed command and exits with 0.
  */
 export function commandsToScript(commands: readonly DocCommand[]): string {
   return commands.map(({ text }) => `printf '${SEPARATOR}\\n'\n${text}\n`).join('') + 'true\n';
@@ -63,8 +64,8 @@ export function splitOutputs(actual: string): readonly (readonly string[])[] {
 }
 
 /**
- * Returns null if `actual` matches the documented output. Otherwise returns the command's location
- * and its actual output, from which the page can be corrected.
+ * Returns null if `actual` matches the documented output line by line. Otherwise returns the
+ * command's location, its text and its actual output, from which the page can be corrected.
  */
 export function diffOutput(command: DocCommand, actual: readonly string[]): string | null {
   const { location, text, output } = command;
@@ -73,6 +74,9 @@ export function diffOutput(command: DocCommand, actual: readonly string[]): stri
   return isMatch ? null : [`${location}: $ ${text}`, ...actual].join('\n');
 }
 
+/**
+ * Returns whether the whole line `actual` matches `expected`, in which "..." stands for any text.
+ */
 function matchesLine(expected: string, actual = ''): boolean {
   const parts = expected.split('...').map((part) => part.replace(/[\\^$.*+?()[\]{}|]/g, '\\$&'));
   return new RegExp(`^${parts.join('.*')}$`).test(actual);

@@ -1,6 +1,7 @@
 /*
- * Runs a DataPlane, the io_uring event loop that serves client sockets and legs, in the test's own
- * thread. The daemon runs each data plane in a worker thread.
+ * Runs a DataPlane, the io_uring event loop that serves client sockets and mirror legs, in the
+ * test's own thread. The daemon runs each data plane in a worker thread. A ring profile tunes the
+ * io_uring instance for local files or for remote NBD legs.
  */
 
 import { setImmediate as turn } from 'node:timers/promises';
@@ -13,13 +14,17 @@ import type { RingProfile } from '../../../daemon/uring/setup.ts';
 import { eventfd } from '../../../daemon/uring/syscall.ts';
 import { socketPair } from './socket-pair.ts';
 
-/** Creates a data plane that makes progress only when the test calls `poll`. */
+/**
+ * Creates a data plane, with 64 MiB of memory for request payloads, that makes progress only when
+ * the test calls `poll`.
+ */
 export function createDataPlane(maxConnections = 2, ringProfile: RingProfile = 'local'): DataPlane {
   return new DataPlane({ arenaBytes: 2 ** 26, maxConnections, ringProfile }, eventfd());
 }
 
 /**
- * Creates a data plane that is polled on every turn of Node's event loop until `stop` closes it.
+ * Creates a data plane for up to four connections, which is polled on every turn of Node's event
+ * loop until `stop` closes it.
  */
 export function startPollingPlane(ringProfile: RingProfile = 'local'): {
   readonly plane: DataPlane;
@@ -43,7 +48,11 @@ export function startPollingPlane(ringProfile: RingProfile = 'local'): {
   };
 }
 
-/** Returns a block device that accesses the open file `fd`, of size `bytes`, through the ring. */
+/**
+ * Returns a block device that accesses the open file `fd`, of size `bytes`, with buffered I/O
+ * through the data plane's io_uring. `syncFds` are additional open descriptors of the same file,
+ * which allow concurrent syncs.
+ */
 export function createUringFile(
   plane: DataPlane,
   fd: number,
@@ -55,8 +64,9 @@ export function createUringFile(
 }
 
 /**
- * Connects a client to the export over a socket pair, skipping the NBD handshake, and returns the
- * client's descriptor. `onClose` receives the reason when the data plane closes the connection.
+ * Connects a client to the export `target` over a socket pair, skipping the NBD handshake, and
+ * returns the client's descriptor. Fails the test if the data plane refuses the connection.
+ * `onClose` receives the reason when the data plane closes the connection.
  */
 export function connectClient(
   plane: DataPlane,
@@ -72,8 +82,8 @@ export function connectClient(
 type SqeArgs = Parameters<DataPlane['ring']['prepare']>;
 
 /**
- * Calls `intercept` for each submission queue entry (SQE) before the entry is prepared. If
- * `intercept` returns arguments, they replace the original ones.
+ * Patches the data plane's ring permanently, so that `intercept` is called before each submission
+ * queue entry (SQE) is prepared. If `intercept` returns arguments, they replace the original ones.
  */
 export function interceptRing(
   { ring }: DataPlane,

@@ -1,7 +1,8 @@
 /*
  * Opens a remote leg (an NBD export) the way the io_uring engine does, but within one thread. In
  * the daemon, the main thread connects and negotiates, and then hands each socket to a worker
- * thread, which performs the I/O.
+ * thread. The worker performs the I/O on its data plane, an io_uring event loop that makes progress
+ * only while it is polled.
  */
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
@@ -38,7 +39,12 @@ export async function openLegOnNewPlane(uri: string, readOnly: boolean): Promise
   };
 }
 
-/** Opens a remote leg on `plane`. Direct calls replace the messages between the two threads. */
+/**
+ * Opens a remote leg on `plane`, which the caller must keep polling. Direct calls replace the
+ * messages between the two threads. Resolves once the leg's initial FLUSH has completed. Closing
+ * the leg fails the test if requests are still in flight after DRAIN_TIMEOUT_MS, and leaves the
+ * plane open.
+ */
 export async function openLegOnPlane(
   plane: DataPlane,
   uri: string,
@@ -71,7 +77,8 @@ export async function openLegOnPlane(
   return {
     device: workerLeg.device,
     close: async () => {
-      // The leg may still be verifying its second connection.
+      // Requests of the leg itself may still be in flight, because the leg verifies each additional
+      // connection by reading from it.
       const deadlineMs = performance.now() + DRAIN_TIMEOUT_MS;
       await pollUntil(() => workerLeg.device.inFlight === 0 || performance.now() > deadlineMs, {
         intervalMs: 1,

@@ -1,6 +1,7 @@
 /*
- * Socket I/O for a test client that shares its thread with the data plane. The calls neither block
- * nor allocate, so they also suit tests that measure allocations.
+ * Socket I/O for a test client that shares its thread with the data plane, the server's io_uring
+ * event loop. The calls never block, because the server could not run meanwhile. They do not
+ * allocate either, so they also suit tests that measure allocations.
  */
 
 import type { ScratchBuffer } from '../../../daemon/uring/memory.ts';
@@ -19,6 +20,10 @@ export class SocketMessage {
   readonly bytes: Uint8Array;
   private readonly memory: ScratchBuffer;
 
+  /**
+   * Allocates a message with `length` data bytes in the data plane's memory, whose native address
+   * is known.
+   */
   constructor(plane: DataPlane, length: number) {
     this.memory = plane.memory.allocateScratch(80 + Math.ceil(length / 16) * 16);
     const { address, words } = this.memory;

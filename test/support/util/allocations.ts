@@ -1,5 +1,8 @@
 // Measures how many bytes a piece of code allocates on the JavaScript heap. The tests in test/perf
 // use this to check that the I/O path does not allocate per request.
+//
+// A step is one call of the code, and a round is a series of steps between two readings of the heap
+// size. An attempt consists of ROUNDS short rounds and ROUNDS long rounds.
 import { setFlagsFromString } from 'node:v8';
 import { runInNewContext } from 'node:vm';
 
@@ -26,13 +29,14 @@ export const NO_ALLOC_LIMIT_BYTES = 2;
 /**
  * Returns the number of bytes that one call of `step` allocates, after a warm-up.
  *
- * The result is the difference in heap growth between a long and a short round, which cancels the
- * fixed overhead. If V8's young generation (initially about 1 MiB) fills up during a round, a
- * collection hides the garbage. The rounds are therefore short, and large growth in the short round
- * counts even if the long round shows none.
+ * The result is the larger of two estimates. The first is the difference in heap growth between a
+ * long and a short round, per additional step, which cancels the fixed overhead. That estimate is
+ * too low if V8's young generation (initially about 1 MiB) fills up during the long round, because
+ * a collection then hides the garbage. The second estimate therefore uses only the short round,
+ * minus FIXED_OVERHEAD_BYTES.
  *
- * Noise can only increase the result, so the function returns the lowest of several attempts, and
- * stops at the first attempt below `targetBytes`.
+ * Other noise can only increase the result, so the function returns the lowest of several attempts,
+ * and stops at the first attempt below `targetBytes`.
  */
 export function measureAllocPerStep(step: () => void, targetBytes = NO_ALLOC_LIMIT_BYTES): number {
   const deadlineMs = Date.now() + WARM_UP_MS;
@@ -52,7 +56,10 @@ export function measureAllocPerStep(step: () => void, targetBytes = NO_ALLOC_LIM
   return lowest;
 }
 
-/** Returns the median heap growth, in bytes, over several rounds of `steps` calls. */
+/**
+ * Returns the median heap growth, in bytes, over several rounds of `steps` calls. Runs a minor
+ * garbage collection before each round.
+ */
 function measureMedianAlloc(step: () => void, steps: number): number {
   const bytes: number[] = [];
   for (let round = 0; round < ROUNDS; round += 1) {

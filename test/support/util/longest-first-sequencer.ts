@@ -43,10 +43,15 @@ export default class LongestFirstSequencer {
     return files.toSorted((a, b) => getRank(a) - getRank(b));
   }
 
+  /** Returns all files, so Jest's `--shard` option has no effect. */
   shard<T extends TestFile>(files: readonly T[]): readonly T[] {
     return files;
   }
 
+  /**
+   * Returns all files, because no results are stored. Jest's `--onlyFailures` option therefore has
+   * no effect.
+   */
   allFailedTests<T extends TestFile>(files: readonly T[]): readonly T[] {
     return files;
   }

@@ -7,8 +7,9 @@ import { join } from 'node:path';
 const TMPFS_MAGIC = 0x01021994;
 
 /**
- * Returns a temporary directory on a disk. /tmp is a tmpfs from Debian 13 on, which is unsuitable
- * for legs because tmpfs cannot report that a read would block.
+ * Returns the directory in which to create temporary directories: the system's default, or /var/tmp
+ * if the default is a tmpfs, as /tmp is from Debian 13 on. A tmpfs is unsuitable for the files that
+ * tests use as mirror legs, because it does not support nonblocking reads (RWF_NOWAIT).
  */
 function pickTempRoot(): string {
   return statfsSync(tmpdir()).type === TMPFS_MAGIC ? '/var/tmp' : tmpdir();
