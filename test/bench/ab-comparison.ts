@@ -1,8 +1,12 @@
-// A/B mode of the benchmark: compares two dmiod builds to about one percent on a machine whose
-// speed drifts.
-// Both servers run at once, each with its own client. The clients alternate in short time slices by
-// means of SIGSTOP and SIGCONT, so that the drift affects both builds equally. types.ts defines the
-// terms.
+// A/B mode of the benchmark: compares two dmiod builds or configurations to about one percent on a
+// machine whose speed drifts.
+//
+// Both servers run at once, each with its own client process that generates load. The clients
+// alternate in short time slices by means of SIGSTOP and SIGCONT, so that the drift affects both
+// servers equally.
+//
+// A row is the workload and setup to measure. A trial is one measurement of one server on a row,
+// and a round is one trial of both servers. Rounds are numbered from 1.
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import type { BenchProcess } from './child-processes.ts';
@@ -18,16 +22,17 @@ import type { Candidate, LoadResult, Metrics, Row } from './types.ts';
  */
 const SLICE_MS = 20;
 /**
- * Loads with FLUSH or FUA use longer slices, because a sync in flight continues into the other's
- * slice.
+ * Loads with FLUSH or FUA use longer slices, because a disk sync that one client started keeps
+ * running during the other client's slice and slows that client down.
  */
 const SYNC_SLICE_MS = 100;
 
 type Pair<T> = readonly [T, T];
 
 /**
- * Returns the two candidates for `runComparison`. The first one that is called in a round measures
- * both servers, and the second reuses that result.
+ * Returns one candidate (a label and a function that runs one trial) per server, for
+ * `runComparison`. Whichever candidate runs first in a round measures both servers, and the other
+ * reuses that result or error.
  */
 export function makeAbCandidates(
   bench: BenchContext,
@@ -78,6 +83,10 @@ async function runAbRound(
   }
 }
 
+/**
+ * Runs both clients alternately, until each has had about `seconds` of running time. Returns the
+ * throughput and the server's CPU time per request, for `a` and for `b`.
+ */
 async function measurePair(
   a: Trial,
   b: Trial,
@@ -113,8 +122,9 @@ async function alternateClients([a, b]: Pair<BenchProcess>, sliceMs: number): Pr
 }
 
 /**
- * Computes throughput and CPU cost. The client's latencies and duration include the pauses, so they
- * are ignored.
+ * Computes throughput and CPU time per request over `seconds` of running time. All other metrics
+ * are null. The latencies and duration that the client reports are ignored, because they include
+ * the time for which the client was stopped.
  */
 function toMetrics({ requests, bytes }: LoadResult, seconds: number, cpuSeconds: number): Metrics {
   return {

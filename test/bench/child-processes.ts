@@ -1,5 +1,5 @@
-// Starts and tracks the benchmark's child processes, so that it signals only processes that it
-// started.
+// Starts and tracks the benchmark's child processes, so that the benchmark signals only processes
+// that it started.
 import { spawn } from 'node:child_process';
 import type { ChildProcess } from 'node:child_process';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -16,13 +16,17 @@ const CHILD_ENV = {
   PATH: buildSearchPath(process.env['PATH']).join(':'),
 };
 
-/** A child process and the last MAX_OUTPUT_CHARS characters of its stdout and stderr. */
+/**
+ * A child process and the last MAX_OUTPUT_CHARS characters of its stdout and stderr. The
+ * constructor starts the process in the working directory `dir`.
+ */
 export class BenchProcess {
   readonly name: string;
   stdout = '';
   stderr = '';
   /** `exit N`, a signal name or a spawn error. Null while the process runs. */
   exitStatus: string | null = null;
+  /** Resolves with `exitStatus`. Never rejects, even if the process could not be started. */
   readonly exited: Promise<string>;
   private readonly process: ChildProcess;
 
@@ -47,15 +51,20 @@ export class BenchProcess {
     });
   }
 
+  /** The process ID, or 0 if the process could not be started. */
   get pid(): number {
     return this.process.pid ?? 0;
   }
 
+  /** Sends the signal, unless the process has exited. */
   kill(signal: NodeJS.Signals): void {
     if (this.exitStatus === null) this.process.kill(signal);
   }
 
-  /** Sends SIGTERM, then SIGKILL after STOP_TIMEOUT_MS. Returns the exit status. */
+  /**
+   * Sends SIGTERM and SIGCONT, then SIGKILL if the process is still running after STOP_TIMEOUT_MS.
+   * Waits for the exit and returns the exit status.
+   */
   async stop(): Promise<string> {
     this.kill('SIGTERM');
     // A stopped process handles SIGTERM only after SIGCONT.
@@ -66,8 +75,9 @@ export class BenchProcess {
   }
 
   /**
-   * Returns the last output line that contains "error" (a stack trace may follow it), or else the
-   * last line.
+   * Returns the last line of stderr that contains "error" (a stack trace may follow that line), or
+   * else the last nonempty line. Uses stdout if stderr is empty, and returns "no output" if both
+   * are empty.
    */
   lastErrorLine(): string {
     const text = this.stderr.trim() === '' ? this.stdout : this.stderr;
@@ -118,8 +128,8 @@ export class ProcessGroup {
   }
 
   /**
-   * Stops all children and rejects later starts, so that an interrupted trial cannot leave a
-   * process behind.
+   * Stops all children and makes later calls of `start` throw, so that an interrupted measurement
+   * cannot leave a process behind.
    */
   async stopAll(): Promise<void> {
     this.isClosed = true;

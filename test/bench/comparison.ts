@@ -1,13 +1,15 @@
-// Measures the candidates of one benchmark row, and collects each candidate's samples in a cell.
-// A round runs one trial per candidate. The order reverses every round (A B C, C B A) to cancel out
-// drift.
+// Compares several candidates (servers, or configurations of one server) on one benchmark workload.
+//
+// A trial measures one candidate once and produces a sample. A cell holds all samples and failures
+// of one candidate. A round runs one trial per candidate. The order reverses every round (A B C, C
+// B A) to cancel out drift in the machine's speed.
 import { loadavg } from 'node:os';
 
 import type { Cell, Candidate, ComparisonResult, Sample } from './types.ts';
 
 /**
- * A candidate is dropped after this many failed trials. A single failure may be the machine's
- * fault.
+ * A candidate is skipped in later rounds after this many failed trials. It gets a second attempt
+ * because a single failure may be the machine's fault.
  */
 const MAX_FAILURES = 2;
 
@@ -18,8 +20,9 @@ interface MutableCell {
 }
 
 /**
- * Runs `rounds` rounds and records failed trials in the cells. If `signal` aborts, returns the
- * samples so far.
+ * Runs `rounds` rounds and returns one cell per candidate. Each sample includes the system's load
+ * average before its trial. A failed trial does not reject the promise; its error is recorded in
+ * the cell. If `signal` aborts, returns the samples so far.
  */
 export async function runComparison(
   name: string,
@@ -47,10 +50,12 @@ export async function runComparison(
   return { name, cells: cells.map(finalizeCell) };
 }
 
+/** Joins the cell's failure messages into `failure`, which is null if no trial failed. */
 function finalizeCell({ label, samples, failures }: MutableCell): Cell {
   return { label, samples, failure: failures.length === 0 ? null : failures.join('; ') };
 }
 
+/** Returns the error's message as a single line. */
 function formatError(error: unknown): string {
   const text = error instanceof Error ? error.message : String(error);
   return text.replace(/\s+/g, ' ').trim();

@@ -11,7 +11,10 @@ import { EMPTY_METRICS } from './trial.ts';
 import type { BenchContext } from './trial.ts';
 import type { Metrics } from './types.ts';
 
-/** The command to measure. `suspend` alternates suspend and resume, and records both latencies. */
+/**
+ * The control command to measure. `suspend` alternates suspend and resume, and pools the latencies
+ * of both.
+ */
 export type ControlCalls = 'stats' | 'suspend';
 
 const DEVICE = 'data0';
@@ -20,8 +23,9 @@ const BLOCK_BYTES = 4096;
 const DEPTH = 32;
 
 /**
- * Starts the server and returns the latency percentiles of `calls`. If `isBusy`, fio reads
- * concurrently.
+ * Starts the server with one leg, repeats `calls` for `bench.seconds` after a warmup, and stops the
+ * server. Returns the p50, p99 and p99.9 latencies; all other metrics are null. If `isBusy`, fio
+ * sends random 4 KiB reads to the device during the measurement.
  */
 export async function measureControlLatency(
   bench: BenchContext,
@@ -36,7 +40,7 @@ export async function measureControlLatency(
   const running = await startServer({ ...serverOptions, transport: 'unix', cpu: null });
   try {
     const control = controlSocketPath(running.address);
-    // Warm up the JIT compiler, as the other rows do.
+    // Warm up the server's JIT compiler, and discard these latencies.
     await measureCalls(control, calls, bench.warmSeconds);
     const uri = formatUri(running.address, DEVICE);
     const load = { pattern: 'randread', blockBytes: BLOCK_BYTES, depth: DEPTH } as const;
@@ -60,7 +64,8 @@ export async function measureControlLatency(
 }
 
 /**
- * Repeats the calls for `seconds`, and returns their latencies in microseconds in ascending order.
+ * Repeats the calls on the control socket `control` for `seconds`, and at least once. Returns their
+ * latencies in microseconds in ascending order.
  */
 async function measureCalls(
   control: string,

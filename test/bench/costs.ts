@@ -1,7 +1,11 @@
 // Defines the rows of the benchmark's cost table: extra legs, dirty logs, startup, memory, idle
-// CPU, fairness and control latency. Each row compares several candidates (a server in some
-// configuration) on one metric, and the report shows each candidate's cost as a multiple of the
-// baseline's.
+// CPU, fairness and control latency. Each cost row (`CostRow`) compares several candidates on one
+// metric, and the report shows each candidate's cost as a multiple of the baseline's. A candidate
+// is a server in some configuration, and a trial is one measurement of a candidate.
+//
+// The type `Row` is different: it is the workload and setup (legs, transport, CPU pinning) of a
+// trial. The fairness rows measure `unevenness`, the busiest connection's request count divided by
+// the least busy one's. An engine is dmiod's I/O backend, io_uring or plain Node.js.
 import { DEFAULT_SETUP, makeRow } from './matrix.ts';
 import { measureControlLatency, type ControlCalls } from './control-latency.ts';
 import { dmiodServer, getEngine, toMultiDeviceServer, dmiodService } from './servers.ts';
@@ -40,6 +44,11 @@ const MIRROR_LOADS = [
   makeWorkload('write', 1024 * KIB, 4),
 ];
 const LOG_LOADS = [WRITE_D1, makeWorkload('randwrite', 4 * KIB, 32)];
+/**
+ * The `dmio serve` options for each type of dirty log (write-intent bitmap). `core` is kept only in
+ * memory, `native` is stored on the legs in dmiod's own format, and `disk` is stored in a separate
+ * file in dm-mirror's format.
+ */
 const LOGS: Readonly<Record<string, (target: ServeTarget) => readonly string[]>> = {
   core: () => ['--log', 'core'],
   native: () => ['--log', 'native'],
@@ -78,6 +87,7 @@ function makeCandidate(
   return { label, runTrial: () => runTrial(bench, server, row) };
 }
 
+/** Returns a candidate for each server that supports `row`, labeled with the server's ID. */
 function makeCandidates(
   bench: BenchContext,
   servers: readonly BenchServer[],
@@ -124,17 +134,21 @@ function logCost(server: BenchServer, load: ReturnType<typeof makeWorkload>): Co
 }
 
 const legsSuffix = (legs: LegCount): string => (legs === 1 ? '' : `-${legs}legs`);
+/** Returns the ID of the server to compare with. nbdkit cannot mirror, so mirrors use qemu. */
 const pickBaseline = (legs: LegCount): string => (legs === 1 ? 'nbdkit' : 'qemu-quorum');
 
-/** Returns a row that uses the built-in load generator instead of fio. */
+/**
+ * Returns a workload that uses the built-in load generator instead of fio, on a Unix socket and
+ * without FLUSH, FUA or CPU pinning.
+ */
 function makeOwnClientRow(name: string, legs: LegCount, load: Omit<Load, 'client' | 'sync'>): Row {
   const own = { ...load, sync: 'none', client: 'own' } as const;
   return { name, load: own, legs, transport: 'unix', pin: 'free' };
 }
 
 /**
- * Returns a cost row that compares all servers that support `row`. `adjustSeconds` maps the normal
- * trial duration to this row's duration.
+ * Returns a cost row that compares all servers that support `row`. The baseline defaults to
+ * `pickBaseline`. `adjustSeconds` maps the normal trial duration to this row's duration.
  */
 function makeComparisonRow(
   row: Row,
@@ -151,13 +165,22 @@ function makeComparisonRow(
   };
 }
 
+/** A load that connects and sends no requests. */
 const IDLE = { pattern: 'idle', blockBytes: 4 * KIB, depth: 1, connections: 1 } as const;
 
+/**
+ * Compares the time from starting each server to its NBD greeting. The idle load lasts only 0.1 s,
+ * because it does not affect that time.
+ */
 function startupCost(servers: readonly BenchServer[], legs: LegCount): CostRow {
   const row = makeOwnClientRow(`start-up${legsSuffix(legs)}`, legs, IDLE);
   return makeComparisonRow(row, servers, { metric: 'startMs', isQuick: legs === 1 }, () => 0.1);
 }
 
+/**
+ * Compares the servers' peak resident memory under random 128 KiB reads and writes. With one leg,
+ * dmiod runs with raised connection limits.
+ */
 function memoryCost(servers: readonly BenchServer[], connections: number, legs: LegCount): CostRow {
   const load = { pattern: 'randrw', blockBytes: 128 * KIB, depth: 4, connections } as const;
   const row = makeOwnClientRow(`memory-c${connections}${legsSuffix(legs)}`, legs, load);
@@ -169,8 +192,8 @@ function memoryCost(servers: readonly BenchServer[], connections: number, legs: 
 }
 
 /**
- * Replaces `dmio serve`, which accepts 128 connections per client, with a daemon configured for
- * more.
+ * For dmiod, replaces `dmio serve`, which accepts 128 connections per client, with a daemon that is
+ * configured for more. Returns other servers unchanged.
  */
 function withHighConnectionLimit(server: BenchServer): BenchServer {
   return server.isOurs ? dmiodService(getEngine(server)) : server;
@@ -182,6 +205,7 @@ function withHighConnectionLimit(server: BenchServer): BenchServer {
  */
 const IDLE_SECONDS = 30;
 
+/** Compares the servers' CPU use with one idle connection, over at least IDLE_SECONDS. */
 function idleCpuCost(servers: readonly BenchServer[], legs: LegCount): CostRow {
   const row = makeOwnClientRow(`idle-cpu${legsSuffix(legs)}`, legs, IDLE);
   return makeComparisonRow(row, servers, { metric: 'cpuPercent', isQuick: false }, (seconds) =>
@@ -189,7 +213,10 @@ function idleCpuCost(servers: readonly BenchServer[], legs: LegCount): CostRow {
   );
 }
 
-/** Compares the total throughput of one and eight connections to one device. */
+/**
+ * Compares the total throughput of one and eight connections to one device. The device has one leg,
+ * except with qemu's quorum driver, which is measured only as a mirror.
+ */
 function connectionScaling(server: BenchServer): CostRow {
   const load = makeWorkload('randread', 4 * KIB, 32);
   const legs = server.id === 'qemu-quorum' ? 2 : 1;
@@ -242,7 +269,10 @@ function deviceScaling(server: BenchServer): CostRow {
   };
 }
 
-/** Compares how evenly the servers serve 64 devices with one connection each. */
+/**
+ * Compares how evenly the servers serve 64 devices with one connection each. Only dmiod and
+ * qemu-storage-daemon take part.
+ */
 function deviceFairness(servers: readonly BenchServer[]): CostRow {
   const row = {
     ...makeOwnClientRow('fair-devices-64', 1, MANY_DEVICES_LOAD),
@@ -255,7 +285,10 @@ function deviceFairness(servers: readonly BenchServer[]): CostRow {
 
 const CONTROL_CALLS: readonly ControlCalls[] = ['stats', 'suspend'];
 
-/** Compares the control socket's p99 latency on an idle daemon and under full client load. */
+/**
+ * Compares the p99 latency of `calls` (the stats command, or suspend and resume) on the daemon's
+ * control socket, between an idle daemon and one under full client load.
+ */
 function controlLatencyCost(server: BenchServer, calls: ControlCalls): CostRow {
   return {
     name: `control-${calls}-${server.id}`,

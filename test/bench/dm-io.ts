@@ -1,7 +1,10 @@
 // `npm run bench:dm-io` measures the CPU time that the dm-io library spends per region (a range of
-// sectors on one device), for writes to 1, 2, 8 and 64 regions of 4 KiB through each of two APIs.
-// It uses CPU time because a busy machine distorts that less than elapsed time. It asserts nothing;
-// test/perf/dm-io-alloc.test.ts asserts that these paths do not allocate.
+// sectors on one device), for writes to 1, 2, 8 and 64 regions of 4 KiB. It covers two APIs
+// ("paths"): DmIoClient.submit and DmIoServices.asyncVm. Requests complete from a `Loop`, a
+// completion queue that this script runs manually.
+//
+// The script uses CPU time because a busy machine distorts that less than elapsed time. It asserts
+// nothing; test/perf/dm-io-alloc.test.ts asserts that these paths do not allocate.
 import type { BlockDevice } from '../../core/block/device.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import { MemoryDevice } from '../../core/block/memory-device.ts';
@@ -32,8 +35,8 @@ const DEVICES: readonly (readonly [name: string, MakeDevice])[] = [
 ];
 
 /**
- * Creates a function that submits one write to the given regions and calls `onComplete` when it
- * completes.
+ * Creates a function that submits one write to the given regions. `onComplete` is called when the
+ * write completes.
  */
 type MakePath = (loop: Loop, onComplete: () => void) => (regions: readonly IoRegion[]) => void;
 
@@ -64,7 +67,11 @@ const PATHS: readonly (readonly [name: string, MakePath])[] = [
   ],
 ];
 
-/** Returns a function that runs one request with `count` regions to completion. */
+/**
+ * Creates `count` devices, and returns a function that writes one region on each of them in a
+ * single request and runs the loop until the request completes. Each call moves on to the next 4
+ * KiB, wrapping around within FOOTPRINT_CHUNKS.
+ */
 function makeStep(makePath: MakePath, makeDevice: MakeDevice, count: number): () => void {
   const loop = createManualLoop();
   const regions = Array.from({ length: count }, () => new IoRegion(makeDevice(loop), 0, SECTORS));
@@ -79,7 +86,10 @@ function makeStep(makePath: MakePath, makeDevice: MakeDevice, count: number): ()
   };
 }
 
-/** Runs one round and returns the CPU time per region in nanoseconds. */
+/**
+ * Calls `step`, which writes `regions` regions, until REGIONS_PER_ROUND regions have been written.
+ * Returns the CPU time per region in nanoseconds.
+ */
 function measureNsPerRegion(step: () => void, regions: number): number {
   const steps = Math.ceil(REGIONS_PER_ROUND / regions);
   const start = process.cpuUsage();

@@ -4,11 +4,13 @@ import * as z from 'zod';
 import { isReadOnly } from './matrix.ts';
 import type { Load, LoadResult } from './types.ts';
 
+/** The number of writes between two FLUSH requests, for loads whose `sync` is `flush`. */
 const FLUSH_EVERY = 32;
 
 /**
  * Returns the command that runs `load` for `seconds` on the first `sizeBytes` of the NBD export at
- * `uri`.
+ * `uri`, with one fio job per connection and a combined JSON report. A `sync` value of `fua` is
+ * ignored, because fio cannot send FUA.
  */
 export function buildFioArgs(
   load: Load,
@@ -24,7 +26,7 @@ export function buildFioArgs(
     'fio',
     '--name=bench',
     // Use threads, because each fio process would start a session and so get its own scheduler
-    // autogroup.
+    // autogroup, which would change the client's share of the CPU.
     '--thread',
     '--ioengine=nbd',
     `--uri=${uri}`,
@@ -73,7 +75,9 @@ const reportSchema = z.object({
 });
 
 /**
- * Parses fio's output, ignoring any messages before and after the JSON.
+ * Parses fio's output, ignoring any messages before and after the JSON. Reads and writes are
+ * counted together, and latencies are converted to microseconds. `unevenness` (the imbalance
+ * between connections) is null, because the report combines all connections.
  * @throws if the text contains no valid report, or if the job failed.
  */
 export function parseFioReport(text: string): LoadResult {

@@ -17,15 +17,19 @@ import { join } from 'node:path';
 import type { ProcessGroup } from './child-processes.ts';
 
 const CHUNK_BYTES = 4 * 2 ** 20;
-/** Extra space after the exported data, for the metadata of the native log. */
+/**
+ * Extra space after the exported data, for the superblock and bitmaps that dmiod stores on each leg
+ * with `--log native`.
+ */
 const METADATA_BYTES = 4 * 2 ** 20;
-/** The size of a part is a multiple of the 4 KiB request size. */
+/** The files that `parts` provides are rounded down to a multiple of the 4 KiB request size. */
 const PART_ALIGN_BYTES = 4096;
 const TMPFS_MAGIC = 0x01021994;
 const DROP_TIMEOUT_MS = 60_000;
 
 /** Creates leg files in one directory on first use. The caller deletes the directory. */
 export class LegFiles {
+  /** The exported size of each file. The file itself is METADATA_BYTES larger. */
   readonly sizeBytes: number;
   private readonly dir: string;
   private readonly created = new Set<string>();
@@ -39,8 +43,11 @@ export class LegFiles {
   }
 
   /**
-   * Returns the paths of `count` legs, and creates missing ones as copies of the first. O_DIRECT
-   * servers get separate files, because their I/O would evict the cached files from the page cache.
+   * Returns the paths of `count` leg files. The first call fills cached0.img with random data, and
+   * every other missing file is created as a synced copy of it.
+   *
+   * `kind` is `direct` for servers that use O_DIRECT. They get separate files, because their I/O
+   * would evict the `cached` files from the page cache.
    */
   async getFiles(kind: 'cached' | 'direct', count: number): Promise<readonly string[]> {
     const paths = Array.from({ length: count }, (_, i) => join(this.dir, `${kind}${i}.img`));
@@ -60,7 +67,9 @@ export class LegFiles {
   }
 
   /**
-   * Returns the files for a row with `count` devices, each of which has 1/`count` of the leg size.
+   * Returns a LegFiles in a subdirectory, whose files have 1/`count` of this instance's size. It is
+   * for trials with `count` devices. The subdirectory is created on the first call for each
+   * `count`.
    */
   parts(count: number): LegFiles {
     const cached = this.partsByCount.get(count);
@@ -103,6 +112,7 @@ export function dropCacheArgv(path: string): readonly [string, ...string[]] {
   return ['dd', `of=${path}`, 'oflag=nocache', 'conv=notrunc,fdatasync', 'count=0', 'status=none'];
 }
 
+/** Reads the whole file sequentially and discards the data, to fill the page cache. */
 export function readIntoCache(path: string): void {
   const chunk = Buffer.alloc(CHUNK_BYTES);
   const fd = openSync(path, 'r');
@@ -113,6 +123,7 @@ export function readIntoCache(path: string): void {
   }
 }
 
+/** Creates or overwrites the file with `sizeBytes` of random data, and syncs it. */
 function writeRandom(path: string, sizeBytes: number): void {
   const chunk = Buffer.alloc(CHUNK_BYTES);
   const fd = openSync(path, 'w');

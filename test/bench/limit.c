@@ -34,6 +34,7 @@
 
 enum { IN_BYTES = 256 << 10, OUT_BYTES = 256 << 10, REQUEST = 28, REPLY = 16, MAX_PAYLOAD = 32 << 20 };
 enum { POLL_NS = 50000 };
+/* The size of a structured READ reply's header, NBD_REPLY_FLAG_DONE and NBD_REPLY_TYPE_OFFSET_DATA. */
 enum { CHUNK = 28, DONE = 1, OFFSET_DATA = 1 };
 enum { READ = 0, WRITE = 1, DISC = 2, FLUSH = 3, FUA = 1, NBD_EIO = 5, NBD_EINVAL = 22 };
 enum { OPT_EXPORT_NAME = 1, OPT_ABORT = 2, OPT_INFO = 6, OPT_GO = 7, OPT_STRUCTURED = 8 };
@@ -84,6 +85,7 @@ static uint16_t get16(const char *at) { uint16_t v; memcpy(&v, at, 2); return be
 static uint32_t get32(const char *at) { uint32_t v; memcpy(&v, at, 4); return be32toh(v); }
 static uint64_t get64(const char *at) { uint64_t v; memcpy(&v, at, 8); return be64toh(v); }
 
+/* Sends a handshake reply. `type` is 1 for NBD_REP_ACK, 3 for NBD_REP_INFO or 0x80000001 for NBD_REP_ERR_UNSUP. */
 static int send_option_reply(int fd, uint32_t option, uint32_t type, const char *data, uint32_t bytes) {
   char head[20];
   put64(head, 0x3e889045565a9ULL);
@@ -129,6 +131,7 @@ static int handshake(int fd, int *structured) {
   }
 }
 
+/* Writes the header of a simple reply to `request` into the buffer `at`. */
 static void reply_head(char *at, const char *request, uint32_t error) {
   put32(at, 0x67446698U);
   put32(at + 4, error);
@@ -205,6 +208,7 @@ static uint32_t transfer(int type, char *at, uint32_t bytes, uint64_t offset) {
   return 0;
 }
 
+/* Calls fdatasync(2) on the file, or sends a FLUSH to both legs and waits. */
 static int flush(void) {
   return leg_paths == NULL ? fdatasync(disk) == 0 : mirror(FLUSH, NULL, 0, 0) == 0;
 }
@@ -290,6 +294,7 @@ done:
   return NULL;
 }
 
+/* Listens on SOCKET and starts a thread for each client. Returns only after a usage error (2) or setup error (1). */
 int main(int argc, char **argv) {
   struct sockaddr_un address;
   struct stat file_stat;

@@ -19,6 +19,7 @@ export interface MachineInfo {
   readonly node: string;
   readonly fileSystem: string;
   readonly loadAverage: readonly number[];
+  /** The output of `git describe` for the dmiod checkout. */
   readonly commit: string;
 }
 
@@ -36,6 +37,7 @@ export function collectMachineInfo(dataDir: string): MachineInfo {
   };
 }
 
+/** Runs a command and returns its trimmed stdout, or "unknown" if the command fails. */
 function captureOutput(command: string, ...args: readonly string[]): string {
   try {
     const stdio = ['ignore', 'pipe', 'ignore'] as const;
@@ -60,7 +62,7 @@ function parseCpuList(text: string): readonly number[] {
 
 /**
  * Runs the server's version command, and returns the first line of stdout or stderr that contains a
- * digit.
+ * digit, or "unknown". The exit code is ignored. The command gets SIGTERM after VERSION_TIMEOUT_MS.
  */
 export async function readServerVersion(
   processes: ProcessGroup,

@@ -1,6 +1,11 @@
-// The entry point of `npm run bench`. Measures the rows of the throughput table (matrix.ts) and of
-// the cost table (costs.ts), then prints the report and optionally saves it as JSON.
-// README.md in this directory explains the method, and types.ts defines row, trial, round and cell.
+// The entry point of `npm run bench`, which compares dmiod with other NBD servers. Measures the
+// rows of the throughput table (matrix.ts) and of the cost table (costs.ts), then prints the report
+// and optionally saves it as JSON. README.md in this directory explains the method.
+//
+// A throughput row is one workload and setup. A cost row compares configurations on one metric,
+// such as memory use. A candidate is a server or configuration that is measured on a row. A trial
+// measures one candidate once, a round is one trial of every candidate, and a cell holds all
+// results of one candidate on one row.
 import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join, resolve } from 'node:path';
@@ -48,8 +53,13 @@ function logProgress(text: string): void {
 }
 
 /**
- * Runs the benchmark and returns the exit code. After SIGINT or SIGTERM, it reports the partial
- * results.
+ * Installs missing tools if possible, runs the benchmark in temporary directories, prints the
+ * report and writes the `--json` file. Always stops the child processes and deletes the
+ * directories.
+ *
+ * Returns the exit code: 1 if tools are missing, EXIT_INTERRUPTED after SIGINT or SIGTERM (the
+ * partial results are still reported), and otherwise 0, even if trials failed.
+ * @throws Error if the directory for the legs is on tmpfs.
  */
 async function main(options: Options): Promise<number> {
   const needed = options.servers
@@ -88,11 +98,17 @@ async function main(options: Options): Promise<number> {
 
 interface RunContext {
   readonly processes: ProcessGroup;
+  /** The temporary directory for the leg files. */
   readonly data: string;
+  /** The temporary directory for the servers' sockets. */
   readonly sockets: string;
   readonly signal: AbortSignal;
 }
 
+/**
+ * Finds out which servers can start, measures both tables with them, and returns the report. After
+ * an interrupt, the report is partial and `isComplete` is false.
+ */
 async function measure(options: Options, context: RunContext): Promise<Report> {
   const { processes, data, sockets, signal } = context;
   const { rounds, seconds, warmSeconds, sizeBytes } = options;
@@ -120,12 +136,14 @@ async function measure(options: Options, context: RunContext): Promise<Report> {
 interface ServerProbe {
   readonly servers: readonly BenchServer[];
   readonly versions: Readonly<Record<string, string>>;
+  /** The error message of each server that failed to start or stop, by server ID. */
   readonly absent: Readonly<Record<string, string>>;
 }
 
 /**
- * Starts each server once to find out which ones work here. An unavailable server or engine then
- * gets one line in the report, instead of a failure in every row.
+ * Starts and stops each server once to find out which ones work here, and reads their versions. An
+ * unavailable server then gets one line in the report and on stderr, instead of a failure in every
+ * row.
  */
 async function probeServers(
   bench: BenchContext,
@@ -153,6 +171,10 @@ async function probeServers(
   return { servers, versions, absent };
 }
 
+/**
+ * Measures the throughput rows that the options select, until done or interrupted. Prints a time
+ * estimate and the progress on stderr.
+ */
 async function measureRows(
   bench: BenchContext,
   options: Options,
@@ -177,7 +199,11 @@ async function measureRows(
   return measured;
 }
 
-/** Returns the servers that support `row` as candidates, or the interleaved pair in A/B mode. */
+/**
+ * Returns the servers that support `row` as candidates. In A/B mode, where `servers` is dmiod
+ * followed by a baseline build or configuration of dmiod, returns two candidates that are measured
+ * together in alternating time slices.
+ */
 function makeCandidates(
   bench: BenchContext,
   servers: readonly BenchServer[],
@@ -191,6 +217,7 @@ function makeCandidates(
     .map((server) => ({ label: server.id, runTrial: () => runTrial(bench, server, row) }));
 }
 
+/** Measures the selected cost rows until done or interrupted, and prints the progress on stderr. */
 async function measureCosts(
   bench: BenchContext,
   options: Options,
@@ -209,6 +236,7 @@ async function measureCosts(
   return measured;
 }
 
+/** Returns the cost rows that `--quick` and `--only` select. */
 function selectCostRows(options: Options, servers: readonly BenchServer[]): readonly CostRow[] {
   const rows = buildCostRows(servers).filter(
     ({ isQuick }) => options.matrix !== 'quick' || isQuick,
@@ -226,6 +254,7 @@ try {
   process.exitCode = 1;
 }
 
+/** Prints the names of the selected throughput and cost rows, without measuring anything. */
 function listRows(options: Options): void {
   const rows = filterByName(buildRows(options.matrix), options.only);
   for (const { name } of [...rows, ...selectCostRows(options, options.servers)]) console.log(name);

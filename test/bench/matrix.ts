@@ -1,6 +1,10 @@
-// Defines the rows of the benchmark's throughput table. A row is a workload combined with a setup.
-// The `standard` matrix varies one axis at a time around DEFAULT_SETUP (one leg, one connection,
-// Unix socket, no CPU pinning). The `quick` matrix contains only the most informative rows.
+// Defines the rows of the benchmark's throughput table. A row is a workload (access pattern,
+// request size and queue depth) combined with a setup (legs, connections, transport, CPU pinning,
+// and FUA or FLUSH). A matrix is a list of rows.
+//
+// The `standard` matrix varies one or two settings at a time around DEFAULT_SETUP (one leg, one
+// connection, Unix socket, no CPU pinning). The `quick` matrix contains only the most informative
+// rows.
 import type { LegCount, Load, Pattern, CpuPinning, Row, Transport } from './types.ts';
 
 export type MatrixName = 'quick' | 'standard';
@@ -19,13 +23,20 @@ interface Axes {
   readonly legs?: readonly LegCount[];
   readonly connections?: readonly number[];
   readonly transports?: readonly Transport[];
+  /**
+   * `same` pins server and client to one CPU, `apart` to different CPUs, and `free` pins neither.
+   */
   readonly pins?: readonly CpuPinning[];
+  /** `fua` sets FUA on every write, and `flush` sends a FLUSH after every 32 writes. */
   readonly syncs?: readonly Sync[];
 }
 
 const KIB = 1024;
 const RANDOM: readonly Pattern[] = ['randread', 'randwrite', 'randrw'];
 
+/**
+ * Returns every combination of the request sizes in `blocks` (bytes), the depths and the patterns.
+ */
 function randomWorkloads(
   blocks: readonly number[],
   depths: readonly number[],
@@ -36,7 +47,7 @@ function randomWorkloads(
   );
 }
 
-// These depths keep 2 MiB and 4 MiB in flight, which is just enough to saturate a copy.
+// These depths keep 2 MiB and 4 MiB in flight, which is just enough to reach full throughput.
 const SEQUENTIAL: readonly Workload[] = [
   { pattern: 'read', blockBytes: 128 * KIB, depth: 16 },
   { pattern: 'write', blockBytes: 128 * KIB, depth: 16 },
@@ -81,6 +92,7 @@ export function buildRows(matrix: MatrixName): readonly Row[] {
   return [...new Map(rows.map((row) => [row.name, row])).values()];
 }
 
+/** Returns the rows whose names match `only`, or all rows if `only` is undefined. */
 export function filterByName<T extends { readonly name: string }>(
   rows: readonly T[],
   only: RegExp | undefined,
@@ -88,6 +100,7 @@ export function filterByName<T extends { readonly name: string }>(
   return only === undefined ? rows : rows.filter(({ name }) => only.test(name));
 }
 
+/** Returns a row for every combination in `axes`, except read-only workloads with FUA or FLUSH. */
 function expandAxes(axes: Axes): Row[] {
   const { workloads, legs = [1], connections = [1], transports = ['unix'] } = axes;
   const { pins = ['free'], syncs = ['none'] } = axes;
@@ -107,6 +120,7 @@ function expandAxes(axes: Axes): Row[] {
   return rows;
 }
 
+/** Returns whether the pattern never writes. That includes `idle`, which sends no requests. */
 export function isReadOnly(pattern: Pattern): boolean {
   return pattern === 'read' || pattern === 'randread' || pattern === 'idle';
 }
@@ -128,7 +142,8 @@ export const DEFAULT_SETUP: RowSetup = {
 };
 
 /**
- * Combines a workload and a setup. FUA rows use the built-in client, because fio cannot send FUA.
+ * Combines a workload and a setup into a named row. The load generator is fio, except that FUA rows
+ * use the benchmark's built-in one, because fio cannot send FUA.
  */
 export function makeRow(workload: Workload, setup: RowSetup): Row {
   const { legs, connections, transport, pin, sync } = setup;

@@ -1,4 +1,7 @@
-// Parses the command line of `npm run bench`. types.ts defines the terms row, trial and round.
+// Parses the command line of `npm run bench`. A row is one workload and setup in the result table,
+// a trial is one measurement of one server on a row, and a round is one trial of every server. A/B
+// mode compares dmiod with a baseline, which is another dmiod build or the same build with other
+// options.
 import { resolve } from 'node:path';
 import { parseArgs } from 'node:util';
 
@@ -23,14 +26,17 @@ export const USAGE = `npm run bench -- [options]
   --help             print this help`;
 
 export interface Options {
+  /** The set of rows to measure: `quick` with `--quick`, and otherwise `standard`. */
   readonly matrix: MatrixName;
   readonly rounds: number;
   readonly seconds: number;
+  /** The warmup before each trial: WARM_SECONDS, or twice `seconds` if that is shorter. */
   readonly warmSeconds: number;
   readonly only: RegExp | undefined;
   readonly servers: readonly BenchServer[];
   readonly sizeBytes: number;
   readonly dir: string | undefined;
+  /** The file to which the report is written as JSON. */
   readonly json: string | undefined;
   readonly list: boolean;
   readonly help: boolean;
@@ -84,6 +90,7 @@ export function parseOptions(args: readonly string[]): Options {
   };
 }
 
+/** Parses a finite number above 0, which may be fractional. `name` is the option, for the error. */
 function parsePositive(name: string, text: string): number {
   const value = Number(text);
   if (text.trim() === '' || !Number.isFinite(value) || value <= 0) {
@@ -93,8 +100,9 @@ function parsePositive(name: string, text: string): number {
 }
 
 /**
- * Returns the two servers of an A/B comparison, or null if neither `--before` nor `--with` was
- * given.
+ * Returns the two servers of A/B mode, or null if neither `--before` nor `--with` was given. The
+ * first is this build with `options` (`--with`). The second is the baseline: the build in the
+ * directory `before`, or else this build, with `baselineOptions` (`--without`).
  */
 function selectAbServers(
   before: string | undefined,
@@ -108,6 +116,10 @@ function selectAbServers(
   ];
 }
 
+/**
+ * Returns the servers in the comma-separated `list` in the order of SERVERS, or all servers if
+ * `list` is undefined. Throws if an ID is unknown.
+ */
 function parseServers(list: string | undefined): readonly BenchServer[] {
   if (list === undefined) return SERVERS;
   const wanted = list.split(',');
@@ -122,6 +134,7 @@ function parseServers(list: string | undefined): readonly BenchServer[] {
 /** The smallest leg on which a row's requests in flight fit with some headroom. */
 const MIN_LEG_BYTES = 16 * 2 ** 20;
 
+/** Parses a size such as 512M into bytes. Throws if it is invalid or below MIN_LEG_BYTES. */
 function parseLegSize(text: string): number {
   const bytes = parseSize(text) ?? 0;
   if (bytes < MIN_LEG_BYTES) throw new Error(`--size ${text}: expected 16M or more`);

@@ -11,6 +11,7 @@ interface ProcessStat {
   readonly parent: number;
   /** The state letter. Z (zombie) and X (dead) mean that the process has exited. */
   readonly state: string;
+  /** The process's user and system CPU time, in USER_HZ ticks. */
   readonly ownTicks: number;
   /** The CPU time of children that have exited and been reaped. */
   readonly reapedTicks: number;
@@ -31,11 +32,13 @@ export function parseStat(text: string): ProcessStat {
   };
 }
 
+/** Returns null if the stat file cannot be read, normally because the process no longer exists. */
 function readStat(pid: number): ProcessStat | null {
   const text = tryReadFile(`/proc/${pid}/stat`);
   return text === null ? null : parseStat(text);
 }
 
+/** Returns whether the process exists and has not exited. A zombie does not count as alive. */
 export function isAlive(pid: number): boolean {
   const stat = readStat(pid);
   return stat !== null && stat.state !== 'Z' && stat.state !== 'X';
@@ -66,7 +69,10 @@ export function readCpuSeconds(root: number): number {
   return ticks / TICKS_PER_SECOND;
 }
 
-/** Returns the sum of VmHWM over a process tree, in MiB. Shared pages count once per process. */
+/**
+ * Returns the sum of VmHWM (peak resident memory) over `root` and its current descendants, in MiB.
+ * Shared pages count once per process.
+ */
 export function readPeakMemoryMib(root: number): number {
   let kib = 0;
   for (const pid of listProcessTree(root))

@@ -1,11 +1,12 @@
 // `npm run bench:remote -- [ROUNDS] [SECONDS]` mirrors the same two nbdkit exports with dmiod and
-// with qemu's quorum driver. It prints each median throughput and its ratio to qemu's.
+// with qemu's quorum driver. dmiod runs once with each of its I/O engines, io_uring and plain
+// Node.js. The script prints each median throughput and its ratio to qemu's.
 //
 // Each nbdkit is pinned to its own CPU, to approximate two hosts. If the scheduler put both on one
 // CPU, they would wait for each other and slow down every mirror.
 //
-// At queue depth 1 the minimal C mirror (limit.c) is measured too, because the legs' own latency
-// accounts for most of the result.
+// At queue depth 1 the legs' own latency accounts for most of the result. A minimal mirror written
+// in C (limit.c) is therefore measured too, to show the best result that these legs allow.
 import { mkdtempSync, rmSync } from 'node:fs';
 import { cpus, tmpdir } from 'node:os';
 import { join } from 'node:path';
@@ -35,9 +36,13 @@ function makeLoad(pattern: Load['pattern'], blockBytes: number, depth: number): 
 const [rounds = '3', seconds = '3'] = process.argv.slice(2);
 const dir = mkdtempSync(join(tmpdir(), 'dmio-remote-'));
 const socket = (name: string): string => join(dir, `${name}.sock`);
+/** The servers to kill when the script ends. */
 const started: ServerProcess[] = [];
 const LEG_BYTES = 1024 ** 3;
 
+/**
+ * Starts and fills both legs, starts all mirrors over them, and compares the mirrors on each job.
+ */
 async function main(): Promise<void> {
   const names = ['one', 'two'];
   for (const [i, name] of names.entries()) {
@@ -75,18 +80,26 @@ async function prefill(uri: string): Promise<void> {
   await runOrThrow('fio', ['--ioengine=nbd', `--uri=${uri}`, ...jobArgs]);
 }
 
+/** Starts the server, and registers it to be killed when the script ends. */
 async function startTracked(server: ServerProcess): Promise<ServerProcess> {
   started.push(server);
   return server.start();
 }
 
-/** Starts a server that listens on the socket `name`, and returns the URI of its export. */
+/**
+ * Runs `argv`, a server that listens on the socket `name`, and returns the URI of `exportName` on
+ * that socket. The server is killed when the script ends.
+ */
 async function startExport(name: string, exportName: string, ...argv: string[]): Promise<string> {
   const [command = '', ...args] = argv;
   await startTracked(new ServerProcess(dir, socket(name), command, ...args));
   return `nbd+unix:///${exportName}?socket=${socket(name)}`;
 }
 
+/**
+ * Runs `job` on each candidate in turn, ROUNDS times. Prints each candidate's median throughput and
+ * its ratio to qemu's. `candidates` maps a mirror's name to its URI.
+ */
 async function compare(
   jobName: string,
   job: Load,

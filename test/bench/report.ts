@@ -1,6 +1,9 @@
 // Renders the benchmark report as Markdown: throughput, latency and resource use, costs, and
 // failures.
-// A row is one workload, and a cell holds the samples of one server on that row (see types.ts).
+//
+// A row is one workload. A trial is one measurement of one server, a round is one trial of every
+// server, and a cell holds all results of one server on one row. A cost row compares several
+// servers or configurations with a baseline on one metric, such as memory use.
 import type { CostRow } from './costs.ts';
 import type { MachineInfo } from './machine.ts';
 import { BASELINE_ID } from './servers.ts';
@@ -21,9 +24,12 @@ export interface MeasuredCost {
   readonly outcome: ComparisonResult;
 }
 
+/** A server, which is one column of the throughput table. */
 interface Column {
   readonly id: string;
+  /** Whether the server is the dmiod build under test. */
   readonly isOurs: boolean;
+  /** Marks the minimal C server, which is shown as an upper bound and excluded from ratios. */
   readonly isLimit?: boolean;
 }
 
@@ -36,6 +42,7 @@ export interface Report {
   readonly rounds: number;
   readonly seconds: number;
   readonly sizeBytes: number;
+  /** False if the benchmark was interrupted. Failed trials do not affect this. */
   readonly isComplete: boolean;
   readonly rows: readonly MeasuredRow[];
   readonly costs: readonly MeasuredCost[];
@@ -51,6 +58,9 @@ class Footnotes {
   }
 }
 
+/**
+ * Returns the whole report. Empty sections are omitted, and an interrupted run gets a final note.
+ */
 export function renderReport(report: Report): string {
   const notes = new Footnotes();
   const parts = [renderHeader(report)];
@@ -68,6 +78,10 @@ export function renderReport(report: Report): string {
   return parts.join('\n\n');
 }
 
+/**
+ * Renders the run's settings, the load average, the machine, the servers' versions, and the servers
+ * that could not start.
+ */
 function renderHeader({ machine, versions, absent, ...report }: Report): string {
   const samples = [...report.rows, ...report.costs]
     .flatMap(({ outcome }) => outcome.cells)
@@ -82,6 +96,9 @@ function renderHeader({ machine, versions, absent, ...report }: Report): string 
   ].join('\n');
 }
 
+/**
+ * Returns the row's throughput metric and display unit. `divisor` converts the metric to that unit.
+ */
 function pickMetric({ load }: Row): { metric: Metric; unit: string; divisor: number } {
   return load.blockBytes >= BANDWIDTH_MIN_BLOCK_BYTES
     ? { metric: 'mibPerSecond', unit: 'MiB/s', divisor: 1 }
@@ -89,8 +106,9 @@ function pickMetric({ load }: Row): { metric: Metric; unit: string; divisor: num
 }
 
 /**
- * Renders each server's median, and the ratio of each dmiod engine to the best other server. In A/B
- * mode, the ratio is followed by its 95% confidence interval.
+ * Renders each server's median, and the ratio of each dmiod column to the best other server. If the
+ * other server is the baseline of an A/B comparison (another dmiod build or configuration), the
+ * ratio is followed by its 95% confidence interval. Failed cells are added to `notes`.
  */
 function renderThroughput({ rows, columns }: Report, notes: Footnotes): string {
   const dmiodColumns = columns.filter(({ isOurs }) => isOurs);
@@ -137,6 +155,7 @@ const DETAILS: readonly (readonly [string, Metric])[] = [
   ['VmHWM MiB', 'memoryMib'],
 ];
 
+/** Renders the medians of latency, CPU use and peak memory, with one line per row and server. */
 function renderDetails({ rows }: Report): string {
   const body = rows.flatMap(({ row, outcome }) =>
     outcome.cells.map((cell) => [
@@ -166,8 +185,9 @@ const UNITS: Readonly<Record<Metric, string>> = {
 const HIGHER_IS_BETTER: ReadonlySet<Metric> = new Set(['requestsPerSecond', 'mibPerSecond']);
 
 /**
- * Returns the cell's cost as a multiple of the baseline's. Throughput is inverted, so lower is
- * always better.
+ * Returns the cell's cost as a multiple of the baseline's, as the median of the per-round ratios.
+ * Throughput is inverted, so lower is always better. Returns null if there is no baseline, if
+ * either cell failed, or if no round has both values.
  */
 function costRatio(cell: Cell, baseline: Cell | undefined, metric: Metric): number | null {
   if (baseline === undefined) return null;
@@ -176,6 +196,10 @@ function costRatio(cell: Cell, baseline: Cell | undefined, metric: Metric): numb
     : medianRatio(cell, baseline, metric);
 }
 
+/**
+ * Renders one line per cost row and candidate, with the median and the cost relative to the
+ * baseline. Failed cells are added to `notes`.
+ */
 function renderCosts({ costs }: Report, notes: Footnotes): string {
   const body = costs.flatMap(({ cost: { name, metric, baseline }, outcome: { cells } }) => {
     const base = cells.find(({ label }) => label === baseline);

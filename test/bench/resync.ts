@@ -1,7 +1,9 @@
 // `npm run bench:resync -- [node|uring] [DIRECTORY]` compares resync throughput with dd and nbdcopy
 // on the same files, `a` and `b`. It then measures client p99 latency with and without a concurrent
-// scrub or resync.
-// It prints ratios and asserts nothing.
+// scrub or resync. The first argument selects the daemon's I/O engine, and the second where the
+// files are created.
+//
+// The script prints ratios and asserts nothing.
 import { spawnSync } from 'node:child_process';
 import { mkdtempSync, readFileSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
@@ -25,6 +27,7 @@ if (!ensureBenchTools([BENCH_REQUIREMENTS.fio, BENCH_REQUIREMENTS.nbdcopy, BENCH
 const dir = mkdtempSync(join(parent, 'dmiod-resync-'));
 const uri = `nbd+unix:///data?socket=${dir}/nbd.sock`;
 
+/** Runs a program synchronously in `dir` and returns its stdout. Throws if the program fails. */
 function run(program: string, ...args: readonly string[]): string {
   const { status, stdout, stderr } = spawnSync(program, args, { cwd: dir, encoding: 'utf8' });
   if (status !== 0) throw new Error(`${program} ${args.join(' ')}: ${stderr}`);
@@ -34,6 +37,7 @@ function run(program: string, ...args: readonly string[]): string {
 const dmio = (...args: readonly string[]): string =>
   run(process.execPath, DMIO, '--control', 'control.sock', ...args);
 
+/** Runs a program like `run`, and returns the elapsed seconds. */
 function timeProgram(program: string, ...args: readonly string[]): number {
   const startMs = performance.now();
   run(program, ...args);
@@ -41,8 +45,8 @@ function timeProgram(program: string, ...args: readonly string[]): number {
 }
 
 /**
- * Waits for the daemon to log its `resyncs`-th resync, and returns the seconds from
- * `resync-started` to `resync-finished`.
+ * Waits until the daemon has logged the end of resync number `resyncs`, counted from 1. Returns the
+ * seconds between the last two resync log lines, `resync-started` and `resync-finished`.
  */
 async function readResyncSeconds(daemon: TestProcess, resyncs: number): Promise<number> {
   const resyncLogLines = (): string[] =>
@@ -53,10 +57,14 @@ async function readResyncSeconds(daemon: TestProcess, resyncs: number): Promise<
   return ((times[1] ?? NaN) - (times[0] ?? NaN)) / 1000;
 }
 
-/** Runs a full resync from `a` to `b`, and returns its duration in seconds. */
+/**
+ * Creates a mirror of `a` and `b`, waits for its initial full resync from `a` to `b`, and removes
+ * the mirror. Returns the duration of the resync in seconds. `resyncs` is the number of resyncs
+ * that the daemon has run, including this one.
+ */
 async function timeResync(daemon: TestProcess, resyncs: number): Promise<number> {
-  // Use the core log, which stores no metadata on the legs, because dd would copy one leg's
-  // metadata.
+  // `--log core` keeps the bitmap in memory and stores no metadata on the legs. Otherwise dd would
+  // copy one leg's metadata to the other leg.
   dmio('create', 'data', '--mirror', 'a', 'b', '--force', '--log', 'core');
   dmio('wait', 'data', '--in-sync', '--timeout', '300');
   const elapsed = await readResyncSeconds(daemon, resyncs);
@@ -76,9 +84,9 @@ function reloadPageCache(): void {
 }
 
 /**
- * Times dd, nbdcopy and a resync on two identical files. Each time includes reading, writing and
- * syncing. The order rotates every round, because a disk slows down after absorbing gigabytes of
- * writes.
+ * Creates two identical files, times dd, nbdcopy and a resync on them, prints the rates and ratios,
+ * and deletes the files. Each time includes reading, writing and syncing. The order rotates every
+ * round, because a disk slows down after absorbing gigabytes of writes.
  */
 async function benchThroughput(daemon: TestProcess): Promise<void> {
   run('sh', '-c', `head -c ${COPY_MIB * MIB} /dev/urandom > a`);
@@ -110,7 +118,8 @@ async function benchThroughput(daemon: TestProcess): Promise<void> {
 }
 
 /**
- * Runs fio at a fixed rate for `runtime` seconds, and returns the p99 latencies in microseconds.
+ * Runs fio with 1000 random 4 KiB reads and 1000 writes per second for `runtime` seconds, and
+ * returns the p99 read and write latencies in microseconds.
  */
 function measureP99(runtime: number): readonly [read: number, write: number] {
   const text = run(
@@ -134,7 +143,11 @@ function measureP99(runtime: number): readonly [read: number, write: number] {
   return [p99(jobs[0]?.read), p99(jobs[0]?.write)];
 }
 
-/** Returns the clients' p99 read and write latencies during a full resync of leg `b`. */
+/**
+ * Removes and adds leg `b` to start a full resync, and returns the clients' p99 read and write
+ * latencies during the next 6 seconds. Also prints how far the resync got in that time, and waits
+ * for it to finish.
+ */
 function measureDuringResync(): readonly [number, number] {
   dmio('leg', 'remove', 'data', 'b');
   dmio('leg', 'add', 'data', 'b', '--force');
@@ -152,6 +165,7 @@ function measureDuringResync(): readonly [number, number] {
 
 /**
  * Prints the median p99 during a scrub and during a resync, relative to the median with neither.
+ * Each element of `rows` is a label and the p99 read and write latencies of one measurement.
  */
 function printRatios(rows: readonly (readonly [string, readonly [number, number]])[]): void {
   const medianP99 = (label: string, side: 0 | 1): number =>
@@ -165,6 +179,11 @@ function printRatios(rows: readonly (readonly [string, readonly [number, number]
   }
 }
 
+/**
+ * Creates a mirror, and measures the clients' p99 latency without background I/O, during a scrub
+ * and during a resync, ROUNDS times each. Prints all measurements and the ratios, and removes the
+ * mirror. If a scrub finishes early, the output says so, but its measurement still counts.
+ */
 async function benchClientLatency(): Promise<void> {
   run('sh', '-c', `head -c ${LATENCY_TEST_MIB * MIB} /dev/urandom > a; cp a b`);
   dmio('create', 'data', '--mirror', 'a', 'b', '--assume-clean', '--force');

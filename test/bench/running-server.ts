@@ -22,18 +22,22 @@ const POLLING = { timeoutMs: TIMEOUT_MS, intervalMs: PROBE_INTERVAL_MS };
 
 interface ServerOptions {
   readonly processes: ProcessGroup;
+  /** The description of how to start the server. */
   readonly server: BenchServer;
   readonly legs: readonly string[];
   readonly sizeBytes: number;
   readonly transport: Transport;
+  /** The CPU to pin the server to, or null for no pinning. */
   readonly cpu: number | null;
   /** The parent directory for sockets and PID files. */
   readonly dir: string;
 }
 
 export interface RunningServer {
+  /** The PID of the serving process. For a server that daemonizes, it comes from the PID file. */
   readonly pid: number;
   readonly address: Address;
+  /** The time from starting the process to receiving its NBD greeting. */
   readonly startMs: number;
   /**
    * Stops the server and deletes its directory.
@@ -43,8 +47,10 @@ export interface RunningServer {
 }
 
 /**
- * Starts the server, waits for its greeting, and records the startup time in `startMs`.
- * @throws Error with the server's last error line if the server does not start.
+ * Creates a private directory for the server, writes the server's configuration file if it has one,
+ * and starts the server. Waits for the greeting and, if the server daemonizes, for its PID file.
+ * @throws Error if the server exits or times out first. The server is then stopped, and its
+ *   directory is deleted.
  */
 export async function startServer(options: ServerOptions): Promise<RunningServer> {
   const { processes, server, legs, sizeBytes, transport, cpu } = options;
@@ -57,6 +63,7 @@ export async function startServer(options: ServerOptions): Promise<RunningServer
   const child = processes.start([...tasksetArgv(cpu), ...argv], dir);
   const daemonPid = (): number | null =>
     pidFile === undefined ? null : readDaemonPid(pidFile, dir);
+  /** Stops the daemonized process, if any, and the child, and deletes the server's directory. */
   const shutDown = async (): Promise<void> => {
     const pid = daemonPid();
     if (pid !== null) process.kill(pid, 'SIGTERM');
@@ -103,10 +110,16 @@ function readDaemonPid(pidFile: string, dir: string): number | null {
   }
 }
 
+/** Returns the command prefix that pins a program to `cpu`, or an empty array for null. */
 export function tasksetArgv(cpu: number | null): readonly string[] {
   return cpu === null ? [] : ['taskset', '--cpu-list', String(cpu)];
 }
 
+/**
+ * Connects repeatedly until the server sends data.
+ * @throws Error after TIMEOUT_MS, or if `child` exits first. Exit code 0 is allowed if
+ *   `mayDaemonize`.
+ */
 async function waitForGreeting(
   address: Address,
   child: BenchProcess,

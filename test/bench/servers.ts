@@ -1,5 +1,10 @@
-// Describes each NBD server that the benchmark compares: how to start it, and which rows (workloads
-// and setups, see types.ts) it supports.
+// Describes each NBD server that the benchmark compares: how to start it, and which rows it
+// supports. Nothing in this file starts a process.
+//
+// A row is a workload and a setup, such as the number of legs and the transport. A trial is one
+// measurement of one server on a row. An engine is dmiod's I/O backend: `uring` (io_uring) or
+// `node` (plain Node.js). An A/B comparison measures dmiod against a baseline, which is another
+// dmiod build or configuration.
 import { dirname, join } from 'node:path';
 
 import type { Requirement } from '../support/requirements.ts';
@@ -40,16 +45,19 @@ export interface BenchServer {
    * Marks the minimal C server (limit.c), which is shown for reference but excluded from ratios.
    */
   readonly isLimit?: boolean;
+  /** The NBD export name. The built-in client replaces a `#` with the connection's index. */
   readonly exportName: string;
   /**
    * `direct` servers use O_DIRECT and get separate files, so that they do not evict the cached
    * ones.
    */
   readonly files: 'cached' | 'direct';
+  /** The external program that must be installed, or null. */
   readonly requirement: Requirement | null;
   /** The command that prints the version. */
   readonly version: readonly string[];
   readonly supports: (row: Row) => boolean;
+  /** Returns the command line and configuration that start the server. Does not start it. */
   readonly start: (target: ServeTarget) => LaunchSpec;
   /** Returns a command to run after the server has started and before the load begins, or null. */
   readonly prepare?: (address: Address, row: Row) => readonly string[] | null;
@@ -63,8 +71,9 @@ const isMirror = ({ legs }: Row): boolean => legs > 1;
 type Engine = 'uring' | 'node';
 
 /**
- * Describes `dmio serve` with the given engine. `options` returns extra arguments, and `dist`
- * selects the build.
+ * Describes `dmio serve` with the given engine. It exports one leg as a linear device, and several
+ * legs as a mirror with an in-memory bitmap (`--log core`) and no initial resync. `options` returns
+ * extra arguments, and `dist` is the directory of the build.
  */
 export function dmiodServer(
   engine: Engine,
@@ -86,10 +95,10 @@ export function dmiodServer(
         address.transport === 'unix'
           ? ['--socket', address.path]
           : ['--port', String(address.port), '--bind', '127.0.0.1'];
-      // The legs start out identical, and differences left by an earlier trial do not affect the
-      // results.
+      // The mirror needs no initial resync, because the legs start out identical, and differences
+      // left by an earlier trial do not affect the results.
       const size = String(target.sizeBytes);
-      // The last occurrence of an option wins, so `options` can select a different log.
+      // The last occurrence of an option wins, so `options` can override `--log core`.
       const createArgs = ['--create', '--size', size, '--log', 'core', '--assume-clean'];
       const device =
         legs.length === 1 ? ['--linear', ...legs] : ['--mirror', ...legs, ...createArgs];
@@ -104,7 +113,8 @@ export const BASELINE_ID = 'before';
 
 /**
  * Describes dmiod on io_uring with extra `dmio serve` options, which apply only to mirrors.
- * `options` is split at spaces and does not support quoting.
+ * `options` is split at spaces and does not support quoting. If there are any options, a mirror
+ * also gets a control socket and is scrubbed before the load begins.
  */
 export function dmiodWithOptions(options: string, dist = DIST): BenchServer {
   const args = options.split(' ').filter((arg) => arg !== '');
@@ -168,6 +178,7 @@ export function controlSocketPath({ path }: Address): string {
   return join(dirname(path), 'control');
 }
 
+/** Returns `uring` for the server with the ID `dmiod-uring`, and `node` for any other server. */
 export function getEngine(server: BenchServer): Engine {
   return server.id === 'dmiod-uring' ? 'uring' : 'node';
 }
@@ -194,6 +205,7 @@ const NBDKIT: BenchServer = {
   },
 };
 
+/** Describes qemu-nbd with io_uring and the given cache mode. `none` uses O_DIRECT. */
 function qemuNbd(id: string, cache: 'writeback' | 'none'): BenchServer {
   return {
     ...THIRD_PARTY_DEFAULTS,
@@ -267,8 +279,9 @@ const QEMU_QUORUM: BenchServer = {
 };
 
 /**
- * Returns the command that exports a qemu quorum mirror as `bench`. Each leg is a `--blockdev`
- * option string.
+ * Returns the command that exports a qemu quorum mirror as `bench`. The mirror writes to all legs
+ * and reads from the first. Each leg is a `--blockdev` option string, and `listen` is the address
+ * part of the `--nbd-server` option.
  */
 export function quorumArgv(legs: readonly string[], listen: string): string[] {
   const children = legs.map((_, i) => `children.${i}=leg${i}`).join(',');
@@ -293,6 +306,7 @@ export function toMultiDeviceServer(server: BenchServer): BenchServer | null {
   return server === QEMU_QUORUM ? QEMU_DEVICES : null;
 }
 
+/** qemu-storage-daemon with one plain export per leg, named data0, data1 and so on. */
 const QEMU_DEVICES: BenchServer = {
   ...QEMU_QUORUM,
   id: 'qemu-storage-daemon',
@@ -316,8 +330,9 @@ const QEMU_DEVICES: BenchServer = {
 };
 
 /**
- * Returns a command that compiles limit.c into `dir` and runs it, so the binary is never stale.
- * `backing` is one file or the sockets of two legs.
+ * Returns a command that compiles limit.c, a minimal NBD server, into `dir` and runs it on
+ * `socket`. Compiling at every start means that the binary is never stale. `backing` is one file to
+ * export, or the sockets of two NBD servers to mirror.
  */
 export function minimalServerArgv(
   dir: string,

@@ -1,4 +1,7 @@
-// Statistics for the benchmark. A cell holds one server's samples, one per round.
+// Statistics for the benchmark. A round measures every server once on the same workload. A cell
+// holds one server's samples, one per round, and counts as failed if any of its measurements
+// failed.
+//
 // The samples of a round are taken within about a minute. Ratios are therefore computed per round
 // before taking the median, so that a slowdown of the whole machine cancels out.
 import type { Cell, Metric } from './types.ts';
@@ -13,7 +16,10 @@ export function median(values: readonly number[]): number {
   return sorted.length % 2 === 1 ? upper : ((sorted[middle - 1] ?? NaN) + upper) / 2;
 }
 
-/** Returns the nearest-rank percentile of values in ascending order. */
+/**
+ * Returns the nearest-rank percentile (0 to 100) of values in ascending order, or NaN for no
+ * values.
+ */
 export function percentile(sorted: ArrayLike<number>, percent: number): number {
   // The epsilon absorbs rounding error: 99.9 / 100 * 1000 is slightly above 999.
   const rank = Math.ceil((percent / 100) * sorted.length - 1e-6);
@@ -21,9 +27,9 @@ export function percentile(sorted: ArrayLike<number>, percent: number): number {
 }
 
 /**
- * Returns the highest request count divided by the lowest, or null for a single connection or no
- * requests.
- * @throws Error if one connection was starved while others made progress.
+ * Takes the number of completed requests of each connection, and returns the highest divided by the
+ * lowest, so 1 is perfectly fair. Returns null for a single connection or no requests.
+ * @throws Error if one connection completed no request while others did.
  */
 export function computeUnevenness(requests: readonly number[]): number | null {
   if (requests.length < 2 || requests.every((count) => count === 0)) return null;
@@ -42,13 +48,15 @@ export function cellMedian(cell: Cell, metric: Metric): number | null {
 }
 
 /**
- * Returns the median of the per-round ratios `cell / other`, or null if no round has both values.
+ * Returns the median of the per-round ratios `cell / other`, or null if either cell failed or no
+ * round has both values.
  */
 export function medianRatio(cell: Cell, other: Cell, metric: Metric): number | null {
   const ratios = ratiosByRound(cell, other, metric);
   return ratios.length === 0 ? null : median(ratios);
 }
 
+/** Returns `cell / other` for each round that has both values, or nothing if either cell failed. */
 function ratiosByRound(cell: Cell, other: Cell, metric: Metric): readonly number[] {
   if (cell.failure !== null || other.failure !== null) return [];
   return cell.samples.flatMap((sample) => {
@@ -71,7 +79,10 @@ export function confidenceInterval(cell: Cell, other: Cell, metric: Metric): rea
   return sorted.length === 0 ? [] : [rank, sorted.length - 1 - rank].map((i) => sorted[i] ?? NaN);
 }
 
-/** Returns the ratio of `cell` to the best of `others`, for a metric where higher is better. */
+/**
+ * Returns the median ratio of `cell` to the best of `others`, for a metric where higher is better.
+ * Cells for which `medianRatio` is null are ignored, and the result is null if none remains.
+ */
 export function ratioToBest(cell: Cell, others: readonly Cell[], metric: Metric): number | null {
   const ratios = others
     .map((other) => medianRatio(cell, other, metric))

@@ -23,7 +23,10 @@ export function renderTable(
   return [formatRow(header), formatRow(rule), ...body.map(formatRow)].join('\n');
 }
 
-/** Formats a number with about three significant digits, or as `-` if it was not measured. */
+/**
+ * Formats a number with two decimals below 10, one below 100, and otherwise none. Returns `-` for
+ * null (not measured), NaN and infinity.
+ */
 export function formatNumber(value: number | null): string {
   if (value === null || !Number.isFinite(value)) return '-';
   const magnitude = Math.abs(value);
@@ -32,6 +35,7 @@ export function formatNumber(value: number | null): string {
   return value.toFixed(2);
 }
 
+/** Formats a ratio like `1.25x`. Returns `-` for null, NaN and infinity. */
 export function formatRatio(ratio: number | null): string {
   return ratio === null || !Number.isFinite(ratio) ? '-' : `${ratio.toFixed(2)}x`;
 }

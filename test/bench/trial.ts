@@ -1,7 +1,11 @@
-// Runs one benchmark trial: starts a server, warms it up, applies a row's load, measures it and
-// stops it.
-// Each trial starts a new server process, so that the peak memory belongs to this load alone and no
-// earlier server is still running.
+// Runs one benchmark trial, which is one measurement of one NBD server: it starts the server, warms
+// it up with a client process (the load generator), measures it under that client and stops it.
+//
+// A row is one line of the benchmark's result table. It specifies the load (access pattern, request
+// size, queue depth, connections) and the setup (number of legs, transport, CPU pinning). The legs
+// are the files that the server exports or mirrors.
+//
+// Each trial starts a new server process, so that the peak memory belongs to this load alone.
 import { join } from 'node:path';
 
 import { ROOT } from '../support/root.ts';
@@ -20,8 +24,15 @@ import type { Load, LoadResult, Metrics, CpuPinning, Row } from './types.ts';
 const CLIENT_PATH = join(ROOT, 'dist/test/bench/client/main.js');
 /** The time that a client gets beyond the load's duration, for starting, connecting and closing. */
 const CLIENT_EXTRA_MS = 60_000;
+/**
+ * The interval at which memory use is read. One reading at the end would miss a server's
+ * per-connection processes, which exit when the client disconnects.
+ */
 const MEMORY_SAMPLE_MS = 250;
-/** Only guards against a hang of the server's `prepare` command. */
+/**
+ * The timeout of the setup command that a server description may provide in `prepare`, such as a
+ * scrub that computes all checksums before the measurement. The timeout only guards against a hang.
+ */
 const PREPARE_TIMEOUT_MS = 600_000;
 
 /** The settings and resources that all trials of a benchmark run share. */
@@ -30,14 +41,21 @@ export interface BenchContext {
   readonly legs: LegFiles;
   /** The directory for sockets. Its path must be short, and it can be on any filesystem. */
   readonly dir: string;
+  /** The number of trials per server and row. */
   readonly rounds: number;
+  /** The duration of the measured load in each trial, excluding the warmup. */
   readonly seconds: number;
   readonly warmSeconds: number;
   /** The CPUs that this process may use. */
   readonly cpus: readonly number[];
+  /** Aborts when the user interrupts the benchmark. */
   readonly signal: AbortSignal;
 }
 
+/**
+ * A result in which nothing was measured. `unevenness` is the busiest connection's request count
+ * divided by the least busy one's, and `startMs` is the server's startup time.
+ */
 export const EMPTY_METRICS: Metrics = {
   requestsPerSecond: null,
   mibPerSecond: null,
@@ -51,6 +69,10 @@ export const EMPTY_METRICS: Metrics = {
   startMs: null,
 };
 
+/**
+ * Starts the server, warms it up, and returns the metrics of `bench.seconds` of the row's load.
+ * Calls `Trial.end` even if the load fails.
+ */
 export async function runTrial(
   bench: BenchContext,
   server: BenchServer,
@@ -67,6 +89,7 @@ export async function runTrial(
 
 interface StartedClient {
   readonly child: BenchProcess;
+  /** Rejects if the client fails or times out, or if a non-idle load completes no request. */
   readonly result: Promise<LoadResult>;
 }
 
@@ -79,7 +102,11 @@ interface TrialState {
   readonly legs: readonly string[];
 }
 
-/** A running server and the means to load it. A/B mode uses this class to interleave two trials. */
+/**
+ * A running server and the means to run clients against it. The steps are separate methods so that
+ * A/B mode, which compares two dmiod builds or configurations, can keep two servers running and
+ * alternate between their clients.
+ */
 export class Trial {
   private readonly state: TrialState;
 
@@ -88,8 +115,16 @@ export class Trial {
   }
 
   /**
-   * Prepares the leg files and starts the server. Concurrent trials must pass different `fileSet`
-   * indexes, so that they use different files.
+   * Prepares the leg files and starts the server. The caller must call `end`.
+   *
+   * 1. Creates missing leg files. If the row has several devices, each gets one smaller file.
+   * 2. Reads the files into the page cache, unless the server uses O_DIRECT. Files that an earlier
+   *    trial wrote are evicted first.
+   * 3. Starts the server, pinned to a CPU if the row says so, and waits for its NBD greeting.
+   * 4. Runs the server's setup command (`prepare`), if there is one. If that command fails, calls
+   *    `end` and rethrows the error.
+   *
+   * Concurrent trials must pass different `fileSet` indexes, so that they use different files.
    */
   static async begin(
     bench: BenchContext,
@@ -116,18 +151,23 @@ export class Trial {
     }
   }
 
+  /** The process ID of the server. */
   get pid(): number {
     return this.state.running.pid;
   }
 
+  /**
+   * Runs the row's load for `bench.warmSeconds` and discards the result. Does nothing if the load
+   * is `idle`, which sends no requests.
+   */
   async warmUp(): Promise<void> {
     const { bench, row } = this.state;
     if (row.load.pattern !== 'idle') await this.startClient(bench.warmSeconds).result;
   }
 
   /**
-   * Runs the client for `seconds`, and returns its results with the server's CPU time and peak
-   * memory.
+   * Runs the client for `seconds`, and returns its throughput and latencies together with the
+   * server's CPU time during the run, peak memory and startup time.
    */
   async load(seconds: number): Promise<Metrics> {
     const { pid, startMs } = this.state.running;
@@ -147,6 +187,10 @@ export class Trial {
     }
   }
 
+  /**
+   * Starts a client that applies the row's load for `seconds`, pinned to a CPU if the row says so,
+   * and returns without waiting for it.
+   */
   startClient(seconds: number): StartedClient {
     const { bench, row } = this.state;
     const { processes, dir, cpus } = bench;
@@ -156,12 +200,19 @@ export class Trial {
     return { child, result: output.then((stdout) => parseLoadResult(row.load, stdout)) };
   }
 
+  /**
+   * Stops the server and deletes its temporary directory. If the load contains writes, it then
+   * calls fdatasync on the leg files, so that their writeback cannot slow down the next trial, and
+   * marks them so that the next `begin` evicts them from the page cache.
+   * @throws Error if the server had already exited or does not exit. The files are then not synced.
+   */
   async end(): Promise<void> {
     const { running, files, legs, row } = this.state;
     await running.stop();
     if (!isReadOnly(row.load.pattern)) files.markWritten(legs);
   }
 
+  /** Returns the command line of fio or of the built-in load generator, as the row specifies. */
   private clientArgv(seconds: number): readonly string[] {
     const { load } = this.state.row;
     const { address } = this.state.running;
@@ -175,6 +226,10 @@ export class Trial {
   }
 }
 
+/**
+ * Parses the output of fio or of the built-in load generator.
+ * @throws Error if the output is invalid, or if a non-idle load completed no request.
+ */
 function parseLoadResult({ client, pattern }: Load, stdout: string): LoadResult {
   // The built-in client serialized its output from the same type, so it needs no validation.
   const result = client === 'fio' ? parseFioReport(stdout) : (JSON.parse(stdout) as LoadResult);
@@ -188,6 +243,10 @@ interface ServerCost {
   readonly startMs: number;
 }
 
+/**
+ * Combines the client's result with the server's resource use. Throughput and CPU time per request
+ * are null if no request completed.
+ */
 function toMetrics(result: LoadResult, cost: ServerCost): Metrics {
   const { requests, bytes, seconds, p50Us, p99Us, p999Us, unevenness } = result;
   const isIdle = requests === 0;
@@ -211,7 +270,8 @@ interface CpuAssignment {
 }
 
 /**
- * Returns the CPUs for the server and the client. Null means not pinned.
+ * Returns the CPUs for the server and the client: neither is pinned (null) for `free`, both get the
+ * first of `cpus` for `same`, and they get the first two for `apart`.
  * @throws Error if `pin` is `apart` and only one CPU is available.
  */
 function assignCpus(pin: CpuPinning, cpus: readonly number[]): CpuAssignment {

@@ -1,6 +1,8 @@
-// The shared types of the benchmark, which uses these terms:
+// The shared types of the benchmark, which compares dmiod with other NBD servers. It uses these
+// terms:
 //
-// - A row is a load and the setup on which the load runs.
+// - A load is the I/O that a client generates.
+// - A row is one line of the result table: a load and the setup on which the load runs.
 // - A candidate is a server, or a configuration of one, that is measured on a row.
 // - A trial is one measurement of one candidate, and produces a sample.
 // - A round is one trial of every candidate.
@@ -18,7 +20,8 @@ export interface Load {
   /** `fua` sets FUA on every write. `flush` sends a FLUSH after every 32 writes on a connection. */
   readonly sync: 'none' | 'fua' | 'flush';
   /**
-   * `own` is the built-in client. fio's NBD engine cannot send FUA or hold 256 connections cheaply.
+   * The load generator. `own` is the benchmark's built-in client, which exists because fio's NBD
+   * engine cannot send FUA or hold 256 connections cheaply.
    */
   readonly client: 'fio' | 'own';
 }
@@ -44,6 +47,7 @@ export interface Row {
   readonly pin: CpuPinning;
 }
 
+/** What the client reports about one run, over all of its connections. */
 export interface LoadResult {
   readonly requests: number;
   readonly bytes: number;
@@ -66,9 +70,11 @@ export interface Metrics {
   readonly p50Us: number | null;
   readonly p99Us: number | null;
   readonly p999Us: number | null;
+  /** The busiest connection's request count divided by the least busy one's. */
   readonly unevenness: number | null;
   /** User and system CPU time of all the server's processes and threads. */
   readonly cpuUsPerRequest: number | null;
+  /** The server's CPU time as a percentage of the elapsed time. 100 is one fully used CPU. */
   readonly cpuPercent: number | null;
   /** The sum of VmHWM (peak resident memory) over the server's processes. */
   readonly memoryMib: number | null;
@@ -93,10 +99,14 @@ export interface Candidate {
 export interface Cell {
   readonly label: string;
   readonly samples: readonly Sample[];
-  /** Why the cell is invalid, or null. The JSON report keeps the samples of a failed cell. */
+  /**
+   * The errors of the failed trials, or null if none failed. One failure excludes the whole cell
+   * from medians and ratios, but the JSON report keeps its samples.
+   */
   readonly failure: string | null;
 }
 
+/** The result of one row: its name, and one cell per candidate. */
 export interface ComparisonResult {
   readonly name: string;
   readonly cells: readonly Cell[];

@@ -1,6 +1,7 @@
 /*
- * Runs the BlockDevice contract checks of checks.ts as a Jest suite against any device
- * implementation.
+ * Runs the checks of checks.ts as a Jest suite against any implementation of BlockDevice, dmiod's
+ * interface for submitting bios (block I/O requests). The checks verify the contract of that
+ * interface, such as that each bio completes exactly once.
  */
 
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -37,7 +38,10 @@ export type DeviceFactory = (options: {
  */
 export const SEED = Number(process.env['TEST_SEED'] ?? Date.now() % 1_000_000);
 
-/** Returns the checks that apply to a device with the given traits. */
+/**
+ * Returns the checks that apply to a device. `supports` lists the device's traits, such as whether
+ * it stores data. A check is omitted if it needs a trait that is false or absent.
+ */
 export function selectChecks(supports: DeviceTraits): readonly DeviceCheck[] {
   return CHECKS.filter(({ needs }) => {
     return needs === undefined || (supports[needs] !== false && supports[needs] !== undefined);
@@ -45,8 +49,9 @@ export function selectChecks(supports: DeviceTraits): readonly DeviceCheck[] {
 }
 
 /**
- * Runs one check on a new device. Rejects with a ContractViolation if the device breaks the
- * contract.
+ * Creates a device (read-only if the check requires that), runs one check on it, and closes it.
+ * Rejects with a ContractViolation if the device breaks the contract. `deadlineMs` limits each wait
+ * for bios to complete.
  */
 export async function runCheck(
   check: DeviceCheck,
@@ -65,8 +70,9 @@ export async function runCheck(
 }
 
 /**
- * Closes the device. If bios are still in flight, the check has already failed, so closing is best
- * effort and has a timeout to keep Jest from hanging.
+ * Closes the device. If bios are still in flight (`isIdle` is false), the check has already failed.
+ * The function then ignores a rejection from `close` and waits at most CLOSE_TIMEOUT_MS, so that
+ * Jest does not hang.
  */
 async function closeDevice(subject: DeviceUnderTest, isIdle: boolean): Promise<void> {
   if (isIdle) return subject.close();

@@ -1,6 +1,7 @@
 /*
- * Tests the BlockDevice contract checks themselves. Each case puts one bug in front of a correct
- * in-memory disk, and requires the named checks to detect that bug.
+ * Tests the checks that verify the contract of BlockDevice, dmiod's interface for submitting bios
+ * (block I/O requests). Each case wraps a correct in-memory disk in a device with one bug, and
+ * requires the named checks to detect that bug.
  */
 
 import { ERRNO } from '../../core/base/errno.ts';
@@ -57,7 +58,9 @@ const totalVecBytes = ({ vecs, vecCount }: Bio): number =>
 const isOutOfRange = (disk: MemoryDevice, bio: Bio): boolean =>
   bio.sector + bio.sectors > disk.sectors;
 
+/** The bios that the device "never completes a resubmitted bio" has already received. */
 const seen = new WeakSet<Bio>();
+/** The write counter of the device "loses every tenth write". */
 let writes = 0;
 
 /** Maps each injected bug to the checks that must detect it and to its implementation. */
@@ -185,6 +188,10 @@ const BROKEN_DEVICES: Readonly<Record<string, readonly [readonly string[], Submi
   ],
 };
 
+/**
+ * Returns a factory for a 512 KiB in-memory disk with 4 KiB blocks, whose bios all go through the
+ * faulty `submit`.
+ */
 function makeFactory(submit: Submit): DeviceFactory {
   return ({ readOnly }) => {
     const limits = { logicalBlockSize: 4096, maxSectors: 512, readOnly };

@@ -1,7 +1,11 @@
 /*
- * The checks of the BlockDevice contract (core/block/device.ts). Each check submits bios (block I/O
- * requests) through a DeviceHarness, and throws ContractViolation if the device misbehaves.
- * block-device.ts runs the checks as tests. "Block" means the device's logical block.
+ * The checks of the contract of BlockDevice (core/block/device.ts), dmiod's interface for
+ * submitting bios (block I/O requests). Each check submits bios through a DeviceHarness, and throws
+ * ContractViolation if the device misbehaves. block-device.ts runs the checks as tests.
+ *
+ * "Block" means the device's logical block, and a sector is 512 bytes. A device's loop is its
+ * completion queue, which is separate from the Node.js event loop. The harness verifies that every
+ * bio completes exactly once, from that loop and never inside `submit`.
  */
 
 import { ERRNO } from '../../core/base/errno.ts';
@@ -47,8 +51,8 @@ export interface DeviceCheck {
 const SPAN_BLOCKS = 16;
 
 /**
- * Submits each basic kind of bio. The harness verifies that each completes once, from the device's
- * loop.
+ * Checks the errno of a WRITE, a READ, a FUA write, a FLUSH, and a READ past the end (EIO). The
+ * harness verifies that each completes once, from the device's loop.
  */
 async function checkCompletesOnce(
   harness: DeviceHarness,
@@ -86,6 +90,9 @@ async function checkEmptyBios(harness: DeviceHarness): Promise<void> {
   for (const op of ops) await harness.expectErrno(ERRNO.OK, `an empty ${opName(op)}`, { op });
 }
 
+/**
+ * Submits 500 reads, writes and flushes at once, and checks the errno of each, but not the data.
+ */
 async function checkManyInFlight(
   harness: DeviceHarness,
   prng: Prng,
@@ -109,7 +116,10 @@ async function checkManyInFlight(
   }
 }
 
-/** Checks that the endIo callback can resubmit the bio that has just completed. */
+/**
+ * Checks that the completion callback (endIo) can resubmit the bio that has just completed, until
+ * that bio has run 20 times.
+ */
 async function checkResubmitFromEndIo(harness: DeviceHarness): Promise<void> {
   const bio = harness.createBio({
     op: REQ_OP.READ,
@@ -129,6 +139,7 @@ async function checkResubmitFromEndIo(harness: DeviceHarness): Promise<void> {
     throw new ContractViolation(`a bio submitted 20 times completed ${bio.completionCount} times`);
 }
 
+/** Writes up to 300 different blocks concurrently, then reads them concurrently and compares. */
 async function checkConcurrentWrites(harness: DeviceHarness, prng: Prng): Promise<void> {
   const sectors = harness.blockSectors;
   const count = Math.floor(harness.device.sectors / sectors);
@@ -148,8 +159,8 @@ async function checkConcurrentWrites(harness: DeviceHarness, prng: Prng): Promis
 }
 
 /**
- * Checks that, after overlapping writes in any order, each sector holds the data of exactly one of
- * them.
+ * Submits 60 overlapping writes at once, each filled with its own byte value. Checks that each
+ * sector then holds the data of exactly one write that covered it, or the initial data if none did.
  */
 export async function checkOverlappingWrites(harness: DeviceHarness, prng: Prng): Promise<void> {
   const block = harness.blockSectors;
@@ -187,7 +198,8 @@ export async function checkOverlappingWrites(harness: DeviceHarness, prng: Prng)
 }
 
 /**
- * Copies `bytes` into segments of random whole-block lengths, each surrounded by 0xa5 guard bytes.
+ * Copies `bytes` into segments of random whole-block lengths. Each segment has its own buffer, with
+ * up to two sectors of 0xa5 guard bytes before the data and one after.
  */
 function randomVecs(prng: Prng, harness: DeviceHarness, bytes: Uint8Array): BioVec[] {
   const vecs: BioVec[] = [];
@@ -204,6 +216,7 @@ function randomVecs(prng: Prng, harness: DeviceHarness, bytes: Uint8Array): BioV
   return vecs;
 }
 
+/** Returns the concatenated data of the segments. */
 function joinVecs(vecs: readonly BioVec[]): Uint8Array {
   const length = vecs.reduce((sum, vec) => sum + vec.length, 0);
   const bytes = new Uint8Array(length);
@@ -215,6 +228,10 @@ function joinVecs(vecs: readonly BioVec[]): Uint8Array {
   return bytes;
 }
 
+/**
+ * Writes and reads back random ranges through random segment lists. Also checks that a WRITE leaves
+ * its segments unchanged, and that a READ does not modify the memory around its segments.
+ */
 async function checkScatterGather(harness: DeviceHarness, prng: Prng): Promise<void> {
   for (let round = 0; round < 20; round += 1) {
     const sectors = prng.between(1, SPAN_BLOCKS) * harness.blockSectors;
@@ -234,8 +251,8 @@ async function checkScatterGather(harness: DeviceHarness, prng: Prng): Promise<v
 }
 
 /**
- * Checks that a bio transfers only `sectors`, even if its segments are longer. That happens when
- * the bios of one dm-io request share a segment table.
+ * Checks that a bio transfers only its `sectors`, even if its segments are longer. Segments are
+ * longer when the dm-io library splits a request into several bios that share one segment list.
  */
 async function checkTransferLength(harness: DeviceHarness, prng: Prng): Promise<void> {
   const sectors = harness.blockSectors * 3;
@@ -258,7 +275,10 @@ async function checkTransferLength(harness: DeviceHarness, prng: Prng): Promise<
   expectFilled(long.subarray(half), 0x22, 'the buffer beyond the length of a READ');
 }
 
-/** Checks that bios that extend past the end fail with EIO and leave the last block unchanged. */
+/**
+ * Checks that a READ, WRITE, DISCARD or WRITE_ZEROES that extends past the end fails with EIO. If
+ * the device stores data, also checks that the last block is unchanged.
+ */
 async function checkBounds(
   harness: DeviceHarness,
   prng: Prng,
@@ -297,7 +317,8 @@ async function checkBounds(
 }
 
 /**
- * Checks that misaligned bios fail with EINVAL. No bio can be misaligned if a block is one sector.
+ * Checks that reads with a misaligned start or length fail with EINVAL. Does nothing if a block is
+ * one sector, because no bio can then be misaligned.
  */
 async function checkAlignment(harness: DeviceHarness): Promise<void> {
   const block = harness.blockSectors;
@@ -317,6 +338,10 @@ async function checkAlignment(harness: DeviceHarness): Promise<void> {
   }
 }
 
+/**
+ * Checks that the device declares itself read-only, fails WRITE, DISCARD and WRITE_ZEROES with
+ * EROFS, accepts FLUSH, and returns the same data afterwards.
+ */
 async function checkReadOnly(
   harness: DeviceHarness,
   prng: Prng,
@@ -343,7 +368,8 @@ async function checkReadOnly(
 
 /**
  * Checks DISCARD and WRITE_ZEROES without flags, with NOUNMAP and with FUA. The queue limits
- * determine whether the operation is supported and whether the range must then read as zeros.
+ * determine whether the operation succeeds or fails with EOPNOTSUPP, and whether a discarded range
+ * must read as zeros. The surrounding blocks must never change.
  */
 async function checkZeroing(harness: DeviceHarness, prng: Prng): Promise<void> {
   const { limits } = harness.device;
@@ -413,8 +439,9 @@ async function checkQueueLimits(
 }
 
 /**
- * Checks that `loop.poll` completes SYNC bios. The event loop does not run, as for a synchronous
- * caller.
+ * Checks that calling `loop.poll` is enough to complete bios with REQ_FLAG.SYNC, with the right
+ * errno and data. The Node.js event loop does not run meanwhile, because a synchronous caller
+ * blocks it.
  */
 async function checkSyncPolling(
   harness: DeviceHarness,
@@ -456,7 +483,10 @@ async function checkSyncPolling(
   if (traits.storesData) expectBytesEqual(read, written, 'the data of a SYNC write');
 }
 
-/** Checks that unwritten sectors read as zeros, and that a READ overwrites its whole buffer. */
+/**
+ * Checks that the first and last SPAN_BLOCKS blocks of a new device read as zeros. The buffer
+ * starts out as 0xff, so the READ must overwrite all of it.
+ */
 async function checkInitiallyZero(harness: DeviceHarness): Promise<void> {
   const sectors = SPAN_BLOCKS * harness.blockSectors;
   const last = harness.device.sectors - (harness.device.sectors % harness.blockSectors) - sectors;

@@ -1,6 +1,10 @@
 /*
- * Runs the BlockDevice contract suite on in-memory disks, files on the node engine, a mirror, and
- * each device-mapper target. The table strings use the syntax of dmsetup(8).
+ * Runs the contract checks of BlockDevice, dmiod's interface for submitting bios (block I/O
+ * requests), on in-memory disks, files accessed through Node.js's own I/O functions, a mirror, and
+ * dmiod's versions of the device-mapper targets. The table strings use the syntax of dmsetup(8).
+ *
+ * Each `suite` call registers one test per check. It takes a factory, which creates a new device
+ * for each check, and the device's traits, which select the checks that apply.
  */
 
 import { join } from 'node:path';
@@ -24,6 +28,10 @@ import type { DeviceTraits } from './checks.ts';
 
 const SECTORS = 1024;
 
+/**
+ * `readOnly` means that the factory can also create a read-only device. `sync` means that the
+ * device can complete bios without the Node.js event loop.
+ */
 const DISK_TRAITS: DeviceTraits = {
   storesData: true,
   startsZeroed: true,
@@ -41,6 +49,7 @@ function newPath(): string {
 
 /**
  * Returns a factory for in-memory disks that delay and reorder completions according to the seed.
+ * Closing the disk asserts that no bio is in flight.
  */
 function memoryFactory(limits: Partial<QueueLimits> = {}): DeviceFactory {
   return ({ readOnly, seed }) => {
@@ -53,7 +62,8 @@ function memoryFactory(limits: Partial<QueueLimits> = {}): DeviceFactory {
 }
 
 /**
- * Returns a factory for a mapped device whose `table` refers to one in-memory device named `disk`.
+ * Returns a factory for a mapped device whose `table` refers to one in-memory device named `disk`,
+ * which has the given size and limits. Closing the device asserts that no bio is in flight.
  */
 function tableOverMemory(
   table: string,
@@ -75,6 +85,7 @@ function tableOverMemory(
   };
 }
 
+/** Returns a factory that creates a new file, and reopens it read-only if the check needs that. */
 function fileFactory(overrides: { readonly cache?: 'none' } = {}): DeviceFactory {
   return async ({ readOnly }) => {
     const path = newPath();
@@ -89,6 +100,7 @@ function fileFactory(overrides: { readonly cache?: 'none' } = {}): DeviceFactory
   };
 }
 
+/** Creates a device that concatenates parts of two new files with two linear targets. */
 const tableOverTwoFiles: DeviceFactory = async () => {
   const loop = createNodeLoop();
   const create = { sizeBytes: sectorsToBytes(SECTORS) };
@@ -109,8 +121,8 @@ const tableOverTwoFiles: DeviceFactory = async () => {
 };
 
 /**
- * Returns a factory that calls `make` with three in-memory disks, which reorder completions
- * independently.
+ * Returns a factory that calls `make` with three in-memory disks named a, b and c, which reorder
+ * completions independently. Closing the device asserts that no disk has a bio in flight.
  */
 function overThreeDisks(
   make: (disks: readonly MemoryDevice[], loop: Loop) => BlockDevice,
@@ -128,6 +140,9 @@ function overThreeDisks(
   };
 }
 
+/**
+ * Returns a factory for a mapped device whose `table` refers to the 600-sector disks a, b and c.
+ */
 function stripedFactory(table: string, limits: Partial<QueueLimits> = {}): DeviceFactory {
   return overThreeDisks(
     (disks, loop) => {

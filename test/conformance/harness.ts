@@ -47,6 +47,7 @@ export interface BioFields {
  */
 export class DeviceHarness implements BioOwner {
   readonly device: BlockDevice;
+  /** The maximum duration of one `drain` call. This is a timeout, not a point in time. */
   private readonly deadlineMs: number;
   private readonly violations: string[] = [];
   private insideSubmit = false;
@@ -63,6 +64,7 @@ export class DeviceHarness implements BioOwner {
     return this.device.limits.logicalBlockSize / SECTOR_SIZE;
   }
 
+  /** Creates a bio that reports its completion to this harness. Does not submit it. */
   createBio({
     op,
     sector = 0,
@@ -85,6 +87,7 @@ export class DeviceHarness implements BioOwner {
     return bio;
   }
 
+  /** Clears the bio's error, counts the bio as in flight, submits it and returns it. */
   submit(bio: TestBio): TestBio {
     bio.submitCount += 1;
     bio.error = 0;
@@ -98,6 +101,11 @@ export class DeviceHarness implements BioOwner {
     return bio;
   }
 
+  /**
+   * The completion callback. Counts the completion, and records a violation for `drain` to throw if
+   * the bio completed inside `submit`, outside the device's loop, or twice.
+   * @throws ContractViolation if the bio is not a TestBio.
+   */
   endIo(bio: Bio): void {
     if (!(bio instanceof TestBio))
       throw new ContractViolation('the device completed a bio that was never submitted');
@@ -115,8 +123,8 @@ export class DeviceHarness implements BioOwner {
   }
 
   /**
-   * Waits until all bios have completed.
-   * @throws ContractViolation if the deadline passes, or if any completion broke the contract.
+   * Runs both loops until all bios have completed, and then for EXTRA_TURNS more iterations.
+   * @throws ContractViolation after `deadlineMs`, or if any completion so far broke the contract.
    */
   async drain(): Promise<void> {
     const startMs = performance.now();
@@ -153,6 +161,7 @@ export function randomBytes(prng: Prng, sectors: number): Uint8Array {
   return new Uint8Array(words.buffer);
 }
 
+/** Throws ContractViolation if the arrays differ. The message starts with `label`. */
 export function expectBytesEqual(actual: Uint8Array, expected: Uint8Array, label: string): void {
   if (Buffer.compare(actual, expected) === 0) return;
   if (actual.length !== expected.length)
@@ -163,6 +172,7 @@ export function expectBytesEqual(actual: Uint8Array, expected: Uint8Array, label
   );
 }
 
+/** Throws ContractViolation unless every byte of `actual` equals `byte`. */
 export function expectFilled(actual: Uint8Array, byte: number, label: string): void {
   expectBytesEqual(actual, new Uint8Array(actual.length).fill(byte), label);
 }

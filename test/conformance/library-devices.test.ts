@@ -1,5 +1,6 @@
-// Runs the BlockDevice contract suite on the devices that users of the library see: the
-// MemoryDevice of core, and the file device in examples/.
+// Runs the contract checks of BlockDevice, dmiod's interface for submitting block I/O, on the
+// devices that users of the library see: the MemoryDevice in core/, and the file device in
+// examples/. Each `suite` call registers one test per check, and each check gets a new device.
 import { join } from 'node:path';
 import { truncateSync, writeFileSync } from 'node:fs';
 import { MemoryDevice } from '../../core/block/memory-device.ts';
@@ -13,8 +14,15 @@ import { suite } from './block-device.ts';
 import type { DeviceFactory } from './block-device.ts';
 
 const SECTORS = 1024;
+/**
+ * Selects the checks. `readOnly` means that the factory can also create a read-only device, and
+ * `sync` that the device can complete I/O without the Node.js event loop.
+ */
 const TRAITS = { storesData: true, startsZeroed: true, readOnly: true, sync: true };
 
+/**
+ * Returns a factory for in-memory devices. Closing one asserts that no completion is still queued.
+ */
 function memoryFactory(logicalBlockSize: number): DeviceFactory {
   return ({ readOnly }) => {
     const limits = { ...DEFAULT_LIMITS, logicalBlockSize, readOnly };
@@ -27,6 +35,7 @@ function memoryFactory(logicalBlockSize: number): DeviceFactory {
 suite('core MemoryDevice', memoryFactory(512), TRAITS);
 suite('core MemoryDevice with 4 KiB blocks', memoryFactory(4096), TRAITS);
 
+/** The exports of examples/file-device.js. */
 interface Example {
   makeLoop(): Loop;
   openFile(loop: Loop, path: string, mode: string): BlockDevice & { close(): void };

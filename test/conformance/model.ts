@@ -1,6 +1,7 @@
 /*
- * The model-based check of the BlockDevice contract suite: compares a device with a byte array
- * under random I/O.
+ * The model-based check of BlockDevice, dmiod's interface for submitting bios (block I/O requests).
+ * It applies the same random I/O to a device and to a byte array (the model), and throws
+ * ContractViolation if they differ.
  */
 
 import type { Prng } from '../../core/base/prng.ts';
@@ -12,6 +13,7 @@ import type { DeviceHarness, TestBio } from './harness.ts';
 
 const STEPS = 1500;
 const MAX_IN_FLIGHT = 24;
+/** The maximum length of a bio, in logical blocks. */
 const MAX_BLOCKS = 24;
 
 /** A bio in flight. For a READ, `expected` is the model's data at the time of submission. */
@@ -22,9 +24,9 @@ interface InFlightBio {
 }
 
 /**
- * Runs random concurrent bios, and compares every read and the final contents with the model. A bio
- * that would race with one in flight (they overlap and are not both reads) is skipped, so that
- * there is always exactly one correct result.
+ * Zeroes the whole device, runs random concurrent bios, and compares every read and the final
+ * contents with the model. A bio that would race with one in flight (they overlap and are not both
+ * reads) is skipped, so that there is always exactly one correct result.
  */
 export async function checkModel(harness: DeviceHarness, prng: Prng): Promise<void> {
   const { device, blockSectors: block } = harness;
@@ -49,6 +51,11 @@ export async function checkModel(harness: DeviceHarness, prng: Prng): Promise<vo
   expectBytesEqual(read, model, 'the final contents of the device');
 }
 
+/**
+ * Picks a random operation: mostly READ or WRITE, and FLUSH, DISCARD and WRITE_ZEROES with 5% each.
+ * WRITE replaces an operation that the device does not support. It also replaces a DISCARD that
+ * need not zero the range, because the model could not predict the data.
+ */
 function pickOp(harness: DeviceHarness, prng: Prng): ReqOp {
   const { maxDiscardSectors, maxWriteZeroesSectors, discardZeroes } = harness.device.limits;
   const roll = prng.below(20);
@@ -58,13 +65,20 @@ function pickOp(harness: DeviceHarness, prng: Prng): ReqOp {
   return roll < 11 ? REQ_OP.WRITE : REQ_OP.READ;
 }
 
+/**
+ * Returns whether the operation overlaps `bio` and one of them modifies data. FLUSH never
+ * conflicts.
+ */
 function conflicts(bio: TestBio, op: ReqOp, sector: number, sectors: number): boolean {
   if (bio.op === REQ_OP.FLUSH || op === REQ_OP.FLUSH) return false;
   if (bio.op === REQ_OP.READ && op === REQ_OP.READ) return false;
   return bio.sector < sector + sectors && sector < bio.sector + bio.sectors;
 }
 
-/** Applies the operation to the model and submits it to the device. */
+/**
+ * Applies the operation to the model and submits it to the device. A WRITE gets random data, and
+ * one in eight operations other than READ gets FUA.
+ */
 function submit(
   harness: DeviceHarness,
   prng: Prng,
@@ -86,8 +100,8 @@ function submit(
 }
 
 /**
- * Returns false if the bio is still in flight. Otherwise verifies its errno and data, and returns
- * true.
+ * Returns false if the bio is still in flight, and true if it has succeeded.
+ * @throws ContractViolation if the bio failed, or if a READ returned the wrong data.
  */
 function verifyIfComplete({ bio, bytes, expected }: InFlightBio): boolean {
   if (bio.completionCount === 0) return false;

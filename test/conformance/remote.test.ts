@@ -1,6 +1,9 @@
-// Runs the BlockDevice contract suite on remote legs, against dmiod and third-party NBD servers.
-// Every server is tested on io_uring. The node engine differs only in its sockets, so one server
-// covers it.
+// Runs the contract checks of BlockDevice, dmiod's interface for submitting block I/O, on remote
+// legs. A remote leg is dmiod's NBD client, here connected to dmiod or a third-party server that
+// exports a file.
+//
+// Every server is tested with the client on io_uring. dmiod's other I/O backend, the node engine,
+// differs only in using Node.js sockets, so it is tested only with nbdkit.
 import { join } from 'node:path';
 
 import { SILENT_LOG } from '../../core/base/ports.ts';
@@ -15,6 +18,10 @@ import { suite, type DeviceFactory } from './block-device.ts';
 import type { DeviceTraits } from './checks.ts';
 
 const SECTORS = 1024;
+/**
+ * Selects the checks. `readOnly` means that the leg can also be opened read-only. `sync` is false
+ * because the leg needs the Node.js event loop to complete I/O.
+ */
 const REMOTE_TRAITS: DeviceTraits = {
   storesData: true,
   startsZeroed: true,
@@ -28,6 +35,7 @@ for (const [name, start] of Object.entries(FILE_SERVERS)) {
   const file = join(directory, `${name.replaceAll(/\W+/g, '-')}.img`);
   let server: FileServer | undefined;
 
+  /** Resets the exported file to zeros for the next check, and returns the server's URI. */
   const resetAndGetUri = (): string => {
     createSparseFile(file, sectorsToBytes(SECTORS));
     return server?.uri ?? '';

@@ -1,5 +1,8 @@
-// Runs the BlockDevice contract suite on the io_uring engine: a buffered file, an O_DIRECT file, a
-// linear table over two files, and a mirror of three files.
+// Runs the contract checks of BlockDevice, dmiod's interface for submitting block I/O, on io_uring:
+// a buffered file, an O_DIRECT file, a linear table over two files, and a mirror of three files.
+// Each `suite` call registers one test per check, and each check gets a new device.
+//
+// A data plane is an io_uring instance together with the loop that delivers its completions.
 import { closeSync, constants, openSync, truncateSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -26,6 +29,7 @@ const DISK_TRAITS: DeviceTraits = {
 const directory = createTempDir();
 let files = 0;
 
+/** Creates a new sparse file and opens it on `plane`. `name` names the device, not the file. */
 function openFile(plane: DataPlane, name: string, direct = false): UringDevice {
   files += 1;
   const path = join(directory, `leg-${files}.img`);
@@ -37,8 +41,9 @@ function openFile(plane: DataPlane, name: string, direct = false): UringDevice {
 }
 
 /**
- * Returns a factory that opens a new file for each name on a new data plane (an io_uring instance
- * with its loop), and calls `make` to build the device under test from those files.
+ * Returns a factory that creates a file for each name on a new data plane, and calls `make` to
+ * build the device under test from those files. `direct` selects O_DIRECT. Closing the device
+ * asserts that no I/O is in flight, stops the data plane and closes the files.
  */
 function overFiles(
   names: readonly string[],
@@ -59,6 +64,7 @@ function overFiles(
   };
 }
 
+/** A table in the syntax of dmsetup(8) that concatenates parts of the files a and b. */
 const TWO_LINES = '0 301 linear a 7\n301 723 linear b 100\n';
 
 suite(

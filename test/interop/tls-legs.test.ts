@@ -1,6 +1,9 @@
-// Tests dmiod as the TLS client of a remote leg, against in-process servers and nbdkit. Covers
-// authentication, the one-line error for each kind of failure, and the rule that a leg may be
-// reopened only after the server has closed the previous connection.
+// Tests dmiod as the TLS client of a remote leg (an NBD export on another server), against
+// in-process servers and nbdkit. Covers authentication and the one-line error for each kind of
+// failure.
+//
+// It also covers the rule that a leg may be reopened only after the server has closed the previous
+// connection. Until then, the server could still apply an old write on top of newer data.
 import { copyFileSync, rmSync, writeFileSync } from 'node:fs';
 import { createServer, connect as connectTo, type AddressInfo, type Socket } from 'node:net';
 import { join } from 'node:path';
@@ -37,12 +40,15 @@ const noCertClient = ca.issue('nobody', 'client', '/CN=nobody');
 for (const half of ['cert', 'key']) rmSync(join(noCertClient, `client-${half}.pem`));
 const pskFile = join(dir, 'psk');
 writeFileSync(pskFile, `carol:${'a5'.repeat(16)}\n`);
+/** Contains a wrong key for carol, and a key for bob, an identity that the servers do not know. */
 const badPsk = join(dir, 'bad-psk');
 writeFileSync(badPsk, `carol:${'ff'.repeat(16)}\nbob:${'a5'.repeat(16)}\n`);
 
 const loop = createNodeLoop();
+/** Issues a server certificate for localhost, and returns the directory that contains it. */
 const issue = (name: string, overrides = {}): string =>
   ca.issue(name, 'server', '/CN=localhost', overrides);
+/** The certificate directory of each test server. `plaintext` has none, and does not offer TLS. */
 const certificates = {
   good: issue('good'),
   expired: issue('expired', { days: -1 }),
@@ -71,7 +77,10 @@ afterAll(() => Promise.all(running.map((server) => server.close())));
 
 const hostPort = (name: ServerName): string => `127.0.0.1:${ports.get(name) ?? 0}`;
 
-/** Connects to the URI, and returns `served` or the error message. */
+/**
+ * Connects to the URI and disconnects again. Returns `served` if the handshake succeeds with the
+ * expected export size, and otherwise an error message.
+ */
 async function tryConnect(address: string): Promise<string> {
   const uri = parseNbdUri(address);
   if (typeof uri === 'string') return uri;
@@ -84,6 +93,9 @@ async function tryConnect(address: string): Promise<string> {
   }
 }
 
+/**
+ * Returns a URI that uses the client certificates in `dir`. `overrides` is appended to the query.
+ */
 const certificateUri = (server: ServerName, dir: string, overrides = ''): string =>
   `nbds://${hostPort(server)}/x?tls-certificates=${dir}${overrides}`;
 const pskUri = (user: string, file: string): string =>
@@ -231,6 +243,7 @@ it('reopens a TLS leg only after the server has closed the previous TCP connecti
   expect(await tryOpen()).toContain('has not closed 1 earlier connection');
   for (const socket of sockets) socket.on('error', () => undefined).destroy();
   proxy.close();
-  // The old connection stops blocking a reopen half a second after it closes.
+  // Half a second after the old connection closes, it stops blocking a reopen. The reopen then
+  // tries to connect, and is refused because the proxy is gone.
   await pollUntil(async () => (await tryOpen()).includes('connection refused'), { intervalMs: 50 });
 });

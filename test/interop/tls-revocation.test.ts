@@ -35,7 +35,10 @@ it.each(['openssl', 'certtool'] as const)(
     const daemon = await startDaemon(sandbox.dir, ...extraArgs);
     const port = /"address":"127\.0\.0\.1:(\d+)"/.exec(daemon.stderr)?.[1] ?? '0';
 
-    /** Connects as Alice and as Bob with libnbd, and returns the two results in that order. */
+    /**
+     * Connects as Alice and as Bob with libnbd, and returns the two results in that order:
+     * `served`, `refused`, or the stderr of an unrelated failure.
+     */
     const tryClients = (): Promise<readonly string[]> =>
       Promise.all(
         [alice, bob].map(async (dir) => {
@@ -45,6 +48,7 @@ it.each(['openssl', 'certtool'] as const)(
           return exit === 0 ? 'served' : /nbd_connect_uri/.test(stderr) ? 'refused' : stderr;
         }),
       );
+    /** Sends SIGHUP to the daemon, and waits until it logs `message` once more. */
     const reload = async (message: string): Promise<void> => {
       const before = daemon.stderr.split(message).length;
       daemon.signal('SIGHUP');

@@ -26,7 +26,10 @@ const ca = new TestCa(pki);
 const server = ca.issue('server', 'server', '/CN=localhost');
 const alice = ca.issue('alice', 'client', '/CN=alice');
 
-/** Returns the total CPU ticks of each thread of the process, by thread ID. */
+/**
+ * Returns the total CPU ticks of each thread of the process, by thread ID. The main thread's ID
+ * equals `pid`.
+ */
 function readThreadTicks(pid: number): Map<number, number> {
   const ticks = new Map<number, number>();
   for (const id of readdirSync(`/proc/${pid}/task`)) {
@@ -41,7 +44,9 @@ function readThreadTicks(pid: number): Map<number, number> {
 }
 
 /**
- * Reads the export repeatedly until the daemon has used MIN_TICKS, and returns each thread's ticks.
+ * Reads the export repeatedly until the daemon has used MIN_TICKS, and returns the ticks that each
+ * thread used meanwhile, by thread ID. Throws if a read fails, or if MAX_ROUNDS passes are not
+ * enough.
  */
 async function measureThreadTicks(pid: number, uri: string): Promise<Map<number, number>> {
   const before = readThreadTicks(pid);
@@ -67,6 +72,7 @@ print("read")`;
 
 const total = (used: ReadonlyMap<number, number>): number =>
   [...used.values()].reduce((sum, ticks) => sum + ticks, 0);
+/** Returns the ID of the thread with the highest tick count. */
 const busiestThread = (used: ReadonlyMap<number, number>): number =>
   [...used].reduce((best, entry) => (entry[1] > best[1] ? entry : best))[0];
 
@@ -88,7 +94,8 @@ it('runs TLS on a separate thread from the one that serves a plaintext device', 
 
   expect(tlsThread).not.toBe(daemon.pid);
   expect(tlsThread).not.toBe(plainThread);
-  // The node engine serves all devices on one thread and offloads only the encryption.
+  // These checks apply only to the io_uring backend. The other backend (the node engine) serves all
+  // devices on the main thread and offloads only the encryption.
   if (effectiveEngine() === 'uring') {
     expect(plainThread).not.toBe(daemon.pid);
     expect(share).toBeLessThan(0.05);

@@ -44,8 +44,9 @@ afterAll(async () => {
 });
 
 /**
- * Writes and reads back 3 MB with nbdsh. Returns `True` if the data matches, or `refused` if nbdsh
- * fails.
+ * Writes and reads back 3 MB with nbdsh. `scheme` is `nbd` or `nbds`, and `extraArgs` is appended
+ * to the URI. Returns `True` or `False` for whether the data matches, or `refused` if nbdsh fails
+ * for any reason.
  */
 async function runLibnbd(scheme: string, extraArgs = ''): Promise<string> {
   const port = address.kind === 'tcp' ? address.port : 0;
@@ -71,7 +72,8 @@ describe('a network attacker', () => {
     ];
     client.send(Buffer.concat([encodeClientFlags(3), ...options]));
     await client.closed;
-    // At most the greeting (18 bytes) and the ACK (20 bytes) may have arrived, and no reply to GO.
+    // At most the greeting (18 bytes) and the ACK of STARTTLS (20 bytes) may have arrived. One more
+    // byte would be the start of a reply to GO.
     await expect(client.read(18 + 21)).rejects.toThrow('closed');
   });
 
@@ -80,6 +82,7 @@ describe('a network attacker', () => {
     const client = await RawClient.connect(address);
     client.send(Buffer.concat([encodeClientFlags(3), encodeOption(OPTION.STARTTLS)]));
     await client.closed;
+    // The greeting has 18 bytes, and the reply type is at offset 12 of the 20-byte STARTTLS reply.
     expect((await client.read(18 + 20)).readUInt32BE(18 + 12)).toBe(REPLY.ACK);
   });
 });

@@ -25,7 +25,9 @@ export class Cockpit {
   }
 
   /**
-   * Starts Cockpit and the browser for the daemon whose control socket is control.sock in `dir`.
+   * Starts Cockpit on a free loopback port without a login, waits until it responds, and launches
+   * the browser. The page talks to the daemon whose control socket is control.sock in `dir`. Links
+   * the built page into `dir`/share, where Cockpit finds it.
    */
   static async start(dir: string): Promise<Cockpit> {
     const port = await findFreePort();

@@ -1,6 +1,9 @@
-// Tests dmiod's Cockpit page end to end, with Debian's Cockpit, headless Chromium and a real
-// daemon.
-// The page polls the daemon once a second. If several pages are open, one of them polls for all.
+// Tests dmiod's page in the Cockpit web console end to end, with Debian's Cockpit, headless
+// Chromium and a real daemon.
+//
+// The page polls the daemon once a second. If it is open in several windows, one of them polls for
+// all. The region map is the page's picture of which parts of a mirror are in sync. `sandbox.ok`
+// runs a `dmio` command that must succeed.
 import { readFileSync, writeFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -21,6 +24,10 @@ afterEach(async () => {
   cockpit = null;
 });
 
+/**
+ * Opens the page in a new window, with the details of `device` if given. Starts Cockpit and the
+ * browser on a test's first call.
+ */
 async function open(device = ''): Promise<Page> {
   cockpit ??= await Cockpit.start(sandbox.dir);
   return cockpit.open(device);
@@ -76,6 +83,7 @@ async function findPollingPage(pages: readonly Page[]): Promise<Page | undefined
   return pages[requestTimes.findIndex((times) => times.length > 0)];
 }
 
+/** Returns the smallest gap between consecutive times, or Infinity for fewer than two times. */
 function minInterval(times: readonly number[]): number {
   return Math.min(...times.slice(1).map((time, i) => time - (times[i] ?? NaN)));
 }
@@ -87,8 +95,8 @@ function minInterval(times: readonly number[]): number {
 const PAGE_CPU_METRICS = ['ScriptDuration', 'RecalcStyleDuration', 'LayoutDuration'];
 
 /**
- * Starts a timer, and returns a function that reports the page's CPU seconds since then, summed
- * over the Chrome performance metrics in `kinds`.
+ * Starts a timer, and returns a function that reports the page's CPU seconds since the start,
+ * summed over the Chrome performance metrics in `kinds`.
  */
 async function startCpuTimer(page: Page, kinds = ['TaskDuration']): Promise<() => Promise<number>> {
   const session = await page.createCDPSession();
@@ -104,8 +112,8 @@ async function startCpuTimer(page: Page, kinds = ['TaskDuration']): Promise<() =
 }
 
 /**
- * Asserts that one of up to eight measurements is below `limit`. Retrying is valid because a busy
- * machine or a cold browser can only increase the cost.
+ * Calls `measure` up to eight times, until a result is below `limit`, and fails if none is.
+ * Retrying is valid because a busy machine or a cold browser can only increase the cost.
  */
 async function expectLessThan(limit: number, measure: () => Promise<number>): Promise<void> {
   let cost = await measure();
@@ -177,6 +185,7 @@ it('shows a leg failure under load promptly, replaces the leg from a dialog, and
   await page.click('dialog input[type=checkbox]');
   await page.click('dialog button[type=submit]');
   await page.waitForSelector(`[data-leg$='new.img'][data-state=resyncing]`);
+  // Wait until the map has shown at least four different amounts of out-of-sync data.
   await page.waitForFunction(() => {
     const { maps } = globalThis as unknown as PageGlobals;
     return new Set(maps.map((map) => map.split('x').length)).size > 3;
@@ -184,6 +193,7 @@ it('shows a leg failure under load promptly, replaces the leg from a dialog, and
   sandbox.ok('resync', 'data', '--max-rate', '1G');
   await page.waitForSelector(`[data-device=data][data-state=in-sync]`);
   expect(await page.$$(`[data-leg='${leg.path}']`)).toEqual([]);
+  // Every fio run must have exited with code 0.
   expect(new Set(await clients.stop())).toEqual(new Set([0]));
   await page.waitForFunction(
     () => !/x/.test(document.querySelector('[data-map]')?.getAttribute('data-map') ?? 'x'),
@@ -269,12 +279,14 @@ it('renders 200 devices with little CPU, and polls from only one of ten open pag
     intervalMs: 100,
   });
   const page = await open();
+  // Rendering all devices must take less than one second of CPU time.
   await expectLessThan(1, async () => {
     const renderCpu = await startCpuTimer(page, PAGE_CPU_METRICS);
     await page.reload();
     await page.waitForFunction(() => document.querySelectorAll('[data-device]').length === 200);
     return renderCpu();
   });
+  // Afterwards, the polling page must use less than 5% of a CPU.
   await expectLessThan(0.05, async () => {
     const idleCpu = await startCpuTimer(page);
     const startMs = performance.now();

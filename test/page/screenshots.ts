@@ -1,5 +1,6 @@
-// `npm run pictures` regenerates docs/cockpit.png, a screenshot of a mirror under load while a new
-// leg resyncs.
+// `npm run pictures` regenerates docs/cockpit.png, a screenshot of dmiod's page in the Cockpit web
+// console. It shows a mirror under load while a new leg resyncs. The script runs its own daemon in
+// DEMO_DIR, which must not exist and is deleted afterwards.
 import { execFileSync, spawn } from 'node:child_process';
 import { existsSync, mkdirSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
@@ -20,6 +21,7 @@ mkdirSync(DEMO_DIR, { recursive: true });
 const control = join(DEMO_DIR, 'control.sock');
 const pathArgs = ['--control', control, '--state-dir', 'state', '--listen', 'unix:nbd.sock'];
 const daemon = spawn(process.execPath, [DMIOD, ...pathArgs], { cwd: DEMO_DIR, stdio: 'ignore' });
+/** Runs the `dmio` CLI with `line` split at spaces, and returns its stdout. Throws on failure. */
 const dmio = (line: string): string =>
   execFileSync(process.execPath, [DMIO, '--control', control, ...line.split(' ')], {
     cwd: DEMO_DIR,

@@ -1,4 +1,7 @@
-// Checks that the checksum work of a mirror write allocates nothing on the JavaScript heap.
+// Checks that the checksum work of a mirror write allocates nothing on the JavaScript heap. Each
+// measured step computes the checksum of one of 256 blocks in a buffer, and stores it in the
+// in-memory table of block checksums. `measureAllocPerStep` repeats the step and returns the bytes
+// allocated per call.
 import { allocateHashableMemory } from '../../core/base/nh.ts';
 import { BioVec } from '../../core/block/bio.ts';
 import { CHECKSUM_BLOCK_BYTES } from '../../core/mirror/checksums/block-checksum.ts';

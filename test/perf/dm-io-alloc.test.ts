@@ -1,6 +1,7 @@
-// Checks that dm-io allocates nothing on the JavaScript heap per request, through both DmIoClient
-// and DmIoServices. The requests go to a device that does no work. A region is one range of sectors
-// that a request writes.
+// Checks that dm-io, dmiod's version of the kernel's library for I/O to several devices, allocates
+// nothing on the JavaScript heap per request. It covers both APIs, DmIoClient and DmIoServices. The
+// requests go to a device that does no work. A region is one range of sectors that a request
+// writes.
 import { BioVec, type Bio } from '../../core/block/bio.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
@@ -16,7 +17,8 @@ import { NullDevice } from '../support/fakes/null-device.ts';
 const LOW_SECTOR = 8;
 const DATA = makePattern(8);
 /**
- * A sector number above 2^31 (1 TiB), which no longer fits V8's small integers and may be boxed.
+ * A sector number above 2^31 (which is 1 TiB). It does not fit V8's small integers, so V8 may box
+ * it, that is, store it in a heap object.
  */
 const HIGH_SECTOR = 2 ** 40;
 
@@ -30,6 +32,7 @@ class AllocatingDevice extends NullDevice {
   }
 }
 
+/** Counts completed requests. */
 class Counter implements DmIoOwner {
   completed = 0;
 
@@ -38,7 +41,11 @@ class Counter implements DmIoOwner {
   }
 }
 
-/** Returns the bytes allocated per `client.submit` of a 4 KiB write to `count` regions. */
+/**
+ * Returns the bytes allocated per `client.submit` and completion of a 4 KiB write to `count`
+ * regions, all at `sector` on `device`. Also asserts that requests completed and that no bio is
+ * left in flight.
+ */
 function measureClientAlloc(
   device: BlockDevice,
   count: number,
@@ -64,6 +71,7 @@ function measureClientAlloc(
   return bytes;
 }
 
+/** Submits one write through a method of `services`, with the completion callback `fn`. */
 type Submit = (
   services: DmIoServices,
   regions: readonly IoRegionSpec[],
@@ -88,7 +96,10 @@ const SERVICES: readonly (readonly [name: string, Submit])[] = [
   ],
 ];
 
-/** Returns the bytes allocated per call of `submit` with 64 regions. */
+/**
+ * Returns the bytes allocated per call of `submit` with 64 regions, including the completion. Also
+ * asserts that requests completed and that none is left in flight.
+ */
 function measureServiceAlloc(submit: Submit): number {
   const loop = createManualLoop();
   const device = new NullDevice(loop);

@@ -1,5 +1,6 @@
-// Checks that an NBD session allocates no objects per request. The measurement covers parsing,
-// validation, buffer management, range locking and the reply, on a device that does no work.
+// Checks that an NBD session (the server's side of one connection) allocates no JavaScript objects
+// per request. The measurement covers parsing, validation, buffer management, range locking and the
+// reply, on a device that does no work.
 import { Arena } from '../../core/block/arena.ts';
 import { Export } from '../../core/export/export.ts';
 import { Session } from '../../core/export/session.ts';
@@ -14,15 +15,16 @@ const DEPTH = 16;
 const WARM_UP_REQUESTS = 20_000;
 const MEASURED_REQUESTS = 20_000;
 /**
- * The allowance for one boxed number. V8 allocates 16 bytes for a number above 2^31 that is passed
- * to a function that was not inlined, and inlining depends on timing. The smallest object exceeds
- * this allowance.
+ * The allowance for one boxed number, which is a number stored on the heap. V8 allocates 16 bytes
+ * for a number above 2^31 that is passed to a function that was not inlined, and inlining depends
+ * on timing. The smallest object exceeds this allowance.
  */
 const BOXED_NUMBER_BYTES = 20;
 /** An offset that fits V8's small integers, and one that V8 may have to box. */
 const LOW_OFFSET = 4096;
 const HIGH_OFFSET = 2 ** 40;
 
+/** A stand-in for the session's socket that ignores all notifications. */
 class IdleStream implements SessionStream {
   readonly hasClientHungUp = false;
   onRepliesReady(): void {}
@@ -30,12 +32,16 @@ class IdleStream implements SessionStream {
   onSessionEnded(): void {}
 }
 
-/** Returns the limit, in bytes per request, for requests at this offset. */
+/** Returns the limit in bytes per request: one boxed number at LOW_OFFSET, and otherwise eight. */
 const maxBytesAt = (offset: number): number =>
   offset === LOW_OFFSET ? BOXED_NUMBER_BYTES : 8 * BOXED_NUMBER_BYTES;
 const ROUNDS = 30;
 
-/** Returns the bytes allocated per request, for identical requests sent in batches of DEPTH. */
+/**
+ * Returns the bytes allocated per request, for identical requests sent in batches of DEPTH.
+ * `payload` is the number of data bytes that follow each request. After a warmup, measures up to
+ * ROUNDS times and returns the lowest result, stopping at the first one below the limit.
+ */
 function bytesPerRequest(type: number, offset: number, length: number, payload = 0): number {
   const loop = createManualLoop();
   const target = new Export({ name: 'idle', device: new NullDevice(loop) });

@@ -1,6 +1,6 @@
-// Checks that the io_uring engine allocates no objects per request, on the whole path from the
-// client's socket to the leg files and back. The data plane and the client both run in the test's
-// thread.
+// Checks that dmiod's io_uring backend (the engine) allocates no JavaScript objects per NBD
+// request, on the whole path from the client's socket to the leg files and back. The client and the
+// data plane (the io_uring instance and the loop that polls it) both run in the test's thread.
 import { closeSync, openSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -18,9 +18,10 @@ import { connectClient, createDataPlane } from '../support/uring/data-plane.ts';
 
 const DEPTH = 4;
 /**
- * The limit per request and leg, which allows one boxed number but not two. V8 allocates 16 bytes
- * for a number above 2^31 that is passed to a function that was not inlined, and inlining depends
- * on timing. Typical results are 0 bytes, or 4 if one number is boxed per batch of four requests.
+ * The limit per request and leg, which allows one boxed (heap-allocated) number but not two. V8
+ * allocates 16 bytes for a number above 2^31 that is passed to a function that was not inlined, and
+ * inlining depends on timing. Typical results are 0 bytes, or 4 if one number is boxed per batch of
+ * four requests.
  */
 const MAX_ALLOC_BYTES = 24;
 const FILE_BYTES = 2 ** 20;
@@ -28,13 +29,12 @@ const FILE_BYTES = 2 ** 20;
 interface RequestKind {
   readonly type: number;
   readonly length: number;
+  /** The number of data bytes that follow the request header. */
   readonly payload?: number;
+  /** The number of data bytes that follow the reply header. */
   readonly reply?: number;
   readonly flags?: number;
-  /**
-   * The number of requests sent together. `payload` and `reply` are the data bytes in each
-   * direction.
-   */
+  /** The number of requests sent together. The default is DEPTH. */
   readonly depth?: number;
 }
 
@@ -50,8 +50,9 @@ const ON_DISK: LegStorage = { dir: createTempDir(), direct: false };
 const IN_MEMORY: LegStorage = { dir: '/dev/shm', direct: false };
 
 /**
- * Returns the bytes allocated per request, on a plain file if `legs` is 1 and otherwise on a
- * mirror.
+ * Returns the heap bytes allocated per request, on a plain file if `legs` is 1 and otherwise on a
+ * mirror of `legs` files. Creates the files, a data plane and a connection, repeatedly sends a
+ * batch of requests and receives the replies, and then removes everything again.
  */
 function bytesPerRequest(kind: RequestKind, legs: number, storage: LegStorage): number {
   const plane = createDataPlane();

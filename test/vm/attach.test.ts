@@ -1,6 +1,10 @@
-// Tests `dmio attach` and `dmio detach` against the kernel's nbd driver in a user-mode-linux guest.
-// The guest scripts stop at the first failed command. Their helpers (`refused`, `fails`,
-// `legs_equal`) are defined by PRELUDE in support/guest.ts.
+// Tests `dmio attach`, which connects a dmiod device to a /dev/nbdN, and `dmio detach` against the
+// kernel's nbd driver in a user-mode-linux guest. /dev/ubdb and /dev/ubdc are the guest's spare
+// disks.
+//
+// `guest.boot` runs a shell script that stops at the first failed command. In the scripts, `fails
+// COMMAND` requires the command to fail, `refused CODE COMMAND` requires that exit code, and
+// `legs_equal` compares the first /root/size bytes of both disks.
 import { Guest } from './support/guest.ts';
 
 const MIB = 2 ** 20;
@@ -44,8 +48,8 @@ const ATTACH_SCRIPT = `
     legs_equal
 `;
 
-// Debian 12's kernel runs three times slower than the default guest kernel, so it gets only this
-// test.
+// Debian 12's kernel runs three times slower than the default guest kernel, so only this test uses
+// it.
 it('attaches, mounts and detaches a mirror on the Debian 12 kernel', async () => {
   guest = new Guest('attach-debian-12', { kernel: 'debian 12' });
   const { code, console } = await guest.boot(ATTACH_SCRIPT);

@@ -1,6 +1,10 @@
-// Tests boot and shutdown in a user-mode-linux guest: a mirror is attached and mounted at boot, and
-// a shutdown leaves both the filesystem and the mirror clean. The script helpers (`attach`,
-// `fails`, `legs_equal`) are defined by PRELUDE in support/guest.ts.
+// Tests boot and shutdown in a user-mode-linux guest: a mirror is attached as /dev/nbd0 and mounted
+// at boot, and a shutdown leaves both the filesystem and the mirror clean. The legs are the guest's
+// disks /dev/ubdb and /dev/ubdc.
+//
+// `guest.boot` runs a shell script that stops at the first failed command, and `orderly` selects a
+// normal shutdown afterwards. In the scripts, `attach` attaches the mirror `data`, `fails COMMAND`
+// requires the command to fail, and `legs_equal` compares the data on both legs.
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -10,7 +14,10 @@ import { Guest } from './support/guest.ts';
 let guest: Guest;
 afterEach(() => guest.destroy());
 
-/** Starts a service that keeps writing to the filesystem until the shutdown terminates it. */
+/**
+ * Waits for /srv/data to be mounted, and starts a service that keeps writing copies of
+ * /usr/bin/perl there until the shutdown terminates it. Continues once two copies exist.
+ */
 const WRITER_SCRIPT = `
     until mountpoint -q /srv/data; do sleep 0.2; done
     dmio attached
@@ -26,7 +33,7 @@ W
 
 /**
  * Checks that the last shutdown was clean (no ext4 journal recovery and no resync), and that the
- * files from WRITER_SCRIPT are intact.
+ * files from WRITER_SCRIPT are intact. Then deletes those files.
  */
 const CHECK_SCRIPT = `
     until mountpoint -q /srv/data; do sleep 0.2; done
@@ -41,7 +48,7 @@ const CHECK_SCRIPT = `
 
 /**
  * Returns the commands of "Mounting a filesystem at boot" in systemd/README.md, with the guest's
- * disks as the legs.
+ * disks as the legs. Asserts that the commands create the mirror and add it to /etc/fstab.
  */
 function readReadmeScript(): string {
   const text = readFileSync(join(ROOT, 'systemd/README.md'), 'utf8');

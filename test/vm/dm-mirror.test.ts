@@ -1,7 +1,15 @@
 // Tests that a mirror can move between dmiod and the kernel's dm-mirror target in a user-mode-linux
 // guest.
-// Both use the same table line and the same on-disk dirty log, so they must agree on the data and
-// on which regions are in sync. Regions are 512 KiB, which is 128 blocks of 4 KiB.
+//
+// Both use the same table line and the same on-disk dirty log (write-intent bitmap), so they must
+// agree on the data and on which regions are in sync. Regions are 512 KiB, which is 128 blocks of 4
+// KiB.
+//
+// The guest's scripts stop at the first failed command. Besides the helpers of SETUP_SCRIPT, they
+// use `attach` (attaches the mirror `data` as /dev/nbd0), `fails COMMAND` (requires a failure),
+// `refused CODE COMMAND` (requires that exit code) and `legs_equal` (compares the legs' data).
+// /root/writer.pl appends and fsyncs numbered records. It prints `FOUND n` for the records that
+// exist when it starts, and `ACK n` after each fsync.
 import { readFileSync } from 'node:fs';
 
 import { Guest, LEG_BYTES, type RunningBoot } from './support/guest.ts';
@@ -202,8 +210,9 @@ function countDirtyRegions(): number {
 }
 
 /**
- * Cuts the power while the record writer is running and the log has at least one dirty region.
- * Returns the number of the last record whose fsync had completed.
+ * Waits until /root/writer.pl has acknowledged at least ten records and the dirty log has a dirty
+ * region, and then kills the guest. Returns the number of the last record whose fsync had
+ * completed.
  */
 async function cutPowerDuringWrite(boot: RunningBoot): Promise<number> {
   await boot.waitForConsole(/ACK [1-9]\d+/);

@@ -1,12 +1,15 @@
 // Tests an ext4 filesystem that stays in use while a leg fails and returns, in a user-mode-linux
 // guest.
-// The helpers `attach`, `refused`, `fails` and `legs_equal` are defined by PRELUDE in
-// support/guest.ts.
+//
+// The guest's script stops at the first failed command. `attach` attaches the mirror `data` as
+// /dev/nbd0, `fails COMMAND` requires a failure, `refused CODE COMMAND` requires that exit code (10
+// means degraded), and `legs_equal` compares the legs' data.
 import { Guest } from './support/guest.ts';
 
 let guest: Guest;
 afterEach(() => guest.destroy());
 
+/** A command that writes 24 MiB at random offsets of a file in /mnt, and verifies the data. */
 const FIO = `fio --name=x --directory=/mnt --size=24M --bsrange=512-128k --bs_unaligned=0 --rw=randwrite --ioengine=libaio \\
   --iodepth=16 --direct=1 --end_fsync=1 --verify=crc32c --verify_fatal=1 --output=/run/fio.out`;
 

@@ -1,6 +1,10 @@
 // Tests `npm run install:system` and `npm run uninstall:system` in a user-mode-linux guest, after
-// purging the Debian package. The helpers `refused`, `fails` and `legs_equal` are defined by
-// PRELUDE in support/guest.ts.
+// purging the Debian package. `shareTree` provides the built repository, Node.js and npm under
+// /host.
+//
+// The guest's script stops at the first failed command. `fails COMMAND` requires a failure,
+// `refused CODE COMMAND` requires that exit code, and `legs_equal` compares the first /root/size
+// bytes of the legs /dev/ubdb and /dev/ubdc. The console must show no stack trace.
 import { Guest } from './support/guest.ts';
 
 let guest: Guest;

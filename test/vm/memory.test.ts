@@ -1,8 +1,9 @@
 // Tests that the daemon does not deadlock in writeback throttling, in a user-mode-linux guest with
 // little memory.
+//
 // The kernel writes the dirty pages of a filesystem on /dev/nbd0 back through the daemon. If the
-// kernel throttled the daemon because of those same pages, writeback would stall. PR_SET_IO_FLUSHER
-// prevents that.
+// kernel throttled the daemon because of those same pages, writeback would stall. The daemon sets
+// PR_SET_IO_FLUSHER to prevent that stall.
 import { Guest } from './support/guest.ts';
 
 let guest: Guest;
@@ -31,14 +32,17 @@ const NEGATIVE_CONTROL =
   printf '[Service]\\nEnvironment=DMIOD_IO_FLUSHER=0\\n' > /run/systemd/system/dmiod.service.d/control.conf`;
 
 /**
- * Returns a guest script in which 64 writers dirty twice the guest's memory in a filesystem on the
- * mirror. `prepare` is shell code that runs first.
+ * Returns a guest script in which 64 writers dirty twice the guest's memory in a filesystem on a
+ * mirror of `a` and `b`. The script then checks the filesystem and compares the legs. `prepare` is
+ * shell code that runs first.
  *
  * The dirty limit is 4 MiB, so the pages that are waiting for the daemon exceed the limit on their
  * own. A daemon that was throttled like any other writer would therefore wait for itself.
  *
- * The script prints to the console only while I/O makes progress, so that a deadlock triggers the
- * silence timeout. It also removes pool.conf, which gives the daemon its normal number of threads.
+ * The fixture fails a guest whose console stays silent for too long. To detect a deadlock, the
+ * script therefore prints only while I/O makes progress. It also removes pool.conf, the guest's
+ * override that shrinks the daemon's thread pool, so that the daemon has its normal number of
+ * threads.
  */
 const buildScript = (prepare: string, { a, b } = FILES): string => `
   ${prepare}
@@ -69,7 +73,10 @@ const buildScript = (prepare: string, { a, b } = FILES): string => `
   dmio detach data
   legs_equal ${a} ${b}`;
 
-/** Selects the node engine, which writes from a thread pool instead of through io_uring. */
+/**
+ * Shell code that selects the node engine, the I/O backend that writes from Node.js's thread pool
+ * instead of through io_uring.
+ */
 const NODE_ENGINE = `
   sed -i 's/^#engine.*/engine = "node"/' /etc/dmiod/dmiod.toml
   grep '^engine = "node"' /etc/dmiod/dmiod.toml`;

@@ -1,7 +1,11 @@
 // Tests removal, reinstallation and purge of the Debian package in a user-mode-linux guest.
-// The script ends by failing a leg, and checks that the installed daemon reports the event to a
-// hook, to the journal (by MESSAGE_ID) and in the unit's status text. PRELUDE in support/guest.ts
-// defines the helpers.
+//
+// The script ends by failing a leg, and checks that the installed daemon reports the failure to a
+// hook program, to the journal (with the MESSAGE_ID of `leg-failed`) and in the unit's status text.
+//
+// The script stops at the first failed command. `attach` attaches the mirror `data` as /dev/nbd0,
+// `fails COMMAND` requires a failure, `refused CODE COMMAND` requires that exit code, and
+// `legs_equal` compares the legs' data.
 import { Guest } from './support/guest.ts';
 
 let guest: Guest;

@@ -1,7 +1,9 @@
 import { itSurvivesPowerCuts } from './support/power-cut.ts';
 
-// Runs the power-cut scenario with the persistent (native) log on two files. Unflushed writes are
-// in the guest's page cache, so the cut discards them.
+// Kills a user-mode-linux guest three times while it writes to a mirror, and checks that all
+// fsynced data survives and that repeated reads return the same data. The mirror stores its
+// write-intent bitmap on the legs (`--log native`), which are two files. Unflushed writes are in
+// the guest's page cache, so the power cut discards them.
 itSurvivesPowerCuts({
   cuts: 3,
   log: 'native',

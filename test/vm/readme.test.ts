@@ -1,6 +1,7 @@
-// Runs the commands of README.md and of two recipes in a user-mode-linux guest with the package
-// installed, and compares the output with the transcripts in README.md. Also tests mail alerts and
-// the monthly scrub.
+// Runs the commands of README.md and of two sections of docs/recipes.md in a user-mode-linux guest
+// with the package installed, and compares the output with the transcripts in README.md. Also tests
+// mail alerts, with a fake sendmail, and the monthly scrub service. The README's commands create
+// the mirror `data` of /srv/a.img and /srv/c.img, which the rest of the script uses.
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -17,6 +18,7 @@ import { Guest } from './support/guest.ts';
 const readDoc = (path: string): string => readFileSync(join(ROOT, path), 'utf8');
 const README = readDoc('README.md');
 const commands = parseDocCommands('README.md', README);
+/** The walkthrough's shell commands that set up mail alerts. */
 const alertScript = sectionToScript(README, 'Five-minute walkthrough');
 const RECIPES = readDoc('docs/recipes.md');
 /** The recipe involves two machines, and the guest acts as both. */

@@ -1,6 +1,8 @@
-// Tests that I/O on an attached device pauses instead of failing while the daemon is down. fio
-// writes and verifies a file on ext4 in a user-mode-linux guest. PRELUDE in support/guest.ts
-// defines the script helpers.
+// Tests that I/O on a mirror attached as /dev/nbd0 pauses instead of failing while the daemon is
+// down. fio writes and verifies a file on ext4 in a user-mode-linux guest.
+//
+// The guest's script stops at the first failed command. `attach` runs `dmio attach data`, `fails
+// COMMAND` requires a failure, and `legs_equal` compares the legs' data.
 import { Guest } from './support/guest.ts';
 
 let guest: Guest;

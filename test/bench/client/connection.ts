@@ -1,7 +1,8 @@
-// One NBD connection of the benchmark's built-in load generator, which keeps `depth` requests in
-// flight.
-// The generator is slower than fio and uses more CPU, so it is used only for loads that fio cannot
-// produce, such as FUA writes and very many connections.
+// One NBD connection of the benchmark's built-in load generator. The connection keeps a fixed
+// number of requests in flight (the load's `depth`).
+//
+// The generator is slower than fio and uses more CPU, so it is used only where fio is unsuitable,
+// such as for FUA writes, very many connections and per-connection request counts.
 import { randomFillSync } from 'node:crypto';
 
 import { COMMAND, COMMAND_FLAG } from '../../../core/nbd/proto.ts';
@@ -17,6 +18,7 @@ export interface LoadJob {
   readonly address: Address;
   /** A `#` in the name is replaced by the connection's index. */
   readonly exportName: string;
+  /** Requests stay within this many bytes from the start of the export. */
   readonly sizeBytes: number;
   readonly seconds: number;
 }
@@ -32,6 +34,7 @@ export class LoadConnection {
   private readonly index: number;
   private readonly blockCount: number;
   private readonly payload: Buffer;
+  /** The block number of the previous request. Connections start at evenly spaced blocks. */
   private position: number;
   private isFinished = false;
 
@@ -53,18 +56,29 @@ export class LoadConnection {
     this.client = await RawClient.open({ kind: 'unix', path: address.path }, name);
   }
 
+  /**
+   * Starts sending requests in the background and sets `finished`. Does nothing if the pattern is
+   * `idle`, or if `connect` has not succeeded.
+   */
   start(): void {
     const { pattern, depth } = this.job.load;
     if (this.client !== undefined && pattern !== 'idle')
       this.finished = this.run(this.client, depth);
   }
 
-  /** Stops sending requests. `finished` resolves when the last reply has arrived. */
+  /**
+   * Stops sending new requests. When the last reply has arrived, the connection sends NBD_CMD_DISC
+   * and `finished` resolves. An `idle` connection sends NBD_CMD_DISC immediately.
+   */
   finish(): void {
     this.isFinished = true;
     if (this.job.load.pattern === 'idle') this.client?.send(encodeRequest({ type: COMMAND.DISC }));
   }
 
+  /**
+   * Sends `depth` requests, and a new one after each reply until `finish` is called. Records each
+   * latency, and finally sends NBD_CMD_DISC. Rejects if a reply has an error or an unknown cookie.
+   */
   private async run(client: RawClient, depth: number): Promise<void> {
     /** The requests in flight, indexed by their NBD cookies. */
     const slots = Array.from({ length: depth }, (_, slot) => this.sendRequest(client, slot));
@@ -82,6 +96,11 @@ export class LoadConnection {
     client.send(encodeRequest({ type: COMMAND.DISC }));
   }
 
+  /**
+   * Sends one READ or WRITE of the next block (wrapping at the end) or of a random block, depending
+   * on the pattern. `randrw` reads half of the time. Writes have FUA if the load says so. This
+   * client never sends FLUSH.
+   */
   private sendRequest(
     client: RawClient,
     cookie: number,

@@ -1,6 +1,8 @@
-// The benchmark's built-in load generator: `node dist/test/bench/client/main.js JOB`.
-// It runs as a separate process so that it can be pinned to a CPU. JOB is a LoadJob in JSON, and
-// the output is a LoadResult as one line of JSON.
+// The benchmark's built-in NBD load generator: `node dist/test/bench/client/main.js JOB`.
+//
+// It runs as a separate process so that it can be pinned to a CPU. JOB is JSON that gives the
+// server's address, the workload and the duration (a LoadJob). The output is a LoadResult as one
+// line of JSON. On failure, the program prints the error on stderr and exits with 1.
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { percentile, computeUnevenness } from '../stats.ts';
@@ -8,6 +10,14 @@ import type { LoadResult } from '../types.ts';
 import { LoadConnection } from './connection.ts';
 import type { LoadJob } from './connection.ts';
 
+/**
+ * Opens the job's connections, sends requests on all of them for `job.seconds`, and waits for the
+ * last replies. Returns the totals, the latency percentiles (null without requests) and
+ * `unevenness`, which is the busiest connection's request count divided by the least busy one's.
+ *
+ * Rejects if a connection or a request fails, or if one connection completes no request while
+ * others do.
+ */
 async function runJob(job: LoadJob): Promise<LoadResult> {
   const count = job.load.connections;
   const connections: LoadConnection[] = [];

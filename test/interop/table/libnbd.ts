@@ -1,7 +1,11 @@
 // The libnbd column of the interoperability table: tests each NBD feature with nbdinfo, nbdsh or
-// nbdcopy.
-// The embedded Python runs in nbdsh, where `h` is the libnbd handle. server.ts describes the
-// exports.
+// nbdcopy against one shared dmiod. The embedded Python runs in nbdsh, where `h` is the libnbd
+// handle.
+//
+// The default export, `disk`, is a 64 MiB mirror of a.img and b.img. The exports `ro` (read-only),
+// `secret` (requires TLS), `grow` and UNICODE_NAME have 1 MiB. `server.writeStripes` leaves `disk`
+// as a hole, except for 1 MiB of "1" at offset 1 MiB and 1 MiB of "3" at offset 3 MiB. `server.sh`
+// runs a program and throws if it fails.
 import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -19,12 +23,16 @@ def name(f, *args):
   except nbd.Error as e: return errno.errorcode[e.errnum]
 `;
 
-/** Runs Python code in nbdsh with `h` connected to `uri`, and returns the trimmed output. */
+/**
+ * Runs Python code in nbdsh and returns the trimmed output. `h` is connected to `uri` with the
+ * base:allocation context, and ERRNO_HELPER is defined. Throws if the code raises an exception.
+ */
 async function nbdsh(server: InteropServer, uri: string, code: string): Promise<string> {
   const connect = `h.set_uri_allow_local_file(True)\nh.add_meta_context("base:allocation")\nh.connect_uri("${uri}")\n`;
   return (await server.sh('nbdsh', '-c', ERRNO_HELPER + connect + code)).trim();
 }
 
+/** Returns the properties of the export at `uri`, as `nbdinfo --json` reports them. */
 async function exportInfo(server: InteropServer, uri: string): Promise<Record<string, unknown>> {
   const text = await server.sh('nbdinfo', '--json', uri);
   return (JSON.parse(text) as { exports: Record<string, unknown>[] }).exports[0] ?? {};
@@ -50,6 +58,7 @@ export const LIBNBD: Column = {
       can_fua: true,
     });
   },
+  /** Without the FIXED_NEWSTYLE handshake flag, libnbd uses EXPORT_NAME. Flag 2 is NO_ZEROES. */
   EXPORT_NAME: async (server) => {
     const sizes = `def size(flags):
   h = nbd.NBD(); h.set_handshake_flags(flags); h.set_export_name("disk"); h.connect_unix("${server.socket}")
@@ -177,6 +186,7 @@ print(h.pread(${MIB}, ${MIB}) == bytes(${MIB}), h.pread(200, ${3 * MIB}) == b"3"
     const code = `seen = []
 h.pread_structured(${4 * MIB}, 0, lambda data, at, status, err: seen.append((at >> 20, len(data) >> 20, status)) or 0)
 print(h.get_structured_replies_negotiated(), sorted(seen))`;
+    // Each chunk is (offset in MiB, length in MiB, status), where status 1 is data and 2 is a hole.
     expect(await nbdsh(server, server.uri(), code)).toBe(
       'True [(0, 1, 2), (1, 1, 1), (2, 1, 2), (3, 1, 1)]',
     );
@@ -205,13 +215,15 @@ print(any("beyond the end" in text for text in messages))`;
       `${3 * MIB} ${MIB} 0`,
       `${4 * MIB} ${SIZE - 4 * MIB} 3`,
     ]);
-    // In a table, each target reports the allocation of its own range.
+    // In a device with a device-mapper table, each target reports the allocation of its own range:
+    // the zero target as a hole, and the error target as data.
     server.dmio('create', 'parts', '--table', '0 2048 zero\n2048 2048 error');
     const parts = parseMap(await server.sh('nbdinfo', '--map', server.uri('parts')));
     server.dmio('remove', 'parts', '--force');
     expect(parts).toEqual([`0 ${MIB} 3`, `${MIB} ${MIB} 0`]);
   },
   'x-dmiod:mirror': async (server) => {
+    /** Returns the byte ranges for which dmiod's own metadata context sets bit 1, out of sync. */
     const outOfSyncRanges = async (): Promise<readonly (readonly [from: number, to: number])[]> =>
       parseMap(await server.sh('nbdinfo', '--map=x-dmiod:mirror', server.uri()))
         .map((line) => line.split(' ').map(Number) as [number, number, number])

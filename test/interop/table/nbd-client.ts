@@ -1,7 +1,10 @@
-// The nbd-client column of the interoperability table. Without the kernel's nbd driver, only the
-// handshake can be tested: nbd-client negotiates, prints the export's size, and then fails to
-// configure the device.
-// A string in place of a test explains why the feature is not tested here.
+// The nbd-client column of the interoperability table: tests each NBD feature against one shared
+// dmiod. A string in place of a test explains why the feature is not tested here.
+//
+// Without the kernel's nbd driver, only the handshake can be tested: nbd-client negotiates, prints
+// the export's size, and then fails to configure the device. The printed size therefore identifies
+// the export: `disk` has 64 MiB, and `ro`, `secret` (requires TLS), `grow` and UNICODE_NAME have 1
+// MiB. The option `-g` makes nbd-client use EXPORT_NAME instead of GO.
 import type { Column } from './cell.ts';
 import { UNICODE_NAME, type InteropServer } from './server.ts';
 
@@ -10,7 +13,9 @@ const NOT_IN_KERNEL = 'the Linux 6.1 driver does not send it';
 const SIMPLE_REPLIES_ONLY = 'the kernel supports only simple replies';
 
 /**
- * Runs nbd-client and returns its output. The device is a regular file, so the first ioctl fails.
+ * Runs nbd-client for at most 20 seconds, and returns its stdout and stderr regardless of the exit
+ * code. An empty regular file stands in for /dev/nbdN, so the first ioctl after the handshake
+ * fails.
  */
 function runNbdClient(server: InteropServer, ...args: readonly string[]): Promise<string> {
   server.createFile('device', 0);
@@ -27,6 +32,9 @@ const connectTcp = (
 ): Promise<string> =>
   runNbdClient(server, '127.0.0.1', String(server.port), '-name', name, ...extraArgs);
 
+/**
+ * Returns the sorted export names in the output of `nbd-client -l`, which start on its second line.
+ */
 const parseExportNames = (text: string): string[] => text.trim().split('\n').slice(1).sort();
 
 export const NBD_CLIENT: Column = {

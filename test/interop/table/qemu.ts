@@ -1,6 +1,11 @@
 // The qemu column of the interoperability table: tests each NBD feature with qemu-img, qemu-io or
-// `qemu-nbd --list`. A string in place of a test explains why the feature is not tested. server.ts
-// describes the exports.
+// `qemu-nbd --list` against one shared dmiod. A string in place of a test explains why the feature
+// is not tested.
+//
+// The default export, `disk`, is a 64 MiB mirror of a.img and b.img. The exports `ro` (read-only),
+// `secret` (requires TLS), `grow` and UNICODE_NAME have 1 MiB. `server.writeStripes` leaves `disk`
+// as a hole, except for 1 MiB of data at each of the offsets 1 MiB and 3 MiB. `server.sh` runs a
+// program and throws if it fails.
 import { randomBytes } from 'node:crypto';
 import { writeFileSync } from 'node:fs';
 
@@ -14,7 +19,10 @@ interface Extent {
   readonly data: boolean;
 }
 
-/** Runs the qemu-io commands in order on `uri`, and returns their stdout and stderr. */
+/**
+ * Runs the qemu-io commands in order on `uri`, and returns their stdout and stderr, even if they
+ * fail.
+ */
 async function runQemuIo(
   server: InteropServer,
   uri: string,
@@ -24,6 +32,7 @@ async function runQemuIo(
   return server.combinedOutput('qemu-io', '-f', 'raw', ...args, uri);
 }
 
+/** Runs the qemu-io commands on `disk`, and asserts that the output reports no error. */
 async function expectIoSuccess(
   server: InteropServer,
   ...commands: readonly string[]
@@ -32,6 +41,10 @@ async function expectIoSuccess(
   expect(text).not.toMatch(/fail|error|invalid/i);
 }
 
+/**
+ * Returns the extents that `qemu-img map` reports. `extraArgs` are image options, such as the
+ * export.
+ */
 async function readMap(
   server: InteropServer,
   ...extraArgs: readonly string[]
@@ -155,7 +168,7 @@ export const QEMU: Column = {
   'WRITE_ZEROES, NO_HOLE': async (server) => {
     await server.writeStripes();
     const before = server.requestCount('zeroes');
-    // Without -u, qemu sets NO_HOLE.
+    // Without -u, qemu sets NO_HOLE, so only the second MiB that is zeroed stays allocated.
     await expectIoSuccess(server, 'write -z -u 1M 1M', 'write -z 3M 1M', 'read -P 0 0 8M');
     expect(server.requestCount('zeroes')).toBe(before + 2);
     expect(await server.diskUsageKib('a.img')).toBeGreaterThanOrEqual(1024);
@@ -197,8 +210,8 @@ export const QEMU: Column = {
     expect(await describeDiskExport(server)).toMatch(
       /contexts: 2\n +base:allocation\n +x-dmiod:mirror/,
     );
-    // qemu reports bit 0 of this context (writes in flight) as "no data". No writes are in flight
-    // here.
+    // x-dmiod:mirror is dmiod's own metadata context. qemu reports its bit 0 (writes in flight) as
+    // "no data". This test checks only that the extents cover the whole export.
     const extents = await readMap(server, 'export=disk', 'x-dirty-bitmap=x-dmiod:mirror');
     expect(extents.reduce((sum, { length }) => sum + length, 0)).toBe(SIZE);
   },

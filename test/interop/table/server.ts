@@ -1,6 +1,6 @@
-// The fixture of the interoperability table: one real daemon that all tests share. Its exports are
-// `disk` (a 64 MiB mirror of a.img and b.img) and four of 1 MiB: `ro` (read-only), `secret`
-// (requires TLS), `grow` (for resizing) and UNICODE_NAME.
+// The fixture of the interoperability table, which tests each NBD feature with several clients: one
+// real daemon that all tests share. Its exports are `disk` (a 64 MiB mirror of a.img and b.img) and
+// four of 1 MiB: `ro` (read-only), `secret` (requires TLS), `grow` (for resizing) and UNICODE_NAME.
 import { mkdirSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -23,6 +23,10 @@ export class InteropServer {
   readonly keys: string;
   private readonly daemon: TestProcess;
 
+  /**
+   * Creates the certificates, the key, the 1 MiB files and the configuration, and spawns the
+   * daemon.
+   */
   private constructor(dir: string) {
     this.dir = dir;
     const ca = new TestCa(join(dir, 'pki'));
@@ -36,6 +40,9 @@ export class InteropServer {
     this.daemon = new TestProcess(dir, [...DAEMON_ARGS, ...extraArgs]);
   }
 
+  /**
+   * Starts the daemon in a new subdirectory of `root`, waits until it is ready, and creates `disk`.
+   */
   static async start(root: string): Promise<InteropServer> {
     const dir = join(root, 'table');
     mkdirSync(dir);
@@ -45,11 +52,13 @@ export class InteropServer {
     return server;
   }
 
+  /** Stops the daemon, and throws unless it exits with code 0. */
   async stop(): Promise<void> {
     const code = await this.daemon.stop();
     if (code !== 0) throw new Error(`the daemon exited with code ${code}: ${this.daemon.stderr}`);
   }
 
+  /** The daemon's TCP port, parsed from its log output, or 0 if it has not been logged. */
   get port(): number {
     return Number(/"address":"127\.0\.0\.1:(\d+)"/.exec(this.daemon.stderr)?.[1] ?? 0);
   }
@@ -71,6 +80,9 @@ export class InteropServer {
     return join(this.dir, name);
   }
 
+  /**
+   * Creates a sparse file of zeros in `dir`, discarding any existing content, and returns its path.
+   */
   createFile(name: string, bytes: number): string {
     const path = this.path(name);
     createSparseFile(path, bytes);
@@ -92,13 +104,17 @@ export class InteropServer {
     await this.sh('nbdsh', '-u', this.uri(), '-c', `${write(1)}\n${write(3)}`);
   }
 
+  /** Runs the `dmio` CLI against the daemon and returns its stdout. Throws if the command fails. */
   dmio(...args: readonly string[]): string {
     const result = dmio(this.dir, ...args);
     if (result.code !== 0) throw new Error(`dmio ${args.join(' ')}: ${result.stderr}`);
     return result.stdout;
   }
 
-  /** Returns the number of client requests of this type that `disk` has served. */
+  /**
+   * Returns the number of client requests of this type that `disk` has served, or -1 if the
+   * statistics have no such counter.
+   */
   requestCount(op: 'flush' | 'discard' | 'zeroes'): number {
     const { devices } = JSON.parse(this.dmio('stats', 'disk', '--json')) as {
       devices: { io: Record<string, { requests: number }> }[];
@@ -111,7 +127,9 @@ export class InteropServer {
     return Number((await this.sh('du', '-k', name)).split('\t')[0]);
   }
 
-  /** Runs a program and returns its stdout. Throws if the program fails. */
+  /**
+   * Runs a program in `dir`, without a shell, and returns its stdout. Throws if the program fails.
+   */
   async sh(command: string, ...args: readonly string[]): Promise<string> {
     const { code, stdout, stderr } = await runAsync(this.dir, command, ...args);
     if (code === 0) return stdout;
@@ -145,6 +163,10 @@ export class InteropServer {
   }
 }
 
+/**
+ * Returns the daemon's TOML configuration, with the four small exports. TLS is optional except for
+ * `secret`. `certificates` is the directory with the server's certificate.
+ */
 function buildConfig(certificates: string): string {
   return `[tls]
 mode = "selective"

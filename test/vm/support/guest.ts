@@ -38,7 +38,9 @@ const SILENCE_TIMEOUT_MS = 1_200_000;
  * legs.
  */
 export const LEG_BYTES = 96 * 2 ** 20;
-/** Size of the disk for a dm-mirror dirty log. */
+/**
+ * Size of the third spare disk, which holds the dirty log (write-intent bitmap) in dm-mirror tests.
+ */
 const LOG_BYTES = 2 ** 20;
 
 interface GuestOptions {
@@ -47,6 +49,9 @@ interface GuestOptions {
 }
 
 interface BootOptions {
+  /**
+   * The guest's memory size in the syntax of the kernel's `mem=` parameter. The default is 768M.
+   */
   readonly memory?: string;
   /**
    * Shuts down with a normal `systemctl poweroff` after the script, instead of a forced power-off.
@@ -92,6 +97,7 @@ export class RunningBoot {
     });
   }
 
+  /** Whether the console has been silent for more than SILENCE_TIMEOUT_MS. */
   private get isSilent(): boolean {
     return performance.now() - this.lastOutputMs > SILENCE_TIMEOUT_MS;
   }
@@ -133,7 +139,10 @@ export class RunningBoot {
     await this.powerOff();
   }
 
-  /** Kills the host process group that contains the guest's kernel and all guest processes. */
+  /**
+   * Sends SIGKILL to the host process group that contains the guest's kernel and all guest
+   * processes. Errors are ignored.
+   */
   private killAll(): void {
     try {
       process.kill(-(this.child.pid ?? 0), 'SIGKILL');
@@ -144,7 +153,8 @@ export class RunningBoot {
 }
 
 /**
- * A virtual machine with a root disk, two leg disks and a log disk. Call `destroy` after the test.
+ * A virtual machine with a root disk, two disks for mirror legs and one for a dirty log. Call
+ * `destroy` after the test.
  */
 export class Guest {
   /** The host directory that the guest mounts on /host. */
@@ -157,7 +167,10 @@ export class Guest {
   private readonly kernel: Kernel;
 
   /**
-   * Creates the disks. dmiod is installed, but has no devices. `name` also names the console log.
+   * Creates the disks and the shared directory, and empties the console log, LOG_DIR/`name`.log.
+   * Does not boot the guest. The root disk is a copy of the prepared one, on which dmiod is
+   * installed without devices. If that disk does not exist yet, the guest starts from the bare
+   * image.
    */
   constructor(name: string, { legBytes = LEG_BYTES, kernel = 'newer' }: GuestOptions = {}) {
     this.kernel = kernel;
@@ -220,7 +233,11 @@ export class Guest {
     copySparse(dirname(dirname(realpathSync(npm))), join(this.shareDir, 'npm'));
   }
 
-  /** Boots the guest, runs the shell script as root, and waits until the guest has powered off. */
+  /**
+   * Boots the guest, runs PRELUDE and the shell script as root, and waits until the guest has
+   * powered off. A hung guest is killed. A failed script does not reject the promise, so check
+   * `code`.
+   */
   async boot(script: string, options: BootOptions = {}): Promise<BootResult> {
     const boot = this.start(script, options);
     await boot.waitForExit();
@@ -229,7 +246,10 @@ export class Guest {
     return { code, console: boot.console };
   }
 
-  /** Boots the guest and starts the script like `boot`, but returns immediately. */
+  /**
+   * Boots the guest and starts the script like `boot`, but returns immediately. Discards the
+   * previous boot's exit code, and appends the script to the console log.
+   */
   start(script: string, { memory = '768M', orderly = false }: BootOptions = {}): RunningBoot {
     for (const name of ['rc', 'orderly']) rmSync(join(this.shareDir, name), { force: true });
     if (orderly) writeFileSync(join(this.shareDir, 'orderly'), '');

@@ -1,5 +1,5 @@
-// Builds and caches the root image of the VM tests' guest, and defines the paths that a test run
-// uses.
+// Builds and caches the root image of the user-mode-linux guest in which the VM tests run, and
+// defines the paths that a test run uses.
 import { spawnSync } from 'node:child_process';
 import { createHash } from 'node:crypto';
 import { existsSync, mkdirSync, readdirSync, readFileSync, rmSync, statSync } from 'node:fs';
@@ -8,12 +8,14 @@ import { join } from 'node:path';
 import { ROOT } from '../../support/root.ts';
 
 /**
- * Where images are cached: in /var/cache for root, and otherwise in the git-ignored var directory.
+ * Where images are cached, unless DMIOD_VM_CACHE overrides it: in /var/cache for root, and
+ * otherwise in the git-ignored var directory.
  */
 const CACHE_DIR =
   process.env['DMIOD_VM_CACHE'] ??
   (process.getuid?.() === 0 ? '/var/cache/dmiod-vm' : join(ROOT, 'var/vm'));
 const BUILD_SCRIPT = join(ROOT, 'test/vm/guest/build.sh');
+/** The directory for the guests' console logs. */
 export const LOG_DIR = join(ROOT, 'var/vm-logs');
 /** The directory for the files of one test run. main.ts creates and deletes it. */
 const RUN_DIR = process.env['DMIOD_VM_RUN'] ?? join(ROOT, 'var');
@@ -58,6 +60,7 @@ export function copySparse(from: string, to: string): void {
   runOrThrow('cp', '-a', '--sparse=always', from, to);
 }
 
+/** Runs a program and returns its stdout. Its stderr is passed through. Throws if it fails. */
 function runOrThrow(command: string, ...args: readonly string[]): string {
   const { status, stdout, error } = spawnSync(command, args, {
     encoding: 'utf8',

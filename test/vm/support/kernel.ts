@@ -9,8 +9,8 @@ import { join } from 'node:path';
 import { imageDir } from './image.ts';
 
 /**
- * `newer` is three times faster. If build.sh could not download it, Debian 12's kernel runs
- * instead.
+ * `newer` is a recent kernel that intercepts system calls with seccomp instead of ptrace, and is
+ * three times faster. If build.sh could not download it, Debian 12's kernel runs instead.
  */
 export type Kernel = 'newer' | 'debian 12';
 
@@ -55,9 +55,10 @@ export function startKernel(kernel: Kernel, args: readonly string[]): ChildProce
 }
 
 /**
- * Returns the kernel's environment. user-mode-linux keeps the guest's memory in a file in TMPDIR,
- * or in /dev/shm if TMPDIR is unset. /dev/shm is preferred, but it can be tiny in a container, and
- * a guest crashes if its memory file cannot grow.
+ * Returns this process's environment, adjusted for the kernel. user-mode-linux keeps the guest's
+ * memory in a file in TMPDIR, or in /dev/shm if TMPDIR is unset. /dev/shm is preferred, so TMPDIR,
+ * TMP and TEMP are removed. But /dev/shm can be tiny in a container, and a guest crashes if its
+ * memory file cannot grow, so TMPDIR is set if /dev/shm has too little free space.
  */
 function buildEnvironment(): NodeJS.ProcessEnv {
   const excluded = new Set(['TMPDIR', 'TMP', 'TEMP']);
@@ -65,6 +66,7 @@ function buildEnvironment(): NodeJS.ProcessEnv {
   return { ...Object.fromEntries(kept), ...(hasFreeSpace('/dev/shm') ? {} : { TMPDIR: tmpdir() }) };
 }
 
+/** Returns whether `dir` exists and has at least MIN_SHM_BYTES free. */
 function hasFreeSpace(dir: string): boolean {
   if (!existsSync(dir)) return false;
   const { bavail, bsize } = statfsSync(dir);

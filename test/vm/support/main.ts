@@ -1,5 +1,7 @@
-// The entry point of `npm run test:vm`. Checks the required tools, builds the guest image and the
-// Debian package, installs the package on a base disk, and then runs Jest on the VM tests.
+// The entry point of `npm run test:vm`, whose tests run in user-mode-linux guests. Checks the
+// required tools, builds the guest image and the Debian package, installs the package on a base
+// disk, and then runs Jest with this script's arguments. On exit, it kills leftover guests and
+// deletes the run's temporary directories.
 import { spawn } from 'node:child_process';
 import type { ChildProcess } from 'node:child_process';
 import { copyFileSync, mkdirSync, mkdtempSync, readdirSync, readFileSync, rmSync } from 'node:fs';
@@ -41,8 +43,8 @@ process.on('exit', () => {
   for (const dir of [runDir, scratch]) rmSync(dir, { recursive: true, force: true });
 });
 /**
- * The Jest process, once started. Signals are forwarded to it, because the tests stop their own
- * guests.
+ * The Jest process, once started. SIGTERM and SIGINT are forwarded to it, because the tests stop
+ * their own guests. Before Jest has started, those signals end this process.
  */
 let jestProcess: ChildProcess | null = null;
 for (const signal of ['SIGTERM', 'SIGINT'] as const) {
@@ -54,7 +56,10 @@ for (const signal of ['SIGTERM', 'SIGINT'] as const) {
 const { buildImage, buildPackage, copySparse, PACKAGE, PREPARED } = await import('./image.ts');
 const { Guest } = await import('./guest.ts');
 
-/** Kills the processes of this run's guests, which would otherwise outlive an aborted test. */
+/**
+ * Sends SIGKILL to every process whose command line has a parameter with a path in `scratch`. Those
+ * are this run's guests, which would otherwise outlive an aborted test.
+ */
 function killGuests(): void {
   for (const pid of readdirSync('/proc').filter((name) => /^\d+$/.test(name))) {
     try {
@@ -68,7 +73,7 @@ function killGuests(): void {
 
 /**
  * Installs the package in a guest with dpkg, and saves that root disk as the base for all other
- * guests.
+ * guests. Throws unless the installation leaves the service running and enabled.
  */
 async function prepareBaseDisk(): Promise<void> {
   const guest = new Guest('prepare');

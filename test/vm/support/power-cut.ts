@@ -1,7 +1,8 @@
-// The power-cut scenario of the VM tests. A writer in the guest appends and fsyncs numbered records
-// on a mirror (see record-writer.ts), and the host kills the guest at a random moment. After each
-// cut, all acknowledged records must exist, and repeated reads of the device must return the same
-// data.
+// The power-cut scenario of the VM tests. A writer in a user-mode-linux guest appends and fsyncs
+// numbered records in a file on a mirror, and the host kills the guest at a random moment. The
+// writer prints `FOUND n` for the records that exist when it starts, and acknowledges each fsync
+// with `ACK n`. After each cut, all acknowledged records must exist, and repeated reads of the
+// device must return the same data.
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Prng } from '../../../core/base/prng.ts';
@@ -11,6 +12,10 @@ import { parseLastAcked, parseFoundCount, INSTALL_WRITER } from './record-writer
 interface PowerCutOptions {
   /** The number of power cuts. DMIOD_VM_CUTS overrides it. */
   readonly cuts: number;
+  /**
+   * Where the mirror keeps its write-intent bitmap: only in memory (`core`) or on the legs
+   * (`native`).
+   */
   readonly log: 'core' | 'native';
   /** Describes the legs `a` and `b` in the test title. */
   readonly legKind: string;
@@ -32,7 +37,11 @@ const STABLE_READS_SCRIPT = `
   three=$(all)
   [ "$one" = "$two" ] && [ "$two" = "$three" ] || { echo "FAILED: unstable reads: $one $two $three"; exit 1; }`;
 
-/** Registers the scenario as a test in the calling file. */
+/**
+ * Registers the scenario as a test in the calling file, with the guest paths `a` and `b` as the
+ * legs. After the last cut, the test also runs e2fsck and compares the legs. With the `native` log,
+ * it verifies the checksums on both legs too.
+ */
 export function itSurvivesPowerCuts({ cuts, log, legKind, a, b }: PowerCutOptions): void {
   const cutCount = Number(process.env['DMIOD_VM_CUTS'] ?? cuts);
   let guest: Guest;

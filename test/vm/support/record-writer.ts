@@ -2,9 +2,9 @@
 // console, so the host knows which records must survive when the guest is killed.
 
 /**
- * A Perl program that verifies the numbered 512-byte records in /srv/records and prints `FOUND n`,
- * the number of complete records. It then appends records forever, and prints `ACK n` after each
- * fsync.
+ * A Perl program that verifies the numbered 512-byte records in /srv/records, truncates an
+ * incomplete last record, and prints `FOUND n`, the number of complete records. It then appends
+ * records forever, and prints `ACK n` after each fsync. It dies if a record is wrong.
  */
 const WRITER = `
 use strict; use IO::Handle;
@@ -20,8 +20,8 @@ while (1) { $n++; syswrite($f, sprintf("%-511d\\n", $n)) == 512 or die; $f->sync
 `;
 
 /**
- * Shell code that installs the writer as /root/writer.pl. With any argument, the writer only
- * verifies.
+ * Shell code that installs the writer as /root/writer.pl. With any argument, the writer exits after
+ * printing `FOUND n`.
  */
 export const INSTALL_WRITER = `cat > /root/writer.pl <<'W'
 ${WRITER}
