@@ -81,7 +81,7 @@ export async function runTrial(
   const trial = await Trial.begin(bench, server, row);
   try {
     await trial.warmUp();
-    return await trial.load(bench.seconds);
+    return await trial.measureLoad(bench.seconds);
   } finally {
     await trial.end();
   }
@@ -169,7 +169,7 @@ export class Trial {
    * Runs the client for `seconds`, and returns its throughput and latencies together with the
    * server's CPU time during the run, peak memory and startup time.
    */
-  async load(seconds: number): Promise<Metrics> {
+  async measureLoad(seconds: number): Promise<Metrics> {
     const { pid, startMs } = this.state.running;
     let memoryMib = 0;
     const sampleMemory = (): void => {
@@ -214,14 +214,14 @@ export class Trial {
 
   /** Returns the command line of fio or of the built-in load generator, as the row specifies. */
   private clientArgv(seconds: number): readonly string[] {
-    const { load } = this.state.row;
+    const { load: measureLoad } = this.state.row;
     const { address } = this.state.running;
     const { exportName } = this.state.server;
     const { sizeBytes } = this.state.files;
-    if (load.client === 'fio') {
-      return buildFioArgs(load, formatUri(address, exportName), sizeBytes, seconds);
+    if (measureLoad.client === 'fio') {
+      return buildFioArgs(measureLoad, formatUri(address, exportName), sizeBytes, seconds);
     }
-    const job: LoadJob = { load, address, exportName, sizeBytes, seconds };
+    const job: LoadJob = { load: measureLoad, address, exportName, sizeBytes, seconds };
     return [process.execPath, CLIENT_PATH, JSON.stringify(job)];
   }
 }

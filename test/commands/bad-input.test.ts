@@ -66,9 +66,9 @@ function hashFiles(): readonly string[] {
 }
 
 /** The start of the error for fs.img, on which `makeBadLegs` creates an ext2 filesystem. */
-const EXT4_MESSAGE = 'leg F/fs.img contains a filesystem (ext2)';
+const FILESYSTEM_MESSAGE = 'leg F/fs.img contains a filesystem (ext2)';
 /** The error if fs.img is the first leg, which a new mirror (RAID 1) copies to its other legs. */
-const FIRST_LEG_MESSAGE = `${EXT4_MESSAGE}; because it is the first leg, its data would be kept and would overwrite the other legs`;
+const FIRST_LEG_MESSAGE = `${FILESYSTEM_MESSAGE}; because it is the first leg, its data would be kept and would overwrite the other legs`;
 /** The device-mapper targets that dmiod implements, as an error message lists them. */
 const TARGETS = 'delay, dust, error, flakey, linear, mirror, striped, zero';
 
@@ -99,7 +99,7 @@ $ create x --mirror a.img odd.img
 $ create x --mirror a.img empty.img
 1 leg F/empty.img is empty
 $ create x --mirror a.img fs.img
-5 ${EXT4_MESSAGE}; the initial resync would overwrite it. To continue anyway, use --force
+5 ${FILESYSTEM_MESSAGE}; the initial resync would overwrite it. To continue anyway, use --force
 $ create x --mirror fs.img a.img
 5 ${FIRST_LEG_MESSAGE}. To continue anyway, use --force. To erase the existing data instead, run: wipefs -a F/fs.img
 $ create x --mirror --size 1M a.img
@@ -229,7 +229,7 @@ describe('dmio serve', () => {
     makeBadLegs();
     copyFileSync('fs.img', 'copy.img');
     createSparseFile('zero.img', 4 * MIB);
-    const message = `${EXT4_MESSAGE.replace('F/', path('/'))}; it differs from the first leg, so the initial resync would overwrite it. Specify the leg with the data to keep first, and erase the other leg with wipefs -a`;
+    const message = `${FILESYSTEM_MESSAGE.replace('F/', path('/'))}; it differs from the first leg, so the initial resync would overwrite it. Specify the leg with the data to keep first, and erase the other leg with wipefs -a`;
     await expectRefused(5, message, 'serve --socket nbd.sock --mirror zero.img fs.img');
     await serve('--mirror fs.img copy.img');
   });

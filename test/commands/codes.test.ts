@@ -29,7 +29,7 @@ import {
  * stderr. Checks that stdout is empty, and that the object has a message and the command's exit
  * code.
  */
-async function failure(line: string): Promise<unknown> {
+async function expectJsonError(line: string): Promise<unknown> {
   const { code, stdout, stderr } = await dmio(`--json ${line}`);
   const { error } = JSON.parse(stderr) as { error: unknown };
   expect(stdout).toBe('');
@@ -38,16 +38,19 @@ async function failure(line: string): Promise<unknown> {
 }
 
 it('prints the code of an error', async () => {
-  expect(await failure('status')).toMatchObject({ code: 'unreachable', exit: 3 });
+  expect(await expectJsonError('status')).toMatchObject({ code: 'unreachable', exit: 3 });
   await start();
-  expect(await failure('status data')).toMatchObject({ code: 'no-device', exit: 4 });
-  expect(await failure('status --no-such-option')).toMatchObject({ code: 'bad-argument', exit: 2 });
+  expect(await expectJsonError('status data')).toMatchObject({ code: 'no-device', exit: 4 });
+  expect(await expectJsonError('status --no-such-option')).toMatchObject({
+    code: 'bad-argument',
+    exit: 2,
+  });
 });
 
 it('prints the code of an error that arises in the I/O thread of a device', async () => {
   await start('engine = "auto"');
   await ok('create data --mirror a.img b.img --size 1M');
-  expect(await failure('leg fail data c.img')).toMatchObject({
+  expect(await expectJsonError('leg fail data c.img')).toMatchObject({
     code: 'no-leg',
     refusal: { code: 'unknown-leg', leg: path('c.img') },
   });
@@ -57,7 +60,7 @@ it('distinguishes stale legs from a split brain', async () => {
   await startMirror();
   await ok('leg fail data b.img');
   await ok('remove data');
-  expect(await failure('assemble b.img')).toMatchObject({
+  expect(await expectJsonError('assemble b.img')).toMatchObject({
     code: 'would-lose-data',
     refusal: { code: 'only-stale-legs', legs: [path('b.img')] },
   });
@@ -69,7 +72,7 @@ it('distinguishes stale legs from a split brain', async () => {
     await expectIo('apart', 'write -P 1 0 4k', 'flush');
   }
   await ok('remove apart');
-  expect(await failure('assemble c.img d.img')).toMatchObject({
+  expect(await expectJsonError('assemble c.img d.img')).toMatchObject({
     code: 'would-lose-data',
     refusal: { code: 'split-brain', legs: [path('c.img'), path('d.img')] },
   });
@@ -89,7 +92,7 @@ it('reports a rollback as the cause of a failed device', async () => {
   const refusal = { code: 'rollback', leg: path('b.img'), inSyncLegs: [path('a.img')] };
   const error = { code: 'would-lose-data', refusal };
   expect((await status()).cause).toMatchObject({ code: 'start-failed', error });
-  expect(await failure('resume data')).toMatchObject(error);
+  expect(await expectJsonError('resume data')).toMatchObject(error);
 });
 
 it('gives a failed leg the same cause in its status and in its event', async () => {

@@ -75,7 +75,7 @@ async function expectMirrorIntact(): Promise<void> {
 
 describe('legs that have grown since their metadata was written', () => {
   /** Sets the size of a.img and b.img to `bytes`, which may also shrink them. */
-  const grow = (bytes: number): void => {
+  const setLegSizes = (bytes: number): void => {
     for (const leg of ['a.img', 'b.img']) truncateSync(leg, bytes);
   };
 
@@ -85,16 +85,16 @@ describe('legs that have grown since their metadata was written', () => {
     await ok('leg fail data a.img');
     await write(2, 0, 1);
     const { size } = statSync('b.img');
-    grow(2 * DEVICE_BYTES);
+    setLegSizes(2 * DEVICE_BYTES);
     const message = new RegExp(`has grown from ${size} bytes.* dmio resize data, .*--force`);
     await expectRefused(5, message, 'remove data');
     await expectPattern(2, 0, 1);
-    grow(size);
+    setLegSizes(size);
     await ok('remove data');
     await expectRefused(5, HAS_METADATA, 'create data --mirror a.img b.img');
     await ok('assemble a.img b.img');
     await expectPattern(2, 0, 1);
-    grow(2 * DEVICE_BYTES);
+    setLegSizes(2 * DEVICE_BYTES);
     await ok('remove data --force');
   });
 
@@ -113,7 +113,7 @@ describe('legs that have grown since their metadata was written', () => {
       /where dmio assemble looks for it\. First restore the previous size of the leg\./,
       'remove data',
     );
-    grow(size);
+    setLegSizes(size);
     await ok('remove data');
   });
 
@@ -125,7 +125,7 @@ describe('legs that have grown since their metadata was written', () => {
     const { sizeBytes } = await status('old');
     await stop();
     const mirrorUuid = (await examine('a.img')).superblock?.set.uuid;
-    grow(2 * DEVICE_BYTES);
+    setLegSizes(2 * DEVICE_BYTES);
     await start(`[device.data]\n${legs}`);
     expect(await status('data')).toMatchObject({ state: 'in-sync', resync: null, sizeBytes });
     await ok('resize data');

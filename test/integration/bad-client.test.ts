@@ -16,7 +16,7 @@ import { Sandbox } from '../support/process/sandbox.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
 /** Half the size of the device. fio uses the first half, and the bad clients use the second. */
-const HALF_MIB = 16;
+const HALF_SIZE_MIB = 16;
 const sandbox = new Sandbox();
 
 const status = (): DeviceStatus => sandbox.getStatus('data');
@@ -42,7 +42,7 @@ const connect = (): Promise<RawClient> =>
 const open = (): Promise<RawClient> =>
   RawClient.open({ ...unixAddress, path: sandbox.path('nbd.sock') }, 'data');
 /** The byte offset of the second half of the device, which the bad clients access. */
-const offset = HALF_MIB * 2 ** 20;
+const offset = HALF_SIZE_MIB * 2 ** 20;
 
 /**
  * Each function misbehaves once on a new connection. It returns the client if the connection stays
@@ -97,8 +97,16 @@ const MISBEHAVIORS: Readonly<Record<string, () => Promise<RawClient | undefined>
 
 it('clients that disconnect, stall, send garbage or ignore replies do not disturb other clients', async () => {
   const daemon = await startDaemon(sandbox.dir);
-  const legs = ['create', 'data', '--mirror', 'a.img', 'b.img', '--size', `${2 * HALF_MIB}M`];
-  sandbox.ok(...legs);
+  const createArgs = [
+    'create',
+    'data',
+    '--mirror',
+    'a.img',
+    'b.img',
+    '--size',
+    `${2 * HALF_SIZE_MIB}M`,
+  ];
+  sandbox.ok(...createArgs);
   let done = false;
   const fioResult = runFio().finally(() => (done = true));
   const badClients = Object.values(MISBEHAVIORS).map(async (misbehave) => {

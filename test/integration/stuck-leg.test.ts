@@ -21,7 +21,7 @@ const sandbox = new Sandbox();
  * failure. `extraArgs` are passed to `dmio create`. Waits until the mirror is in sync, and returns
  * the pausable leg.
  */
-async function create(...extraArgs: readonly string[]): Promise<FaultyLeg> {
+async function startMirrorWithFaultyLeg(...extraArgs: readonly string[]): Promise<FaultyLeg> {
   const leg = await createFaultyLeg(sandbox.dir, 'stuck', 'pwrite', 4);
   writeFileSync(sandbox.path('dmiod.toml'), 're-add-delay = 1\n');
   const daemon = await startDaemon(sandbox.dir, '--config', 'dmiod.toml');
@@ -52,7 +52,7 @@ async function expectServed(...job: readonly string[]): Promise<void> {
 const VERIFY = ['--rw=randrw', '--bs=4k', '--iodepth=8', '--verify=crc32c', '--verify_fatal=1'];
 
 it('fails a stuck leg after its timeout, and resyncs it when its requests have completed', async () => {
-  const leg = await create();
+  const leg = await startMirrorWithFaultyLeg();
   // Record the number of timeouts so far, because on a busy machine the leg may already have timed
   // out.
   const before = sandbox.getStatus('data').legs[1]?.errors.timeout ?? 0;
@@ -71,7 +71,7 @@ it('fails a stuck leg after its timeout, and resyncs it when its requests have c
 });
 
 it('serves many concurrent reads and accepts leg commands while the filesystem of a leg is frozen', async () => {
-  const leg = await create('--read-policy', 'prefer=1', '--log', 'core');
+  const leg = await startMirrorWithFaultyLeg('--read-policy', 'prefer=1', '--log', 'core');
   leg.freeze();
   // For large reads the daemon also looks for holes in the leg file, and that lookup must not hang
   // either.
@@ -89,7 +89,7 @@ it('serves many concurrent reads and accepts leg commands while the filesystem o
 });
 
 it('removes a stuck leg, and reserves its path until its requests have completed', async () => {
-  const leg = await create('--log', 'core');
+  const leg = await startMirrorWithFaultyLeg('--log', 'core');
   leg.pauseServer();
   const write = ['-f', 'raw', '-c', 'write -P 7 0 1M', sandbox.exportUri('data')];
   expect(runSync(sandbox.dir, 'qemu-io', ...write).code).toBe(0);

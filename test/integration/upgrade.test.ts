@@ -64,7 +64,7 @@ function qemuIo(name: string, command: string): number | null {
 }
 
 /** Returns the paths of the files that a process has open. */
-function openFiles({ pid }: TestProcess): string[] {
+function listOpenFiles({ pid }: TestProcess): string[] {
   return readdirSync(`/proc/${pid}/fd`).flatMap((fd) => {
     try {
       return [readlinkSync(`/proc/${pid}/fd/${fd}`)];
@@ -110,8 +110,8 @@ it.each(['unnamed', 'taken'])(
       expect(status(name)?.legs[1]?.recovery?.code).toBe(
         name === 'taken' ? 'needs-re-add' : 'needs-confirmation',
       );
-      expect(openFiles(daemon)).toContain(join(dir, `${name}-a.img`));
-      expect(openFiles(daemon)).not.toContain(leg);
+      expect(listOpenFiles(daemon)).toContain(join(dir, `${name}-a.img`));
+      expect(listOpenFiles(daemon)).not.toContain(leg);
       expect(await daemon.stop()).toBe(0);
       expect(readFileSync(leg).equals(content)).toBe(true);
       expect(storedKey()).toEqual({ unconfirmed: true });

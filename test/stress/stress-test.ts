@@ -85,7 +85,13 @@ export class StressTest {
     for (const leg of [...this.legs, this.spare]) await leg.start();
     await this.startDaemon();
     const legs = this.legs.map(({ path }) => path);
-    const sizes = ['--size', `${DEVICE_MIB}M`, '--region-size', '64K', ...this.logArgs()];
+    const sizes = [
+      '--size',
+      `${DEVICE_MIB}M`,
+      '--region-size',
+      '64K',
+      ...this.prepareMetadataArgs(),
+    ];
     await this.dmio('create', 'data', '--mirror', ...legs, ...sizes, '--assume-clean');
     await this.clients.retryProxy.start();
   }
@@ -94,7 +100,7 @@ export class StressTest {
    * Returns the options of `dmio create` that select `options.log`. For `external`, also creates
    * the metadata directory.
    */
-  private logArgs(): readonly string[] {
+  private prepareMetadataArgs(): readonly string[] {
     const { log, dir } = this.options;
     if (log === 'disk') return ['--log', `disk=${join(dir, 'log')}`];
     if (log !== 'external') return ['--log', log];

@@ -217,7 +217,7 @@ function countDirtyRegions(): number {
 async function cutPowerDuringWrite(boot: RunningBoot): Promise<number> {
   await boot.waitForConsole(/ACK [1-9]\d+/);
   await pollUntil(() => countDirtyRegions() > 0, { timeoutMs: Infinity });
-  await boot.powerOff();
+  await boot.cutPower();
   return parseLastAcked(boot.console);
 }
 

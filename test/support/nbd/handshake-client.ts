@@ -90,7 +90,7 @@ export class HandshakeClient {
    * payload, for example `GO ERR_UNKNOWN text`. The payload is shown as text for errors and in
    * hexadecimal otherwise. Fails the test if the server sent anything else after its greeting.
    */
-  replies(): string[] {
+  takeReplies(): string[] {
     const replies: string[] = [];
     const view = new DataView(this.received.buffer);
     while (this.readOffset < this.received.length) {

@@ -146,7 +146,7 @@ export class RemoteFixture {
    * The device's calls to its connector, such as `connect 0` or `fence 1`, where the number is the
    * slot. An entry is removed when the test answers it with `connect` or `fenced`.
    */
-  hostCalls: string[] = [];
+  connectorCalls: string[] = [];
   /** The reason (`why`) of each error that the device logged. */
   readonly loggedErrors: string[] = [];
   private timers: { readonly fire: () => void }[] = [];
@@ -182,8 +182,8 @@ export class RemoteFixture {
         error: ({ why }) => this.loggedErrors.push(String(why)),
       }),
       connector: {
-        connect: (slot) => this.hostCalls.push(`connect ${slot}`),
-        fence: ({ slot }) => this.hostCalls.push(`fence ${slot}`),
+        connect: (slot) => this.connectorCalls.push(`connect ${slot}`),
+        fence: ({ slot }) => this.connectorCalls.push(`fence ${slot}`),
       },
     });
     this.connect(0);
@@ -203,7 +203,7 @@ export class RemoteFixture {
     const link = new RemoteLink(slot, this.device, isStructured, allocationId);
     const transport = new FakeTransport(link, this.content);
     this.transports[slot] = transport;
-    this.hostCalls = this.hostCalls.filter((call) => call !== `connect ${slot}`);
+    this.connectorCalls = this.connectorCalls.filter((call) => call !== `connect ${slot}`);
     const olderLinks = this.transports.flatMap((older) =>
       older === undefined || older === transport ? [] : [{ older, sent: older.sent.length }],
     );
@@ -233,7 +233,7 @@ export class RemoteFixture {
 
   /** Reports to the device that the old link in `slot` has been fenced. */
   fenced(slot: number): void {
-    this.hostCalls = this.hostCalls.filter((call) => call !== `fence ${slot}`);
+    this.connectorCalls = this.connectorCalls.filter((call) => call !== `fence ${slot}`);
     this.device.onFenced(slot);
   }
 

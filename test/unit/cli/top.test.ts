@@ -108,18 +108,21 @@ it.each([
   [8, 60],
   [3, 20],
   [1, 1],
-])('renders every view in %i rows and %i columns, and fits the terminal unless it is tiny', (rows, columns) => {
-  const manyDevices = Array.from({ length: 20 }, (_, i) =>
-    makeDeviceStatus({ name: `a-device-with-name-${i}` }),
-  );
-  const sample = { ...SAMPLE, devices: [...manyDevices, makeDeviceStatus()] };
-  for (const view of [INITIAL_VIEW, { ...INITIAL_VIEW, selected: 'data', isDetailView: true }]) {
-    const lines = renderFrame(sample, view, rows, columns);
-    if (rows >= 8) expect(lines).toHaveLength(rows);
-    if (rows >= 24)
-      expect(Math.max(...lines.map((line) => line.length))).toBeLessThanOrEqual(columns);
-  }
-});
+])(
+  'renders every view in %i rows and %i columns, and fits the terminal unless it is tiny',
+  (rows, columns) => {
+    const manyDevices = Array.from({ length: 20 }, (_, i) =>
+      makeDeviceStatus({ name: `a-device-with-name-${i}` }),
+    );
+    const sample = { ...SAMPLE, devices: [...manyDevices, makeDeviceStatus()] };
+    for (const view of [INITIAL_VIEW, { ...INITIAL_VIEW, selected: 'data', isDetailView: true }]) {
+      const lines = renderFrame(sample, view, rows, columns);
+      if (rows >= 8) expect(lines).toHaveLength(rows);
+      if (rows >= 24)
+        expect(Math.max(...lines.map((line) => line.length))).toBeLessThanOrEqual(columns);
+    }
+  },
+);
 
 it('reports hidden lines, and keeps the selected device visible', () => {
   const devices = ['a', 'b', 'c', 'd', 'e', 'f'].map((name) => makeDeviceStatus({ name }));

@@ -22,7 +22,7 @@ describe('metadata contexts', () => {
    * type for any other.
    */
   const listContexts = (session: HandshakeClient): string[] =>
-    session.replies().map((line) => {
+    session.takeReplies().map((line) => {
       const [, type = '', data = ''] = line.split(' ');
       const text = Buffer.from(data, 'hex');
       return type === 'META_CONTEXT'
@@ -84,7 +84,7 @@ describe('TLS and access', () => {
   const go = (name: string): Uint8Array => encodeOption(OPTION.GO, encodeInfoData(name));
   /** Consumes the server's replies and returns their types. */
   const listReplyTypes = (session: HandshakeClient): (string | undefined)[] =>
-    session.replies().map((line) => line.split(' ')[1]);
+    session.takeReplies().map((line) => line.split(' ')[1]);
 
   it('in forced mode, refuses every option but STARTTLS and ABORT before TLS, even unknown ones', () => {
     const session = startWithRules(TLS_MODE.FORCED);
@@ -152,7 +152,7 @@ describe('TLS and access', () => {
   it('advertises READ_ONLY to a client with read access', () => {
     const session = startWithRules(TLS_MODE.OFF, ACCESS.READ);
     session.send(go('a'));
-    expect(session.replies()[0]).toMatch(/016f$/);
+    expect(session.takeReplies()[0]).toMatch(/016f$/);
     expect(session.handshake.negotiated.readOnly).toBe(true);
   });
 

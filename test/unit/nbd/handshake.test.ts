@@ -26,7 +26,7 @@ it('the state table reaches every state, and no undefined one', () => {
 it('LIST names every export, with its description', () => {
   const session = startHandshake(makeExport('a'), makeExport('bé', { description: 'x' }));
   session.send(encodeOption(OPTION.LIST));
-  expect(session.replies()).toEqual([
+  expect(session.takeReplies()).toEqual([
     'LIST SERVER 0000000161',
     'LIST SERVER 0000000362c3a978',
     'LIST ACK',
@@ -39,9 +39,9 @@ describe('INFO and GO', () => {
   it('return the requested information, and always NBD_INFO_EXPORT', () => {
     const session = startHandshake(makeExport('disk', { description: 'd' }));
     session.send(encodeOption(OPTION.INFO, encodeInfoData('')));
-    expect(session.replies()).toEqual(['INFO INFO 00000000000000100000016d', 'INFO ACK']);
+    expect(session.takeReplies()).toEqual(['INFO INFO 00000000000000100000016d', 'INFO ACK']);
     session.send(encodeOption(OPTION.INFO, encodeInfoData('', infoTypes)));
-    const infoReplies = session.replies();
+    const infoReplies = session.takeReplies();
     expect(infoReplies).toEqual([
       'INFO INFO 00000000000000100000016d',
       'INFO INFO 00016469736b',
@@ -50,7 +50,7 @@ describe('INFO and GO', () => {
       'INFO ACK',
     ]);
     session.send(encodeOption(OPTION.GO, encodeInfoData('', infoTypes)));
-    expect(session.replies()).toEqual(infoReplies.map((line) => line.replace(/^INFO/, 'GO')));
+    expect(session.takeReplies()).toEqual(infoReplies.map((line) => line.replace(/^INFO/, 'GO')));
     expect(session.handshake.selectedExport?.name).toBe('disk');
   });
 
@@ -63,7 +63,7 @@ describe('INFO and GO', () => {
   ])('refuse %s', (_, data, message) => {
     const session = startHandshake(makeExport('a'));
     session.send(encodeOption(OPTION.GO, hex(data)));
-    const [reply] = session.replies();
+    const [reply] = session.takeReplies();
     expect(reply).toContain('GO ERR_INVALID');
     expect(reply).toContain(message);
     expect(session.handshake.state).toBe('OPTION');
@@ -74,7 +74,7 @@ describe('INFO and GO', () => {
     session.send(encodeOption(OPTION.GO, encodeInfoData('x'.repeat(LIMIT.STRING_BYTES + 1))));
     session.send(encodeOption(OPTION.GO, encodeInfoData('x'.repeat(LIMIT.STRING_BYTES))));
     session.send(encodeOption(OPTION.GO, new Uint8Array(LIMIT.OPTION_BYTES + 1)));
-    expect(session.replies().map((line) => line.slice(0, 16).trim())).toEqual([
+    expect(session.takeReplies().map((line) => line.slice(0, 16).trim())).toEqual([
       'GO ERR_INVALID t',
       'GO ERR_UNKNOWN t',
       'GO ERR_TOO_BIG t',
@@ -128,7 +128,7 @@ describe('a shutdown', () => {
     session.send(
       concatBytes(encodeOption(OPTION.GO, encodeInfoData('zzz')), encodeOption(OPTION.ABORT)),
     );
-    expect(session.replies()).toEqual([
+    expect(session.takeReplies()).toEqual([
       'LIST ERR_SHUTDOWN the server is shutting down',
       'INFO ERR_SHUTDOWN the server is shutting down',
       'GO ERR_SHUTDOWN the server is shutting down',
@@ -140,7 +140,7 @@ describe('a shutdown', () => {
     const session = startHandshake(makeExport('a', { isShuttingDown: true }), makeExport('b'));
     session.send(encodeOption(OPTION.GO, encodeInfoData('a')));
     session.send(encodeOption(OPTION.GO, encodeInfoData('b')));
-    expect(session.replies()[0]).toBe('GO ERR_SHUTDOWN export "a" is shutting down');
+    expect(session.takeReplies()[0]).toBe('GO ERR_SHUTDOWN export "a" is shutting down');
     expect(session.handshake.selectedExport?.name).toBe('b');
   });
 });

@@ -3,7 +3,7 @@
 // argument of `findIncompatibleChange` is the number of connections.
 //
 // RemoteFixture lets the test act as the NBD server. A closed connection is "fenced" once none of
-// its requests can take effect any more, and the test reports this with `fenced(N)`. `hostCalls`
+// its requests can take effect any more, and the test reports this with `fenced(N)`. `connectorCalls`
 // lists the device's unanswered requests to open or fence connection N, as "connect N" or "fence
 // N". Each `tick` is one second, and a request fails with ETIMEDOUT (110) after 8 seconds. An
 // undefined errno means that a request is still pending.
@@ -69,15 +69,15 @@ it('replaces all connections without errors once the device is idle and flushed'
   fixture.run();
   expect(read.errno).toBe(0);
   expect(write.errno).toBe(0);
-  expect(fixture.hostCalls).toEqual([]);
+  expect(fixture.connectorCalls).toEqual([]);
   clock.advance(PAUSE_MS);
   const flush = fixture.transport().takeRequest();
   expect(flush.type).toBe(COMMAND.FLUSH);
-  expect(fixture.hostCalls).toEqual([]);
+  expect(fixture.connectorCalls).toEqual([]);
   fixture.transport().reply(flush);
   fixture.run();
   clock.advance(PAUSE_MS);
-  expect(fixture.hostCalls).toEqual(['fence 0', 'fence 1']);
+  expect(fixture.connectorCalls).toEqual(['fence 0', 'fence 1']);
 
   const next = fixture.submit(REQ_OP.READ, 1, 1);
   fixture.fenced(1);
@@ -87,7 +87,7 @@ it('replaces all connections without errors once the device is idle and flushed'
   clock.advance(9 * PAUSE_MS);
   expect(next.errno).toBe(0);
   expect(fixture.loggedErrors).toEqual([]);
-  expect(fixture.hostCalls).toEqual(['fence 0']);
+  expect(fixture.connectorCalls).toEqual(['fence 0']);
 });
 
 it('reconnects a device that has timed out without waiting for a flush', () => {
@@ -100,7 +100,7 @@ it('reconnects a device that has timed out without waiting for a flush', () => {
   expect(fixture.loggedErrors).toEqual(['no response within 8000 ms']);
   fixture.fenced(0);
   clock.advance(PAUSE_MS);
-  expect(fixture.hostCalls).toEqual(['connect 0']);
+  expect(fixture.connectorCalls).toEqual(['connect 0']);
 });
 
 /**

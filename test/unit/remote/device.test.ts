@@ -7,7 +7,7 @@
 // RemoteFixture lets the test act as the NBD server. Its arguments are overrides for the handshake,
 // the number of connections, and whether to answer the device's initial FLUSH. A slot is the index
 // of a connection, and each slot has a fake transport. `fenced` reports that no request of a closed
-// connection can take effect any more. `hostCalls` lists the device's unanswered requests to open
+// connection can take effect any more. `connectorCalls` lists the device's unanswered requests to open
 // or fence a connection. Before using a new connection, the device verifies with reads that the
 // server still has the expected data. `connect(slot, false)` leaves these reads to the test.
 //
@@ -248,7 +248,7 @@ describe('a remote device', () => {
     fixture.fenced(0);
     expect(flush.errno).toEqual(errno);
     expect(fixture.device.isFailed).toBe(true);
-    expect(fixture.hostCalls).toEqual([]);
+    expect(fixture.connectorCalls).toEqual([]);
   });
 
   it('treats ESHUTDOWN as a lost connection, not as the result of the request', () => {
@@ -339,7 +339,7 @@ describe('a remote device', () => {
       fixture.transport().feed(statusChunk(fixture.transport().takeRequest(), ...words));
       fixture.run();
       expect(answer()).toBeUndefined();
-      expect(fixture.hostCalls).toEqual(['fence 0']);
+      expect(fixture.connectorCalls).toEqual(['fence 0']);
       fixture.fenced(0);
       const wire = fixture.connect(0);
       wire.feed(statusChunk(wire.takeRequest(), 1, 4096, 3));

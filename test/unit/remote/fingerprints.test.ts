@@ -4,7 +4,7 @@
 // whose data is `content`.
 //
 // A stale device fails permanently with ESTALE. `fenced` reports that no request of a closed
-// connection can take effect any more. `hostCalls` lists the device's unanswered requests to open
+// connection can take effect any more. `connectorCalls` lists the device's unanswered requests to open
 // or fence a connection. Each `tick` is one second, and the timeout is 8 seconds. The arguments of
 // RemoteFixture are overrides for the handshake, the number of connections, whether to answer the
 // initial FLUSH, a function that initializes `content`, and saved fingerprints.
@@ -108,7 +108,7 @@ describe('a remote device whose server comes back', () => {
     fixture.fenced(0);
     fixture.run();
     expect(late.errno).toBe(ERRNO.ESTALE);
-    expect(fixture.hostCalls).toEqual([]);
+    expect(fixture.connectorCalls).toEqual([]);
     expect(fixture.device.isFailed).toBe(true);
   });
 
@@ -222,10 +222,10 @@ describe('a remote device whose server comes back', () => {
     fixture.connect(0, false);
     fixture.tick(9);
     fixture.fenced(0);
-    expect(fixture.hostCalls).toEqual([]);
+    expect(fixture.connectorCalls).toEqual([]);
     expect(fixture.device.inFlight).toBe(0);
     fixture.submit(REQ_OP.READ, 0, 1);
-    expect(fixture.hostCalls).toEqual(['connect 0']);
+    expect(fixture.connectorCalls).toEqual(['connect 0']);
     fixture.connect(0);
     expect(fixture.device.isFailed).toBe(false);
   });

@@ -120,7 +120,7 @@ export class RunningBoot {
   /**
    * Simulates a power cut by killing the guest, which discards everything in the guest's memory.
    */
-  async powerOff(): Promise<void> {
+  async cutPower(): Promise<void> {
     this.killAll();
     await this.exited;
   }
@@ -136,7 +136,7 @@ export class RunningBoot {
     const message = `\nFAILED: no console output for ${SILENCE_TIMEOUT_MS / 1000} s\n`;
     this.console += message;
     appendFileSync(this.logPath, message);
-    await this.powerOff();
+    await this.cutPower();
   }
 
   /**
@@ -272,7 +272,7 @@ export class Guest {
 
   /** Kills any running boot and deletes the guest's files. The console log is kept. */
   async destroy(): Promise<void> {
-    for (const boot of this.running) await boot.powerOff();
+    for (const boot of this.running) await boot.cutPower();
     rmSync(this.dir, { recursive: true, force: true });
   }
 }

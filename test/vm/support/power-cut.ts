@@ -76,7 +76,7 @@ export function itSurvivesPowerCuts({ cuts, log, legKind, a, b }: PowerCutOption
       expect({ cut, hasAllAcked }).toEqual({ cut, hasAllAcked: true });
       await boot.waitForConsole(/ACK \d+/);
       await sleep(prng.below(1500));
-      await boot.powerOff();
+      await boot.cutPower();
       acked = Math.max(acked, parseLastAcked(boot.console));
     }
     process.stdout.write(`${log}: ${cutCount} power cuts, ${acked} acknowledged records\n`);
