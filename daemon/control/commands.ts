@@ -216,8 +216,8 @@ const COMMANDS: Commands = {
     answer: await manager.message(name, sector ?? 0, words),
   }),
   /**
-   * Takes the operator's word that the host of the lost remote `legs` can no longer write, so that
-   * a mirror that suspended I/O on losing those legs continues.
+   * Resumes a mirror that suspended I/O when it lost contact with the remote `legs`. With this
+   * command, the operator confirms that the host of those legs can no longer write.
    */
   'confirm-fenced': ({ name, legs = [], force }, { manager }) =>
     manager.getLegManager(name).confirmFenced(legs, force === true),
@@ -369,7 +369,8 @@ async function create(
 
 /**
  * Starts an existing mirror from its metadata, as `mdadm --assemble` does. Reports the resulting
- * leg states and, in `leftOut`, the specified legs that `force` excluded.
+ * leg states. With `force`, legs that are damaged or do not belong to the mirror are skipped, and
+ * are reported in `leftOut`.
  */
 async function assemble(
   {
@@ -468,8 +469,8 @@ function argsToDeviceRequest(args: CommandArgs<'create'>): DeviceRequest {
  * error message.
  *
  * That text normally warns that the first leg "would be copied" over the other legs. With
- * `--assume-clean` or a table (which can specify `nosync`), the initial copy can be skipped, so the
- * text says "may be copied" instead.
+ * `--assume-clean` or a device-mapper table (which can specify `nosync`), the initial copy can be
+ * skipped, so the text says "may be copied" instead.
  */
 function buildContentPolicy({
   assumeClean,

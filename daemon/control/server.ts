@@ -23,8 +23,9 @@ import { listenWithMode } from '../os/unix-socket.ts';
 const SOCKET_MODE = 0o660;
 const MAX_CONNECTIONS = 64;
 /**
- * When MAX_CONNECTIONS clients are being served, as many again are accepted only to be sent an
- * error. Such a rejected client is disconnected if it sends no request within this time.
+ * When MAX_CONNECTIONS clients are being served, up to MAX_CONNECTIONS more are accepted, but only
+ * to send them an error. Such a rejected client is disconnected if it sends no request within this
+ * time.
  */
 const REJECT_TIMEOUT_MS = 5000;
 /**
@@ -81,8 +82,8 @@ export class ControlServer {
 
   /**
    * Starts listening at `path`, replacing a stale socket that a dead daemon left behind.
-   * @throws ControlError with code `address-in-use` if another daemon is listening there; with code
-   *   `io`
+   * @throws ControlError with code `address-in-use` if another daemon is listening there, and
+   *   otherwise with code `io`
    */
   static async listen(path: string, log: Log, handle: CommandHandler): Promise<ControlServer> {
     await removeStaleSocket(path, 'control socket');

@@ -85,7 +85,8 @@ export interface WaitCondition {
  *   replaced or removed.
  * @throws ControlError with code `timeout`; with code `unreachable` if `signal` is aborted; any
  *   error of `find`; with code `io` if the device could not start or its I/O thread died. With
- *   `isStarted`, the wait continues instead if that device has a leg that may still appear.
+ *   `isStarted`, there is no `io` error for a device with a leg that may still appear, such as an
+ *   NBD export, and the wait continues.
  */
 export async function waitForDevice(
   find: () => Device | FailedDevice,

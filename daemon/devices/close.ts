@@ -109,8 +109,8 @@ export class ClosingDevices {
       const timeout = sleep(isDone ? RELEASE_TIMEOUT_MS : 0, false, { ref: false });
       if (await Promise.race([released, timeout])) return;
     }
-    // Acknowledged writes are safe. If client requests are still in flight, the mirror stays marked
-    // as unclean.
+    // If client requests are still in flight, the mirror is not marked as cleanly stopped, so the
+    // next start resyncs the dirty regions.
     this.log.warn({ device: name }, 'device stopped with requests in flight');
   }
 

@@ -215,8 +215,9 @@ export class Device {
   }
 
   /**
-   * Returns how a leg will recover, or null if there is nothing to report. An idle mirror does not
-   * notice a lost connection at once, so the connection is checked here.
+   * Returns what a leg needs in order to recover, such as a re-add, or null if there is nothing to
+   * report. An idle mirror does not notice a lost connection at once, so the connection is checked
+   * here.
    */
   private findRecovery(leg: LegStatus): LegRecovery | null {
     const device = this.currentLegs.devices.get(leg.leg);
@@ -259,8 +260,8 @@ export class Device {
 
   /**
    * Returns the table for `dmio table`. For a mirror without the native log, the in-sync legs are
-   * listed first, and `nosync` is kept only if the legs are identical, so that creating a device
-   * from this table does not trust a stale leg.
+   * listed first, and the `nosync` argument is kept only if the legs are identical, so that
+   * creating a device from this table does not trust a stale leg.
    */
   async printedTable(): Promise<readonly string[]> {
     const { tableLines, legs, regions } = await this.runner.call('status', null);

@@ -3,8 +3,8 @@
  * control commands that create, assemble, change, query and remove them.
  *
  * Only one operation at a time may create, remove or reconfigure the device with a given name
- * (name-lock.ts). A second one fails with `busy`. Leg commands are queued by the device's
- * `LegManager` instead.
+ * (name-lock.ts). A second one fails with the error code `busy`. Leg commands are queued by the
+ * device's `LegManager` instead.
  *
  * Terms:
  *
@@ -191,9 +191,9 @@ export class DeviceManager {
   }
 
   /**
-   * Refuses a `dm:NAME` leg whose export a mirror on another host is using. Opening the device as a
-   * leg would disturb that host, whereas the export can be inspected through the NBD URI without
-   * doing so.
+   * Refuses the leg `dm:NAME` if a mirror on another host is using device NAME over NBD, because
+   * opening the device as a local leg would disturb that host. The error suggests the device's NBD
+   * URI instead, through which the metadata can be read without disturbing that host.
    */
   private checkNotServedToPeer(leg: string): void {
     const name = parseStackedDeviceName(leg);
@@ -334,9 +334,9 @@ export class DeviceManager {
 
   /**
    * Disconnects a device from the kernel and all clients, stops the device, and deletes the record.
-   * The record's leg states are kept if they are the only evidence of a stale leg or the config
-   * file still needs them (checks/ownership.ts). The data on the legs is not changed. Returns the
-   * final leg states of a mirror, or null.
+   * The recorded leg states are preserved if they are the only evidence of a stale leg, or if a
+   * device in the config file will need them (checks/ownership.ts). The data on the legs is not
+   * changed. Returns the final leg states of a mirror, or null.
    * @throws ControlError with code `no-device`; with code `busy` if the device has a holder, or has
    *   clients and `force` is false; with code `would-lose-data` if `force` is false and only the
    *   record says where the metadata of a grown leg is; with code `io` if the record cannot be
@@ -615,7 +615,7 @@ export class DeviceManager {
   /**
    * Returns the object that adds, fails and removes the legs of a running device.
    * @throws ControlError with code `no-device`; with code `io` if the device has failed; with code
-   *   `unsupported` if the device is read-only
+   *   `unsupported` if the device's legs are open read-only
    */
   getLegManager(name: string): LegManager {
     this.checkModifiable(name);
@@ -734,8 +734,8 @@ export class DeviceManager {
   }
 
   /**
-   * Runs `action` with exclusive use of the name. Fails with `busy` if the name is locked or its
-   * device is still closing.
+   * Runs `action` with exclusive use of the name. Fails with code `busy` if the name is locked or
+   * its device is still closing.
    */
   private withNameLock<T>(name: string, action: () => Promise<T>): Promise<T> {
     return this.nameLock.withLock(name, () => {

@@ -106,8 +106,8 @@ async function describeActivePair(
 }
 
 /**
- * Returns the host in a leg's TCP URI. Any other leg is local to `defaultHost`, the host that uses
- * this name for it.
+ * Returns the host in a leg's TCP URI. Any other leg name, such as a path, has a meaning only on
+ * the host that runs the mirror, so the result is then `defaultHost`.
  */
 function getLegHost(leg: string, defaultHost: string | null): string | null {
   const uri = parseNbdUri(leg);
@@ -115,8 +115,9 @@ function getLegHost(leg: string, defaultHost: string | null): string | null {
 }
 
 /**
- * Describes a mirror from the superblock of the leg that this host exports. The mirror counts as
- * served by the owner while the owner is connected, and otherwise as served nowhere.
+ * Describes a mirror from the superblock of the leg that this host exports. While the owner is
+ * connected, the report says that the mirror runs on the owner's host. Otherwise it says that the
+ * mirror runs nowhere.
  *
  * `mayTakeOver` is false for a leg that is not in sync. For an in-sync leg, the value is true if
  * the owner is connected or no other leg is in sync, and otherwise null (unknown).

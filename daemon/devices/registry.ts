@@ -1,7 +1,7 @@
 /**
  * The device manager's index of block devices by name. An entry is either a running `Device` or a
  * `FailedDevice`, which could not start or whose I/O thread died. The registry also ensures that
- * one RAID 1 mirror, identified by its UUID, is never two devices.
+ * one RAID 1 mirror, identified by its UUID, is never listed under two names.
  *
  * A leg is one copy of a mirror's data. A device's record is the JSON file that stores its table,
  * legs and options.
@@ -141,7 +141,8 @@ export class DeviceRegistry extends Map<string, Entry> {
   }
 
   /**
-   * Returns the named device, or all devices in name order. Throws no-device for an unknown name.
+   * Returns the named device, or all devices in name order.
+   * @throws ControlError with code `no-device` for an unknown name
    */
   private select(name: string | undefined): readonly Entry[] {
     if (name !== undefined) return [this.getOrThrow(name)];

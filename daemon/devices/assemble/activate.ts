@@ -1,8 +1,8 @@
 /**
  * Starts devices. `startRecordedDevice` restarts a device that is recorded in the daemon's state
- * directory. `activateDevice` is the last step of every start, including create and assemble. That
- * function builds the table, saves the device record, and exports the device over NBD. A failed
- * start exports nothing.
+ * directory. `activateDevice` is the last step of every start, including `dmio create` and `dmio
+ * assemble`. That function builds the table, saves the device record, and exports the device over
+ * NBD. A failed start exports nothing.
  *
  * Terms:
  *
@@ -74,12 +74,16 @@ import type { Runner } from '../../runtime/runner.ts';
 import type { DeviceContext } from '../context.ts';
 
 /**
- * Determines what happens if the device record cannot be written, for example on a full filesystem.
+ * Says whether the starting device already has a record, and what happens if the record cannot be
+ * written, for example on a full filesystem.
  *
- * - `new`: the device has no record yet. The start fails, and any partial record is removed.
- * - `required`: the existing record is outdated, for example because legs have moved. The start
- *   fails.
- * - `optional`: the existing record is sufficient. The device starts with a warning.
+ * - `new`: The device has no record yet. If the write fails, the start fails and any partial record
+ *   is removed. In this mode, a mirror also gets a new state file, and a writable mirror takes its
+ *   legs away from older device records that list them.
+ * - `required`: `dmio assemble` has changed something in the existing record, such as the path of a
+ *   leg. If the write fails, the start fails.
+ * - `optional`: The existing record is good enough to restart the device. If the write fails, the
+ *   device starts with a warning.
  */
 type PersistMode = 'new' | 'required' | 'optional';
 
@@ -99,9 +103,9 @@ export async function reconcileLegsWithPlan(
 
 /**
  * Plans the start of a recorded mirror from the superblocks on the legs or, if the mirror has none,
- * from the mirror state file. Inputs that do not belong to a mirror with superblocks are logged and
- * excluded. For a mirror whose legs are opened read-only, legs that would need a resync start as
- * stale.
+ * from the mirror state file. In the first case, a file or disk that has no valid superblock of
+ * this mirror is logged and left out of the plan. For a mirror whose legs are opened read-only,
+ * legs that would need a resync start as stale.
  * @param mirror the leg paths and states that this host last stored
  * @throws ControlError if no in-sync leg is available or the state file cannot be read
  */
@@ -157,10 +161,11 @@ function noLegError(reasons: readonly string[]): ControlError {
  * Opens the legs and starts a recorded device. A mirror can start with missing legs if an in-sync
  * leg is present. Legs that another program has modified since the device stopped are resynced. On
  * failure, the legs are closed again.
- * @param thread the I/O thread to use. The default is the thread of a running mirror that is
- *   missing this device as a leg, so that the mirror can re-add the leg.
- * @throws ControlError, as a StartError that lists the missing legs if the failure occurs after the
- *   legs were opened
+ * @param thread the I/O thread to use. A device can itself be a leg of a mirror in this daemon. If
+ *   that mirror is already running without this leg, the default is the mirror's thread, because
+ *   the mirror can re-add the leg only if both run in one thread.
+ * @throws ControlError if the device cannot start. Once the legs have been opened, the error is a
+ *   StartError, which also lists the missing legs.
  */
 export async function startRecordedDevice(
   record: DeviceRecord,
@@ -229,7 +234,7 @@ export async function startRecordedDevice(
 /**
  * Returns advice for a missing `disk` log, or an empty string if the table has no such log.
  * Replacing the log is safe because the state directory stores the leg states. The only cost is
- * that all regions are compared.
+ * that the legs are compared in full.
  */
 function formatLostLogHint(table: string): string {
   const log = parseDiskLogMirror(table);
@@ -260,8 +265,8 @@ export function toDirtyLogOptions(
  * For a mirror, also opens or creates the mirror state file, reports the legs that start inactive,
  * and schedules their automatic re-add. A new writable mirror takes its legs away from any older
  * device records that list them.
- * @throws ControlError with code `exists` if the mirror is already another device; with code `io`
- *   if a required record cannot be written
+ * @throws ControlError with code `exists` if another device has the same mirror UUID; with code
+ *   `io` if the record cannot be written and `persistMode` is not `optional`
  */
 export async function activateDevice(
   requested: DeviceDefinition,
@@ -384,9 +389,12 @@ function startLegManagement(
 }
 
 /**
- * Returns the definition with the values that depend on the open legs: the logical block size for
- * clients, and the writer ID and epoch. The servers of remote legs use the epoch, which rises at
- * each takeover, to reject writes from the mirror's previous host.
+ * Returns the definition with two values filled in from the open legs:
+ *
+ * - `blockBytes`, the logical block size for clients, unless the definition already has one.
+ * - `writer`, the ID and epoch number with which this host identifies itself to the NBD servers of
+ *   remote legs. A host that takes over a mirror uses a higher epoch, and the servers then reject
+ *   writes from the previous host.
  */
 function completeDefinition(legs: OpenLegs, requested: DeviceDefinition): DeviceDefinition {
   const blockBytes =
@@ -397,8 +405,8 @@ function completeDefinition(legs: OpenLegs, requested: DeviceDefinition): Device
 
 /**
  * Returns the directory for a table's mirror state file: the external metadata directory if there
- * is one, and otherwise the one in the state directory. Returns undefined if the daemon has no
- * state directory either.
+ * is one, and otherwise the default location in the daemon's state directory. Returns undefined if
+ * there is neither.
  */
 export function getStateFileDir(
   table: readonly string[],
@@ -439,5 +447,8 @@ export async function openStateFile(
   }
 }
 
-/** The fallback for a call that fails because the device has already stopped. */
+/**
+ * A rejection handler that ignores the error and returns an empty list of legs. Calls to the I/O
+ * thread use this handler because they fail if the device has already stopped.
+ */
 const noLegs = (): readonly LegStatus[] => [];

@@ -102,7 +102,8 @@ function buildOpenOptions(
 ): OpenLegsOptions {
   return {
     ...environment,
-    // The device name may come from the metadata, so `setHolder` supplies the name later.
+    // The device name may come from the metadata, which has not been read yet. `assembleDevice`
+    // fills in the name later.
     upper: '',
     stack,
     readOnly: false,
@@ -110,8 +111,8 @@ function buildOpenOptions(
     createHint: '',
     mayBeMissing: false,
     skipUnusable: options.force,
-    // Tolerate an unreachable leg only if the policy suspends writes without that leg. Otherwise
-    // the address may be a typo.
+    // An unreachable leg may be a mistyped address. Tolerate such a leg only if the peer-loss
+    // policy suspends writes until the leg is reachable.
     mayBeUnreachable: suspendsOnPeerLoss(options),
   };
 }
@@ -158,8 +159,8 @@ async function planFromMetadata(
  * returns a new plan from their current metadata. Legs that the plan excludes are closed first so
  * that they are not taken over. If all legs are local paths, does nothing and returns the existing
  * plan.
- * @throws ControlError with code `taken-over` if another host was faster, or any error of
- *   `openMirror`
+ * @throws ControlError with code `taken-over` if another host took over the legs first, or any
+ *   error of `openMirror`
  */
 async function takeOver({ legs, plan, paths, options }: OpenedMirror): Promise<MirrorPlan> {
   if (!paths.some(isLegUri)) return plan;
@@ -172,10 +173,11 @@ async function takeOver({ legs, plan, paths, options }: OpenedMirror): Promise<M
 }
 
 /**
- * Returns a plan in which missing legs have the unreachable URIs that the user specified as their
- * paths. A URI is matched by name, or by elimination if exactly one URI and one leg remain, because
- * hosts may use different names for the same export. The export's superblock is verified when the
- * leg is re-added.
+ * Matches the URIs that the user specified but that could not be reached to the plan's missing
+ * legs, and returns a plan in which those legs have the URIs as their paths. URIs are first matched
+ * by name. If exactly one URI and one leg then remain, they are matched too, because hosts may use
+ * different names for the same export. The export's superblock is verified when the leg is
+ * re-added.
  */
 function matchUnreachableLegs(plan: MirrorPlan, unreachable: readonly string[]): MirrorPlan {
   const missing = plan.legs.filter(({ state }) => state === 'missing');
@@ -236,8 +238,9 @@ function listExcludedLegs(legs: OpenLegs, plan: MirrorPlan): readonly string[] {
 
 /**
  * Takes over the legs and starts the mirror as device `name`.
- * @param record the record of the same mirror if it is a failed device here, or null. The record's
- *   options are kept, and legs that are older than its leg states are refused.
+ * @param record the device record if this daemon already knows the mirror but is not running it,
+ *   and otherwise null. The record's options are kept. Legs whose superblocks are older than the
+ *   recorded leg states are refused.
  * @throws ControlError if the mirror cannot start. All legs are then closed.
  */
 export async function assembleDevice(

@@ -63,8 +63,8 @@ export async function planExternalMirror(
     record.legs.some((leg) => leg.path === path && leg.state !== state);
   const blankLegs = new Set(currentLegs.filter(isBlank).map(({ path }) => path));
   const plan = planFromStateFile(superblock, record, (path) => legs.isOpen(path), blankLegs);
-  // A takeover from another host calls this function a second time, after locking that host out.
-  // The file lock from the first call would block this open.
+  // `dmio assemble` calls this function a second time after taking over remote legs. Close the
+  // state file first, because the lock from the first call would block the new open.
   await legs.closeStateFile();
   legs.stateFile = await new StateFileDir(dir).open(superblock.mirrorUuid, legs.loop);
   return withStoredBitmap(plan, legs.stateFile, false);

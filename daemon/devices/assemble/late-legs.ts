@@ -4,8 +4,9 @@
  * A remote leg (an NBD export) can be late because the server or the network is still starting, or
  * because the server is still processing requests from a previous daemon that was killed. A
  * `dm:NAME` leg is another device of this daemon, and is late if its own legs are. The watcher
- * polls such legs with exponential backoff. The watcher retries devices that could not start, and
- * re-adds exports that were held up by the previous daemon.
+ * polls such legs with exponential backoff. The watcher retries devices that could not start. If a
+ * mirror started without an export because the server was still busy with the killed daemon's
+ * requests, the watcher re-adds that leg.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 

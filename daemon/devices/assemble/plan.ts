@@ -8,7 +8,8 @@
  * - The superblocks on the legs, for a mirror with the "native log", dmiod's own metadata format
  *   (`planNativeMirror`). core/mirror/assemble/select-superblock.ts chooses among them.
  * - The mirror state file, a superblock that is stored on this host, if the legs have no metadata
- *   (`planFromStateFile`).
+ *   (`planFromStateFile`). With "external metadata", that file is in a directory that the user
+ *   chose, and also holds the bitmaps.
  * - The caller, for a new mirror or a new table (`planNewMirror`, `planFromLegStates`).
  *
  * Legs are matched by UUID, and paths only say where to look. An outdated leg can claim to be in
@@ -26,8 +27,7 @@
  *   mirror.
  * - An update is one write of new superblocks. The sequence number counts updates. The generation
  *   increases when the mirror's state changes, for example at a start or a leg failure.
- * - A mirror is clean if it was stopped with no writes in flight. With external metadata, the state
- *   file is in a directory that the user chose, and also holds the bitmaps.
+ * - A mirror is clean if it was stopped with no writes in flight.
  */
 import { randomBytes, randomUUID } from 'node:crypto';
 import type { BlockDevice } from '../../../core/block/device.ts';
@@ -103,8 +103,9 @@ export async function planNativeMirror(
 /**
  * Like `planNativeMirror`, for legs whose paths come from a device record instead of an operator.
  * That record may be outdated.
- * @throws ControlError as `planNativeMirror`, and would-lose-data if the superblocks list an
- *   in-sync leg that the record does not know, because the known legs may have missed writes
+ * @throws ControlError as `planNativeMirror`, and with code `would-lose-data` if the superblocks
+ *   list an in-sync leg that the record does not know, because the known legs may have missed
+ *   writes
  */
 export async function planRecordedMirror(
   devices: LegDevices,
@@ -125,8 +126,8 @@ export async function planRecordedMirror(
 }
 
 /**
- * Reads the metadata of each input, in order. Recorded leg sizes are also tried, because a grown
- * leg has the metadata at the old end.
+ * Reads the metadata of each input, in order. Metadata is at the end of a leg and stays in place
+ * when the leg grows, so the position for the leg's recorded size is searched too.
  */
 async function readLegInputs(
   devices: LegDevices,
@@ -267,8 +268,8 @@ async function buildNativePlan(
   const { trusted, isAllDirty } = demoteWrittenLegs(found, externallyWritten, paths);
   const { assembly, map } = await readMirrorBitmap(trusted, blocks);
   if (isAllDirty) map.states.fill(REGION_STATE.DIRTY);
-  // `lost` means that a failed flush may have lost unflushed writes (invariant D8). If no leg could
-  // store that flag, only the state file has it.
+  // `lost` means that a failed flush may have lost unflushed writes (rule D8 in ARCHITECTURE.md).
+  // If no leg could store that flag, only the state file has it.
   const lost = assembly.authoritative.lost || known.record?.lost === true;
   return {
     assembly: { ...assembly, authoritative: { ...assembly.authoritative, lost } },
@@ -469,8 +470,8 @@ export function newIncarnationId(): string {
 }
 
 /**
- * Throws bad-leg if a particular mirror is expected and the authoritative superblock belongs to
- * another.
+ * Throws a ControlError with code `bad-leg` if a particular mirror is expected and the
+ * authoritative superblock belongs to another.
  */
 function checkMirrorUuid(
   { authoritative, authoritativeInput }: MirrorAssembly,

@@ -5,8 +5,8 @@
 import { toStackedLegName, parseStackedDeviceName } from '../../../core/control/leg-name.ts';
 
 /**
- * More concurrent starts are no faster, and would compete for file descriptors when those are
- * scarce.
+ * Starting more devices than this at once is no faster, and the starts would compete for file
+ * descriptors when those are scarce.
  */
 const MAX_CONCURRENT_STARTS = 4;
 

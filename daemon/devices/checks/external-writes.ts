@@ -22,8 +22,9 @@
  * where they may differ. Comparing the timestamps of the legs would not help, because a resync or
  * repair writes to only one leg, and filesystems persist timestamps much later than data.
  *
- * Stamps cannot detect writes after a kill, writes to an NBD export, writes to a disk before a
- * reboot, or writes to a disk whose counter includes other users.
+ * Stamps cannot detect writes after the daemon was killed, or writes to an NBD export. A disk's
+ * stamp is useless after a reboot, which resets the counter. A partition gets no stamp, because its
+ * counter covers the whole disk.
  */
 import { fsync as fsyncOf } from 'node:fs';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -57,8 +58,8 @@ const UNTRACKED_STAMP: WriteStamp = { key: 'device', written: '' };
  */
 export class ExternalWriteDetector {
   /**
-   * The identity of each leg when it was added or last closed. A device that was later refused at
-   * the same path does not replace the entry.
+   * The identity of each leg when it was added or last closed. If another file or disk appears at
+   * the same path and the mirror refuses it, the entry stays unchanged.
    */
   private readonly lastIdentities = new Map<string, LegIdentity>();
   /** The identity of each inactive leg after the mirror's last I/O completed. */
@@ -177,7 +178,7 @@ export async function findExternallyWritten(
   { devices, stacked }: OpenLegs,
   { left = {} }: Pick<DeviceRecord, 'left'>,
 ): Promise<ReadonlySet<string>> {
-  // A `dm:NAME` leg has a stamp only if the mirror did not hold it (see UNTRACKED_STAMP).
+  // A `dm:NAME` leg has a stamp only if the mirror did not have it open (see UNTRACKED_STAMP).
   const written = new Set([...stacked.keys()].filter((path) => left[path] !== undefined));
   for (const [path, device] of devices) {
     const current = await readLegIdentity(device).catch(() => null);
@@ -249,13 +250,13 @@ export async function saveWriteStamps(
  * reliable stamp.
  */
 async function readWriteStamp(device: FileDevice): Promise<WriteStamp | null> {
-  // Only regular files can be extended. Their timestamps are persisted long after their data, so
+  // `canExtend` identifies a regular file. A file's timestamp is persisted long after its data, so
   // without the fsync a power failure could restore an older timestamp. An fsync error on a failed
   // disk is ignored.
   if (device.canExtend) await fsync(device.fd).catch(() => undefined);
   const { key, written, isShared } = await readLegIdentity(device);
-  // A disk counts buffered writes only at writeback, perhaps 30 seconds later, so its counter
-  // requires direct I/O.
+  // A disk counts buffered writes only at writeback, perhaps 30 seconds later, so the counter is
+  // reliable only if the mirror used direct I/O.
   const isAllCounted = device.canExtend || device.isDirect;
   return isShared || !isAllCounted || key === null || written === null ? null : { key, written };
 }

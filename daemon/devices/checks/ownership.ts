@@ -11,8 +11,8 @@
  *
  * 1. Using a leg as a sync source (a leg whose data is kept) requires `--force` if the leg was not
  *    in sync in the old mirror.
- * 2. Using an unrelated leg as a sync source requires `--force` if the new mirror also takes all
- *    in-sync legs of the old one, because the resync would overwrite them.
+ * 2. Using a leg from outside the old mirror as a sync source requires `--force` if the new mirror
+ *    also takes all in-sync legs of the old one, because the resync would overwrite those legs.
  * 3. Before the new mirror writes to a leg, the older record durably gives up that leg.
  *
  * Legs are compared by their persistent key, such as an inode number or a WWID (legs/identity.ts).
@@ -94,7 +94,7 @@ interface ProposedMirror {
  *   the same leg states.
  * - Otherwise, a tombstone is saved if a leg is not in sync. A tombstone is also saved if the
  *   config file uses one of the legs for another mirror, because the daemon would create that
- *   mirror with no operator to check the legs.
+ *   mirror automatically, without an operator checking the legs.
  *
  * @param recordWriter null for a failed device
  * @param force ignore the config file, so that the device is later created from scratch
@@ -172,13 +172,13 @@ export function checkRequestNotStale(
   store: StateStore | null,
 ): void {
   const { source, content, name } = request;
-  // The content policy 'accept' normally means `--force`. In a request from the config file, it
-  // only declares that the legs are identical, not that they are current, so the check still
-  // applies.
+  // `content.kind` is normally 'accept' because of `--force`. In a request from the config file,
+  // 'accept' only declares that the legs are identical, not that they are current, so the check
+  // still applies.
   const isForced = content.kind === 'accept' && source !== 'config';
   const { legs, assumeCleanOption } = getRequestedMirror(request);
-  // Skip legs that this command created. On a filesystem without keys, they would be mistaken for
-  // earlier files at the same paths.
+  // Skip the check if this command created all legs. If their filesystem provides no persistent
+  // keys, they would be mistaken for earlier files at the same paths.
   const areNew = legs.every((leg) => created.includes(leg));
   if (store === null || isForced || areNew) return;
   const force =
@@ -240,8 +240,8 @@ export function checkSourcesNotStale(
 
 /**
  * Makes the mirror `name` the owner of `legs` by durably marking them as unconfirmed in all other
- * records (rule 3). A leg that another running device has open stays with that device. A record
- * from the config file that loses all legs is deleted.
+ * records (rule 3). A leg that another running device has open stays with that device. If a device
+ * from the config file loses all its legs in this way, its record is deleted.
  *
  * All code that gives a mirror a leg must call this before writing to the leg. Otherwise the old
  * mirror could later start from the overwritten leg.

@@ -67,8 +67,9 @@ export async function validateSyncSource(
       `${message}, so the legs are not identical. Omit ${assumeCleanOption}`,
     );
   }
-  // The content policy 'accept' normally means `--force`, but `dmio serve --create` uses it too.
-  // `--create` accepts existing data, but does not permit overwriting that data with zeros.
+  // `content.kind` is normally 'accept' because of `--force`, but `dmio serve --create` sets that
+  // value too. `--create` accepts existing data, but does not permit overwriting that data with
+  // zeros.
   const isForced = content.kind === 'accept' && source !== 'serve';
   if (emptyLeg !== legs[0] || isForced) return undefined;
   const forceHint = source === 'serve' ? '' : '. To overwrite it, use --force';

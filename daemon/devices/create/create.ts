@@ -15,8 +15,9 @@
  * - the `core` log: memory only
  *
  * In this file, a "plan" holds the initial state of each leg of a mirror (assemble/plan.ts), and
- * `marked` lists the legs that already contain dmiod metadata. The content policy 'accept' accepts
- * existing data, and normally means `--force`.
+ * `marked` lists the legs that already contain dmiod metadata. A request's content policy says how
+ * to treat existing data on the legs. The policy 'accept' allows such data, and normally comes from
+ * `--force`.
  */
 import { randomUUID } from 'node:crypto';
 import { resolve } from 'node:path';
@@ -127,8 +128,9 @@ export async function createDevice(
   if (isReadOnlyMirror(requested)) return createReadOnlyMirror(requested, context);
   const sourceError = await validateSyncSource(requested);
   const metadataDir = getSpecMetadataDir(requested);
-  // Defer the error if there may be metadata, on the legs or in a directory, from which an existing
-  // mirror can start.
+  // `sourceError` says that a new mirror must not be created from these legs. Do not throw yet if
+  // there may be metadata, on the legs or in a directory, because the request may then adopt an
+  // existing mirror instead.
   if (sourceError !== undefined && !isNativeRequest(requested) && metadataDir === null)
     throw sourceError;
   const legs = await openRequestedLegs(requested, context);
@@ -210,9 +212,9 @@ async function buildAndActivate(
   const found = log === undefined ? NO_LOG : await loadDiskLog(log, legs, rule, isForced);
   const plan = existingPlan ?? planWithoutMetadata(request, table, areEqual, found.record);
   const definition = buildDeviceDefinition(request, table, plan);
-  // Inspect the content only for a mirror without recorded leg states. A daemon without a state
-  // directory stores those states on the log device, and they are more reliable than the
-  // content.
+  // Apply the content policy only if no leg states were found, because stored states are better
+  // evidence than the data on the legs. `found.record` holds the states from the `disk` log device,
+  // where a daemon without a state directory stores them.
   const hasNoHistory = existingPlan === null && found.record === null && plan !== null;
   if (hasNoHistory) await checkLegContent(request, legs, listLegPaths(table), marked);
   if (found.record !== null) await refuseContentOfAddedLegs(request, legs, found.record);

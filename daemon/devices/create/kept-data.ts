@@ -1,14 +1,15 @@
 /**
  * The size rule for a new mirror: when a leg's data is kept, the device is never smaller than the
- * filesystem, partition table or volume on that leg. If the extent of that content cannot be
- * determined, the content counts as the whole leg.
+ * filesystem, partition table or volume on that leg. If the content is recognized but its size
+ * cannot be determined, the content is assumed to fill the leg.
  *
  * A device can be smaller than a leg because of an explicit size, a smaller second leg, or metadata
  * at the end of the leg. The rule is the same for all three, and neither `--force` nor `--size`
  * overrides it.
  *
- * Data without a known signature may be left over from earlier use, so an explicit size may exclude
- * such data. Without an explicit size, the excluded part has to be zeros.
+ * The exception is a leg without a known signature, whose data may be left over from earlier use.
+ * An explicit size may cut off such data. Without an explicit size, the part that is cut off has to
+ * be zeros.
  */
 import { sectorsToBytes, sectorsCeil, sectorsFloor } from '../../../core/base/units.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
@@ -86,7 +87,8 @@ async function findTruncation(
   metadata: LegWithMetadata['metadata'] | undefined,
 ): Promise<string | undefined> {
   const { request, line } = mirror;
-  // On a leg of an earlier mirror, "the whole leg" ends where the data of that mirror ended.
+  // `whole` is the size to assume for content of unknown size. On a leg of an earlier mirror, that
+  // size excludes the metadata at the end.
   const whole = metadata?.kind === 'superblock' ? metadata.superblock.dataSectors : device.sectors;
   const refusal = (finding: string, needed: number, alternatives: string): string | undefined =>
     needed <= line.sectors
@@ -151,7 +153,7 @@ function describeEnlarging(
 
 /**
  * Returns advice on shrinking the content to `sectors` or discarding it. Shrinking is offered only
- * if the probe names a tool that reduces the size recorded in the content's own header, because
+ * if there is a known tool that reduces the size recorded in the content's own header, because
  * otherwise this check would refuse the leg again.
  */
 function describeAlternatives({ extent }: Content, path: string, sectors: number): string {

@@ -52,7 +52,7 @@ export interface DeviceRequest extends MirrorPolicy {
   readonly regionSizeBytes?: number | undefined;
   /** Where the native log is stored: `internal` (on the legs) or `external:DIR`. */
   readonly metadataLocation?: string | undefined;
-  /** The unparsed cache modes of the legs. See core/control/cache.ts. */
+  /** The `--cache` settings for the legs, as the user wrote them. See core/control/cache.ts. */
   readonly cache?: readonly string[] | undefined;
   /** The legs in `mirror` that serve reads only when no other leg has the data. */
   readonly writeMostly?: readonly string[] | undefined;

@@ -68,8 +68,8 @@ export function inferLogType(
 /**
  * Returns true if the request should start the mirror that is already on the legs instead of
  * creating a new one. That requires a valid superblock that is not left over from an interrupted
- * creation. A request for new metadata (`dmio create`) adopts the mirror only if its table matches
- * the superblocks.
+ * creation. `dmio create` normally writes new metadata, and adopts the mirror only if given a
+ * device-mapper table that matches the superblocks.
  */
 export function adoptsExistingMirror(
   request: DeviceRequest,
@@ -265,8 +265,8 @@ export async function createNativeMirror(
  * Writes new metadata to all legs, and builds the plan by reading the metadata back. The metadata
  * of other mirrors is erased only after all checks have passed. Only the first leg starts in sync,
  * unless the legs are known or declared to be identical.
- * @throws ControlError with code `bad-leg`, `bad-argument` or `io`; `newLegs.sourceError`
- *   (would-lose-data) if an empty leg would be copied over data. Overwritten sectors are then
+ * @throws ControlError with code `bad-leg`, `bad-argument` or `io`; with code `would-lose-data`
+ *   (`newLegs.sourceError`) if an empty leg would be copied over data. Overwritten sectors are then
  *   restored.
  */
 async function writeInitialMetadata(
@@ -359,8 +359,8 @@ export async function adoptMirror(
 }
 
 /**
- * Maps the directory that the superblock records for each present leg to the directory in which
- * that leg was found.
+ * Returns a map from old to new directory. For each present leg, the old directory is the one that
+ * the superblock records, and the new one is where the leg was found.
  */
 function mapMovedDirs({ assembly, legs }: MirrorPlan): ReadonlyMap<string, string> {
   const present = assembly.legs.flatMap(({ entry, input }, i) => {

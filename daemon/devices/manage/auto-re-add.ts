@@ -28,9 +28,9 @@ export const DEFAULT_RE_ADD_POLICY: ReAddPolicy = { isAutomatic: true, delayMs: 
 
 /**
  * Polls the legs of one mirror and re-adds the inactive ones. A leg is skipped if an operator
- * failed it manually. A leg is also skipped if its path is "unconfirmed": known only from metadata,
- * or now used by another mirror. A poll that finds the leg absent or blocked does not count as an
- * attempt.
+ * failed it manually. A leg is also skipped if its path is "unconfirmed", meaning that the path was
+ * only read from a superblock or that another mirror now uses it. The number of attempts is
+ * limited, but a poll does not count as an attempt if the leg is absent or cannot be added yet.
  */
 export class AutoReAdd {
   private readonly name: string;
@@ -117,8 +117,9 @@ export class AutoReAdd {
 
   /**
    * Re-adds a leg if an attempt is due. The attempt is postponed if the leg is absent, is blocked
-   * (for example by a suspended lower device), or is still too slow. `isWaitedFor` means that
-   * client I/O is suspended until the leg returns, in which case slowness is no obstacle.
+   * (for example by a suspended lower device), or is still marked as responding too slowly.
+   * `isWaitedFor` means that client I/O is suspended until the leg returns, in which case even a
+   * slow leg is re-added.
    */
   private async pollLeg(status: LegStatus, isWaitedFor: boolean): Promise<void> {
     const { leg, state, failedByHand, slow } = status;

@@ -145,8 +145,8 @@ export class LegManager {
     const leg = await this.resolveLegName(legName);
     return this.runExclusive(async () => {
       const info = await this.context.runner.call('fail-leg', { leg });
-      // The operator may modify the leg as soon as the command returns, so first save the stamp
-      // that detects such writes.
+      // The operator may modify the leg as soon as the command returns, so first save the leg's
+      // timestamp or write counter, which will reveal such writes.
       await this.externalWrites.waitForStamp(info.leg);
       return info;
     }, signal);
@@ -176,8 +176,9 @@ export class LegManager {
   /**
    * Reactivates an inactive leg, possibly under a new path. Does nothing if the leg is already
    * active.
-   * @param initiator `automatic` is refused for a manually failed or unconfirmed leg, and `force`
-   *   may overwrite foreign data
+   * @param initiator the origin of the request. An `automatic` re-add is refused if the leg was
+   *   failed manually or `isUnconfirmed` is true. `force` (an operator with `--force`) may
+   *   overwrite data that does not belong to this mirror.
    * @param create create the leg file if it does not exist
    * @throws ControlError with code `no-leg`; with code `busy`; with code `would-lose-data` if the
    *   device is not a copy of this mirror; with code `bad-leg`; with code `io`
@@ -206,9 +207,9 @@ export class LegManager {
   }
 
   /**
-   * Confirms that the host of the given legs can no longer write, so that a mirror that suspended
-   * I/O on losing those legs continues. This bypasses the change queue, because the change in
-   * progress may itself be waiting for the confirmation.
+   * Resumes a mirror that suspended I/O when it lost contact with the given remote legs. The
+   * operator has confirmed that the host of those legs can no longer write. This bypasses the
+   * change queue, because the change in progress may itself be waiting for the confirmation.
    * @throws ControlError with code `no-leg`, `busy` or `io`
    */
   async confirmFenced(legNames: readonly string[], force: boolean): Promise<ConfirmFencedReport> {
@@ -402,8 +403,8 @@ export class LegManager {
     const { runner } = this.context;
     const { leg } = await runner.call('get-leg-info', { leg: legName });
     await checkNoSuspendedLower(this.context);
-    // The mirror keeps an unpersisted leg that has become the last copy of some data. Such a leg is
-    // removed like any other, without deleting the file.
+    // A leg in `unpersistedLegs` can still be in the mirror if it has become the last copy of some
+    // data. Take the leg out of that set, so that the removal does not delete the file.
     this.unpersistedLegs.delete(leg);
     const isReleased = await this.waitForRelease(leg, () => runner.call('remove-leg', { leg }));
     return { leg, isReleased };
@@ -434,8 +435,8 @@ function isNoLegError(error: unknown): boolean {
 }
 
 /**
- * Throws `exists` if the mirror already has a leg at `path`. For an inactive leg, the message
- * suggests a re-add.
+ * Throws a ControlError with code `exists` if the mirror already has a leg at `path`. For an
+ * inactive leg, the message suggests a re-add.
  */
 async function checkNotAlreadyLeg(
   name: string,

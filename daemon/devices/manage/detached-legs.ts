@@ -24,15 +24,15 @@ export interface DetachedLeg {
   /** The persistent identity of the file or disk, or an empty string if it has none. */
   readonly key: LegKey;
   /**
-   * The UUIDs and past activations of the mirror that the leg's superblock must match, or null if
-   * this mirror has no superblocks on the legs.
+   * What the leg's superblock must match: the UUIDs of the mirror and the leg, and the history of
+   * the mirror's starts. Null if this mirror has no superblocks on the legs.
    */
   readonly history: LegLineage | null;
   /** For an NBD export, fingerprints of data that the export must still contain. */
   readonly remoteState: DetachedRemoteState;
   /**
-   * The identity and modification stamp of the leg. Null for a `dm:NAME` leg (another device of
-   * this daemon), which stays open.
+   * The leg's identity and its timestamp or write counter, which reveals writes by other programs.
+   * Null for a `dm:NAME` leg (another device of this daemon), which stays open.
    */
   readonly baseline: LegBaseline | null;
 }

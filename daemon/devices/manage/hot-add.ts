@@ -6,8 +6,8 @@
  * 2. Identify the leg (probe.ts), and choose a bitmap resync or a full resync (resync-decision.ts).
  * 3. Before a full resync, check that the leg contains no other data, unless `--force` is given.
  * 4. Extend a leg file if the metadata needs space.
- * 5. Claim the leg on the NBD server, erase other mirrors' metadata, and remove the leg from their
- *    device records.
+ * 5. Take the leg from any previous user: make a remote leg's NBD server reject other hosts, erase
+ *    other mirrors' metadata, and mark the leg as no longer owned in their device records.
  * 6. List the leg in this device's record, the file from which the daemon restarts the device.
  * 7. Pass the leg to the mirror.
  *
@@ -51,8 +51,9 @@ export interface AddLegRequest {
   /** Create the leg file if it does not exist. */
   readonly create: boolean;
   /**
-   * `re-add` re-adds the inactive leg that has this path. `moved` means that no leg has this path,
-   * but the device there may be an inactive leg. An options object adds a new leg.
+   * `re-add` re-adds the inactive (failed, missing or stale) leg that has this path. `moved` means
+   * that no leg has this path, but the device there may be an inactive leg whose path has changed.
+   * An options object adds a new leg.
    */
   readonly mode: 're-add' | 'moved' | NewLegOptions;
 }
@@ -269,7 +270,7 @@ export class LegHotAdder {
    * Registers this mirror as the writer of a remote leg on the leg's server, which then rejects
    * writes from the previous host. If that host was still connected and `force` is false, the claim
    * takes effect, but the method throws so that a second attempt validates the leg again.
-   * @throws ControlError with code `taken-over`; busy in the case above
+   * @throws ControlError with code `taken-over`; with code `busy` in the case above
    */
   private async claim(path: string, force: boolean): Promise<void> {
     const { currentLegs } = this.context;

@@ -120,8 +120,8 @@ export async function identifyMovedLeg(context: LegContext, path: string): Promi
   const { mirrorUuid, legUuid } = found.superblock;
   let info = await runner.call('find-leg-by-uuid', { setUuid: mirrorUuid, legUuid });
   if (info !== null && isActiveState(info.state)) {
-    // The leg may have vanished from the old path unnoticed. A superblock update would then fail
-    // it.
+    // The leg may have vanished from the old path unnoticed. Rewriting the superblocks makes the
+    // mirror notice that and mark the leg as failed.
     await runner.call('force-superblock-update', null);
     info = await runner.call('find-leg-by-uuid', { setUuid: mirrorUuid, legUuid });
   }

@@ -12,8 +12,8 @@
  *   operator's request.
  * - `unknown`: The device cannot be identified, and is treated like `other`.
  *
- * A superblock of another mirror, of another leg, or from a separate activation (split brain) is
- * refused without `--force`.
+ * A superblock of another mirror, of another leg, or of a leg that has run separately from this
+ * mirror (split brain) is refused without `--force`.
  *
  * The mirror can still overrule `same`. If the superblock is older than the last one that the
  * mirror wrote to the leg, the leg was restored from an old image and gets a full resync
@@ -130,9 +130,9 @@ function describeDivergence(superblock: Superblock, history: LegLineage): string
 }
 
 /**
- * Returns true if the leg may hold writes that the current mirror has never seen. A "fork point" is
- * the last superblock update of an earlier incarnation that the current mirror builds on. A leg
- * with a later update of that incarnation kept running without the other legs.
+ * Returns true if the leg may hold writes that the current mirror has never seen. For each earlier
+ * incarnation, the "fork point" is the last of its superblock updates that the current mirror has
+ * seen. A leg with a later update of that incarnation kept running without the other legs.
  *
  * The exception is a superblock that still lists one of the current in-sync legs as in sync. The
  * leg then did not run alone, but only received an update that was interrupted before reaching all

@@ -4,21 +4,21 @@
  *
  * A leg "has the current data" if the live table uses it at the same path and offset, either as the
  * device of a single `linear` target or as an in-sync leg of a mirror. If the new table is a
- * mirror, these rules apply:
+ * mirror, its legs start as follows. `sync` and `nosync` are the optional dm-mirror arguments that
+ * force or skip the initial resync.
  *
- * 1. The first leg with the current data is the sync source, and is in sync.
+ * 1. The first leg with the current data is the sync source, and is in sync. If no leg has the
+ *    current data, the first leg of the table is the sync source, as in a new mirror.
  * 2. Other legs with the current data stay in sync, because they hold every acknowledged write.
  *    They are resynced instead if the table says `sync`, or if the device grows and the added space
  *    is not known to be zeros on all legs.
- * 3. All remaining legs get a full resync. `nosync` is ignored for a leg that joins an existing
- *    mirror.
- * 4. `nosync` is honored if the live table is not a mirror or no leg has the current data, but only
- *    for legs that are not in the live mirror and have no other mirror's metadata.
- * 5. If no leg has the current data, the first leg is the sync source, as in a new mirror. Without
- *    `--force`, such a table must not contain a leg that is known to be out of sync.
+ * 3. If the new table says `nosync`, further legs are trusted as in sync in two cases: the live
+ *    table is not a mirror, or no leg has the current data. Even then, this rule excludes the legs
+ *    of the live mirror and legs with another mirror's metadata.
+ * 4. All remaining legs get a full resync.
  *
- * Without `--force`, a new table that is not a mirror must not contain an out-of-sync leg either,
- * because clients would read old data.
+ * A new table that contains an out-of-sync leg of the live mirror could make clients read old data.
+ * Such a table requires `--force`, unless it is a mirror in which some leg has the current data.
  */
 import { ControlError } from '../../../core/control/error.ts';
 import type { TableSpec } from '../../../core/dm/parse.ts';
@@ -40,8 +40,8 @@ export interface NextTable {
   /** True if the user accepts stale data (`--force`). */
   readonly force: boolean;
   /**
-   * The legs with another mirror's metadata. They cannot be identical copies, because that metadata
-   * will be erased.
+   * The legs with another mirror's metadata. `nosync` does not apply to them, because erasing that
+   * metadata can make them differ from the sync source.
    */
   readonly foreignMetadata?: readonly { readonly path: string }[];
   /** True if the device grows and the added space reads as zeros on every leg. */
@@ -51,9 +51,11 @@ export interface NextTable {
 /**
  * Returns the leg states with which the new table starts, following the rules above, or null if
  * that table is not a mirror. Legs of the live mirror keep their UUID, slot (permanent leg number),
- * write-mostly flag and error counts, but are no longer marked as manually failed. New legs have
- * slot -1. The generation, which versions the leg states, increases by one, and an unfinished scrub
- * is dropped.
+ * write-mostly flag and error counts, but are no longer marked as manually failed or as replacing
+ * another leg (`replaces`). `hasVote`, which lets a leg count when a scrub repairs by majority, is
+ * kept only on legs that have the current data and meet the conditions of rule 2. New legs have
+ * slot -1, meaning unassigned. The generation, which versions the leg states, increases by one, and
+ * an unfinished scrub is dropped.
  * @throws ControlError with code `would-lose-data`
  */
 export function deriveLegStates(

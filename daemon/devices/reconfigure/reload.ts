@@ -186,8 +186,8 @@ export async function resumeDevice(device: Device): Promise<void> {
   const { inactive } = device;
   if (inactive !== null) {
     const wasSuspended = device.isSuspended;
-    // With `--force`, skip this flush. The `freeze` call flushes too, and reports a failure without
-    // preventing the swap.
+    // If the table was loaded with `--force`, suspend without a flush, so that a failed flush
+    // cannot prevent the swap. The later `freeze` call still flushes, and only reports a failure.
     await suspendDevice(device, !inactive.force);
     try {
       if (inactive.isSameMirror) await keepNativeMirror(device, inactive);
@@ -230,11 +230,11 @@ async function keepNativeMirror(device: Device, inactive: InactiveTable): Promis
  * and then in the I/O thread. The checks of `loadTable` that depend on the device's state are
  * repeated.
  *
- * A new mirror also claims its added legs on their NBD servers, erases other mirrors' metadata from
- * them, and takes them from other device records. On success, the old state file is deleted. On
- * failure, the old record is restored and the mirror is thawed, but erased metadata stays erased. A
- * failed flush is only logged if the table was loaded with `--force` or the device was suspended
- * with `--noflush`.
+ * If the new table is a mirror, the added legs are also taken from any previous user: their NBD
+ * servers reject other hosts, other mirrors' metadata is erased, and other device records give them
+ * up. On success, the old state file is deleted. On failure, the old record is restored and the
+ * mirror is thawed, but erased metadata stays erased. A failed flush is only logged if the table
+ * was loaded with `--force` or the device was suspended with `--noflush`.
  */
 async function swapInTable(device: Device, inactive: InactiveTable): Promise<void> {
   const { runner, recordWriter } = device;
@@ -304,8 +304,8 @@ async function swapInTable(device: Device, inactive: InactiveTable): Promise<voi
 
 /**
  * Returns the startup plan (the initial leg states) for the new table's mirror, or null if the
- * table is not a mirror. The mirror gets a new UUID. Its superblock sequence number starts at 2,
- * because 1 would mean that the legs have no earlier state.
+ * table is not a mirror. The mirror gets a new UUID. The counter of its superblock updates starts
+ * at 2, because 1 marks a newly created mirror, and this mirror continues from the old table.
  */
 function planNextMirror(
   name: string,

@@ -148,8 +148,8 @@ function getGrowableLegs(
 }
 
 /**
- * Throws `busy` unless all legs are in sync, because the reload would start to resync a failed leg
- * even if an operator had failed it on purpose.
+ * Throws a ControlError with code `busy` unless all legs are in sync, because the reload would
+ * start to resync a failed leg even if an operator had failed it on purpose.
  */
 async function checkAllInSync({ name, runner }: Device): Promise<void> {
   const mirror = await runner.call('get-leg-states', null);
