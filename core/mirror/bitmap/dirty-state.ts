@@ -28,9 +28,10 @@ export const DIRTY_STATE = {
    */
   SET_PENDING: 3,
   /**
-   * The bitmap write that marks the region as dirty is in flight. Or that write has completed
-   * without a leg that has just failed, and the mark waits until the superblock records the
-   * failure.
+   * The bitmap write that marks the region as dirty is in flight. The region can also stay in this
+   * state after that write, until a pending superblock update is durable. For example, if leg B
+   * fails and only leg A stores the mark, the superblock must first record that B has failed.
+   * Otherwise a restart could trust B's bitmap, in which the region is still clean.
    */
   SETTING: 4,
   /** The bitmap write that marks the region as clean is queued or in flight. */
@@ -71,7 +72,7 @@ export class RegionDirtyState {
   }
 
   /**
-   * Returns true if the regions `first` to `last` (inclusive) are all dirty on disk. In that case
+   * Returns true if the regions `first` to `last` (inclusive) are all in state DIRTY. In that case
    * the method also records the write and restarts the regions' idle countdown. If the result is
    * false, nothing has changed, and the caller must have the regions marked as dirty before
    * writing. Always returns true if the mirror has no persistent bitmap.

@@ -70,9 +70,9 @@ export function computeDiskLogBytes(regions: number, blockBytes: number): number
 /**
  * Decodes the log for a mirror with `regions` regions, or refuses a log with an unknown version.
  *
- * As in the kernel, the `sync` argument overrides the stored bits on every call: `sync` makes all
- * regions dirty, and `nosync` makes all regions clean. Without that argument, the regions that the
- * log does not cover are dirty. If the magic number is missing, the log covers no region.
+ * As in the kernel, a `DiskLogSyncMode` overrides the stored bits: 'sync' makes all regions dirty,
+ * and 'nosync' makes all regions clean. If the mode is undefined, the regions that the log does not
+ * cover are dirty. If the magic number is missing, the log covers no region.
  */
 export function decodeDiskLog(
   bytes: Uint8Array,

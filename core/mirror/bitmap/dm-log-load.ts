@@ -58,7 +58,8 @@ export type DiskLogMirrorOptions = Pick<MirrorOptions, 'legs' | 'isClean' | 'dir
  *   `sync` argument, in which no region is dirty.
  *
  * If there is no state file, no region starts as dirty. The caller has already set the leg states
- * in `options.legs`, and this function only narrows the resync in the second of these cases:
+ * in `options.legs` as listed below. This function changes only the second case, in which it limits
+ * the resync to part of the mirror:
  *
  * - If the legs were declared identical, as with `nosync`, all legs are in sync.
  * - With an existing log and without `sync`, the kernel's rule applies: the first leg is the
@@ -70,8 +71,8 @@ export function loadDiskLog(options: DiskLogLoadOptions): DiskLogMirrorOptions {
   const needsDirtyBits = hasSavedState || !isClean;
   const dirty = needsDirtyBits ? loadDirtyRegions(options) : new RegionBitset(regions);
   const states = new Uint8Array(regions).fill(REGION_STATE.CLEAN);
-  // A new mirror needs no dirty regions, because DmLogStore keeps a region from being clean in the
-  // log for as long as the region is out of sync on some leg.
+  // Without a state file, no region needs to start as dirty, because DmLogStore keeps a region from
+  // being clean in the log for as long as the region is out of sync on some leg.
   for (
     let region = hasSavedState ? dirty.next(0) : -1;
     region >= 0;

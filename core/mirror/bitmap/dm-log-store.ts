@@ -52,8 +52,8 @@ type LogHealth = 'A' | 'D' | 'F';
  */
 export class DmLogStore implements BitmapStore, DmIoOwner {
   /**
-   * One bit per region cannot say which leg is outdated, so a leg that was not in sync needs a full
-   * resync after a restart.
+   * The log has no separate bitmap for each leg, so a leg that was not in sync needs a full resync
+   * after a restart.
    */
   readonly storesOutOfSync = false;
   readonly isOnLegs = false;
@@ -94,10 +94,10 @@ export class DmLogStore implements BitmapStore, DmIoOwner {
     this.writtenOutOfSync = new RegionBitset(this.regions);
     this.unknownBlocks = new RegionBitset(this.blockCount);
     this.request.owner = this;
-    // A device latches a failed sync until the error has been delivered to a request with
-    // CLEAR_ERROR. The log write carries this flag, and not only the flush that follows, because
-    // the superblock may be on the same device. Otherwise a superblock write could clear an error
-    // that has dropped the log write, and the log's flush would then succeed.
+    // After a failed flush, a device keeps the error until it has reported it to a request with
+    // CLEAR_ERROR. Both the log write and the following flush carry this flag, because the
+    // superblock may be on the same device. Otherwise a superblock write could consume the error of
+    // a flush that lost the log write, and the log's own flush would then wrongly succeed.
     this.request.flags = REQ_FLAG.CLEAR_ERROR;
   }
 
@@ -152,7 +152,10 @@ export class DmLogStore implements BitmapStore, DmIoOwner {
     }
   }
 
-  /** Adds all blocks, because the legs share one bitmap. */
+  /**
+   * Adds the blocks that record what one leg has missed. These are all blocks, because the legs
+   * share one bitmap.
+   */
   addOutOfSyncBlocks(_slot: number, result: RegionBitset): void {
     this.addUsedBlocks(result);
   }

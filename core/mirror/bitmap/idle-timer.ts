@@ -4,8 +4,9 @@
  * (idle-flush.ts).
  *
  * The timer ticks only while there is work. On each tick, the task decides whether a pass is due. A
- * pass is one execution of the task's I/O. The same timer also probes the legs (the copies of the
- * data) after a write or flush has failed on all of them.
+ * pass is one execution of the task's I/O. After a write or flush has failed on all legs (the
+ * copies of the data), the same timer also probes the legs, which means testing whether they accept
+ * writes again.
  */
 
 import { ERRNO } from '../../base/errno.ts';
@@ -111,14 +112,13 @@ export class IdleTimer {
 
   /**
    * Counts one tick for the task. Runs a pass if one is due, or else a probe if the mirror needs
-   * one. Neither runs while the mirror has lost writes, which are writes that a failed flush may
-   * have dropped and that the resync has not rewritten yet. Afterward, schedules the next tick if
-   * there is still work.
+   * one. Neither runs until the resync has rewritten any data that a failed flush may have dropped.
+   * Afterward, schedules the next tick if there is still work.
    */
   private tick(): void {
     const isPassDue = this.task.tick();
     // Do not flush while the resync is rewriting writes that a failed flush may have lost. Each
-    // further failure would invalidate that rewrite, which might then never finish.
+    // further failed flush would force the resync to repeat that work, so it might never finish.
     if (!(isPassDue || this.mirror.needsProbe) || this.mirror.hasLostWrites()) {
       this.armIfNeeded();
       return;
@@ -137,10 +137,10 @@ export class IdleTimer {
   }
 
   /**
-   * Tests whether the legs work again, so that an idle mirror leaves the failed state without a
-   * client request. The probe writes the superblock and, if that succeeds, flushes the legs. A
-   * successful flush ends the failed state. The superblock write is needed because a flush alone
-   * may succeed on legs that reject every write.
+   * Tests whether the legs work again, so that an idle mirror stops being reported as failed
+   * without waiting for a client request. The probe writes the superblock and, if that succeeds,
+   * flushes the legs. A successful flush ends the failed state. The superblock write is needed
+   * because a flush alone may succeed on legs that reject every write.
    */
   private probe(done: (errno: number) => void): void {
     const onCommitted = (errno: number): void => {

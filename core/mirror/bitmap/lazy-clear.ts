@@ -20,7 +20,7 @@
  *
  * One pass of the cleaner has these steps:
  *
- * 1. Write the pending data checksums of idle regions to the legs.
+ * 1. If the mirror keeps data checksums, write the changed ones of idle regions to the legs.
  * 2. Flush all legs.
  * 3. Select the dirty regions that are idle, flushed and consistent.
  * 4. Store a new generation in the superblocks, and then store that number as the cleared
@@ -29,11 +29,12 @@
  *    recorded after their dirty bits are gone.
  * 6. Write the selected regions as clean.
  *
- * Step 4 exposes a leg that was restored from an old image. Such a leg has a generation below the
- * cleared generation and needs a full resync, because the bits of the writes that it lacks may be
- * gone (invariant D1). The step uses two superblock updates so that a leg that misses the first one
- * does not fall below the cleared generation, and needs only the marked regions resynced. Client
- * requests do not wait for these updates.
+ * Step 4 lets the next start detect a leg that was restored from an old image. Such a leg has a
+ * generation below the cleared generation and needs a full resync, because the bits of the writes
+ * that it lacks may be gone (invariant D1). The step uses two superblock updates so that the
+ * cleared generation rises only after the legs have stored the new generation. With a single
+ * update, a crash between the writes to two legs would make the second leg look like an old image.
+ * Client requests do not wait for these updates.
  */
 
 import { ERRNO } from '../../base/errno.ts';
@@ -58,8 +59,8 @@ interface CleanableLog {
 }
 
 /**
- * The number of ticks between superblock refreshes while clients write, which is 10 seconds by
- * default.
+ * While clients write, the superblock is rewritten (see `refreshSuperblock`) at intervals of this
+ * many ticks, which is 10 seconds by default.
  */
 const REFRESH_TICKS = 2 * IDLE_TICKS;
 
@@ -104,9 +105,9 @@ export class BitmapCleaner implements IdleTask {
   }
 
   /**
-   * Requests a background write of the superblock with a higher sequence number, ignores its
-   * result, and restarts the refresh interval. No write is requested if the metadata is not on the
-   * legs, or while the mirror has lost writes.
+   * Refreshes the superblock: requests a background write with a higher sequence number, without
+   * checking the result. Also restarts the refresh interval. No write is requested if the metadata
+   * is not on the legs, or while the mirror has lost writes.
    *
    * Under continuous writes nothing is cleaned, so the superblock would otherwise stay the same for
    * hours. Assembly (../assemble/select-superblock.ts) could then not recognize a leg that was
@@ -127,8 +128,8 @@ export class BitmapCleaner implements IdleTask {
    * during this tick.
    *
    * Returns true if some group meets two conditions: all its dirty regions are idle, and a flush
-   * would make at least one of them cleanable. Without the second condition, a region that cannot
-   * be resynced would cause endless flushes.
+   * would make at least one of them cleanable. Without the second condition, a region that stays
+   * inconsistent because its resync keeps failing would cause endless flushes.
    */
   private ageDirtyRegions(): boolean {
     const { states } = this.dirtyLog.dirtyState;

@@ -12,10 +12,11 @@
  *   out-of-sync bitmap per slot follows, with a bit for each region that the leg has missed.
  * - A block, or unit, is 4 KiB of the bitmap area. Blocks are written whole, with FUA.
  *
- * Any write may set out-of-sync bits, but only a write with `mayClear` may clear them. Other writes
- * repeat every bit that may be on disk. Before a write with `mayClear`, the caller advances the
- * generation counter in the superblocks. Assembly can thereby recognize an older image of a leg,
- * which may lack writes whose bits are gone (invariant D1).
+ * Any bitmap write may set out-of-sync bits, but only one with the argument `mayClear` may clear
+ * them. Other writes keep every bit set that may already be set on disk. Before a write with
+ * `mayClear`, the caller advances the generation counter in the superblocks. The next start can
+ * thereby recognize a leg that was restored from an older image, for which the bitmap no longer
+ * shows all missing writes (invariant D1).
  */
 
 import { assert } from '../../base/assert.ts';
@@ -89,7 +90,8 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
   private mirror: Mirror | null = null;
   private bytes = new Uint8Array(0);
   /**
-   * The legs to which the write in flight goes. Each leg receives the same `extentCount` extents.
+   * The legs to which the write in flight goes. Each leg receives the same `extentCount` extents
+   * (runs of adjacent blocks).
    */
   private targets: Leg[] = [];
   private extentCount = 0;
@@ -289,12 +291,13 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
   /**
    * Returns 0 or an errno for the completed batch.
    *
-   * - For the state file, the result is reported to the file object and returned.
+   * - If the bitmaps are in the state file, the result of that write is returned, and also passed
+   *   to `file.reportWriteResult`.
    * - If at least one in-sync leg stored the batch, the write succeeds and the legs with errors are
-   *   failed.
-   * - Otherwise the write fails, no leg is failed, and the mirror records that writes are failing
-   *   on all legs. If the error may come from a cache flush, earlier unflushed writes are also
-   *   treated as lost.
+   *   marked as failed.
+   * - Otherwise the write fails, no leg is marked as failed, and the mirror records that writes are
+   *   failing on all legs. If the error may come from a cache flush, earlier unflushed writes are
+   *   also treated as lost.
    */
   private handleErrors(request: DmIoRequest): number {
     if (this.file !== null) {
@@ -369,8 +372,8 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
   /**
    * Encodes sector `index` of the bitmap area, which holds out-of-sync bits, at byte `offset` of
    * the buffer, and records which bits were written. Without `mayClear`, the bits that may already
-   * be on disk are included. The sector stays zero if no leg has its slot. `outOfSyncBySlot` caches
-   * each leg's bitmap for the current batch.
+   * be on disk are included. The sector stays zero if it belongs to an unused slot.
+   * `outOfSyncBySlot` caches each leg's bitmap for the current batch.
    */
   private encodeOutOfSyncSector(
     offset: number,

@@ -86,8 +86,8 @@ export interface DirtyLogOptions {
   /** The REGION_STATE of each region, as read at startup. */
   readonly states: Uint8Array;
   /**
-   * True if regions that are marked as never written read as zeros on every leg that is or was in
-   * sync.
+   * True if regions that are marked as never written read as zeros on every leg, except on a
+   * leg that has never been in sync.
    */
   readonly zeroed?: boolean;
   /**

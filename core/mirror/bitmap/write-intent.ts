@@ -52,8 +52,9 @@ interface Barrier {
 /** The maximum number of blocks in one bitmap write. */
 const MAX_BATCH_BLOCKS = 32;
 /**
- * The size in regions of the aligned span that is marked, indexed by the group's burst level. The
- * first mark in a group covers 1 region, the second 4, and the sixth the whole group.
+ * The number of regions that one mark covers, as an aligned span around the requested region. The
+ * index is the group's burst level, which counts the recent marks in the group. The first mark
+ * covers 1 region, the second 4, and the sixth the whole group.
  */
 const PREMARK_SPANS = [1, 1, 4, 16, 64, 256, STATES_PER_SECTOR] as const;
 /** The burst level from which premarking also includes regions that have never been written. */
@@ -88,8 +89,9 @@ export class DirtyLog {
   /** The regions that had never been written when they were premarked. */
   private readonly premarked: RegionBitset;
   /**
-   * The burst level of each group: the number of `markDirty` calls since a region of the group was
-   * last cleaned, up to the last index of PREMARK_SPANS.
+   * The burst level of each group, which determines how many regions are premarked. The level is
+   * the number of `markDirty` calls since a region of the group was last cleaned, up to the last
+   * index of PREMARK_SPANS.
    */
   private readonly burstLevels: Uint8Array;
   private barriers: Barrier[] = [];
@@ -119,8 +121,8 @@ export class DirtyLog {
     );
     for (let region = 0; region < regions; region += 1) {
       const state = initial.states[region];
-      // A region that is dirty on one leg may be clean on another, so the mark must be written
-      // again.
+      // The initial states combine the bitmaps of all legs. A dirty region may be marked on only
+      // some of them, so the mark must be written again.
       this.dirtyState.states[region] =
         state === REGION_STATE.DIRTY
           ? DIRTY_STATE.SET_PENDING
@@ -459,9 +461,9 @@ export class DirtyLog {
   }
 
   /**
-   * Returns true if the bitmap is on the legs and an urgent superblock update (one that blocks
-   * reads) is not durable yet. Such an update may record the ejection of a leg that has missed the
-   * bitmap write, and that a restart would still trust.
+   * Returns true if the bitmap is on the legs, and a superblock update that even client reads must
+   * wait for is not durable yet. Such an update may record the ejection of a leg that has missed
+   * the bitmap write, and that a restart would still trust.
    */
   private mustAwaitCommit(): boolean {
     return this.isOnLegs && this.mirror.updateQueue.blocksReads;
@@ -491,8 +493,8 @@ export class DirtyLog {
   }
 
   /**
-   * Completes the barriers for which these were the last blocks. After an error, fails every
-   * barrier that needed one of the blocks.
+   * Completes each `Barrier` that was waiting only for the `blocks` just written. After an error,
+   * fails every barrier that needed one of the blocks.
    */
   private completeBarriers(blocks: readonly number[], errno: number): void {
     if (this.barriers.length === 0) return;
@@ -525,8 +527,8 @@ export class DirtyLog {
       if (errno !== 0) waiter.onMarkedDirty(errno);
       else if (this.isRangeDirty(waiter)) waiter.onMarkedDirty(ERRNO.OK);
       else {
-        // The cleaner may have canceled this waiter's mark. That can happen to a scrub, which does
-        // not count as a write in progress while it waits.
+        // The cleaner may have cleared the region again. That can happen if the waiter is a scrub's
+        // repair, because the cleaner sees no write in progress there while the repair waits.
         this.markRange(waiter.firstRegion, waiter.lastRegion, false);
         this.waiters.push(waiter);
       }

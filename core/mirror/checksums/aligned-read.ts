@@ -30,9 +30,9 @@ export class AlignedReader {
   }
 
   /**
-   * Serves the unaligned read `original`, and completes it with the result of the widened read. If
-   * the widened read fails and a leg that timed out may still write into the bounce buffer, the
-   * read is repeated with a new buffer instead.
+   * Serves the unaligned read `original`, and completes it with the result of the widened read. The
+   * exception is a failed read during which a leg (one copy of the data) timed out and may still
+   * write into the bounce buffer. That read is repeated with a new buffer.
    */
   submit(original: Bio): void {
     const first = Math.floor(original.sector / CHECKSUM_BLOCK_SECTORS) * CHECKSUM_BLOCK_SECTORS;

@@ -18,8 +18,9 @@ import type { ChecksumCache } from './cache.ts';
 import type { ChecksumTable } from './table.ts';
 
 /**
- * Checks the data of one comparison of legs against the checksums. The caller must hold a range
- * lock from the comparison's reads until its last call.
+ * Checks the data of one comparison of legs against the checksums. The caller must lock the range
+ * against writes before reading the legs, and keep the lock until it has finished using the
+ * arbiter.
  */
 export class ChecksumArbiter {
   private readonly cache: ChecksumCache;
@@ -32,8 +33,8 @@ export class ChecksumArbiter {
   }
 
   /**
-   * Selects the comparison for the other methods, reads the checksums of its range from the legs
-   * even if they are cached, and calls `done` from the event loop.
+   * Sets the comparison on which the other methods work, reads the checksums of its range from the
+   * legs even if they are cached, and calls `done` from the event loop.
    */
   start(comparison: ComparedLegs, done: () => void): void {
     this.comparison = comparison;
@@ -71,8 +72,9 @@ export class ChecksumArbiter {
    * checksum was recorded.
    *
    * If a block has no known checksum, one is computed from the data, but only if `areIndependent`
-   * is true, which means that the legs are not resync copies of each other. If the legs store
-   * different checksums for a block, the one that matches the data is recorded for all legs.
+   * is true, which means that at least two of the legs are not merely resync copies of another leg.
+   * If the legs store different checksums for a block, the one that matches the data is recorded
+   * for all legs.
    */
   learn(areIndependent: boolean): boolean {
     const { sector, sectors } = this.activeComparison;

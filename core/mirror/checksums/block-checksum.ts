@@ -22,7 +22,6 @@ export const CHECKSUM = {
 } as const;
 
 /**
- * The result of `Checksums.countCorruptBlocks` if the checksums have to be read from the legs
- * first.
+ * The result of `Checksums.countCorruptBlocks` if the checksums have to be read from disk first.
  */
 export const CHECKSUMS_NOT_LOADED = -1;

@@ -59,9 +59,9 @@ export class ChecksumCache {
   }
 
   /**
-   * Returns true if the block has exactly one known checksum. If the table has an entry for the
-   * block, that entry must not be CHECKSUM.UNKNOWN. Otherwise all legs whose unit was read must
-   * store the same known checksum.
+   * Returns true if the block's checksum is known and undisputed. If the table has an entry for the
+   * block, only that entry counts. Without an entry, all legs from which the unit could be read
+   * must store the same checksum.
    */
   isUnambiguous(block: number): boolean {
     if (this.table.get(block, NOT_IN_TABLE) !== NOT_IN_TABLE)
@@ -121,7 +121,7 @@ export class ChecksumCache {
     this.units.delete(unit);
   }
 
-  /** Drops all units, because the checksums of some leg have become valid or invalid. */
+  /** Drops all units. Called when the mirror starts or stops using the checksums on some leg. */
   evictAll(): void {
     this.units.clear();
   }

@@ -6,7 +6,7 @@
  * is correct. A write puts its checksums into a table in memory. The cleaner, which is the
  * background task that clears the write-intent bitmap, later saves them to the legs and flushes
  * before it marks a region as clean. A region is the range that one bitmap entry covers. The
- * checksums on the legs are therefore valid only for clean regions.
+ * checksums on the legs can be trusted only for clean regions.
  *
  * A checksum sector is 512 bytes of the checksum area on a leg, and covers 512 KiB of data. A
  * checksum can be unknown, in which case its block is not verified.
@@ -34,8 +34,9 @@ import { getChecksumArea } from './io.ts';
 import { ChecksumWriteback } from './writeback.ts';
 
 /**
- * The maximum number of corrupt blocks that are tracked per leg until their repair. Further blocks
- * are not counted.
+ * The maximum number of corrupt blocks that are remembered per leg until their repair. The limit
+ * does not affect detection or repair, but blocks beyond it are left out of `healedBlocks`, the
+ * leg's count of repaired blocks.
  */
 const MAX_CORRUPT_BLOCKS = 4096;
 
@@ -51,8 +52,8 @@ export class Checksums {
   private readonly corruptSectors: number[] = [];
   private readonly writeback: ChecksumWriteback;
   /**
-   * True if a scrub has added checksums that are not saved yet. Their regions may be clean, so the
-   * cleaner would not run otherwise.
+   * True if a scrub has added checksums since the last `save` started. This flag makes the cleaner
+   * run to save them even if no region is dirty.
    */
   private hasLearnedChecksums = false;
 
@@ -191,9 +192,9 @@ export class Checksums {
 
   /**
    * Computes checksums for the blocks on which the legs agreed when the resync compared them. Does
-   * nothing unless at least two of the legs are independent (`hasIndependentCopies`). Blocks that
-   * differed get no checksum, even though the resync has made them equal, because the chosen
-   * version may be corrupt.
+   * nothing unless at least two of the legs are independent, meaning that their data is not merely
+   * a resync copy of another leg. Blocks that differed get no checksum, even though the resync has
+   * made them equal, because the chosen version may be corrupt.
    */
   learnFromComparison(comparison: ComparedLegs): void {
     const { legs, sector, sectors } = comparison;
@@ -225,7 +226,9 @@ export class Checksums {
 
   /**
    * Fills in missing checksums from legs that a scrub found equal, and schedules the cleaner to
-   * save them. The arbiter must have been started on the same comparison.
+   * save them. The second argument holds the data that the scrub read from the legs. The caller
+   * must first have passed it to `arbiter.start`, which loads the stored checksums, and waited for
+   * that call to finish.
    */
   learn(arbiter: Arbiter, { legs }: ComparedLegs): void {
     if (!arbiter.learn(hasIndependentCopies(legs))) return;
@@ -250,9 +253,10 @@ export class Checksums {
   }
 
   /**
-   * Writes the pending checksums of idle regions to the legs, and continues to copy the checksum
-   * area to a leg that has no valid checksums (backfill). After `done`, the cleaner flushes the
-   * legs and calls `onFlushed`.
+   * Writes unsaved checksums to the legs, for the regions that clients have not written recently
+   * according to `isIdle`. If an in-sync leg has no valid checksums, this also copies the next part
+   * of the checksum area to that leg (backfill). After `done`, the cleaner flushes the legs and
+   * calls `onFlushed`.
    */
   save(isIdle: (region: number) => boolean, done: () => void): void {
     this.hasLearnedChecksums = false;
@@ -303,8 +307,9 @@ export class Checksums {
 }
 
 /**
- * Returns true if at least two legs have a vote, which means that they are not resync copies of
- * another leg. Otherwise a corrupt leg could be confirmed by its own copy.
+ * Returns true if at least two of the legs hold data that is not merely a resync copy of another
+ * leg (`Leg.hasVote`). Agreement between a leg and its copy proves nothing, because the resync may
+ * have copied corrupt data.
  */
 function hasIndependentCopies(legs: readonly Leg[]): boolean {
   return legs.filter(({ hasVote }) => hasVote).length > 1;

@@ -3,7 +3,8 @@
  * legs (the copies of the data) yet. They take precedence over the checksums on the legs.
  *
  * Each 4 KiB block of data has a 32-bit checksum. In this file, a sector always means 512 bytes of
- * checksums, which cover 128 blocks. A unit is 8 such sectors, and is written at once
+ * checksums, which cover 128 blocks. A sector is pending if it has to be written to the legs, and
+ * an entry is the memory that holds its changes. A unit is 8 such sectors, and is written at once
  * (writeback.ts). Each sector is in one of three states:
  *
  * - Not pending: the checksums on the legs apply.

@@ -3,8 +3,8 @@
  * the cleaner, the background task that afterward flushes the legs and marks regions as clean in
  * the write-intent bitmap. There are two jobs:
  *
- * - Saving writes the pending checksums from the `ChecksumTable` to every leg that stores
- *   checksums.
+ * - Saving writes the pending (changed) checksums from the in-memory `ChecksumTable` to every leg
+ *   that stores checksums.
  * - Backfilling copies the whole checksum area to an in-sync leg that has no valid checksums, such
  *   as a leg that was just resynced. This may take several passes of the cleaner.
  *
@@ -36,8 +36,8 @@ const BACKFILL_CHUNK_SECTORS = 2048;
 const BACKFILL_CHUNKS_PER_PASS = 16;
 
 /**
- * The progress of a backfill. `reAddCount` reveals if the leg has failed and been re-added in the
- * meantime.
+ * The progress of a backfill. `reAddCount` is the number of times that the leg had been re-added to
+ * the mirror when the backfill began. If that number changes, the progress is no longer valid.
  */
 interface Backfill {
   readonly leg: Leg;
@@ -127,9 +127,10 @@ export class ChecksumWriteback {
   }
 
   /**
-   * Writes one unit to all legs that store it, and then removes the unit's unchanged sectors from
-   * the table and the unit from the cache. Returns true if `done` will be called. Returns false if
-   * no leg stores the unit, in which case its pending checksums have been discarded.
+   * Writes one unit to all legs that store it, and then drops the unit from the cache. Its sectors
+   * leave the table, unless they have changed again during the write. Returns true if `done` will
+   * be called. Returns false if no leg stores the unit, in which case its pending checksums have
+   * been discarded.
    */
   private saveUnit(unit: number, done: () => void): boolean {
     const first = unit * SECTORS_PER_UNIT;

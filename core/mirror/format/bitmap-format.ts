@@ -6,7 +6,8 @@
  * The bitmap area has two parts. The first holds one state byte per region (`REGION_STATE`). The
  * second holds an out-of-sync bitmap for each of the 64 slots (leg numbers), with one bit per
  * region that the leg in that slot has missed. Every 512-byte sector starts with a 16-byte header
- * (CRC-32C, mirror tag, sector index, sequence number), so that each sector can be validated alone.
+ * (CRC-32C, a tag that identifies the mirror, sector index, sequence number), so that each sector
+ * can be validated alone.
  */
 
 import { assert } from '../../base/assert.ts';

@@ -91,9 +91,10 @@ interface BitmapDescription {
 }
 
 /**
- * All metadata read from one leg. `superblock` and `bitmap` are null if neither copy is valid.
- * `isRemoved` is true whenever no regular superblock was found, so that `copies` comes from the
- * search for a removed leg's superblock, even if that search found nothing.
+ * All metadata read from one leg. `superblock` and `bitmap` are null if neither copy is valid. A
+ * leg that was removed from its mirror can keep its superblocks under a different magic number. If
+ * neither copy has the regular magic number, `copies` is the result of looking for that other
+ * number, and `isRemoved` is true even if nothing was found.
  */
 export interface LegMetadataDump {
   readonly copies: SuperblockCopies;

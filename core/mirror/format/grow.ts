@@ -72,8 +72,9 @@ export function computeGrownCapacity(
   const capacities = [leg.sectors, leg.recordedSectors].map((sectors) =>
     Math.min(maxSectors, computeDataSectors(sectors, regionSectors)),
   );
-  // A missing or truncated leg can have a capacity of 0. A capacity must also fit the location that
-  // `chooseMetadataEnd` would pick, without using the space reserved for checksums.
+  // Skip a capacity of 0, which a missing or truncated leg can have. Also skip a capacity that
+  // leaves no space for the checksums and the trailer at the location that `chooseMetadataEnd`
+  // would pick.
   const capacity = capacities.find((candidateSectors) => {
     if (candidateSectors === 0) return false;
     const end = chooseMetadataEnd(leg, dataSectors, {
@@ -86,8 +87,9 @@ export function computeGrownCapacity(
 }
 
 /**
- * Returns the device size at whose end the leg's metadata belongs after the mirror grows from
- * `dataSectors` to `newGeometry`, or 0 if the leg is too small.
+ * Chooses where the leg's metadata goes when the mirror grows from `dataSectors` to `newGeometry`.
+ * Returns the device size from which to compute that location: either `sectors` or
+ * `recordedSectors`. Returns 0 if the leg is too small.
  *
  * The current device size is preferred. The metadata stays at the recorded size if the new trailer
  * would overlap the old one, because the old trailer must stay valid until the new one is complete.
@@ -125,8 +127,7 @@ export interface GrowOptions {
 }
 
 /**
- * Returns true if every leg is present and in-sync, and the mirror is clean, so that no region
- * needs a resync.
+ * Returns true if every leg is present and in sync, and no region needs a resync.
  */
 export function canGrow({ legs, isClean }: Assembled): boolean {
   return isClean && legs.every(({ state }) => state === 'in-sync');
@@ -204,8 +205,9 @@ export const GROW_RULES = {
     return region < firstNewRegion ? (states[region] ?? REGION_STATE.DIRTY) : REGION_STATE.DIRTY;
   },
   /**
-   * Returns the range of the leg's old metadata, which must be zeroed because it can become data,
-   * or null if the metadata does not move. The geometry is that before the growth.
+   * Returns the range of the leg's old metadata, or null if the metadata does not move. The range
+   * must be zeroed, because it can become part of the data area. The sizes passed in are those
+   * before the growth.
    */
   getOldMetadataRange(
     { plan, isMoved }: GrowingLeg,
@@ -310,9 +312,10 @@ function buildGrownBitmap({
  * Writes a superblock to every leg. The superblock has the new size and the next generation number,
  * marks the mirror as not clean, and records the location of the leg's old metadata.
  *
- * The first call passes no `relocated` legs and overwrites the older copy. (Where the metadata has
- * moved, both copies are still empty.) The second call writes the other copy with the next sequence
- * number, and declares the checksums of the `relocated` legs valid.
+ * A growth calls this up to twice. `relocated` lists the legs whose checksums have been moved. The
+ * first call passes an empty list and overwrites the older of the two superblock copies. (Where the
+ * metadata has moved, both copies are still empty.) The second call writes the other copy with the
+ * next sequence number, and declares the checksums of the `relocated` legs valid.
  */
 function writeGrownSuperblocks(
   client: DmIoClient,
@@ -356,12 +359,13 @@ function writeGrownSuperblocks(
  * that range is part of the data area now or may be after a later growth. Assembly does this before
  * any other write.
  *
- * No client can have written to the range, because every superblock that a running mirror writes
- * has the field cleared. Legs that are not in-sync are therefore wiped as well.
+ * No client can have written to the range, because a running mirror clears `oldMetadata` in every
+ * superblock that it writes. Zeroing the range is therefore safe, even on legs that are not in
+ * sync.
  *
  * `done` receives the assembly, in which an in-sync leg that failed the write is demoted to
- * resyncing. Errors are ignored on legs that are not in-sync, and also if no in-sync leg would
- * remain. If there is nothing to wipe, `done` is called synchronously.
+ * resyncing. An error on any other leg is ignored. If the write fails on all in-sync legs, none is
+ * demoted. If there is nothing to wipe, `done` is called synchronously.
  */
 export function wipeOldMetadata(
   client: DmIoClient,

@@ -12,8 +12,8 @@
  * write-intent bitmap), followed by one out-of-sync bitmap per slot. A slot is a leg's permanent
  * number, and its bitmap has one bit per region that the leg has missed.
  *
- * A mirror state file, which the daemon keeps apart from the legs, ends with the same two
- * superblock copies but has no data.
+ * A mirror can also keep its metadata in a mirror state file, apart from the legs. That file ends
+ * with the same two superblock copies but has no data.
  */
 
 import { assert } from '../../base/assert.ts';

@@ -125,9 +125,10 @@ function readCopy(
 }
 
 /**
- * Returns the newer valid copy, or the reason why there is none. The result is confirmed if both
- * copies hold the same update. That proves that the update reached all legs that were receiving
- * writes, because the second copy is written only after all of them have stored the first.
+ * Returns the newer valid copy, or the reason why there is none. The result has `isConfirmed` set
+ * if both copies hold the same update. That proves that the update reached all legs that were
+ * receiving writes, because the second copy is written only after all of them have stored the
+ * first.
  */
 export function toLegMetadata(copies: SuperblockCopies): LegMetadata {
   const newer = pickNewerCopy(copies.a, copies.b);
@@ -145,7 +146,8 @@ export interface LegCandidate {
   /** The size of the device when it was last known to be a leg. */
   readonly knownSectors?: number | undefined;
   /**
-   * The recorded sizes of the other legs, which are tried because two legs may have swapped paths.
+   * The last known sizes of the other legs. The superblock is also sought at these sizes, because
+   * two legs may have swapped device paths.
    */
   readonly otherSectors?: readonly number[];
 }

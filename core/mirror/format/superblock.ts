@@ -58,8 +58,8 @@ export interface LegEntry {
   /** True if the leg was failed manually. Such a leg is never re-added automatically. */
   readonly failedByHand: boolean;
   /**
-   * True if the leg's data counts as a vote when a scrub repairs by majority. A leg that has
-   * received a copy from another leg has no vote, because a copy is not independent evidence.
+   * True if the leg's data counts as a vote when a scrub repairs by majority. A leg can lose its
+   * vote when a resync copies data to it, because a copy is not independent evidence.
    */
   readonly hasVote: boolean;
   /** The slot of the leg to remove once this leg is in-sync, or null if this leg replaces none. */
@@ -96,8 +96,8 @@ export interface Superblock {
   /** Increases whenever a leg changes state, and before bitmap bits are cleared. */
   readonly generation: number;
   /**
-   * The latest generation at which bitmap bits may have been cleared. The dirty bits alone cannot
-   * bring a leg with a lower generation up to date.
+   * The latest generation at which bitmap bits may have been cleared. A leg with a lower generation
+   * may have missed writes in regions that are no longer marked as dirty.
    */
   readonly clearedGeneration: number;
   /** The ID of the incarnation that wrote this superblock. */
@@ -106,7 +106,10 @@ export interface Superblock {
   readonly firstSequence: number;
   /** The generation from which this incarnation started. */
   readonly startGeneration: number;
-  /** For each ancestor incarnation, the update from which its successor started, newest first. */
+  /**
+   * The earlier incarnations from which this one descends, newest first. Each entry is the update
+   * of that incarnation from which the next incarnation started.
+   */
   readonly history: readonly UpdateId[];
   /** True if all in-sync legs are flushed and identical, and nothing has been written since. */
   readonly clean: boolean;
@@ -168,18 +171,19 @@ export function listsSelfInSync(superblock: Superblock): boolean {
 }
 
 /**
- * Returns true if `later` descends from `earlier`, or if the leg table of `later` records
- * `earlier`, or a later update of the same incarnation, as some leg's last update. The leg table
- * can thus identify an incarnation that has dropped out of the history.
+ * Returns true if the superblock `later` has a record of the update `earlier`. That is the case if
+ * `descendsFrom` is true. It is also the case if the `last` field of some entry in the leg table is
+ * `earlier` or a newer update of the same incarnation. The leg table can thus identify an
+ * incarnation that has dropped out of `history`.
  */
 export function knowsUpdate(later: Superblock, earlier: UpdateId): boolean {
   return descendsFrom(later, earlier) || later.legs.some(({ last }) => isAtOrAfter(last, earlier));
 }
 
 /**
- * Returns true if `later` is `earlier`, follows `earlier` in the same incarnation, or has a history
- * that includes `earlier` or a later update of that incarnation. Unlike in `knowsUpdate`, an update
- * that was merely seen on some leg does not count.
+ * Returns true if the superblock `later` descends from the update `earlier`. That is the case if
+ * the superblock's own update, or an update in its `history`, is `earlier` or a newer update of the
+ * same incarnation. Unlike `knowsUpdate`, this ignores the leg table.
  */
 export function descendsFrom(later: Superblock, earlier: UpdateId): boolean {
   return (
@@ -215,9 +219,9 @@ export function isBeyondHistory({ history }: Superblock, earlier: UpdateId): boo
 }
 
 /**
- * Returns true if `authoritative` may be missing writes that were acknowledged under `seen`, the
- * last update that this host recorded. An update that predates the history does not count as
- * missed.
+ * Returns true if the legs may have been rolled back: `authoritative`, the freshest superblock
+ * found on them, has no record of `seen`, the last update that this host remembers. Acknowledged
+ * writes may then be missing. Returns false if `seen` is too old to check against the history.
  */
 export function hasMissedUpdate(authoritative: Superblock, seen: UpdateId): boolean {
   return !knowsUpdate(authoritative, seen) && !isBeyondHistory(authoritative, seen);
@@ -227,9 +231,9 @@ const NAME_BYTES = 64;
 /** The size of the name field in a leg entry. */
 const LEG_NAME_BYTES = 48;
 /**
- * The longest name that is certain to be complete in the name field. Truncation respects character
- * boundaries, and a character has up to 4 bytes. A longer name is also stored in full after the leg
- * table, if there is space.
+ * A name of up to this length in the name field cannot be the result of truncation, because
+ * truncation at a character boundary leaves fewer than 4 bytes of the field unused. A longer name
+ * is also stored in full after the leg table, if there is space.
  */
 const MAX_INLINE_NAME_BYTES = LEG_NAME_BYTES - 4;
 /** Appended to a decoded leg name of which only a prefix may have been stored. */
@@ -534,8 +538,9 @@ export function decodeRemovedSuperblock(
 }
 
 /**
- * Decodes and validates the superblock at `bytes[offset]`. `deviceSectors` is the device size at
- * whose end the bytes were read, and must match the recorded size, except in a mirror state file.
+ * Decodes and validates the superblock at `bytes[offset]`. `deviceSectors` is the device size from
+ * which the caller computed the superblock's location. It must match the size that the superblock
+ * records, except in a mirror state file.
  */
 export function decodeSuperblock(
   bytes: Uint8Array,
@@ -729,7 +734,8 @@ export type LegMetadata =
       readonly copy: SuperblockCopy;
       /**
        * True if both copies hold the same update. This proves that all active legs stored the
-       * update, because second copies are written only after that.
+       * update, because no leg receives its second copy until all active legs have stored the
+       * first.
        */
       readonly isConfirmed?: boolean;
     }

@@ -184,7 +184,7 @@ class WriteSequence implements DmIoOwner {
  * and writes the new superblocks last. Only superblock copy B is written. The first error ends the
  * formatting, and nothing is rolled back.
  *
- * A crash can leave superblocks on only some legs. When the mirror is created again, the caller
+ * A crash can leave superblocks on only some legs. When the creation is retried, the caller
  * recognizes those superblocks by their sequence number of 1 and starts over.
  */
 export function formatNativeLegs(
@@ -321,7 +321,7 @@ function writeWithFua(
   client.submit(request);
 }
 
-/** Returns the errno of each region of a completed request, with 0 for success. */
+/** Returns the errno of each sector range of a completed request, with 0 for success. */
 export function getRegionErrnos({
   errorBits,
   regions,
@@ -333,7 +333,8 @@ export function getRegionErrnos({
 }
 
 /**
- * Adapts a callback that takes the first error and its leg index to a list with one errno per leg.
+ * Returns a callback that takes one errno per leg, and passes the first error and its leg index to
+ * `done`.
  */
 export function withFirstErrno(
   done: (errno: number, legIndex: number) => void,
@@ -357,8 +358,8 @@ export function eraseSuperblocks(
   writeWithFua(client, zeros, withFirstErrno(done), (request) => {
     for (const leg of legs) {
       const { b } = locateSuperblocks(leg.deviceSectors);
-      // A device that cannot hold superblocks gets an empty region, which keeps the leg indexes
-      // aligned.
+      // A device that cannot hold superblocks gets an empty range in the request, so that the index
+      // of each range still equals the index of its leg.
       if (canHoldSuperblocks(leg)) request.addRegion(leg.device, b, 2 * SUPERBLOCK_SECTORS);
       else request.addRegion(leg.device, 0, 0);
     }

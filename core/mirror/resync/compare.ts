@@ -36,8 +36,8 @@ export class LegComparison {
   private readonly reads: LegRead[] = [];
   /**
    * The trust level of each leg when its read was submitted, in the order of `legs`. The level is
-   * highest if the leg has a current copy of the range, lower for any other in-sync leg, and lowest
-   * otherwise.
+   * highest if the leg's data for the range is known to be up to date, lower for any other in-sync
+   * leg, and lowest otherwise.
    */
   private readonly trustAtSubmit: number[] = [];
   private pendingReads = 0;
@@ -129,9 +129,9 @@ export class LegComparison {
    * All reads must have succeeded.
    *
    * With three or more legs, this returns the first leg that agrees with another leg, so that one
-   * corrupt leg does not overwrite the rest. Both of the agreeing legs must have a vote
-   * (`Leg.hasVote`), which means that neither is merely a resync copy of another leg. With fewer
-   * legs, or without such a pair, the result is 0.
+   * corrupt leg does not overwrite the rest. A leg whose data is merely a resync copy of another
+   * leg (`Leg.hasVote` is false) does not count toward such a pair. With fewer legs, or without
+   * such a pair, the result is 0.
    */
   chooseSourceIndex(): number {
     if (this.legs.length < 3) return 0;

@@ -55,8 +55,8 @@ export class CopySourceSelector {
   /** Nonzero for the slot (leg number) of each leg that is excluded from this chunk. */
   private readonly tried = new Uint8Array(MAX_LEGS);
   /**
-   * The legs that returned ENOSPC when this chunk was written to them. The copy tries to use one of
-   * them as the source instead.
+   * The legs that returned ENOSPC when this chunk was written to them. In an inconsistent region,
+   * the resync then tries to copy in the other direction, from one of these legs.
    */
   private noSpaceLegs: readonly Leg[] = [];
 
@@ -98,9 +98,9 @@ export class CopySourceSelector {
   }
 
   /**
-   * True if a read in this region has lost its connection, and the current chunk has had no other
-   * kind of error. A smaller chunk would then not help. This does not check that every leg has been
-   * tried.
+   * True if a read in this region has failed because a leg's server was unreachable, and the
+   * current chunk has had no other kind of error. A smaller chunk would then not help. This does
+   * not check that every leg has been tried.
    */
   get sawOnlyDisconnects(): boolean {
     return this.sawDisconnect && !this.sawIoError;
@@ -123,8 +123,8 @@ export class CopySourceSelector {
 
   /**
    * Returns a leg that has not been excluded from this chunk, or null. Any in-sync leg will do for
-   * an inconsistent region. Otherwise this prefers a leg with a current copy, and falls back to an
-   * in-sync leg that has had a read error in the region.
+   * an inconsistent region. Otherwise this prefers a leg whose data for the region is known to be
+   * up to date, and falls back to an in-sync leg that has had a read error in the region.
    */
   chooseLeg(region: number, isInconsistent: boolean): Leg | null {
     if (isInconsistent) return this.mirror.chooseFallbackLeg(this.tried);
@@ -158,12 +158,12 @@ export class CopySourceSelector {
   }
 
   /**
-   * Fails the legs that returned ENOSPC. Called when no source is left, which means that those legs
-   * can neither store the chunk nor supply it. All legs become eligible as a source again in any
-   * case.
+   * Tries to mark the legs that returned ENOSPC as failed. Called when no source is left, which
+   * means that those legs can neither store the chunk nor supply it. Also forgets which legs have
+   * been tried as the source of this chunk.
    *
-   * Returns true if a leg was ejected (marked as failed), in which case the caller retries the
-   * chunk from the original source.
+   * Returns true if a leg was marked as failed, in which case the caller retries the chunk from the
+   * original source.
    */
   failNoSpaceLegs(): boolean {
     const legs = new Set(this.noSpaceLegs);

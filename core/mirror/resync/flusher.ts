@@ -11,15 +11,15 @@
  * the flush, and waits only if the limit is reached again. The limit adapts to the measured
  * duration of the flushes.
  *
- * If clients write much more often than the resync does, a flush happens only every 30 seconds.
- * Each flush also forces out the clients' scattered blocks, which can take a disk ten times as long
- * as writing them later in order.
+ * If clients write much more often than the resync does, the limit is ignored and a flush happens
+ * only every 30 seconds. The reason is that each flush also forces out the clients' scattered
+ * blocks, which can take a disk ten times as long as writing them later in order.
  */
 
 import type { Leg } from '../legs/leg.ts';
 import type { Mirror } from '../state.ts';
 
-/** The time that the copied data may add to a flush, and therefore to a client's FUA write. */
+/** The target for the time that unflushed resync data adds to a client's FLUSH or FUA write. */
 const TARGET_FLUSH_MS = 150;
 /** The age of the oldest unflushed copy at which a flush is due, even below the byte limit. */
 const MAX_INTERVAL_MS = 2000;

@@ -7,6 +7,8 @@
  *   To eject a leg is to mark the leg as failed.
  * - A region is the range that one bitmap entry covers. A chunk is the part that is copied at once.
  * - A region is out of sync on a leg that has missed a write there or has failed to read it.
+ *   Otherwise the leg's data for the region is current. A region stays marked, in the bitmaps of
+ *   regions to resync, until a copy succeeds.
  * - A region is inconsistent if the in-sync legs may differ, after a crash or a failed write. The
  *   data of any in-sync leg is then valid.
  * - A leg has lost writes in a region if a flush failed on all in-sync legs. The leg may return the
@@ -16,7 +18,7 @@
  *
  * The targets are the active legs that need the region, or all active legs if the region is
  * inconsistent. The copy holds an exclusive range lock on the whole region from the first read
- * until the bits are cleared, so that no client write can race with it (invariant D4).
+ * until the region is unmarked, so that no client write can race with it (invariant D4).
  *
  * Each chunk is read from a source leg, verified against its checksums, and written to the targets.
  * If the source cannot read a chunk, another leg takes over and the first leg becomes a target. If
@@ -65,7 +67,8 @@ const MIN_DATA_CHUNK_SECTORS = 128;
  *
  * - `resynced`: the region is now current on all targets.
  * - `failed`: the region still needs a resync, but an immediate retry would probably fail too.
- * - `again`: the copy was invalidated while it ran, and can be repeated at once.
+ * - `again`: a failed write or flush may have undone the copy's work, and the copy can be repeated
+ *   at once.
  */
 export type CopyOutcome = 'resynced' | 'failed' | 'again';
 
@@ -101,8 +104,8 @@ export class RegionCopy
   region = 0;
   isBusy = false;
   /**
-   * The version of the mirror's state that must be in the superblock before the copy continues. The
-   * superblock update queue sets this field.
+   * Belongs to the superblock update queue. While the copy waits for a superblock write, the queue
+   * notes here which change that write must include.
    */
   requiredVersion = 0;
   /**
@@ -147,7 +150,8 @@ export class RegionCopy
    */
   private isDurableOnAll = false;
   /**
-   * Former targets that failed a write but could not be ejected. The copy continues without them.
+   * Former targets that failed a write but could not be ejected, for example because no other leg
+   * has some of their data. The copy continues without them.
    */
   private unwritableLegs: readonly Leg[] = [];
   /**
@@ -318,8 +322,8 @@ export class RegionCopy
 
   /**
    * Handles a failed write of differing blocks, normally with `handleTargetError`. The exception is
-   * an ENOSPC that cannot have come from a flush, in a region without lost writes. `onRepairDone`
-   * then retries the chunk as an ordinary copy.
+   * ENOSPC in a region without lost writes, from a device on which that error cannot mean that
+   * cached data was lost. `onRepairDone` then retries the chunk as an ordinary copy.
    */
   onRepairError(leg: Leg, errno: number): void {
     if (!this.hasLostWrites && isEnospcWithoutLoss(leg.device?.limits, errno)) {
@@ -367,9 +371,9 @@ export class RegionCopy
 
   /**
    * Continues after the differing blocks have been written. Records checksums for the blocks on
-   * which the legs agreed, and writes the whole chunk to the resyncing legs. If a write of
-   * differing blocks failed, the copy fails instead, or after ENOSPC retries the chunk as an
-   * ordinary copy.
+   * which the legs agreed, and writes the whole chunk to the resyncing legs. Neither happens if
+   * `onRepairError` has recorded a failure, which ends the copy, or an ENOSPC, after which the
+   * chunk is retried as an ordinary copy.
    */
   onRepairDone(): void {
     if (this.hasFailed) {
@@ -390,8 +394,8 @@ export class RegionCopy
    * known to be zeros. Also called to retry a chunk.
    *
    * The copy finishes if no active target remains. If no source remains, the legs that returned
-   * ENOSPC are failed and the chunk is retried. If that ejects no leg, the block is skipped as
-   * unreadable, or the copy fails if the sources are unreachable.
+   * ENOSPC are ejected and the chunk is retried. If no leg could be ejected, the block is skipped
+   * as unreadable, or the copy fails if the sources are unreachable.
    */
   private readChunk(): void {
     this.targets = this.targets.filter((leg) => leg.isActive);
@@ -533,8 +537,8 @@ export class RegionCopy
   /**
    * Writes the chunk to the targets after a good read, or repeats the read if the source has become
    * less trustworthy. A good read also ejects legs that were unreachable during earlier attempts,
-   * unless they may hold a last copy. After an error, reports the error, makes the source a target
-   * and retries from another leg.
+   * unless they may hold data that no other leg has. After an error, reports the error, makes the
+   * source a target and retries from another leg.
    */
   private onChunkRead(errno: number): void {
     const source = this.source;
@@ -596,10 +600,11 @@ export class RegionCopy
   }
 
   /**
-   * Revokes the votes of the chunk's targets if some in-sync leg is neither the source nor a
-   * target. A leg with a vote counts when a scrub repairs by majority, so the source and its copies
-   * could otherwise outvote the leg that keeps its own data. The revocation must be in the
-   * superblock before the write, so that it survives a crash.
+   * Keeps copied data from forming a false majority. A scrub can repair a mismatch by a majority
+   * vote of the legs. If a corrupt leg A is copied to leg C while leg B keeps its own data, A and C
+   * would outvote B. The chunk's targets therefore lose their votes if some in-sync leg is neither
+   * the source nor a target. The superblock must record this before the write, so that it survives
+   * a crash.
    *
    * Returns true if the write may proceed, or false if the copy now waits for `onCommitted`.
    */
@@ -685,8 +690,8 @@ export class RegionCopy
       this.resync.onRegionWritten(this.writtenBytes);
     }
     if (this.isInvalidated) {
-      // Do not retry at once after a write error. Two regions that the last in-sync leg cannot
-      // store would invalidate each other's copies forever.
+      // Do not retry at once after a write error. If the last in-sync leg cannot store two regions,
+      // each failed write would invalidate the other region's copy, in an endless loop.
       this.finish(this.unwritableLegs.length === 0 ? 'again' : 'failed');
       return;
     }
@@ -721,7 +726,8 @@ export class RegionCopy
    */
   private handleWriteErrors(request: DmIoRequest): boolean {
     if (this.useWriteZeroes && isUnsupportedByAnyLeg(request)) {
-      // Handle real errors before the retry, because a device reports a failed sync only once.
+      // Handle all other errors before retrying as a plain write, because a device reports a failed
+      // cache flush only once.
       if (!this.handleTargetErrors(request, canRetryAsPlainWrite)) return false;
       this.useWriteZeroes = false;
       this.chunkTargets = this.chunkTargets.filter(

@@ -9,7 +9,7 @@
  * - A region is the range that one bitmap entry covers. A chunk is the part that is copied at once.
  * - A region is out of sync on a leg that has missed a write there or has failed to read it.
  * - A region is inconsistent if the in-sync legs may differ, after a crash or a failed write. A
- *   read of such a region waits for its resync (invariant I6).
+ *   read or scrub of such a region waits for its resync (invariant I6), and is called a waiter.
  * - A leg has lost writes in a region if a flush failed on all in-sync legs. The leg may return the
  *   data from its cache although the data is not durable.
  * - A run lasts from the discovery of work until every region has been copied or has failed. It is
@@ -72,8 +72,8 @@ export class Resync {
   /** The ranges that no leg could read in this run. */
   readonly unreadable = new UnreadableRangeReport();
   /**
-   * The regions that are skipped until the next retry, because no leg could read them or a leg that
-   * cannot be failed could not store them.
+   * The regions that are skipped until the next retry, because their copy failed. For example, no
+   * leg could read them, or a write failed on a leg that the mirror cannot do without.
    */
   private readonly failedRegions: RegionBitset;
   /**
@@ -91,13 +91,15 @@ export class Resync {
   private inFlight = 0;
   private running = false;
   /**
-   * True if `resync-started` has not been emitted for this run. After a run that copied nothing,
-   * the event is delayed until something changes, so that futile retries do not flood the event
-   * log.
+   * True if `resync-started` has not been emitted for this run. After a run in which every region
+   * failed, the event is delayed until a region is copied or the unreadable ranges change, so that
+   * futile retries do not flood the event log.
    */
   private isStartUnreported = false;
   private madeNoProgress = false;
-  /** The fingerprint of the unreadable ranges in the last `resync-finished` event. */
+  /**
+   * The unreadable ranges of the last `resync-finished` event, as a string for detecting changes.
+   */
   private reportedUnreadable = '';
   private isPromoting = false;
   /** True if the last promotion failed, so that the next attempt waits for the retry timer. */
@@ -133,8 +135,9 @@ export class Resync {
   }
 
   /**
-   * True until the initial flush is done. Until then, regions must stay inconsistent even with a
-   * single in-sync leg, because that leg's data may not be durable.
+   * True until the flush that precedes the first copy (`ensureInitialFlush`) is done. Until then,
+   * regions must stay inconsistent even with a single in-sync leg, because that leg's data may not
+   * be durable.
    */
   get needsInitialFlush(): boolean {
     return !this.isInitialFlushDone;
@@ -178,7 +181,10 @@ export class Resync {
     this.isPausedManually = true;
   }
 
-  /** Takes over the operator's rate limits and pause from the resync of the mirror that this one replaces. */
+  /**
+   * Copies the administrator's rate limits and manual pause from `previous`. Used when a new mirror
+   * object replaces the one to which `previous` belongs.
+   */
   inheritSettings(previous: Resync): void {
     this.throttle.setLimits(previous.throttle.limits);
     this.isPausedManually = previous.isPausedManually;
@@ -229,7 +235,7 @@ export class Resync {
 
   /**
    * Records that a write to the regions `first` to `last` (inclusive) has failed. They must be
-   * rewritten instead of compared, and copies in progress there must not clear their bits.
+   * rewritten instead of compared, and copies in progress there must not mark them as resynced.
    */
   invalidateCopies(first: number, last: number): void {
     this.needsRewrite.setRange(first, last);
@@ -239,8 +245,8 @@ export class Resync {
   }
 
   /**
-   * Prevents all copies in progress from clearing their bits, because a failed flush may have lost
-   * what they wrote.
+   * Prevents all copies in progress from marking their regions as resynced, because a failed flush
+   * may have lost what they wrote.
    */
   invalidateAllCopies(): void {
     for (const copy of this.copies) copy.isInvalidated = true;
@@ -248,8 +254,8 @@ export class Resync {
 
   /**
    * Starts no new work until `resume`, and calls `done` once the work in progress has finished. A
-   * mirror that stops never calls `resume`. No client read may be in progress, because the read
-   * might wait for a copy forever.
+   * mirror that stops never calls `resume`. The caller must first let all client reads finish,
+   * because a read that needs a copy would wait for as long as the pause lasts.
    */
   pause(done: () => void): void {
     this.paused = true;
@@ -361,8 +367,8 @@ export class Resync {
 
   /**
    * Continues after the initial flush. The result is ignored, because the flush path has already
-   * failed the affected legs or recorded their lost writes. If only one leg is in sync, no region
-   * is inconsistent any more, and the waiters are released.
+   * marked the affected legs as failed or recorded their lost writes. If only one leg is in sync,
+   * no region is inconsistent any more, and the waiters are released.
    */
   private onInitialFlushDone(): void {
     this.isInitialFlushDone = true;
@@ -439,8 +445,8 @@ export class Resync {
     )
       return null;
     if (this.flusher.mustWait) return null;
-    // Let the copies drain so that a finished leg is promoted first, because the other legs may
-    // take hours.
+    // A promotion starts only when no copy is in progress. Start no more copies if a leg is ready,
+    // so that it need not wait hours for the other legs to finish.
     if (this.canPromote()) return null;
     const region = this.findNextToCopy();
     if (region < 0) return null;
@@ -581,8 +587,8 @@ export class Resync {
    *
    * Ending the run frees the buffers, emits `resync-finished`, and schedules a retry of any failed
    * regions. The error status of reachable in-sync legs is cleared, unless every region of the run
-   * failed. If all lost writes have been rewritten, the superblock's lost-writes flag is cleared
-   * too.
+   * failed. If all lost writes have been rewritten, the flag that records them in the superblock is
+   * cleared too.
    */
   private finishIfDone(): void {
     if (this.inFlight > 0 || this.throttleTimer !== null) return;
@@ -641,9 +647,9 @@ export class Resync {
   }
 
   /**
-   * Postpones the resync of a leg that failed a flush but was kept because it holds the last copy
-   * of some data (invariant I10). An immediate resync would probably fail again, in an endless
-   * loop.
+   * Postpones the resync of a leg that failed a flush but was not marked as failed, because no
+   * other leg has some of its data (invariant I10). An immediate resync would probably fail again,
+   * in an endless loop.
    */
   private deferLegResync({ outOfSync }: Leg): void {
     this.failedRegions.addAll(outOfSync);

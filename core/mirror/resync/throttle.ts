@@ -75,8 +75,8 @@ export class ResyncThrottle {
   private readonly window: StatsWindow | null;
   private rateLimits: RateLimits;
   /**
-   * The current rate in bytes per second, before `rateLimits` is applied. 0 therefore selects the
-   * minimum.
+   * The current rate in bytes per second, before it is clamped to `rateLimits`. A value of 0
+   * therefore selects the minimum rate.
    */
   private rate = Infinity;
   /** The rate to restore when the probe ends. */
@@ -133,10 +133,10 @@ export class ResyncThrottle {
   }
 
   /**
-   * Returns 0 if the work may start now, and deducts `bytes` from the credit. Work may start
-   * whenever the credit is not negative, even if the credit is less than `bytes`. Otherwise deducts
-   * nothing and returns the number of milliseconds after which to call again. The call also adjusts
-   * the rate if the current window has ended.
+   * Returns 0 if the work may start now, and deducts `bytes` from the credit in the token bucket.
+   * Work may start whenever the credit is not negative, even if the credit is less than `bytes`.
+   * Otherwise deducts nothing and returns the number of milliseconds after which to call again. The
+   * call also adjusts the rate if the current window has ended.
    */
   reserve(bytes: number): number {
     const nowMs = this.clock.nowMs();

@@ -81,8 +81,8 @@ export class ZeroMap {
   /**
    * Returns how many consecutive sectors from `sector` on are a hole on one leg, in whole logical
    * blocks and at most `sectors`. If the result is 0, the leg may hold data there, and `extent`
-   * gives the length of that extent. The result is also 0 while the leg has an unhandled flush
-   * error, because the leg may then have lost data.
+   * gives the length of that extent. The result is also 0 from a failed flush of the leg until the
+   * mirror has handled that error, because a hole may then be data that the leg has lost.
    */
   countZeroes(leg: Leg, sector: number, sectors: number): number {
     const { extent } = this;

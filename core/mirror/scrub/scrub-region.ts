@@ -6,21 +6,21 @@
  * position in the current comparison. A region is the range that one bitmap entry covers, and a
  * chunk is the part that is read at once. A region is inconsistent if the in-sync legs may
  * legitimately differ, as after a crash. A region is out of sync on a leg whose copy is known to
- * need a resync.
+ * need a resync. Otherwise that copy is current.
  *
  * 1. Take a shared range lock, which excludes writes. If the region is inconsistent, have it
  *    resynced first. Any remaining difference means that some leg is corrupt.
  * 2. Skip ranges that are holes on all legs, and read each other chunk from all in-sync legs.
  * 3. If the legs are equal, fill in missing checksums and continue with the next chunk.
  * 4. If a read failed, or the legs differ and a repair was requested, exchange the lock for an
- *    exclusive one. Mark the region as dirty and read the chunk again, because a client may have
- *    written in between.
+ *    exclusive one. Mark the region as dirty in the write-intent bitmap. Read the chunk again,
+ *    because a client may have written while the lock was released.
  * 5. Choose the source for each mismatch from the checksums, by majority, or as the administrator
  *    specified. Write its data to the other legs, and report the mismatch.
  *
- * An unreadable block is always rewritten if the readable legs agree, even when no repair was
- * requested. If they disagree and no source can be chosen, the block is left alone, because copying
- * one version would give that version a false majority.
+ * A block that one leg cannot read is rewritten there if the readable legs agree, even when no
+ * repair was requested. If they disagree and no source can be chosen, the block is left alone,
+ * because copying one version would give that version a false majority.
  */
 
 import { assert } from '../../base/assert.ts';
@@ -93,8 +93,8 @@ export class RegionScrubber
   region = 0;
   isBusy = false;
   /**
-   * The version of the mirror's state that must be in the superblock before a repair. The
-   * superblock update queue sets this field.
+   * Belongs to the superblock update queue. While a repair waits for a superblock write, the queue
+   * notes here which change that write must include.
    */
   requiredVersion = 0;
   private readonly mirror: Mirror;
@@ -224,9 +224,10 @@ export class RegionScrubber
    * dirty. Otherwise requests the missing mark, whose callback calls this method again. As for a
    * client write, the marks ensure that absent legs get the region resynced even after a crash.
    *
-   * The repair counts as a write in progress only once both marks are durable. If the write of a
-   * mark fails on all legs, the mirror resyncs every region with a write in progress from the first
-   * leg. That leg may be the corrupt one, and would then overwrite the good data.
+   * The repair counts as a write in progress only once both marks are durable. The reason is that,
+   * if writing a mark fails on all legs, the mirror takes the first leg as the source and resyncs
+   * every region that has a write in progress. That leg may be the corrupt one, and would then
+   * overwrite the good data.
    */
   private prepareRepair(): void {
     const { mirror, region } = this;
@@ -265,9 +266,9 @@ export class RegionScrubber
 
   /**
    * Reads the chunk at `sector` from all comparable legs, after skipping their common holes, and
-   * charges the read to the throttle. Finishes the region as `checked` at its end. Finishes the
-   * region as `interrupted` if the mirror is stopping or fewer than two legs are comparable. In the
-   * latter case, the rest of the region is counted as out of sync.
+   * counts the read toward the rate limit. Finishes the region as `checked` if no data is left.
+   * Finishes the region as `interrupted` if the mirror is stopping or fewer than two legs are
+   * comparable. In the latter case, the findings count the rest of the region as out of sync.
    */
   private readChunk(): void {
     const { mirror } = this;
@@ -312,9 +313,9 @@ export class RegionScrubber
   /**
    * Evaluates the comparison of a chunk, as in steps 3 to 5 of the file header.
    *
-   * The chunk is read again if the region became inconsistent or a leg became less trustworthy
-   * during the reads. After a read error, the chunk is halved until the error is confined to one
-   * block. If all legs are unreachable, the region ends as `unreadable`.
+   * The chunk is read again if the region became inconsistent during the reads, or if a leg failed
+   * or went out of sync during that time. After a read error, the chunk is halved until the error
+   * is confined to one block. If all legs are unreachable, the region ends as `unreadable`.
    */
   onLegsRead(): void {
     if (this.mirror.inconsistent.test(this.region)) {
@@ -386,7 +387,7 @@ export class RegionScrubber
 
   /**
    * Restarts the chunk and returns true if, while the checksums were loading, the region became
-   * inconsistent or a compared leg became less trustworthy.
+   * inconsistent or a compared leg failed or went out of sync.
    */
   private restartIfOutdated(): boolean {
     const isInconsistent = this.mirror.inconsistent.test(this.region);
@@ -406,7 +407,7 @@ export class RegionScrubber
    * Adds the failed reads of the chunk to the findings and to the legs' error counts. A leg that is
    * truncated (ENXIO) or disconnected (ENOTCONN) goes to the mirror's error handler, which may mark
    * the leg as failed. If some read succeeded, unreachable legs are marked as failed too, unless
-   * they may hold a last copy.
+   * they may hold data that no other leg has.
    */
   private handleReadErrors(): void {
     const { legs, errors, sector, sectors } = this.comparison;
@@ -429,10 +430,10 @@ export class RegionScrubber
    * Fills `repairsBySource` for the current chunk, and marks the mismatches that have a source as
    * repaired.
    *
-   * Where the readable legs agree, their data goes to the unreadable legs. A mismatch with a known
-   * source goes to all legs that differ from the source or are unreadable. If the checksums confirm
-   * the source, the blocks are added to the `healedBlocks` count of the differing legs. Otherwise
-   * the checksums of the range are invalidated.
+   * Where the readable legs agree, their data goes to the unreadable legs. For a mismatch with a
+   * known source, the source's data goes to all legs that differ or are unreadable. If the
+   * checksums confirm the source, the blocks are added to each differing leg's count of repaired
+   * blocks (`healedBlocks`). Otherwise the checksums of the range are invalidated.
    *
    * Nothing is planned if the region could not be marked as dirty, or if no leg was readable. The
    * latter makes the findings partial.
@@ -476,8 +477,8 @@ export class RegionScrubber
   /**
    * Returns the slot of the leg from which to repair a mismatch, or null to leave the mismatch
    * alone. In the mode `majority`, a leg that the checksums identify (`mismatch.right`) takes
-   * precedence over the votes. A leg that the administrator specified must have been readable. If
-   * the checksums show that leg to be wrong, the leg is used only with `overridesChecksums`.
+   * precedence over the majority. A leg that the administrator specified must have been readable.
+   * If the checksums show that leg to be wrong, the leg is used only with `overridesChecksums`.
    */
   private chooseRepairSource(mismatch: Mismatch): number | null {
     const { repair } = this;
@@ -552,7 +553,7 @@ export class RegionScrubber
   }
 
   /**
-   * Marks the region as out of sync on all resyncing and inactive legs, because they may hold the
+   * Marks the region as out of sync on all legs that are not in sync, because they may hold the
    * data that the repair replaces.
    */
   private markOtherLegsOutOfSync(): void {

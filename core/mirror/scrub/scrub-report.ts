@@ -86,8 +86,8 @@ export class ScrubFindings {
   }
 
   /**
-   * Counts a mismatch, and merges it with the last listed one if the two are adjacent and otherwise
-   * alike.
+   * Counts a mismatch, and merges it with the last listed one if the two are adjacent and have the
+   * same `groups`, correct leg and repair result.
    */
   addMismatch(mismatch: Mismatch): void {
     this.mismatchedSectors += mismatch.sectors;
@@ -231,8 +231,8 @@ export interface ScrubStatus {
 
 /**
  * Returns the slot of a leg in the majority, or null if there is no majority. A majority is a group
- * with more than half of the `voters` that could be read, and with at least two of them, because a
- * single leg or its copies prove nothing.
+ * of legs with identical data that includes more than half of the readable `voters`. The group must
+ * also include at least two voters, because a single leg and its copies prove nothing.
  */
 export function findMajorityLeg({ groups }: Mismatch, voters: readonly number[]): number | null {
   const votes = groups.map((legs) => legs.filter((leg) => voters.includes(leg)));

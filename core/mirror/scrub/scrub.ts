@@ -7,9 +7,10 @@
  * a leg that the checksums, a majority of votes or the administrator has identified. Other
  * mismatches are only reported.
  *
- * A copy is not independent evidence. If leg A is corrupt and a new leg C is resynced from A, then
- * A and C must not outvote the good leg B. A leg therefore loses its vote when it receives such a
- * copy, and regains the vote when a scrub finds all legs equal from the first region to the last.
+ * In a repair by majority, each leg normally has one vote. However, data that a resync has copied
+ * is not independent evidence. If leg A is corrupt and a new leg C is resynced from A, then A and C
+ * must not outvote the good leg B. A leg therefore loses its vote when it receives such a copy, and
+ * regains the vote when a scrub finds all legs equal from the first region to the last.
  *
  * Every superblock update includes a checkpoint with the scrub's position and counts, and a running
  * scrub requests an update every minute. A stopped scrub can continue from that position, even
@@ -53,8 +54,8 @@ export type ScrubRefusal = 'running' | 'no-second-leg' | 'no-majority' | 'leg-no
 export class Scrub {
   repair: RepairSource = 'none';
   /**
-   * True if the source leg also replaces copies that match their checksums. This setting is not
-   * saved in the checkpoint.
+   * True if a repair from a leg that the administrator specified also overwrites data that matches
+   * its checksums. This setting is not saved in the checkpoint.
    */
   overridesChecksums = false;
   findings = new ScrubFindings();
@@ -381,8 +382,8 @@ export class Scrub {
         return;
       }
       const region = this.cursor;
-      // Reserve nothing here. Each read is charged when it is submitted, so that holes cost
-      // nothing.
+      // Only ask the throttle whether to wait. Each read counts toward the rate limit when it is
+      // submitted, so that holes, which are not read, cost nothing.
       const waitMs = this.throttle.reserve(0);
       if (waitMs > 0) {
         this.throttleTimer = this.mirror.clock.after(waitMs, () => {
@@ -426,8 +427,9 @@ export class Scrub {
 
   /**
    * Ends a scrub that has reached the last region. Records the end time, and discards the mismatch
-   * count of earlier scrubs. Grants the votes if everything was compared and no difference remains.
-   * Saves a checkpoint at once if this scrub or an earlier one left mismatches.
+   * count of earlier scrubs. Gives each of the `voteCandidates` a vote if everything was compared
+   * and no difference remains. Saves a checkpoint at once if this scrub or an earlier one left
+   * mismatches.
    */
   private onPassComplete(): void {
     const { findings, differingSectors } = this;
