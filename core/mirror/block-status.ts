@@ -34,7 +34,7 @@ const REGION_STATUS = {
 
 /**
  * Limits the regions that one query examines, so that a query takes bounded time on a device of any
- * size. One BLOCK_STATUS request makes up to 64 queries per context.
+ * size. The NBD server answers one BLOCK_STATUS request with up to 64 queries per metadata context.
  */
 const MAX_REGIONS_PER_QUERY = 64;
 
@@ -121,7 +121,7 @@ export function queryMirrorAllocation(
   leg.device?.getAllocation?.(leg.startSector + sector, end - sector, extent);
 }
 
-/** Returns true if the region neither is inconsistent nor has a write in flight. */
+/** Returns true if the region is consistent and has no write in flight. */
 function isStable(mirror: MirrorDevice, region: number): boolean {
   return !mirror.inconsistent.test(region) && !mirror.pendingWrites.hasWrites(region);
 }

@@ -6,8 +6,8 @@
  * The mirror's persistent state (the leg states and a clean flag) is written through a queue of
  * superblock updates. After a stop that is recorded as clean, the next start need not compare the
  * in-sync legs. `dirtyLog` is the write-intent bitmap, and its cleaner is the background task that
- * clears bits. `peerLossGate` makes requests wait for a lost leg that another host could start
- * from.
+ * clears bits. If the mirror loses a leg from which another host could assemble the mirror,
+ * `peerLossGate` can make requests wait until that leg returns.
  */
 
 import { assert } from '../base/assert.ts';
@@ -104,8 +104,8 @@ export class MirrorLifecycle {
 
   /**
    * Writes a superblock update, which marks the mirror as clean if its in-sync legs are identical
-   * and no failed flush still needs repair. The mirror must be quiesced and flushed. `done`
-   * receives 0 or an errno, as described for `commitStop`.
+   * and all data that an earlier failed flush may have dropped has been rewritten. The mirror must
+   * be quiesced and flushed. `done` receives 0 or an errno, as described for `commitStop`.
    */
   commitClean(done: (errno: number) => void): void {
     this.commitStop(0, done);
@@ -113,8 +113,8 @@ export class MirrorLifecycle {
 
   /** Undoes `quiesce`. Does nothing once `stop` has been called. */
   resume(): void {
-    // Shutdown waits only a limited time for a reconfiguration, so this call can arrive after the
-    // legs were closed.
+    // The daemon may shut down without waiting for a slow suspend or reload to finish, so this call
+    // can arrive after the legs were closed.
     if (this.stopping) return;
     this.mirror.peerLossGate.setDeviceSuspended(false);
     this.mirror.dirtyLog.resume();
@@ -150,9 +150,10 @@ export class MirrorLifecycle {
 
   /**
    * Writes a superblock update and waits for all metadata writes. The update marks the mirror as
-   * clean only if the preceding flush succeeded (`flushErrno` is 0), no earlier flush failure still
-   * needs repair, and the in-sync legs cannot differ anywhere. `done` receives the errno of the
-   * update, or else that of the preceding or the unrepaired flush, or else 0.
+   * clean only if the preceding flush succeeded (`flushErrno` is 0), all data that an earlier
+   * failed flush may have dropped has been rewritten, and the in-sync legs cannot differ anywhere.
+   * `done` receives the first of these that applies: the errno of the update, `flushErrno`, the
+   * errno of that earlier flush, or 0.
    */
   private commitStop(flushErrno: number, done: (errno: number) => void): void {
     const { updateQueue, writebackErrors, inconsistent } = this.mirror;

@@ -16,7 +16,7 @@
  *   acknowledged while a change of the leg states is uncommitted. A barrier update also delays the
  *   completion of reads.
  * - The dirty log is the write-intent bitmap. Its cleaner is the background task that clears the
- *   bits of idle regions.
+ *   bits of regions that have not been written recently.
  */
 
 import { assert } from '../base/assert.ts';
@@ -71,9 +71,9 @@ import type { LegReason, StateFileUnwritable, TakenOver } from '../base/reasons.
 import type { MirrorEventData } from '../base/events.ts';
 
 /**
- * The maximum number of bios in flight on the legs, and separately of reads and of writes in
- * progress. Further requests wait in a queue. The limit also bounds the cost of the range lock,
- * which compares an overlapping request with all others.
+ * The limit for each of three counts: bios in flight on the legs, client reads in progress, and
+ * client writes in progress. Further requests wait in a queue. The limit also bounds the cost of
+ * the range lock, which compares an overlapping request with all others.
  */
 const MAX_IN_FLIGHT = 4096;
 /** How long the status reports `no-space` after a write failed with ENOSPC. */
@@ -158,7 +158,7 @@ export class MirrorDevice implements Mirror {
   private broken = false;
   private lastNoSpaceMs = -Infinity;
   /**
-   * The typed reason why another host is known to have taken over the legs, or null if none has.
+   * The evidence that another host has taken over the legs, or null if none has.
    */
   takeoverMessage: TakenOver | null = null;
 
@@ -200,8 +200,8 @@ export class MirrorDevice implements Mirror {
       options.superblockStore,
       () => {
         const update = this.buildUpdate();
-        // Even a failed update may reach the disk, so writes can no longer rely on the stored dirty
-        // flag.
+        // An update with the clean flag may reach the disk even if it fails, so the next write must
+        // mark the mirror as dirty again.
         if (update.clean) this.isDirtyOnDisk = false;
         return update;
       },
@@ -273,8 +273,8 @@ export class MirrorDevice implements Mirror {
   }
 
   /**
-   * The queue limits. They follow the current legs, except for the logical block size, which
-   * clients already know.
+   * The queue limits. They change when the legs change, except for the logical block size, which
+   * stays fixed because clients have already received it.
    */
   get limits(): QueueLimits {
     return this.currentLimits;
@@ -453,7 +453,8 @@ export class MirrorDevice implements Mirror {
 
   /**
    * Records that the regions `first` to `last` have completed writes that are not yet durable.
-   * Without a persistent bitmap, this also restarts the countdown to the flush of an idle mirror.
+   * A mirror without a persistent write-intent bitmap flushes its legs once writes have stopped for
+   * a while, and this call restarts that delay.
    */
   markUnflushed(first: number, last: number): void {
     this.unflushed.setRange(first, last);
@@ -477,9 +478,9 @@ export class MirrorDevice implements Mirror {
   }
 
   /**
-   * Returns true if a client flush must include this active leg. A resyncing leg is skipped unless
-   * it is about to be promoted, or an in-sync leg has out-of-sync regions, of which the resyncing
-   * leg may hold the only good copy.
+   * Returns true if a client flush must include this active leg. A resyncing leg is included in
+   * only two cases: the leg is about to be promoted, or an in-sync leg has out-of-sync regions. In
+   * the second case, the resyncing leg may hold the only good copy of those regions.
    */
   mustFlush(leg: Leg): boolean {
     if (leg.state === 'in-sync' || this.isPromoting) return true;
@@ -523,8 +524,8 @@ export class MirrorDevice implements Mirror {
    * Prepares for clearing bits in the write-intent bitmap, with two superblock updates: the first
    * stores a new generation on every active leg, and the second records that generation as the
    * cleared generation. A leg with an older generation may have missed writes whose bits are gone,
-   * and therefore needs a full resync (invariant D1). With a single update, a leg that merely
-   * missed that update in a crash would need one too.
+   * and therefore needs a full resync (invariant D1). If one update did both, a leg that merely
+   * missed that update in a crash would also need a full resync.
    *
    * `done` receives 0 or an errno. If the legs have no superblocks, nothing is written.
    */
@@ -560,8 +561,8 @@ export class MirrorDevice implements Mirror {
 
   /**
    * Prepares for shutdown by ending all unbounded waits. Requests that wait for a lost leg on
-   * another host (`--on-peer-loss`) fail, and each remote leg applies its own timeout again, even
-   * if it is the last in-sync leg.
+   * another host (`--on-peer-loss`) fail, and requests to a remote leg can time out even if that
+   * leg is the last in-sync leg.
    */
   stopWaitingForLegs(): void {
     this.peerLossGate.shutdown();
@@ -685,8 +686,8 @@ export class MirrorDevice implements Mirror {
   /**
    * Marks an active leg as failed and requests a superblock update. All unflushed regions become
    * out of sync on the leg, or the whole leg if its device was truncated. Returns false and changes
-   * nothing if the leg is the last in-sync leg. Whether the leg has the only copy of single regions
-   * is for the caller to check. The `leg-failed` event is emitted only if `isFailure` is true.
+   * nothing if the leg is the last in-sync leg. The method does not check whether the leg has the
+   * only good copy of some region. The `leg-failed` event is emitted only if `isFailure` is true.
    */
   ejectLeg(leg: Leg, reason: LegReason, isFailure = true): boolean {
     assert(leg.isActive, 'cannot fail a leg that is not active');
@@ -725,8 +726,9 @@ export class MirrorDevice implements Mirror {
   /**
    * Moves an active leg to `state` (failed or resyncing) and requests a superblock update, which is
    * a barrier update if the leg was in sync. The leg's checksums become invalid, and the leg no
-   * longer counts in a scrub's majority vote. Inconsistent regions and lost writes are repaired
-   * only on in-sync legs, so they become out-of-sync regions of this leg.
+   * longer counts when a scrub repairs a mismatch from the majority of the legs. Inconsistent
+   * regions and lost writes are repaired only on in-sync legs, so they become out-of-sync regions
+   * of this leg.
    */
   private downgradeLeg(leg: Leg, state: LegState): void {
     const wasInSync = leg.state === 'in-sync';
@@ -765,8 +767,8 @@ export class MirrorDevice implements Mirror {
 
   /**
    * Clears all inconsistent regions if only one in-sync leg remains, because a single leg cannot
-   * differ from itself. After an unclean stop the regions stay until the initial flush has made the
-   * leg's cached data durable.
+   * differ from itself. After an unclean stop the regions stay until a flush has made the leg's
+   * cached data durable.
    */
   clearInconsistentIfSingleLeg(): void {
     if (!this.resync.needsInitialFlush && !this.hasMultipleInSyncLegs())

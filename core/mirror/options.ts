@@ -49,7 +49,10 @@ export interface MirrorLegOptions {
    * of `state`.
    */
   readonly wasActive?: boolean;
-  /** Whether an in-sync leg counts in a scrub's majority vote (`Leg.hasVote`). Defaults to true. */
+  /**
+   * Whether this leg, if in sync, counts when a scrub repairs a mismatch from the majority of the
+   * legs (`Leg.hasVote`). Defaults to true.
+   */
   readonly hasVote?: boolean;
   /** The slot of the leg that will be removed once this leg is in sync. */
   readonly replaces?: number | null;
@@ -116,11 +119,11 @@ export interface MirrorOptions {
   readonly avoidsSlowLegs?: boolean;
   /** The rule for ejecting slow legs. By default, a leg is never ejected for being slow. */
   readonly slowLeg?: SlowLegRule | undefined;
-  /** Defaults to `continue`. */
+  /** What to do when a leg that another host can use is lost. Defaults to `continue`. */
   readonly onPeerLoss?: OnPeerLoss | undefined;
   /**
-   * Returns true if another host could assemble the mirror from the named leg. By default, no leg
-   * is shared.
+   * Returns true if another host could assemble the mirror from the named leg. By default, that is
+   * assumed for no leg.
    */
   readonly isShared?: (legName: string) => boolean;
   /**
@@ -162,8 +165,8 @@ export interface MirrorOptions {
 /**
  * What the mirror does when it loses a leg from which another host could assemble the mirror.
  * `continue` keeps serving I/O. `wait-for-fence` suspends client I/O until the leg returns or `dmio
- * confirm-fenced` states that the other host can no longer write. `wait` does the same, but that
- * command then requires `--force` (legs/fencing.ts).
+ * confirm-fenced` states that the other host can no longer write. `wait` does the same, except that
+ * `dmio confirm-fenced` is accepted only with its `--force` option (legs/fencing.ts).
  */
 export type OnPeerLoss = 'continue' | 'wait-for-fence' | 'wait';
 

@@ -15,7 +15,7 @@
  *   in-sync leg.
  * - A superblock update persists the leg states together with a generation number.
  * - The dirty log is the write-intent bitmap. Its cleaner is the background task that flushes the
- *   legs and clears the bits of idle regions.
+ *   legs and clears the bits of regions that have not been written recently.
  */
 
 import type { AllocateBytes, Clock, Log } from '../base/ports.ts';
@@ -55,8 +55,9 @@ interface MirrorFields {
   readonly blockSectors: number;
   readonly limits: QueueLimits;
   /**
-   * The legs, in table order. Only legs/membership.ts adds and removes entries, and never in the
-   * middle of a step of a request.
+   * The legs, in the order of the device-mapper table. Only legs/membership.ts adds and removes
+   * entries. The list can change while a request waits, but not while the request's code is
+   * running.
    */
   readonly legs: Leg[];
   /**
@@ -91,8 +92,8 @@ interface MirrorFields {
   /** Regions that the flush in flight covers. They stay set if that flush fails. */
   readonly flushingRegions: RegionBitset;
   /**
-   * Tracks which clients still have to be notified of lost writes. A reloaded mirror inherits this
-   * object.
+   * Tracks which clients still have to be notified of lost writes. After a table reload, the new
+   * mirror object inherits this tracker.
    */
   readonly writebackErrors: WritebackErrors;
   /** Failures of flushes and FUA writes that the mirror has not handled yet. */
@@ -157,7 +158,10 @@ interface MirrorOps {
   };
   /** Detects slow legs (legs/slow-legs.ts). `onSubmit` starts its timer when a bio is submitted. */
   readonly slowLegs: { onSubmit(isRead: boolean): void; stop(): void };
-  /** `revokeVote` excludes a leg from the majority vote with which a scrub repairs differences. */
+  /**
+   * A scrub can repair a mismatch from the majority of the legs. After `revokeVote`, the leg no
+   * longer counts toward that majority.
+   */
   readonly scrub: { revokeVote(leg: Leg): void };
   /** The pool to which a finished read request returns itself. `writes` is the same for writes. */
   readonly reads: { release(read: PooledRequest): void };
@@ -315,7 +319,7 @@ interface DirtyLogOps {
    * needs no source.
    */
   readsZeros(region: number): boolean;
-  /** Schedules the cleaner for work that did not originate from a write. */
+  /** Schedules a run of the cleaner. Client writes do this automatically. */
   scheduleCleaner(): void;
   /**
    * Durably stores the out-of-sync bitmaps of the legs with these slot numbers. This must precede a
@@ -358,9 +362,10 @@ export interface Arbiter {
    */
   findCorrectLeg(block: number): number;
   /**
-   * Derives missing or conflicting checksums from legs that compared equal, and returns true if any
-   * checksum is new. A missing checksum is derived only if `areIndependent` is true, which means
-   * that the legs are not resync copies of each other.
+   * Updates the checksums after the legs compared equal, and returns true if any checksum changed.
+   * If the legs store conflicting checksums for a block, the one that matches the data is kept. A
+   * missing checksum is computed only if `areIndependent` is true, which means that the legs are
+   * not resync copies of each other.
    */
   learn(areIndependent: boolean): boolean;
 }
@@ -406,16 +411,16 @@ interface ChecksumOps {
    */
   invalidateRegion(region: number): void;
   /**
-   * Computes checksums for the blocks on which independent legs agree. All reads must have
-   * succeeded.
+   * Computes checksums for the blocks on which the legs agree, unless the legs are resync copies of
+   * each other. All reads must have succeeded.
    */
   learnFromComparison(legs: ComparedLegs): void;
   /** Returns false for a leg that was created without space for checksums. */
   hasChecksumArea(leg: Leg): boolean;
   createArbiter(): Arbiter;
   /**
-   * Fills in unknown checksums from legs that compared equal. The arbiter must have been started on
-   * `legs`.
+   * Fills in unknown checksums from legs that compared equal. The caller must first have loaded the
+   * checksums with `arbiter.start(legs)`.
    */
   learn(arbiter: Arbiter, legs: ComparedLegs): void;
   /**
@@ -424,8 +429,8 @@ interface ChecksumOps {
    */
   hasUnsaved(region: number): boolean;
   /**
-   * Writes the checksums of idle regions to the legs. The caller then flushes the legs and calls
-   * `onFlushed`.
+   * Writes to the legs the unsaved checksums of the regions for which `isIdle` returns true. The
+   * caller then flushes the legs and calls `onFlushed`.
    */
   save(isIdle: (region: number) => boolean, done: () => void): void;
   /** Records that the checksums written by `save` are now durable. */
@@ -464,7 +469,8 @@ interface LegErrorOps {
   /** Restarts the resync if this successful read covered a block that no leg could read before. */
   retryBadBlocks(sector: number, sectors: number): void;
   /**
-   * Records that the leg has shrunk or was replaced, so that it needs a full resync once inactive.
+   * Records that the leg's device has shrunk or was replaced. Such a leg needs a full resync after
+   * it has been ejected.
    */
   markTruncated(leg: Leg): void;
 }

@@ -137,7 +137,7 @@ function slowReason(mirror: MirrorDevice, leg: Leg): LegReason | null {
 
 /**
  * Returns the leg's error counters. The timeout counter is included only if it is nonzero, because
- * scripts expect the other four.
+ * scripts expect exactly the counters `read`, `write`, `flush` and `resync`.
  */
 function getReportedErrors(leg: Leg): ErrorCounts {
   const { timeout } = leg.errors;
@@ -171,8 +171,9 @@ const HEALTH_LETTERS: Readonly<Record<LegErrorKind, string>> = {
 /**
  * Returns the status arguments in the format of dm-raid1, for example `2 /a /b 1023/1024 1 AD 1
  * core`. These are the leg count, the leg names, the in-sync and total region counts, the constant
- * 1, one health letter per leg, and the type of write-intent bitmap (`core` if it is only in
- * memory). `escapeWord` escapes a leg name so that it forms a single word.
+ * 1, one health letter per leg, and the dirty log's arguments, preceded by their count (`1 core` if
+ * the write-intent bitmap is only in memory). `escapeWord` escapes a leg name so that it forms a
+ * single word.
  */
 export function formatKernelStatus(
   mirror: MirrorDevice,

@@ -28,8 +28,8 @@ export interface LegLineage {
   /** The IDs of the incarnation of `lastUpdate`, the current incarnation and its ancestors. */
   readonly incarnations: readonly string[];
   /**
-   * For each ancestor incarnation, the update from which the mirror continued. A later update of
-   * that incarnation is on a separate branch.
+   * For each ancestor incarnation, the update from which the next incarnation started. A later
+   * update of the ancestor is on a separate branch.
    */
   readonly forkPoints: readonly UpdateId[];
   /** The newest update that the leg is known to have stored. */
@@ -94,8 +94,9 @@ export function hasNotDiverged(superblock: Superblock, lineage: LegLineage): boo
     const entryOnLeg = findLegEntry(superblock, uuid);
     if (entryOnLeg?.state !== 'in-sync' || entryOnLeg.changedGeneration !== changedGeneration)
       return false;
-    // The in-sync leg's last update, according to the returning leg, must be in this mirror's
-    // history. Otherwise the in-sync leg was rolled back to an older image since then.
+    // The returning leg's superblock records the last update of the in-sync leg. That update must
+    // be in this mirror's history. Otherwise the in-sync leg was rolled back to an older image
+    // since then.
     return forkPoints.some(
       ({ run, sequence }) => run === entryOnLeg.last.run && entryOnLeg.last.sequence <= sequence,
     );

@@ -50,7 +50,10 @@ type Assembled = Extract<NativeAssembly, { kind: 'assembled' }>;
 /** The assembly plan and the resources that the caller supplies to start a mirror. */
 export interface MirrorLoadOptions {
   readonly assembly: Assembled;
-  /** The open device and the name of each assembly input, indexed like the inputs. */
+  /**
+   * The open devices that were named as legs, and their names, in the order in which they were
+   * passed to the planning step.
+   */
   readonly devices: readonly BlockDevice[];
   readonly names: readonly string[];
   /** The ID of the new incarnation: 16 random hex digits. */
@@ -106,8 +109,8 @@ export function planAssemblyFromStateFile(
 
 /**
  * Plans an assembly like `planAssembly`, but tries to resolve a split brain. In that case only, the
- * function reads each leg's own bitmap and plans again, because the bitmaps may prove that one
- * branch wrote nothing (no-divergent-writes.ts).
+ * function reads each leg's own bitmap and plans again, because the bitmaps may prove that one side
+ * of the split wrote nothing (no-divergent-writes.ts).
  *
  * `devices` is indexed like `inputs`. If there is no split brain, `done` is called synchronously.
  */
@@ -297,9 +300,10 @@ function buildBaseOptions(
 /**
  * Returns the generation in a resyncing leg's own superblock, or 0 for any other leg.
  *
- * The mirror starts from at least this generation. A leg that was assembled separately then becomes
- * in-sync here at a higher generation than it ever had there. A later assembly relies on that to
- * recognize that the leg has changed sides (`isContinuouslyInSync`).
+ * The mirror starts from at least this generation. If the leg ran on the other side of a split
+ * brain, it then becomes in-sync on this side at a higher generation than it ever had on the other.
+ * A later assembly relies on that to recognize that the leg has changed sides
+ * (`isContinuouslyInSync`).
  */
 function getResyncingGeneration({ onDisk, state }: NativeLegPlan): number {
   return state === 'resyncing' ? (onDisk?.superblock.generation ?? 0) : 0;
@@ -318,8 +322,8 @@ function hasValidChecksums({ state, onDisk }: NativeLegPlan): boolean {
 }
 
 /**
- * Returns what the superblock store needs to know about a leg. For a missing leg, copy B counts as
- * the newest, so that the first write goes to copy A.
+ * Returns what the superblock store needs to know about a leg. Each leg has two superblock copies,
+ * A and B. For a missing leg, copy B counts as the newest, so that the first write goes to copy A.
  */
 function toInitialLegInfo({ entry, lastUpdate, onDisk }: NativeLegPlan): InitialLegInfo {
   return { entry, lastUpdate, copy: onDisk?.copy ?? 'b', onDisk };

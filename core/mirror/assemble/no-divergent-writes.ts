@@ -10,8 +10,9 @@
  *
  * Terms: a leg is active if it receives writes (in-sync or resyncing), and otherwise inactive. An
  * update is one version of the superblock. A superblock knows an update if the update is among its
- * ancestors or is recorded in its leg table (`knowsUpdate`). `candidate` is the superblock that is
- * being considered as authoritative, and `other` is a competing superblock.
+ * ancestors or is recorded in its leg table (`knowsUpdate`). `candidate` is the superblock from
+ * which the mirror might be started, and the candidate's leg is the leg that holds it. `other` is a
+ * competing superblock.
  */
 
 import { isActiveState } from '../legs/leg.ts';
@@ -67,8 +68,8 @@ export function listNotInSyncSlots({ legs }: Superblock): number[] {
 
 /**
  * Returns true if `other` is on a branch that wrote nothing that the candidate's leg has missed.
- * The proof can come from any input whose superblock knows `other` and whose bitmap shows no missed
- * writes.
+ * The proof can come from any device in `inputs` whose superblock knows `other` and whose bitmap
+ * shows no missed writes.
  */
 export function isUnwrittenBranch(
   other: Superblock,
@@ -108,8 +109,9 @@ function hasAllWritesOf(candidate: Superblock, other: Superblock): boolean {
  *
  * - The leg was rolled back to an older image. The candidate would then not know the last update
  *   that `entryInOther` records for the leg.
- * - The leg moved from the candidate's branch to the other branch. The leg would then have become
- *   in-sync there at a higher generation than in the candidate (`buildNativeOptions` ensures this).
+ * - The leg moved from the candidate's branch to the other branch. Each entry records the
+ *   generation (the superblock's event counter) at which the leg became in-sync. After such a move,
+ *   that number would be higher in `entryInOther` (`buildNativeOptions` ensures this).
  */
 export function isContinuouslyInSync(
   entryInOther: LegEntry | undefined,

@@ -41,12 +41,13 @@
  *
  * APPROACH
  *
- * 1. Refuse if no input has a superblock, the inputs belong to different mirrors, or two inputs
- *    have the same leg UUID.
+ * 1. The inputs are the devices that were named as legs. Refuse if no input has a superblock, the
+ *    inputs belong to different mirrors, or two inputs have the same leg UUID.
  * 2. Select a superblock that supersedes all the others. If there is none, refuse: the mirror has a
  *    split brain. X supersedes Y in four cases:
  *      a. X knows Y, directly or through the superblock of another present leg.
- *      b. Y is on a side branch that acknowledged no write of its own (`isHarmlessBranch`).
+ *      b. Y is on a side branch (X does not descend from Y, nor Y from X) that acknowledged no
+ *         write of its own (`isHarmlessBranch`).
  *      c. Y predates the history of X and shows no sign of divergence (`isSupersededByAge`).
  *      d. Y diverged, but the bitmaps prove that its branch wrote nothing (`isUnwrittenBranch`).
  * 3. Plan each leg from its entry in the selected leg table and from the relation of its own
@@ -231,7 +232,10 @@ export type NativeAssembly =
 
 /** The relation of a leg's own superblock to the authoritative superblock. */
 type Relation =
-  /** The leg's superblock is known and has the same generation: the leg saw every state change. */
+  /**
+   * The leg's superblock is known to the authoritative one (see "knows" above) and has the same
+   * generation: the leg saw every state change.
+   */
   | 'current'
   /** The leg's superblock is known, but belongs to another (normally an earlier) generation. */
   | 'outdated'
@@ -406,7 +410,8 @@ function isHarmlessBranch(
   if (isOrphanedUpdate(other, candidate) || isAbortedUpdate(other, candidate, present)) return true;
   const candidateStateInOther = findLegEntry(other, candidate.legUuid)?.state;
   // The first update of an incarnation must reach all active legs, including resyncing legs, before
-  // any write is acknowledged. The candidate's leg was a target, but continued from the parent.
+  // any write is acknowledged. `other` is such an update and lists the candidate's leg as active,
+  // but that leg continued from the update before `other`.
   if (
     isActiveState(candidateStateInOther) &&
     other.sequence === other.firstSequence &&
@@ -418,11 +423,12 @@ function isHarmlessBranch(
   // lists the candidate's leg as in-sync, that leg received every write acknowledged under `other`.
   if (otherEntryInCandidate === undefined) return candidateStateInOther === 'in-sync';
   // If each superblock lists the other's leg as in-sync, neither branch could acknowledge a write
-  // alone. If only the candidate does, `other` may have continued without the candidate's leg.
+  // alone. If `other` does not list the candidate's leg as in-sync, `other` may have continued
+  // without that leg.
   if (otherEntryInCandidate.state === 'in-sync') return candidateStateInOther === 'in-sync';
   // Otherwise, look for a leg that `other` lists as in-sync but that stayed with the candidate:
   // the candidate's own leg, or a leg that has been in-sync since before the other leg last changed
-  // state. `isContinuouslyInSync` rules out a leg that was rolled back or that changed branches afterward.
+  // state. `isContinuouslyInSync` rules out a leg that was later rolled back or changed branches.
   const stayedWithCandidate = ({ uuid, state, changedGeneration }: LegEntry): boolean =>
     uuid === candidate.legUuid ||
     (state === 'in-sync' && changedGeneration < otherEntryInCandidate.changedGeneration);
@@ -712,9 +718,9 @@ function planMissingLeg(entry: LegEntry): NativeLegPlan {
  *    An inactive leg is compared with the value from the time when it became inactive, because its
  *    out-of-sync bitmap records every region whose dirty bit was cleared after that time.
  *
- * A rolled-back leg needs a full resync even if its generation is recent, because its superblock
- * does not date its data: an image of a running leg reads the data before the superblock, which is
- * at the end of the device.
+ * A rolled-back leg needs a full resync even if its generation is recent, because its data can be
+ * older than its superblock. A tool that copies a running leg reads the data first and the
+ * superblock, which is at the end of the device, last.
  */
 function planPresentLeg(
   entry: LegEntry,
@@ -748,9 +754,10 @@ function planPresentLeg(
   const canResyncFromBitmap = isAccountedFor && superblock.generation >= minGeneration;
   const isRolledBack = relation === 'rolled-back';
   const hasKnownHistory = isCompatible && (isOnMainBranch || isRolledBack);
-  // Keep the recorded last update if the leg holds an earlier update of the same incarnation, or if
-  // a stale leg holds anything but its failure notice from another incarnation. Recording what is
-  // on such a leg would make the leg look unchanged at the next assembly.
+  // Keep the recorded last update in two cases: the leg holds an earlier update of the same
+  // incarnation, or the leg is stale and holds an update of another incarnation that is not its
+  // failure notice. Recording what is on such a leg would make the leg look unchanged at the next
+  // assembly.
   const keepsRecordedUpdate =
     superblock.run === run ? superblock.sequence < sequence : state === 'stale' && !hasNotice;
   const updateOnLeg = { run: superblock.run, sequence: superblock.sequence };

@@ -2,9 +2,9 @@
  * The flush path of a RAID 1 mirror.
  *
  * A flush goes to the active legs, which are those that are in sync or resyncing. The flush
- * succeeds if at least one in-sync leg succeeds, and the legs that failed are then ejected (marked
- * as failed). If that changes the leg states, the flush completes only after a superblock update
- * has recorded the change.
+ * succeeds if at least one in-sync leg succeeds, and the legs that failed are then normally ejected
+ * (marked as failed). If that changes the leg states, the flush completes only after a superblock
+ * update has recorded the change.
  *
  * A leg whose flush failed may have lost anything written since its last successful flush
  * (invariant D8). The mirror therefore tracks unflushed regions in two bitmaps: `flushingRegions`
@@ -95,8 +95,8 @@ export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
 
   /**
    * Called when all legs have completed the flush. If another flush or a FUA write has failed on a
-   * leg and is still in flight elsewhere, this flush cannot be trusted yet. `PendingFlushErrors`
-   * then calls `handleErrors` and `finish` later.
+   * leg and is still in flight on other legs, this flush cannot be trusted yet.
+   * `PendingFlushErrors` then calls `handleErrors` and `finish` later.
    */
   dmIoDone(): void {
     if (this.mirror.pendingFlushErrors.wait(this)) return;
@@ -112,8 +112,8 @@ export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
 
   /**
    * Completes the requests that shared this flush, after waiting for any superblock update on which
-   * the result depends. A success also ends the mirror's failed state and, if this queue flushes
-   * all legs, clears `flushingRegions`.
+   * the result depends. After a success, the mirror is no longer reported as failed and, if this
+   * queue flushes all legs, `flushingRegions` is cleared.
    */
   finish(): void {
     if (this.error === 0) {

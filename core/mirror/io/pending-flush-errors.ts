@@ -8,8 +8,8 @@
  * ejected (marked as failed) or has to stay as the last in-sync leg. That can take as long as a
  * timeout. In the meantime, three rules apply:
  *
- * - No flush of the mirror completes until all such requests have completed and their errors have
- *   been handled.
+ * - No flush of the mirror completes until every flush or FUA write that failed on a leg has
+ *   completed on all legs, and its error has been handled.
  * - A successful READ from the leg is deferred, because a server that lost acknowledged writes may
  *   have restarted and returned old data. If the leg is then ejected, the READ fails with ETIMEDOUT
  *   and is retried on another leg. If the leg stays, the reader checks whether the data is still
@@ -65,9 +65,9 @@ export class PendingFlushErrors implements CompletionHook, Completion {
   }
 
   /**
-   * Declares that the owner of `request` calls `resolve` itself, so that `beforeComplete` does not.
-   * The mirror's flushes need this because they may handle their errors some time after they
-   * complete.
+   * Declares that the submitter of `request` will call `resolve` once it has handled the errors.
+   * For other requests, `beforeComplete` makes that call. The mirror's flushes need this because
+   * they may handle their errors some time after they complete.
    */
   requireExplicitResolve(request: DmIoRequest): void {
     this.explicitlyResolved.push(request);

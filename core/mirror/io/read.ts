@@ -38,7 +38,8 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
   private bio: Bio | null = null;
   private leg: Leg | null = null;
   /**
-   * The leg's trust level for the current chunk when the chunk was submitted (`Leg.getTrustLevel`).
+   * How far the leg's data could be trusted when the current chunk was submitted
+   * (`Leg.getTrustLevel`). If the level has dropped by completion, the chunk is read again.
    */
   private trustAtSubmit = 0;
   /** Indexed by slot number: 1 if that leg has already failed to read the current chunk. */
@@ -156,8 +157,8 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
         remainingSectors < this.maxChunkSectors ? remainingSectors : this.maxChunkSectors;
       const first = mirror.sectorToRegion(sector);
       const last = mirror.sectorToRegion(sector + this.chunkSectors - 1);
-      // An out-of-sync bit on an in-sync leg records a read error, so the rest of that region is
-      // still correct.
+      // On an in-sync leg, a region is marked as out of sync after a read error. Whatever the leg
+      // can still read in that region is correct.
       const leg =
         mirror.chooseReadLeg(first, last, this.tried) ??
         (first === last ? mirror.chooseFallbackLeg(this.tried) : null);
@@ -200,8 +201,9 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
    * - If the checksums are not in memory, they are loaded and this method runs again.
    * - An error is reported to the leg error handler, and the chunk is tried on another leg. A
    *   checksum mismatch counts as the error EILSEQ.
-   * - A success after an error shows that some leg works, so unreachable legs can be ejected. Any
-   *   success also restarts the resync of blocks in the chunk that were unreadable before.
+   * - A success after an error shows that some leg works, so unreachable legs can be ejected. If a
+   *   successful chunk includes blocks that no leg could read before, the resync tries those blocks
+   *   again.
    */
   private onChunkRead(leg: Leg, errno: number): void {
     const { bio } = this;

@@ -1,10 +1,10 @@
 /*
  * Decides what happens when a write to a RAID 1 mirror fails on some or all legs.
  *
- * A write is one dm-io request with an entry in `request.regions` and an error bit for each leg. In
- * contrast, `firstRegion` and `lastRegion` refer to the mirror's regions, the ranges that its
- * bitmaps track. An inconsistent region is one in which the in-sync legs may differ, so the region
- * is resynced before any read.
+ * A write is one dm-io request. For each leg, the request has an error bit and an entry in
+ * `request.regions` (dm-io's name for a destination). In contrast, `firstRegion` and `lastRegion`
+ * refer to the mirror's regions, the ranges that its bitmaps track. An inconsistent region is one
+ * in which the in-sync legs may differ, so the region is resynced before any read.
  */
 
 import { ERRNO } from '../../base/errno.ts';
@@ -29,10 +29,10 @@ interface CompletedWrite {
  * client: 0 or an errno.
  *
  * - If every leg returned EOPNOTSUPP, no data has changed, and the client receives EOPNOTSUPP.
- * - If an in-sync leg is intact, the legs with real errors are marked as failed and the client sees
- *   success. A failing leg with the only readable copy of some region is kept and resynced instead
- *   (invariant I10). A leg that returned EOPNOTSUPP counts as intact, because it did nothing and so
- *   cannot have lost anything.
+ * - If an in-sync leg is intact, the legs with errors other than EOPNOTSUPP are marked as failed
+ *   and, unless the last case applies, the client sees success. A failing leg with the only
+ *   readable copy of some region is kept and resynced instead (invariant I10). A leg is intact if
+ *   it completed the write or returned EOPNOTSUPP, which changes no data.
  * - If the write failed on every in-sync leg, no leg is marked as failed, because the last copy
  *   must stay. The range becomes inconsistent and the client receives the error.
  * - If only some legs returned EOPNOTSUPP, the range also becomes inconsistent, and the result
@@ -64,8 +64,8 @@ export function handleWriteErrors(mirror: Mirror, write: CompletedWrite): number
 }
 
 /**
- * Marks the range as out of sync on each leg with a real error, and lets the leg error handler
- * decide whether that leg is marked as failed. At least one in-sync leg is intact.
+ * Marks the range as out of sync on each leg with an error other than EOPNOTSUPP, and lets the leg
+ * error handler decide whether that leg is marked as failed. At least one in-sync leg is intact.
  */
 function handlePartialFailure(mirror: Mirror, write: CompletedWrite): void {
   const { request } = write;

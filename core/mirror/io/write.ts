@@ -184,8 +184,8 @@ export class MirrorWrite
     const { writebackErrors } = this.mirror;
     const origin = bio.bufferRef?.origin ?? null;
     if (errno === 0) return writebackErrors.consumeError(origin);
-    // EOPNOTSUPP does not tell the client about lost data. The client falls back to writing zeros,
-    // and must still receive the writeback error later.
+    // EOPNOTSUPP only makes the client retry with a plain write of zeros. The client must therefore
+    // still receive the error of the failed flush later.
     if (errno !== ERRNO.EOPNOTSUPP) writebackErrors.markReported(origin);
     return errno;
   }

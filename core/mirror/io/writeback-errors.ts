@@ -46,9 +46,9 @@ export class WritebackErrors {
   private lastErrno = 0;
   private lastSerial = 0;
   /**
-   * The connection whose receipt of the error spares later connections from receiving it. If this
-   * connection closes uncleanly, its client may not have read the reply, so the error counts as
-   * undelivered again.
+   * A connection that has received the error. Once there is one, connections opened after the error
+   * do not receive the error. If this connection closes uncleanly, its client may not have read the
+   * reply, so the error counts as undelivered again.
    */
   private firstNotified: IoOrigin | null = null;
   /**
@@ -156,10 +156,10 @@ export function handleLostWrites(mirror: LostWriteContext, errno: number): void 
  * clients. These are the regions that are unflushed or being written, and the inconsistent regions,
  * which may hold unflushed data from before a crash.
  *
- * With a single in-sync leg, a resyncing leg holds the better copy of any such region that is not
- * out of sync there, so the in-sync leg is rewritten from the resyncing leg. With several in-sync
- * legs, each may have lost different data, so the regions become inconsistent, and out of sync on
- * the resyncing legs.
+ * If there is a single in-sync leg and a resyncing leg has a current copy of such a region, that
+ * copy is the better one, so the in-sync leg is rewritten from the resyncing leg. With several
+ * in-sync legs, each may have lost different data, so the regions become inconsistent, and out of
+ * sync on the resyncing legs.
  */
 export function markLostWrites(mirror: LostWriteContext, errno: number): void {
   const { legs, unflushed, flushingRegions, inconsistent, pendingWrites } = mirror;
@@ -170,7 +170,7 @@ export function markLostWrites(mirror: LostWriteContext, errno: number): void {
     lostWrites.addAll(inconsistent);
     pendingWrites.addRegionsTo(lostWrites);
   }
-  // The list of bad blocks claims that a region is out of sync only because of blocks that no leg
+  // An entry in `badBlocks` means that its region is out of sync only because of blocks that no leg
   // can read. After lost writes, that may no longer be true.
   mirror.badBlocks.clearAll();
   const [firstInSync] = inSyncLegs;

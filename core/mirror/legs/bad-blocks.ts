@@ -4,9 +4,10 @@
  * Tracks the regions (the ranges that the mirror's bitmaps track) that the resync copied
  * completely, except for blocks that no leg could read.
  *
- * An in-sync leg keeps its out-of-sync bit for such a region, but is not missing anything that
- * another leg could supply. No leg therefore counts as the last copy of the region (last-copy.ts).
- * The entry is dropped if one of the blocks turns out to be readable after all.
+ * Such a region can stay marked for repair on an in-sync leg, although that leg is not missing
+ * anything that another leg could supply. No leg therefore counts as the last copy of the region
+ * (last-copy.ts). A region is dropped from the list if one of the blocks turns out to be readable
+ * after all.
  */
 export class BadBlocks {
   /** Maps a region number to the first sector of each unreadable block in that region. */

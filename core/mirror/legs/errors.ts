@@ -36,10 +36,10 @@ export class LegErrorHandler {
   }
 
   /**
-   * Counts a write or flush error and ejects the leg, without checking for last copies of single
-   * regions. Returns false if the leg is the last in-sync leg and therefore stays. In that case the
-   * leg's unflushed writes are treated as lost (io/writeback-errors.ts), unless the error was only
-   * ENOSPC.
+   * Counts a write or flush error and ejects the leg, even if the leg has the only readable copy of
+   * some region. Returns false if the leg is the last in-sync leg and therefore stays. In that case
+   * the leg's unflushed writes are treated as lost (io/writeback-errors.ts), unless the error was
+   * only ENOSPC.
    */
   failLeg(leg: Leg, kind: LegErrorKind, errno: number): boolean {
     leg.recordError(kind, errno);
@@ -55,8 +55,8 @@ export class LegErrorHandler {
    *
    * A leg with the only readable copy of some region is kept as a resyncing leg, so that the leg
    * still receives writes and serves its current regions. The regions that the error may have
-   * affected become out of sync. A truncated leg is ejected even then, if the mirror has another
-   * intact leg.
+   * affected become out of sync. A truncated leg is ejected even then, if the leg is already
+   * resyncing or another in-sync leg is not truncated.
    */
   handleWriteError(leg: Leg, { kind, errno, mayBeFlushError, regions }: WriteFault): boolean {
     const { mirror } = this;
@@ -262,7 +262,7 @@ export class LegErrorHandler {
 
   /**
    * Returns true if the mirror can do without a truncated leg: the leg is only resyncing, or
-   * another in-sync leg is intact.
+   * another in-sync leg is not truncated.
    */
   private isRedundant(leg: Leg): boolean {
     return leg.state === 'resyncing' || this.listOtherIntactLegs(leg).length > 0;

@@ -2,22 +2,25 @@
  * Implements `--on-peer-loss wait-for-fence` and `--on-peer-loss wait`, which prevent a split brain
  * when the legs of a RAID 1 mirror are on two hosts.
  *
- * If this host loses a leg on the peer, the superblock of that leg may still list the leg as
- * in-sync, and the peer could assemble the mirror from that leg (`Leg.mayStartAlone`). Continuing
- * here would make the two copies diverge. While such a leg is inactive (neither in sync nor
- * resyncing), the mirror therefore suspends its superblock updates. Client requests wait for the
- * update that records the loss, so no further write is acknowledged and no read is answered. The
- * peer finds the leg as a crash of this host would have left it.
+ * If this host loses a leg that is on the other host (the peer), the superblock of that leg may
+ * still list the leg as in-sync, and the peer could assemble the mirror from that leg
+ * (`Leg.mayStartAlone`). Continuing here would make the two copies diverge. While such a leg is
+ * inactive (neither in sync nor resyncing), the mirror therefore suspends its superblock updates.
+ * Client requests wait for the update that records the loss, so no further write is acknowledged
+ * and no read is answered. The peer finds the leg as a crash of this host would have left it.
  *
- * I/O resumes when the leg is re-added, or when the leg is abandoned, for example because the peer
- * has been fenced.
+ * I/O resumes when the leg is re-added, or when the mirror is told to continue without the leg
+ * (`abandonLegs`), for example because the peer has been fenced.
  */
 
 import type { Leg } from './leg.ts';
 import type { MirrorOptions, OnPeerLoss } from '../options.ts';
 import type { Mirror } from '../state.ts';
 
-/** Suspends a mirror's superblock updates, and with them client I/O, while a shared leg is lost. */
+/**
+ * Suspends a mirror's superblock updates, and with them client I/O, while a leg that the peer could
+ * use is lost.
+ */
 export class PeerLossGate {
   readonly policy: OnPeerLoss;
   /** Called from the event loop after each change that leaves I/O suspended. */

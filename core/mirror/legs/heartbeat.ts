@@ -95,8 +95,9 @@ export class LegHeartbeat {
 
   /**
    * Clears the error status and emits `leg-in-sync` for each reported leg that responds again and
-   * is fully in sync. A leg that has been ejected is only forgotten. This runs from the timer and
-   * not at the first response, so that a flapping server does not cause a flood of events.
+   * is fully in sync. A reported leg that has since been ejected is dropped from `reportedLegs`
+   * without an event. This runs from the timer and not at the first response, so that a flapping
+   * server does not cause a flood of events.
    */
   private reportRecoveredLegs(): void {
     for (const leg of this.reportedLegs) {

@@ -76,7 +76,7 @@ export class LegIoAccounting implements BioObserver, Completion {
       leg.lastClientReadMs = leg.lastResponseMs;
   }
 
-  /** Marks an active leg as unreachable. */
+  /** Marks the leg as unreachable if it is in sync or resyncing. */
   private onDisconnected(leg: Leg): void {
     if (leg.isActive) this.mirror.heartbeat.markUnreachable(leg, UNREACHABLE);
   }
@@ -97,8 +97,10 @@ export class LegIoAccounting implements BioObserver, Completion {
   }
 
   /**
-   * Records errors that affect more than this bio: a truncated leg, and a failed flush or FUA
-   * write, which may have dropped earlier writes. EOPNOTSUPP and a plain ENOSPC drop nothing.
+   * Records two kinds of error that affect more than this bio. One shows that the leg is truncated:
+   * its device has shrunk or was replaced. The other is a failed flush or FUA write, which may have
+   * dropped earlier writes. EOPNOTSUPP does not count, nor does ENOSPC from a device on which that
+   * error loses no data.
    */
   private onBioError(device: BlockDevice, bio: Bio & InFlightBio): void {
     const { error, op, flags, request } = bio;
@@ -125,7 +127,8 @@ export class LegIoAccounting implements BioObserver, Completion {
   /**
    * Accounts for the late completion of a bio for which the mirror had stopped waiting, and drops
    * the in-flight count that kept the leg's device open. A late success is counted as a timeout,
-   * except for a read on a leg that is still active. An error can still mark the leg as truncated.
+   * except for a read on a leg that is still in sync or resyncing. A late error can still mark the
+   * leg as truncated (see `onBioError`).
    */
   onAbandonedBioCompleted(device: BlockDevice, bio: Bio, latencyMs: number): void {
     const leg = this.mirror.findLegByDevice(device);

@@ -30,9 +30,9 @@ export function holdsLastCopy(mirror: LastCopyContext, leg: Leg): boolean {
 }
 
 /**
- * Checks a reconfiguration that keeps only the legs in `keptNames`. Returns another in-sync or
- * resyncing leg that has a region which none of the kept in-sync legs can supply. Returns null if
- * there is no such leg, or if no in-sync leg is kept at all.
+ * Checks a reconfiguration that keeps only the legs in `keptNames`. Returns an in-sync or resyncing
+ * leg that would be dropped although it has a region that none of the kept in-sync legs can supply.
+ * Returns null if there is no such leg, or if no in-sync leg is kept at all.
  */
 export function findDroppedLastCopy(
   { legs, badBlocks }: LastCopyContext,

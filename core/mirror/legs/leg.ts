@@ -75,8 +75,8 @@ const ERROR_SEVERITY: Readonly<Record<LegErrorKind, number>> = {
 };
 
 /**
- * The maximum number of legs, which is the number of destinations and error bits in one dm-io
- * request.
+ * The maximum number of legs. It equals the maximum number of destinations of one dm-io request,
+ * which dm-io calls regions.
  */
 export const MAX_LEGS = MAX_REGIONS;
 
@@ -153,9 +153,9 @@ export class Leg {
    */
   readonly outOfSync: RegionBitset;
   /**
-   * The generation at which bits of the write-intent bitmap had last been cleared when the leg
-   * became inactive. Regions whose bits were cleared after that are recorded in the leg's
-   * persistent out-of-sync bitmap.
+   * The generation of the last clearing of write-intent bits before the leg became inactive.
+   * Regions whose bits were cleared after that are recorded in the leg's persistent out-of-sync
+   * bitmap.
    */
   clearedWhenLeft = 0;
   /**
@@ -204,7 +204,8 @@ export class Leg {
   /**
    * True if another host could assemble the mirror from this leg, because the leg's own superblock
    * may list the leg as in-sync. The loss of such a leg suspends I/O (fencing.ts). Cleared when the
-   * leg stores a superblock that says otherwise, or when an operator abandons the leg.
+   * leg stores a superblock that says otherwise, or when an operator tells the mirror to continue
+   * without the leg.
    */
   mayStartAlone = false;
   /** The slot of the leg that will be removed once this leg is in sync, or -1. */
@@ -328,7 +329,7 @@ export class Leg {
   }
 
   /**
-   * Counts a re-add, resets the latency history and the slow mark, and sets the baseline for
+   * Counts a re-add, resets the latency averages and `isSlow`, and sets the baseline for
    * `isUnwrittenSinceReAdd`.
    */
   resetForReAdd(): void {

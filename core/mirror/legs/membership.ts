@@ -11,7 +11,8 @@
  *     replace  add the new leg -> in-sync, commit -> remove the old leg
  *
  * An active leg is one that is in sync or resyncing, and ejecting a leg marks it as failed. A leg
- * that holds the last good copy of some region is never ejected or removed (invariant I10).
+ * holds a last copy if no other in-sync leg has a good copy of some part of its data. This module
+ * never ejects or removes such a leg (invariant I10).
  */
 
 import { assert } from '../../base/assert.ts';
@@ -94,9 +95,9 @@ export function addLeg(mirror: Mirror, options: AddLegOptions, done: LegChangeCa
 }
 
 /**
- * Rolls back an add whose superblock update failed, unless the leg has meanwhile become a last
- * copy. The failed update may still have reached a disk, so the leg keeps its slot (its number) and
- * device until an update without the leg commits (`finishAbortedAdds`).
+ * Rolls back an add whose superblock update failed, unless the leg now holds a last copy. The
+ * failed update may still have reached a disk, so the leg keeps its slot (its number) and device
+ * until an update without the leg commits (`finishAbortedAdds`).
  */
 function abortAdd(mirror: Mirror, leg: Leg): void {
   leg.replaces = -1;
@@ -233,8 +234,8 @@ export function failLeg(mirror: Mirror, leg: Leg, done: LegChangeCallback): bool
  * resync. If `isUnchanged` is true, the device has not been modified since the leg became inactive,
  * and only the out-of-sync regions are copied. Otherwise the whole leg is copied.
  *
- * If the superblock update fails, the leg is ejected again. While updates are suspended because
- * another leg is awaited (fencing.ts), `done` receives 0 without waiting for the update.
+ * If the superblock update fails, the leg is ejected again. While updates are suspended because the
+ * mirror waits for another lost leg (fencing.ts), `done` receives 0 without waiting for the update.
  */
 export function reAddLeg(
   mirror: Mirror,
@@ -263,13 +264,13 @@ export function reAddLeg(
   leg.reason = null;
   leg.recentReadErrors = 0;
   if (!isUnchanged) leg.requireFullResync();
-  // A copy that started before the re-add must not mark its region as resynced on this leg.
+  // A resync copy that started before the re-add must not mark its region as resynced on this leg.
   mirror.resync.invalidateAllCopies();
   mirror.onLegsChanged();
   mirror.emit({ kind: 'leg-re-added', leg: leg.name });
   mirror.resync.kick();
-  // Updates stay suspended until all lost shared legs are back (fencing.ts). Legs are re-added one
-  // at a time, so waiting for an update here would deadlock.
+  // Updates stay suspended until all the lost legs that the mirror waits for are back (fencing.ts).
+  // Legs are re-added one at a time, so waiting for an update here would deadlock.
   if (mirror.updateQueue.isSuspended) {
     mirror.loop.defer({ complete: () => done(0) });
     return;
@@ -284,7 +285,8 @@ export function reAddLeg(
 
 /**
  * Finishes a committed removal: waits for the leg's requests, marks its superblocks as removed, and
- * emits `leg-removed`. That event tells the owner that the device can be closed.
+ * emits `leg-removed`. After that event, the code that opened the leg's device can close the
+ * device.
  */
 function releaseLeg(mirror: Mirror, leg: Leg): void {
   for (const other of mirror.legs) if (other.replaces === leg.slot) other.replaces = -1;

@@ -15,9 +15,9 @@ import type { Mirror } from '../state.ts';
  * responded hold all the data of `leg`.
  *
  * `done` is called once, from the event loop, at the latest after the longest timeout of those
- * legs. The callback receives the unresponsive legs if they would be needed in place of `leg`, and
- * otherwise an empty list. No probe is sent, and the list is empty, if `leg` is not in sync or is
- * already known to hold the last copy of some data.
+ * legs. The callback receives an empty list if the legs that responded hold all that data, and
+ * otherwise the legs that did not respond. No probe is sent, and the list is empty, if `leg` is not
+ * in sync or is already known to hold the last copy of some data.
  *
  * A read error counts as a response, and is handled like any other read error. A timeout or
  * disconnect does not fail the probed leg here, because `leg` may be just as unreachable.

@@ -204,8 +204,7 @@ export class SlowLegMonitor {
   };
 
   /**
-   * Collects the facts that `check` needs about one bio in flight. Only client reads have a buffer
-   * reference.
+   * Collects the facts that `check` needs about one bio in flight.
    */
   private readonly inspectBio = (bio: InFlightBio): void => {
     const { request } = bio;
@@ -231,7 +230,9 @@ export class SlowLegMonitor {
       leg.writeMs = Math.max(leg.writeMs, leg.oldestWriteAgeMs);
   }
 
-  /** Refills the hedge budget, and abandons the reads that `tryHedge` selects with ETIMEDOUT. */
+  /**
+   * Refills the hedge budget, and ends each read that `tryHedge` selects with the error ETIMEDOUT.
+   */
   private hedgeOverdueReads(): void {
     const { ioClient, legs } = this.mirror;
     const readCount = legs.reduce(
@@ -313,9 +314,10 @@ export class SlowLegMonitor {
   }
 
   /**
-   * Tracks how long a leg has been slow. Ejects the leg once it meets the `--slow-leg` rule, and
-   * abandons its bios if a write has been stalled for PROBE_INTERVAL_MS. Otherwise emits `leg-slow`
-   * once, after REPORT_DELAY_MS.
+   * Tracks how long a leg has been slow. Ejects the leg once it has exceeded the slowdown factor of
+   * `--slow-leg` for the configured time. If a write has then been stalled for PROBE_INTERVAL_MS,
+   * the mirror also stops waiting for the leg's bios. A slow leg that is not ejected causes one
+   * `leg-slow` event, after REPORT_DELAY_MS.
    */
   private handleSlowLeg(leg: Leg): void {
     const slowState = this.slowStates.get(leg);

@@ -16,7 +16,7 @@
  *     was not sent there                  once the other leg responds after the deadline
  *     is still in flight                  not yet, because both legs are late
  *
- * The last in-sync leg, and a leg with the only good copy of some region, are never ejected. The
+ * A timeout never ejects the last in-sync leg, or a leg with the only good copy of some data. The
  * overdue bios of a leg that has already been ejected are abandoned without further conditions.
  *
  * Two kinds of time do not count toward a timeout:
@@ -200,8 +200,8 @@ export class LegTimeoutMonitor {
   }
 
   /**
-   * Returns true if the leg holds no last copy of a region, and another leg is doing better for at
-   * least one of its overdue bios.
+   * Returns true if the leg does not hold the only good copy of any data, and another leg is doing
+   * better for at least one of its overdue bios.
    */
   private canEject(
     leg: Leg,

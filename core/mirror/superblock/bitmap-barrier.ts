@@ -34,8 +34,8 @@ export class BitmapBarrier {
    */
   findPendingLegs(legs: readonly Leg[]): readonly PendingLeg[] {
     return legs.flatMap((leg) => {
-      // An inactive leg that needs a full resync also qualifies, because the dirty regions do not
-      // cover everything that the leg is missing.
+      // An inactive leg that needs a full resync also qualifies, because the write-intent bitmap
+      // does not cover everything that the leg is missing.
       const needsBitmap =
         leg.state === 'resyncing' || (leg.needsFullResync && leg.state !== 'in-sync');
       const stateKey = `${leg.state} ${leg.reAddCount}`;

@@ -29,14 +29,15 @@ import type { StateFileUnwritable } from '../../base/reasons.ts';
  * number. Every leg must have a UUID.
  *
  * The format has fields with which assembly detects an old image of a leg, by comparing them with
- * the leg's own superblock. These legs have none, so assembly uses this superblock in its place
- * (`planAssemblyFromStateFile`). The fields therefore get values for which the comparisons always
- * pass:
+ * the leg's own superblock. Here the legs have no superblocks, so assembly treats each leg as if it
+ * held this one (`planAssemblyFromStateFile`). The fields therefore get values for which the
+ * comparisons always pass:
  *
  * - `last`, the last update that a leg has stored, is the ID of this very update, even for a failed
  *   leg. `changedGeneration`, the generation of the leg's last state change, is the current one.
  * - `clearedGeneration` and each leg's `clearedWhenLeft` are the lowest generations that still
- *   allow a resync from the bitmap. They are set to the current generation and to 0.
+ *   allow a resync from the bitmap. `clearedGeneration` is set to the current generation, and
+ *   `clearedWhenLeft` to 0.
  */
 export function buildStateFileSuperblock(
   identity: MirrorIdentity,
@@ -72,7 +73,7 @@ export class FileSuperblockStore implements SuperblockStore {
     this.sequence = identity.sequence;
   }
 
-  /** The error of the last write to the file, as a typed value, or null if that write succeeded. */
+  /** The error of the last write to the file, or null if that write succeeded. */
   get errorMessage(): StateFileUnwritable | null {
     return this.file.errorMessage;
   }
@@ -86,12 +87,12 @@ export class FileSuperblockStore implements SuperblockStore {
    * Writes `update` to the mirror state file under the next sequence number. `done` receives 0 once
    * the update is durable, or an errno.
    *
-   * With external metadata, the same file also holds an out-of-sync bitmap for each leg, which
-   * marks the regions that the leg has missed. If a leg has just begun to resync or to need a full
-   * resync, its bitmap is written first, and an error there fails the commit. Otherwise a crash
-   * could leave the new leg state next to an outdated bitmap, and the next resync would skip
-   * regions that the leg needs. The `core` and `disk` logs store no such bitmaps and skip this
-   * step.
+   * If the mirror uses an external metadata file, that file is the mirror state file, and also
+   * holds an out-of-sync bitmap for each leg, which marks the regions that the leg has missed. If a
+   * leg has just begun to resync or to need a full resync, its bitmap is written first, and an
+   * error there fails the commit. Otherwise a crash could leave the new leg state next to an
+   * outdated bitmap, and the next resync would skip regions that the leg needs. The `core` and
+   * `disk` logs store no such bitmaps and skip this step.
    */
   commit(update: SuperblockUpdate, done: (errno: number) => void): void {
     const { mirror } = this;

@@ -31,8 +31,8 @@
  * 6. Write the update to the older copy on all active legs, with FUA (`writeFirstCopy`). If an
  *    in-sync leg stored the update, fail every leg that did not, and report success.
  * 7. If all legs stored the update, write the other copy in the background (`writeSecondCopy`), so
- *    that one corrupt copy loses nothing. Two equal copies on any leg therefore prove to a later
- *    assembly that the update reached all active legs.
+ *    that one corrupt copy loses nothing. Because of this order, two equal copies on any leg prove
+ *    to a later assembly that the update reached all active legs.
  * 8. Try to write the update to the failed legs too, so that they no longer list themselves as
  *    in-sync (mark-faulty.ts).
  *
@@ -134,7 +134,8 @@ function toAttachment(leg: Leg): LegAttachment {
 }
 
 /**
- * Returns the recipients that have stayed active since the update was prepared.
+ * Returns those of `recipients`, the legs that the update lists as active, that have stayed active
+ * since the update was prepared.
  *
  * A leg that has failed is skipped, and the next update records the failure. A leg that has failed
  * and was re-added is skipped too, because this update describes what the leg was missing before
@@ -166,7 +167,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   /** The highest sequence number in use. The next update uses the following number. */
   private sequence: number;
   private bytes = new Uint8Array(0);
-  /** The legs that `request` writes to, in the order of its regions. */
+  /** The legs that `request` writes to, in the order of its destinations. */
   private targets: Leg[] = [];
   /** The legs that the current update lists as active. */
   private recipients: readonly LegAttachment[] = [];
@@ -311,8 +312,8 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     const mirror = this.attachedMirror;
     const rewrites = mirror.legs.flatMap((leg) => {
       const { device, uuid, deviceSectors, reAddCount } = leg;
-      // Skip a superblock at an earlier end of a grown leg, because the next update goes to the new
-      // end and overwrites neither old copy.
+      // Superblocks are stored at the end of the device. Skip a leg whose metadata moves because
+      // the device has grown: the next update then overwrites neither of the old copies.
       const found = this.loadedCopies.find(
         ({ superblock }) =>
           superblock.legUuid === uuid && superblock.deviceSectors === deviceSectors,
@@ -479,7 +480,8 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
    * Otherwise returns the reason why the leg's contents cannot be trusted.
    *
    * On success, the method also records where the leg's metadata is and which copy the next update
-   * must overwrite. It can still set `leg.needsFullResync`, in order to have both copies erased.
+   * must overwrite. Even then, the method may set `leg.needsFullResync`, so that both superblock
+   * copies are erased first.
    */
   checkReturningLeg(leg: Leg, metadata: LegMetadata): string | null {
     const tracked = leg.uuid === null ? undefined : this.trackedLegs.get(leg.uuid);
@@ -494,8 +496,9 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
       return 'its superblock predates a resize of the mirror';
     const { lastUpdate } = tracked;
     // The leg may hold a newer update than `lastUpdate`, for two reasons. A write that was reported
-    // as failed may have reached the leg anyway. Also, a leg table cannot record the update that
-    // contains it, so the leg may hold the update from which this incarnation started.
+    // as failed may have reached the leg anyway. Also, `lastUpdate` may come from the leg table of
+    // the update from which this incarnation started. That table was built before the update was
+    // written, so the leg may hold that update too.
     const [parent] = this.identity.history;
     const mayBeNewer =
       run === this.identity.run || (run === parent?.run && sequence <= parent.sequence);
@@ -542,7 +545,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   /**
    * Returns the leg's entry for the next leg table, and notes any state change in `trackedLegs`.
    * The entry's `changedGeneration` is the generation of that change. Its `clearedWhenLeft` is the
-   * generation at which bitmap bits had last been cleared when the leg became inactive.
+   * generation of the last clearing of write-intent bits before the leg became inactive.
    */
   private buildLegEntry(leg: Leg, record: LegRecord | undefined, generation: number): LegEntry {
     assert(
@@ -554,8 +557,8 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     if (record.state !== tracked.state) {
       tracked.changedGeneration = generation;
     }
-    // A leg that fails again before any write succeeded still has the contents from its earlier
-    // failure, so the leg keeps the earlier `clearedWhenLeft`.
+    // A re-added leg that fails again before any write has succeeded still has the contents from
+    // its earlier failure, so the leg keeps the earlier `clearedWhenLeft`.
     const becameInactive = wasActive && !isActiveState(record.state) && !leg.isUnwrittenSinceReAdd;
     if (becameInactive) tracked.clearedWhenLeft = leg.clearedWhenLeft;
     tracked.state = record.state;
@@ -650,8 +653,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   }
 
   /**
-   * Adds a region to the request that writes the i-th superblock in `bytes` to the leg's older
-   * copy.
+   * Adds the leg's older copy to `request`, as the destination of the i-th superblock in `bytes`.
    */
   private addTarget({ device, uuid, deviceSectors }: Leg, i: number): void {
     if (device === null || uuid === null) return;
@@ -717,8 +719,9 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
    * write really failed.
    *
    * There are two such changes. Either all writes succeeded but the listed in-sync legs have failed
-   * since, or a newly promoted leg stored the update. In the second case the method fails the legs
-   * that returned an error. No data is lost, because the promoted leg flushed all resynced data.
+   * since, or the update was stored by a leg that has just been promoted from resyncing to in-sync.
+   * In the second case the method fails the legs that returned an error. No data is lost, because
+   * the promoted leg flushed all resynced data.
    */
   private checkSuperseded({ errorBits, regions }: DmIoRequest): boolean {
     const { targets } = this;

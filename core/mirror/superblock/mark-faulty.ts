@@ -79,9 +79,9 @@ export class FailureNotices implements Completion {
   /** The leg to which a notice is being written, or null. */
   private currentLeg: Leg | null = null;
   /**
-   * True while waiting for the pending update to commit. The legs can hold an update before the
-   * update queue reports the commit, because the update is first also copied to a file on this host
-   * (rollback-guard.ts).
+   * True while waiting for the pending update to commit. After the legs have stored an update, the
+   * update may still have to be copied to a file on this host (rollback-guard.ts). Only then is the
+   * commit reported.
    */
   private isAwaitingCommit = false;
   private onDrained: (() => void) | null = null;
@@ -250,7 +250,8 @@ export class FailureNotices implements Completion {
       ([errno = ERRNO.EIO]) => {
         if (errno === ERRNO.OK) {
           location.copy = copy;
-          // A later re-add expects this update on the leg, and treats an older one as a rollback.
+          // A later re-add expects this update on the leg. An older update would mean that the leg
+          // was restored from an old image.
           location.lastUpdate = { run: common.run, sequence: common.sequence };
           if (!isSecondCopy) {
             this.writeNotice(leg, common, true);
@@ -287,8 +288,8 @@ export class FailureNotices implements Completion {
 }
 
 /**
- * Returns true if the leg is failed, or is stale with contents that the bitmaps account for. The
- * leg must also have a device, and must not be unreachable, being removed or in need of a full
+ * Returns true if the leg is failed, or is stale and needs only a partial resync from the bitmaps.
+ * The leg must also have a device, and must not be unreachable, being removed or in need of a full
  * resync.
  *
  * A stale leg qualifies because the previous activation of the mirror may not have written its

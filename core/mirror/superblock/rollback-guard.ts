@@ -41,7 +41,10 @@ const GUARD_WRITE_INTERVAL = 12;
 export class RollbackGuardStore implements SuperblockStore {
   private readonly legStore: GuardedStore;
   private readonly file: MirrorStateFile;
-  /** The last superblock that an in-sync leg stored. Its `lost` flag may have been set since. */
+  /**
+   * The last superblock that an in-sync leg stored. `commit` may since have set the `lost` flag in
+   * this object.
+   */
   private latest: CommonSuperblock;
   private savedMembership = '';
   private savedSequence = 0;
@@ -53,7 +56,7 @@ export class RollbackGuardStore implements SuperblockStore {
     this.latest = latest;
   }
 
-  /** The error of the last write to the file, as a typed value, or null if that write succeeded. */
+  /** The error of the last write to the file, or null if that write succeeded. */
   get errorMessage(): StateFileUnwritable | null {
     return this.file.errorMessage;
   }

@@ -152,7 +152,7 @@ export class SuperblockUpdateQueue implements Completion {
   /**
    * Calls `waiter.onCommitted`, asynchronously, when all changes so far are durable or a commit
    * fails. Starts a commit if none is in flight, which retries an earlier failed one. Call this
-   * only while `blocksFlushes` is true.
+   * only while `blocksReads`, `blocksWrites` or `blocksFlushes` is true.
    */
   wait(waiter: CommitWaiter): void {
     assert(this.blocksFlushes, 'waiting for a metadata update that is already durable');
@@ -204,8 +204,8 @@ export class SuperblockUpdateQueue implements Completion {
   }
 
   /**
-   * Fails the waiters that must not wait for the end of a suspension. The event loop calls this
-   * after `startCommit` has deferred the queue.
+   * Fails the waiters that must not wait for the end of a suspension. `startCommit` schedules this
+   * method on the event loop.
    */
   complete(): void {
     this.isDeferred = false;

@@ -33,9 +33,9 @@ export interface SuperblockUpdate {
   readonly lost: boolean;
   readonly legs: readonly LegRecord[];
   /**
-   * The ID of the superblock in this host's mirror state file, which the legs must not be behind
-   * (rollback-guard.ts). Set only when this state is loaded from that file, and undefined
-   * otherwise.
+   * The ID of the superblock version that this host saved in the mirror state file, a file apart
+   * from the legs. Assembly refuses legs that have missed this version (rollback-guard.ts). Set
+   * only when this state is loaded from that file, and undefined otherwise.
    */
   readonly seen?: UpdateId | undefined;
   /** The progress or result of the last scrub, if known. */
@@ -58,7 +58,8 @@ export interface LegRecord {
    */
   readonly failedByHand: boolean;
   /**
-   * True if the leg's data counts as a vote when a scrub repairs by majority. Defaults to false.
+   * True if the leg counts when a scrub repairs a mismatch from the majority of the legs. Defaults
+   * to false.
    */
   readonly hasVote?: boolean | undefined;
   /** The slot of the leg to remove once this leg is in-sync, or null if this leg replaces none. */
@@ -89,11 +90,16 @@ export interface MirrorIdentity {
   readonly zeroed: boolean;
   /** The ID of this incarnation: 16 hex digits that no earlier incarnation used. */
   readonly run: string;
-  /** For each ancestor incarnation, the update from which its successor started, newest first. */
+  /**
+   * The superblock versions from which this incarnation and the earlier ones started, newest first.
+   */
   readonly history: readonly UpdateId[];
   /** The generation from which this incarnation starts. */
   readonly generation: number;
-  /** The highest sequence number that was in use when this incarnation started. */
+  /**
+   * The highest sequence number in use when this incarnation started. Each version of the
+   * superblock gets the next number.
+   */
   readonly sequence: number;
   /**
    * Returns milliseconds since 1970. The caller supplies this function, because code in core/ has
