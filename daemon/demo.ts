@@ -30,8 +30,8 @@ const DEMO_DEVICE: DeviceRequest = {
   readOnly: false,
   mayCreate: true,
   createHint: '',
-  // Use existing metadata on the legs, so that the data survives even if the state directory is
-  // deleted.
+  // If the legs already have mirror superblocks, start that mirror, so that the data survives even
+  // if the state directory is deleted.
   metadata: 'start-or-new',
   content: { kind: 'refuse', hint: 'move the file away, or use it with dmio create' },
 };

@@ -33,8 +33,8 @@ export interface ServeOptions {
   readonly table?: string;
   readonly size?: number;
   /**
-   * Create missing leg files, and write mirror metadata to legs that have none if the `log` type
-   * needs it.
+   * Create missing leg files. With `log` set to `native`, also write the metadata of a new mirror
+   * if none exists.
    */
   readonly create?: boolean;
   /**
@@ -44,8 +44,8 @@ export interface ServeOptions {
    */
   readonly log?: string;
   /**
-   * Where a `native` log is stored: `internal` (at the end of each leg) or `external:DIR` (a file
-   * in DIR).
+   * Where the metadata of the `native` log type is stored: `internal` (at the end of each leg) or
+   * `external:DIR` (a file in DIR).
    */
   readonly metadata?: string;
   /** The amount of data that one bit of the write-intent bitmap covers. */
@@ -93,10 +93,12 @@ export interface ServeOptions {
  * Serves the device until SIGTERM, SIGINT or SIGHUP arrives or, with `stdio`, until the client
  * disconnects. Returns the exit code.
  *
- * Prints the device's name and URI on stdout once clients can connect, except with `stdio` or
- * socket activation. After shutdown, may print a warning about out-of-sync legs on stderr.
- * @throws ControlError if the options are invalid or the daemon cannot start. A device that was
- *   already created is then undone.
+ * Prints the device's name and URI on stdout once clients can connect, except with `stdio` or when
+ * the listening socket is inherited from the parent process (socket activation). After shutdown,
+ * may print a warning about out-of-sync legs on stderr.
+ * @throws ControlError if the options are invalid or the daemon cannot start. If the device starts
+ *   but a socket cannot be opened, the device is stopped and any leg files that this call created
+ *   are deleted.
  */
 export async function serve(options: ServeOptions): Promise<number> {
   const request = toDeviceRequest(options);
@@ -145,13 +147,13 @@ function warnAboutStaleLegs({ manager }: Daemon): void {
  *
  * `--create` determines what may happen to the legs:
  *
- * - Without `--create`, all legs must exist, and a `native` log requires existing metadata. A new
- *   mirror refuses legs that have the metadata of another mirror.
- * - With `--create`, missing leg files are created, and new metadata is written if the legs have
- *   none.
+ * - Without `--create`, all legs must exist, and the `native` log type requires existing metadata.
+ * - With `--create`, missing leg files are created, and the `native` log type writes new metadata
+ *   if none exists.
  *
- * In both cases, a new mirror keeps the data of the first leg. It refuses any other leg that holds
- * recognizable data, such as a filesystem, and is not a copy of the first leg.
+ * If nothing records which legs are in sync, the initial resync copies the first leg over the
+ * others. Startup therefore fails if another leg holds recognizable data, such as a filesystem, and
+ * is not a copy of the first leg.
  * @throws ControlError if a leg name or the table is invalid
  */
 function toDeviceRequest(options: ServeOptions): DeviceRequest {
@@ -173,15 +175,15 @@ function toDeviceRequest(options: ServeOptions): DeviceRequest {
     readOnly: options.readOnly === true,
     mayCreate: create === true,
     createHint: 'to create it, use --create --size SIZE',
-    // The same legs are often served repeatedly, so existing data is acceptable if it is the same
-    // on all legs. Despite its name, the policy `accept` also refuses differing legs when `source`
-    // is `serve`.
+    // For `dmio serve`, both policies require each leg to be blank or a copy of the first leg.
+    // REFUSE_DIFFERENT also rejects legs that carry the superblock of another dmiod mirror, whereas
+    // `accept` allows that superblock to be erased.
     content: create === true ? { kind: 'accept' } : REFUSE_DIFFERENT,
     metadata: create === true ? 'start-or-new' : 'start',
   };
 }
 
-/** The content policy that accepts only legs that are blank or copies of the first leg. */
+/** The rule for existing data without `--create`: each leg must be blank or a copy of the first. */
 const REFUSE_DIFFERENT = { kind: 'refuse-different', hint: DIFFERENT_LEG_REMEDY } as const;
 
 /**
@@ -281,9 +283,9 @@ const SECURITY_OPTIONS = [
 ] as const;
 
 /**
- * Throws if `--stdio` cannot work as requested. Security options are rejected, because the parent
- * process may be inetd and the client cannot be identified. stdin and stdout must be sockets or
- * pipes, because a file or terminal cannot be an NBD client.
+ * Throws if `--stdio` cannot work as requested. Security options are rejected, because stdin and
+ * stdout have no authentication or encryption. stdin and stdout must be sockets or pipes, because a
+ * file or terminal cannot be an NBD client.
  */
 function checkStdio(options: ServeOptions): void {
   const securityOption = SECURITY_OPTIONS.find(([key]) => options[key] !== undefined);

@@ -49,8 +49,8 @@ export function isMissingOrEmpty(stats: Stats | null | undefined): boolean {
 
 const SAMPLE_BYTES = 2 ** 20;
 /**
- * Sampling reads this many bytes at the start, and SAMPLE_COUNT evenly spaced samples of a whole
- * file.
+ * Sampling reads this many bytes at the start of a leg. For a file, it also reads SAMPLE_COUNT
+ * samples that are spread evenly over the file.
  */
 const HEAD_SCAN_BYTES = 2 ** 26;
 const SAMPLE_COUNT = 64;
@@ -59,8 +59,8 @@ const SAMPLE_COUNT = 64;
  * Classifies a leg by reading samples: `data` if a sample is nonzero or unreadable, `unknown` if
  * the leg cannot be opened, and otherwise `hole`. Allocated zeros also count as a `hole`, because a
  * file may have been filled with zeros to reserve its space.
- * @param bytes the size according to stat(2). That is 0 for a block device, of which only the start
- *   is therefore read.
+ * @param bytes the size according to stat(2). That size is 0 for a block device, so only the start
+ *   of a block device is read.
  */
 async function sampleContent(path: string, bytes: number): Promise<LegContent> {
   const file = await open(path, 'r').catch(() => null);
@@ -92,10 +92,10 @@ async function sampleContent(path: string, bytes: number): Promise<LegContent> {
  * Returns the leg states in `record`, with every blank (missing or all-zero) leg changed to
  * `resyncing`.
  *
- * This is for leg states that are stored apart from the legs, on a dirty log device or in an
- * external metadata directory. If one leg is blank while another contains data, the blank leg
- * cannot be the file that was recorded as in sync, so it needs a full resync. If no leg is known to
- * contain data, `record` is returned unchanged.
+ * This is for leg states that are stored apart from the legs, on the device that holds the
+ * write-intent bitmap or in an external metadata directory. If one leg is blank while another
+ * contains data, the blank leg cannot be the file that was recorded as in sync, so it needs a full
+ * resync. If no leg is known to contain data, `record` is returned unchanged.
  * @param log the name of the device or directory that stored the states, for the error message
  * @throws ControlError with code `no-leg` if no in-sync leg remains
  */

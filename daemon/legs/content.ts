@@ -16,7 +16,7 @@ import { readRange } from './sector-io.ts';
 /** Two legs that agree in this many sectors at the start have the same superblock of any common filesystem. */
 const HEAD_SECTORS = sectorsFloor(68 * 1024);
 
-/** The advice of `dmio serve`, which has no `--force`, for a leg that `checkCopiesOrBlank` refuses. */
+/** The advice that `dmio serve` prints when `checkCopiesOrBlank` refuses a leg. */
 export const DIFFERENT_LEG_REMEDY =
   'it differs from the first leg, so the initial resync would overwrite it. ' +
   'Specify the leg with the data to keep first, and erase the other leg with wipefs -a';
@@ -72,11 +72,12 @@ export async function checkCopiesOrBlank(
 }
 
 /**
- * Throws if a returning leg, which is about to get a full resync, has a known signature and is not
- * a copy of the in-sync leg `inSync`.
+ * Checks a leg that is being re-added, before a full resync overwrites it. Throws if the leg has a
+ * known signature and is not a copy of the in-sync leg `inSync`.
  *
- * For a format with a UUID, an equal UUID identifies a copy. For other formats, the format must be
- * equal, and either `isSameDevice` must be true or the first 68 KiB must be equal.
+ * For a format (filesystem or partition table type) with a UUID, an equal UUID identifies a copy.
+ * For other formats, the format must be equal, and either `isSameDevice` must be true or the first
+ * 68 KiB must be equal.
  * @param isSameDevice the leg is the same file or disk as before. The first sectors are then not
  *   compared, because they change during use.
  * @throws ControlError with code `would-lose-data` or `io`

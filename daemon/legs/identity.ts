@@ -25,8 +25,8 @@ export interface LegIdentity {
   readonly key: string | null;
   /**
    * A value that changes when the leg is written: the mtime of a file or the write counters of a
-   * disk. Null if no such value is available. The value is constant for an NBD export, whose
-   * content is checked when it is opened.
+   * disk. Null if no such value is available. For an NBD export, the value is constant and reveals
+   * no writes.
    */
   readonly written: string | null;
   /**
@@ -35,8 +35,8 @@ export interface LegIdentity {
    */
   readonly isShared: boolean;
   /**
-   * The size of an NBD export, because an export that has shrunk counts as a different one. 0 for
-   * other legs.
+   * The size of an NBD export. An export that has shrunk counts as a different export. 0 for other
+   * legs.
    */
   readonly sectors: number;
 }

@@ -3,8 +3,9 @@
  * running mirror.
  *
  * A leg can store a 4-byte checksum for each 4 KiB block of data. A "unit" is 4 KiB of checksums
- * and covers 4 MiB of data. A stored checksum is valid only if it is not CHECKSUM.UNKNOWN and the
- * block's region (the range that one entry of the write-intent bitmap covers) is not dirty.
+ * and covers 4 MiB of data. In this file, a stored checksum is "valid" if it can be compared with
+ * the data: it is not the placeholder CHECKSUM.UNKNOWN, and the block's region (the range that one
+ * entry of the write-intent bitmap covers) is not dirty.
  */
 import { computeBlockChecksum } from '../../core/base/nh.ts';
 import type { BlockDevice } from '../../core/block/device.ts';

@@ -4,8 +4,8 @@
  *
  * The metadata consists of superblocks and bitmaps, and is stored at the end of each leg (one copy
  * of the mirror's data) or in a separate mirror state file. An "assembly" is the plan for starting
- * a mirror: the authoritative (freshest) superblock and the state of each leg. Its "inputs" are the
- * devices that were examined.
+ * a mirror: the authoritative (freshest) superblock and the state of each leg. The assembly's
+ * "inputs" are the devices whose superblocks were read to make that plan.
  */
 import { assert } from '../../core/base/assert.ts';
 import { errnoName } from '../../core/base/errno.ts';
@@ -88,8 +88,9 @@ export function assembleLegs(
 }
 
 /**
- * Reads and merges the bitmaps of the legs. Also returns the assembly, which may have changed as a
- * result. See `loadMirrorBitmap`.
+ * Reads and merges the bitmaps of the in-sync legs. First erases any old metadata that growing the
+ * mirror has left behind. A leg on which that fails can be marked for a resync, so the caller must
+ * continue with the returned assembly, not with `found`.
  */
 export function readMirrorBitmap(
   found: MirrorAssembly,

@@ -26,8 +26,8 @@ export type LegDevice = FileDevice | RemoteLeg;
 export interface LegHandle {
   readonly path: string;
   /**
-   * Identifies this particular open of the leg. Receivers use this ID, not `fd`, to recognize the
-   * leg.
+   * Identifies this particular open of the leg. The ID changes when the leg is reopened, whereas
+   * `fd` may be reused.
    */
   readonly openId: number;
   /**
@@ -71,7 +71,10 @@ export interface OpenLegOptions {
   readonly remembered?: readonly SavedFingerprint[];
   /** True if the remote leg is already known to have different content than before. */
   readonly hasContentChanged?: boolean;
-  /** The identity that the mirror presents to the server of a remote leg (core/nbd/writer.ts). */
+  /**
+   * The identity that the mirror presents to the server of a remote leg, so that the server can
+   * fence a host that ran the mirror earlier (core/nbd/writer.ts).
+   */
   readonly writer?: Writer | undefined;
 }
 

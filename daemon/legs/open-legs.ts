@@ -2,15 +2,16 @@
  * Opens, tracks and closes all legs of one device.
  *
  * A leg is a backing store of the device: a file, a block device, an NBD export (remote leg), or
- * another device of this daemon (stacked leg, `dm:NAME`, also called the lower device). Opening is
- * all or nothing: after an error, all locks are released and newly created files are removed. The
- * caller can allow legs to be missing, so that a mirror can start degraded. The "dirty log" is the
+ * another device of this daemon (stacked leg, `dm:NAME`, also called the lower device). The caller
+ * can allow legs to be missing, so that a mirror can start degraded. After any other error in
+ * opening, all locks are released and newly created files are removed. The "dirty log" is the
  * separate device on which a mirror with a dm-mirror `disk` log stores its write-intent bitmap.
  *
  * To "claim" a leg is to register this device as the leg's only writer (its owner) with the dmiod
  * that exports the leg. Each writer presents a number, its writer epoch. The server accepts the
  * writer with the highest epoch and disconnects the others, which fences a host that served the
- * mirror earlier (core/nbd/writer.ts). Epoch 0 only inspects an export.
+ * mirror earlier (core/nbd/writer.ts). A connection that presents epoch 0 can inspect an export
+ * without claiming it.
  */
 import { lstatSync } from 'node:fs';
 import { sectorsToBytes } from '../../core/base/units.ts';
@@ -48,8 +49,8 @@ import type { LegKey } from '../state/leg-keys.ts';
 type CacheByPath = Readonly<Record<string, CacheMode>>;
 
 /**
- * Returns the size in bytes of a new dirty log file. For a new mirror, the legs are already open at
- * that point.
+ * Returns the size in bytes of a new dirty log file. For a new mirror, this function is called
+ * after the legs have been opened.
  */
 export type LogSizeFn = (legs: OpenLegs) => number;
 
@@ -60,8 +61,8 @@ export type LogSizeFn = (legs: OpenLegs) => number;
 interface DirtyLogFile {
   readonly path: string;
   /**
-   * Gives the size with which a missing or empty log file is created. Null means that the log must
-   * exist.
+   * Computes the size with which a missing or empty log file is created. Null means that the log
+   * must exist.
    */
   readonly getSizeBytes: LogSizeFn | null;
   readonly hint: string;
@@ -97,8 +98,9 @@ export interface OpenLegsOptions {
    */
   readonly inactiveLegs?: readonly string[];
   /**
-   * Controls legs that exist but are unusable. True (`--force`) records them as missing, false
-   * makes the error suggest `--force`, and undefined does neither.
+   * What to do with a leg that exists but is unusable, for example because of its permissions. True
+   * (`dmio assemble --force`) records the leg as missing. False adds advice to use `--force` to the
+   * error. Undefined does neither.
    */
   readonly skipUnusable?: boolean;
   /** If true, a remote leg whose server is unreachable is recorded as missing. */
@@ -280,8 +282,8 @@ export class OpenLegs {
   }
 
   /**
-   * Claims a stacked leg. Holding the lower device already excludes other devices of this daemon,
-   * but mirrors on other hosts can reach the lower device through its export.
+   * Claims a stacked leg. Other devices of this daemon already cannot use the lower device, but the
+   * claim is needed because mirrors on other hosts can reach it through its NBD export.
    */
   private async claimLower(path: string, lower: string, writer: Writer): Promise<void> {
     const result = await this.openOptions?.stack?.owners.claim(lower, writer);
@@ -303,8 +305,8 @@ export class OpenLegs {
 
   /**
    * Returns the device for `path`. Returns an `AbsentDevice`, a placeholder that fails all I/O, if
-   * the leg is missing or is a device in another thread. In the latter case, the placeholder has
-   * the real size and queue limits.
+   * the leg is missing or is a stacked leg that runs in another thread. In the latter case, the
+   * placeholder has the real size and queue limits.
    */
   getDeviceOrAbsent(path: string): BlockDevice {
     const device = this.devices.get(path);
@@ -321,7 +323,7 @@ export class OpenLegs {
 
   /**
    * Returns the largest logical block size, in bytes, of all open devices except the dirty log at
-   * the path `log`.
+   * `logPath`.
    */
   maxBlockBytes(logPath: string | undefined): number {
     const open = [...this.devices].flatMap(([path, { limits }]) =>
@@ -331,7 +333,7 @@ export class OpenLegs {
     return stackLimits([...open, ...lower]).logicalBlockSize;
   }
 
-  /** Returns the name and size of every open device except the dirty log at the path `log`. */
+  /** Returns the name and size of every open device except the dirty log at `logPath`. */
   listSizes(
     logPath: string | null = null,
   ): readonly { readonly name: string; readonly bytes: number }[] {
@@ -457,8 +459,8 @@ export class OpenLegs {
   /**
    * Opens and returns a new leg, or reopens a leg that was closed or missing. Use `addStacked` for
    * a stacked leg.
-   * @throws ControlError with code `busy` if the path is still open; any error from opening the
-   *   leg, even one that `options` tolerates
+   * @throws ControlError with code `busy` if the path is still open. An error from opening the leg
+   *   is thrown even if `options` allows the leg to be missing.
    */
   async openAdditional(path: string, options: OpenLegsOptions): Promise<LegDevice> {
     this.checkNotBeingRemoved(path);
@@ -586,7 +588,8 @@ export class OpenLegs {
 
   /**
    * Opens and tracks a leg of any kind or the dirty log, and adds a newly created file to
-   * `created`. Records a leg as missing if `options` tolerates the error, and otherwise throws.
+   * `created`. If a leg cannot be opened, records it as missing if `options` allows that, and
+   * otherwise throws.
    */
   private async openOne(path: string, options: OpenLegsOptions): Promise<void> {
     if (path === options.dirtyLog?.path) {

@@ -2,14 +2,14 @@
  * Identifies the existing content of a leg (one copy of a mirror's data) or a dirty log device,
  * before dmiod overwrites or truncates it.
  *
- * The probe first reads the sample: the start and the end of the device, where all signatures are.
+ * The probe first reads a "sample": the start and the end of the device, where all signatures are.
  * blkid reports a read error and an empty device in the same way, so only our own read can tell the
  * two apart. A sample of zeros needs no blkid process. Otherwise blkid examines a local leg
  * directly, and any other leg through a sparse in-memory file that has the leg's size and holds the
  * sample.
  *
- * A probe that fails throws, and conflicting signatures count as content. Neither is ever reported
- * as empty.
+ * A probe that fails throws, and conflicting signatures count as content. The device is not
+ * reported as empty in either case.
  */
 import { closeSync, ftruncateSync, writeSync } from 'node:fs';
 import { errnoName } from '../../core/base/errno.ts';
@@ -141,7 +141,8 @@ function describeTags(tags: BlkidTags, head: Buffer, logicalBlockBytes: number):
   const [type, tableType] = [tags.get('TYPE'), tags.get('PTTYPE')];
   const format = type ?? tableType ?? 'unknown';
   const kind = type === undefined ? 'a partition table' : KINDS.get(tags.get('USAGE') ?? '');
-  // With both a filesystem and a partition table, as in a hybrid ISO image, either may describe the data.
+  // With both a filesystem and a partition table, as in a hybrid ISO image, it is unclear which one
+  // gives the end of the data.
   const isHybrid = type !== undefined && tableType !== undefined;
   return {
     description: `${kind ?? 'a volume'} (${format})`,

@@ -137,9 +137,9 @@ const REPLACED_REASON = 'is not the file or disk that was previously at this pat
 
 /**
  * Combines a key with the leg's start sector. The table fixes the start sector for each path, so a
- * leg must not be matched to a path that has a different one. An empty key stays empty. An
- * unconfirmed key, which marks a path that an operator must confirm before the mirror uses it,
- * becomes "-".
+ * leg must not be matched to a path that has a different one. An empty key stays empty. The special
+ * key of a leg that must not be used until an operator re-adds it (an "unconfirmed" leg) becomes
+ * "-".
  */
 function keyWithOffset({ startSector }: LegRecord, key: LegKey = ''): string {
   // Every other result is empty or begins with a number, so no key matches an unconfirmed leg.

@@ -109,7 +109,7 @@ export interface DeviceStack {
   /**
    * Returns the running device with this name.
    * @throws ControlError with code `no-leg` if the device does not exist or has failed; with code
-   *   `busy`
+   *   `busy` if the device is being changed or is attached as /dev/nbdN
    */
   find(name: string): StackableDevice;
   listRunning(): readonly StackableDevice[];
@@ -119,8 +119,8 @@ export interface DeviceStack {
    */
   colocate(legs: readonly string[], targetThread: DataThread | null): Promise<void>;
   /**
-   * Returns the /dev/nbdN at which the device is attached for writing, even if currently
-   * disconnected, or undefined if there is none.
+   * Returns the /dev/nbdN at which the device is attached for writing, or undefined if there is
+   * none. A /dev/nbdN that has lost its connection to the daemon still counts.
    */
   getAttachedPath(name: string): string | undefined;
   /**
@@ -130,8 +130,8 @@ export interface DeviceStack {
    */
   checkMirrorUnclaimed(setUuid: string, name: string): void;
   /**
-   * Records which mirror may write to each device. Mirrors on other hosts compete for a device
-   * through its export.
+   * Records which mirror may write to each device. This is needed because a mirror on another host
+   * can also use the device as a leg, through the device's NBD export.
    */
   readonly owners: {
     getOwner(name: string): Writer | null;
@@ -152,8 +152,8 @@ export class StackedLeg {
   /**
    * Makes the device named `upper` the holder of the device that `leg` names, which makes the NBD
    * export of the lower device read-only.
-   * @throws ControlError with code `no-leg`, `bad-leg` or `busy` if the lower device is in use or
-   *   suspended
+   * @throws ControlError with code `busy` if the lower device is in use or suspended, and any error
+   *   of `findStackable`
    */
   static async acquire(
     leg: string,
@@ -176,8 +176,8 @@ export class StackedLeg {
   }
 
   /**
-   * Acquires a leg for a device that is already running, after moving the lower device to that
-   * device's thread.
+   * Like `acquire`, for an upper device that is already running. First moves the lower device to
+   * the upper device's thread.
    * @throws ControlError with code `no-leg`, `bad-leg` or `busy`
    */
   static async acquireForRunning(
@@ -214,8 +214,9 @@ export class StackedLeg {
 
 /**
  * Returns the device that `leg` names, after checking that `upper` may use it as a leg.
- * @throws ControlError with code `no-leg`; with code `bad-leg` if the stack would contain a loop;
- *   with code `busy` if the device has a holder or clients
+ * @throws ControlError with code `no-leg` if the device does not exist or has failed; with code
+ *   `bad-leg` if the stack would contain a loop; with code `busy` if the device has a holder or
+ *   clients
  */
 export function findStackable(
   leg: string,
@@ -243,8 +244,7 @@ export function findStackable(
 }
 
 /**
- * Returns true if the device that `leg` names already has a holder, which may keep the device
- * indefinitely.
+ * Returns true if the device that `leg` names already has a holder.
  */
 export function hasHolder(leg: string, stack: Pick<DeviceStack, 'listRunning'>): boolean {
   return stack
@@ -348,8 +348,9 @@ export function checkRestartable(leg: string, device: StackableDevice): void {
 }
 
 /**
- * Returns the worker thread of a running mirror that is missing the device `name` as a leg, or null
- * if there is none. The device should start in that thread, so that the mirror can re-add it.
+ * Looks for a running mirror that has the leg `dm:NAME` for this `name` but could not open that
+ * leg. Returns the mirror's worker thread, or null if there is none. The device `name` should start
+ * in that thread, so that the mirror can re-add the leg.
  */
 export function findUpperThread(
   name: string,

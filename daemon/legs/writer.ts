@@ -10,9 +10,10 @@ import { hostname } from 'node:os';
 import type { Writer } from '../../core/nbd/writer.ts';
 
 /**
- * Returns a writer with this host's name and the stored ID and epoch. If `recorded` is omitted, the
- * ID is random and the epoch is the current time in milliseconds. Of two hosts that start a mirror,
- * the later one then has the higher epoch, even if it could not ask a server for the current epoch.
+ * Returns a writer with this host's name, and with the ID and epoch in `recorded`, which were
+ * stored when the mirror last ran. If `recorded` is omitted, the ID is random and the epoch is the
+ * current time in milliseconds. Of two hosts that start a mirror, the later one then has the higher
+ * epoch, even if it could not ask a server for the current epoch.
  */
 export function createWriter(recorded?: Pick<Writer, 'id' | 'number'>): Writer {
   return { id: randomBytes(8).toString('hex'), number: Date.now(), ...recorded, host: hostname() };

@@ -132,8 +132,8 @@ export class EventLog {
       ([device, { lastSeq }]) => matchesDevice(device) && lastSeq > from,
     );
     const evictedByDevice = missed.reduce((sum, [, { count }]) => sum + count, 0);
-    // The reader may have received some events before their eviction, so limit the count to the gap
-    // in sequence numbers.
+    // The reader may have received some events before their eviction, so `lost` is capped at the
+    // number of events after `from` that are not being returned.
     const lost = Math.min(evictedByDevice, this.count - from - events.length);
     return { events, lastSeq: this.count, lost };
   }

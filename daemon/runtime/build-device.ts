@@ -45,9 +45,9 @@ import type { MirrorPolicy } from '../state/device-record.ts';
 /**
  * Everything that defines a table, apart from its open legs, as plain data.
  *
- * Both engines receive a complete definition when a device starts and again with every table swap, and neither keeps
- * settings from an earlier one. A setting that is added here therefore reaches a worker thread exactly as it reaches
- * the node engine.
+ * The I/O thread receives a complete definition when a device starts and whenever its table is
+ * replaced, and keeps no settings from an earlier definition. A field that is added here therefore
+ * reaches both engines in the same way.
  */
 export interface TableDefinition {
   readonly name: string;
@@ -155,8 +155,8 @@ export function buildDevice(request: BuildRequest, environment: TargetEnvironmen
 /**
  * Replaces the table of a suspended device, and updates `parts` in place. If the old table is a
  * mirror, its superblock updates must have been stopped with the `freeze` call (rpc.ts). A mirror
- * in the new table inherits the unreported writeback errors and the resync settings of the old
- * mirror, and starts when the device is resumed.
+ * in the new table inherits the writeback errors not yet reported to clients, and the resync
+ * settings of the old mirror, and starts when the device is resumed.
  * @throws ControlError with code `busy` if the device would shrink while clients are connected, or
  *   any error from building the table. The device then keeps its old table.
  */
@@ -178,7 +178,8 @@ export function swapTable(
   parts.legSuperblocks = legSuperblocks;
   parts.lowerDevices = lowerDevices;
   if (mirror !== null && parts.mirror !== null) {
-    // This state belongs to the device and is not stored anywhere, so the new mirror inherits it.
+    // The unreported writeback errors and the resync settings exist only in memory, so the new
+    // mirror inherits them.
     mirror.writebackErrors = parts.mirror.writebackErrors;
     mirror.resync.inheritSettings(parts.mirror.resync);
   }

@@ -7,9 +7,9 @@
  * the mirror's I/O thread writes the log.
  *
  * A new log is durably zeroed before the device record (the device's file in the state directory)
- * refers to the log. After a crash at that point, the empty log marks every region as dirty. A
- * daemon without a state directory (`dmio serve`) also stores the leg states (which legs are in
- * sync) in two superblock copies at the end of the log device.
+ * refers to the log. If the daemon crashes before the mirror has written the log, the zeros mark
+ * every region as dirty. A daemon without a state directory (`dmio serve`) also stores the leg
+ * states (which legs are in sync) in two superblock copies at the end of the log device.
  */
 import { sectorsToBytes, sectorsFloor } from '../../core/base/units.ts';
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
@@ -82,13 +82,14 @@ export function computeLogFileBytes(sectors: number, regionSectors: number): num
 /**
  * Reads the log and checks that the mirror may use it. Writes nothing.
  *
- * A device without a log header must be blank. The result is then NO_LOG, or an all-dirty log with
- * the policy `recorded`. For a device with a valid log, the first matching rule applies:
+ * A device without a log header must be blank. For such a device, the result is an all-dirty log if
+ * the policy is `recorded`, and otherwise NO_LOG. For a device with a valid log, the first matching
+ * rule applies:
  *
  * 1. With the policy `recorded`, the log is used.
  * 2. If the device also stores states for these legs, the log and those states are used.
  * 3. With the policy `new`, the log is refused, or discarded with `force`.
- * 4. A log with a different region count is refused, unless `force` is set.
+ * 4. A log whose region count differs from the mirror's is refused, unless `force` is set.
  * 5. The log is used, unless the table line specifies `sync` or `nosync`.
  * @param force also discard a damaged log or other data on the device, unless the policy is
  *   `recorded`
@@ -146,8 +147,8 @@ export async function loadDiskLog(
 }
 
 /**
- * Durably writes the result of `loadDiskLog` to the log device. Call this before the new mirror is
- * recorded or reported.
+ * Durably writes the result of `loadDiskLog` to the log device. Call this before the device record
+ * is written and before the user is told that the mirror exists.
  *
  * If `found.bytes` is null, the log is filled with zeros. Otherwise the log is rewritten with this
  * mirror's region count, unless `found.bytes` already has a header with that count or cannot be
@@ -171,8 +172,9 @@ export async function initializeDiskLog(
   }
   const read = decodeDiskLog(found.bytes, regions, undefined);
   if (read.kind === 'refused') return;
-  // If the region count differs, decoding has marked more regions as dirty. Those bits must be
-  // written to the device before the device record declares that the log belongs to this mirror.
+  // If the log's region count differs from the mirror's, decoding has marked additional regions as
+  // dirty. Those bits must be written to the device before the device record declares that the log
+  // belongs to this mirror.
   if (read.isExisting && read.storedRegionCount === regions) return;
   const image = found.bytes.slice();
   encodeDiskLog(image, read.dirty);
@@ -199,8 +201,8 @@ export async function openRecordedLog(
   const found = await loadDiskLog(log, legs, 'recorded', false);
   const [recordedKey = '', currentKey = ''] = [keys[log.path], legs.keys.get(log.path)];
   const isOtherDevice = recordedKey !== '' && currentKey !== '' && recordedKey !== currentKey;
-  // A log with only a header counts as empty, because an earlier start that failed later may have
-  // written the header.
+  // A log with only a header counts as empty, because an earlier attempt to start the mirror may
+  // have written the header and then failed.
   const isEmpty = found.bytes?.subarray(DISK_LOG_HEADER_BYTES).every((byte) => byte === 0) ?? true;
   if (isOtherDevice && !isEmpty) {
     throw new ControlError(

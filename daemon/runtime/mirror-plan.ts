@@ -38,14 +38,17 @@ export interface MirrorPlan {
    */
   readonly bitmap: {
     readonly states: Uint8Array;
-    /** The numbers of the out-of-sync regions for each leg slot. */
+    /** For each leg, by its slot number in the superblock, the regions that are out of sync. */
     readonly outOfSync: readonly (readonly [slot: number, regions: Uint32Array])[];
   } | null;
   /** The path and other stored details of each leg, in the order of the assembly's legs. */
   readonly legs: readonly LegRecord[];
   /** The path of each device that was examined, in the order of the assembly's inputs. */
   readonly paths: readonly string[];
-  /** The random ID of this activation of the mirror, as 16 hexadecimal digits. */
+  /**
+   * The random ID that distinguishes this start of the mirror from all others, as 16 hexadecimal
+   * digits.
+   */
   readonly incarnation: string;
 }
 
@@ -85,9 +88,10 @@ export type LoadedMirror = LoadedMirrorOptions & {
  * Returns the options for a mirror, including its superblock store and dirty log (write-intent
  * bitmap). Performs no I/O.
  *
- * If the superblocks are on the legs, the state file, if any, receives an extra copy that detects
- * legs that were rolled back to older content. Otherwise the superblocks go to the state file, or
- * to the end of the `disk` log device if there is no state file. With neither, they are not stored.
+ * If the superblocks are on the legs, the state file, if any, receives an extra copy, which is used
+ * to detect legs that were rolled back to older content. Otherwise the superblocks go to the state
+ * file, or to the end of the `disk` log device if there is no state file. With neither, they are
+ * not stored.
  */
 export function loadMirrorFromPlan(
   plan: MirrorPlan,

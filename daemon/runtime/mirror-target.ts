@@ -19,8 +19,8 @@ export class MirrorTarget implements Target {
   readonly mirror: MirrorDevice;
   private readonly parts: MirrorTargetConfig;
   /**
-   * False until the first `quiesce`. A mirror in a newly swapped-in table has not run yet, so
-   * `resume` must start it.
+   * Set by `quiesce`, which is called only on a running mirror. If `resume` finds this false, the
+   * table was just swapped in, and the mirror must be started instead of resumed.
    */
   private hasStarted = false;
 
@@ -47,8 +47,8 @@ export class MirrorTarget implements Target {
   }
 
   /**
-   * Fills the output parameter `run` with the sync status of the first extent of the range, for NBD
-   * block status.
+   * Fills the output parameter `run` with whether the legs are in sync in the first extent of the
+   * range, for NBD block status.
    */
   getMirrorState(sector: number, sectors: number, run: Extent): void {
     queryMirrorStatus(this.mirror, sector, sectors, run);

@@ -53,7 +53,7 @@ export interface RpcReply<V> {
 /** The name, slot, state and out-of-sync byte count of a leg. */
 export type LegInfo = Omit<LegReport, 'name'>;
 
-/** What is known about the content of a remote leg when its device is detached. */
+/** What is known about the content of a remote leg (an NBD export) when its device is detached. */
 export interface DetachedRemoteState {
   /**
    * Fingerprints (hashes of sample blocks) of data that the leg must still hold when it is
@@ -70,16 +70,17 @@ export interface LegCalls {
   'get-leg-info': { readonly args: { readonly leg: string }; readonly value: LegInfo };
   /**
    * Confirms that the other host is fenced, so that a mirror suspended by its peer-loss policy
-   * stops waiting for the given legs. An empty list means all awaited legs. The policy `wait`
-   * requires `force`. Returns the legs that were given up and those that are still awaited.
+   * stops waiting for the given legs. An empty list means all awaited legs. With `--on-peer-loss
+   * wait`, the call requires `force`. Returns the legs that the mirror has stopped waiting for and
+   * those that are still awaited.
    */
   'confirm-fenced': {
     readonly args: { readonly legs: readonly string[]; readonly force: boolean };
     readonly value: ConfirmFencedReport;
   };
   /**
-   * Submits one bio directly to a leg. Used to access the metadata of a mirror that is frozen for a
-   * table swap.
+   * Submits one bio directly to a leg. Used to access the metadata while the mirror's own
+   * superblock updates are stopped because its table is being replaced.
    */
   'submit-leg-bio': {
     readonly args: { readonly leg: string; readonly order: BlockCommand };
@@ -87,13 +88,13 @@ export interface LegCalls {
   };
   /**
    * Fails a leg at an operator's request, which also prevents its automatic re-add. Rejects with
-   * `would-lose-data` if the leg has the only up-to-date copy of some data, or if the other in-sync
-   * legs do not respond.
+   * code `would-lose-data` if the leg has the only up-to-date copy of some data, or if the other
+   * in-sync legs do not respond.
    */
   'fail-leg': { readonly args: { readonly leg: string }; readonly value: LegInfo };
   /**
-   * Removes a leg permanently. Rejects like `fail-leg`, and with `busy` if the leg is already being
-   * removed.
+   * Removes a leg permanently. Rejects like `fail-leg`, and with code `busy` if the leg is already
+   * being removed.
    */
   'remove-leg': { readonly args: { readonly leg: string }; readonly value: LegInfo };
   /**
@@ -127,8 +128,8 @@ export interface LegCalls {
    */
   'report-leg-deleted': { readonly args: { readonly leg: string }; readonly value: boolean };
   /**
-   * Rejects with `would-lose-data` if some data is up to date on none of the given legs. Used
-   * before loading a new table that would trust only those legs.
+   * Rejects with code `would-lose-data` if the only up-to-date copy of some data is on a leg that
+   * is not in `legs`. Used before loading a new table that would trust only those legs.
    */
   'check-sync-sources': {
     readonly args: { readonly legs: readonly string[] };
@@ -156,13 +157,14 @@ export interface LegCalls {
   'wait-for-commit': { readonly args: null; readonly value: null };
   /**
    * Forces a superblock update even if nothing has changed. The update changes the metadata on
-   * every active leg, and fails any leg that has become unavailable unnoticed. Rejects with `io` if
-   * all legs have failed.
+   * every active leg, so an idle leg that has become unavailable is detected and failed. Rejects
+   * with code `io` if all legs have failed.
    */
   'force-superblock-update': { readonly args: null; readonly value: null };
   /**
-   * Returns the history that a leg's superblock must match when the leg returns, or null if the
-   * legs have no superblocks.
+   * Returns what the mirror knows about an inactive leg's past superblock updates. The caller
+   * compares this with the leg's superblock before a re-add. Returns null if the legs have no
+   * superblocks.
    */
   'leg-history': { readonly args: { readonly leg: string }; readonly value: LegLineage | null };
   /**
@@ -198,8 +200,8 @@ export interface LegCalls {
       readonly device: LegHandle | StackedLegHandle;
       readonly isSame: boolean;
       /**
-       * The metadata found on the device, or null if the legs have none. The metadata can also
-       * force a full resync.
+       * The metadata found on the device, or null if the legs have none. Depending on this
+       * metadata, the leg may get a full resync even if `isSame` is true.
        */
       readonly found: LegMetadata | null;
     };
@@ -380,8 +382,8 @@ export const LEG_HANDLERS: LegHandlers = {
     // as inactive.
     waitForCommit(mirror, (errno) => {
       rejectOnError(reply, () => {
-        // While the peer-loss policy suspends updates, the leg deliberately remains recorded as in
-        // sync.
+        // While the peer-loss policy suspends superblock updates, the leg deliberately remains
+        // recorded as in sync.
         if (errno !== 0 && !mirror.updateQueue.isSuspended) throw commitFailedError(mirror, errno);
         checkLegIdle(leg);
         const detached = leg.device === null ? null : captureRemoteState(leg.device);
@@ -426,14 +428,15 @@ function rejectOnError(reply: Rejecter, action: () => void): void {
 }
 
 /**
- * Probes the other in-sync legs before `leg` is failed or removed, and then runs `action`. Rejects
- * the call instead if the other legs do not respond, if `leg` was removed meanwhile, or if the
- * peer-loss policy has suspended I/O. A ControlError from `action` also rejects the call.
+ * Checks that the other in-sync legs respond before `leg` is failed or removed, and then runs
+ * `action`. Rejects the call instead if the other legs do not respond, if `leg` was removed
+ * meanwhile, or if the peer-loss policy has suspended I/O. A ControlError from `action` also
+ * rejects the call.
  */
 function whenRedundant(mirror: MirrorDevice, leg: Leg, reply: Rejecter, action: () => void): void {
   probeOtherLegs(mirror, leg, (unresponsive) => {
     rejectOnError(reply, () => {
-      // A leg that was being replaced may have been removed during the probe.
+      // A leg that was being replaced may have been removed during that check.
       requireLeg(mirror, leg.name);
       checkIoNotSuspended(mirror);
       if (unresponsive.length > 0) throw lastCopyError(mirror, leg, unresponsive);
@@ -581,8 +584,8 @@ function getLegInfo(mirror: MirrorDevice, leg: Leg): LegInfo {
 }
 
 /**
- * Replies when all changes so far have committed, or rejects with `io` if the superblock update
- * fails.
+ * Replies when all changes so far have committed, or rejects with code `io` if the superblock
+ * update fails.
  */
 function replyWhenDurable(mirror: MirrorDevice, reply: RpcReply<null>): void {
   waitForCommit(mirror, (errno) => {

@@ -2,7 +2,7 @@
  * Implements the device calls (see rpc.ts) behind `dmio scrub`, `dmio resync` and `dmio stats`. A
  * scrub compares the in-sync legs (copies of the data) of a mirror, and a resync copies data to an
  * out-of-date leg. These functions run in the thread that performs the device's I/O. The scrub and
- * resync commands throw ControlError `unsupported` for a device that is not a mirror.
+ * resync commands throw a ControlError with code `unsupported` for a device that is not a mirror.
  */
 import { assert } from '../../core/base/assert.ts';
 import { ControlError } from '../../core/control/error.ts';

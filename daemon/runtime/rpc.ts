@@ -8,9 +8,9 @@
  * returns to the Node.js event loop and would never run their continuations.
  *
  * A device-mapper table is replaced with the sequence `suspend`, `freeze`, `Runner.swap`, `resume`.
- * Independently of `suspend`, a mirror's peer-loss policy can suspend I/O after the loss of a
- * remote leg (peer-loss.ts). A "leg" is a backing store of a device, and an "upper device" is one
- * that uses this device as a leg.
+ * Independently of `suspend`, a mirror's "peer-loss policy" can suspend I/O after the loss of a leg
+ * on another host, to prevent a split brain (peer-loss.ts). A "leg" is a backing store of a device,
+ * and an "upper device" is one that uses this device as a leg.
  */
 import { ControlError } from '../../core/control/error.ts';
 import { errnoName } from '../../core/base/errno.ts';
@@ -71,9 +71,9 @@ interface DeviceCalls extends LegCalls {
    * Prepares a suspended device for a table swap: flushes the device, unless `isFlushedByUpper` is
    * true, and stops the superblock updates of its mirror.
    *
-   * Rejects with `busy` if a leg is being removed or has timed-out requests in flight. Also rejects
-   * if the flush fails. With `allowDataLoss`, a device without a mirror proceeds despite a failed
-   * flush, so that a dead backing device can be replaced.
+   * Rejects with code `busy` if a leg is being removed or has timed-out requests in flight. Also
+   * rejects if the flush fails. With `allowDataLoss`, a device without a mirror proceeds despite a
+   * failed flush, so that a dead backing device can be replaced.
    */
   freeze: { readonly args: { readonly allowDataLoss: boolean }; readonly value: FreezeResult };
   /** Undoes `freeze` when the table is not replaced after all. */
@@ -94,8 +94,9 @@ interface DeviceCalls extends LegCalls {
     readonly value: ExportInfo;
   };
   /**
-   * Returns true if a mirror that uses this export as a leg, with a writer ID other than `id`, is
-   * connected or still has requests in flight.
+   * Returns true if another mirror that uses this export as a leg is connected or still has
+   * requests in flight. Each such mirror sends an ID when it connects, and "another" means any ID
+   * except `id`.
    */
   'has-other-writer': { readonly args: { readonly id: string }; readonly value: boolean };
   /**

@@ -58,8 +58,9 @@ export interface RuntimeStatus {
  * while the peer-loss policy suspends I/O. A device without a mirror is otherwise `in-sync`, or
  * `failed` if a remote export that it uses is unavailable.
  *
- * For a device without a mirror and without clients, this call also lets a remote export recover
- * from lost writes.
+ * This call has one side effect on a device without a mirror. A remote export that failed because
+ * it may have lost writes can become usable again if the device has no clients and is not a leg of
+ * another device.
  * @param cells the width of the region map, in which each character summarizes a range of regions.
  *   0 omits the map.
  */
@@ -78,8 +79,9 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
   };
   const suspendedState = mapped.isSuspended || common.waitsFor.length > 0 ? 'suspended' : null;
   if (mirror === null) {
-    // A remote device that may have lost writes can serve new clients once the clients that wrote
-    // them are gone. Check for that first, so that the status does not report an outdated failure.
+    // A remote export that may have lost writes can serve new clients once the clients that made
+    // those writes are gone. Check for that first, so that the status does not report an outdated
+    // failure.
     exported.checkWritersGone();
     const reason = findRemoteError(parts);
     return {

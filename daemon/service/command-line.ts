@@ -134,10 +134,10 @@ function parseEngineOption(text: string): EngineOption {
 }
 
 /**
- * Merges the options, the config file and the defaults into the daemon's settings. Sockets passed
- * by systemd are always used, in addition to any configured addresses, and replace the default
- * listen address. Removes the LISTEN_* variables from the environment, so only the first call sees
- * those sockets.
+ * Merges the options, the config file and the defaults into the daemon's settings. The daemon
+ * listens on the sockets passed by systemd and on the configured addresses. The default address is
+ * used only if there are neither. Removes the LISTEN_* variables from the environment, so only the
+ * first call sees those sockets.
  */
 export function resolveSettings(
   options: Options,
@@ -223,8 +223,8 @@ async function run(options: Options): Promise<number> {
   const reload = async (): Promise<void> => {
     notifier.reloading();
     try {
-      // The TLS files are not checked here, so that a bad certificate does not block the other
-      // changes.
+      // The TLS files are not checked here, so that a bad certificate does not block the rest of
+      // the reload.
       const newConfig = loadConfig(options.config, options.allowPlainTcp);
       log.setLevel(resolveLogLevel(options, newConfig));
       await daemon.reload(newConfig);

@@ -215,8 +215,8 @@ export class Daemon {
   }
 
   /**
-   * Returns the NBD URI of a device on the first address that has a URI form, or null if no address
-   * does.
+   * Returns the NBD URI of a device on the first listen address that can be written as a URI, or
+   * null if there is no such address.
    */
   findClientUri(name: string): string | null {
     for (const address of this.addresses) {
@@ -386,8 +386,8 @@ export class Daemon {
         'the new connection limit in [limits] is too high to apply without a restart',
       );
     }
-    // The I/O threads have a fixed number of connection slots, and those beyond this count are
-    // reserved for /dev/nbdN.
+    // Apply the capped limit. The I/O threads have a few more connection slots than that, but those
+    // are reserved for /dev/nbdN devices.
     this.server.setLimits({ ...limits, maxConnections: connectionSlots });
   }
 
@@ -430,8 +430,9 @@ export class Daemon {
    * Starts all devices from the state directory and the config file, and then watches for legs that
    * appear late.
    *
-   * Deletes the record of any device that was assembled with `--no-restart`, and skips tombstones
-   * (the records of removed mirrors). A leg whose path no operator has confirmed is not watched.
+   * Deletes the record of any device that was started with `dmio assemble --no-restart`, and skips
+   * tombstones (the records of removed mirrors). A leg that must not be opened until an operator
+   * re-adds it (state/leg-keys.ts) is not watched.
    */
   private async startDevices(onDeviceStarting: (device: string) => void): Promise<void> {
     const all = (this.store?.loadAll() ?? []).filter(({ name }) => !isTombstoneName(name));
@@ -494,8 +495,8 @@ export class Daemon {
 
   /**
    * Creates the initial device unless it exists, and opens the NBD listeners, the metrics endpoint
-   * and the control socket, in that order. If one of them cannot be opened, undoes the creation of
-   * the device and throws.
+   * and the control socket, in that order. If one of them cannot be opened, throws. A device that
+   * this call created is first stopped, and its record and new leg files are deleted.
    */
   private async startServing({
     initialDevice,

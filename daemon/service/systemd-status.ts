@@ -53,9 +53,8 @@ export function describeHealth(devices: readonly DeviceStatus[]): string {
 }
 
 /**
- * Describes a device that needs attention, for example "data is DEGRADED (1 of 2 legs in sync)". A
- * device that is otherwise healthy can need attention only because of a warning, so the text says
- * that.
+ * Describes a device that needs attention, for example "data is DEGRADED (1 of 2 legs in sync)". If
+ * the device is healthy, the text says that it has a warning.
  */
 function describeDevice(device: DeviceStatus): string {
   const health = classifyHealth(device);

@@ -4,8 +4,8 @@
  *
  * The record contains the device-mapper table, the options and, for a mirror, the location of each
  * leg (one copy of the data). Which legs are in sync is stored separately in the mirror state file
- * (mirror-state-files.ts), which the stored key `setUuid` identifies. The "native log" is the
- * metadata format that stores a superblock and bitmaps on every leg.
+ * (mirror-state-files.ts), which is named after the record's `setUuid` field. The "native log" is
+ * the metadata format that stores a superblock and bitmaps on every leg.
  */
 import * as z from 'zod';
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
@@ -120,8 +120,8 @@ export interface DeviceDefinition extends MirrorPolicy {
   /** What created the device: `dmio create`, the config file or `dmio serve`. */
   readonly source: DeviceSource;
   /**
-   * The table in device-mapper syntax, one line per target. A mirror line lists the legs that it
-   * had at the start.
+   * The table in device-mapper syntax, one line per target. A mirror line lists the legs that the
+   * mirror had when it was started.
    */
   readonly table: readonly string[];
   readonly readOnly: boolean;
@@ -133,13 +133,14 @@ export interface DeviceDefinition extends MirrorPolicy {
    */
   readonly blockBytes?: number | undefined;
   /**
-   * The ID and writer epoch presented to the servers of remote legs, if assigned yet. A server lets
-   * only the writer with the highest epoch (`number`) write (core/nbd/writer.ts).
+   * The identity that the mirror presents to the NBD servers of its remote legs, if assigned yet. A
+   * server accepts writes only from the mirror with the highest `number`, which fences a host that
+   * ran the mirror earlier (core/nbd/writer.ts).
    */
   readonly writer?: Pick<Writer, 'id' | 'number'> | undefined;
   /**
-   * False if a cluster manager or the user decides where the device runs. The next daemon start
-   * deletes such a record.
+   * False if the daemon must not restart the device, because a cluster manager or the user decides
+   * which host runs it. The next daemon start deletes such a record.
    */
   readonly restart?: false | undefined;
   /**
@@ -160,8 +161,8 @@ export interface DeviceFile extends DeviceDefinition {
    */
   readonly keys: Readonly<Record<string, LegKey>>;
   /**
-   * The write stamps of inactive legs, by path. They reveal writes by other programs when a leg
-   * returns.
+   * The write stamps of inactive (failed or stale) legs, by path. They reveal writes by other
+   * programs when a leg returns.
    */
   readonly left?: Readonly<Record<string, WriteStamp>> | undefined;
 }
@@ -184,7 +185,7 @@ export function recordToDefinition(record: DeviceRecord): DeviceDefinition {
   return definition;
 }
 
-/** The values of the former `whenAlone` key, and the `onPeerLoss` value that each one means. */
+/** The values of the former `whenAlone` field, and the `onPeerLoss` value that each one means. */
 const LEGACY_PEER_LOSS_POLICIES = new Map<unknown, OnPeerLoss>([
   ['go-on', 'continue'],
   ['ask', 'wait-for-fence'],
@@ -192,8 +193,9 @@ const LEGACY_PEER_LOSS_POLICIES = new Map<unknown, OnPeerLoss>([
 ]);
 
 /**
- * Converts the `whenAlone` key of an older device record to `onPeerLoss`. An unknown value is left in place, so that
- * validation rejects the record: falling back to the default policy could cause a split brain.
+ * Converts the `whenAlone` field of an older device record to `onPeerLoss`. An unknown value is
+ * left in place, so that validation rejects the record: falling back to the default policy could
+ * cause a split brain.
  */
 function upgradePeerLossPolicy(record: unknown): unknown {
   if (typeof record !== 'object' || record === null || !('whenAlone' in record)) return record;
@@ -422,8 +424,8 @@ export class DeviceRecordWriter {
   }
 
   /**
-   * Writes the record until no caller of `save` is waiting. Each write completes the saves that
-   * preceded it.
+   * Writes the record until no caller of `save` is waiting. Each write completes the `save` calls
+   * that were made before it began.
    */
   private async writeAll(): Promise<void> {
     this.writing = true;

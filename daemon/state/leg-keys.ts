@@ -6,9 +6,10 @@
 import * as z from 'zod';
 
 /**
- * Replaces the key of a leg whose path no operator has confirmed for this mirror. Either the path is known only from
- * the superblock of another leg, which may be untrusted, or the file has since become a leg of another mirror. The
- * daemon does not connect to, open or write such a leg until an operator re-adds it.
+ * Stored in place of a key when no operator has confirmed that the leg's path belongs to this
+ * mirror. Either the path is known only from the superblock of another leg, which may be untrusted,
+ * or the file has since become a leg of another mirror. The daemon does not connect to, open or
+ * write such a leg until an operator re-adds it.
  */
 export const UNCONFIRMED_KEY = Object.freeze({ unconfirmed: true } as const);
 

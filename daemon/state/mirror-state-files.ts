@@ -5,8 +5,8 @@
  * of a mirror are in sync, optionally preceded by the bitmaps. The file is named after the mirror's
  * UUID and is stored in sets/ in the state directory, or in DIR if the mirror uses `external:DIR`
  * metadata. While the mirror runs, its I/O thread updates the file in place
- * (core/mirror/superblock/state-file.ts). `read` and `readAll` take no lock, so they may run
- * between two such writes.
+ * (core/mirror/superblock/state-file.ts). `read` and `readAll` take no lock, so the file may change
+ * right after they have read it.
  */
 import { closeSync, existsSync, fstatSync, openSync, readdirSync, readSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
@@ -105,8 +105,8 @@ export class StateFileDir {
 
   /**
    * Opens and locks the state file of a mirror that is about to start.
-   * @throws ControlError with code `busy`: another mirror is using the file; any other reason why a
-   *   file cannot be opened
+   * @throws ControlError if the file cannot be opened. The code is `busy` if another mirror is
+   *   using the file.
    */
   async open(mirrorUuid: string, loop: Loop): Promise<FileDevice> {
     const options = { loop, readOnly: false, exclusive: true, cache: 'writeback' } as const;

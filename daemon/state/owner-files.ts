@@ -17,7 +17,8 @@ import { writeFileAtomic, syncDir } from './atomic-file.ts';
 
 const ownerSchema = z.strictObject({
   id: z.string(),
-  // A file with a number that no server accepts is damaged, and must not block all future takeovers.
+  // An impossibly high epoch means that the file is damaged. Accepting it would block all future
+  // takeovers.
   number: z.int().positive().lt(UNREACHABLE_WRITER_NUMBER),
   host: z.string(),
 });
@@ -32,8 +33,8 @@ export class OwnerFiles implements OwnerStore {
 
   /**
    * Returns the owner of an export, or null if the file is missing or invalid. Ignoring a damaged
-   * file is acceptable, because the mirror's superblocks still stop an older writer. That is also
-   * the only protection with NBD servers other than dmiod, which do not track owners.
+   * file is acceptable, because the previous host also stops when it finds the new host's
+   * superblocks on the legs. NBD servers other than dmiod do not track owners at all.
    */
   read(name: string): Writer | null {
     return readVolatileJson(this.getPath(name), ownerSchema);

@@ -66,8 +66,8 @@ export class StateStore {
   /**
    * Creates the directory if necessary, locks it, and removes files that a crash left behind.
    * @param syscalls can be replaced in tests
-   * @throws ControlError with code `address-in-use` if another daemon holds the lock; with code
-   *   `io`
+   * @throws ControlError with code `address-in-use` if another daemon holds the lock, or with code
+   *   `io` for any other failure
    */
   static open(path: string, syscalls: SystemCalls = systemCalls()): StateStore {
     try {
@@ -154,8 +154,8 @@ export class StateStore {
   }
 
   /**
-   * Deletes the record and the mirror state file of a device that has no writer, such as a failed
-   * device.
+   * Deletes the record and the mirror state file of a device that has no `DeviceRecordWriter`, such
+   * as a failed device.
    * @throws ControlError with code `io`
    */
   async removeRecord(name: string): Promise<void> {
@@ -216,7 +216,8 @@ function removeTempFiles(dir: string): void {
 /**
  * Takes an exclusive flock on the file `lock` without waiting, and returns the descriptor that
  * holds the lock.
- * @throws ControlError with code `address-in-use` if another daemon holds the lock; with code `io`
+ * @throws ControlError with code `address-in-use` if another daemon holds the lock, or with code
+ *   `io` for any other failure
  */
 function lockStateDir(path: string, syscalls: SystemCalls): number {
   const fd = openSync(join(path, 'lock'), 'w', 0o600);

@@ -16,8 +16,8 @@ import type { StateStore } from './store.ts';
 const TOMBSTONE_PREFIX = /^-(\d+) /;
 
 /**
- * Only the newest tombstones are kept, because those of discarded legs would otherwise accumulate
- * forever.
+ * Only the newest tombstones are kept, because tombstones whose legs are never used again would
+ * otherwise accumulate forever.
  */
 const MAX_TOMBSTONES = 100;
 
@@ -48,8 +48,8 @@ export async function saveTombstone(store: StateStore, record: DeviceRecord): Pr
   const mirrorUuid = randomUUID();
   await store.stateFiles.create({ ...superblock, mirrorUuid });
   const table = record.table.map(withCoreLog);
-  // Use the source 'config', so that the tombstone is never started. Such a record is started only
-  // if the config file lists its name, and a tombstone's name is not allowed there.
+  // Mark the tombstone as created by the config file, so that it is never started. Such a record is
+  // started only if the config file lists its name, and a tombstone's name is not allowed there.
   const tombstone = { ...record, name, table, source: 'config', setUuid: mirrorUuid } as const;
   await store.createWriterForRecord(tombstone).save();
   for (const old of earlier.slice(0, 1 - MAX_TOMBSTONES)) await store.removeRecord(old);

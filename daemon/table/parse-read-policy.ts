@@ -20,8 +20,8 @@ export function parseReadPolicy(text: string): ReadPolicy | undefined {
 
 /**
  * Parses and returns the policy, or the default policy if `text` is undefined.
- * @param legCount the number of legs. The default, MAX_REGIONS, is the maximum number of legs of
- *   any mirror, which is dm-io's limit on the destinations of one request.
+ * @param legCount the number of legs. The default is the maximum number of legs of any mirror.
+ *   (MAX_REGIONS is dm-io's name for the limit on the destinations of one request.)
  * @throws ControlError with code `bad-argument` if the text is invalid or the preferred leg does
  *   not exist
  */

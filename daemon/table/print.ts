@@ -4,8 +4,8 @@
  *
  * A new mirror copies the first leg (copy of the data) of its table line over the other legs. The
  * output therefore lists the in-sync legs first. It keeps `nosync`, which skips that copy, only if
- * the legs really are identical. A "native" mirror is one with superblocks on its legs. It needs
- * neither change, because the superblocks record which legs are in sync.
+ * the legs really are identical. A "native" mirror is one with superblocks on its legs. Its table
+ * is printed unchanged, because the superblocks record which legs are in sync.
  */
 import type { MirrorArgs } from '../../core/dm/target-mirror.ts';
 import { formatMirrorLine, isNativeTable, parseMirrorLine } from './table.ts';

@@ -218,7 +218,7 @@ function resolvePathToken(word: string, relative: ReadonlySet<string>, dir: stri
 }
 
 /**
- * Converts a TableError to a ControlError with the code bad-table. Returns other errors unchanged.
+ * Converts a TableError to a ControlError with code `bad-table`. Returns other errors unchanged.
  */
 export function tableErrorToControlError(error: unknown): unknown {
   return error instanceof TableError ? new ControlError('bad-table', error.message) : error;

@@ -38,7 +38,7 @@ const MIN_LOCKED_BYTES = 8 * 2 ** 20;
 
 /**
  * Runs all checks and returns the results in display order. The PR_SET_IO_FLUSHER check is omitted
- * if system calls are unavailable.
+ * if the FFI library for system calls cannot be loaded.
  */
 export async function runHostChecks(): Promise<readonly HostCheck[]> {
   const native = checkNativeCalls();

@@ -32,8 +32,8 @@ export interface VerifyReport {
  * and are not thrown.
  * @param leg the name to display
  * @param resolvedPath the path or URI to open
- * @throws ControlError with code `no-leg`; with code `io`; with code `bad-leg` if the leg has no
- *   superblock or no checksums
+ * @throws ControlError with code `no-leg` or `io` if the leg cannot be opened or read, or with code
+ *   `bad-leg` if the leg has no superblock or no checksums
  */
 export async function verifyLeg(
   leg: string,
