@@ -34,8 +34,8 @@ import { isWithinExport } from './validate.ts';
 
 /**
  * The maximum number of device lookups per context in one reply. Each lookup takes a bounded time,
- * so this limit keeps a request for the whole device from blocking the thread. The client requests
- * the remainder again.
+ * so this limit keeps a request for the whole device from blocking the thread. If the reply ends
+ * early, the client sends another request for the rest.
  */
 const MAX_LOOKUPS = 64;
 

@@ -26,7 +26,8 @@ export function quarantineSlot(arena: Arena, slot: number, bufferRef: BufferRef)
 }
 
 /**
- * Allocates new slots for the requests of one connection that had to give up their slots midway.
+ * Allocates new slots for those requests of one connection that lost their slots while executing,
+ * for example to a quarantine.
  */
 export class ReplacementBuffers {
   private readonly arena: Arena;
@@ -42,10 +43,10 @@ export class ReplacementBuffers {
   }
 
   /**
-   * Allocates a replacement slot ahead of ordinary waiters, and passes it to `onGranted` either
-   * synchronously or later from the event loop. If `holdsNoMemory` says that the connection holds
-   * no other slot, the request may use a spare slot (a small buffer that the arena reserves for
-   * each connection).
+   * Allocates a replacement slot, ahead of new requests that are waiting for memory, and passes the
+   * slot to `onGranted` either synchronously or later from the event loop. If `holdsNoMemory` says
+   * that the connection holds no other slot, the request may use a spare slot (a small buffer that
+   * the arena reserves for each connection).
    */
   allocate(lengthBytes: number, holdsNoMemory: boolean, onGranted: (slot: number) => void): void {
     const { arena } = this;

@@ -98,7 +98,7 @@ export class Export implements ServedExport {
   isStackedOn = false;
   /**
    * Called each time `checkWritersGone` finds that no client or stacked device is using the export.
-   * Here, "writers" means all users that could have written, not only mirrors.
+   * Despite the name, this concerns all clients, not only mirrors.
    */
   onWritersGone: (() => void) | null = null;
   /**
@@ -200,7 +200,10 @@ export class Export implements ServedExport {
     return [...this.writers.values()].some((other) => other !== id);
   }
 
-  /** Counts a new session. If the export was unused until now, first calls `onWritersGone`. */
+  /**
+   * Counts a new session. First calls `onWritersGone` if the export has no other session and no
+   * device is stacked on it.
+   */
   onClientConnected(): void {
     this.checkWritersGone();
     this.connections += 1;

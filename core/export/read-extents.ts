@@ -15,12 +15,13 @@ import { Extent, EXTENT_FLAG } from '../block/extent.ts';
  */
 export const MAX_READ_EXTENTS = 4;
 /**
- * A shorter READ is not scanned, because two system calls cost more than sending a few pages of
- * zeros.
+ * A READ below this size is not checked for holes, because the lookup costs two system calls, which
+ * is more than sending a few pages of zeros.
  */
 const MIN_SPARSE_READ_BYTES = 64 * 1024;
 /**
- * A shorter hole is sent as data unless it ends the range, because an extra chunk would cost more.
+ * A hole below this size is sent as data, because an extra chunk would cost more than the zeros. A
+ * hole at the end of the READ is exempt.
  */
 const MIN_HOLE_BYTES = 16 * 1024;
 
@@ -85,8 +86,9 @@ export class ReadExtents {
   }
 
   /**
-   * Starts a new extent at byte `at`, unless the last extent is of the same kind. Returns false if
-   * the list is full, in which case the last data extent grows to cover the rest of the range.
+   * Starts a new data or hole extent at byte `at`, unless the last extent is already of that kind.
+   * Returns false if the list is full. The last data extent then grows to cover the rest of the
+   * range, and replaces any hole that follows it.
    */
   private add(at: number, isHole: boolean): boolean {
     if (isHole === this.isHole(this.count - 1)) return true;

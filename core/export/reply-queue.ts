@@ -152,8 +152,8 @@ export class ReplyQueue {
   }
 
   /**
-   * Appends a simple reply, with the data of a successful READ as its payload. Later parts of a
-   * split READ get no header, because their data continues the same reply.
+   * Appends a simple reply, with the data of a successful READ as its payload. Only the first part
+   * of a split READ gets a header, because the data of later parts continues the same reply.
    */
   private pushSimple(request: ExportRequest): void {
     const error = toNbdError(request.error, request.type, request.flags);

@@ -20,9 +20,9 @@
  * A request that modifies data locks its range in the export's write lock, so that overlapping
  * writes from all connections run one at a time. Reads take no lock.
  *
- * Two events interrupt a request: the device is suspended, or a read times out and leaves the
- * buffer pinned. The session then takes the slot away, and later continues the request with
- * `resumeInSlot`.
+ * Two events interrupt a request: the device is suspended (as by `dmsetup suspend`), or a read
+ * times out and leaves the buffer pinned. The session then takes the slot away, and later continues
+ * the request with `resumeInSlot`.
  */
 
 import { assert } from '../base/assert.ts';
@@ -74,8 +74,8 @@ export interface RequestOwner {
    */
   onDeviceSuspended(request: ExportRequest): void;
   /**
-   * True if a long request should stop early, because the client is gone or the request would delay a
-   * shutdown.
+   * True if a long request should stop early, because the client is gone, or because the export is
+   * shutting down and the client has stopped sending.
    */
   readonly shouldAbort: boolean;
   /**
@@ -109,8 +109,8 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   offsetLow = 0;
   lengthBytes = 0;
   /**
-   * For a split request, the number of bytes before the current part, which `offset` and
-   * `lengthBytes` describe.
+   * For a split request, the number of bytes before the current part. `offset` and `lengthBytes`
+   * describe only the current part.
    */
   doneBytes = 0;
   /** For a split request, the number of bytes after the current part. */
@@ -228,8 +228,8 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   }
 
   /**
-   * True if more parts remain, or if earlier parts of a READ have already been sent. In both cases,
-   * no single reply would correctly describe the whole request.
+   * True if the request was split and more parts remain, or if earlier parts of a READ have already
+   * been sent.
    */
   get isPartiallyDone(): boolean {
     return this.remainingBytes > 0 || (this.doneBytes > 0 && this.type === COMMAND.READ);
@@ -242,7 +242,7 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
    */
   splitToFit(slotBytes: number): void {
     const { range } = this;
-    // Reserve one block for reading the edge blocks.
+    // Reserve one block of the slot as the buffer into which the edge blocks are read.
     const end = this.offset + slotBytes - range.blockBytes - range.headPadBytes;
     const partBytes = end - (end % PAGE_SIZE) - this.offset;
     assert(partBytes > 0 && partBytes < this.lengthBytes, 'invalid length for a shortened request');
@@ -302,17 +302,22 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
    * Starts executing the request. The payload of a WRITE must already be in the slot. Completion is
    * reported through `onRequestDone`, possibly before this method returns.
    *
-   * An empty range, a READ that is entirely a hole, and a FLUSH while another device is stacked on
-   * the export's device succeed without I/O. A FAST_ZERO request that cannot be fast is rejected.
+   * These requests succeed without I/O:
+   *
+   * - A request for an empty range.
+   * - A READ that is entirely a hole.
+   * - A FLUSH while another dmiod device uses the export's device as its backing storage.
+   *
+   * A FAST_ZERO request that cannot be fast is rejected.
    */
   start(): void {
     assert(this.error === 0, 'a rejected request was started');
     const { metrics } = this.target;
     if (metrics !== null) this.startedMs = metrics.clock.nowMs();
     this.opFlags = toBioFlags(this.flags);
-    // An empty range needs no I/O. Neither does a FLUSH while another device is stacked on this
-    // one: clients cannot write then, and a flush error must be left for the upper device to
-    // receive.
+    // An empty range needs no I/O. A FLUSH needs none while another dmiod device uses this device
+    // as its backing storage, because clients cannot write then. Such a FLUSH could also consume a
+    // writeback error that the upper device must receive.
     if (this.lengthBytes === 0 && (this.type !== COMMAND.FLUSH || this.target.isStackedOn)) {
       this.finish();
       return;
@@ -389,8 +394,8 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   }
 
   /**
-   * Locks the covering blocks and then starts the first step. A long aligned request instead locks
-   * one bio at a time.
+   * Locks the blocks that cover the request's range, and then starts the first step. A long aligned
+   * request instead locks the range of one bio at a time.
    *
    * The lock runs overlapping writes in arrival order. A request that a client resent after
    * reconnecting therefore completes after the original, and a read-modify-write cannot overwrite a
@@ -562,8 +567,8 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   }
 
   /**
-   * Completes the request with ESHUTDOWN, without finishing its I/O. The session drops that reply
-   * if the connection's input has closed.
+   * Completes the request with ESHUTDOWN, without finishing its I/O. The session does not send that
+   * error if it has already stopped reading from the client.
    */
   private abort(): void {
     this.reject(REJECTION.SHUTTING_DOWN);
@@ -694,7 +699,8 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
    * zeroing throttle.
    */
   private submit(op: ReqOp, sector: number, sectors: number): void {
-    // A FLUSH holds neither a slot nor a lock, and can therefore wait inside the suspended device.
+    // A FLUSH may wait in the suspended device's own queue, because a FLUSH holds neither a slot
+    // nor a lock that other requests could need.
     if (this.target.suspension.isActive && op !== REQ_OP.FLUSH) {
       this.owner.onDeviceSuspended(this);
       return;

@@ -62,8 +62,8 @@ import { validateRequest } from './validate.ts';
  */
 export const MAX_REQUESTS = 256;
 /**
- * The number of arena bytes that must remain free for each byte that a connection holds, once the
- * connection has more than one slot.
+ * Limits a connection's share of the arena. A connection that already holds a slot gets another
+ * only if, afterward, this many arena bytes are free for each byte that the connection holds.
  *
  * A single connection can therefore take a quarter of the arena, and each further connection a
  * fraction of the rest. This keeps clients that do not read their replies, or do not finish their
@@ -171,14 +171,16 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
 
   /**
    * True if long-running requests should stop early. That is the case if the client is gone, or if
-   * the export is shutting down and the input has ended, which may be the only visible sign of a
-   * client that has left.
+   * the export is shutting down and the input has ended. The end of the input counts because it may
+   * be the only visible sign that the client has left.
    */
   get shouldAbort(): boolean {
     return (this.inputClosed && this.target.isShuttingDown) || this.isClientGone;
   }
 
-  /** True if the connection was lost, or if the client has closed both of its directions. */
+  /**
+   * True if the connection was lost, or if the client has closed it for both sending and receiving.
+   */
   get isClientGone(): boolean {
     return this.abandoned || this.stream.hasClientHungUp;
   }
@@ -397,7 +399,8 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
       this.blocked === BLOCKED.DEVICE && request !== null,
       'resumed a session that was not waiting for the device',
     );
-    // Initialize the request again, because a table reload may have changed the block size.
+    // Initialize the request again, because the device's block size may have changed while the
+    // device was suspended.
     request.init(this.framer.header, REJECTION.NONE, request.doneBytes);
     this.blocked = BLOCKED.MEMORY_SHARE;
     this.unblock();
@@ -405,8 +408,8 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
 
   /**
    * Returns true if the connection may hold `lengthBytes` more, according to both `maxHeldBytes`
-   * and FREE_PER_HELD. If not, the session retries when this connection frees a slot. Such a slot
-   * exists, because the check applies only to a connection that holds one.
+   * and FREE_PER_HELD. If not, the session retries when this connection frees a slot. Call this
+   * only while the connection holds a slot, because otherwise there would be no retry.
    */
   private fitsMemoryShare(lengthBytes: number): boolean {
     const freeBytes = this.arena.maxSlotBytes - this.arena.usedBytes - lengthBytes;
@@ -606,12 +609,13 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
    * Queues the reply to a completed or rejected request, or to a part of one, and releases the slot
    * if the reply does not need it.
    *
-   * No reply is sent if the connection was lost. After the input has closed, no reply is sent
-   * either for a request that was rejected with ESHUTDOWN or only partly done.
+   * No reply is sent if the connection was lost. Once the input has closed, a request also gets no
+   * reply if it was rejected with ESHUTDOWN or was only partly done.
    */
   private queueReply(request: ExportRequest): void {
-    // A request that was cut short on a closed connection gets no error reply. The Linux nbd driver
-    // then resends the request to the restarted daemon, and the application sees no error.
+    // If the input has closed, a request that was cut short gets no error reply. When the daemon is
+    // restarting, the Linux nbd driver then resends the request on its next connection, and the
+    // application sees no error.
     const isAborted = request.rejection === REJECTION.SHUTTING_DOWN || request.isPartiallyDone;
     if (this.abandoned || (this.inputClosed && isAborted)) {
       this.recycle(request);
@@ -725,8 +729,8 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
   }
 
   /**
-   * Leaves the arena's queue if the current request can now use a spare slot. Returns true if the session
-   * left.
+   * Removes the current request from the arena's queue for a slot if the request can now use a
+   * spare slot instead. Returns true if the request was removed.
    */
   private tryLeaveSlotQueue(): boolean {
     const request = this.current;

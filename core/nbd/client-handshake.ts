@@ -67,13 +67,14 @@ export interface ServerInfo {
    */
   readonly isStructured: boolean;
   /**
-   * The context ID of base:allocation on this connection. Null or absent if the server reports no
-   * holes.
+   * The context ID of base:allocation on this connection. Null or absent if that context was not
+   * negotiated.
    */
   readonly allocationId?: number | null;
   /**
-   * The mirror that owns the export, or null if no mirror has ever owned it. Absent if the WRITER
-   * extension is not in use on this connection.
+   * The mirror that the server currently allows to write to the export (its owner), or null if no
+   * mirror has ever owned the export. Absent if the WRITER extension is not in use on this
+   * connection.
    */
   readonly owner?: Owner | null;
 }
@@ -209,8 +210,8 @@ export class ClientHandshake {
    * Parses the received bytes [start, end), which may be split at any point, and returns the number
    * of bytes consumed.
    *
-   * The result is less than the number given only if the state has become TRANSMISSION or TLS. A
-   * correct server sends nothing unprompted in either state. In particular, the caller must not
+   * Bytes remain unconsumed only if the state has become TRANSMISSION or TLS. A correct server
+   * sends no such extra bytes, because the client speaks first in both states. The caller must not
    * trust plaintext bytes that follow the ACK of STARTTLS, because an attacker may have injected
    * them.
    */
@@ -450,8 +451,9 @@ export class ClientHandshake {
 
   /**
    * Fails the handshake with the server's error reply, and stores the reply type in `errorReply`.
-   * The server's message is stripped of control characters and cut to 200 characters. For
-   * ERR_TAKEN_OVER and ERR_NOT_YET, that message alone becomes `failure`.
+   * The server's message is stripped of control characters and cut to 200 characters. `failure`
+   * normally combines that message with the export name and the reply type. For the two errors of
+   * the WRITER extension, ERR_TAKEN_OVER and ERR_NOT_YET, `failure` is the message alone.
    */
   private refuseExport(lengthBytes: number): void {
     const text = decodeUtf8(this.buffer, 0, lengthBytes) ?? '';
@@ -496,7 +498,10 @@ export class ClientHandshake {
     }
   }
 
-  /** Decodes the OWNER information: u16 type, u8 connected flag, then the encoded writer. */
+  /**
+   * Decodes the INFO reply of type OWNER, which names the mirror that owns the export: u16 type, u8
+   * that says whether that mirror is connected, and the mirror's identity (see `decodeWriter`).
+   */
   private onOwner(lengthBytes: number): void {
     const writer = decodeWriter(this.buffer.subarray(3, lengthBytes));
     if (writer === undefined) this.fail('INFO_OWNER reply has no valid writer');

@@ -238,8 +238,8 @@ export class ReplyFramer {
 
   /**
    * Checks the chunk's type, length and flags. Returns an error message, or '' if the header is
-   * valid. An error chunk may have the maximum length of a message plus 64 bytes, which leaves
-   * space for its fixed fields.
+   * valid. An error chunk may be up to 4096 + 64 bytes long: the longest allowed message, plus
+   * space for the fixed fields.
    */
   private validateChunk(): string {
     const length = this.chunk.lengthBytes;

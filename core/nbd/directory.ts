@@ -78,7 +78,8 @@ export interface ClientPolicy {
  * The result of `authorizeWriter`.
  *
  * - 'admitted': the client may open the export. `owner` is null if no mirror has ever owned it.
- * - 'not-yet': the previous owner still has requests in flight, so the client should retry.
+ * - 'not-yet': a takeover is waiting for the previous owner's requests to complete, so the client
+ *   should retry.
  * - 'taken-over': a newer writer owns the export.
  * - 'failed': the server could not carry out the takeover.
  */

@@ -192,8 +192,9 @@ export class ServerHandshake<E extends NegotiableExport> {
    * - The state has become TRANSMISSION. The remaining bytes are the client's first requests.
    * - The state has become TLS. The remaining bytes arrived before encryption and must not be
    *   trusted.
-   * - The sink is full. The caller passes the remaining bytes again later. A client that sends
-   *   options without reading therefore costs only one response more than its socket can buffer.
+   * - The sink is full. The caller passes the remaining bytes again later. If a client sends
+   *   options and never reads, the server therefore queues at most one response beyond what the
+   *   socket can buffer.
    */
   consume(bytes: Uint8Array, start: number, end: number): number {
     let at = start;
@@ -627,10 +628,13 @@ export class ServerHandshake<E extends NegotiableExport> {
   }
 
   /**
-   * Asks the policy whether a mirror that sent WRITER may open the export now, which may start a
-   * takeover from the export's current owner. If not, sends an error reply and returns false.
-   * Otherwise reports the owner, if any, to the mirror, and records the mirror's ID in `negotiated`
-   * if the mirror gets write access. A client that did not send WRITER always passes.
+   * Returns true if the client may open the export as far as the WRITER extension is concerned.
+   * That is always the case for a client that did not send WRITER.
+   *
+   * For a mirror that did, the policy decides, and may transfer the right to write from another
+   * mirror (the export's owner) to this one. If the policy refuses, sends an error reply. Otherwise
+   * sends the owner's identity, if there is an owner, and records the mirror's ID in `negotiated`
+   * if the mirror gets write access.
    */
   private checkWriter(found: E): boolean {
     const { writer } = this;
@@ -643,7 +647,8 @@ export class ServerHandshake<E extends NegotiableExport> {
       return false;
     }
     if (decision.owner !== null) this.sink.write(reply.infoOwner(this.option, decision.owner));
-    // A read-only client cannot conflict with a writer, and is therefore not registered as one.
+    // Only a mirror that can write may conflict with another mirror, so only then is its ID
+    // recorded.
     if (mayWrite) this.negotiatedOptions = { ...this.negotiatedOptions, writerId: writer.id };
     return true;
   }
@@ -662,8 +667,8 @@ export class ServerHandshake<E extends NegotiableExport> {
   }
 
   /**
-   * Finalizes the negotiated settings and enters TRANSMISSION. Drops any contexts that were
-   * selected for another export name, and fixes the connection's read-only state.
+   * Finalizes the negotiated settings, including whether the connection is read-only, and enters
+   * TRANSMISSION. Drops any metadata contexts that were selected for another export name.
    */
   private selectExport(found: E, name: string): void {
     // A connection that was announced as read-only stays read-only, even if the export becomes

@@ -19,8 +19,8 @@ import { encodeWriter, type Owner } from './writer.ts';
 
 const NO_DATA = new Uint8Array(0);
 /**
- * The advertised minimum is 1 byte, because the server handles unaligned requests by
- * read-modify-write.
+ * The minimum block size that the server advertises. One byte is possible because the server
+ * handles unaligned requests by read-modify-write.
  */
 const MINIMUM_BLOCK_BYTES = 1;
 
@@ -113,9 +113,9 @@ export function infoBlockSize(option: number, entry: NegotiableExport): Uint8Arr
 }
 
 /**
- * Returns an INFO reply that names the mirror that owns the export (a dmiod extension, see
- * writer.ts). The data is the u16 information type, a u8 that is 1 if the owner is connected, and
- * the encoded writer.
+ * Returns an INFO reply that names the export's owner, which is the one mirror that may currently
+ * write to the export (a dmiod extension, see writer.ts). The data is the u16 information type, a
+ * u8 that is 1 if the owner is connected, and the owner's identity (see `encodeWriter`).
  */
 export function infoOwner(option: number, owner: Owner): Uint8Array {
   const data = Uint8Array.of(0, 0, Number(owner.isConnected), ...encodeWriter(owner));

@@ -142,8 +142,8 @@ export const CHUNK = {
 export const ALLOCATION = { HOLE: 1 << 0, ZERO: 1 << 1 } as const;
 
 /**
- * Names of the metadata contexts that dmiod can offer. MIRROR reports the state of a mirror's
- * regions.
+ * Names of the metadata contexts that dmiod can offer. MIRROR is dmiod's own context, which reports
+ * the RAID 1 state of each range of a mirror.
  */
 export const CONTEXT = { ALLOCATION: 'base:allocation', MIRROR: 'x-dmiod:mirror' } as const;
 
@@ -200,7 +200,10 @@ export const LIMIT = {
    * context queries of the maximum length, each with its length prefix, plus the query count.
    */
   OPTION_BYTES: 17 * (4 + 4096) + 4,
-  /** Unwanted option data of up to this length is skipped. Longer data is treated as an attack. */
+  /**
+   * The data of an unsupported or refused option is read and discarded up to this length. Longer
+   * option data closes the connection.
+   */
   SKIPPED_OPTION_BYTES: 32 * 2 ** 20,
   /** The maximum number of options in one handshake. */
   OPTIONS: 1024,

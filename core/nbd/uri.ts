@@ -62,8 +62,8 @@ const MAX_CONNECTIONS = 16;
 const MAX_SOCKET_PATH_BYTES = 107;
 
 /**
- * The name that a certificate must match on a Unix socket, which has no host name. libnbd uses the
- * same.
+ * The name that the server's certificate must match by default on a Unix socket, which has no host
+ * name. libnbd uses the same name.
  */
 const UNIX_SERVER_NAME = 'localhost';
 

@@ -206,7 +206,10 @@ export class RequestHeader {
   cookieLow = 0;
   /** Offset in bytes, or U64_OVERFLOW if the client's value exceeds 2^53 - 1. */
   offset = 0;
-  /** U64_OVERFLOW if the value exceeds 2^53 - 1, which is possible only in an extended request. */
+  /**
+   * Length in bytes, or U64_OVERFLOW if the value exceeds 2^53 - 1, which is possible only in an
+   * extended request.
+   */
   lengthBytes = 0;
   /**
    * The exact offset as two words, for an extended reply to echo. Set only for extended requests.

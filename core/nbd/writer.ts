@@ -17,7 +17,8 @@ import { decodeUtf8, encodeUtf8 } from '../base/utf8.ts';
 import { U64_OVERFLOW, readU64, writeU64 } from './wire.ts';
 
 /**
- * The identity of a mirror on one host, from `dmio create` or `dmio assemble` until `dmio remove`.
+ * The identity of a mirror on one host. The identity lasts from `dmio create` or `dmio assemble`
+ * until `dmio remove`.
  */
 export interface Writer {
   /** 16 random hexadecimal digits. */
@@ -64,7 +65,8 @@ export function withHigherEpoch(
   owners: readonly (Writer | null | undefined)[],
 ): Writer {
   const otherEpochs = owners.map((owner) => (owner?.id === writer.id ? 0 : (owner?.number ?? 0)));
-  // A faulty server can report any owner. The result must still be encodable, so that the takeover is merely refused.
+  // A faulty server can report the highest possible number. The cap keeps the result encodable, so
+  // that the takeover fails with a refusal instead of an encoding error.
   const next = Math.min(Math.max(0, ...otherEpochs) + 1, Number.MAX_SAFE_INTEGER);
   return { ...writer, number: Math.max(writer.number, next) };
 }
@@ -72,25 +74,28 @@ export function withHigherEpoch(
 /** Every server accepts numbers up to this one, whatever its clock says. */
 const BASE_WRITER_LIMIT = 2 ** 52;
 /**
- * The growth of the limit per millisecond. This is faster than a server can process takeovers, so
- * that clients cannot use up the numbers.
+ * How much the highest accepted writer number (`computeWriterLimit`) grows per millisecond. This is
+ * faster than a server can process takeovers, so that clients cannot use up the numbers.
  */
 const WRITER_LIMIT_GROWTH_PER_MS = 100;
-/** No server accepts a number this high: the limit reaches it in the year 2683, and Linux's clock ends in 2262. */
+/**
+ * No server accepts a number this high. `computeWriterLimit` would reach it in the year 2683, but
+ * Linux's clock ends in 2262.
+ */
 export const UNREACHABLE_WRITER_NUMBER = BASE_WRITER_LIMIT + 2 ** 51;
 
 /**
  * Returns the highest number with which a client may take over an export at the wall-clock time
  * `nowMs`.
  *
- * A fixed limit would let one client claim the last number and leave none for later takeovers.
- * Therefore the owner's number plus 1 is always allowed.
+ * Without a limit, one client could claim the highest possible number and leave none for later
+ * takeovers. The limit must itself never block a takeover, so the owner's number plus 1 is always
+ * allowed.
  *
- * That is not enough, because a mirror presents one number to all of its legs. Suppose that the
- * owner of leg 0 has the number N, which is at the limit, and the owner of leg 1 has the number 5.
- * A takeover needs N + 1 on both legs, but only the server of leg 0 would allow that number. So the
- * limit also grows with time, and the server of leg 1 accepts N + 1 once its clock has advanced far
- * enough.
+ * The limit also grows with time, because a mirror presents the same number to all of its legs.
+ * Suppose that the owner of leg 0 has the number N, which is at the limit, and the owner of leg 1
+ * has the number 5. A takeover needs N + 1 on both legs. The server of leg 0 allows that number at
+ * once, and the server of leg 1 allows it once its clock has advanced far enough.
  */
 export function computeWriterLimit(owner: Writer | null, nowMs: number): number {
   return Math.max(BASE_WRITER_LIMIT + nowMs * WRITER_LIMIT_GROWTH_PER_MS, (owner?.number ?? 0) + 1);

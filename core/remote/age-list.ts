@@ -7,9 +7,9 @@ import { assert } from '../base/assert.ts';
 import type { RemoteRequest } from './request.ts';
 
 /**
- * A doubly linked list of requests, from oldest to youngest. The links are fields of the requests,
- * so adding and removing take constant time and allocate nothing. A request stays in the list until
- * it completes, whether it is queued, in flight, or waiting to be resent.
+ * A doubly linked list of requests, from oldest to youngest. The list pointers are fields of the
+ * requests, so adding and removing take constant time and allocate nothing. A request stays in the
+ * list until it completes, whether it is queued, in flight, or waiting to be resent.
  */
 export class AgeList {
   oldest: RemoteRequest | null = null;

@@ -83,7 +83,8 @@ export function toQueueLimits(
     maxWriteZeroesSectors: canZero ? rangeSectors : 0,
     discardZeroes: canTrim && canZero,
     readOnly,
-    // When a FUA write fails, the server does not say whether the write or the flush failed.
+    // When a FUA write fails with ENOSPC, the server does not say whether the write or its flush
+    // failed. Earlier writes may therefore have been lost too.
     flushMayReturnEnospc: true,
   };
 }

@@ -8,7 +8,10 @@ import type { Clock, Timer } from '../base/ports.ts';
 import type { AgeList } from './age-list.ts';
 import type { RemoteRequest } from './request.ts';
 
-/** The timer resolution. A timeout is detected at most one tick, an eighth of the timeout, late. */
+/**
+ * The timer ticks this many times per timeout. A timeout is therefore detected up to an eighth of
+ * its duration late.
+ */
 const TICKS_PER_TIMEOUT = 8;
 
 /**

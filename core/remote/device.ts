@@ -17,6 +17,7 @@
  *     parked    The unanswered requests of a lost link are parked until that link is fenced.
  *     sync      A sync request is a FLUSH, or a request with the FUA flag.
  *     internal  An internal flush is a FLUSH that the device sends on its own, without a bio.
+ *     active    A link is active once it has been verified (rule 3) and can carry bios.
  *     failed    A failed device completes every bio with an error, until the device recovers.
  *
  * RULES
@@ -25,13 +26,15 @@
  *    and overwrite a newer write.
  * 2. If the last link is lost while there are unflushed writes, the device fails, because the
  *    server may have lost those writes.
- * 3. A new link is verified before use: the device reads some sectors whose contents it knows
- *    (fingerprints.ts), and permanently rejects a server that returns different data.
+ * 3. A new link is verified before use: the device reads some sectors whose contents it knows,
+ *    and permanently rejects a server that returns different data. The device keeps hashes of
+ *    those sectors, called fingerprints (fingerprints.ts).
  * 4. If the server caches writes, a link that joins existing links first waits for a FLUSH on one
  *    of those links, which shows that the server has not restarted (pending-links.ts).
  * 5. Concurrent sync requests succeed only as a group (flush-round.ts).
  * 6. A device that may have lost writes recovers only after it has failed a FLUSH or FUA bio, or
- *    after its writers are gone. A writer therefore gets an error before it can read old data.
+ *    after every client that wrote to the device has disconnected. A client therefore gets an
+ *    error before it can read old data in place of its own writes.
  *
  * For example, the server acknowledges a write and then loses power. The device fails (rule 2), and
  * keeps failing bios even after a new link has been verified. The next FLUSH fails, which tells the
@@ -88,7 +91,9 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   /** True if the server may hold acknowledged writes in a volatile cache until the next FLUSH. */
   private readonly mayCache: boolean;
   private readonly pool = new Pool<RemoteRequest>(64, 65536, () => new RemoteRequest());
-  /** Every outstanding request, whether it is queued, deferred, in flight or parked. */
+  /**
+   * Every outstanding request, whether it is queued, held back by `sendOn`, in flight or parked.
+   */
   private readonly requests = new AgeList();
   private readonly deadlines: Deadlines;
   /** Bios that are waiting for a request object from the pool. */
@@ -105,8 +110,8 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   private readonly fingerprints: ContentFingerprints;
   /**
    * The number of writes that the server has acknowledged without making them durable. If the
-   * server caches writes, the count starts at 1, which stands for writes from before this device
-   * was opened.
+   * server caches writes, its cache may also hold writes from before this device was opened. The
+   * initial value is then 1, so that the device treats the cache as dirty until the first FLUSH.
    */
   private ackedWrites = 0;
   /** How many of `ackedWrites` a successful FLUSH has covered. */
@@ -126,8 +131,8 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
    */
   private hasUnreportedLoss = false;
   /**
-   * True if an unreported loss has outlived its writers. Other I/O may proceed, but the next FLUSH
-   * or FUA bio fails.
+   * True if writes may have been lost, but every client that wrote disconnected before the loss was
+   * reported (`onWritersGone`). Other I/O may proceed, but the next FLUSH or FUA bio fails.
    */
   private mustFailNextFlush = false;
   /** True once `rejectServer` has been called. The device then never reconnects or recovers. */
@@ -282,9 +287,11 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
 
   /**
    * Sends the request on `link`, unless it must wait for the current group of sync requests (rule
-   * 5) or for the server to flush its cache (writeback-limiter.ts). Also records which writes and
-   * waiting links a FLUSH covers, and which fingerprints (hashes of known sectors, rule 3) a write
-   * changes.
+   * 5) or for the server to flush its cache (writeback-limiter.ts).
+   *
+   * For a FLUSH, records which writes it covers. For an internal flush, also records which new
+   * links are waiting for its reply (rule 4). For a write, updates the fingerprints, which are the
+   * hashes of the sectors with known contents (rule 3).
    */
   private sendOn(link: RemoteLink, request: RemoteRequest): void {
     if (
@@ -364,7 +371,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   /**
    * Updates the write counters and fingerprints with a request's final result, and completes the
    * request. Starts an internal flush if too much data is now unflushed. If the server does not
-   * support FUA, a successful FUA write does not complete yet, but is sent again as a FLUSH.
+   * support FUA, a successful FUA write is followed by a FLUSH, and completes only with that FLUSH.
    */
   private onReply(request: RemoteRequest, errno: number): void {
     if (errno === 0) {
@@ -391,9 +398,9 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   }
 
   /**
-   * Frees the request, completes its bio, zero query or internal flush, and starts a bio that was
-   * waiting for a request object. A failed write drops the fingerprints that it overlaps, and a
-   * failed query reports no zero ranges.
+   * Frees the request, completes its bio, `queryZeroes` query or internal flush, and starts a bio
+   * that was waiting for a request object. A failed write drops the fingerprints that it overlaps,
+   * and a failed query reports no zero ranges.
    */
   private completeRequest(request: RemoteRequest, errno: number): void {
     const { bio, query } = request;
@@ -413,8 +420,8 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
 
   /**
    * Fails a bio with `failureErrno` without contacting the server. Failing a FLUSH or FUA bio
-   * reports any lost writes, which may let the device recover (rule 6). If reconnecting was paused
-   * until the device is needed, the pause ends, provided that all lost links are fenced.
+   * reports any lost writes, which may let the device recover (rule 6). If `onOverdue` has paused
+   * reconnecting and all lost links are fenced, the bio also ends that pause.
    */
   private failBio(bio: Bio): void {
     bio.error = this.failureErrno;
@@ -463,8 +470,10 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
 
   /**
    * Sends the next verification READ on a new link, or activates the link if no READ remains.
-   * Disconnects the link if no request object is free. Fails the device if there was no known data
-   * to compare and the device has no other active link, unless the device has failed already.
+   * Disconnects the link if no request object is free.
+   *
+   * If there was no known data to compare, the server's identity is unknown. A working device that
+   * has no other active link then fails instead of activating this one.
    */
   private verifyNext(verifier: LinkVerifier): void {
     const { link } = verifier;
@@ -511,8 +520,8 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
 
   /**
    * Puts a verified link into service, recovers a failed device if possible, and sends queued
-   * requests. No more fingerprints are sampled from now on, because writes could race with the
-   * sampling.
+   * requests. The first link learns the contents of some sectors by reading them during its
+   * verification. Later links do not, because writes could race with those READs.
    */
   private activateLink(verifier: LinkVerifier): void {
     const { link } = verifier;
@@ -740,8 +749,9 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
    * Handles overdue requests by failing the device and disconnecting the links that are not yet
    * verified. If the device has already failed, pauses reconnecting until the next bio arrives.
    *
-   * While `isTimeoutDeferred` is set and no request has reached MAX_DEFERRED_TIMEOUTS, a working
-   * device only drops a link whose verification is overdue.
+   * The exception is a device that has not failed and has `isTimeoutDeferred` set. Until some
+   * request is older than MAX_DEFERRED_TIMEOUTS timeouts, such a device keeps waiting, and only
+   * drops a link whose verification READ is overdue.
    */
   private onOverdue(): void {
     const reason = `no response within ${this.options.timeoutMs} ms`;

@@ -49,8 +49,8 @@ export class Digest {
     for (let i = start; i < start + count; i += 1) {
       const word = words[i]!;
       orOfWords |= word;
-      // Multiplication never carries high bits into low bits. To mix them in, lane `a` shifts its
-      // state down and lane `b` rotates each input word.
+      // Multiplication never carries high bits into low bits. To mix the high bits in anyway, `a`
+      // is XORed with its own upper bits, and each input word is rotated before it enters `b`.
       a = Math.imul(a ^ word, 0x01000193);
       a ^= a >>> 15;
       b = Math.imul(b ^ ((word << 13) | (word >>> 19)), 0x85ebca6b);

@@ -25,10 +25,9 @@
  * A correct server must never be rejected. A fingerprint is therefore checked only if its contents
  * are durable, and it is dropped when its contents become uncertain.
  *
- * For example, a write to sector 100 completes and becomes the candidate. When a FLUSH is sent, the
- * candidate is copied to the flushing entry, and when that FLUSH succeeds, the fingerprint becomes
- * durable. If another write to sector 100 then starts, both the old and the new contents are
- * accepted.
+ * For example, a write to sector 100 completes and gets a fingerprint, which is not checked yet.
+ * Once a later FLUSH succeeds, the fingerprint is durable, and new connections must match it. If
+ * another write to sector 100 then starts, both the old and the new contents are accepted.
  */
 
 import { SECTOR_SIZE } from '../base/units.ts';
@@ -136,8 +135,8 @@ export class ContentFingerprints {
   /** The number of sectors in a logical block. */
   readonly blockSectors: number;
   /**
-   * The length of the largest fingerprint. A saved sample may date from a larger block size than
-   * the current one.
+   * The length in sectors of the largest fingerprint. This exceeds `sampleSectors` if a saved
+   * sample was taken while the export had a larger block size.
    */
   readonly maxSectors: number;
   private readonly fingerprints: Fingerprint[] = [];
@@ -261,9 +260,10 @@ export class ContentFingerprints {
   }
 
   /**
-   * Drops every fingerprint except the flushed samples after a failed FLUSH or FUA write. The
-   * server may have lost any recent write, even one with FUA that was reported as successful. The
-   * writes that are now in flight will not become fingerprints either.
+   * Handles a failed FLUSH or FUA write by dropping every fingerprint except the samples that an
+   * earlier FLUSH has covered. The server may have lost any recent write, even one with FUA that
+   * was reported as successful. The writes that are now in flight will not become fingerprints
+   * either.
    */
   onFlushFailed(flushedWrites: number): void {
     this.epoch += 1;
@@ -385,7 +385,8 @@ export class ContentFingerprints {
   }
 
   /**
-   * Returns the durable, unambiguous fingerprints for a later device. No request may be in flight.
+   * Returns the durable fingerprints, for a later device that opens the same export. Omits those
+   * that accept both old and new contents. No request may be in flight.
    */
   save(flushedWrites: number): readonly SavedFingerprint[] {
     // eslint-disable-next-line no-restricted-syntax -- allocates once in the lifetime of a leg

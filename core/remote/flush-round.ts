@@ -11,8 +11,9 @@
  * one of them fails. New sync requests wait for the next round, so that the current round can end.
  *
  * If the round's connection is lost, an unanswered sync request may still fail on the server
- * unnoticed, and take newer writes with it. Writes therefore wait too, until that connection is
- * fenced, which means that none of its requests can still take effect.
+ * without the client noticing, and that failure could also lose writes that were sent later. Writes
+ * therefore wait too, until that connection is fenced, which means that none of its requests can
+ * still take effect.
  */
 
 import { Ring } from '../base/ring.ts';

@@ -40,7 +40,10 @@ export class LinkVerifier {
   private readonly fingerprints: ContentFingerprints;
   private readonly sectors: number;
   private readonly digest = new Digest();
-  /** The position in the two passes over the table. `index` is the corresponding table entry. */
+  /**
+   * Verification makes two passes over the table (see `prepareNextRead`). `step` is the position
+   * across both passes, and `index` is the corresponding table entry.
+   */
   private step = -1;
   private index = 0;
   private hasReadStableRange = false;
@@ -111,8 +114,9 @@ export class LinkVerifier {
   }
 
   /**
-   * True if the device has been in use, but this link has not tried to read any range with a single
-   * acceptable content. The verification then says nothing about the server's identity.
+   * True if an earlier link of the device has been in service, but this link has not tried to read
+   * any range with a single acceptable content. The verification then says nothing about the
+   * server's identity.
    */
   get isInconclusive(): boolean {
     return !this.hasReadStableRange && this.fingerprints.hasSamples;

@@ -415,9 +415,10 @@ export class RemoteLink {
   }
 
   /**
-   * Adds the whole sectors of a BLOCK_STATUS extent to the request's query if they read as zeros.
-   * Extents are consecutive from the request's offset, and the last may extend beyond the requested
-   * range. Returns false if the extent was invalid and the link has been disconnected.
+   * Handles one extent of a BLOCK_STATUS reply. If the extent reads as zeros, adds its whole
+   * sectors to the zero ranges that `request.query` collects. Extents are consecutive from the
+   * request's offset, and the last may extend beyond the requested range. Returns false if the
+   * extent was invalid and the link has been disconnected.
    */
   private onExtent(request: RemoteRequest): boolean {
     const { framer } = this;
@@ -490,14 +491,14 @@ export class RemoteLink {
 
   /**
    * Frees the tag of an answered request and reports the request to the device. If the request has
-   * not been sent completely, both wait for `onSent`, because the transport may still be reading
-   * the request's buffer. An ESHUTDOWN reply disconnects the link instead, and the request counts
-   * as unanswered.
+   * not been sent completely, those two steps wait for `onSent`, because the transport may still be
+   * reading the request's buffer. An ESHUTDOWN reply disconnects the link instead, and the request
+   * counts as unanswered.
    */
   private completeRequest(tag: number, request: RemoteRequest, errno: number): void {
     if (errno === ERRNO.ESHUTDOWN) {
-      // Treat the request as unanswered, so that it is resent after a reconnect or fails with the
-      // device.
+      // Treat the request as unanswered. The device then resends the request after reconnecting, or
+      // fails it if the device itself has failed.
       this.disconnect('the server is shutting down', false);
       return;
     }

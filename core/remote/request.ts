@@ -21,10 +21,10 @@ import { hasTransmissionFlag } from './capabilities.ts';
  */
 export class RemoteRequest {
   /**
-   * The bio to execute. Null for a zero query, and for a FLUSH that the device sends on its own.
+   * The bio to execute. Null if `query` is set, and for a FLUSH that the device sends on its own.
    */
   bio: Bio | null = null;
-  /** A query for the ranges that read as zeros, which is sent as BLOCK_STATUS. */
+  /** A zero query, which asks for the ranges that read as zeros and is sent as BLOCK_STATUS. */
   query: ZeroQuery | null = null;
   /**
    * For a READ that verifies a new link (link-verifier.ts), the index of that link. Otherwise -1.
@@ -32,7 +32,10 @@ export class RemoteRequest {
   verifySlot = -1;
   /** For a mutation, the hash of the new contents of its first sector (fingerprints.ts). */
   readonly digest = new Digest();
-  /** For a mutation, the device's count of failed flushes when the request was first sent. */
+  /**
+   * For a mutation, the device's count of failed flushes when the request was first sent. If the
+   * count has changed by the time of the reply, the server may have lost the data.
+   */
   epoch = 0;
   /** True once a mutation has been passed to a link, and may therefore have changed the export. */
   wasSubmitted = false;

@@ -2,7 +2,7 @@
  * Limits how much unflushed data a remote device (device.ts, an NBD client) leaves in the server's
  * cache.
  *
- * A FLUSH takes as long as the server needs to write back its cache. After a long resync to a slow
+ * A FLUSH takes as long as the server needs to write back its cache. After many writes to a slow
  * disk, that could exceed any timeout and make a healthy server look dead. The device therefore
  * sends its own (internal) FLUSH whenever the acknowledged, unflushed writes reach a limit. While
  * that FLUSH is in flight, writes continue up to the same limit again, and further writes wait. The
@@ -56,7 +56,10 @@ export class WritebackLimiter {
     return this.bytes >= this.limitBytes;
   }
 
-  /** Restarts the count for any FLUSH, and starts timing an internal one. */
+  /**
+   * Resets the count of unflushed bytes when a FLUSH is sent. For an internal FLUSH, also starts
+   * measuring its latency.
+   */
   onFlushSent(isInternal: boolean): void {
     if (isInternal) {
       this.coveredBytes = this.bytes;

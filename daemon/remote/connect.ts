@@ -189,8 +189,8 @@ class Connector {
   private attachListener(): void {
     this.socket.setListener({
       onData: (bytes, count) => this.onData(bytes, count),
-      // A TLS error, such as an alert about our certificate, means that the server refused us and
-      // is not unreachable.
+      // A TLS error, such as an alert about the client's certificate, means that the server
+      // responded. Such a server does not count as unreachable.
       onEnd: (code) => {
         const why = code === '' ? this.describeHangup() : describeSocketError(code);
         this.fail(why, this.tunnel === null || code === '');

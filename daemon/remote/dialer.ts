@@ -100,8 +100,8 @@ export class Dialer {
    */
   private readonly sizeBySlot = new Map<number, number>();
   /**
-   * The properties that a new connection must be compatible with, including the size that the leg
-   * currently relies on.
+   * The export properties that a new connection must be compatible with. They include the size that
+   * the leg currently uses, below which the export must not shrink.
    */
   private serverInfo: ServerInfo;
   private isClosed = false;
@@ -116,9 +116,9 @@ export class Dialer {
   }
 
   /**
-   * The size that all current connections can address: the smallest size that any of them reported,
-   * but at least the size that the leg relies on. This increases once all connections have been
-   * remade after the export grew.
+   * The export size that is usable on all current connections: the smallest size that any of them
+   * reported, but never less than the size that the leg already uses. If the export grows, this
+   * value increases once every connection has been replaced.
    */
   get sizeBytes(): number {
     const { sizeBytes } = this.serverInfo;
@@ -128,8 +128,8 @@ export class Dialer {
   }
 
   /**
-   * Makes the current value of the `sizeBytes` getter the size that the leg relies on, and returns
-   * the updated properties. A later connection that reports a smaller size is rejected.
+   * Makes the current value of the `sizeBytes` getter the size that the leg uses, and returns the
+   * updated export properties. A later connection that reports a smaller size is rejected.
    */
   refreshSize(): ServerInfo {
     this.serverInfo = { ...this.serverInfo, sizeBytes: this.sizeBytes };

@@ -44,14 +44,14 @@ export function countUnfenced(keys: readonly string[]): number {
 }
 
 /**
- * How a lost connection ended, when its socket can provide no further information: the server
- * closed it, or the server's side cannot be observed.
+ * How a lost connection ended, for use when there is no socket left to watch. 'unobservable' means
+ * that it is unknown whether the server has closed its side.
  */
 export type ObservedClose = 'closed by the server' | 'unobservable';
 
 /**
- * What remains of a lost connection: either a socket that is no longer written to and must be
- * drained, or the known outcome.
+ * What remains of a lost connection: either its socket, which must be read until the server closes
+ * it (drained), or an `ObservedClose`.
  */
 export type ConnectionRemnant = Socket | ObservedClose;
 

@@ -111,16 +111,16 @@ class ConnectionLedger {
    * connections. They stay in the file until they are fenced, in case this daemon is killed as
    * well. A missing, unreadable or invalid file is silently ignored.
    *
-   * If the machine has rebooted, connections over Unix sockets are dropped, and the uptime counts
-   * toward the timeout of the others.
+   * If the machine has rebooted, connections over Unix sockets are forgotten. For TCP connections,
+   * the wait for the request timeout then counts from the boot.
    */
   load(): void {
     const stored = readVolatileJson(this.path, createLedgerSchema());
     if (stored === null) return;
     const isThisBoot = stored.bootId === this.bootId;
     const isObservable = isThisBoot && stored.network === this.network;
-    // After a reboot, servers on Unix sockets are gone too. Other servers have had at least the
-    // uptime to finish.
+    // A reboot of this machine has also ended the servers behind Unix sockets. Servers behind TCP
+    // have had at least this machine's uptime to finish their requests.
     const surviving = stored.connections.filter(
       ({ trace }) => isThisBoot || trace.table !== 'unix',
     );

@@ -141,7 +141,7 @@ export async function openRemoteLeg(
 /**
  * Checks that no two of the leg names are URIs of the same export. Only the URIs are compared,
  * without connecting, and names that are not NBD URIs are ignored.
- * @throws OpenError `same-file`, naming both URIs.
+ * @throws OpenError with code `same-file` if two names match. The message names both URIs.
  */
 export function checkDistinctExports(names: readonly string[]): void {
   const seen = new Map<string, string>();
@@ -216,8 +216,8 @@ async function waitForFence(keys: readonly string[]): Promise<void> {
 
 /**
  * Checks that the export is free.
- * @throws OpenError `busy` if another leg of this process has the export open, or `unfenced` if
- *   writes on an earlier connection may still take effect.
+ * @throws OpenError with code `busy` if another leg of this process has the export open, or with
+ *   code `unfenced` if writes on an earlier connection may still take effect.
  */
 function rejectIfInUse(legUri: string, keys: readonly string[]): void {
   for (const key of keys) {
@@ -236,10 +236,11 @@ function rejectIfInUse(legUri: string, keys: readonly string[]): void {
 }
 
 /**
- * Connects to the export as `writer`, retrying while the server completes a takeover.
- * @throws OpenError `taken-over` if another writer owns the export, `unfenced` if the previous
- *   writer's requests are still in flight, `missing` if the server or export is unreachable, and
- *   otherwise `not-a-device`.
+ * Connects to the export as `writer`, retrying while the server waits for the previous writer's
+ * requests to complete.
+ * @throws OpenError with code `taken-over` if another writer owns the export, `unfenced` if the
+ *   previous writer's requests are still in flight, `missing` if the server or export is
+ *   unreachable, and otherwise `not-a-device`.
  */
 async function connectOrThrow(
   legUri: string,
@@ -323,8 +324,8 @@ export class RemoteLeg implements BlockDevice {
 
   /**
    * Adopts `connection` as slot 0, records it for fencing after a crash, and starts connecting the
-   * other slots. The leg uses a single slot if the server lacks CAN_MULTI_CONN, or if the leg only
-   * inspects an export whose owner is connected.
+   * other slots. The leg uses a single slot if the server lacks CAN_MULTI_CONN, or if the leg is
+   * opened with epoch 0 while the writer that owns the export is connected.
    */
   constructor(
     name: string,
@@ -336,8 +337,8 @@ export class RemoteLeg implements BlockDevice {
     const { serverInfo } = connection;
     const { loop, clock, log, readOnly } = options;
     const canMultiConn = hasTransmissionFlag(serverInfo, TRANSMISSION_FLAG.CAN_MULTI_CONN);
-    // While another mirror is writing to the export, use one connection, because a second one would
-    // fail the check against the fingerprints that the first one took.
+    // While another mirror is writing to the export, use one connection. The first connection takes
+    // the fingerprints, and that mirror's writes could make a second connection fail to match them.
     const isInUse = options.writer?.number === 0 && serverInfo.owner?.isConnected === true;
     const links = canMultiConn && !isInUse ? uri.connections : 1;
     this.name = name;
@@ -388,8 +389,8 @@ export class RemoteLeg implements BlockDevice {
    * Uses `writer` as the identity for all future connections. If the leg was opened only for
    * inspection (epoch 0) on a dmiod server, first takes the export over through a temporary
    * connection. No request of an earlier writer is in flight after such a takeover.
-   * @throws OpenError `taken-over` if a writer with the same or a higher epoch owns the export, or
-   *   another code if connecting fails. The identity then stays unchanged.
+   * @throws OpenError with code `taken-over` if a writer with the same or a higher epoch owns the
+   *   export, or with another code if connecting fails. The identity then stays unchanged.
    */
   async claim(writer: Writer): Promise<void> {
     if (this.owner !== undefined && this.dialer.writer?.number === 0) {
@@ -409,8 +410,8 @@ export class RemoteLeg implements BlockDevice {
   }
 
   /**
-   * A string that is equal for two openings of the same export, as far as NBD can establish that.
-   * The size is not included, because the export may have grown.
+   * A string for recognizing the export when it is opened again, made of the URI's key and the
+   * server's own name for the export. The size is not included, because the export may have grown.
    */
   get identity(): string {
     return `${this.exportKey}:${this.spec.serverInfo.canonicalName}`;
@@ -545,10 +546,10 @@ export class RemoteLeg implements BlockDevice {
   }
 
   /**
-   * Closes the local device and passes its connections to the I/O thread, once all of them are
-   * idle. They must move together, because an idle link may be waiting for a reply on another link
-   * and then get a request of its own. A link that is lost in the meantime goes through
-   * `fenceLocalLink`.
+   * Waits until all local links are idle, and then closes the local device and passes the
+   * connections to the I/O thread. The links must move together, because the local device may still
+   * use a link that looks idle: a new link waits for a FLUSH on an older link, and only then reads
+   * the fingerprinted sectors. A link that is lost in the meantime goes through `fenceLocalLink`.
    */
   private async transferLinks(): Promise<void> {
     // If no link is busy, the transfer happens synchronously.

@@ -63,12 +63,12 @@ export function traceSocket(fd: number): SocketTrace | undefined {
 }
 
 /**
- * Returns the state of each connection in `traces`, whose process must have exited. Each table is
- * read once.
+ * Returns the state of each connection in `traces`. The client process that made these connections
+ * must have exited. Each table is read once.
  *
- * A Unix connection counts as open while any server-side socket with that path has a closed peer,
- * because the table does not show which client a socket belonged to. Otherwise it counts as closed,
- * or as unobservable if the whole table is empty.
+ * For Unix sockets, the table does not show which client a server-side socket belonged to. A
+ * connection therefore counts as open while the server still holds any socket with that path whose
+ * client is gone. Otherwise it counts as closed, or as unobservable if the whole table is empty.
  *
  * A TCP connection is closed in TIME_WAIT and open in any other state. It is unobservable if its
  * entry is missing or belongs to a live process.
