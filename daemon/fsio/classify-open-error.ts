@@ -1,8 +1,8 @@
 /**
  * Classifies the errors from opening a leg (one copy of a mirror's data). The classification
- * determines the error code that `dmio` receives, and whether the mirror may start without the leg.
- * An OpenError comes from opening the leg, and a ControlError is the form in which `dmio` receives
- * an error.
+ * determines the error code that `dmio` (the command-line client) receives, and whether the mirror
+ * may start without the leg. An OpenError comes from opening the leg, and a ControlError is the
+ * form in which `dmio` receives an error.
  */
 import { ControlError } from '../../core/control/error.ts';
 import type { ErrorCode } from '../../core/control/error.ts';
@@ -31,9 +31,9 @@ const ERROR_CODES: Readonly<Record<OpenErrorCode, ErrorCode>> = {
 
 /**
  * Converts an OpenError to a ControlError whose message starts with `role`, the purpose of the file
- * (`log` is a dirty log device). The code `unfenced`, which means that an NBD server is still
- * processing earlier connections, also gets the detail `leg-not-ready`. Returns other errors
- * unchanged.
+ * (`log` is a dirty log device). For the code `unfenced`, which means that an NBD server may still
+ * execute writes from earlier connections, the ControlError also carries `leg-not-ready` to show
+ * that a retry may succeed. Returns other errors unchanged.
  */
 export function openErrorToControlError(
   error: unknown,
@@ -59,7 +59,8 @@ const UNAVAILABLE_CODES: readonly OpenErrorCode[] = [
   'no-direct',
   'broken',
   'foreign',
-  // The NBD server is still processing earlier connections, which can take indefinitely long.
+  // The NBD server may still execute writes from earlier connections, and that can last
+  // indefinitely.
   'unfenced',
 ];
 
@@ -73,7 +74,7 @@ export function isLegUnavailable(error: unknown): error is OpenError {
 }
 
 /**
- * Returns true if the NBD server of a remote leg does not respond, or has not finished processing
+ * Returns true if the NBD server of a remote leg does not respond, or may still execute writes from
  * earlier connections. The caller must check that the leg is remote, because a local path that does
  * not exist also yields true.
  */
@@ -82,7 +83,7 @@ export function isLegUnreachable(error: unknown): error is OpenError {
 }
 
 /**
- * Returns true if the leg exists but is unavailable, for example because of its size or
+ * Returns true if the leg exists but cannot serve as a leg, for example because of its size or
  * permissions.
  */
 export function isLegUnusable(error: unknown): error is OpenError {

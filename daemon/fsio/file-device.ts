@@ -44,8 +44,9 @@ const MAX_ZERO_SECTORS_PER_BIO = 2097152;
 const THREADPOOL_SIZE = Math.max(1, Number(process.env['UV_THREADPOOL_SIZE'] ?? 4) || 4);
 /**
  * The maximum number of concurrent operations per device, not counting the sync. If the pool has at
- * least three threads, one always remains free, so that a hung device cannot block other devices or
- * the recording of a leg failure. The cap of six lets a larger pool tolerate several hung devices.
+ * least three threads, one always remains free, so that a hung device cannot block other devices,
+ * including the superblock writes that mark it as failed. The cap of six lets a larger pool
+ * tolerate several hung devices.
  */
 const MAX_OPS = Math.max(1, Math.min(6, THREADPOOL_SIZE - 2));
 const PREALLOCATED_OPS = 1;
@@ -62,8 +63,8 @@ export interface OpenedFile {
    */
   readonly flushFd: number;
   /**
-   * A third description, for metadata. It has O_DSYNC, so a write syncs only its own range of the
-   * file.
+   * A third description, for a mirror's metadata. It has O_DSYNC, so a write syncs only its own
+   * range of the file.
    */
   readonly metaFd: number;
   /** True if `fd` has O_DIRECT (`cache=none`). */
@@ -94,8 +95,9 @@ export interface OpenedFile {
  * during a sync therefore share the next one.
  *
  * After a failed sync, Linux drops the dirty pages and lets the next sync succeed. The device
- * therefore latches the error (`SyncErrorLatch`): all FLUSH and FUA bios fail until the error has
- * been delivered to a bio with REQ_FLAG.CLEAR_ERROR, whose sender recovers the lost writes.
+ * therefore latches the error (`SyncErrorLatch`): all FLUSH and FUA bios fail until a bio with
+ * REQ_FLAG.CLEAR_ERROR has received the error. A mirror sets that flag to declare that it can
+ * recover the lost writes.
  *
  * Buffered metadata writes (REQ_FLAG.META with FUA) do not wait for a sync of the whole file, which
  * can take minutes. They use a separate O_DSYNC description, one write at a time, because Linux
@@ -142,8 +144,8 @@ export class FileDevice implements BlockDevice {
   /** True for a regular file on a local filesystem, where lseek(2) and fstat(2) return promptly. */
   private readonly isLocalFile: boolean;
   /**
-   * True if the file is local and had a name when opened. A file opened through /proc/self/fd may
-   * have none.
+   * True if the file is local and had a directory entry when it was opened. A file opened through
+   * /proc/self/fd may have none.
    */
   private readonly wasLinked: boolean;
 
@@ -413,7 +415,8 @@ export class FileDevice implements BlockDevice {
 
   /**
    * Stores the final result in the bio and queues its callback on `loop`. A DISCARD or WRITE_ZEROES
-   * also clears the cached extent of the hole map. Only the sync error latch calls this method.
+   * also clears the extent that `holeMap` has cached for `getAllocation`. Only the sync error latch
+   * calls this method.
    */
   completeBio(bio: Bio, errno: number): void {
     assert(this.inFlightCount > 0, 'a bio completed twice');
@@ -530,8 +533,8 @@ class FileOp {
   }
 
   /**
-   * Makes the next fallocate call if `result` is ZERO_CONTINUE, and otherwise finishes with that
-   * errno.
+   * Makes the next fallocate call if `result` is ZERO_CONTINUE. Any other `result` is 0 or an
+   * errno, with which the bio finishes.
    */
   private continueZeroing(result: number): void {
     const { fd, syscalls } = this.file;

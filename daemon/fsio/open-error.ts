@@ -17,7 +17,7 @@ export type OpenErrorCode =
   | 'busy'
   /** Writes from earlier connections to the export may still be in flight. */
   | 'unfenced'
-  /** The export's server has given the export to another mirror, and no longer admits this one. */
+  /** Another host has taken over the NBD export, whose server now refuses this host's mirror. */
   | 'taken-over'
   /** Two paths refer to the same file. */
   | 'same-file'

@@ -34,8 +34,8 @@ export interface OpenFileOptions {
    */
   readonly create?: { readonly sizeBytes: number };
   /**
-   * The default is `none` (O_DIRECT) for a block device that supports it, and otherwise
-   * `writeback`.
+   * Whether I/O goes through the page cache. The default is `none` (O_DIRECT) for a block device
+   * that supports it, and otherwise `writeback`.
    */
   readonly cache?: CacheMode | undefined;
   /**
@@ -44,9 +44,9 @@ export interface OpenFileOptions {
    */
   readonly maxBlockBytes?: number | undefined;
   /**
-   * If true, holds an exclusive flock(2) until the device is closed, and rejects a file that is
-   * already locked. A writable block device is also opened with O_EXCL, which rejects a mounted
-   * disk.
+   * If true, the device holds an exclusive flock(2) until it is closed, and opening fails if the
+   * file is already locked. A writable block device is also opened with O_EXCL, which rejects a
+   * mounted disk.
    */
   readonly exclusive: boolean;
   /** Replaces the system calls in tests. */
@@ -94,7 +94,7 @@ export async function openFileDevice(path: string, options: OpenFileOptions): Pr
 /**
  * Checks that no two paths refer to the same file, including through symbolic or hard links.
  * Missing and inaccessible paths are skipped, because `openFileDevice` reports them.
- * @throws OpenError `same-file`, naming both paths.
+ * @throws OpenError with code `same-file`, naming both paths.
  */
 export async function checkDistinctFiles(paths: readonly string[]): Promise<void> {
   const seen = new Map<string, string>();
@@ -162,7 +162,8 @@ class FileOpener {
     const direct = !emulatesSmallBlocks && this.tryEnableDirect(fd, isBlockDevice);
     const block = emulatesSmallBlocks ? maxBlockBytes : info.logicalBlockSize;
     const unsupportedModes = new UnsupportedFallocModes();
-    // Disable fallocate, because the disk can zero only whole blocks of its own, larger size.
+    // Disable fallocate, because the disk can zero only whole blocks, which are larger than the
+    // emulated ones.
     if (emulatesSmallBlocks) unsupportedModes.addAll();
     else if (!options.readOnly && !isBlockDevice) {
       probeFallocateModes(unsupportedModes, syscalls, fd, info.sizeBytes);
@@ -217,8 +218,9 @@ class FileOpener {
 
   /**
    * Creates an empty file with mode 0600, records it for `undo`, and returns its descriptor.
-   * @throws OpenError `missing` if creation was not requested, the open is read-only, the parent
-   *   directory does not exist, or the path looks like a mistake (such as a new file under /dev).
+   * @throws OpenError with code `missing` if creation was not requested, the open is read-only, the
+   *   parent directory does not exist, or the path looks like a mistake (such as a new file under
+   *   /dev).
    */
   private async createFile(): Promise<number> {
     const { path, options } = this;
@@ -258,7 +260,8 @@ class FileOpener {
 
   /**
    * Enables O_DIRECT if it was requested or is the default, and returns true if it is now enabled.
-   * @throws OpenError `no-direct` if `cache=none` was requested explicitly and is not supported.
+   * @throws OpenError with code `no-direct` if `cache=none` was requested explicitly and is not
+   *   supported.
    */
   private tryEnableDirect(fd: number, isBlockDevice: boolean): boolean {
     const { path, syscalls } = this;
@@ -291,7 +294,7 @@ class FileOpener {
     }
   }
 
-  /** Throws OpenError `busy` if this process already holds the lock on the file. */
+  /** Throws OpenError with code `busy` if this process already holds the lock on the file. */
   private rejectIfLocked(identity: string): void {
     const holder = lockedFiles.get(identity);
     if (holder === undefined) return;
@@ -303,8 +306,8 @@ class FileOpener {
   /**
    * Takes an exclusive flock(2), retrying for about a second, and records the file in
    * `lockedFiles`. Then checks that the path still names the file.
-   * @throws OpenError `busy` if the file is already locked or was replaced, in which case `undo`
-   *   leaves the file alone, or `failed` for any other error from flock(2).
+   * @throws OpenError with code `busy` if the file is already locked or was replaced, in which case
+   *   `undo` leaves the file alone, or `failed` for any other error from flock(2).
    */
   private async lock(fd: number, identity: string): Promise<void> {
     const { path, syscalls } = this;
@@ -336,8 +339,8 @@ class FileOpener {
   /**
    * Gives an empty regular file its requested size, and syncs the file and its directory. Does
    * nothing for a block device or a file that is not empty.
-   * @throws OpenError `empty` if the file is empty and may not be created, or `size` if the
-   *   requested size is invalid.
+   * @throws OpenError with code `empty` if the file is empty and may not be created, or `size` if
+   *   the requested size is invalid.
    */
   private async initializeSize(fd: number): Promise<void> {
     const { path, options } = this;
@@ -393,8 +396,8 @@ function probeFallocateModes(
 }
 
 /**
- * Throws OpenError `directory` or `not-a-device` unless `stats` describes a regular file or block
- * device.
+ * Throws OpenError with code `directory` or `not-a-device` unless `stats` describes a regular file
+ * or block device.
  */
 function checkFileType(path: string, stats: BigIntStats): void {
   if (stats.isFile() || stats.isBlockDevice()) return;
@@ -406,8 +409,8 @@ function checkFileType(path: string, stats: BigIntStats): void {
 }
 
 /**
- * Throws OpenError `empty` for a size of 0, and `size` if the size is too large or not a whole
- * number of sectors.
+ * Throws OpenError with code `empty` for a size of 0, and `size` if the size is too large or not a
+ * whole number of sectors.
  */
 function checkSize(path: string, sizeBytes: number): void {
   if (sizeBytes === 0) throw new OpenError('empty', `${path} is empty`);

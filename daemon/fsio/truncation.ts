@@ -1,6 +1,6 @@
 /*
- * Keeps a mirror's metadata writes from hiding the truncation of a leg file. The metadata is stored
- * at the end of the file.
+ * Keeps a mirror's metadata writes from hiding the truncation of a leg file (a file that holds one
+ * copy of the mirror's data). The metadata is stored at the end of the file.
  */
 
 import { fstatSync } from 'node:fs';

@@ -17,8 +17,8 @@ const MAXSYMLINKS = 40;
  * as those in /dev/disk/by-id) or to `ourUid` are followed. This resembles fs.protected_symlinks,
  * but applies to every directory. Returns undefined for a path through /proc, whose magic links
  * cannot be resolved by name.
- * @throws OpenError `permission` if a link belongs to another user, or `failed` if there are too
- *   many links.
+ * @throws OpenError with code `permission` if a link belongs to another user, or `failed` if there
+ *   are too many links.
  */
 export async function resolveTrustedPath(
   path: string,
@@ -58,7 +58,7 @@ export async function resolveTrustedPath(
 /**
  * Checks that `fd` refers to the path that was resolved earlier, because a link may have been
  * inserted in between.
- * @throws OpenError `busy` if the paths differ.
+ * @throws OpenError with code `busy` if the paths differ.
  */
 export async function verifyOpenedPath(path: string, resolved: string, fd: number): Promise<void> {
   // Skip the check if /proc is not mounted. The open then fails later with a clearer message.

@@ -153,8 +153,8 @@ export function matchesRule(rule: AccessRule, client: ClientIdentity): boolean {
 /**
  * The access rules for one export. `allow` grants read and write access, and `allowRead` grants
  * read access. If either list is present, a client that matches no rule is denied. If both are
- * absent, the server-wide lists apply, and if those are absent too, every client may read and
- * write. `needsTls` requires TLS for this export.
+ * absent, the server's default `allow` and `allowRead` lists apply. If those are absent too, every
+ * client may read and write. `needsTls` requires TLS for this export.
  */
 export interface ExportAccess {
   readonly allow?: readonly AccessRule[] | undefined;
@@ -228,8 +228,8 @@ export class AccessPolicy {
     const hasOwnRules = exportAccess?.allow !== undefined || exportAccess?.allowRead !== undefined;
     const { allow, allowRead } = hasOwnRules ? exportAccess : this.defaultAccess;
     if (allow === undefined && allowRead === undefined) return ACCESS.WRITE;
-    // Rules do not apply to internal clients. In a daemon with rules these are the connections of
-    // its own /dev/nbdN devices, because `dmio serve --stdio` accepts no rules.
+    // Rules do not apply to internal clients. This exempts only the daemon's own /dev/nbdN devices,
+    // because a server on stdin and stdout (`dmio serve --stdio`) cannot be given rules at all.
     if (client.kind === 'stdio') return ACCESS.WRITE;
     if (allow?.some((rule) => matchesRule(rule, client)) === true) return ACCESS.WRITE;
     if (allowRead?.some((rule) => matchesRule(rule, client)) === true) return ACCESS.READ;

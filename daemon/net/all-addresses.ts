@@ -1,7 +1,7 @@
 /*
- * Listens on every IP address of a host name with the same TCP port. Node's own `listen` binds only
- * the first address, but "localhost" can resolve to both 127.0.0.1 and ::1, and a client may use
- * either.
+ * Opens TCP listeners for a host name, one for each IP address to which the name resolves, all with
+ * the same port number. For example, "localhost" can resolve to both 127.0.0.1 and ::1, and a
+ * client may connect to either. Node's own `listen` would bind only the first.
  */
 
 import { lookup } from 'node:dns/promises';

@@ -36,8 +36,8 @@ export interface ServerLimits {
 }
 
 /**
- * Twice the largest request (32 MiB), because an unaligned request needs slightly more than its
- * payload, and the arena rounds each buffer up to a power of two.
+ * Twice the 32 MiB of the largest request, because an unaligned request needs slightly more than
+ * its payload, and the arena rounds each buffer up to a power of two.
  */
 export const MIN_ARENA_BYTES = 64 * 2 ** 20;
 /**

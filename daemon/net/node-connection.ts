@@ -46,9 +46,9 @@ import {
 } from './socket-handoff.ts';
 
 /**
- * The unit of `NodeConnection.progress`. The server drops a client that holds memory which other
- * clients need, unless the client transfers this many bytes, or completes a transfer, within each
- * stall timeout (a configurable limit).
+ * The number of transferred bytes that count as one step of `NodeConnection.progress`. Completing a
+ * write payload or a batch of replies also counts as a step. The server drops a client that holds
+ * memory which other clients need, and makes no step within a configurable timeout.
  */
 const PROGRESS_UNIT_BYTES = 2 ** 20;
 /**
@@ -328,8 +328,8 @@ export class NodeConnection implements SessionStream, ByteSink {
     this.tlsAttempt?.abandon();
     if (reason !== '') this.log.info({ peer: this.peer, why: reason }, 'client dropped');
     this.input.destroy();
-    // A finished output is left open, so that the reader can drain it. A socket is also the input,
-    // and was closed above.
+    // An output pipe to which everything has been written is left open, so that the client can read
+    // the rest. A socket is already closed, because it is also the input.
     if (!this.output.writableFinished) this.output.destroy();
     this.unconsumed = undefined;
     this.session?.abandon();
@@ -440,7 +440,7 @@ export class NodeConnection implements SessionStream, ByteSink {
   }
 
   /**
-   * Runs `advanceHandshake` and contains its exceptions. A client that has not selected an export
+   * Runs `advanceHandshake` and catches its exceptions. A client that has not selected an export
    * shares no state with other clients, so an internal error here closes only this connection
    * instead of stopping the daemon. The error is logged with its stack trace.
    */
@@ -706,7 +706,7 @@ export class NodeConnection implements SessionStream, ByteSink {
   private readonly onSent = (error?: Error | null): void => {
     const count = this.repliesInFlight;
     this.repliesInFlight = 0;
-    // After an error the stream closes, and the session is abandoned with its replies.
+    // After an error the stream closes, which discards the session and its unsent replies.
     if (error || this.isClosed) return;
     this.activity += 1;
     this.completedTransfers += 1;

@@ -3,10 +3,10 @@
  * by only one mirror at a time. core/nbd/writer.ts defines the rule, and this module enforces it on
  * the server.
  *
- * A mirror identifies itself in the handshake as a writer, with a random ID and a writer epoch
- * (`number`), which is a counter that the mirror raises in order to take over an export. The owner
- * of an export is the writer with the highest epoch so far. Epoch 0 means that the mirror only
- * inspects the export. Ordinary NBD clients announce no writer and are not affected.
+ * A writer is a mirror that has identified itself in the NBD handshake. It sends a random ID and
+ * its epoch (`Writer.number`), a counter that the mirror raises in order to take over an export.
+ * The owner of an export is the writer with the highest epoch so far. Epoch 0 means that the mirror
+ * only inspects the export. Ordinary NBD clients announce no writer and are not affected.
  *
  * A writer with a higher epoch than the owner starts a takeover:
  *
@@ -98,9 +98,9 @@ export class ExportOwners {
    * - `taken-over`: another writer owns the export, and the candidate's epoch is neither 0 nor
    *   higher than the owner's.
    * - `not-yet`: a takeover is in progress, possibly the one that this call started.
-   * - `failed`: the epoch exceeds a limit that grows with the clock and keeps a client from using
-   *   up all epochs, or the new owner could not be stored. In the second case, this call also
-   *   restarts the takeover.
+   * - `failed`: the epoch is too high, or the new owner could not be stored. In the second case,
+   *   this call also restarts the takeover. Epochs have a limit, which rises over time, so that a
+   *   client cannot claim the highest possible epoch and prevent all later takeovers.
    * - `admitted`: in all other cases, together with the current owner.
    */
   admitWriter(name: string, candidate: Writer, mayWrite: boolean): WriterDecision {

@@ -78,11 +78,12 @@ const DEFAULTS = {
  */
 const DRAIN_POLL_MS = 10;
 /**
- * The time to wait for device I/O after the last clients were dropped. A long request of a dropped
- * client stops after the piece that is in flight, and that piece gets this long to complete.
+ * The time to wait for device I/O after the last clients were dropped. A large request is executed
+ * in pieces. When its client is dropped, no further piece starts, and the piece in flight gets this
+ * long to complete.
  */
 const FINAL_IO_GRACE_MS = 500;
-/** The number of checks for stalled clients per stall timeout. */
+/** The number of checks for stalled clients within `ServerLimits.stallTimeoutMs`. */
 const STALL_CHECKS = 4;
 
 /** The prefix of the `peer` name that marks a connection from the kernel's nbd driver. */
@@ -125,7 +126,8 @@ export class NbdServer {
       this.policy.tls === TLS_MODE.OFF || options.tls !== undefined,
       'the access policy requires TLS, but the server has no TLS context',
     );
-    // An unaligned 32 MiB request needs a little more than its payload, and slots are powers of two.
+    // An unaligned 32 MiB request needs a little more than its payload, and the arena rounds each
+    // buffer up to a power of two.
     assert(
       arenaBytes >= 2 * LIMIT.PAYLOAD_BYTES,
       'an arena below 64 MiB cannot serve all requests',
@@ -218,8 +220,8 @@ export class NbdServer {
    * @throws ControlError with code `address-in-use` or `io` if the socket cannot be opened.
    */
   listenInternal(path: string, peer: string, onClosed: () => void): Promise<Listener> {
-    // Access rules do not apply here, because the control socket already decides which users may
-    // attach a device.
+    // Access rules do not apply here, because the permissions of the daemon's management socket
+    // already decide which users may attach a device.
     return listen({ kind: 'unix', path, mode: 0o600 }, (socket) => {
       void this.accept(socket, socket, peer, STDIO_CLIENT)?.closed.then(onClosed);
     });

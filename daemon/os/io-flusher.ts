@@ -18,9 +18,9 @@ import { PR_SET_IO_FLUSHER, systemCalls } from './syscalls.ts';
 const REEXEC_ENV = 'DMIOD_IO_FLUSHER';
 
 /**
- * The size of libuv's pool after the exec. With the node engine, a file on hung storage occupies up
- * to seven threads (fsio/file-device.ts). A pool of 64 keeps working with nine such files, whereas
- * two exhaust the default pool of 4.
+ * The size of libuv's pool after the exec. When the daemon does its I/O on this pool instead of
+ * io_uring, a file on hung storage occupies up to seven threads (fsio/file-device.ts). A pool of 64
+ * keeps working with nine such files, whereas two exhaust the default pool of 4.
  */
 const POOL_THREADS = '64';
 
@@ -47,8 +47,8 @@ export function reexecAsIoFlusher(): void {
 }
 
 /**
- * Removes the marker variable, so that child processes do not inherit it. Returns true if all
- * threads are I/O flushers.
+ * Removes `REEXEC_ENV` from the environment, so that child processes do not inherit it. Returns
+ * true if all threads are I/O flushers.
  */
 export function consumeIoFlusherEnv(environment: NodeJS.ProcessEnv): boolean {
   const isSet = environment[REEXEC_ENV] === '1';

@@ -5,8 +5,8 @@
 import { closeSync, openSync } from 'node:fs';
 
 /**
- * One descriptor for a control connection, and one for the state file that its command writes. The
- * reserve is minimal because devices may need the rest.
+ * Enough for one management command: a descriptor for its connection, and one for the file in which
+ * the daemon saves the resulting state. The reserve is minimal because devices may need the rest.
  */
 const CONTROL_FDS = 2;
 

@@ -9,9 +9,10 @@ const OWNER_ONLY_UMASK = 0o077;
 /**
  * Makes `server` listen on the Unix socket `path`, whose permissions become `mode`.
  *
- * The socket is created for its owner only and then gets its mode, because the kernel checks
- * permissions only at connect time. A client that connected under a more permissive umask would
- * keep its connection. The umask is changed only during `listen`, which binds synchronously.
+ * The socket is created with access for its owner only, and is then changed to `mode`. If it
+ * started with wider permissions, a client could connect before the change and keep its connection,
+ * because the kernel checks permissions only at connect time. The umask is changed only during
+ * `listen`, which binds synchronously.
  * @throws the system error of bind(2), listen(2) or chmod(2).
  */
 export async function listenWithMode(server: Server, path: string, mode: number): Promise<void> {

@@ -41,7 +41,7 @@ export interface ClientTlsConfig {
  * the pair client-cert.pem and client-key.pem. If the URI names neither, only `serverName` is set.
  * The daemon calls this function for every connection, so that replaced files take effect without a
  * restart.
- * @throws ControlError with code `bad-config` with a one-line message that names the file and the
+ * @throws ControlError with code `bad-config` and a one-line message that names the file and the
  *   problem.
  */
 export function loadClientTlsConfig({

@@ -46,7 +46,7 @@ export interface TlsCredentials {
 /**
  * Reads and validates the server's certificates and pre-shared keys. At least one of the two must
  * be configured.
- * @throws ControlError with code `bad-config` with a one-line message that names the file and the
+ * @throws ControlError with code `bad-config` and a one-line message that names the file and the
  *   problem.
  */
 export function loadTlsCredentials(files: TlsFiles): TlsCredentials {
@@ -200,7 +200,7 @@ export function readCredentialFile(file: string): string {
   }
 }
 
-/** Like `readPem`, but returns null if the file does not exist. */
+/** Like `readCredentialFile`, but returns null if the file does not exist. */
 export function readOptionalPem(file: string): string | null {
   return existsSync(file) ? readCredentialFile(file) : null;
 }

@@ -108,7 +108,7 @@ export function describeClientTlsError(
   if (isHangUp(error)) {
     return 'the client closed the connection during the TLS handshake: it may not trust our certificate';
   }
-  // A wrong key causes the first error in TLS 1.3 and the second in TLS 1.2.
+  // A wrong pre-shared key causes BINDER_DOES_NOT_VERIFY in TLS 1.3 and BAD_RECORD_MAC in TLS 1.2.
   if (/BINDER_DOES_NOT_VERIFY|BAD_RECORD_MAC/.test(error.code ?? '')) {
     return "the client's pre-shared key does not match";
   }

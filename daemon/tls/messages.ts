@@ -34,8 +34,8 @@ export interface TlsSocketFds {
 
 /**
  * Notifies the thread that the main thread no longer needs a connection. A handshake in progress is
- * canceled. After the handshake, the terminator closes the connection within `timeoutMs`, and the
- * tunnel thread ignores the message.
+ * canceled. After the handshake, the terminator closes the connection within the `timeoutMs` of its
+ * `AcceptMessage`, and the tunnel thread ignores the message.
  */
 export interface AbandonMessage {
   readonly kind: 'abandon';
@@ -77,7 +77,10 @@ export interface TlsCloseInfo {
    * the socket to the server.
    */
   readonly closedByServer: boolean;
-  /** An explanation for messages. Empty if the connection closed without an error. */
+  /**
+   * The reason, as text for log and error messages. Empty if the connection closed without an
+   * error.
+   */
   readonly reason: string;
 }
 

@@ -65,7 +65,8 @@ function serve({ id, fd, plainFd, earlyData, timeoutMs }: AcceptMessage): void {
   abandonHandlers.set(id, () => fail('the TLS handshake was canceled'));
   raw.on('error', (error) => fail(describeClientTlsError(error, null)));
   // Each client gets its own tls.Server. A server is needed because a bare TLSSocket does not
-  // enforce certificate verification, and a new one always has the current credentials.
+  // enforce certificate verification, and creating one per client ensures that it has the current
+  // credentials.
   let pskIdentity: string | null = null;
   const server = createServer({
     ...toServerOptions(credentials),
@@ -109,9 +110,9 @@ function toServerOptions(tlsCredentials: TlsCredentials): object {
     ...toSecureContextOptions(tlsCredentials),
     minVersion: 'TLSv1.2',
     requestCert: tlsCredentials.ca !== null,
-    // Since Node.js 24, this option also rejects a client that has a pre-shared key but no
-    // certificate. If such keys are configured, the 'secureConnection' handler in `serve` performs
-    // the check instead.
+    // Since Node.js 24, `rejectUnauthorized` also rejects a client that has a pre-shared key but no
+    // certificate. If such keys are configured, the 'secureConnection' handler in `serve` verifies
+    // client certificates instead.
     rejectUnauthorized: tlsCredentials.psk.length === 0,
     ...(tlsCredentials.psk.length > 0 && {
       ciphers: `${PSK_CIPHERS}${certificateCiphers}`,

@@ -22,8 +22,8 @@ export interface SecuredClient {
 
 /**
  * The handle for one client's TLS connection. Call `abandon` when closing the connection, even
- * after a successful handshake. The client then has the handshake timeout to read the remaining
- * data, after which the socket is destroyed.
+ * after a successful handshake. The client then has the `timeoutMs` that was passed to `start` to
+ * read the remaining data, after which the socket is destroyed.
  */
 export type TlsAttempt = HandshakeAttempt<SecuredClient>;
 

@@ -117,7 +117,7 @@ export class TlsThread<To, Peer, Secured> {
     worker.on('message', (message: FromTlsThread<Peer>) => this.onMessage(message));
     worker.on('error', (error: Error) => this.onExit(worker, error.message));
     worker.on('exit', () => this.onExit(worker, 'the TLS thread has exited'));
-    // This must come after `on`, because adding a message listener references the worker again.
+    // This must come after `on`, because adding a message listener would undo `unref`.
     worker.unref();
     for (const message of this.owner.initialMessages()) worker.postMessage(message);
     return worker;

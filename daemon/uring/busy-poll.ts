@@ -47,7 +47,7 @@ export class BusyPollPolicy {
     return false;
   }
 
-  /** Returns true if recent polls succeeded, in which case the loop will poll again. */
+  /** Returns true if recent polls were hits, in which case the loop will poll again. */
   get isEffective(): boolean {
     return this.score > 0;
   }

@@ -206,8 +206,9 @@ export class DiskOp extends RingOp {
 
   /**
    * Handles the kernel's result: retries after EINTR or EAGAIN, passes other errors to `onError`,
-   * continues a short transfer, or finishes the bio. A bounced read is copied into the bio first.
-   * The bio fails with ENXIO at the end of the file, and with EIO if a write succeeded only without
+   * continues a short transfer, or finishes the bio. Data that was read into the bounce buffer is
+   * copied into the bio before the bio finishes. The bio fails with ENXIO if the transfer hits the
+   * end of the file, and with EIO if a write succeeded only when `onError` repeated it without
    * RWF_DSYNC.
    */
   onComplete(result: number): void {

@@ -90,9 +90,9 @@ export class UringEngine {
   }
 
   /**
-   * Starts writeback of `writebackRange`, and holds `bio` until the kernel has submitted that range
-   * to the disk. Returns false if too many writebacks are in flight, which leaves the range to the
-   * kernel's own writeback.
+   * Starts writeback of `writebackRange`, and delays the completion of `bio` until the kernel has
+   * submitted that range to the disk. Returns false if too many writebacks are in flight, which
+   * leaves the range to the kernel's own writeback.
    */
   startWriteback(device: UringDevice, writebackRange: WritebackRange, bio: Bio): boolean {
     const writeback = this.writebacks.get();
@@ -159,9 +159,9 @@ export class UringDevice implements BlockDevice {
   readonly fd: number;
   readonly engine: UringEngine;
   /**
-   * Latches a failed sync, because Linux drops the dirty pages and lets the next sync succeed. All
-   * FLUSH and FUA bios then fail until the error has been delivered to a bio with
-   * REQ_FLAG.CLEAR_ERROR, whose sender recovers the lost writes.
+   * The sync error latch. It remembers a failed sync, because Linux drops the dirty pages and lets
+   * the next sync succeed. All FLUSH and FUA bios then fail until a bio with REQ_FLAG.CLEAR_ERROR
+   * has received the error. A mirror sets that flag to declare that it can recover the lost writes.
    */
   readonly syncError: SyncErrorLatch = new SyncErrorLatch(this);
   private readonly sync: SyncBatcher;
@@ -229,7 +229,7 @@ export class UringDevice implements BlockDevice {
    *
    * - The bio is invalid for this device.
    * - A sync error is latched, and the bio is a FLUSH or has FUA or CLEAR_ERROR (EIO).
-   * - The bio would write metadata beyond the end of a truncated local file (ENXIO).
+   * - The bio would write a mirror's metadata beyond the end of a truncated local file (ENXIO).
    */
   submit(bio: Bio): void {
     this.pending += 1;
@@ -287,13 +287,13 @@ export class UringDevice implements BlockDevice {
 
   /**
    * Adds a background write (REQ_FLAG.BACKGROUND, as in a resync) to the current writeback range.
-   * If the write does not fit, this method starts writeback of the range and begins a new range
-   * with the write. The bio then waits until the old range has been submitted to the disk, which
-   * limits background writes to the speed of the disk.
+   * If the write would make the range too large, this method starts writeback of the range and
+   * begins a new range with the write. The bio then waits until the old range has been submitted to
+   * the disk, which limits background writes to the speed of the disk.
    *
    * Returns true if the bio is waiting. Returns false, so that the caller must complete the bio, if
-   * the bio is not a background write, the write fits, the device does not support writeback, or
-   * too many writebacks are in flight.
+   * the bio is not a background write, the write was added to the current range, the device does
+   * not support writeback, or too many writebacks are in flight.
    */
   private tryStartWriteback(bio: Bio): boolean {
     if ((bio.flags & REQ_FLAG.BACKGROUND) === 0 || bio.op !== REQ_OP.WRITE) return false;
@@ -333,7 +333,8 @@ export class UringDevice implements BlockDevice {
 
   /**
    * Stores the final result in the bio and queues its callback on `loop`. A DISCARD or WRITE_ZEROES
-   * also clears the cached extent of the hole map. Only the sync error latch calls this method.
+   * also clears the extent that `holeMap` has cached for `getAllocation`. Only the sync error latch
+   * calls this method.
    */
   completeBio(bio: Bio, errno: number): void {
     this.pending -= 1;
@@ -344,7 +345,8 @@ export class UringDevice implements BlockDevice {
 
   /**
    * Transfers a bio inline, defers it if the inline budget is spent, or submits it to the ring.
-   * Before a small write, lets `folioSplitter` split the cached folio.
+   * Before a small write, lets `folioSplitter` split the page cache folio that the write will
+   * touch.
    */
   private transfer(bio: Bio): void {
     // Writes through the ring need the split too, because the kernel cannot split a folio once it
@@ -361,7 +363,8 @@ export class UringDevice implements BlockDevice {
 
   /**
    * Returns true for a single-segment buffered read or write of at most `MAX_INLINE_BYTES` that is
-   * not expected to block. A write that qualifies is also counted by `inlineWriteGate`.
+   * not expected to block. A write that qualifies is also reported to `inlineWriteGate`, which
+   * times inline writes.
    */
   private canTransferInline(bio: Bio): boolean {
     if (this.direct || bio.vecCount !== 1 || bio.sectors * SECTOR_SIZE > MAX_INLINE_BYTES) {

@@ -48,7 +48,9 @@ export interface DataPlaneOptions {
    * dropped.
    */
   readonly stallTimeoutMs?: number;
-  /** The kind of legs that the ring is tuned for. The default is `local`. */
+  /**
+   * Whether the ring is tuned for local files and disks or for remote legs. The default is `local`.
+   */
   readonly ringProfile?: RingProfile;
 }
 
@@ -268,7 +270,7 @@ export class DataPlane implements StreamHost<UringStream> {
    */
   run(): void {
     this.armWake();
-    // After `stop`, keep running until the clients of the stopped devices have finished closing.
+    // After `stop`, keep running until all streams have finished closing.
     while (!this.stopping || this.streams.size > 0) this.runIteration(true);
     const isDrained = this.ring.cancelAll(CANCEL_TIMEOUT_MS);
     this.ring.close();
@@ -316,8 +318,8 @@ export class DataPlane implements StreamHost<UringStream> {
 
   /**
    * Runs one iteration, as the class comment describes, and then fires the timers that are due and
-   * starts the checks for stalled clients if memory is scarce. The loop busy-polls or sleeps only
-   * if `maySleep` is true and no work is queued.
+   * starts the checks for stalled clients if the arena is short of space. The loop busy-polls or
+   * sleeps only if `maySleep` is true and no work is queued.
    */
   private runIteration(maySleep: boolean): void {
     this.hasWork = false;
@@ -329,11 +331,13 @@ export class DataPlane implements StreamHost<UringStream> {
     const hasReplies = this.flushQueue.length > 0;
     this.sendReplies();
     this.armDeferredReceives();
-    // Discard peeked replies together with the next requests, so that both share one system call.
+    // If operations are about to be submitted anyway, also remove the peeked replies from their
+    // sockets, so that both share one system call.
     if (this.ring.unsubmitted > 0) this.consumePeekedReplies();
     if (this.hasWork || this.hasDeferredWork || !maySleep) this.ring.enter(0);
-    // Do not poll for disk I/O, which takes longer than a poll lasts. A client that has just
-    // received a reply usually sends its next request within the poll.
+    // Busy-poll only if no disk I/O is awaited, because that takes longer than a poll lasts, or if
+    // replies were just sent, because the client then usually sends its next request during the
+    // poll.
     else if (this.busyPoll.shouldPoll && (this.isIdle || hasReplies)) this.pollOrSleep();
     else this.sleep();
     this.clock.tick();
@@ -420,7 +424,8 @@ export class DataPlane implements StreamHost<UringStream> {
   }
 
   /**
-   * Flushes each queued sender once. A sender that is waiting for more replies stays in the queue.
+   * Flushes each stream and link in `flushQueue` once. A stream that is collecting more replies for
+   * its next message (`awaitsMoreReplies`) stays in the queue instead.
    */
   private sendReplies(): void {
     let count = this.flushQueue.length;
@@ -463,7 +468,8 @@ export class DataPlane implements StreamHost<UringStream> {
 }
 
 /**
- * The number of ring checks between two clock reads. Together they take less than a microsecond.
+ * How often a busy poll checks the ring between two reads of the clock. This many checks take less
+ * than a microsecond.
  */
 const POLLS_PER_CLOCK_READ = 32;
 /**

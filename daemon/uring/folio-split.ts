@@ -1,7 +1,8 @@
 /*
  * Works around slow small buffered writes on ext4 by splitting large folios in the page cache.
- * folios.ts decides which files need the workaround. A round is a fixed number of small writes,
- * during which each part of the file gets at most one split attempt.
+ * folios.ts decides which files need the workaround. Split attempts are rationed: the small writes
+ * to a file are counted in rounds of a fixed length, and each part of the file gets at most one
+ * attempt per round.
  */
 
 import { splitCachedFolio } from './syscall.ts';

@@ -1,5 +1,7 @@
 /*
- * Detects files that ext4 caches in large folios, where small writes are slow (see folio-split.ts).
+ * Decides which files need the workaround in folio-split.ts. Recent kernels cache ext4 files in
+ * large folios (groups of pages), which makes small buffered writes slow. The workaround splits a
+ * folio before writing to it.
  */
 
 import { release } from 'node:os';
@@ -13,8 +15,8 @@ const LARGE_FOLIO_MAJOR = 6;
 const LARGE_FOLIO_MINOR = 16;
 
 /**
- * Returns a splitter for the file, or null if the file is not on ext4 or the kernel predates large
- * folios.
+ * Returns a FolioSplitter, the object that splits this file's cached folios before small writes.
+ * Returns null if the file is not on ext4 or the kernel is older than 6.16.
  */
 export function createFolioSplitter(fd: number, fileBytes: number): FolioSplitter | null {
   return hasExt4LargeFolios(release()) && getFilesystemMagic(fd) === EXT4_SUPER_MAGIC

@@ -7,11 +7,14 @@
 import { elapsedUs, stopwatchUs } from './stopwatch.ts';
 
 /**
- * A batch is slow if it takes this much longer than its writes should. A slow batch was either
- * preempted or throttled by the kernel.
+ * A batch is slow if it exceeds its allowance of `PER_WRITE_US` per write by this much. A slow
+ * batch was either preempted or throttled by the kernel.
  */
 const SLOW_BATCH_US = 2000;
-/** The time allowed for an unthrottled write, which may have to walk or split a large folio. */
+/**
+ * The time allowed for an unthrottled write, which can be slow if it touches a large page cache
+ * folio.
+ */
 const PER_WRITE_US = 300;
 /** Two slow batches within this time are attributed to throttling instead of preemption. */
 const REPEAT_WINDOW_US = 100_000;

@@ -34,7 +34,7 @@ export interface MappedBytes {
  * up once and cached.
  */
 export class RingMemory {
-  /** The memory of the arena and the receive buffers. Nearly all I/O uses this buffer. */
+  /** The memory of the arena and the clients' receive buffers. Nearly all I/O uses this buffer. */
   readonly bytes: Uint8Array;
   private readonly address: number;
   private readonly addresses = new WeakMap<Uint8Array, number>();
@@ -81,7 +81,7 @@ export class RingMemory {
   }
 
   /**
-   * Unmaps all memory except the arena, which is garbage-collected. Any later access crashes the
+   * Unmaps all memory except `bytes`, which is garbage-collected. Any later access crashes the
    * process.
    */
   unmap(): void {

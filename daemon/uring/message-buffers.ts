@@ -12,8 +12,9 @@ const MAX_IOVECS = 256;
 /** The space reserved for a struct msghdr, which needs 56 bytes. */
 const MSGHDR_BYTES = 64;
 /**
- * A message takes no further replies once it reaches this size. Each completed send counts as
- * client activity, so the limit keeps a slow reader from being mistaken for a stalled one.
+ * A message takes no further replies once it reaches this size. The daemon sees a client's progress
+ * only when a send completes, so with larger messages it could mistake a slow reader for a stalled
+ * one and disconnect it.
  */
 const MAX_MESSAGE_BYTES = 1024 * 1024;
 const INPUT_IOVECS = 2;

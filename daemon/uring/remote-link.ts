@@ -8,8 +8,8 @@
  * - Sends without a completion: a small message uses IOSQE_CQE_SKIP_SUCCESS and MSG_DONTWAIT. The
  *   send either succeeds during submission without a completion queue entry (CQE), or produces a
  *   CQE because the socket did not accept everything.
- * - Peeking: on a Unix socket, a lone reply is read with MSG_PEEK and removed from the socket later
- *   (see `shouldPeek`).
+ * - Peeking: on a Unix socket, the reply to the only request in flight is read with MSG_PEEK and
+ *   removed from the socket later (see `shouldPeek`).
  */
 
 import { assert } from '../../core/base/assert.ts';
@@ -53,8 +53,8 @@ interface LinkHost {
   readonly ring: IoUring;
   readonly memory: RingMemory;
   /**
-   * The number of open links. The loop needs the count because each idle link has a receive in
-   * flight.
+   * The number of open links. Even an idle link has a receive in flight, so the loop needs this
+   * count to tell whether it is waiting for any other I/O.
    */
   linkCount: number;
   /** The buffers of closed links, available for reuse. */
@@ -104,11 +104,12 @@ class LinkOp extends RingOp {
 
 /**
  * Drives the socket of one link, with at most one receive and one send in flight. The constructor
- * puts the socket into blocking mode, attaches this transport to the link, and starts receiving.
+ * puts the socket into blocking mode, registers this object as the transport of the RemoteLink, and
+ * starts receiving.
  *
  * The control thread (the daemon's main thread) owns the descriptor and closes it. When the link is
- * lost, this class sends nothing more, cancels its operations, and waits for them before it
- * releases the memory of the link's requests.
+ * lost, this class sends nothing more, cancels its operations, and waits for them before it reports
+ * that the kernel no longer uses the buffers of the link's requests.
  */
 export class UringLink implements LinkTransport, SegmentSink {
   private readonly host: LinkHost;
@@ -184,9 +185,9 @@ export class UringLink implements LinkTransport, SegmentSink {
 
   /**
    * Queues one message with the link's unsent requests, unless a send is in flight. A small message
-   * is sent without a CQE if the kernel supports that and the socket was not full last time. The
-   * method has this name because the event loop flushes links and client connections through the
-   * same interface.
+   * is sent without a CQE if the kernel supports that and the socket was not full last time.
+   * Despite its name, the method sends requests: the name comes from an interface that links share
+   * with client connections.
    */
   flushReplies(): void {
     this.needsFlush = false;
@@ -279,8 +280,7 @@ export class UringLink implements LinkTransport, SegmentSink {
 
   /**
    * Accounts for the bytes sent and schedules the rest. Any error other than EINTR or EAGAIN fails
-   * the link. If the link is already lost, only records a network error and tries to release the
-   * link.
+   * the link. If the link is already lost, only records a network error and calls `tryRelease`.
    */
   private handleSendResult(result: number): void {
     this.recordNetworkError(result);
@@ -367,19 +367,20 @@ export class UringLink implements LinkTransport, SegmentSink {
       0,
       MSG_DONTWAIT,
     );
-    // A CQE would wake this thread just as it goes to sleep.
+    // A CQE for the removal would wake this thread just as it goes to sleep.
     ring.setSkipCqe(this.consumeOp);
     this.peekedBytes = 0;
-    // The kernel issues this receive after the one above, so the peeked bytes are not seen twice.
+    // The kernel runs this receive after the one that removes the peeked bytes, so those bytes are
+    // not seen twice.
     this.receive();
   }
 
   /**
-   * Handles a completed receive. First finishes earlier operations that have no CQE. Then passes
-   * the bytes to the protocol layer and continues receiving. Peeked bytes are removed from the
-   * socket at once if requests are still in flight, and otherwise later. End of stream, or an error
-   * other than EINTR or EAGAIN, fails the link. If the link is already lost, the bytes are
-   * discarded and the method tries to release the link.
+   * Handles a completed receive. First marks as finished the earlier operations that succeeded
+   * without a CQE. Then passes the bytes to the protocol layer and continues receiving. Peeked
+   * bytes are removed from the socket at once if requests are still in flight, and otherwise later.
+   * End of stream, or an error other than EINTR or EAGAIN, fails the link. If the link is already
+   * lost, the bytes are discarded and the method calls `tryRelease`.
    */
   private onReceived(result: number): void {
     if (this.consumeOp.inFlight) this.host.ring.retire(this.consumeOp);

@@ -6,11 +6,11 @@
 import type { ReplyQueue } from '../../core/export/reply-queue.ts';
 import { elapsedUs } from './stopwatch.ts';
 
-/** This many replies are sent without waiting for more. */
+/** Once this many replies are ready, they are sent without waiting for more. */
 const BATCH_REPLIES = 8;
 /**
- * Replaces `BATCH_REPLIES` while the client has unprocessed requests, because more replies are
- * certain.
+ * Replaces `BATCH_REPLIES` while requests have been received but not yet started, because more
+ * replies are then certain to follow.
  */
 const BACKLOG_BATCH_REPLIES = 32;
 /**
@@ -18,14 +18,17 @@ const BACKLOG_BATCH_REPLIES = 32;
  * cache.
  */
 const LARGE_REPLY_BYTES = 32 * 1024;
-/** The longest wait for the next request of a client that is still busy with earlier replies. */
+/**
+ * How long replies may be delayed after the client's last request, in the hope that another request
+ * arrives and its reply can join the same message.
+ */
 export const MAX_COALESCE_US = 10;
 
 /**
  * Delays the replies of one client so that several can share a message. One message with eight
  * replies costs both sides less than three separate messages. Replies are held while requests keep
- * arriving, and slightly longer if the client has other work to do. A client that is waiting for a
- * single reply gets that reply immediately.
+ * arriving, and slightly longer if the client is probably still processing earlier replies. A
+ * client that is waiting for a single reply gets that reply immediately.
  */
 export class ReplyCoalescer {
   private readonly nowUs: () => number;
@@ -63,15 +66,16 @@ export class ReplyCoalescer {
 
   /**
    * Returns true if the replies should wait for another iteration. Call this once per iteration,
-   * because the call updates the estimated queue depth and consumes the last `onRequests`. The
-   * first rule that applies decides:
+   * because the call updates the estimated queue depth and clears the flag that `onRequests` sets.
+   * The first rule that applies decides:
    *
    * 1. Send if the queue is empty or the newest reply is large.
-   * 2. With a backlog, wait until `BACKLOG_BATCH_REPLIES` replies are ready.
-   * 3. Send `BATCH_REPLIES` replies, or a single reply if the previous message also held at most
-   *    one.
+   * 2. If `hasBacklog` is true, send if `BACKLOG_BATCH_REPLIES` replies are ready, and otherwise
+   *    wait.
+   * 3. Send if `BATCH_REPLIES` replies are ready, or if exactly one is ready and the previous
+   *    message also held at most one.
    * 4. Wait if new requests have arrived since the last call.
-   * 5. Send if `mayPoll` is false, or if at least half of the client's queue depth is held here.
+   * 5. Send if `mayPoll` is false, or if the ready replies amount to half of `queueDepth` or more.
    * 6. Wait until `MAX_COALESCE_US` have passed since the last request.
    *
    * @param mayPoll True if the thread may busy-wait for this client, because no other work needs
@@ -90,7 +94,8 @@ export class ReplyCoalescer {
       this.lastRequestUs = this.nowUs();
       return true;
     }
-    // If half of the client's queue is held here, the client is about to run out of work.
+    // If half of the client's requests are waiting for these replies, the client is about to run
+    // out of work.
     if (!mayPoll || 2 * count >= this.queueDepth) return false;
     if (elapsedUs(this.lastRequestUs, this.nowUs()) <= MAX_COALESCE_US) return true;
     this.queueDepth -= 1;

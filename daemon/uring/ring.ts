@@ -40,8 +40,8 @@ export abstract class RingOp {
   /** If `skipsCqe` is set, the submission queue tail just after this operation's SQE. */
   sqPosition = 0;
   /**
-   * The buffer address for `prepareLinked`, as signed words, because V8 may box an argument above
-   * 2^31.
+   * The buffer address for `prepareLinked`, as two signed 32-bit words. It is stored here because
+   * V8 may allocate a heap number to pass an argument above 2^31.
    */
   addressLow = 0;
   addressHigh = 0;
@@ -229,7 +229,7 @@ export class IoUring {
     length: number,
     opFlags: number,
   ): void {
-    // Make space for both SQEs, because a link cannot span two submissions.
+    // Make space for both SQEs, because an IOSQE_IO_LINK chain cannot span two submissions.
     if (this.unsubmitted + 2 > this.sqEntries) this.enter(0);
     this.prepare(op, opcode, fd, 0, length, 0, opFlags);
     const base = ((this.tail - 1) & this.sqMask) * SQE.WORDS;

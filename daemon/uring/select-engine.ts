@@ -43,8 +43,8 @@ export async function selectEngine(requested: EngineOption): Promise<SelectedEng
 }
 
 /**
- * Either the ring's setup flags as text (`ring`), or the reason why io_uring is unavailable
- * (`error`).
+ * Either the names of the io_uring setup flags that the kernel accepted (`ring`), or the reason why
+ * io_uring is unavailable (`error`).
  */
 type UringProbeResult =
   { readonly ring: string; readonly error?: undefined } | { readonly error: string };

@@ -25,7 +25,7 @@ const SETUP_CHOICES: Readonly<Record<RingProfile, readonly number[]>> = {
     0,
   ],
   // Without DEFER_TASKRUN, any system call delivers completions. That includes the sched_yield(2)
-  // with which the busy-poll loop lets the servers of remote legs run.
+  // that the event loop calls while busy-polling, to let NBD servers on the same CPU run.
   remote: [
     COMMON_SETUP_FLAGS | IORING_SETUP.COOP_TASKRUN,
     IORING_SETUP.COOP_TASKRUN | IORING_SETUP.SUBMIT_ALL,

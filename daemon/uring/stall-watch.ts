@@ -9,7 +9,8 @@ import type { Arena } from '../../core/block/arena.ts';
 import type { UringStream } from './stream.ts';
 
 /**
- * The number of checks per timeout. A client is dropped after this many checks without activity.
+ * The number of checks per stall timeout, which is how long a client may hold scarce memory without
+ * making progress. A client is disconnected after this many checks without activity.
  */
 const CHECKS_PER_TIMEOUT = 4;
 

@@ -14,7 +14,7 @@ export interface StreamHost<Stream> {
   scheduleFlush(stream: Stream): void;
   /**
    * True if this iteration has used up its byte budget for synchronous page cache I/O. A request
-   * that started now would only hold memory while it waits.
+   * that started now would only hold memory while it waits for a later iteration.
    */
   readonly isBudgetExhausted: boolean;
   /** True if streams are waiting to be resumed. */

@@ -15,7 +15,8 @@ export const RECV_BUFFER_BYTES = 256 * 1024;
  */
 export const MIN_DIRECT_RECV_BYTES = 16 * 1024;
 /**
- * Larger payloads are received in parts, so that a slow sender is not mistaken for a stalled one.
+ * The most payload that one receive asks for. The daemon sees a client's progress only when a
+ * receive completes, so with larger receives it could mistake a slow sender for a stalled one.
  */
 export const MAX_PAYLOAD_RECV_BYTES = 1024 * 1024;
 /**
@@ -34,12 +35,12 @@ export const QUANTUM_REQUESTS = 8;
 export const LOW_DEPTH_BYTES = 2 * SIZE.REQUEST;
 /**
  * The number of waiting streams that one iteration resumes. A small number keeps iterations short,
- * which matters because a client with a single request waits for one iteration.
+ * which matters because a newly arrived request may have to wait for the current iteration to end.
  */
 export const STREAMS_PER_ITERATION = 2;
 /**
  * The largest reply payload whose send may be chained to the next receive with IOSQE_IO_LINK. The
- * limit exists because such a reply must be copied.
+ * limit exists because a chained reply is first copied to another buffer.
  */
 export const MAX_LINKED_REPLY_BYTES = 4096;
 /** The requested SO_SNDBUF. The kernel doubles the value to allow for its own overhead. */

@@ -60,7 +60,8 @@ import { recvmsg, sendmsg, setBlocking, setSendBuffer, shutdown } from './syscal
  * not accept immediately.
  *
  * Memory must not be released while the kernel can access it. A closing stream therefore shuts down
- * the socket, waits for its operations to complete, and only then abandons the session.
+ * the socket, waits for its operations to complete, and only then tells the session to release its
+ * memory (abandons it).
  */
 export class UringStream implements SessionStream, StreamOpOwner {
   session: Session | null = null;
@@ -69,9 +70,9 @@ export class UringStream implements SessionStream, StreamOpOwner {
   /** True while the stream has yielded and is waiting in the host's run queue. */
   isQueued = false;
   /**
-   * A counter that increases when the client makes progress. While the client pins memory, only
-   * progress toward freeing that memory counts. stall-watch.ts uses the counter to find stalled
-   * clients.
+   * A counter that increases when the client makes progress. While the client holds arena memory
+   * that only it can free (`isPinningMemory`), only progress toward freeing that memory counts.
+   * stall-watch.ts uses the counter to find stalled clients.
    */
   activity = 0;
   /** The reason why the connection failed, or an empty string after a normal close. */
@@ -101,7 +102,8 @@ export class UringStream implements SessionStream, StreamOpOwner {
   private isHungUp = false;
   /**
    * True if the client's input has ended while earlier requests are still unprocessed. Those
-   * requests are waiting for a suspended device, for memory, or for the stream to be resumed.
+   * requests are waiting for a suspended device to resume, for memory, or for the stream's turn in
+   * the run queue.
    */
   private hasPendingEof = false;
   /** True if the next receive is being held back in order to link it to the reply. */
@@ -227,7 +229,10 @@ export class UringStream implements SessionStream, StreamOpOwner {
 
   // --- receiving
 
-  /** Continues processing input after the session was blocked. */
+  /**
+   * Continues processing input after the session was blocked, that is, temporarily unable to accept
+   * requests.
+   */
   onInputResumed(): void {
     // The session can call this from within `intake`, which then continues by itself.
     if (!this.isInIntake) this.intake();
@@ -260,8 +265,8 @@ export class UringStream implements SessionStream, StreamOpOwner {
   /**
    * Passes the receive buffer to the session until the buffer is empty or the session blocks.
    * Payload bytes are copied into their arena slot. The stream yields early if the budget is spent,
-   * or after `QUANTUM_REQUESTS` requests if other streams are waiting. An emptied buffer is
-   * rewound.
+   * or after `QUANTUM_REQUESTS` requests if other streams are waiting. Once the buffer is empty,
+   * `start` and `end` are reset to 0.
    */
   private consume(): void {
     const session = this.session!;
@@ -293,7 +298,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
       // A request without payload ends the run of large writes, so receive in batches again.
       if (session.payloadWanted === 0) this.headersOnly = false;
     }
-    // Do not rewind during a receive, because the kernel is writing at `end`.
+    // Do not reset the offsets during a receive, because the kernel is writing at `end`.
     if (this.start !== this.end || this.recvOp.inFlight) return;
     this.start = 0;
     this.end = 0;
@@ -366,8 +371,8 @@ export class UringStream implements SessionStream, StreamOpOwner {
   /**
    * Queues the next receive if the stream can accept input. The receive goes into the arena slot
    * for a large payload, and otherwise into the receive buffer, which is compacted when full. If
-   * `shouldDeferReceive` is true, the receive is held back instead. A blocked session gets no
-   * receive, unless it is waiting for a suspended device.
+   * `shouldDeferReceive` is true, the receive is held back instead. No receive is queued while the
+   * session is blocked, unless the cause is a suspended device.
    */
   private receive(): void {
     if (
@@ -411,9 +416,9 @@ export class UringStream implements SessionStream, StreamOpOwner {
 
   /**
    * Returns true if the next receive should be held back and linked to the reply. This suits a
-   * client that is waiting for a single reply, which will probably be ready in this iteration. A
-   * busy-polling thread sends the reply inline instead, so that the client's CPU wakes up while the
-   * receive is being queued.
+   * client that is waiting for a single reply, which will probably be ready in this iteration.
+   * Returns false while the host is busy-polling, because sending the reply inline then lets the
+   * client's CPU wake up while the receive is being queued.
    */
   private get shouldDeferReceive(): boolean {
     const { ring, isBusyPolling } = this.host;
@@ -448,8 +453,8 @@ export class UringStream implements SessionStream, StreamOpOwner {
     this.recvOp.capacity = length;
     const { isSocket, input } = this.fds;
     const { ring } = this.host;
-    // A client that waits for each reply has not sent anything yet, so skip the first receive
-    // attempt.
+    // A client that waits for each reply has not sent its next request yet, so tell the kernel to
+    // poll the socket before trying to receive.
     const opcode =
       ring.supportsPollFirst && this.coalescer.isClientSynchronous
         ? OPCODE_WITH_FLAGS.RECV_POLL_FIRST
@@ -498,8 +503,8 @@ export class UringStream implements SessionStream, StreamOpOwner {
       return;
     }
     if (mayBeStale && this.hasClientHungUp) {
-      // Discard the requests, because the client may have repeated them on a new connection and
-      // then written newer data.
+      // Discard the requests. The client may have repeated them on a new connection and then
+      // written newer data, which these old writes would overwrite.
       this.drop('');
       return;
     }
@@ -534,8 +539,8 @@ export class UringStream implements SessionStream, StreamOpOwner {
    */
   get awaitsMoreReplies(): boolean {
     const { isBudgetExhausted, mayPollForClient } = this.host;
-    // Ignore the backlog once the budget is spent, so that read data is sent while still in the CPU
-    // cache.
+    // Once the budget is spent, do not wait for the replies to requests that are still in the
+    // receive buffer, so that read data is sent while still in the CPU cache.
     const hasBacklog = this.isQueued && this.start < this.end && !isBudgetExhausted;
     return this.coalescer.shouldDelay(this.session!.replies, mayPollForClient, hasBacklog);
   }
@@ -680,7 +685,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
 
   /**
    * Handles a completed cancellation. On a socket, ENOENT means that the linked receive never
-   * started. That receive will produce no completion, so it is retired here.
+   * started. That receive will produce no completion, so it is marked as finished here.
    */
   onCancelled(result: number): void {
     const wasNeverStarted = this.fds.isSocket && result === -ERRNO.ENOENT;

@@ -35,17 +35,18 @@ interface Device {
  * report lost data as durable.
  *
  * A failed sync sets the device's `SyncErrorLatch`, because Linux drops the dirty pages and lets
- * the next sync succeed. While the latch is set, bios fail with EIO. Before the latch clears, it
- * calls `consumeKernelErrors`.
+ * the next sync succeed. While the latch is set, bios fail with EIO. The latch clears once the
+ * error has reached a caller that can recover the lost writes, such as a mirror. Just before that,
+ * the latch calls `consumeKernelErrors`.
  */
 export class SyncBatcher implements Completion {
   private readonly device: Device;
   private readonly syncs: readonly FsyncOp[];
   private readonly waiting = new Queue<Bio>(64);
   /**
-   * Syncs only the range of metadata writes (REQ_FLAG.META), so that they need not wait minutes for
-   * the whole file. Null if there is no description for this purpose, in which case metadata uses
-   * the ordinary syncs.
+   * The sync for a mirror's metadata writes (REQ_FLAG.META). It covers only their byte range, so
+   * that they need not wait minutes for a sync of the whole file. Null if there is no description
+   * for this purpose, in which case metadata uses the ordinary syncs.
    */
   private readonly metaSync: FsyncOp | null;
   private readonly metaWaiting = new Queue<Bio>(16);
@@ -186,7 +187,7 @@ class FsyncOp extends RingOp {
    * Handles the result of the sync, which is repeated after EINTR or EAGAIN. The result of a sync
    * that only consumes an error is ignored. Any other sync completes its bios and schedules the
    * next sync. A failure also latches the error, and ENOSPC is reported as EIO, because callers
-   * take ENOSPC to mean that no earlier write was lost.
+   * would conclude from ENOSPC that no earlier write was lost.
    */
   onComplete(result: number): void {
     if (result === -EINTR || result === -ERRNO.EAGAIN) {

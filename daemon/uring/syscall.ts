@@ -8,9 +8,9 @@ import { SYS } from './abi.ts';
  * or unmap memory fail an assertion on error, and the other functions without a result ignore
  * errors.
  *
- * Addresses are plain numbers, which is exact because user space ends below 2^47. Each call adds
- * 60-170 ns to the kernel's own time. Calls that are made for every request take typed arrays
- * instead of addresses, because V8 would allocate a heap number for such a large argument.
+ * Addresses are plain numbers, which is exact because user space ends below 2^47. The FFI overhead
+ * is 60-170 ns per call. Calls that are made for every request take typed arrays instead of
+ * addresses, because V8 would allocate a heap number for an argument as large as an address.
  */
 const libc = koffi.load(null);
 

@@ -17,11 +17,11 @@ interface TimerEntry {
  * the I/O path. The event loop checks them whenever it wakes.
  *
  * `nowMs` returns the time of the last `tick`, on the scale of performance.now(). Caching saves
- * many clock reads, because each request needs the time twice, and twice more for each copy of a
- * mirror. The loop ticks twice per iteration: after returning from the kernel, and before running
- * the callbacks of completed I/O. The cached time is therefore refreshed between the start and the
- * completion of a request that had to wait. The time is stored in a typed array, because an
- * ordinary field would allocate a heap number for each value.
+ * many clock reads, because the start and end of each request are timed, and so are those of its
+ * I/O on each copy of a mirror. The loop ticks twice per iteration: after returning from the
+ * kernel, and before running the callbacks of completed I/O. The cached time is therefore refreshed
+ * between the start and the completion of a request that had to wait. The time is stored in a typed
+ * array, because an ordinary field would allocate a heap number for each value.
  */
 export class DataPlaneClock implements Clock {
   private entries: TimerEntry[] = [];

@@ -16,8 +16,8 @@ import { RingOp, type IoUring } from './ring.ts';
 const SYNC_FILE_RANGE_WRITE = 2;
 
 /**
- * The maximum size of a range, as a multiple of the size of the incoming write. The kernel merges
- * the writes of a range into requests as large as the disk accepts.
+ * The maximum size of a range, as a multiple of the size of the write that is being added to it.
+ * The kernel merges the writes of a range into requests as large as the disk accepts.
  */
 const MAX_WRITES_PER_RANGE = 16;
 

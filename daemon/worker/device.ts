@@ -110,8 +110,8 @@ export class WorkerDevice {
 
   /**
    * Converts a table message to the input of `buildDevice` and `swapTable`. Attaches new and
-   * reopened legs, and creates a block device for the mirror's state file if there is one. A leg
-   * that is not open is represented by an AbsentDevice.
+   * reopened legs, and creates a block device for the state file (the record of a mirror's in-sync
+   * legs) if there is one. A leg that is not open is represented by a placeholder (AbsentDevice).
    */
   private buildRequest(table: WorkerTable): BuildRequest {
     const { loop } = this.plane;
@@ -198,8 +198,8 @@ export class WorkerDevice {
       case 'leg-reconnect':
       case 'leg-closed': {
         const leg = this.remoteLegs.get(message.id);
-        // The mirror rejected this leg, so ignore the message. The control thread closes the
-        // connections.
+        // The device does not use this leg, for example because the mirror refused to add it, so
+        // ignore the message. The control thread closes the connections.
         if (leg === undefined) return;
         leg.onMessage(message);
         if (message.kind === 'leg-closed') this.remoteLegs.delete(message.id);
@@ -216,7 +216,8 @@ export class WorkerDevice {
   /**
    * Disconnects a client, normally the kernel's nbd driver, without leaving a request unanswered.
    * Replies are held back until the client has stopped sending and its requests have completed, or
-   * for at most `QUIESCE.MAX_POLLS` polls. The input is then shut down and the replies are sent.
+   * until that has been checked `QUIESCE.MAX_POLLS` times. The input is then shut down and the
+   * replies are sent.
    */
   private quiesce(id: number): void {
     let polls = 0;

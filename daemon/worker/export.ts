@@ -77,9 +77,9 @@ export class WorkerExport implements HandoffTarget {
   }
 
   /**
-   * Returns 1, meaning "possibly some", until the I/O thread has finished the shutdown or has died,
-   * and then 0. The control thread does not count requests, and requests can outlive the clients
-   * that sent them.
+   * Returns 0 once `beginShutdown` has finished or the I/O thread has died. Until then returns 1,
+   * meaning "possibly some", because the control thread cannot count the requests. Even an export
+   * without clients may still have requests in flight.
    */
   get requestsInFlight(): number {
     return this.isIdle ? 0 : 1;
@@ -101,8 +101,9 @@ export class WorkerExport implements HandoffTarget {
   }
 
   /**
-   * Resolves to true if a dmiod mirror with a writer ID other than `id` is connected to this export
-   * or still has requests in flight. A mirror announces its writer ID in the NBD handshake.
+   * Resolves to true if a mirror other than `id` is connected to this export or still has requests
+   * in flight. A dmiod mirror that stores one of its copies on the export identifies itself with
+   * such an ID in the NBD handshake.
    */
   hasOtherWriter(id: string): Promise<boolean> {
     return this.runner.call('has-other-writer', { id });
@@ -146,8 +147,9 @@ export class WorkerExport implements HandoffTarget {
 
   /**
    * Marks the export as dead and idle after the I/O thread has died, closes the remaining clients
-   * and calls their `onClosed` callbacks. A failing thread closes and reports all clients that it
-   * knows, so the remaining ones never reached the thread.
+   * and calls their `onClosed` callbacks. Closing their descriptors is safe: a failing thread
+   * closes and reports every client that it has received, so the remaining clients never reached
+   * the thread.
    */
   onWorkerDied(): void {
     this.isIdle = true;

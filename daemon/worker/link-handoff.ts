@@ -19,9 +19,9 @@ import type { WorkerRunner } from './runner.ts';
  *   the negotiated options (`facts`). It returns the duplicate, which the main thread must
  *   eventually close, or undefined if the socket is closed or no descriptor is free.
  * - `onFenced` reports that the writes of the slot's lost connection can no longer take effect, so
- *   that the worker may send its requests again.
- * - `onRejected` fails the leg permanently because the server is no longer acceptable.
- *   `isTruncated` means that the export has become smaller.
+ *   that the worker may resend that connection's unanswered requests.
+ * - `onRejected` fails the leg permanently because the export has changed incompatibly or another
+ *   host has taken it over. `isTruncated` means that the export has become smaller.
  * - `onGrown` reports the export's new size in sectors.
  * - `reconnectAll` asks the worker to replace all connections once the leg is idle.
  * - `onClosed` reports that the worker must no longer use the leg's connections.

@@ -59,9 +59,9 @@ export type FromThread =
 
 /**
  * A message to one device. `id` identifies the client, or the call in a `call` message. `hang-up`
- * stops reading from a client and answers the accepted requests. `quiesce` first waits for the
- * client to go quiet. `drop` disconnects without answering. `start-mirror` starts the mirror's
- * background work.
+ * stops reading from a client and answers the accepted requests. `quiesce` does the same, but first
+ * waits for the client to stop sending. `drop` disconnects without answering. `start-mirror` starts
+ * the mirror's background work.
  */
 export type ToWorker =
   | {
@@ -86,8 +86,9 @@ export type ToWorker =
  *   the server sends structured replies. `allocationId` is the context ID of base:allocation, or
  *   null.
  * - `leg-fenced` confirms that the writes of a lost connection can no longer take effect.
- * - `leg-refused` reports that the server is no longer acceptable for this leg. `isTruncated` means
- *   that the export has become smaller.
+ * - `leg-refused` reports that the leg has failed permanently, because the export has changed
+ *   incompatibly or another host has taken it over. `isTruncated` means that the export has become
+ *   smaller.
  * - `leg-grown` reports a larger export size.
  * - `leg-reconnect` asks for all connections to be replaced once the leg is idle.
  */
@@ -116,9 +117,9 @@ export type ToWorkerLeg =
 export type FromWorkerLeg =
   | { readonly kind: 'leg-connect'; readonly id: number; readonly slot: number }
   /**
-   * Asks the control thread to fence a lost connection that the I/O thread no longer uses, that is,
-   * to make sure that the connection's writes can no longer take effect. `end` says how the
-   * connection ended, or is null if that is not known yet.
+   * Asks the control thread to fence a lost connection, that is, to make sure that the connection's
+   * writes can no longer take effect. The I/O thread has stopped using the connection. `end` says
+   * how the connection ended, or is null if that is not known yet.
    */
   | {
       readonly kind: 'leg-fence';
@@ -132,8 +133,9 @@ export type WorkerCall =
   /** Runs one of the calls in daemon/runtime/rpc.ts. */
   | { readonly name: 'device'; readonly call: CallName; readonly args: CallArgs<CallName> }
   /**
-   * Replaces the table of a suspended device. The `freeze` call must have run first, which flushes
-   * the device and stops a mirror's superblock updates. The answer is the new ExportInfo.
+   * Replaces the table of a suspended device. The `device` call named `freeze`, which flushes the
+   * device and stops a mirror's superblock updates, must have run first. The answer is the new
+   * ExportInfo.
    */
   | { readonly name: 'swap'; readonly next: WorkerTable }
   /**

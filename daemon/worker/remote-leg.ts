@@ -15,10 +15,10 @@ import { UringLink } from '../uring/remote-link.ts';
 import type { FromWorkerLeg, ToWorkerLeg } from './messages.ts';
 
 /**
- * Connects a RemoteDevice (core/remote), the block device that speaks NBD to the server, to the
- * ring and to the control thread's messages. The device uses `post` to ask for a new connection
- * (`leg-connect`) or a fence (`leg-fence`). A slot is the index of one of the leg's parallel
- * connections.
+ * Runs a RemoteDevice (core/remote), which is the block device that speaks NBD to the server. This
+ * class gives the device its io_uring connections and passes on the control thread's messages. The
+ * device uses `post` to ask for a new connection (`leg-connect`) or a fence (`leg-fence`). A slot
+ * is the index of one of the leg's parallel connections.
  */
 export class WorkerRemoteLeg {
   readonly device: RemoteDevice;
@@ -64,7 +64,8 @@ export class WorkerRemoteLeg {
    * - `leg-link` starts I/O on a new connection.
    * - `leg-fenced` reports that a lost connection is fenced, so that its requests may be sent
    *   again.
-   * - `leg-refused` fails the device permanently, because the server is no longer acceptable.
+   * - `leg-refused` fails the device permanently, because the export has changed incompatibly or
+   *   another host has taken it over.
    * - `leg-grown` updates the size of the device.
    * - `leg-reconnect` replaces all connections once no request is in flight and all writes are
    *   flushed.

@@ -25,8 +25,8 @@ export interface WorkerRunnerOptions {
   /** The device-mapper table of the device, with its open legs. */
   readonly spec: WorkerTable;
   /**
-   * The thread that the device must share with the devices underneath it, or null if any thread
-   * will do.
+   * If the device is stacked on other devices of this daemon, the thread of those devices, in which
+   * this device must run too. Null if any thread will do.
    */
   readonly thread: DataThread | null;
   /**
@@ -179,8 +179,8 @@ export class WorkerRunner implements Runner {
     const { sizeBytes, logicalBlockBytes } = this.currentExportInfo;
     const nextBytes = sectorsToBytes(parseTableText(next.definition.table).sectors);
     // The I/O thread refuses to shrink a device that has clients. A client that connects now
-    // reaches that thread only after the swap and escapes the check, so it must not be given the
-    // old, larger size.
+    // reaches that thread only after the swap and escapes the check, so the handshake must not tell
+    // that client the old, larger size.
     const advertisedBytes = Math.min(sizeBytes, nextBytes - (nextBytes % logicalBlockBytes));
     this.currentExportInfo = { ...this.currentExportInfo, sizeBytes: advertisedBytes };
     try {

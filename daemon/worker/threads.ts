@@ -113,10 +113,10 @@ export class DataPlaneThread {
   }
 
   /**
-   * Unregisters a stopped device. After the last device, the thread no longer keeps the process
-   * alive, and is stopped if its limits are outdated. Otherwise the thread is kept for reuse,
-   * because each thread that exits leaks three memory mappings in koffi (the FFI library), and
-   * vm.max_map_count allows only 65530 by default.
+   * Unregisters a stopped device. A thread without devices no longer keeps the process alive. Such
+   * a thread is stopped only if its limits are outdated (`stopIfOutdated`). It is normally kept for
+   * reuse, because each thread that exits leaks three memory mappings in koffi (the FFI library),
+   * and vm.max_map_count allows only 65530 by default.
    */
   removeDevice(device: number): void {
     this.listeners.delete(device);
@@ -205,14 +205,15 @@ export function setThreadLimits(next: ThreadLimits): number {
 }
 
 /**
- * Returns the thread for a new device. The choices, in order, are an idle thread (preferably with
- * the same profile), a new thread, and the thread with the fewest devices.
+ * Returns the thread for a new device. The choices, in order, are a thread without devices
+ * (preferably one with the same `ringProfile`), a new thread, and the thread with the fewest
+ * devices.
  */
 export function pickThread(ringProfile: RingProfile): DataPlaneThread {
   const idle = [...threads].filter(({ deviceCount }) => deviceCount === 0);
   const [first] = idle;
-  // An idle thread of the other profile also works, and a new ring might exceed the locked memory
-  // limit.
+  // Prefer even an idle thread with a different profile to a new thread, whose ring might exceed
+  // the locked memory limit.
   if (first !== undefined)
     return idle.find((candidate) => candidate.ringProfile === ringProfile) ?? first;
   if (threads.size < MAX_THREADS) {
