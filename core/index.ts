@@ -1,8 +1,8 @@
 /**
  * The public entry point `dmiod/core`: the kernel's dm-io as a library with no dependency on
- * Node.js. dm-io sends one buffer to up to 64 regions (sector ranges on block devices) and reports
- * one error bit per region. core/dm-io/README.md lists the rules, and examples/ uses the library on
- * real files.
+ * Node.js. A dm-io request reads one region (a sector range on a block device) or writes one buffer
+ * to up to 64 regions, and reports one error bit per region. core/dm-io/README.md lists the rules,
+ * and examples/ uses the library on real files.
  *
  * A user supplies two things. The first is a `Loop`, the queue that delivers all completions:
  *
@@ -12,7 +12,8 @@
  * examples/file-device.js implements a file-backed device that also supports synchronous calls.
  */
 
-// The classic interface of the kernel's dm-io.txt, with one function per memory type.
+// The classic interface of the kernel's dm-io.txt, with a synchronous and an asynchronous function
+// for each type of buffer: page list, bio vectors (Bvec) and contiguous memory (Vm).
 export {
   dmIoAsync,
   dmIoAsyncBvec,

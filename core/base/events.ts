@@ -30,7 +30,9 @@ type LegEvent = { readonly leg: string } & (
    */
   | { readonly kind: 'leg-corruption'; readonly sector: number; readonly isRepairable: boolean }
   | ({ readonly kind: 'leg-slow' } & Slowdown)
-  /** The mirror has stopped, because `leg` shows that another host has taken over. */
+  /**
+   * The mirror has stopped, because another host has started the same mirror and writes to `leg`.
+   */
   | { readonly kind: 'device-failed'; readonly cause: TakenOver }
 );
 
@@ -46,8 +48,8 @@ type WholeMirrorEvent = { readonly leg: null } & (
     }
   | ({ readonly kind: 'resync-finished' } & ResyncOutcome)
   /**
-   * `repairs` is true if the scrub also repairs mismatches. `firstRegion` is nonzero if a stopped
-   * scrub continues.
+   * `repairs` is true if the scrub also repairs mismatches. `firstRegion` is nonzero if the scrub
+   * continues where an earlier scrub was stopped.
    */
   | { readonly kind: 'scrub-started'; readonly repairs: boolean; readonly firstRegion: number }
   | ({ readonly kind: 'scrub-mismatch' } & MismatchFound)
@@ -65,9 +67,7 @@ export interface ResyncOutcome {
    */
   readonly unreadable: readonly { readonly firstSector: number; readonly sectors: number }[];
   readonly hasMoreUnreadable: boolean;
-  /**
-   * The names of the in-sync legs if none of them could be reached, and otherwise an empty list.
-   */
+  /** If no in-sync leg could be reached to copy from, the names of those legs. Otherwise empty. */
   readonly unreachableLegs: readonly string[];
 }
 
@@ -79,7 +79,10 @@ export interface MismatchFound {
   readonly groups: readonly (readonly string[])[];
   /** The leg whose data matches its checksums, if there is one. */
   readonly correctLeg: string | null;
-  /** The repair replaced the copy that matched the checksums, because the administrator forced another source. */
+  /**
+   * Set if the operator forced a repair from another leg, which overwrote the data that matched the
+   * checksums.
+   */
   readonly overridden?: true;
   readonly repaired: boolean;
 }

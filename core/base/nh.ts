@@ -37,8 +37,9 @@ declare const WebAssembly: {
 
 const WASM_PAGE_BYTES = 65536;
 /**
- * A hasher's memory holds the 4 KiB key at offset 0, a scratch block at SCRATCH_OFFSET, and the
- * caller's buffer at DATA_OFFSET.
+ * Offsets in the linear memory of each WebAssembly instance. The memory holds NH's 4 KiB key at
+ * offset 0, the scratch area at SCRATCH_OFFSET, and the buffer that `allocateHashableMemory`
+ * returns at DATA_OFFSET.
  */
 const SCRATCH_OFFSET = NH_BYTES;
 const DATA_OFFSET = WASM_PAGE_BYTES;
@@ -125,8 +126,8 @@ export function computeBlockChecksum(bytes: Uint8Array, at: number, block: numbe
 }
 
 /**
- * Returns the hasher whose memory contains `bytes`, or else the shared fallback hasher, and updates
- * the cached lookup.
+ * Returns the hasher whose memory contains `bytes`. For any other buffer, returns a shared hasher,
+ * to whose scratch area the caller must copy the block. Remembers the result for `cachedBuffer`.
  */
 function selectHasher(bytes: Uint8Array): Hasher {
   const own = hashers.get(bytes.buffer);

@@ -2,10 +2,11 @@
  * Typed reasons for the state of a RAID 1 mirror or of one of its legs. A leg is one copy of the
  * mirror's data. A resync copies data to an out-of-date leg, and a scrub compares the in-sync legs.
  *
- * Code decides by `code` and the other fields, and `dmio --json` shows them as `cause`. The text
- * for people is produced from them in core/control (leg-text.ts and device-text.ts), so rewording a
- * message never changes behavior. A `detail` field holds text from a lower layer and is for display
- * only. An `errno` field holds a name such as `EIO`.
+ * Programs base their decisions on `code` and the other fields, and `dmio --json` shows the whole
+ * reason under the key `cause`. The messages for people are produced from the reasons in
+ * core/control (leg-text.ts and device-text.ts), so rewording a message never changes behavior. A
+ * `detail` field holds text from a lower layer and is for display only. An `errno` field holds a
+ * name such as `EIO`.
  */
 
 /** Why a leg is not in sync, or why an in-sync leg needs attention. */
@@ -31,7 +32,10 @@ export type LegReason =
   /** The `--slow-leg` policy failed the leg. */
   | ({ readonly code: 'ejected-as-slow' } & Slowdown)
   | { readonly code: 'failed-manually' }
-  /** An operator failed a leg that had already left the mirror, for the reason `previous`. */
+  /**
+   * The leg had already left the mirror for the reason `previous`. An operator then also marked the
+   * leg as failed, which prevents an automatic re-add.
+   */
   | { readonly code: 'kept-out-manually'; readonly previous: LegReason | null }
   | { readonly code: 'being-removed' }
   /** The leg's file was deleted or replaced while the mirror had it open. */
@@ -47,17 +51,23 @@ export type LegReason =
   | { readonly code: 'rolled-back' }
   /** Another program wrote to the leg while the mirror was stopped, so the leg needs a full resync. */
   | { readonly code: 'modified-externally' }
-  /** Every in-sync leg appears to be modified externally, so none is preferred and all regions are compared. */
+  /**
+   * Another program appears to have written to every in-sync leg while the mirror was stopped. No
+   * leg is more trustworthy than the others, so the whole mirror is resynced.
+   */
   | { readonly code: 'possibly-modified-externally' }
   /** The mirror accepted writes while the leg was out of the mirror. */
   | { readonly code: 'missed-writes' }
   /** The leg may differ from the others, and a read-only mirror cannot resync. */
   | { readonly code: 'unsynced-read-only' }
-  /** The mirror's metadata lists the leg, but the leg was not among those given. */
+  /** The mirror's metadata lists the leg, but the mirror was started without that leg. */
   | { readonly code: 'not-found' }
   /** The leg could not be opened or was rejected when the device started. */
   | { readonly code: 'unavailable'; readonly detail: string }
-  /** The leg is another device of this daemon, which started only after the mirror. */
+  /**
+   * The leg is itself a block device that this daemon serves, and that device was not yet running
+   * when the mirror started.
+   */
   | { readonly code: 'started-late' };
 
 export interface Slowdown {
@@ -90,9 +100,12 @@ export interface StateFileUnwritable {
   readonly path: string;
   readonly errno: string;
   /**
-   * `writes-fail` applies if the file is the only place that stores the leg states: writes that
-   * need an update of the file then fail. Otherwise the mirror loses only the rollback check, which
-   * after a crash detects an outdated leg that is started alone.
+   * The consequence for the mirror:
+   *
+   * - `writes-fail`: the file is the only place that stores the leg states, so a client write fails
+   *   if it requires a change of those states.
+   * - `no-rollback-check`: the legs store the states too, so I/O continues. But the next start may
+   *   not notice that all available legs are outdated, because that check relies on the file.
    */
   readonly effect: 'writes-fail' | 'no-rollback-check';
 }

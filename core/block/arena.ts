@@ -21,8 +21,8 @@
  *
  * 1. If quarantined slots make a waiter's size impossible to allocate, the waiter keeps its
  *    position but does not block the waiters behind it.
- * 2. A request that needs to replace its quarantined slot has priority, because the request may
- *    hold a lock for which other slot holders are waiting.
+ * 2. A request whose slot was quarantined may need a new slot to continue. That request has
+ *    priority, because it may hold a lock for which other slot holders are waiting.
  * 3. Stalled clients can hold memory indefinitely, so there is one spare slot per connection. A
  *    connection that holds no memory can therefore always serve a small request, or a large request
  *    in parts.
@@ -101,8 +101,9 @@ export class Arena {
   spareAllocations = 0;
   private priorityWaiters = 0;
   /**
-   * True if the arena is empty but the slot at offset 0 has not been coalesced yet. Without this
-   * cache, a workload at queue depth 1 would split and coalesce the whole arena for every request.
+   * True if the last slot to be released was at offset 0 and left the arena empty. That chunk is
+   * not merged with its buddies yet, so that the next allocation of the same size can reuse it.
+   * Otherwise a workload at queue depth 1 would split and merge the whole arena for every request.
    */
   private isFirstSlotCached = false;
 
@@ -167,8 +168,8 @@ export class Arena {
 
   /**
    * Returns a slot of at least `lengthBytes`. Returns NO_SLOT if no free chunk is large enough or
-   * if earlier requests are waiting, not counting waiters that quarantined slots block. Does not
-   * queue the request: use `wait` for that.
+   * if earlier requests are waiting. A waiter whose size is impossible to allocate because of
+   * quarantined slots does not count. This method does not queue the request: use `wait` for that.
    */
   allocate(lengthBytes: number): number {
     assert(lengthBytes > 0 && lengthBytes <= this.maxSlotBytes, 'arena: invalid allocation length');
@@ -204,9 +205,9 @@ export class Arena {
   }
 
   /**
-   * Quarantines an allocated slot, and then serves the wait queue, because a waiter that now can
-   * never be satisfied no longer blocks the waiters behind it. A spare slot is not recorded. In
-   * either case, the caller must still call `release` when the timed-out I/O completes.
+   * Quarantines an allocated slot. This can make a waiter's size impossible to allocate, so the
+   * waiters behind that one are then served. A spare slot needs no bookkeeping. For any slot,
+   * the caller must still call `release` when the timed-out I/O completes.
    */
   quarantine(slot: number): void {
     if (!this.isSpare(slot)) this.quarantined.add(slot, this.slotBytes(slot));
@@ -219,8 +220,8 @@ export class Arena {
   }
 
   /**
-   * Appends a request to the wait queue and serves the queue, so the request may get a slot at
-   * once. In either case, the loop calls `wait.owner.onSlotGranted` after this call has returned.
+   * Appends a request to the wait queue, and grants a slot at once if possible. Even then, the loop
+   * calls `wait.owner.onSlotGranted` only after this call has returned.
    */
   wait(wait: SlotRequest, lengthBytes: number): void {
     assert(!wait.queued && wait.slot === NO_SLOT, 'arena: the slot request is already in use');

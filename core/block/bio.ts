@@ -77,8 +77,8 @@ export class Bio implements Completion {
    */
   counter: BioCounter | null = null;
   /**
-   * Identifies the connection that caused this I/O, and tracks timed-out I/O that may still access
-   * the memory. Null if the submitter needs neither.
+   * Identifies the client connection that caused this I/O, and tracks timed-out I/O that may still
+   * access the bio's memory. Null if the submitter needs neither.
    */
   bufferRef: BufferRef | null = null;
   /**

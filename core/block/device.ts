@@ -61,9 +61,8 @@ export interface BlockDevice extends ExtentSource {
  */
 export interface RemoteControl {
   /**
-   * If true, a request does not fail after one timeout, so that the caller can decide when to give
-   * up on the device. The request keeps waiting, also across a reconnect, and fails only after four
-   * times the timeout.
+   * If true, a request keeps waiting after the timeout, even across a reconnect, and fails only
+   * after four times the timeout. This lets the caller decide when to give up on the device.
    */
   isTimeoutDeferred: boolean;
   /** Makes all requests in flight fail promptly. */

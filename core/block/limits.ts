@@ -33,9 +33,9 @@ export interface QueueLimits {
   readonly discardZeroes: boolean;
   readonly readOnly: boolean;
   /**
-   * True if a FLUSH or a FUA write can fail with ENOSPC during the sync, so that ENOSPC may
-   * indicate the loss of earlier writes. Otherwise ENOSPC affects only the write that reports it,
-   * and a failed sync is reported as EIO.
+   * True if a FLUSH or a FUA write can fail with ENOSPC while writing back cached data, so that
+   * ENOSPC may indicate the loss of earlier writes. Otherwise ENOSPC affects only the write that
+   * reports it, and a failed writeback is reported as EIO.
    */
   readonly flushMayReturnEnospc?: boolean;
 }
@@ -82,8 +82,9 @@ export function stackLimits(lowerLimits: readonly QueueLimits[]): QueueLimits {
 }
 
 /**
- * Returns the errno that a device reports for a sync that failed with `errno`. ENOSPC becomes EIO,
- * because callers take ENOSPC to mean that no earlier write was lost. Other values are unchanged.
+ * Returns the errno that a device reports when flushing its cache has failed with `errno`. ENOSPC
+ * becomes EIO, because callers take ENOSPC to mean that no earlier write was lost. Other values are
+ * unchanged.
  */
 export function toFlushErrno(errno: number): number {
   return errno === ERRNO.ENOSPC ? ERRNO.EIO : errno;

@@ -26,8 +26,8 @@ export const REQ_FLAG = {
    */
   FUA: 1,
   /**
-   * Flushes the device before the operation. dm-io implements this with a separate FLUSH bio, so
-   * devices never see the flag.
+   * Flushes the device before the operation. The dm-io layer, which turns requests into bios, sends
+   * a separate FLUSH bio instead, so devices never see the flag.
    */
   PREFLUSH: 2,
   /**
@@ -45,16 +45,16 @@ export const REQ_FLAG = {
   BACKGROUND: 16,
   /**
    * Marks a FUA write as metadata that data writes are waiting for. A device with a large cache
-   * syncs only this range instead of the whole cache.
+   * writes back only this range instead of the whole cache.
    */
   META: 32,
   /**
-   * Declares that the sender recovers from a failed sync by itself: if this bio fails, the sender
-   * treats all its unflushed writes as lost.
+   * Declares that the sender can recover from a failed flush: if this bio fails, the sender treats
+   * all its unflushed writes as lost.
    *
-   * After a failed sync, a file device keeps failing every FLUSH and FUA write, because a later
-   * success would hide the lost writes. Once a bio with this flag has received the error, the
-   * device accepts syncs again (sync-error-latch.ts).
+   * After a failed fdatasync, a file-backed device keeps failing every FLUSH and FUA write, because
+   * a later success would hide the lost writes. Once a bio with this flag has received the error,
+   * those operations can succeed again (sync-error-latch.ts).
    */
   CLEAR_ERROR: 64,
 } as const;

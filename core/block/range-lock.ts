@@ -56,7 +56,8 @@ export class RangeLockRequest {
 
 const BUCKET_SECTORS = 256; // 128 KiB
 const BUCKETS = 8192;
-// A lock that spans more buckets is "wide". While one exists, every acquire scans the list.
+// A lock that spans more than this many buckets is "wide". While a wide lock exists, every
+// `acquire` scans the list.
 const MAX_BUCKET_SPAN = 128;
 
 /** Grants shared and exclusive locks on sector ranges, in FIFO order among conflicting requests. */

@@ -19,9 +19,10 @@ export function deviceReasonFields(
 }
 
 /**
- * Returns the text for a reason of the device `name`. Where the operator can act, the text ends
- * with the command to run, and has no final period so that the command can be pasted. After a
- * failed start, the text suggests a retry, unless another host has taken over the mirror.
+ * Returns the message that explains `reason` for the device `name`. Where the operator can act, the
+ * message ends with the command to run, and has no final period so that the command can be pasted.
+ * If the device failed to start, the message suggests a retry, unless another host has taken over
+ * the mirror.
  */
 export function describeDeviceReason(reason: DeviceReason, name: string): string {
   const device = shellQuote(name);

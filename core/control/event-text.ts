@@ -123,9 +123,9 @@ function describeResyncOutcome(outcome: ResyncOutcome): string {
 
 /**
  * Describes a range in which a scrub (a comparison of the in-sync legs) found that the legs differ.
- * Each entry of `groups` lists legs that agree with each other. The text also names the leg that
- * matches its checksums, if known, and says whether the range was repaired or a forced repair
- * overwrote that leg.
+ * Each entry of `groups` lists legs that agree with each other. The text names the leg whose data
+ * matches the checksums, if known, and says whether the range was repaired. `overridden` means that
+ * the operator forced a repair from another leg, which overwrote the matching data.
  */
 function describeMismatch({
   sector,

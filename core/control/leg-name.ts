@@ -59,8 +59,8 @@ export function toStackedLegName(name: string): string {
 
 /**
  * Returns an error message unless `count` is from 2 to 64, the number of legs that a new mirror can
- * have, and otherwise undefined. The upper limit is the number of destinations that one dm-io write
- * can have.
+ * have, and otherwise undefined. The upper limit exists because a write goes to all legs in one
+ * dm-io request, which can address 64 devices.
  */
 export function validateLegCount(count: number): string | undefined {
   if (count >= MIN_LEGS && count <= MAX_REGIONS) return undefined;

@@ -9,9 +9,9 @@ import { parseLegSetting, parseLegSettings, type LegSetting } from './leg-settin
 
 const MAX_SECONDS = 86_400;
 /**
- * The default for a `dm:NAME` leg, which is another device of this daemon. That device fails its
- * own legs after 30 s. The upper mirror waits longer, so that one hung disk below does not cause
- * the whole lower device to be failed.
+ * The default for a `dm:NAME` leg, which is another device of this daemon, often a mirror itself.
+ * That lower mirror fails a hung disk after 30 s. The upper mirror waits longer, so that one hung
+ * disk does not make it fail the whole lower mirror.
  */
 const STACKED_TIMEOUT_MS = 90_000;
 /** The default for a remote leg. Matches the default of `timeout=` in core/nbd/uri.ts. */
@@ -49,9 +49,8 @@ export function validateLegTimeouts(
  * 3. the argument for all legs
  * 4. the default for remote or `dm:NAME` legs
  *
- * Returns undefined for a local leg without an argument, so that the mirror's own default applies.
- * Arguments that are invalid or name other legs are ignored, and `leg` may have been added after
- * the arguments were given.
+ * Returns undefined if none exists, so that the mirror's own default for local legs applies.
+ * Invalid arguments are ignored.
  */
 export function resolveLegTimeoutMs(args: readonly string[], leg: string): number | undefined {
   const parsed = args.map((arg) => parseLegSetting(LEG_TIMEOUT_SETTING, arg));

@@ -84,13 +84,13 @@ const COMMAND_ARGS = {
     cwd: z.string().optional(),
     sizeBytes: bytes.optional(),
     /**
-     * Where the leg states and the write-intent bitmap are stored: `native` (in dmiod's own
-     * metadata, the default), `disk=PATH` (on a separate device) or `core` (bitmap in memory only).
+     * Where the mirror stores its write-intent bitmap: `native` (in dmiod's own metadata, the
+     * default), `disk=PATH` (on a separate device) or `core` (in memory only).
      */
     log: z.string().optional(),
     /**
-     * Where the native log (dmiod's own superblocks and bitmaps) is stored: `internal` (on the
-     * legs) or `external:DIR`.
+     * For `log: 'native'`, where dmiod's superblocks and bitmaps are stored: `internal` (on the
+     * legs) or `external:DIR` (in a directory).
      */
     metadata: z.string().optional(),
     /** The amount of data that one bit of the write-intent bitmap covers. */
@@ -98,15 +98,24 @@ const COMMAND_ARGS = {
     /** `least-pending` (the default), `round-robin` or `prefer=N`, where N is a leg index. */
     readPolicy: z.string().optional(),
     /**
-     * Each entry is `none`, `writeback`, `LEG=none` or `LEG=writeback`, where LEG is one of the
-     * legs in `mirror`.
+     * Whether the legs use O_DIRECT (`none`) or the page cache (`writeback`). Each entry is `MODE`
+     * for all legs, or `LEG=MODE` for one of the legs in `mirror`.
      */
     cache: z.array(z.string()).optional(),
-    /** Each entry is `SECONDS` or `LEG=SECONDS`, where LEG is one of the legs in `mirror`. */
+    /**
+     * How long a leg may take to respond before the mirror fails the leg. Each entry is `SECONDS`
+     * for all legs, or `LEG=SECONDS` for one of the legs in `mirror`.
+     */
     legTimeout: z.array(z.string()).optional(),
-    /** The rule for failing a slow leg, as `eject=FACTOR/SECONDS`. */
+    /**
+     * `eject=FACTOR/SECONDS` fails a leg that has been FACTOR times slower than the fastest leg for
+     * SECONDS.
+     */
     slowLeg: z.string().optional(),
-    /** The default is `on` for a new mirror with the native log and internal metadata. */
+    /**
+     * Whether the mirror keeps a checksum of each data block. The default is `on` for a new mirror
+     * whose `log` is `native` and whose `metadata` is `internal`.
+     */
     checksums: z.enum(['on', 'off']).optional(),
     /** Verifies every client read against the checksums. */
     verifyReads: z.boolean().optional(),
@@ -126,19 +135,19 @@ const COMMAND_ARGS = {
     name: z.string().optional(),
     /** Skips legs that are damaged or do not belong to the mirror, instead of failing. */
     force: z.boolean().optional(),
-    /** If false, the daemon does not start the mirror again after a restart. */
+    /** If false, the daemon does not start this mirror again when the daemon restarts. */
     restart: z.boolean().optional(),
     /** The same as in `create`. */
     metadata: z.string().optional(),
     onPeerLoss: z.enum(ON_PEER_LOSS).optional(),
     cwd: z.string().optional(),
   }),
-  /** With `force`, removes the device even if it is attached or has clients. */
+  /** With `force`, removes the device even if it is attached to a /dev/nbdN or has clients. */
   remove: z.strictObject({ name: z.string(), force: z.boolean().optional() }),
   ls: noArgs,
   /**
-   * `regionMap` in the result is a string with one character for the state of each part of the
-   * mirror. `cells` is the maximum length of that string. Without `cells`, no map is returned.
+   * With `cells`, the result includes `regionMap`, a string of at most `cells` characters. Each
+   * character shows the synchronization state of one part of the mirror.
    */
   status: z.strictObject({
     name: z.string().optional(),
@@ -156,9 +165,9 @@ const COMMAND_ARGS = {
   wait: z.strictObject({
     name: z.string(),
     /**
-     * Waits until the device's event counter (as in dmsetup) is greater than this value. With
-     * `isStarted`, the command instead waits until the device is running. With neither key, the
-     * command waits until the device is in sync.
+     * Selects what the command waits for. With `eventNr`, the device's event counter (as in
+     * dmsetup) must exceed this value. With `isStarted`, the device must be running. With neither
+     * key, the device must be in sync.
      */
     eventNr: z.int().nonnegative().optional(),
     isStarted: z.boolean().optional(),
@@ -209,8 +218,9 @@ const COMMAND_ARGS = {
     name: z.string(),
     action: z.enum(['start', 'stop', 'show']),
     /**
-     * How to handle a mismatch: only report it, repair it by checksum or else by majority vote, or
-     * copy from the leg `from`.
+     * How to handle a mismatch. `none` only reports it. `majority` keeps the data that matches the
+     * checksums, or else the data that most legs have. `from-leg` copies from the leg that `from`
+     * names.
      */
     repair: z.enum(['none', 'majority', 'from-leg']).optional(),
     from: z.string().optional(),
@@ -245,9 +255,10 @@ const COMMAND_ARGS = {
     waitMs: z.int().nonnegative().max(3_600_000).optional(),
   }),
   /**
-   * Resumes a mirror that suspended I/O after losing a remote leg, because the operator has fenced
-   * the leg's host. Without `legs`, applies to all awaited legs. `force` is required under the
-   * peer-loss policy `wait`.
+   * Resumes a mirror that suspended I/O after losing a remote leg. The operator thereby confirms
+   * that the leg's host is fenced and cannot start the mirror too. Without `legs`, this applies to
+   * every leg that the mirror is waiting for. `force` is required if the mirror's `onPeerLoss` is
+   * `wait`.
    */
   'confirm-fenced': z.strictObject({
     name: z.string(),

@@ -14,8 +14,8 @@ export const ON_PEER_LOSS = ['continue', 'wait-for-fence', 'wait'] as const;
 export type OnPeerLoss = (typeof ON_PEER_LOSS)[number];
 
 /**
- * The error for a waiting policy on a mirror that does not keep dmiod's own metadata (the "native
- * log") on its legs.
+ * The error message for `wait` or `wait-for-fence` on a mirror that does not keep dmiod's own
+ * metadata (the "native log") on its legs.
  */
 export const PEER_LOSS_UNSUPPORTED_MESSAGE =
   'on-peer-loss wait and wait-for-fence require a mirror with the native log and internal metadata';

@@ -16,8 +16,8 @@ export interface PairSide {
   readonly isHere: boolean;
   /**
    * True if the leg contains every acknowledged write, so that a takeover from the leg loses no
-   * data. Null if that is unknown, for example because the leg was in sync when last written, but
-   * the mirror may since have continued without the leg.
+   * data. Null if that is unknown. For example, the leg's own metadata may say that it is in sync,
+   * although the mirror has since continued without the leg.
    */
   readonly mayTakeOver: boolean | null;
 }
@@ -33,9 +33,9 @@ export interface Pair {
    */
   readonly served: 'here' | 'there' | 'nowhere';
   /**
-   * If the mirror is served here, the lost legs for which I/O is suspended. If the mirror is served
-   * nowhere, the legs that may have newer data, without which the mirror should not be started
-   * here.
+   * If `served` is `here`, the legs whose loss made the mirror suspend I/O. If `served` is
+   * `nowhere`, the legs that may have newer data, so that the reporting host should not start the
+   * mirror without them.
    */
   readonly waitsFor: readonly string[];
   readonly sides: readonly PairSide[];

@@ -7,9 +7,8 @@
 import type { DeviceStatus, LegStatus } from './status.ts';
 
 /**
- * Returns the legs that are in sync and not known to be unreachable. A leg's `recovery` field says
- * how the leg can return to service, and for an in-sync leg is set only while the leg's remote
- * server is disconnected.
+ * Returns the legs that are in sync and not known to be unreachable. An in-sync leg is unreachable
+ * if its `recovery` field is set, which means that the connection to its server is down.
  */
 export function getHealthyLegs({ legs }: Pick<DeviceStatus, 'legs'>): readonly LegStatus[] {
   return legs.filter(({ state, recovery }) => state === 'in-sync' && recovery === null);

@@ -10,23 +10,28 @@
  * `dmio --json` shows this value as `error.refusal`.
  */
 export type Refusal =
-  /** The legs were started separately, and each side may hold writes that the other does not. */
+  /**
+   * The mirror was run separately from different legs, so each may hold writes that the others do
+   * not.
+   */
   | { readonly code: 'split-brain'; readonly legs: readonly string[] }
   /** None of the available legs is in sync. */
   | { readonly code: 'only-stale-legs'; readonly legs: readonly string[] }
   /**
-   * `leg`, the freshest available leg, does not contain writes that this host acknowledged while
-   * `inSyncLegs` were in sync. Starting from `leg` would lose those writes.
+   * Even `leg`, the freshest available leg, is missing writes that this host has acknowledged, so
+   * starting the mirror would lose them. `inSyncLegs` are the legs that this host last knew to be
+   * in sync.
    */
   | { readonly code: 'rollback'; readonly leg: string; readonly inSyncLegs: readonly string[] }
-  /** The superblocks list in-sync legs that the device record does not. */
+  /** The superblocks list `legs` as in sync, but those legs are missing from the device record. */
   | { readonly code: 'unrecorded-legs'; readonly legs: readonly string[] }
   /**
-   * The leg has a known signature, such as a filesystem. `isSource` is true if the leg would be the
-   * source of the initial resync, so that `--force` would keep that data.
+   * The leg contains recognizable data, such as a filesystem. `isSource` is true if the initial
+   * resync would copy this leg to the others. Repeating the command with `--force` would then keep
+   * the data instead of overwriting it.
    */
   | { readonly code: 'leg-has-data'; readonly leg: string; readonly isSource: boolean }
-  /** The leg still has I/O in flight or is not responding, so the same command may succeed later without any change. */
+  /** The leg still has I/O in flight or is not responding. The same command may succeed later. */
   | { readonly code: 'leg-not-ready' }
   /** The legs have no space for the size that `dmio resize` requested. */
   | { readonly code: 'legs-too-small' }

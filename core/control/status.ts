@@ -56,7 +56,8 @@ export type LegRecovery =
   /** The leg's path is unknown. */
   | { readonly code: 'needs-path' }
   /**
-   * No operator has given the leg's path for this mirror, so the daemon does not open that path.
+   * The leg's path is known only from metadata, or now holds a leg of another mirror. The daemon
+   * does not open the path until an operator names it in a command.
    */
   | { readonly code: 'needs-confirmation' }
   | ({ readonly code: 'retrying'; readonly inSeconds: number } & ReAddAttempts)
@@ -69,7 +70,10 @@ export type DeviceReason =
   | MirrorReason
   /** The daemon cannot write the file that defines the device, so legs cannot be added. */
   | { readonly code: 'record-unwritable'; readonly path: string; readonly detail: string }
-  /** `canAssemble` is true if the legs carry superblocks, so that they can be assembled under new paths. */
+  /**
+   * Writes fail on every leg. `canAssemble` is true if the legs carry superblocks, so that `dmio
+   * assemble` can start the mirror again if their paths have changed.
+   */
   | { readonly code: 'all-legs-failed'; readonly canAssemble: boolean }
   /** A device without redundancy has lost a remote leg. */
   | {
@@ -97,9 +101,9 @@ export interface LegStatus {
   /** The leg that will be removed once this leg is in sync. */
   readonly replaces: string | null;
   /**
-   * A message that says when the leg will be retried or why the leg is not retried. For a leg that
-   * is still in the mirror, the message says that the remote server is currently unreachable. Null
-   * if neither applies.
+   * A message that says when the daemon will try to re-add the leg, or why it will not. For a
+   * remote leg that is still in the mirror, the message says that its server is currently
+   * unreachable. Null if neither applies.
    */
   readonly note: string | null;
   /** The typed form of `note`. */
@@ -122,7 +126,10 @@ export interface LegStatus {
   readonly healedBlocks: number;
 }
 
-/** The size of one region, and the number of regions in total, dirty and out of sync. */
+/**
+ * The size of one region, and the numbers of all regions, of dirty regions and of out-of-sync
+ * regions.
+ */
 export interface RegionsStatus {
   readonly sizeBytes: number;
   readonly total: number;
@@ -166,9 +173,9 @@ export interface ScrubStatus {
    */
   readonly mismatchedBytes: number;
   /**
-   * The indexes of the legs that count in a repair by majority vote. A leg that was resynced from
-   * another leg is not an independent copy, so it does not count until all legs are found
-   * identical.
+   * The indexes of the legs that count when a repair keeps the data that most legs have. A leg that
+   * was resynced from another leg is not an independent copy, so it does not count until all legs
+   * are found identical.
    */
   readonly voters: readonly number[];
   /**
@@ -201,7 +208,10 @@ export interface ScrubMismatch {
   readonly groups: readonly (readonly number[])[];
   /** The index of the leg whose data matches the checksums. Omitted if unknown. */
   readonly right?: number;
-  /** The repair replaced the copy that matched the checksums, because the administrator forced another source. */
+  /**
+   * Set if the operator forced a repair from another leg, which overwrote the data that matched the
+   * checksums.
+   */
   readonly overridden?: true;
   readonly repaired: boolean;
 }
@@ -214,7 +224,10 @@ export interface DeviceStatus {
    */
   readonly target: string | null;
   readonly state: DeviceState;
-  /** What the mirror does when it loses a leg that another host could start from. */
+  /**
+   * Whether the mirror continues or suspends I/O when it loses a remote leg. Suspending prevents a
+   * split brain, in which another host starts the same mirror from that leg.
+   */
   readonly onPeerLoss: OnPeerLoss;
   /**
    * The lost remote legs for which I/O is suspended. The device stays `suspended` until these legs
@@ -357,8 +370,8 @@ export interface AssembleReport {
 export interface ConfirmFencedReport {
   readonly name: string;
   /**
-   * The legs that the mirror has just stopped waiting for. `waitsFor` lists the legs that are still
-   * awaited.
+   * The lost legs that no longer keep I/O suspended, because this command confirmed that their
+   * hosts are fenced. `waitsFor` lists the lost legs that still do.
    */
   readonly givenUp: readonly string[];
   readonly waitsFor: readonly string[];
@@ -376,9 +389,9 @@ export interface RemoveReport {
 }
 
 /**
- * Returns a warning about the legs of a removed mirror that were not in sync. Unless the mirror
- * keeps dmiod's own metadata on its legs, the legs do not record their own state. Nothing else
- * would then stop the user from creating a new mirror with an outdated leg as the source.
+ * Returns a warning about the legs of a removed mirror that were not in sync. Only legs with
+ * dmiod's own superblocks record that they are outdated. For other legs, this warning is all that
+ * stops the user from creating a new mirror that copies from an outdated leg.
  */
 export function formatNotInSyncWarning(notInSync: RemoveReport['notInSync']): string {
   const legs = notInSync.map(({ leg, state }) => `${leg} (${state})`);
@@ -605,7 +618,10 @@ export interface EventStatus {
   readonly kind: string;
   readonly leg: string | null;
   readonly message: string;
-  /** The fields that `EventData` defines for this kind. Empty for an event stored by an older version. */
+  /**
+   * The fields that are specific to this `kind` (see event-text.ts). Empty for an event stored by
+   * an older version of dmiod.
+   */
   readonly details: Readonly<Record<string, unknown>>;
 }
 

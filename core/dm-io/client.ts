@@ -87,7 +87,7 @@ export class DmIoClient {
   writeErrno = 0;
   /**
    * Flags that are added to every FLUSH and to every write with FUA. A mirror sets CLEAR_ERROR
-   * here.
+   * here, to tell the devices that the mirror can recover from a failed flush.
    */
   syncFlags: number = REQ_FLAG.NONE;
   private readonly bios: Pool<DmIoBio>;
@@ -210,8 +210,8 @@ export class DmIoClient {
       'a read must have at most one region',
     );
     request.inFlight = true;
-    // The owner clears `hasAbandonedIo` after giving the request new memory. Any remaining pins
-    // apply to the old memory, so the new memory needs a new reference.
+    // If an abandoned bio still pins the request's old memory but `hasAbandonedIo` is clear, the
+    // owner has given the request new memory. The new memory needs its own, unpinned `BufferRef`.
     if (!request.hasAbandonedIo && request.ownBufferRef.isPinned) {
       // eslint-disable-next-line no-restricted-syntax -- allocates only after I/O was abandoned
       request.ownBufferRef = new BufferRef(null);
@@ -372,8 +372,8 @@ export class DmIoClient {
   }
 
   /**
-   * Ties a prepared bio to the region that is being dispatched, takes a reference on the request,
-   * notifies the observer, and submits the bio to the device.
+   * Ties a prepared bio to the region that is being dispatched, counts the bio in
+   * `request.references`, notifies the observer, and submits the bio to the device.
    */
   private send(bio: DmIoBio, request: DmIoRequest, region: IoRegion): void {
     bio.request = request;
@@ -386,9 +386,10 @@ export class DmIoClient {
   }
 
   /**
-   * Drops the reference that kept the request from completing during dispatch. If no bio is in
-   * flight, a finished preflush moves on to the data phase. A finished request is completed through
-   * the loop, because a request must never complete inside `submit` (rule 7).
+   * Drops the extra count in `request.references` that keeps a request from completing while its
+   * bios are still being submitted. If no bio is in flight, a finished preflush moves on to the
+   * data phase. A finished request is completed through the loop, because a request must never
+   * complete inside `submit` (rule 7).
    */
   private dropDispatchReference(request: DmIoRequest): void {
     request.references -= 1;
@@ -460,8 +461,8 @@ class DmIoBio extends Bio implements InFlightBio {
 function setRegionError(request: DmIoRequest, index: number, errno: number): void {
   const region = request.regions[index]!;
   request.errorBits.set(index);
-  // Keep the first errno, but let any other error replace ENOSPC, because another error may affect
-  // more of the device than this region.
+  // Keep the first errno, unless that is ENOSPC. ENOSPC affects only this write, so it must not
+  // hide a later error that may mean that the device is failing.
   if (region.error === 0 || region.error === ERRNO.ENOSPC) region.error = errno;
 }
 

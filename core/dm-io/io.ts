@@ -1,7 +1,7 @@
 /*
  * `dmIo`, the equivalent of `dm_io()` in current kernels. The caller supplies a request object and
- * a client, and can use any operation and flags. The older interface, with one function per memory
- * type, is in kernel-api.ts.
+ * a `DmIoClient`, which splits the request into bios, and can use any operation and flags. The
+ * older interface, with separate functions for each type of buffer, is in kernel-api.ts.
  *
  * A region is a range of sectors on one device, and a request has one error bit per region. The
  * owner of a request is the object that is notified on completion. "Rule N" refers to README.md in
@@ -104,8 +104,9 @@ function submitAndWait(client: DmIoClient, request: DmIoRequest): DmIoReturn {
 
 /**
  * The temporary owner of a synchronous request. On completion, it resets the request's owner to
- * NO_OWNER and restores the original flags. If the caller has already received a DmIoWaitError, it
- * also clears that error's `inFlight`.
+ * NO_OWNER and restores the flags that the request had before SYNC was added. If the wait has
+ * already ended with a DmIoWaitError, it also clears that error's `inFlight`, which tells the
+ * caller that the buffer may be reused.
  */
 class SyncOwner implements DmIoOwner, SyncWait {
   isCompleted = false;

@@ -1,6 +1,7 @@
 // The eight functions of the kernel's Documentation/device-mapper/dm-io.txt: `dm_io_get`,
 // `dm_io_put`, and a synchronous and an asynchronous I/O function for each of three memory types.
-// All callers in a thread share one reserve of request objects, just as the kernel had one mempool.
+// All callers in a thread share the "reserve", a pool of request objects whose size is counted in
+// pages, like the single mempool that the kernel's dm-io had.
 //
 // The six I/O functions have these parameters in common. Rule numbers refer to README.md.
 //
@@ -51,8 +52,8 @@ export function dmIoGet(pages: number, loop?: Loop): void {
 
 /**
  * Removes `pages` from the shared reserve, without blocking. Requests that were already accepted
- * still complete. Once the reserve is empty, new calls are rejected, and the pools are freed when
- * the last request completes.
+ * still complete. Once no pages are reserved, the I/O functions reject new calls, and the pooled
+ * objects are freed when the last request completes.
  *
  * @throws DmIoArgumentError if `pages` is not a positive integer or exceeds the reserve. The
  *   reserve is then unchanged.

@@ -26,10 +26,10 @@ const NO_BYTES = new Uint8Array(0);
 const NO_VECS: readonly BioVec[] = [];
 
 /**
- * Describes the buffer of a request and keeps a cursor into that buffer. The client rewinds the
- * cursor for each region (a sector range on one device), because every region starts either at the
- * beginning of the buffer or at the region's own `memorySector`. Bios receive references to
- * segments, so data is never copied.
+ * Describes the buffer of a request and keeps a cursor into that buffer. A request can have many
+ * regions (sector ranges on devices), and the client rewinds the cursor for each one, to the offset
+ * at which that region's data starts in the buffer. Bios receive references to segments, so data is
+ * never copied.
  */
 export class DmIoMemory {
   kind: MemoryKind = MEMORY_KIND.NONE;

@@ -38,8 +38,9 @@ export class IoRegion implements IoRegionSpec {
    */
   memorySector: number;
   /**
-   * The errno of the region's first failed bio, or 0 if none failed. As an exception, a later error
-   * replaces ENOSPC. The kernel's dm-io has no such field and reports only an error bit.
+   * The errno of the region's first failed bio, or 0 if none failed. If that errno is ENOSPC, the
+   * errno of a later failed bio replaces it. The kernel's dm-io has no such field and reports only
+   * an error bit.
    */
   error = 0;
   /**

@@ -59,8 +59,9 @@ export class DmIoRequest implements Completion {
   flags: number = REQ_FLAG.NONE;
   readonly memory = new DmIoMemory();
   /**
-   * The reference for a buffer that came from an upper layer, passed on to every bio. Null if the
-   * buffer belongs to the request's owner, in which case bios carry `ownBufferRef`.
+   * Set this if the buffer belongs to a request of an upper layer: every bio then carries that
+   * request's `BufferRef`. Null if the buffer belongs to this request's owner, in which case bios
+   * carry `ownBufferRef`.
    */
   bufferRef: BufferRef | null = null;
   /**
@@ -79,9 +80,9 @@ export class DmIoRequest implements Completion {
    */
   hasAbandonedIo = false;
   /**
-   * Called once, just before the owner is notified, and then reset to null. A mirror sets the hook
-   * when a flush fails on one of its devices, in order to learn when the request has completed on
-   * all devices and the failure is being handled.
+   * Called once, just before the owner is notified, and then reset to null. When a flush fails on
+   * one device of a RAID 1 mirror, the mirror sets this hook to learn when the request has
+   * completed on the other devices too.
    */
   completionHook: CompletionHook | null = null;
 

@@ -226,10 +226,10 @@ export class DmIoServices {
    * start first, so that the callback can submit again (rule 8) and cannot stall the queue by
    * throwing (rule 24).
    *
-   * For an asynchronous request, this calls `fn` and recycles the entry, even if `fn` throws. A
-   * synchronous request is only marked as completed, because the blocked caller recycles the entry.
-   * If that caller has already left with a DmIoWaitError, this clears the error's `inFlight` and
-   * recycles the entry.
+   * For an asynchronous request, this calls the callback `entry.fn` and puts `entry` back on the
+   * free list, even if the callback throws. A synchronous request is only marked as completed,
+   * because the blocked caller frees `entry`. If that caller's wait has already ended with a
+   * DmIoWaitError, this clears the error's `inFlight` and frees `entry` itself.
    */
   onRequestCompleted(entry: ServiceRequest): void {
     this.startedCount -= 1;
@@ -292,7 +292,10 @@ export class DmIoServices {
     return this.client;
   }
 
-  /** Takes an entry from the free list, or creates one beyond the reserve if the list is empty. */
+  /**
+   * Takes a request object (an "entry") from the free list. If the list is empty, creates one, even
+   * though that exceeds the reserve.
+   */
   private allocateRequest(): ServiceRequest {
     return this.freeList.shift() ?? new ServiceRequest(this);
   }

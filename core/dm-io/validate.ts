@@ -306,8 +306,8 @@ export function checkLoop(loop: unknown): void {
 }
 
 /**
- * Checks that the page count passed to `dmIoGet` or `dmIoPut` is an integer from 1 to `max`.
- * `messageSuffix` explains the limit in the error message.
+ * Checks that `pages`, the amount by which `dmIoGet` or `dmIoPut` resizes dm-io's pool of requests,
+ * is an integer from 1 to `max`. `messageSuffix` explains the limit in the error message.
  */
 export function checkPages(pages: number, max: number, messageSuffix: string): void {
   if (Number.isInteger(pages) && pages >= 1 && pages <= max) return;

@@ -21,22 +21,23 @@ export interface SyncWait {
  */
 export interface DmIoSyncResult {
   /**
-   * 0 on success, or -EIO if any region failed. A READ with several regions is also rejected with
-   * -EIO, but sets no error bit.
+   * 0 on success, or -EIO if any region failed. A READ may have only one region. With more, the
+   * result is -EIO, no I/O is done and no error bit is set.
    */
   readonly ret: 0 | -5;
   /** One bit per failed region. This is a copy, which the caller may keep. */
   readonly errorBits: ErrorBits;
   /**
-   * For each region, 0 on success, or else the errno of the first failed bio, except that a later
-   * error replaces ENOSPC. Empty for a rejected READ.
+   * For each region, 0 on success, or else the errno of the first failed bio. If that errno is
+   * ENOSPC, the errno of a later failed bio replaces it. Empty for a READ with several regions.
    */
   readonly errnos: readonly number[];
 }
 
 /**
- * The number of exceptions after which a wait fails. Without a limit, a `LoopDriver.block` that
- * always throws would make the wait spin forever.
+ * While a synchronous call waits, it catches the exceptions that the loop throws, and gives up
+ * after this many. Without a limit, the call would spin forever if the loop threw on every attempt
+ * to block for I/O.
  */
 const MAX_DEFERRED_ERRORS = 1000;
 
@@ -52,13 +53,13 @@ export function checkCanBlock(loop: Loop): void {
 }
 
 /**
- * Runs the loop until `wait.isCompleted` is true. The callbacks of other requests also run during
- * the wait. Their exceptions do not concern this caller, so they are queued and rethrown by later
- * runs of the loop.
+ * Runs the loop until `wait.isCompleted` is true. The completion callbacks of other requests also
+ * run during the wait. An exception from such a callback does not concern this caller, so the
+ * exception is saved, and a later run of the loop rethrows it.
  *
- * @throws DmIoWaitError if no I/O can complete while the thread is blocked, or after
- *   MAX_DEFERRED_ERRORS exceptions. The error is also stored in `wait.error`. The request is not
- *   canceled and remains in flight.
+ * @throws DmIoWaitError if no I/O can complete while the thread is blocked, or once
+ *   MAX_DEFERRED_ERRORS exceptions have been saved. The error is also stored in `wait.error`. The
+ *   request is not canceled and remains in flight.
  */
 export function blockUntilCompleted(loop: Loop, wait: SyncWait): void {
   const deferredErrors: DeferredError[] = [];

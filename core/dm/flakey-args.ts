@@ -173,9 +173,9 @@ function parseFeatures(words: readonly string[]): Features {
 }
 
 /**
- * Throws a TableError if `drop_writes` or `error_writes` is combined with the other one or with any
- * corruption of writes, because a write can be only dropped, failed or corrupted. Read features are
- * not checked.
+ * Throws a TableError if more than one of these is requested: `drop_writes`, `error_writes`, and
+ * corruption of writes. They are mutually exclusive ways to treat a write. Read features are not
+ * checked.
  */
 function checkFeatureConflicts(seen: ReadonlySet<string>, corruptByte: CorruptByte | null): void {
   const writeFeatures = ['drop_writes', 'error_writes'].filter((name) => seen.has(name));

@@ -144,7 +144,8 @@ export class MappedDevice implements BlockDevice, BioCounter {
       'a mapped device was resumed before it was idle',
     );
     this.suspended = false;
-    // Process only the bios that are deferred now. Bios submitted from here on bypass the queue.
+    // Process only the bios that are already deferred. A bio that arrives from now on is mapped at
+    // once.
     for (let left = this.deferredBios.length; left > 0; left -= 1)
       this.mapBio(this.deferredBios.shift()!);
   }
@@ -350,8 +351,9 @@ export class MappedDevice implements BlockDevice, BioCounter {
   }
 
   /**
-   * Drops one reference to `split`. After the last one, puts the split back into its pool and
-   * completes the parent with the first error of its children.
+   * Decrements `split.references`. At zero, all children have been submitted and have completed, so
+   * this puts the split back into its pool and completes the parent with the first error of its
+   * children.
    */
   private dropReference(split: Split): void {
     assert(split.references > 0, 'a split bio completed twice');

@@ -16,10 +16,12 @@ import type { Target } from './target.ts';
  *    delaying.
  * 2. Wait for the bios in flight.
  * 3. Call each target's `quiesce` to stop background I/O, such as a resync.
- * 4. Unless `flush` is false (`--noflush`), call `flushSuspended`.
+ * 4. Flush the device.
+ * 5. Call each target's `postsuspend`, in which a mirror, for example, records on disk that it is
+ *    clean.
  *
- * `done` receives 0 or an errno. After an error, the device has been resumed and serves I/O as
- * before.
+ * If `flush` is false (`--noflush`), steps 4 and 5 are both skipped. `done` receives 0 or an errno.
+ * After an error, the device has been resumed and serves I/O as before.
  */
 export function suspend(device: MappedDevice, flush: boolean, done: (errno: number) => void): void {
   const targets = listTargets(device);
@@ -62,10 +64,12 @@ function listTargets(device: MappedDevice): readonly Target[] {
 }
 
 /**
- * Quiesces all targets concurrently, then calls `done`. The count starts at 1, because a target may
- * finish synchronously.
+ * Tells all targets concurrently to stop their background I/O, and calls `done` once all have
+ * stopped.
  */
 function quiesceAll(targets: readonly Target[], done: () => void): void {
+  // The extra 1 is dropped after the loop, so that a target that finishes synchronously cannot
+  // trigger `done` before the other targets have been called.
   let pending = 1;
   const onTargetDone = (): void => {
     pending -= 1;

@@ -72,10 +72,12 @@ class FlakeyTarget implements Target {
   }
 
   /**
-   * Forwards the bio unchanged during an up interval. During a down interval, a read fails with EIO
-   * (`error_reads`), and any other bio succeeds without I/O (`drop_writes`) or fails with EIO
-   * (`error_writes`). If the respective feature is off, the bio is forwarded and its data may be
-   * corrupted.
+   * Forwards the bio unchanged during an up interval. During a down interval, the features decide:
+   *
+   * - With `error_reads`, a read fails with EIO.
+   * - With `drop_writes`, any bio other than a read succeeds without I/O.
+   * - With `error_writes`, any bio other than a read fails with EIO.
+   * - A bio to which none of these applies is forwarded, and its data may be corrupted.
    */
   map(bio: Bio): void {
     if (!this.isDown()) {
@@ -154,9 +156,11 @@ class CorruptingRoute implements Route {
   }
 
   /**
-   * Returns the bytes to corrupt in this bio, at most two. One is the byte that `corrupt_bio_byte`
-   * selects, if its direction matches, its FLAGS are 0 and the bio is long enough. The other is a
-   * random byte, which is added with the given probability (out of PROBABILITY_BASE).
+   * Returns the bytes to corrupt in this bio, at most two:
+   *
+   * - Byte N of the feature `corrupt_bio_byte N r|w VALUE FLAGS`, if `r|w` equals `direction`,
+   *   FLAGS is 0 and the bio has at least N bytes.
+   * - A random byte, with a chance of `probability` out of PROBABILITY_BASE.
    */
   private pickCorruptions(
     bio: Bio,

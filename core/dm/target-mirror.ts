@@ -17,13 +17,13 @@ import { TableError } from './target.ts';
 import type { DeviceReference, Target, TargetEnvironment, TargetType } from './target.ts';
 
 /**
- * The kernel requires two legs. One is accepted here, because a mirror can be reduced to one leg
- * and its printed table must still load.
+ * The kernel requires at least two legs. A single leg is accepted here, because legs can be removed
+ * from a running mirror, and the table line of the resulting mirror must still load.
  */
 const MIN_LEGS = 1;
 /**
- * One write must reach all legs, and dm-io can address 64 devices per request. The kernel's limit
- * is 9: one source and the 8 destinations of kcopyd.
+ * A write goes to all legs in one dm-io request, which can address 64 devices. The kernel's mirror
+ * allows 9 legs: one source and the 8 destinations of kcopyd.
  */
 const MAX_LEGS = 64;
 /** The smallest region size that the kernel accepts. */

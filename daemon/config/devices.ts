@@ -36,10 +36,10 @@ import type { LoadedRecord } from '../state/store.ts';
 import { DEVICE_KINDS, type DeviceConfig } from './schema.ts';
 
 /**
- * Returns the request that creates a configured device which has no record yet. Legs that already
- * have metadata are assembled, and legs with other data are refused unless `assume-clean` is set.
- * Missing legs are never created, because a daemon that starts before a disk is mounted would
- * create the files in the empty mount point.
+ * Returns the request that creates a configured device which has no record yet. If the legs already
+ * carry a mirror's metadata, the request assembles that mirror. Legs with other data are refused
+ * unless `assume-clean` is set. Missing leg files are never created, because a daemon that starts
+ * before a disk is mounted would create the files in the empty mount point.
  */
 export function configToDeviceRequest(name: string, config: DeviceConfig): DeviceRequest {
   const assumeClean = config['assume-clean'] === true;
@@ -71,9 +71,12 @@ export function configToDeviceRequest(name: string, config: DeviceConfig): Devic
 }
 
 /**
- * Returns what to start a device from. That is its record if there is one, with the config file's
- * overrides if the file created the device. Otherwise it is a request to create the device from
- * `config`.
+ * Returns the definition from which the daemon starts a device:
+ *
+ * - If the device has no record, a request to create the device from its section, `config`.
+ * - If the device was created from the config file and still has a section there, its record with
+ *   the section's settings for serving the device.
+ * - Otherwise, its record unchanged.
  * @throws ControlError with code `bad-config` if the record could not be loaded, or if there is
  *   neither a record nor a section.
  */
@@ -205,8 +208,8 @@ function recordToSettings(record: DeviceRecord, asTable: boolean): Settings {
 }
 
 /**
- * Returns the device's table without legs that are being replaced. A config file that is up to date
- * during a replacement already lists the new leg instead of the old one.
+ * Returns the device's table without the legs that `dmio leg replace` is about to remove. A config
+ * file that already lists the new leg instead of the old one then matches the table.
  */
 function getEffectiveTable({ table, mirror }: DeviceRecord): string {
   const text = table.join('\n');
@@ -232,8 +235,9 @@ function normalizeSetting(key: ComparedKey, value: Settings[ComparedKey]): strin
 }
 
 /**
- * Returns a canonical form of table text, ignoring spacing and a mirror's `sync` or `nosync`
- * argument. With the native log, the feature arguments and the order of the legs are ignored too.
+ * Returns a canonical form of device-mapper table text, ignoring spacing and a mirror's `sync` or
+ * `nosync` argument. If the mirror's log is `native`, the order of the legs and features such as
+ * `handle_errors` are ignored too.
  */
 function normalizeTable(text: string): string {
   const mirror = parseMirrorLine(text);

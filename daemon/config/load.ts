@@ -26,9 +26,9 @@ export const NO_CONFIG: Config = { device: withoutPrototype({}) };
 
 /**
  * Reads and validates the config file at `explicitPath`, or the default file. Only the default file
- * may be absent, in which case the configuration is empty. `allowPlainTcp` is true if
- * --allow-plain-tcp was given. `tlsFiles` selects how thoroughly the files named in `[tls]` are
- * checked.
+ * may be absent, in which case the configuration is empty. `allowPlainTcp` is true if the command
+ * line permits unencrypted connections from other hosts (--allow-plain-tcp). `tlsFiles` selects how
+ * thoroughly the files named in `[tls]` are checked.
  * @throws ControlError with code `bad-config`. For a mistake in the file, the message has the form
  *   `FILE:LINE: key "x": problem`.
  */
@@ -101,9 +101,11 @@ function errorAt(file: string, line: number, message: string): ControlError {
 }
 
 /**
- * Returns the ControlError that parsing `text` causes, or null. When a value has no quotes,
- * `parseConfig` calls this on a copy of the file with the quotes added. If the value is invalid
- * even then, the message that lists the allowed values is more helpful than the syntax error.
+ * Returns the ControlError that parsing `text` causes, or null.
+ *
+ * If the config file has a syntax error because a string is not quoted, `parseConfig` calls this on
+ * a copy with the quotes added. If the value is invalid even then, `parseConfig` reports that
+ * error, which lists the allowed values, instead of the syntax error.
  */
 function findError(file: string, text: string, allowPlainTcp: boolean): ControlError | null {
   try {
@@ -228,8 +230,8 @@ function withoutPrototype<T>(devices: Record<string, T>): Record<string, T> {
 }
 
 /**
- * Returns a `[device.NAME]` section with the paths of its legs, table, log device and per-leg
- * settings resolved against `dir`.
+ * Returns a `[device.NAME]` section with these paths resolved against `dir`: the legs, the devices
+ * in `table`, the bitmap device in `log`, and the LEG in settings of the form `LEG=VALUE`.
  */
 function resolveDevicePaths(device: DeviceConfig, dir: string): DeviceConfig {
   const { mirror, linear, table, cache, log } = device;
@@ -253,9 +255,9 @@ function resolveDevicePaths(device: DeviceConfig, dir: string): DeviceConfig {
 type PathOptions = Pick<DeviceRequest, 'table' | 'cache' | 'legTimeout' | 'log'>;
 
 /**
- * Returns the options of a new device that can contain paths, with those paths resolved against
- * `dir`. `log` is the mirror's dirty log setting, such as `disk=PATH`. The option `metadata` is
- * returned as `metadataLocation`.
+ * Picks the options of a new device that can contain paths, and returns them with those paths
+ * resolved against `dir`. `log` says where a mirror stores its write-intent bitmap, for example
+ * `disk=PATH`. The option `metadata` is returned under the name `metadataLocation`.
  * @throws ControlError with code `bad-argument` or `bad-table` if a leg name or the table is
  *   invalid.
  */

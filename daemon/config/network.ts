@@ -277,8 +277,8 @@ function toExportAccess(
 
 /**
  * Returns true if a client must use TLS to reach the export `name` at `address`, so that the
- * export's URI needs the `nbds` scheme. `plain-unix` exempts Unix sockets from the server-wide
- * `required` mode, but not from a device's own `tls = "required"`.
+ * export's URI needs the `nbds` scheme. The `[tls]` key `plain-unix` exempts Unix sockets from the
+ * server-wide `required` mode, but not from a device's own `tls = "required"`.
  */
 export function requiresTls(
   network: NetworkSettings,
@@ -308,9 +308,9 @@ export function validatePlainTcp(
 }
 
 /**
- * Returns an error message unless `host` is a loopback address. The metrics page has no
- * authentication and reveals the names of devices and legs. The caller skips this check if
- * `allow-remote-metrics` is set.
+ * Returns an error message unless `host`, the address that serves the HTTP metrics page, is a
+ * loopback address. The page has no authentication and reveals the names of devices and the paths
+ * of their backing storage. The caller skips this check if `allow-remote-metrics` is set.
  */
 export function validateMetricsHost(host: string): string | undefined {
   if (isLoopback(host)) return undefined;

@@ -299,9 +299,12 @@ const deviceName = z.string().superRefine((name, context) => {
 const SECONDS_FORMAT = 'expected seconds, 0.1 to 86400';
 
 /**
- * The whole file. The refinements reject, in this order: a device that requires TLS while TLS is
- * off, a remotely reachable metrics page without consent, access rules that can never match, and a
- * device that is its own leg.
+ * The whole file. The refinements reject, in this order:
+ *
+ * 1. a device that requires TLS while TLS is off
+ * 2. a `metrics` address that other hosts can reach, unless `allow-remote-metrics` is set
+ * 3. access rules that can never match a client with the given TLS settings
+ * 4. a device that is its own leg
  */
 export const configSchema = z
   .strictObject({

@@ -15,10 +15,10 @@ type ScheduleTimer = (delayMs: number, fire: () => void) => void;
 const scheduleUnrefTimer: ScheduleTimer = (delayMs, fire) => void setTimeout(fire, delayMs).unref();
 
 /**
- * A `Log` that passes on the first `BURST_LIMIT` messages of a burst and suppresses the rest. At
- * the end of each ten-second window, it logs the last suppressed message together with the number
- * suppressed, so that message can appear up to ten seconds late. The burst ends after a window in
- * which nothing was suppressed.
+ * A `Log` that passes on the first `BURST_LIMIT` messages of a burst and suppresses the rest. Time
+ * is divided into windows of ten seconds. At the end of each window, the last suppressed message is
+ * logged together with the number of suppressed messages. The burst ends after a window in which
+ * nothing was suppressed.
  */
 export class RateLimitedLog implements Log {
   private readonly log: Log;

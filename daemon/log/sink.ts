@@ -111,13 +111,14 @@ export class LogSink {
 }
 
 /**
- * Returns a descriptor for stderr on which writes do not block.
+ * Returns a descriptor for stderr on which writes do not block, if possible.
  *
  * O_NONBLOCK belongs to the open file description, which is shared with other processes that use
  * the same pipe or terminal, and Node clears that flag on terminals. A pipe or terminal is
- * therefore opened again through /proc, which gives this process its own flag. For a regular file
- * or a socket, such as the journal's, or if opening fails, the result is the existing descriptor 2.
- * Writes to a file or terminal can then still block.
+ * therefore opened again through /proc, which gives this process its own flag.
+ *
+ * The result is the existing descriptor 2 for a regular file, for a socket such as the journal's,
+ * and if opening fails. Writes to descriptor 2 can still block if it is a file or a terminal.
  */
 export function openNonblockingStderr(): number {
   const { O_WRONLY, O_NONBLOCK, O_NOCTTY } = constants;
