@@ -81,12 +81,14 @@ it.each(['core', 'native', 'native --metadata external:.', 'disk=log'])(
     await expectIo('d', 'write -P 5 18M 4M', 'flush');
     await client.stop();
     expect(client.errors).toEqual(new Map());
+    expect(client.acknowledged).toBeGreaterThan(0);
     await kill();
     await start();
     // The areas that held the metadata of the smaller legs must also read as zeros.
     await expectIo('d', 'read -P 5 18M 4M', 'read -P 0 5M 12M');
     await waitForSync('d');
     const [a, b] = ['a', 'b'].map((name) => readFileSync(name).subarray(0, sizeBytes));
+    expect(oracle.findViolations(a ?? Buffer.alloc(0))).toEqual([]);
     expect(a?.equals(b ?? Buffer.alloc(0))).toBe(true);
   },
 );
