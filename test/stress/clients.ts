@@ -83,7 +83,7 @@ export class StressClients {
   /**
    * Runs a tagged writer until `isDone` returns true, and reconnects whenever the connection closes
    * or fails. A stopping daemon replies with ESHUTDOWN, so that error is ignored. Any other error
-   * reply is recorded as a violation.
+   * reply, and any invalid reply, is recorded as a violation.
    */
   private async writeUntil(isDone: () => boolean): Promise<void> {
     const socket = join(this.dir, 'nbd.sock');
@@ -95,7 +95,9 @@ export class StressClients {
         continue;
       }
       await pollUntil(() => isDone() || writer.isFinished, { timeoutMs: Infinity, intervalMs: 20 });
-      await writer.stop();
+      await writer.stop().catch((error: unknown) => {
+        this.violations.push(`a writer failed: ${String(error)}`);
+      });
       this.acknowledged += writer.acknowledged;
       for (const [error, count] of writer.errors) {
         if (error === NBD_ERROR.ESHUTDOWN) continue;

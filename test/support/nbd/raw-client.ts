@@ -8,6 +8,9 @@ import type { ListenAddress } from '../../../daemon/net/address.ts';
 import { encodeClientFlags, encodeInfoData, encodeOption } from './messages.ts';
 import { readSimpleReply, SimpleReplyHeader } from './simple-reply.ts';
 
+/** The connection closed before a read had received all of its bytes. */
+export class ConnectionClosedError extends Error {}
+
 /**
  * A connection from which the test reads exact numbers of bytes. Socket errors are ignored, and
  * appear only as a closed connection. Only one read may be pending at a time.
@@ -77,11 +80,12 @@ export class RawClient {
 
   /**
    * Waits for exactly `count` bytes and returns them.
-   * @throws Error if the connection closes first.
+   * @throws ConnectionClosedError if the connection closes first.
    */
   async read(count: number): Promise<Buffer> {
     while (this.unreadBytes < count) {
-      if (this.socket.destroyed) throw new Error(`closed with ${this.unreadBytes} bytes unread`);
+      if (this.socket.destroyed)
+        throw new ConnectionClosedError(`closed with ${this.unreadBytes} bytes unread`);
       await new Promise<void>((resolve) => {
         this.wake = resolve;
       });
@@ -95,7 +99,8 @@ export class RawClient {
 
   /**
    * Reads the header of a simple reply. The caller must read any data that follows.
-   * @throws Error if the magic number is wrong or the connection closes first.
+   * @throws ConnectionClosedError if the connection closes first.
+   * @throws Error if the magic number is wrong.
    */
   async readReply(): Promise<SimpleReplyHeader> {
     const bytes = await this.read(16);

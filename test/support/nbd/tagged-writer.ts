@@ -8,7 +8,7 @@
 import type { Prng } from '../../../core/base/prng.ts';
 import { COMMAND, COMMAND_FLAG } from '../../../core/nbd/proto.ts';
 import { encodeRequest } from './messages.ts';
-import { RawClient } from './raw-client.ts';
+import { ConnectionClosedError, RawClient } from './raw-client.ts';
 
 /**
  * Deliberately not a multiple of the sector size, so that neighboring slots share sectors and a
@@ -102,6 +102,7 @@ export class TaggedWriter {
   private cookie = 0;
   private isStopping = false;
   private hasFinished = false;
+  private failure: Error | null = null;
   private runPromise: Promise<void> = Promise.resolve();
 
   private constructor(client: RawClient, oracle: WriteOracle, prng: Prng) {
@@ -119,19 +120,21 @@ export class TaggedWriter {
   ): Promise<TaggedWriter> {
     const client = await RawClient.open({ kind: 'unix', path: socket }, name);
     const writer = new TaggedWriter(client, oracle, prng);
-    writer.runPromise = writer.run().finally(() => {
-      writer.hasFinished = true;
-    });
+    writer.runPromise = writer.run();
     return writer;
   }
 
-  /** True once the connection has closed, or all requests have been answered after `stop`. */
+  /**
+   * True once the connection has closed, a reply was invalid, or all requests have been answered
+   * after `stop`.
+   */
   get isFinished(): boolean {
     return this.hasFinished;
   }
 
   /**
    * Stops writing, waits for the remaining replies or the end of the connection, and disconnects.
+   * @throws Error if the server has sent an invalid reply.
    */
   async stop(): Promise<void> {
     this.isStopping = true;
@@ -140,23 +143,26 @@ export class TaggedWriter {
     // allowed.
     for (const { slot } of this.inFlight.values()) this.oracle.busySlots.delete(slot);
     this.client.socket.destroy();
+    if (this.failure !== null) throw this.failure;
   }
 
   /**
    * Keeps QUEUE_DEPTH writes in flight until `stop` is called, and then waits for the remaining
-   * replies. Ends silently if the connection closes or a reply is invalid.
+   * replies. A closed connection ends the run without an error, because tests kill the daemon on
+   * purpose. Any other error, such as an invalid reply, is saved for `stop` to throw.
    */
   private async run(): Promise<void> {
-    for (let i = 0; i < QUEUE_DEPTH; i += 1) this.sendOne();
-    while (this.inFlight.size > 0) {
-      try {
+    try {
+      for (let i = 0; i < QUEUE_DEPTH; i += 1) this.sendOne();
+      while (this.inFlight.size > 0) {
         const { error, cookieLow } = await this.client.readReply();
         this.onReply(cookieLow, error);
-      } catch {
-        return; // The connection has closed, or the reply was invalid.
+        if (!this.isStopping) this.sendOne();
       }
-      if (!this.isStopping) this.sendOne();
+    } catch (error) {
+      if (!(error instanceof ConnectionClosedError)) this.failure = error as Error;
     }
+    this.hasFinished = true;
   }
 
   /**
