@@ -144,8 +144,10 @@ export class RunningBoot {
    * processes. Errors are ignored.
    */
   private killAll(): void {
+    const { pid } = this.child;
+    if (pid === undefined) return; // The spawn failed, so there is no process group.
     try {
-      process.kill(-(this.child.pid ?? 0), 'SIGKILL');
+      process.kill(-pid, 'SIGKILL');
     } catch {
       // The process group has already exited.
     }
