@@ -70,7 +70,8 @@ it('attaches, mounts and detaches a mirror, and reports a missing daemon, module
     exec 8<&-
     dmesg > /run/dmesg; fails grep 'I/O error' /run/dmesg
     dmio attach data /dev/nbd3 --connections 2
-    mount /dev/nbd3 /mnt && umount /mnt
+    mount /dev/nbd3 /mnt
+    umount /mnt
     nbd-client -d /dev/nbd3
     dmio attached
     nbd-client -unix /run/dmiod/nbd.sock -N data /dev/nbd2

@@ -35,7 +35,8 @@ END
     systemctl start dmiod
     dmio create disk --table "0 $(blockdev --getsz /dev/ubdb) linear /dev/ubdb 0"
     nbdkit -P /run/nbdkit.pid -i 127.0.0.1 -p 10900 file /dev/ubdc
-    dmio create data --mirror "$local_leg" "$remote_leg" --size 64M --assume-clean && dmio remove data
+    dmio create data --mirror "$local_leg" "$remote_leg" --size 64M --assume-clean
+    dmio remove data
     agent start
     agent monitor
     mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt

@@ -45,7 +45,8 @@ it(`causes no I/O error on ext4 during two restarts, ${KILLS} SIGKILLs, a daemon
     systemctl start dmiod
     dmio create data --mirror /dev/ubdb /dev/ubdc --assume-clean >/dev/null
     attach --timeout 2
-    mkfs.ext4 -q /dev/nbd0 && mount /dev/nbd0 /mnt
+    mkfs.ext4 -q /dev/nbd0
+    mount /dev/nbd0 /mnt
     load /mnt/file & fio=$!
     has_reconnected() {
       pid=$(systemctl show -P MainPID dmiod)
