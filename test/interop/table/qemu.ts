@@ -219,9 +219,8 @@ export const QEMU: Column = {
     expect(await runQemuIo(server, server.uri('ro'), 'write 0 512')).toMatch(
       /read.only|not permitted|permission denied/i,
     );
-    expect(await runQemuIo(server, server.uri('ro'), 'read -P 0 0 1M')).not.toMatch(
-      /read 0\/|failed.*pattern/i,
-    );
+    // Without -r, qemu-io cannot open the export at all. `sh` throws if the pattern does not match,
+    // because qemu-io then exits with code 1.
     expect(
       await server.sh('qemu-io', '-r', '-f', 'raw', '-c', 'read -P 0 0 1M', server.uri('ro')),
     ).toContain('read 1048576/1048576');
