@@ -204,12 +204,18 @@ describe('without the nbd kernel driver', () => {
     expect(await ok('attached')).toBe('no devices are attached\n');
     expect(JSON.parse(await ok('attached --json'))).toEqual({ attached: [] });
     expect(await status('data')).toMatchObject({ attached: [], mounts: [] });
-    // The remaining check applies only to a machine on which the driver is really absent.
-    if (existsSync('/sys/module/nbd') || existsSync('/sys/block/nbd0')) return;
-    const message =
-      /^dmio: (the nbd kernel module is not loaded.*modprobe nbd|nbd-client is not installed)/;
-    await expectRefused(1, message, 'attach data');
   });
+
+  // On a machine that has the driver, this command could attach a real block device.
+  if (!existsSync('/sys/module/nbd') && !existsSync('/sys/block/nbd0')) {
+    it('attach reports that the driver or nbd-client is missing', async () => {
+      await start();
+      await ok('create data --table', '0 2048 zero');
+      const message =
+        /^dmio: (the nbd kernel module is not loaded.*modprobe nbd|nbd-client is not installed)/;
+      await expectRefused(1, message, 'attach data');
+    });
+  }
 
   it('doctor checks the machine without a daemon, and gives a remedy for each problem', async () => {
     const { checks } = JSON.parse(await ok('doctor --json')) as {

@@ -2,7 +2,7 @@
  * Tests how a real daemon selects its I/O engine, "uring" (io_uring) or "node" (the I/O functions
  * of Node.js), in particular when RLIMIT_MEMLOCK is too low for io_uring.
  *
- * The two tests of the limit check nothing if this test run uses the node engine. `effectiveEngine`
+ * The two tests of the limit are registered only if this test run uses io_uring. `effectiveEngine`
  * returns the engine that the run's daemons are expected to select.
  */
 
@@ -67,27 +67,27 @@ const MEMLOCK_HINT =
   'io_uring_setup: ENOMEM; the locked memory limit is too low. Set ' +
   'LimitMEMLOCK=infinity, run ulimit -l unlimited, or use --engine node';
 
-it('falls back to the node engine if the locked memory limit is too low for io_uring', async () => {
-  if (effectiveEngine() !== 'uring') return;
-  await withMemlockLimit(64, (daemon, daemonDir) => {
-    const engine = ringsUseLockedMemory() ? `"node","why":"${MEMLOCK_HINT}"` : '"uring"';
-    expect(daemon.stderr).toContain(`"engine":${engine}`);
-    expect(dmio(daemonDir, 'create', 'x', '--table', '0 8 zero').stderr).toBe('');
+if (effectiveEngine() === 'uring') {
+  it('falls back to the node engine if the locked memory limit is too low for io_uring', async () => {
+    await withMemlockLimit(64, (daemon, daemonDir) => {
+      const engine = ringsUseLockedMemory() ? `"node","why":"${MEMLOCK_HINT}"` : '"uring"';
+      expect(daemon.stderr).toContain(`"engine":${engine}`);
+      expect(dmio(daemonDir, 'create', 'x', '--table', '0 8 zero').stderr).toBe('');
+    });
   });
-});
 
-it('refuses a device with a one-line error if its thread exceeds the locked memory limit', async () => {
-  if (effectiveEngine() !== 'uring') return;
-  // 384 KiB is enough for the first device, but not for the ring of a second I/O thread.
-  await withMemlockLimit(384, (_, daemonDir) => {
-    expect(dmio(daemonDir, 'create', 'x', '--table', '0 8 zero').stderr).toBe('');
-    const refusal = {
-      code: 1,
-      stdout: '',
-      stderr: `dmio: cannot start the I/O thread of the device: ${MEMLOCK_HINT}\n`,
-    };
-    expect(dmio(daemonDir, 'create', 'y', '--table', '0 8 zero')).toMatchObject(
-      ringsUseLockedMemory() ? refusal : { code: 0, stderr: '' },
-    );
+  it('refuses a device with a one-line error if its thread exceeds the locked memory limit', async () => {
+    // 384 KiB is enough for the first device, but not for the ring of a second I/O thread.
+    await withMemlockLimit(384, (_, daemonDir) => {
+      expect(dmio(daemonDir, 'create', 'x', '--table', '0 8 zero').stderr).toBe('');
+      const refusal = {
+        code: 1,
+        stdout: '',
+        stderr: `dmio: cannot start the I/O thread of the device: ${MEMLOCK_HINT}\n`,
+      };
+      expect(dmio(daemonDir, 'create', 'y', '--table', '0 8 zero')).toMatchObject(
+        ringsUseLockedMemory() ? refusal : { code: 0, stderr: '' },
+      );
+    });
   });
-});
+}
