@@ -7,7 +7,8 @@ import type { DeviceCounts, StatsReport } from '../../../core/control/status.ts'
 import { IoStats } from '../../../core/stats/io-stats.ts';
 import { toIoReport } from '../../../core/stats/report.ts';
 import { makeDeviceStatus, makeLegStatus } from '../../support/daemon/status-builders.ts';
-import { plainText } from '../../../cli/format/text.ts';
+import { plainText, type Line } from '../../../cli/format/text.ts';
+import { clipToSize } from '../../../cli/terminal/screen.ts';
 
 const WRITE = 1;
 const MIB_SECTORS = 2048;
@@ -102,27 +103,49 @@ it('marks and labels failed and slow legs, and shows a progress bar for a resync
   expect(lines).toContain('   resync  [==========>.........]  50.0 %  128 MiB/s  about 4 s left');
 });
 
+const MANY_DEVICES: TopModel = {
+  ...SAMPLE,
+  devices: [
+    ...Array.from({ length: 20 }, (_, i) => makeDeviceStatus({ name: `a-device-with-name-${i}` })),
+    makeDeviceStatus(),
+  ],
+};
+const DETAIL_VIEW: TopView = { ...INITIAL_VIEW, selected: 'data', isDetailView: true };
+
 it.each([
   [24, 80],
   [24, 200],
-  [8, 60],
-  [3, 20],
-  [1, 1],
-])(
-  'renders every view in %i rows and %i columns, and fits the terminal unless it is tiny',
-  (rows, columns) => {
-    const manyDevices = Array.from({ length: 20 }, (_, i) =>
-      makeDeviceStatus({ name: `a-device-with-name-${i}` }),
-    );
-    const sample = { ...SAMPLE, devices: [...manyDevices, makeDeviceStatus()] };
-    for (const view of [INITIAL_VIEW, { ...INITIAL_VIEW, selected: 'data', isDetailView: true }]) {
-      const lines = renderFrame(sample, view, rows, columns);
-      if (rows >= 8) expect(lines).toHaveLength(rows);
-      if (rows >= 24)
-        expect(Math.max(...lines.map((line) => line.length))).toBeLessThanOrEqual(columns);
-    }
+])('fits every view into %i rows and %i columns', (rows, columns) => {
+  for (const view of [INITIAL_VIEW, DETAIL_VIEW]) {
+    const lines = renderFrame(MANY_DEVICES, view, rows, columns);
+    expect(lines).toHaveLength(rows);
+    expect(Math.max(...lines.map((line) => line.length))).toBeLessThanOrEqual(columns);
+  }
+});
+
+it('fills a terminal of 8 rows and 60 columns, and keeps the key help in the last row', () => {
+  for (const view of [INITIAL_VIEW, DETAIL_VIEW]) {
+    const lines = renderFrame(MANY_DEVICES, view, 8, 60);
+    expect(lines).toHaveLength(8);
+    expect(lines.at(-1)).toMatch(/^q quit /);
+  }
+});
+
+// A frame can be larger than a tiny terminal. `Screen.draw` clips each frame as this test does.
+it.each([
+  {
+    rows: 3,
+    columns: 20,
+    list: ['All devices are', '    HEALTHY: 21', expect.stringContaining('more lines')],
+    detail: ['data is HEALTHY: all', expect.stringContaining('more lines'), 'q quit   Esc back  >'],
   },
-);
+  { rows: 1, columns: 1, list: ['>'], detail: ['>'] },
+])('shows clipped views in $rows rows and $columns columns', ({ rows, columns, list, detail }) => {
+  const draw = (view: TopView): readonly Line[] =>
+    clipToSize({ rows, columns }, renderFrame(MANY_DEVICES, view, rows, columns));
+  expect(draw(INITIAL_VIEW)).toEqual(list);
+  expect(draw(DETAIL_VIEW)).toEqual(detail);
+});
 
 it('reports hidden lines, and keeps the selected device visible', () => {
   const devices = ['a', 'b', 'c', 'd', 'e', 'f'].map((name) => makeDeviceStatus({ name }));
