@@ -210,5 +210,4 @@ it('leaks no descriptors for clients that send data before STARTTLS is acknowled
   // The last descriptors may still be closing. A leak makes the test time out.
   await pollUntil(() => listOpenFds().length <= first, { intervalMs: 20 });
   expect(listOpenFds().length).toBeLessThanOrEqual(first);
-  expect(listOpenFds().length).toBeLessThanOrEqual(first);
 });
