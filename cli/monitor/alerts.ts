@@ -70,6 +70,14 @@ const HEALTHY_CONDITION: Condition = { kind: 'safe', cause: null };
 
 type DaemonClient = Pick<CommandContext, 'call'>;
 
+/** The source of time for retries. Tests replace it so that they do not wait for real time. */
+interface RetryClock {
+  readonly nowMs: () => number;
+  readonly sleep: (ms: number) => Promise<void>;
+}
+
+const SYSTEM_CLOCK: RetryClock = { nowMs: () => performance.now(), sleep };
+
 /**
  * Yields batches of alerts forever. A batch holds the alerts found in one poll of the daemon. The
  * first poll reports the devices that are already degraded or failed, but no earlier events.
@@ -81,12 +89,21 @@ type DaemonClient = Pick<CommandContext, 'call'>;
 export async function* followAlerts(
   daemon: DaemonClient,
   timeoutMs = DAEMON_DOWN_TIMEOUT_MS,
+  clock = SYSTEM_CLOCK,
 ): AsyncGenerator<readonly Alert[], never> {
   const lastConditions = new Map<string, Condition>();
-  let { lastSeq: after } = yield* retryUntilReachable(() => daemon.call('events', {}), timeoutMs);
+  let { lastSeq: after } = yield* retryUntilReachable(
+    () => daemon.call('events', {}),
+    timeoutMs,
+    clock,
+  );
   let newEvents: readonly EventStatus[] = [];
   for (;;) {
-    const { devices } = yield* retryUntilReachable(() => daemon.call('status', {}), timeoutMs);
+    const { devices } = yield* retryUntilReachable(
+      () => daemon.call('status', {}),
+      timeoutMs,
+      clock,
+    );
     const alerts = newEvents
       .filter(({ kind }) => ALERT_EVENT_KINDS.has(kind))
       .map((event) => eventToAlert(event, devices));
@@ -107,8 +124,10 @@ export async function* followAlerts(
     }
     if (alerts.length > 0) yield alerts;
     const lastSeenSeq = after;
-    const next = () => daemon.call('events', { after: lastSeenSeq, waitMs: WAIT_MS });
-    const report = yield* retryUntilReachable(next, timeoutMs);
+    // A retry does not wait for events, because only an answer shows that the outage has ended.
+    const next = (isRetry: boolean) =>
+      daemon.call('events', { after: lastSeenSeq, waitMs: isRetry ? 0 : WAIT_MS });
+    const report = yield* retryUntilReachable(next, timeoutMs, clock);
     after = report.lastSeq;
     newEvents = report.events;
   }
@@ -163,26 +182,31 @@ export function formatMail(alerts: readonly Alert[], address: string, prefix: st
 
 /**
  * Repeats `request` every second until the daemon is reachable, and returns the result. If the
- * daemon is unreachable `timeoutMs` or more after the start of the first attempt, yields one
+ * daemon is unreachable `timeoutMs` or more after the first failure, yields one
  * `daemon-gone` alert, and then a `daemon-back` alert when the request succeeds. Errors other than
  * `unreachable` are rethrown.
+ *
+ * The time before the first failure does not count, because the first attempt can be a long poll
+ * during which the daemon was still running.
  */
 async function* retryUntilReachable<T>(
-  request: () => Promise<T>,
+  request: (isRetry: boolean) => Promise<T>,
   timeoutMs: number,
+  clock: RetryClock,
 ): AsyncGenerator<readonly Alert[], T> {
   const noDevice = { device: '', leg: null };
-  const startedMs = performance.now();
+  let firstFailureMs: number | null = null;
   let hasAlerted = false;
   for (;;) {
     try {
-      const answer = await request();
+      const answer = await request(firstFailureMs !== null);
       if (hasAlerted)
         yield [{ ...noDevice, kind: 'daemon-back', message: 'dmiod is running again.' }];
       return answer;
     } catch (error) {
       if (!(error instanceof ControlError) || error.code !== 'unreachable') throw error;
-      if (!hasAlerted && performance.now() - startedMs >= timeoutMs) {
+      firstFailureMs ??= clock.nowMs();
+      if (!hasAlerted && clock.nowMs() - firstFailureMs >= timeoutMs) {
         hasAlerted = true;
         yield [
           {
@@ -193,7 +217,7 @@ async function* retryUntilReachable<T>(
           },
         ];
       }
-      await sleep(RETRY_MS);
+      await clock.sleep(RETRY_MS);
     }
   }
 }

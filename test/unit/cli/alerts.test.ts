@@ -1,0 +1,63 @@
+// Tests when `dmio monitor` reports that the daemon is gone, with a simulated daemon and clock.
+import type { CommandContext } from '../../../cli/context.ts';
+import { followAlerts } from '../../../cli/monitor/alerts.ts';
+import { ControlError } from '../../../core/control/error.ts';
+
+/** The daemon is unreachable from the second `from` until just before the second `to`. */
+interface Outage {
+  readonly from: number;
+  readonly to: number;
+}
+
+const END_MS = 600_000;
+const END_OF_SIMULATION = new Error('the simulation has ended');
+
+/**
+ * Monitors a daemon without devices or events for ten simulated minutes, and returns the kind and
+ * time of each alert. The first long poll starts at second 0 and lasts up to 60 seconds.
+ */
+async function collectAlerts(...outages: readonly Outage[]): Promise<readonly string[]> {
+  let nowMs = 0;
+  const clock = {
+    nowMs: () => nowMs,
+    sleep: (ms: number) => {
+      nowMs += ms;
+      return Promise.resolve();
+    },
+  };
+  const call = (_: string, { waitMs = 0 }: { readonly waitMs?: number }): Promise<unknown> => {
+    if (nowMs >= END_MS) return Promise.reject(END_OF_SIMULATION);
+    const answerMs = nowMs + waitMs;
+    const outage = outages.find(({ from, to }) => from * 1000 <= answerMs && nowMs < to * 1000);
+    if (outage !== undefined) {
+      nowMs = Math.max(nowMs, outage.from * 1000);
+      return Promise.reject(new ControlError('unreachable', 'the daemon is not running'));
+    }
+    nowMs = answerMs;
+    return Promise.resolve({ lastSeq: 0, events: [], devices: [] });
+  };
+  const daemon = { call: call as CommandContext['call'] };
+  const alerts: string[] = [];
+  try {
+    for await (const batch of followAlerts(daemon, 60_000, clock))
+      alerts.push(...batch.map(({ kind }) => `${kind} at ${nowMs / 1000} s`));
+  } catch (error) {
+    if (error !== END_OF_SIMULATION) throw error;
+  }
+  return alerts;
+}
+
+it('raises no alert for a short restart late in a long poll', async () => {
+  expect(await collectAlerts({ from: 59, to: 62 })).toEqual([]);
+});
+
+it('raises no alert for two short restarts that are a minute apart', async () => {
+  expect(await collectAlerts({ from: 1, to: 4 }, { from: 61, to: 64 })).toEqual([]);
+});
+
+it('reports an outage after it has lasted 60 seconds, and its end without delay', async () => {
+  expect(await collectAlerts({ from: 59, to: 200 })).toEqual([
+    'daemon-gone at 119 s',
+    'daemon-back at 200 s',
+  ]);
+});
