@@ -39,7 +39,8 @@ export class CommandContext {
 
   /**
    * Sends one command to the daemon on a new connection and returns the result.
-   * @throws ControlError with the daemon's error, or `unreachable`.
+   * @throws ControlError with the daemon's error, or with code `unreachable` if the
+   *   connection fails.
    */
   call<C extends CommandName>(command: C, args: CommandArgs<C>): Promise<CommandResults[C]> {
     return call(this.control, command, args);

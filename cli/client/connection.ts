@@ -23,14 +23,15 @@ export class ControlConnection {
 
   /**
    * Sends a command and returns the daemon's result.
-   * @throws ControlError with the daemon's error, or `unreachable` if the connection fails.
+   * @throws ControlError with the daemon's error, or with code `unreachable` if the
+   *   connection fails.
    */
   call<C extends CommandName>(command: C, args: CommandArgs<C>): Promise<CommandResults[C]> {
     const socket = (this.socket ??= this.openSocket());
     return this.calls.call(command, args, (line) => socket.write(line));
   }
 
-  /** Closes the socket. Calls that are still waiting for a reply fail with `unreachable`. */
+  /** Closes the socket. Calls still waiting for a reply fail with the error code `unreachable`. */
   close(): void {
     this.socket?.destroy();
   }
@@ -54,7 +55,7 @@ export class ControlConnection {
     return socket;
   }
 
-  /** Discards the socket and rejects all pending calls with `unreachable`. */
+  /** Discards the socket and rejects all pending calls with the error code `unreachable`. */
   private fail(reason: string): void {
     this.socket?.destroy();
     this.socket = null;
@@ -64,7 +65,8 @@ export class ControlConnection {
 
 /**
  * Opens a connection, sends one command, closes the connection, and returns the result.
- * @throws ControlError with the daemon's error, or `unreachable` if the connection fails.
+ * @throws ControlError with the daemon's error, or with code `unreachable` if the
+ *   connection fails.
  */
 export async function call<C extends CommandName>(
   socketPath: string,

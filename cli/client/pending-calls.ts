@@ -38,8 +38,8 @@ export class PendingCalls {
   ): Promise<CommandResults[C]> {
     this.lastId += 1;
     const id = this.lastId;
-    // The result is cast without validation, because the daemon and the client come from one
-    // package. `dmio version` shows both versions.
+    // The result is cast without validation, because the daemon and the client are installed from
+    // the same package.
     const result = new Promise<unknown>((resolve, reject) => {
       this.pending.set(id, { resolve, reject });
     }) as Promise<CommandResults[C]>;

@@ -31,7 +31,7 @@ import {
 } from '../context.ts';
 
 interface CreateOptions {
-  /** The legs. A single value is split at commas. */
+  /** The legs. If only one value was given, it is a comma-separated list of legs. */
   mirror?: string[];
   /** The text of a device-mapper table, or `-` to read the table from standard input. */
   table?: string;

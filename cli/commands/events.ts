@@ -19,10 +19,11 @@ const WAIT_MS = 60_000;
 
 /**
  * Registers `dmio events`. With `--follow`, the command keeps printing events until it is
- * interrupted or the named device is removed.
+ * interrupted or, if the user named a device, until that device is removed.
  *
- * The daemon keeps a limited number of events. If it has already discarded events that follow
- * `--after` or the last printed event, the command prints a warning to standard error.
+ * `--after N` skips the events up to sequence number N. The daemon keeps a limited number of
+ * events, so it may already have discarded some that come after N or after the last printed event.
+ * The command then prints a warning to standard error.
  */
 export function addEvents(program: Command): void {
   const command = program

@@ -13,8 +13,8 @@ import { formatColumns } from '../format/text.ts';
 
 /**
  * Registers `dmio examine`, which prints the fields of the superblock and the leg states recorded
- * there. If the leg has no usable superblock, the command fails with `bad-leg`. With `--json`, the
- * command prints what it found on the leg even in that case.
+ * there. If the leg has no usable superblock, the command fails with the error code `bad-leg`. With
+ * `--json`, the command prints what it found on the leg even in that case.
  */
 export function addExamine(program: Command): void {
   const command = program

@@ -113,7 +113,8 @@ function addLegFail(leg: Command): void {
 
 /**
  * Registers `dmio leg remove`, which removes a leg permanently without erasing its data, and then
- * prints the mirror's health. The output notes if outstanding I/O still keeps the leg open.
+ * prints the mirror's health. If the daemon cannot close the leg yet because I/O is outstanding,
+ * the output says so.
  */
 function addLegRemove(leg: Command): void {
   const command = leg

@@ -43,10 +43,11 @@ const NO_PAIRS_MESSAGE = 'No mirrors that span this host and another host were f
 
 /**
  * Returns a summary that says whether this host, another host or no host serves the mirror. The
- * summary also names the legs that are awaited, by the name of their remote host if known:
- * - If no host serves the mirror, an awaited leg may have newer data.
- * - If this host serves the mirror, an awaited leg was lost and I/O is suspended. The summary then
- *   suggests `dmio confirm-fenced`.
+ * summary also names any legs that the mirror is waiting for, using the host name for a remote leg
+ * if that name is known. The mirror can be waiting in two situations:
+ * - No host serves the mirror, and the awaited leg may have newer data than the local leg.
+ * - This host serves the mirror, but has lost the leg and suspended I/O. The summary then tells the
+ *   user to fence the other host and run `dmio confirm-fenced`, which resumes I/O.
  */
 function formatPairSummary({ name, host, served, waitsFor, sides }: Pair): string {
   const getSideName = ({ leg, host: sideHost, isHere }: PairSide): string =>

@@ -82,9 +82,9 @@ async function buildRestoreHint(name: string, context: CommandContext): Promise<
     const access = isReadOnly ? ' as a writable device' : '';
     return [`To start it again${access}, run: dmio assemble ${args.map(shellQuote).join(' ')}`];
   }
-  // Creating a mirror on legs that contain data requires --force, because the mirror may overwrite
-  // the legs. The exception is a read-only mirror with the core log (a bitmap that is kept only in
-  // memory), which never writes.
+  // `dmio create` refuses to build a mirror on legs that contain data unless it is given `--force`,
+  // because the mirror may overwrite the legs. The exception is a read-only mirror with the core
+  // log (a write-intent bitmap that is kept only in memory), which never writes.
   const needsForce = / mirror /.test(table) && !(isReadOnly && / mirror core /.test(table));
   const options = `${isReadOnly ? ' --read-only' : ''}${needsForce ? ' --force' : ''}`;
   return [

@@ -14,8 +14,8 @@ import { CommandContext, parseSizeOption, withExample } from '../context.ts';
 import { showProgressUntilSynced } from '../terminal/progress.ts';
 
 /**
- * Upper estimate of the extra space that a leg needs for metadata, as a fraction of the added data
- * size.
+ * Upper estimate of the additional metadata space that a leg needs when the mirror grows, as a
+ * fraction of the growth.
  */
 const METADATA_SHARE = 0.01;
 

@@ -36,7 +36,7 @@ const POLL_INTERVAL_MS = 250;
 /**
  * Registers `dmio scrub`. Without a name, the command scrubs, one after another, all mirrors that
  * have at least two in-sync legs. If a completed scrub leaves mismatches on any mirror, the command
- * fails with `legs-differ` (exit code 13) after the last scrub.
+ * fails after the last scrub with exit code 13 (error code `legs-differ`).
  */
 export function addScrub(program: Command): void {
   const command = program
@@ -104,8 +104,8 @@ async function listScrubbableDevices(context: CommandContext): Promise<readonly 
 
 /**
  * Starts or stops the scrub of one mirror, waits for the result unless `--stop` or `--background`
- * was given, and prints the report. Returns advice if a completed scrub left mismatches, and
- * otherwise null. A failed scrub sets the exit code to 1.
+ * was given, and prints the report. If a completed scrub left mismatches, returns advice on how to
+ * repair them, and otherwise returns null. A failed scrub sets the exit code to 1.
  */
 async function scrubDevice(
   name: string,

@@ -86,8 +86,8 @@ export function addServe(program: Command): void {
     // Import the daemon only when needed, because loading it would add about 100 ms to every
     // command.
     const { serve } = await import('../../daemon/serve.ts');
-    // Replace the handler from cli/main.ts, which exits on an output error. The server must keep
-    // serving clients even if standard output is closed.
+    // Replace the error handler that cli/main.ts installed on standard output, because that handler
+    // exits the process. The server must keep serving clients even if standard output is closed.
     process.stdout.removeAllListeners('error').on('error', () => undefined);
     // Exit explicitly, because I/O threads can still be running after a forced shutdown.
     process.exit(await serve({ ...options, control, json }));

@@ -146,10 +146,10 @@ async function watch(
 }
 
 /**
- * Returns the number of characters to request for the region map, a one-line picture of the
- * mirror's dirty and out-of-sync regions. The map fills the terminal line after the label, within
- * the limits `MIN_CELLS` and `MAX_CELLS`. Returns undefined with `--json` or without `--verbose`,
- * because no map is shown then.
+ * Returns how many characters wide the daemon should make the region map, a one-line picture of
+ * which parts of the mirror are dirty or out of sync. The map fills the terminal line after its
+ * label, but has at least `MIN_CELLS` and at most `MAX_CELLS` characters. Returns undefined with
+ * `--json` or without `--verbose`, because no map is shown then.
  */
 function getMapWidth({ isJson }: CommandContext, isVerbose: boolean): number | undefined {
   if (!isVerbose || isJson) return undefined;

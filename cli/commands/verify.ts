@@ -20,7 +20,7 @@ const MAX_RANGES_SHOWN = 20;
 /**
  * Registers `dmio verify`. The command shows a progress bar on a terminal, and prints how much of
  * the leg's data is covered by checksums. If the leg is corrupt, the command also prints the
- * corrupt ranges and then fails with `legs-differ` (exit code 13).
+ * corrupt ranges and then fails with exit code 13 (error code `legs-differ`).
  */
 export function addVerify(program: Command): void {
   const command = program

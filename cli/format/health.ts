@@ -129,10 +129,10 @@ function describeNextStep(device: DeviceStatus): string {
 }
 
 /**
- * Returns advice for a leg that is failed, missing, stale or unreachable. The advice is to check
- * the network if the leg is still in sync, and to replace the leg after EIO or after dmiod has
- * given up re-adding it. In the other cases, the advice gives the command that re-adds the leg, or
- * says that dmiod will retry by itself.
+ * Returns advice for a leg that is failed, missing, stale or unreachable. For an unreachable leg
+ * that is still in sync, the advice is to check the network. For any other leg, the advice depends
+ * on why the leg is out of service and on the result of dmiod's automatic attempts to re-add it:
+ * re-add the leg manually, replace it, or wait for the next automatic attempt.
  *
  * `name` is the device name, already quoted for the shell.
  */

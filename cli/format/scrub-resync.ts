@@ -23,7 +23,10 @@ import { pluralize, formatProgressParts, formatProgress } from './text.ts';
  */
 const MAX_RANGES_SHOWN = 20;
 
-/** Returns one line with the progress or outcome of a scrub, and the findings. */
+/**
+ * Returns one line with the progress or outcome of a scrub, and its findings (mismatches, repairs
+ * and unreadable sectors).
+ */
 export function formatScrubSummary(scrub: ScrubStatus): string {
   const { state, reason } = scrub;
   const found = formatScrubFindings(scrub);
@@ -62,12 +65,13 @@ function formatComparedBytes({ doneBytes, outOfSyncSectors, holeSectors }: Scrub
 /**
  * Returns a description of the unrepaired mismatches and the command that repairs them, or null if
  * no mismatch is known. The first case that applies supplies the advice:
- * 1. The checksums identify the correct copy: repair from that copy. If the user chose another leg
- *    with `--from` in the last scrub, the advice also shows how to enforce that choice with
- *    `--force`.
- * 2. More than two legs are in sync, at least two of them may vote, and the last scrub did not
- *    already try a vote: repair by majority vote. A leg that was resynced from another leg may not
- *    vote, because it is not an independent copy.
+ * 1. The mirror's data checksums identify the correct copy: repair from that copy. If the user
+ *    asked the last scrub to copy from another leg (`dmio scrub --from LEG`), the advice also shows
+ *    how to overrule the checksums with `--force`.
+ * 2. More than two legs are in sync: repair by keeping the data on which the majority of the legs
+ *    agree. This case requires that the last scrub did not already try such a repair, and that at
+ *    least two legs count toward a majority. A leg that was resynced from another leg is not an
+ *    independent copy, so it does not count until a scrub has found all legs identical.
  * 3. Otherwise: repair from a leg that the user chooses.
  */
 export function formatMismatchAdvice(

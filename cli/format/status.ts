@@ -163,8 +163,8 @@ export function formatAttached({ attached }: AttachedReport): string[] {
 
 /**
  * Returns the cells for a leg: state, name and details. The details normally include the recovery
- * note, which says whether and when dmiod will retry the leg. If another of `legs` is replacing
- * this leg, a note about the replacement is shown instead.
+ * note, which says whether and when dmiod will try to re-add the leg. If another leg in `legs` is
+ * replacing this leg, a note about the replacement takes the place of the recovery note.
  */
 function formatLegRow(leg: LegStatus, legs: readonly LegStatus[]): string[] {
   const next = legs.find(({ replaces }) => replaces === leg.leg);

@@ -207,9 +207,9 @@ function padFrame(rows: number, columns: number, body: readonly Line[], keys: st
 }
 
 /**
- * Returns the health summary of the first device that needs attention, wrapped to `columns`, and a
- * line with the number of other such devices. If no device needs attention, the summary says that
- * the devices are healthy.
+ * Returns a sentence on the health of the first device that needs attention, wrapped to `columns`,
+ * and a line with the number of other such devices. If no device needs attention, the sentence says
+ * that the devices are healthy.
  */
 function formatHealthSummary(devices: readonly DeviceStatus[], columns: number): readonly Line[] {
   const [first = '', ...more] = formatHealthLines(devices);
@@ -255,8 +255,8 @@ function computeLayout(devices: readonly DeviceStatus[], terminal: Terminal): La
 }
 
 /**
- * Width of the prefix of a label: the selection mark and the device's number key, or a `!` for a
- * leg with a problem.
+ * Width of the prefix of a label. For a device, the prefix holds the selection mark (`>`) and the
+ * digit that opens the device's details. For a leg with a problem, the prefix holds a `!`.
  */
 const MARK_WIDTH = 3;
 
@@ -278,8 +278,9 @@ function formatTableHeader({ label, history }: Layout, seconds: number): string 
 
 /**
  * Returns the rows of one device in the list view: the device, each leg, and the progress of a
- * running resync or scrub. A device with a problem, and a leg that is failed, missing or stale,
- * show the reason instead of rates. `position` is the device's index in the list.
+ * running resync or scrub. The row of a device with a problem, or of a failed, missing or stale
+ * leg, describes the problem instead of showing rates. `position` is the device's index in the
+ * list.
  */
 function formatDeviceRows(
   device: DeviceStatus,

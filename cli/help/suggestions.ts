@@ -14,9 +14,10 @@ import { CommandContext, getFirstExample } from '../context.ts';
 import { formatHealth } from '../format/health.ts';
 
 /**
- * Rules that turn a likely mistake into a valid command line. They cover the verbs of mdadm, zpool
- * and LVM, and dmio's own words in the wrong order. Every matching rule is applied, in order. For
- * example, `leg data fail 1` becomes `leg fail data 1`.
+ * Rules that rewrite a mistyped command line into what the user probably meant. The result is not
+ * checked, so it can still be invalid. The rules translate verbs from mdadm, zpool and LVM, and
+ * reorder dmio's own words. Every matching rule is applied, in order. For example, `leg data fail
+ * 1` becomes `leg fail data 1`.
  */
 const COMMAND_REWRITES: readonly (readonly [RegExp, string])[] = [
   [/^--(?=[a-z])/, ''],
@@ -70,9 +71,9 @@ export async function suggestNextStep(error: unknown, program: Command): Promise
     return `. Did you mean: dmio ${corrected}`;
   }
   const refusal = isParserError ? undefined : error.refusal;
-  // The first leg of a new mirror is the source of the initial resync, so `--force` would keep the
-  // data on that leg. To start with an empty mirror, the user has to erase the leg's filesystem
-  // signature.
+  // The daemon refused to create a mirror because the first leg contains data. A new mirror copies
+  // its first leg to the other legs, so overriding the refusal with `dmio create --force` would
+  // keep that data. Tell the user how to start with an empty mirror instead.
   if (refusal?.code === 'leg-has-data' && refusal.isSource) {
     return `. To erase the existing data instead, run: wipefs -a ${shellQuote(refusal.leg)}`;
   }
@@ -91,10 +92,16 @@ function findSubcommand(program: Command): Command {
 }
 
 /**
- * Queries the daemon's status to explain a "not found", "busy" or "would lose data" error. The
- * result names the device that uses a given path, lists the existing devices or legs, or gives the
- * health of a mirror whose leg could not be failed or removed. Returns an empty string if none of
- * these applies. A failed query is treated as an empty device list.
+ * Queries the daemon's status to explain a "not found", "busy" or "would lose data" error.
+ *
+ * If a command-line argument is the name of a device, the result lists that device's legs after an
+ * "unknown leg" error, or gives the device's health if `dmio leg fail` or `dmio leg remove` would
+ * have lost data.
+ *
+ * If no argument is the name of a device, but one is the path of a leg, the result names the device
+ * that the leg belongs to. Failing that, a "device not found" error gets a list of all devices.
+ *
+ * Returns an empty string in all other cases. A failed query is treated as an empty device list.
  */
 async function suggestFromStatus(
   { code, refusal }: ControlError,

@@ -41,8 +41,8 @@ const ALERT_EVENT_KINDS = new Set([
   'log-failed',
 ]);
 /**
- * Maximum time to wait for an event before checking the status again. Some problems, such as a full
- * state directory, appear in the status without raising an event.
+ * Maximum time to wait for an event before checking the status again. Some problems, such as a lack
+ * of space for the daemon's state files, appear in the status without raising an event.
  */
 const WAIT_MS = 60_000;
 const RETRY_MS = 1000;
@@ -54,7 +54,10 @@ const DAEMON_DOWN_TIMEOUT_MS = 60_000;
 const DAEMON_DOWN_MESSAGE =
   'dmiod is not running, so client I/O hangs or fails. For details, run: systemctl status dmiod';
 
-/** Alerts of these kinds end with the health of their device, which says what to do. */
+/**
+ * The message of an alert of these kinds ends with the device's health summary, which tells the
+ * operator what to do next.
+ */
 const WITH_HEALTH = new Set(['leg-failed', 'device-io-suspended']);
 
 /**
@@ -164,8 +167,8 @@ function getCondition(device: DeviceStatus): Condition | undefined {
 /**
  * Returns one mail, including headers, for a batch of alerts. The first alert supplies the subject,
  * and the body has one line per distinct message. `prefix` starts the subject and the body. An
- * alert about a device's condition is left out if another alert already includes that device's
- * health.
+ * alert about a device's `Condition` is left out of the body if the batch has an alert of a kind in
+ * `WITH_HEALTH` for the same device, because that alert already describes the condition.
  */
 export function formatMail(alerts: readonly Alert[], address: string, prefix: string): string {
   const covered = new Set(

@@ -48,7 +48,8 @@ export class CockpitClient {
 
   /**
    * Sends a command and returns the daemon's result.
-   * @throws ControlError with the daemon's error, or `unreachable` if the channel closes.
+   * @throws ControlError with the daemon's error, or with code `unreachable` if the
+   *   channel closes.
    */
   async call<C extends CommandName>(command: C, args: CommandArgs<C>): Promise<CommandResults[C]> {
     this.control ??= findControlSocket();

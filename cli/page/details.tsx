@@ -14,8 +14,8 @@ interface DetailsProps {
 }
 
 /**
- * Renders the device's action buttons, followed by the region map, the charts and the events, each
- * only if the daemon has sent it. The newest event comes first.
+ * Renders the device's action buttons, followed by the region map, the charts and the events
+ * (newest first). Each of the last three appears only if the daemon has sent its data.
  */
 export function Details({ device, details }: DetailsProps) {
   const { map = null, history = null, events = [] } = details ?? {};

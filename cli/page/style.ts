@@ -11,8 +11,9 @@ export function followTheme(): void {
     const theme = localStorage.getItem('shell:style') ?? 'auto';
     document.documentElement.dataset['style'] = theme;
   };
-  // Cockpit sends `cockpit-style` to this frame's own window. The `storage` event reports a change
-  // that the surrounding frame made to localStorage.
+  // Cockpit shows this page in an iframe and stores the theme in localStorage. It announces a theme
+  // change with a `cockpit-style` event on the iframe's window, and the browser sends a `storage`
+  // event when the surrounding page changes localStorage.
   addEventListener('cockpit-style', applyTheme);
   addEventListener('storage', applyTheme);
   applyTheme();

@@ -1,8 +1,8 @@
 /**
- * Reads and writes attached.json in the state directory, which lists the /dev/nbdN devices that the
- * daemon has attached. The kernel keeps these devices when the daemon stops or crashes, and the
- * next daemon uses the file to reconnect them. The file is valid only for the boot in which it was
- * written.
+ * Reads and writes attached.json in the daemon's state directory. The file lists the /dev/nbdN
+ * devices that the daemon has attached (connected to its own NBD exports). The kernel keeps these
+ * devices when the daemon stops or crashes, and the daemon uses the file to reconnect them when it
+ * starts again. The file is valid only for the boot in which it was written.
  */
 import { rmSync, symlinkSync } from 'node:fs';
 import { join } from 'node:path';

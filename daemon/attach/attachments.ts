@@ -92,8 +92,8 @@ export class Attachments {
 
   /**
    * Loads the attachments that the previous daemon left during this boot, without reconnecting them
-   * yet. Call this before starting the devices, so that a device that the kernel is waiting for
-   * counts as in use.
+   * yet. Call this before starting the devices, so that a device counts as in use even while its
+   * nbd device is still waiting to be reconnected.
    */
   loadState(): void {
     const { statePath, sysfs, log } = this.options;
@@ -155,8 +155,8 @@ export class Attachments {
 
   /**
    * Sets the size of the device's managed nbd devices after the device has grown, and saves the new
-   * size in the state file. The kernel notifies their users of the change. A failure is returned as
-   * a warning.
+   * size in the state file. The kernel announces the new size with a udev event. A failure is
+   * returned as a warning.
    */
   propagateSize(name: string, sizeBytes: number): ResizeResult {
     const attached: string[] = [];
@@ -262,7 +262,8 @@ export class Attachments {
    * Flushes and detaches `target`, which is either a /dev/nbdN path or a device name. A name
    * detaches all of that device's managed attachments.
    * @throws ControlError with code `no-device` if the target is not attached, `exists` if it was
-   *   attached manually, `busy` if it is in use, or `io`.
+   *   attached manually, `busy` if it is in use, or `io` if opening, flushing or disconnecting
+   *   fails.
    */
   async detach(target: string): Promise<DetachReport> {
     const index = target.startsWith('/') ? parseNbdIndex(target) : undefined;
@@ -482,8 +483,8 @@ export class Attachments {
   }
 
   /**
-   * Throws the ControlError `busy` if the nbd device or one of its partitions is mounted, is used
-   * for swap, or has another device stacked on it.
+   * Throws a ControlError with code `busy` if the nbd device or one of its partitions is mounted,
+   * is used for swap, or has another device stacked on it.
    */
   private rejectIfInUse(index: number): void {
     const users = this.options.sysfs.listUsers(index);
@@ -554,8 +555,8 @@ export interface ManualAttachment {
 }
 
 /**
- * The NBD server's lookup of the connections that a local process made through a Unix socket. The
- * result has one export name per connection.
+ * The part of the NBD server that looks up the connections that a local process made through a Unix
+ * socket. The result has one export name per connection.
  */
 export interface ClientProcessLookup {
   listExportsForPid(pid: number): readonly string[];

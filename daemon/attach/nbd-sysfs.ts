@@ -58,8 +58,8 @@ export class NbdSysfs {
   }
 
   /**
-   * Returns true if the device is read-only. The flag comes from the export at the time of
-   * attaching, and replacement connections do not change it.
+   * Returns true if the device is read-only. The kernel takes the flag from the NBD export when the
+   * device is first connected, and does not update the flag when a dead connection is replaced.
    */
   isReadOnly(index: number): boolean {
     return tryReadFile(this.path(`sys/block/nbd${index}/ro`)) === '1';

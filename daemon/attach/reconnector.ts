@@ -26,9 +26,10 @@ const MAX_BACKOFF_MS = 5000;
 /** The delay returns to its minimum if the last successful reconnect was longer ago than this. */
 const BACKOFF_RESET_MS = 30_000;
 /**
- * How often per dead-connection timeout to check for connections that the kernel has closed. The
- * server does not end such a connection by itself while its requests are stuck in the device, so
- * without the check the connection would not be replaced.
+ * The number of checks for connections that the kernel has closed, per dead-connection timeout:
+ * with a timeout of 300 s, a check runs every 75 s. The daemon's NBD server keeps its end of such a
+ * connection open while the connection's requests are stuck in the exported device, so without the
+ * check the connection would not be replaced.
  */
 const POLLS_PER_DEAD_TIMEOUT = 4;
 
@@ -116,7 +117,7 @@ export class Reconnector {
   }
 
   /**
-   * Makes one attempt to reconnect. Then stops permanently if the attempt says so, or schedules
+   * Calls `tryReconnect` once. Stops permanently if the result is `stop`. Otherwise, schedules
    * another attempt if this one failed or connections are still missing.
    */
   private async reconnect(): Promise<void> {
