@@ -2,10 +2,10 @@
 // with each choice of faults and a crash after each event (runner/exhaustive.ts). README.md lists
 // the larger configurations, which take too long for CI.
 //
-// An event is one callback of the simulated clock, such as an I/O completion. A base scenario fixes
-// the legs, the requests and the type of crash. A scenario adds the faults, and a case adds the
-// crash point. Each row of the table below gives the maximum numbers of requests and faults, and
-// the number of scenarios that must result.
+// An event is one callback of the simulated clock, such as an I/O completion. A base scenario
+// specifies the number of legs, the requests and the type of crash. A scenario adds the faults, and
+// a case adds the crash point. Each row of the table below gives the maximum numbers of requests
+// and faults, and the number of scenarios that must result.
 import { SIM_TIMEOUT_MS } from './runner/spawn.ts';
 import {
   ExhaustiveRunner,

@@ -1,7 +1,7 @@
 /*
  * Builds the simulated disks of a run from its options. Data sectors hold a numeric tag instead of
  * real bytes. In the `native` metadata mode (`options.log`), which keeps superblocks and bitmaps on
- * the legs, each disk also has a metadata area behind the data.
+ * the legs, each disk also has a metadata area after the data.
  */
 
 import { Prng } from '../../../core/base/prng.ts';
@@ -48,8 +48,8 @@ export function createDisk(options: SimOptions, index: number, clock: SimClock):
 
 /**
  * Returns the initial size of a disk. Without native metadata, the disk extends one block beyond
- * the mirror's data. With native metadata, it also has space for that metadata, and may already
- * have the size to which it would later be enlarged.
+ * the mirror's data. With native metadata, it also has space for that metadata, and in runs in
+ * which the mirror grows, some disks have their final size from the start.
  */
 function computeDiskSectors(options: SimOptions, index: number): number {
   if (options.log !== 'native')
@@ -61,7 +61,8 @@ function computeDiskSectors(options: SimOptions, index: number): number {
 
 /**
  * Returns the tag that initially fills a disk. In-sync legs share one tag and every other disk has
- * its own. With `options.zeroed`, all initial legs hold zeros instead, but the spares do not.
+ * its own. With `options.zeroed`, the initial legs hold zeros instead of a tag. Spares always have
+ * a tag.
  */
 function getInitialFill(options: SimOptions, index: number): SectorValue {
   if (options.zeroed && index < options.legs) return ZEROS;

@@ -50,9 +50,9 @@ export class SimDiskLog {
   }
 
   /**
-   * Returns the mirror options `start`, extended by the write-intent bitmap on the log device.
-   * Inspects the device's content directly, without simulated I/O. The first call treats the log as
-   * new and reads nothing.
+   * Loads the write-intent bitmap from the log device and returns it together with the other mirror
+   * options in `start`. Inspects the device's content directly, without simulated I/O. The first
+   * call treats the log as new and reads nothing.
    */
   load(start: DaemonStart): DaemonStart {
     const { disk } = this;

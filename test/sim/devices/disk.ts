@@ -41,8 +41,8 @@ import { Medium } from './medium.ts';
 interface Transfer {
   readonly bio: Bio;
   /**
-   * The medium's sequence number at submission. A flush covers the writes that had completed by
-   * then.
+   * The medium's count of completed writes when the bio was submitted. If the bio is a flush, it
+   * covers only those writes.
    */
   readonly submitSeq: number;
   /** The number of leading blocks of a write that have already reached the cache. */
@@ -56,8 +56,8 @@ export interface DiskOptions {
   readonly sectors: number;
   readonly limits: QueueLimits;
   /**
-   * The first sector of the leg's data. Each data sector embeds its sector number relative to this
-   * offset, so that misplaced data is detected.
+   * The first sector of the leg's data. In a bio's buffer, each data sector contains its own sector
+   * number, relative to this offset, so that misplaced data is detected.
    */
   readonly dataOffset: number;
   /** The initial content of every sector. */
@@ -108,8 +108,8 @@ export class SimDisk implements BlockDevice {
    */
   formattedSectors: number;
   /**
-   * Whether the metadata was rewritten at a new device end, leaving obsolete metadata at the old
-   * end.
+   * Whether the disk has grown and its metadata has moved to the new end, leaving an obsolete copy
+   * at the old end.
    */
   hasOldTrailer = false;
   readonly getAllocation?: (sector: number, sectors: number, run: Extent) => void;
@@ -171,7 +171,7 @@ export class SimDisk implements BlockDevice {
 
   /**
    * A counter that increases whenever the outcome of a crash would change: the medium changes, a
-   * write starts or completes, or a fault is consumed.
+   * write starts or completes, or an injected fault hits a request.
    */
   get stateVersion(): number {
     return this.changeCount + this.medium.stateVersion;
@@ -196,9 +196,9 @@ export class SimDisk implements BlockDevice {
    * Opens the disk on a daemon's loop. `isTrusted` says whether the stored metadata lists the leg
    * as in sync.
    *
-   * An untrusted disk evicts its lost blocks, so that reads return the older data. A trusted disk
-   * puts them back into the cache, unless the previous daemon noted the loss in its metadata,
-   * because the new daemon cannot know of a loss that was never noted.
+   * An untrusted disk evicts its lost blocks, so that reads return the older data. On a trusted
+   * disk, blocks stay lost only if the previous daemon noted the failed flush in its metadata. The
+   * others are queued for writeback again, because the new daemon has no way to know of their loss.
    */
   open(loop: Loop, isTrusted: boolean): void {
     if (isTrusted) this.medium.restoreUnrecordedLoss();
@@ -208,8 +208,9 @@ export class SimDisk implements BlockDevice {
 
   /**
    * Makes the disk remember a failed flush or FUA write as the product's file I/O engines do:
-   * requests that need a sync keep failing with EIO until `SyncErrorLatch` has cleared the error.
-   * Only for scenarios without a restart, because the latch belongs to one daemon.
+   * requests that need an fdatasync keep failing with EIO until `SyncErrorLatch` has cleared the
+   * error. Use this only in scenarios without a restart, because a real daemon would forget the
+   * error when it exits.
    */
   latchSyncErrors(): void {
     this.syncError = new SyncErrorLatch({
@@ -233,8 +234,8 @@ export class SimDisk implements BlockDevice {
 
   /**
    * Calls `onSubmit` and schedules the bio's completion after a random latency. A third of the
-   * multi-block writes apply some of their blocks early. A bio that the sync error latch rejects
-   * fails with EIO without being executed.
+   * multi-block writes apply some of their blocks early. After `latchSyncErrors`, a remembered
+   * error can make the bio fail with EIO without being executed.
    * @throws SimFailure if the disk is closed.
    */
   submit(bio: Bio): void {
@@ -269,7 +270,7 @@ export class SimDisk implements BlockDevice {
   private orphanedWrites: Transfer[] = [];
 
   /**
-   * Closes the disk because the daemon has died. No request in flight completes. With
+   * Closes the disk because the daemon has died. Requests in flight never report completion. With
    * `writesLinger`, in-flight writes become orphans until `resolveOrphanedWrites`. Otherwise each
    * of them lands fully, partly or not at all right now.
    */
@@ -427,8 +428,8 @@ export class SimDisk implements BlockDevice {
   }
 
   /**
-   * Validates and executes the bio, latches a sync error if the latch is enabled, and queues the
-   * completion.
+   * Validates and executes the bio, remembers a failed flush or FUA write if `latchSyncErrors` was
+   * called, and queues the completion.
    */
   private finish(transfer: Transfer): void {
     const { bio } = transfer;
@@ -490,7 +491,8 @@ export class SimDisk implements BlockDevice {
     else if (errno === ERRNO.EIO) this.applyRandomBlocks(transfer);
     this.medium.onWriteDone(first, last);
     if (errno === 0 && isFua) this.medium.flushRange(first, last);
-    // A FUA write may fail in its sync, which can also lose other cached blocks (rule D8).
+    // A FUA write may fail while flushing the cache, which can also lose other cached blocks (rule
+    // D8 in core/mirror/invariants.md).
     if (errno === ERRNO.EIO && isFua) this.medium.loseRandomBlocks(this.prng);
   }
 

@@ -5,8 +5,8 @@
  * A "lost" block is one that a failed flush dropped from writeback. As in the Linux page cache,
  * reads still return the new data until the block is evicted, but no later flush writes it.
  *
- * A loss is "recorded" or "persisted" once the daemon has noted the failed flush in its metadata.
- * The medium's sequence number counts completed writes, and determines which writes a flush covers.
+ * A loss is "recorded" once the daemon has noted the failed flush in its metadata. The medium's
+ * sequence number counts completed writes, and determines which writes a flush covers.
  */
 
 import type { Prng } from '../../../core/base/prng.ts';
@@ -38,14 +38,14 @@ export class Medium {
   private readonly versions = new Map<number, CachedVersion[]>();
   private readonly lostBlocks = new Set<number>();
   /**
-   * The lost blocks whose loss the daemon has persisted. `restoreUnrecordedLoss` does not restore
+   * The lost blocks whose loss the daemon has recorded. `restoreUnrecordedLoss` does not restore
    * these.
    */
   private readonly recordedLostBlocks = new Set<number>();
   private sequence = 0;
   /** The blocks written since `startTracking`, or null if tracking is off. */
   private trackedBlocks: Set<number> | null = null;
-  /** The first sector that `metadataVersion` covers. */
+  /** Only changes at or after this sector increase `metadataVersion`. */
   watchFrom = Infinity;
   private watchedChanges = 0;
   /**
@@ -70,8 +70,8 @@ export class Medium {
   }
 
   /**
-   * Increases `metadataVersion` if a change that ends before sector `end` reaches the watched
-   * sectors.
+   * Increases `metadataVersion` if a change extends to sector `watchFrom` or beyond. `end` is the
+   * first sector after the change.
    */
   private countChange(end: number): void {
     if (end > this.watchFrom) this.watchedChanges += 1;
@@ -236,8 +236,8 @@ export class Medium {
   }
 
   /**
-   * Notes that the daemon has persisted the current losses, so that the next daemon is expected to
-   * know of them.
+   * Notes that the daemon has recorded the current losses in its metadata, so that the next daemon
+   * is expected to know of them.
    */
   markLossRecorded(): void {
     for (const block of this.lostBlocks) {
@@ -272,7 +272,7 @@ export class Medium {
   }
 
   /**
-   * Puts the lost blocks whose loss was not persisted back into the cache, so that a later flush
+   * Puts the lost blocks whose loss was not recorded back into the cache, so that a later flush
    * writes them. This undoes a loss if the daemon died before it could record the failed flush. No
    * implementation could know of such a loss, so the simulator must not report it as a bug.
    */

@@ -63,7 +63,7 @@ import type { SimOptions } from '../harness/options.ts';
 
 type Assembled = Extract<NativeAssembly, { kind: 'assembled' }>;
 
-/** The options for a new mirror, or the reason why assembly was refused. */
+/** The options with which to start the assembled mirror, or the reason why assembly was refused. */
 export type NativeStartResult =
   | {
       readonly kind: 'assembled';
@@ -164,8 +164,8 @@ export class NativeLegs {
    */
   planAssembly(disks: readonly number[], isDurable = false): NativeAssembly {
     const assembly = this.planFromSuperblocks(disks, isDurable);
-    // The bitmaps matter only for an apparent split brain. That result is not cached, because
-    // bitmap changes are not tracked.
+    // The bitmaps matter only for an apparent split brain. A decision that uses the bitmaps is not
+    // cached, because nothing would invalidate it when a bitmap changes.
     if (assembly.kind === 'assembled' || assembly.isSplitBrain !== true) return assembly;
     return planAssembly(
       this.buildInputs(disks, isDurable).map((input, i) => {
@@ -185,8 +185,8 @@ export class NativeLegs {
   }
 
   /**
-   * Returns whether the disk's bitmaps prove that no write has missed the legs that its superblock
-   * lists as not in sync.
+   * Returns whether the disk's bitmaps prove that the legs which its superblock lists as not in
+   * sync have not missed any write.
    */
   private hasNoMissedWrites(
     disk: number,
@@ -238,8 +238,8 @@ export class NativeLegs {
   }
 
   /**
-   * Clears the cached decisions if any superblock has changed. The counters only increase, so an
-   * equal sum means no change.
+   * Clears the cached decisions if any superblock has changed. Each disk's `metadataVersion` only
+   * increases, so comparing their sum is enough.
    */
   private invalidateIfChanged(): void {
     let changes = 0;
@@ -319,8 +319,8 @@ export class NativeLegs {
 
   /**
    * Returns the disk's size when its current metadata was written. The superblock is preferred over
-   * `formattedSectors`, which is outdated if the daemon crashed while growing the mirror or later
-   * started without this leg.
+   * `SimDisk.formattedSectors`, because that field is outdated if the daemon crashed while growing
+   * the mirror or later started without this leg.
    */
   getFormattedSectors(disk: number): number {
     const metadata = this.readMetadata(disk);
@@ -353,8 +353,8 @@ export class NativeLegs {
   }
 
   /**
-   * Like `assemble`, but asynchronous and on disks that a running daemon has open. A table reload
-   * uses this.
+   * Like `assemble`, but asynchronous and on disks that a running daemon has open. This is used for
+   * a table reload, which replaces the running mirror.
    */
   reassemble(
     loop: Loop,
@@ -525,9 +525,9 @@ export class NativeLegs {
   }
 
   /**
-   * Whether a rolled-back leg lists itself as in sync in an incarnation that is too old for the
-   * newest superblock's history. Assembly then cannot rule out that the leg was activated
-   * separately, and reports a split brain.
+   * Whether a rolled-back leg lists itself as in sync in an incarnation so old that it has dropped
+   * out of the newest superblock's history. Assembly then cannot rule out that the leg was
+   * activated separately, and reports a split brain.
    */
   get isRollbackBeyondHistory(): boolean {
     const superblocks = this.allDisks.flatMap((disk) => {
@@ -566,8 +566,8 @@ export class NativeLegs {
 }
 
 /**
- * Returns the disks that `assembly` considers in sync. `disks` lists the disk index of each
- * assembly input.
+ * Returns the disks that `assembly` considers in sync. `disks` lists the disks that were assembled,
+ * in the order in which they were passed to the assembly.
  */
 export function listInSyncDisks(
   assembly: NativeAssembly,

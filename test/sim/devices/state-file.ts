@@ -58,8 +58,8 @@ export class SimStateFile {
   failureEvery = 0;
   private readonly options: SimOptions;
   /**
-   * The size of the bitmap that precedes the superblocks with the `folder` log type, and otherwise
-   * 0.
+   * The size of the bitmap, which precedes the superblocks in the file. It is 0 unless the log type
+   * is `folder`.
    */
   private readonly bitmapSectors: number;
   private readonly sectors: number;
@@ -67,8 +67,8 @@ export class SimStateFile {
   private readonly prng: Prng;
   private disk: SimDisk;
   /**
-   * The file that the running mirror writes. It differs from `disk`, the installed file, during a
-   * reload.
+   * The file that the running mirror writes. During a reload, it can differ from `disk`, the
+   * "installed" file that a restart would open.
    */
   private liveDisk: SimDisk;
   /** The I/O faults that have hit the file since the last `countBitmapFaults`. */
@@ -135,9 +135,9 @@ export class SimStateFile {
   }
 
   /**
-   * Returns the options for a new mirror on the present disks, or null if no in-sync leg is
-   * present. On success, starts a new incarnation, makes the installed file the one that the mirror
-   * writes, marks the stale legs in `reAddRequests` as resyncing, and clears those requests.
+   * Returns the options with which to start the mirror on the present disks, or null if no in-sync
+   * leg is present. On success, starts a new incarnation, makes the installed file the one that the
+   * mirror writes, marks the stale legs in `reAddRequests` as resyncing, and clears those requests.
    */
   assemble(disks: readonly SimDisk[], present: readonly boolean[]): LoadedMirrorOptions | null {
     const { superblock } = this;

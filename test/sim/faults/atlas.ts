@@ -106,15 +106,15 @@ export class FaultAtlas {
   /**
    * Adds bad blocks or one or two read errors to the leg, and returns a description. Returns
    * `nothing` instead if no other in-sync leg can read the affected sectors, if `MAX_READ_ERRORS`
-   * is reached, or if a request that was in flight at the last I/O error is still in flight. Also
-   * adds the other in-sync legs to `sim.redundantLegs`, which tells the checkers that the data now
+   * is reached, or if a request that an earlier fault may have hit is still in flight. Also adds
+   * the other in-sync legs to `sim.redundantLegs`, which tells the checkers that the data now
    * depends on them.
    */
   private injectReadFault(sim: Simulation, leg: number): string {
     const { first, last } = this.pickRange();
     const oldestSubmitStep = sim.getOldestSubmitStep();
-    // An in-flight read may not retry a leg on which it has already failed, so that leg does not
-    // count as a copy yet.
+    // A read never retries a leg on which it has already failed. While such a read may be in
+    // flight, a new fault could therefore leave it with no leg to read from.
     const isPastLastFault = this.disks.every((disk) => disk.lastFaultStep < oldestSubmitStep);
     if (!isPastLastFault || this.readFaultBudget === 0) return 'nothing';
     const others = this.listOtherInSyncLegs(sim, leg);
@@ -140,8 +140,8 @@ export class FaultAtlas {
   }
 
   /**
-   * Returns whether every mirror block that overlaps the sector range is fully readable on at least
-   * one of `disks`.
+   * Returns whether every logical block of the mirror that overlaps the sector range is fully
+   * readable on at least one of `disks`.
    */
   private isReadableOnAny(disks: readonly number[], first: number, last: number): boolean {
     const blockSectors = Math.max(...this.options.blockSizes) / 512;

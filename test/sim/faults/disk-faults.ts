@@ -56,8 +56,8 @@ export class DiskFaults {
   /** Whether a request has failed because of the truncation. */
   hasReportedTruncation = false;
   /**
-   * For each kind of fault, the number of executed bios that it could have affected, regardless of
-   * their range.
+   * For each kind of fault, the number of executed bios that such a fault could have affected,
+   * whatever their sectors.
    */
   readonly ioCounts: Record<FaultKind, number> = { read: 0, write: 0, flush: 0, zeroes: 0 };
 

@@ -54,8 +54,8 @@ export class LegOperator {
     sim.onEvent = ({ kind, leg }) => {
       if (leg === null) return;
       if (kind === 'leg-removed') this.onLegRemoved(leg);
-      // The state must be durable before this event, because an administrator may react by removing
-      // the other legs.
+      // A leg must be recorded as in sync before the mirror announces `leg-in-sync`, because an
+      // administrator may react by removing the other legs.
       if (kind === 'leg-in-sync' && this.findRecordedLeg(leg)?.state !== 'in-sync') {
         this.failCheck(`${leg} is reported as in sync, but not recorded as in sync`);
       }
@@ -130,7 +130,7 @@ export class LegOperator {
 
   /**
    * Asks the mirror to fail a random expendable leg, as `dmio leg fail` does. On success, checks
-   * that the leg is no longer recorded as in sync, unless it is active again.
+   * that the leg is no longer recorded as in sync, unless it has been re-added in the meantime.
    */
   private fail(): void {
     const leg = this.pickLeg(() => true);
@@ -215,10 +215,10 @@ export class LegOperator {
   }
 
   /**
-   * Returns whether the daemon would reopen the leg: it is inactive, idle and no longer recorded as
-   * in sync. Reopening evicts the cached blocks that a failed flush never wrote, so the disk then
-   * returns older data. A restart that still found the leg recorded as in sync would serve that
-   * data.
+   * Returns whether the daemon would reopen the leg: it is out of service, has no I/O in flight,
+   * and is no longer recorded as in sync. Reopening evicts the cached blocks that a failed flush
+   * never wrote, so the disk then returns older data. If the leg were still recorded as in sync, a
+   * restart would serve that older data to clients.
    */
   private canReopen(leg: Leg): boolean {
     const isInactive = !leg.isActive && !leg.isRemoving && leg.inFlight === 0;

@@ -40,8 +40,8 @@ interface MetadataRange {
  * Injects transient and permanent I/O errors, bad blocks and long delays, and schedules crashes
  * shortly after metadata writes.
  *
- * Legs that must remain usable are only delayed. These are the anchor in `anchor` mode, and all
- * legs in the `calm` and `latent` modes.
+ * Legs that must remain usable get delays but no errors. These are the anchor in `anchor` mode, and
+ * all legs in the `calm` and `latent` modes.
  */
 export class MetadataFaults {
   private readonly options: SimOptions;
@@ -120,8 +120,8 @@ export class MetadataFaults {
    */
   private injectDelay(leg: number): string {
     const range = this.pickRange(leg, false);
-    // If the periodic task that clears dirty bits runs every few milliseconds, it would run too
-    // often during a long delay.
+    // Avoid long delays if the mirror's task that clears dirty bits runs every few milliseconds,
+    // because simulating that many passes would take too long.
     const maxDelayUs = this.options.cleanAfterMs < 10 ? MAX_SHORT_DELAY_US : Infinity;
     const delayUs = Math.min(maxDelayUs, this.prng.pick(DELAYS_US));
     const remaining = this.prng.pick([1, 1, 2]);

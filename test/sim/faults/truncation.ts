@@ -44,7 +44,7 @@ export class TruncationFaults {
       this.restoreSize(leg);
       return;
     }
-    // The daemon does not observe an inactive leg, so it could not notice a truncation there.
+    // The mirror sends no I/O to an ejected leg, so it could not notice a truncation there.
     if (!sim.durable.getTrustedLegs().includes(leg) || !disk.isOpen) return;
     const truncatedAt = sim.options.dataOffset + prng.below(sim.options.sectors);
     disk.faults.truncatedAt = truncatedAt;

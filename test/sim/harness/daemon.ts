@@ -111,9 +111,9 @@ export class SimDaemon {
   }
 
   /**
-   * Performs the second half of a table reload: replaces the frozen mirror with a new one that was
-   * assembled from the same legs. The device-mapper event counter and the unreported writeback
-   * errors carry over. The caller must resume the device.
+   * Performs the second half of a table reload: replaces the mirror on which `freeze` was called
+   * with a new one that was assembled from the same legs. The device-mapper event counter and the
+   * unreported writeback errors carry over. The caller must resume the device.
    */
   swap(start: DaemonStart): void {
     const next = this.createMirror(start, this.mirror.eventNr);
@@ -162,5 +162,7 @@ export class SimDaemon {
   }
 }
 
-/** A placeholder for the target's table line, which the simulator never prints. */
+/**
+ * A placeholder for the mirror's line in the device-mapper table, which the simulator never prints.
+ */
 const NO_TABLE_LINE = {} as MirrorTargetConfig;

@@ -5,7 +5,7 @@
  * "Assembly" means reading the superblocks to build the new mirror.
  *
  * The "trailer" is the metadata at the end of a leg. The "tail" is the space that a device gains
- * behind its old end. Simulated sectors hold a numeric tag that identifies their content instead of
+ * beyond its old end. Simulated sectors hold a numeric tag that identifies their content instead of
  * real bytes; only metadata sectors hold real ("raw") bytes.
  */
 
@@ -30,15 +30,16 @@ type AssembledResult = Extract<NativeStartResult, { kind: 'assembled' }>;
 export interface GrowConfig {
   readonly sectors: number;
   readonly startsLarge: readonly boolean[];
-  /** Whether the space behind a leg's old end contains data other than zeros. */
+  /** Whether the space beyond a leg's old end contains data other than zeros. */
   readonly hasDirtyTail: boolean;
 }
 
 /**
- * Returns the options of `base` with legs and a mirror that grow. By default, `base` is the seed's
- * options for metadata on the legs (`native`). The mirror grows beyond the initial size of the
- * legs, so that the new data area covers the old trailers. Also overrides the rates of suspends,
- * crashes and rollbacks. Suspends are frequent, because the mirror grows only during one.
+ * Returns a copy of the options `base` in which the legs and the mirror grow during the run. By
+ * default, `base` is generated from the seed, with metadata on the legs (`native`). The mirror
+ * grows beyond the initial size of the legs, so that the new data area covers the old trailers.
+ * Also overrides the rates of suspends, crashes and restores of a leg from an old image. Suspends
+ * are frequent, because the mirror grows only during one.
  */
 export function genGrowOptions(
   seed: number,
@@ -82,7 +83,7 @@ export function listTailValues({ grow, latencyUs }: SimOptions): readonly Sector
 
 /**
  * Returns the tag that fills a leg's tail if `hasDirtyTail` is set. Each leg has its own, so that
- * unsynchronized tails differ.
+ * the tails differ until the mirror has resynced them.
  */
 function getTailTag(leg: number): SectorValue {
   return FIRST_TAG + 500 + leg;
@@ -148,8 +149,8 @@ export function growFrozenMirror(
  * Replaces obsolete metadata in the future data area with the leg's tail value.
  *
  * A leg that was fully resynced after its device grew still holds its old trailer. Any content is
- * valid for a sector that no client has written, but the reference model cannot attribute raw
- * metadata to a writer, so the trailer is treated as part of the tail.
+ * valid for a sector that no client has written, but the simulator's read checks accept only zeros
+ * or a tail tag there, and would report the trailer as wrong data.
  */
 function eraseOldTrailers({ disks, options }: Simulation, end: number): void {
   for (const [i, { hasOldTrailer, medium }] of disks.entries()) {

@@ -115,11 +115,11 @@ export interface SimOptions {
   readonly reAddPercent: number;
   /** Where the mirror stores its leg states and write-intent bitmap. */
   readonly log: LogType;
-  /** How long an idle region stays dirty in a persistent bitmap. */
+  /** How long a region stays dirty in an on-disk bitmap after its last write. */
   readonly cleanAfterMs: number;
   /**
-   * Native log: the chances that metadata is corrupted, and that a leg is restored from an old
-   * image, while the daemon is down.
+   * Native log: the chance that metadata is corrupted while the daemon is down. `rollbackPercent`
+   * is the chance that a leg is restored from an old image at that time.
    */
   readonly corruptionPercent: number;
   readonly rollbackPercent: number;
@@ -142,8 +142,8 @@ export interface SimOptions {
   /** The I/O timeout of each local leg. 0 means no timeout. */
   readonly legTimeoutMs: number;
   /**
-   * Whether reads avoid slow legs. Off by default, because the periodic latency checks would change
-   * how older seeds replay.
+   * Whether reads avoid slow legs. This is off by default, because the mirror's periodic latency
+   * checks would change the runs of the recorded seeds.
    */
   readonly avoidsSlowLegs: boolean;
   /**
@@ -195,7 +195,7 @@ const ATLAS_MODES: readonly AtlasMode[] = [
   'broken',
 ];
 
-/** Features that only the specialized generators below enable. */
+/** Features that are off in `genOptions`. Other functions below enable them. */
 const DISABLED_FEATURES = {
   metaFaultEvery: 0,
   metaCrashPermille: 0,
@@ -206,7 +206,7 @@ const DISABLED_FEATURES = {
   remote: null,
 } as const;
 
-/** Returns the basic options for a seed. The specialized generators build on these. */
+/** Returns the basic options for a seed. The other `gen...Options` functions build on these. */
 export function genOptions(seed: number, log: LogType = 'core'): SimOptions {
   // The log options use a separate generator, so that they do not change the draws of older seeds.
   const logPrng = new Prng(seed + 2 ** 45);
@@ -271,7 +271,8 @@ export function genOptions(seed: number, log: LogType = 'core'): SimOptions {
     ...stalls,
     ...genBackgroundOptions(seed),
     log,
-    // A leg may hang for half an hour, which must not cause a million runs of the bitmap cleaner.
+    // A leg may hang for half an hour, which must not cause a million passes of the periodic task
+    // that clears dirty bits.
     cleanAfterMs: Math.max(logPrng.pick([1, 10, 100, 5000]), stalls.legTimeoutMs),
     corruptionPercent: logPrng.pick([0, 0, 20, 50]),
     rollbackPercent: logPrng.pick([0, 0, 20]),
@@ -324,8 +325,8 @@ export function withMetadataFaults(options: SimOptions): SimOptions {
 }
 
 /**
- * Draws the leg timeout and the rate at which legs hang for minutes. Most seeds have neither. Only
- * a quarter of the seeds in the `anchor` and `broken` modes do.
+ * Draws the leg timeout and the rate at which legs hang for minutes. Timeouts and hangs are enabled
+ * only in the `anchor` and `broken` modes, and there for a quarter of the seeds.
  */
 function genStallOptions(
   seed: number,
@@ -351,7 +352,7 @@ export function genSlowLegOptions(seed: number): SimOptions {
   );
   const stalls = { legTimeoutMs: prng.pick([2000, 10_000]), stallEvery: prng.pick([20, 60]) };
   const slowLeg = prng.pick([undefined, { times: 4, ms: 100 }, { times: 10, ms: 1000 }]);
-  // Make the anchor fast, so that the slow-leg rule does not eject it.
+  // Make the anchor fast, so that the mirror does not eject it for being slow.
   if (slowLeg !== undefined) latencyUs[base.anchor] = 20;
   return { ...base, atlas: 'anchor', latencyUs, ...stalls, avoidsSlowLegs: true, slowLeg };
 }

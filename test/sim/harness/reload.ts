@@ -24,8 +24,8 @@ import {
 import type { Simulation } from './simulation.ts';
 
 /**
- * Reloads the table of the suspended daemon. In-sync legs stay in sync, and other legs that are
- * present may start to resync.
+ * Reloads the table of the suspended daemon. In-sync legs stay in sync, and stale legs whose disks
+ * are present may start to resync.
  *
  * `done` receives 0, or an errno if the old mirror stays in place. Clients keep submitting requests
  * during the reload. If the daemon crashes at any step, `done` is never called.
@@ -87,9 +87,9 @@ function freeze(
  * mirror if `options.grow` is set and the legs are large enough, and re-adds each stale leg with a
  * probability of one half.
  *
- * Assembly may be refused or may take a stale leg for in-sync. In runs with injected metadata
- * faults, the old mirror is then thawed and `done` receives EIO. In other runs, the simulation
- * fails.
+ * Assembly may be refused or may wrongly consider a stale leg in sync. Injected metadata faults can
+ * cause both, so in runs with such faults the old mirror is thawed and `done` receives EIO. In
+ * other runs, either outcome is reported as a bug.
  */
 function reloadNative(sim: Simulation, native: NativeLegs, done: (errno: number) => void): void {
   const { daemon } = sim;
@@ -125,8 +125,9 @@ function reloadNative(sim: Simulation, native: NativeLegs, done: (errno: number)
 
 /**
  * Renames the running mirror's state file back into place, retrying until that succeeds, and then
- * thaws the mirror. I/O must not resume earlier, because the failed rename may have installed the
- * new table's file. A restart would then not see the running mirror's later updates.
+ * thaws the mirror. I/O must not resume earlier, because the reload's rename may have installed the
+ * new mirror's state file even though it reported an error. A restart would then not see the
+ * running mirror's later updates.
  */
 function revertToLiveTable(sim: Simulation, done: () => void): void {
   sim.stateFile.revertToLive((errno) => {

@@ -76,7 +76,7 @@ const MAX_POISONED_OPS = 8;
 const CLIENT_COUNT = 3;
 /** A wait that takes more events than this is reported as a livelock. */
 const MAX_EVENTS = 200_000;
-/** The origin of a request that has no connection yet. */
+/** The placeholder origin of a request that has not been sent on a connection yet. */
 const UNASSIGNED_ORIGIN = new IoOrigin();
 /**
  * The livelock limit when timers are counted too. It is high because a stuck leg is polled
@@ -128,13 +128,15 @@ export class Simulation {
   /** For each disk, whether it was in sync at some time during this run of the daemon. */
   wasInSync: readonly boolean[] = [];
   /**
-   * Whether a leg was overwritten or its newest superblock was unreadable. The leg's ancestry is
-   * then lost, and assembly may report a split brain that did not happen.
+   * Whether a leg was overwritten or its newest superblock was unreadable. The leg's record of
+   * earlier activations of the mirror is then lost, and assembly may report a split brain that did
+   * not happen.
    */
   hasLostLineage = false;
   /**
    * In `latent` fault mode, which injects only read errors: the in-sync legs that held a copy of a
-   * sector when another leg's copy was made unreadable. These legs take the role of the anchor.
+   * sector when another leg's copy was made unreadable. The mirror must serve reads from these
+   * legs, as it must from the anchor in other modes.
    */
   readonly redundantLegs = new Set<number>();
   /** The names of the legs whose devices the current mirror has opened at some time. */
@@ -222,8 +224,8 @@ export class Simulation {
 
   /**
    * Returns a counter that increases whenever the outcome of a crash would change: the disks, the
-   * state file, or the replies that clients have received. Two crashes at the same version differ
-   * only in their random draws.
+   * state file, or the replies that clients have received. Two crashes at the same counter value
+   * differ only in random choices, such as which cached blocks survive.
    */
   get stateVersion(): number {
     let sum = this.changeCount + this.stateFile.stateVersion;
@@ -388,8 +390,8 @@ export class Simulation {
 
   /**
    * Detects a new loss and notes that every client must now receive a writeback error. Also sets
-   * `hasLossWithoutAnchor` if the anchor is out of sync, or if requests were blocked at this step
-   * or the previous one.
+   * `hasLossWithoutAnchor` if the anchor is out of sync, or if `lastBlockedStep` is this step or
+   * the previous one.
    */
   private trackWritebackError(): void {
     const { serial } = this.daemon.mirror.writebackErrors;
@@ -404,14 +406,13 @@ export class Simulation {
   }
 
   /**
-   * Marks the last loss as persisted when a FLUSH or FUA request completes, because the mirror must
-   * write a loss to its metadata before it answers such a request. Does not do so for a DISCARD,
-   * for a successful request that was submitted before the loss, or if the mirror could not write
-   * its metadata.
+   * Notes that the mirror should have persisted the last loss by now, if `op` is a completed FLUSH
+   * or FUA request. The mirror must write a loss to its metadata before it answers such a request.
+   * The exceptions are a DISCARD, a successful request that was submitted before the loss, and a
+   * mirror that could not write its metadata.
    *
-   * At a restart, the simulator puts blocks back into the disk cache if their loss was not
-   * persisted, because the next daemon cannot know of that loss. After this call the blocks stay
-   * lost, so the next daemon has to handle the loss.
+   * This matters at a restart. The simulator undoes a loss that was not persisted, because the next
+   * daemon cannot know of it. A persisted loss remains, and the next daemon has to handle it.
    */
   private trackLossRecorded(op: ClientOp): void {
     // A DISCARD is only a hint, so the mirror may complete it without any I/O.
@@ -525,8 +526,9 @@ export class Simulation {
   stopCleanly(): void {
     this.frontend?.shutDown();
     this.runUntilIdle();
-    // Sample this before the stop, because the stop's own last update may promote the anchor. Data
-    // that was lost before the anchor was in sync may also not have been rewritten yet.
+    // Check the anchor before the stop, because the stop's last update may mark it as in sync. The
+    // stop may also fail if a loss occurred while the anchor was out of sync and the mirror has not
+    // rewritten the lost data yet.
     const wasAnchorOutOfSync =
       isAnchorOutOfSync(this) || (this.hasLossWithoutAnchor && this.daemon.mirror.hasLostWrites());
     let result = -1;
@@ -554,7 +556,9 @@ export class Simulation {
     this.start();
   }
 
-  /** Records which legs are attached and in sync after a start or a table reload. */
+  /**
+   * Records which legs the mirror has opened and which are in sync after a start or a table reload.
+   */
   trackInitialLegs({ legs }: Pick<DaemonStart, 'legs'>): void {
     this.attached = new Set(legs.flatMap(({ name, device }) => (device === null ? [] : [name])));
     this.wasInSync = this.disks.map((disk) =>
@@ -563,8 +567,8 @@ export class Simulation {
   }
 
   /**
-   * Like `restart`, but returns false and starts nothing if assembly would refuse these disks.
-   * Always returns false without the native log.
+   * Like `restart`, but returns false and starts nothing if assembly would refuse these disks. This
+   * requires the native log, and always returns false in the other metadata modes.
    */
   tryRestart(present: readonly boolean[]): boolean {
     const { native } = this;

@@ -37,8 +37,8 @@ export interface StartupResult {
  * checkers. Sets `sim.present` to the legs that were used. A simulated operator intervenes in three
  * cases:
  *
- * - In the `broken` fault mode (any fault on any leg), all legs are used if the present ones alone
- *   would trust a stale leg.
+ * - In the `broken` fault mode (any fault on any leg), all legs are used if an assembly of only the
+ *   present ones would consider a stale leg in sync ("trust" it).
  * - If assembly is refused or trusts a stale leg, the operator clears any injected metadata faults
  *   and tries again with all legs.
  * - If assembly is still refused and a leg's ancestry is known to be lost, the operator wipes the
@@ -49,8 +49,8 @@ export function assembleNativeLog(sim: Simulation, native: NativeLegs): StartupR
   for (const disk of sim.disks) disk.onSubmit = null;
   const all = sim.disks.map((_, i) => i);
   let present = all.filter((i) => at(sim.present, i));
-  // A subset of the legs may have missed writes without being able to detect that. An operator that
-  // has the other legs would not start such a subset.
+  // The present legs may all have missed writes that only the absent legs' superblocks know of. An
+  // operator who has the absent legs would not start without them.
   const trustedWithAll = listInSyncDisks(native.planAssembly(all), all);
   const missesWrites = listInSyncDisks(native.planAssembly(present), present).some(
     (i) => !trustedWithAll.includes(i),
@@ -78,7 +78,8 @@ export function assembleNativeLog(sim: Simulation, native: NativeLegs): StartupR
   if (result.kind === 'refused') throw new SimFailure('I10', result.reason);
   sim.present = all.map((i) => present.includes(i));
   const { parts, assembly } = result;
-  // A leg whose newest superblock was unreadable continues as if it had been rolled back.
+  // If a leg's newest superblock was unreadable, assembly used an older one, so the most recent
+  // part of the leg's ancestry is lost.
   if (native.missedNewerSuperblock(assembly)) sim.hasLostLineage = true;
   const legStates = parts.legs.map(
     (leg) => leg.state + (leg.outOfSync === undefined ? '' : `-${leg.outOfSync.count}`),
@@ -90,12 +91,12 @@ export function assembleNativeLog(sim: Simulation, native: NativeLegs): StartupR
 }
 
 /**
- * Returns whether assembly took a stale leg for in-sync because injected faults hid the newer
+ * Returns whether assembly considered a stale leg in sync because injected faults hid the newer
  * superblocks. `trustedWithAll` lists the disks that are in sync according to all superblocks.
  * Always returns false in runs without metadata faults.
  *
  * A real daemon would refuse such an assembly by comparing it with the last update noted in its
- * state directory. The simulator does not include that rollback check.
+ * state directory. The simulator does not include that check.
  */
 export function trustsStaleLeg(
   sim: Simulation,
@@ -122,7 +123,7 @@ function clearMetadataFaults(sim: Simulation): void {
 /**
  * Wraps `store.commit` so that `sim.onCommit` sees each durable update together with its
  * predecessor. The first update has no predecessor and is not reported. Also notes when a leg's
- * metadata has moved to a new device end.
+ * metadata has moved to the new end of an enlarged disk.
  */
 export function observeCommits(sim: Simulation, store: SuperblockStore): void {
   let previous: SuperblockUpdate | null = null;

@@ -58,8 +58,8 @@ export class ClientOp implements BioOwner {
   /** The simulation step at which the request was submitted. */
   readonly submitStep: number;
   /**
-   * The number of failed writes to the mirror state file at submission. A further failure justifies
-   * an error for this request.
+   * The number of writes to the mirror state file that had failed when the request was submitted.
+   * If another one fails later, the request is allowed to fail.
    */
   readonly storeFailuresAtSubmit: number;
   /** The client that submitted the request or, over NBD, the connection on which it was sent. */
@@ -67,7 +67,7 @@ export class ClientOp implements BioOwner {
   /** For a write, the reference model's entry for each sector. */
   entries: WriteEntry[] = [];
   submittedMs = 0;
-  /** The serial number of the mirror's latest writeback error at submission. */
+  /** The serial number of the mirror's latest writeback error when the request was submitted. */
   errorSerialAtSubmit = 0;
   /** True if, at submission, the mirror still had to rewrite data that a failed flush had lost. */
   sawLostWrites = false;

@@ -26,8 +26,8 @@ export const ZEROS: SectorValue = 0;
 /** Bytes that no client has written, such as mixed data, misplaced data or a poisoned buffer. */
 export const GARBAGE: SectorValue = 0xffffffff;
 /**
- * The initial content of the legs that start in sync, unless they start zeroed. Any other disk n
- * starts with FIRST_TAG + 1 + n.
+ * The initial content of the legs that start in sync, unless they start zeroed. Each other disk
+ * starts with FIRST_TAG + 1 + its index.
  */
 export const FIRST_TAG: SectorValue = 1;
 /** The content of a disk that has been used for something else. */
@@ -75,13 +75,16 @@ export function decodeSector(words: Uint32Array, wordOffset: number, sector: num
 }
 
 /**
- * Returns true if the value identifies a metadata sector, regardless of where the value is stored.
+ * Returns true if the value stands for metadata bytes, even if it was found in a disk's data area.
  */
 export function isRaw(value: SectorValue): boolean {
   return value >= FIRST_RAW && value !== GARBAGE;
 }
 
-/** A buffer with a cached view. A WeakMap of views would dominate the garbage collection time. */
+/**
+ * A buffer that caches its `Uint32Array` view in a property. Caching the views in a WeakMap instead
+ * would dominate the garbage collection time.
+ */
 type BufferWithView = ArrayBufferLike & { cachedWords?: Uint32Array };
 
 /**

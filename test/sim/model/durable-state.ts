@@ -65,7 +65,8 @@ export class DurableState {
   /**
    * Returns the legs that a restart would treat as in-sync both with and without a power cut. This
    * excludes a leg that has just become in-sync, if a power cut could undo that change. Without
-   * native metadata, returns all legs.
+   * native metadata, returns all legs, whatever their state, so the caller must also check that a
+   * leg is in sync now.
    */
   getSafelyInSyncLegs(): readonly number[] {
     const all = this.sim.disks.map((_, i) => i);

@@ -9,8 +9,8 @@
  * 1. A write takes effect at one instant between its submission and its completion. A write that
  *    fails or is interrupted may or may not take effect.
  * 2. An acknowledged write or a successful read proves that the sector held a value at some instant
- *    during that request. Every other write that was certain to precede the request is then
- *    superseded, and later reads must not return it.
+ * during that request. Every other write that had certainly taken effect before the request was
+ * submitted is then superseded, and later reads must not return it.
  * 3. A power cut can bring superseded values back, unless a flush or a FUA write has superseded
  *    them durably.
  *
@@ -38,12 +38,13 @@ export interface WriteEntry {
   /** True if a later value is durable, so that not even a power cut can bring this value back. */
   isDurablySuperseded: boolean;
   /**
-   * The number of the latest crash that left the outcome of this write uncertain, or 0 if none did.
+   * The serial number of the latest crash that left the outcome of this write uncertain, or 0 if
+   * none did.
    */
   crashNumber: number;
   /**
-   * The number of the latest power cut of all legs since this write was submitted, or 0. A read
-   * that returns this value after such a power cut has found the value on stable storage.
+   * The serial number of the latest power cut of all legs since this write was submitted, or 0. A
+   * read that returns this value after such a power cut has found the value on stable storage.
    */
   powerCutNumber: number;
 }
@@ -66,9 +67,9 @@ export class ReferenceModel {
   sectors: number;
   private readonly entries: WriteEntry[][] = [];
   /**
-   * For each sector, the number of leading entries that are known to be superseded, and in
-   * `durablePrefix` durably superseded. `acknowledgeWrite` skips those entries, because a workload
-   * without flushes accumulates thousands of them.
+   * For each sector, the number of leading entries that are known to be superseded. `durablePrefix`
+   * counts those that are durably superseded. `acknowledgeWrite` skips those entries, because a
+   * workload without flushes accumulates thousands of them.
    */
   private supersededPrefix: number[] = [];
   private durablePrefix: number[] = [];
@@ -221,12 +222,13 @@ export class ReferenceModel {
       only.effectiveBy = Math.min(only.effectiveBy, now);
       return 'allowed';
     }
-    // Several entries can match, because zeros are not unique to one write. If zeros were written
-    // again after a power cut, the read may have returned those newer zeros.
+    // Several entries can have the value that was read, because zeros are not unique to one write.
+    // If zeros were written again after a power cut, the read may have returned those newer zeros.
     const matching = entries.filter((e) => e.value === value && e.supersededAt >= submitStep);
     const predatesPowerCut = matching.every((entry) => entry.powerCutNumber > 0);
-    // If the value took effect before the read was submitted, the other values have been superseded
-    // since then. Otherwise the value may have taken effect at any time during the read.
+    // If the value took effect before the read was submitted, the other values count as superseded
+    // from that earlier step. Otherwise the value may have taken effect at any time during the
+    // read.
     const certainStep = Math.max(...matching.map((entry) => entry.effectiveBy));
     for (const entry of entries) {
       if (entry.value === value) {

@@ -97,8 +97,8 @@ export function runKeptSteps(seed: number, kind: KindName, keep: string, trace: 
 }
 
 /**
- * Returns the options of a seed. Throws for a kind that has its own scenario code, because only the
- * generic random scenario records steps and can be minimized.
+ * Returns the options of a seed. Throws for a kind that has its own scenario code, because such a
+ * kind does not record its steps and so cannot be minimized.
  */
 function genKindOptions(seed: number, kind: KindName): SimOptions {
   const { genOptions } = SCENARIO_KINDS[kind];

@@ -109,8 +109,8 @@ export interface ExhaustiveStats {
  *
  * A case is pruned (counted but not executed) if it is equivalent to an earlier case:
  *
- * - One of its faults would never trigger. The random choices depend only on the base scenario, so
- *   the case is identical to the one without that fault.
+ * - One of its faults would never trigger. Adding a fault does not change the simulator's random
+ *   choices, such as latencies, so the case is identical to the one without that fault.
  * - The last event before the crash changed nothing that survives a crash. The case is then
  *   equivalent to the one that crashes one event earlier.
  */
@@ -207,8 +207,8 @@ export class ExhaustiveRunner {
     previous: CaseOutcome,
     crashAt: number,
   ): CaseOutcome | undefined {
-    // Prune only with the core log. With metadata on disk, the I/O depends on more than the random
-    // choices of the disks.
+    // Prune only with the core log. With a bitmap on disk, two such crash points can still lead to
+    // different I/O.
     if (checkpoints === null || this.log !== 'core') return undefined;
     const isFinished = crashAt === checkpoints.length;
     const atPrevious = at(checkpoints, crashAt - 1);
@@ -247,8 +247,9 @@ export class ExhaustiveRunner {
 }
 
 /**
- * Returns the I/O counts of a pruned case. The I/O after the crash is the same as in the `previous`
- * case, so only the I/O between the two crash points is added.
+ * Returns the I/O counts of a pruned case. `previous` holds the counts of the case that crashes one
+ * event earlier. Both cases perform the same I/O after the crash, so only the I/O between the two
+ * crash points (`atCurrent` minus `atPrevious`) is added.
  */
 function addIoCounts(previous: IoCounts, atPrevious: IoCounts, atCurrent: IoCounts): IoCounts {
   return previous.map((all, leg) => {
@@ -265,8 +266,9 @@ function addIoCounts(previous: IoCounts, atPrevious: IoCounts, atCurrent: IoCoun
 
 /**
  * Returns true if the fault would trigger at least `times` times, judging by the I/O counts of a
- * case without that fault. Also returns true if `outcome` is undefined, which means that the other
- * scenario ended before this crash point, so that nothing is known and the case must be executed.
+ * case without that fault. Also returns true if `outcome` is undefined, which means that the
+ * scenario without the fault ended before this crash point. Nothing can be predicted then, so the
+ * case must be executed.
  */
 function wouldTrigger(
   outcome: CaseOutcome | undefined,

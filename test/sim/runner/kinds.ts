@@ -7,7 +7,7 @@
  * Several kinds are named after the place of the write-intent bitmap: memory (`core`), a separate
  * device (`disk`), the mirror state file (`folder`), or the legs (`native`). The suffix `-legs`
  * adds leg changes, `-meta` adds metadata faults, and `-sums` adds data checksums. `cut` truncates
- * legs, `rot` corrupts data, `apart` provokes a split brain, and `departures` fails two legs in
+ * legs, `rot` corrupts data, `apart` provokes a split brain, and `departures` ejects two legs in
  * quick succession.
  */
 

@@ -243,7 +243,7 @@ class CorruptionScenario {
 
   /**
    * Checks that the scrub reported exactly the corrupt blocks, and that each mismatch splits the
-   * legs into two groups and names a leg other than the corrupt `leg` as correct.
+   * legs into two groups by content and names a leg other than the corrupt `leg` as correct.
    */
   private checkReport(
     { mismatches }: ScrubStatus,

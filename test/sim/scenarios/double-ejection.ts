@@ -13,8 +13,8 @@ import { runScenario, type SimResult } from '../harness/scenario.ts';
 import type { Trace, Simulation } from '../harness/simulation.ts';
 
 /**
- * The number of timings to try between the two ejections, and between the second ejection and the
- * kill, in events.
+ * The second ejection follows the first after fewer than `GAP_STEPS` events, and the kill follows
+ * the second after fewer than `KILL_STEPS` events. Each combination is one case.
  */
 const GAP_STEPS = 24;
 const KILL_STEPS = 30;

@@ -21,11 +21,14 @@ const PRESENCE_CASES = [
   [true, false],
   [false, true],
 ];
-/** The number of crash points. By the last one, the client has written to the new space. */
+/**
+ * The crash happens after fewer than this many events. That is enough for the client to have
+ * written to the new space in the last cases.
+ */
 const CRASH_POINTS = 140;
 /**
- * The number of distinct cases. The factor 4 combines kill or power cut with whether leg 1 was
- * large from the start.
+ * The number of distinct cases. The factor 4 stands for two choices: a kill or a power cut, and
+ * whether leg 1 has its final size from the start.
  */
 export const GROW_CASES = 4 * PRESENCE_CASES.length * CRASH_POINTS;
 

@@ -3,9 +3,9 @@
 // Reads must still return current data, which the simulation's checkers verify.
 //
 // The copy's bitmap may show regions as clean whose data the copy has missed, so the mirror must
-// recognize from the copy's older superblock that the leg was restored. For this purpose, a mirror
-// that is being written periodically rewrites ("refreshes") its superblocks with a higher sequence
-// number.
+// recognize from the copy's older superblock that the leg was restored. For this purpose, the
+// mirror rewrites ("refreshes") its superblocks with a higher sequence number at regular intervals
+// while clients write.
 import { Prng } from '../../../core/base/prng.ts';
 import { REQ_FLAG } from '../../../core/block/op.ts';
 import { at } from '../util/at.ts';

@@ -7,8 +7,9 @@
  * operator named or from the majority of the legs.
  *
  * A leg has a "vote" in majority repairs unless it was resynced from another leg, because a copy is
- * no independent evidence. Simulated sectors hold a numeric tag, and the reference model
- * (`sim.model`) knows which tags each sector may hold.
+ * not independent evidence. It regains its vote when a scrub ends with no mismatch left. Simulated
+ * sectors hold a numeric tag, and the reference model (`sim.model`) knows which tags each sector
+ * may hold.
  */
 
 import { Prng } from '../../../core/base/prng.ts';
@@ -242,8 +243,8 @@ class ScrubScenario {
   }
 
   /**
-   * Checks that the scrub reported only injected damage, and every mismatch that no client has
-   * overwritten.
+   * Checks that the scrub reported only injected damage, and that it missed no mismatch, except in
+   * sectors that a client has overwritten.
    */
   private checkReport({ mismatches, unreadable }: ScrubStatus): void {
     for (const range of unreadable) {
@@ -351,7 +352,8 @@ class ScrubScenario {
   }
 
   /**
-   * Checks that all legs hold the expected source's value, or are unchanged if there is no source.
+   * Checks that all legs hold the value of the leg that `chooseExpectedSource` selects, or are
+   * unchanged if it selects none.
    */
   private checkRepairedSector(
     sector: number,
@@ -370,8 +372,8 @@ class ScrubScenario {
 
 /**
  * Returns the leg whose content a repair must copy, or null if nothing may change. This is the leg
- * that the operator named or, in a majority repair, a leg whose content is on at least two and more
- * than half of the voting legs. `visible` holds each leg's content of the block.
+ * that the operator named or, in a majority repair, a leg whose content is shared by more than half
+ * of the voting legs, and by at least two of them. `visible` holds each leg's content of the block.
  */
 function chooseExpectedSource(
   visible: readonly string[],

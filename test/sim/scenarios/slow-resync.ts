@@ -22,8 +22,8 @@ const UPTIME_MS = 4000;
 const MAX_RESTARTS = 16;
 
 /**
- * Runs the slow-disk scenario for odd seeds and the crash scenario for even seeds. Multiples of 4
- * crash by power cut.
+ * Runs the slow-disk scenario for odd seeds and the crash scenario for even seeds. If the seed is a
+ * multiple of 4, the crashes are power cuts.
  */
 export function runSlowResync(seed: number, trace: Trace = null): SimResult {
   const isSlow = seed % 2 === 1;
@@ -37,7 +37,7 @@ export function runSlowResync(seed: number, trace: Trace = null): SimResult {
     resyncRate: { min: RESYNC_BYTES_PER_SECOND, max: isSlow ? Infinity : RESYNC_BYTES_PER_SECOND },
   };
   return runScenario(options, trace, (sim) => {
-    // Only timing matters here. The other scenarios check the data.
+    // Only timing matters here. Scenarios in other files check the data.
     sim.isModelDisabled = true;
     sim.start();
     if (isSlow) resyncToSlowDisk(sim);

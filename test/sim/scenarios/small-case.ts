@@ -71,8 +71,8 @@ export interface Checkpoint {
  * second read, which another leg may serve, checks that the data then stays the same (invariant
  * I6).
  *
- * The random generators are reseeded from the state version at the crash, so that equivalent crash
- * points behave identically.
+ * At the crash, the random generators are reseeded from `Checkpoint.stateVersion`, so that
+ * equivalent crash points behave identically.
  */
 export function runSmallCase(
   testCase: SmallCase,

@@ -65,10 +65,10 @@ function runPartition(sim: Simulation, legs: readonly number[], stopMode: StopMo
 }
 
 /**
- * Checks that the write survives if exactly one partition acknowledged a write, and otherwise does
- * nothing. Up to four times, starts all legs or all but one and kills the daemon early. Every leg
- * that the next assembly would consider in sync must then hold the write. Ends without a failure if
- * that assembly would be refused.
+ * If exactly one partition acknowledged a write, checks that this write survives when the
+ * partitions are rejoined. Up to four times, starts all legs or all but one and kills the daemon
+ * early. Every leg that the next assembly would consider in sync must then hold the write. Ends
+ * without a failure if that assembly would be refused.
  */
 function runRejoined(sim: Simulation, first: Partition, second: Partition): void {
   const sidesWithWrites = [first, second].filter(({ ackedWrites }) => ackedWrites > 0);
@@ -85,8 +85,8 @@ function runRejoined(sim: Simulation, first: Partition, second: Partition): void
     sim.advanceBy(prng.below(60));
     sim.crash(false);
     const assembly = native.planAssembly(all);
-    // A leg may receive the other partition's bitmap before its superblock. Assembly can then no
-    // longer rule out a split brain.
+    // The kill may come after a leg's bitmap was updated with the other partition's bits but before
+    // the leg's superblock was updated. Assembly can then no longer rule out a split brain.
     if (assembly.kind === 'refused') return;
     for (const leg of listInSyncDisks(assembly, all)) {
       if (readFirstSector(leg) !== value)

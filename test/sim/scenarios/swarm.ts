@@ -46,7 +46,8 @@ const RECOVERY_MS = 120_000;
  */
 const MIN_HOT_WRITES = 80;
 /**
- * The resync of the hot region counts as starved only after this many writes and after its timeout.
+ * The resync of the hot region counts as starved only once both this many writes and the time from
+ * `getHotTimeoutMs` have passed.
  */
 const MAX_HOT_WRITES = 5000;
 /**
@@ -118,8 +119,8 @@ function createPrngStreams(seed: number): PrngStreams {
 
 interface ActionHandler {
   /**
-   * Draws whether the handler runs in this action. The order of these calls is part of a seed's
-   * meaning.
+   * Draws whether the handler runs in this action. Reordering these calls would change the run that
+   * each seed produces.
    */
   readonly isDue: () => boolean;
   readonly run: () => void;
@@ -274,8 +275,8 @@ class SwarmScenario {
     const { stalls } = this.prngs;
     const description = this.atlas.toggleStall(stalls);
     sim.log(() => `stall: ${description}`);
-    // A remote leg times out on a stuck server even if it is the last leg, so the stall counts as
-    // an injected fault.
+    // Requests to a stuck server time out even if it holds the last leg, so clients may see errors.
+    // Record the stall as a fault, so that the checkers allow those errors.
     for (const [i, { faults }] of sim.disks.entries()) {
       if (sim.remoteSites[i] !== null && faults.stallUs > 0)
         at(sim.disks, i).lastFaultStep = sim.step;
@@ -420,8 +421,8 @@ class SwarmScenario {
 
   /**
    * Sometimes rolls back a leg that started as a spare, unless it is the only in-sync leg or the
-   * mode is `broken`. Its old image may hold arbitrary data, even though the mirror was created
-   * zeroed.
+   * mode is `broken`. A spare's old image may hold arbitrary data, even in a mirror that was
+   * created on zeroed legs.
    */
   private rollBackSpares(native: NativeLegs): void {
     const { sim, options } = this;
@@ -541,8 +542,8 @@ class SwarmScenario {
   }
 
   /**
-   * Submits a flush. The last in-sync leg may be on a server that was down, and such a leg serves
-   * nothing until a flush has reported the possible loss.
+   * Submits a flush. The last in-sync leg may be on a server that was down, and may have lost its
+   * cache. Such a leg serves no requests until a flush has reported that possible loss to a client.
    */
   private flushWritebackErrors(): void {
     const { sim } = this;
@@ -573,8 +574,8 @@ class SwarmScenario {
   }
 
   /**
-   * Returns the time allowed for resyncing the hot region. The region may come last, and client
-   * load keeps the resync at its minimum rate.
+   * Returns the time allowed for resyncing the hot region. The resync may reach that region last,
+   * and client load keeps the resync at its minimum rate.
    */
   private getHotTimeoutMs(): number {
     const { sectors, latencyUs, resyncRate } = this.options;
@@ -584,8 +585,8 @@ class SwarmScenario {
   }
 
   /**
-   * Returns whether the hot region still needs a resync, unless the resync is waiting to retry
-   * unreadable regions.
+   * Returns whether the hot region still needs a resync. Returns false while the resync is waiting
+   * to retry unreadable regions.
    */
   private isHotRegionOutOfSync(): boolean {
     const { mirror } = this.sim.daemon;

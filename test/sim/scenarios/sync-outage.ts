@@ -1,7 +1,7 @@
 // A simulator scenario in which the storage below all legs fails for a while, as a full thin pool
 // does, and then works again. As in the product's file I/O engines, a failed flush or FUA write
-// sets an error on the disk, which also fails later syncs until the error has been cleared. The
-// mirror must recover without a restart, a command or a client request.
+// sets an error on the disk, which also fails later flushes and FUA writes until the error has been
+// cleared. The mirror must recover without a restart, a command or a client request.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
@@ -20,14 +20,20 @@ import type { Trace, Simulation } from '../harness/simulation.ts';
  */
 const LOGS: readonly LogType[] = ['native', 'native', 'core', 'disk', 'folder'];
 const REGIONS = 4;
-/** One sector of checksums covers this much data, so each region has its own. */
+/**
+ * One sector of checksums covers this much data, so each region's checksums are in a separate
+ * sector.
+ */
 const REGION_SECTORS = 1024;
 const CLEAN_AFTER_MS = 100;
 /** Several times the longest retry interval of the mirror. */
 const RECOVERY_MS = 120_000;
 const FLUSH = { op: REQ_OP.FLUSH, flags: REQ_FLAG.NONE, sector: 0, sectors: 0 };
 
-/** Runs one outage. The seed selects the metadata mode, the number of legs, what fails and the client requests. */
+/**
+ * Runs one outage. The seed selects the metadata mode, the number of legs, what fails and the
+ * client requests.
+ */
 export function runSyncOutage(seed: number, trace: Trace = null): SimResult {
   const prng = new Prng(seed + 2 ** 45);
   const log = prng.pick(LOGS);

@@ -8,8 +8,9 @@
 // The cluster manager behaves like Pacemaker. Under the `continue` policy, a mirror that loses a
 // leg ejects the leg and carries on. Under the `wait-for-fence` policy, the mirror suspends I/O
 // until `dmio confirm-fenced` lets it "abandon" that leg, which means to continue without it. The
-// manager kills the other host before confirming. The manager never confirms for a mirror whose
-// in-sync legs have all been abandoned earlier, because the other host may have newer data.
+// manager kills the other host before confirming. The manager never confirms for a host whose
+// in-sync legs were all abandoned earlier, because the other host may have continued without those
+// legs and may have newer data.
 //
 // This scenario does not use the general `Simulation` class. Its disks have no caches, and each
 // write stores an increasing number in its region.
@@ -82,7 +83,10 @@ class Cluster {
   readonly peerLossPolicy: 'continue' | 'wait-for-fence';
   /** The legs that a host has abandoned and that are not in sync again yet. */
   readonly abandonedLegs = new Set<string>();
-  /** The legs that a start or a re-add has activated and that are not yet durably in sync. */
+  /**
+   * The legs that a start or a re-add has put into service, until the metadata shows them as in
+   * sync.
+   */
   readonly resyncingLegs = new Set<string>();
   /**
    * For each region, the number of the latest write that a client has seen acknowledged or has
@@ -131,8 +135,8 @@ class Cluster {
    *
    * - Cut the host's link to one server, or heal all of its links.
    * - Kill the host, or make it take over the mirror.
-   * - If the host's mirror is waiting for fencing, kill the other host and confirm that. If the
-   *   host cannot confirm and no host is serving, take over instead.
+   * - If the host's mirror is waiting for fencing, kill the other host and confirm the fencing. If
+   *   confirming is not allowed (`canConfirmFenced`) and no host is serving, take over instead.
    */
   private injectFault(host: string): void {
     const { prng, servers } = this;
@@ -518,8 +522,8 @@ class MirrorInstance {
    * activated separately), with two exceptions:
    *
    * - If another host may have newer data, this instance terminates instead.
-   * - With three legs, a leg that lists another leg as in sync is re-added anyway, as an operator
-   *   would force it.
+   * - With three legs, a leg whose superblock lists another leg as in sync is re-added anyway, as
+   *   an operator would do with `--force`.
    */
   private reAdd(mirror: MirrorDevice, leg: Leg, metadata: LegMetadata): void {
     const { resyncingLegs } = this.cluster;
@@ -532,8 +536,8 @@ class MirrorInstance {
         this.terminate('another host has newer data');
         return;
       }
-      // With three legs, the leg that could rule out divergence may be unreachable. An operator
-      // then uses `--force`.
+      // With three legs, ruling out divergence may require the superblock of the third leg, which
+      // may be unreachable. An operator then uses `--force`.
       const listsOtherInSync = onLeg?.legs.some(
         ({ uuid, state }) => uuid !== leg.uuid && state === 'in-sync',
       );
@@ -542,8 +546,8 @@ class MirrorInstance {
       resyncingLegs.add(leg.name);
     }
     const fullResyncReason = mirror.checkReturningLeg(leg, metadata);
-    // A leg that was lost again during its resync may look rolled back, so it may need a full
-    // resync.
+    // A leg that was disconnected again during its resync may look as if it had been restored from
+    // an old image, so a full resync is acceptable for such a leg.
     if (fullResyncReason !== null && !resyncingLegs.has(leg.name))
       throw new SimFailure('bitmap resync', `${leg.name}: ${fullResyncReason}`);
     this.log(fullResyncReason === null ? 'bitmap resync' : `full resync: ${fullResyncReason}`);
