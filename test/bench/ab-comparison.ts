@@ -17,8 +17,8 @@ import type { BenchContext } from './trial.ts';
 import type { Candidate, LoadResult, Metrics, Row } from './types.ts';
 
 /**
- * Machine speed varies by about 25% between slices of any length, so many short slices average
- * best.
+ * The length of a time slice. The machine's speed varies by about 25% from slice to slice, however
+ * long the slices are, so many short slices give the most accurate average.
  */
 const SLICE_MS = 20;
 /**
@@ -52,7 +52,7 @@ export function makeAbCandidates(
 
 /**
  * Starts, measures and stops both servers. To cancel out bias, the start order alternates every
- * round, and the servers swap leg files every two rounds.
+ * round, and every two rounds the servers swap the files that they export.
  */
 async function runAbRound(
   bench: BenchContext,

@@ -67,7 +67,7 @@ export class BenchProcess {
    */
   async stop(): Promise<string> {
     this.kill('SIGTERM');
-    // A stopped process handles SIGTERM only after SIGCONT.
+    // A process that SIGSTOP has paused handles SIGTERM only after SIGCONT.
     this.kill('SIGCONT');
     const timeout = sleep(STOP_TIMEOUT_MS, null, { ref: false });
     if ((await Promise.race([this.exited, timeout])) === null) this.kill('SIGKILL');

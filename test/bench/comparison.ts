@@ -41,7 +41,8 @@ export async function runComparison(
       try {
         cell.samples.push({ round, loadAverage, ...(await runTrial(round)) });
       } catch (error) {
-        // A trial that the interrupt broke does not count as a failure.
+        // A trial that failed after `signal` aborted (the user interrupted the benchmark) does not
+        // count as a failure.
         if (signal.aborted) return { name, cells: cells.map(finalizeCell) };
         cell.failures.push(`round ${round}: ${formatError(error)}`);
       }

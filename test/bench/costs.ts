@@ -57,8 +57,8 @@ const LOGS: Readonly<Record<string, (target: ServeTarget) => readonly string[]>>
 
 /** Returns, in table order, the cost rows for the available servers. */
 export function buildCostRows(available: readonly BenchServer[]): readonly CostRow[] {
-  // Exclude the minimal C server: its startup time is that of gcc, and its memory use is
-  // negligible.
+  // Exclude the minimal reference server (limit.c). It is compiled at every start, so its startup
+  // time would measure gcc, and its memory use is negligible.
   const servers = available.filter(({ isLimit = false }) => !isLimit);
   const dmiodServers = servers.filter(({ isOurs }) => isOurs);
   return [
@@ -134,7 +134,10 @@ function logCost(server: BenchServer, load: ReturnType<typeof makeWorkload>): Co
 }
 
 const legsSuffix = (legs: LegCount): string => (legs === 1 ? '' : `-${legs}legs`);
-/** Returns the ID of the server to compare with. nbdkit cannot mirror, so mirrors use qemu. */
+/**
+ * Returns the ID of the server to compare with: nbdkit for one leg, and otherwise qemu's quorum
+ * driver, because nbdkit cannot mirror.
+ */
 const pickBaseline = (legs: LegCount): string => (legs === 1 ? 'nbdkit' : 'qemu-quorum');
 
 /**
@@ -200,8 +203,8 @@ function withHighConnectionLimit(server: BenchServer): BenchServer {
 }
 
 /**
- * The minimum duration of an idle trial. V8 does 50 to 80 ms of one-time cleanup a few seconds
- * after startup, which would dominate a shorter trial.
+ * The minimum duration of an idle trial. Node's JavaScript engine does 50 to 80 ms of one-time
+ * cleanup a few seconds after startup, which would dominate the CPU use of a shorter trial.
  */
 const IDLE_SECONDS = 30;
 
@@ -215,7 +218,7 @@ function idleCpuCost(servers: readonly BenchServer[], legs: LegCount): CostRow {
 
 /**
  * Compares the total throughput of one and eight connections to one device. The device has one leg,
- * except with qemu's quorum driver, which is measured only as a mirror.
+ * except that qemu's quorum driver is measured as a mirror.
  */
 function connectionScaling(server: BenchServer): CostRow {
   const load = makeWorkload('randread', 4 * KIB, 32);

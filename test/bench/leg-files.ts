@@ -22,7 +22,10 @@ const CHUNK_BYTES = 4 * 2 ** 20;
  * with `--log native`.
  */
 const METADATA_BYTES = 4 * 2 ** 20;
-/** The files that `parts` provides are rounded down to a multiple of the 4 KiB request size. */
+/**
+ * The size of the files that `LegFiles.parts` provides is rounded down to a multiple of this, the
+ * request size.
+ */
 const PART_ALIGN_BYTES = 4096;
 const TMPFS_MAGIC = 0x01021994;
 const DROP_TIMEOUT_MS = 60_000;
@@ -43,11 +46,12 @@ export class LegFiles {
   }
 
   /**
-   * Returns the paths of `count` leg files. The first call fills cached0.img with random data, and
-   * every other missing file is created as a synced copy of it.
+   * Returns the paths of `count` leg files, and creates those that are missing. The first call
+   * fills the file cached0.img with random data, and every other file is a synced copy of that
+   * file.
    *
-   * `kind` is `direct` for servers that use O_DIRECT. They get separate files, because their I/O
-   * would evict the `cached` files from the page cache.
+   * `kind` is `direct` for servers that use O_DIRECT, and `cached` for all others. Each kind has
+   * its own files, because direct I/O would evict the `cached` files from the page cache.
    */
   async getFiles(kind: 'cached' | 'direct', count: number): Promise<readonly string[]> {
     const paths = Array.from({ length: count }, (_, i) => join(this.dir, `${kind}${i}.img`));
@@ -93,8 +97,8 @@ export class LegFiles {
   /**
    * Reads the files sequentially into the page cache, after evicting those that were written.
    *
-   * The folio sizes in the cache determine the cost of a small write, and each server leaves
-   * different sizes behind, so this gives every trial the same layout. Unmodified files are read
+   * This gives every trial the same cache layout. The cost of a small write depends on the folio
+   * sizes in the cache, and each server leaves different sizes behind. Unmodified files are read
    * too, because some kernels reclaim pages that have been idle for seconds (DAMON).
    */
   async reloadPageCache(paths: readonly string[], processes: ProcessGroup): Promise<void> {

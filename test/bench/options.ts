@@ -43,8 +43,9 @@ export interface Options {
 }
 
 /**
- * The warmup time, which lets a JIT compiler finish. At depth 1, dmiod serves 14,000 requests in
- * the first half second of load, 21,000 in the second half, and 26,000 from then on.
+ * The warmup time, which lets a JIT compiler finish. At queue depth 1, dmiod serves 14,000 requests
+ * in the first half second of load, 21,000 in the next, and 26,000 in each half second from then
+ * on.
  */
 const WARM_SECONDS = 2;
 
@@ -131,7 +132,7 @@ function parseServers(list: string | undefined): readonly BenchServer[] {
   return SERVERS.filter(({ id }) => wanted.includes(id));
 }
 
-/** The smallest leg on which a row's requests in flight fit with some headroom. */
+/** The minimum size of a leg. It exceeds the amount of data that any row keeps in flight. */
 const MIN_LEG_BYTES = 16 * 2 ** 20;
 
 /** Parses a size such as 512M into bytes. Throws if it is invalid or below MIN_LEG_BYTES. */

@@ -73,7 +73,8 @@ async function main(): Promise<void> {
 }
 
 /**
- * Writes the whole export, so that the first candidate does not pay for nbdkit's memory allocation.
+ * Writes the whole export. nbdkit keeps the data in memory that it allocates at the first write,
+ * which would otherwise slow down the first mirror to be measured.
  */
 async function prefill(uri: string): Promise<void> {
   const jobArgs = ['--name=x', '--rw=write', '--bs=1m', '--iodepth=4', `--size=${LEG_BYTES}`];
@@ -97,8 +98,8 @@ async function startExport(name: string, exportName: string, ...argv: string[]):
 }
 
 /**
- * Runs `job` on each candidate in turn, ROUNDS times. Prints each candidate's median throughput and
- * its ratio to qemu's. `candidates` maps a mirror's name to its URI.
+ * Runs the fio workload `job` on each mirror in turn, ROUNDS times. Prints each mirror's median
+ * throughput and its ratio to qemu's. `candidates` maps a mirror's name to its URI.
  */
 async function compare(
   jobName: string,

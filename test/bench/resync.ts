@@ -63,8 +63,9 @@ async function readResyncSeconds(daemon: TestProcess, resyncs: number): Promise<
  * that the daemon has run, including this one.
  */
 async function timeResync(daemon: TestProcess, resyncs: number): Promise<number> {
-  // `--log core` keeps the bitmap in memory and stores no metadata on the legs. Otherwise dd would
-  // copy one leg's metadata to the other leg.
+  // `--log core` keeps the write-intent bitmap in memory and stores no metadata on the legs.
+  // Otherwise the dd measurement, which uses the same files, would copy one leg's metadata to the
+  // other leg.
   dmio('create', 'data', '--mirror', 'a', 'b', '--force', '--log', 'core');
   dmio('wait', 'data', '--in-sync', '--timeout', '300');
   const elapsed = await readResyncSeconds(daemon, resyncs);
@@ -85,8 +86,8 @@ function reloadPageCache(): void {
 
 /**
  * Creates two identical files, times dd, nbdcopy and a resync on them, prints the rates and ratios,
- * and deletes the files. Each time includes reading, writing and syncing. The order rotates every
- * round, because a disk slows down after absorbing gigabytes of writes.
+ * and deletes the files. Each measured duration includes reading, writing and syncing. The order of
+ * the three rotates every round, because a disk slows down after absorbing gigabytes of writes.
  */
 async function benchThroughput(daemon: TestProcess): Promise<void> {
   run('sh', '-c', `head -c ${COPY_MIB * MIB} /dev/urandom > a`);
@@ -118,8 +119,8 @@ async function benchThroughput(daemon: TestProcess): Promise<void> {
 }
 
 /**
- * Runs fio with 1000 random 4 KiB reads and 1000 writes per second for `runtime` seconds, and
- * returns the p99 read and write latencies in microseconds.
+ * Runs fio for `runtime` seconds, at 1000 reads and 1000 writes per second (random, 4 KiB). Returns
+ * the p99 read and write latencies in microseconds.
  */
 function measureP99(runtime: number): readonly [read: number, write: number] {
   const text = run(

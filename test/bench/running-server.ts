@@ -14,8 +14,8 @@ import type { Transport } from './types.ts';
 /** Only guards against a hang. On a busy machine, Node.js alone can take many seconds to start. */
 const TIMEOUT_MS = 60_000;
 /**
- * Short relative to any startup time, but long enough that probing does not starve the server of
- * CPU.
+ * The pause between attempts to connect to a starting server. It is short relative to any startup
+ * time, but long enough that the attempts do not starve the server of CPU.
  */
 const PROBE_INTERVAL_MS = 2;
 const POLLING = { timeoutMs: TIMEOUT_MS, intervalMs: PROBE_INTERVAL_MS };

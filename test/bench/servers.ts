@@ -45,11 +45,14 @@ export interface BenchServer {
    * Marks the minimal C server (limit.c), which is shown for reference but excluded from ratios.
    */
   readonly isLimit?: boolean;
-  /** The NBD export name. The built-in client replaces a `#` with the connection's index. */
+  /**
+   * The NBD export name. The benchmark's built-in load generator replaces a `#` with the
+   * connection's index.
+   */
   readonly exportName: string;
   /**
-   * `direct` servers use O_DIRECT and get separate files, so that they do not evict the cached
-   * ones.
+   * `direct` if the server uses O_DIRECT. Such servers export separate files, so that their I/O
+   * does not evict the other servers' files from the page cache.
    */
   readonly files: 'cached' | 'direct';
   /** The external program that must be installed, or null. */
@@ -127,7 +130,8 @@ export function dmiodWithOptions(options: string, dist = DIST): BenchServer {
   const program = [process.execPath, join(dist, 'bin/dmio.js')];
   return {
     ...dmiodServer('uring', (target) => (target.legs.length > 1 ? mirrorArgs(target) : []), dist),
-    // A scrub gives every block a checksum, if checksums are enabled.
+    // If the options enable checksums, the scrub computes one for every block before the
+    // measurement.
     prepare: (address, row) =>
       isMirror(row) ? [...program, '--control', controlSocketPath(address), 'scrub', 'data'] : null,
   };
@@ -141,9 +145,9 @@ export function baselineServer(options: string, dist?: string): BenchServer {
 }
 
 /**
- * Describes the dmiod daemon with a configuration file that defines one linear device per leg and
- * raises the connection limits. `dmio serve` cannot do either. With `data#`, connection N uses
- * device N.
+ * Describes the dmiod daemon with a configuration file that defines one linear device per leg
+ * (data0, data1 and so on) and raises the connection limits. `dmio serve` cannot do either. If
+ * `exportName` is `data#`, connection N uses device N.
  */
 export function dmiodService(engine: Engine, exportName: 'data0' | 'data#' = 'data0'): BenchServer {
   return {
@@ -170,7 +174,10 @@ export function dmiodService(engine: Engine, exportName: 'data0' | 'data#' = 'da
   };
 }
 
-/** Twice the maximum of any row, because the warmup's connections may still be closing. */
+/**
+ * The daemon's connection limit. It is twice the largest number of connections in any row, because
+ * the connections of the warmup may still be closing when the measurement starts.
+ */
 const MAX_CONNECTIONS = 512;
 
 /** Returns the path of the control socket, which is next to the NBD socket. */

@@ -39,8 +39,8 @@ export interface Row {
   readonly load: Load;
   readonly legs: LegCount;
   /**
-   * The number of single-leg devices, each with its own connection. The default is one shared
-   * device.
+   * If set, the server exports this many single-leg devices, each with its own connection.
+   * Otherwise all connections share one device.
    */
   readonly devices?: number;
   readonly transport: Transport;
@@ -72,7 +72,10 @@ export interface Metrics {
   readonly p999Us: number | null;
   /** The busiest connection's request count divided by the least busy one's. */
   readonly unevenness: number | null;
-  /** User and system CPU time of all the server's processes and threads. */
+  /**
+   * The user and system CPU time of all the server's processes and threads, in microseconds per
+   * request.
+   */
   readonly cpuUsPerRequest: number | null;
   /** The server's CPU time as a percentage of the elapsed time. 100 is one fully used CPU. */
   readonly cpuPercent: number | null;

@@ -146,8 +146,8 @@ export class Cluster {
 
   /**
    * Boots any host that is off, and waits until either host could take over: both are online,
-   * Pacemaker shows no failed action, the agent has marked both legs as current, and the mirror is
-   * in sync. Then waits for ten more acknowledged writes.
+   * Pacemaker shows no failed action, the agent has recorded in Pacemaker that both hosts have
+   * up-to-date data, and the mirror is in sync. Then waits for ten more acknowledged writes.
    */
   private async waitUntilHealthy(): Promise<void> {
     const { pair } = this;

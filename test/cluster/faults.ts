@@ -43,8 +43,8 @@ async function expectNoService(cluster: Cluster, action: () => Promise<void>): P
 
 /**
  * One host fails, and the survivor accepts writes alone before it fails too. The first host then
- * boots with stale data and must not serve, even after the quorum rule is overridden. Finally the
- * survivor boots, and service must resume.
+ * boots with stale data and must not serve, even if Corosync is told to grant quorum without
+ * waiting for the other host. Finally the survivor boots, and service must resume.
  */
 async function bootStaleHostAlone(cluster: Cluster): Promise<void> {
   const staleHost = pickHost(cluster);
@@ -59,7 +59,8 @@ async function bootStaleHostAlone(cluster: Cluster): Promise<void> {
     );
     const output = await staleHost.sh('dmio pair');
     cluster.check(output.includes(`Waiting for ${survivor.name},`), `dmio pair: ${output}`);
-    // An impatient administrator overrides the quorum rule. The resource agent must still refuse.
+    // An impatient administrator forces quorum. dmiod's Pacemaker resource agent must still refuse
+    // to start the mirror.
     await staleHost.sh('corosync-cmapctl -s quorum.cancel_wait_for_all u8 1');
     await cluster.waitForCrmStatus(
       staleHost,
@@ -151,7 +152,7 @@ export const CLUSTER_FAULTS = {
         new RegExp(`waiting for ${activeHost.name}: fencing is not configured`),
       );
     });
-    // Recover with the steps that the agent's error message recommends.
+    // Recover with the steps that dmiod's Pacemaker resource agent recommends in its error message.
     await standby.powerOff();
     await activeHost.sh('dmio confirm-fenced data');
     await cluster.waitForWrites(40);

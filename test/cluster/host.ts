@@ -31,7 +31,8 @@ export function waitUntil(
  */
 async function unshare(...args: string[]): Promise<[ChildProcessWithoutNullStreams, string]> {
   const child = spawn('unshare', args, { env: CHILD_ENV });
-  child.stdin.on('error', () => undefined); // Writes fail once the host is powered off.
+  // Ignore errors on the process's stdin, because writes to it fail once the host is powered off.
+  child.stdin.on('error', () => undefined);
   let [stdout, stderr] = ['', ''];
   child.stderr.on('data', (part: Buffer) => (stderr += part.toString()));
   for await (const line of createInterface(child.stdout)) {

@@ -18,8 +18,9 @@ export const SIZE_BYTES = 24 * 2 ** 20;
 /** The client never accesses the data beyond this offset, so I/O there indicates a full resync. */
 export const UNTOUCHED_OFFSET = 16 * 2 ** 20;
 /**
- * A burst of writes marks up to 496 neighboring regions dirty, and those are resynced after a
- * crash. Regions are small so that this range ends below UNTOUCHED_OFFSET.
+ * The amount of data that one entry of the write-intent bitmap covers. During a burst of writes,
+ * dmiod may mark a whole group of 496 consecutive regions dirty, and resyncs all of them after a
+ * crash. Regions are small so that the group that the client writes to ends below UNTOUCHED_OFFSET.
  */
 const REGION_BYTES = 32 * 2 ** 10;
 /** The space after the data on each disk, for the mirror's metadata. */
@@ -67,7 +68,8 @@ export class HostPair {
       new ClusterHost(dir, 'node-b', '192.0.2.2', network),
     ];
     this.powerSwitch = createServer((agent) => {
-      agent.on('error', () => undefined); // The fence agent's own host may have been powered off.
+      // Ignore socket errors, because the host that runs the fence agent may itself be powered off.
+      agent.on('error', () => undefined);
       agent.once(
         'data',
         (message) => void this.fence(message.toString()).then(() => agent.end('off')),
@@ -106,7 +108,8 @@ export class HostPair {
       );
       host.putFile('etc/dmiod/dmiod.toml', config);
       const disk = Buffer.alloc(SIZE_BYTES + METADATA_BYTES);
-      // A resync skips holes, so the area needs data for a full resync to show in the disk logs.
+      // Put data beyond UNTOUCHED_OFFSET. A resync skips holes, so a full resync would otherwise
+      // not show in the disks' request logs.
       if (host === first) randomBytes(SIZE_BYTES - UNTOUCHED_OFFSET).copy(disk, UNTOUCHED_OFFSET);
       host.putFile('disk.img', disk);
     }
@@ -119,8 +122,8 @@ export class HostPair {
   /** Loads the cluster configuration and starts Corosync and Pacemaker on both hosts. */
   async startCluster(): Promise<void> {
     for (const host of this.hosts) {
-      // Apply the documented command to the configuration file before Pacemaker starts, because a
-      // new cluster would spend 20 s electing a leader.
+      // Load cluster.xml directly into Pacemaker's configuration file before Pacemaker starts.
+      // Loading it into a new running cluster would have to wait 20 s for the election of a leader.
       const cib = '/var/lib/pacemaker/cib/cib.xml';
       await host.sh(`cibadmin --empty >${cib} && CIB_file=${cib} ${cibLoadCommand('cluster.xml')}`);
       await host.sh('chown -R hacluster:haclient /var/lib/pacemaker /var/log/pacemaker');

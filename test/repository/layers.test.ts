@@ -290,10 +290,12 @@ describe("the bundle of the data plane's worker thread", () => {
 
   it('declares constants in a form that V8 can fold into the I/O path', () => {
     expect(bundle.match(/^(var|function) .*/m)).toBeNull();
-    // esbuild wraps a dynamically imported module in __esm and assigns its constants only later, so
-    // V8 would treat them as variables.
+    // The bundle must not contain esbuild's `__esm` wrapper for dynamically imported modules. The
+    // wrapper assigns a module's constants after declaring them, so V8 would treat them as
+    // variables.
     expect(bundle.match(/.*__esm\(.*/)).toBeNull();
-    // Class fields must likewise not be declared before their assignment (see core/tsconfig.json).
+    // Class fields must not be declared in the class body either, because they would start as
+    // undefined and V8 could not treat them as constants (see core/tsconfig.json).
     expect(/Session = class \{\s+(\w+)/.exec(bundle)?.[1]).toBe('constructor');
   });
 });

@@ -13,9 +13,9 @@ const TIMEOUT_ARGS = ['--timeout', String(TIMEOUT_SECONDS)];
 
 /**
  * The scenarios by name, as accepted by the `--only` option of main.ts. The names `kill -9` and
- * `stop and start` refer to the daemon. `nothing` runs the traffic without a fault, `replace` swaps
- * a random leg for the spare, and `reload` loads the device's unchanged table and activates it with
- * a suspend and a resume.
+ * `stop and start` refer to the daemon. `nothing` runs the traffic without a fault, and `replace`
+ * swaps a random leg for a spare one. `reload` loads the device's unchanged device-mapper table and
+ * activates it with a suspend and a resume.
  */
 export const STRESS_FAULTS: Readonly<Record<string, FaultScenario>> = {
   nothing: () => Promise.resolve(),
@@ -108,8 +108,8 @@ function failAndRestore(injectFault: (leg: StressLeg) => Promise<void> | void): 
 }
 
 /**
- * Re-adds the leg manually, unless the leg is already in sync or resyncing. With `--json`,
- * `stress.dmio` retries while the daemon reports that the leg is not ready yet.
+ * Re-adds the leg manually, unless the leg is already in sync or resyncing. Retries while the
+ * daemon reports that the leg is not ready yet.
  */
 async function ensureReAdded(stress: StressTest, leg: StressLeg): Promise<void> {
   if (!(await stress.isLegActive(leg)))

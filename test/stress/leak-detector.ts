@@ -22,8 +22,8 @@ type Resource = keyof typeof MAX_AFTER_GROWTH;
 const RESOURCES = Object.keys(MAX_AFTER_GROWTH) as readonly Resource[];
 
 /**
- * The share of the earliest samples to ignore, because usage still grows then through one-time
- * costs such as buffers and compiled code.
+ * The share of the earliest samples to ignore as warm-up. One-time costs, such as buffers and
+ * compiled code, still increase the usage during that time.
  */
 const WARM_UP_FRACTION = 0.1;
 /** Fewer samples do not show a reliable trend. */

@@ -130,7 +130,8 @@ export class StressTest {
       isTrafficDone = true;
     });
     try {
-      // Wait for all clients, because the retry filter does not retry a failed initial connection.
+      // Inject the fault only after all clients have connected, because the retry filter does not
+      // retry a failed initial connection.
       const hasStarted = async (): Promise<boolean> =>
         isTrafficDone || (await this.status()).connections >= EXPECTED_CONNECTIONS;
       await waitUntil(hasStarted, 'the traffic has started');
@@ -249,9 +250,9 @@ export class StressTest {
   }
 
   /**
-   * Returns up to five violations for tagged data that is wrong in `image`. Where an unacknowledged
-   * write allowed several contents, later rounds must find the content seen here, unless it is
-   * overwritten.
+   * Checks the tagged writes in `image`, the content of the mirror, and returns up to five
+   * violations. After an unacknowledged write, both the old and the new data are valid. This method
+   * records which one it saw, and later rounds must find the same data until it is overwritten.
    */
   private checkTaggedWrites(image: Buffer): readonly string[] {
     const violations = this.clients.oracle.findViolations(image);

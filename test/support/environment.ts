@@ -47,7 +47,8 @@ export default class Environment extends TestEnvironment {
   /** Gives the test file its own `process` object, which inherits from the real one. */
   constructor(...args: ConstructorParameters<typeof TestEnvironment>) {
     super(...args);
-    // A derived object, so that a test's changes to `process` are discarded with the test file.
+    // Use an object that inherits from `process`, so that a test's changes to it are discarded with
+    // the test file.
     this.global.process = Object.create(REAL_PROCESS, STDIO_DESCRIPTORS) as NodeJS.Process;
     globalThis.process = this.global.process;
   }

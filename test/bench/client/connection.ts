@@ -98,8 +98,8 @@ export class LoadConnection {
 
   /**
    * Sends one READ or WRITE of the next block (wrapping at the end) or of a random block, depending
-   * on the pattern. `randrw` reads half of the time. Writes have FUA if the load says so. This
-   * client never sends FLUSH.
+   * on the load's access pattern. With the pattern `randrw`, half of the requests are reads. Writes
+   * have FUA if the load says so. This client never sends FLUSH.
    */
   private sendRequest(
     client: RawClient,

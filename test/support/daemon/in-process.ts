@@ -47,7 +47,10 @@ export const DEVICE_BYTES = 16 * MIB;
 /** The largest NBD request that `runIo` sends. Larger commands are split. */
 const MAX_REQUEST_BYTES = 4 * MIB;
 
-/** The process listeners from before any daemon started, so that `stop` can remove the daemon's. */
+/**
+ * The signal and exception listeners that the process had before any daemon started. `stop` removes
+ * all others.
+ */
 const originalListeners = (['SIGTERM', 'SIGINT', 'SIGHUP', 'uncaughtException'] as const).map(
   (name) => [name, process.listeners(name as 'SIGTERM')] as const,
 );
@@ -199,9 +202,9 @@ for (const name of ['stdout', 'stderr'] as const) {
     return true;
   };
   const stream = Object.assign(new EventEmitter(), { write, isTTY: false, fd: 2 });
-  // Commander imports the real process object, which is the prototype of the test's `process`, so
-  // the streams are replaced there. Jest's own output is unaffected, and ../environment.ts restores
-  // the streams after the test file.
+  // Commander, the argument parser of `dmio`, imports the real process object. The streams are
+  // therefore replaced on that object, which is the prototype of the test's `process`. Jest's own
+  // output is unaffected, and ../environment.ts restores the streams after the test file.
   Object.defineProperty(Object.getPrototypeOf(process), name, {
     value: stream,
     configurable: true,
@@ -300,9 +303,8 @@ export async function examine(
 }
 
 /**
- * Polls until `condition` is true. As the pause between checks, it runs `dmio wait` on the device
- * `name` for an event counter value that is never reached, so that the command times out after 20
- * ms.
+ * Polls until `condition` is true. Between checks, it pauses for 20 ms by running a `dmio wait`
+ * command on the device `name` that always times out.
  */
 export function waitUntil(
   condition: () => boolean | Promise<boolean>,
@@ -423,10 +425,10 @@ export function expectEqualData(...legs: readonly string[]): void {
 }
 
 /**
- * Makes every write of the device's record fail. The record is the JSON file in the state directory
- * from which the daemon restarts the device. The daemon writes it through a temporary file, so this
- * function creates a directory at the path of that file. Returns that path. Removing the directory
- * ends the fault.
+ * Makes the daemon unable to save the device's record, the JSON file in the state directory from
+ * which it restarts the device. The daemon writes a temporary file first, so this function creates
+ * a directory at the temporary file's path. Returns the path of that directory. Removing the
+ * directory ends the fault.
  */
 export async function blockRecordWrites(name: string): Promise<string> {
   const blockerPath = `state/devices/${name}.json.tmp`;

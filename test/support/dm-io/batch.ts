@@ -107,9 +107,10 @@ class Batch {
 
   /**
    * Records the result of a case and assigns the logged bios to it. Sometimes starts the next case
-   * from within the completion callback, if that case is asynchronous. `isInsideCall` is true if
-   * the call that submitted the case has not returned yet. For an asynchronous case that is a bug,
-   * which the model reports later.
+   * from within the completion callback, if that case is asynchronous.
+   *
+   * `isInsideCall` is true if the call that submitted `testCase` has not returned yet. An
+   * asynchronous case must never complete that early, and the model reports it later if one does.
    */
   private onCaseComplete(testCase: DmIoCase, request: DmIoRequest, isInsideCall: boolean): void {
     testCase.completionCount += 1;

@@ -17,7 +17,7 @@ export const SECTOR = 512;
  */
 export class DmIoFixture {
   readonly scheduler = new DiskScheduler();
-  /** The constructor reserves the smallest possible bio pool for these services. */
+  /** The fixture's constructor gives this instance the smallest possible bio pool. */
   readonly services = new DmIoServices();
 
   constructor() {

@@ -46,8 +46,9 @@ export function assignLogEntries(
     const entry = scheduler.log[i] as BioLogEntry;
     if (entryOwners.has(entry)) continue;
     if (testCase.request === null) {
-      // A synchronous call of DmIoServices does not expose its request object. Its bios are those
-      // that have the SYNC flag and do not belong to a request that the test created.
+      // DmIoServices, the API modeled on the kernel's dm_io_sync, does not expose the request
+      // object of a synchronous call. The bios of such a call are those that have the SYNC flag and
+      // do not belong to a request that the test created.
       const { request, flags } = entry;
       if ((flags & REQ_FLAG.SYNC) === 0 || request === null || explicitRequests.has(request))
         continue;

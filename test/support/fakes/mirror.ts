@@ -69,8 +69,8 @@ interface RequestOptions {
    */
   readonly bytes?: Uint8Array;
   /**
-   * The client connection that sends the request. The mirror reports writeback errors per
-   * connection.
+   * The client connection that sends the request. The mirror needs it to report a failed flush once
+   * to each connection.
    */
   readonly issuer?: IoOrigin;
 }

@@ -187,16 +187,17 @@ export class RemoteFixture {
       },
     });
     this.connect(0);
-    // The device first flushes the data that the server already has. Most tests do not care about
-    // that.
+    // After connecting, the device sends a FLUSH to make the server's existing data durable. Most
+    // tests do not care about that request.
     if (ackInitialFlush)
       for (const flush of this.transport().takeRequests()) this.transport().reply(flush);
     for (let slot = 1; slot < links; slot += 1) this.connect(slot);
   }
 
   /**
-   * Connects a new link in `slot`. With `autoVerify`, this also answers the verification requests:
-   * FLUSHes on the older links and READs on the new link. Otherwise the test must answer them.
+   * Connects a new link in `slot`. The device then sends FLUSHes on the older links and verifies
+   * the server's content with READs on the new link. With `autoVerify`, this method answers those
+   * requests. Otherwise the test must answer them.
    */
   connect(slot: number, autoVerify = true): FakeTransport {
     const { isStructured, allocationId = null } = this.serverInfo;

@@ -14,8 +14,8 @@ import { concatBytes } from '../util/hex.ts';
 
 /**
  * Acts as both the client and the transport (SessionStream) of a session, with no socket. Sent
- * bytes are queued until the session accepts them. Replies are collected in the next run of the
- * loop, the device's queue of I/O completions, unless `isReading` is false.
+ * bytes are queued until the session accepts them. Unless `isReading` is false, replies are
+ * collected the next time that the test runs the loop (the queue that delivers I/O completions).
  */
 export class SessionClient implements SessionStream {
   readonly session: Session;

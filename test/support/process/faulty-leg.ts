@@ -91,8 +91,8 @@ export async function createFaultyLeg(
     timeoutMs: 60_000,
     intervalMs: 20,
   });
-  // Cleanups run in reverse order, so this one resumes a frozen nbdfuse before the unmount. The
-  // kill fails harmlessly if nbdfuse has already exited.
+  // This cleanup sends SIGCONT to a frozen nbdfuse. Cleanups run in reverse order, so it runs
+  // before the unmount. Sending the signal fails harmlessly if nbdfuse has already exited.
   cleanups.push(() => spawnSync('sh', ['-c', `kill -CONT $(cat ${fusePid})`]));
   return {
     path: fuse,

@@ -93,9 +93,8 @@ function spawnNode(dir: string, args: readonly string[], wrapper: readonly strin
  */
 export function pauseProcess(pid: number): void {
   process.kill(pid, 'SIGSTOP');
-  // Signals are asynchronous, so without this wait a server thread on another CPU could still
-  // answer a request that the test expects to hang. If that answer were "not supported", the client
-  // would remember it and never send such a request to the paused server again.
+  // Signals are asynchronous, so without this wait a thread of the process could still answer a
+  // request that the test expects to hang.
   while (!isStopped(pid));
 }
 

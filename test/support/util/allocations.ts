@@ -19,8 +19,8 @@ const LONG_STEPS = 2000;
 const FIXED_OVERHEAD_BYTES = 16384;
 
 /**
- * Retries are needed because V8 allocates numbers on the heap until a background thread has
- * optimized the code, which can take long on a busy machine.
+ * The maximum number of attempts. Several may be needed, because V8 allocates numbers on the heap
+ * until a background thread has optimized the code, which can take a long time on a busy machine.
  */
 const MAX_ATTEMPTS = 20;
 /** A result below this number of bytes per step means that the code does not allocate. */
