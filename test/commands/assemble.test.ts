@@ -1,6 +1,6 @@
 // Tests creating and assembling mirrors with the native log, which keeps a superblock and a
 // write-intent bitmap at the end of each leg. To assemble a mirror is to start it from that
-// metadata. Both commands must refuse to proceed if data would be lost.
+// metadata. `dmio create` and `dmio assemble` must refuse to proceed if data would be lost.
 //
 // In a split brain, two legs have run separately, so each may have writes that the other lacks. A
 // stale leg is present but has missed writes. The core log tracks dirty regions in memory only, and
@@ -81,8 +81,9 @@ describe('dmio assemble', () => {
     await ok('remove data');
     await ok('assemble', legs[0] ?? '');
     expect((await status()).legs.map(({ leg }) => leg)).toEqual(legs);
-    // The paths of the other legs come from the metadata, which is untrusted. The daemon does not
-    // use those legs until the operator confirms each path with a re-add.
+    // Only the first leg was specified, so the paths of the other legs come from its metadata,
+    // which is untrusted. The daemon does not use those legs until the operator confirms each path
+    // with `dmio leg re-add`.
     for (const leg of legs.slice(1)) await ok('leg re-add data', leg);
     await waitForSync();
     expect(readdirSync(dir)).toEqual(['first', 'second', 'third']);
@@ -304,7 +305,7 @@ describe('dmio create', () => {
   });
 });
 
-describe('a source leg that is full of data and cannot be enlarged for metadata', () => {
+describe('a first leg whose data is to be kept, but which is full and cannot be enlarged for metadata', () => {
   it('is refused unless the core log is used or --size permits the truncation', async () => {
     await start();
     writeFileSync('full', Buffer.alloc(4 * MIB, 'full'));

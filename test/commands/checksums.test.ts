@@ -170,7 +170,7 @@ it('verifies a leg that was removed from its mirror to serve as a backup', async
   expect((await dmio('verify b.img')).code).toBe(13);
   await ok('leg add data b.img --force');
   await ok('wait data --in-sync');
-  // Wait until the added leg has received the checksums of the other leg.
+  // Wait until the daemon has copied the checksums from a.img to the newly added b.img.
   await waitUntil(async () => (await dmio('verify b.img')).stdout.includes('1 MiB of 16 MiB'));
   expect(await ok('verify b.img')).toMatch(/no corruption found/);
 });

@@ -14,8 +14,8 @@
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
 // offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
-// code: 1 (failed), 5 (busy or data would be lost). `reload` replaces the config file and reloads
-// it.
+// code: 1 (failed), 5 (busy or data would be lost). The helper `reload` replaces the config file
+// and makes the daemon reload it.
 import { readdirSync, readFileSync, rmdirSync, writeFileSync } from 'node:fs';
 import {
   MIB,
@@ -81,8 +81,8 @@ describe('a configured device whose first leg is stale', () => {
     await expectRefused(5, message, 'create vol2 --log native --mirror a x');
     expectLatestData('b');
 
-    // With the up-to-date leg first, the device "vol" starts. The device record of "vol" then
-    // supersedes the record of "data".
+    // The same legs do start under the name "vol" if the up-to-date leg is listed first. The device
+    // record of "vol" then supersedes the record of "data".
     await reload('');
     await reload(deviceConfig('vol', '["b", "a"]'));
     await waitForSync('vol');

@@ -213,7 +213,8 @@ describe('a mirror with a disk log', () => {
 describe('a missing or empty log file', () => {
   it('is sized for the legs, and is left missing or empty if the mirror is refused', async () => {
     for (const leg of ['a.img', 'b.img']) writeFileSync(leg, Buffer.alloc(16 * MIB));
-    // The qcow2 magic number makes b.img look used, so that the mirror is refused.
+    // The qcow2 magic number makes b.img look like a disk image, so the daemon refuses to overwrite
+    // it with a new mirror.
     writeFileSync('b.img', 'QFI\xfb', { encoding: 'latin1', flag: 'r+' });
     writeFileSync('empty', '');
     await start();
@@ -314,8 +315,8 @@ describe('serve without a state directory', () => {
     // reached both legs, so region 1 becomes clean after a few seconds, which may or may not have
     // passed.
     expect([[0], [0, 1]]).toContainEqual(readDirtyRegions());
-    // The failed leg is the first leg. The kernel's dm-mirror would copy it over the up-to-date
-    // leg.
+    // The failed leg is the first leg, so this restart is the dangerous case: the kernel's
+    // dm-mirror would copy that stale leg over the up-to-date one.
     await serve(`${legs} --size 16M`);
     expect(await legStates()).toEqual(['a.img stale', 'b.img in-sync']);
     await expectIo('data', 'read -P 2 0 64k', 'read -P 1 64k 900k');

@@ -254,9 +254,9 @@ describe('probing a leg', () => {
   });
 });
 
-describe('a diverged copy of the filesystem on the first leg', () => {
+describe('two legs with diverged copies of one filesystem', () => {
   it.each(['', '--create', '--create --log native', '--create --metadata external:.'])(
-    'is overwritten only after wipefs by serve %s',
+    'serve %s overwrites the second leg only after wipefs',
     async (options) => {
       makeImage('old.img', 'mkfs.ext4 -q @; cp @ new.img; e2label new.img newer');
       const before = [hashFile('old.img'), hashFile('new.img')];
@@ -270,7 +270,7 @@ describe('a diverged copy of the filesystem on the first leg', () => {
     },
   );
 
-  it('is not overwritten by serve as a new leg of a mirror with a disk log', async () => {
+  it('serve does not overwrite the new leg of a mirror with a disk log', async () => {
     makeImage('a.img', 'mkfs.ext4 -q @; cp @ new.img; e2label new.img newer');
     await serve('--mirror a.img b.img --log disk=log --create --size 16M');
     await stop();
@@ -397,7 +397,7 @@ describe('the size of a mirror that keeps the data of a leg', () => {
     );
   });
 
-  it('does not exclude unidentified data without an explicit size', async () => {
+  it('may cut off unidentified data only if --size is given', async () => {
     writeFileSync('a.img', Buffer.alloc(LEG_BYTES, 'noise'));
     createSparseFile('b.img', 12 * MIB);
     await start();

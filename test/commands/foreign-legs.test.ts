@@ -37,7 +37,7 @@ it.each(['core', 'native'])(
     renameSync('b.img', 'away.img');
 
     await start();
-    // The foreign data has no signature that probing could recognize.
+    // The foreign file contains no filesystem or other signature that blkid could recognize.
     const foreignBytes = Buffer.alloc(16 * MIB, 'theirs');
     writeFileSync('new.img', foreignBytes);
     renameSync('new.img', 'b.img');

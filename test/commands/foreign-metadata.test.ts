@@ -1,6 +1,6 @@
 // Tests commands that reuse legs that carry the metadata of another, stopped mirror. A refused
-// command must leave that metadata intact, and a forced command must erase it. The metadata is at
-// the end of a leg, so the tests also cover leg files that have grown.
+// command must leave that metadata intact, and a command that succeeds with --force must erase it.
+// The metadata is at the end of a leg, so the tests also cover leg files that have grown.
 //
 // The log type selects where a mirror tracks dirty regions: "native" (the default) in metadata at
 // the end of each leg, "core" in memory, and "disk" in a separate file. The device record is the

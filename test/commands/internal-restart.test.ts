@@ -1,6 +1,6 @@
-// Tests commands that internally replace the running mirror with a new instance. The replacement
-// must preserve what the operator has set on the device: a suspend, a paused resync and the resync
-// rates.
+// Tests commands that stop a running mirror and start it again inside the daemon: `dmio checksums`,
+// `resize` and `reload`. That restart must preserve what the operator has set on the device: a
+// suspend, a paused resync and the resync rates.
 //
 // The log type selects where a mirror tracks dirty regions: "native" (the default) in metadata at
 // the end of each leg, and "core" in memory. The engine is the I/O backend: "node" uses the I/O

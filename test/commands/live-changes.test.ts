@@ -1,7 +1,7 @@
 // Tests every command that changes a running device, on both I/O engines. On io_uring the device
-// runs in a worker thread, so a command can succeed in the control thread without reaching the
-// device. Each scenario therefore checks an effect that clients or the leg files show, and ignores
-// the command's reply.
+// runs in a worker thread, so a bug could make the main thread report success for a command that
+// never reached the device. Each scenario therefore checks an effect that clients or the leg files
+// show, and ignores the command's reply.
 //
 // The engines are "uring" (io_uring) and "node" (the I/O functions of Node.js). `runIo` takes
 // commands in the syntax of qemu-io and returns those that failed, each followed by its NBD error

@@ -2,9 +2,9 @@
 // new mirror copies its first leg to the others, so a newly created, empty first leg must never
 // become the resync source.
 //
-// A leg is one copy of a RAID 1 mirror's data. `dmio serve` runs one device without a state
-// directory, so it remembers nothing between runs except what the legs or the disk log store. Its
-// option --create creates missing leg files.
+// A leg is one copy of a RAID 1 mirror's data. `dmio serve` runs one device without a separate
+// daemon. It remembers nothing between runs except what the legs or a log file store. Its option
+// --create creates missing leg files.
 //
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an

@@ -74,7 +74,8 @@ it('formats one mail for a leg failure, with the advice included once', async ()
   const listening = new Promise<void>((resolve) => (onListening = resolve));
   const alerts = followAlerts({
     call: (command, args) => {
-      // A request with `waitMs` waits for new events, so the monitor has finished its startup.
+      // Only the monitor's long poll for new events has `waitMs`, so such a request shows that the
+      // monitor has finished starting.
       if ('waitMs' in args) onListening();
       return call(path('control.sock'), command, args);
     },

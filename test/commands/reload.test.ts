@@ -265,8 +265,8 @@ describe('reload', () => {
       await ok('create d --table', mirrorTable('a', 'b'));
       await waitForSync('d');
       await ok('leg fail d b');
-      // Attempt a re-add while the file is absent, because that makes the running device close the
-      // leg.
+      // Attempt `dmio leg re-add` while the file is absent. The failed attempt makes the running
+      // device close the leg, so that only the table loaded next will reserve it.
       renameSync('b', 'away');
       await expectError({ code: 'no-leg' }, 'leg re-add d b');
       renameSync('away', 'b');

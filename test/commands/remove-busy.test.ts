@@ -30,9 +30,9 @@ it('releases the legs of a removed mirror when its in-flight write completes', a
   const leg = await createFaultyLeg(path('.'), 'stuck', 'pwrite', 4);
   await start();
   await ok('create slow --table', `0 ${SECTORS} linear ${leg.path} 0`);
-  // Use the zero target instead of a file for the other leg. The daemon keeps waiting for a file as
-  // long as the underlying disk makes progress, and the I/O of other processes could prolong that
-  // wait.
+  // The second leg uses the zero target instead of a file. The daemon extends its timeout for a
+  // file while the disk below that file makes progress, so the I/O of other processes could delay
+  // this test.
   await ok('create quick --table', `0 ${SECTORS} zero`);
   const legs = '2 dm:quick 0 dm:slow 0';
   await ok('create g --table', `0 ${SECTORS} mirror core 2 1024 nosync ${legs}`);
@@ -55,8 +55,8 @@ it('releases the legs of a removed mirror when its in-flight write completes', a
 it('removes a mirror that has a timed-out leg, and releases the legs when that I/O completes', async () => {
   const leg = await createFaultyLeg(path('.'), 'stuck', 'pwrite', 4);
   await start();
-  // Disable the timeout (0) for all legs except the one that will be paused. Its 3 seconds must be
-  // long enough not to expire on a busy machine while the leg still responds.
+  // Only the leg that will be paused has a timeout, and the value 0 disables it for the others. The
+  // timeout is 3 seconds so that it does not expire on a busy machine before the pause.
   const timeouts = ['--leg-timeout', '0', '--leg-timeout', `${leg.path}=3`];
   await ok('create data --size 4M --assume-clean --mirror good.img', leg.path, ...timeouts);
   leg.pauseServer();

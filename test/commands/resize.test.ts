@@ -84,7 +84,8 @@ it.each(['core', 'native', 'native --metadata external:.', 'disk=log'])(
     expect(client.acknowledged).toBeGreaterThan(0);
     await kill();
     await start();
-    // The areas that held the metadata of the smaller legs must also read as zeros.
+    // The old metadata was at the former end of each leg, which is now part of the data area. That
+    // range must also read as zeros.
     await expectIo('d', 'read -P 5 18M 4M', 'read -P 0 5M 12M');
     await waitForSync('d');
     const [a, b] = ['a', 'b'].map((name) => readFileSync(name).subarray(0, sizeBytes));

@@ -244,8 +244,8 @@ describe('devices in the config file', () => {
     try {
       await start(`[device.old]\nlinear = "nbd+unix:///?socket=${path('far.sock')}&timeout=600"\n`);
       await expectIo('old', 'write -P 1 0 512');
-      // While the NBD server is stopped, `dmio suspend` blocks in its flush and keeps the device
-      // busy.
+      // While the NBD server that provides a leg is paused, `dmio suspend` blocks in its flush and
+      // keeps the device busy.
       server.signal('SIGSTOP');
       const suspended = ok('suspend old');
       while (!(await dmio('suspend old')).stderr.includes('is busy with another operation'));

@@ -217,7 +217,7 @@ describe('a stacked device', () => {
   });
 });
 
-it('restarts a mirror that has taken over a lower device from a newer, removed mirror', async () => {
+it('restarts a mirror whose lower device used to belong to a mirror that was created later and then removed', async () => {
   await start();
   for (const leg of ['a', 'b', 'x', 'y']) writeFileSync(leg, Buffer.alloc(4 * MIB));
   for (const name of ['x', 'y']) await ok('create', name, '--table', linearTable(path(name)));

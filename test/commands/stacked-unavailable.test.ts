@@ -1,7 +1,7 @@
-// Tests a lower device, which another device uses as a leg (backing store) through `dm:NAME`, that
-// starts late, is suspended or does not respond. Commands that need the lower device must fail with
-// an explanation, other commands must keep working, and the leg must return once the device is
-// available.
+// Tests a lower device that starts late, is suspended or does not respond. A lower device is one
+// that another device of the same daemon uses as a leg (backing store), by specifying `dm:NAME`.
+// Commands that need the lower device must fail with an explanation, other commands must keep
+// working, and the leg must return once the device is available.
 //
 // A re-add returns a failed or missing leg to the mirror and resyncs it. The log type selects where
 // a mirror tracks dirty regions: "native" (the default) in metadata at the end of each leg, and
@@ -108,7 +108,7 @@ describe('a lower device that starts after the mirror above it', () => {
       'the device was removed and recreated',
       async () => [await ok('remove low'), await createLow()],
     ],
-  ])('has writes from other clients overwritten by the resync, even if %s', async (_, action) => {
+  ])('is resynced over data that a client wrote directly to it, even if %s', async (_, action) => {
     await startWithoutLow('native');
     await restoreLow();
     await expectIo('low', 'write -P 9 0 64k');

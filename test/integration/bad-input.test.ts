@@ -2,7 +2,7 @@
 // error and 1 otherwise. These tests check the wording of the messages.
 //
 // The control socket is the Unix socket through which the `dmio` CLI sends commands. The state
-// directory is where the daemon stores the devices to start.
+// directory is where the daemon stores the list of devices to start.
 //
 // The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
 // runs a `dmio` command that must succeed.

@@ -97,7 +97,8 @@ it.each(['core', 'native'])(
     expect(await daemon.stop('SIGKILL')).toBe('SIGKILL');
     for (const leg of legs) leg.clearFault();
     // The new daemon reopens the leg files, so the kernel no longer reports the earlier writeback
-    // error. The next flush can fail only if the first daemon has persisted that error.
+    // error. The next flush must still fail, which is possible only if the first daemon stored that
+    // error on disk.
     await startDaemon(sandbox.dir);
     expect(writeAndFlush()).toBe(1);
     ok('wait', 'data', '--in-sync');

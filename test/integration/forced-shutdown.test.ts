@@ -91,7 +91,7 @@ async function signalTwice(
   program.signal('SIGTERM');
   // The program removes its socket when it handles the first signal.
   await program.waitUntil(() => !existsSync(sandbox.path('nbd.sock')));
-  // Give the I/O thread time to go to sleep, with only the client left to wait for.
+  // Give the I/O thread time to go to sleep while the shutdown waits for the stalled client.
   await sleep(500);
   const code = await program.stop('SIGTERM');
   socket.destroy();
@@ -100,9 +100,9 @@ async function signalTwice(
 
 it('exits although a request never completes', async () => {
   const slow = await startDaemon(sandbox.dir);
-  // Use the zero target instead of a file. The daemon keeps waiting for a file as long as the
-  // underlying disk makes progress, and the I/O of other processes could prolong that wait. The
-  // device "data" is stacked on the device "low" (dm:low), and delays each read by an hour.
+  // The device "data" delays each read by an hour, and is stacked on the device "low" (dm:low).
+  // "low" uses the zero target instead of a file. The daemon extends its timeout for a file while
+  // the disk below that file makes progress, so the I/O of other processes could delay the exit.
   sandbox.ok('create', 'low', '--table', '0 8 zero');
   sandbox.ok('create', 'data', '--table', '0 8 delay dm:low 0 3600000 dm:low 0 0 dm:low 0 0');
   const rawClient = await RawClient.open({ kind: 'unix', path: sandbox.path('nbd.sock') }, 'data');

@@ -1,6 +1,7 @@
 // Tests that a delayed write from a killed daemon cannot overwrite newer data. The daemon is killed
 // while the NBD server of a remote leg is still processing a write. The server completes that write
-// only after a new daemon has started, and the newer write of that daemon must survive.
+// only after a new daemon has started, and must not overwrite what the new daemon writes to the
+// same block.
 //
 // A leg is a file or NBD export that stores a device's data, and a remote leg is an export. The
 // daemon lists its connections to remote legs in state/connections.json, so that the next daemon

@@ -81,7 +81,7 @@ describeAsRoot('a filesystem mounted on a mirror', () => {
       sandbox.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '400M');
       const file = await mountWithNbdfuse(daemon, sandbox.exportUri('data'));
       const loop = runProgram('losetup', '-f', '--show', '--direct-io=on', file);
-      // Detach only once, because another test may reuse the loop device immediately afterwards.
+      // Detach the loop device only once, because another test may reuse it immediately afterwards.
       let isAttached = true;
       cleanups.push(() => {
         if (isAttached) runSync(sandbox.dir, 'losetup', '-d', loop);

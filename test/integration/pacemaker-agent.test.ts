@@ -44,7 +44,8 @@ function runAgent(action: string, controlPath = sandbox.path('control.sock')): R
     `OCF_RESKEY_control=${controlPath}`,
     'OCF_RESKEY_legs=nbd://here/disk nbd://there/disk',
     'OCF_RESKEY_CRM_meta_on_node=here',
-    // With no time for retries, the agent decides after its first query.
+    // A Pacemaker timeout of 1 ms leaves no time for retries, so the agent decides after its first
+    // query.
     'OCF_RESKEY_CRM_meta_timeout=1',
   ];
   return runSync(

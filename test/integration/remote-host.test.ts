@@ -105,8 +105,8 @@ describeAsRoot('a mirror across hosts', () => {
       sandbox.ok('wait', 'data', '--in-sync', '--timeout', '200');
       await writer.stop();
       expect(writer.errors).toEqual(new Map());
-      // The limit is well above the 1 MiB that changed, because regions that are being written may be
-      // copied more than once.
+      // The resync may read up to half the mirror. That is well above the 1 MiB that changed,
+      // because regions that are being written may be copied more than once.
       expect(sourceBytesRead() - initialBytesRead).toBeLessThan((SIZE_MIB / 2) * MIB);
 
       expect(await daemon.stop()).toBe(0);

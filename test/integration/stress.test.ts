@@ -10,8 +10,9 @@ import { STRESS_FAULTS } from '../stress/faults.ts';
 
 const SEED = Date.now() % 2 ** 32;
 /**
- * The faults that only `npm run test:stress` injects. "nothing" is a round without a fault.
- * legs.test.ts and reload.test.ts in test/commands cover the other three operations under traffic.
+ * The faults that this test skips, and that only `npm run test:stress` injects. "nothing" is a
+ * round without a fault. The other three are operator commands, which legs.test.ts and
+ * reload.test.ts in test/commands already run under traffic.
  */
 const SKIPPED_FAULTS = [
   'nothing',

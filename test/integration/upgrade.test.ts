@@ -1,7 +1,7 @@
 // Tests that a real daemon starts mirrors whose legs and state directory were written by an older
-// version, commit a24cd482, and keeps their safety markers. A marker is an entry in the device
-// record that forbids opening a leg until an operator confirms it. test/fixtures/make-a24cd482.sh
-// generates the fixture and describes its mirrors.
+// version, commit a24cd482, and that it keeps the markers on their legs. A marker is an entry in
+// the device record that forbids opening a leg until an operator confirms it.
+// test/fixtures/make-a24cd482.sh generates the fixture and describes its mirrors.
 //
 // A leg is one copy of a RAID 1 mirror's data, and the device record is the JSON file in the state
 // directory that lists a device's legs. Each mirror NAME has the legs NAME-a.img and NAME-b.img,

@@ -1,6 +1,7 @@
-// Tests that every check in test/nbd-conformance, which verifies a server against the NBD
-// specification, can fail. A proxy in front of a conforming server injects one protocol fault at a
-// time, and each check must detect at least one of the faults by returning the result `no`.
+// The checks in test/nbd-conformance verify a server against the NBD specification. This file tests
+// that each of those checks is able to fail. A proxy in front of a conforming server injects one
+// protocol fault at a time, and each check must detect at least one of the faults by returning the
+// result `no`.
 import { join } from 'node:path';
 
 import type { NbdServer } from '../../daemon/net/server.ts';

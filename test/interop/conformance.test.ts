@@ -1,7 +1,7 @@
 // Runs all checks of test/nbd-conformance, which verify a server against the NBD specification, on
 // a real `dmio serve` process with a mirror of two 128 MiB files. Every check must return `yes`,
-// and the result table must have one line per check and three more. The engine in the title is the
-// daemon's I/O backend, io_uring or plain Node.js.
+// and the printed result table must list every check. The engine in the title is the daemon's I/O
+// backend, io_uring or plain Node.js.
 import { join } from 'node:path';
 
 import { runChecks, formatResultTable } from '../nbd-conformance/run.ts';

@@ -212,9 +212,9 @@ describe('nbdkit, which disconnects without a TLS alert', () => {
 });
 
 it('reopens a TLS leg only after the server has closed the previous TCP connection', async () => {
-  // This proxy never forwards the server's end of stream, and `dropReplies` discards the server's
-  // data too. Closing the local TLS tunnel must not count as proof that the server has closed the
-  // connection.
+  // This proxy never forwards the server's end of stream, and after `dropReplies` it discards the
+  // server's data too. The client therefore closes its own side without learning whether the server
+  // has closed, and must refuse to reopen the leg.
   const sockets: Socket[] = [];
   let dropReplies = (): void => undefined;
   const proxy = createServer({ allowHalfOpen: true }, (clientSide) => {

@@ -14,8 +14,8 @@ import { createTempDir } from '../support/util/temp-dir.ts';
 
 const SIZE = 64 * 2 ** 20;
 /**
- * The CPU time, in 10 ms ticks, that a measurement needs for the shares of the threads to be
- * meaningful.
+ * The minimum CPU time of one measurement, in 10 ms ticks. With fewer ticks, comparing the threads
+ * would be too imprecise.
  */
 const MIN_TICKS = 40;
 const MAX_ROUNDS = 40;

@@ -173,7 +173,7 @@ it('shows a leg failure under load promptly, replaces the leg from a dialog, and
   // Slow the resync down so that its progress is visible.
   sandbox.ok('resync', 'data', '--min-rate', '1M', '--max-rate', '2M');
   // Click the element instead of its coordinates, because a status update may move the button.
-  // Nothing moves inside a dialog.
+  // Buttons inside a dialog do not move, so they need no such care.
   await page.$eval(`button[aria-label='Replace: ${leg.path}']`, (button) => button.click());
   await page.waitForSelector('dialog[open]');
   await page.type('dialog input:not([type])', sandbox.path('new.img'));

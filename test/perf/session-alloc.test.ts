@@ -15,9 +15,9 @@ const DEPTH = 16;
 const WARM_UP_REQUESTS = 20_000;
 const MEASURED_REQUESTS = 20_000;
 /**
- * The allowance for one boxed number, which is a number stored on the heap. V8 allocates 16 bytes
- * for a number above 2^31 that is passed to a function that was not inlined, and inlining depends
- * on timing. The smallest object exceeds this allowance.
+ * The bytes allowed for one boxed number, which is a number stored on the heap. V8 allocates 16
+ * bytes for a number above 2^31 that is passed to a function that was not inlined, and inlining
+ * depends on timing. Any real object is larger than this allowance, so the tests still detect it.
  */
 const BOXED_NUMBER_BYTES = 20;
 /** An offset that fits V8's small integers, and one that V8 may have to box. */
@@ -32,7 +32,10 @@ class IdleStream implements SessionStream {
   onSessionEnded(): void {}
 }
 
-/** Returns the limit in bytes per request: one boxed number at LOW_OFFSET, and otherwise eight. */
+/**
+ * Returns the allocation limit in bytes per request: room for one boxed number at LOW_OFFSET, and
+ * for eight at any other offset.
+ */
 const maxBytesAt = (offset: number): number =>
   offset === LOW_OFFSET ? BOXED_NUMBER_BYTES : 8 * BOXED_NUMBER_BYTES;
 const ROUNDS = 30;

@@ -39,8 +39,8 @@ interface RequestKind {
 }
 
 /**
- * Where the leg files are, and whether the engine treats them as O_DIRECT. Tests that sync use
- * files in memory, because the measurement needs thousands of syncs.
+ * Where the leg files are, and whether the engine treats them as O_DIRECT. The FLUSH and FUA tests
+ * use files in memory, because a measurement syncs the files thousands of times.
  */
 interface LegStorage {
   readonly dir: string;

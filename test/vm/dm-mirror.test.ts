@@ -1,9 +1,9 @@
 // Tests that a mirror can move between dmiod and the kernel's dm-mirror target in a user-mode-linux
 // guest.
 //
-// Both use the same table line and the same on-disk dirty log (write-intent bitmap), so they must
-// agree on the data and on which regions are in sync. Regions are 512 KiB, which is 128 blocks of 4
-// KiB.
+// dmiod and dm-mirror use the same table line and the same on-disk dirty log (write-intent bitmap),
+// so they must agree on the data and on which regions are in sync. Regions are 512 KiB, which is
+// 128 blocks of 4 KiB.
 //
 // The guest's scripts stop at the first failed command. Besides the helpers of SETUP_SCRIPT, they
 // use `attach` (attaches the mirror `data` as /dev/nbd0), `fails COMMAND` (requires a failure),

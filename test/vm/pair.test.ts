@@ -1,11 +1,12 @@
 // Tests the OCF resource agent (systemd/pair/device) under a mounted filesystem, in a
-// user-mode-linux guest. The agent manages a pair: two hosts that each hold one leg of a mirror,
-// which one host serves at a time. test/cluster cannot cover a mounted filesystem because it has no
-// nbd driver.
+// user-mode-linux guest. The agent manages a mirror whose two legs are on two hosts. Only one of
+// the hosts serves the mirror at a time. test/cluster cannot cover a mounted filesystem because it
+// has no nbd driver.
 //
-// The script calls the agent in place of Pacemaker, and nbdkit stands in for the other host. When
-// nbdkit is killed, the mirror suspends I/O until `dmio confirm-fenced` declares the other host
-// fenced. `refused CODE COMMAND` requires that exit code, and `fails COMMAND` requires any failure.
+// The guest's script calls the agent in place of Pacemaker, and nbdkit stands in for the other
+// host. When nbdkit is killed, the mirror suspends I/O until `dmio confirm-fenced` declares the
+// other host fenced. `refused CODE COMMAND` requires that exit code, and `fails COMMAND` requires
+// any failure.
 import { Guest } from './support/guest.ts';
 
 let guest: Guest;

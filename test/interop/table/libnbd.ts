@@ -223,7 +223,10 @@ print(any("beyond the end" in text for text in messages))`;
     expect(parts).toEqual([`0 ${MIB} 3`, `${MIB} ${MIB} 0`]);
   },
   'x-dmiod:mirror': async (server) => {
-    /** Returns the byte ranges for which dmiod's own metadata context sets bit 1, out of sync. */
+    /**
+     * Returns the byte ranges that are out of sync. x-dmiod:mirror, dmiod's own metadata context,
+     * marks them with bit 1.
+     */
     const outOfSyncRanges = async (): Promise<readonly (readonly [from: number, to: number])[]> =>
       parseMap(await server.sh('nbdinfo', '--map=x-dmiod:mirror', server.uri()))
         .map((line) => line.split(' ').map(Number) as [number, number, number])

@@ -62,7 +62,8 @@ export const NBD_CLIENT: Column = {
   },
   'unknown export name, up to 4096 bytes': async (server) => {
     expect(await connectUnix(server, 'unknown')).toContain('there is no export named "unknown"');
-    // The name exceeds nbd-client's buffer, but the server must still refuse the connection.
+    // The name exceeds nbd-client's buffer, so check only that the handshake fails and no size is
+    // printed.
     expect(await connectUnix(server, 'x'.repeat(4096))).not.toContain('size =');
     expect(await connectUnix(server, 'disk')).toContain('size = 64MB');
   },

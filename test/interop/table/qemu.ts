@@ -71,8 +71,8 @@ async function describeDiskExport(server: InteropServer): Promise<string> {
 }
 
 /**
- * Returns the output of `qemu-img info` for the export `secret`. `object` defines the TLS
- * credentials `t`.
+ * Returns the output of `qemu-img info` for the export `secret`. `object` is a qemu --object
+ * definition of TLS credentials, and must have the ID `t`.
  */
 function infoOverTls(server: InteropServer, object: string): Promise<string> {
   const imageOptions = `driver=nbd,host=localhost,port=${server.port},export=secret,tls-creds=t`;
@@ -168,7 +168,8 @@ export const QEMU: Column = {
   'WRITE_ZEROES, NO_HOLE': async (server) => {
     await server.writeStripes();
     const before = server.requestCount('zeroes');
-    // Without -u, qemu sets NO_HOLE, so only the second MiB that is zeroed stays allocated.
+    // Zero one MiB with -u (may unmap) and another without. qemu sets NO_HOLE on the second
+    // request, so only that MiB stays allocated.
     await expectIoSuccess(server, 'write -z -u 1M 1M', 'write -z 3M 1M', 'read -P 0 0 8M');
     expect(server.requestCount('zeroes')).toBe(before + 2);
     expect(await server.diskUsageKib('a.img')).toBeGreaterThanOrEqual(1024);

@@ -170,9 +170,9 @@ export class Guest {
 
   /**
    * Creates the disks and the shared directory, and empties the console log, LOG_DIR/`name`.log.
-   * Does not boot the guest. The root disk is a copy of the prepared one, on which dmiod is
-   * installed without devices. If that disk does not exist yet, the guest starts from the bare
-   * image.
+   * Does not boot the guest. The root disk is a copy of PREPARED, a disk on which dmiod is
+   * installed but has no devices. If PREPARED does not exist yet, the guest starts from the base
+   * image without dmiod.
    */
   constructor(name: string, { legBytes = LEG_BYTES, kernel = 'newer' }: GuestOptions = {}) {
     this.kernel = kernel;

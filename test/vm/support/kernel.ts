@@ -9,8 +9,9 @@ import { join } from 'node:path';
 import { imageDir } from './image.ts';
 
 /**
- * `newer` is a recent kernel that intercepts system calls with seccomp instead of ptrace, and is
- * three times faster. If build.sh could not download it, Debian 12's kernel runs instead.
+ * The guest kernel to run. `newer` is a recent kernel that intercepts system calls with seccomp
+ * instead of ptrace, and is three times faster than Debian 12's. If build.sh could not download it,
+ * `newer` runs Debian 12's kernel too.
  */
 export type Kernel = 'newer' | 'debian 12';
 

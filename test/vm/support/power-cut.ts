@@ -25,8 +25,8 @@ interface PowerCutOptions {
 
 /**
  * Hashes the whole device three times, twice right after the boot and once after the resync, and
- * requires equal hashes. The read policy is round-robin, so the extra read between the first two
- * passes makes the second pass read each block from the other leg.
+ * requires equal hashes. Reads alternate between the two legs. The script issues one extra read
+ * after the first pass, so that the second pass reads each block from the other leg.
  */
 const STABLE_READS_SCRIPT = `
   all() { dd if=/dev/nbd0 iflag=direct bs=1M status=none | sha256sum; }
