@@ -63,7 +63,10 @@ const seen = new WeakSet<Bio>();
 /** The write counter of the device "loses every tenth write". */
 let writes = 0;
 
-/** Maps each injected bug to the checks that must detect it and to its implementation. */
+/**
+ * Maps the description of each injected bug to a pair: the names of the checks that must detect the
+ * bug, and the `submit` method that has the bug.
+ */
 const BROKEN_DEVICES: Readonly<Record<string, readonly [readonly string[], Submit]>> = {
   'completes bios twice': [
     ['completes each bio once, from the loop'],

@@ -251,8 +251,9 @@ async function checkScatterGather(harness: DeviceHarness, prng: Prng): Promise<v
 }
 
 /**
- * Checks that a bio transfers only its `sectors`, even if its segments are longer. Segments are
- * longer when the dm-io library splits a request into several bios that share one segment list.
+ * Checks that a bio transfers only the number of sectors that it specifies, even if its segments
+ * are longer. Such bios occur when a request is split into several bios that share one segment
+ * list.
  */
 async function checkTransferLength(harness: DeviceHarness, prng: Prng): Promise<void> {
   const sectors = harness.blockSectors * 3;

@@ -1,9 +1,9 @@
 // Runs the contract checks of BlockDevice, dmiod's interface for submitting block I/O, on remote
-// legs. A remote leg is dmiod's NBD client, here connected to dmiod or a third-party server that
-// exports a file.
+// legs. A remote leg is a mirror leg that dmiod accesses as an NBD client. Here the server is dmiod
+// or a third-party server, and it exports a file.
 //
-// Every server is tested with the client on io_uring. dmiod's other I/O backend, the node engine,
-// differs only in using Node.js sockets, so it is tested only with nbdkit.
+// Every server is tested with the client on io_uring. The client's other I/O backend, the node
+// engine, differs only in using Node.js sockets, so it is tested only with nbdkit.
 import { join } from 'node:path';
 
 import { SILENT_LOG } from '../../core/base/ports.ts';

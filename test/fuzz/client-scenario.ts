@@ -1,6 +1,8 @@
-// Fuzzes the NBD client (core/nbd and core/remote). One run negotiates with several valid or
-// malformed servers and then sends bios to each usable one. A control device with a conforming
-// server shares their completion loop and must be unaffected.
+// Fuzzes the NBD client (core/nbd and core/remote). One run negotiates with several fake servers,
+// whose handshakes may be malformed, and then sends bios to each usable export.
+//
+// The run also has a control device: a client whose server always follows the protocol. It shares a
+// completion queue with the fuzzed clients, which must not disturb it.
 import { Prng } from '../../core/base/prng.ts';
 import { ClientHandshake, type ServerInfo } from '../../core/nbd/client-handshake.ts';
 import { OPTION, REPLY, SIZE } from '../../core/nbd/proto.ts';

@@ -1,10 +1,12 @@
-// An in-memory replacement for the socket of one NBD client connection (`RemoteLink`). The fuzzer
-// decides when sends start and complete and how replies are split. The transport checks that the
-// link never touches the memory of a completed bio.
+// An in-memory replacement for the socket of one NBD client connection. The fuzzer decides when
+// sends start and complete and how replies are split.
 //
-// The link is the client's protocol state for the connection. It abandons the transport when it has
-// lost the connection, and the transport then releases the link by reporting that no send uses its
-// buffers anymore.
+// The link (`RemoteLink`) is the client's protocol state for the connection, and the transport is
+// the fake socket below the link. The transport checks that the link never touches the memory of a
+// completed bio.
+//
+// When the link gives up the connection, it "abandons" the transport. The transport then "releases"
+// the link, which means reporting that no send uses the link's buffers anymore.
 import type { Prng } from '../../core/base/prng.ts';
 import type { LinkTransport, SegmentSink, RemoteLink } from '../../core/remote/link.ts';
 import { concatBytes } from '../support/util/hex.ts';

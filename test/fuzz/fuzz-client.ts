@@ -50,8 +50,7 @@ export class FuzzClient {
   readonly isConforming: boolean;
   isDisconnected = false;
   /**
-   * Whether a conforming client ends with DISC, before which the server must still answer all
-   * requests.
+   * Whether a conforming client sends DISC last. The server must still answer all earlier requests.
    */
   private readonly sendsDisc: boolean;
   session: SessionClient | undefined;
@@ -106,7 +105,7 @@ export class FuzzClient {
   /**
    * Feeds `chunk` to the server's handshake and reacts to the new state: simulates TLS, enters the
    * transmission phase, or disconnects. Throws if the server leaves bytes unconsumed during
-   * negotiation, or refuses a conforming client without a shutdown.
+   * negotiation, or refuses a conforming client although no export has been shut down.
    */
   private negotiate(chunk: Uint8Array): void {
     const { handshake, stats } = this;
@@ -114,8 +113,8 @@ export class FuzzClient {
     const { state } = handshake;
     if (state === 'TLS') {
       stats.count('TLS');
-      // Plaintext after STARTTLS is either an injection attack, which ends the connection, or
-      // treated as not sent yet.
+      // Any bytes left in this chunk would be plaintext after STARTTLS. Sometimes treat them as an
+      // injection attack and disconnect. Otherwise send them again once TLS is established.
       const isAttack = consumed < chunk.length && this.prng.ratio(1, 4);
       this.sentBytes -= chunk.length - consumed;
       if (isAttack) this.disconnect();
@@ -271,8 +270,10 @@ export class FuzzClient {
 
   /**
    * Checks that a conforming client has received exactly one reply to each request, and that its
-   * session has ended only if it sent DISC. The server must be idle. Skips other clients,
-   * disconnected clients, and clients whose handshake did not finish in a run with a shutdown.
+   * session has ended only if it sent DISC. The server must be idle.
+   *
+   * Does nothing if this client is nonconforming or disconnected, or if an export was shut down and
+   * this client's handshake did not finish.
    */
   checkAllServed(): void {
     const { session, fixture } = this;

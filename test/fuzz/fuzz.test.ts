@@ -5,10 +5,16 @@ import { FuzzStats } from './finding.ts';
 import { findKillingSeed, FUZZ_MUTANTS } from './mutants.ts';
 import { INVALID_REPLIES } from './reply-generator.ts';
 
-/** The number of seeds per target. The range includes every seed that has ever failed. */
+/**
+ * The number of seeds for the server, and again for the client. The range includes every seed that
+ * has ever failed.
+ */
 const SEED_COUNT = 80;
 
-/** The coverage labels that the fuzzer must reach for a passing run to be meaningful. */
+/**
+ * The situations that the fuzzer must reach for a passing run to be meaningful. Each is named by
+ * the label under which `FuzzStats` counts it.
+ */
 const REQUIRED_COVERAGE: Readonly<Record<FuzzTarget, readonly string[]>> = {
   server: [
     'ABORT',

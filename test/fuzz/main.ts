@@ -15,8 +15,8 @@ const USAGE = `usage: npm run test:fuzz -- [--end server|client|both] [--seed N]
 example: npm run test:fuzz -- --seed 1 --bytes 24M`;
 
 /**
- * Runs seeds from `firstSeed` on until the target has received `bytes` bytes, and prints the
- * coverage. Returns the number of failed seeds.
+ * Runs seeds from `firstSeed` on until the target (the NBD server or client) has received `bytes`
+ * bytes, and prints the coverage. Returns the number of failed seeds.
  */
 function runFuzzer(target: FuzzTarget, firstSeed: number, bytes: number): number {
   const stats = new FuzzStats();

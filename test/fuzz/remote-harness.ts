@@ -1,13 +1,18 @@
-// Fuzzes the transmission phase of the NBD client (`RemoteDevice` in core/remote). The harness acts
-// as both neighbors: the caller that submits bios, and the server. A conforming server always
-// replies correctly. Any other server also returns errors, violates the protocol, times out and
-// disconnects.
+// Fuzzes the transmission phase of the NBD client (`RemoteDevice` in core/remote, "the device").
+// The harness plays both the caller that submits bios to the device and the server that answers it.
+// A conforming server always replies correctly. A nonconforming server also returns errors,
+// violates the protocol, times out and disconnects.
 //
-// A "slot" is the position of one of the device's parallel connections. After losing a connection,
-// the device asks for it to be "fenced", which confirms that its requests can no longer take
-// effect. A "link" is the client's state for one connection, and a "transport" is the fake socket
-// below a link. An "extent" is one of the equal ranges at the start of the export that bios
-// address.
+// Terms:
+//
+// - slot: the index of one of the device's parallel connections.
+// - link: the device's protocol state for one connection.
+// - transport: the fake socket below a link. The link abandons its transport when it gives up the
+//   connection.
+// - fence: a confirmation that the requests of a lost connection can no longer take effect. The
+//   device asks for one after losing a connection.
+// - extent: one of the equal-sized ranges into which the start of the export is divided. Each bio
+//   addresses one extent.
 import { SILENT_LOG } from '../../core/base/ports.ts';
 import type { Prng } from '../../core/base/prng.ts';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
@@ -149,8 +154,8 @@ export class RemoteHarness {
   }
 
   /**
-   * Fulfills the device's oldest request for a connection, if any, and usually answers the new
-   * connection's identity check.
+   * Opens the connection that the device has been waiting for the longest, if any. Usually also
+   * calls `serveIdentityCheck` for the new connection.
    */
   private connect(): void {
     const slot = this.pendingConnects.shift();
@@ -375,8 +380,7 @@ export class RemoteHarness {
   private sendValidReply(transport: FakeTransport, bytes: Uint8Array): void {
     const wasLost = transport.link.isLost;
     transport.deliver(bytes, this.stats);
-    // The device may also fail as a whole and drop its links, if a FLUSH fails after a lost
-    // connection.
+    // If a FLUSH fails after a lost connection, the whole device may fail and drop all its links.
     const isExcused = wasLost || transport.isDesynced || this.device.isFailed;
     assertThat(isExcused || !transport.link.isLost, 'a valid reply closed the link');
   }

@@ -13,8 +13,9 @@ import { MemoryDevice } from '../support/fakes/memory-device.ts';
 import { assertThat } from './finding.ts';
 
 /**
- * A memory disk that reports a fixed pattern of holes and mirror states, so that BLOCK_STATUS has
- * several extents to return.
+ * A memory disk that reports a fixed, made-up status for each range, so that BLOCK_STATUS has
+ * several extents to return. The status covers `base:allocation` and dmiod's own metadata context,
+ * `x-dmiod:mirror`.
  */
 class SparseDisk extends MemoryDevice {
   readonly hasMirrorState = true;
@@ -42,9 +43,9 @@ class SparseDisk extends MemoryDevice {
 }
 
 /**
- * A server with random limits, faults, and TLS and access rules. The fuzzed clients can select
- * `exports`. They cannot reach `controlExport`, which a separate client uses to show that it is not
- * disturbed.
+ * A server with random limits, faults, and TLS and access rules. The fuzzed clients can select any
+ * export in `exports`, but not `controlExport`. A well-behaved client uses that export to verify
+ * that the fuzzed clients do not disturb it.
  */
 export class ServerFixture {
   readonly loop = createManualLoop();

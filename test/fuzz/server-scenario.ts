@@ -1,6 +1,7 @@
-// Fuzzes the NBD server (core/nbd and core/export). One run interleaves up to six clients, some
-// conforming and some malformed, with a control client that verifies its own data. At the end, all
-// conforming clients must have their replies and the server must hold no resources.
+// Fuzzes the NBD server (core/nbd and core/export). One run interleaves up to six fuzzed clients,
+// of which some follow the protocol and some do not. An additional, well-behaved client verifies
+// that its own data stays intact. At the end, all clients that follow the protocol must have their
+// replies, and the server must hold no resources.
 import { Prng } from '../../core/base/prng.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
 import { runUntilIdle } from '../support/fakes/manual-loop.ts';

@@ -1,6 +1,6 @@
 // Conformance checks for the extended headers (64-bit lengths) of the NBD specification. No client
-// in Debian 12 supports them, so the interoperability tests cannot cover them. Each check names a
-// section and a rule.
+// in Debian 12 supports extended headers, so tests with real clients cannot cover them. Each `must`
+// or `should` entry gives the section of the specification, the required behavior and a test.
 import { CHUNK, COMMAND, COMMAND_FLAG, NBD_ERROR } from '../../core/nbd/proto.ts';
 import { encodeUint32s } from '../support/nbd/messages.ts';
 import { must, should, type ProtocolCheck } from './check.ts';

@@ -66,8 +66,8 @@ function checkRejectsData(option: keyof typeof OPTION): ProtocolCheck {
 const UNKNOWN_EXPORT = 'no-such-export-as-this';
 
 /**
- * Throws NotSupported if the server accepts the unknown name, because some servers ignore export
- * names.
+ * Throws NotSupported if the server accepts `name`, which should not be the name of any export.
+ * Some servers ignore export names and accept every name.
  */
 async function requireNamedExports(endpoint: Endpoint, name = UNKNOWN_EXPORT): Promise<void> {
   const client = await openAndGreet(endpoint);
@@ -95,8 +95,8 @@ async function openStructured(endpoint: Endpoint): Promise<ProbeClient> {
 }
 
 /**
- * Returns a check body that selects base:allocation and runs `action`, which must clear the
- * selection. BLOCK_STATUS must then fail.
+ * Returns a check body that selects the `base:allocation` metadata context and then runs `action`.
+ * The server must deselect the context in response, so that a later BLOCK_STATUS fails.
  */
 function checkClearsContexts(action: (client: ProbeClient) => Promise<unknown>) {
   return async (endpoint: Endpoint): Promise<void> => {

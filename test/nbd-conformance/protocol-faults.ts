@@ -75,8 +75,8 @@ function rebuildChunk(
 }
 
 /**
- * Serializes a reply with its error code (0 for success) mapped by `mapError`. Any error text is
- * dropped. If `mapError` returns 0 for a chunk, the chunk is left unchanged.
+ * Serializes a reply after replacing its error code (0 for success) with the result of `mapError`.
+ * A chunk is left unchanged if that result is 0, and otherwise becomes an error chunk without text.
  */
 function replaceError(message: ReplyMessage, mapError: (error: number) => number): Buffer {
   const { header, data, isSimple } = message;

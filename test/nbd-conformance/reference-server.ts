@@ -13,7 +13,8 @@ import { MemoryDevice } from '../support/fakes/memory-device.ts';
 export async function startReferenceServer(path: string): Promise<NbdServer> {
   const loop = createNodeLoop();
   const device = new MemoryDevice({ loop, sectors: 2 ** 18 });
-  // Pretend to be a mirror, so that the export offers a second metadata context.
+  // Make the disk pretend to be a mirror, so that the export offers the metadata context
+  // `x-dmiod:mirror` in addition to `base:allocation`.
   Object.assign(device, { hasMirrorState: true, getMirrorState: undefined });
   const exports = new ExportTable();
   exports.add(new Export({ name: 'disk', device }));

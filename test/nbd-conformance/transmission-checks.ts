@@ -435,8 +435,8 @@ export const TRANSMISSION_CHECKS: readonly ProtocolCheck[] = [
     const { data } = await client.transact({ type: READ, offset: 3 * minBlock, length: minBlock });
     expectThat(isFilledWith(data, 0x5d), 'wrong data');
   }),
-  // This check must be last, because FAST_ZERO triggers an assertion in nbdkit 1.32 when it is not
-  // advertised.
+  // This check must be last, because nbdkit 1.32 fails an assertion if it receives FAST_ZERO
+  // without having advertised that flag.
   should('Command flags', 'survives every combination of command and flag', async (endpoint) => {
     const client = await openInTransmission(endpoint);
     const commands = [READ, WRITE, FLUSH, TRIM, CACHE, WRITE_ZEROES, BLOCK_STATUS, 8, 99];

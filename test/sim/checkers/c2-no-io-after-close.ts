@@ -23,9 +23,9 @@ export const noIoAfterCloseChecker: Checker = {
 };
 
 /**
- * Identifies a closed connection by two serial numbers, which were drawn just before and just after
- * the connection's session was created. The serial number of the session's `IoOrigin` lies strictly
- * between them.
+ * Identifies a closed connection. Every `IoOrigin` gets a serial number from one increasing
+ * counter. These two numbers were taken from that counter just before and just after the server
+ * created the connection's `IoOrigin`, whose serial number therefore lies strictly between them.
  */
 interface ClosedConnection {
   readonly serialBefore: number;

@@ -5,7 +5,10 @@
 
 import { fail, type Checker } from './checker.ts';
 
-/** Each stalled leg may delay a request by this many leg timeouts, as in i14-bounded-wait.ts. */
+/**
+ * Each stalled leg may delay a request by this multiple of the mirror's I/O timeout for a leg, as
+ * in i14-bounded-wait.ts.
+ */
 const TIMEOUT_FACTOR = 1.25;
 /**
  * Allows for normal I/O latency, and for a misbehaving client that holds buffers until the daemon

@@ -23,7 +23,7 @@ interface ArenaInternals {
 /**
  * Fills free slots with `GARBAGE`, a pattern that no client writes. A write after release is
  * detected when the slot is allocated again. A read after release sends the pattern to a client or
- * a leg, where the data checkers detect it.
+ * a leg, where the checkers that verify sector contents detect it.
  */
 export class ArenaPoisoner {
   private readonly arena: Arena;

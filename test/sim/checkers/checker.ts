@@ -59,8 +59,9 @@ export function readVisible(sim: Simulation, leg: number, sector: number): Secto
 }
 
 /**
- * Returns true if the sector held the leg's metadata before the mirror grew, and the superblock
- * still lists it for wiping. A daemon that starts on the leg zeroes such sectors before any read.
+ * Returns true if the sector held the leg's metadata before the mirror was enlarged, and the
+ * superblock says that the sector has yet to be zeroed. A daemon that starts on the leg zeroes such
+ * sectors before any read.
  */
 export function isOldMetadata(
   { native, options }: Simulation,

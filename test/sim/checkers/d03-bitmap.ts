@@ -38,8 +38,8 @@ export const bitmapCoverageChecker: Checker = {
 
 /**
  * Checks the sectors in [start, end), except those with a write in flight. Every trusted leg needs
- * the dirty bit, because any of them may be started alone, and regions that are clean in its bitmap
- * are then never copied to the others.
+ * the dirty bit, because the mirror may restart from any one of them. The other legs would then be
+ * resynced only in the regions that this one leg marks as dirty.
  *
  * With `afterPowerCut`, the check also covers every value that a power cut could leave in the data
  * and in the bitmap. Otherwise the check covers only the values that reads would return now.

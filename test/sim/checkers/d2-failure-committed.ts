@@ -58,10 +58,11 @@ export const failureCommittedChecker: Checker = {
 };
 
 /**
- * Finds the lagging legs, which the newest superblock lists as in-sync but which do not store that
- * superblock yet. Returns each disk that the older superblock of a lagging leg lists as in-sync,
- * with the lagging leg's disk in `listedBy`. Returns an empty list without native metadata, or if
- * assembly would be refused.
+ * Returns the disks that an assembly without the newest superblock could treat as in-sync. These
+ * are the disks that a lagging leg lists as in-sync. A lagging leg is in-sync according to the
+ * newest superblock, but still stores an older one. `listedBy` is the disk of the lagging leg.
+ *
+ * Returns an empty list without native metadata, or if assembly would be refused.
  */
 function findDisksListedByLaggingLegs({
   native,

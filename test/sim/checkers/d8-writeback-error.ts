@@ -21,7 +21,8 @@ export const writebackErrorChecker: Checker = {
     if (!isFlushOrFua(op)) return;
     const errorStep = sim.unreportedErrors.get(op.origin);
     if (errorStep === undefined) return;
-    // EOPNOTSUPP does not count as a report, because the client just falls back to another command.
+    // EOPNOTSUPP does not report the writeback error, because the client just falls back to another
+    // command.
     if (op.error !== ERRNO.OK && op.error !== ERRNO.EOPNOTSUPP)
       sim.unreportedErrors.delete(op.origin);
     // A DISCARD can succeed without reaching the legs, so its success says nothing about

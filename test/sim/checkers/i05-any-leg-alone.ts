@@ -28,9 +28,9 @@ export const anyLegAloneChecker: Checker = {
     if (op.error === ERRNO.OK) check(sim, op.sector, op.sector + op.sectors);
   },
   onIdle(sim) {
-    // A leg that lost its cache may have been ejected while no other leg can store the ejection in
-    // its superblock. The leg then still looks in-sync on disk. That state is allowed because the
-    // mirror acknowledges nothing until the ejection is stored.
+    // Skip the check while the mirror waits to record a leg failure in the metadata. The failed leg
+    // may have lost its cached data and still be listed as in-sync on disk. That is allowed because
+    // the mirror acknowledges nothing until the failure is recorded.
     if (sim.daemon.mirror.updateQueue.blocksReads) return;
     check(sim, 0, sim.options.sectors);
   },

@@ -1,5 +1,5 @@
 /*
- * Simulator checker for invariant I7: the mirror never reads data from an inactive leg (one that is
+ * Simulator checker for invariant I7: the mirror never uses data from an inactive leg (one that is
  * neither in-sync nor resyncing), or from a region that a resyncing leg has not received yet.
  */
 

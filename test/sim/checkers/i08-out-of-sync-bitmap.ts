@@ -66,9 +66,10 @@ function check(sim: Simulation, first: number, end: number): void {
 
 /**
  * Checks the legs that were in sync under the current daemon and have since failed. Every write
- * that such a leg missed must be marked, so that a later bitmap resync is complete. A failed leg is
- * no longer flushed, so the unmarked regions must also be correct after a power cut. Skips remote
- * legs whose server has restarted with an empty or older disk image.
+ * that such a leg missed must be marked in its out-of-sync bitmap, because a later resync copies
+ * only the marked regions. A failed leg is no longer flushed, so the unmarked regions must also be
+ * correct after a power cut. Skips remote legs whose server has restarted with an empty or older
+ * disk image.
  */
 function checkFailedLegs(sim: Simulation): void {
   const { mirror } = sim.daemon;

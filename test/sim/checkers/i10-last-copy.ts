@@ -30,10 +30,10 @@ export const lastCopyChecker: Checker = {
 };
 
 /**
- * Returns true if a leg on which the atlas relies is not in sync, so that a good copy is no longer
- * guaranteed. With `latent`, the atlas relies on every leg that held a copy of a sector when
- * another copy was made unreadable. Otherwise it relies on the anchor. For example, the anchor
- * needs a resync if a crash interrupted a write of its superblock.
+ * Returns true if a leg that should guarantee a good copy of the data is not in sync. Normally that
+ * leg is the anchor. With the `latent` atlas, it is any leg that held a copy of a sector when the
+ * simulator made another copy unreadable. Even a leg without disk faults can drop out of sync, for
+ * example if a crash interrupts a write of its superblock.
  *
  * Always returns false if the legs store no metadata of their own.
  */
@@ -48,8 +48,8 @@ export function isAnchorOutOfSync(sim: Simulation): boolean {
 }
 
 /**
- * Returns true if metadata fault injection has stalled the anchor. Requests may then have to wait,
- * because the mirror cannot continue without that leg.
+ * Returns true if the run injects faults into metadata I/O and the anchor is currently stalled.
+ * Requests may then have to wait, because the mirror cannot continue without that leg.
  */
 export function isAnchorStalled(sim: Simulation): boolean {
   const { metaFaultEvery, anchor } = sim.options;
@@ -57,10 +57,10 @@ export function isAnchorStalled(sim: Simulation): boolean {
 }
 
 /**
- * Returns true if the injected faults justify the error with which `op` completed. Some errors are
- * accepted with every atlas: EOPNOTSUPP for WRITE_ZEROES or DISCARD, any other error if the
- * mirror's state file failed during the request, and any other error while `isAnchorOutOfSync` is
- * true.
+ * Returns true if the injected faults justify the error with which `op` completed. EOPNOTSUPP is
+ * accepted only for WRITE_ZEROES and DISCARD. Other errors depend on the atlas, but are always
+ * accepted while `isAnchorOutOfSync` is true, or if the file that stores the mirror's leg states
+ * had a failure during the request.
  */
 function isErrorAllowed(sim: Simulation, op: ClientOp): boolean {
   if (op.error === ERRNO.EOPNOTSUPP) {
@@ -76,8 +76,8 @@ function isErrorAllowed(sim: Simulation, op: ClientOp): boolean {
   const isBroken = sim.options.atlas === 'broken';
   if (isBroken || sim.hasLossWithoutAnchor) {
     if (isFlushOrFua(op) && isWritebackErrorPending(sim, op)) return true;
-    // All in-sync legs lost a write while this request was in flight, possibly the request's dirty
-    // bit.
+    // All in-sync legs lost a write while this request was in flight. The lost write may have been
+    // the one that set this request's bit in the write-intent bitmap.
     if (op.isWrite && sim.daemon.mirror.writebackErrors.serial > op.errorSerialAtSubmit)
       return true;
   }

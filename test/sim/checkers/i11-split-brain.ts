@@ -25,9 +25,9 @@ export interface Partition {
 
 /**
  * Checks what assembly would decide if all legs were present again. If both groups acknowledged
- * writes, assembly must refuse with a split brain, and each group must still be able to start
- * alone. If only one group acknowledged writes, assembly must either refuse or treat a leg of that
- * group as in-sync. Does nothing if the legs store no superblocks.
+ * writes, assembly must refuse to start and report a split brain, and each group must still be able
+ * to start alone. If only one group acknowledged writes, assembly must either refuse or treat a leg
+ * of that group as in-sync. Does nothing if the legs store no superblocks.
  */
 export function checkSplitBrain(sim: Simulation, first: Partition, second: Partition): void {
   const { native } = sim;

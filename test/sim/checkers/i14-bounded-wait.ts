@@ -1,13 +1,13 @@
 /*
  * Simulator checker for invariant I14: while one leg works, each stalled leg delays a client
- * request by at most about one leg timeout. `latencyUs` has one entry per leg, so its length is the
- * number of legs. The check applies only to runs that stall legs and keep one leg free of faults.
+ * request by at most about one leg timeout, which is how long the mirror waits for I/O on a leg.
+ * The check applies only to runs that stall legs and keep one leg free of faults.
  */
 
 import { fail, type Checker } from './checker.ts';
 
 /**
- * The mirror detects a timeout at most an eighth of the timeout late. The rest of the margin allows
+ * The mirror may notice an expired timeout late, by up to 1/8 of the timeout. The other 1/8 allows
  * for handling the timeout.
  */
 const TIMEOUT_FACTOR = 1.25;
@@ -23,8 +23,9 @@ export const boundedWaitChecker: Checker = {
     'while one leg works, a request takes at most one timeout per leg plus a superblock update',
   onOpDone(sim, op) {
     const { legTimeoutMs, latencyUs, stallEvery, atlas, remote } = sim.options;
-    // The bound requires the anchor, which is the leg that never has a fault. The bound does not
-    // apply if the anchor was unavailable, or I/O was suspended, during the request.
+    // The bound relies on the anchor, which is the leg that gets no injected disk faults. The bound
+    // does not apply if the anchor was unavailable, or I/O was suspended, during the request.
+    // `latencyUs` has one entry per leg, so its length is the number of legs.
     if (stallEvery === 0 || atlas !== 'anchor' || op.submitStep <= sim.lastBlockedStep) return;
     const maxTimeoutMs = Math.max(legTimeoutMs, remote?.timeoutMs ?? 0);
     const boundMs = TIMEOUT_FACTOR * maxTimeoutMs * latencyUs.length + SLACK_MS;

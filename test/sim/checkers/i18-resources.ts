@@ -51,8 +51,8 @@ export const resourcesChecker: Checker = {
     }
   },
   onConverged(sim) {
-    // A recent probe leaves two timeout timers, one in the remote device and one in the mirror, and
-    // each may fire once more.
+    // Besides the periodic timer, a recent probe leaves two timers that watch for its timeout: one
+    // in the leg's NBD client and one in the mirror.
     const maxTimers = 3 * countProbeTimers(sim);
     const { timers } = sim.clock;
     if (timers < countProbeTimers(sim) || timers > maxTimers)

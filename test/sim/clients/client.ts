@@ -41,9 +41,9 @@ export class SimClient {
   }
 
   /**
-   * Queues a new attempt for a request that was unanswered, or rejected without any effect. The
-   * simulator tracks the new attempt as a separate request. With `avoidFastZero`, the attempt does
-   * not use NBD_CMD_FLAG_FAST_ZERO.
+   * Queues a new attempt for a request that got no reply, or that the server rejected without
+   * executing it. The simulator tracks the new attempt as a separate request. With `avoidFastZero`,
+   * the attempt does not use NBD_CMD_FLAG_FAST_ZERO.
    */
   retry({ op }: ClientRequest, avoidFastZero: boolean): void {
     const next = this.frontend.sim.createRetry(op);

@@ -18,7 +18,9 @@ import { SimServerConnection } from './server-connection.ts';
 import type { SimWire } from './wire.ts';
 
 const EXPORT_NAME = 'sim';
-/** How often to look for clients that pin arena memory while other requests wait for it. */
+/**
+ * How often to look for stalled clients that hold arena memory while other requests wait for it.
+ */
 const STALL_CHECK_INTERVAL_MS = 1000;
 const MAX_STALL_CHECKS = 3;
 /**
@@ -69,8 +71,8 @@ export class ExportHost {
 
   /**
    * Runs after each simulation event. Moves connections that are closed and have no request in
-   * flight to `closedConnections`. Closes all connections if a shutdown is waiting and no request
-   * is in flight. Schedules a stall check while requests wait for memory.
+   * flight to `closedConnections`. During a shutdown, closes all connections once no request is in
+   * flight. Schedules `dropStalled` while requests wait for memory.
    */
   tick(): void {
     for (const connection of this.connections) {

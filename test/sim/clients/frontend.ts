@@ -28,15 +28,17 @@ export interface FrontendConfig {
   /** Whether READs may start and end at any byte. */
   readonly hasByteReads: boolean;
   /**
-   * The scenario injects a connection fault, a misbehaving client or a request that changes no data
-   * in one of this many iterations of its main loop. 0 means never.
+   * The average number of iterations of the scenario's main loop between two disturbances. A
+   * disturbance is a connection fault, a misbehaving client or an extra request that changes no
+   * data. 0 disables disturbances.
    */
   readonly faultEvery: number;
 }
 
 /**
- * An attempt whose connection the client has lost. It may still be executed until the server has
- * drained that connection. `streamEndOffset` is where the request ends in the client's byte stream.
+ * An orphaned attempt: one whose connection the client lost before the reply arrived. The server
+ * may still execute the attempt until that connection is drained. `streamEndOffset` is where the
+ * request ends in the client's byte stream.
  */
 interface OrphanedOp {
   readonly op: ClientOp;
@@ -45,8 +47,8 @@ interface OrphanedOp {
 }
 
 /**
- * While buffers are quarantined, a request for at least 1/16 of the arena may have to wait for
- * memory.
+ * A request is large if it needs at least 1/16 of the arena. While buffers are quarantined, such a
+ * request may have to wait for memory.
  */
 const LARGE_REQUEST_DIVISOR = 16;
 

@@ -39,10 +39,7 @@ type LinkState = 'down' | 'negotiating' | 'ready' | 'disconnecting';
  */
 const GRACE_MS = 10_000;
 
-/**
- * A connection slot that repeatedly connects, negotiates, exchanges requests and replies, and
- * reconnects.
- */
+/** The client's end of one connection. The same link is reused for each reconnect. */
 export class ClientLink implements Peer {
   readonly name: string;
   state: LinkState = 'down';
@@ -139,9 +136,9 @@ export class ClientLink implements Peer {
   }
 
   /**
-   * Handles end of file from the server, and then continues with `onClosed`. After the client's own
-   * disconnect, the run fails if the server left a request unanswered, unless a shutdown or an
-   * injected fault explains that.
+   * Handles end of file from the server, and then calls `onClosed`. If the client had started an
+   * orderly disconnect, the server must have answered all requests by now. Otherwise the run fails,
+   * unless a shutdown or an injected fault explains the missing reply.
    */
   onEnd(): void {
     const { frontend } = this.client;
@@ -186,7 +183,7 @@ export class ClientLink implements Peer {
 
   /**
    * Checks that the close was expected, retries the unanswered requests and schedules a reconnect.
-   * The old attempts become orphans, which the server may still execute.
+   * The simulation keeps tracking the old attempts, because the server may still execute them.
    */
   private onClosed(): void {
     const { frontend } = this.client;
@@ -339,9 +336,9 @@ export class ClientLink implements Peer {
   }
 
   /**
-   * Returns how many bytes an unaligned READ skips at the start and at the end. At least
-   * `PAIR_BYTES` of each sector remain, so that its content can be identified. Most READs skip
-   * nothing, and so do all READs in runs without `hasByteReads`.
+   * Returns how many bytes to cut off the start and the end of a READ to make it unaligned. At
+   * least `PAIR_BYTES` of each sector remain, so that its content can be identified. Usually
+   * returns [0, 0], and always does unless the run's `hasByteReads` option is set.
    */
   private pickUnalignedEdges(bytes: number): readonly [number, number] {
     const { frontend } = this.client;

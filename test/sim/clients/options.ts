@@ -25,9 +25,9 @@ const STATUS_BYTES = 2 ** 15;
 const STALL_ARENA_BYTES = 2 ** 18;
 
 /**
- * Returns the seed's basic options with NBD clients added, and with the device size and request mix
- * adjusted for them. A third of the seeds store the write-intent bitmap on the legs (the native
- * log), and the rest keep it only in memory (the core log).
+ * Returns the general simulator options for the seed, with NBD clients added and with the device
+ * size and request mix adjusted for them. A third of the seeds store the write-intent bitmap on the
+ * legs (`native`), and the rest keep it only in memory (`core`).
  */
 export function genClientOptions(seed: number): SimOptions {
   const prng = new Prng(seed + 2 ** 52 + 2 ** 21);
@@ -39,8 +39,9 @@ export function genClientOptions(seed: number): SimOptions {
   const sectors = base.sectors * scale;
   const hasLargeBlocks = base.blockSizes.includes(4096);
   const isUnaligned = hasLargeBlocks && prng.ratio(2, 3);
-  // Unaligned runs omit TRIM, because the simulator's model of the sector contents cannot predict
-  // the result of a TRIM next to a read-modify-write (core/export).
+  // Unaligned runs omit TRIM. The server executes an unaligned write as a read-modify-write of
+  // whole blocks, and the simulator cannot predict the sector contents if a TRIM is next to such a
+  // write.
   const { discard, zeroes, ...others } = base.weights;
   const weights = {
     ...others,
@@ -60,8 +61,9 @@ export function genClientOptions(seed: number): SimOptions {
 
 /**
  * Returns client options with one fault-free leg, other legs that hang repeatedly, and the smallest
- * possible arena. Memory that a stuck leg holds then affects other requests at once. The runs have
- * no crashes, suspensions or state file failures.
+ * possible arena. Memory that a stuck leg holds then affects other requests at once. In these runs
+ * the daemon never crashes, I/O is never suspended, and the file that stores the leg states never
+ * fails.
  */
 export function genStalledClientOptions(seed: number): SimOptions {
   const base = genClientOptions(seed);

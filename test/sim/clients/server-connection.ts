@@ -48,14 +48,14 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
    */
   consumedBytes = 0;
   /**
-   * A counter that increases whenever the client sends data or accepts replies. Stall detection
-   * compares it.
+   * A counter that increases whenever the client sends data or accepts replies. A client looks
+   * stalled if the counter stops changing.
    */
   activity = 0;
   /**
-   * Serial numbers drawn just before and just after the session was created. The serial number of
-   * the session's `IoOrigin` lies between them, which lets a checker attribute bios to this
-   * connection.
+   * Every `IoOrigin` gets a serial number from one increasing counter. These two numbers were taken
+   * just before and just after the session was created. The serial number of the session's
+   * `IoOrigin` lies between them, which lets a checker attribute bios to this connection.
    */
   serialBefore = 0;
   serialAfter = 0;
@@ -172,8 +172,8 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
 
   /**
    * Resumes the delivery of input after the session was blocked, including a postponed end of file.
-   * Fails the run if the client has hung up and the connection is still open, because the blocked
-   * request must then not start.
+   * Fails the run if the client has hung up and the server has not closed the connection, because
+   * the server must not start a waiting request for a client that is gone.
    */
   onInputResumed(): void {
     if (this.isHungUp && !this.isClosed)

@@ -4,8 +4,8 @@
 //
 // In the patches, 'A' is dm-mirror's health character for a log device that is alive.
 // `reuseNativeMutant` takes a bug from native.ts, which tests bitmaps stored on the legs, and gives
-// it a seed for the disk log. `forgottenLossMutant` is the bug of not persisting that a flush
-// failed on every in-sync leg.
+// it a seed for the disk log. With `forgottenLossMutant`, the mirror does not record in its
+// metadata that a flush has failed on every in-sync leg.
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { RegionStateSource } from '../../../core/mirror/bitmap/store.ts';
 import { DmLogStore } from '../../../core/mirror/bitmap/dm-log-store.ts';

@@ -61,7 +61,8 @@ export const LEG_MUTANTS: readonly Mutant[] = [
       SuperblockUpdateQueue.prototype,
       'wait',
       (_, call, [waiter]) =>
-        // Waiters that are I/O requests have a `mirror` field. A command waits with a plain object.
+        // Skip the wait only for the operator's commands. A waiter with a `mirror` field is an I/O
+        // request.
         Object.hasOwn(waiter, 'mirror') ? call() : waiter.onCommitted(0),
     ),
   ),

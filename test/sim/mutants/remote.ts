@@ -68,8 +68,8 @@ export const REMOTE_MUTANTS: readonly Mutant[] = [
     'assume that a flush covers writes that were acknowledged after it was sent',
     580,
     () => {
-      // Disable the fingerprint check too. Otherwise the check would notice the lost data after the
-      // reconnect, and mask this bug.
+      // Disable the comparison of content fingerprints too. Otherwise it would notice the lost data
+      // after the reconnect, and mask this bug.
       patchMethod(ContentFingerprints.prototype, 'matches', () => true);
       patchMethod<RemoteDeviceInternals, [RemoteLink, RemoteRequest]>(
         RemoteDevice.prototype,

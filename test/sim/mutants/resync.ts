@@ -4,8 +4,8 @@
  *
  * A region is inconsistent if the in-sync legs may differ there, for example after a crash. A
  * comparing resync repairs such a region by reading all legs and writing only the blocks that
- * differ. A scrub compares all legs, and can repair a mismatch from the data that the majority of
- * the voting legs hold.
+ * differ. A scrub compares all legs, and can repair a mismatch by a majority vote among them. A leg
+ * whose data was merely copied from another leg must not vote.
  */
 
 import type { DmIoRequest } from '../../../core/dm-io/request.ts';
@@ -37,7 +37,10 @@ function genCrashOptions(seed: number): SimOptions {
 }
 
 const crashMutant = mutantFactory((seed) => runSwarm(genCrashOptions(seed)));
-/** Defines a mutant whose scenario has frequent crashes and starts a scrub between most of them. */
+/**
+ * Defines a mutant whose scenario has frequent crashes and usually starts a scrub between one crash
+ * and the next.
+ */
 const scrubCrashMutant = mutantFactory((seed) =>
   runSwarm({ ...genCrashOptions(seed), crashEvery: 25, scrubEvery: 10, actions: 500 }),
 );
@@ -177,8 +180,8 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
 ];
 
 /**
- * Repeats the first leg of the first group, in place, until that group has the majority of all
- * entries. Each group lists the legs that hold the same data.
+ * Each group lists the legs that hold the same data. Pads the first group, in place, with
+ * duplicates of its first leg until that group has more entries than all others together.
  */
 function padToMajority(groups: number[][]): void {
   const [first = []] = groups;

@@ -2,11 +2,13 @@
 // two hosts. Each entry gives the bug, a seed with which the simulator detects the bug, and the
 // patch that injects it.
 //
-// First, a host that loses a leg from which the other host could start suspends I/O until the
-// operator confirms that the other host is fenced. Second, the server of a leg accepts only the
-// writer with the newest epoch. The last three mutants patch the simulator's model of that server.
-// A writer is one activation of the mirror on one host, and its epoch is a number that increases at
-// each takeover. The peer is the other host.
+// A writer is one activation of the mirror on one host, and its epoch is a number that increases
+// each time a host takes over the mirror. The peer is the other host. The mechanisms are:
+//
+// 1. If a host loses a leg, and the peer could start the mirror from that leg, the host suspends
+//    I/O until the operator confirms that the peer is fenced.
+// 2. The server that exports a leg accepts only the writer with the newest epoch. The last three
+//    mutants patch the simulator's model of that server.
 import { SuperblockUpdateQueue } from '../../../core/mirror/superblock/update-queue.ts';
 import { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
 import { PeerLossGate } from '../../../core/mirror/legs/fencing.ts';

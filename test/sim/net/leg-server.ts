@@ -1,9 +1,11 @@
-// A simplified leg server and its client for the two-host scenario (scenarios/two-hosts.ts). They
-// exchange callbacks instead of NBD messages.
+// A simplified server that exports one mirror leg, and its client, for the scenario in which two
+// hosts share a mirror (scenarios/two-hosts.ts). Server and client exchange callbacks instead of
+// NBD messages.
 //
-// The server admits one writer at a time, using the real arbitration in core/nbd/writer.ts. A
-// writer is one activation of the mirror on one host. Its epoch (`number`) increases at each
-// takeover, so the server can reject the previous host.
+// A writer is one activation of the mirror on one host. Its epoch (the field `number`) increases
+// each time a host takes over the mirror, so that the server can reject the previous host. The
+// server admits one writer at a time. The choice between two writers, called arbitration, uses the
+// real code in core/nbd/writer.ts.
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Prng } from '../../../core/base/prng.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';

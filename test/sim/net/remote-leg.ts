@@ -29,8 +29,8 @@ import { SimTransport } from './link.ts';
 import { SimServer } from './server.ts';
 
 /**
- * The fencing delays of daemon/remote, after the server closed a connection and after a network
- * partition.
+ * How long daemon/remote waits before it considers a lost connection fenced. The first delay
+ * applies if the server closed the connection, and the second after a network partition.
  */
 const FENCE_AFTER_CLOSE_MS = 500;
 const FENCE_AFTER_PARTITION_MS = 60_000;
@@ -44,8 +44,8 @@ const MAX_BACKOFF_MS = 5000;
  */
 const ABANDON_GRACE_MS = 50;
 /**
- * Legs whose request timeout has this value, which is a third of all legs, flush automatically
- * after `UNFLUSHED_BYTES` of writes.
+ * A leg whose request timeout has this value flushes automatically after `UNFLUSHED_BYTES` of
+ * writes. The timeout only serves to select about a third of the legs.
  */
 const AUTO_FLUSH_LEG_TIMEOUT_MS = 2000;
 const UNFLUSHED_BYTES = 8192;
@@ -106,8 +106,9 @@ export class RemoteSite {
    */
   private originalImage: Uint32Array | null = null;
   /**
-   * Whether the client may legitimately find different content since the leg was opened, because of
-   * a content swap or because a restart dropped blocks that a failed flush had lost.
+   * Whether the export's content may have changed since the leg was opened, so that a fingerprint
+   * mismatch is legitimate. The cause is a content swap, or a server restart that dropped blocks
+   * which a failed flush had not made durable.
    */
   private hasChanged = false;
   /** Earlier images of the disk, from which content swaps choose. */
@@ -150,8 +151,8 @@ export class RemoteSite {
   }
 
   /**
-   * The fingerprints that the next open inherits, as in daemon/remote. If there are none, the leg
-   * needs a full resync.
+   * The fingerprints to pass to the new client device when the leg is opened again. If there are
+   * none, the leg needs a full resync.
    */
   get inheritedFingerprints(): readonly SavedFingerprint[] {
     return this.device === null || this.device.isStale ? [] : this.device.exportFingerprints();
@@ -263,8 +264,8 @@ export class RemoteSite {
       this.clock.schedule(1, () => this.crashServer(true, 50));
     }
     const { disk } = this.server;
-    // A remote leg times out on a slow server even if it is the last leg, so the error counts as an
-    // injected fault.
+    // Requests to a slow server time out even if this is the mirror's last leg. Record the timeout
+    // as an injected fault, so that the checkers accept the resulting I/O error.
     if (bio.error === ERRNO.ETIMEDOUT && disk.hasBeenSlow) disk.lastFaultStep = disk.getStep();
   }
 
@@ -336,8 +337,9 @@ export class RemoteSite {
       const waitMs = cause === 'closed by peer' ? FENCE_AFTER_CLOSE_MS : FENCE_AFTER_PARTITION_MS;
       const isDrained = this.server.disk.trackInFlight();
       const completeFence = (): void => {
-        // After a partition, daemon/remote assumes that the server's disk finishes within the
-        // delay. The simulator makes that assumption true by waiting longer.
+        // After a partition, daemon/remote assumes that the server finishes the old connection's
+        // requests within the fencing delay. If the simulated server has not finished them, extend
+        // the delay.
         if (cause !== 'closed by peer' && !isDrained()) {
           this.clock.schedule(FENCE_AFTER_CLOSE_MS * 1000, completeFence);
           return;

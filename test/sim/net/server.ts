@@ -74,9 +74,10 @@ export class SimServer {
   }
 
   /**
-   * Starts the server without any connections. `isTrusted` decides what happens to blocks that a
-   * failed flush did not make durable. If it is false they are dropped. If it is true they stay
-   * readable, unless the mirror has persisted their loss.
+   * Starts the server without any connections. `isTrusted` says whether the mirror's metadata lists
+   * the leg as in sync, and decides what happens to blocks that a failed flush did not make
+   * durable. If `isTrusted` is false, those blocks are dropped. Otherwise they stay readable,
+   * unless the mirror has recorded their loss in its metadata.
    */
   start(isTrusted: boolean): void {
     this.isUp = true;
