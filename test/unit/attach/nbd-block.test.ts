@@ -1,7 +1,7 @@
 // Tests how the daemon reads the state of nbd devices from a fake /sys and /proc, and the helpers
 // that prepare a call of nbd-client. A managed attachment was made by the daemon. A manual
-// attachment was made by a user who ran nbd-client, and is recognized because the PID in sysfs is
-// that of a client of the daemon's NBD server.
+// attachment was made by a user who ran nbd-client. The daemon recognizes a manual attachment by
+// the PID in sysfs, which matches one of its own NBD clients.
 import { mkdirSync } from 'node:fs';
 import { join } from 'node:path';
 

@@ -1,8 +1,8 @@
 /*
  * Tests the text that `dmio status`, `ls`, `table` and `info` print, and the exit codes of `dmio
- * status --check`, using hand-built status objects. A scrub compares the legs of a mirror. Its
- * voters are the legs that count in a repair by majority vote, which excludes a leg that was copied
- * from another leg.
+ * status --check`, using hand-built status objects. A scrub compares the legs of a mirror. The
+ * voters are the legs that count when a scrub repairs by majority. A leg that was copied from
+ * another leg is not a voter until a scrub finds all legs identical.
  */
 
 import {

@@ -47,8 +47,8 @@ const EXTRA_POLLS = 4;
  * moment when `isDone` held.
  *
  * `isAutomatic` enables automatic re-add. `isInitiallyOpen` means that the daemon still has the leg
- * open. `loaded` is null, or the message with which the re-add is blocked because a table from
- * `dmio reload` uses the leg.
+ * open. `loaded` simulates a table that `dmio reload` has loaded and that uses the leg, which
+ * blocks the re-add. Its value is the reason to report, or null for no such table.
  */
 async function runUntil(
   leg: LegStatus,

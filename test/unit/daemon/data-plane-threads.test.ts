@@ -1,7 +1,7 @@
 // Tests the life cycle of the worker threads that run the data plane, the io_uring event loop that
-// serves NBD requests. The control thread (here, the test) hands connected clients to a worker.
-// However a worker ends, its clients must be disconnected, and its ring and payload memory (arena)
-// must be released.
+// serves NBD requests. The control thread (here, the test) hands connected clients to a worker. No
+// matter how a worker ends, its clients must be disconnected, and its ring and payload memory
+// (arena) must be released.
 import {
   closeSync,
   openSync,

@@ -125,7 +125,7 @@ describe.each(['native', 'core', 'disk'])(
       for (const leg of legs) expect(readData(leg).equals(expected)).toBe(true);
     });
 
-    it('are not detected by mtime after a crash, because a resync or repair writes to one leg only', async () => {
+    it('are not detected after a crash, because the daemon itself may have changed the mtime of one leg', async () => {
       await create(log);
       await host.stop();
       utimesSync(legs[1], 1, 1);

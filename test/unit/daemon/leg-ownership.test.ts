@@ -85,7 +85,8 @@ describe.each(Object.keys(TAKEOVER_METHODS))(
       async (legState) => {
         await create('x', ['a', 'b']);
         await host.restart();
-        // The leg was not failed manually, so it would be re-added automatically.
+        // `markFailed` does not mark the leg as failed manually, so `x` would re-add the leg
+        // automatically if `y` did not take it.
         if (legState === 'failed') await markFailed('x', 'b');
         await TAKEOVER_METHODS[method]?.();
         for (const _ of ['once', 'again']) {

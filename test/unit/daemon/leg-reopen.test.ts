@@ -1,7 +1,8 @@
 // Tests how a worker thread handles legs that are opened and closed. A reopened leg may reuse its
 // old descriptor number but is a different device, which the worker recognizes by a new `openId`.
-// Messages about a remote leg that the mirror refused must be ignored. The worker's code runs in
-// the test's thread, on a DataPlane (the io_uring event loop).
+// If the mirror refuses to add a remote leg (an NBD export), the worker must ignore later messages
+// about that leg. The worker's code runs in the test's thread, on a DataPlane (the io_uring event
+// loop).
 import { closeSync, openSync, truncateSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { setImmediate as turn } from 'node:timers/promises';

@@ -1,6 +1,6 @@
 // Tests handing the connections of a remote leg (an NBD export) to a worker thread, and closing the
-// leg, while the leg still has a request of its own in flight. Here that request is a FLUSH, which
-// the leg sends on an existing connection and waits for before it uses a new connection.
+// leg, while the leg still has a request of its own in flight. Here that request is a FLUSH: before
+// the leg uses a new connection, it sends a FLUSH on an existing one and waits for the reply.
 import { createConnection, createServer, type Socket } from 'node:net';
 import { join } from 'node:path';
 import { setImmediate as turn } from 'node:timers/promises';
@@ -59,8 +59,9 @@ afterAll(async () => {
 });
 
 /**
- * Opens a leg whose second connection arrived late and is waiting for a reply on the first. The
- * server's device stays stalled until the caller calls `memory.release()`.
+ * Opens a leg whose second connection is established late. The leg cannot use that connection until
+ * the server answers the FLUSH on the first. The server's device stays stalled until the caller
+ * calls `memory.release()`.
  */
 async function openWithPendingLink(clock: ManualClock): Promise<RemoteLeg> {
   clients = [];

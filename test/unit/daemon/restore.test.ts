@@ -44,7 +44,8 @@ it.each([
 
   await host.start();
   const record = host.store.find(name)?.record;
-  // Permissions do not stop root, but a directory in place of the temporary file does.
+  // Make writes of the record fail by putting a directory where its temporary file goes. File
+  // permissions would not stop root.
   const blockingDir = host.path(`state/devices/${name}.json.tmp`);
   mkdirSync(blockingDir);
   await host.restore(name);
@@ -52,7 +53,8 @@ it.each([
   const recordAfter = host.store.find(name)?.record;
   rmdirSync(blockingDir);
   expect(status.state).toBe('in-sync');
-  // The mirror state file is still writable, so the `mirror` field may have changed.
+  // Ignore the record's `mirror` field, because it comes from the mirror state file, which is still
+  // writable.
   expect({ ...recordAfter, mirror: null }).toEqual({ ...record, mirror: null });
 });
 

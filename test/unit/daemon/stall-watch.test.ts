@@ -32,7 +32,7 @@ function runStallChecks(
           return sparedPerCheck;
         },
         set spareAllocations(_: number) {
-          // Ignore the reset, so that every check sees the same count.
+          // StallWatch resets this counter. Ignore that, so that every check sees `sparedPerCheck`.
         },
         get waiters() {
           return countWaiters(dropped.length);

@@ -1,8 +1,8 @@
-// Tests the table that `dmio table` prints. A mirror that is created from a table without
-// superblocks (the `core` and `disk` logs) is resynced from its first leg, so the printed table
-// lists the in-sync legs first. `nosync` skips that resync, and is therefore printed only if all
-// legs are identical. Each test case has a description, the live table, the in-sync legs and the
-// expected output.
+// Tests the table that `dmio table` prints. With the `core` and `disk` logs, the legs have no
+// superblocks, and a mirror created from the printed table is resynced from its first leg. The
+// table therefore lists the in-sync legs first. `nosync` skips that resync, and is therefore
+// printed only if all legs are identical. Each test case has a description, the live table, the
+// in-sync legs and the expected output.
 import { formatPrintedTable } from '../../../daemon/table/print.ts';
 
 /**

@@ -1,4 +1,5 @@
-// Tests a mirror with superblocks whose legs are started by two daemons, each with its own state.
+// Tests two daemons that each start a mirror from a different one of its legs. The daemons share no
+// state except the superblocks on the legs.
 import { renameSync } from 'node:fs';
 
 import { createDeviceManager, TestHost } from '../../support/daemon/device-manager.ts';

@@ -138,7 +138,7 @@ const callWithBytes = (bytes: unknown, memorySector = 0): Call => {
 
 /**
  * Invalid buffers, as [description, argument named in the error, call]. Each is invalid for reads
- * and writes, except those marked "read only", which a write accepts.
+ * and writes, except those marked "read only", which are invalid only for reads.
  */
 const BAD_MEMORIES: readonly (readonly [string, string, Call, 'read only'?])[] = [
   ['no page list', 'pageList', callWithPages(null)],

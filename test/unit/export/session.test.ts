@@ -126,7 +126,7 @@ describe('oversized requests', () => {
 });
 
 describe('a device that', () => {
-  it('times out on a READ gets the READ again, even if it has already released the buffer', () => {
+  it('times out on a READ is sent the READ again, even if it has already released the buffer', () => {
     const fixture = new SessionFixture();
     const client = fixture.connect();
     fixture.device.bytes.fill(0x5a);
@@ -143,8 +143,8 @@ describe('a device that', () => {
     expect(formatReplies(client)).toEqual(['1 OK']);
     expect(client.replies[0]?.data).toEqual(filledBytes(4096, 0x5a));
     expect(attempts).toBe(2);
-    // The retry state is reset, so the next request that reuses the request object is submitted
-    // once.
+    // The next READ reuses the same request object, but must not inherit the retry: it fails after
+    // one attempt.
     fixture.device.fault = () => ERRNO.EIO;
     fixture.device.recorded = [];
     client.send(encodeRequest({ type: READ, cookie: 2, length: 4096 }));

@@ -95,8 +95,8 @@ function disconnectStalled(): void {
 }
 
 /**
- * Marks the client of `first` as gone, without notifying its session. Then resends the OLD write
- * and sends the NEW one on a new connection, and asserts that both succeed.
+ * Disconnects the client `first` without notifying the server. Then resends the OLD write and sends
+ * the NEW one on a new connection, and asserts that both succeed.
  */
 function retryOnNewConnection(first: SessionClient): void {
   first.hasClientHungUp = true;

@@ -32,8 +32,8 @@ function haveDiverged(first: Incarnation, second: Incarnation): boolean {
 
 /**
  * Returns true if assembly may report a split brain for these incarnations: they have diverged, and
- * either both may have acknowledged writes, or they have no leg in common, so that no superblock
- * can rule that out.
+ * either both may have acknowledged writes, or they have no leg in common. Without a common leg, no
+ * superblock can prove that one of them acknowledged nothing.
  */
 function mayBeSplitBrain(first: Incarnation, second: Incarnation): boolean {
   if (!haveDiverged(first, second)) return false;

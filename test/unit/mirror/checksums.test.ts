@@ -18,7 +18,9 @@ import { at } from '../../sim/util/at.ts';
 import { NativeFixture, REGION_SECTORS, type NativeLeg } from './native-fixture.ts';
 
 const REGIONS = 300;
-/** Long enough for the mirror to clear the write-intent bits of idle regions. */
+/**
+ * Long enough for the mirror to clear the write-intent bits of regions that are no longer written.
+ */
 const BITMAP_CLEAN_MS = 12_000;
 
 /** Returns the checksum of block number `block` if all its bytes are `fill`. */

@@ -2,9 +2,9 @@
 // a superblock update that lists every leg failure so far has reached all the remaining legs. Each
 // test makes a second leg fail while the update for the first failure is in flight.
 //
-// An update is one version of the superblock. The mirror state file holds the superblock of a
-// mirror whose legs have no metadata, and the last group of tests imitates that file with a fake
-// store. A split brain means that two sets of legs were written independently.
+// An update is one version of the superblock. If the legs have no metadata, the superblock is kept
+// in a separate mirror state file. The last group of tests imitates that file with a fake store. A
+// split brain means that two sets of legs were written independently.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';

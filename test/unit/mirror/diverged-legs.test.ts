@@ -173,7 +173,8 @@ it('keeps a manually failed leg inactive when a branch without writes is merged'
 
   fixture.start();
   expect(fixture.states()).toBe('in-sync in-sync stale');
-  // The next assembly must accept leg 2 although the resync has overwritten the bitmaps of leg 1.
+  // The bitmaps of leg 1 showed that the branch of legs 1 and 2 wrote nothing, but the resync has
+  // overwritten them. The next assembly must still not report a split brain for leg 2.
   expect(fixture.stop()).toBe(0);
   fixture.start();
   expect(fixture.states()).toBe('in-sync in-sync stale');

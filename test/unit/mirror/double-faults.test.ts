@@ -69,8 +69,8 @@ it.each([
     failOnce(at(legs, 0), op);
     at(legs, 1).stall();
     const request = submitToMirror(mirror, op, { flags });
-    // The hung leg would be the better copy if it recovered, so the mirror waits longer than the
-    // usual leg timeout of 30 seconds.
+    // Leg `a` has failed the request, so only the hung leg can still complete it. The mirror
+    // therefore waits longer than the usual leg timeout of 30 seconds.
     advanceSeconds(60);
     expect(request.errno).toBe(-1);
     expect(formatStates(mirror)).toBe('in-sync in-sync');

@@ -326,8 +326,8 @@ export function applyStep(
 
 /**
  * Returns a child node that continues the incarnation of `parent` from update `firstSequence`, with
- * `slots` as its active legs. The child may always have acknowledged writes. `cause` is used only
- * in the label.
+ * `slots` as its active legs. The child's `mayAcknowledge` is always true. `cause` is used only in
+ * the label.
  */
 function forkIncarnation(
   parent: Incarnation,

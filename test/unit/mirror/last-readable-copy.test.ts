@@ -1,5 +1,5 @@
 // Tests invariant I10: a leg that holds the last readable copy of a region stays in the mirror
-// despite errors, and its outdated regions are never read.
+// despite errors, unless it was truncated or replaced. Its outdated regions are never read.
 //
 // The fixture (faulty-fixture.ts) is a mirror on the in-memory legs `a` and `b`, in which every
 // byte starts as 7. `read` returns the first byte of a sector or a negated errno. Reads alternate
@@ -345,8 +345,8 @@ it('treats a write as lost if one of two concurrent flushes fails, although the 
   detachDevice(leg);
   reAddLeg(mirror, leg, b, true, () => undefined);
   runUntilIdle(mirror.loop);
-  // The newest interceptor on a device catches the first bio. The client's FLUSH arrives first, so
-  // `endClientFlush` is the second interceptor on `a`.
+  // Of several `interceptNext` calls on a device, the last one catches the first bio. The client's
+  // FLUSH reaches `a` first, so `endClientFlush` comes from the second call.
   const [endMirrorFlush, endClientFlush, endResyncFlush] = [
     interceptNext(a, REQ_OP.FLUSH),
     interceptNext(a, REQ_OP.FLUSH),

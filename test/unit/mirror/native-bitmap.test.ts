@@ -37,7 +37,7 @@ describe('metadata writes', () => {
     expect(countMetadataWrites(fixture)).toBeLessThan(100);
   });
 
-  it('are only both superblock copies every 10 seconds while one region is rewritten', () => {
+  it('are limited to the two superblock copies, every 10 seconds, while one region is rewritten', () => {
     const fixture = new NativeFixture(1000);
     for (let i = 0; i < 10; i += 1) fixture.write(7);
     fixture.submitted = [];

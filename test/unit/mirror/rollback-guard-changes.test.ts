@@ -1,10 +1,11 @@
 // Exhaustively tests the rollback guard when an operator removes a leg, replaces a leg or grows the
 // mirror between two incarnations (activations of the mirror).
 //
-// The guard is the last superblock that the home host committed. That host must refuse to start
-// exactly those sets of legs that may be missing writes it has acknowledged, even if another host
-// has used the legs meanwhile. incarnation-model.ts generates the histories and checks each
-// decision. The expected totals show that the test still explores all cases.
+// One host, the home host, keeps a copy of the last superblock that it committed. This copy is the
+// guard. That host must refuse to start exactly those sets of legs that may be missing writes it
+// has acknowledged, even if another host has used the legs meanwhile. incarnation-model.ts
+// generates the histories and checks each decision. The expected totals show that the test still
+// explores all cases.
 //
 // The home host is the only one that keeps and checks the guard.
 import {
@@ -49,9 +50,9 @@ function* generateNextStates(
 it('refuses exactly the legs that are missing writes which this host acknowledged', () => {
   const counts: Counts = { started: 0, refused: 0 };
   for (const [first, step] of generateNextStates(createInitialState(LEGS), 2000, LEGS)) {
-    // An incarnation in the model writes up to two superblock updates. On the home host, a change
-    // can follow only if the guard has received both. Null means that the step ran on the other
-    // host.
+    // An incarnation in the model writes up to two superblock updates. On the home host, the
+    // operator's change can follow only if the guard has received both updates. A `guardedUpdate`
+    // of null means that the step ran on the other host.
     if (step.guardedUpdate === 0 || step.guardedUpdate === 1) continue;
     for (const legChange of CHANGES) {
       const changed = applyLegChange(first, legChange, step.guardedUpdate === 2);

@@ -1,12 +1,12 @@
 // Exhaustively tests the rollback guard for a three-leg mirror that two hosts activate in turn.
 //
-// The guard is the last superblock that the home host committed. That host must refuse to start
-// exactly those sets of legs that may be missing writes it has acknowledged. incarnation-model.ts
-// generates every history of up to two incarnations (activations of the mirror) and checks each
-// decision. The expected totals show that the test still explores all cases.
+// One of the two hosts, the home host, keeps a copy of the last superblock that it committed. This
+// copy is the guard. That host must refuse to start exactly those sets of legs that may be missing
+// writes it has acknowledged. incarnation-model.ts generates every history of up to two
+// incarnations (activations of the mirror) and checks each decision. The expected totals show that
+// the test still explores all cases.
 //
-// The home host is the only one that keeps and checks the guard. The other host can change the legs
-// without updating the guard.
+// The other host can change the legs without checking or updating the guard.
 import {
   createInitialState,
   checkRollbackGuard,

@@ -6,7 +6,7 @@ import type { ScrubRepair } from '../../../core/mirror/scrub/scrub-report.ts';
 import { at } from '../../sim/util/at.ts';
 import { NativeFixture, REGION_SECTORS } from './native-fixture.ts';
 
-/** Long enough for the mirror to write pending checksums and mark idle regions as clean. */
+/** Long enough for the mirror to write pending checksums and clear its write-intent bits. */
 const BITMAP_CLEAN_MS = 12_000;
 
 /**

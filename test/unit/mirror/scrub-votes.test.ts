@@ -1,7 +1,8 @@
-// Tests repairs by a scrub, and especially which legs vote in a repair by majority. A leg that was
-// resynced from another leg is no independent evidence, because it may have copied corruption. Such
-// a leg has no vote until a scrub has found or made the legs identical. `NativeFixture` runs the
-// mirror on in-memory legs, and calling `start` without `stop` simulates a crash.
+// Tests repairs by a scrub. In a repair by majority, each leg that "has a vote" counts for its own
+// data, and the data with a majority overwrites the other copies. A leg that was resynced from
+// another leg is no independent evidence, because it may have copied corruption. Such a leg has no
+// vote until a scrub has found or made the legs identical. `NativeFixture` runs the mirror on
+// in-memory legs, and calling `start` without `stop` simulates a crash.
 //
 // A region is the range of the mirror that one bitmap entry covers. A clean region has no recent
 // writes, so it needs no resync after a crash.

@@ -11,7 +11,8 @@
 // - `history` lists the updates from which an incarnation and its ancestors started, newest first,
 //   and has at most MAX_HISTORY entries.
 // - `generation` increases at each activation and change of a leg's state. `clearedGeneration` is
-//   the generation at which bitmap bits were last cleared, so an older leg needs a full resync.
+//   the generation at which bitmap bits were last cleared, so a leg with a lower generation needs a
+//   full resync.
 //
 // `makeSuperblock(slot)` defaults to incarnation 1, sequence 10, generation 5 and cleared
 // generation 3, with legs 0 and 1 in sync.
@@ -100,8 +101,8 @@ describe('the planned state of a leg, given its recorded state and its own super
    */
   const classify = (state: LegState, relation: Relation, clearedWhenLeft = 3): string => {
     const onLeg = makeSuperblock(1, RELATIONS[relation]);
-    // The leg table records the leg's current superblock as its last update, unless the leg
-    // continued alone.
+    // Leg 0 records the superblock that is now on leg 1 as that leg's last update, unless leg 1 has
+    // diverged.
     const hasDiverged = relation === 'that diverged in an earlier incarnation';
     const last = hasDiverged ? {} : { last: { run: onLeg.run, sequence: onLeg.sequence } };
     const ejectionFields = { clearedWhenLeft, changedGeneration: 4, ...last };
@@ -391,7 +392,8 @@ describe('assembly scenarios', () => {
         legs: [...legs, { ...changedEntry(2, 'missing', 15), last: makeUpdateId(1, 9) }],
       });
       expect(summarize(assemble(named, removedLeg()))).toBe('refused: split brain');
-      // The incarnation is still known if the leg table records it as the last update of any leg.
+      // There is no split brain if the leg table records the superblock on leg 0 as the last update
+      // of some leg, because that superblock is then part of the mirror's past.
       const remembered = authoritative({
         ...later,
         legs: [...legs, { ...changedEntry(3, 'stale', 15), last: makeUpdateId(2, 20) }],

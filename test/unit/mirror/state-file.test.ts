@@ -4,7 +4,8 @@
 //
 // An update is one version of the superblock, and each update has a higher sequence number than the
 // one before. A rolled-back leg is one that was restored from an old image. The `lost` flag of an
-// update records that a flush failed on all in-sync legs.
+// update records that a flush failed on all in-sync legs, and the `clean` flag that the mirror was
+// stopped cleanly.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { STATE_FILE_BYTES, SUPERBLOCK_BYTES } from '../../../core/mirror/format/layout.ts';

@@ -6,7 +6,7 @@
 // `write` and `flush` return the errno.
 //
 // A mirror "is broken" while it cannot serve I/O. An event is a notification for the operator. In a
-// `leg-failed` event, `isKept` means that the leg stays in the mirror. The fourth argument of
+// `leg-failed` event, `isKept` means that the leg was not ejected. The fourth argument of
 // `reAddLeg` is true for a resync of only the out-of-sync regions, and false for a full resync.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { failLeg, reAddLeg } from '../../../core/mirror/legs/membership.ts';

@@ -6,7 +6,7 @@
 //
 // A stalled device holds back its bios until `release`. A mirror "is broken" while it cannot serve
 // I/O. An event is a notification for the operator. In a `leg-failed` event, `isKept` means that
-// the leg stays in the mirror.
+// the leg was not ejected.
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { BlockDevice, RemoteControl } from '../../../core/block/device.ts';
 import { REQ_OP } from '../../../core/block/op.ts';

@@ -2,7 +2,8 @@
 // taken the mirror over. A mirror identifies itself to the server as a writer with an epoch
 // (`number`), and the writer with the highest epoch owns the export. Other writers are refused, but
 // clients that do not identify as writers are not. Epoch 0 only queries the owner. The server also
-// refuses epochs above a limit that grows with time, so that no client can exhaust them.
+// refuses epochs above a limit that grows with time, so that no client can use up all epoch
+// numbers.
 //
 // The tests connect our NBD client to our server, on a memory device that can be stalled.
 import { join } from 'node:path';
@@ -47,8 +48,8 @@ afterEach(() => Promise.all(servers.splice(0).map((server) => server.close(0))))
 
 /**
  * Starts a server that exports one memory device and persists its owner in `ownerStore`, if given.
- * The returned `connectWriter` connects as the given writer, or as an ordinary client without one.
- * The server is closed after the test.
+ * The returned `connectWriter` connects as the given writer. Without an argument, it connects as an
+ * ordinary client. The server is closed after the test.
  */
 async function serve(ownerStore?: OwnerStore, readOnly = false) {
   const path = join(createTempDir(), 'nbd.sock');
@@ -111,7 +112,8 @@ it('refuses a new owner until it can be recorded', async () => {
     'cannot record the new owner of the export: disk full',
   );
   isFull = false;
-  // The refused connection started another write of the owner file, which may have failed too.
+  // Try twice, because the first attempt may still see the failure of an owner update that the
+  // refused connection started.
   await connectWriter(A).catch(() => connectWriter(A));
   expect((await connectWriter({ ...B, number: 0 })).serverInfo.owner?.host).toBe('a');
 });

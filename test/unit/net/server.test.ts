@@ -280,15 +280,14 @@ describe('a client that never reads', () => {
     const other = await RawClient.open(address, '');
     const before = process.memoryUsage().arrayBuffers;
     await openNonReading(address);
-    // The client requested 20 GB, but gets only a quarter of the arena and a small buffer.
+    // The client requested 20 GB, but the server lets it hold only a quarter of the arena.
     await pollUntil(() => server.arenaUsedBytes === 2 ** 24);
     for (let i = 0; i < 20; i += 1) {
       other.send(encodeRequest({ type: READ, length: 2 ** 20 }));
       await other.read(16 + 2 ** 20);
     }
     expect(server.arenaUsedBytes).toBe(2 ** 24);
-    // The buffers that the other client has read are garbage, which V8 frees in a background
-    // thread.
+    // Poll, because V8 frees the other client's used read buffers in a background thread.
     await pollUntil(() => {
       collectGarbage();
       return process.memoryUsage().arrayBuffers - before < 2 ** 23;

@@ -117,7 +117,7 @@ class DeferredSendWire extends FakeTransport {
 }
 
 describe('a link whose send completion arrives late', () => {
-  it('sends the FLUSH for an answered FUA write while it handles the send completion', () => {
+  it('sends the FLUSH that emulates FUA from within the late send completion', () => {
     // The server supports FLUSH but not FUA (0x5 is HAS_FLAGS and SEND_FLUSH), so a FUA write is
     // followed by a FLUSH once the write has completed.
     const fixture = new RemoteFixture({ transmissionFlags: 0x5 }, 1);

@@ -1,15 +1,16 @@
 // Tests how RemoteDevice, the NBD client behind a remote leg, handles lost connections and timeouts
 // (see core/remote/README.md): what it resends, when it fails, and when it recovers. The device
-// fails if a lost connection may have cost it unflushed writes. `onWritersGone` tells the device
-// that all clients which wrote data have disconnected. While `isTimeoutDeferred` is set, requests
-// wait for up to four timeouts, or until `abort`.
+// fails if unflushed writes may have been lost together with a connection. `onWritersGone` tells
+// the device that all clients which wrote data have disconnected. While `isTimeoutDeferred` is set,
+// a request fails only after four times the usual timeout, or when `abort` is called.
 //
-// RemoteFixture lets the test act as the NBD server. Its arguments are overrides for the handshake,
-// the number of connections, and whether to answer the device's initial FLUSH. A slot is the index
-// of a connection, and each slot has a fake transport. `fenced` reports that no request of a closed
-// connection can take effect any more. `connectorCalls` lists the device's unanswered requests to open
-// or fence a connection. Before using a new connection, the device verifies with reads that the
-// server still has the expected data. `connect(slot, false)` leaves these reads to the test.
+// RemoteFixture lets the test act as the NBD server. It takes three arguments: handshake overrides,
+// the number of connections, and whether to answer the FLUSH that the device sends on opening. A
+// slot is the index of a connection, and each slot has a fake transport. `fenced` reports that no
+// request of a closed connection can take effect any more. `connectorCalls` lists the device's
+// unanswered requests to open or fence a connection. Before using a new connection, the device
+// verifies with reads that the server still has the expected data. `connect(slot, false)` leaves
+// these reads to the test.
 //
 // Each `tick` is one second, and the timeout is 8 s. An undefined errno means that a request is
 // still pending. The transmission flags 0x1 describe a server without FLUSH, and the NBD errors 22

@@ -4,10 +4,11 @@
 // whose data is `content`.
 //
 // A stale device fails permanently with ESTALE. `fenced` reports that no request of a closed
-// connection can take effect any more. `connectorCalls` lists the device's unanswered requests to open
-// or fence a connection. Each `tick` is one second, and the timeout is 8 seconds. The arguments of
-// RemoteFixture are overrides for the handshake, the number of connections, whether to answer the
-// initial FLUSH, a function that initializes `content`, and saved fingerprints.
+// connection can take effect any more. `connectorCalls` lists the device's unanswered requests to
+// open or fence a connection. Each `tick` is one second, and the timeout is 8 seconds.
+// RemoteFixture takes these arguments: handshake overrides, the number of connections, whether to
+// answer the FLUSH that the device sends on opening, a function that initializes `content`, and
+// saved fingerprints.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import { BioVec } from '../../../core/block/bio.ts';
@@ -234,7 +235,8 @@ describe('a remote device whose server comes back', () => {
     ['with FUA', REQ_FLAG.FUA],
     ['followed by a FLUSH', REQ_FLAG.NONE],
   ])('relies on neither of two concurrent overlapping writes %s', (_, flags) => {
-    // The first write's sector is the only, the last, or the first sector of the second write.
+    // The first write covers sector 40. The second covers only that sector, ends with it, or starts
+    // with it.
     for (const [sector, sectors] of [
       [40, 1],
       [33, 8],

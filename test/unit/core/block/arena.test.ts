@@ -1,7 +1,7 @@
 // Tests `Arena`, the buddy allocator for request payloads, and its FIFO queue of waiting
 // allocations. A slot is an allocation, identified by its byte offset. A quarantined slot belongs
-// to a timed-out request whose device may still access the memory, so the slot may never be
-// released.
+// to a timed-out request whose device may still access the memory, so the slot might stay allocated
+// forever.
 import { Prng } from '../../../../core/base/prng.ts';
 import { Arena, NO_SLOT, SlotRequest } from '../../../../core/block/arena.ts';
 import { createManualLoop, runUntilIdle } from '../../../support/fakes/manual-loop.ts';
@@ -165,9 +165,9 @@ describe('a quarantined slot', () => {
     const half = arena.allocate(32 * KIB);
     const quarter = arena.allocate(16 * KIB);
     const quarantined = arena.allocate(4 * KIB);
-    // This waiter needs the memory of `half`, whose holder may be waiting for a lock that the
-    // request with the quarantined slot holds. That request must not wait behind this waiter for a
-    // new slot, or all three would deadlock.
+    // This waiter needs the memory of the slot `half`. The owner of `half` may be waiting for a
+    // lock that the timed-out request holds. If the timed-out request had to queue behind this
+    // waiter for a new slot, all three would deadlock.
     const big = enqueueWait(arena, 32 * KIB);
     arena.quarantine(quarantined);
     expect(arena.allocate(4 * KIB)).toBe(NO_SLOT);

@@ -2,10 +2,10 @@
  * Tests `SyncErrorLatch`, which keeps FLUSH and FUA writes failing after a sync of a file has
  * failed, because Linux reports a writeback error only once.
  *
- * The latch clears only by delivering the error to a bio with CLEAR_ERROR. It holds such bios until
- * no sync is in flight and the device has consumed the kernel's pending errors. The tests act as
- * the device: `results` collects the completed bios, and calling an entry of `consuming` finishes
- * consuming the errors.
+ * The latch clears only by delivering the error to a bio with CLEAR_ERROR. The latch holds such
+ * bios until no sync is in flight and the device has consumed the kernel's pending writeback
+ * errors, so that they cannot fail a later sync. The tests act as the device: `results` collects
+ * the completed bios, and calling an entry of `consuming` finishes consuming the errors.
  *
  * The flag CLEAR_ERROR declares that the sender treats all its unflushed writes as lost if the bio
  * fails. `latch.set` reports a failed sync, and `latch.end` reports the device's own result for a

@@ -1,7 +1,7 @@
 // Tests DiskWriteCounter, which reads the sysfs `stat` file of the disk under a leg. The counter
 // shows that the disk is making progress during a sync that takes minutes. Fields 5, 12 and 16 of
-// the file count writes, discards and flushes. The two engines are the daemon's I/O backends,
-// Node.js and io_uring.
+// the file count writes, discards and flushes. An engine is an I/O backend of the daemon: Node.js
+// or io_uring.
 import { closeSync, mkdirSync, openSync, statSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 

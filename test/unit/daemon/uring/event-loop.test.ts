@@ -145,7 +145,7 @@ it('busy-polls for a client only if it is the only client and no I/O is in fligh
   overrideMember(harness.plane, 'busyPoll', { isEffective: true } satisfies Partial<
     DataPlane['busyPoll']
   >);
-  // Arm the wake-up operation in the ring, as `run` does.
+  // Arm the ring operation that wakes the event loop, as `DataPlane.run` does in the daemon.
   harness.plane.onWake();
   const first = harness.connect();
   expect(harness.plane.mayPollForClient).toBe(true);

@@ -55,7 +55,7 @@ function fail(): never {
   throw new Error('the link is in use');
 }
 
-// A request is first sent without blocking and without a completion on success ("silent"). If the
+// A request is first sent with a non-blocking operation that posts a CQE only if it fails. If the
 // socket is full, the request is sent again with an operation that waits for space.
 describe('a request', () => {
   const BLOCK = 8192;

@@ -24,7 +24,7 @@ it.each([
   coalescer.onRepliesSent(lastBatch);
   coalescer.onRequests();
   expect(coalescer.shouldDelay(fakeQueue(length, payloadBytes), true, false)).toBe(shouldWait);
-  // A second turn without new requests is never spent waiting.
+  // No new request has arrived by the next turn, so the replies are not delayed again.
   expect(coalescer.shouldDelay(fakeQueue(length, payloadBytes), true, false)).toBe(false);
 });
 

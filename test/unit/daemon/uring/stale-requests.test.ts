@@ -54,7 +54,8 @@ it('does not overwrite newer data with a write left in the socket of a disconnec
   const [departed, other] = [connectClient(plane, target), connectClient(plane, target)];
   setSendBuffer(departed, SEND_BYTES);
   const [staleWrite, reply] = [makeWrite(OLD), new SocketMessage(plane, SIZE.SIMPLE_REPLY)];
-  // Hold the filler writes, because a failed reply would reveal the disconnect too early.
+  // Stall the filler writes. Otherwise the server would fail to send their replies, and so notice
+  // the disconnect before it reads the stale write.
   slow.stall();
   const filler = makeWrite(OLD, HALF_SECTORS * 512);
   for (let i = 0; i < FILLER_WRITES; i += 1)
