@@ -117,7 +117,7 @@ export const LOG_HELP = reflow(`
 export const METADATA_HELP = reflow(`
   where the native log is stored: "internal" (at the end of each leg) or "external:DIR" (a file in DIR,
   for legs without spare space). With internal metadata, leg files are slightly larger than --size, and
-  the device is slightly smaller than a leg of fixed size (default: internal)
+  a mirror of disks is slightly smaller than its smallest disk (default: internal)
 `);
 
 export const REGION_SIZE_HELP = reflow(`
@@ -140,8 +140,8 @@ export function createChecksumsOption(): Option {
  */
 export function createOnPeerLossOption(): Option {
   const help = reflow(`
-    what to do when a remote leg (an NBD export or dm:NAME) is lost, in which case another host could
-    start the mirror from that leg. "continue" keeps serving I/O from the remaining legs. "wait-for-fence"
+    what to do when a remote leg (an NBD export or dm:NAME) is lost. The risk is that another host
+    starts the mirror from that leg. "continue" keeps serving I/O from the remaining legs. "wait-for-fence"
     prevents split brain by suspending I/O until the leg returns or "dmio confirm-fenced" is run. "wait"
     does the same, but confirm-fenced then requires --force. Both waiting policies require the native log
     with internal metadata. The default is "continue"

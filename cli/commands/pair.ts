@@ -71,7 +71,7 @@ function formatPairSummary({ name, host, served, waitsFor, sides }: Pair): strin
  * takeover from the leg keeps all acknowledged writes (which can be unknown), and the leg's name.
  */
 function formatSideRow({ leg, host, state, isHere, mayTakeOver }: PairSide): readonly string[] {
-  const unknown = 'can take over, unless the peer has written without this leg';
+  const unknown = 'can take over, unless the peer kept writing after it lost this leg';
   const takeoverText = mayTakeOver === true ? 'can take over' : 'cannot take over';
   return [
     isHere ? 'local' : 'remote',

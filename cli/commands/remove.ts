@@ -35,7 +35,7 @@ export function addRemove(program: Command): void {
       '--force',
       reflow(`
         remove the device even if it is attached, has connected clients, or has a leg that was enlarged
-        without "dmio resize" (the metadata of such a leg can no longer be found afterward)
+        without "dmio resize" ("dmio assemble" will not find the metadata on such a leg)
       `),
     );
   withExample(command, 'dmio remove data');

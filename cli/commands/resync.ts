@@ -38,7 +38,7 @@ export function addResync(program: Command): void {
     .argument('<NAME>', 'name of the mirror')
     .option(
       '--pause',
-      'pause the resync until the next "dmio resync"; regions that client I/O depends on are still copied',
+      'pause the resync until the next "dmio resync"; a region is still copied if a client request needs it',
     )
     .option(
       '--min-rate <RATE>',

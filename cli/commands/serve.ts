@@ -56,9 +56,9 @@ export function addServe(program: Command): void {
     .option(
       '--create',
       reflow(`
-        create missing leg files of --size, and write new metadata if the log needs it and the legs have
-        none; the data on the first leg is kept and copied to the other legs, unless they contain a different
-        filesystem or a different version of the same one
+        create missing leg files with the size given by --size. With the native log, also write new metadata
+        if the legs have none. The first leg keeps its data and is copied to the other legs. The command
+        fails if another leg contains a filesystem that differs from the one on the first leg
       `),
     )
     .option(

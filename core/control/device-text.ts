@@ -35,8 +35,8 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
     case 'state-file-unwritable': {
       const effect =
         reason.effect === 'writes-fail'
-          ? 'writes that require an update of this file fail'
-          : 'after a crash, a stale leg could be started alone without being detected';
+          ? 'client writes fail whenever a change of leg state must be recorded'
+          : 'after a crash, dmiod might start the mirror from a stale leg without noticing';
       return `cannot write the mirror state file ${reason.path} (${reason.errno}), so ${effect}`;
     }
     case 'record-unwritable':

@@ -82,7 +82,7 @@ export function describeLegRecovery(recovery: LegRecovery, device: string, leg: 
     case 'needs-path':
       return `the path of this leg is unknown. To re-add it, run: dmio leg re-add ${shellQuote(device)} PATH`;
     case 'needs-confirmation':
-      return `not opened, because this path has not been confirmed for this mirror. If it is the correct leg, run: ${reAdd}`;
+      return `not opened, because this path has not been confirmed by an administrator. If the leg belongs to this mirror, run: ${reAdd}`;
     case 'retrying':
       return `retrying the re-add in ${recovery.inSeconds} s${describeAttempts(recovery)}`;
     case 'gave-up':

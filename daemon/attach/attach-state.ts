@@ -62,7 +62,7 @@ export function linkAttachState(runtimeDir: string | undefined, stateDir: string
   } catch (error) {
     log.warn(
       { path: link, reason: describeError(error) },
-      'cannot link the list of attachments; the uninstaller will not detect attached devices',
+      'cannot create the symbolic link to the list of attached devices; the uninstaller will not detect attached devices',
     );
   }
 }

@@ -481,6 +481,6 @@ function buildContentPolicy({
   return {
     kind: 'refuse',
     hint: `the initial resync ${verb} overwrite it. ${force}`,
-    firstLegHint: `because it is the first leg, its data would be kept and ${verb} overwrite the other legs. ${force}`,
+    firstLegHint: `because it is the first leg, its data would be kept and ${verb} be copied over the other legs. ${force}`,
   };
 }

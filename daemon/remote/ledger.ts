@@ -134,7 +134,7 @@ class ConnectionLedger {
     const exports = [...new Set(surviving.map(({ keys }) => keys[0]))].join(' ');
     this.log.info(
       { exports },
-      'waiting for connections of the previous daemon to these exports to close',
+      'waiting for these remote exports to close the connections that the previous daemon left open',
     );
     this.orphans = surviving.map(
       (entry) => new OrphanedConnection(entry, performance.now() - elapsedMs),

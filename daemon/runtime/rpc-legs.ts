@@ -344,7 +344,7 @@ export const LEG_HANDLERS: LegHandlers = {
       reply.done(null);
       return;
     }
-    const reason = `leg ${lastCopyLeg.name} has the only up-to-date copy of some data of ${mirror.name}`;
+    const reason = `leg ${lastCopyLeg.name} has the only up-to-date copy of some data in mirror ${mirror.name}`;
     const hint = 'Wait until the other legs are in sync, or load the table with --force';
     throw new ControlError(
       'would-lose-data',
@@ -614,11 +614,11 @@ function lastCopyError(
   leg: Leg,
   unresponsive: readonly Leg[] = [],
 ): ControlError {
-  const detail = `leg ${leg.name} has the only up-to-date copy of some or all data of ${mirror.name}`;
+  const detail = `leg ${leg.name} has the only up-to-date copy of some data in mirror ${mirror.name}`;
   const names = unresponsive.map(({ name }) => name).join(', ');
   const others = unresponsive.length === 0 ? '' : ` (no response from ${names})`;
   return new ControlError(
     'would-lose-data',
-    `${detail}${others}, so data would be lost without it`,
+    `${detail}${others}, so the mirror cannot continue without this leg`,
   );
 }

@@ -68,7 +68,7 @@ function hashFiles(): readonly string[] {
 /** The start of the error for fs.img, on which `makeBadLegs` creates an ext2 filesystem. */
 const FILESYSTEM_MESSAGE = 'leg F/fs.img contains a filesystem (ext2)';
 /** The error if fs.img is the first leg, which a new mirror (RAID 1) copies to its other legs. */
-const FIRST_LEG_MESSAGE = `${FILESYSTEM_MESSAGE}; because it is the first leg, its data would be kept and would overwrite the other legs`;
+const FIRST_LEG_MESSAGE = `${FILESYSTEM_MESSAGE}; because it is the first leg, its data would be kept and would be copied over the other legs`;
 /** The device-mapper targets that dmiod implements, as an error message lists them. */
 const TARGETS = 'delay, dust, error, flakey, linear, mirror, striped, zero';
 

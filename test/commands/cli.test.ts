@@ -97,8 +97,8 @@ describe('a mirror', () => {
     expect(await dmio('status data --dm --check')).toEqual({ ...degraded, stdout: dmStatus });
     expect(await dmio('status --check')).toEqual({ ...degraded, stdout: 'data: degraded\n' });
     const lastLegError =
-      `leg ${a} has the only up-to-date copy of some or all data of ` +
-      `data, so data would be lost without it. ${advice}`;
+      `leg ${a} has the only up-to-date copy of some data in mirror data, ` +
+      `so the mirror cannot continue without this leg. ${advice}`;
     await expectRefused(5, lastLegError, 'leg fail data 0');
     await expectIo('data', 'write -P 9 0 1M', 'read -P 9 0 1M');
     expect({ a: readFileSync(a)[0], b: readFileSync(b)[0] }).toEqual({ a: 9, b: 7 });

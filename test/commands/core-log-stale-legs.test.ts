@@ -107,7 +107,7 @@ describe('a configured device whose first leg is stale', () => {
     const createCommand = 'create data --log core --mirror x y';
     await expectRefused(
       5,
-      /device data, .* only that record shows that .*\/a was failed .*To discard it, use --force/,
+      /name data was used by an earlier mirror, in which .*\/a was failed .*only record .*use --force to erase/,
       createCommand,
     );
     const blockingDir = await blockRecordWrites('data');

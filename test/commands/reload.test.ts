@@ -341,7 +341,7 @@ describe('reload', () => {
     await ok('reload d --table', table);
     await expectRefused(
       5,
-      `dmio: leg ${path('b')} has the only up-to-date copy of some data of d, and the new table drops ` +
+      `dmio: leg ${path('b')} has the only up-to-date copy of some data in mirror d, and the new table drops ` +
         'this leg. Wait until the other legs are in sync, or load the table with --force',
       'resume d',
     );

@@ -193,8 +193,8 @@ describe('a stacked device', () => {
 
     const reloadArgs = ['reload low --table', linearTable(path('z'))];
     const expectedError =
-      `dmio: cannot reload low: mirror m uses it as leg dm:mid and would read ${path('z')} as mirror ` +
-      'data. To take the leg out of that mirror first, run: dmio leg fail m dm:mid. To replace it, run: dmio leg replace m dm:mid NEW';
+      `dmio: cannot reload low: mirror m uses it as leg dm:mid and, with the new table, would read ${path('z')} ` +
+      "instead of the leg's data. To take the leg out of that mirror first, run: dmio leg fail m dm:mid. To replace it, run: dmio leg replace m dm:mid NEW";
     await expectRefused(5, expectedError, ...reloadArgs);
     await expectRefused(5, expectedError, ...reloadArgs, '--force');
     // A table that maps the same data, or that only returns errors, is allowed.

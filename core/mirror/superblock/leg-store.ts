@@ -517,7 +517,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     // The leg received data in this incarnation but no superblock. An image taken before those
     // writes would have the same superblock.
     if (leg.hasBeenWritten && lastUpdate.run !== this.identity.run) {
-      return 'it received writes but no superblock update, so a rollback cannot be ruled out';
+      return 'its superblock predates the last writes to it, so dmiod cannot tell whether the leg was rolled back to an older copy';
     }
     if (generation < tracked.clearedWhenLeft)
       return 'the write-intent bitmap no longer covers all writes since the leg left the mirror';

@@ -155,8 +155,8 @@ export function checkRecordDisposable(
   const inSyncText = inSync === undefined ? '' : ` and ${inSync.path} was in sync`;
   throw new ControlError(
     'would-lose-data',
-    `the state directory still has a record of device ${name}, and only that record shows that ${path} was ` +
-      `${state}${inSyncText}. To keep the record, choose another name. To discard it, use --force`,
+    `the name ${name} was used by an earlier mirror, in which ${path} was ${state}${inSyncText}. ` +
+      `Reusing the name would erase the only record of which legs are up to date. Choose another name, or use --force to erase the record`,
   );
 }
 

@@ -37,8 +37,8 @@ export async function checkUpperMirrorSafe(
   const leg = `${shellQuote(above.mirror)} ${shellQuote(above.leg)}`;
   throw new ControlError(
     'would-lose-data',
-    `cannot reload ${device.name}: mirror ${above.mirror} uses it as leg ${above.leg} and would read ` +
-      `${changed} as mirror data. To take the leg out of that mirror first, run: dmio leg fail ${leg}. To replace it, run: dmio leg replace ${leg} NEW`,
+    `cannot reload ${device.name}: mirror ${above.mirror} uses it as leg ${above.leg} and, with the new table, would read ` +
+      `${changed} instead of the leg's data. To take the leg out of that mirror first, run: dmio leg fail ${leg}. To replace it, run: dmio leg replace ${leg} NEW`,
   );
 }
 
