@@ -113,8 +113,8 @@ export class MirrorLifecycle {
 
   /** Undoes `quiesce`. Does nothing once `stop` has been called. */
   resume(): void {
-    // The daemon may shut down without waiting for a slow suspend or reload to finish, so this call
-    // can arrive after the legs were closed.
+    // Do not resume a mirror that is stopping. The daemon may shut down without waiting for a slow
+    // suspend or reload to finish, so this call can arrive after the legs were closed.
     if (this.stopping) return;
     this.mirror.peerLossGate.setDeviceSuspended(false);
     this.mirror.dirtyLog.resume();

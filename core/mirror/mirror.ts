@@ -243,7 +243,8 @@ export class MirrorDevice implements Mirror {
   private createChecksums(): Checksums | null {
     const isEnabled =
       this.options.keepsChecksums ?? this.legs.some(({ hasChecksums }) => hasChecksums);
-    // Clear the flags, so that the next superblock update marks any stored checksums as invalid.
+    // If the mirror cannot or should not keep checksums, clear `hasChecksums` on every leg, so that
+    // the next superblock update marks any stored checksums as invalid.
     if (!isEnabled || !this.dirtyLog.isOnLegs || this.regionSectors < CHECKSUM_BLOCK_SECTORS) {
       for (const leg of this.legs) leg.hasChecksums = false;
       return null;
@@ -262,8 +263,9 @@ export class MirrorDevice implements Mirror {
     this.generation += 1;
     this.peerLossGate.update();
     this.writebackErrors.persistLostFlag(this);
-    // The superblock of a missing leg may still list that leg as in-sync. Reads wait for this
-    // update, so that an assembly after a crash cannot trust that leg and return different data.
+    // If a leg is missing, make reads wait for the first superblock update too. The missing leg's
+    // superblock may still list that leg as in-sync, so without the update an assembly after a
+    // crash could trust that leg and return different data.
     const hasMissingLeg = this.legs.some((leg) => leg.state === 'missing');
     if (hasMissingLeg || this.dirtyLog.store !== null) this.updateQueue.requestBarrierUpdate();
     else this.updateQueue.requestUpdate();
@@ -531,7 +533,8 @@ export class MirrorDevice implements Mirror {
    */
   advanceClearedGeneration(done: (errno: number) => void): void {
     if (!this.dirtyLog.isOnLegs) {
-      // The legs have no superblocks in this case, so there is no generation on them to advance.
+      // Succeed without writing if the legs have no superblocks, because there is no generation on
+      // them to advance.
       this.loop.defer({ complete: () => done(ERRNO.OK) });
       return;
     }
@@ -634,9 +637,10 @@ export class MirrorDevice implements Mirror {
     assert(leg.outOfSync.count === 0, 'a leg with out-of-sync regions cannot become in sync');
     leg.state = 'in-sync';
     this.peerLossGate.onLegInSync(leg);
-    // The promoted leg may hold data that the other legs could not read. Their unreadable regions
-    // can now be repaired from it, and marking those regions out of sync protects the promoted leg
-    // as the last copy (invariant I10).
+    // Forget the bad blocks and mark each leg's unreadable regions as out of sync, because the
+    // promoted leg may hold data that the other legs could not read. Those regions can now be
+    // repaired from the promoted leg, and the marks protect that leg as the last copy (invariant
+    // I10).
     this.badBlocks.clearAll();
     for (const { outOfSync, unreadableRegions } of this.legs) {
       outOfSync.addAll(unreadableRegions);
@@ -697,8 +701,8 @@ export class MirrorDevice implements Mirror {
     if (leg.state === 'in-sync' && !hasOtherInSyncLeg) return false;
     leg.reason = reason;
     leg.clearedWhenLeft = this.clearedGeneration;
-    // The leg will not be flushed again, so its unflushed writes may never become durable
-    // (invariant D8).
+    // Mark all unflushed regions as out of sync on the leg, because the leg will not be flushed
+    // again and those writes may never become durable on it (invariant D8).
     leg.outOfSync.addAll(this.unflushed);
     leg.outOfSync.addAll(this.flushingRegions);
     if (leg.isTruncated) leg.requireFullResync();
@@ -790,8 +794,8 @@ export class MirrorDevice implements Mirror {
     assert(this.findFirstInSyncLeg() !== null, 'the mirror has no in-sync leg');
     for (const [i, leg] of this.legs.entries()) initOutOfSync(leg, this.options.legs[i]?.outOfSync);
     if (this.options.isClean) return;
-    // This applies even to a single in-sync leg, because the writes of the previous daemon may not
-    // have been flushed.
+    // After an unclean stop, mark the possibly written regions as inconsistent. Do so even if only
+    // one leg is in sync, because the writes of the previous daemon may not have been flushed.
     if (this.options.dirtyLog === undefined) this.inconsistent.setAll();
     else this.dirtyLog.addInitialDirtyTo(this.inconsistent);
     if (this.options.hasLostWrites === true) markLostWrites(this, ERRNO.EIO);

@@ -35,7 +35,10 @@ export interface MirrorLegOptions {
   readonly name: string;
   /** The sector of the device at which the mirror's data starts. */
   readonly startSector: number;
-  /** Null if the device is absent, in which case `state` is `missing`. */
+  /**
+   * The open block device that stores the leg's data, or null if the device is absent, in which
+   * case `state` is `missing`.
+   */
   readonly device: BlockDevice | null;
   readonly state: LegState;
   /** The leg's unique number, from 0 to 63. Defaults to the position in the leg list. */

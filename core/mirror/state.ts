@@ -144,7 +144,7 @@ interface MirrorFields {
 interface MirrorOps {
   readonly resync: ResyncOps;
   readonly dirtyLog: DirtyLogOps;
-  /** Null if the mirror stores no checksums. */
+  /** The operations on the mirror's data checksums, or null if the mirror stores no checksums. */
   readonly checksums: ChecksumOps | null;
   /** The same object as `checksums` if client reads are verified, and otherwise null. */
   readonly readVerifier: ChecksumOps | null;

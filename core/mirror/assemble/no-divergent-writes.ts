@@ -54,7 +54,8 @@ export const BITMAP_EVIDENCE = {
     bitmap: Pick<MergedBitmap, 'states' | 'getOutOfSync'>,
   ): boolean {
     const { clean, lost } = superblock;
-    // A resyncing leg proves nothing, because its copy of the bitmap may be incomplete.
+    // Return false unless the leg is in-sync and stopped cleanly without a failed flush. A
+    // resyncing leg proves nothing, because its copy of the bitmap may be incomplete.
     if (!listsSelfInSync(superblock) || !clean || lost) return false;
     if (bitmap.states.includes(REGION_STATE.DIRTY)) return false;
     return listNotInSyncSlots(superblock).every((slot) => bitmap.getOutOfSync(slot).count === 0);

@@ -405,13 +405,15 @@ function isHarmlessBranch(
   candidate: Superblock,
   present: readonly Superblock[],
 ): boolean {
-  // A superblock that knows the candidate is a successor of the candidate, not a side branch.
+  // Return false if `other` knows the candidate, because `other` is then a successor of the
+  // candidate, not a side branch.
   if (knowsUpdate(other, candidate)) return false;
   if (isOrphanedUpdate(other, candidate) || isAbortedUpdate(other, candidate, present)) return true;
   const candidateStateInOther = findLegEntry(other, candidate.legUuid)?.state;
-  // The first update of an incarnation must reach all active legs, including resyncing legs, before
-  // any write is acknowledged. `other` is such an update and lists the candidate's leg as active,
-  // but that leg continued from the update before `other`.
+  // The branch is harmless if `other` is the first update of an incarnation and lists the
+  // candidate's leg as active, but that leg continued from the update before `other`. The reason is
+  // that such an update must reach all active legs, including resyncing legs, before any write is
+  // acknowledged.
   if (
     isActiveState(candidateStateInOther) &&
     other.sequence === other.firstSequence &&
@@ -419,8 +421,9 @@ function isHarmlessBranch(
   )
     return true;
   const otherEntryInCandidate = findLegEntry(candidate, other.legUuid);
-  // The other leg was removed from the mirror while its superblock could not be erased. If `other`
-  // lists the candidate's leg as in-sync, that leg received every write acknowledged under `other`.
+  // If the candidate does not list the other leg, that leg was removed from the mirror while its
+  // superblock could not be erased. The branch is then harmless if `other` lists the candidate's
+  // leg as in-sync, because the candidate's leg received every write acknowledged under `other`.
   if (otherEntryInCandidate === undefined) return candidateStateInOther === 'in-sync';
   // If each superblock lists the other's leg as in-sync, neither branch could acknowledge a write
   // alone. If `other` does not list the candidate's leg as in-sync, `other` may have continued
@@ -537,7 +540,8 @@ function isSupersededByAge(
     isActiveState(findLegEntry(other, candidate.legUuid)?.state ?? 'in-sync')
   )
     return true;
-  // A leg that lists itself as in-sync may have been activated alone and may hold unique writes.
+  // Return false if the other leg lists itself as in-sync, because that leg may have been activated
+  // alone and may hold unique writes.
   if (listsSelfInSync(other)) return false;
   // Otherwise only the legs that `other` lists as in-sync can hold unique writes. Each of them must
   // be removed, be in-sync with the candidate, or be present with a superblock that knows `other`.
@@ -654,7 +658,8 @@ function buildAssembly(
     if (legs.some((plan) => plan.input === input)) return [];
     if (metadata.kind !== 'superblock')
       return [{ input, reason: describeMissingSuperblock(metadata) }];
-    // A listed leg with a valid superblock is left out of the plan only if it is too small.
+    // If the authoritative superblock lists this leg, report the leg as too small, because that is
+    // the only reason to leave a listed leg with a valid superblock out of the plan.
     const isTooSmall = findLegEntry(authoritative, metadata.superblock.legUuid) !== undefined;
     const reason = isTooSmall
       ? 'is too small, because the mirror has grown'
@@ -730,10 +735,12 @@ function planPresentLeg(
 ): Omit<NativeLegPlan, 'deviceSectors'> {
   const authoritative = selected.superblock;
   const isInactive = !isActiveState(entry.state);
-  // Only the operator re-adds a leg that was failed manually.
+  // Keep an inactive leg stale if it was failed manually, because only the operator may re-add such
+  // a leg.
   const state = isInactive && entry.failedByHand ? 'stale' : NEXT_STATE[entry.state][relation];
   const minGeneration = isInactive ? entry.clearedWhenLeft : authoritative.clearedGeneration;
-  // A smaller data size is compatible, because growing the mirror marks the new regions dirty.
+  // Accept a leg whose superblock records a smaller data size, because growing the mirror marks the
+  // new regions dirty.
   const isCompatible =
     superblock.dataSectors <= authoritative.dataSectors &&
     superblock.regionSectors === authoritative.regionSectors;

@@ -71,8 +71,9 @@ export function loadDiskLog(options: DiskLogLoadOptions): DiskLogMirrorOptions {
   const needsDirtyBits = hasSavedState || !isClean;
   const dirty = needsDirtyBits ? loadDirtyRegions(options) : new RegionBitset(regions);
   const states = new Uint8Array(regions).fill(REGION_STATE.CLEAN);
-  // Without a state file, no region needs to start as dirty, because DmLogStore keeps a region from
-  // being clean in the log for as long as the region is out of sync on some leg.
+  // Start the regions in `dirty` as dirty only if there is a state file. Without one, no region
+  // needs to start as dirty, because DmLogStore keeps a region from being clean in the log for as
+  // long as the region is out of sync on some leg.
   for (
     let region = hasSavedState ? dirty.next(0) : -1;
     region >= 0;

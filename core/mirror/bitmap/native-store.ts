@@ -257,7 +257,8 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     for (const leg of this.targets) leg.finishIo();
     const errno = this.handleErrors(request);
     if (errno !== 0) {
-      // After a failed write, the content of the bitmap on disk is unknown.
+      // Forget which bits were last written and drop the pending clears, because the content of the
+      // bitmap on disk is unknown after a failed write.
       this.lastWrittenBits.clear();
       this.pendingClears = [];
       this.done(errno);

@@ -121,8 +121,8 @@ export class DirtyLog {
     );
     for (let region = 0; region < regions; region += 1) {
       const state = initial.states[region];
-      // The initial states combine the bitmaps of all legs. A dirty region may be marked on only
-      // some of them, so the mark must be written again.
+      // Schedule a bitmap write for each region that starts as dirty. The initial states combine
+      // the bitmaps of all legs, so the region may be marked on only some of the legs.
       this.dirtyState.states[region] =
         state === REGION_STATE.DIRTY
           ? DIRTY_STATE.SET_PENDING
@@ -446,8 +446,8 @@ export class DirtyLog {
       else if (this.mustAwaitCommit()) this.awaitingCommit.setRange(region, region);
       else states[region] = DIRTY_STATE.DIRTY;
     } else if (state === DIRTY_STATE.CLEARING || state === DIRTY_STATE.CLEARING_UNWRITTEN) {
-      // After an error the state on disk is unknown, so the region must be marked again before data
-      // is written.
+      // If the write that clears the bit failed, the state on disk is unknown, so the region must
+      // be marked dirty again before data is written to it.
       const isClean = errno === 0;
       if (!isClean) states[region] = DIRTY_STATE.SET_PENDING;
       else
@@ -527,8 +527,9 @@ export class DirtyLog {
       if (errno !== 0) waiter.onMarkedDirty(errno);
       else if (this.isRangeDirty(waiter)) waiter.onMarkedDirty(ERRNO.OK);
       else {
-        // The cleaner may have cleared the region again. That can happen if the waiter is a scrub's
-        // repair, because the cleaner sees no write in progress there while the repair waits.
+        // Mark the range again and requeue the waiter, because the range is not entirely dirty yet.
+        // The cleaner may have cleared a region again if the waiter is a scrub's repair, because
+        // the cleaner sees no write in progress there while the repair waits.
         this.markRange(waiter.firstRegion, waiter.lastRegion, false);
         this.waiters.push(waiter);
       }

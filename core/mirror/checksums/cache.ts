@@ -151,8 +151,8 @@ export class ChecksumCache {
     const onLegRead = (): void => {
       remaining -= 1;
       if (remaining > 0) return;
-      // If checksums have moved from the table to the legs in the meantime, the reads may have
-      // missed them.
+      // Read the unit again if checksums were written back from the table to the legs during the
+      // reads, because the reads may have missed those checksums.
       if (this.table.writebackCount === writebackCount) this.insert(unit, versions);
       else this.readUnit(unit);
     };

@@ -85,7 +85,8 @@ export class Checksums {
     for (let block = first; block < last; block += 1) {
       this.table.put(block, this.computeWriteChecksum(bio, block));
     }
-    // The checksum of a partially written block cannot be computed without the rest of its data.
+    // Record the checksum of a partially written first or last block as unknown, because it cannot
+    // be computed without the rest of the block's data.
     if (bio.sector % CHECKSUM_BLOCK_SECTORS !== 0) this.table.put(first - 1, CHECKSUM.UNKNOWN);
     if (end % CHECKSUM_BLOCK_SECTORS !== 0) this.table.put(last, CHECKSUM.UNKNOWN);
   }

@@ -117,7 +117,8 @@ export class ChecksumTable {
     const end = this.getUnitEnd(unit);
     for (let sector = unit * SECTORS_PER_UNIT; sector < end; sector += 1) {
       if (!this.pending.test(sector)) continue;
-      // Change tracking needs an entry, so exceed the limit until the unit has been written.
+      // If the sector has no entry, allocate one even beyond the table's size limit, because change
+      // tracking needs an entry until the unit has been written.
       const entry = this.entries.get(sector) ?? this.allocateEntry(sector, Infinity);
       this.getChunk(entry)[(entry % ENTRIES_PER_CHUNK) * ENTRY_WORDS + CHANGED_OFFSET] = 0;
     }

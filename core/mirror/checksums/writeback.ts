@@ -98,7 +98,8 @@ export class ChecksumWriteback {
       this.mayHaveDropped = true;
     }
     this.currentBackfill = null;
-    // The outage affected all legs, so a checksum write that failed during it says nothing about one leg.
+    // Forget which legs failed a checksum write. The failed sync affected all legs, so a write that
+    // failed during that outage does not show that one particular leg is faulty.
     this.failedLegs.clear();
   }
 

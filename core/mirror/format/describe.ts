@@ -91,9 +91,11 @@ interface BitmapDescription {
 }
 
 /**
- * All metadata read from one leg. `superblock` and `bitmap` are null if neither copy is valid. A
- * leg that was removed from its mirror can keep its superblocks under a different magic number. If
- * neither copy has the regular magic number, `copies` is the result of looking for that other
+ * All metadata read from one leg. `superblock` and `bitmap` are the leg's decoded superblock and
+ * bitmap, or null if neither superblock copy is valid.
+ *
+ * A leg that was removed from its mirror can keep its superblocks under a different magic number.
+ * If neither copy has the regular magic number, `copies` is the result of looking for that other
  * number, and `isRemoved` is true even if nothing was found.
  */
 export interface LegMetadataDump {

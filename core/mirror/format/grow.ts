@@ -179,7 +179,8 @@ export function growMirror(
       relocateChecksums(client, options, legs, continueOnSuccess(legs, onGrown));
     writeGrownSuperblocks(client, options, legs, [], continueOnSuccess(legs, moveChecksumsStep));
   };
-  // The space beyond the old end may hold a superblock from an earlier use of the disk.
+  // First erase the new superblock locations of the legs whose metadata moves, because the space
+  // beyond the old end may hold a superblock from an earlier use of the disk.
   eraseSuperblocks(
     client,
     moved,

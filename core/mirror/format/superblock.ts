@@ -488,8 +488,8 @@ function decodeLongNames(
   const named = legs.map((leg, i) => {
     const bytes = view.getUint16(HEADER_BYTES + i * ENTRY_BYTES + ENTRY_LONG_NAME_OFFSET, true);
     if (bytes === 0 && utf8Length(leg.name) <= MAX_INLINE_NAME_BYTES) return leg;
-    // The name did not fit, or an older dmiod without support for long names wrote a length of 0.
-    // In both cases the name in the entry may be truncated.
+    // If no long name is stored, mark the name in the entry as possibly truncated. Either the long
+    // name did not fit, or an older dmiod without support for long names wrote a length of 0.
     if (bytes === 0 || bytes === LONG_NAME_OMITTED)
       return { ...leg, name: leg.name + TRUNCATION_MARK };
     offset += bytes;

@@ -55,7 +55,8 @@ function isBetter(leg: Leg, best: Leg, policy: ReadPolicy): boolean {
     case 'least-pending':
       return leg.pendingReads < best.pendingReads;
     case 'round-robin':
-      // Keep the first suitable leg after the cursor.
+      // Never replace the best leg so far, so that the first suitable leg after the cursor is
+      // chosen.
       return false;
     case 'prefer':
       if (leg.slot === policy.leg || best.slot === policy.leg) return leg.slot === policy.leg;

@@ -99,7 +99,8 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
    */
   onRangeGranted(): void {
     if (this.mirror.inconsistent.anyInRange(this.firstRegion, this.lastRegion)) {
-      // The resync needs an exclusive lock on the range. `onResynced` takes the lock again.
+      // Release the range lock before requesting a resync of the inconsistent range, because the
+      // resync needs an exclusive lock on it. `onResynced` takes the lock again.
       this.mirror.rangeLock.release(this.lockRequest);
       this.mirror.resync.resyncOnDemand(this);
     } else if (!this.submitChunk()) {
@@ -157,8 +158,9 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
         remainingSectors < this.maxChunkSectors ? remainingSectors : this.maxChunkSectors;
       const first = mirror.sectorToRegion(sector);
       const last = mirror.sectorToRegion(sector + this.chunkSectors - 1);
-      // On an in-sync leg, a region is marked as out of sync after a read error. Whatever the leg
-      // can still read in that region is correct.
+      // If no regular read leg is left and the chunk lies within one region, fall back to an
+      // in-sync leg on which that region is marked as out of sync. Such a mark comes from a read
+      // error, so whatever the leg can still read in that region is correct.
       const leg =
         mirror.chooseReadLeg(first, last, this.tried) ??
         (first === last ? mirror.chooseFallbackLeg(this.tried) : null);
@@ -183,8 +185,9 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     leg.finishIo();
     this.leg = null;
     if (request.hasAbandonedIo) {
-      // The leg may still write into the client's buffer, so the submitter has to retry with a
-      // different buffer.
+      // Fail an abandoned read with ETIMEDOUT instead of trying another leg. The first leg may
+      // still write into the client's buffer, so the submitter has to retry with a different
+      // buffer.
       this.error = ERRNO.ETIMEDOUT;
       this.completeInline();
       return;
@@ -209,8 +212,8 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     const { bio } = this;
     assert(bio !== null, 'a partial read has no bio');
     if (this.mirror.inconsistent.anyInRange(this.firstRegion, this.lastRegion)) {
-      // The range became inconsistent during the read, so another leg might return different data.
-      // Start again.
+      // Restart the whole read if the range became inconsistent in the meantime, because another
+      // leg might return different data.
       this.rewind(bio);
       this.onRangeGranted();
       return;

@@ -99,8 +99,9 @@ function handleTotalFailure(mirror: Mirror, write: CompletedWrite): void {
     write.targetLegs[i]?.recordError('write', request.regions[i]?.error ?? ERRNO.EIO);
   }
   mirror.markInconsistent(write.firstRegion, write.lastRegion);
-  // The error of a FUA write may come from its flush, which puts all unflushed writes at risk
-  // (invariant D8, writeback-errors.ts). ENOSPC affects only this write.
+  // If the failed write had FUA, treat all unflushed writes as lost, because the error may come
+  // from the write's flush (invariant D8, writeback-errors.ts). The exception is ENOSPC, which
+  // affects only this write.
   if ((request.flags & REQ_FLAG.FUA) !== 0 && !isOutOfSpace) {
     for (let i = 0; i < request.regionCount; i += 1) {
       const leg = write.targetLegs[i];

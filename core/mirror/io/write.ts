@@ -106,8 +106,8 @@ export class MirrorWrite
     const bio = this.bio;
     assert(bio !== null && !this.isSubmitted, 'a mirror write was issued twice');
     this.isSubmitted = true;
-    // While the write was waiting, a leg may have been added that does not read zeros after a
-    // discard.
+    // Check again whether the bio is a discard that must be ignored, because a leg that does not
+    // read zeros after a discard may have been added while the bio was waiting.
     if (this.mirror.isNoopDiscard(bio)) {
       this.completeDeferred(ERRNO.OK);
       return;
@@ -155,7 +155,8 @@ export class MirrorWrite
     this.markEjectedLegsOutOfSync();
     this.finishLegIo();
     const isFua = (request.flags & REQ_FLAG.FUA) !== 0;
-    // A failed write may have left partial data in a volatile cache, even with FUA.
+    // Count the write as unflushed unless it had FUA and succeeded on every leg, because a failed
+    // write may have left partial data in a volatile cache, even with FUA.
     const isDurable = isFua && request.errorBits.isEmpty;
     if (!isDurable) {
       this.mirror.markUnflushed(this.firstRegion, this.lastRegion);
@@ -166,8 +167,9 @@ export class MirrorWrite
       this.error === 0 &&
       this.mirror.writebackErrors.serial !== this.errorSerialAtSubmit
     ) {
-      // A flush failed on all in-sync legs during this write. That failure may have dropped the
-      // data before the write's own flush ran and succeeded (invariant D8).
+      // Fail this FUA write although it succeeded, because a flush failed on all in-sync legs while
+      // the write was in flight. That failure may have dropped the data before the write's own
+      // flush ran and succeeded (invariant D8).
       this.error = this.mirror.writebackErrors.errno;
     }
     const { updateQueue } = this.mirror;
@@ -184,8 +186,9 @@ export class MirrorWrite
     const { writebackErrors } = this.mirror;
     const origin = bio.bufferRef?.origin ?? null;
     if (errno === 0) return writebackErrors.consumeError(origin);
-    // EOPNOTSUPP only makes the client retry with a plain write of zeros. The client must therefore
-    // still receive the error of the failed flush later.
+    // A failed write counts as reporting the writeback error to this connection, unless the write
+    // failed with EOPNOTSUPP. That errno only makes the client retry with a plain write of zeros,
+    // so the client must still receive the writeback error later.
     if (errno !== ERRNO.EOPNOTSUPP) writebackErrors.markReported(origin);
     return errno;
   }

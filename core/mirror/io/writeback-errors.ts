@@ -79,7 +79,8 @@ export class WritebackErrors {
    * are recorded as EIO.
    */
   recordError(errno: number): void {
-    // A FUA write can fail with these errors, but they make no sense as the result of a FLUSH.
+    // Replace EOPNOTSUPP and ENOSPC with EIO. A FUA write can fail with these errors, but they make
+    // no sense as the result of a FLUSH.
     const isWriteOnlyErrno = errno === ERRNO.EOPNOTSUPP || errno === ERRNO.ENOSPC;
     this.lastErrno = isWriteOnlyErrno ? ERRNO.EIO : errno;
     this.lastSerial = nextSerial();
@@ -170,8 +171,8 @@ export function markLostWrites(mirror: LostWriteContext, errno: number): void {
     lostWrites.addAll(inconsistent);
     pendingWrites.addRegionsTo(lostWrites);
   }
-  // An entry in `badBlocks` means that its region is out of sync only because of blocks that no leg
-  // can read. After lost writes, that may no longer be true.
+  // Forget all bad blocks. An entry in `badBlocks` means that its region is out of sync only
+  // because of blocks that no leg can read, and after lost writes that may no longer be true.
   mirror.badBlocks.clearAll();
   const [firstInSync] = inSyncLegs;
   if (inSyncLegs.length === 1 && firstInSync !== undefined) {

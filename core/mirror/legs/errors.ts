@@ -65,8 +65,8 @@ export class LegErrorHandler {
     );
     if (!hasOtherInSyncLeg) {
       if (mayBeFlushError || leg.state !== 'in-sync') return this.failLeg(leg, kind, errno);
-      // A failed write without FUA, such as a resync copy, does not endanger earlier writes on the
-      // last in-sync leg.
+      // Only count the error if the last in-sync leg failed a write without FUA, such as a resync
+      // copy, because such a failure does not endanger earlier writes.
       leg.recordError(kind, errno);
       return false;
     }
@@ -76,7 +76,9 @@ export class LegErrorHandler {
     if (isTruncatedAndRedundant || !holdsLastCopy(mirror, leg))
       return this.failLeg(leg, kind, errno);
     leg.recordError(kind, errno);
-    // Writes and resync copies in progress may also have been in the cache that the leg lost.
+    // If the error may have come from a flush, mark the writes in progress as out of sync on this
+    // leg and invalidate the resync copies in progress, because their data may also have been in
+    // the cache that the leg lost.
     if (mayBeFlushError) {
       mirror.pendingWrites.addRegionsTo(leg.outOfSync);
       mirror.resync.invalidateAllCopies();
@@ -113,11 +115,13 @@ export class LegErrorHandler {
    */
   handleReadError(leg: Leg, sector: number, sectors: number, errno: number): void {
     const { mirror } = this;
-    // The read was abandoned when the leg was ejected, and the timeout was counted then.
+    // Ignore ETIMEDOUT from an inactive leg, because the read was abandoned when the leg was
+    // ejected, and the timeout was counted then.
     if (errno === ERRNO.ETIMEDOUT && !leg.isActive) return;
     leg.recordError('read', errno);
-    // A disconnected leg has not lost data, and the other legs may be just as unreachable.
-    // `LegHeartbeat` handles this case.
+    // Take no further action if the leg is inactive or disconnected. A disconnected leg has not
+    // lost data, and the other legs may be just as unreachable, so `LegHeartbeat` handles that
+    // case.
     if (!leg.isActive || errno === ERRNO.ENOTCONN) return;
     const first = mirror.sectorToRegion(sector);
     const last = mirror.sectorToRegion(sector + sectors - 1);

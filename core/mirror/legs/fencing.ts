@@ -34,7 +34,8 @@ export class PeerLossGate {
   constructor(mirror: Mirror, { onPeerLoss = 'continue', isShared, legs }: MirrorOptions) {
     this.mirror = mirror;
     this.policy = onPeerLoss;
-    // Another host can assemble the mirror only from a leg that carries the metadata.
+    // Apply the peer-loss policy only if the metadata is on the legs, because another host can
+    // assemble the mirror only from a leg that carries the metadata.
     const applies = onPeerLoss !== 'continue' && mirror.dirtyLog.isOnLegs;
     this.isShared = (leg) => applies && isShared?.(leg) === true;
     for (const [i, leg] of mirror.legs.entries()) {

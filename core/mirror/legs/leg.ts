@@ -109,7 +109,10 @@ export class Leg {
    * after the leg is removed.
    */
   readonly slot: number;
-  /** Identifies the leg regardless of its path. Null if the mirror's metadata has no leg UUIDs. */
+  /**
+   * The UUID that identifies the leg regardless of its path, or null if the mirror's metadata has
+   * no leg UUIDs.
+   */
   uuid: string | null = null;
   /**
    * True if assembly found that the bitmaps cover everything that the leg has missed (invariant
@@ -131,7 +134,10 @@ export class Leg {
   name: string;
   /** The sector of the device at which the mirror's data starts. */
   readonly startSector: number;
-  /** Null if the device is missing or has been closed. */
+  /**
+   * The open block device that stores the leg's data, or null if the device is missing or has been
+   * closed.
+   */
   device: BlockDevice | null;
   state: LegState;
   /** Why the leg is unhealthy or not in sync, or null. */

@@ -129,7 +129,8 @@ export function finishPromotions(mirror: Mirror, { generation }: SuperblockUpdat
   if (promoted.length === 0) return;
   for (const leg of promoted) leg.promotionGeneration = 0;
   for (const leg of promoted) {
-    // If the leg has needed a repair since its promotion, the end of that repair emits the event.
+    // Emit `leg-in-sync` only if the leg is still reported as in-sync. If the leg has needed a
+    // repair since its promotion, the end of that repair emits the event.
     if (leg.reportedState === 'in-sync') mirror.emit({ kind: 'leg-in-sync', leg: leg.name });
   }
   mirror.resync.kick();
@@ -159,10 +160,11 @@ export function hasFreeSlot(mirror: Mirror): boolean {
  */
 export function ejectLegManually(mirror: Mirror, leg: Leg, isRemoval = false): boolean {
   if (holdsLastCopy(mirror, leg)) return false;
-  // Set this before the superblock update starts, so that the leg is not re-added automatically
-  // after a crash.
+  // Set `failedByHand` before the superblock update starts, so that the leg is not re-added
+  // automatically after a crash.
   leg.failedByHand = true;
-  // The operator asked for this, so do not suspend I/O to wait for the leg (fencing.ts).
+  // Clear `mayStartAlone` before ejecting the leg, so that client I/O is not suspended to wait for
+  // a leg that the operator chose to fail (fencing.ts).
   const { mayStartAlone } = leg;
   leg.mayStartAlone = false;
   if (mirror.ejectLeg(leg, { code: isRemoval ? 'being-removed' : 'failed-manually' }, !isRemoval))
@@ -186,8 +188,8 @@ export function ejectDeletedLeg(mirror: Mirror, leg: Leg): boolean {
     return true;
   }
   if (!holdsLastCopy(mirror, leg)) {
-    // Set this before the superblock update starts, so that the update records the need for a full
-    // resync.
+    // Set `isTruncated` before the superblock update starts, so that the update records the need
+    // for a full resync.
     leg.isTruncated = true;
     if (mirror.ejectLeg(leg, { code: 'file-deleted' })) return true;
     leg.isTruncated = false;
@@ -218,7 +220,8 @@ export function failLeg(mirror: Mirror, leg: Leg, done: LegChangeCallback): bool
   leg.reason = manualReason;
   mirror.onLegsChanged();
   waitForCommit(mirror, (errno) => {
-    // Do not roll back if the leg has been re-added in the meantime.
+    // If the commit failed, undo the manual failure, unless the leg has been re-added in the
+    // meantime.
     if (errno !== 0 && leg.reason === manualReason) {
       leg.failedByHand = false;
       leg.reason = reason;
@@ -251,7 +254,8 @@ export function reAddLeg(
     'the device is not usable as a leg',
   );
   leg.attachDevice(device);
-  // An unchanged leg keeps its metadata at the old position, even if the device has grown since.
+  // Adopt the device's current size, unless the leg is unchanged and carries metadata. Such a leg
+  // keeps its metadata at the old position, even if the device has grown since.
   if (!isUnchanged || !mirror.dirtyLog.isOnLegs) {
     if (leg.deviceSectors < device.sectors) leg.oldDeviceSectors ||= leg.deviceSectors;
     leg.deviceSectors = device.sectors;
@@ -269,8 +273,9 @@ export function reAddLeg(
   mirror.onLegsChanged();
   mirror.emit({ kind: 'leg-re-added', leg: leg.name });
   mirror.resync.kick();
-  // Updates stay suspended until all the lost legs that the mirror waits for are back (fencing.ts).
-  // Legs are re-added one at a time, so waiting for an update here would deadlock.
+  // If superblock updates are suspended, report success without waiting for one. Updates stay
+  // suspended until all the lost legs that the mirror waits for are back (fencing.ts), and legs are
+  // re-added one at a time, so waiting here would deadlock.
   if (mirror.updateQueue.isSuspended) {
     mirror.loop.defer({ complete: () => done(0) });
     return;
@@ -293,7 +298,8 @@ function releaseLeg(mirror: Mirror, leg: Leg): void {
   mirror.drainingLegs.push(leg);
   leg.whenIdle(() => {
     retireMetadata(mirror, leg, () => {
-      // The superblock write may itself have timed out and still be in flight.
+      // Wait for the leg to become idle again, because the write that marks its superblocks as
+      // removed may have timed out and still be in flight.
       leg.whenIdle(() => {
         mirror.drainingLegs.splice(mirror.drainingLegs.indexOf(leg), 1);
         detachDevice(leg);
@@ -368,7 +374,8 @@ export function finishReplacements(mirror: Mirror, update: SuperblockUpdate): vo
     );
     const replaced = mirror.findReplacedLeg(leg);
     if (!isDurable || replaced === null || replaced.isRemoving) continue;
-    // An old leg that still holds a last copy stays, and the next update tries again.
+    // Try to remove the replaced leg. If that leg still holds the last copy of a region, it stays
+    // in the mirror, and the next superblock update tries again.
     removeLeg(mirror, replaced, (errno) => {
       if (errno === 0) return;
       mirror.log.warn(
@@ -407,8 +414,8 @@ function commitRemoval(mirror: Mirror, leg: Leg, done: LegChangeCallback): void 
     if (errno === 0) {
       releaseLeg(mirror, leg);
     } else {
-      // Missed writes are not tracked for a leg that is off the list, so the leg needs a full
-      // resync.
+      // The commit failed, so put the leg back. The leg needs a full resync, because missed writes
+      // were not tracked while it was off the list of legs.
       leg.isRemoving = false;
       leg.requireFullResync();
       mirror.legs.splice(index, 0, leg);

@@ -166,7 +166,8 @@ export class SlowLegMonitor {
       const factor = Math.round(leg[latencyKey] / fastestLeg[latencyKey]);
       if (worst === null || factor > worst.factor) worst = { factor, fastestLeg };
     }
-    // The leg may be fast again although the probes have not confirmed that yet.
+    // Report no slowdown if the factor is below 2, because the leg may be fast again although the
+    // probes have not confirmed that yet.
     return worst === null || worst.factor < 2 ? null : worst;
   }
 
@@ -266,8 +267,8 @@ export class SlowLegMonitor {
     const isBetter = (other: Leg): boolean =>
       other !== leg &&
       isReadable(other) &&
-      // A slow leg is still better than a stalled one, provided that it has no requests outstanding
-      // itself.
+      // Accept a slow leg if it has no requests outstanding, because such a leg is still better
+      // than the stalled one.
       (!other.isSlow || other.inFlight === 0) &&
       other.pendingFlushErrors === 0 &&
       SLOW_FACTOR * other.readMs < waitedMs &&
@@ -278,7 +279,7 @@ export class SlowLegMonitor {
     this.hedgeBudget -= 1;
     leg.isSlow = true;
     leg.readMs = Math.max(leg.readMs, waitedMs);
-    // The abandoned read keeps the leg busy until the device responds.
+    // Count the abandoned read as in flight, so that the leg stays busy until the device responds.
     leg.beginIo();
     return true;
   }
@@ -360,8 +361,8 @@ export class SlowLegMonitor {
   /** Returns true if the `--slow-leg` rule is met and the mirror can safely do without the leg. */
   private canEject(leg: Leg, tooSlowMs: number): boolean {
     if (this.rule === undefined || tooSlowMs < this.rule.ms) return false;
-    // Ejecting a leg that is shared with another host would suspend client I/O altogether
-    // (fencing.ts).
+    // Never eject a leg that is shared with another host, because that would suspend client I/O
+    // altogether (fencing.ts).
     if (leg.mayStartAlone) return false;
     const areOthersHealthy = this.mirror.legs.every(
       (other) => other === leg || (other.reportedState === 'in-sync' && !other.isUnreachable),
@@ -377,7 +378,8 @@ export class SlowLegMonitor {
     const isReported = this.slowStates.get(leg)?.isReported === true;
     this.slowStates.delete(leg);
     leg.isSlow = false;
-    // An inactive leg has not recovered, and its failure has already been reported.
+    // Emit no recovery event for an inactive leg, because that leg has not recovered and its
+    // failure has already been reported.
     if (isReported && leg.isActive)
       this.mirror.emit({ kind: 'leg-latency-recovered', leg: leg.name });
   }

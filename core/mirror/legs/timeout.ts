@@ -101,8 +101,8 @@ export class LegTimeoutMonitor {
     this.nowMs = nowMs;
     this.mirror.ioClient.forEachInFlight(this.pollProgress);
     this.ejectOverdueLegs();
-    // An abandoned request may have been resubmitted to another leg, which has already armed the
-    // timer.
+    // Rearm the timer if bios are still in flight, unless it is armed already. It can be, because
+    // resubmitting an abandoned request to another leg arms the timer.
     if (this.mirror.ioClient.biosInFlight > 0 && !this.isArmed) this.arm();
   };
 
@@ -126,7 +126,8 @@ export class LegTimeoutMonitor {
     if (leg === null || leg.timeoutMs === 0 || leg.progressPolledMs === nowMs) return;
     if (nowMs - bio.submittedMs < leg.timeoutMs / CHECKS_PER_TIMEOUT) return;
     const progress = device?.progress?.() ?? 0;
-    // A change since a very old sample does not show that the disk is making progress now.
+    // Ignore a change of the progress counter if the previous sample is at least one timeout old,
+    // because such a change does not show that the disk is making progress now.
     const isFirstSample = nowMs - leg.progressPolledMs >= leg.timeoutMs;
     if (!isFirstSample && progress !== leg.progress) leg.lastProgressMs = nowMs;
     leg.progress = progress;
@@ -225,9 +226,12 @@ export class LegTimeoutMonitor {
       const status = getLegIoStatus(other, request, inFlightRegions);
       if (status === 'failed')
         return this.hasTimedOut(leg, request, submittedMs, EXTENDED_TIMEOUT_FACTOR);
-      // The other leg may be just as unresponsive. `LegHeartbeat` sends a probe to find out.
+      // If the other leg has no part in the request, blame the overdue leg only if the other leg
+      // has responded since the request's timeout expired. Otherwise the other leg may be just as
+      // unresponsive, and `LegHeartbeat` sends a probe to find out.
       if (status === 'none') return other.lastResponseMs >= submittedMs + leg.timeoutMs;
-      // Both legs may be slow, so measure from the time at which the other leg finished.
+      // If the other leg has completed its part, measure the timeout from that completion, because
+      // both legs may be slow.
       return (
         status === 'done' && this.hasTimedOut(leg, request, getLegCompletionMs(other, request))
       );
@@ -247,7 +251,8 @@ export function abandonLegBios({ ioClient }: Mirror, leg: Leg, reason: string): 
     device.remote.abort(reason);
     return;
   }
-  // Each abandoned bio keeps the leg busy until the device responds.
+  // Count each bio that is about to be abandoned as in flight, so that the leg stays busy until the
+  // device responds.
   ioClient.forEachInFlight((bio) => {
     if (getBioDevice(bio) === device) leg.beginIo();
   });

@@ -224,8 +224,8 @@ export class RegionCopy
     this.isNeverWritten = !this.isInconsistent && this.mirror.dirtyLog.readsZeros(this.region);
     this.isComparing = this.isInconsistent && this.resync.canCompare(this.region);
     this.isDurableOnAll = (this.isInconsistent || this.hasLostWrites) && !this.isComparing;
-    // A leg that goes out of sync later must not become a target, because it would have missed the
-    // earlier chunks.
+    // Choose the target legs once, at the start of the copy. A leg that goes out of sync later must
+    // not become a target, because it would have missed the earlier chunks.
     this.targets = this.mirror.legs.filter(
       (leg) => leg.isActive && (this.isInconsistent || this.needsRegion(leg)),
     );
@@ -305,7 +305,8 @@ export class RegionCopy
         this.mirror.legErrors.handleReadError(leg, sector, sectors, errno);
     }
     if (this.comparison.isOutdated || !this.comparison.allSucceeded) {
-      // The comparison is unusable, so copy this chunk from one leg to all the others.
+      // If the comparison is outdated or a read failed, copy this chunk from one leg to all the
+      // others instead.
       this.readChunk();
       return;
     }
@@ -360,8 +361,8 @@ export class RegionCopy
     const isRequiredTarget =
       this.chunkTargets.length === 1 || (this.isInconsistent && leg !== this.source);
     if (isRequiredTarget && leg.state === 'in-sync') return false;
-    // The region stays marked on this leg, but the data written to the other targets is still
-    // valid.
+    // Drop the unwritable leg from the targets and continue the copy. The region stays marked as
+    // out of sync on this leg, but the data written to the other targets is still valid.
     this.isInvalidated = wasInvalidated;
     this.targets = this.targets.filter((target) => target !== leg);
     this.unwritableLegs = [...this.unwritableLegs, leg];
@@ -637,7 +638,8 @@ export class RegionCopy
    */
   private writeChunk(): void {
     this.isWriting = true;
-    // WRITE_ZEROES lets the target keep a hole instead of allocating space.
+    // Use WRITE_ZEROES where possible, so that the target can keep a hole instead of allocating
+    // space.
     this.request.op = this.useWriteZeroes ? REQ_OP.WRITE_ZEROES : REQ_OP.WRITE;
     // Use FUA where a leg may hold different data on disk. Otherwise a power failure could bring
     // that data back after a client has read the new version (invariant I6).
@@ -702,7 +704,8 @@ export class RegionCopy
       return;
     }
     this.mirror.badBlocks.clearRange(this.region, this.region);
-    // The region is durable on all active legs, so a later failed flush cannot lose any of it.
+    // If the region is durable on all active legs, stop tracking it as unflushed, because a later
+    // failed flush cannot lose any of it.
     if (this.isDurableOnAll) this.mirror.clearUnflushed(this.region);
     for (const leg of this.targets) {
       if (!leg.isActive) continue;

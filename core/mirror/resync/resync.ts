@@ -50,8 +50,8 @@ export interface ResyncProgress {
   readonly doneBytes: number;
   readonly totalBytes: number;
   /**
-   * The speed over the last few seconds. Null until there is a measurement, and while the resync is
-   * paused.
+   * The resync speed over the last few seconds, or null if there is no measurement yet or the
+   * resync is paused.
    */
   readonly bytesPerSecond: number | null;
   readonly etaSeconds: number | null;
@@ -320,7 +320,8 @@ export class Resync {
    */
   onCopyDone(copy: RegionCopy, outcome: CopyOutcome): void {
     this.inFlight -= 1;
-    // The targets have now received everything that any leg can read of this region.
+    // Unless the copy must be repeated, clear the region's unreadable mark on every leg, because
+    // the targets have now received everything that any leg can read of this region.
     if (outcome !== 'again')
       for (const { unreadableRegions } of this.mirror.legs) unreadableRegions.clear(copy.region);
     if (outcome === 'resynced') {
@@ -419,7 +420,8 @@ export class Resync {
     if (!this.running || this.paused) return;
     for (const copy of this.copies) {
       if (copy.isBusy) continue;
-      // A region that a request waits for is foreground work, so the throttle does not apply.
+      // Pick a region that a request waits for first, and bypass the throttle for it, because such
+      // a region is foreground work.
       const region = this.pickDemandedRegion() ?? this.pickThrottledRegion();
       if (region === null) return;
       this.inFlight += 1;
@@ -445,8 +447,8 @@ export class Resync {
     )
       return null;
     if (this.flusher.mustWait) return null;
-    // A promotion starts only when no copy is in progress. Start no more copies if a leg is ready,
-    // so that it need not wait hours for the other legs to finish.
+    // Start no more copies if a leg is ready for promotion, because a promotion starts only when no
+    // copy is in progress. The leg could otherwise wait hours for the other legs to finish.
     if (this.canPromote()) return null;
     const region = this.findNextToCopy();
     if (region < 0) return null;

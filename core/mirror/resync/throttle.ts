@@ -175,7 +175,8 @@ export class ResyncThrottle {
     const ageMs = nowMs - this.windowStartMs;
     const isFull = ageMs >= WINDOW_MIN_MS && window.requests >= WINDOW_REQUESTS;
     if (!isFull && ageMs < WINDOW_MAX_MS) {
-      // Clients have just become active, so slow down now instead of at the end of the window.
+      // If clients have just become active, start a probe now, so that the resync slows down
+      // without waiting for the end of the window.
       if (!this.areClientsActive && window.requests >= IDLE_REQUESTS) this.startProbe(nowMs);
       return;
     }

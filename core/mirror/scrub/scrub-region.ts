@@ -103,7 +103,10 @@ export class RegionScrubber
   private readonly comparison: LegComparison;
   private readonly repairWriter: RepairWriter;
   private readonly zeroMap: ZeroMap;
-  /** Identifies the correct leg from the checksums. Null if the mirror stores no checksums. */
+  /**
+   * The arbiter that uses the checksums to identify the correct leg, or null if the mirror stores
+   * no checksums.
+   */
   private readonly arbiter: Arbiter | null;
   /**
    * The findings of the scrub that started this region. A new scrub may begin before the region is
@@ -319,8 +322,8 @@ export class RegionScrubber
    */
   onLegsRead(): void {
     if (this.mirror.inconsistent.test(this.region)) {
-      // The region became inconsistent during the reads, so a difference would not indicate
-      // corruption.
+      // Discard the comparison and start over if the region became inconsistent during the reads,
+      // because a difference would then not indicate corruption.
       this.onRangeGranted();
       return;
     }
@@ -338,7 +341,8 @@ export class RegionScrubber
       return;
     }
     if (!this.lockRequest.exclusive && (!allSucceeded || this.repair !== 'none')) {
-      // A write may be needed, so take the exclusive lock and read the chunk again.
+      // A read error or a repair may require a write, so replace the shared lock with an exclusive
+      // one and read the chunk again.
       this.unlock();
       this.acquire(true);
       return;

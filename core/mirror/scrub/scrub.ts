@@ -107,7 +107,8 @@ export class Scrub {
     this.doneAtMs = checkpoint.doneAtMs;
     this.priorMismatchSectors = checkpoint.differedBefore;
     if (checkpoint.region > this.mirror.regions) return;
-    // If the source leg has been removed, the administrator has to specify another one.
+    // If the leg that was the repair source has been removed, restore the scrub without repair. The
+    // administrator has to specify another source.
     this.repair =
       typeof repair === 'string' ? repair : (this.findLegBySlot(repair.fromSlot) ?? 'none');
     this.cursor = checkpoint.region;
@@ -301,7 +302,8 @@ export class Scrub {
   onRegionDone(scrubber: RegionScrubber, outcome: ScrubOutcome): void {
     this.inFlight -= 1;
     if (outcome === 'unreadable') this.recordSkippedRegion(scrubber.region);
-    // A region that the shutdown interrupted must be scrubbed again when the scrub continues.
+    // If the shutdown interrupted this region, move the cursor back to it, so that the region is
+    // scrubbed again when the scrub continues.
     if (outcome === 'interrupted' && this.isShuttingDown && scrubber.region < this.cursor)
       this.cursor = scrubber.region;
     this.speed.record(this.mirror.clock.nowMs(), sectorsToBytes(this.findings.checkedSectors));
@@ -356,7 +358,8 @@ export class Scrub {
     const inSyncLegs = this.listInSyncLegs();
     if (inSyncLegs.length < 2) return 'no-second-leg';
     const canOutvote = inSyncLegs.length > 2 && this.voters.length > 1;
-    // Checksums identify the correct copy even while they exist only in memory.
+    // Allow a repair by majority without enough voters if the mirror has checksums, because
+    // checksums identify the correct copy even while they exist only in memory.
     const canDecide = canOutvote || this.mirror.checksums !== null;
     if (repair === 'majority' && !canDecide) return 'no-majority';
     return typeof repair === 'string' || inSyncLegs.includes(repair) ? null : 'leg-not-in-sync';

@@ -34,8 +34,9 @@ export class BitmapBarrier {
    */
   findPendingLegs(legs: readonly Leg[]): readonly PendingLeg[] {
     return legs.flatMap((leg) => {
-      // An inactive leg that needs a full resync also qualifies, because the write-intent bitmap
-      // does not cover everything that the leg is missing.
+      // The bitmap must be written for a resyncing leg. It must also be written for an inactive leg
+      // that needs a full resync, because the write-intent bitmap does not cover everything that
+      // such a leg is missing.
       const needsBitmap =
         leg.state === 'resyncing' || (leg.needsFullResync && leg.state !== 'in-sync');
       const stateKey = `${leg.state} ${leg.reAddCount}`;

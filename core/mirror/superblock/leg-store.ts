@@ -318,7 +318,8 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
         ({ superblock }) =>
           superblock.legUuid === uuid && superblock.deviceSectors === deviceSectors,
       );
-      // The loaded copy no longer applies to a leg that has been re-added since assembly.
+      // Skip a leg that has been re-added since assembly, because the superblock copy loaded at
+      // assembly no longer applies to that leg.
       const needsRewrite =
         leg.isActive && reAddCount === 0 && device !== null && found !== undefined;
       return needsRewrite ? [{ leg, write: { device, ...found } }] : [];
@@ -514,8 +515,8 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
         'it: the leg was rolled back or assembled separately'
       );
     }
-    // The leg received data in this incarnation but no superblock. An image taken before those
-    // writes would have the same superblock.
+    // Do not trust a leg that received data in this incarnation but no superblock, because an image
+    // taken before those writes would have the same superblock.
     if (leg.hasBeenWritten && lastUpdate.run !== this.identity.run) {
       return 'its superblock predates the last writes to it, so dmiod cannot tell whether the leg was rolled back to an older copy';
     }
@@ -705,8 +706,9 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
       if (isRecordedResyncing) leg.mayStartAlone = false;
       tracked.copy = otherCopy(tracked.copy);
     }
-    // Two equal copies must prove that all recipients stored the update. If one did not, skip the
-    // second copy: the update that records that leg's failure follows immediately.
+    // Write the second copy only if all recipients stored the update, because two equal copies
+    // serve as proof of that. If a recipient did not, the update that records that leg's failure
+    // follows immediately.
     if (request.errorBits.isEmpty && this.targets.length === this.recipients.length)
       this.writeSecondCopy();
     else if (this.common !== null) this.failureNotices.publish(this.common);

@@ -217,7 +217,8 @@ export class FailureNotices implements Completion {
     this.isAwaitingCommit = true;
     const onCommitted = (errno: number): void => {
       this.isAwaitingCommit = false;
-      // After a failed commit, the next update publishes its own superblock.
+      // Resume sending only if the commit succeeded. After a failed commit, the next update
+      // publishes its own superblock.
       if (errno === ERRNO.OK) this.attachedMirror.loop.defer(this);
     };
     this.attachedMirror.updateQueue.wait({ requiredVersion: 0, onCommitted });
@@ -250,8 +251,8 @@ export class FailureNotices implements Completion {
       ([errno = ERRNO.EIO]) => {
         if (errno === ERRNO.OK) {
           location.copy = copy;
-          // A later re-add expects this update on the leg. An older update would mean that the leg
-          // was restored from an old image.
+          // Record the notice as the leg's last update, so that a later re-add expects it on the
+          // leg. An older update would then mean that the leg was restored from an old image.
           location.lastUpdate = { run: common.run, sequence: common.sequence };
           if (!isSecondCopy) {
             this.writeNotice(leg, common, true);

@@ -163,7 +163,8 @@ export class MirrorStateFile implements DmIoOwner {
       }
       this.encode(metadata.superblock);
       this.writeOlderCopy((errno) => {
-        // The rewrite must succeed before anything else is written, so the next `write` repeats it.
+        // If rewriting the superblock failed, reset `olderCopy` so that the next `write` repeats
+        // the rewrite, which must succeed before anything else is written.
         if (errno !== ERRNO.OK) this.olderCopy = null;
         done(errno);
       });
