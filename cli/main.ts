@@ -11,7 +11,8 @@ import { runCommandLine } from './program.ts';
 // them, and the exit code still carries the result.
 process.stderr.on('error', () => undefined);
 process.stdout.on('error', (error: NodeJS.ErrnoException) => {
-  // A closed pipe, as in `dmio ls | head -1`, is not a failure: the reader needs no more output.
+  // Exit silently if the reader has closed the pipe, as in `dmio ls | head -1`. That is not a
+  // failure, because the reader needs no more output.
   if (error.code === 'EPIPE') process.exit();
   process.stderr.write(
     `dmio: cannot write to standard output: ${escapeControlChars(error.message)}\n`,

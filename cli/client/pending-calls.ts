@@ -71,8 +71,8 @@ export class PendingCalls {
    * and a reply with a null ID applies to the latest call.
    */
   private dispatchReply(reply: Reply): void {
-    // An error reply has a null ID if the daemon refused a request without reading the request's
-    // ID.
+    // If the reply's ID is null, match the reply to the most recent request. The daemon sends a
+    // null ID when it refuses a request without reading the request's ID.
     const id = reply.id ?? this.lastId;
     const call = this.pending.get(id);
     this.pending.delete(id);

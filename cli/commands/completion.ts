@@ -41,7 +41,8 @@ export function addComplete(program: Command): void {
     .command('complete', { hidden: true })
     .description('print completion candidates')
     .argument('[WORDS...]', 'the words typed so far, after --')
-    // The typed words can include options, which belong to the command line being completed.
+    // Accept unknown options and disable `--help`, because any options among the typed words belong
+    // to the command line being completed.
     .allowUnknownOption()
     .helpOption(false);
   command.action(async (typed: readonly string[]) => {

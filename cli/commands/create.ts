@@ -188,7 +188,8 @@ function formatFreeSpaceWarnings({ createdLegs, sizeBytes }: CreateReport): stri
       const disk = disks.get(dev) ?? { freeBytes: bavail * bsize, legs: [] };
       disks.set(dev, { ...disk, legs: [...disk.legs, leg] });
     } catch {
-      // Skip this leg. Access to the control socket does not imply access to the leg's directory.
+      // Skip a leg whose directory cannot be examined. A user who can access the control socket
+      // does not necessarily have access to that directory.
     }
   }
   return [...disks.values()].flatMap(({ freeBytes, legs }) => {

@@ -101,7 +101,8 @@ async function unmountAndDetach(
   for (;;) {
     const { attached } = await context.call('attached', {});
     for (const { device, name, mounts, byHand } of attached) {
-      // The daemon does not detach a manual attachment, so its filesystems must stay mounted.
+      // Unmount only the attachments that match the target. Skip manual attachments, because the
+      // daemon does not detach them and their filesystems must stay mounted.
       if (byHand || (device !== target && name !== target)) continue;
       // Unmount in reverse order, because a later mount can cover an earlier one. If umount fails,
       // the detach below reports that the device is busy.

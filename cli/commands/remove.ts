@@ -67,7 +67,7 @@ async function buildRestoreHint(name: string, context: CommandContext): Promise<
     context.call('info', { name }),
   ]);
   const table = tables[0]?.lines.join('\n') ?? '';
-  // The table of a failed device may be unknown.
+  // Give no hint if the table is unknown, which can happen for a failed device.
   if (table === '') return [];
   const legs = devices[0]?.legs.filter(({ state }) => state === 'in-sync') ?? [];
   const isReadOnly = infos[0]?.readOnly === true;
@@ -78,7 +78,8 @@ async function buildRestoreHint(name: string, context: CommandContext): Promise<
       ...legs.map(({ leg }) => leg),
       ...(metadata === undefined ? [] : ['--metadata', metadata]),
     ];
-    // "dmio assemble" has no read-only mode.
+    // If the device was read-only, warn that it will come back writable, because `dmio assemble`
+    // has no read-only mode.
     const access = isReadOnly ? ' as a writable device' : '';
     return [`To start it again${access}, run: dmio assemble ${args.map(shellQuote).join(' ')}`];
   }

@@ -21,6 +21,9 @@ const MAX_RANGES_SHOWN = 20;
  * Registers `dmio verify`. The command shows a progress bar on a terminal, and prints how much of
  * the leg's data is covered by checksums. If the leg is corrupt, the command also prints the
  * corrupt ranges and then fails with exit code 13 (error code `legs-differ`).
+ *
+ * The command succeeds if it finds no mismatch. It therefore also succeeds when no block has a
+ * checksum, and then prints that nothing was verified.
  */
 export function addVerify(program: Command): void {
   const command = program

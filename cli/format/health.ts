@@ -114,7 +114,8 @@ function describeNextStep(device: DeviceStatus): string {
   const { legs, resync, state } = device;
   const name = shellQuote(device.name);
   const inSync = getHealthyLegs(device);
-  // A leg that is being replaced needs no action.
+  // Leave legs that are being replaced out of the unhealthy legs, because they need no action from
+  // the user.
   const replaced = legs.map(({ replaces }) => replaces);
   const unhealthy = legs.filter((leg) => !inSync.includes(leg) && !replaced.includes(leg.leg));
   const lost = unhealthy.find((leg) => leg.state !== 'resyncing');
@@ -147,7 +148,8 @@ function describeRemedy(name: string, { leg, state, cause, recovery }: LegStatus
   if (recovery?.code === 'needs-confirmation') {
     return `If ${leg} belongs to this mirror, run: ${reAdd}. ${orReplace}`;
   }
-  // EIO indicates broken media rather than a lost connection, so re-adding the leg would not help.
+  // If the leg failed with EIO, do not suggest re-adding it, because EIO indicates broken media
+  // rather than a lost connection.
   if (cause?.code === 'io-error' && cause.errno === 'EIO')
     return `${leg} has I/O errors. ${orReplace}`;
   if (recovery?.code !== 'retrying' && recovery?.code !== 'gave-up') {

@@ -127,7 +127,8 @@ export async function* followAlerts(
     }
     if (alerts.length > 0) yield alerts;
     const lastSeenSeq = after;
-    // A retry does not wait for events, because only an answer shows that the outage has ended.
+    // When retrying after an outage, ask the daemon to answer at once instead of waiting for
+    // events, because only an answer shows that the outage has ended.
     const next = (isRetry: boolean) =>
       daemon.call('events', { after: lastSeenSeq, waitMs: isRetry ? 0 : WAIT_MS });
     const report = yield* retryUntilReachable(next, timeoutMs, clock);

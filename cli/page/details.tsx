@@ -9,7 +9,7 @@ import { RegionMap } from './map.tsx';
 
 interface DetailsProps {
   readonly device: DeviceStatus;
-  /** Null until the daemon has sent the details. */
+  /** The device's details to display, or null until the daemon has sent them. */
   readonly details: DeviceDetails | null;
 }
 

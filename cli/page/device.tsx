@@ -21,7 +21,10 @@ import { Details } from './details.tsx';
 interface DeviceProps {
   readonly device: DeviceStatus;
   readonly isOpen: boolean;
-  /** Null if the section is not open, or if the details have not arrived yet. */
+  /**
+   * The details to display in the device's section, or null if the section is not open or the
+   * details have not arrived yet.
+   */
   readonly details: DeviceDetails | null;
   /**
    * True if the top of the page already shows this device's health summary, so that the section

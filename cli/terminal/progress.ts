@@ -96,6 +96,8 @@ async function showResyncProgress(
   line.show((columns) =>
     resync === null ? prefix : prefix + formatProgress(resync, columns - prefix.length),
   );
-  // A resync that has just started may not have reported any progress yet.
+  // Return true while an unpaused resync is running. If there is no progress report, use the
+  // device's state instead, because a resync that has just started may not have reported any
+  // progress yet.
   return resync === null ? state === 'resyncing' : !resync.paused;
 }

@@ -150,8 +150,8 @@ export class Screen {
     // Leave the last column empty. The cursor stays on a character written there, so CLEAR_LINE
     // would erase that character.
     const size = { rows, columns: columns - 1 };
-    // Names and paths are untrusted, so they must not be able to send control sequences to the
-    // terminal.
+    // Escape control characters in every line, so that untrusted names and paths cannot send
+    // control sequences to the terminal.
     const escaped = frame(size).map((line) => withText(line, escapeControlChars(plainText(line))));
     const lines = colorize(clipToSize(size, escaped));
     this.stream.write(`${HOME}${lines.join(`${CLEAR_LINE}\r\n`)}${CLEAR_LINE}${CLEAR_BELOW}`);

@@ -246,7 +246,8 @@ export class Arena {
   cancel(wait: SlotRequest): boolean {
     if (!wait.queued) return false;
     this.unlink(wait);
-    // The next waiter may need less memory than the canceled one.
+    // Try to serve the remaining waiters now, because the next waiter may need less memory than the
+    // canceled one.
     this.grantWaiters();
     return true;
   }

@@ -15,7 +15,10 @@ export interface LegSetting<T> {
 }
 
 interface LegSettingArg<T> {
-  /** Undefined if the argument applies to all legs that have no argument of their own. */
+  /**
+   * The leg that the argument names, or undefined if the argument applies to all legs that have no
+   * argument of their own.
+   */
   readonly leg: string | undefined;
   readonly value: T;
 }

@@ -376,7 +376,8 @@ export function parseArgs<C extends CommandName>(
   if (!parsed.success) {
     throw new ControlError('bad-request', `${command}: ${formatZodError(parsed.error)}`);
   }
-  // The schema and the return type are selected by the same key, but TypeScript cannot infer that.
+  // Cast the parsed arguments, because TypeScript cannot infer that the same command name selects
+  // both the schema and the return type.
   return parsed.data as CommandArgs<C>;
 }
 

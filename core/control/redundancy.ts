@@ -21,7 +21,8 @@ export function getHealthyLegs({ legs }: Pick<DeviceStatus, 'legs'>): readonly L
  */
 export function isRedundant(device: Pick<DeviceStatus, 'state' | 'legs' | 'scrub'>): boolean {
   const isServing = device.state !== 'failed' && device.state !== 'suspended';
-  // If a scrub found that the legs differ, the leg that fails could hold the only correct copy.
+  // Do not count the mirror as redundant if a scrub found that the legs differ, because a leg that
+  // fails could then hold the only correct copy.
   const hasNoMismatches = device.scrub === null || device.scrub.mismatchedBytes === 0;
   return isServing && hasNoMismatches && getHealthyLegs(device).length >= 2;
 }

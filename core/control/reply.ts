@@ -11,7 +11,10 @@ import type { Refusal } from './refusal.ts';
 /** The result or the error for the request with the same ID. */
 export type Reply =
   | { readonly id: number; readonly result: unknown }
-  /** The ID is null if the daemon could not read an ID from the request. */
+  /**
+   * An error reply. `id` is the ID of the failed request, or null if the daemon could not read an
+   * ID from the request.
+   */
   | { readonly id: number | null; readonly error: ReplyError };
 
 /**

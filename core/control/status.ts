@@ -244,11 +244,11 @@ export interface DeviceStatus {
   readonly mounts: readonly MountPoint[];
   /** The device's event counter, as in dmsetup. */
   readonly eventNr: number;
-  /** Null for targets without regions. */
+  /** The status of the device's regions, or null if the device's target has no regions. */
   readonly regions: RegionsStatus | null;
-  /** Null if no resync is running. */
+  /** The progress of the current resync, or null if no resync is running. */
   readonly resync: ResyncStatus | null;
-  /** Null if no scrub has run. */
+  /** The progress or result of the most recent scrub, or null if no scrub has run. */
   readonly scrub: ScrubStatus | null;
   /**
    * One character for the state of each group of regions (see core/mirror/status-map.ts). Null
@@ -508,7 +508,10 @@ export interface AttachedReport {
 
 export interface ScrubReport {
   readonly name: string;
-  /** Null if no scrub has run since the device was started. */
+  /**
+   * The progress or result of the most recent scrub, or null if no scrub has run since the device
+   * was started.
+   */
   readonly scrub: ScrubStatus | null;
 }
 
@@ -601,7 +604,7 @@ export interface DeviceDetails {
   readonly name: string;
   /** The same format as `DeviceStatus.regionMap`. */
   readonly map: string | null;
-  /** Null if the device is not running. */
+  /** The history of the device's recent I/O statistics, or null if the device is not running. */
   readonly history: HistoryReport | null;
   /** The most recent events, oldest first. */
   readonly events: readonly EventStatus[];

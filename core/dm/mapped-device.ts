@@ -276,8 +276,8 @@ export class MappedDevice implements BlockDevice, BioCounter {
       this.current = split;
       if (!this.submitRemaining(split)) return;
       this.current = null;
-      // Targets complete bios only through the loop, so the child that was just submitted is still
-      // in flight.
+      // Check that the child bio that was just submitted is still in flight. Targets must complete
+      // bios through the event loop, never synchronously.
       assert(split.references > 1, 'a child bio completed synchronously inside map');
       this.dropReference(split);
     }

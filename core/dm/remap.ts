@@ -54,7 +54,7 @@ export class LinearRoute implements Route {
   }
 
   onCompleted(_bio: Bio): void {
-    // The result needs no further processing.
+    // Do nothing, because this route passes the bio's result on unchanged.
   }
 }
 

@@ -68,8 +68,8 @@ function listTargets(device: MappedDevice): readonly Target[] {
  * stopped.
  */
 function quiesceAll(targets: readonly Target[], done: () => void): void {
-  // The extra 1 is dropped after the loop, so that a target that finishes synchronously cannot
-  // trigger `done` before the other targets have been called.
+  // Start the count at 1 and drop that extra 1 after the loop, so that a target that finishes
+  // synchronously cannot trigger `done` before the other targets have been called.
   let pending = 1;
   const onTargetDone = (): void => {
     pending -= 1;

@@ -157,7 +157,7 @@ class FlushRoute implements Route {
   }
 
   onCompleted(): void {
-    // The result needs no further processing.
+    // Do nothing, because this route passes the flush's result on unchanged.
   }
 }
 

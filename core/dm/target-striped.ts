@@ -146,8 +146,8 @@ class StripedTarget implements Target, Route {
       request.addRegion(this.getStripeDevice(i), this.mapSector(start, i), bio.sectors);
       return;
     }
-    // A DISCARD or WRITE_ZEROES may span many chunks, but those chunks form one contiguous range on
-    // each stripe.
+    // Add at most one region per stripe. A DISCARD or WRITE_ZEROES may span many chunks, but those
+    // chunks form one contiguous range on each stripe.
     for (let i = 0; i < this.stripes.length; i += 1) {
       const from = this.toStripeOffset(start, i);
       const to = this.toStripeOffset(start + bio.sectors, i);

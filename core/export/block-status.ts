@@ -168,7 +168,8 @@ export class BlockStatusHandler {
   private writeContent(device: BlockDevice, bit: number, at: number): number {
     const first = at + statusHeaderBytes(this.style);
     const end = this.writeExtents(device, bit, first);
-    // The two contexts have the bits 1 and 2, which equal their IDs.
+    // Write the context's bit as its context ID. The two contexts have the bits 1 and 2, which
+    // equal their IDs.
     this.view.setUint32(at, bit);
     if (this.style === REPLY_STYLE.EXTENDED) {
       this.view.setUint32(at + 4, (end - first) / extentBytes(this.style));

@@ -99,8 +99,8 @@ export class ReplyQueue {
       this.beginChunk(CHUNK.NONE, request, 0);
       this.endChunk(request, 0, 0, 0);
     } else {
-      // With structured replies, only READ must use chunks. A 16-byte simple reply is enough for
-      // any other success.
+      // Send a 16-byte simple reply for any other successful command. Even with structured replies,
+      // only READ must use chunks.
       this.pushSimple(request);
     }
   }
@@ -266,7 +266,8 @@ export class ReplyQueue {
 
   /**
    * Appends the entry whose header has been written at `nextHeaderOffset`. `payload` is a length in
-   * bytes, and `request` is null if more entries of the same reply follow.
+   * bytes. `request` is the request whose reply ends with this entry, or null if more entries of
+   * the same reply follow.
    */
   private commitEntry(
     request: ExportRequest | null,

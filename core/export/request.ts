@@ -7,7 +7,8 @@
  *     slot        The request's buffer in the arena, the payload memory that all connections share.
  *     edge block  A first (head) or last (tail) block that the request covers only partially.
  *     part        A piece of a READ or WRITE that the session split because memory was short.
- *     long        Larger than 32 MiB, which only TRIM, WRITE_ZEROES and CACHE can be.
+ *     long        A TRIM, WRITE_ZEROES or CACHE larger than 32 MiB. READ and WRITE cannot exceed
+ *                 that size. BLOCK_STATUS can, but needs no bio and so no special handling.
  *     pinned      A buffer is pinned while an I/O that timed out may still access it.
  *
  * APPROACH
@@ -315,9 +316,12 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     const { metrics } = this.target;
     if (metrics !== null) this.startedMs = metrics.clock.nowMs();
     this.opFlags = toBioFlags(this.flags);
-    // An empty range needs no I/O. A FLUSH needs none while another dmiod device uses this device
-    // as its backing storage, because clients cannot write then. Such a FLUSH could also consume a
-    // writeback error that the upper device must receive.
+    // Succeed without I/O if the range is empty. A FLUSH always has length 0, but is normally
+    // submitted anyway.
+    //
+    // Skip a FLUSH only while another dmiod device is stacked on this device. NBD clients cannot
+    // write then, so they have nothing to flush, and their FLUSH could consume a writeback error
+    // that the upper device must receive.
     if (this.lengthBytes === 0 && (this.type !== COMMAND.FLUSH || this.target.isStackedOn)) {
       this.finish();
       return;
@@ -394,12 +398,15 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   }
 
   /**
-   * Locks the blocks that cover the request's range, and then starts the first step. A long aligned
-   * request instead locks the range of one bio at a time.
+   * Locks the blocks that cover the request's range, and then starts the first step. If the request
+   * is long and block-aligned, takes no lock here, because `lockNextBio` locks the range of each
+   * bio separately.
    *
-   * The lock runs overlapping writes in arrival order. A request that a client resent after
-   * reconnecting therefore completes after the original, and a read-modify-write cannot overwrite a
-   * concurrent write to the other bytes of an edge block.
+   * The lock makes overlapping writes run one at a time, in arrival order. This has two effects:
+   *
+   * - If a client reconnects and resends a write, the resent write completes after the original.
+   * - No other write can change an edge block between the read and the write of a
+   *   read-modify-write.
    */
   private lockAlignedRange(): void {
     const { range } = this;
@@ -438,8 +445,8 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   }
 
   /**
-   * True above 32 MiB. Such a TRIM, WRITE_ZEROES or CACHE can cover the whole device and take
-   * hours.
+   * True if the request is larger than 32 MiB. Such a TRIM, WRITE_ZEROES or CACHE can cover the
+   * whole device and take hours.
    */
   private get isLong(): boolean {
     return this.lengthBytes > LIMIT.PAYLOAD_BYTES;
@@ -465,7 +472,8 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
         else this.enterStep(STEP.WRITE_HEAD);
         return;
       case STEP.WRITE_HEAD:
-        // A WRITE has merged the edge blocks into its buffer, so the DATA step writes them too.
+        // For a WRITE, skip the separate writes of the edge blocks. They have been merged into the
+        // WRITE's buffer, so the DATA step writes them too.
         if (this.type === COMMAND.WRITE) this.enterStep(STEP.DATA);
         else if (range.hasHead)
           this.submitEdge(REQ_OP.WRITE, range.alignedStart, this.getHeadBlockOffset());
@@ -485,11 +493,19 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   }
 
   /**
-   * Handles the completion of the request's bio, and advances to the next step. After reading an
-   * edge block, first merges the block with the WRITE's data or zeroes the requested part.
+   * Handles the completion of the request's bio.
    *
-   * A read that failed after a timeout is retried, in a new slot if the timed-out I/O still pins
-   * the old one. Any other failure goes to `onError`.
+   * If the bio succeeded, advances to the next step. If that bio read an edge block, first prepares
+   * the block for writing: a WRITE merges the block with its payload, and a WRITE_ZEROES zeroes the
+   * requested bytes in the block.
+   *
+   * If the bio failed, there are three cases:
+   *
+   * - The bio is a read, and a timed-out I/O still pins the slot. The session quarantines the slot,
+   *   and the request is retried in a new one.
+   * - The bio is a read, and a timed-out I/O pinned the slot but has since completed. The request
+   *   is retried in the same slot.
+   * - Any other failure goes to `onError`.
    */
   endIo(bio: Bio): void {
     assert(bio === this.bio, 'completion for a bio of another request');
@@ -567,8 +583,9 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   }
 
   /**
-   * Completes the request with ESHUTDOWN, without finishing its I/O. The session does not send that
-   * error if it has already stopped reading from the client.
+   * Stops the request without doing its remaining I/O, and completes it with ESHUTDOWN. If the
+   * session has already stopped reading from the client, the session drops the request instead of
+   * sending that error reply.
    */
   private abort(): void {
     this.reject(REJECTION.SHUTTING_DOWN);
@@ -602,7 +619,7 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
         this.enterStep(STEP.DATA);
         return;
       }
-      // TRIM is a hint, so a device without discard support is not an error.
+      // Report success if the device does not support DISCARD, because TRIM is only a hint.
       if (this.op === REQ_OP.DISCARD) errno = 0;
     }
     this.error = errno;
@@ -694,13 +711,17 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   }
 
   /**
-   * Submits the bio. If the device is suspended, hands the request to the session instead, unless
-   * the bio is a FLUSH. A bio that zeroes or discards for a long request is counted in the export's
-   * zeroing throttle.
+   * Submits the request's bio to the device. If the device is suspended and the bio is not a FLUSH,
+   * submits nothing and hands the request to the session, which continues it after the device
+   * resumes.
+   *
+   * The DISCARD and WRITE_ZEROES bios of a long request are counted in the export's zeroing
+   * throttle. WRITE bios that emulate zeroing are not counted.
    */
   private submit(op: ReqOp, sector: number, sectors: number): void {
-    // A FLUSH may wait in the suspended device's own queue, because a FLUSH holds neither a slot
-    // nor a lock that other requests could need.
+    // If the device is suspended, hand the request to the session, which releases its slot and
+    // lock. Submit a FLUSH anyway: it holds no slot or lock that other requests could need, so it
+    // may wait in the device's own queue.
     if (this.target.suspension.isActive && op !== REQ_OP.FLUSH) {
       this.owner.onDeviceSuspended(this);
       return;

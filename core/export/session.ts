@@ -455,9 +455,9 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
    */
   private acceptRequest(request: ExportRequest): void {
     if (this.blocked !== BLOCKED.NO && this.stream.hasClientHungUp) {
-      // The session read nothing while it was blocked, so it has not seen the disconnect. Drop the
-      // request, because the client may have resent it on another connection and since written
-      // newer data.
+      // Close the session and drop the waiting request, because the client has disconnected and may
+      // have resent the request on another connection and since written newer data. The session did
+      // not see the disconnect earlier, because it reads nothing while it is blocked.
       this.fail('');
       return;
     }
@@ -508,7 +508,8 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
   private execute(request: ExportRequest): void {
     const { isCountedInFlight, target } = this;
     this.isCountedInFlight = false;
-    // A shutdown may have begun while the payload was arriving.
+    // Reject a request that is not yet counted as in flight if the export is shutting down. The
+    // check is repeated here because the shutdown may have begun while the payload was arriving.
     if (request.error === 0 && target.isShuttingDown && !isCountedInFlight)
       request.reject(REJECTION.SHUTTING_DOWN);
     if (request.error !== 0) {
@@ -568,8 +569,8 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
    * on the event loop.
    */
   onDeviceSuspended(request: ExportRequest): void {
-    // Defer to avoid deep recursion: releasing the write lock starts the next waiter, which finds
-    // the device suspended too.
+    // Park the request from the event loop instead of directly, to avoid deep recursion: parking
+    // releases the write lock, which starts the next waiter, which finds the device suspended too.
     // eslint-disable-next-line no-restricted-syntax -- allocates only when a suspension interrupts a request
     this.target.device.loop.defer({ complete: () => this.parkUntilResumed(request) });
   }
@@ -623,7 +624,8 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
       return;
     }
     if (this.blocked === BLOCKED.PART && !this.finishPart(request)) return;
-    // Only the reply to a READ or BLOCK_STATUS still needs the slot.
+    // Release the slot now unless the reply carries data from it, as the reply to a READ or
+    // BLOCK_STATUS does.
     if (getReplyPayloadBytes(request) === 0) this.releaseSlot(request);
     const wasEmpty = this.replies.length === 0;
     this.replies.push(request);
@@ -756,7 +758,8 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     this.framer.kill();
     if (this.blocked === BLOCKED.SLOT) this.arena.cancel(this.slotRequest);
     else if (this.blocked === BLOCKED.DEVICE) this.target.suspension.removeWaiter(this);
-    // A part that is in flight must complete before its request can be recycled.
+    // Recycle the current request below, unless one of its parts is in flight. That part must
+    // complete before the request can be recycled.
     const request = this.blocked === BLOCKED.PART ? null : this.current;
     this.blocked = BLOCKED.NO;
     if (this.isCountedInFlight) this.target.onRequestCompleted();

@@ -51,8 +51,9 @@ export function validateRequest(
     if (negotiated.contexts === 0) return REJECTION.NO_CONTEXT;
     if (header.lengthBytes === 0) return REJECTION.NO_RANGE;
     if ((header.flags & COMMAND_FLAG.PAYLOAD_LEN) !== 0) {
-      // The header's length is the payload's length. block-status.ts checks the range once the
-      // payload arrives.
+      // With PAYLOAD_LEN, check only the size of the payload, because the header's length is then
+      // the payload's length and not the range's. block-status.ts checks the range once the payload
+      // arrives.
       return header.lengthBytes > MAX_STATUS_PAYLOAD ? REJECTION.BAD_CONTEXTS : REJECTION.NONE;
     }
   }

@@ -171,7 +171,10 @@ export class ClientHandshake {
   private readonly sink: ByteSink;
   private readonly wantsTls: boolean;
   private readonly writer: Writer | undefined;
-  /** See `ServerInfo.owner`. Undefined until the server acknowledges WRITER. */
+  /**
+   * The export's owner as reported by the server, or null if the server has reported none.
+   * Undefined until the server acknowledges WRITER. See `ServerInfo.owner`.
+   */
   private owner: Owner | null | undefined;
   private readonly buffer = new Uint8Array(MAX_REPLY_BYTES);
   private readonly view = new DataView(this.buffer.buffer);

@@ -4,13 +4,13 @@
  * Upper-case names such as GO and LIST are options of the NBD specification.
  *
  * WRITER is dmiod's own option. With it, a mirror that uses an export as a leg identifies itself as
- * a writer. One writer at a time owns an export, and a takeover replaces that owner with a newer
- * writer (writer.ts).
+ * a writer and presents a number, its writer epoch. One writer at a time owns an export, and a
+ * takeover replaces that owner with a writer that has a higher epoch (writer.ts).
  */
 
 import type { Owner, Writer } from './writer.ts';
 
-/** The properties of an export that the replies to INFO, GO, LIST and EXPORT_NAME contain. */
+/** The properties of an export that the handshake needs. */
 export interface NegotiableExport {
   readonly name: string;
   /** Human-readable text for LIST and INFO_DESCRIPTION. Empty if the export has no description. */
@@ -77,10 +77,12 @@ export interface ClientPolicy {
 /**
  * The result of `authorizeWriter`.
  *
- * - 'admitted': the client may open the export. `owner` is null if no mirror has ever owned it.
+ * - 'admitted': the client may open the export. `owner` is the export's owner after this decision,
+ *   which is the client itself if it has taken the export over, or null if no mirror has ever owned
+ *   the export.
  * - 'not-yet': a takeover is waiting for the previous owner's requests to complete, so the client
  *   should retry.
- * - 'taken-over': a newer writer owns the export.
+ * - 'taken-over': another writer with the same or a higher epoch owns the export.
  * - 'failed': the server could not carry out the takeover.
  */
 export type WriterDecision =

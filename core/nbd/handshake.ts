@@ -297,7 +297,8 @@ export class ServerHandshake<E extends NegotiableExport> {
     this.option = readOptionType(this.view, 0);
     this.optionCount += 1;
     if (this.option === OPTION.SET_META_CONTEXT) {
-      // SET_META_CONTEXT replaces the previous selection even if the option fails.
+      // Clear the selected metadata contexts now, because SET_META_CONTEXT replaces the previous
+      // selection even if the option fails.
       this.negotiatedOptions = { ...this.negotiatedOptions, contexts: 0 };
       this.contextsExportName = undefined;
     }
@@ -308,7 +309,8 @@ export class ServerHandshake<E extends NegotiableExport> {
     } else if (lengthBytes > LIMIT.SKIPPED_OPTION_BYTES) {
       this.fail(`option ${name} is too long (${lengthBytes} bytes)`);
     } else if (!this.isFixedNewstyle && this.option !== OPTION.EXPORT_NAME) {
-      // A client without FIXED_NEWSTYLE could not parse an option reply.
+      // Disconnect instead of replying, because a client without FIXED_NEWSTYLE could not parse an
+      // option reply.
       this.fail(`option ${name} from a client without fixed newstyle`);
     } else if (this.isTlsRequired()) {
       this.rejectWithoutTls(lengthBytes, name);
@@ -386,7 +388,8 @@ export class ServerHandshake<E extends NegotiableExport> {
       this.sendReply(REPLY.ACK);
       this.transition('CLOSED', 0);
     } else if (this.policy.rejectionReason !== undefined) {
-      // EXPORT_NAME has no error reply, so the server can only disconnect.
+      // Refuse the option with ERR_POLICY. For EXPORT_NAME, disconnect instead, because that option
+      // has no error reply.
       if (this.option === OPTION.EXPORT_NAME) this.fail(this.policy.rejectionReason);
       else this.replyAndContinue(REPLY.ERR_POLICY, this.policy.rejectionReason);
     } else if (this.option === OPTION.EXPORT_NAME) {
@@ -647,15 +650,16 @@ export class ServerHandshake<E extends NegotiableExport> {
       return false;
     }
     if (decision.owner !== null) this.sink.write(reply.infoOwner(this.option, decision.owner));
-    // Only a mirror that can write may conflict with another mirror, so only then is its ID
-    // recorded.
+    // Record the mirror's writer ID only if it gets write access, because a read-only mirror cannot
+    // conflict with another mirror.
     if (mayWrite) this.negotiatedOptions = { ...this.negotiatedOptions, writerId: writer.id };
     return true;
   }
 
   /** Sends the INFO replies that answer an INFO or GO option, followed by the ACK. */
   private sendExportInfo(found: E, request: InfoRequest): void {
-    // The specification requires INFO_EXPORT before the ACK, even if the client did not ask for one.
+    // Always send INFO_EXPORT, because the specification requires it before the ACK even if the
+    // client did not ask for it.
     const flags = this.getTransmissionFlags(found, request.exportName);
     this.sink.write(reply.infoExport(this.option, found, flags));
     if (request.wantsName) this.sink.write(reply.infoName(this.option, found));

@@ -67,7 +67,8 @@ export class RequestFramer {
     assert(start < end && end <= bytes.length, 'framer: empty or invalid range');
     const { bytes: collected, receivedBytes } = this;
     const count = Math.min(this.headerBytes - receivedBytes, end - start);
-    // Copying 28 bytes in a loop is cheaper than allocating a subarray of the input.
+    // Copy the header bytes in a loop, because for 28 bytes that is cheaper than allocating a
+    // subarray of the input.
     for (let i = 0; i < count; i += 1) collected[receivedBytes + i] = bytes[start + i]!;
     this.receivedBytes += count;
     if (this.receivedBytes === this.headerBytes) {

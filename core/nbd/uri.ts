@@ -17,7 +17,7 @@ export interface NbdUri {
   readonly address:
     | { readonly kind: 'tcp'; readonly host: string; readonly port: number }
     | { readonly kind: 'unix'; readonly path: string };
-  /** Null for a plaintext connection. */
+  /** The TLS settings from the URI, or null for a plaintext connection. */
   readonly tls: UriTls | null;
   /** The empty name selects the server's default export. */
   readonly exportName: string;

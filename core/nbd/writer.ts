@@ -38,11 +38,12 @@ export interface Owner extends Writer {
 }
 
 /**
- * Decides how a server treats a connecting writer. `owner` is null if the export has never had one.
+ * Decides how a server treats a connecting writer, `candidate`. `owner` is the export's owner
+ * before this decision, or null if the export has never had one.
  *
- * - 'takes-over': the candidate has a higher number. Before admitting the candidate, the server
- *   must disconnect all other writers, wait for their requests to complete, and store the new owner
- *   durably.
+ * - 'takes-over': the candidate has a higher number than the owner. Before admitting the candidate,
+ *   the server must disconnect all other writers, wait for their requests to complete, and store
+ *   the new owner durably.
  * - 'proceeds': the candidate is the owner or only inspects the export, so the owner does not
  *   change.
  * - 'refused': another writer with the same or a higher number owns the export.
@@ -65,8 +66,9 @@ export function withHigherEpoch(
   owners: readonly (Writer | null | undefined)[],
 ): Writer {
   const otherEpochs = owners.map((owner) => (owner?.id === writer.id ? 0 : (owner?.number ?? 0)));
-  // A faulty server can report the highest possible number. The cap keeps the result encodable, so
-  // that the takeover fails with a refusal instead of an encoding error.
+  // Cap the new number at 2^53 - 1, because a faulty server can report the highest possible number.
+  // The result then stays encodable, and the takeover fails with a refusal instead of an encoding
+  // error.
   const next = Math.min(Math.max(0, ...otherEpochs) + 1, Number.MAX_SAFE_INTEGER);
   return { ...writer, number: Math.max(writer.number, next) };
 }

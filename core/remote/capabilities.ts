@@ -83,8 +83,9 @@ export function toQueueLimits(
     maxWriteZeroesSectors: canZero ? rangeSectors : 0,
     discardZeroes: canTrim && canZero,
     readOnly,
-    // When a FUA write fails with ENOSPC, the server does not say whether the write or its flush
-    // failed. Earlier writes may therefore have been lost too.
+    // Declare that ENOSPC can come from a flush, in which case earlier writes may have been lost
+    // too. When a FUA write fails with ENOSPC, the server does not say whether the write or its
+    // flush failed.
     flushMayReturnEnospc: true,
   };
 }
@@ -129,7 +130,8 @@ export function findIncompatibleChange(
     return 'its minimum block size has increased';
   if (current.maximumPayloadBytes < previous.maximumPayloadBytes)
     return 'its maximum request size has decreased';
-  // Without CAN_MULTI_CONN, a FLUSH on one connection need not cover the writes on another.
+  // If the device uses several connections, require CAN_MULTI_CONN, because without that flag a
+  // FLUSH on one connection need not cover the writes on another.
   if (links > 1 && !hasTransmissionFlag(current, TRANSMISSION_FLAG.CAN_MULTI_CONN)) {
     return 'it no longer offers CAN_MULTI_CONN';
   }

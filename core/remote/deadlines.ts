@@ -24,7 +24,7 @@ export class Deadlines {
   private readonly tickMs: number;
   private readonly onOverdue: () => void;
   private ticks = 0;
-  /** Null while the timer is not running. */
+  /** The timer for the next tick, or null while the timer is not running. */
   private timer: Timer | null = null;
 
   /**

@@ -345,8 +345,8 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     const hasConcurrentSyncs = wasSync && this.links.hasSyncsOn(link);
     if (hasConcurrentSyncs && errno === 0) this.flushRound.addSucceeded(request);
     else this.onReply(request, errno);
-    // The server did not attempt an unsupported request, so that error does not affect the other
-    // sync requests.
+    // Do not let EOPNOTSUPP fail the other concurrent sync requests, because that error means that
+    // the server did not attempt this request.
     const roundErrno = errno === ERRNO.EOPNOTSUPP ? 0 : errno;
     if (wasSync && (roundErrno !== 0 || !hasConcurrentSyncs)) this.finishFlushRound(roundErrno);
     if (this.queue.length > 0) this.drainQueue();
@@ -478,8 +478,10 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   private verifyNext(verifier: LinkVerifier): void {
     const { link } = verifier;
     if (!verifier.prepareNextRead(this.flushedWrites)) {
-      // On a small export, unflushed writes may have touched every known range. The server cannot
-      // be identified then, so a device that is in service and has no other link must fail.
+      // Put the link into service, unless verification was inconclusive and the device is in
+      // service with no other link. In that case, fail the device, because the server cannot be
+      // identified. This can happen on a small export, where unflushed writes may have touched
+      // every known range.
       if (!verifier.isInconclusive || this.failed || this.links.count > 0)
         this.activateLink(verifier);
       else
@@ -561,7 +563,9 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
    * If the device survives without any active link, new links stop waiting for a FLUSH (rule 4).
    */
   onLinkLost(link: RemoteLink, reason: string): void {
-    // The lost reply to a sync request might have reported that the server dropped cached writes.
+    // Check whether the link had an unanswered sync request. If so, the remaining links do not make
+    // the loss harmless, because the lost reply might have reported that the server dropped cached
+    // writes.
     const hasUnansweredSync = this.links.hasSyncsOn(link);
     if (!this.links.remove(link)) this.pendingLinks.set(link.slot, null);
     this.unfencedLinks += 1;
@@ -641,8 +645,10 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     this.isInternalFlushPending = false;
     this.writebackLimiter.onFlushCompleted(this.queue);
     if (this.failed) return;
-    // Even an error reply shows that the server behind the existing links is running. The error
-    // matters only if there are writes that the failure may have affected.
+    // Release the waiting links if the FLUSH succeeded, or if it failed while there were no
+    // unflushed writes and no requests in flight. Even an error reply shows that the server behind
+    // the existing links is running. Otherwise fail the device, because the failure may have
+    // affected writes.
     if (errno === 0 || (!this.hasUnflushedWrites && this.links.isIdle)) this.releaseWaitingLinks();
     else this.failDevice('a flush failed, so the server may have lost cached writes');
   }
@@ -761,8 +767,8 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
       return;
     }
     this.pendingLinks.onTimeout();
-    // On a failed device, only a verification READ can time out. Pause reconnecting until a bio
-    // arrives.
+    // Fail the device after a timeout. If the device has already failed, the request that timed out
+    // can only be a verification READ, so pause reconnecting until a bio arrives.
     if (this.failed) this.lazyReconnect.begin();
     else this.failDevice(reason);
     this.pendingLinks.disconnectAll(reason);

@@ -142,7 +142,8 @@ export class LinkVerifier {
   checkRead(errno: number, ackedWrites: number): VerifyResult {
     const { fingerprints, index, bio, digest } = this;
     if (this.isSample) {
-      // If another link has entered service meanwhile, a write may have raced with this READ.
+      // Discard the sample if the READ failed, or if the device already has samples. In the latter
+      // case, another link has entered service meanwhile, so a write may have raced with this READ.
       if (errno !== ERRNO.OK || fingerprints.hasSamples) return VERIFY_RESULT.CONTINUE;
       digest.compute(bio.vecs, fingerprints.sampleSectors * SECTOR_SIZE);
       if (fingerprints.isSampleFree(index)) {
@@ -151,7 +152,8 @@ export class LinkVerifier {
         return VERIFY_RESULT.CONTINUE;
       }
     } else if (this.version !== fingerprints.getVersion(index)) return VERIFY_RESULT.CONTINUE;
-    // A read error is no evidence that the server or its data has been replaced.
+    // Skip this fingerprint if the READ failed, because a read error is no evidence that the server
+    // or its data has been replaced.
     if (errno !== ERRNO.OK) return VERIFY_RESULT.CONTINUE;
     digest.compute(bio.vecs, fingerprints.getSectorCount(index) * SECTOR_SIZE);
     if (!fingerprints.matches(index, digest)) return VERIFY_RESULT.MISMATCH;
