@@ -217,8 +217,8 @@ export class Attachments {
     validateAttachRequest(request);
     const [existing] = this.listNbdPaths(name);
     if (existing !== undefined) {
-      // Two nbd devices for one device would have separate page caches, which would not be
-      // coherent.
+      // Refuse to attach a device twice, because the two nbd devices would have separate page
+      // caches, which would not be coherent.
       throw new ControlError('exists', `device ${name} is already attached as ${existing}`);
     }
     if (this.attaching.has(name)) {

@@ -69,7 +69,8 @@ function handshake(socket: Socket, exportName: string): Promise<boolean> {
     let isOptionSent = false;
     const done = (isNegotiated: boolean): void => {
       clearTimeout(timer);
-      // Stop reading, because all further bytes belong to the kernel.
+      // Stop reading from the socket once the handshake has ended, because all further bytes belong
+      // to the kernel.
       socket.pause();
       socket.removeAllListeners('data');
       resolve(isNegotiated);

@@ -102,8 +102,8 @@ export function runProgram(
   timeoutMs: number,
 ): Promise<ProcessResult> {
   return new Promise((resolve) => {
-    // The type allows missing streams, because the child has none if the process is out of file
-    // descriptors.
+    // Declare the child as a plain ChildProcess, whose streams may be missing, because `spawn`
+    // creates no streams if the daemon is out of file descriptors.
     const child: ChildProcess = spawn(program, args, {
       stdio: ['ignore', 'ignore', 'pipe'],
       timeout: timeoutMs,

@@ -125,7 +125,8 @@ export class Reconnector {
     const outcome = await this.tryReconnect();
     this.isReconnecting = false;
     if (outcome === 'stop') this.stop();
-    // Another connection may have died during the attempt.
+    // Schedule another attempt after a failure, and also after a success if connections are
+    // missing, because another connection may have died during the attempt.
     else if (outcome === 'retry' || this.missingConnections > 0) this.scheduleReconnect();
   }
 
@@ -150,8 +151,8 @@ export class Reconnector {
     if (sysfs.readPid(index) !== pid) return 'stop';
     const { missingConnections } = this;
     if (missingConnections <= 0) return 'done';
-    // The export is missing if its dmiod device failed to start. That device may still start while
-    // the kernel holds I/O, so keep retrying.
+    // Retry later if the export is missing. An export is missing if its dmiod device failed to
+    // start, and that device may still start while the kernel holds I/O.
     const getExportSize = (): number | undefined =>
       exports.list().find((exported) => exported.name === name)?.sizeBytes;
     if (getExportSize() === undefined) return 'retry';

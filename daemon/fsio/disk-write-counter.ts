@@ -43,8 +43,8 @@ export class DiskWriteCounter {
   private findStatPath(): string {
     const stats = fstatSync(this.fd, { bigint: true });
     const path = this.toStatPath(stats.isBlockDevice() ? stats.rdev : stats.dev);
-    // Filesystems such as btrfs report an anonymous device number, so use the source of the mount
-    // instead.
+    // If sysfs has no entry for the device number, use the source device of the mount instead,
+    // because filesystems such as btrfs report an anonymous device number.
     return existsSync(path)
       ? path
       : this.toStatPath(statSync(findMountSource(this.fd), { bigint: true }).rdev);

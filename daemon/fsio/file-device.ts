@@ -3,9 +3,13 @@
  * pool. A bio is one block I/O request. A leg is one copy of a mirror's data. A description is an
  * open file description, the kernel object that each open(2) creates.
  *
- * open-file.ts creates these devices. The `node` engine submits bios here. The `uring` engine uses
- * a FileDevice only to own the descriptors and the lock, and does the I/O itself
- * (daemon/uring/engine.ts).
+ * open-file.ts creates these devices. If the caller asks for exclusive access, open-file.ts also
+ * takes an flock(2) lock on the file, which the device holds until it is closed.
+ *
+ * An engine is the daemon's I/O backend, which the `--engine` option selects. The `node` engine
+ * submits bios here. The `uring` engine does the I/O itself through io_uring
+ * (daemon/uring/engine.ts), and uses a FileDevice only to own the descriptors and the flock(2)
+ * lock.
  */
 
 import fs from 'node:fs';
@@ -43,9 +47,13 @@ const MAX_ZERO_SECTORS_PER_BIO = 2097152;
 /** The size of libuv's thread pool. */
 const THREADPOOL_SIZE = Math.max(1, Number(process.env['UV_THREADPOOL_SIZE'] ?? 4) || 4);
 /**
- * The maximum number of concurrent operations per device, not counting the sync. If the pool has at
- * least three threads, one always remains free, so that a hung device cannot block other devices,
- * including the superblock writes that mark it as failed. The cap of six lets a larger pool
+ * The maximum number of concurrent reads, writes and fallocate calls per device. The device's sync
+ * uses one more thread. If the pool has at least three threads, the bios and the sync of a single
+ * hung device therefore cannot occupy all of them, which leaves a thread for other devices and for
+ * the superblock writes that mark the hung device as failed.
+ *
+ * This is not a guarantee for the whole pool: several hung devices, or calls that the limit does
+ * not count (such as `isHole`), can still occupy every thread. The cap of six lets a larger pool
  * tolerate several hung devices.
  */
 const MAX_OPS = Math.max(1, Math.min(6, THREADPOOL_SIZE - 2));
@@ -80,7 +88,7 @@ export interface OpenedFile {
   extend(sizeBytes: number): Promise<void>;
   /** Returns the current size, which another process may have changed. */
   readSizeBytes(): Promise<number>;
-  /** Closes the descriptors, which releases the lock. */
+  /** Closes the descriptors, which releases the flock(2) lock if one was taken. */
   release(): Promise<void>;
   /**
    * Like `release`, but first deletes a file that was created or shrinks a file that was extended.
@@ -94,10 +102,11 @@ export interface OpenedFile {
  * A sync covers all writes that completed before the sync started. FLUSH and FUA bios that arrive
  * during a sync therefore share the next one.
  *
- * After a failed sync, Linux drops the dirty pages and lets the next sync succeed. The device
- * therefore latches the error (`SyncErrorLatch`): all FLUSH and FUA bios fail until a bio with
- * REQ_FLAG.CLEAR_ERROR has received the error. A mirror sets that flag to declare that it can
- * recover the lost writes.
+ * After a failed sync, Linux drops the dirty pages and lets the next sync succeed, which would hide
+ * the loss. The device therefore remembers the failure (`SyncErrorLatch`) and keeps failing every
+ * FLUSH and FUA bio. The device returns to normal only when it has reported the failure to a bio
+ * that has REQ_FLAG.CLEAR_ERROR. A mirror sets that flag on its bios to declare that it can recover
+ * the lost writes.
  *
  * Buffered metadata writes (REQ_FLAG.META with FUA) do not wait for a sync of the whole file, which
  * can take minutes. They use a separate O_DSYNC description, one write at a time, because Linux
@@ -211,7 +220,8 @@ export class FileDevice implements BlockDevice {
     try {
       return fs.fstatSync(this.file.fd);
     } catch {
-      // The filesystem has failed. Reads and writes will report the error.
+      // Ignore a failure of fstat(2), because it means that the filesystem has failed, and reads
+      // and writes will report that.
       return undefined;
     }
   }
@@ -319,8 +329,8 @@ export class FileDevice implements BlockDevice {
   }
 
   /**
-   * Closes the file and releases the lock. No bio may be in flight, and the caller must flush
-   * beforehand.
+   * Closes the file and releases any flock(2) lock. No bio may be in flight, and the caller must
+   * flush beforehand.
    */
   async close(): Promise<void> {
     this.markClosed();
@@ -358,10 +368,13 @@ export class FileDevice implements BlockDevice {
   }
 
   /**
-   * Returns true if the bio uses the O_DSYNC description, which applies to a metadata write with
-   * FUA on a file without O_DIRECT. FUA is required because an O_DSYNC write can consume the
-   * writeback error of other data, and the sender of a plain write would not treat that error as a
-   * failed sync.
+   * Returns true if the bio must be written through the O_DSYNC description: the bio is a metadata
+   * write with FUA, and the file does not use O_DIRECT.
+   *
+   * A metadata write without FUA must not use that description. An O_DSYNC write can fail with the
+   * writeback error of other data in the file, and Linux reports that error only once per
+   * description. The sender of a FUA write treats a failure as a failed sync, but the sender of a
+   * plain write would not realize that earlier writes were lost.
    */
   private isBufferedMetaWrite(bio: Bio): boolean {
     const isMeta = bio.op === REQ_OP.WRITE && (bio.flags & REQ_FLAG.META) !== 0;
@@ -522,7 +535,8 @@ class FileOp {
         return;
       }
     } else if (bytes === 0) {
-      // A transfer of zero bytes means end of file, so the file has been truncated.
+      // Fail the bio if the call transferred zero bytes, because that means end of file: the file
+      // has been truncated.
       this.finish(ERRNO.ENXIO);
       return;
     } else if (!this.transfer.advance(bio, bytes)) {
@@ -563,8 +577,8 @@ class FileOp {
  */
 function computeQueueLimits(file: OpenedFile): QueueLimits {
   const { canPunch, canZero } = file.unsupportedModes;
-  // On a block device, punching a hole issues WRITE_ZEROES. A real discard needs an ioctl that Node
-  // does not offer.
+  // Offer DISCARD only for a regular file that can punch holes. On a block device, punching a hole
+  // issues WRITE_ZEROES, and a real discard needs an ioctl that Node does not offer.
   const canDiscard = canPunch && !file.isBlockDevice;
   return {
     ...DEFAULT_LIMITS,
@@ -572,7 +586,9 @@ function computeQueueLimits(file: OpenedFile): QueueLimits {
     maxSectors: MAX_SECTORS_PER_BIO,
     maxDiscardSectors: canDiscard ? MAX_ZERO_SECTORS_PER_BIO : 0,
     maxWriteZeroesSectors: canZero ? MAX_ZERO_SECTORS_PER_BIO : 0,
-    // If the device cannot zero a range itself, the kernel falls back to writing zeros.
+    // Report WRITE_ZEROES as slow for a block device that rejects hole punching. Such a device has
+    // no command to zero a range, so the kernel implements the remaining mode,
+    // FALLOC_FL_ZERO_RANGE, with ordinary writes of zeros.
     slowZeroes: file.isBlockDevice && !canPunch,
     discardZeroes: canDiscard,
     readOnly: file.readOnly,

@@ -162,8 +162,8 @@ class FileOpener {
     const direct = !emulatesSmallBlocks && this.tryEnableDirect(fd, isBlockDevice);
     const block = emulatesSmallBlocks ? maxBlockBytes : info.logicalBlockSize;
     const unsupportedModes = new UnsupportedFallocModes();
-    // Disable fallocate, because the disk can zero only whole blocks, which are larger than the
-    // emulated ones.
+    // Disable fallocate when emulating smaller blocks, because the disk can zero only its own,
+    // larger blocks.
     if (emulatesSmallBlocks) unsupportedModes.addAll();
     else if (!options.readOnly && !isBlockDevice) {
       probeFallocateModes(unsupportedModes, syscalls, fd, info.sizeBytes);
@@ -233,7 +233,8 @@ class FileOpener {
     }
     const { O_RDWR, O_CREAT, O_EXCL } = constants;
     try {
-      // Only the owner gets access, because the file will hold the content of a disk.
+      // Create the file with access for its owner only, because the file will hold the content of a
+      // disk.
       const fd = await open(path, O_RDWR | O_CREAT | O_EXCL, 0o600);
       this.fds.push(fd);
       this.wasCreated = true;
@@ -328,7 +329,8 @@ class FileOpener {
     }
     lockedFiles.set(identity, path);
     this.lockedIdentity = identity;
-    // The previous holder of the lock may have removed or replaced the file.
+    // Check that the path still names the locked file, because the previous holder of the lock may
+    // have removed or replaced the file.
     const now = await statOrUndefined(path);
     if (now === undefined || getFileIdentity(now) !== identity) {
       this.isOwnedElsewhere = true;

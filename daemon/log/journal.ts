@@ -38,7 +38,7 @@ export function toJournalLine(jsonLine: string): string {
     level: number;
     msg: string;
   } & LogFields;
-  // The journal adds the time, process and host itself.
+  // Omit the time, process ID and host name, because the journal adds them itself.
   const { time: _time, pid: _pid, hostname: _hostname, device, ...details } = fields;
   const pairs = Object.entries(details).map(([key, value]) => `${key}: ${formatValue(value)}`);
   const suffix = pairs.length === 0 ? '' : ` (${pairs.join(', ')})`;

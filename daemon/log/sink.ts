@@ -101,7 +101,8 @@ export class LogSink {
         written += 1;
       }
     } catch (error) {
-      // Any other error means that the reader has gone, so discard the lines.
+      // Discard the buffered lines unless the write can be retried, because any other error means
+      // that the reader has gone.
       if (!RETRYABLE_CODES.has(getErrorCode(error))) written = this.buffered.length;
     }
     this.buffered = this.buffered.slice(written);
@@ -127,9 +128,11 @@ export function openNonblockingStderr(): number {
     try {
       return openSync('/proc/self/fd/2', O_WRONLY | O_NONBLOCK | O_NOCTTY);
     } catch {
-      // Opening fails if the terminal belongs to another user. Fall back to the shared descriptor.
+      // Fall back to the shared descriptor if stderr cannot be reopened, as happens when the
+      // terminal belongs to another user.
     }
   }
-  // Node makes the descriptor non-blocking when `process.stderr` is first accessed.
+  // Get the descriptor through `process.stderr`, because Node makes the descriptor non-blocking
+  // when that property is first accessed.
   return process.stderr.fd;
 }

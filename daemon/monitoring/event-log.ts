@@ -123,8 +123,9 @@ export class EventLog {
    * was created.
    */
   listSince(after: number, name: string | undefined): Omit<EventsReport, 'isGone'> {
-    // A number above the latest one comes from an earlier daemon whose history was lost, so the
-    // reader has seen none of the current events.
+    // If `after` is above the latest sequence number, start from the first event. Such a number
+    // comes from an earlier daemon whose history was lost, so the reader has seen none of the
+    // current events.
     const from = after > this.count ? 0 : after;
     const matchesDevice = (device: string): boolean => name === undefined || device === name;
     const events = this.events.filter(({ seq, device }) => seq > from && matchesDevice(device));
@@ -159,7 +160,8 @@ function readEventFile(file: string): EventStatus[] {
   try {
     text = readFileSync(file, 'utf8');
   } catch {
-    // A missing or unreadable file must not prevent the daemon from starting.
+    // Treat a missing or unreadable file as empty, so that it does not prevent the daemon from
+    // starting.
   }
   const events = text.split('\n').flatMap((line) => {
     try {

@@ -196,6 +196,6 @@ function killGroup(pid: number | undefined): void {
   try {
     process.kill(-pid, 'SIGKILL');
   } catch {
-    // The process group has already exited.
+    // Ignore the error, which means that the process group has already exited.
   }
 }

@@ -54,7 +54,7 @@ export class MetricsServer {
       };
       const server = createServer(timeouts, (request, response) => {
         const { method, url, headers } = request;
-        // Node.js omits the response body for a HEAD request.
+        // Treat HEAD like GET, because Node.js itself omits the response body for a HEAD request.
         const isRead = method === 'GET' || method === 'HEAD';
         if (!isAllowedHostHeader(headers.host, host)) {
           rateLimitedLog.warn(

@@ -156,7 +156,7 @@ function addStatus(page: Page, device: DeviceStatus): void {
     1,
     formatLabels({ device: name, state }),
   );
-  // Only mirrors report this metric, because other devices have no redundancy by design.
+  // Report `device_safe` only for mirrors, because other devices have no redundancy by design.
   if (legs.length > 0) {
     gauge(
       'device_safe',

@@ -42,7 +42,7 @@ class IoSeries {
       key: 'bytes' | 'requests' | 'totalUs',
     ): number => read[key] + write[key];
     const delta = (key: 'bytes' | 'requests' | 'totalUs'): number =>
-      // The difference can be negative, because the counters are reset when a device restarts.
+      // Clamp a negative difference to 0, because the counters are reset when a device restarts.
       Math.max(0, sumReadWrite(io, key) - sumReadWrite(this.previous, key));
     pushSample(this.bytesPerSecond, delta('bytes') / seconds);
     pushSample(this.latencyUs, delta('totalUs') / delta('requests'));
@@ -102,8 +102,8 @@ export class StatsHistory {
    * still in progress. A failed fetch is silently ignored.
    */
   private async sample(): Promise<void> {
-    // One device that is slow to respond delays the whole fetch, so this sample is skipped for all
-    // devices. A missed sample matters little in an hour of history.
+    // Skip this sample for all devices if the previous fetch is still running, which a single slow
+    // device can cause. A missed sample matters little in an hour of history.
     if (this.isSampling) return;
     this.isSampling = true;
     await this.fetchStats().then(

@@ -206,7 +206,7 @@ export class AccessPolicy {
    */
   private selectTlsMode(client: ClientIdentity): TlsMode {
     if (client.tls !== null) return TLS_MODE.SECURED;
-    // Internal clients cannot use TLS, because stdin and stdout may be pipes, and the TLS thread
+    // Turn TLS off for internal clients, because stdin and stdout may be pipes, and the TLS thread
     // needs a socket.
     if (client.kind === 'stdio') return TLS_MODE.OFF;
     if (this.tls === TLS_MODE.FORCED && this.allowsPlainUnix && client.kind === 'unix') {

@@ -61,6 +61,10 @@ export function formatAddress(address: ListenAddress): string {
   }
 }
 
+/**
+ * Formats the `host:port` part of an NBD URI, with an IPv6 address in brackets. Returns only the
+ * host if the port is 10809, the default NBD port.
+ */
 function formatHostPort(host: string, port: number): string {
   const bracketed = isIPv6(host) ? `[${host}]` : host;
   return port === DEFAULT_PORT ? bracketed : `${bracketed}:${String(port)}`;

@@ -85,7 +85,8 @@ export function takeListenFds(environment: NodeJS.ProcessEnv, pid: number): read
   if (!isForThisProcess || !Number.isInteger(count) || count <= 0) return [];
   return Array.from({ length: count }, (_, i) => {
     const name = names[i] ?? '';
-    // A socket without a name is reported as "unknown" (sd_listen_fds_with_names(3)).
+    // Treat the name "unknown" as no name, because systemd reports an unnamed socket that way
+    // (sd_listen_fds_with_names(3)).
     const isNamed = name !== '' && name !== 'unknown';
     return { kind: 'fd', fd: SD_LISTEN_FDS_START + i, ...(isNamed && { name }) };
   });

@@ -284,8 +284,8 @@ export class NodeConnection implements SessionStream, ByteSink {
         setTimeout(poll, QUIESCE.POLL_MS);
         return;
       }
-      // Data that the client has already sent is still read, up to the end-of-file that this
-      // shutdown causes.
+      // Shut down the receiving side of the socket. Data that the client has already sent is still
+      // read, up to the end-of-file that the shutdown causes.
       systemCalls().shutdown(fd, SHUT.RD);
       this.isCorked = false;
       this.flush();
@@ -706,7 +706,8 @@ export class NodeConnection implements SessionStream, ByteSink {
   private readonly onSent = (error?: Error | null): void => {
     const count = this.repliesInFlight;
     this.repliesInFlight = 0;
-    // After an error the stream closes, which discards the session and its unsent replies.
+    // Do nothing if the write failed or the connection is closed. A failed write closes the stream,
+    // which discards the session and its unsent replies.
     if (error || this.isClosed) return;
     this.activity += 1;
     this.completedTransfers += 1;

@@ -122,14 +122,15 @@ export class ExportOwners {
       this.takeOver(name, candidate);
     }
     const state = this.loadOwnership(name)?.state ?? 'complete';
-    // A client with epoch 0 must wait too if it has write access. If such a client were admitted,
-    // the takeover would wait forever for its connection to close.
+    // While a takeover is in progress, make every client with write access wait, even one with
+    // epoch 0. If such a client were admitted, the takeover would wait forever for its connection
+    // to close.
     if (state === 'in-progress' && mayWrite) {
       return { kind: 'not-yet', reason: 'the previous owner still has requests in flight' };
     }
     if (typeof state === 'object' && mayWrite && candidate.number > 0) {
-      // Retry the takeover for the client's next attempt, because the cause (such as a full disk)
-      // may be gone by then.
+      // The takeover has failed, so refuse the client, but start the takeover again for the
+      // client's next attempt, because the cause (such as a full disk) may be gone by then.
       this.takeOver(name, current?.writer ?? candidate);
       return {
         kind: 'failed',

@@ -126,8 +126,8 @@ export class NbdServer {
       this.policy.tls === TLS_MODE.OFF || options.tls !== undefined,
       'the access policy requires TLS, but the server has no TLS context',
     );
-    // An unaligned 32 MiB request needs a little more than its payload, and the arena rounds each
-    // buffer up to a power of two.
+    // Require an arena of twice the maximum payload, because an unaligned 32 MiB request needs a
+    // little more than its payload, and the arena rounds each buffer up to a power of two.
     assert(
       arenaBytes >= 2 * LIMIT.PAYLOAD_BYTES,
       'an arena below 64 MiB cannot serve all requests',

@@ -36,13 +36,15 @@ export function reexecAsIoFlusher(): void {
   const calls = systemCalls();
   const isFlusher = calls.prctl(PR_SET_IO_FLUSHER, 1) === 0;
   if (!isFlusher && process.env['UV_THREADPOOL_SIZE'] !== undefined) return;
-  // execv(3) passes on the C library's environment, which assignments to process.env update.
+  // Set the variables for the new program in process.env. Such assignments update the C library's
+  // environment, which execv(3) passes on.
   process.env[REEXEC_ENV] = isFlusher ? '1' : '0';
   process.env['UV_THREADPOOL_SIZE'] ??= POOL_THREADS;
   const inheritedFdCount = 3 + Math.max(0, Number(process.env['LISTEN_FDS'] ?? '0') || 0);
   for (let fd = 0; fd < inheritedFdCount; fd += 1) if (isOpen(fd)) calls.clearCloexec(fd);
   calls.execv(process.execPath, [process.execPath, ...process.execArgv, ...process.argv.slice(1)]);
-  // The exec failed, so at most this thread has the flag.
+  // execv(3) returns only if it failed. Record that the process is not an I/O flusher, because at
+  // most this thread has the PR_SET_IO_FLUSHER flag.
   process.env[REEXEC_ENV] = '0';
 }
 

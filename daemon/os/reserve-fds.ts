@@ -30,7 +30,8 @@ function reserveFds(count: number): readonly number[] {
   try {
     while (fds.length < count) fds.push(openSync('/dev/null', 'r'));
   } catch {
-    // Continue with fewer. If descriptors are short, opening the sockets will report the error.
+    // If an open fails, continue with the descriptors reserved so far. Opening the sockets will
+    // report the error if descriptors are still short then.
   }
   return fds;
 }

@@ -181,7 +181,8 @@ function peerCredentials(getsockopt: NativeFunction, fd: number): PeerCredential
   const length = Int32Array.of(value.byteLength);
   if (getsockopt(fd, SOL_SOCKET, SO_PEERCRED, value, length) !== 0) return undefined;
   const [pid = 0, uid = -1, gid = -1] = value;
-  // The call also succeeds on a TCP socket, but reports uid -1.
+  // Treat uid -1 as no credentials, because SO_PEERCRED also succeeds on a TCP socket and reports
+  // that uid.
   if (uid === -1) return undefined;
   return { pid, uid: uid >>> 0, gid: gid >>> 0, groups: getPeerGroups(getsockopt, fd) };
 }

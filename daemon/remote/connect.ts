@@ -189,8 +189,9 @@ class Connector {
   private attachListener(): void {
     this.socket.setListener({
       onData: (bytes, count) => this.onData(bytes, count),
-      // A TLS error, such as an alert about the client's certificate, means that the server
-      // responded. Such a server does not count as unreachable.
+      // Fail the attempt when the socket ends, and report the server as unreachable unless the
+      // cause is a TLS error. A TLS error, such as an alert about the client's certificate, means
+      // that the server responded.
       onEnd: (code) => {
         const why = code === '' ? this.describeHangup() : describeSocketError(code);
         this.fail(why, this.tunnel === null || code === '');

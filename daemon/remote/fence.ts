@@ -134,7 +134,7 @@ export function drainUntilClosed(socket: Socket): Promise<boolean> {
     }
     socket.end();
     socket.resume();
-    // Draining must not keep an otherwise finished daemon alive.
+    // Unreference the socket, so that draining it does not keep an otherwise finished daemon alive.
     socket.unref();
   });
 }

@@ -119,8 +119,9 @@ class ConnectionLedger {
     if (stored === null) return;
     const isThisBoot = stored.bootId === this.bootId;
     const isObservable = isThisBoot && stored.network === this.network;
-    // A reboot of this machine has also ended the servers behind Unix sockets. Servers behind TCP
-    // have had at least this machine's uptime to finish their requests.
+    // If this machine has rebooted, forget the connections over Unix sockets, because the reboot
+    // also ended their servers. Keep the TCP connections, whose servers have had at least this
+    // machine's uptime to finish their requests.
     const surviving = stored.connections.filter(
       ({ trace }) => isThisBoot || trace.table !== 'unix',
     );

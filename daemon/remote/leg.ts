@@ -117,15 +117,16 @@ export async function openRemoteLeg(
       throw new OpenError(isReadOnly ? 'read-only' : 'size', `${legUri} ${reason}`);
     }
     const keys = [key, toPeerKey(connection)].filter((each) => each !== undefined);
-    // Wait again with both keys, because an earlier connection may have reached the export through
-    // a different URI.
+    // Wait for fencing again, now under the key of the connected peer as well as the key of the
+    // URI, because an earlier connection may have reached the export through a different URI.
     await waitForFence(keys);
     rejectIfInUse(legUri, keys);
     for (const each of keys) openExports.set(each, legUri);
     const leg = new RemoteLeg(legUri, uri, keys, connection, options);
     await leg.waitForIdle();
     if (!leg.isStale) return leg;
-    // Reopen the leg without fingerprints, and mark its contents as changed.
+    // The contents of the export changed while the leg was disconnected, so reopen the leg without
+    // the remembered fingerprints, and mark its contents as changed.
     options.log.warn(
       { leg: legUri },
       'the contents of the remote leg changed while it was disconnected',
@@ -552,7 +553,8 @@ export class RemoteLeg implements BlockDevice {
    * the fingerprinted sectors. A link that is lost in the meantime goes through `fenceLocalLink`.
    */
   private async transferLinks(): Promise<void> {
-    // If no link is busy, the transfer happens synchronously.
+    // Wait until no link is busy. If none is busy now, nothing is awaited and the links are
+    // transferred synchronously.
     while (this.hasBusyLink) await sleep(POLL_MS);
     for (const nodeLink of this.releaseLocalLinks()) {
       this.dialer.listener.onConnected(
@@ -691,7 +693,7 @@ export class RemoteLeg implements BlockDevice {
    * already been released for a handoff or a close.
    */
   private fenceLocalLink(link: RemoteLink): void {
-    // `releaseLocalLinks` has already taken all links.
+    // Do nothing if `releaseLocalLinks` has already taken all links for a handoff or a close.
     if (this.localLinks.size === 0) return;
     const nodeLink = this.localLinks.get(link.slot);
     assert(nodeLink?.link === link, 'lost an unknown connection');

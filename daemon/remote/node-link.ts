@@ -123,7 +123,8 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
   private readonly onSent = (error?: Error | null): void => {
     const count = this.sendingBytes;
     this.sendingBytes = 0;
-    // After an error, the socket closes and reports the failure through `onEnd`.
+    // Do nothing if the write failed or the link is lost. After a failed write, the socket closes
+    // and reports the failure through `onEnd`.
     if (error || this.link.isLost) return;
     this.link.onSent(count);
     this.flush();

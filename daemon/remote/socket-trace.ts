@@ -92,8 +92,9 @@ export function readOrphanStates(traces: readonly SocketTrace[]): readonly Orpha
       return openPaths.has(name) ? 'open' : 'closed by the server';
     }
     const found = tcpByName.get(name);
-    // An orphaned socket has inode 0. After a reset there is no entry, and an entry with an inode
-    // belongs to another process.
+    // Report the connection as unobservable unless the table lists it as an orphaned socket, which
+    // has inode 0. After a reset there is no entry, and an entry with an inode belongs to another
+    // process.
     if (found?.inode !== '0') return 'unobservable';
     return found.state === TCP_TIME_WAIT ? 'closed by the server' : 'open';
   });

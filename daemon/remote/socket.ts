@@ -114,8 +114,8 @@ export class RemoteSocket {
     peer: string | undefined,
     trace: SocketTrace | undefined,
   ): RemoteSocket {
-    // Node's Socket constructor accepts `onread`, although the types declare that option only for
-    // `connect`.
+    // Cast the options, because Node's Socket constructor accepts `onread` although the types
+    // declare that option only for `connect`.
     const open = (onread: OnReadOpts): Socket =>
       new Socket({ fd, readable: true, writable: true, onread } as SocketConstructorOpts);
     return new RemoteSocket(open, tlsClose, { peer: () => peer, trace: () => trace });

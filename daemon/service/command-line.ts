@@ -171,7 +171,8 @@ export function resolveSettings(
  */
 function resolveMetricsAddress(options: Options, config: Config): MetricsAddress | null {
   const { metrics } = options;
-  // An address from the config file was validated when the file was loaded.
+  // If the command line gives no metrics address, use the one from the config file, which was
+  // validated when the file was loaded.
   if (metrics === undefined) return config.metrics ?? null;
   const isAllowed = options.allowRemoteMetrics === true || config['allow-remote-metrics'] === true;
   const error = isAllowed ? undefined : validateMetricsHost(metrics.host);

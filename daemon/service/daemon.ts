@@ -289,7 +289,8 @@ export class Daemon {
         warn('the configuration of this device has changed; the change requires a restart');
       }
     } catch (error) {
-      // The device record may be unreadable, which must not prevent the rest of the reload.
+      // Only warn if the comparison fails, for example because the stored device configuration is
+      // unreadable, so that the rest of the reload continues.
       this.log.warn(
         { device: name },
         `cannot compare the device with the config file: ${describeError(error)}`,
@@ -326,7 +327,8 @@ export class Daemon {
    */
   private reloadNetwork(config: Config): void {
     const before = this.network;
-    // Like `listen`, `allow-plain-tcp` applies only at startup, when the listeners are opened.
+    // Keep the value that `allow-plain-tcp` had at startup. Like `listen`, that setting applies
+    // only when the listeners are opened.
     const fromConfigFile = toNetworkSettings(config, before.config['allow-plain-tcp'] === true);
     const [currentMode, configuredMode] = [getTlsModeName(before), getTlsModeName(fromConfigFile)];
     const tls = currentMode === configuredMode ? fromConfigFile.config.tls : before.config.tls;

@@ -66,9 +66,9 @@ export function describeServerTlsError(
   trust: ClientTlsConfig,
 ): string {
   const { code = '' } = error;
-  // Servers report a wrong key with different alerts (OpenSSL: illegal parameter, GnuTLS:
-  // decryption error), or they present a certificate instead. All of these cases mean that the key
-  // was not accepted.
+  // If a pre-shared key is in use, report any alert or untrusted certificate as a rejection of the
+  // key. Servers answer a wrong key with different alerts (OpenSSL: illegal parameter, GnuTLS:
+  // decryption error), or they present a certificate instead.
   if (trust.psk !== null && (code.includes('ALERT') || UNKNOWN_CA_CODES.includes(code))) {
     return 'the server rejected our pre-shared key';
   }

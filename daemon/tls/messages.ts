@@ -33,9 +33,14 @@ export interface TlsSocketFds {
 }
 
 /**
- * Notifies the thread that the main thread no longer needs a connection. A handshake in progress is
- * canceled. After the handshake, the terminator closes the connection within the `timeoutMs` of its
- * `AcceptMessage`, and the tunnel thread ignores the message.
+ * Notifies a TLS thread that the main thread no longer needs a connection. The effect depends on
+ * the state of the connection:
+ *
+ * - During the handshake, either thread cancels the handshake.
+ * - After the handshake, the terminator gives the client time to read the remaining data, and
+ *   closes the connection at the latest when `AcceptMessage.timeoutMs` has passed since this
+ *   message.
+ * - After the handshake, the tunnel thread ignores this message.
  */
 export interface AbandonMessage {
   readonly kind: 'abandon';
@@ -85,8 +90,12 @@ export interface TlsCloseInfo {
 }
 
 /**
- * A message from a TLS thread. Each connection gets exactly one `secured` or `failed` message.
- * `peer` is the client's identity from the terminator, and null from the tunnel thread.
+ * A message from a TLS thread to the main thread. Each connection gets exactly one `secured` or
+ * `failed` message, which reports the result of its handshake.
+ *
+ * In a `secured` message from the terminator, `peer` is the authenticated identity of the client (a
+ * `TlsPeer`). In one from the tunnel thread, `peer` is always null, because that thread connects to
+ * servers and has no client to identify.
  */
 export type FromTlsThread<Peer> =
   | { readonly kind: 'secured'; readonly id: number; readonly peer: Peer }

@@ -91,8 +91,8 @@ function serve({ id, fd, plainFd, earlyData, timeoutMs }: AcceptMessage): void {
       return;
     }
     isHandshakeDone = true;
-    // From now on, abandoning the connection gives the client a limited time to read the remaining
-    // data.
+    // Now that the handshake is done, answer an `abandon` message by closing the socket after
+    // `timeoutMs`, so that the client has time to read the remaining data.
     abandonHandlers.set(id, () => setTimeout(() => socket.destroy(), timeoutMs));
     socket.on('close', () => abandonHandlers.delete(id));
     socket.allowHalfOpen = true;
@@ -136,8 +136,9 @@ function pipeBothWays(secure: TLSSocket, plain: Socket): void {
   secure.on('close', () => plain.destroy());
   // Send the remaining data and the TLS close notification before closing.
   plain.on('close', () => secure.destroySoon());
-  // React to 'end' as well, because the half-open plaintext socket closes only after the client has
-  // closed, and the client may never do so.
+  // Also close the TLS socket when the plaintext socket emits 'end'. Waiting for 'close' is not
+  // enough, because the half-open plaintext socket closes only after the client has closed, and the
+  // client may never do so.
   plain.on('end', () => secure.destroySoon());
   secure.pipe(plain);
   plain.pipe(secure);

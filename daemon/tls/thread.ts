@@ -117,7 +117,8 @@ export class TlsThread<To, Peer, Secured> {
     worker.on('message', (message: FromTlsThread<Peer>) => this.onMessage(message));
     worker.on('error', (error: Error) => this.onExit(worker, error.message));
     worker.on('exit', () => this.onExit(worker, 'the TLS thread has exited'));
-    // This must come after `on`, because adding a message listener would undo `unref`.
+    // Call `unref` only after adding the listeners, because adding a message listener would undo
+    // `unref`.
     worker.unref();
     for (const message of this.owner.initialMessages()) worker.postMessage(message);
     return worker;
@@ -150,8 +151,8 @@ export class TlsThread<To, Peer, Secured> {
     this.worker = undefined;
     for (const pending of this.pending.values()) fail(pending, reason);
     this.pending.clear();
-    // The worker did not see the servers close these connections, so requests on them may still be
-    // in flight.
+    // Report the remaining connections as not closed by their servers. The worker died without
+    // seeing them close, so requests on them may still be in flight.
     for (const resolve of this.closeWaiters.values()) resolve({ closedByServer: false, reason });
     this.closeWaiters.clear();
   }

@@ -96,7 +96,8 @@ function toClientOptions(trust: ClientTlsConfig): object {
   const { serverName, psk } = trust;
   const common = { minVersion: 'TLSv1.2', rejectUnauthorized: true };
   if (psk === null) {
-    // Server Name Indication (SNI) does not allow IP addresses.
+    // Send the server name only if it is a host name, because Server Name Indication (SNI) does not
+    // allow IP addresses.
     const name = isIP(serverName) === 0 ? { servername: serverName } : {};
     return {
       ...common,
@@ -129,8 +130,8 @@ function toClientOptions(trust: ClientTlsConfig): object {
  * (daemon/remote/fence.ts).
  */
 function pipeBothWays(secure: TLSSocket, plain: Socket): void {
-  // Allow a half-open connection only now, so that a server that hangs up during the handshake is
-  // noticed immediately.
+  // Allow a half-open connection only after the handshake, so that a server that hangs up during
+  // the handshake is noticed immediately.
   secure.allowHalfOpen = true;
   const halfClose = (): void => {
     secure.unpipe(plain);

@@ -224,7 +224,8 @@ export class DiskOp extends RingOp {
     if (bio.op === REQ_OP.READ || bio.op === REQ_OP.WRITE) {
       this.doneBytes += result;
       if (this.doneBytes < bio.sectors * SECTOR_SIZE) {
-        // A transfer of zero bytes means end of file, so the file has been truncated.
+        // Fail the bio if the operation transferred zero bytes, because that means end of file: the
+        // file has been truncated.
         if (result === 0) this.finish(ERRNO.ENXIO);
         else this.issue();
         return;

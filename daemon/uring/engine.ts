@@ -349,8 +349,8 @@ export class UringDevice implements BlockDevice {
    * touch.
    */
   private transfer(bio: Bio): void {
-    // Writes through the ring need the split too, because the kernel cannot split a folio once it
-    // is dirty.
+    // Split the folio before every small write, whether it runs inline or through the ring, because
+    // the kernel cannot split a folio once it is dirty.
     const isSmallWrite = bio.op === REQ_OP.WRITE && bio.sectors * SECTOR_SIZE <= SMALL_WRITE_BYTES;
     if (isSmallWrite) this.folioSplitter?.beforeWrite(bio.sector * SECTOR_SIZE);
     if (!this.canTransferInline(bio)) this.engine.acquireOp().start(this, bio, 0);
@@ -388,7 +388,8 @@ export class UringDevice implements BlockDevice {
     const isRead = bio.op === REQ_OP.READ;
     const result = isRead ? this.readNowait(offset) : pwriteOne(this.fd, iovec, offset);
     if (result === bytes) this.onTransferred(bio, ERRNO.OK);
-    // The ring transfers the remainder, or repeats a failed call and reports the error.
+    // After a short or failed inline call, pass the bio to the ring, which transfers the remainder,
+    // or repeats the failed call and reports the error.
     else this.engine.acquireOp().start(this, bio, result > 0 ? result : 0);
   }
 

@@ -274,8 +274,8 @@ export class DataPlane implements StreamHost<UringStream> {
     while (!this.stopping || this.streams.size > 0) this.runIteration(true);
     const isDrained = this.ring.cancelAll(CANCEL_TIMEOUT_MS);
     this.ring.close();
-    // If an operation on a hung leg could not be canceled, the kernel may still write to this
-    // memory.
+    // Unmap the memory only if all operations have ended. If an operation on a hung leg could not
+    // be canceled, the kernel may still write to the memory.
     if (isDrained) this.memory.unmap();
   }
 
@@ -304,7 +304,8 @@ export class DataPlane implements StreamHost<UringStream> {
   /** Makes `run` return once all streams have closed. */
   stop(): void {
     this.stopping = true;
-    // The caller may be running just before the loop sleeps, so prevent that sleep.
+    // Set `hasWork` to keep the loop from sleeping, because `stop` may be called just before the
+    // loop would go to sleep.
     this.hasWork = true;
   }
 
@@ -335,9 +336,9 @@ export class DataPlane implements StreamHost<UringStream> {
     // sockets, so that both share one system call.
     if (this.ring.unsubmitted > 0) this.consumePeekedReplies();
     if (this.hasWork || this.hasDeferredWork || !maySleep) this.ring.enter(0);
-    // Busy-poll only if no disk I/O is awaited, because that takes longer than a poll lasts, or if
-    // replies were just sent, because the client then usually sends its next request during the
-    // poll.
+    // Busy-poll instead of sleeping in two cases. The first is that no disk I/O is awaited, since
+    // disk I/O takes longer than a poll lasts. The second is that replies were just sent, since the
+    // client then usually sends its next request during the poll.
     else if (this.busyPoll.shouldPoll && (this.isIdle || hasReplies)) this.pollOrSleep();
     else this.sleep();
     this.clock.tick();
@@ -395,7 +396,8 @@ export class DataPlane implements StreamHost<UringStream> {
     if (ring.hasCompletions) return;
     const startUs = stopwatchUs();
     do {
-      // Yield, because the server whose reply is awaited may need this CPU.
+      // Yield the CPU if this thread has connections to remote legs, because the server whose reply
+      // is awaited may need this CPU.
       if (this.linkCount > 0) yieldCpu();
       if (!ring.hasTaskrunFlag) ring.enter(0);
       for (let i = 0; i < POLLS_PER_CLOCK_READ; i += 1) {

@@ -53,7 +53,8 @@ export class RingMemory {
     if (page === this.bytes) return this.address;
     const cached = this.addresses.get(page);
     if (cached !== undefined) return cached;
-    // V8 stores typed arrays of up to 64 bytes inside its heap, where they can move.
+    // Reject a buffer of up to 64 bytes, because V8 stores such typed arrays inside its heap, where
+    // they can move.
     assert(page.length > 64, 'a buffer for the kernel must be longer than 64 bytes');
     const address = getBufferAddress(page);
     this.addresses.set(page, address);

@@ -82,8 +82,8 @@ export class MessageBuffers {
       if (skip < headBytes) {
         const header = headers + replies.getHeaderOffset(i);
         const length = headBytes - skip;
-        // The headers of consecutive replies without payload can be adjacent, and then share an
-        // iovec.
+        // Extend the previous iovec if this header directly follows it in memory, as can happen
+        // with consecutive replies without payload.
         if (header === lastEnd) this.extendIovec(iovecCount - 1, length);
         else {
           this.setIovec(OUTPUT_IOVECS_OFFSET, iovecCount, header + skip, length);

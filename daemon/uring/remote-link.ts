@@ -205,7 +205,8 @@ export class UringLink implements LinkTransport, SegmentSink {
       return;
     }
     ring.prepare(this.sendOp, IORING_OP.SENDMSG, this.fd, address, 1, 0, MSG_ALL_OR_FAIL);
-    // A CQE would cost a useless loop iteration, because the thread is only waiting for the reply.
+    // Skip the CQE of a successful send. The thread is only waiting for the reply, so that CQE
+    // would cost a useless loop iteration.
     ring.setSkipCqe(this.sendOp);
     this.skipCqeBytes = bytes;
     this.host.trackSkipCqeSend(this);
@@ -222,7 +223,8 @@ export class UringLink implements LinkTransport, SegmentSink {
       this.host.trackSkipCqeSend(this);
       return;
     }
-    // The send has failed, and its CQE is queued behind replies to earlier requests.
+    // Do not confirm a send that has posted a CQE. That send has failed, and its CQE is queued
+    // behind replies to earlier requests.
     if (ring.hasCqe(this.sendOp)) return;
     ring.retire(this.sendOp);
     const bytes = this.skipCqeBytes;
@@ -367,11 +369,12 @@ export class UringLink implements LinkTransport, SegmentSink {
       0,
       MSG_DONTWAIT,
     );
-    // A CQE for the removal would wake this thread just as it goes to sleep.
+    // Skip the CQE of the receive that removes the peeked bytes, because that CQE would wake this
+    // thread just as it goes to sleep.
     ring.setSkipCqe(this.consumeOp);
     this.peekedBytes = 0;
-    // The kernel runs this receive after the one that removes the peeked bytes, so those bytes are
-    // not seen twice.
+    // Queue the next receive. The kernel runs it after the one that removes the peeked bytes, so
+    // those bytes are not seen twice.
     this.receive();
   }
 

@@ -94,8 +94,8 @@ export class ReplyCoalescer {
       this.lastRequestUs = this.nowUs();
       return true;
     }
-    // If half of the client's requests are waiting for these replies, the client is about to run
-    // out of work.
+    // Stop delaying the replies if polling is not allowed, or if they answer at least half of the
+    // client's queue depth, because the client is then about to run out of work.
     if (!mayPoll || 2 * count >= this.queueDepth) return false;
     if (elapsedUs(this.lastRequestUs, this.nowUs()) <= MAX_COALESCE_US) return true;
     this.queueDepth -= 1;

@@ -65,7 +65,7 @@ const ETIME = 62;
 const TWO32 = 4294967296;
 
 function ignoreCompletion(): void {
-  // The thread is exiting, so the result no longer matters.
+  // Ignore the result of a cancellation at shutdown, because the thread is exiting.
 }
 
 class ShutdownCancelOp extends RingOp {
@@ -333,8 +333,8 @@ export class IoUring {
       this.submitted = (this.submitted + result) >>> 0;
       return;
     }
-    // A signal, a timeout or a full completion queue loses nothing. The caller reaps and enters
-    // again.
+    // Tolerate io_uring_enter failing because of a signal, a timeout or a full completion queue.
+    // Nothing is lost in these cases, because the caller reaps completions and enters again.
     const errno = -result;
     assert(
       errno === EINTR || errno === ETIME || errno === EAGAIN || errno === EBUSY,
@@ -439,7 +439,8 @@ export class IoUring {
    * used again.
    */
   close(): void {
-    // Each mapping holds a reference to the ring, so closing the descriptor is not enough.
+    // Unmap the queues as well as closing the descriptor, because each mapping holds a reference to
+    // the ring.
     this.mappings.forEach(unmap);
     close(this.fd);
   }

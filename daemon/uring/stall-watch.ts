@@ -86,7 +86,7 @@ export class StallWatch {
         previous.checks += 1;
       } else {
         stream.drop('the client stalled while holding buffer memory that other clients need');
-        // Dropping one client may free enough memory.
+        // Drop at most one client per check, because that may already free enough memory.
         break;
       }
     }

@@ -167,8 +167,8 @@ export class UringStream implements SessionStream, StreamOpOwner {
       this.session?.endInput();
       return;
     }
-    // The kernel may still write to the request's slot, so leave it to `onReceived` to end the
-    // input.
+    // A payload receive is in flight, so interrupt it and leave it to `onReceived` to end the
+    // input. Until then, the kernel may still write to the request's slot.
     this.isHungUp = true;
     if (this.fds.isSocket) shutdown(this.fds.input, SHUT.RD);
     else this.cancelOp(this.recvOp, this.cancelRecv);
@@ -234,7 +234,8 @@ export class UringStream implements SessionStream, StreamOpOwner {
    * requests.
    */
   onInputResumed(): void {
-    // The session can call this from within `intake`, which then continues by itself.
+    // Do not reenter `intake` if the session calls this method from within it, because the running
+    // `intake` continues by itself.
     if (!this.isInIntake) this.intake();
   }
 
@@ -348,7 +349,8 @@ export class UringStream implements SessionStream, StreamOpOwner {
       SIZE.REQUEST,
     );
     const result = recvmsg(this.fds.input, messages.input, MSG_DONTWAIT);
-    // No data, end of input or an error. The next receive through the ring will show which.
+    // Give up if the call returned no data, end of input or an error. The next receive through the
+    // ring will show which of these it was.
     if (result <= 0) return false;
     this.quantumBytesLeft -= result;
     const payload = result < wanted ? result : wanted;
@@ -488,7 +490,8 @@ export class UringStream implements SessionStream, StreamOpOwner {
     if (this.hasPendingEof && this.hasClientHungUp) this.drop('');
     if (this.hasPendingEof) return;
     if (result === 0 || this.isHungUp) {
-      // This last receive may have completed the payload.
+      // Pass any received bytes to the session before ending the input, because they may complete
+      // the payload of a request.
       if (result > 0) session.onPayloadReceived(result);
       session.endInput();
       this.tryFinishClose();
@@ -503,8 +506,9 @@ export class UringStream implements SessionStream, StreamOpOwner {
       return;
     }
     if (mayBeStale && this.hasClientHungUp) {
-      // Discard the requests. The client may have repeated them on a new connection and then
-      // written newer data, which these old writes would overwrite.
+      // Discard requests that may be stale if the client has already hung up. The client may have
+      // repeated them on a new connection and then written newer data, which these old writes would
+      // overwrite.
       this.drop('');
       return;
     }
@@ -570,13 +574,15 @@ export class UringStream implements SessionStream, StreamOpOwner {
     const session = this.session!;
     const { replies } = session;
     if (replies.length !== 1) return false;
-    // Link only replies with data. The next request is then probably another READ, which arrives in
-    // one piece, whereas a WRITE would arrive in two parts with a wakeup for each.
+    // Link the receive only to a reply that carries data. The next request is then probably another
+    // READ, which arrives in one piece, whereas a WRITE would arrive in two parts with a wakeup for
+    // each.
     const payload = replies.getPayloadBytes(0);
     if (payload === 0 || payload > MAX_LINKED_REPLY_BYTES) return false;
     if (this.isCorked || this.isClosing || !session.isOpen) return false;
     const { ring, memory } = this.host;
-    // The receive buffer can hold the reply, because the linked receive starts only after the send.
+    // Copy the reply into the receive buffer. This is safe because the linked receive starts only
+    // after the send.
     const bytes = replies.copyOldest(memory.bytes, this.recvBufferOffset);
     const flags = MSG_NOSIGNAL | MSG_WAITALL;
     ring.prepareLinked(
@@ -609,7 +615,8 @@ export class UringStream implements SessionStream, StreamOpOwner {
   private sendInline(bytes: number): boolean {
     const flags = MSG_NOSIGNAL | MSG_DONTWAIT;
     const result = sendmsg(this.fds.output, this.messages.output, flags);
-    // The ring will repeat the send and report any real error.
+    // If the send fails, leave the message to the ring, which repeats the send and reports any real
+    // error.
     if (result < 0) return false;
     this.accountSent(result);
     if (result === bytes || this.isClosing) return true;

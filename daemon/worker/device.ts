@@ -198,8 +198,8 @@ export class WorkerDevice {
       case 'leg-reconnect':
       case 'leg-closed': {
         const leg = this.remoteLegs.get(message.id);
-        // The device does not use this leg, for example because the mirror refused to add it, so
-        // ignore the message. The control thread closes the connections.
+        // Ignore a message for a leg that the device does not use, for example because the mirror
+        // refused to add the leg. The control thread closes that leg's connections.
         if (leg === undefined) return;
         leg.onMessage(message);
         if (message.kind === 'leg-closed') this.remoteLegs.delete(message.id);

@@ -128,7 +128,8 @@ export class WorkerExport implements HandoffTarget {
     const id = this.lastClientId;
     this.clients.set(id, { fds: copies, onClosed });
     this.runner.connect(id, copies, earlyData, agreement);
-    // The runner has closed the descriptors, and the dead thread cannot report the close.
+    // If the I/O thread is dead, report the client as closed from here, because the thread cannot
+    // do so. The runner has already closed the descriptors.
     if (this.isDead) setImmediate(() => this.onClientClosed(id, WORKER_DIED_MESSAGE));
     return {
       hangUp: () => this.runner.hangUp(id),

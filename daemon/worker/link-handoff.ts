@@ -33,7 +33,8 @@ export function createLinkHandoff(id: number, runner: WorkerRunner): LinkHandoff
       if (fd === undefined) return undefined;
       const copy = dup(fd);
       socket.destroy();
-      // The process has no free file descriptor. The leg keeps reconnecting.
+      // Give up this connection if dup(2) fails because the process has no free file descriptor.
+      // The leg keeps reconnecting.
       if (copy < 0) return undefined;
       const { isStructured, allocationId = null } = serverInfo;
       runner.postToLeg({ kind: 'leg-link', id, slot, fd: copy, isStructured, allocationId });

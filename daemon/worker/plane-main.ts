@@ -72,7 +72,8 @@ class DataPlaneWorker {
       case 'device': {
         const device = this.devices.get(message.device);
         if (device !== undefined) device.handle(message.message);
-        // The device has just been removed, so close the new client's descriptors.
+        // If a client connects to a device that has just been removed, close the client's
+        // descriptors.
         else if (message.message.kind === 'connect') closeClient(message.message.fds);
         return;
       }
@@ -118,8 +119,8 @@ function run(port: MessagePort): number {
   try {
     return new DataPlaneWorker(workerData as ThreadOptions, port).run();
   } catch (error) {
-    // A failed ring setup is not an internal error: earlier threads may have used up the locked
-    // memory limit.
+    // Report a failed ring setup with its own message instead of throwing it as an internal error,
+    // because earlier threads may have used up the locked memory limit.
     if (!(error instanceof RingSetupError)) throw error;
     port.postMessage({ fatalError: describeRingSetupError(error.errno) } satisfies FromThread);
     return 1;

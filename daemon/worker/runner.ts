@@ -178,9 +178,10 @@ export class WorkerRunner implements Runner {
     const next = this.options.toWorkerTable(plan);
     const { sizeBytes, logicalBlockBytes } = this.currentExportInfo;
     const nextBytes = sectorsToBytes(parseTableText(next.definition.table).sectors);
-    // The I/O thread refuses to shrink a device that has clients. A client that connects now
-    // reaches that thread only after the swap and escapes the check, so the handshake must not tell
-    // that client the old, larger size.
+    // Advertise the smaller of the old and new sizes during the swap. The I/O thread refuses to
+    // shrink a device that has clients, but a client that connects now reaches that thread only
+    // after the swap and escapes the check, so the handshake must not tell that client the old,
+    // larger size.
     const advertisedBytes = Math.min(sizeBytes, nextBytes - (nextBytes % logicalBlockBytes));
     this.currentExportInfo = { ...this.currentExportInfo, sizeBytes: advertisedBytes };
     try {
@@ -236,7 +237,8 @@ export class WorkerRunner implements Runner {
    */
   async waitUntilIdle(): Promise<void> {
     if (this.isDead) return;
-    // Ignore the error, because a dead thread no longer uses the legs either.
+    // Ignore a failure of the `remove` request, because a thread that has died no longer uses the
+    // legs either.
     await this.request({ name: 'remove' }).catch(() => undefined);
     this.isDead = true;
     this.thread.removeDevice(this.device);

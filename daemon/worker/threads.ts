@@ -86,7 +86,8 @@ export class DataPlaneThread {
     let reason: string | undefined;
     this.worker.on('error', (error: Error) => (reason = describeWorkerError(error)));
     this.worker.on('exit', (code) => {
-      // Node has delivered all of the thread's messages by now.
+      // Report the thread's death on 'exit', because Node has delivered all of the thread's
+      // messages by then.
       this.onDied(reason ?? `exit code ${String(code)}`);
       close(this.wakeFd);
     });
