@@ -24,7 +24,9 @@ export class BenchProcess {
   readonly name: string;
   stdout = '';
   stderr = '';
-  /** `exit N`, a signal name or a spawn error. Null while the process runs. */
+  /**
+   * How the process ended: `exit N`, a signal name or a spawn error. Null while the process runs.
+   */
   exitStatus: string | null = null;
   /** Resolves with `exitStatus`. Never rejects, even if the process could not be started. */
   readonly exited: Promise<string>;
@@ -67,7 +69,8 @@ export class BenchProcess {
    */
   async stop(): Promise<string> {
     this.kill('SIGTERM');
-    // A process that SIGSTOP has paused handles SIGTERM only after SIGCONT.
+    // Also send SIGCONT, because a process that SIGSTOP has paused does not handle SIGTERM until it
+    // continues.
     this.kill('SIGCONT');
     const timeout = sleep(STOP_TIMEOUT_MS, null, { ref: false });
     if ((await Promise.race([this.exited, timeout])) === null) this.kill('SIGKILL');

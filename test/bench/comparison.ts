@@ -51,7 +51,10 @@ export async function runComparison(
   return { name, cells: cells.map(finalizeCell) };
 }
 
-/** Joins the cell's failure messages into `failure`, which is null if no trial failed. */
+/**
+ * Returns the finished cell. Its `failure` holds the joined messages of all failed trials, or null
+ * if no trial failed.
+ */
 function finalizeCell({ label, samples, failures }: MutableCell): Cell {
   return { label, samples, failure: failures.length === 0 ? null : failures.join('; ') };
 }

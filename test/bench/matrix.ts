@@ -111,7 +111,8 @@ function expandAxes(axes: Axes): Row[] {
         for (const count of connections)
           for (const legCount of legs)
             for (const workload of workloads) {
-              // FUA and FLUSH do not affect a read-only workload, so the row would be a duplicate.
+              // Skip the FUA and FLUSH variants of a read-only workload, because they would
+              // duplicate the plain row.
               if (sync !== 'none' && isReadOnly(workload.pattern)) continue;
               rows.push(
                 makeRow(workload, { legs: legCount, connections: count, transport, pin, sync }),

@@ -77,7 +77,8 @@ export async function startServer(options: ServerOptions): Promise<RunningServer
   try {
     await waitForGreeting(address, child, pidFile !== undefined);
     const startMs = performance.now() - startedAt;
-    // The greeting can arrive before the server has written its PID file.
+    // If the server uses a PID file, wait for that file, because the NBD greeting can arrive before
+    // the file is written.
     if (pidFile !== undefined)
       await pollUntil(() => daemonPid() !== null, {
         ...POLLING,

@@ -98,8 +98,8 @@ export function dmiodServer(
         address.transport === 'unix'
           ? ['--socket', address.path]
           : ['--port', String(address.port), '--bind', '127.0.0.1'];
-      // The mirror needs no initial resync, because the legs start out identical, and differences
-      // left by an earlier trial do not affect the results.
+      // Skip the mirror's initial resync with `--assume-clean`, because the legs start out
+      // identical, and differences left by an earlier trial do not affect the results.
       const size = String(target.sizeBytes);
       // The last occurrence of an option wins, so `options` can override `--log core`.
       const createArgs = ['--create', '--size', size, '--log', 'core', '--assume-clean'];
@@ -130,8 +130,8 @@ export function dmiodWithOptions(options: string, dist = DIST): BenchServer {
   const program = [process.execPath, join(dist, 'bin/dmio.js')];
   return {
     ...dmiodServer('uring', (target) => (target.legs.length > 1 ? mirrorArgs(target) : []), dist),
-    // If the options enable checksums, the scrub computes one for every block before the
-    // measurement.
+    // Scrub a mirror before the measurement, so that every block has a checksum if the options
+    // enable checksums.
     prepare: (address, row) =>
       isMirror(row) ? [...program, '--control', controlSocketPath(address), 'scrub', 'data'] : null,
   };

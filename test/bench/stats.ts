@@ -21,7 +21,8 @@ export function median(values: readonly number[]): number {
  * values.
  */
 export function percentile(sorted: ArrayLike<number>, percent: number): number {
-  // The epsilon absorbs rounding error: 99.9 / 100 * 1000 is slightly above 999.
+  // Subtract an epsilon before rounding up, to absorb floating-point error: 99.9 / 100 * 1000 is
+  // slightly above 999.
   const rank = Math.ceil((percent / 100) * sorted.length - 1e-6);
   return sorted[Math.max(rank, 1) - 1] ?? NaN;
 }

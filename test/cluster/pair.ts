@@ -223,7 +223,8 @@ export class HostPair {
     const powerSwitch = join(this.dir, 'power.sock');
     const script = `#!/bin/sh\nexec ${process.execPath} ${fence} ${powerSwitch}\n`;
     host.putFile('usr/sbin/fence_ipmilan', script, 0o755);
-    // The resource agent searches /usr/local/bin first.
+    // Install `dmio` in /usr/local/bin as well as /usr/bin, because the resource agent searches
+    // /usr/local/bin first.
     host.putFile('usr/local/bin/dmio', DMIO_SCRIPT, 0o755);
     host.putFile('usr/bin/dmio', DMIO_SCRIPT, 0o755);
     host.putFile(AGENT, readShippedFile('device'), 0o755);

@@ -106,8 +106,8 @@ function genOption(prng: Prng): Uint8Array {
     case 10:
       return encodeOption(prng.ratio(1, 6) ? OPTION.ABORT : OPTION.PEEK_EXPORT, noise);
     default: {
-      // 17,000 bytes exceed the server's option buffer, so the server must skip them as they
-      // arrive.
+      // Sometimes send 17,000 bytes of option data. That exceeds the server's option buffer, so the
+      // server must skip the bytes as they arrive.
       const bytes = new Uint8Array(prng.ratio(1, 10) ? 17_000 : prng.between(1, 300));
       return encodeOption(prng.pick([OPTION.INFO, OPTION.SET_META_CONTEXT, 12, 0xffffffff]), bytes);
     }

@@ -116,7 +116,8 @@ function negotiate(prng: Prng, stats: FuzzStats, serverBytes: Uint8Array): Serve
       ['TRANSMISSION', 'TLS'].includes(state) || consumed === end - position,
       `bytes were left in ${state}`,
     );
-    // No real TLS is involved. The remaining bytes stand for the decrypted stream.
+    // If the handshake asks for TLS, report TLS as established without encrypting anything. The
+    // remaining bytes stand for the decrypted stream.
     position += consumed;
     if (state === 'TLS') {
       stats.count('TLS');

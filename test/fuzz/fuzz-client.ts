@@ -113,8 +113,8 @@ export class FuzzClient {
     const { state } = handshake;
     if (state === 'TLS') {
       stats.count('TLS');
-      // Any bytes left in this chunk would be plaintext after STARTTLS. Sometimes treat them as an
-      // injection attack and disconnect. Otherwise send them again once TLS is established.
+      // If this chunk has bytes left after STARTTLS, sometimes treat them as a plaintext injection
+      // attack and disconnect. Otherwise send them again once TLS is established.
       const isAttack = consumed < chunk.length && this.prng.ratio(1, 4);
       this.sentBytes -= chunk.length - consumed;
       if (isAttack) this.disconnect();
@@ -172,7 +172,8 @@ export class FuzzClient {
       if (prng.ratio(1, 2)) bytes = mutateBytes(prng, bytes);
       if (prng.ratio(1, 30)) bytes = randomBytes(prng, prng.between(1, 500));
     }
-    // Whatever a fuzzed handshake contains after NBD_OPT_GO is parsed as requests.
+    // Send the leftover handshake bytes before the new requests. The server parses whatever a
+    // fuzzed handshake contains after NBD_OPT_GO as requests.
     this.outgoing = concatBytes(rest, this.outgoing.subarray(this.sentBytes), bytes);
     this.sentBytes = 0;
   }

@@ -380,7 +380,9 @@ export class RemoteHarness {
   private sendValidReply(transport: FakeTransport, bytes: Uint8Array): void {
     const wasLost = transport.link.isLost;
     transport.deliver(bytes, this.stats);
-    // If a FLUSH fails after a lost connection, the whole device may fail and drop all its links.
+    // Fail if the client closed the link after a valid reply, unless the link was already lost or
+    // desynchronized, or the whole device has failed. The device may fail and drop all its links if
+    // a FLUSH fails after a lost connection.
     const isExcused = wasLost || transport.isDesynced || this.device.isFailed;
     assertThat(isExcused || !transport.link.isLost, 'a valid reply closed the link');
   }
@@ -417,7 +419,8 @@ export class RemoteHarness {
   private executeRequest({ header, payload }: ReceivedRequest): Uint8Array {
     const { offset, lengthBytes, type } = header;
     if (type === COMMAND.READ) {
-      // The device also reads beyond the extents, where the export contains zeros.
+      // Pad the reply with zeros, because the device also reads parts of the export that lie beyond
+      // `content`.
       const data = new Uint8Array(lengthBytes);
       data.set(this.content.subarray(offset, offset + lengthBytes));
       return data;
@@ -443,7 +446,7 @@ export class RemoteHarness {
       }
       this.loop.run();
     }
-    // Completions from the last step may still be queued on the loop.
+    // Run the loop until it is idle, because completions from the last step may still be queued.
     while (this.loop.run() > 0);
     for (const { bio, completions } of this.trackedBios) {
       const succeeded =

@@ -65,7 +65,7 @@ export const STRESS_FAULTS: Readonly<Record<string, FaultScenario>> = {
     await stress.dmio('leg', 'replace', DEVICE_NAME, old.path, stress.spare.path, '--force');
     stress.legs[stress.legs.indexOf(old)] = stress.spare;
     stress.spare = old;
-    // The mirror drops the old leg once the new leg is in sync.
+    // Wait until the mirror has dropped the old leg, which happens once the new leg is in sync.
     const isGone = async (): Promise<boolean> =>
       (await stress.status()).legs.every(({ leg }) => leg !== old.path);
     await waitUntil(isGone, `the mirror has dropped ${old.path}`);

@@ -114,7 +114,8 @@ function isMarkedDirty(
   const regions = Math.ceil(options.sectors / options.regionSectors);
   const index = Math.floor(region / STATES_PER_SECTOR);
   const sector = locateBitmap(native.getFormattedSectors(leg), regions) + index;
-  // At startup, the mirror treats all regions of an invalid bitmap sector as dirty.
+  // Count the region as dirty if its bitmap sector is invalid, because the mirror does the same at
+  // startup.
   const decodesAsDirty = (content: SectorValue): boolean => {
     const states = native.decodeBitmapSector(leg, content, index);
     return states === null || states[region] === REGION_STATE.DIRTY;

@@ -21,14 +21,15 @@ export const writebackErrorChecker: Checker = {
     if (!isFlushOrFua(op)) return;
     const errorStep = sim.unreportedErrors.get(op.origin);
     if (errorStep === undefined) return;
-    // EOPNOTSUPP does not report the writeback error, because the client just falls back to another
-    // command.
+    // Any error except EOPNOTSUPP counts as reporting the writeback error to the client. After
+    // EOPNOTSUPP, the client just falls back to another command.
     if (op.error !== ERRNO.OK && op.error !== ERRNO.EOPNOTSUPP)
       sim.unreportedErrors.delete(op.origin);
-    // A DISCARD can succeed without reaching the legs, so its success says nothing about
-    // durability.
+    // Check only successful requests other than DISCARD. A DISCARD can succeed without reaching the
+    // legs, so its success says nothing about durability.
     if (op.error !== ERRNO.OK || op.op === REQ_OP.DISCARD) return;
-    // Another request of the same client that is still in flight may be the one to carry the error.
+    // A request submitted after the writeback error may succeed only if the same client has another
+    // FLUSH or FUA request in flight, which can still report the error.
     const mayReportError = (other: ClientOp): boolean =>
       other.origin === op.origin && isFlushOrFua(other) && other.op !== REQ_OP.DISCARD;
     if (op.submitStep > errorStep && ![...sim.inFlightOps].some(mayReportError))

@@ -15,9 +15,12 @@ export const failureNoticeChecker: Checker = {
   description: 'a failed leg that is still writable does not list itself as in-sync (I7)',
   onIdle(sim) {
     const { native, daemon, options } = sim;
-    // The notice cannot be written to a leg that fails metadata writes or does not respond.
+    // Skip the check if the run has no on-leg metadata, or injects metadata faults or stalls,
+    // because the failure notice cannot be written to a leg that fails metadata writes or does not
+    // respond.
     if (native === null || options.metaFaultEvery > 0 || options.stallEvery > 0) return;
-    // After a failed superblock update, the notice may be pending until the mirror's next retry.
+    // Skip the check after a failed superblock update, because the failure notice may be pending
+    // until the mirror's next retry.
     if (daemon.mirror.updateQueue.blocksWrites || daemon.mirror.resync.isRetryScheduled) return;
     for (const leg of daemon.mirror.legs) {
       if (leg.state !== 'failed' || leg.device === null) continue;

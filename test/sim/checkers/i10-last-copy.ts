@@ -68,16 +68,17 @@ function isErrorAllowed(sim: Simulation, op: ClientOp): boolean {
   }
   if (sim.stateFile.failures > op.storeFailuresAtSubmit) return true;
   if (isAnchorOutOfSync(sim)) return true;
-  // Like md, the mirror ejects a leg after too many read errors. That leg may have had the only
-  // readable copy of sectors that the mirror did not yet know to be bad on the other legs.
+  // In `latent` mode, accept the error if the mirror has ejected a leg for too many read errors, as
+  // md does. That leg may have had the only readable copy of sectors that the mirror did not yet
+  // know to be bad on the other legs.
   if (sim.options.atlas === 'latent' && sim.hasReadErrorEjection) return true;
   // Writes may have been lost on all legs that were in sync at the time (invariant D8). The error
   // is legitimate if the client has yet to receive it or the data has yet to be rewritten.
   const isBroken = sim.options.atlas === 'broken';
   if (isBroken || sim.hasLossWithoutAnchor) {
     if (isFlushOrFua(op) && isWritebackErrorPending(sim, op)) return true;
-    // All in-sync legs lost a write while this request was in flight. The lost write may have been
-    // the one that set this request's bit in the write-intent bitmap.
+    // Accept a write error if all in-sync legs lost a write while this request was in flight. The
+    // lost write may have been the one that set this request's bit in the write-intent bitmap.
     if (op.isWrite && sim.daemon.mirror.writebackErrors.serial > op.errorSerialAtSubmit)
       return true;
   }
@@ -92,8 +93,9 @@ function isWritebackErrorPending(
   { origin, sawLostWrites, error }: ClientOp,
 ): boolean {
   const { legs, writebackErrors } = daemon.mirror;
-  // A client that loses its connection may miss the error, so the next connection receives the
-  // error again (core/mirror/io/writeback-errors.ts).
+  // With NBD clients, always accept the errno of the mirror's writeback error. A client that loses
+  // its connection may miss the error, so the next connection receives the error again
+  // (core/mirror/io/writeback-errors.ts).
   if (frontend !== null && error === writebackErrors.errno) return true;
   return (
     sawLostWrites ||

@@ -21,8 +21,9 @@ export const resourcesChecker: Checker = {
     const { mirror } = sim.daemon;
     const allowedTimers =
       (mirror.dirtyLog.isArmed ? 1 : 0) + (sim.options.legTimeoutMs > 0 ? 1 : 0);
-    // A leg whose addition was aborted is released by the next successful superblock update. With
-    // failing disks, that update may never happen.
+    // While superblock updates are failing, do not count a leg whose addition was aborted as a
+    // leak. Only a successful update releases that leg, and with failing disks no update may ever
+    // succeed.
     const abortedAdds = mirror.removingLegs.filter(
       ({ isAddAborted }) => isAddAborted && mirror.updateQueue.blocksWrites,
     ).length;
@@ -51,8 +52,9 @@ export const resourcesChecker: Checker = {
     }
   },
   onConverged(sim) {
-    // Besides the periodic timer, a recent probe leaves two timers that watch for its timeout: one
-    // in the leg's NBD client and one in the mirror.
+    // If the mirror probes its legs, allow up to three timers: the periodic probe timer, and two
+    // that watch for the timeout of a recent probe (one in the leg's NBD client and one in the
+    // mirror).
     const maxTimers = 3 * countProbeTimers(sim);
     const { timers } = sim.clock;
     if (timers < countProbeTimers(sim) || timers > maxTimers)

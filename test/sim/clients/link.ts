@@ -272,7 +272,8 @@ export class ClientLink implements Peer {
     const [headSkip, tailSkip] = isRead ? this.pickUnalignedEdges(bytes) : [0, 0];
     const length = bytes - headSkip - tailSkip;
     if (this.connection !== null) op.origin = this.connection.origin;
-    // Time spent in the client's queue does not count as latency of the daemon.
+    // Measure latency from now, so that time spent in the client's queue does not count as latency
+    // of the daemon.
     op.submittedMs = frontend.clock.nowMs();
     const pending = this.sendRequest(
       { type, flags, offset: op.sector * SECTOR_SIZE + headSkip, lengthBytes: length },
@@ -300,7 +301,8 @@ export class ClientLink implements Peer {
       frontend.sim.markNeverExecuted(request.op);
       this.client.retry(request, request.avoidFastZero);
     } else if (error === NBD_ERROR.ENOTSUP) {
-      // proto.md, NBD_CMD_FLAG_FAST_ZERO: after ENOTSUP, the data is unchanged.
+      // Treat a fast zero request that failed with ENOTSUP as never executed, because the data must
+      // be unchanged (proto.md, NBD_CMD_FLAG_FAST_ZERO). Retry without the flag.
       frontend.sim.markNeverExecuted(request.op);
       this.client.retry(request, true);
     } else {
@@ -315,7 +317,8 @@ export class ClientLink implements Peer {
     const { prng } = this.client.frontend;
     let flags = 0;
     if ((op.flags & REQ_FLAG.FUA) !== 0) flags |= COMMAND_FLAG.FUA;
-    // The server must accept FUA on every command, even where the flag has no effect.
+    // Sometimes set FUA on a request that is not a write, because the server must accept the flag
+    // on every command, even where it has no effect.
     if (!op.isWrite && prng.ratio(1, 10)) flags |= COMMAND_FLAG.FUA;
     switch (op.op) {
       case REQ_OP.READ:
@@ -380,7 +383,7 @@ export class ClientLink implements Peer {
     const onReply = pending.onDone.bind(pending);
     pending.onDone = (error: number): void => {
       onReply(error);
-      // The reply has freed a place in the queue.
+      // Dispatch waiting requests, because the reply has freed a place in the queue.
       this.client.dispatch();
     };
     if (head.type !== COMMAND.DISC) this.replies?.add(pending);
@@ -425,8 +428,8 @@ function fillSkippedEdges(
     memory[offset] = memory[first < from ? first + PAIR_BYTES : first] ?? 0;
   };
   for (let i = 0; i < headSkip; i += 1) copyPatternByte(i, headSkip);
-  // Pairs are aligned within a sector, so the last eight bytes read determine all bytes that follow
-  // them.
+  // Fill the unread tail of the sector by repeating the last eight bytes that were read. This works
+  // because the eight-byte pairs of the data pattern are aligned within a sector.
   for (let i = bytes - tailSkip; i < bytes; i += 1)
     copyPatternByte(i, bytes - tailSkip - PAIR_BYTES);
 }

@@ -171,7 +171,7 @@ export class Pipe {
     bytes.set(ring.subarray(this.head, this.head + first));
     bytes.set(ring.subarray(0, bytes.length - first), first);
     const consumed = this.receiver.onData(bytes);
-    // The receiver may have reset the connection inside `onData`.
+    // Return if the receiver reset the connection inside `onData`.
     if (this.isStopped) return;
     this.isPaused = consumed < bytes.length;
     this.head = (this.head + consumed) % ring.length;

@@ -261,7 +261,8 @@ export class SimDisk implements BlockDevice {
       });
     }
     this.clock.schedule(latencyUs, () => {
-      // The submitter may have been a remote server that has crashed since.
+      // Finish the transfer only if it is still in flight, because the submitter may be a remote
+      // server that has crashed in the meantime.
       if (this.transfers.has(transfer)) this.finish(transfer);
     });
   }
@@ -282,7 +283,8 @@ export class SimDisk implements BlockDevice {
       this.abortTransfers();
       return;
     }
-    // The kernel keeps the dead process's pages pinned, so the data is still available.
+    // Copy the payloads of the writes in flight, so that they can still reach the disk after the
+    // daemon's death. A real kernel keeps the dead process's pages pinned for such writes.
     this.orphanedWrites = writes.map((transfer) => ({
       ...transfer,
       values: this.decodePayload(transfer.bio),
@@ -484,15 +486,15 @@ export class SimDisk implements BlockDevice {
     const first = bio.sector / blockSectors;
     const last = (bio.sector + bio.sectors) / blockSectors - 1;
     const isFua = (bio.flags & REQ_FLAG.FUA) !== 0;
-    // A flush that failed in the meantime may have lost the blocks that landed early, so write them
-    // again.
+    // For a FUA write, apply all blocks again, because a flush that failed in the meantime may have
+    // lost the blocks that reached the cache early.
     if (isFua) transfer.cachedBlocks = 0;
     if (errno === 0) this.applyBlocks(transfer, this.countBlocks(bio));
     else if (errno === ERRNO.EIO) this.applyRandomBlocks(transfer);
     this.medium.onWriteDone(first, last);
     if (errno === 0 && isFua) this.medium.flushRange(first, last);
-    // A FUA write may fail while flushing the cache, which can also lose other cached blocks (rule
-    // D8 in core/mirror/invariants.md).
+    // If a FUA write fails with EIO, also lose random cached blocks, because the write may have
+    // failed while flushing the cache (rule D8 in core/mirror/invariants.md).
     if (errno === ERRNO.EIO && isFua) this.medium.loseRandomBlocks(this.prng);
   }
 

@@ -197,7 +197,8 @@ export class Medium {
     this.sequence += 1;
     for (let block = first; block <= last; block += 1) {
       const versions = this.versions.get(block) ?? [];
-      // Only the newest versions can be incomplete, because earlier calls marked the others.
+      // Mark the block's versions as complete, newest first. Stop at the first one that is already
+      // complete, because earlier calls have marked all older versions.
       for (let i = versions.length - 1; i >= 0; i -= 1) {
         const version = at(versions, i);
         if (version.completedSeq !== Infinity) break;

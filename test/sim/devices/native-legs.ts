@@ -164,8 +164,9 @@ export class NativeLegs {
    */
   planAssembly(disks: readonly number[], isDurable = false): NativeAssembly {
     const assembly = this.planFromSuperblocks(disks, isDurable);
-    // The bitmaps matter only for an apparent split brain. A decision that uses the bitmaps is not
-    // cached, because nothing would invalidate it when a bitmap changes.
+    // Plan the assembly again with the bitmaps only if the superblocks suggest a split brain. A
+    // decision that uses the bitmaps is not cached, because nothing would invalidate it when a
+    // bitmap changes.
     if (assembly.kind === 'assembled' || assembly.isSplitBrain !== true) return assembly;
     return planAssembly(
       this.buildInputs(disks, isDurable).map((input, i) => {
@@ -434,7 +435,8 @@ export class NativeLegs {
     const isA =
       getSequence(a) === getSequence(b) ? prng.ratio(1, 2) : getSequence(a) < getSequence(b);
     const first = isA ? locations.a : locations.b;
-    // The other copy may not be durable if the daemon was killed before its FUA write completed.
+    // Damage this superblock copy only if the other copy is durable. The other copy may not be
+    // durable if the daemon was killed before its FUA write completed.
     if (!this.isCopyDurable(disk, isA ? locations.b : locations.a)) return 'nothing';
     const kind = prng.pick(['zeroed', 'torn', 'bit'] as const);
     for (let i = 0; i < SUPERBLOCK_SECTORS; i += 1) {

@@ -113,8 +113,9 @@ export class FaultAtlas {
   private injectReadFault(sim: Simulation, leg: number): string {
     const { first, last } = this.pickRange();
     const oldestSubmitStep = sim.getOldestSubmitStep();
-    // A read never retries a leg on which it has already failed. While such a read may be in
-    // flight, a new fault could therefore leave it with no leg to read from.
+    // Inject no new fault while a request that an earlier fault may have hit is in flight. A read
+    // never retries a leg on which it has already failed, so a second fault could leave the read
+    // with no leg to try.
     const isPastLastFault = this.disks.every((disk) => disk.lastFaultStep < oldestSubmitStep);
     if (!isPastLastFault || this.readFaultBudget === 0) return 'nothing';
     const others = this.listOtherInSyncLegs(sim, leg);

@@ -101,8 +101,8 @@ export class LegOperator {
     if (validateLegDevice(mirror, spare, sim.options.dataOffset) !== null) return;
     spare.open(loop, false);
     const name = spare.name;
-    // Until the add has succeeded, the leg may disappear from the metadata again, which
-    // `checkReplacementOrder` must not report.
+    // Track the leg in `adding` until the add has succeeded, so that `checkReplacementOrder` does
+    // not complain if the leg disappears from the metadata again.
     this.adding.add(name);
     sim.attached.add(name);
     this.removed.delete(name);
@@ -170,12 +170,12 @@ export class LegOperator {
    * longer recorded as failed.
    */
   reAdd(): void {
-    // `NetworkFaults` re-adds remote legs, because they need new connections.
+    // Pick only a local leg. Remote legs need new connections, so `NetworkFaults` re-adds them.
     const leg = this.pickLeg((candidate) => this.canReopen(candidate) && !this.isRemote(candidate));
     if (leg === null) return;
     const { sim, prng } = this;
     const disk = this.getDisk(leg);
-    // The daemon would reject a truncated or incompatible device.
+    // Do not re-add a truncated or incompatible device, because the daemon would reject it.
     if (disk.isTruncated || validateLegDevice(sim.daemon.mirror, disk, leg.startSector) !== null)
       return;
     detachDevice(leg);
@@ -187,8 +187,8 @@ export class LegOperator {
     }
     disk.open(sim.daemon.loop, false);
     if (sim.native !== null) {
-      // With on-leg metadata, the mirror must work out from the superblock whether the disk is
-      // unchanged.
+      // With on-leg metadata, let the mirror work out from the superblock whether the disk is
+      // unchanged. Sometimes roll an unchanged disk back first.
       if (isUnchanged && prng.ratio(1, 8)) sim.native.rollBack(getDiskIndex(leg.name), prng);
       const reason = sim.daemon.mirror.checkReturningLeg(
         leg,
@@ -237,7 +237,8 @@ export class LegOperator {
     const disk = at(this.sim.disks, getDiskIndex(name));
     if (disk.isOpen) disk.close();
     disk.overwrite(FOREIGN_TAG + getDiskIndex(name), true);
-    // The mirror cannot wipe the superblock of a leg that is missing or that fails metadata writes.
+    // Check that the mirror wiped the released leg's superblock, unless the leg was missing or may
+    // have failed metadata writes.
     const isFaulty = this.sim.options.metaFaultEvery > 0 && disk.lastFaultStep >= 0;
     const wasAttached = this.sim.attached.has(name);
     if (

@@ -44,7 +44,8 @@ export class TruncationFaults {
       this.restoreSize(leg);
       return;
     }
-    // The mirror sends no I/O to an ejected leg, so it could not notice a truncation there.
+    // Truncate only a leg that is trusted and open. The mirror sends no I/O to an ejected leg, so
+    // it could not notice a truncation there.
     if (!sim.durable.getTrustedLegs().includes(leg) || !disk.isOpen) return;
     const truncatedAt = sim.options.dataOffset + prng.below(sim.options.sectors);
     disk.faults.truncatedAt = truncatedAt;

@@ -261,7 +261,8 @@ export function genOptions(seed: number, log: LogType = 'core'): SimOptions {
     faultEvery: atlas === 'calm' ? 0 : prng.pick([20, 60, 200]),
     crashEvery: prng.pick([0, 0, 100, 300, 600]),
     operatorEvery: prng.pick([0, 100, 400]),
-    // A separate generator keeps the other draws unchanged.
+    // Draw this option from a separate generator, so that it does not change the other options of a
+    // seed.
     suspendEvery: new Prng(seed + 2 ** 48).pick([0, 0, 40, 150]),
     drainEvery: prng.pick([0, 100, 300]),
     powerCutPercent: prng.pick([0, 50, 100]),
@@ -271,12 +272,13 @@ export function genOptions(seed: number, log: LogType = 'core'): SimOptions {
     ...stalls,
     ...genBackgroundOptions(seed),
     log,
-    // A leg may hang for half an hour, which must not cause a million passes of the periodic task
-    // that clears dirty bits.
+    // Run the periodic task that clears dirty bits at most once per leg timeout. Otherwise a leg
+    // that hangs for half an hour could cause a million passes of that task.
     cleanAfterMs: Math.max(logPrng.pick([1, 10, 100, 5000]), stalls.legTimeoutMs),
     corruptionPercent: logPrng.pick([0, 0, 20, 50]),
     rollbackPercent: logPrng.pick([0, 0, 20]),
-    // The native log has no state file that could fail, and its data starts at sector 0.
+    // With the native log, disable state file faults and the data offset, because that log has no
+    // state file and its data starts at sector 0.
     ...(log === 'native' && { dataOffset: 0, storeFailureEvery: 0 }),
   };
 }
@@ -382,8 +384,8 @@ export function genLegChangeOptions(seed: number, log: LogType = 'core'): SimOpt
   const blockSectors = Math.max(...base.blockSizes) / 512;
   return {
     ...base,
-    // In `latent` mode any leg may hold the only readable copy of a sector, so no leg could be
-    // removed.
+    // Replace `latent` mode with `anchor` mode. In `latent` mode any leg may hold the only readable
+    // copy of a sector, so no leg could be removed.
     atlas: base.atlas === 'latent' ? 'anchor' : base.atlas,
     spares,
     blockSizes: [...base.blockSizes, ...perSpare(() => 512 * prng.pick([1, blockSectors]))],
@@ -417,7 +419,7 @@ export function withChecksums(base: SimOptions, prng: Prng): SimOptions {
     keepsChecksums: true,
     verifiesReads: base.seed % 2 === 0,
     regionSectors: Math.max(8, base.regionSectors),
-    // A checksum covers 4 KiB, so requests must be long enough to write whole blocks.
+    // Allow requests of at least 4 KiB, so that they can write whole checksum blocks.
     maxOpSectors: Math.max(prng.pick([8, 16, 32]), base.maxOpSectors),
     cleanAfterMs: Math.max(prng.pick([1, 10, 100]), base.legTimeoutMs),
   };
@@ -449,8 +451,8 @@ export function genRemoteOptions(
 ): SimOptions {
   const base = genOptions(seed);
   const prng = new Prng(seed + 2 ** 52);
-  // A network fault removes a whole leg, which `latent` mode cannot afford: that leg may hold the
-  // only readable copy of a sector.
+  // Replace `latent` mode with `anchor` mode, because a network fault removes a whole leg, and in
+  // `latent` mode that leg may hold the only readable copy of a sector.
   const atlas = base.atlas === 'latent' ? 'anchor' : base.atlas;
   const legs = base.latencyUs.map((_, i) => prng.ratio(i === base.anchor ? 1 : 3, 4));
   if (!legs.includes(true)) legs[base.anchor === 0 ? 1 : 0] = true;

@@ -75,7 +75,8 @@ function freeze(
     if (typeof update === 'number') {
       done(update);
     } else if (daemon.mirror.hasAbandonedIo()) {
-      // A timed-out request may still reach the leg, so no other mirror may use that leg yet.
+      // Refuse with EBUSY while a timed-out request may still reach a leg, because no other mirror
+      // may use that leg yet.
       daemon.thaw();
       done(ERRNO.EBUSY);
     } else onFrozen(update);

@@ -7,8 +7,9 @@ import type { SimOptions } from './options.ts';
 import { Simulation, type Trace } from './simulation.ts';
 
 /**
- * The outcome of one run. `failure` is null if all checks passed, and `events` is the run's length
- * in steps of logical time (request submissions, completions and clock callbacks).
+ * The outcome of one run. `failure` describes the check that failed, or is null if all checks
+ * passed. `events` is the run's length in steps of logical time (request submissions, completions
+ * and clock callbacks).
  */
 export interface SimResult {
   readonly failure: SimFailure | null;

@@ -415,11 +415,13 @@ export class Simulation {
    * daemon cannot know of it. A persisted loss remains, and the next daemon has to handle it.
    */
   private trackLossRecorded(op: ClientOp): void {
-    // A DISCARD is only a hint, so the mirror may complete it without any I/O.
+    // Only a FLUSH or FUA request shows that a pending loss was persisted. Ignore a DISCARD,
+    // because it is only a hint, which the mirror may complete without any I/O.
     if (this.unrecordedLossStep < 0 || !isFlushOrFua(op) || op.op === REQ_OP.DISCARD) return;
     if (op.error === ERRNO.OK && op.submitStep <= this.unrecordedLossStep) return;
     this.unrecordedLossStep = -1;
-    // If the loss could not be persisted, the mirror answers the client anyway.
+    // Do not mark the loss as recorded if a metadata update has failed, because the mirror answers
+    // the client even if it could not persist the loss.
     if (
       this.stateFile.failures > op.storeFailuresAtSubmit ||
       this.daemon.mirror.updateQueue.blocksFlushes
@@ -446,7 +448,8 @@ export class Simulation {
   waitForStalledIo(): void {
     for (;;) {
       const untilMs = Math.max(...this.disks.map(({ stalledUntilMs }) => stalledUntilMs));
-      // The extra microsecond covers rounding in the conversion to milliseconds.
+      // Advance one microsecond beyond the deadline, to cover rounding in the conversion to
+      // milliseconds.
       if (untilMs <= this.clock.nowMs() || !this.advance(untilMs + 0.001)) return;
     }
   }
@@ -497,8 +500,8 @@ export class Simulation {
     this.stateFile.onDaemonCrash(isPowerCut);
     for (const [i, disk] of this.disks.entries()) {
       if (isPowerCut) disk.powerCut();
-      // Only local writes linger. A server handles its own requests, and requests still on the
-      // network are dropped.
+      // Let writes in flight outlive the killed daemon only on local disks. A remote server handles
+      // its own requests, and requests still on the network are dropped.
       else disk.onDaemonKilled(writesLinger && at(this.remoteSites, i) === null);
     }
     const hasUndetectedLoss = this.durable.hasUndetectedLoss();
@@ -641,7 +644,8 @@ export class Simulation {
     this.countWritesInFlight(op, -1);
     if (this.trace !== null) this.log(() => `end  ${String(op)} errno ${op.error}`);
     this.trackLossRecorded(op);
-    // With NBD clients, the export records the statistics.
+    // Record the statistics here only if the run has no NBD clients. With NBD clients, the export
+    // records them.
     if (this.frontend === null)
       this.daemon.clientStats.record(op.op, op.sectors, this.getLatencyMs(op), op.error);
     if (op.isWrite && op.error === ERRNO.OK) this.acknowledgedWrites += 1;

@@ -49,8 +49,9 @@ export function assembleNativeLog(sim: Simulation, native: NativeLegs): StartupR
   for (const disk of sim.disks) disk.onSubmit = null;
   const all = sim.disks.map((_, i) => i);
   let present = all.filter((i) => at(sim.present, i));
-  // The present legs may all have missed writes that only the absent legs' superblocks know of. An
-  // operator who has the absent legs would not start without them.
+  // In `broken` mode, start with all legs if assembling only the present legs would trust a leg
+  // that missed writes. Only the absent legs' superblocks may know of those writes, and an operator
+  // who has the absent legs would not start without them.
   const trustedWithAll = listInSyncDisks(native.planAssembly(all), all);
   const missesWrites = listInSyncDisks(native.planAssembly(present), present).some(
     (i) => !trustedWithAll.includes(i),
@@ -69,8 +70,9 @@ export function assembleNativeLog(sim: Simulation, native: NativeLegs): StartupR
     result = native.assemble(present);
   }
   if (result.kind === 'refused' && (sim.hasLostLineage || native.isRollbackBeyondHistory)) {
-    // The lost ancestry makes this look like a split brain. The operator knows which legs served
-    // last, assembles those, and wipes the others, as the error message advises.
+    // If ancestry was lost, assembly may refuse because the legs look like a split brain. Act as an
+    // operator who follows the error message: assemble the legs that served last, and wipe the
+    // others.
     present = all.filter((i) => at(sim.wasInSync, i));
     for (const i of all) if (!present.includes(i)) at(sim.disks, i).overwrite(FOREIGN_TAG, false);
     result = native.assemble(present);
@@ -78,8 +80,8 @@ export function assembleNativeLog(sim: Simulation, native: NativeLegs): StartupR
   if (result.kind === 'refused') throw new SimFailure('I10', result.reason);
   sim.present = all.map((i) => present.includes(i));
   const { parts, assembly } = result;
-  // If a leg's newest superblock was unreadable, assembly used an older one, so the most recent
-  // part of the leg's ancestry is lost.
+  // Record that ancestry was lost if a leg's newest superblock was unreadable, because assembly
+  // then used an older superblock.
   if (native.missedNewerSuperblock(assembly)) sim.hasLostLineage = true;
   const legStates = parts.legs.map(
     (leg) => leg.state + (leg.outOfSync === undefined ? '' : `-${leg.outOfSync.count}`),

@@ -198,7 +198,8 @@ export class RawSectorStore {
    * metadata sector, every word is set to `value` itself.
    */
   copyTo(words: Uint32Array, wordOffset: number, value: SectorValue): void {
-    // Client data is never valid metadata, so the exact pattern does not matter here.
+    // Fill a sector of client data or garbage with its numeric value. Such a sector is never valid
+    // metadata, so the exact pattern does not matter.
     if (value < FIRST_RAW || value === GARBAGE)
       words.fill(value, wordOffset, wordOffset + WORDS_PER_SECTOR);
     else words.set(this.getContent(value), wordOffset);

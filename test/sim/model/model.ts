@@ -222,8 +222,9 @@ export class ReferenceModel {
       only.effectiveBy = Math.min(only.effectiveBy, now);
       return 'allowed';
     }
-    // Several entries can have the value that was read, because zeros are not unique to one write.
-    // If zeros were written again after a power cut, the read may have returned those newer zeros.
+    // Find all entries that the read may have returned. There can be several, because different
+    // writes can all write zeros. The value counts as older than a power cut only if all those
+    // entries are, because the read may have returned zeros that were written again afterward.
     const matching = entries.filter((e) => e.value === value && e.supersededAt >= submitStep);
     const predatesPowerCut = matching.every((entry) => entry.powerCutNumber > 0);
     // If the value took effect before the read was submitted, the other values count as superseded
@@ -239,8 +240,9 @@ export class ReferenceModel {
       const supersededStep =
         certainStep < submitStep ? Math.max(certainStep, entry.effectiveBy) : now;
       if (entry.effectiveBy < submitStep) supersede(entry, supersededStep, 'read');
-      // A value that survived a power cut is on stable storage, so a second power cut must not
-      // change the result (invariant I6).
+      // If the read returned a value that survived a power cut, rule out the other values from
+      // before that power cut permanently. The value is on stable storage, so a second power cut
+      // must not change the result (invariant I6).
       if (predatesPowerCut && entry.powerCutNumber > 0 && entry.effectiveBy < submitStep)
         entry.isDurablySuperseded = true;
     }

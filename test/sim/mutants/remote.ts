@@ -82,7 +82,7 @@ export const REMOTE_MUTANTS: readonly Mutant[] = [
     },
   ),
   swapMutant('use a new connection before an older one has flushed', 189, () => {
-    // The fingerprint check would mask this bug too.
+    // Also disable the comparison of content fingerprints, because it would mask this bug.
     patchMethod(ContentFingerprints.prototype, 'matches', () => true);
     patchMethod(RemoteDevice.prototype, 'hasEstablishedLink', () => false);
   }),

@@ -42,7 +42,8 @@ export class NetworkFaults {
       site?.renew();
       return;
     }
-    // A server may lose data only if a fault-free leg (the anchor) has another copy.
+    // Let a server lose data only in `anchor` mode, where a fault-free leg (the anchor) has another
+    // copy.
     const mayLoseData = sim.options.atlas === 'anchor';
     const description = site?.injectFault(prng, mayLoseData) ?? 'nothing';
     if (description !== 'nothing') disk.lastFaultStep = sim.step;
@@ -68,7 +69,8 @@ export class NetworkFaults {
       .some((recorded) => recorded.path === leg.name && recorded.state !== 'in-sync');
     const isIdle = leg.inFlight === 0 && (site.device?.inFlight ?? 0) === 0;
     if (!isRecordedInactive || !isIdle || !site.canReopen) return false;
-    // A leg that was missing at startup may have a larger block size than the mirror now uses.
+    // Do not re-add a device that the mirror would reject. For example, a leg that was missing at
+    // startup may have a larger block size than the mirror now uses.
     if (validateLegDevice(mirror, at(sim.disks, disk), leg.startSector) !== null) return false;
     sim.log(() => `net: ${leg.name} is re-added, ${leg.outOfSync.count} regions out of sync`);
     const isUnchanged = site.inheritedFingerprints.length > 0;

@@ -84,10 +84,10 @@ export class LegServer {
   }
 
   /**
-   * Handles a connection attempt. `reply` receives null if the writer is refused. Otherwise the
-   * writer becomes the owner. The server closes all earlier connections, including the same
-   * writer's, and replies once their requests have finished. There is no reply if the server is
-   * down, or if the new connection is closed in the meantime.
+   * Handles a connection attempt. `reply` receives the new connection, or null if the writer is
+   * refused. An accepted writer becomes the owner. The server closes all earlier connections,
+   * including the same writer's, and replies once their requests have finished. There is no reply
+   * if the server is down, or if the new connection is closed in the meantime.
    */
   accept(writer: Writer, reply: (connection: WriterConnection | null) => void): void {
     if (!this.isUp) return;
@@ -190,7 +190,8 @@ export class LegClient implements BlockDevice {
     };
     this.clock.after(TIMEOUT_MS, () => finish(null, 'unreachable'));
     server.transmit(writer.host, () => {
-      // A handshake cannot complete after the client has timed out.
+      // Drop the connection attempt if the client has already timed out, because the handshake
+      // could not complete.
       if (!isFinished)
         server.accept(writer, (connection) =>
           server.transmit(writer.host, () => finish(connection, 'refused')),

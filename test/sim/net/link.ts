@@ -91,7 +91,8 @@ export class SimTransport implements LinkTransport, SegmentSink, Endpoint {
     const count = this.link.gather(this);
     for (const segment of this.segments) this.connection.toServer.send(segment);
     this.segments = [];
-    // The kernel reports the completed send a little later, so a reply can arrive first.
+    // Report the completed send after a short delay, as the kernel does, so that a reply can arrive
+    // first.
     this.clock.schedule(this.prng.below(300), () => {
       this.isScheduled = false;
       this.link.onSent(count);

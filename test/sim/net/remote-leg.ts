@@ -186,7 +186,8 @@ export class RemoteSite {
    */
   open(loop: Loop): RemoteDevice {
     const { inheritedFingerprints: savedFingerprints } = this;
-    // The leg will be fully resynced, so its earlier content no longer matters.
+    // If the new device inherits no fingerprints, forget the leg's original content, because the
+    // leg will be fully resynced.
     if (savedFingerprints.length === 0) this.originalImage = null;
     this.hasChanged = this.isContentSwapped;
     this.close();
@@ -214,7 +215,8 @@ export class RemoteSite {
       },
       logger: new RemoteLegLogger(this.name, SILENT_LOG),
       savedFingerprints,
-      // A small limit makes these legs flush automatically very often.
+      // On legs that test automatic flushing, set a small limit on unflushed bytes, so that they
+      // flush very often.
       ...(timeoutMs === AUTO_FLUSH_LEG_TIMEOUT_MS && { unflushedBytes: UNFLUSHED_BYTES }),
       connector: {
         connect: (slot) => this.connect(openSerial, slot, INITIAL_BACKOFF_MS),
@@ -292,7 +294,8 @@ export class RemoteSite {
         this.establish(slot);
         return;
       }
-      // The server may have accepted an attempt that the client abandoned.
+      // Sometimes leave a partitioned connection on the server, as if the server had accepted an
+      // attempt that the client abandoned.
       if (this.server.isUp && prng.ratio(1, 2)) this.server.accept().partition();
       this.clock.schedule(backoffMs * 1000, () => {
         this.connect(openSerial, slot, Math.min(2 * backoffMs, MAX_BACKOFF_MS));
@@ -328,7 +331,8 @@ export class RemoteSite {
     }
     const transport = this.transports.get(link.slot);
     if (transport?.link !== link) {
-      // The link was closed together with its device and had no request in flight.
+      // Ignore a link that no longer has a transport. Such a link was closed together with its
+      // device and had no request in flight.
       return;
     }
     this.transports.delete(link.slot);
@@ -389,7 +393,8 @@ export class RemoteSite {
         const { connection } = prng.pick(sessions);
         const us = 1000 * prng.pick([1, 20, 300, 3000]);
         connection.stall(us);
-        // Requests sent before the partition arrive after the client has abandoned the connection.
+        // Partition the connection halfway through the stall, so that requests sent before the
+        // partition arrive after the client has abandoned the connection.
         this.clock.schedule(us / 2, () => connection.partition());
         return 'a connection is partitioned';
       }
@@ -453,8 +458,9 @@ export class RemoteSite {
     if (!this.server.isUp) return;
     this.hasChanged ||= this.server.disk.medium.hasLostBlocks;
     this.server.crash(isPowerCut);
-    // Blocks that a failed flush did not make durable disappear at the restart. The mirror may not
-    // know of that loss, because the client may not have received the reply to the flush yet.
+    // Record a cache loss after a power cut, or if the restart drops blocks that a failed flush did
+    // not make durable. The mirror may not know of those blocks, because the client may not have
+    // received the reply to the flush yet.
     if (isPowerCut || (this.server.disk.medium.hasLostBlocks && !this.keepsCache))
       this.hasLostCache = true;
     this.clock.schedule(downMs * 1000, () => {

@@ -207,8 +207,8 @@ export class ExhaustiveRunner {
     previous: CaseOutcome,
     crashAt: number,
   ): CaseOutcome | undefined {
-    // Prune only with the core log. With a bitmap on disk, two such crash points can still lead to
-    // different I/O.
+    // Reuse an outcome only with the core log. With a bitmap on disk, two crash points with the
+    // same surviving state can still lead to different I/O.
     if (checkpoints === null || this.log !== 'core') return undefined;
     const isFinished = crashAt === checkpoints.length;
     const atPrevious = at(checkpoints, crashAt - 1);

@@ -42,7 +42,7 @@ import type { Trace } from '../harness/simulation.ts';
 
 /** A family of scenarios, from which a seed selects one. Only swarm kinds can be minimized. */
 export interface ScenarioKind {
-  /** Returns the options for a seed. Null for a scripted kind. */
+  /** The function that generates the options for a seed, or null if the kind is scripted. */
   readonly genOptions: ((seed: number) => SimOptions) | null;
   readonly run: (seed: number, trace?: Trace) => SimResult;
   /** The relative frequency of this kind in `--kind mix`. 0 excludes the kind. */

@@ -81,8 +81,8 @@ class CorruptionScenario {
     sim.start();
     for (let round = 0; round < ROUNDS; round += 1) {
       this.writeRandomly();
-      // Partially written blocks have no checksum yet. The scrub creates one, because all legs
-      // agree on their content.
+      // Scrub before injecting corruption, so that partially written blocks get a checksum too. The
+      // scrub creates the missing checksums because all legs agree on the content.
       if (this.scrub('none').mismatches.length > 0)
         fail('the scrub found a mismatch before any corruption');
       sim.advanceTime(BITMAP_CLEAN_MS);
@@ -96,7 +96,8 @@ class CorruptionScenario {
       this.scrub('majority');
       this.checkLegs();
       if (prng.ratio(1, 3)) this.corruptAllLegs();
-      // The scrub also repairs corrupt checksums where the legs have equal data.
+      // Scrub again to check that no mismatch remains. This scrub also repairs corrupt checksums
+      // where the legs have equal data.
       if (this.scrub('none').mismatches.length > 0) fail('a mismatch remains after the repair');
       sim.advanceTime(BITMAP_CLEAN_MS);
       sim.runUntilIdle();

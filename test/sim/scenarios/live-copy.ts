@@ -27,8 +27,8 @@ export function runLiveCopy(seed: number, trace: Trace = null): SimResult {
     sim.runUntilIdle();
     const { medium } = at(sim.disks, prng.below(LEGS));
     const copy = medium.captureImage();
-    // The backup copies the data first and the metadata last. Regions written in between may be
-    // clean again by then.
+    // Simulate a backup that copies the data first and the metadata last, and write some regions in
+    // between. Those regions may be clean again by the time that the metadata is copied.
     for (let i = prng.below(4); i > 0; i -= 1) {
       sim.writeRegion(prng.below(REGIONS), REQ_FLAG.FUA);
     }

@@ -215,8 +215,8 @@ class ScrubScenario {
    */
   private maybeSubmitRequest(): void {
     const spec = this.workload.next();
-    // A WRITE_ZEROES that a leg does not support writes nothing, so it would leave the corruption
-    // in place.
+    // Submit WRITE_ZEROES only if every leg supports it. An unsupported WRITE_ZEROES writes
+    // nothing, so it would leave the corruption in place.
     const mayZero = !this.options.noZeroes.includes(true);
     const isWrite = spec.op === REQ_OP.WRITE || (mayZero && spec.op === REQ_OP.WRITE_ZEROES);
     const isHarmless = spec.op === REQ_OP.READ && !this.overlapsDamage(spec.sector, spec.sectors);
@@ -230,8 +230,8 @@ class ScrubScenario {
   /** Returns whether any of the sectors was corrupted or made unreadable. */
   private overlapsDamage(sector: number, sectors: number): boolean {
     for (let s = sector; s < sector + sectors; s += 1) {
-      // A client read of an unreadable sector triggers a resync of the whole region, which this
-      // scenario does not model.
+      // Count unreadable sectors as damage too, so that clients do not read them. Such a read
+      // triggers a resync of the whole region, which this scenario does not model.
       if (this.corrupted.has(s) || this.isUnreadable(s)) return true;
     }
     return false;

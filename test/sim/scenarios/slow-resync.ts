@@ -37,7 +37,8 @@ export function runSlowResync(seed: number, trace: Trace = null): SimResult {
     resyncRate: { min: RESYNC_BYTES_PER_SECOND, max: isSlow ? Infinity : RESYNC_BYTES_PER_SECOND },
   };
   return runScenario(options, trace, (sim) => {
-    // Only timing matters here. Scenarios in other files check the data.
+    // Disable the data model, because only timing matters here. Scenarios in other files check the
+    // data.
     sim.isModelDisabled = true;
     sim.start();
     if (isSlow) resyncToSlowDisk(sim);
@@ -58,8 +59,8 @@ function resyncToSlowDisk(sim: Simulation): void {
   at(sim.disks, 1).faults.bytesPerMs = SLOW_BYTES_PER_MS;
   for (let write = 0; !isFullySynced(sim); write += 1) {
     const sector = ((write * 7) % REGIONS) * REGION_SECTORS;
-    // These requests also go to the resyncing leg, which must first write back the resync's cached
-    // data.
+    // Check the latency of a FUA write and a FLUSH. Both also go to the resyncing leg, which must
+    // first write back the resync's cached data.
     submitAndCheckLatency(sim, REQ_OP.WRITE, sector, 8, REQ_FLAG.FUA);
     submitAndCheckLatency(sim, REQ_OP.FLUSH, 0, 0);
     sim.advanceTime(50);

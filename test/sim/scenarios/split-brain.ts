@@ -85,8 +85,9 @@ function runRejoined(sim: Simulation, first: Partition, second: Partition): void
     sim.advanceBy(prng.below(60));
     sim.crash(false);
     const assembly = native.planAssembly(all);
-    // The kill may come after a leg's bitmap was updated with the other partition's bits but before
-    // the leg's superblock was updated. Assembly can then no longer rule out a split brain.
+    // Accept a refusal to assemble. The daemon may have been killed after a leg's bitmap was
+    // updated with the other partition's bits but before the leg's superblock was updated, and
+    // assembly can then no longer rule out a split brain.
     if (assembly.kind === 'refused') return;
     for (const leg of listInSyncDisks(assembly, all)) {
       if (readFirstSector(leg) !== value)

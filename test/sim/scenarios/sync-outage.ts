@@ -107,10 +107,12 @@ function checkRecovered(sim: Simulation): void {
   if (sim.options.keepsChecksums === true && unprotectedLeg !== undefined) {
     throw new SimFailure('S1', `${unprotectedLeg.name} keeps no checksums after the outage`);
   }
-  // Eviction exposes any data or checksum that a failed sync dropped and the mirror did not write again.
+  // Evict the blocks that a failed sync dropped from the cache, to expose any data or checksum that
+  // the mirror did not write again.
   for (const { medium } of sim.disks) medium.evictLostBlocks();
   sim.runUntilIdle();
-  // Each client receives the error for its lost writes once.
+  // Submit one FLUSH per client to consume the pending errors, because each client receives the
+  // error for its lost writes once.
   for (let left = sim.origins.length; left > 0; left -= 1) sim.submit(FLUSH);
   sim.runUntilIdle();
   sim.onOpDone = (op) => {

@@ -500,8 +500,8 @@ class MirrorInstance {
       link.connect((outcome) => {
         this.busy.delete(leg);
         if (outcome !== 'refused') return;
-        // Another host has taken over. The instance stays alive, so that its client keeps sending
-        // requests.
+        // Stop the mirror, because another host has taken over. Keep the instance alive, so that
+        // its client keeps sending requests.
         this.isStopped = true;
         mirror.stopAfterTakeover(leg);
       });
@@ -536,8 +536,9 @@ class MirrorInstance {
         this.terminate('another host has newer data');
         return;
       }
-      // With three legs, ruling out divergence may require the superblock of the third leg, which
-      // may be unreachable. An operator then uses `--force`.
+      // With three legs, re-add an apparently diverged leg if its superblock lists another leg as
+      // in sync, as an operator would with `--force`. Ruling out divergence may require the
+      // superblock of the third leg, which may be unreachable.
       const listsOtherInSync = onLeg?.legs.some(
         ({ uuid, state }) => uuid !== leg.uuid && state === 'in-sync',
       );
@@ -546,8 +547,8 @@ class MirrorInstance {
       resyncingLegs.add(leg.name);
     }
     const fullResyncReason = mirror.checkReturningLeg(leg, metadata);
-    // A leg that was disconnected again during its resync may look as if it had been restored from
-    // an old image, so a full resync is acceptable for such a leg.
+    // Fail if the leg needs a full resync, unless it was disconnected again during a resync. Such a
+    // leg may look as if it had been restored from an old image.
     if (fullResyncReason !== null && !resyncingLegs.has(leg.name))
       throw new SimFailure('bitmap resync', `${leg.name}: ${fullResyncReason}`);
     this.log(fullResyncReason === null ? 'bitmap resync' : `full resync: ${fullResyncReason}`);

@@ -121,8 +121,8 @@ export async function start(config?: string): Promise<void> {
     control: path('control.sock'),
     stateDir: path('state'),
     listen: [{ kind: 'unix', path: path('nbd.sock') } as const],
-    // The node engine, which uses Node's own I/O calls, starts fastest. A test that needs io_uring
-    // selects it in the configuration.
+    // Default to the node engine, which uses Node's own I/O calls, because it starts fastest. A
+    // test that needs io_uring selects it in the configuration.
     engine: loaded.engine ?? ('node' as const),
   };
   daemon = await Daemon.start(resolveSettings(options, loaded), log);
@@ -137,7 +137,8 @@ export async function serve(...[line = '', ...extraArgs]: readonly string[]): Pr
   const command = `serve --socket nbd.sock --engine node ${line}`;
   let failure: RunResult | undefined;
   serving = dmio(command, ...extraArgs).then((result) => (failure = result));
-  // The control socket is created last, so its existence means that the server is ready.
+  // Wait for the control socket or a startup failure. The socket is created last, so its existence
+  // means that the server is ready.
   await pollUntil(() => existsSync('control.sock') || failure !== undefined, { intervalMs: 1 });
   expect(failure).toBeUndefined();
 }
@@ -344,7 +345,8 @@ export async function runIo(
   }
   client.send(encodeRequest({ type: COMMAND.DISC }));
   await client.closed;
-  // The device counts as in use until the daemon has noticed the disconnect.
+  // Wait until the daemon has noticed the disconnect, because the device counts as in use until
+  // then.
   await pollUntil(async () => (await countConnections(name)) <= otherConnections, {
     intervalMs: 1,
   });

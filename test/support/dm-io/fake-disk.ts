@@ -170,7 +170,8 @@ export class FakeDisk implements BlockDevice {
     if (fault !== undefined) entry.transferredSectors = Math.max(fault.start - bio.sector, 0);
     if (validationError !== 0) entry.transferredSectors = 0;
     if (bio.op === REQ_OP.READ && bio.error !== 0) {
-      // A failed read may leave garbage in its buffer, which dm-io must then overwrite with zeros.
+      // Fill the buffer of a failed read with garbage, as a real device may. dm-io must then
+      // overwrite the garbage with zeros.
       this.forEachSegment(bio, bio.sectors, (memory, from, to) => memory.fill(0xee, from, to));
     } else if (hasData(bio.op)) {
       this.forEachSegment(bio, entry.transferredSectors, (memory, from, to, offset) => {

@@ -187,8 +187,8 @@ export class RemoteFixture {
       },
     });
     this.connect(0);
-    // After connecting, the device sends a FLUSH to make the server's existing data durable. Most
-    // tests do not care about that request.
+    // If `ackInitialFlush` is set, answer the FLUSH that the device sends after connecting to make
+    // the server's existing data durable. Most tests do not care about that request.
     if (ackInitialFlush)
       for (const flush of this.transport().takeRequests()) this.transport().reply(flush);
     for (let slot = 1; slot < links; slot += 1) this.connect(slot);
@@ -250,7 +250,7 @@ export class RemoteFixture {
 
   /**
    * Submits a bio whose buffer is filled with `byte`, without running the loop. The result's
-   * `errno` is undefined until the bio has completed and `run` has delivered the completion.
+   * `errno` is the bio's completion status, or undefined until `run` has delivered the completion.
    */
   submit(
     op: ReqOp,

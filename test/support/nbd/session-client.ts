@@ -83,7 +83,8 @@ export class SessionClient implements SessionStream {
    */
   onRepliesReady(): void {
     if (!this.isReading) return;
-    // Defer, because a real stream never sends from within this callback either.
+    // Take the replies in a deferred callback, because a real stream never sends from within
+    // `onRepliesReady` either.
     this.session.target.device.loop.defer({ complete: () => this.takeReplies() });
   }
 

@@ -201,7 +201,8 @@ async function startNbdServer(
     description: 'nbd-server writes its PID file',
     timeoutMs: START_TIMEOUT_MS,
   });
-  // nbd-server writes the PID file before it listens.
+  // Wait until the port accepts connections, because nbd-server writes its PID file before it
+  // listens.
   await pollUntil(() => isListening(port), {
     description: 'nbd-server listens',
     timeoutMs: START_TIMEOUT_MS,

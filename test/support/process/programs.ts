@@ -14,7 +14,8 @@ const ENGINE_ARGS = ['--engine', TEST_ENGINE];
 
 function readTestEngine(): string {
   const chosen: unknown = Reflect.get(globalThis, 'TEST_ENGINE');
-  // There is no default, because a lost setting would silently run tests on the wrong engine.
+  // Throw if TEST_ENGINE is not set, because a default would silently run tests on the wrong
+  // engine.
   if (typeof chosen !== 'string') throw new Error('jest.config.js does not define TEST_ENGINE');
   return chosen;
 }

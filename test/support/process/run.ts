@@ -64,7 +64,8 @@ export function runAsync(
     const limits = { timeout: ASYNC_TIMEOUT_MS, maxBuffer: MAX_OUTPUT_BYTES };
     const options = { ...limits, cwd: dir, env: CHILD_ENV };
     const child = execFile(command, args, options, (error, stdout, stderr) => {
-      // A spawn error such as ENOENT has no process, and therefore no stderr of its own.
+      // If spawning failed (for example with ENOENT), report the error message as stderr, because
+      // no process exists that could have written any.
       const spawnError = error !== null && child.pid === undefined ? `${error.message}\n` : '';
       resolve({ code: child.exitCode, stdout, stderr: `${spawnError}${stderr}` });
     });

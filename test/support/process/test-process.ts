@@ -93,8 +93,8 @@ function spawnNode(dir: string, args: readonly string[], wrapper: readonly strin
  */
 export function pauseProcess(pid: number): void {
   process.kill(pid, 'SIGSTOP');
-  // Signals are asynchronous, so without this wait a thread of the process could still answer a
-  // request that the test expects to hang.
+  // Wait until every thread has stopped. Signals are asynchronous, so a thread could otherwise
+  // still answer a request that the test expects to hang.
   while (!isStopped(pid));
 }
 
@@ -106,7 +106,8 @@ function isStopped(pid: number): boolean {
   const states = readdirSync(`/proc/${pid}/task`).map((thread) => {
     try {
       const stat = readFileSync(`/proc/${pid}/task/${thread}/stat`, 'latin1');
-      // The state follows the command name, which may itself contain parentheses and spaces.
+      // Read the state after the last closing parenthesis, because the command name before it may
+      // itself contain parentheses and spaces.
       return stat.charAt(stat.lastIndexOf(')') + 2);
     } catch {
       return 'T'; // The thread has exited.

@@ -77,8 +77,8 @@ export async function openLegOnPlane(
   return {
     device: workerLeg.device,
     close: async () => {
-      // Requests of the leg itself may still be in flight, because the leg verifies each additional
-      // connection by reading from it.
+      // Wait for the leg's own requests to complete. Some may still be in flight, because the leg
+      // verifies each additional connection by reading from it.
       const deadlineMs = performance.now() + DRAIN_TIMEOUT_MS;
       await pollUntil(() => workerLeg.device.inFlight === 0 || performance.now() > deadlineMs, {
         intervalMs: 1,
