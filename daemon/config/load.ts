@@ -147,7 +147,7 @@ function toConfigIssues(issue: z.core.$ZodIssue): readonly ConfigIssue[] {
     const message = `unknown key (allowed: ${formatAllowedKeys(issue.path)})`;
     return issue.keys.map((key) => ({ path: [...issue.path, key], message, isUnknownKey: true }));
   }
-  // For an invalid device name, the explanation is in the nested issues.
+  // For an invalid device name, report the nested issues, because they contain the explanation.
   if (issue.code === 'invalid_key') {
     return issue.issues.map(({ message }) => ({ path: issue.path, message }));
   }

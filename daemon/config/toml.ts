@@ -130,8 +130,8 @@ function indexValue(lines: Map<string, number>, path: Path, value: AST.TOMLConte
  * @throws TomlError if a key is named `__proto__`
  */
 function indexKeys(lines: Map<string, number>, base: Path, keys: Path, line: number): void {
-  // Reject this key, because it cannot be stored in an ordinary object and the line would be
-  // silently ignored.
+  // Reject the key `__proto__`, because it cannot be stored in an ordinary object and the line
+  // would be silently ignored.
   if (keys.includes('__proto__')) throw new TomlError(line, 'key "__proto__": not allowed');
   keys.forEach((_, i) => {
     const id = pathToKey([...base, ...keys.slice(0, i + 1)]);

@@ -91,7 +91,8 @@ const COMMANDS: Commands = {
    * defines the device, and which legs were not in sync.
    */
   remove: async ({ name, force }, { manager, isConfigured, attachments, onRemoved }) => {
-    // An attached device may be mounted even if the kernel has no NBD connection at the moment.
+    // Without `force`, refuse to remove a device that is attached as /dev/nbdN, because it may be
+    // mounted even if the kernel has no NBD connection at the moment.
     const [attached] = force === true ? [] : attachments.listNbdPaths(name);
     if (attached !== undefined) {
       const hint = `To remove it anyway, use --force. To detach it first, run: dmio detach ${name}`;
@@ -307,8 +308,8 @@ async function overview(
     const map = status?.regionMap ?? null;
     return { name, map, history: lastHour, events: events.slice(-OVERVIEW_EVENT_COUNT) };
   };
-  // A browser may still show the detail view of a removed device. Ignore the resulting error, so
-  // that the other devices are still reported.
+  // Ignore errors from fetching a device's details, so that the other devices are still reported.
+  // Such an error occurs if a browser still shows the detail view of a removed device.
   const [devices, results] = await Promise.all([
     manager.status(),
     Promise.allSettled(open.map(getDetails)),

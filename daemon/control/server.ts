@@ -66,7 +66,8 @@ export class ControlServer {
     this.log = log;
     this.handle = handle;
     this.server = createServer({ allowHalfOpen: true }, (socket) => {
-      // A client that disconnects abruptly is normal and is not logged.
+      // Ignore socket errors without logging them, because it is normal for a client to disconnect
+      // abruptly.
       socket.on('error', () => undefined);
       socket.setEncoding('utf8');
       if (this.isDraining) {

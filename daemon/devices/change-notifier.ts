@@ -75,7 +75,7 @@ export interface WaitCondition {
   readonly isStarted?: boolean | undefined;
   /** Wait until the device's event counter exceeds this value, as `dmsetup wait` does. */
   readonly eventNr?: number | undefined;
-  /** Undefined means no timeout. */
+  /** The maximum time to wait, in milliseconds, or undefined to wait indefinitely. */
   readonly timeoutMs?: number | undefined;
 }
 
@@ -102,8 +102,9 @@ export async function waitForDevice(
     const isFailed = entry instanceof FailedDevice;
     const isSatisfied = eventNr === undefined ? state === 'in-sync' : currentEventNr > eventNr;
     if (isStarted ? !isFailed : isSatisfied) return { name, state, eventNr: currentEventNr };
-    // The daemon keeps retrying a failed device that has an NBD export or another device of this
-    // daemon (`dm:NAME`) as a leg, so a wait for the start can still succeed.
+    // End the wait with an error if the device has failed, unless the caller waits only for the
+    // start and a leg is an NBD export or another device of this daemon (`dm:NAME`). The daemon
+    // keeps retrying such a device, so the start can still succeed.
     if (isFailed && !(isStarted && entry.deps().some(mayAppearLate))) {
       throw new ControlError('io', `device ${name} has failed: ${entry.reason}`);
     }

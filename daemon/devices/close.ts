@@ -96,8 +96,8 @@ export class ClosingDevices {
   async close(device: Device): Promise<void> {
     const { name, exported, holder } = device;
     const isBusy = exported.requestsInFlight > 0;
-    // A device still has a holder only at daemon shutdown, when the upper device could not finish
-    // its I/O. The lower device must then stay open too.
+    // Close the device only if no upper device (its holder) still uses it as a leg. A holder
+    // remains only at daemon shutdown, when the upper device could not finish its I/O.
     if (holder === null) {
       this.closing.set(name, device);
       const flushed = this.shutDown(device);
@@ -109,8 +109,9 @@ export class ClosingDevices {
       const timeout = sleep(isDone ? RELEASE_TIMEOUT_MS : 0, false, { ref: false });
       if (await Promise.race([released, timeout])) return;
     }
-    // If client requests are still in flight, the mirror is not marked as cleanly stopped, so the
-    // next start resyncs the dirty regions.
+    // Warn that the device could not be closed in time or still has a holder. If client requests
+    // are still in flight, the mirror is not marked as cleanly stopped, so the next start resyncs
+    // the dirty regions.
     this.log.warn({ device: name }, 'device stopped with requests in flight');
   }
 

@@ -64,7 +64,9 @@ export interface DeviceOptions {
   readonly legs: OpenLegs;
   readonly legManager: LegManager;
   readonly autoReAdd: AutoReAdd;
-  /** Null if the daemon has no state directory. */
+  /**
+   * Saves the device's record in the state directory. Null if the daemon has no state directory.
+   */
   readonly recordWriter: DeviceRecordWriter | null;
   readonly log: Log;
 }

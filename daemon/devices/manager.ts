@@ -478,7 +478,8 @@ export class DeviceManager {
    */
   private async moveToThread(device: Device, thread: DataThread): Promise<void> {
     const { name, recordWriter } = device;
-    // Do not move a device that is in use. The attempt to open the leg reports the error later.
+    // Do not move a device that is in use to another thread. The later attempt to open that device
+    // as a leg reports the error.
     if (device.holder !== null || device.connections > 0 || recordWriter === null) return;
     if (this.options.getAttachedPath(name) !== undefined) return;
     checkRestartable(`dm:${name}`, device);

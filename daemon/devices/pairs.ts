@@ -97,8 +97,9 @@ async function describeActivePair(
     state: legState,
     isHere:
       localSlots.includes(index) || !isLegUri(leg) || parseStackedDeviceName(leg) !== undefined,
-    // A mirror can be configured to suspend I/O until a lost leg returns (`waitsFor`). That leg is
-    // still current, because no write is acknowledged during the wait.
+    // Allow a takeover from an in-sync leg, and also from a lost leg for which the mirror has
+    // suspended I/O (`waitsFor`). The lost leg is still current, because no write is acknowledged
+    // during the wait.
     mayTakeOver: state === 'failed' ? null : legState === 'in-sync' || waitsFor.includes(leg),
   }));
   const where = state === 'failed' ? 'nowhere' : 'here';
@@ -125,8 +126,9 @@ function getLegHost(leg: string, defaultHost: string | null): string | null {
 function describeStandbyPair({ owner, superblock }: ServedLeg): Pair {
   const { mirrorName, legUuid, legs } = superblock;
   const inSyncLegs = legs.filter(({ state }) => state === 'in-sync');
-  // While the owner is disconnected, any other in-sync leg may have continued alone, so this
-  // superblock may be outdated.
+  // Trust this superblock's in-sync states only if the owner is connected or only one leg is in
+  // sync. Otherwise, another in-sync leg may have continued alone, leaving this superblock
+  // outdated.
   const isKnown = owner.isConnected || inSyncLegs.length === 1;
   const sides = legs.map(({ uuid, name, state }) => ({
     leg: name,

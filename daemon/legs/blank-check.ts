@@ -25,8 +25,8 @@ type LegContent = 'none' | 'hole' | 'data' | 'unknown';
 export async function classifyLegContent(leg: string): Promise<LegContent> {
   const stats = await statLeg(leg);
   if (isMissingOrEmpty(stats)) return 'none';
-  // Opening a FIFO would block until a writer appears. The later attempt to open the leg reports
-  // the wrong file type.
+  // Read only regular files and block devices, because opening a FIFO would block until a writer
+  // appears. The later attempt to open the leg reports the wrong file type.
   if (!stats?.isFile() && !stats?.isBlockDevice()) return 'unknown';
   return stats.isFile() && stats.blocks === 0 ? 'hole' : sampleContent(leg, stats.size);
 }

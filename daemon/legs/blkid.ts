@@ -25,7 +25,8 @@ export async function runBlkid(fd: number): Promise<BlkidTags | 'nothing' | 'amb
   if (program === undefined) throw new Error('blkid is not installed (apt-get install util-linux)');
   const child: ChildProcess = spawn(program, ['-p', '-o', 'export', '/proc/self/fd/3'], {
     stdio: ['ignore', 'pipe', 'pipe', fd],
-    // LIBBLKID_DEBUG and similar variables would change the output.
+    // Run blkid with an empty environment, because LIBBLKID_DEBUG and similar variables would
+    // change the output.
     env: {},
     timeout: TIMEOUT_MS,
     killSignal: 'SIGKILL',
@@ -40,7 +41,8 @@ export async function runBlkid(fd: number): Promise<BlkidTags | 'nothing' | 'amb
   });
   if (code === EXIT.FOUND) return parseTags(stdout);
   if (code === EXIT.AMBIVALENT) return 'ambivalent';
-  // blkid also exits with 2 if it cannot open the device. Only the message distinguishes that from an empty device.
+  // Report an empty device only if blkid printed no error message, because blkid also exits with 2
+  // (NOT_FOUND) if it cannot open the device.
   if (code === EXIT.NOT_FOUND && stderr === '') return 'nothing';
   const ending = code === null ? 'crashed or timed out' : `failed with exit code ${code}`;
   throw new Error(`blkid ${ending} (${stderr.trim().split('\n').at(-1) || 'no message'})`);

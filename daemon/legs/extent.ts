@@ -42,10 +42,12 @@ function parseExtent(format: string, head: Buffer, logicalBlockBytes: number): E
     case 'ext4':
       return { endBytes: readExtBytes(head.subarray(1024)), shrinkWith: 'resize2fs' };
     case 'xfs':
-      // sb_dblocks times sb_blocksize. XFS cannot be shrunk.
+      // The size of an XFS filesystem is sb_dblocks times sb_blocksize. No shrink command is
+      // suggested, because XFS cannot be shrunk.
       return { endBytes: Number(head.readBigUInt64BE(8)) * head.readUInt32BE(4) };
     case 'btrfs':
-      // dev_item.total_bytes, the part of the filesystem that is on this device.
+      // Read dev_item.total_bytes, the size of the part of the Btrfs filesystem that is on this
+      // device.
       return {
         endBytes: Number(head.readBigUInt64LE(0x1_00d1)),
         shrinkWith: 'btrfs filesystem resize',
@@ -89,7 +91,8 @@ function readMbrSectors(mbr: Buffer): number {
  * its CRC, or places the backup header before the end of the usable area.
  */
 function readGptExtent(sector: Buffer): Extent | undefined {
-  // blkid also accepts a GPT of which only the backup is valid, so the primary header has to be verified here.
+  // Verify the primary GPT header here, because blkid also accepts a GPT of which only the backup
+  // is valid.
   const header = Buffer.from(sector.subarray(0, sector.readUInt32LE(12)));
   if (header.length < 92) return undefined;
   const checksum = header.readUInt32LE(16);

@@ -69,11 +69,13 @@ export async function readPathIdentity(path: string): Promise<LegIdentity | null
 
 /**
  * Builds the identity of a file or block device, as `readLegIdentity` describes. For a block
- * device, this reads sysfs, and `key` and `written` are null if the kernel provides no diskseq.
+ * device, `key` is based on the kernel's disk sequence number (diskseq) and `written` holds the
+ * write counters, both from sysfs. Both are null if the kernel provides no diskseq.
  */
 function statsToIdentity(stats: BigIntStats): LegIdentity {
   if (!stats.isBlockDevice()) {
-    // st_dev can change at a reboot, so it is only a fallback for filesystems without birth times.
+    // Identify a file by its inode number and birth time. Use st_dev instead only on a filesystem
+    // without birth times, because st_dev can change at a reboot.
     const birth = stats.birthtimeNs > 0n ? stats.birthtimeNs : `on ${stats.dev}`;
     const key = `file:${stats.ino}:${birth}`;
     return { key, written: String(stats.mtimeNs), isShared: false, sectors: 0 };
@@ -103,7 +105,8 @@ function readDiskWriteCounters(disk: string): string | null {
   const isCounted = readSysfsValue(`${disk}/queue/iostats`) === '1';
   const counts = readSysfsValue(`${disk}/stat`).split(/\s+/);
   if (!isCounted || counts.length < 14 || counts.every((count) => count === '0')) return null;
-  // Documentation/block/stat.rst: write sectors are the 7th, discard sectors the 14th.
+  // Return the numbers of sectors written and discarded, which are the 7th and 14th fields
+  // (Documentation/block/stat.rst).
   return `${counts[6]} ${counts[13]}`;
 }
 

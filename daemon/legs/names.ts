@@ -26,7 +26,8 @@ export async function matchLegName(legs: readonly string[], name: string): Promi
   const paths = legs.filter(isAbsolute);
   return (
     (await findUniqueMatch(paths, name, resolveSymlinks)) ??
-    // Comparing identities also matches hard links and other device nodes of the same disk.
+    // If resolving symlinks finds no unique leg, compare identities, which also matches hard links
+    // and other device nodes of the same disk.
     (await findUniqueMatch(
       paths,
       name,

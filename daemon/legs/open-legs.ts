@@ -635,7 +635,8 @@ export class OpenLegs {
   /** Calls `register`, and stores the persistent key of the device in `keys`. */
   private async registerWithKey(path: string, device: LegDevice): Promise<void> {
     this.register(path, device);
-    // fstat can fail if the underlying filesystem is dead. The leg then has no key.
+    // Store an empty key if the leg's key cannot be read, because fstat can fail if the underlying
+    // filesystem is dead.
     this.keys.set(path, await readPersistentKey(device).catch(() => ''));
   }
 

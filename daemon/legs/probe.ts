@@ -118,7 +118,8 @@ async function runBlkidOnSample(
   sample: readonly Chunk[],
   sectors: number,
 ): ReturnType<typeof runBlkid> {
-  // A memfd needs no writable directory, and the leg's data never reaches another disk.
+  // Copy the data to be probed into a memfd, so that no writable directory is needed and the leg's
+  // data never reaches another disk.
   const fd = systemCalls().memfdCreate('dmiod-probe');
   if (fd < 0) throw new Error(`memfd_create failed with ${errnoName(-fd)}`);
   try {
@@ -141,8 +142,8 @@ function describeTags(tags: BlkidTags, head: Buffer, logicalBlockBytes: number):
   const [type, tableType] = [tags.get('TYPE'), tags.get('PTTYPE')];
   const format = type ?? tableType ?? 'unknown';
   const kind = type === undefined ? 'a partition table' : KINDS.get(tags.get('USAGE') ?? '');
-  // With both a filesystem and a partition table, as in a hybrid ISO image, it is unclear which one
-  // gives the end of the data.
+  // Treat the end of the data as unknown if the leg has both a filesystem and a partition table, as
+  // a hybrid ISO image does, because either one could give the end.
   const isHybrid = type !== undefined && tableType !== undefined;
   return {
     description: `${kind ?? 'a volume'} (${format})`,

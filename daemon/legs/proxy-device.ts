@@ -104,7 +104,8 @@ export class ProxyBlockDevice implements BlockDevice {
       if (result.errno === 0 && result.bytes !== null) scatter(result.bytes, bio);
       return result.errno;
     } catch {
-      // The call fails if the device's thread has exited.
+      // Fail the bio with ENXIO if the command cannot be sent, which happens when the device's
+      // thread has exited.
       return ERRNO.ENXIO;
     }
   }

@@ -142,7 +142,8 @@ const REPLACED_REASON = 'is not the file or disk that was previously at this pat
  * "-".
  */
 function keyWithOffset({ startSector }: LegRecord, key: LegKey = ''): string {
-  // Every other result is empty or begins with a number, so no key matches an unconfirmed leg.
+  // Return "-" for an unconfirmed leg so that no key matches that leg. Every other result is empty
+  // or begins with a number.
   if (isUnconfirmedKey(key)) return '-';
   return key === '' ? '' : `${startSector} ${key}`;
 }

@@ -163,7 +163,8 @@ export class StackedLeg {
     const suspended = await findSuspended(findStackable(leg, upper, stack));
     if (suspended !== null)
       throw new ControlError('busy', `leg ${leg}: ${formatSuspendedHint(suspended)}`);
-    // Check again, because another device may have become the holder during the await.
+    // Check again that the lower device is free, because another device may have become its holder
+    // during the await.
     const lower = findStackable(leg, upper, stack);
     lower.holder = upper;
     try {
@@ -206,8 +207,8 @@ export class StackedLeg {
   /** Clears the holder of the lower device and allows its NBD clients to write again. */
   async release(): Promise<void> {
     this.lower.holder = null;
-    // The call fails if the lower device's thread has exited, in which case there is nothing to
-    // release.
+    // Ignore an error from releasing the lower device. The call fails if that device's thread has
+    // exited, in which case there is nothing to release.
     await this.lower.runner.setHeldAsLeg(false).catch(() => undefined);
   }
 }

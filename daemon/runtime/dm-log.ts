@@ -119,7 +119,8 @@ export async function loadDiskLog(
   }
   if (!read.isExisting) {
     await checkLogDeviceBlank(path, device, bytes, policy, force);
-    // For an existing mirror, an empty log must mark every region as dirty.
+    // If the log of an existing mirror (`recorded`) is empty, return a zeroed log, which marks
+    // every region as dirty.
     return policy === 'recorded' ? { bytes: new Uint8Array(length), record: null } : NO_LOG;
   }
   if (policy === 'recorded') return { bytes, record: null };
@@ -172,9 +173,9 @@ export async function initializeDiskLog(
   }
   const read = decodeDiskLog(found.bytes, regions, undefined);
   if (read.kind === 'refused') return;
-  // If the log's region count differs from the mirror's, decoding has marked additional regions as
-  // dirty. Those bits must be written to the device before the device record declares that the log
-  // belongs to this mirror.
+  // Rewrite the log if it is empty or its region count differs from the mirror's, because decoding
+  // has then marked additional regions as dirty. Those bits must be on the device before the device
+  // record declares that the log belongs to this mirror.
   if (read.isExisting && read.storedRegionCount === regions) return;
   const image = found.bytes.slice();
   encodeDiskLog(image, read.dirty);

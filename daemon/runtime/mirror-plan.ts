@@ -56,7 +56,10 @@ export interface MirrorPlan {
 export interface LegBinding {
   readonly path: string;
   readonly startSector: number;
-  /** Null if the leg is missing, in which case `missingReason` says why. */
+  /**
+   * The leg's open block device, or null if the leg is missing, in which case `missingReason` says
+   * why.
+   */
   readonly device: BlockDevice | null;
   readonly missingReason: string | null;
 }
@@ -70,8 +73,8 @@ export interface MirrorResources {
    */
   readonly stateFile: BlockDevice | null;
   /**
-   * The device of a `disk` log and its content. `existingLog` is null if the log was just
-   * initialized.
+   * The device of a `disk` log and its content, or null if there is no such log. `existingLog`
+   * holds the bytes that were read from the log, or null if the log was just initialized.
    */
   readonly log: { readonly device: BlockDevice; readonly existingLog: Uint8Array | null } | null;
 }

@@ -226,8 +226,9 @@ export const LEG_HANDLERS: LegHandlers = {
 
   'report-leg-taken-over': ({ mirror }, args, reply) => {
     const leg = mirror?.legs.find(({ name }) => name === args.leg);
-    // Another host may legitimately take a leg that an operator has failed, or a leg that has been
-    // stale since the start.
+    // Stop the mirror when another host takes over one of its legs, unless an operator has failed
+    // that leg or the leg has been stale since the start. Another host may legitimately take such a
+    // leg.
     const belongsToMirror = leg !== undefined && !leg.failedByHand && leg.state !== 'stale';
     if (belongsToMirror) mirror?.stopAfterTakeover(leg, args.why);
     reply.done(null);
@@ -382,8 +383,8 @@ export const LEG_HANDLERS: LegHandlers = {
     // as inactive.
     waitForCommit(mirror, (errno) => {
       rejectOnError(reply, () => {
-        // While the peer-loss policy suspends superblock updates, the leg deliberately remains
-        // recorded as in sync.
+        // Reject the call if the commit failed, unless the peer-loss policy has suspended
+        // superblock updates. In that case, the leg deliberately remains recorded as in sync.
         if (errno !== 0 && !mirror.updateQueue.isSuspended) throw commitFailedError(mirror, errno);
         checkLegIdle(leg);
         const detached = leg.device === null ? null : captureRemoteState(leg.device);
@@ -436,7 +437,8 @@ function rejectOnError(reply: Rejecter, action: () => void): void {
 function whenRedundant(mirror: MirrorDevice, leg: Leg, reply: Rejecter, action: () => void): void {
   probeOtherLegs(mirror, leg, (unresponsive) => {
     rejectOnError(reply, () => {
-      // A leg that was being replaced may have been removed during that check.
+      // Check that the leg still exists, because a leg that was being replaced may have been
+      // removed while the other legs were probed.
       requireLeg(mirror, leg.name);
       checkIoNotSuspended(mirror);
       if (unresponsive.length > 0) throw lastCopyError(mirror, leg, unresponsive);

@@ -1,7 +1,10 @@
 /**
- * Implements the device calls (see rpc.ts) behind `dmio scrub`, `dmio resync` and `dmio stats`. A
- * scrub compares the in-sync legs (copies of the data) of a mirror, and a resync copies data to an
- * out-of-date leg. These functions run in the thread that performs the device's I/O. The scrub and
+ * Implements `dmio scrub`, `dmio resync` and `dmio stats` for a running device. A scrub compares
+ * the in-sync legs (copies of the data) of a mirror, and a resync copies data to an out-of-date
+ * leg.
+ *
+ * The daemon's main thread receives these commands and forwards them as remote procedure calls
+ * (rpc.ts) to the thread that performs the device's I/O, where these functions run. The scrub and
  * resync commands throw a ControlError with code `unsupported` for a device that is not a mirror.
  */
 import { assert } from '../../core/base/assert.ts';
@@ -38,7 +41,7 @@ export interface ScrubCommand {
 export interface ResyncCommand {
   readonly action: 'start' | 'pause';
   readonly minBytesPerSecond: number | null;
-  /** 0 means unlimited. */
+  /** The maximum resync rate. 0 means unlimited, and null keeps the current limit. */
   readonly maxBytesPerSecond: number | null;
 }
 
@@ -62,8 +65,12 @@ export interface DeviceStats {
  * Starts or stops a scrub, or only reports its state (`show`). Does not wait for the scrub to
  * finish. If a `majority` repair is impossible because only two legs are in sync, starts a scrub
  * without repair instead.
- * @throws ControlError with code `no-leg`, `busy` or `would-lose-data`; with code `io` if there is
- *   no scrub to stop
+ * @throws ControlError with code `no-leg` if the mirror has no leg `command.from` to repair from
+ * @throws ControlError with code `would-lose-data` if that leg is not in sync
+ * @throws ControlError with code `busy` if a scrub cannot start because one is already running,
+ *   only one leg is in sync, or I/O is suspended (by `dmio suspend` or after the loss of a remote
+ *   leg)
+ * @throws ControlError with code `io` if there is no scrub to stop
  */
 export function runScrubCommand(parts: BuiltDevice, command: ScrubCommand): SyncCommandResult {
   const mirror = requireMirror(parts);
@@ -72,7 +79,8 @@ export function runScrubCommand(parts: BuiltDevice, command: ScrubCommand): Sync
     if (!mirror.scrub.stop()) throw new ControlError('io', `no scrub of ${name} is running`);
   } else if (command.action === 'start') {
     checkIoNotSuspended(mirror);
-    // The scrub, and any client that waits for its result, would block until the device is resumed.
+    // Refuse to scrub a suspended device, because the scrub, and any client that waits for its
+    // result, would block until the device is resumed.
     if (isSuspended)
       throw new ControlError(
         'busy',
@@ -143,7 +151,7 @@ function toSyncResult(mirror: MirrorDevice): SyncCommandResult {
 /**
  * Converts the repair options of a command to the mirror's form, which identifies the source leg by
  * slot number.
- * @throws ControlError with code `no-leg`
+ * @throws ControlError with code `no-leg` if the mirror has no leg `from`
  */
 function toScrubRepair(mirror: MirrorDevice, { repair, from, force }: ScrubCommand): ScrubRepair {
   if (repair !== 'from-leg') return repair;

@@ -175,7 +175,9 @@ const HANDLERS: Handlers = {
       return;
     }
     flushSuspended(mapped, (errno) => {
-      // A leg whose removal was only waiting for a superblock update has been removed by now.
+      // Look for a leg that is still being removed, which prevents the table swap. Do so after the
+      // flush, because a removal that was only waiting for a superblock update has completed by
+      // then.
       const [removingLeg] = mirror?.removingLegs ?? [];
       if (mirror === null && (errno === 0 || allowDataLoss)) {
         reply.done({ record: null, eventNr: 0, errno });
@@ -192,8 +194,8 @@ const HANDLERS: Handlers = {
             reply.done({ record, eventNr: mirror.eventNr, errno });
             return;
           }
-          // The new table would use the leg while timed-out writes of the old table could still
-          // reach it.
+          // Refuse the table swap if a leg still has timed-out I/O, because the new table would use
+          // the leg while writes of the old table could still reach it.
           mirror.lifecycle.thaw();
           const busyLegName =
             mirror.legs.find(({ inFlight }) => inFlight > 0)?.name ?? '(being removed)';

@@ -77,7 +77,8 @@ export class AtomicFile {
       await writeAndSync(spare, Buffer.alloc(bytes));
       this.spareBytes = bytes;
     } catch {
-      // The spare file is optional. The next `replace` tries again.
+      // Ignore a failure to write the spare file, because the file is optional and the next
+      // `replace` tries again.
     }
   }
 }
@@ -111,8 +112,8 @@ export async function removeFileDurably(path: string): Promise<void> {
 async function writeAndSync(path: string, bytes: Buffer): Promise<void> {
   const file = await open(path, constants.O_RDWR | constants.O_CREAT, 0o600);
   try {
-    // writeFile writes everything or throws, whereas a single write can be short on a nearly full
-    // disk.
+    // Use writeFile, because it writes everything or throws, whereas a single write can be short on
+    // a nearly full disk.
     await file.writeFile(bytes);
     await file.truncate(bytes.length);
     await file.sync();

@@ -249,7 +249,8 @@ export function buildMirrorState(
       path,
       ...location,
       reason: null,
-      // A newly added leg is in the device record before it is in the state file.
+      // Use defaults for a leg that has no entry in the state file. A newly added leg appears in
+      // the device record before it appears in the state file.
       slot: entry?.slot ?? -1,
       state: entry?.state ?? 'resyncing',
       errors: entry?.errors ?? NO_LEG_ERRORS,

@@ -300,8 +300,8 @@ export async function activateDevice(
       : startLocalRuntime(runtimeOptions, context);
   if (recordWriter !== null) {
     try {
-      // The record must be durable before clients can use the device, unless the existing record is
-      // sufficient.
+      // Make the device record durable before clients can use the device. If the write fails but
+      // the existing record is sufficient (`optional`), only log a warning.
       await recordWriter.save().catch((error: unknown) => {
         if (persistMode !== 'optional') throw error;
         log.warn({ device: name, why: describeError(error) }, 'cannot update the device record');
@@ -383,7 +383,8 @@ function startLegManagement(
   const isAutomatic = context.reAddPolicy.isAutomatic && !currentLegs.isReadOnly;
   const policy = { ...context.reAddPolicy, isAutomatic };
   const autoReAdd = new AutoReAdd(name, runner, legManager, policy, context.environment.log);
-  // A leg may be missing or failed from the start, in which case no event would trigger the re-add.
+  // Schedule a check for legs to re-add now, because a leg that is missing or failed from the start
+  // produces no event that would trigger the re-add.
   autoReAdd.schedule();
   return { legManager, autoReAdd };
 }

@@ -102,8 +102,8 @@ function buildOpenOptions(
 ): OpenLegsOptions {
   return {
     ...environment,
-    // The device name may come from the metadata, which has not been read yet. `assembleDevice`
-    // fills in the name later.
+    // Leave the device name empty, because it may come from the metadata, which has not been read
+    // yet. `assembleDevice` fills in the name later.
     upper: '',
     stack,
     readOnly: false,
@@ -264,8 +264,8 @@ export async function assembleDevice(
             externallyWritten: legs.externallyWritten,
           };
     const blocks = legs.getBlockDevices(foundPlan.paths);
-    // Plan again to check the legs against the record. With external metadata, the first plan
-    // already used the recorded leg states.
+    // If the mirror has a device record, plan again to check the legs against that record. Skip
+    // this with external metadata, because the first plan already used the recorded leg states.
     const useFoundPlan = known === null || metadataDir !== null;
     const plan = matchUnreachableLegs(
       useFoundPlan ? foundPlan : await planNativeMirror(blocks, known),

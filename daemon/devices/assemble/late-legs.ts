@@ -64,7 +64,8 @@ export class LateLegWatcher {
   watch(name: string, legs: readonly string[]): void {
     const lateLegs = legs.filter(mayAppearLate);
     if (lateLegs.length === 0) return;
-    // Only log an error, so that one device cannot bring down the others.
+    // If waiting for the legs fails, only log the error, so that one device cannot bring down the
+    // others.
     this.waitForLegs(name, lateLegs).catch((error: unknown) => {
       this.options.log.error(
         { device: name, why: describeError(error) },
@@ -100,8 +101,8 @@ export class LateLegWatcher {
         await Promise.all(lateLegs.map((leg) => this.isAvailable(leg)))
       ).includes(true);
       if (this.isStopped) return;
-      // The error can be ignored, because the manager reports the error in the log and in the
-      // device's status.
+      // Retry the start if a missing leg has become available. Ignore a failed start, because the
+      // manager reports the error in the log and in the device's status.
       if (isAnyAvailable && manager.isWaitingForLegs(name)) {
         await this.options.retryStart(name).catch(() => undefined);
       }

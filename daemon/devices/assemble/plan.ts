@@ -114,8 +114,9 @@ export async function planRecordedMirror(
   const inputs = await readLegInputs(devices, known);
   const unknown = findUnrecordedLegs(inputs, known);
   if (unknown.length === 0) return buildNativePlan(inputs, devices, known);
-  // Superblocks are untrusted input, so a path from a superblock is opened only when an operator
-  // specifies that path.
+  // Refuse to start if the superblocks list an in-sync leg that the device record does not. The
+  // operator must specify that leg's path, because superblocks are untrusted input and a path from
+  // them is never opened automatically.
   const ownLegs = inputs.filter((input) => isLegOfMirror(known, input)).map(({ name }) => name);
   throw new ControlError(
     'would-lose-data',
@@ -268,8 +269,9 @@ async function buildNativePlan(
   const { trusted, isAllDirty } = demoteWrittenLegs(found, externallyWritten, paths);
   const { assembly, map } = await readMirrorBitmap(trusted, blocks);
   if (isAllDirty) map.states.fill(REGION_STATE.DIRTY);
-  // `lost` means that a failed flush may have lost unflushed writes (rule D8 in ARCHITECTURE.md).
-  // If no leg could store that flag, only the state file has it.
+  // Set `lost` if either the superblock or the state file has that flag, because the legs may have
+  // been unable to store it. `lost` means that a failed flush may have lost unflushed writes (rule
+  // D8 in ARCHITECTURE.md).
   const lost = assembly.authoritative.lost || known.record?.lost === true;
   return {
     assembly: { ...assembly, authoritative: { ...assembly.authoritative, lost } },
@@ -526,8 +528,8 @@ function buildLegRecords(
     let path = getInputPath(paths, input);
     if (path === undefined) {
       path = before?.path ?? entry.name;
-      // Use a placeholder if the name is empty, was truncated to fit in the superblock, or now
-      // belongs to another leg.
+      // Use a placeholder for the leg's path if the stored name is empty, was truncated to fit in
+      // the superblock, or now belongs to another leg.
       if (path === '' || path.endsWith(TRUNCATION_MARK) || taken.has(path))
         path = UNKNOWN_PATH_PREFIX + entry.uuid;
       taken.add(path);

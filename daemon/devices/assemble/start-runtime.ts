@@ -170,7 +170,8 @@ function listRemoteLegs({ devices }: OpenLegs): readonly RemoteLeg[] {
  */
 function onWorkerLegMessage(legs: OpenLegs, message: FromWorkerLeg): void {
   const leg = listRemoteLegs(legs).find(({ spec }) => spec.id === message.id);
-  // The leg was closed in the meantime, together with its connections.
+  // Ignore the request if the leg has been closed in the meantime, because its connections were
+  // closed with it.
   if (leg === undefined) return;
   if (message.kind === 'leg-connect') leg.connectForWorker(message.slot);
   else leg.fenceWorkerLink(message.slot, message.end);

@@ -112,9 +112,11 @@ export class ExternalWriteDetector {
   stampWhenIdle(path: string): void {
     const device = this.legs.devices.get(path);
     this.idleIdentities.delete(path);
-    // An NBD export has no stamp. The content is checked when the export is reopened.
+    // Skip a leg that is closed or is an NBD export. An export has no stamp, and its content is
+    // checked when it is reopened.
     if (device === undefined || device instanceof RemoteLeg) return;
-    // Ignore errors, because the device may be stopping or the leg's filesystem may have failed.
+    // Ignore errors from taking the stamp, because the device may be stopping or the leg's
+    // filesystem may have failed.
     const pending = this.takeStamp(path, device).catch(() => undefined);
     this.pendingStamps.set(path, pending);
   }
@@ -127,7 +129,8 @@ export class ExternalWriteDetector {
     const isInactive = await this.context.runner.call('wait-for-leg-idle', { leg: path });
     if (!isInactive || this.legs.devices.get(path) !== device) return;
     const current = await readWriteStamp(device);
-    // A re-add reopens the leg, so a different device object means that this stamp is obsolete.
+    // Discard the stamp if the leg was re-added while the stamp was being read. A re-add reopens
+    // the leg, and therefore replaces the device object.
     if (this.legs.devices.get(path) !== device || current === null) return;
     const before = this.stampsAtStart.get(path);
     this.idleIdentities.set(path, stampToIdentity(before ?? current));
@@ -157,8 +160,8 @@ export class ExternalWriteDetector {
     const recorded = stamp === undefined ? undefined : stampToIdentity(stamp);
     if (device === undefined)
       return new LegBaseline(this.lastIdentities.get(path) ?? recorded, true);
-    // If the leg's filesystem has failed, the identity is unknown, and nothing that appears at this
-    // path will match.
+    // If the leg's identity cannot be read because its filesystem has failed, treat the identity as
+    // unknown, so that no file that later appears at this path matches the leg.
     const current = await readLegIdentity(device).catch(() => undefined);
     const idleIdentity =
       current === undefined ? undefined : (this.idleIdentities.get(path) ?? recorded);
@@ -178,11 +181,12 @@ export async function findExternallyWritten(
   { devices, stacked }: OpenLegs,
   { left = {} }: Pick<DeviceRecord, 'left'>,
 ): Promise<ReadonlySet<string>> {
-  // A `dm:NAME` leg has a stamp only if the mirror did not have it open (see UNTRACKED_STAMP).
+  // Treat every `dm:NAME` leg that has a stamp as possibly written, because such a leg gets a stamp
+  // only if the mirror did not have it open (see UNTRACKED_STAMP).
   const written = new Set([...stacked.keys()].filter((path) => left[path] !== undefined));
   for (const [path, device] of devices) {
     const current = await readLegIdentity(device).catch(() => null);
-    // Match by key instead of by path, because the legs may have swapped paths.
+    // Look up the leg's stamp by key instead of by path, because the legs may have swapped paths.
     const stamp = Object.values(left).find(({ key }) => key === current?.key);
     if (stamp !== undefined && stamp.written !== current?.written) written.add(path);
   }
@@ -250,13 +254,13 @@ export async function saveWriteStamps(
  * reliable stamp.
  */
 async function readWriteStamp(device: FileDevice): Promise<WriteStamp | null> {
-  // `canExtend` identifies a regular file. A file's timestamp is persisted long after its data, so
-  // without the fsync a power failure could restore an older timestamp. An fsync error on a failed
-  // disk is ignored.
+  // Fsync a regular file (`canExtend`) before reading its timestamp. The timestamp is otherwise
+  // persisted long after the data, so a power failure could restore an older one. An fsync error on
+  // a failed disk is ignored.
   if (device.canExtend) await fsync(device.fd).catch(() => undefined);
   const { key, written, isShared } = await readLegIdentity(device);
-  // A disk counts buffered writes only at writeback, perhaps 30 seconds later, so the counter is
-  // reliable only if the mirror used direct I/O.
+  // Use a disk's write counter as a stamp only if the mirror used direct I/O, because a disk counts
+  // buffered writes only at writeback, perhaps 30 seconds later.
   const isAllCounted = device.canExtend || device.isDirect;
   return isShared || !isAllCounted || key === null || written === null ? null : { key, written };
 }

@@ -26,8 +26,8 @@ import type { DeviceRecordWriter } from '../../state/device-record.ts';
 const SIZE_QUERY_TIMEOUT_MS = 1000;
 
 /**
- * The parts of a running `Device` that this module needs. `recordWriter` is null if the device has
- * no record.
+ * The parts of a running `Device` that this module needs. `recordWriter` saves the device's record
+ * in the state directory, and is null if the device has no record.
  */
 interface RecordedDevice {
   readonly name: string;

@@ -89,14 +89,13 @@ interface ProposedMirror {
 /**
  * Deletes the record of a removed device. If the device was a mirror without superblocks on the
  * legs, the leg states are stored nowhere else, and are preserved in two cases:
- *
  * - If the config file defines the device, the record stays, so that the device later restarts with
  *   the same leg states.
  * - Otherwise, a tombstone is saved if a leg is not in sync. A tombstone is also saved if the
  *   config file uses one of the legs for another mirror, because the daemon would create that
  *   mirror automatically, without an operator checking the legs.
- *
- * @param recordWriter null for a failed device
+ * @param recordWriter the writer that holds the device's current record, or null for a failed
+ *   device, whose record is read from the state directory instead
  * @param force ignore the config file, so that the device is later created from scratch
  * @throws ControlError with code `io`
  */
@@ -172,9 +171,9 @@ export function checkRequestNotStale(
   store: StateStore | null,
 ): void {
   const { source, content, name } = request;
-  // `content.kind` is normally 'accept' because of `--force`. In a request from the config file,
-  // 'accept' only declares that the legs are identical, not that they are current, so the check
-  // still applies.
+  // `--force`, which sets `content.kind` to 'accept', skips the check for outdated legs. A request
+  // from the config file is still checked, because there 'accept' only declares that the legs are
+  // identical, not that they are current.
   const isForced = content.kind === 'accept' && source !== 'config';
   const { legs, assumeCleanOption } = getRequestedMirror(request);
   // Skip the check if this command created all legs. If their filesystem provides no persistent

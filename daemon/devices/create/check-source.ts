@@ -56,7 +56,8 @@ export async function validateSyncSource(
   if (legs.length === 0 || !mayCreate || sizeBytes === undefined) return undefined;
   const stats = await Promise.all(legs.map(statLeg));
   const emptyLeg = legs[stats.findIndex(isMissingOrEmpty)];
-  // The content of the legs matters only if one of them is missing or empty.
+  // Read the content of the legs only if one of them is missing or empty, because there is nothing
+  // to check otherwise.
   const contents = emptyLeg === undefined ? [] : await Promise.all(legs.map(classifyLegContent));
   const dataLeg = legs[contents.indexOf('data')];
   if (emptyLeg === undefined || dataLeg === undefined) return undefined;
@@ -67,9 +68,9 @@ export async function validateSyncSource(
       `${message}, so the legs are not identical. Omit ${assumeCleanOption}`,
     );
   }
-  // `content.kind` is normally 'accept' because of `--force`, but `dmio serve --create` sets that
-  // value too. `--create` accepts existing data, but does not permit overwriting that data with
-  // zeros.
+  // Allow an empty first leg to overwrite another leg's data with zeros only with `--force`, which
+  // sets `content.kind` to 'accept'. `dmio serve --create` sets that value too, but only accepts
+  // existing data and does not permit overwriting it.
   const isForced = content.kind === 'accept' && source !== 'serve';
   if (emptyLeg !== legs[0] || isForced) return undefined;
   const forceHint = source === 'serve' ? '' : '. To overwrite it, use --force';

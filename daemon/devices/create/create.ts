@@ -145,7 +145,8 @@ export async function createDevice(
       getRecordedLegSizes(context.store),
     );
     const request = withDefaultChecksums(inferLogType(requested, marked), marked);
-    // Legs that were all just created are identical, because they contain only zeros.
+    // Treat the legs as identical if they were all just created, because they then contain only
+    // zeros.
     const areCreated = listSpecPaths(request).every((path) => legs.created.includes(path));
     const areEqual = areCreated || (request.mirror !== undefined && request.assumeClean);
     checkLegTimeouts(request, listSpecPaths(request));
@@ -221,8 +222,8 @@ async function buildAndActivate(
   const isShrinking = log !== undefined && log.sectors < (found.recordedSectors ?? 0);
   if (hasNoHistory || isShrinking) await refuseTruncation(request, legs, table, marked);
   if (nativeSetup === null && plan !== null) await legs.takeOver();
-  // The checks above allowed these legs to be reused, so erase the other mirror's metadata. The
-  // dry run first ensures that the table is valid.
+  // If a new mirror reuses legs of another mirror, which the checks above have allowed, erase the
+  // other mirror's metadata. Do a dry run first to ensure that the table is valid.
   if (hasNoHistory && marked.length > 0) {
     dryRunTable(definition, legs, plan, context.environment);
     await undoLog.saveSuperblocks(marked);
@@ -236,8 +237,8 @@ async function buildAndActivate(
   if (plan !== null) await reconcileLegsWithPlan(legs, plan, null);
   const startOptions = { plan, log: found.bytes, thread: null, persistMode: 'new' } as const;
   const device = await activateDevice(definition, legs, context, startOptions);
-  // The state directory now stores the leg states, so the copy on the log device would become
-  // outdated.
+  // If the daemon has a state directory, erase the leg states on the log device. The state
+  // directory stores them from now on, so that copy would become outdated.
   if (log !== undefined && context.store !== null) await eraseLogLegStates(log, legs);
   if (metadataDir !== null)
     await removeReplacedStateFiles(metadataDir, listLegPaths(table), definition.setUuid);
@@ -499,7 +500,8 @@ async function checkLegContent(
   checkNoForeignMetadata(marked, paths, marked[0]?.path === first ? firstLegHint : hint);
   switch (content.kind) {
     case 'refuse':
-      // Report data that would be overwritten before data on the first leg, which is kept.
+      // Check the first leg last, so that data that would be overwritten on the other legs is
+      // reported before the first leg's data, which is kept.
       await checkNoSignature(legs, others, hint);
       await checkNoSignature(legs, [first], firstLegHint, true);
       return;

@@ -66,8 +66,8 @@ export async function refuseTruncation(
   const keepsAll = request.assumeClean || line.args.sync === 'nosync';
   for (const { path, startSector } of keepsAll ? line.args.legs : line.args.legs.slice(0, 1)) {
     const device = devices.get(path);
-    // A table line with an offset selects a part of the leg, which the signature at the start does
-    // not describe.
+    // Skip a leg that is used in full, or that is used from an offset, because the signature at the
+    // start of the leg does not describe the part at that offset.
     if (device === undefined || startSector !== 0 || device.sectors <= line.sectors) continue;
     const metadata = marked.find((leg) => leg.path === path)?.metadata;
     const problem = await findTruncation(mirror, path, device, metadata);
@@ -110,7 +110,8 @@ async function findTruncation(
           );
     }
     const isSizeExplicit = request.sizeBytes !== undefined || request.table !== undefined;
-    // Damaged metadata of an earlier mirror is not zeros, but is not data either.
+    // Skip the search for unidentified data at the end of the leg if the user specified the size,
+    // or if the leg has damaged metadata of an earlier mirror, which would be mistaken for data.
     if (isSizeExplicit || metadata?.kind === 'invalid') return undefined;
     const ends = { startSectors: ZERO_CHECK_SECTORS, endSectors: ZERO_CHECK_SECTORS };
     if ((await readNonZeroChunks(device, line.sectors, whole, ends)).length === 0) return undefined;
@@ -141,7 +142,8 @@ function describeEnlarging(
   }
   const small = [...devices].filter(([, leg]) => leg.sectors < sectors).map(([path]) => path);
   if (small.length > 0) steps.push(`enlarge ${small.join(', ')} to at least ${bytes} bytes`);
-  // A file grows to hold the metadata. Any other leg must have the space already.
+  // Suggest external metadata if no other step applies, or if a leg has no space for the metadata.
+  // A file always has space, because it can grow.
   const geometry = { dataSectors: sectors, regionSectors: line.args.regionSectors };
   const hasNoSpace = (leg: BlockDevice): boolean =>
     !(leg instanceof FileDevice && leg.canExtend) && !canHoldMirror(leg.sectors, geometry);

@@ -139,7 +139,8 @@ export function checkDeviceRequest(request: DeviceRequest): void {
     );
   if (request.assumeClean && mirror === undefined)
     throw badArgument('--assume-clean requires --mirror. In a table, use nosync');
-  // A table defines its own size, so `sizeBytes` is useful only as the size of leg files to create.
+  // Refuse `--size` together with a table unless leg files may be created with that size, because a
+  // table defines the size of the device itself.
   const makesLegs = request.mayCreate && tryListTablePaths(request.table ?? '').length > 0;
   if (sizeBytes !== undefined && request.table !== undefined && !makesLegs)
     throw badArgument('--size cannot be used with this table, which defines its own size');
@@ -152,7 +153,8 @@ export function checkDeviceRequest(request: DeviceRequest): void {
   checkChecksums(request);
   if ((request.onPeerLoss ?? 'continue') !== 'continue' && !hasMetadataOnLegs(request))
     throw badArgument(PEER_LOSS_UNSUPPORTED_MESSAGE);
-  // For a table, the caller checks the timeouts after parsing the legs.
+  // Check the timeouts here only if the request lists the legs directly. For a table, the caller
+  // checks the timeouts after parsing the legs.
   if (mirror !== undefined) checkLegTimeouts(request, mirror);
 }
 

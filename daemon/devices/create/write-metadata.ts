@@ -104,7 +104,7 @@ function tableMatchesMetadata(
   { table, content }: DeviceRequest,
   marked: readonly LegWithMetadata[],
 ): boolean {
-  // `--force` always creates a new mirror.
+  // Report no match with `--force` ('accept'), because that option always creates a new mirror.
   if (table === undefined || content.kind === 'accept') return false;
   const { sectors, regionSectors, sync } = parseMirrorGeometry(table);
   const uuids = marked.map(({ metadata }) => {
@@ -118,8 +118,9 @@ function tableMatchesMetadata(
   const allHaveMetadata = listTablePaths(parseTableText(table)).every((path) =>
     marked.some((leg) => leg.path === path),
   );
-  // The `sync` argument requests a full resync, which adopting the mirror would not perform. To
-  // resync an existing mirror, the user runs `dmio resync`.
+  // Report no match if the table has the `sync` argument, because `sync` requests a full resync,
+  // which adopting the mirror would not perform. To resync an existing mirror, the user runs `dmio
+  // resync`.
   return isOneMirror && allHaveMetadata && sync !== 'sync';
 }
 

@@ -106,7 +106,8 @@ export class AutoReAdd {
       );
       if (isWaiting) this.schedule();
     } catch (error) {
-      // The device is stopping or its I/O thread has exited, so polling ends.
+      // Stop polling after an error, which means that the device is stopping or its I/O thread has
+      // exited.
       this.timer = null;
       this.log.warn(
         { device: this.name, why: describeError(error) },
@@ -130,8 +131,8 @@ export class AutoReAdd {
     const blocker =
       slow && !isWaitedFor ? 'the leg is still too slow' : await this.legManager.findBlocker(leg);
     if (blocker !== null) {
-      // An attempt would fail for a reason other than the leg's availability, so the attempt is
-      // postponed and not counted.
+      // If something other than the leg's availability would make the re-add fail, postpone the
+      // re-add without counting an attempt.
       this.backoff.postpone(leg, performance.now(), { code: 'busy', message: blocker });
       return;
     }
@@ -158,7 +159,7 @@ export class AutoReAdd {
       const why = describeError(error);
       const isNewError = this.backoff.get(leg)?.lastError?.message !== why;
       if (isNewError) this.log.warn({ device, leg, why }, 'cannot re-add the leg');
-      // The server is up but does not offer the export yet, which does not count as an attempt.
+      // Do not count the attempt if the leg's NBD server is up but does not offer the export yet.
       const isUnreachable =
         error instanceof ControlError && error.code === 'no-leg' && isLegUri(leg);
       // Retry an unwritable leg slowly, because each cycle of adding and failing it produces events

@@ -99,7 +99,7 @@ export class ReAddBackoff {
    * first incremented unless `countsAsAttempt` is false. If client I/O is waiting for the leg, the
    * attempt is not counted and the next one is due at once. Does nothing for a leg without retry
    * state.
-   * @param lastError null if the leg was re-added
+   * @param lastError the error with which the attempt failed, or null if the leg was re-added
    * @param isUnwritable the leg responds but cannot be written, so the next attempt waits for one
    *   base delay even if client I/O is waiting
    */

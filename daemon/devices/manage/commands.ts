@@ -215,9 +215,9 @@ export class LegManager {
   async confirmFenced(legNames: readonly string[], force: boolean): Promise<ConfirmFencedReport> {
     const legs = await Promise.all(legNames.map((leg) => this.resolveLegName(leg)));
     const { runner } = this.context;
-    // The operator may know before the mirror does that the other host is gone. Writing the
-    // superblocks to all legs makes the mirror notice the loss. An error from that write is
-    // ignored.
+    // Write the superblocks to all legs first, so that the mirror notices the loss of the other
+    // host. The operator may have learned of that loss before the mirror. An error from the write
+    // is ignored.
     await runner.call('force-superblock-update', null).catch(() => undefined);
     return runner.call('confirm-fenced', { legs, force });
   }
@@ -360,8 +360,8 @@ export class LegManager {
       leg: path,
     });
     await requireMirrorStatus(this.context);
-    // The CLI sends absolute paths and NBD URIs. A `dm:NAME` leg can be re-added only under its
-    // name in the table.
+    // Accept only an absolute path or an NBD URI as the leg's new name, which is what the CLI
+    // sends. A `dm:NAME` leg can be re-added only under its name in the table.
     if (!path.startsWith('/') && !isRemoteLeg(path)) throw noSuchLeg;
     await this.checkNotDuplicate(path);
     return this.hotAdder
@@ -403,8 +403,8 @@ export class LegManager {
     const { runner } = this.context;
     const { leg } = await runner.call('get-leg-info', { leg: legName });
     await checkNoSuspendedLower(this.context);
-    // A leg in `unpersistedLegs` can still be in the mirror if it has become the last copy of some
-    // data. Take the leg out of that set, so that the removal does not delete the file.
+    // Take the leg out of `unpersistedLegs`, so that the removal does not delete its file. A leg in
+    // that set can still be in the mirror if it has become the last copy of some data.
     this.unpersistedLegs.delete(leg);
     const isReleased = await this.waitForRelease(leg, () => runner.call('remove-leg', { leg }));
     return { leg, isReleased };

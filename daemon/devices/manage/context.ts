@@ -27,7 +27,10 @@ export interface LegContext {
    * thread.
    */
   readonly stack: Pick<DeviceStack, 'find' | 'colocate'>;
-  /** Null if the daemon has no state directory, and the device therefore has no record. */
+  /**
+   * Saves the mirror's list of legs in the device record. Null if the daemon has no state
+   * directory, and the device therefore has no record.
+   */
   readonly legList: PersistedLegList | null;
   /**
    * Durably saves the device record, including each open leg's key (the persistent identity of the
@@ -86,7 +89,8 @@ export class PersistedLegList {
    */
   async refresh(): Promise<void> {
     const saved = this.currentLegs().then((legs) => this.recordWriter.saveLegs(legs));
-    // The call also fails if the device is stopping.
+    // Ignore a failure to write the record, and also a failure to fetch the legs, which occurs if
+    // the device is stopping.
     await saved.catch(() => undefined);
   }
 

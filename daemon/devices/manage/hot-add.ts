@@ -122,7 +122,8 @@ export class LegHotAdder {
     const savedKeys = new Map(currentLegs.keys);
     const detachedLeg =
       request.mode === 're-add' ? await this.detachedLegs.detachAndClose(path) : null;
-    // A `dm:NAME` leg (another device of this daemon) stays open while it is inactive.
+    // Open the leg unless it is a `dm:NAME` leg (another device of this daemon), which stays open
+    // while it is inactive.
     const isStacked = currentLegs.stacked.has(path);
     if (!isStacked) await this.open(request, detachedLeg?.remoteState);
     try {
@@ -133,8 +134,8 @@ export class LegHotAdder {
     } catch (error) {
       if (error instanceof LegNotPersistedError) throw error;
       if (!isStacked) await currentLegs.rollBackOne(path);
-      // Restore the keys, so that the record still identifies the original leg and not the refused
-      // device.
+      // If the device is refused, restore the saved keys, so that the record still identifies the
+      // original leg and not the refused device.
       currentLegs.keys.clear();
       for (const [leg, key] of savedKeys) currentLegs.keys.set(leg, key);
       throw error;
@@ -225,8 +226,8 @@ export class LegHotAdder {
     const device = currentLegs.getBlockDevice(inSyncLeg);
     assert(device !== undefined, 'an in-sync leg is not open');
     const reference = createLegProxy(runner, inSyncLeg, device);
-    // An administrator chooses the name of an export, so the name identifies the export. The kernel
-    // renumbers disks, so a local leg needs a matching key.
+    // Treat an NBD export with the same name as the same device, because an administrator chooses
+    // that name. Require a matching key for a local leg, because the kernel renumbers disks.
     const isSameDevice =
       isLegUri(path) || (previousKey !== '' && previousKey === currentLegs.keys.get(path));
     await checkContentMatches(currentLegs, path, reference, {
@@ -243,7 +244,8 @@ export class LegHotAdder {
     const { runner, currentLegs, transferOwnership, legList } = this.context;
     const { path, initiator, mode } = request;
     const { leg, metadata, foreignMetadata } = validated;
-    // A new or replaced file may be exactly as large as the data, with no space for the metadata.
+    // Extend a new or replaced file to hold the metadata, because the file may be exactly as large
+    // as the data.
     if (leg === null || metadata?.kind === 'none') {
       await extendNewLegForMetadata(await requireMirrorStatus(this.context), currentLegs, path);
     }
@@ -260,7 +262,9 @@ export class LegHotAdder {
       await legList?.refresh();
       return info;
     } catch (error) {
-      // A leg that the mirror still holds stays in the record until the mirror releases it.
+      // After a failed add, remove the leg from the device record again, unless the mirror still
+      // holds the leg (LegNotPersistedError). Such a leg stays in the record until the mirror
+      // releases it.
       if (!(error instanceof LegNotPersistedError)) await legList?.refresh();
       throw error;
     }
@@ -278,7 +282,8 @@ export class LegHotAdder {
     const owner = device instanceof RemoteLeg ? device.owner : null;
     await currentLegs.claim(path, force);
     if (force || owner?.isConnected !== true || owner.id === currentLegs.writer.id) return;
-    // The other host may have written to the leg after the probe, so the validation is outdated.
+    // Refuse the leg if it was just taken over from another connected host. That host may have
+    // written to the leg after the probe, so the validation is outdated.
     const message = `leg ${path} was just taken over from host ${owner.host}, which may have written to it`;
     throw new ControlError('busy', `${message}. Run the command again`);
   }

@@ -48,8 +48,9 @@ export async function probeLeg(
   const { history, baseline, remoteState } = detachedLeg;
   const device = currentLegs.devices.get(path);
   const block = requireBlockDevice(context, path);
-  // A `dm:NAME` leg that may have lost writes rejects I/O until a flush has reported the error. The
-  // result can be ignored, because the mirror has already recorded the affected regions.
+  // Flush a `dm:NAME` leg before reading it, because a device that may have lost writes rejects I/O
+  // until a flush has reported the error. Ignore the result, because the mirror has already
+  // recorded the affected regions.
   if (device === undefined)
     await new Promise((resolve) => submitBlockCommand(block, FLUSH_COMMAND, resolve));
   const onDisk = history === null ? null : await readOneLegMetadata(block, history.deviceSectors);
@@ -64,8 +65,8 @@ export async function probeLeg(
     environment.log.warn({ device: name, leg: path }, `${message}, so it needs a full resync`);
   }
   const isExport = device instanceof RemoteLeg;
-  // If an export has lost flushed data, its superblock still identifies the leg but no longer
-  // describes the content.
+  // Do not trust the superblock of an export that may have lost flushed data, because that
+  // superblock still identifies the leg but no longer describes the content.
   const trusted = onDisk !== null && isExport && !device.isContentUnchanged ? NO_METADATA : onDisk;
   let isProvenUnchanged =
     history === null && current !== null && baseline?.isSameAs(current) === true;
@@ -86,7 +87,7 @@ async function hasModifiedHead(
 ): Promise<boolean> {
   if (!superblock.hasChecksums) return false;
   const checksums = LegChecksums.open(block, await readLegDump(block));
-  // A read error is no evidence of an external write.
+  // Return false after a read error, because the error is no evidence of an external write.
   return (await checksums?.hasModifiedHead().catch(() => false)) === true;
 }
 
@@ -120,8 +121,8 @@ export async function identifyMovedLeg(context: LegContext, path: string): Promi
   const { mirrorUuid, legUuid } = found.superblock;
   let info = await runner.call('find-leg-by-uuid', { setUuid: mirrorUuid, legUuid });
   if (info !== null && isActiveState(info.state)) {
-    // The leg may have vanished from the old path unnoticed. Rewriting the superblocks makes the
-    // mirror notice that and mark the leg as failed.
+    // If the mirror still considers the leg active, rewrite the superblocks. If the leg has
+    // vanished from its old path unnoticed, that write makes the mirror mark the leg as failed.
     await runner.call('force-superblock-update', null);
     info = await runner.call('find-leg-by-uuid', { setUuid: mirrorUuid, legUuid });
   }

@@ -55,8 +55,8 @@ export class TruncationWatcher {
    * only logged.
    */
   poll(): Promise<void> {
-    // Handle truncated legs first. A deleted file still has all its data, and may have to remain as
-    // the last good copy.
+    // Handle truncated legs before deleted ones, because a deleted file still has all its data and
+    // may have to remain as the last good copy.
     for (const [leg, device] of this.legs().devices) {
       if (device instanceof RemoteLeg || this.truncated.has(device) || !device.isTruncated())
         continue;
@@ -74,7 +74,8 @@ export class TruncationWatcher {
   /** Runs `action` after all earlier actions, and logs any error instead of throwing it. */
   private enqueue(leg: string, action: () => Promise<void>): void {
     this.queueTail = this.queueTail.then(action).catch((error: unknown) => {
-      // The device may be stopping, or its I/O thread may have exited.
+      // Only log a failed action, because the device may be stopping or its I/O thread may have
+      // exited.
       this.log.warn(
         { device: this.name, leg, why: describeError(error) },
         'cannot mark the leg as failed',

@@ -99,8 +99,8 @@ export function deriveLegStates(
       errors: before?.errors ?? NO_LEG_ERRORS,
     };
   });
-  // The device is suspended and has no writes in flight, so the new mirror is unclean only if the
-  // old one was.
+  // Carry over the old mirror's `clean` flag, because the device is suspended and has no writes in
+  // flight that could make the new mirror unclean.
   const clean = before.mirror?.clean ?? true;
   const lost = before.mirror?.lost ?? false;
   // Drop an unfinished scrub, because the position refers to the regions of the old table.

@@ -261,7 +261,8 @@ async function swapInTable(device: Device, inactive: InactiveTable): Promise<voi
     const recorded = deriveLegStates(device.name, before, inactive);
     const plan = planNextMirror(device.name, nextDefinition.table.join('\n'), recorded);
     next = { ...nextDefinition, setUuid: getMirrorUuid(plan) };
-    // An upper mirror may have re-added this device as a leg since the table was loaded.
+    // Check again that the new table is safe for an upper mirror, because that mirror may have
+    // re-added this device as a leg since the table was loaded.
     const after = { spec: inactive.spec, mirror: recorded };
     await checkUpperMirrorSafe(device, before, after, context.stack);
     if (record !== null && !inactive.force) await checkNoDataLoss(runner, inactive.spec, recorded);
@@ -273,7 +274,8 @@ async function swapInTable(device: Device, inactive: InactiveTable): Promise<voi
       if (addedLegs.isOpen(path)) await addedLegs.claim(path, true);
       else if (!isMirrorTable(before.spec)) await device.currentLegs.claim(path, true);
     }
-    // Erase before the record lists these legs, so that a crash cannot leave them in two mirrors.
+    // Erase other mirrors' metadata from the added legs before the record lists those legs, so that
+    // a crash cannot leave a leg in two mirrors.
     await eraseLegMetadata(foreignMetadata);
     if (plan !== null) {
       await transferLegOwnership(
@@ -546,7 +548,8 @@ function dryRunNextTable(
 function checkSameNativeMirror(name: string, live: string, next: string): boolean {
   const isNative = isNativeTable(live);
   if (!isNative && !isNativeTable(next)) return false;
-  // A table with `sync` requests a full resync, and is therefore not equivalent.
+  // Accept the new table if it describes the same mirror, unless it has the `sync` argument, which
+  // requests a full resync.
   if (
     getMirrorSignature(live) === getMirrorSignature(next) &&
     parseMirrorLine(next)?.args.sync !== 'sync'

@@ -75,8 +75,8 @@ export async function restartMirror(
     ...normalizeMirrorPolicy(known),
     table: [formatPlanTable(plan, null)],
   };
-  // An error can be ignored, because the legs are authoritative and the next write of the device
-  // record includes this change.
+  // Ignore a failure to update the device record, because the superblocks on the legs are
+  // authoritative and the next write of the record includes this change.
   await recordWriter?.replace(definition, plan.legs).catch(() => undefined);
   await runner.swap({ definition, legs: currentLegs, plan, log: null, eventNr });
   device.definition = definition;
