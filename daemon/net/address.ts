@@ -41,7 +41,7 @@ export function formatNbdUri(address: ListenAddress, exportName: string, isSecur
       // Escape `;` as well, because libnbd and qemu treat it as a parameter separator like `&`.
       return `${scheme}+unix:///${name}?socket=${encodeURI(address.path).replace(/[?#&;]/g, encodeURIComponent)}`;
     case 'tcp':
-      return `${scheme}://${formatHostPort(address.host, address.port)}/${name}`;
+      return `${scheme}://${formatUriAuthority(address.host, address.port)}/${name}`;
     case 'fd':
       return `fd:${String(address.fd)}`;
   }
@@ -65,7 +65,7 @@ export function formatAddress(address: ListenAddress): string {
  * Formats the `host:port` part of an NBD URI, with an IPv6 address in brackets. Returns only the
  * host if the port is 10809, the default NBD port.
  */
-function formatHostPort(host: string, port: number): string {
+function formatUriAuthority(host: string, port: number): string {
   const bracketed = isIPv6(host) ? `[${host}]` : host;
   return port === DEFAULT_PORT ? bracketed : `${bracketed}:${String(port)}`;
 }

@@ -1,6 +1,6 @@
 /*
  * Simulates the mirror state file, which stores the leg states of a mirror whose legs have no
- * superblocks. The file contains two superblock copies and, with the `folder` log type, the
+ * superblocks. The file contains two superblock copies and, with the `external` log type, the
  * write-intent bitmap.
  *
  * An "update" is one write of the leg states to the file. An "incarnation" is one activation of the
@@ -59,7 +59,7 @@ export class SimStateFile {
   private readonly options: SimOptions;
   /**
    * The size of the bitmap, which precedes the superblocks in the file. It is 0 unless the log type
-   * is `folder`.
+   * is `external`.
    */
   private readonly bitmapSectors: number;
   private readonly sectors: number;
@@ -84,7 +84,7 @@ export class SimStateFile {
   constructor(options: SimOptions, clock: SimClock) {
     this.options = options;
     this.bitmapSectors =
-      options.log === 'folder' ? computeBitmapLayout(this.regions).totalSectors : 0;
+      options.log === 'external' ? computeBitmapLayout(this.regions).totalSectors : 0;
     this.sectors = this.bitmapSectors + 2 * SUPERBLOCK_SECTORS;
     this.clock = clock;
     this.prng = new Prng(options.seed + 2 ** 53 - 2 ** 47);

@@ -177,9 +177,9 @@ export interface SimOptions {
 /**
  * The metadata modes. `native` keeps superblocks and bitmaps on the legs. The others keep leg
  * states in the mirror state file, and the bitmap in memory (`core`), on a separate device (`disk`)
- * or in the state file (`folder`).
+ * or in the state file (`external`).
  */
-export const LOG_TYPES = ['core', 'native', 'disk', 'folder'] as const;
+export const LOG_TYPES = ['core', 'native', 'disk', 'external'] as const;
 export type LogType = (typeof LOG_TYPES)[number];
 
 /**

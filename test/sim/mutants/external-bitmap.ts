@@ -1,6 +1,5 @@
 // Mutants (injected bugs, see inject.ts) for the `external:DIR` metadata mode. That mode keeps the
 // bitmaps in the mirror state file, a metadata file in the directory DIR, instead of on the legs.
-// The simulator's name for the mode is `folder`.
 //
 // Each entry gives the bug, a seed with which the simulator detects the bug, and the patch that
 // injects it. `reuseNativeMutant` takes a bug from native.ts, which tests bitmaps stored on the
@@ -17,7 +16,7 @@ import { runSwarm } from '../scenarios/swarm.ts';
  * rates, a failed bitmap write is rarely followed by a crash.
  */
 const bitmapFaultMutant = mutantFactory((seed) =>
-  runSwarm({ ...genOptions(seed, 'folder'), storeFailureEvery: 2, crashEvery: 8 }),
+  runSwarm({ ...genOptions(seed, 'external'), storeFailureEvery: 2, crashEvery: 8 }),
 );
 
 export const EXTERNAL_BITMAP_MUTANTS: readonly Mutant[] = [

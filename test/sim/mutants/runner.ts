@@ -30,7 +30,7 @@ const MAX_SEEDS_PER_MUTANT = 2500;
 /**
  * A group of mutants with a common default scenario. There is one suite for each log type, which
  * says where the mirror keeps its write-intent bitmap: in memory (`core`), on a log device
- * (`disk`), on the legs (`native`) or in a state file (`folder`). The other suites cover the NBD
+ * (`disk`), on the legs (`native`) or in a state file (`external`). The other suites cover the NBD
  * server (`clients`), checksums (`sums`) and two-host operation.
  */
 export type MutantSuite = LogType | 'clients' | 'sums' | 'two-hosts';
@@ -40,7 +40,7 @@ export const MUTANT_SUITES: Readonly<Record<MutantSuite, readonly Mutant[]>> = {
   clients: CLIENT_MUTANTS,
   core: [...CORE_MUTANTS, ...LEG_MUTANTS, ...RESYNC_MUTANTS, ...REMOTE_MUTANTS, ...FAULT_MUTANTS],
   disk: DISK_MUTANTS,
-  folder: EXTERNAL_BITMAP_MUTANTS,
+  external: EXTERNAL_BITMAP_MUTANTS,
   native: NATIVE_MUTANTS,
   sums: CHECKSUM_MUTANTS,
   'two-hosts': TWO_HOST_MUTANTS,

@@ -5,7 +5,7 @@
  * them to the generic random scenario, `runSwarm`. A scripted kind has its own scenario code.
  *
  * Several kinds are named after the place of the write-intent bitmap: memory (`core`), a separate
- * device (`disk`), the mirror state file (`folder`), or the legs (`native`). The suffix `-legs`
+ * device (`disk`), the mirror state file (`external`), or the legs (`native`). The suffix `-legs`
  * adds leg changes, `-meta` adds metadata faults, and `-sums` adds data checksums. `cut` truncates
  * legs, `rot` corrupts data, `apart` provokes a split brain, and `departures` ejects two legs in
  * quick succession.
@@ -75,8 +75,8 @@ export const SCENARIO_KINDS = {
   legs: swarmKind(2, 250, (seed) => genLegChangeOptions(seed)),
   disk: swarmKind(2, 250, (seed) => genOptions(seed, 'disk')),
   'disk-legs': swarmKind(1, 100, (seed) => genLegChangeOptions(seed, 'disk')),
-  folder: swarmKind(2, 50, (seed) => genOptions(seed, 'folder')),
-  'folder-legs': swarmKind(1, 25, (seed) => genLegChangeOptions(seed, 'folder')),
+  external: swarmKind(2, 50, (seed) => genOptions(seed, 'external')),
+  'external-legs': swarmKind(1, 25, (seed) => genLegChangeOptions(seed, 'external')),
   native: swarmKind(3, 200, (seed) => genOptions(seed, 'native')),
   'native-legs': swarmKind(1, 150, (seed) => genLegChangeOptions(seed, 'native')),
   'native-meta': swarmKind(2, 50, (seed) => withMetadataFaults(genOptions(seed, 'native'))),

@@ -16,9 +16,9 @@ import type { Trace, Simulation } from '../harness/simulation.ts';
 /**
  * The metadata modes from which a seed picks one. `native` keeps superblocks, bitmaps and checksums
  * on the legs. The others keep the bitmap in memory (`core`), on a separate device (`disk`) or in
- * the state file (`folder`).
+ * the state file (`external`).
  */
-const LOGS: readonly LogType[] = ['native', 'native', 'core', 'disk', 'folder'];
+const LOGS: readonly LogType[] = ['native', 'native', 'core', 'disk', 'external'];
 const REGIONS = 4;
 /**
  * One sector of checksums covers this much data, so each region's checksums are in a separate
