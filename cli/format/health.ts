@@ -114,8 +114,7 @@ function describeNextStep(device: DeviceStatus): string {
   const { legs, resync, state } = device;
   const name = shellQuote(device.name);
   const inSync = getHealthyLegs(device);
-  // Leave legs that are being replaced out of the unhealthy legs, because they need no action from
-  // the user.
+  // A leg that is being replaced does not count as unhealthy, because the user need not act on it.
   const replaced = legs.map(({ replaces }) => replaces);
   const unhealthy = legs.filter((leg) => !inSync.includes(leg) && !replaced.includes(leg.leg));
   const lost = unhealthy.find((leg) => leg.state !== 'resyncing');

@@ -10,8 +10,8 @@ import { ControlError } from '../../core/control/error.ts';
 
 /**
  * The available system calls. `flock`, `setDirect`, `fallocate` and `setMtime` return 0 or a
- * positive errno. The other calls that return a number return their result or a negative errno.
- * Calls that return nothing ignore errors.
+ * positive errno, and `fallocateAsync` passes the same to its callback. The other calls that return
+ * a number return their result or a negative errno. The remaining calls ignore errors.
  */
 export interface SystemCalls {
   /** Calls flock(2). `operation` combines `LOCK` values. */
@@ -21,7 +21,7 @@ export interface SystemCalls {
    * O_DIRECT.
    */
   setDirect(fd: number): number;
-  /** Returns the address of the buffer modulo the page size. */
+  /** Returns the address of the buffer modulo 4096. */
   readonly offsetInPage: (bytes: Uint8Array) => number;
   /** Calls fallocate(2), blocking the thread. `mode` combines `FALLOC_FL` values. */
   fallocate(fd: number, mode: number, offsetBytes: number, lengthBytes: number): number;

@@ -34,8 +34,9 @@ const MAX_BUFFERS = 64;
 export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
   readonly link: RemoteLink;
   /**
-   * What remains of the connection after `abandon`, for fencing: an open socket to drain, or a
-   * string that says how the connection ended.
+   * What remains of the connection after `abandon`. Before it reconnects, the leg waits for the
+   * server to close the old connection, so that no old write can land later. The value is a socket
+   * on which to wait, 'closed by the server', or 'unobservable' if no socket could be kept open.
    */
   remnant: ConnectionRemnant = 'closed by the server';
   private readonly socket: RemoteSocket;
@@ -184,7 +185,10 @@ function flushNow(link: NodeLink): void {
   link.flush();
 }
 
-/** Returns a new socket on a duplicate of `fd`, or 'unobservable' if dup(2) fails. */
+/**
+ * Returns a new socket on a duplicate of `fd`. If dup(2) fails, returns 'unobservable', which means
+ * that no socket remains on which to see the server close the connection.
+ */
 function duplicateSocket(fd: number): ConnectionRemnant {
   const copy = systemCalls().dup(fd);
   return copy < 0 ? 'unobservable' : new Socket({ fd: copy, allowHalfOpen: true });

@@ -19,16 +19,16 @@ const BACKLOG_BATCH_REPLIES = 32;
  */
 const LARGE_REPLY_BYTES = 32 * 1024;
 /**
- * How long replies may be delayed after the client's last request, in the hope that another request
- * arrives and its reply can join the same message.
+ * How long replies may be delayed after new requests last caused a delay, in the hope that another
+ * request arrives and its reply can join the same message.
  */
 export const MAX_COALESCE_US = 10;
 
 /**
- * Delays the replies of one client so that several can share a message. One message with eight
- * replies costs both sides less than three separate messages. Replies are held while requests keep
- * arriving, and slightly longer if the client is probably still processing earlier replies. A
- * client that is waiting for a single reply gets that reply immediately.
+ * Delays the replies of one client so that several can share a message, which saves system calls on
+ * both sides. Replies are held while requests keep arriving, and slightly longer if the client is
+ * probably still processing earlier replies. A client that sends one request at a time gets each
+ * reply immediately.
  */
 export class ReplyCoalescer {
   private readonly nowUs: () => number;
@@ -37,8 +37,8 @@ export class ReplyCoalescer {
   /** The number of replies in the last message. */
   private lastBatchSize = 0;
   /**
-   * The client's estimated queue depth: the maximum number of replies that were ever ready at once,
-   * minus one for each wait that reached `MAX_COALESCE_US`.
+   * The client's estimated queue depth. The estimate rises to the number of ready replies whenever
+   * that number is larger, and drops by one whenever a wait exceeds `MAX_COALESCE_US`.
    */
   private queueDepth = 0;
 
@@ -76,7 +76,7 @@ export class ReplyCoalescer {
    *    message also held at most one.
    * 4. Wait if new requests have arrived since the last call.
    * 5. Send if `mayPoll` is false, or if the ready replies amount to half of `queueDepth` or more.
-   * 6. Wait until `MAX_COALESCE_US` have passed since the last request.
+   * 6. Wait until `MAX_COALESCE_US` have passed since rule 4 last applied, then send.
    *
    * @param mayPoll True if the thread may busy-wait for this client, because no other work needs
    *   the CPU.

@@ -63,7 +63,8 @@ export function runMutants(suite: MutantSuite): number {
 
 /**
  * Returns the table cells "CHECKER | SEED" for a seed that detects the mutant, or null if the
- * mutant survives. The recorded seed is tried first.
+ * mutant survives. Tries `mutant.killingSeed` first, and then the seeds from 1 to
+ * `MAX_SEEDS_PER_MUTANT`.
  */
 function findKillingSeed(mutant: Mutant, suite: MutantSuite): string | null {
   let detection = trySeed(mutant, suite, mutant.killingSeed);

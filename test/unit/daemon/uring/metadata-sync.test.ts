@@ -1,5 +1,5 @@
-// Tests that a metadata write syncs only its own range, so that it does not wait for writeback of
-// the whole leg file.
+// Tests that concurrent metadata writes sync only the smallest range that covers them, so that they
+// do not wait for writeback of the whole leg file.
 import { closeSync, openSync, truncateSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
