@@ -296,6 +296,7 @@ describe("the bundle of the data plane's worker thread", () => {
     expect(bundle.match(/.*__esm\(.*/)).toBeNull();
     // Class fields must not be declared in the class body either, because they would start as
     // undefined and V8 could not treat them as constants (see core/tsconfig.json).
-    expect(/Session = class \{\s+(\w+)/.exec(bundle)?.[1]).toBe('constructor');
+    const firstMember = /Session = class \{\s+(?:\/\*[^]*?\*\/\s+)?(\w+)/.exec(bundle)?.[1];
+    expect(firstMember).toBe('constructor');
   });
 });
