@@ -13,10 +13,13 @@ export type Shell = (typeof SHELLS)[number];
 export const SCRIPTS: Readonly<Record<Shell, string>> = {
   bash: `# bash completion for dmio
 _dmio() {
-  mapfile -t COMPREPLY < <(
-    dmio complete -- "\${COMP_WORDS[@]:1:COMP_CWORD-1}" 2>/dev/null |
-      typed=\${COMP_WORDS[COMP_CWORD]} awk -F '\\t' 'index($1, ENVIRON["typed"]) == 1 { print $1 }'
-  )
+  local word quoted
+  COMPREPLY=()
+  while IFS=$'\\t' read -r word _; do
+    # Unlike zsh and fish, bash inserts a candidate as it is, so a device name must be quoted here.
+    printf -v quoted %q "$word"
+    if [[ $quoted == "\${COMP_WORDS[COMP_CWORD]}"* ]]; then COMPREPLY+=("$quoted"); fi
+  done < <(dmio complete -- "\${COMP_WORDS[@]:1:COMP_CWORD-1}" 2>/dev/null)
 }
 complete -o default -F _dmio dmio
 `,

@@ -4,6 +4,7 @@
  * process exit code. A leg is one copy of a RAID 1 mirror's data.
  */
 
+import { escapeControlChars } from '../base/control-chars.ts';
 import type { Refusal } from './refusal.ts';
 
 /**
@@ -94,14 +95,4 @@ export class ControlError extends Error {
   }
 }
 
-/**
- * Replaces control characters and Unicode line separators with `\uXXXX` escapes. Names and paths
- * are untrusted, and must not be able to break a message into two lines or send control sequences
- * to a terminal.
- */
-export function escapeControlChars(text: string): string {
-  return text.replace(/[\u0000-\u001f\u007f-\u009f\u2028\u2029]/g, (char) => {
-    const code = char.codePointAt(0) ?? 0;
-    return `\\u${code.toString(16).padStart(4, '0')}`;
-  });
-}
+export { escapeControlChars };

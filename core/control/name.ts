@@ -1,6 +1,7 @@
 // Validates the names of the block devices that the dmiod daemon serves.
 
 import { encodeUtf8 } from '../base/utf8.ts';
+import { hasControlChars } from '../base/control-chars.ts';
 
 /** The kernel's DM_NAME_LEN is 128, including the terminating NUL (dm-ioctl.h). */
 const MAX_NAME_BYTES = 127;
@@ -16,7 +17,7 @@ export function validateDeviceName(name: string): string | undefined {
   if (name.includes('/')) return `device name ${quoted}: a name must not contain "/"`;
   if (name.startsWith('-')) return `device name ${quoted}: a name must not begin with "-"`;
   if (name === '.' || name === '..') return `device name ${quoted}: a name must not be "." or ".."`;
-  if (/[\u0000-\u001f\u007f-\u009f\u2028\u2029]/.test(name)) {
+  if (hasControlChars(name)) {
     return `device name ${quoted}: a name must not contain control characters`;
   }
   const bytes = encodeUtf8(name)?.length;

@@ -5,8 +5,9 @@
 
 /**
  * Returns `text` as one POSIX shell word. Single quotes are added only if the text is empty or
- * contains characters that could be special.
+ * contains characters that could be special. A backslash is escaped outside the quotes, because
+ * fish treats a backslash as special even between single quotes.
  */
 export function shellQuote(text: string): string {
-  return /^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", `'\\''`)}'`;
+  return /^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replace(/['\\]/g, `'\\$&'`)}'`;
 }

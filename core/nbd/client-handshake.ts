@@ -31,6 +31,7 @@ import {
   TRANSMISSION_FLAG,
 } from './proto.ts';
 import { decodeUtf8, encodeUtf8 } from '../base/utf8.ts';
+import { escapeControlChars, replaceControlChars } from '../base/control-chars.ts';
 import {
   U64_OVERFLOW,
   isOptionReply,
@@ -52,7 +53,7 @@ export interface ServerInfo {
   readonly transmissionFlags: number;
   /**
    * The server's own name for the export (INFO_NAME), or the requested name if the server sent
-   * none.
+   * none. Control characters from the server are escaped.
    */
   readonly canonicalName: string;
   /**
@@ -460,7 +461,7 @@ export class ClientHandshake {
    */
   private refuseExport(lengthBytes: number): void {
     const text = decodeUtf8(this.buffer, 0, lengthBytes) ?? '';
-    const message = text.replace(/[\0-\x1f\x7f]+/g, ' ').slice(0, 200);
+    const message = replaceControlChars(text, ' ').replace(/ +/g, ' ').slice(0, 200);
     this.errorReply = this.replyType;
     if (this.errorReply === REPLY.ERR_TAKEN_OVER || this.errorReply === REPLY.ERR_NOT_YET) {
       this.fail(message);
@@ -491,7 +492,7 @@ export class ClientHandshake {
       case INFO.NAME: {
         const name = decodeUtf8(this.buffer, 2, lengthBytes);
         if (name === undefined) this.fail('the export name is not valid UTF-8');
-        else this.canonicalName = name;
+        else this.canonicalName = escapeControlChars(name);
         return;
       }
       case INFO.OWNER:

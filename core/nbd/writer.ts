@@ -14,6 +14,7 @@
  * reconnects with number 1.
  */
 import { decodeUtf8, encodeUtf8 } from '../base/utf8.ts';
+import { hasControlChars } from '../base/control-chars.ts';
 import { U64_OVERFLOW, readU64, writeU64 } from './wire.ts';
 
 /**
@@ -127,5 +128,5 @@ export function decodeWriter(bytes: Uint8Array): Writer | undefined {
   const host = decodeUtf8(bytes, FIELD_OFFSET.HOST, bytes.length);
   if (number === U64_OVERFLOW || !/^[0-9a-f]{16}$/.test(id)) return undefined;
   // Reject control characters, because the host name appears in logs and on terminals.
-  return host === undefined || /\p{Cc}/u.test(host) ? undefined : { id, number, host };
+  return host === undefined || hasControlChars(host) ? undefined : { id, number, host };
 }

@@ -6,6 +6,7 @@
 
 import { assert } from '../../base/assert.ts';
 import { decodeUtf8, encodeUtf8 } from '../../base/utf8.ts';
+import { replaceControlChars } from '../../base/control-chars.ts';
 
 const HEX_DIGITS = '0123456789abcdef';
 const DASH = 0x2d;
@@ -100,14 +101,14 @@ export function utf8Length(text: string): number {
 }
 
 /**
- * Reads a field that `putText` wrote. Each control character below U+0020 becomes `?`, and a field
- * that is not valid UTF-8 becomes a single `?`.
+ * Reads a field that `putText` wrote. The field is untrusted, so each control character becomes
+ * `?`, and a field that is not valid UTF-8 becomes a single `?`.
  */
 export function getText(bytes: Uint8Array, offset: number, length: number): string {
   const field = bytes.subarray(offset, offset + length);
   const end = field.indexOf(0);
   const text = decodeUtf8(field, 0, end < 0 ? length : end) ?? '?';
-  return text.replace(/[^ -\u{10ffff}]/gu, '?');
+  return replaceControlChars(text, '?');
 }
 
 /**
