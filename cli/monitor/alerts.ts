@@ -1,24 +1,27 @@
 /**
  * Produces the alerts of `dmio monitor`, the equivalent of `mdadm --monitor` for dmiod's RAID 1
- * mirrors. cli/commands/monitor.ts delivers the alerts.
+ * mirrors. channels.ts delivers the alerts.
  *
- * Alerts have three sources: important entries in the daemon's event log, such as the failure of a
+ * Alerts have four sources: important entries in the daemon's event log, such as the failure of a
  * leg (one copy of a mirror's data); changes in a device's overall condition, found by comparing
- * successive status reports; and the daemon itself becoming unreachable or returning.
+ * successive status reports; a device that has vanished without being removed; and the daemon
+ * itself becoming unreachable or returning.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 import { isDeepStrictEqual } from 'node:util';
+import { escapeControlChars } from '../../core/base/control-chars.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { classifyHealth, isRedundant } from '../../core/control/redundancy.ts';
 import type { DeviceReason, DeviceStatus, EventStatus } from '../../core/control/status.ts';
 import type { CommandContext } from '../context.ts';
 import { formatHealth } from '../format/health.ts';
+import { KnownDevices } from './known-devices.ts';
 
 /** A notification for the operator. An alert that concerns no device has an empty `device`. */
 export interface Alert {
   /**
    * The kind of the underlying event, or the new `Condition` of a device (`safe`, `degraded` or
-   * `failed`), or one of `daemon-gone`, `daemon-back` and `test`.
+   * `failed`), or one of `device-vanished`, `daemon-gone`, `daemon-back` and `test`.
    */
   readonly kind: string;
   readonly device: string;
@@ -65,7 +68,7 @@ const WITH_HEALTH = new Set(['leg-failed', 'device-io-suspended']);
  * means that the device has no known problem.
  */
 interface Condition {
-  readonly kind: 'safe' | 'degraded' | 'failed';
+  readonly kind: 'safe' | 'degraded' | 'failed' | 'vanished';
   readonly cause: DeviceReason | null;
 }
 
@@ -88,25 +91,20 @@ const SYSTEM_CLOCK: RetryClock = { nowMs: () => performance.now(), sleep };
  * If the daemon is unreachable, the generator keeps retrying and yields an alert after `timeoutMs`.
  * The daemon's event log survives a restart, so the generator then continues after the last event
  * that it has seen.
+ *
+ * A device in `known` that the daemon neither lists nor has removed is reported once as vanished.
  */
 export async function* followAlerts(
   daemon: DaemonClient,
-  timeoutMs = DAEMON_DOWN_TIMEOUT_MS,
-  clock = SYSTEM_CLOCK,
+  { known = new KnownDevices(), timeoutMs = DAEMON_DOWN_TIMEOUT_MS, clock = SYSTEM_CLOCK } = {},
 ): AsyncGenerator<readonly Alert[], never> {
   const lastConditions = new Map<string, Condition>();
-  let { lastSeq: after } = yield* retryUntilReachable(
-    () => daemon.call('events', {}),
-    timeoutMs,
-    clock,
-  );
+  const retry = <T>(request: (isRetry: boolean) => Promise<T>) =>
+    retryUntilReachable(request, timeoutMs, clock);
+  let { lastSeq: after } = yield* retry(() => daemon.call('events', {}));
   let newEvents: readonly EventStatus[] = [];
   for (;;) {
-    const { devices } = yield* retryUntilReachable(
-      () => daemon.call('status', {}),
-      timeoutMs,
-      clock,
-    );
+    const { devices } = yield* retry(() => daemon.call('status', {}));
     const alerts = newEvents
       .filter(({ kind }) => ALERT_EVENT_KINDS.has(kind))
       .map((event) => eventToAlert(event, devices));
@@ -125,16 +123,55 @@ export async function* followAlerts(
         });
       }
     }
+    const expected = devices.map(({ name }) => name);
+    for (const name of known.names.filter((knownName) => !expected.includes(knownName))) {
+      const absence = yield* retry(() => classifyAbsence(daemon, name));
+      if (absence === 'changing') expected.push(name);
+      if (absence === 'removed') lastConditions.delete(name);
+      if (absence === 'vanished') {
+        lastConditions.set(name, { kind: 'vanished', cause: null });
+        alerts.push(createVanishedAlert(name));
+      }
+    }
     if (alerts.length > 0) yield alerts;
+    known.update(expected);
     const lastSeenSeq = after;
     // When retrying after an outage, ask the daemon to answer at once instead of waiting for
     // events, because only an answer shows that the outage has ended.
     const next = (isRetry: boolean) =>
       daemon.call('events', { after: lastSeenSeq, waitMs: isRetry ? 0 : WAIT_MS });
-    const report = yield* retryUntilReachable(next, timeoutMs, clock);
+    const report = yield* retry(next);
     after = report.lastSeq;
     newEvents = report.events;
   }
+}
+
+/**
+ * Finds out why a status report did not list a known device. The device was `removed` if that is
+ * its last event. The device is `changing` if a command is still working on it or the device has
+ * come back, and a later poll then decides. Otherwise the device has `vanished`.
+ */
+async function classifyAbsence(
+  daemon: DaemonClient,
+  name: string,
+): Promise<'removed' | 'changing' | 'vanished'> {
+  try {
+    const { events, isGone } = await daemon.call('events', { name });
+    if (!isGone) return 'changing';
+    return events.at(-1)?.kind === 'device-removed' ? 'removed' : 'vanished';
+  } catch (error) {
+    if (error instanceof ControlError && error.code === 'no-device') return 'vanished';
+    throw error;
+  }
+}
+
+function createVanishedAlert(device: string): Alert {
+  const subject = `${device} has VANISHED`;
+  const message =
+    `${subject}: dmiod no longer serves this device, and has no record of its removal. ` +
+    'Check that the state directory is mounted and that the configuration file is complete. ' +
+    'To start a mirror from its legs, run: dmio assemble LEG...';
+  return { kind: 'device-vanished', device, leg: null, message, subject };
 }
 
 /**
@@ -170,6 +207,7 @@ function getCondition(device: DeviceStatus): Condition | undefined {
  * and the body has one line per distinct message. `prefix` starts the subject and the body. An
  * alert about a device's `Condition` is left out of the body if the batch has an alert of a kind in
  * `WITH_HEALTH` for the same device, because that alert already describes the condition.
+ * Control characters are escaped, so that no text can add a header.
  */
 export function formatMail(alerts: readonly Alert[], address: string, prefix: string): string {
   const covered = new Set(
@@ -181,7 +219,9 @@ export function formatMail(alerts: readonly Alert[], address: string, prefix: st
     ...new Set(alerts.filter((alert) => !isRepeated(alert)).map(({ message }) => message)),
   ];
   const subject = alerts[0]?.subject ?? alerts[0]?.message ?? '';
-  return `To: ${address}\nSubject: ${prefix}${subject}\n\n${prefix}${lines.join('\n')}\n`;
+  const mail = [`To: ${address}`, `Subject: ${prefix}${subject}`, ''];
+  mail.push(...lines.map((line, i) => (i === 0 ? prefix + line : line)));
+  return mail.map((line) => `${escapeControlChars(line)}\n`).join('');
 }
 
 /**

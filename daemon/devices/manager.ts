@@ -138,7 +138,7 @@ export class DeviceManager {
     if (this.devices.has(name)) {
       throw new ControlError(
         'exists',
-        `device ${name} already exists. Choose another name, or remove the device first: dmio remove ${name}`,
+        `device ${name} already exists. Choose another name, or remove the device first: dmio remove ${shellQuote(name)}`,
       );
     }
     checkRecordDisposable(this.options.store, name, request.content.kind === 'accept');
@@ -387,12 +387,12 @@ export class DeviceManager {
     const isFailed = entry instanceof FailedDevice;
     if (!isFailed && (entry.connections > 0 || entry.holder !== null)) return false;
     await this.withNameLock(name, async () => {
-      if (isFailed) {
-        this.devices.delete(name);
-        return;
+      if (isFailed) this.devices.delete(name);
+      else {
+        await checkNoSuspendedLower(entry);
+        await this.stop(entry);
       }
-      await checkNoSuspendedLower(entry);
-      await this.stop(entry);
+      this.publish(name, { kind: 'device-removed', leg: null });
     });
     return true;
   }
@@ -683,7 +683,8 @@ export class DeviceManager {
     waitMs: number,
     signal: AbortSignal,
   ): Promise<EventsReport> {
-    if (name !== undefined && !this.events.hasEventsFor(name)) this.devices.getOrThrow(name);
+    if (name !== undefined && !this.events.hasEventsFor(name) && this.isNameFree(name))
+      this.devices.getOrThrow(name);
     const report = (): EventsReport => {
       const isGone = name !== undefined && this.isNameFree(name);
       return { ...this.events.listSince(after, name), isGone };

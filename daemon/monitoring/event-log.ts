@@ -5,6 +5,8 @@
  */
 import { readFileSync } from 'node:fs';
 import { appendFile, writeFile } from 'node:fs/promises';
+import { z } from 'zod';
+import { escapeControlChars } from '../../core/base/control-chars.ts';
 import type { EventsReport, EventStatus } from '../../core/control/status.ts';
 
 /**
@@ -150,9 +152,26 @@ const RENAMED_KINDS: ReadonlyMap<string, string> = new Map([
   ['scrub-ended', 'scrub-finished'],
 ]);
 
+const storedText = z.string().transform(escapeControlChars);
+
+/** One line of the file. The limit on `seq` leaves room for the numbers of later events. */
+const storedEvent = z.object({
+  seq: z
+    .int()
+    .min(1)
+    .max(2 ** 52),
+  time: storedText,
+  device: storedText,
+  eventNr: z.number(),
+  kind: storedText.transform((kind) => RENAMED_KINDS.get(kind) ?? kind),
+  leg: storedText.nullable(),
+  message: storedText,
+  details: z.record(z.string(), z.unknown()).default({}),
+});
+
 /**
  * Returns the last `MAX_EVENTS` events in the file, with old names of event kinds replaced by the
- * current names. Skips lines that are not valid JSON, such as a line truncated by a crash. Returns
+ * current names. Skips lines that are not valid events, such as a line truncated by a crash. Returns
  * an empty list if the file cannot be read.
  */
 function readEventFile(file: string): EventStatus[] {
@@ -165,8 +184,7 @@ function readEventFile(file: string): EventStatus[] {
   }
   const events = text.split('\n').flatMap((line) => {
     try {
-      const event = JSON.parse(line) as Omit<EventStatus, 'details'>;
-      return [{ details: {}, ...event, kind: RENAMED_KINDS.get(event.kind) ?? event.kind }];
+      return [storedEvent.parse(JSON.parse(line))];
     } catch {
       return [];
     }

@@ -7,18 +7,22 @@
 // test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
 // mirror with 64 KiB regions whose legs (copies) are a.img and b.img.
 import { once } from 'node:events';
-import { chmodSync, readFileSync, writeFileSync } from 'node:fs';
+import { chmodSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { createServer } from 'node:http';
 import type { AddressInfo } from 'node:net';
 
 import { followAlerts, formatMail } from '../../cli/monitor/alerts.ts';
 import type { Alert } from '../../cli/monitor/alerts.ts';
+import { KnownDevices } from '../../cli/monitor/known-devices.ts';
 import { call } from '../../cli/client/connection.ts';
 import {
   waitForSync,
   ok,
   path,
   dmio,
+  expectRefused,
+  reload,
+  stop,
   restart,
   start,
   startMirror,
@@ -28,10 +32,13 @@ import {
  * Returns an endless generator of the alert batches for the test's daemon. `timeoutMs` is how long
  * the daemon may be unreachable before the generator reports that the daemon is gone.
  */
-function watchAlerts(timeoutMs?: number): AsyncGenerator<readonly Alert[], never> {
+function watchAlerts(
+  timeoutMs = 60_000,
+  known = new KnownDevices(),
+): AsyncGenerator<readonly Alert[], never> {
   return followAlerts(
     { call: (command, args) => call(path('control.sock'), command, args) },
-    timeoutMs,
+    { timeoutMs, known },
   );
 }
 
@@ -125,4 +132,55 @@ it('runs a program and posts JSON to a webhook, and reports a failed delivery', 
 
 it('does not claim to have sent a test alert when no destination is given', async () => {
   expect(await ok('monitor --test')).toMatch(/^No test alert was sent: /);
+});
+
+it('reports a mirror that vanishes with the state directory, and its return', async () => {
+  await startMirror();
+  await ok('leg fail data b.img');
+  const alerts = watchAlerts();
+  await readAlertsUntil(alerts, 'degraded');
+  await stop();
+  rmSync('state', { recursive: true });
+  await start();
+  // A new event ends the monitor's long poll, which would otherwise last a minute.
+  await ok("create other --table '0 8 zero'");
+  expect(await readAlertsUntil(alerts, 'device-vanished')).toMatch(/^data has VANISHED: /m);
+  await ok('assemble a.img');
+  expect(await readAlertsUntil(alerts, 'degraded')).toMatch(/^data is DEGRADED/m);
+});
+
+it('reports a device that vanished while the monitor was stopped, but no removed device', async () => {
+  await start('[device.configured]\ntable = "0 8 zero"\n');
+  for (const name of ['lost', 'removed']) await ok(`create ${name} --table '0 8 zero'`);
+  new KnownDevices(path('known')).update(['configured', 'lost', 'removed']);
+  await ok('remove removed');
+  await reload('');
+  await stop();
+  rmSync('state/devices/lost.json');
+  await start();
+  const { value } = await watchAlerts(60_000, new KnownDevices(path('known'))).next();
+  expect(value).toMatchObject([{ kind: 'device-vanished', device: 'lost' }]);
+});
+
+it('does not let the text of an alert add a mail header', () => {
+  const alert = { kind: 'test', device: '', leg: null, message: 'x\nBcc: outsider\u001b[2J' };
+  const text = String.raw`x\u000aBcc: outsider\u001b[2J`;
+  expect(formatMail([alert], 'root', '')).toBe(`To: root\nSubject: ${text}\n\n${text}\n`);
+});
+
+it('reads webhook URLs only from a protected file, and keeps them out of errors', async () => {
+  writeFileSync('urls', '# chat\nhttp://127.0.0.1:9/SECRET?SECRET\n');
+  chmodSync('urls', 0o644);
+  await expectRefused(2, /accessible to all users.*chmod 600 urls/, 'monitor --webhook-file urls');
+  chmodSync('urls', 0o600);
+  const failed = await dmio('monitor --test --webhook-file urls');
+  expect(failed.stderr).toContain(
+    'cannot deliver the alert to the webhook at http://127.0.0.1:9: ',
+  );
+  expect(failed.stderr).not.toContain('SECRET');
+  for (const url of ['hooks.example/SECRET', 'https://user:SECRET@hooks.example/']) {
+    const { stderr } = await dmio('monitor --test --webhook', url);
+    expect(stderr).toContain('a webhook URL must start with');
+    expect(stderr).not.toContain('SECRET');
+  }
 });

@@ -39,7 +39,7 @@ async function collectAlerts(...outages: readonly Outage[]): Promise<readonly st
   const daemon = { call: call as CommandContext['call'] };
   const alerts: string[] = [];
   try {
-    for await (const batch of followAlerts(daemon, 60_000, clock))
+    for await (const batch of followAlerts(daemon, { timeoutMs: 60_000, clock }))
       alerts.push(...batch.map(({ kind }) => `${kind} at ${nowMs / 1000} s`));
   } catch (error) {
     if (error !== END_OF_SIMULATION) throw error;

@@ -1,8 +1,14 @@
 // Tests the event log behind `dmio events`, for failed devices and for devices with many events. An
 // event is a state change of a device, such as a leg failure. The log has a limited size, and
 // `lost` counts the requested events that were already evicted.
+import { writeFileSync } from 'node:fs';
+import { join } from 'node:path';
+
+import { createTempDir } from '../../support/util/temp-dir.ts';
 import { createDeviceManager } from '../../support/daemon/device-manager.ts';
 import { EventLog } from '../../../daemon/monitoring/event-log.ts';
+
+const dir = createTempDir();
 
 it('records the failure and the removal of a device that never started', async () => {
   const manager = createDeviceManager(null);
@@ -26,4 +32,27 @@ it('does not let the events of a noisy device evict those of another device', ()
     expect(events.length).toBeGreaterThanOrEqual(1000);
   }
   expect(log.listSince(4990, 'loud')).toMatchObject({ lost: 0 });
+});
+
+it('skips every stored line that is not an event', () => {
+  const file = join(dir, 'events');
+  const event = {
+    seq: 7,
+    time: 't',
+    device: 'data',
+    eventNr: 1,
+    kind: 'leg-added',
+    leg: null,
+    message: 'm',
+  };
+  const malformed = [null, 5, 'text', [], {}, { ...event, seq: '8' }, { ...event, message: {} }];
+  writeFileSync(
+    file,
+    `${[event, ...malformed].map((line) => JSON.stringify(line)).join('\n')}\n{"se`,
+  );
+  expect(new EventLog(undefined, file).listSince(0, undefined)).toEqual({
+    events: [{ ...event, details: {} }],
+    lastSeq: 7,
+    lost: 0,
+  });
 });

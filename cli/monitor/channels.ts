@@ -1,0 +1,170 @@
+/**
+ * Delivers the alerts of `dmio monitor`. A channel is one destination: a mail address, a webhook or
+ * a program. Each channel has its own queue and its own retries, so a destination that fails or
+ * hangs never delays another one. Within a channel, alerts keep their order.
+ */
+import { spawn } from 'node:child_process';
+import { once } from 'node:events';
+import { hostname } from 'node:os';
+import { setTimeout as sleep } from 'node:timers/promises';
+import { formatMail } from './alerts.ts';
+import type { Alert } from './alerts.ts';
+
+/** Makes one attempt to send a message. Resolves to null on success, or to the reason for the failure. */
+type Delivery = () => Promise<string | null>;
+
+export const SENDMAIL = '/usr/sbin/sendmail';
+const SEND_TIMEOUT_MS = 30_000;
+/**
+ * The maximum number of attempts per delivery, which are spread over about ten minutes. Retries
+ * matter because the network outage that caused an alert can also prevent its delivery.
+ */
+const MAX_ATTEMPTS = 20;
+const RETRY_MS = 30_000;
+/** The maximum number of deliveries that wait in one channel. Beyond that, the oldest is dropped. */
+const MAX_QUEUED = 1000;
+
+/** One destination for alerts, with the queue of the messages that it has not accepted yet. */
+export class Channel {
+  private readonly name: string;
+  private readonly prepare: (batch: readonly Alert[]) => readonly Delivery[];
+  private readonly queue: Delivery[] = [];
+  private isSending = false;
+
+  /**
+   * @param name identifies the destination in error messages, and must not contain a secret
+   * @param prepare turns a batch of alerts into deliveries, without sending anything yet
+   */
+  constructor(name: string, prepare: (batch: readonly Alert[]) => readonly Delivery[]) {
+    this.name = name;
+    this.prepare = prepare;
+  }
+
+  /** Queues a batch and returns at once. Failed attempts are reported on standard error. */
+  enqueue(batch: readonly Alert[]): void {
+    this.queue.push(...this.prepare(batch));
+    while (this.queue.length > MAX_QUEUED) {
+      this.queue.shift();
+      this.report(`${MAX_QUEUED} newer alerts are waiting, so this alert was dropped`);
+    }
+    if (!this.isSending) void this.sendQueued();
+  }
+
+  /** Sends one alert without queueing or retrying it. Resolves to true on success. */
+  async sendOnce(alert: Alert): Promise<boolean> {
+    const results = await Promise.all(this.prepare([alert]).map((send) => this.attempt(send)));
+    return results.every(Boolean);
+  }
+
+  private async sendQueued(): Promise<void> {
+    this.isSending = true;
+    for (let send = this.queue.shift(); send !== undefined; send = this.queue.shift()) {
+      for (let attempts = 1; !(await this.attempt(send)); attempts += 1) {
+        if (attempts === MAX_ATTEMPTS) {
+          this.report(`${MAX_ATTEMPTS} attempts have failed, so this alert was dropped`);
+          break;
+        }
+        await sleep(RETRY_MS);
+      }
+    }
+    this.isSending = false;
+  }
+
+  private async attempt(send: Delivery): Promise<boolean> {
+    const reason = await send();
+    if (reason !== null) this.report(reason);
+    return reason === null;
+  }
+
+  private report(reason: string): void {
+    process.stderr.write(`cannot deliver the alert to ${this.name}: ${reason}\n`);
+  }
+}
+
+/** Returns a channel that sends one mail for each batch of alerts. */
+export function createMailChannel(address: string): Channel {
+  return new Channel(SENDMAIL, (batch) => [
+    () => runProgram(SENDMAIL, ['-t'], formatMail(batch, address, formatPrefix())),
+  ]);
+}
+
+/** Returns a channel that runs `PROGRAM KIND DEVICE [LEG]` for each alert, with JSON as input. */
+export function createProgramChannel(program: string): Channel {
+  return new Channel(program, (batch) =>
+    batch.map((alert) => {
+      const { kind, device, leg } = alert;
+      const args = leg === null ? [kind, device] : [kind, device, leg];
+      return () => runProgram(program, args, `${JSON.stringify(toPayload(alert))}\n`);
+    }),
+  );
+}
+
+/**
+ * Returns a channel that posts each alert as JSON. Errors name only the scheme, host and port of
+ * `url`, because its path and query usually contain an access token.
+ */
+export function createWebhookChannel(url: URL): Channel {
+  return new Channel(`the webhook at ${url.origin}`, (batch) =>
+    batch.map((alert) => () => postWebhook(url, alert)),
+  );
+}
+
+function formatPrefix(): string {
+  return `dmiod on ${hostname()}: `;
+}
+
+function toPayload(alert: Alert): Alert & { readonly text: string } {
+  return { text: formatPrefix() + alert.message, ...alert };
+}
+
+/**
+ * Runs a program with `input` on standard input, and kills the program after `SEND_TIMEOUT_MS`.
+ * Resolves to null if the program exits with status 0, and otherwise to the reason for the failure.
+ */
+async function runProgram(
+  program: string,
+  args: readonly string[],
+  input: string,
+): Promise<string | null> {
+  try {
+    const child = spawn(program, args, {
+      stdio: ['pipe', 'ignore', 'inherit'],
+      signal: AbortSignal.timeout(SEND_TIMEOUT_MS),
+      killSignal: 'SIGKILL',
+    });
+    const exited = once(child, 'exit');
+    // Ignore EPIPE, because a program may succeed without reading its input.
+    child.stdin.on('error', () => undefined).end(input);
+    await exited;
+    return child.exitCode === 0 ? null : (child.signalCode ?? `exit code ${child.exitCode}`);
+  } catch (error) {
+    const { code, message } = error as NodeJS.ErrnoException;
+    if (code === 'ABORT_ERR') return `still running after ${SEND_TIMEOUT_MS / 1000} seconds`;
+    if (code !== 'ENOENT') return message;
+    const hint = '. To install a mail server, run: apt-get install postfix';
+    return `program not found${program === SENDMAIL ? hint : ''}`;
+  }
+}
+
+/**
+ * Posts the alert as JSON. Resolves to null on a 2xx response, and otherwise to the reason for the
+ * failure. The reason consists of codes only, because the message of an exception or of the server
+ * could repeat the URL. The text is repeated in a `content` field, because Discord expects that name.
+ */
+async function postWebhook(url: URL, alert: Alert): Promise<string | null> {
+  const payload = toPayload(alert);
+  try {
+    const response = await fetch(url, {
+      method: 'POST',
+      headers: { 'content-type': 'application/json' },
+      body: JSON.stringify({ ...payload, content: payload.text }),
+      signal: AbortSignal.timeout(SEND_TIMEOUT_MS),
+    });
+    await response.body?.cancel();
+    return response.ok ? null : `HTTP status ${response.status}`;
+  } catch (error) {
+    const { name, cause } = error as { name: string; cause?: { code?: string } };
+    if (name === 'TimeoutError') return `no response within ${SEND_TIMEOUT_MS / 1000} seconds`;
+    return cause?.code ?? 'the request failed';
+  }
+}
