@@ -13,6 +13,10 @@ if (root === '/' && process.getuid?.() !== 0) {
   process.exit(1);
 }
 for (const path of stage(root, '/usr/local')) console.log(path);
-if (root === '/' && existsSync('/run/systemd/system')) execFileSync('systemctl', ['daemon-reload']);
+if (root === '/' && existsSync('/run/systemd/system')) {
+  // Create the user of dmiod-monitor.service.
+  execFileSync('systemd-sysusers', ['dmiod.conf']);
+  execFileSync('systemctl', ['daemon-reload']);
+}
 console.log('Installed. To start dmiod now and at every boot, run: systemctl enable --now dmiod');
 console.log('To restart a running dmiod (devices stay attached), run: systemctl restart dmiod');

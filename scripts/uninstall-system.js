@@ -40,6 +40,7 @@ const files = [
   ...UNITS.map((unit) => `${paths.units}/${unit}`),
   ...Object.values(paths.completions),
   ...pages,
+  paths.sysusers,
   paths.lib,
   paths.doc,
   paths.share,

@@ -42,6 +42,7 @@ const NO_IO_FLUSHER_MESSAGE =
 interface Options {
   config?: string;
   control?: string;
+  statusSocket?: string;
   stateDir?: string;
   listen?: ListenAddress[];
   metrics?: MetricsAddress;
@@ -67,6 +68,10 @@ export function makeProgram(): Command {
     .option(
       '--control <PATH>',
       `control socket for dmio; access to it is equivalent to root access (default: ${DEFAULTS.control})`,
+    )
+    .option(
+      '--status-socket <PATH>',
+      'read-only control socket, for dmio status, events and monitor',
     )
     .option(
       '--state-dir <DIR>',
@@ -149,6 +154,7 @@ export function resolveSettings(
   const mode = config['socket-mode'];
   return {
     control: resolve(options.control ?? config.control ?? DEFAULTS.control),
+    ...(options.statusSocket !== undefined && { statusSocket: resolve(options.statusSocket) }),
     stateDir: resolve(options.stateDir ?? config['state-dir'] ?? DEFAULTS.stateDir),
     listen: listen.map((one) => resolveSocketAddress(one, mode)),
     metrics: resolveMetricsAddress(options, config),

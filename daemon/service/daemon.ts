@@ -26,6 +26,8 @@ import { reconfigureNbd } from '../attach/kernel-nbd.ts';
 import { NbdSysfs } from '../attach/nbd-sysfs.ts';
 import { getAttachStatePath } from '../attach/attach-state.ts';
 import { ControlServer } from '../control/server.ts';
+import { allowOnlyStatusCommands } from '../control/status-socket.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import { LateLegWatcher } from '../devices/assemble/late-legs.ts';
 import { DeviceManager } from '../devices/manager.ts';
 import type { ReAddPolicy } from '../devices/manage/auto-re-add.ts';
@@ -68,6 +70,8 @@ const DRAIN_MS = 5000;
 export interface DaemonSettings {
   /** The path of the control socket, or null for none. */
   readonly control: string | null;
+  /** The path of an additional control socket that accepts only read-only commands. */
+  readonly statusSocket?: string;
   /** The state directory, or null if the daemon stores no state. */
   readonly stateDir: string | null;
   readonly listen: readonly ListenAddress[];
@@ -112,7 +116,7 @@ export class Daemon {
   private network: NetworkSettings;
   /** The NBD addresses as actually bound. */
   readonly addresses: ListenAddress[] = [];
-  private control: ControlServer | null = null;
+  private readonly controlServers: ControlServer[] = [];
   private metrics: MetricsServer | null = null;
   private stopping: Promise<void> | undefined;
 
@@ -283,7 +287,7 @@ export class Daemon {
       if (!hasChanged) return;
       if (this.manager.isFailed(name)) {
         warn(
-          `the configuration of this failed device has changed. To start it again, run: dmio resume ${name}`,
+          `the configuration of this failed device has changed. To start it again, run: dmio resume ${shellQuote(name)}`,
         );
       } else if (stored === undefined || needsRestart(device, stored)) {
         warn('the configuration of this device has changed; the change requires a restart');
@@ -416,7 +420,9 @@ export class Daemon {
   private async shutDown(drainMs: number): Promise<void> {
     this.lateLegs.stop();
     this.history.stop();
-    const controlClosed = this.control?.drain() ?? Promise.resolve();
+    const controlClosed = Promise.all(this.controlServers.map((server) => server.drain())).then(
+      () => undefined,
+    );
     this.metrics?.close();
     // Wait for running control commands, so that a client whose command took effect receives its
     // reply.
@@ -425,7 +431,7 @@ export class Daemon {
     await this.server.close(drainMs);
     await this.manager.stopAll(0);
     this.store?.close();
-    this.control?.close();
+    for (const server of this.controlServers) server.close();
   }
 
   /**
@@ -504,6 +510,7 @@ export class Daemon {
     initialDevice,
     listen,
     control,
+    statusSocket,
     metrics,
   }: DaemonSettings): Promise<void> {
     const isNew = initialDevice !== null && !this.manager.has(initialDevice.name);
@@ -516,7 +523,7 @@ export class Daemon {
         const page = () => collectMetricsPage(this.manager);
         this.metrics = await MetricsServer.listen(metrics, page, this.log);
       }
-      if (control !== null) await this.listenControl(control);
+      if (control !== null) await this.listenControl(control, statusSocket);
     } catch (error) {
       if (isNew) await this.manager.undoCreate(initialDevice.name);
       throw error;
@@ -578,10 +585,10 @@ export class Daemon {
   }
 
   /**
-   * Opens the control socket for `dmio`, starts collecting the history of I/O statistics, and logs
+   * Opens the control sockets for `dmio`, starts collecting the history of I/O statistics, and logs
    * "ready".
    */
-  private async listenControl(path: string): Promise<void> {
+  private async listenControl(path: string, statusSocket: string | undefined): Promise<void> {
     const handler = createCommandHandler({
       manager: this.manager,
       history: this.history,
@@ -596,7 +603,11 @@ export class Daemon {
       onRemoved: () => this.pruneDeviceRules(),
       retryStart: (name) => this.restartDevice(name),
     });
-    this.control = await ControlServer.listen(path, this.log, handler);
+    if (statusSocket !== undefined) {
+      const readOnly = allowOnlyStatusCommands(handler);
+      this.controlServers.push(await ControlServer.listen(statusSocket, this.log, readOnly));
+    }
+    this.controlServers.push(await ControlServer.listen(path, this.log, handler));
     this.history.start();
     this.log.info({ control: path }, 'ready');
   }

@@ -38,6 +38,7 @@ export function layout(prefix) {
     lib: `${prefix.slice(1)}/lib/dmiod`,
     bin: `${prefix.slice(1)}/bin`,
     units: prefix === '/usr' ? 'usr/lib/systemd/system' : 'etc/systemd/system',
+    sysusers: `${prefix.slice(1)}/lib/sysusers.d/dmiod.conf`,
     man: `${share}/man`,
     doc: `${share}/doc/dmiod`,
     share: `${share}/dmiod`,
@@ -88,6 +89,7 @@ export function stage(root, prefix) {
     const text = readFileSync(join(ROOT, 'systemd', unit), 'utf8');
     put(`${paths.units}/${unit}`, text.replaceAll('/usr/bin/', `/${paths.bin}/`));
   }
+  put(paths.sysusers, readFileSync(join(ROOT, 'systemd/dmiod.sysusers')));
   for (const page of readdirSync(join(ROOT, 'systemd/man'))) {
     const section = page.slice(-1);
     put(`${paths.man}/man${section}/${page}`, readFileSync(join(ROOT, 'systemd/man', page)));

@@ -85,6 +85,11 @@ export const REQUIREMENTS: readonly Requirement[] = [
     debianPackage: 'prometheus',
     reason: 'answers the queries of our dashboard',
   },
+  {
+    command: 'systemd-analyze',
+    debianPackage: 'systemd',
+    reason: 'rates the sandboxes of the units',
+  },
   { command: 'fusermount3', debianPackage: 'fuse3', reason: 'mounts and unmounts nbdfuse' },
 ];
 

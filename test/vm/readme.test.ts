@@ -1,6 +1,6 @@
 // Runs the commands of README.md and of two sections of docs/recipes.md in a user-mode-linux guest
 // with the package installed, and compares the output with the transcripts in README.md. Also tests
-// mail alerts, with a fake sendmail, and the monthly scrub service. The README's commands create
+// the sandboxed monitor, with a fake sendmail, and the monthly scrub service. The README's commands create
 // the mirror `data` of /srv/a.img and /srv/c.img, which the rest of the script uses.
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
@@ -39,16 +39,38 @@ it('matches the README transcripts, sends mail for a failed leg, scrubs, and run
   const { code } = await guest.boot(`
     systemctl start dmiod
     { ${commandsToScript(commands)} } > /host/printed 2>&1
-    printf '#!/bin/sh\\ncat >> /run/mail\\n' > /usr/sbin/sendmail; chmod +x /usr/sbin/sendmail
+    # Like Postfix, this sendmail can write to its queue only through a setgid program.
+    install -d -m 770 -g mail /var/spool/queue; install -m 660 -g mail /dev/null /var/spool/queue/mail
+    install -m 2755 -g mail /usr/bin/tee /usr/sbin/postdrop
+    printf '#!/bin/sh\\nexec /usr/sbin/postdrop -a /var/spool/queue/mail\\n' > /usr/sbin/sendmail
+    chmod +x /usr/sbin/sendmail
     ${alertScript}
     dmio leg fail data /srv/a.img
-    until grep ': .*data is DEGRADED: /srv/c.img is the only in-sync leg' /run/mail; do sleep 0.2; done
+    until grep ': .*data is DEGRADED: /srv/c.img is the only in-sync leg' /var/spool/queue/mail; do sleep 0.2; done
+    monitor=/proc/$(systemctl show -p MainPID --value dmiod-monitor)
+    test "$(stat -c %U $monitor)" = dmiod-monitor
+    grep '^CapEff:.0*$' $monitor/status
+    fails setpriv --reuid dmiod-monitor --regid dmiod-monitor --init-groups dmio ls
+    printf '#!/bin/sh\\necho "$1 $2" >> /var/lib/dmiod-monitor/ran\\n' > /usr/local/bin/handler
+    chmod +x /usr/local/bin/handler
+    echo 'OPTIONS="--run /usr/local/bin/handler"' > /etc/dmiod/monitor
+    (umask 077; echo http://127.0.0.1:8/SECRET > /etc/dmiod/webhook)
+    systemctl restart dmiod-monitor
+    until grep -s 'degraded data' /var/lib/dmiod-monitor/ran; do sleep 0.2; done
+    until journalctl -u dmiod-monitor | grep 'webhook at http://127.0.0.1:8: ECONNREFUSED'; do sleep 0.2; done
+    journalctl -u dmiod-monitor > /root/journal; fails grep SECRET /root/journal
+    grep -x data /var/lib/dmiod-monitor/devices
     dmio leg re-add data /srv/a.img
     dmio wait data --in-sync
     systemctl is-active dmiod-scrub.timer
     systemctl start dmiod-scrub
     journalctl -u dmiod-scrub -o cat --no-pager | grep 'scrub done, no mismatches'
-    umount /mnt
+    # Both sandboxed units must be able to unmount in the host's mount namespace.
+    systemctl stop dmiod-detach; fails mountpoint /mnt
+    echo DEVICE=/dev/nbd0 > /etc/dmiod/attach/data
+    systemctl start dmiod-attach@data; mount /dev/nbd0 /mnt
+    systemctl stop dmiod-attach@data; fails mountpoint /mnt
+    dmio attach data /dev/nbd0
     cd /etc/dmiod
     cp dmiod.toml before
     ${remoteLegScript}

@@ -1,0 +1,53 @@
+// Runs `dmio monitor` as a process, connected to the read-only status socket of a real daemon.
+import { once } from 'node:events';
+import { existsSync, mkdirSync, readFileSync, writeFileSync } from 'node:fs';
+import { createServer } from 'node:http';
+import type { AddressInfo } from 'node:net';
+import { join } from 'node:path';
+
+import { dmio, startDaemon, startWithWrapper } from '../support/process/programs.ts';
+import { DMIO } from '../support/process/test-process.ts';
+import { createTempDir } from '../support/util/temp-dir.ts';
+
+const dir = createTempDir();
+const STATUS_SOCKET = ['--control', 'status.sock'];
+
+it('delivers every alert to a working webhook while another webhook and a program fail', async () => {
+  const daemon = await startDaemon(dir, '--status-socket', 'status.sock');
+  for (const name of ['m', 'n'])
+    expect(dmio(dir, 'create', name, '--mirror', `${name}.a`, `${name}.b`, '--size=1M').code).toBe(
+      0,
+    );
+  expect(dmio(dir, ...STATUS_SOCKET, 'remove', 'm').stderr).toContain('status socket is read-only');
+
+  let posted = '';
+  const server = createServer((request, response) => {
+    if (request.url !== '/working') return; // All other requests hang.
+    request.on('data', (part: Buffer) => (posted += part.toString()));
+    request.on('end', () => response.end());
+  }).listen(0, '127.0.0.1');
+  await once(server, 'listening');
+  const origin = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
+  mkdirSync(join(dir, 'credentials'));
+  writeFileSync(join(dir, 'credentials/webhook'), `${origin}/working\n`, { mode: 0o400 });
+  const monitor = startWithWrapper(
+    ['env', 'CREDENTIALS_DIRECTORY=credentials'],
+    dir,
+    ...[DMIO, ...STATUS_SOCKET, 'monitor', '--state-file', 'known'],
+    ...['--webhook', `${origin}/SECRET`, '--run', '/bin/false'],
+  );
+  try {
+    await monitor.waitUntil(() => existsSync(join(dir, 'known')));
+    expect(readFileSync(join(dir, 'known'), 'utf8')).toBe('m\nn\n');
+    expect(readFileSync(`/proc/${monitor.pid}/cmdline`, 'utf8')).not.toContain('SECRET');
+    for (const name of ['m', 'n']) {
+      expect(dmio(dir, 'leg', 'fail', name, '1').code).toBe(0);
+      await monitor.waitUntil(() => posted.includes(`"kind":"degraded","device":"${name}"`));
+    }
+    await monitor.waitUntil(() => monitor.stderr.includes('to /bin/false: exit code 1'));
+  } finally {
+    await monitor.stop();
+    await daemon.stop();
+    server.close().closeAllConnections();
+  }
+});
