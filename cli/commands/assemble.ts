@@ -55,7 +55,7 @@ export function addAssemble(program: Command): void {
     )
     .option(
       '--force',
-      'skip legs that are damaged or do not belong to the mirror, instead of failing',
+      'skip legs that are damaged or do not belong to the mirror, instead of failing, and accept metadata that needs more than 256 MiB of memory',
     )
     .option(
       '--no-restart',

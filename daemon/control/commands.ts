@@ -37,6 +37,7 @@ import { growDevice } from '../devices/reconfigure/resize.ts';
 import { changeMirrorPolicy } from '../devices/reconfigure/restart-mirror.ts';
 import { isRedundant } from '../../core/control/redundancy.ts';
 import type { DeviceDetails, TableChangeReport } from '../../core/control/status.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { DeviceManager } from '../devices/manager.ts';
 import type { DeviceRequest } from '../devices/create/spec.ts';
 import type { StatsHistory } from '../monitoring/stats-history.ts';
@@ -95,7 +96,7 @@ const COMMANDS: Commands = {
     // mounted even if the kernel has no NBD connection at the moment.
     const [attached] = force === true ? [] : attachments.listNbdPaths(name);
     if (attached !== undefined) {
-      const hint = `To remove it anyway, use --force. To detach it first, run: dmio detach ${name}`;
+      const hint = `To remove it anyway, use --force. To detach it first, run: dmio detach ${shellQuote(name)}`;
       throw new ControlError(
         'busy',
         `cannot remove device ${name}: it is attached as ${attached}. ${hint}`,

@@ -9,6 +9,7 @@
 import { ControlError } from '../../core/control/error.ts';
 import { validateDeviceName } from '../../core/control/name.ts';
 import type { LinesReport } from '../../core/control/status.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
 import { Device } from './device.ts';
 import { FailedDevice } from './failed-device.ts';
@@ -102,7 +103,7 @@ export class DeviceRegistry extends Map<string, Entry> {
       throw new ControlError(
         'exists',
         `this mirror is already running as device ${running.name}. To re-add ` +
-          `a leg, run: dmio leg re-add ${running.name} LEG`,
+          `a leg, run: dmio leg re-add ${shellQuote(running.name)} LEG`,
       );
     }
     const failed = [...this.values()].filter((entry) => entry instanceof FailedDevice);

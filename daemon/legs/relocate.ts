@@ -10,6 +10,7 @@
 import { assert } from '../../core/base/assert.ts';
 import type { Log } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { TableSpec } from '../../core/dm/parse.ts';
 import type { LegRecord, SuperblockUpdate } from '../../core/mirror/superblock/update.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
@@ -161,7 +162,7 @@ function checkInSyncLegPresent(name: string, found: readonly LegRecord[], legs: 
   throw new ControlError(
     'no-leg',
     `no in-sync leg is available: ${descriptions.join(', ')}. To start from the remaining legs anyway, run ` +
-      `dmio remove ${name} and then dmio create --force with the most up-to-date leg first`,
+      `dmio remove ${shellQuote(name)} and then dmio create --force with the most up-to-date leg first`,
     {
       code: 'only-stale-legs',
       legs: found.map(({ path }) => path).filter((path) => legs.isOpen(path)),

@@ -38,8 +38,8 @@ export interface MirrorPlan {
    */
   readonly bitmap: {
     readonly states: Uint8Array;
-    /** For each leg, by its slot number in the superblock, the regions that are out of sync. */
-    readonly outOfSync: readonly (readonly [slot: number, regions: Uint32Array])[];
+    /** For each leg, by its slot number, the out-of-sync bitmap (`RegionBitset.toWords`). */
+    readonly outOfSync: readonly (readonly [slot: number, words: Uint32Array])[];
   } | null;
   /** The path and other stored details of each leg, in the order of the assembly's legs. */
   readonly legs: readonly LegRecord[];
@@ -164,15 +164,10 @@ function getBoundDevice(path: string, bindings: ReadonlyMap<string, LegBinding>)
   return bindings.get(path)?.device as BlockDevice;
 }
 
-/** Converts the plan's lists of out-of-sync regions into a lookup of one bitset per leg slot. */
+/** Converts the plan's out-of-sync bitmaps into a lookup of one bitset per leg slot. */
 function deserializeBitmap({ states, outOfSync }: NonNullable<MirrorPlan['bitmap']>): LoadedBitmap {
   const bySlot = new Map(outOfSync);
-  return { states, getOutOfSync: (slot) => toRegionBitset(states.length, bySlot.get(slot)) };
-}
-
-/** Returns a bitset of `regions` bits, in which the bits listed in `numbers` are set. */
-function toRegionBitset(regions: number, numbers: Uint32Array | undefined): RegionBitset {
-  const bits = new RegionBitset(regions);
-  for (const region of numbers ?? []) bits.setRange(region, region);
-  return bits;
+  const getOutOfSync = (slot: number): RegionBitset =>
+    RegionBitset.fromWords(states.length, bySlot.get(slot) ?? new Uint32Array(0));
+  return { states, getOutOfSync };
 }

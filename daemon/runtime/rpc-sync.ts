@@ -10,6 +10,7 @@
 import { assert } from '../../core/base/assert.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { DeviceState, ResyncStatus, ScrubStatus } from '../../core/control/status.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { ScrubRepair } from '../../core/mirror/scrub/scrub-report.ts';
 import type { ScrubRefusal } from '../../core/mirror/scrub/scrub.ts';
 import type { MirrorDevice } from '../../core/mirror/mirror.ts';
@@ -84,7 +85,7 @@ export function runScrubCommand(parts: BuiltDevice, command: ScrubCommand): Sync
     if (isSuspended)
       throw new ControlError(
         'busy',
-        `cannot scrub ${name}: it is suspended. To resume it, run: dmio resume ${name}`,
+        `cannot scrub ${name}: it is suspended. To resume it, run: dmio resume ${shellQuote(name)}`,
       );
     let refusal = mirror.scrub.start(toScrubRepair(mirror, command), command.anew);
     // Two legs have no majority, so only compare them and let the user decide about any
@@ -167,7 +168,7 @@ function scrubRefusedError(
     case 'running':
       return new ControlError(
         'busy',
-        `a scrub of ${name} is already running. To stop it, run: dmio scrub ${name} --stop`,
+        `a scrub of ${name} is already running. To stop it, run: dmio scrub ${shellQuote(name)} --stop`,
       );
     case 'no-second-leg':
       return new ControlError(

@@ -33,6 +33,21 @@ export class RegionBitset {
     this.words = new Uint32Array(Math.ceil(total / 32));
   }
 
+  /** Returns the set that `toWords` has serialized. */
+  static fromWords(total: number, words: Uint32Array): RegionBitset {
+    // eslint-disable-next-line no-restricted-syntax -- runs only while a mirror is assembled
+    const bits = new RegionBitset(total);
+    bits.words.set(words);
+    for (let i = 0; i < words.length; i += 1) bits.bitCount += popcount(words[i]!);
+    return bits;
+  }
+
+  /** Returns a copy of the bits, 32 per word, which can be sent to another thread. */
+  toWords(): Uint32Array {
+    // eslint-disable-next-line no-restricted-syntax -- runs only while a mirror is assembled
+    return this.words.slice();
+  }
+
   /** The number of bits that are set. */
   get count(): number {
     return this.bitCount;

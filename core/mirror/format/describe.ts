@@ -35,6 +35,12 @@ import {
   type DecodedSuperblock,
 } from './superblock.ts';
 
+/**
+ * The out-of-sync bitmaps of an examined leg are read only if they fit into 32 MiB, because the leg
+ * may be a crafted image. The region states, which take at most 64 MiB, are always read.
+ */
+const MAX_OUT_OF_SYNC_BITS = 2 ** 28;
+
 /** The location and validity of one superblock copy. */
 interface CopyDescription {
   readonly sector: number;
@@ -144,7 +150,8 @@ function readLegBitmap(
   }
   const { superblock } = newer;
   const regions = countRegions(superblock);
-  const slots = superblock.legs.map(({ slot }) => slot);
+  const fitsInMemory = regions * superblock.legs.length <= MAX_OUT_OF_SYNC_BITS;
+  const slots = fitsInMemory ? superblock.legs.map(({ slot }) => slot) : [];
   readBitmap(
     client,
     [locateAtDeviceEnd(device)],

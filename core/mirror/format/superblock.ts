@@ -299,6 +299,11 @@ const U64_FIELD_OFFSETS = [
   OLD_METADATA_OFFSET + 8,
 ];
 const MAX_U32 = 0xffffffff;
+/**
+ * The limit for sequence numbers and generations. No mirror reaches it by counting, and a counter
+ * that starts below it cannot reach 2^53, from where adding 1 no longer changes a number.
+ */
+const MAX_COUNTER = 2 ** 52;
 
 /**
  * The leg states, indexed by their on-disk code. Code 0 is invalid, so that an all-zero entry is
@@ -562,7 +567,30 @@ export function decodeSuperblock(
       `superblock checksum mismatch (stored ${formatCrc(storedCrc)}, ` +
         `computed ${formatCrc(computedCrc)}): torn write or corruption`,
     );
-  return decodeFields(block, view, deviceSectors);
+  const decoded = decodeFields(block, view, deviceSectors);
+  const error = decoded.kind === 'valid' ? validateDecoded(decoded.superblock) : null;
+  return error === null ? decoded : invalid(error);
+}
+
+/**
+ * Returns an error message if a counter is about to overflow or the leg table lists a leg twice,
+ * and otherwise null. Only a crafted superblock has these faults.
+ */
+function validateDecoded(superblock: Superblock): string | null {
+  const { sequence, firstSequence, generation, clearedGeneration, startGeneration } = superblock;
+  const { legs, history } = superblock;
+  const counters = [
+    ...[sequence, firstSequence, generation, clearedGeneration, startGeneration],
+    ...history.map((update) => update.sequence),
+    ...legs.flatMap((leg) => [leg.changedGeneration, leg.clearedWhenLeft, leg.last.sequence]),
+  ];
+  if (counters.some((counter) => counter >= MAX_COUNTER))
+    return 'a sequence number or generation in the superblock is about to overflow (2^52 or more)';
+  const slots = new Set(legs.map(({ slot }) => slot));
+  const uuids = new Set(legs.map(({ uuid }) => uuid));
+  if (slots.size < legs.length || uuids.size < legs.length)
+    return 'the leg table in the superblock lists a slot or a UUID twice';
+  return null;
 }
 
 /**

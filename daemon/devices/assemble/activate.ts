@@ -19,6 +19,7 @@
  */
 import { ControlError } from '../../../core/control/error.ts';
 import type { LegStatus } from '../../../core/control/status.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg.ts';
 import {
   recordToDefinition,
@@ -135,7 +136,7 @@ async function planFromRecord(
   const superblock = store?.stateFiles.forTable(table).read(setUuid ?? '') ?? null;
   if (superblock === null) {
     const hint =
-      `To recreate the mirror, run dmio remove ${device} and then dmio ` +
+      `To recreate the mirror, run dmio remove ${shellQuote(device)} and then dmio ` +
       'create --force with the most up-to-date leg first';
     throw new ControlError(
       'io',

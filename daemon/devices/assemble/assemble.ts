@@ -142,7 +142,11 @@ async function planFromMetadata(
       `no usable leg was found: ${[...legs.missing.values()].join('; ')}`,
     );
   }
-  const plan = await planNativeMirror(blocks, { setUuid: null, record: null });
+  const plan = await planNativeMirror(blocks, {
+    setUuid: null,
+    record: null,
+    limitsMemory: !force,
+  });
   const [foreignLeg] = listExcludedInputs(plan);
   if (foreignLeg !== undefined && !force) {
     const { path, reason } = foreignLeg;

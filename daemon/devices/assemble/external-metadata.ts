@@ -8,6 +8,7 @@
  */
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { REGION_STATE } from '../../../core/mirror/format/bitmap-format.ts';
 import { matchesLegName, type Superblock } from '../../../core/mirror/format/superblock.ts';
 import { demoteBlankLegs } from '../../legs/blank-check.ts';
@@ -111,7 +112,7 @@ export function throwExistingMirror(
   dir: string,
   paths: readonly string[],
 ): never {
-  const hint = `To start the existing mirror, run: dmio assemble ${paths.join(' ')} --metadata external:${dir}`;
+  const hint = `To start the existing mirror, run: dmio assemble ${paths.map(shellQuote).join(' ')} --metadata ${shellQuote(`external:${dir}`)}`;
   throw new ControlError(
     'would-lose-data',
     `leg ${paths[0] ?? ''} belongs to mirror ${mirrorName}, according to the metadata in ` +

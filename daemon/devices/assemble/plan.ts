@@ -53,7 +53,6 @@ import {
   listOutOfSyncSlots,
 } from '../../../core/mirror/assemble/load.ts';
 import type { LegRecord, SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
-import type { RegionBitset } from '../../../core/mirror/bitmap/bitset.ts';
 import { REGION_STATE, type MergedBitmap } from '../../../core/mirror/format/bitmap-format.ts';
 import { countRegions } from '../../../core/mirror/format/describe.ts';
 import { buildStateFileSuperblock } from '../../../core/mirror/superblock/file-store.ts';
@@ -64,12 +63,15 @@ import {
 } from '../../../core/mirror/format/superblock.ts';
 import type { NativeLegInput } from '../../../core/mirror/assemble/no-divergent-writes.ts';
 import type { LegReason } from '../../../core/base/reasons.ts';
+import { checkMetadataMemory } from '../checks/metadata-memory.ts';
 
 /** The open inputs by path. */
 type LegDevices = ReadonlyMap<string, BlockDevice>;
 
 /** What the daemon knows about a mirror apart from the metadata on the legs. */
 export interface KnownMirrorState {
+  /** True to refuse superblocks that demand too much memory, because their origin is unknown. */
+  readonly limitsMemory?: boolean;
   /** The expected mirror UUID, or null to accept any mirror. */
   readonly setUuid: string | null;
   /** The leg states that this host last stored, or null if this host has never run the mirror. */
@@ -121,7 +123,7 @@ export async function planRecordedMirror(
   throw new ControlError(
     'would-lose-data',
     `the superblocks list ${unknown.join(' ')} as in sync, but the device record does not list this ` +
-      `path. If that leg belongs to this mirror, run: dmio assemble ${[...ownLegs, ...unknown].join(' ')}`,
+      `path. If that leg belongs to this mirror, run: dmio assemble ${[...ownLegs, ...unknown].map(shellQuote).join(' ')}`,
     { code: 'unrecorded-legs', legs: unknown },
   );
 }
@@ -252,6 +254,7 @@ async function buildNativePlan(
   const paths = [...devices.keys()];
   const blocks = [...devices.values()];
   const ownLegs = invalidateForeignLegs(inputs, known);
+  if (known.limitsMemory === true) checkMetadataMemory(ownLegs);
   let found = await assembleLegs(ownLegs, blocks);
   if (found.kind === 'refused') {
     const retried = await assembleLegs(invalidateInactiveLegs(ownLegs, known), blocks);
@@ -286,7 +289,7 @@ async function buildNativePlan(
 /** Converts the bitmaps to plain arrays that can be sent to another thread. */
 export function serializeBitmap(map: MergedBitmap, assembly: MirrorAssembly): MirrorPlan['bitmap'] {
   const outOfSync = listOutOfSyncSlots(assembly).map(
-    (slot) => [slot, listSetBits(map.getOutOfSync(slot))] as const,
+    (slot) => [slot, map.getOutOfSync(slot).toWords()] as const,
   );
   return { states: map.states, outOfSync };
 }
@@ -570,16 +573,6 @@ function describeLegState(
 
 function getInputPath(paths: readonly string[], input: number | null): string | undefined {
   return input === null ? undefined : paths[input];
-}
-
-function listSetBits(bits: RegionBitset): Uint32Array {
-  const numbers = new Uint32Array(bits.count);
-  let region = bits.next(0);
-  for (let i = 0; region >= 0; i += 1) {
-    numbers[i] = region;
-    region = bits.next(region + 1);
-  }
-  return numbers;
 }
 
 /**

@@ -11,6 +11,7 @@ import type { OpenLegs } from '../../legs/open-legs.ts';
 import { createLegProxy } from '../../runtime/leg-proxy.ts';
 import { readLegsMetadata } from '../../legs/metadata.ts';
 import { ControlError } from '../../../core/control/error.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { FormattedSizes } from './grown-legs.ts';
 import type { LegContext } from '../manage/context.ts';
 import { locateAtDeviceEnd, type MetadataLocation } from '../../../core/mirror/format/layout.ts';
@@ -93,7 +94,7 @@ export function checkNoForeignMetadata(
         leg.metadata.kind === 'superblock' && leg.metadata.superblock.mirrorUuid === mirrorUuid,
     );
   const hint = isCompleteMirror
-    ? `${remedy}. To start the existing mirror instead, run: dmio assemble ${paths.join(' ')}`
+    ? `${remedy}. To start the existing mirror instead, run: dmio assemble ${paths.map(shellQuote).join(' ')}`
     : remedy;
   throw new ControlError(
     'would-lose-data',

@@ -11,6 +11,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
 import {
   chooseMetadataEnd,
   computeGrownCapacity,
@@ -76,7 +77,7 @@ export async function checkNoGrownLegs({
   if (grown === undefined) return;
   const oldBytes = sectorsToBytes(grown.recordedSectors);
   const resizeHint = resizeMovesMetadata(sizes, record.table.join('\n'))
-    ? `move the metadata with dmio resize ${name}, or `
+    ? `move the metadata with dmio resize ${shellQuote(name)}, or `
     : '';
   throw new ControlError(
     'would-lose-data',

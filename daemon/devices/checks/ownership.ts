@@ -20,6 +20,7 @@
  * still lists the path but does not own what is there.
  */
 import { ControlError } from '../../../core/control/error.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { LegRecord } from '../../../core/mirror/superblock/update.ts';
 import {
   recordToDefinition,
@@ -181,7 +182,9 @@ export function checkRequestNotStale(
   const areNew = legs.every((leg) => created.includes(leg));
   if (store === null || isForced || areNew) return;
   const force =
-    source === 'config' ? `dmio remove ${name} and then dmio create ${name} --force` : '--force';
+    source === 'config'
+      ? `dmio remove ${shellQuote(name)} and then dmio create ${shellQuote(name)} --force`
+      : '--force';
   checkSourcesNotStale(
     store,
     { legs, syncSources: assumeCleanOption === null ? legs.slice(0, 1) : legs },

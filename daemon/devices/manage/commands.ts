@@ -449,7 +449,7 @@ async function checkNotAlreadyLeg(
   const create = isFileMissing && (await validateNewLegPath(path)) === undefined ? ' --create' : '';
   const hint = isActiveState(known.state)
     ? ''
-    : `. To re-add it, run: dmio leg re-add ${name} ${path}${create}`;
+    : `. To re-add it, run: dmio leg re-add ${shellQuote(name)} ${shellQuote(path)}${create}`;
   throw new ControlError(
     'exists',
     `leg ${path} is already part of ${name} (${known.state})${hint}`,

@@ -26,6 +26,7 @@
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { errnoName } from '../../../core/base/errno.ts';
 import { ControlError } from '../../../core/control/error.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { TableSpec } from '../../../core/dm/parse.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import type { DeviceDefinition } from '../../state/device-record.ts';
@@ -160,7 +161,7 @@ export function checkNotSuspended({ name, isSuspended }: Device, action: string)
   if (!isSuspended) return;
   throw new ControlError(
     'busy',
-    `cannot ${action} ${name}: it is suspended. To resume it, run: dmio resume ${name}`,
+    `cannot ${action} ${name}: it is suspended. To resume it, run: dmio resume ${shellQuote(name)}`,
   );
 }
 

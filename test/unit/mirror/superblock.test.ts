@@ -45,7 +45,7 @@ describe('a superblock', () => {
     const legs = Array.from({ length: 64 }, (_, slot) =>
       makeLegEntry(slot, at(STATES, slot % 5), {
         errors: { read: slot, write: 2, flush: 0xffffffff, resync: 4 },
-        changedGeneration: 2 ** 52 + slot,
+        changedGeneration: 2 ** 51 + slot,
         clearedWhenLeft: 2 ** 33,
         writeMostly: slot % 2 === 1,
         last: makeUpdateId(77, 2 ** 40),
@@ -60,12 +60,29 @@ describe('a superblock', () => {
       lost: true,
       zeroed: true,
       mirrorName: 'größe',
-      sequence: 2 ** 53 - 1,
+      sequence: 2 ** 52 - 1,
     };
     expect(decode(encode(overrides))).toEqual({
       kind: 'valid',
       superblock: makeSuperblock(1, overrides),
     });
+  });
+
+  it.each<Partial<Superblock>>([
+    { sequence: 2 ** 52 },
+    { generation: 2 ** 53 - 1 },
+    { clearedGeneration: 2 ** 52 },
+    { history: [makeUpdateId(2, 2 ** 52)] },
+    { legs: [makeLegEntry(1, 'in-sync', { last: makeUpdateId(2, 2 ** 52) })] },
+  ])('is invalid if a counter is about to overflow (%#)', (overrides) => {
+    const reason = expect.stringContaining('about to overflow') as string;
+    expect(decode(encode(overrides))).toEqual({ kind: 'invalid', reason });
+  });
+
+  it('is invalid if the leg table lists a leg twice', () => {
+    const legs = [makeLegEntry(1, 'in-sync'), makeLegEntry(1, 'failed')];
+    const reason = expect.stringContaining('twice') as string;
+    expect(decode(encode({ legs }))).toEqual({ kind: 'invalid', reason });
   });
 
   it('is decoded from a slice of a larger Buffer without modifying that Buffer', () => {
