@@ -57,6 +57,7 @@ const FILES = [
   ],
   ['/etc/dmiod/dmiod.toml', 'Optional configuration file of the daemon; see dmiod.toml(5).'],
   ['/etc/dmiod/monitor', 'Options for dmiod-monitor.service, in the form OPTIONS="...".'],
+  ['/etc/dmiod/webhook', 'Webhook URLs for dmiod-monitor.service, one per line. Use mode 0600.'],
   ['/usr/share/doc/dmiod', 'Tutorial, how-to guides and troubleshooting.'],
   ['/var/lib/dmiod', 'State directory, which contains the device records and the event log.'],
 ] as const;
