@@ -20,10 +20,10 @@ import type { Resync } from './resync/resync.ts';
 import type { DirtyLog } from './bitmap/write-intent.ts';
 import type { Scrub } from './scrub/scrub.ts';
 import { drainUpdates } from './mirror-init.ts';
-import type { Mirror } from './state.ts';
+import type { RepairContext } from './state.ts';
 
 /** A mirror, together with the background tasks that have to be paused or stopped. */
-interface LifecycleTarget extends Mirror {
+interface LifecycleTarget extends RepairContext {
   readonly dirtyLog: DirtyLog;
   readonly resync: Resync;
   readonly scrub: Scrub;

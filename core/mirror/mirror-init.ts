@@ -34,17 +34,16 @@ export function createLeg(
   index: number,
   regions: number,
 ): Leg {
-  const { name, startSector, device, state, slot = index, writeMostly } = options;
-  const leg = new Leg(slot, name, startSector, device, state, regions, writeMostly);
-  leg.reason = options.reason ?? null;
+  const { name, startSector, device, state, slot = index } = options;
+  const leg = new Leg(slot, name, startSector, device, state, regions, options);
+  leg.health.reason = options.reason ?? null;
   leg.uuid = options.uuid ?? null;
   leg.deviceSectors = options.deviceSectors ?? leg.deviceSectors;
-  leg.canResyncFromBitmap = options.canResyncFromBitmap ?? false;
-  leg.failedByHand = options.failedByHand ?? false;
+  leg.metadata.canResyncFromBitmap = options.canResyncFromBitmap ?? false;
   leg.hasVote &&= options.hasVote ?? true;
   leg.hasChecksums = options.hasChecksums ?? false;
   leg.replaces = options.replaces ?? -1;
-  if (options.errors !== undefined) Object.assign(leg.errors, options.errors);
+  if (options.errors !== undefined) Object.assign(leg.health.errors, options.errors);
   return leg;
 }
 
@@ -69,18 +68,19 @@ export function toLegRecord(leg: Leg, replaced: Leg | null): LegRecord {
     slot: leg.slot,
     startSector: leg.startSector,
     writeMostly: leg.writeMostly,
-    failedByHand: leg.failedByHand,
+    failedByHand: leg.membership.failedByHand,
     hasVote: leg.hasVote,
     replaces: replaced?.slot ?? null,
     state: leg.state,
-    reason: leg.reason,
+    reason: leg.health.reason,
     errors: getErrorCounts(leg),
     ...(leg.uuid !== null && { uuid: leg.uuid, deviceSectors: leg.deviceSectors }),
   };
 }
 
 /** Returns the persistent error counters of a leg, which do not include timeouts. */
-export function getErrorCounts({ errors: { read, write, flush, resync } }: Leg): ErrorCounts {
+export function getErrorCounts(leg: Leg): ErrorCounts {
+  const { read, write, flush, resync } = leg.health.errors;
   return { read, write, flush, resync };
 }
 

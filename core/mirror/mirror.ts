@@ -46,7 +46,7 @@ import {
 import { LegErrorHandler } from './legs/errors.ts';
 import { LegHeartbeat } from './legs/heartbeat.ts';
 import { LegIoAccounting } from './legs/io-accounting.ts';
-import { DEFAULT_LEG_TIMEOUT_MS, MAX_LEGS, type Leg, type LegState } from './legs/leg.ts';
+import { DEFAULT_LEG_TIMEOUT_MS, MAX_LEGS, type Leg } from './legs/leg.ts';
 import { MirrorLifecycle } from './lifecycle.ts';
 import { WritebackErrors, markLostWrites } from './io/writeback-errors.ts';
 import type { MirrorOptions } from './options.ts';
@@ -61,7 +61,6 @@ import { ResyncThrottle } from './resync/throttle.ts';
 import { Scrub } from './scrub/scrub.ts';
 import { SlowLegMonitor } from './legs/slow-legs.ts';
 import { createLeg, initOutOfSync, computeMirrorLimits, toLegRecord } from './mirror-init.ts';
-import type { Mirror } from './state.ts';
 import { CHECKSUM_BLOCK_SECTORS } from './checksums/block-checksum.ts';
 import { Checksums } from './checksums/checksums.ts';
 import { isBlockAligned, AlignedReader } from './checksums/aligned-read.ts';
@@ -85,10 +84,10 @@ const NO_SPACE_REPORT_MS = 600_000;
  * Client requests enter through `map` and are handled by MirrorRead, MirrorWrite and FlushQueue.
  * Resync copies data between legs, LegErrorHandler decides what an I/O error means for a leg,
  * legs/membership.ts adds and removes legs, and MirrorLifecycle suspends and stops the mirror.
- * These components use this class through the `Mirror` interface (state.ts), which documents the
- * shared fields.
+ * These components use this class through the interfaces in state.ts, which document the shared
+ * fields.
  */
-export class MirrorDevice implements Mirror {
+export class MirrorDevice {
   readonly name: string;
   readonly loop: Loop;
   readonly clock: Clock;
@@ -267,7 +266,7 @@ export class MirrorDevice implements Mirror {
     // superblock may still list that leg as in-sync, so without the update an assembly after a
     // crash could trust that leg and return different data.
     const hasMissingLeg = this.legs.some((leg) => leg.state === 'missing');
-    if (hasMissingLeg || this.dirtyLog.store !== null) this.updateQueue.requestBarrierUpdate();
+    if (hasMissingLeg || this.dirtyLog.isPersistent) this.updateQueue.requestBarrierUpdate();
     else this.updateQueue.requestUpdate();
     this.dirtyLog.start();
     this.heartbeat.arm();
@@ -633,9 +632,9 @@ export class MirrorDevice implements Mirror {
    * them from this leg.
    */
   promoteToInSync(leg: Leg): void {
-    assert(leg.state === 'resyncing', 'only a resyncing leg can become in sync');
     assert(leg.outOfSync.count === 0, 'a leg with out-of-sync regions cannot become in sync');
-    leg.state = 'in-sync';
+    this.generation += 1;
+    leg.transition('promote', this.generation);
     this.peerLossGate.onLegInSync(leg);
     // Forget the bad blocks and mark each leg's unreadable regions as out of sync, because the
     // promoted leg may hold data that the other legs could not read. Those regions can now be
@@ -646,8 +645,6 @@ export class MirrorDevice implements Mirror {
       outOfSync.addAll(unreadableRegions);
       unreadableRegions.clearAll();
     }
-    this.generation += 1;
-    leg.promotionGeneration = this.generation;
     this.updateQueue.requestUpdate();
     this.dirtyLog.scheduleCleaner();
     this.markRecovered(leg);
@@ -660,10 +657,10 @@ export class MirrorDevice implements Mirror {
    * replacement is in sync.
    */
   markRecovered(leg: Leg): void {
-    leg.reason = null;
-    leg.worstError = null;
-    leg.lastErrno = 0;
-    if (leg.promotionGeneration === 0) this.emit({ kind: 'leg-in-sync', leg: leg.name });
+    leg.health.reason = null;
+    leg.health.worstError = null;
+    leg.health.lastErrno = 0;
+    if (leg.membership.phase !== 'promoting') this.emit({ kind: 'leg-in-sync', leg: leg.name });
     this.finishReplacementsIfRunning();
   }
 
@@ -691,23 +688,29 @@ export class MirrorDevice implements Mirror {
    * Marks an active leg as failed and requests a superblock update. All unflushed regions become
    * out of sync on the leg, or the whole leg if its device was truncated. Returns false and changes
    * nothing if the leg is the last in-sync leg. The method does not check whether the leg has the
-   * only good copy of some region. The `leg-failed` event is emitted only if `isFailure` is true.
+   * only good copy of some region.
+   *
+   * If the reason is an operator's command, the leg is recorded as failed manually, and client I/O
+   * is not suspended to wait for the leg (legs/fencing.ts). A removal emits no `leg-failed` event.
    */
-  ejectLeg(leg: Leg, reason: LegReason, isFailure = true): boolean {
+  ejectLeg(leg: Leg, reason: LegReason): boolean {
     assert(leg.isActive, 'cannot fail a leg that is not active');
     const hasOtherInSyncLeg = this.legs.some(
       (other) => other !== leg && other.state === 'in-sync' && other.device !== null,
     );
     if (leg.state === 'in-sync' && !hasOtherInSyncLeg) return false;
-    leg.reason = reason;
-    leg.clearedWhenLeft = this.clearedGeneration;
+    const isRemoval = reason.code === 'being-removed';
+    const isManual = isRemoval || reason.code === 'failed-manually';
+    if (isManual) leg.metadata.mayStartAlone = false;
+    leg.health.reason = reason;
+    leg.metadata.clearedWhenLeft = this.clearedGeneration;
     // Mark all unflushed regions as out of sync on the leg, because the leg will not be flushed
     // again and those writes may never become durable on it (invariant D8).
     leg.outOfSync.addAll(this.unflushed);
     leg.outOfSync.addAll(this.flushingRegions);
-    if (leg.isTruncated) leg.requireFullResync();
-    this.downgradeLeg(leg, 'failed');
-    if (isFailure) this.emit({ kind: 'leg-failed', leg: leg.name, cause: reason, isKept: false });
+    if (leg.health.isTruncated) leg.requireFullResync();
+    this.downgradeLeg(leg, isManual ? 'fail-manually' : 'fail');
+    if (!isRemoval) this.emit({ kind: 'leg-failed', leg: leg.name, cause: reason, isKept: false });
     this.resync.kick();
     return true;
   }
@@ -718,28 +721,27 @@ export class MirrorDevice implements Mirror {
    * continues to serve that region, but a restart no longer trusts the leg as in-sync.
    */
   demoteToResyncing(leg: Leg): void {
-    const logFields = { device: this.name, leg: leg.name, reason: leg.reason?.code ?? '' };
+    const logFields = { device: this.name, leg: leg.name, reason: leg.health.reason?.code ?? '' };
     this.log.warn(
       logFields,
       'keeping the failing leg, because some regions are readable only from this leg',
     );
-    this.downgradeLeg(leg, 'resyncing');
+    this.downgradeLeg(leg, 'demote');
     this.resync.kick();
   }
 
   /**
-   * Moves an active leg to `state` (failed or resyncing) and requests a superblock update, which is
+   * Makes an active leg failed or resyncing, and requests a superblock update, which is
    * a barrier update if the leg was in sync. The leg's checksums become invalid, and the leg no
    * longer counts when a scrub repairs a mismatch from the majority of the legs. Inconsistent
    * regions and lost writes are repaired only on in-sync legs, so they become out-of-sync regions
    * of this leg.
    */
-  private downgradeLeg(leg: Leg, state: LegState): void {
+  private downgradeLeg(leg: Leg, event: 'fail' | 'fail-manually' | 'demote'): void {
     const wasInSync = leg.state === 'in-sync';
-    leg.state = state;
+    leg.transition(event);
     leg.hasChecksums = false;
     this.scrub.revokeVote(leg);
-    leg.promotionGeneration = 0;
     leg.outOfSync.addAll(this.inconsistent);
     leg.outOfSync.addAll(leg.lostWrites);
     leg.lostWrites.clearAll();
@@ -796,8 +798,8 @@ export class MirrorDevice implements Mirror {
     if (this.options.isClean) return;
     // After an unclean stop, mark the possibly written regions as inconsistent. Do so even if only
     // one leg is in sync, because the writes of the previous daemon may not have been flushed.
-    if (this.options.dirtyLog === undefined) this.inconsistent.setAll();
-    else this.dirtyLog.addInitialDirtyTo(this.inconsistent);
+    if (this.dirtyLog.isPersistent) this.dirtyLog.addInitialDirtyTo(this.inconsistent);
+    else this.inconsistent.setAll();
     if (this.options.hasLostWrites === true) markLostWrites(this, ERRNO.EIO);
   }
 

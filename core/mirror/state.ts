@@ -1,8 +1,11 @@
 /*
  * The interfaces through which the components of a RAID 1 mirror use its state and call each other.
  *
- * `MirrorDevice` (mirror.ts) owns all components and implements `Mirror`. The components depend on
- * this file instead of on mirror.ts or on each other, which keeps the imports free of cycles.
+ * `MirrorDevice` (mirror.ts) owns all components and passes itself to each of them. A component
+ * sees only its context, such as `ReadContext`, which combines a few roles with the members that
+ * few other components need. The contexts show what each component can do: for example, the read
+ * path cannot eject a leg, and only the resync can promote one. The components depend on this file
+ * instead of on mirror.ts or on each other, which keeps the imports free of cycles.
  *
  * Terms (invariants.md defines the numbered invariants):
  *
@@ -38,13 +41,29 @@ import type { ResyncThrottle } from './resync/throttle.ts';
 import type { LegReason, TakenOver } from '../base/reasons.ts';
 import type { MirrorEventData } from '../base/events.ts';
 
-/** The state of a mirror, and queries that have no side effects. */
-interface MirrorFields {
+// The roles.
+
+/** The mirror's environment, its legs, and the means to send I/O to them and report errors. */
+export interface MirrorBase {
   readonly name: string;
   readonly loop: Loop;
   readonly clock: Clock;
   readonly allocate: AllocateBytes;
   readonly log: Log;
+  /**
+   * The legs, in the order of the device-mapper table. Only legs/membership.ts adds and removes
+   * entries. The list can change while a request waits, but not while the request's code is
+   * running.
+   */
+  readonly legs: Leg[];
+  readonly ioClient: DmIoClient;
+  readonly legErrors: LegErrorOps;
+  /** Numbers an event, such as a leg failure, and passes it on for the operator. */
+  emit(event: MirrorEventData): void;
+}
+
+/** The size of the mirror and its division into regions and blocks, which are fixed while it runs. */
+interface Geometry {
   readonly sectors: number;
   readonly regionSectors: number;
   readonly regions: number;
@@ -54,61 +73,6 @@ interface MirrorFields {
    */
   readonly blockSectors: number;
   readonly limits: QueueLimits;
-  /**
-   * The legs, in the order of the device-mapper table. Only legs/membership.ts adds and removes
-   * entries. The list can change while a request waits, but not while the request's code is
-   * running.
-   */
-  readonly legs: Leg[];
-  /**
-   * Legs that were taken off `legs`, but whose removal has not committed yet. Their slot numbers
-   * are still reserved.
-   */
-  readonly removingLegs: Leg[];
-  /** Legs whose removal has committed, but whose devices still have requests in flight. */
-  readonly drainingLegs: Leg[];
-  readonly ioClient: DmIoClient;
-  /** Serializes overlapping client requests and resync copies. */
-  readonly rangeLock: RangeLock;
-  /** Counts the client writes in progress in each region. */
-  readonly pendingWrites: PendingWrites;
-  /** Writes superblock updates, and delays the requests that depend on them. */
-  readonly updateQueue: SuperblockUpdateQueue;
-  /** Limits the rate of resync and scrub. */
-  readonly throttle: ResyncThrottle;
-  /**
-   * Regions in which the in-sync legs may differ, because a write was in flight during a crash or
-   * failed with an error. No client has been promised either version, so each is valid. Such a
-   * region is resynced before any read. In all other regions, the data of any in-sync leg is
-   * correct.
-   */
-  readonly inconsistent: RegionBitset;
-  /** Blocks that the resync could not read from any leg. */
-  readonly badBlocks: BadBlocks;
-  /** Regions written since the most recent flush of all legs was submitted. */
-  readonly unflushed: RegionBitset;
-  /** The number of client writes since that flush was submitted. */
-  unflushedWrites: number;
-  /** Regions that the flush in flight covers. They stay set if that flush fails. */
-  readonly flushingRegions: RegionBitset;
-  /**
-   * Tracks which clients still have to be notified of lost writes. After a table reload, the new
-   * mirror object inherits this tracker.
-   */
-  readonly writebackErrors: WritebackErrors;
-  /** Failures of flushes and FUA writes that the mirror has not handled yet. */
-  readonly pendingFlushErrors: PendingFlushErrors;
-  /**
-   * The generation at which bits of the write-intent bitmap were last cleared. A leg with an older
-   * generation needs a full resync (invariant D1).
-   */
-  readonly clearedGeneration: number;
-  /**
-   * Set once another host has taken over the mirror, after which this host serves no more I/O.
-   * Otherwise null.
-   */
-  readonly takeoverMessage: TakenOver | null;
-
   sectorToRegion(sector: number): number;
   /** Returns the number of sectors from `sector` to the next region boundary. */
   sectorsToRegionEnd(sector: number): number;
@@ -121,52 +85,67 @@ interface MirrorFields {
    * Returns about half of `sectors`, in whole blocks, for retrying a failed read in smaller chunks.
    */
   halveLength(sectors: number): number;
-  /**
-   * Returns true for a DISCARD that must be ignored because it could leave the legs different
-   * (invariant I17). Ignoring a DISCARD is allowed because the command is only a hint.
-   */
-  isNoopDiscard(bio: Bio): boolean;
-  /** Returns true while some leg has lost writes that the resync has not rewritten yet. */
-  hasLostWrites(): boolean;
-  getLegTimeoutMs(legName: string): number;
-  /**
-   * Returns true if a client FLUSH must include this active leg. Resyncing legs are usually
-   * skipped.
-   */
-  mustFlush(leg: Leg): boolean;
-  /** Returns the leg that uses `device`, including a leg that is being removed, or null. */
-  findLegByDevice(device: BlockDevice): Leg | null;
-  /** Returns the leg that will be removed once `leg` is in sync, or null. */
-  findReplacedLeg(leg: Leg): Leg | null;
 }
 
-/** The operations that a component can request from the mirror and from the other components. */
-interface MirrorOps {
+/** Which regions are in use or need a resync, and the resync that repairs them. */
+interface RegionState {
+  /** Serializes overlapping client requests and resync copies. */
+  readonly rangeLock: RangeLock;
+  /** Counts the client writes in progress in each region. */
+  readonly pendingWrites: PendingWrites;
+  /**
+   * Regions in which the in-sync legs may differ, because a write was in flight during a crash or
+   * failed with an error. No client has been promised either version, so each is valid. Such a
+   * region is resynced before any read. In all other regions, the data of any in-sync leg is
+   * correct.
+   */
+  readonly inconsistent: RegionBitset;
+  /** Blocks that the resync could not read from any leg. */
+  readonly badBlocks: BadBlocks;
   readonly resync: ResyncOps;
+}
+
+/** Which writes are not durable yet, and whether the legs accept writes and flushes. */
+interface FlushState {
+  /** Regions written since the most recent flush of all legs was submitted. */
+  readonly unflushed: RegionBitset;
+  /** The number of client writes since that flush was submitted. */
+  unflushedWrites: number;
+  /** Regions that the flush in flight covers. They stay set if that flush fails. */
+  readonly flushingRegions: RegionBitset;
+  /**
+   * Tracks which clients still have to be notified of lost writes. After a table reload, the new
+   * mirror object inherits this tracker.
+   */
+  readonly writebackErrors: WritebackErrors;
+  /** Returns true while some leg has lost writes that the resync has not rewritten yet. */
+  hasLostWrites(): boolean;
+  /** Records that the regions have completed writes that are not yet durable. */
+  markUnflushed(first: number, last: number): void;
+  /** Flushes all active legs. `done` receives 0 or an errno. */
+  flush(done: (errno: number) => void): void;
+  /** Records that a write or flush has succeeded. */
+  clearBroken(): void;
+  /** Records that a write or flush failed on every in-sync leg. */
+  markBroken(isOutOfSpace?: boolean): void;
+}
+
+/** The superblocks, the write-intent bitmap and the checksums. */
+interface Metadata {
+  /** Writes superblock updates, and delays the requests that depend on them. */
+  readonly updateQueue: SuperblockUpdateQueue;
   readonly dirtyLog: DirtyLogOps;
   /** The operations on the mirror's data checksums, or null if the mirror stores no checksums. */
   readonly checksums: ChecksumOps | null;
-  /** The same object as `checksums` if client reads are verified, and otherwise null. */
-  readonly readVerifier: ChecksumOps | null;
-  readonly legErrors: LegErrorOps;
-  /** Tracks which legs respond (legs/heartbeat.ts). */
-  readonly heartbeat: {
-    onTimeout(leg: Leg, reason: LegReason): void;
-    markUnreachable(leg: Leg, reason: LegReason): void;
-    pause(): void;
-    probeRead(leg: Leg, sector: number, done: (errno: number) => void): boolean;
-  };
-  /** Detects slow legs (legs/slow-legs.ts). `onSubmit` starts its timer when a bio is submitted. */
-  readonly slowLegs: { onSubmit(isRead: boolean): void; stop(): void };
   /**
-   * A scrub can repair a mismatch from the majority of the legs. After `revokeVote`, the leg no
-   * longer counts toward that majority.
+   * Returns true if the committed superblock marks the mirror as dirty, so that data may be
+   * written. Otherwise requests that update and returns false.
    */
-  readonly scrub: { revokeVote(leg: Leg): void };
-  /** The pool to which a finished read request returns itself. `writes` is the same for writes. */
-  readonly reads: { release(read: PooledRequest): void };
-  readonly writes: { release(write: PooledRequest): void };
+  ensureMarkedDirty(): boolean;
+}
 
+/** Selects the leg for a read. */
+interface ReadRouting {
   /**
    * Returns the leg that the read policy selects among those with a current copy of the regions, or
    * null. Legs whose slot is nonzero in `tried` are skipped.
@@ -177,51 +156,128 @@ interface MirrorOps {
    * error in the region is correct wherever reads still succeed.
    */
   chooseFallbackLeg(tried: Uint8Array): Leg | null;
+}
 
-  /**
-   * Returns true if the committed superblock marks the mirror as dirty, so that data may be
-   * written. Otherwise requests that update and returns false.
-   */
-  ensureMarkedDirty(): boolean;
-  /** Records that a write or flush has succeeded. */
-  clearBroken(): void;
-  /** Records that a write or flush failed on every in-sync leg. */
-  markBroken(isOutOfSpace?: boolean): void;
-  /**
-   * True while the latest write or flush has failed on all in-sync legs, unless another host has
-   * taken over. The legs are then tested periodically (bitmap/idle-timer.ts).
-   */
-  readonly needsProbe: boolean;
-  /**
-   * Records that the legs may differ in these regions, and that no client has been promised either
-   * version.
-   */
-  markInconsistent(first: number, last: number): void;
-  /**
-   * Clears the inconsistent regions if only one in-sync leg remains. After an unclean stop, they
-   * stay until that leg has been flushed.
-   */
-  clearInconsistentIfSingleLeg(): void;
-
-  /** Flushes all active legs. `done` receives 0 or an errno. */
-  flush(done: (errno: number) => void): void;
-  /** Exchanges `unflushed` and `flushingRegions` at the start of a flush of all legs. */
-  swapUnflushed(): void;
-  /** Records that the regions have completed writes that are not yet durable. */
-  markUnflushed(first: number, last: number): void;
-  /** Records that the whole region has been written with FUA to every active leg. */
-  clearUnflushed(region: number): void;
-
+/** Takes legs out of service. Only the modules in legs/ have this role. */
+interface LegChanges {
   /**
    * Marks an active leg as failed. Returns false and changes nothing if the leg is the last in-sync
-   * leg. Emits `leg-failed` unless `isFailure` is false.
+   * leg. Emits `leg-failed` unless the reason is `being-removed`.
    */
-  ejectLeg(leg: Leg, reason: LegReason, isFailure?: boolean): boolean;
+  ejectLeg(leg: Leg, reason: LegReason): boolean;
   /**
    * Changes an in-sync leg that has missed a write to resyncing. The leg cannot be ejected, because
    * it holds the only readable copy of some region (invariant I10).
    */
   demoteToResyncing(leg: Leg): void;
+  /**
+   * Recomputes the queue limits and requests a superblock update after the leg list or a leg's
+   * properties have changed.
+   */
+  onLegsChanged(): void;
+}
+
+// The contexts, one for each component.
+
+/** For the read path (io/read.ts). */
+export interface ReadContext extends MirrorBase, Geometry, RegionState, ReadRouting {
+  readonly updateQueue: SuperblockUpdateQueue;
+  /** The same object as `checksums` if client reads are verified, and otherwise null. */
+  readonly readVerifier: ChecksumOps | null;
+  /** The pool to which a finished read request returns itself. */
+  readonly reads: { release(read: PooledRequest): void };
+}
+
+/** For the write path (io/write.ts and io/write-errors.ts). */
+export interface WriteContext extends MirrorBase, Geometry, RegionState, FlushState, Metadata {
+  /** The pool to which a finished write request returns itself. */
+  readonly writes: { release(write: PooledRequest): void };
+  /**
+   * Returns true for a DISCARD that must be ignored because it could leave the legs different
+   * (invariant I17). Ignoring a DISCARD is allowed because the command is only a hint.
+   */
+  isNoopDiscard(bio: Bio): boolean;
+  /**
+   * Records that the legs may differ in these regions, and that no client has been promised either
+   * version.
+   */
+  markInconsistent(first: number, last: number): void;
+}
+
+/** For the flush path (io/flush.ts). */
+export interface FlushContext extends MirrorBase, FlushState {
+  readonly updateQueue: SuperblockUpdateQueue;
+  /** Failures of flushes and FUA writes that the mirror has not handled yet. */
+  readonly pendingFlushErrors: PendingFlushErrors;
+  /**
+   * Returns true if a client FLUSH must include this active leg. Resyncing legs are usually
+   * skipped.
+   */
+  mustFlush(leg: Leg): boolean;
+  /** Exchanges `unflushed` and `flushingRegions` at the start of a flush of all legs. */
+  swapUnflushed(): void;
+}
+
+/** For the error policy (legs/errors.ts). */
+export type LegErrorContext = MirrorBase &
+  Geometry &
+  RegionState &
+  FlushState &
+  Metadata &
+  LegChanges;
+
+/** For the modules in legs/ that watch the I/O of the legs for timeouts, outages and slowness. */
+export interface LegMonitorContext extends MirrorBase, Geometry, RegionState, LegChanges {
+  /** Tracks which legs respond (legs/heartbeat.ts). */
+  readonly heartbeat: {
+    onTimeout(leg: Leg, reason: LegReason): void;
+    markUnreachable(leg: Leg, reason: LegReason): void;
+    pause(): void;
+    probeRead(leg: Leg, sector: number, done: (errno: number) => void): boolean;
+  };
+  /** Detects slow legs (legs/slow-legs.ts). `onSubmit` starts its timer when a bio is submitted. */
+  readonly slowLegs: { onSubmit(isRead: boolean): void; stop(): void };
+  readonly pendingFlushErrors: PendingFlushErrors;
+  /** Returns the leg that uses `device`, including a leg that is being removed, or null. */
+  findLegByDevice(device: BlockDevice): Leg | null;
+  /** Clears the error status of a leg and reports the leg as in sync again. */
+  markRecovered(leg: Leg): void;
+}
+
+/** For adding and removing legs (legs/membership.ts). */
+export interface MembershipContext extends MirrorBase, Geometry, RegionState, Metadata, LegChanges {
+  /**
+   * Legs that were taken off `legs`, but whose removal has not committed yet. Their slot numbers
+   * are still reserved.
+   */
+  readonly removingLegs: Leg[];
+  /** Legs whose removal has committed, but whose devices still have requests in flight. */
+  readonly drainingLegs: Leg[];
+  getLegTimeoutMs(legName: string): number;
+  /** Returns the leg that will be removed once `leg` is in sync, or null. */
+  findReplacedLeg(leg: Leg): Leg | null;
+}
+
+/** For the code that compares and rewrites regions, in resync/ and scrub/. */
+export interface RepairContext extends MirrorBase, Geometry, RegionState, FlushState, Metadata {
+  /** Limits the rate of resync and scrub. */
+  readonly throttle: ResyncThrottle;
+}
+
+/** For the resync (resync/), which is the only component that promotes legs. */
+export interface ResyncContext extends RepairContext, ReadRouting {
+  /**
+   * A scrub can repair a mismatch from the majority of the legs. After `revokeVote`, the leg no
+   * longer counts toward that majority.
+   */
+  readonly scrub: { revokeVote(leg: Leg): void };
+  /** Records that the whole region has been written with FUA to every active leg. */
+  clearUnflushed(region: number): void;
+  /**
+   * Clears the inconsistent regions if only one in-sync leg remains. After an unclean stop, they
+   * stay until that leg has been flushed.
+   */
+  clearInconsistentIfSingleLeg(): void;
   /**
    * Writes the whole bitmap to the legs and flushes them, so that fully resynced legs can be
    * promoted.
@@ -229,27 +285,49 @@ interface MirrorOps {
   preparePromotion(done: (errno: number) => void): void;
   /** Changes a fully resynced and flushed leg to in-sync, and requests a superblock update. */
   promoteToInSync(leg: Leg): void;
-  /** Clears the error status of a leg and reports the leg as in sync again. */
   markRecovered(leg: Leg): void;
+}
+
+/** For the write-intent bitmap and its cleaner (bitmap/). */
+export interface BitmapContext extends MirrorBase, Geometry, RegionState, FlushState, Metadata {
   /**
-   * Recomputes the queue limits and requests a superblock update after the leg list or a leg's
-   * properties have changed.
+   * True while the latest write or flush has failed on all in-sync legs, unless another host has
+   * taken over. The legs are then tested periodically (bitmap/idle-timer.ts).
    */
-  onLegsChanged(): void;
+  readonly needsProbe: boolean;
   /**
    * Stores a new generation on the active legs and then makes it the `clearedGeneration`. This must
    * complete before bits of the write-intent bitmap are cleared, so that an old image of a leg is
    * recognized as needing a full resync.
    */
   advanceClearedGeneration(done: (errno: number) => void): void;
-  /** Stops all I/O because `leg` shows that another host has taken over the mirror. */
-  stopAfterTakeover(leg: Leg): void;
-  /** Numbers an event, such as a leg failure, and passes it on for the operator. */
-  emit(event: MirrorEventData): void;
 }
 
-/** A mirror as its components see it. */
-export interface Mirror extends MirrorFields, MirrorOps {}
+/** For the implementations of `BitmapStore` (bitmap/store.ts). */
+export interface BitmapStoreContext extends MirrorBase, RegionState, FlushState {
+  readonly removingLegs: Leg[];
+}
+
+/** For the implementations of `SuperblockStore` (superblock/), and for legs/fencing.ts. */
+export interface SuperblockContext extends MirrorBase, Geometry, Metadata {
+  /**
+   * The generation at which bits of the write-intent bitmap were last cleared. A leg with an older
+   * generation needs a full resync (invariant D1).
+   */
+  readonly clearedGeneration: number;
+  /**
+   * Set once another host has taken over the mirror, after which this host serves no more I/O.
+   * Otherwise null.
+   */
+  readonly takeoverMessage: TakenOver | null;
+  /** Stops all I/O because `leg` shows that another host has taken over the mirror. */
+  stopAfterTakeover(leg: Leg): void;
+}
+
+/** For the checksums (checksums/). */
+export type ChecksumContext = MirrorBase & Geometry & Metadata;
+
+// The operations of the components.
 
 /** The resync, which copies data to the legs that need it (resync/resync.ts). */
 interface ResyncOps {
@@ -460,6 +538,8 @@ interface LegErrorOps {
   /** Like `failLeg`, but keeps a leg with the only readable copy of some region as resyncing. */
   handleWriteError(leg: Leg, fault: WriteFault): boolean;
   handleTimeout(leg: Leg, reason: LegReason): boolean;
+  /** Treats all unflushed writes as lost, after a flush has failed on every in-sync leg. */
+  handleLostWrites(errno: number): void;
   /** Marks all unflushed regions as out of sync on the leg, if the leg is resyncing. */
   markUnflushedOutOfSync(leg: Leg): void;
   /** Counts the error, and schedules a rewrite from another leg or ejects the leg. */

@@ -86,16 +86,16 @@ export function getMirrorStatus(mirror: MirrorDevice): MirrorStatus {
     scrub: mirror.scrub.status(),
     legs: mirror.legs.map((leg) => ({
       slow: mirror.slowLegs.isSlow(leg),
-      readLatencyUs: leg.readMs === 0 ? null : Math.round(leg.readMs * 1000),
+      readLatencyUs: leg.latency.readMs === 0 ? null : Math.round(leg.latency.readMs * 1000),
       index: leg.slot,
       leg: leg.name,
       state: leg.reportedState,
-      reason: leg.reason ?? slowReason(mirror, leg) ?? checksumReason(mirror, leg),
+      reason: leg.health.reason ?? slowReason(mirror, leg) ?? checksumReason(mirror, leg),
       errors: getReportedErrors(leg),
       healedBlocks: leg.healedBlocks,
       outOfSyncBytes: countOutOfSyncBytes(mirror, leg),
       writeMostly: leg.writeMostly,
-      failedByHand: leg.failedByHand,
+      failedByHand: leg.membership.failedByHand,
       replaces: mirror.findReplacedLeg(leg)?.name ?? null,
     })),
   };
@@ -131,7 +131,7 @@ function slowReason(mirror: MirrorDevice, leg: Leg): LegReason | null {
     factor: slowdown.factor,
     fasterLeg: slowdown.fastestLeg.name,
     durationMs: Math.round(mirror.clock.nowMs() - slowdown.sinceMs),
-    readsAvoided: leg.isSlow,
+    readsAvoided: leg.latency.isSlow,
   };
 }
 
@@ -140,7 +140,7 @@ function slowReason(mirror: MirrorDevice, leg: Leg): LegReason | null {
  * scripts expect exactly the counters `read`, `write`, `flush` and `resync`.
  */
 function getReportedErrors(leg: Leg): ErrorCounts {
-  const { timeout } = leg.errors;
+  const { timeout } = leg.health.errors;
   return timeout === 0 ? getErrorCounts(leg) : { ...getErrorCounts(leg), timeout };
 }
 
@@ -182,11 +182,7 @@ export function formatKernelStatus(
   const names = mirror.legs.map((leg) => escapeWord(leg.name)).join(' ');
   const inSync = mirror.regions - countOutOfSync(mirror);
   const letters = mirror.legs.map(getHealthLetter).join('');
-  const logStatus =
-    mirror.dirtyLog.store === null
-      ? '1 core'
-      : (mirror.dirtyLog.store.kernelStatusArgs ?? '1 native');
-  return `${String(mirror.legs.length)} ${names} ${String(inSync)}/${String(mirror.regions)} 1 ${letters} ${logStatus}`;
+  return `${String(mirror.legs.length)} ${names} ${String(inSync)}/${String(mirror.regions)} 1 ${letters} ${mirror.dirtyLog.kernelStatusArgs}`;
 }
 
 /**
@@ -194,7 +190,7 @@ export function formatKernelStatus(
  * without errors. A missing, stale or manually failed leg without errors is shown as D (dead).
  */
 function getHealthLetter(leg: Leg): string {
-  if (leg.worstError !== null) return HEALTH_LETTERS[leg.worstError];
+  if (leg.health.worstError !== null) return HEALTH_LETTERS[leg.health.worstError];
   return leg.isActive ? 'A' : 'D';
 }
 

@@ -229,7 +229,8 @@ export const LEG_HANDLERS: LegHandlers = {
     // Stop the mirror when another host takes over one of its legs, unless an operator has failed
     // that leg or the leg has been stale since the start. Another host may legitimately take such a
     // leg.
-    const belongsToMirror = leg !== undefined && !leg.failedByHand && leg.state !== 'stale';
+    const belongsToMirror =
+      leg !== undefined && !leg.membership.failedByHand && leg.state !== 'stale';
     if (belongsToMirror) mirror?.stopAfterTakeover(leg, args.why);
     reply.done(null);
   },
@@ -268,7 +269,7 @@ export const LEG_HANDLERS: LegHandlers = {
     whenRedundant(mirror, leg, reply, () => {
       const respond = createLegReplier(mirror, leg, reply);
       const done = (errno: number): void => {
-        if (errno === 0 || !leg.failedByHand) respond(errno);
+        if (errno === 0 || !leg.membership.failedByHand) respond(errno);
         else reply.reject(failNotCommittedError(mirror, leg, errno));
       };
       if (!failLeg(mirror, leg, done)) throw lastCopyError(mirror, leg);

@@ -25,7 +25,7 @@ import { RegionBitset } from './bitset.ts';
 import type { BitmapStore, RegionStateSource } from './store.ts';
 import { getRegionErrnos } from '../format/write.ts';
 import { REGION_STATE } from '../format/bitmap-format.ts';
-import type { Mirror } from '../state.ts';
+import type { BitmapStoreContext } from '../state.ts';
 
 /** The size of a block, which is the unit of log writes. The last block of a log may be shorter. */
 const LOG_BLOCK_BYTES = 4096;
@@ -72,7 +72,7 @@ export class DmLogStore implements BitmapStore, DmIoOwner {
   private client: DmIoClient | null = null;
   private readonly request = new DmIoRequest();
   private health: LogHealth = 'A';
-  private mirror: Mirror | null = null;
+  private mirror: BitmapStoreContext | null = null;
   /** The blocks of the write in flight. Empty if no write is in flight. */
   private inFlightBlocks: readonly number[] = [];
   private isFlushing = false;
@@ -106,7 +106,7 @@ export class DmLogStore implements BitmapStore, DmIoOwner {
     return `3 disk ${this.device.name} ${this.health}`;
   }
 
-  attach(mirror: Mirror): void {
+  attach(mirror: BitmapStoreContext): void {
     this.mirror = mirror;
     this.client = new DmIoClient(this.device.loop);
   }
@@ -288,7 +288,7 @@ export class DmLogStore implements BitmapStore, DmIoOwner {
     return bits;
   }
 
-  private get attachedMirror(): Mirror {
+  private get attachedMirror(): BitmapStoreContext {
     assert(this.mirror !== null, 'the disk log is not attached to a mirror');
     return this.mirror;
   }

@@ -4,7 +4,7 @@
  */
 
 import { ERRNO } from '../../base/errno.ts';
-import type { Mirror } from '../state.ts';
+import type { BitmapContext } from '../state.ts';
 import { IDLE_TICKS, type IdleTask } from './idle-timer.ts';
 
 /**
@@ -16,10 +16,10 @@ import { IDLE_TICKS, type IdleTask } from './idle-timer.ts';
  * wrongly count as in sync.
  */
 export class IdleFlush implements IdleTask {
-  private readonly mirror: Mirror;
+  private readonly mirror: BitmapContext;
   private idleTicks = 0;
 
-  constructor(mirror: Mirror) {
+  constructor(mirror: BitmapContext) {
     this.mirror = mirror;
   }
 

@@ -11,7 +11,7 @@
 
 import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
-import type { Mirror } from '../state.ts';
+import type { BitmapContext } from '../state.ts';
 
 const DEFAULT_IDLE_MS = 5000;
 /** The number of ticks without a write after which a region or a mirror counts as idle. */
@@ -40,7 +40,7 @@ export interface IdleTask {
  * wait for a pass.
  */
 export class IdleTimer {
-  private readonly mirror: Mirror;
+  private readonly mirror: BitmapContext;
   private readonly task: IdleTask;
   private readonly tickMs: number;
   private timer: Timer | null = null;
@@ -51,7 +51,7 @@ export class IdleTimer {
   private consecutiveFailures = 0;
   private onPassDone: (() => void) | null = null;
 
-  constructor(mirror: Mirror, task: IdleTask, idleMs = DEFAULT_IDLE_MS) {
+  constructor(mirror: BitmapContext, task: IdleTask, idleMs = DEFAULT_IDLE_MS) {
     this.mirror = mirror;
     this.task = task;
     this.tickMs = idleMs / IDLE_TICKS;

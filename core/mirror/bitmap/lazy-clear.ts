@@ -42,7 +42,7 @@ import { STATES_PER_SECTOR } from '../format/layout.ts';
 import { RegionBitset } from './bitset.ts';
 import type { BitmapStore } from './store.ts';
 import { DIRTY_STATE, type RegionDirtyState } from './dirty-state.ts';
-import type { Mirror } from '../state.ts';
+import type { BitmapContext } from '../state.ts';
 import { IDLE_TICKS, type IdleTask } from './idle-timer.ts';
 
 /** The part of `DirtyLog` (write-intent.ts) that the cleaner uses. */
@@ -68,12 +68,12 @@ const REFRESH_TICKS = 2 * IDLE_TICKS;
  * Clears the dirty bits of idle regions, and refreshes the superblock while clients keep writing.
  */
 export class BitmapCleaner implements IdleTask {
-  private readonly mirror: Mirror;
+  private readonly mirror: BitmapContext;
   private readonly dirtyLog: CleanableLog;
   private ticksSinceRefresh = 0;
   private hasRecentWrites = false;
 
-  constructor(mirror: Mirror, dirtyLog: CleanableLog) {
+  constructor(mirror: BitmapContext, dirtyLog: CleanableLog) {
     this.mirror = mirror;
     this.dirtyLog = dirtyLog;
   }

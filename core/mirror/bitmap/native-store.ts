@@ -45,7 +45,7 @@ import type { BitmapStore, RegionStateSource } from './store.ts';
 import type { MirrorStateFile } from '../superblock/state-file.ts';
 import { handleMetadataWriteFailure } from '../superblock/write-failed.ts';
 import { getPayloadOffset, sealBitmapSector, computeMirrorTag } from '../format/bitmap-format.ts';
-import type { Mirror } from '../state.ts';
+import type { BitmapStoreContext } from '../state.ts';
 
 const UNIT_BYTES = sectorsToBytes(UNIT_SECTORS);
 const STATES_PER_UNIT = UNIT_SECTORS * STATES_PER_SECTOR;
@@ -63,6 +63,7 @@ interface NativeStoreOptions {
 /** Encodes blocks of the bitmap area from the mirror's current state and writes them. */
 export class NativeBitmapStore implements BitmapStore, DmIoOwner {
   readonly storesOutOfSync = true;
+  readonly kernelStatusArgs = '1 native';
   readonly isOnLegs: boolean;
   readonly blockCount: number;
   private readonly file: MirrorStateFile | null;
@@ -87,7 +88,7 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     readonly first: number;
     readonly last: number;
   }[] = [];
-  private mirror: Mirror | null = null;
+  private mirror: BitmapStoreContext | null = null;
   private bytes = new Uint8Array(0);
   /**
    * The legs to which the write in flight goes. Each leg receives the same `extentCount` extents
@@ -113,7 +114,7 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     this.request.flags = REQ_FLAG.FUA | REQ_FLAG.META | REQ_FLAG.CLEAR_ERROR;
   }
 
-  attach(mirror: Mirror): void {
+  attach(mirror: BitmapStoreContext): void {
     this.mirror = mirror;
     // The state file gets a separate client, so that its errors are never attributed to a leg.
     this.client = this.file === null ? mirror.ioClient : new DmIoClient(this.file.device.loop);
@@ -435,7 +436,7 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     return bits;
   }
 
-  private get attachedMirror(): Mirror {
+  private get attachedMirror(): BitmapStoreContext {
     assert(this.mirror !== null, 'the bitmap store is not attached to a mirror');
     return this.mirror;
   }

@@ -11,7 +11,7 @@
 
 import type { BlockDevice } from '../../block/device.ts';
 import type { RegionBitset } from './bitset.ts';
-import type { Mirror } from '../state.ts';
+import type { BitmapStoreContext } from '../state.ts';
 
 /** Supplies the region states that a store writes. */
 export interface RegionStateSource {
@@ -35,9 +35,9 @@ export interface BitmapStore {
   readonly isOnLegs: boolean;
   /**
    * The fields that describe the bitmap (the "dirty log") in the status line of the kernel's
-   * dm-mirror. If absent, the status shows the fields of dm-mirror's in-memory log type, `core`.
+   * dm-mirror.
    */
-  readonly kernelStatusArgs?: string;
+  readonly kernelStatusArgs: string;
   /** Returns the block that holds the region's state. */
   regionToBlock(region: number): number;
   /**
@@ -77,7 +77,7 @@ export interface BitmapStore {
     dataSectors: number,
   ): string | null;
   /** Called once, before the first write, with the mirror that the store belongs to. */
-  attach?(mirror: Mirror): void;
+  attach?(mirror: BitmapStoreContext): void;
 }
 
 /** The store and the initial content of a mirror's write-intent bitmap. */

@@ -35,7 +35,7 @@ import type { DirtyLogOptions, BitmapStore } from './store.ts';
 import { REGION_STATE } from '../format/bitmap-format.ts';
 import { DIRTY_STATE, RegionDirtyState } from './dirty-state.ts';
 import { BitmapCleaner } from './lazy-clear.ts';
-import type { Mirror, DirtyBitWaiter } from '../state.ts';
+import type { BitmapContext, DirtyBitWaiter } from '../state.ts';
 import { IdleTimer } from './idle-timer.ts';
 
 /** A caller that waits until certain blocks have been written. */
@@ -69,7 +69,7 @@ export class DirtyLog {
   readonly store: BitmapStore | null;
   /** The number of bitmap writes started so far. */
   writeCount = 0;
-  private readonly mirror: Mirror;
+  private readonly mirror: BitmapContext;
   private readonly zeroed: boolean;
   private readonly idleTimer: IdleTimer;
   /**
@@ -101,7 +101,7 @@ export class DirtyLog {
   private cursor = 0;
   private onIdle: (() => void) | null = null;
 
-  constructor(mirror: Mirror, initial: DirtyLogOptions | null) {
+  constructor(mirror: BitmapContext, initial: DirtyLogOptions | null) {
     this.mirror = mirror;
     this.store = initial?.store ?? null;
     this.zeroed = initial?.zeroed ?? false;
@@ -136,6 +136,16 @@ export class DirtyLog {
    */
   get isOnLegs(): boolean {
     return this.store?.isOnLegs === true;
+  }
+
+  /** True if the bitmap survives a restart, so that a crash needs only a bitmap resync. */
+  get isPersistent(): boolean {
+    return this.store !== null;
+  }
+
+  /** The fields that describe the bitmap in the status line of the kernel's dm-mirror. */
+  get kernelStatusArgs(): string {
+    return this.store?.kernelStatusArgs ?? '1 core';
   }
 
   /** True if the store keeps a separate out-of-sync bitmap for each leg. */

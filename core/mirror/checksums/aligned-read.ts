@@ -8,7 +8,7 @@ import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import { Bio } from '../../block/bio.ts';
 import { BufferRef } from '../../block/buffer-ref.ts';
-import type { Mirror } from '../state.ts';
+import type { ChecksumContext } from '../state.ts';
 import { CHECKSUM_BLOCK_SECTORS } from './block-checksum.ts';
 
 /** Returns true if the request starts and ends on a boundary of the checksum blocks. */
@@ -21,10 +21,10 @@ export function isBlockAligned({ sector, sectors }: Bio): boolean {
  * and copies out the part that the client requested.
  */
 export class AlignedReader {
-  private readonly mirror: Mirror;
+  private readonly mirror: ChecksumContext;
   private readonly submitRead: (bio: Bio) => void;
 
-  constructor(mirror: Mirror, submitRead: (bio: Bio) => void) {
+  constructor(mirror: ChecksumContext, submitRead: (bio: Bio) => void) {
     this.mirror = mirror;
     this.submitRead = submitRead;
   }

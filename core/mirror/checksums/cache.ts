@@ -9,7 +9,7 @@
 
 import { ERRNO } from '../../base/errno.ts';
 import { REQ_OP } from '../../block/op.ts';
-import type { Mirror } from '../state.ts';
+import type { ChecksumContext } from '../state.ts';
 import { CHECKSUM } from './block-checksum.ts';
 import { SECTORS_PER_UNIT, CHECKSUMS_PER_UNIT, type ChecksumTable } from './table.ts';
 import { ChecksumIo } from './io.ts';
@@ -33,13 +33,13 @@ const NOT_IN_TABLE = -1;
  * blocks.
  */
 export class ChecksumCache {
-  private readonly mirror: Mirror;
+  private readonly mirror: ChecksumContext;
   private readonly table: ChecksumTable;
   /** The cached units, in the order of loading. The oldest is evicted first. */
   private readonly units = new Map<number, UnitVersions>();
   private readonly loadWaiters = new Map<number, (() => void)[]>();
 
-  constructor(mirror: Mirror, table: ChecksumTable) {
+  constructor(mirror: ChecksumContext, table: ChecksumTable) {
     this.mirror = mirror;
     this.table = table;
   }

@@ -19,7 +19,7 @@ import { REQ_OP } from '../../block/op.ts';
 import { DATA_PER_CHECKSUM_SECTOR } from '../format/layout.ts';
 import type { Leg } from '../legs/leg.ts';
 import type { RegionBitset } from '../bitmap/bitset.ts';
-import type { ComparedLegs, Arbiter, Mirror, ChecksumWaiter } from '../state.ts';
+import type { ComparedLegs, Arbiter, ChecksumContext, ChecksumWaiter } from '../state.ts';
 import {
   CHECKSUM_BLOCK_BYTES,
   CHECKSUM_BLOCK_SECTORS,
@@ -42,7 +42,7 @@ const MAX_CORRUPT_BLOCKS = 4096;
 
 /** Computes, verifies and saves the checksums of one mirror. */
 export class Checksums {
-  private readonly mirror: Mirror;
+  private readonly mirror: ChecksumContext;
   private readonly table: ChecksumTable;
   private readonly cache: ChecksumCache;
   private readonly payload = new PayloadChecksummer();
@@ -61,7 +61,7 @@ export class Checksums {
    * `dirtyRegions` are the regions that were dirty at assembly. Their checksums start as unknown,
    * because a crash may have left them outdated.
    */
-  constructor(mirror: Mirror, dirtyRegions: RegionBitset) {
+  constructor(mirror: ChecksumContext, dirtyRegions: RegionBitset) {
     this.mirror = mirror;
     const sectors = Math.ceil(mirror.sectors / DATA_PER_CHECKSUM_SECTOR);
     this.table = new ChecksumTable(sectors);

@@ -11,7 +11,7 @@ import { REQ_FLAG, REQ_OP, type ReqOp } from '../../block/op.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
 import type { Leg } from '../legs/leg.ts';
 import { locateChecksums, type SectorRange } from '../format/layout.ts';
-import type { Mirror } from '../state.ts';
+import type { ChecksumContext } from '../state.ts';
 
 const NO_BYTES = new Uint8Array(0);
 
@@ -20,7 +20,7 @@ const NO_BYTES = new Uint8Array(0);
  * or no space for checksums.
  */
 export function getChecksumArea(
-  mirror: Mirror,
+  mirror: ChecksumContext,
   { device, deviceSectors }: Leg,
 ): SectorRange | null {
   const { sectors: dataSectors, regionSectors } = mirror;
@@ -30,12 +30,12 @@ export function getChecksumArea(
 /** Transfers checksums between a leg and the buffer `bytes`, one request at a time. */
 export class ChecksumIo implements DmIoOwner {
   bytes: Uint8Array = NO_BYTES;
-  private readonly mirror: Mirror;
+  private readonly mirror: ChecksumContext;
   private readonly request = new DmIoRequest();
   private leg: Leg | null = null;
   private done: (errno: number) => void = () => undefined;
 
-  constructor(mirror: Mirror) {
+  constructor(mirror: ChecksumContext) {
     this.mirror = mirror;
     this.request.owner = this;
     this.request.flags = REQ_FLAG.META;

@@ -23,7 +23,7 @@ import type { Leg } from '../legs/leg.ts';
 import type { SectorRange } from '../format/layout.ts';
 import { RegionBitset } from '../bitmap/bitset.ts';
 import { isZero } from '../resync/compare-bytes.ts';
-import type { Mirror } from '../state.ts';
+import type { ChecksumContext } from '../state.ts';
 import { SECTORS_PER_UNIT, CHECKSUMS_PER_UNIT, type ChecksumTable } from './table.ts';
 import type { ChecksumCache } from './cache.ts';
 import { getChecksumArea, ChecksumIo } from './io.ts';
@@ -48,7 +48,7 @@ interface Backfill {
 
 /** Saves and backfills the checksums of one mirror. */
 export class ChecksumWriteback {
-  private readonly mirror: Mirror;
+  private readonly mirror: ChecksumContext;
   private readonly table: ChecksumTable;
   private readonly cache: ChecksumCache;
   private readonly sectors: number;
@@ -69,7 +69,12 @@ export class ChecksumWriteback {
   private mayHaveDropped = false;
 
   /** `sectors` is the number of checksum sectors for the whole mirror. */
-  constructor(mirror: Mirror, table: ChecksumTable, cache: ChecksumCache, sectors: number) {
+  constructor(
+    mirror: ChecksumContext,
+    table: ChecksumTable,
+    cache: ChecksumCache,
+    sectors: number,
+  ) {
     this.mirror = mirror;
     this.table = table;
     this.cache = cache;

@@ -22,8 +22,7 @@ import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
 import type { FlushErrorWaiter } from './pending-flush-errors.ts';
 import type { CommitWaiter } from '../superblock/update-queue.ts';
 import type { Leg } from '../legs/leg.ts';
-import { handleLostWrites } from './writeback-errors.ts';
-import type { Mirror } from '../state.ts';
+import type { FlushContext } from '../state.ts';
 
 /** Receives the result of a flush: 0 or an errno. */
 export type FlushCallback = (errno: number) => void;
@@ -34,12 +33,12 @@ export type FlushCallback = (errno: number) => void;
  *
  * A mirror has two independent queues. The queue with `flushesAllLegs` flushes every active leg.
  * The other queue serves clients during a resync and normally skips resyncing legs
- * (`Mirror.mustFlush`), so that clients do not wait for a slow disk to write back the copied data.
+ * (`FlushContext.mustFlush`), so that clients do not wait for a slow disk to write back the copied data.
  * That second queue leaves the bitmaps of unflushed regions unchanged.
  */
 export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
   requiredVersion = 0;
-  private readonly mirror: Mirror;
+  private readonly mirror: FlushContext;
   private readonly flushesAllLegs: boolean;
   private readonly request = new DmIoRequest();
   private readonly queuedBios = new Ring<Bio>(64);
@@ -50,7 +49,7 @@ export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
   private busy = false;
   private error = 0;
 
-  constructor(mirror: Mirror, flushesAllLegs: boolean) {
+  constructor(mirror: FlushContext, flushesAllLegs: boolean) {
     this.mirror = mirror;
     this.flushesAllLegs = flushesAllLegs;
     this.request.owner = this;
@@ -148,10 +147,10 @@ export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
         if (leg.isActive) this.mirror.legErrors.handleWriteError(leg, fault);
         continue;
       }
-      leg.recordError('flush', legErrno);
+      leg.health.recordError('flush', legErrno);
     }
     if (inSyncLegSucceeded) return 0;
-    handleLostWrites(this.mirror, errno);
+    this.mirror.legErrors.handleLostWrites(errno);
     this.mirror.markBroken();
     return errno;
   }

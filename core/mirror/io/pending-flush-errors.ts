@@ -77,7 +77,7 @@ export class PendingFlushErrors implements CompletionHook, Completion {
   add(request: DmIoRequest, leg: Leg): void {
     request.completionHook = this;
     this.failures.push({ request, leg });
-    leg.pendingFlushErrors += 1;
+    leg.health.pendingFlushErrors += 1;
   }
 
   /**
@@ -96,7 +96,7 @@ export class PendingFlushErrors implements CompletionHook, Completion {
     if (this.isEmpty) return;
     this.failures = this.failures.filter((failure) => {
       if (failure.request !== request) return true;
-      failure.leg.pendingFlushErrors -= 1;
+      failure.leg.health.pendingFlushErrors -= 1;
       return false;
     });
     this.loop.defer(this);
@@ -108,7 +108,7 @@ export class PendingFlushErrors implements CompletionHook, Completion {
    * while requests wait for the bio pool.
    */
   mayComplete(leg: Leg, bio: Bio, mayDefer: boolean): boolean {
-    if (leg.pendingFlushErrors === 0) return true;
+    if (leg.health.pendingFlushErrors === 0) return true;
     if (bio.op === REQ_OP.READ && mayDefer) {
       this.deferredReads.push({ bio, leg });
       return false;
@@ -141,7 +141,7 @@ export class PendingFlushErrors implements CompletionHook, Completion {
     const { deferredReads } = this;
     this.deferredReads = [];
     for (const { bio, leg } of deferredReads) {
-      if (leg.pendingFlushErrors === 0 && !leg.isActive) bio.error = ERRNO.ETIMEDOUT;
+      if (leg.health.pendingFlushErrors === 0 && !leg.isActive) bio.error = ERRNO.ETIMEDOUT;
       bio.complete();
     }
     if (this.hasRequestInFlight) return;

@@ -47,19 +47,19 @@ export function selectReadLeg(
  *    does the same unless one of the two is the preferred leg. Under `round-robin`, `best` stays.
  */
 function isBetter(leg: Leg, best: Leg, policy: ReadPolicy): boolean {
-  if (leg.pendingFlushErrors > 0 !== best.pendingFlushErrors > 0)
-    return best.pendingFlushErrors > 0;
+  if (leg.health.pendingFlushErrors > 0 !== best.health.pendingFlushErrors > 0)
+    return best.health.pendingFlushErrors > 0;
   if (leg.writeMostly !== best.writeMostly) return best.writeMostly;
-  if (leg.isSlow !== best.isSlow) return best.isSlow;
+  if (leg.latency.isSlow !== best.latency.isSlow) return best.latency.isSlow;
   switch (policy.kind) {
     case 'least-pending':
-      return leg.pendingReads < best.pendingReads;
+      return leg.latency.pendingReads < best.latency.pendingReads;
     case 'round-robin':
       // Never replace the best leg so far, so that the first suitable leg after the cursor is
       // chosen.
       return false;
     case 'prefer':
       if (leg.slot === policy.leg || best.slot === policy.leg) return leg.slot === policy.leg;
-      return leg.pendingReads < best.pendingReads;
+      return leg.latency.pendingReads < best.latency.pendingReads;
   }
 }

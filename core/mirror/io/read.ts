@@ -24,7 +24,7 @@ import { RangeLockRequest, type RangeLockOwner } from '../../block/range-lock.ts
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
 import type { CommitWaiter } from '../superblock/update-queue.ts';
 import { MAX_LEGS, type Leg } from '../legs/leg.ts';
-import type { Mirror, ChecksumWaiter } from '../state.ts';
+import type { ReadContext, ChecksumWaiter } from '../state.ts';
 import { CHECKSUM_BLOCK_SECTORS, CHECKSUMS_NOT_LOADED } from '../checksums/block-checksum.ts';
 
 /** The state of one client read. Instances are pooled and reused. */
@@ -34,7 +34,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
   lastRegion = 0;
   readonly lockRequest = new RangeLockRequest();
   private readonly request = new DmIoRequest();
-  private readonly mirror: Mirror;
+  private readonly mirror: ReadContext;
   private bio: Bio | null = null;
   private leg: Leg | null = null;
   /**
@@ -56,7 +56,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
   /** True if some chunk was shorter than a checksum block, and therefore could not be verified. */
   private hasPartialBlocks = false;
 
-  constructor(mirror: Mirror) {
+  constructor(mirror: ReadContext) {
     this.mirror = mirror;
     this.tried = new Uint8Array(MAX_LEGS);
     this.lockRequest.owner = this;
@@ -130,7 +130,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     }
     this.leg = leg;
     this.trustAtSubmit = this.getChunkTrust(leg, sector);
-    leg.pendingReads += 1;
+    leg.latency.pendingReads += 1;
     leg.beginIo();
     this.request.flags = bio.flags;
     this.request.bufferRef = bio.bufferRef;
@@ -181,7 +181,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     const leg = this.leg;
     const bio = this.bio;
     assert(leg !== null && bio !== null, 'a mirror read completed twice');
-    leg.pendingReads -= 1;
+    leg.latency.pendingReads -= 1;
     leg.finishIo();
     this.leg = null;
     if (request.hasAbandonedIo) {

@@ -13,7 +13,7 @@ import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import type { DmIoRequest } from '../../dm-io/request.ts';
 import type { Leg } from '../legs/leg.ts';
 import { handleLostWrites } from './writeback-errors.ts';
-import type { Mirror } from '../state.ts';
+import type { WriteContext } from '../state.ts';
 
 /** A write that has completed, successfully or not, on all legs. */
 interface CompletedWrite {
@@ -39,7 +39,7 @@ interface CompletedWrite {
  *   depends on the operation instead. WRITE_ZEROES returns EOPNOTSUPP, so that the caller writes
  *   explicit zeros to all legs. DISCARD succeeds, because it is only a hint.
  */
-export function handleWriteErrors(mirror: Mirror, write: CompletedWrite): number {
+export function handleWriteErrors(mirror: WriteContext, write: CompletedWrite): number {
   const { request } = write;
   // True if some in-sync leg either completed the write or rejected it as unsupported.
   let hasIntactInSyncLeg = false;
@@ -67,7 +67,7 @@ export function handleWriteErrors(mirror: Mirror, write: CompletedWrite): number
  * Marks the range as out of sync on each leg with an error other than EOPNOTSUPP, and lets the leg
  * error handler decide whether that leg is marked as failed. At least one in-sync leg is intact.
  */
-function handlePartialFailure(mirror: Mirror, write: CompletedWrite): void {
+function handlePartialFailure(mirror: WriteContext, write: CompletedWrite): void {
   const { request } = write;
   const regions = { first: write.firstRegion, last: write.lastRegion };
   for (let i = 0; i < request.regionCount; i += 1) {
@@ -80,7 +80,7 @@ function handlePartialFailure(mirror: Mirror, write: CompletedWrite): void {
       const kind = isTimeout ? 'timeout' : 'write';
       const mayBeFlushError = (request.flags & REQ_FLAG.FUA) !== 0;
       mirror.legErrors.handleWriteError(leg, { kind, errno, mayBeFlushError, regions });
-    } else if (!isTimeout) leg.recordError('write', errno);
+    } else if (!isTimeout) leg.health.recordError('write', errno);
   }
 }
 
@@ -90,13 +90,13 @@ function handlePartialFailure(mirror: Mirror, write: CompletedWrite): void {
  * as failed, and schedules a resync of the range. After a FUA write, all unflushed writes are also
  * treated as lost, unless the only cause was ENOSPC.
  */
-function handleTotalFailure(mirror: Mirror, write: CompletedWrite): void {
+function handleTotalFailure(mirror: WriteContext, write: CompletedWrite): void {
   const { request } = write;
   const isOutOfSpace = failedOnlyForNoSpace(request, write.targetLegs);
   mirror.markBroken(isOutOfSpace);
   for (let i = 0; i < request.regionCount; i += 1) {
     if (!request.errorBits.test(i)) continue;
-    write.targetLegs[i]?.recordError('write', request.regions[i]?.error ?? ERRNO.EIO);
+    write.targetLegs[i]?.health.recordError('write', request.regions[i]?.error ?? ERRNO.EIO);
   }
   mirror.markInconsistent(write.firstRegion, write.lastRegion);
   // If the failed write had FUA, treat all unflushed writes as lost, because the error may come

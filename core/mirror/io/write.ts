@@ -25,7 +25,7 @@ import { RangeLockRequest, type RangeLockOwner } from '../../block/range-lock.ts
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
 import type { CommitWaiter } from '../superblock/update-queue.ts';
 import type { Leg } from '../legs/leg.ts';
-import type { DirtyBitWaiter, Mirror } from '../state.ts';
+import type { DirtyBitWaiter, WriteContext } from '../state.ts';
 import { handleWriteErrors } from './write-errors.ts';
 
 /** The state of one client write. Instances are pooled and reused. */
@@ -39,7 +39,7 @@ export class MirrorWrite
   readonly targetLegs: Leg[] = new Array<Leg>(MAX_REGIONS);
   firstRegion = 0;
   lastRegion = 0;
-  private readonly mirror: Mirror;
+  private readonly mirror: WriteContext;
   private bio: Bio | null = null;
   private isSubmitted = false;
   /**
@@ -49,7 +49,7 @@ export class MirrorWrite
   private errorSerialAtSubmit = 0;
   private error = 0;
 
-  constructor(mirror: Mirror) {
+  constructor(mirror: WriteContext) {
     this.mirror = mirror;
     this.lockRequest.owner = this;
     this.lockRequest.exclusive = true;

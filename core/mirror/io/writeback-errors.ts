@@ -23,7 +23,7 @@ import type { SuperblockUpdateQueue } from '../superblock/update-queue.ts';
 import type { PendingWrites } from '../bitmap/pending-writes.ts';
 import type { RegionBitset } from '../bitmap/bitset.ts';
 
-/** The parts of a mirror that this module uses. `Mirror` in state.ts documents them. */
+/** The parts of a mirror that this module uses. The roles in state.ts document them. */
 interface LostWriteContext {
   readonly legs: readonly Leg[];
   readonly inconsistent: RegionBitset;

@@ -17,7 +17,7 @@ import { isEnospcWithoutLoss } from '../../block/limits.ts';
 import { ioErrorReason, isTruncatedErrno, type Leg, type LegErrorKind } from './leg.ts';
 import { holdsLastCopy } from './last-copy.ts';
 import { handleLostWrites } from '../io/writeback-errors.ts';
-import type { Mirror, WriteFault } from '../state.ts';
+import type { LegErrorContext, WriteFault } from '../state.ts';
 import type { LegReason } from '../../base/reasons.ts';
 
 /**
@@ -29,9 +29,9 @@ const HOUR_MS = 3_600_000;
 
 /** Applies the error policy to the legs of one mirror. */
 export class LegErrorHandler {
-  private readonly mirror: Mirror;
+  private readonly mirror: LegErrorContext;
 
-  constructor(mirror: Mirror) {
+  constructor(mirror: LegErrorContext) {
     this.mirror = mirror;
   }
 
@@ -42,7 +42,7 @@ export class LegErrorHandler {
    * only ENOSPC.
    */
   failLeg(leg: Leg, kind: LegErrorKind, errno: number): boolean {
-    leg.recordError(kind, errno);
+    leg.health.recordError(kind, errno);
     if (this.mirror.ejectLeg(leg, ioErrorReason(kind, errno))) return true;
     if (!isEnospcWithoutLoss(leg.device?.limits, errno)) handleLostWrites(this.mirror, errno);
     return false;
@@ -67,7 +67,7 @@ export class LegErrorHandler {
       if (mayBeFlushError || leg.state !== 'in-sync') return this.failLeg(leg, kind, errno);
       // Only count the error if the last in-sync leg failed a write without FUA, such as a resync
       // copy, because such a failure does not endanger earlier writes.
-      leg.recordError(kind, errno);
+      leg.health.recordError(kind, errno);
       return false;
     }
     if (regions !== undefined) leg.outOfSync.setRange(regions.first, regions.last);
@@ -75,7 +75,7 @@ export class LegErrorHandler {
     const isTruncatedAndRedundant = isTruncatedErrno(errno) && this.isRedundant(leg);
     if (isTruncatedAndRedundant || !holdsLastCopy(mirror, leg))
       return this.failLeg(leg, kind, errno);
-    leg.recordError(kind, errno);
+    leg.health.recordError(kind, errno);
     // If the error may have come from a flush, mark the writes in progress as out of sync on this
     // leg and invalidate the resync copies in progress, because their data may also have been in
     // the cache that the leg lost.
@@ -85,6 +85,11 @@ export class LegErrorHandler {
     }
     if (leg.state === 'in-sync') mirror.demoteToResyncing(leg);
     return false;
+  }
+
+  /** Treats all unflushed writes as lost, after a flush has failed on every in-sync leg. */
+  handleLostWrites(errno: number): void {
+    handleLostWrites(this.mirror, errno);
   }
 
   private addUnflushedToOutOfSync({ outOfSync }: Leg): void {
@@ -98,7 +103,7 @@ export class LegErrorHandler {
    */
   handleTimeout(leg: Leg, reason: LegReason): boolean {
     if (!this.mirror.ejectLeg(leg, reason)) return false;
-    leg.recordError('timeout', ERRNO.ETIMEDOUT);
+    leg.health.recordError('timeout', ERRNO.ETIMEDOUT);
     return true;
   }
 
@@ -118,7 +123,7 @@ export class LegErrorHandler {
     // Ignore ETIMEDOUT from an inactive leg, because the read was abandoned when the leg was
     // ejected, and the timeout was counted then.
     if (errno === ERRNO.ETIMEDOUT && !leg.isActive) return;
-    leg.recordError('read', errno);
+    leg.health.recordError('read', errno);
     // Take no further action if the leg is inactive or disconnected. A disconnected leg has not
     // lost data, and the other legs may be just as unreachable, so `LegHeartbeat` handles that
     // case.
@@ -188,7 +193,7 @@ export class LegErrorHandler {
     const first = mirror.sectorToRegion(sector);
     const last = mirror.sectorToRegion(sector + sectors - 1);
     for (const leg of mirror.legs) {
-      if (!leg.isUnreachable || !leg.isActive) continue;
+      if (!leg.health.isUnreachable || !leg.isActive) continue;
       if (this.hasOtherCompleteLeg(leg))
         mirror.ejectLeg(leg, ioErrorReason('read', ERRNO.ENOTCONN));
       else if (leg.canRead(first, last)) this.scheduleRewrite(leg, first, last);
@@ -222,8 +227,8 @@ export class LegErrorHandler {
    * active leg when it is ejected.
    */
   markTruncated(leg: Leg): void {
-    if (leg.isTruncated) return;
-    leg.isTruncated = true;
+    if (leg.health.isTruncated) return;
+    leg.health.isTruncated = true;
     if (leg.isActive) return;
     leg.requireFullResync();
     if (this.mirror.legs.includes(leg)) this.mirror.onLegsChanged();
@@ -245,12 +250,12 @@ export class LegErrorHandler {
    */
   private countRecentReadError(leg: Leg): number {
     const nowMs = this.mirror.clock.nowMs();
-    if (nowMs - leg.errorWindowStartMs > HOUR_MS) {
-      leg.errorWindowStartMs = nowMs;
-      leg.recentReadErrors = 0;
+    if (nowMs - leg.health.errorWindowStartMs > HOUR_MS) {
+      leg.health.errorWindowStartMs = nowMs;
+      leg.health.recentReadErrors = 0;
     }
-    leg.recentReadErrors += 1;
-    return leg.recentReadErrors;
+    leg.health.recentReadErrors += 1;
+    return leg.health.recentReadErrors;
   }
 
   /**
@@ -258,7 +263,7 @@ export class LegErrorHandler {
    * which proves that `leg` holds no last copy.
    */
   private hasOtherCompleteLeg(leg: Leg): boolean {
-    const others = this.listOtherIntactLegs(leg).filter(({ isUnreachable }) => !isUnreachable);
+    const others = this.listOtherIntactLegs(leg).filter(({ health }) => !health.isUnreachable);
     return others.some(
       ({ outOfSync, unreadableRegions }) => outOfSync.count === 0 && unreadableRegions.count === 0,
     );
@@ -275,7 +280,7 @@ export class LegErrorHandler {
   /** Returns the other in-sync legs that are not known to be truncated. */
   private listOtherIntactLegs(leg: Leg): readonly Leg[] {
     return this.mirror.legs.filter(
-      (other) => other !== leg && other.state === 'in-sync' && !other.isTruncated,
+      (other) => other !== leg && other.state === 'in-sync' && !other.health.isTruncated,
     );
   }
 }

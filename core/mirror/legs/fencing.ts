@@ -4,7 +4,7 @@
  *
  * If this host loses a leg that is on the other host (the peer), the superblock of that leg may
  * still list the leg as in-sync, and the peer could assemble the mirror from that leg
- * (`Leg.mayStartAlone`). Continuing here would make the two copies diverge. While such a leg is
+ * (`mayStartAlone` in leg.ts). Continuing here would make the two copies diverge. While such a leg is
  * inactive (neither in sync nor resyncing), the mirror therefore suspends its superblock updates.
  * Client requests wait for the update that records the loss, so no further write is acknowledged
  * and no read is answered. The peer finds the leg as a crash of this host would have left it.
@@ -15,7 +15,7 @@
 
 import type { Leg } from './leg.ts';
 import type { MirrorOptions, OnPeerLoss } from '../options.ts';
-import type { Mirror } from '../state.ts';
+import type { SuperblockContext } from '../state.ts';
 
 /**
  * Suspends a mirror's superblock updates, and with them client I/O, while a leg that the peer could
@@ -25,13 +25,16 @@ export class PeerLossGate {
   readonly policy: OnPeerLoss;
   /** Called from the event loop after each change that leaves I/O suspended. */
   onSuspend: (() => void) | null = null;
-  private readonly mirror: Mirror;
+  private readonly mirror: SuperblockContext;
   private readonly isShared: (leg: string) => boolean;
   /** The legs for which `device-io-suspended` has been emitted. */
   private reportedLegs: readonly Leg[] = [];
   private isShuttingDown = false;
 
-  constructor(mirror: Mirror, { onPeerLoss = 'continue', isShared, legs }: MirrorOptions) {
+  constructor(
+    mirror: SuperblockContext,
+    { onPeerLoss = 'continue', isShared, legs }: MirrorOptions,
+  ) {
     this.mirror = mirror;
     this.policy = onPeerLoss;
     // Apply the peer-loss policy only if the metadata is on the legs, because another host can
@@ -54,7 +57,7 @@ export class PeerLossGate {
    * I/O.
    */
   onLegInSync(leg: Leg): void {
-    leg.mayStartAlone = this.isShared(leg.name);
+    leg.metadata.mayStartAlone = this.isShared(leg.name);
   }
 
   /**
@@ -77,7 +80,7 @@ export class PeerLossGate {
    */
   abandonLegs(legs: readonly Leg[]): void {
     if (legs.length === 0) return;
-    for (const leg of legs) leg.mayStartAlone = false;
+    for (const leg of legs) leg.metadata.mayStartAlone = false;
     this.update();
     this.mirror.updateQueue.requestUpdate();
   }
@@ -115,5 +118,5 @@ export class PeerLossGate {
 
 /** Returns true for an inactive leg from which another host could still assemble the mirror. */
 function isAwaited(leg: Leg): boolean {
-  return leg.mayStartAlone && !leg.isActive;
+  return leg.metadata.mayStartAlone && !leg.isActive;
 }

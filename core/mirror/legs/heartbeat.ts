@@ -12,7 +12,7 @@ import type { Timer } from '../../base/ports.ts';
 import { listLegsIfAllUnreachable } from '../resync/copy-source.ts';
 import type { Leg } from './leg.ts';
 import { readSectors } from '../format/read.ts';
-import type { Mirror } from '../state.ts';
+import type { LegMonitorContext } from '../state.ts';
 import type { LegReason } from '../../base/reasons.ts';
 
 /** How often an idle remote leg is probed. */
@@ -22,7 +22,7 @@ const NOOP = (): void => undefined;
 
 /** Probes the legs of one mirror, and reports outages that affect all of them. */
 export class LegHeartbeat {
-  private readonly mirror: Mirror;
+  private readonly mirror: LegMonitorContext;
   private timer: Timer | null = null;
   /** True while the mirror is suspended or stopped. No probes are sent then. */
   private isPaused = false;
@@ -31,7 +31,7 @@ export class LegHeartbeat {
   /** The legs that have been reported as failed although the mirror kept them. */
   private readonly reportedLegs = new Set<Leg>();
 
-  constructor(mirror: Mirror) {
+  constructor(mirror: LegMonitorContext) {
     this.mirror = mirror;
   }
 
@@ -79,14 +79,14 @@ export class LegHeartbeat {
    * probes. If no in-sync leg is reachable any more, reports each unreachable leg once.
    */
   markUnreachable(leg: Leg, reason: LegReason): void {
-    if (leg.isUnreachable) return;
-    leg.isUnreachable = true;
+    if (leg.health.isUnreachable) return;
+    leg.health.isUnreachable = true;
     const { log, name } = this.mirror;
     log.warn({ device: name, leg: leg.name, reason: reason.code }, 'leg is not responding');
     for (const unreachable of listLegsIfAllUnreachable(this.mirror)) {
       if (this.reportedLegs.has(unreachable)) continue;
       this.reportedLegs.add(unreachable);
-      unreachable.reason ??= reason;
+      unreachable.health.reason ??= reason;
       this.mirror.emit({ kind: 'leg-failed', leg: unreachable.name, cause: reason, isKept: true });
     }
     this.arm();
@@ -101,9 +101,10 @@ export class LegHeartbeat {
    */
   private reportRecoveredLegs(): void {
     for (const leg of this.reportedLegs) {
-      if (leg.isActive && leg.isUnreachable) continue;
+      if (leg.isActive && leg.health.isUnreachable) continue;
       this.reportedLegs.delete(leg);
-      if (leg.reportedState === 'in-sync' && leg.reason !== null) this.mirror.markRecovered(leg);
+      if (leg.reportedState === 'in-sync' && leg.health.reason !== null)
+        this.mirror.markRecovered(leg);
     }
   }
 
@@ -116,7 +117,7 @@ export class LegHeartbeat {
   private probeLegs(): void {
     if (this.isPaused) return;
     const { legErrors, legs, blockSectors } = this.mirror;
-    const isAnyUnreachable = legs.some(({ isActive, isUnreachable }) => isActive && isUnreachable);
+    const isAnyUnreachable = legs.some((leg) => leg.isActive && leg.health.isUnreachable);
     let anySucceeded = false;
     let anyDisconnected = false;
     for (const leg of legs) {

@@ -17,17 +17,17 @@ import { REQ_FLAG, REQ_OP, type ReqOp } from '../../block/op.ts';
 import type { BioObserver, InFlightBio } from '../../dm-io/client.ts';
 import { LegTimeoutMonitor } from './timeout.ts';
 import { isTruncatedErrno, type Leg } from './leg.ts';
-import type { Mirror } from '../state.ts';
+import type { LegMonitorContext } from '../state.ts';
 
 const UNREACHABLE = { code: 'unreachable' } as const;
 
 /** The `BioObserver` of one mirror. */
 export class LegIoAccounting implements BioObserver, Completion {
   private readonly clock: Clock;
-  private readonly mirror: Mirror;
+  private readonly mirror: LegMonitorContext;
   private readonly timeoutMonitor: LegTimeoutMonitor;
 
-  constructor(mirror: Mirror) {
+  constructor(mirror: LegMonitorContext) {
     this.mirror = mirror;
     this.clock = mirror.clock;
     this.timeoutMonitor = new LegTimeoutMonitor(mirror);
@@ -60,9 +60,9 @@ export class LegIoAccounting implements BioObserver, Completion {
       leg.stats.record(bio.op, bio.sectors, latencyMs, bio.error);
       if (bio.error === ERRNO.ENOTCONN) this.onDisconnected(leg);
       else if (bio.error !== ERRNO.ETIMEDOUT) {
-        leg.lastResponseMs = bio.submittedMs + latencyMs;
+        leg.latency.lastResponseMs = bio.submittedMs + latencyMs;
         if (bio.error === 0) this.recordLatency(leg, bio, latencyMs);
-        if (leg.isUnreachable) this.onReachable(leg);
+        if (leg.health.isUnreachable) this.onReachable(leg);
       }
       return;
     }
@@ -70,10 +70,10 @@ export class LegIoAccounting implements BioObserver, Completion {
 
   /** Adds a READ or WRITE to the leg's average latency, and notes the time of a client read. */
   private recordLatency(leg: Leg, { op, request }: Bio & InFlightBio, latencyMs: number): void {
-    if (op === REQ_OP.READ || op === REQ_OP.WRITE) leg.recordLatency(op, latencyMs);
+    if (op === REQ_OP.READ || op === REQ_OP.WRITE) leg.latency.record(op, latencyMs);
     // Only client reads carry a buffer reference, which distinguishes them from internal reads.
     if (op === REQ_OP.READ && request !== null && request.bufferRef !== null)
-      leg.lastClientReadMs = leg.lastResponseMs;
+      leg.latency.lastClientReadMs = leg.latency.lastResponseMs;
   }
 
   /** Marks the leg as unreachable if it is in sync or resyncing. */
@@ -83,7 +83,7 @@ export class LegIoAccounting implements BioObserver, Completion {
 
   /** Marks the leg as reachable again, and schedules `complete`. */
   private onReachable(leg: Leg): void {
-    leg.isUnreachable = false;
+    leg.health.isUnreachable = false;
     this.mirror.loop.defer(this);
   }
 

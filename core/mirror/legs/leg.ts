@@ -4,7 +4,8 @@
  * A leg that is in sync or resyncing is active and receives every write. The mirror tracks finer
  * state per region, the fixed-size range that one bitmap entry covers; the parameters `first` and
  * `last` are region numbers, both inclusive. The leg states are persisted by superblock updates,
- * each of which carries a generation number. ../invariants.md defines the numbered invariants.
+ * each of which carries a generation number. leg-state.ts defines how the state may change, and
+ * ../invariants.md defines the numbered invariants.
  */
 
 import { ERRNO, errnoName } from '../../base/errno.ts';
@@ -15,6 +16,10 @@ import { REQ_OP, type ReqOp } from '../../block/op.ts';
 import { IoStats } from '../../stats/io-stats.ts';
 import { RegionBitset } from '../bitmap/bitset.ts';
 import type { LegReason } from '../../base/reasons.ts';
+import { applyLegEvent, isActiveState } from './leg-state.ts';
+import type { LegEvent, LegMembership, LegState } from './leg-state.ts';
+
+export { isActiveState, type LegState };
 
 /** How far the data that a leg returns for a range of regions can be trusted. Higher is better. */
 const TRUST = {
@@ -27,24 +32,6 @@ const TRUST = {
   GOOD: 2,
 } as const;
 type TrustLevel = (typeof TRUST)[keyof typeof TRUST];
-
-/** The state of a leg as the superblock records it, independent of the per-region bitmaps. */
-export type LegState =
-  /** The leg holds every acknowledged write and can be the source of a resync. */
-  | 'in-sync'
-  /** The leg receives every write, but the resync is still copying older data. */
-  | 'resyncing'
-  /** The leg had an error or was failed manually, and receives no writes until it is re-added. */
-  | 'failed'
-  /** The leg's device was absent at assembly. */
-  | 'missing'
-  /** The leg was present at assembly, but the metadata shows that it has missed writes. */
-  | 'stale';
-
-/** Returns true if a leg in this state receives every write. */
-export function isActiveState(state: LegState | undefined): boolean {
-  return state === 'in-sync' || state === 'resyncing';
-}
 
 /**
  * The kind of a leg error. The first four correspond to the status letters R, D, F and S of
@@ -99,11 +86,10 @@ export function isTruncatedErrno(errno: number): boolean {
 /** The lower bound of a latency average, which keeps 0 free to mean "not measured". */
 const MIN_LATENCY_MS = 0.001;
 
-/** Called when a leg has no more requests in flight. */
-export type LegIdleCallback = () => void;
-
 /** One leg of a mirror, with its device, state, bitmaps and statistics. */
 export class Leg {
+  // Identity and configuration.
+
   /**
    * The leg's number, from 0 to 63, as shown to users. The number never changes, and is reused only
    * after the leg is removed.
@@ -114,72 +100,47 @@ export class Leg {
    * no leg UUIDs.
    */
   uuid: string | null = null;
-  /**
-   * True if assembly found that the bitmaps cover everything that the leg has missed (invariant
-   * D1).
-   */
-  canResyncFromBitmap = false;
-  /**
-   * True if the leg's content is arbitrary. The whole leg is then recorded as out of sync, and any
-   * old metadata on it is wiped before the mirror writes its own. That wipe clears this flag,
-   * although the resync is still to come. Has no effect if the metadata has no leg UUIDs.
-   */
-  needsFullResync = false;
-  /**
-   * True if the leg has turned out to be too small or a different export (`isTruncatedErrno`) since
-   * it was last added. Once inactive, such a leg needs a full resync.
-   */
-  isTruncated = false;
   /** The path or URI that the user gave. A leg with a UUID may return under a different name. */
   name: string;
-  /** The sector of the device at which the mirror's data starts. */
-  readonly startSector: number;
+  /** If true, the leg is read only when no other leg has the data. */
+  readonly writeMostly: boolean;
+  /** The slot of the leg that will be removed once this leg is in sync, or -1. */
+  replaces = -1;
+
+  // The device.
+
   /**
    * The open block device that stores the leg's data, or null if the device is missing or has been
    * closed.
    */
-  device: BlockDevice | null;
-  state: LegState;
-  /** Why the leg is unhealthy or not in sync, or null. */
-  reason: LegReason | null = null;
+  device: BlockDevice | null = null;
+  /** The sector of the device at which the mirror's data starts. */
+  readonly startSector: number;
+  /**
+   * The size of the device when the metadata was written at its end. The device may have grown
+   * since.
+   */
+  deviceSectors: number;
+  /** How long the mirror waits for a request to this leg. 0 means forever. */
+  timeoutMs = DEFAULT_LEG_TIMEOUT_MS;
   /** Statistics of all bios sent to the leg, including those of resync and scrub. */
   readonly stats = new IoStats();
-  readonly errors = { read: 0, write: 0, flush: 0, resync: 0, timeout: 0 };
-  /**
-   * The most severe kind of error since the leg last became in sync, or null. Determines the
-   * dm-raid1 status letter.
-   */
-  worstError: LegErrorKind | null = null;
-  /** The errno of the most recent error. */
-  lastErrno = 0;
+
+  // The state of the leg as a whole.
+
+  private currentMembership: LegMembership;
+  readonly health = new LegHealth();
+  readonly latency = new LegLatency();
+  readonly metadata = new LegMetadataState();
+
+  // The state of the leg's data.
+
   /**
    * The regions that may not be current on this leg. At all times this includes every region that
    * really is outdated (invariant I8). On an in-sync leg, a bit marks a region that has to be
    * rewritten, normally after a read error.
    */
   readonly outOfSync: RegionBitset;
-  /**
-   * The generation of the last clearing of write-intent bits before the leg became inactive.
-   * Regions whose bits were cleared after that are recorded in the leg's persistent out-of-sync
-   * bitmap.
-   */
-  clearedWhenLeft = 0;
-  /**
-   * The size of the device when the metadata was written at its end. The device may have grown
-   * since.
-   */
-  deviceSectors: number;
-  /** An earlier value of `deviceSectors`, at which old metadata still has to be wiped, or 0. */
-  oldDeviceSectors = 0;
-  /**
-   * True if the checksums on this leg are valid and are being kept up to date
-   * (../checksums/README.md).
-   */
-  hasChecksums = false;
-  /** The number of blocks that failed checksum verification and have been rewritten. */
-  healedBlocks = 0;
-  /** The first sector of each block that failed verification and has not been rewritten yet. */
-  readonly corruptBlocks = new Set<number>();
   /**
    * Regions that this in-sync leg may return from a cache although they are not durable, because a
    * flush failed on all in-sync legs (../io/writeback-errors.ts).
@@ -200,34 +161,18 @@ export class Leg {
    * copy is not independent evidence.
    */
   hasVote: boolean;
-  /** If true, the leg is read only when no other leg has the data. */
-  readonly writeMostly: boolean;
   /**
-   * True if an operator failed the leg, or a different file or disk was found at its path. Such a
-   * leg is never re-added automatically.
+   * True if the checksums on this leg are valid and are being kept up to date
+   * (../checksums/README.md).
    */
-  failedByHand = false;
-  /**
-   * True if another host could assemble the mirror from this leg, because the leg's own superblock
-   * may list the leg as in-sync. The loss of such a leg suspends I/O (fencing.ts). Cleared when the
-   * leg stores a superblock that says otherwise, or when an operator tells the mirror to continue
-   * without the leg.
-   */
-  mayStartAlone = false;
-  /** The slot of the leg that will be removed once this leg is in sync, or -1. */
-  replaces = -1;
-  /** How long the mirror waits for a request to this leg. 0 means forever. */
-  timeoutMs = DEFAULT_LEG_TIMEOUT_MS;
-  /** The last sample of the device's writeback progress counter (`BlockDevice.progress`). */
-  progress = 0;
-  /** The time of that sample, or 0 if none has been taken. */
-  progressPolledMs = 0;
-  /** The time at which the underlying disk was last seen to make writeback progress. */
-  lastProgressMs = 0;
-  /**
-   * The generation at which the leg became in-sync, until that change has committed. Otherwise 0.
-   */
-  promotionGeneration = 0;
+  hasChecksums = false;
+  /** The number of blocks that failed checksum verification and have been rewritten. */
+  healedBlocks = 0;
+  /** The first sector of each block that failed verification and has not been rewritten yet. */
+  readonly corruptBlocks = new Set<number>();
+
+  // Re-adds and requests in flight.
+
   /**
    * The number of re-adds. Asynchronous work compares this value to detect that it started before a
    * re-add.
@@ -235,43 +180,8 @@ export class Leg {
   reAddCount = 0;
   /** The value of `bytesWritten` at the last re-add, or -1 if there was none. */
   private bytesWrittenAtReAdd = -1;
-  /** True while the leg is being removed permanently, which rules out a re-add. */
-  isRemoving = false;
-  /**
-   * True if the superblock update that added the leg failed. The leg is released after the next
-   * successful update.
-   */
-  isAddAborted = false;
-  /** True if the leg has lost its connection or timed out, and has not responded since. */
-  isUnreachable = false;
-  /** The time of the leg's most recent response to any request. */
-  lastResponseMs = -Infinity;
-  /** The time at which the leg last completed a client read. */
-  lastClientReadMs = -Infinity;
-  /**
-   * The average read and write latency, indexed by operation. A typed array avoids the heap
-   * allocation that V8 may make for each floating-point value stored in a field.
-   */
-  private readonly avgLatencyMs = new Float64Array(2);
-  /** The age of the oldest write in flight, as of the last check by the slow-leg monitor. */
-  oldestWriteAgeMs = 0;
-  /** True if reads should avoid this leg because other legs are much faster (slow-legs.ts). */
-  isSlow = false;
-  /**
-   * The number of failed flushes and FUA writes on this leg that the mirror has not handled yet.
-   * While this is nonzero, the leg's results are not trusted (../io/pending-flush-errors.ts).
-   */
-  pendingFlushErrors = 0;
-  /** The number of client reads in flight, for the read policy. */
-  pendingReads = 0;
-  /**
-   * The number of read errors in the one-hour window that began at `errorWindowStartMs`. Too many
-   * fail the leg.
-   */
-  recentReadErrors = 0;
-  errorWindowStartMs = 0;
   private inFlightCount = 0;
-  private idleCallbacks: LegIdleCallback[] = [];
+  private idleCallbacks: (() => void)[] = [];
 
   constructor(
     slot: number,
@@ -280,17 +190,17 @@ export class Leg {
     device: BlockDevice | null,
     state: LegState,
     regions: number,
-    writeMostly = false,
+    { writeMostly = false, failedByHand = false } = {},
   ) {
     assert(slot >= 0 && slot < MAX_LEGS, 'the leg slot is outside 0..63');
     this.slot = slot;
     this.writeMostly = writeMostly;
     this.name = name;
     this.startSector = startSector;
-    this.device = null;
     if (device !== null) this.attachDevice(device);
     this.deviceSectors = device?.sectors ?? 0;
-    this.state = state;
+    const phase = isActiveState(state) ? state : 'inactive';
+    this.currentMembership = { phase, state, failedByHand, promotionGeneration: 0 };
     this.hasVote = state === 'in-sync';
     this.outOfSync = new RegionBitset(regions);
     this.lostWrites = new RegionBitset(regions);
@@ -307,9 +217,33 @@ export class Leg {
     if (device.remote !== undefined) device.remote.isTimeoutDeferred = true;
   }
 
+  /**
+   * Applies a membership event. This is the only way to change `membership` and `state`.
+   * `promotionGeneration` is given only for `promote`.
+   *
+   * @throws an assertion error if the event is not allowed in the leg's phase (leg-state.ts).
+   */
+  transition(event: LegEvent, promotionGeneration = 0): void {
+    this.currentMembership = applyLegEvent(this.currentMembership, event, promotionGeneration);
+  }
+
+  get membership(): LegMembership {
+    return this.currentMembership;
+  }
+
+  /** The state that the next superblock update records. */
+  get state(): LegState {
+    return this.currentMembership.state;
+  }
+
+  /** True if the leg is being removed permanently, or has been, which rules out a re-add. */
+  get isRemoving(): boolean {
+    return !this.isActive && this.membership.phase !== 'inactive';
+  }
+
   /** True if the leg is in sync or resyncing, and therefore receives every write. */
   get isActive(): boolean {
-    return this.state === 'in-sync' || this.state === 'resyncing';
+    return isActiveState(this.state);
   }
 
   /** True if the resync has copied everything, so that the leg can become in-sync after a flush. */
@@ -335,14 +269,17 @@ export class Leg {
   }
 
   /**
-   * Counts a re-add, resets the latency averages and `isSlow`, and sets the baseline for
-   * `isUnwrittenSinceReAdd`.
+   * Makes an inactive leg resyncing, forgets the health and latency of its previous device, and sets
+   * the baseline for `isUnwrittenSinceReAdd`. The error counters stay.
    */
-  resetForReAdd(): void {
+  reAdd(): void {
+    this.transition('re-add');
     this.reAddCount += 1;
     this.bytesWrittenAtReAdd = this.bytesWritten;
-    this.avgLatencyMs.fill(0);
-    this.isSlow = false;
+    this.latency.readMs = this.latency.writeMs = 0;
+    this.latency.isSlow = this.health.isTruncated = this.health.isUnreachable = false;
+    this.health.reason = null;
+    this.health.recentReadErrors = 0;
   }
 
   /**
@@ -367,7 +304,7 @@ export class Leg {
   /** Marks the whole leg as out of sync because its content can no longer be trusted. */
   requireFullResync(): void {
     this.outOfSync.setAll();
-    this.needsFullResync = true;
+    this.metadata.needsFullResync = true;
   }
 
   /**
@@ -377,7 +314,7 @@ export class Leg {
   get reportedState(): LegState {
     if (this.state !== 'in-sync') return this.state;
     const hasAllData = this.outOfSync.count === 0 && this.lostWrites.count === 0;
-    return hasAllData && this.promotionGeneration === 0 ? 'in-sync' : 'resyncing';
+    return hasAllData && this.membership.phase === 'in-sync' ? 'in-sync' : 'resyncing';
   }
 
   /**
@@ -387,6 +324,108 @@ export class Leg {
   get inFlight(): number {
     return this.inFlightCount;
   }
+
+  /** Counts a request that is being submitted to the leg. */
+  beginIo(): void {
+    this.inFlightCount += 1;
+  }
+
+  /**
+   * Counts a request as finished, and runs the `whenIdle` callbacks if it was the last one. For a
+   * request to several legs, call this only when all of them have completed.
+   */
+  finishIo(): void {
+    assert(this.inFlightCount > 0, 'the request count of a leg would become negative');
+    this.inFlightCount -= 1;
+    if (this.inFlightCount === 0 && this.idleCallbacks.length > 0) this.notifyIdle();
+  }
+
+  /**
+   * Calls `callback` once, as soon as this inactive leg has no request in flight, which may be
+   * immediately. The callback can run in the middle of a request's completion, so it should defer
+   * further work to the event loop.
+   */
+  whenIdle(callback: () => void): void {
+    assert(!this.isActive, 'cannot wait for an active leg to become idle');
+    this.idleCallbacks.push(callback);
+    if (this.inFlightCount === 0) this.notifyIdle();
+  }
+
+  private notifyIdle(): void {
+    const callbacks = this.idleCallbacks;
+    this.idleCallbacks = [];
+    for (const callback of callbacks) callback();
+  }
+}
+
+/** The errors of a leg, and what the mirror has concluded from them. */
+class LegHealth {
+  /** Why the leg is unhealthy or not in sync, or null. */
+  reason: LegReason | null = null;
+  readonly errors = { read: 0, write: 0, flush: 0, resync: 0, timeout: 0 };
+  /**
+   * The most severe kind of error since the leg last became in sync, or null. Determines the
+   * dm-raid1 status letter.
+   */
+  worstError: LegErrorKind | null = null;
+  /** The errno of the most recent error. */
+  lastErrno = 0;
+  /** True if the leg has lost its connection or timed out, and has not responded since. */
+  isUnreachable = false;
+  /**
+   * True if the leg has turned out to be too small or a different export (`isTruncatedErrno`) since
+   * it was last added. Once inactive, such a leg needs a full resync.
+   */
+  isTruncated = false;
+  /**
+   * The number of failed flushes and FUA writes on this leg that the mirror has not handled yet.
+   * While this is nonzero, the leg's results are not trusted (../io/pending-flush-errors.ts).
+   */
+  pendingFlushErrors = 0;
+  /**
+   * The number of read errors in the one-hour window that began at `errorWindowStartMs`. Too many
+   * fail the leg.
+   */
+  recentReadErrors = 0;
+  errorWindowStartMs = 0;
+
+  /**
+   * Counts an error, and makes it the leg's `reason` unless one is already set. Does not change the
+   * leg's state.
+   */
+  recordError(kind: LegErrorKind, errno: number): void {
+    this.errors[kind] += 1;
+    const { worstError } = this;
+    if (worstError === null || ERROR_SEVERITY[kind] > ERROR_SEVERITY[worstError])
+      this.worstError = kind;
+    this.lastErrno = errno;
+    this.reason ??= ioErrorReason(kind, errno);
+  }
+}
+
+/** How fast a leg responds. The read policy, slow-legs.ts and timeout.ts decide by these values. */
+class LegLatency {
+  /**
+   * The average read and write latency, indexed by operation. A typed array avoids the heap
+   * allocation that V8 may make for each floating-point value stored in a field.
+   */
+  private readonly avgLatencyMs = new Float64Array(2);
+  /** True if reads should avoid this leg because other legs are much faster (slow-legs.ts). */
+  isSlow = false;
+  /** The number of client reads in flight, for the read policy. */
+  pendingReads = 0;
+  /** The age of the oldest write in flight, as of the last check by the slow-leg monitor. */
+  oldestWriteAgeMs = 0;
+  /** The time of the leg's most recent response to any request. */
+  lastResponseMs = -Infinity;
+  /** The time at which the leg last completed a client read. */
+  lastClientReadMs = -Infinity;
+  /** The last sample of the device's writeback progress counter (`BlockDevice.progress`). */
+  progress = 0;
+  /** The time of that sample, or 0 if none has been taken. */
+  progressPolledMs = 0;
+  /** The time at which the underlying disk was last seen to make writeback progress. */
+  lastProgressMs = 0;
 
   /** The moving average of the read latency, or 0 before the first measurement. */
   get readMs(): number {
@@ -411,60 +450,42 @@ export class Leg {
    * 1/16. The sample is capped at four times the average, so that a single outlier has little
    * effect.
    */
-  recordLatency(op: ReqOp, latencyMs: number): void {
+  record(op: ReqOp, latencyMs: number): void {
     const averageMs = this.avgLatencyMs[op] ?? 0;
-    if (averageMs === 0) this.avgLatencyMs[op] = Math.max(MIN_LATENCY_MS, latencyMs);
-    else
-      this.avgLatencyMs[op] = Math.max(
-        MIN_LATENCY_MS,
-        averageMs + (Math.min(latencyMs, 4 * averageMs) - averageMs) / 16,
-      );
+    const stepMs = (Math.min(latencyMs, 4 * averageMs) - averageMs) / 16;
+    const nextMs = averageMs === 0 ? latencyMs : averageMs + stepMs;
+    this.avgLatencyMs[op] = Math.max(MIN_LATENCY_MS, nextMs);
   }
+}
 
-  /** Counts a request that is being submitted to the leg. */
-  beginIo(): void {
-    this.inFlightCount += 1;
-  }
-
+/** What the mirror knows about the superblock and bitmaps that are stored on a leg. */
+class LegMetadataState {
   /**
-   * Counts a request as finished, and runs the `whenIdle` callbacks if it was the last one. For a
-   * request to several legs, call this only when all of them have completed.
+   * True if assembly found that the bitmaps cover everything that the leg has missed (invariant
+   * D1).
    */
-  finishIo(): void {
-    assert(this.inFlightCount > 0, 'the request count of a leg would become negative');
-    this.inFlightCount -= 1;
-    if (this.inFlightCount === 0 && this.idleCallbacks.length > 0) this.notifyIdle();
-  }
-
+  canResyncFromBitmap = false;
   /**
-   * Calls `callback` once, as soon as this inactive leg has no request in flight, which may be
-   * immediately. The callback can run in the middle of a request's completion, so it should defer
-   * further work to the event loop.
+   * True if the leg's content is arbitrary. The whole leg is then recorded as out of sync, and any
+   * old metadata on it is wiped before the mirror writes its own. That wipe clears this flag,
+   * although the resync is still to come. Has no effect if the metadata has no leg UUIDs.
    */
-  whenIdle(callback: LegIdleCallback): void {
-    assert(!this.isActive, 'cannot wait for an active leg to become idle');
-    this.idleCallbacks.push(callback);
-    if (this.inFlightCount === 0) this.notifyIdle();
-  }
-
-  private notifyIdle(): void {
-    const callbacks = this.idleCallbacks;
-    this.idleCallbacks = [];
-    for (const callback of callbacks) callback();
-  }
-
+  needsFullResync = false;
   /**
-   * Counts an error, and makes it the leg's `reason` unless one is already set. Does not change the
-   * leg's state.
+   * The generation of the last clearing of write-intent bits before the leg became inactive.
+   * Regions whose bits were cleared after that are recorded in the leg's persistent out-of-sync
+   * bitmap.
    */
-  recordError(kind: LegErrorKind, errno: number): void {
-    this.errors[kind] += 1;
-    const { worstError } = this;
-    if (worstError === null || ERROR_SEVERITY[kind] > ERROR_SEVERITY[worstError])
-      this.worstError = kind;
-    this.lastErrno = errno;
-    this.reason ??= ioErrorReason(kind, errno);
-  }
+  clearedWhenLeft = 0;
+  /** An earlier value of `Leg.deviceSectors`, at which old metadata still has to be wiped, or 0. */
+  oldDeviceSectors = 0;
+  /**
+   * True if another host could assemble the mirror from this leg, because the leg's own superblock
+   * may list the leg as in-sync. The loss of such a leg suspends I/O (fencing.ts). Cleared when the
+   * leg stores a superblock that says otherwise, or when an operator tells the mirror to continue
+   * without the leg.
+   */
+  mayStartAlone = false;
 }
 
 /** Returns the status reason that describes an I/O error. */

@@ -23,13 +23,16 @@ import { retireSuperblocks } from '../format/write.ts';
 import { Leg, MAX_LEGS } from './leg.ts';
 import { holdsLastCopy } from './last-copy.ts';
 import type { SuperblockUpdate } from '../superblock/update.ts';
-import type { Mirror } from '../state.ts';
+import type { MembershipContext } from '../state.ts';
 
 /**
  * Called from the event loop with 0 when a change has committed, or with the errno of the
  * superblock update.
  */
 export type LegChangeCallback = (errno: number) => void;
+
+/** What a caller needs in order to wait for a superblock update. */
+type CommitContext = Pick<MembershipContext, 'loop' | 'legs' | 'updateQueue' | 'resync'>;
 
 export interface AddLegOptions {
   readonly name: string;
@@ -50,7 +53,7 @@ export interface AddLegOptions {
  * null if it can.
  */
 export function validateLegDevice(
-  mirror: Mirror,
+  mirror: MembershipContext,
   device: Pick<BlockDevice, 'sectors' | 'limits'>,
   startSector: number,
 ): string | null {
@@ -70,15 +73,16 @@ export function validateLegDevice(
  * slot is free, that the device is valid, and that its content may be overwritten. If the
  * superblock update fails, the add is rolled back.
  */
-export function addLeg(mirror: Mirror, options: AddLegOptions, done: LegChangeCallback): Leg {
+export function addLeg(
+  mirror: MembershipContext,
+  options: AddLegOptions,
+  done: LegChangeCallback,
+): Leg {
   assert(hasFreeSlot(mirror), 'a mirror cannot have more than 64 legs');
-  assert(
-    validateLegDevice(mirror, options.device, options.startSector) === null,
-    'the device is not usable as a leg',
-  );
-  const { name, startSector, device, writeMostly, replaces } = options;
+  const { name, startSector, device, replaces } = options;
+  assert(validateLegDevice(mirror, device, startSector) === null, 'the device is not usable');
   const slot = findFreeSlot(mirror);
-  const leg = new Leg(slot, name, startSector, device, 'resyncing', mirror.regions, writeMostly);
+  const leg = new Leg(slot, name, startSector, device, 'resyncing', mirror.regions, options);
   leg.replaces = replaces?.slot ?? -1;
   leg.uuid = options.uuid ?? null;
   leg.timeoutMs = mirror.getLegTimeoutMs(name);
@@ -99,18 +103,17 @@ export function addLeg(mirror: Mirror, options: AddLegOptions, done: LegChangeCa
  * failed update may still have reached a disk, so the leg keeps its slot (its number) and device
  * until an update without the leg commits (`finishAbortedAdds`).
  */
-function abortAdd(mirror: Mirror, leg: Leg): void {
+function abortAdd(mirror: MembershipContext, leg: Leg): void {
   leg.replaces = -1;
   // Keep the leg if it has meanwhile become the last copy of some region.
   if (leg.isActive && !ejectLegManually(mirror, leg, true)) return;
-  leg.isRemoving = true;
-  leg.isAddAborted = true;
+  leg.transition('abort-add');
   unlistLeg(mirror, leg);
 }
 
 /** Releases the legs of aborted adds that the committed `update` no longer lists. */
-export function finishAbortedAdds(mirror: Mirror, update: SuperblockUpdate): void {
-  for (const leg of mirror.removingLegs.filter(({ isAddAborted }) => isAddAborted)) {
+export function finishAbortedAdds(mirror: MembershipContext, update: SuperblockUpdate): void {
+  for (const leg of mirror.removingLegs.filter((leg) => leg.membership.phase === 'add-aborted')) {
     if (update.legs.some(({ slot }) => slot === leg.slot)) continue;
     mirror.removingLegs.splice(mirror.removingLegs.indexOf(leg), 1);
     releaseLeg(mirror, leg);
@@ -122,12 +125,16 @@ export function finishAbortedAdds(mirror: Mirror, update: SuperblockUpdate): voi
  * earlier report would be dangerous, because the operator might remove the other legs while a
  * restart would not yet trust the new one.
  */
-export function finishPromotions(mirror: Mirror, { generation }: SuperblockUpdate): void {
+export function finishPromotions(
+  mirror: MembershipContext,
+  { generation }: SuperblockUpdate,
+): void {
   const promoted = mirror.legs.filter(
-    (leg) => leg.promotionGeneration > 0 && leg.promotionGeneration <= generation,
+    ({ membership }) =>
+      membership.phase === 'promoting' && membership.promotionGeneration <= generation,
   );
   if (promoted.length === 0) return;
-  for (const leg of promoted) leg.promotionGeneration = 0;
+  for (const leg of promoted) leg.transition('commit-promotion');
   for (const leg of promoted) {
     // Emit `leg-in-sync` only if the leg is still reported as in-sync. If the leg has needed a
     // repair since its promotion, the end of that repair emits the event.
@@ -140,15 +147,15 @@ export function finishPromotions(mirror: Mirror, { generation }: SuperblockUpdat
  * Waits for the superblock update of any uncommitted promotion to in-sync, and schedules a retry if
  * that update fails. Without the retry, the leg could be reported as resyncing forever.
  */
-export function commitPromotions(mirror: Mirror): void {
-  if (!mirror.legs.some(({ promotionGeneration }) => promotionGeneration > 0)) return;
+export function commitPromotions(mirror: CommitContext): void {
+  if (!mirror.legs.some((leg) => leg.membership.phase === 'promoting')) return;
   waitForCommit(mirror, (errno) => {
     if (errno !== 0) mirror.resync.retryLater();
   });
 }
 
 /** Returns true if another leg can be added. */
-export function hasFreeSlot(mirror: Mirror): boolean {
+export function hasFreeSlot(mirror: MembershipContext): boolean {
   return mirror.legs.length + mirror.removingLegs.length < MAX_LEGS;
 }
 
@@ -158,20 +165,9 @@ export function hasFreeSlot(mirror: Mirror): boolean {
  * nothing if the leg holds a last copy. If `isRemoval` is true, the leg is being removed, and no
  * failure alert is emitted.
  */
-export function ejectLegManually(mirror: Mirror, leg: Leg, isRemoval = false): boolean {
-  if (holdsLastCopy(mirror, leg)) return false;
-  // Set `failedByHand` before the superblock update starts, so that the leg is not re-added
-  // automatically after a crash.
-  leg.failedByHand = true;
-  // Clear `mayStartAlone` before ejecting the leg, so that client I/O is not suspended to wait for
-  // a leg that the operator chose to fail (fencing.ts).
-  const { mayStartAlone } = leg;
-  leg.mayStartAlone = false;
-  if (mirror.ejectLeg(leg, { code: isRemoval ? 'being-removed' : 'failed-manually' }, !isRemoval))
-    return true;
-  leg.failedByHand = false;
-  leg.mayStartAlone = mayStartAlone;
-  return false;
+export function ejectLegManually(mirror: MembershipContext, leg: Leg, isRemoval = false): boolean {
+  const code = isRemoval ? 'being-removed' : 'failed-manually';
+  return !holdsLastCopy(mirror, leg) && mirror.ejectLeg(leg, { code });
 }
 
 /**
@@ -182,7 +178,7 @@ export function ejectLegManually(mirror: Mirror, leg: Leg, isRemoval = false): b
  * Returns false if the leg holds a last copy. The leg then stays active, an alert is emitted once,
  * and the caller should try again later.
  */
-export function ejectDeletedLeg(mirror: Mirror, leg: Leg): boolean {
+export function ejectDeletedLeg(mirror: MembershipContext, leg: Leg): boolean {
   if (!leg.isActive) {
     mirror.legErrors.markTruncated(leg);
     return true;
@@ -190,13 +186,13 @@ export function ejectDeletedLeg(mirror: Mirror, leg: Leg): boolean {
   if (!holdsLastCopy(mirror, leg)) {
     // Set `isTruncated` before the superblock update starts, so that the update records the need
     // for a full resync.
-    leg.isTruncated = true;
+    leg.health.isTruncated = true;
     if (mirror.ejectLeg(leg, { code: 'file-deleted' })) return true;
-    leg.isTruncated = false;
+    leg.health.isTruncated = false;
   }
-  if (leg.reason?.code === 'last-copy-deleted') return false;
-  leg.reason = { code: 'last-copy-deleted' };
-  mirror.emit({ kind: 'leg-failed', leg: leg.name, cause: leg.reason, isKept: true });
+  if (leg.health.reason?.code === 'last-copy-deleted') return false;
+  leg.health.reason = { code: 'last-copy-deleted' };
+  mirror.emit({ kind: 'leg-failed', leg: leg.name, cause: leg.health.reason, isKept: true });
   return false;
 }
 
@@ -208,23 +204,23 @@ export function ejectDeletedLeg(mirror: Mirror, leg: Leg): boolean {
  * `done` receives an errno, a leg that was active stays failed anyway, and a leg that was inactive
  * is restored to its previous status.
  */
-export function failLeg(mirror: Mirror, leg: Leg, done: LegChangeCallback): boolean {
-  if (leg.isActive || leg.failedByHand) {
+export function failLeg(mirror: MembershipContext, leg: Leg, done: LegChangeCallback): boolean {
+  if (leg.isActive || leg.membership.failedByHand) {
     if (leg.isActive && !ejectLegManually(mirror, leg)) return false;
     waitForCommit(mirror, done);
     return true;
   }
-  const { reason } = leg;
+  const { reason } = leg.health;
   const manualReason = { code: 'kept-out-manually', previous: reason } as const;
-  leg.failedByHand = true;
-  leg.reason = manualReason;
+  leg.transition('fail-manually');
+  leg.health.reason = manualReason;
   mirror.onLegsChanged();
   waitForCommit(mirror, (errno) => {
     // If the commit failed, undo the manual failure, unless the leg has been re-added in the
     // meantime.
-    if (errno !== 0 && leg.reason === manualReason) {
-      leg.failedByHand = false;
-      leg.reason = reason;
+    if (errno !== 0 && leg.health.reason === manualReason) {
+      leg.transition('undo-manual-failure');
+      leg.health.reason = reason;
       mirror.onLegsChanged();
     }
     done(errno);
@@ -241,32 +237,22 @@ export function failLeg(mirror: Mirror, leg: Leg, done: LegChangeCallback): bool
  * mirror waits for another lost leg (fencing.ts), `done` receives 0 without waiting for the update.
  */
 export function reAddLeg(
-  mirror: Mirror,
+  mirror: MembershipContext,
   leg: Leg,
   device: BlockDevice,
   isUnchanged: boolean,
   done: LegChangeCallback,
 ): void {
-  assert(!leg.isActive && !leg.isRemoving, 'cannot re-add a leg that is active or being removed');
   assert(leg.inFlight === 0, 're-added a leg that still has requests in flight');
-  assert(
-    validateLegDevice(mirror, device, leg.startSector) === null,
-    'the device is not usable as a leg',
-  );
+  assert(validateLegDevice(mirror, device, leg.startSector) === null, 'the device is not usable');
   leg.attachDevice(device);
   // Adopt the device's current size, unless the leg is unchanged and carries metadata. Such a leg
   // keeps its metadata at the old position, even if the device has grown since.
   if (!isUnchanged || !mirror.dirtyLog.isOnLegs) {
-    if (leg.deviceSectors < device.sectors) leg.oldDeviceSectors ||= leg.deviceSectors;
+    if (leg.deviceSectors < device.sectors) leg.metadata.oldDeviceSectors ||= leg.deviceSectors;
     leg.deviceSectors = device.sectors;
   }
-  leg.state = 'resyncing';
-  leg.resetForReAdd();
-  leg.failedByHand = false;
-  leg.isTruncated = false;
-  leg.isUnreachable = false;
-  leg.reason = null;
-  leg.recentReadErrors = 0;
+  leg.reAdd();
   if (!isUnchanged) leg.requireFullResync();
   // A resync copy that started before the re-add must not mark its region as resynced on this leg.
   mirror.resync.invalidateAllCopies();
@@ -293,7 +279,8 @@ export function reAddLeg(
  * emits `leg-removed`. After that event, the code that opened the leg's device can close the
  * device.
  */
-function releaseLeg(mirror: Mirror, leg: Leg): void {
+function releaseLeg(mirror: MembershipContext, leg: Leg): void {
+  leg.transition('commit-removal');
   for (const other of mirror.legs) if (other.replaces === leg.slot) other.replaces = -1;
   mirror.drainingLegs.push(leg);
   leg.whenIdle(() => {
@@ -313,7 +300,7 @@ function releaseLeg(mirror: Mirror, leg: Leg): void {
  * Marks the superblocks of a removed leg as removed, because they may still list the leg as
  * in-sync. A failure is only logged.
  */
-function retireMetadata(mirror: Mirror, leg: Leg, done: () => void): void {
+function retireMetadata(mirror: MembershipContext, leg: Leg, done: () => void): void {
   const { device, deviceSectors } = leg;
   if (!mirror.dirtyLog.isOnLegs || device === null) {
     done();
@@ -346,16 +333,15 @@ export function detachDevice(leg: Leg): void {
  * The mirror uses the device until the `leg-removed` event, which can come long after `done` if the
  * leg does not respond.
  */
-export function removeLeg(mirror: Mirror, leg: Leg, done: LegChangeCallback): boolean {
-  assert(!leg.isRemoving, 'a leg was removed twice');
+export function removeLeg(mirror: MembershipContext, leg: Leg, done: LegChangeCallback): boolean {
   if (leg.isActive && !ejectLegManually(mirror, leg, true)) return false;
-  leg.isRemoving = true;
+  leg.transition('remove');
   waitForCommit(mirror, (errno) => {
     if (errno === 0) {
       commitRemoval(mirror, leg, done);
       return;
     }
-    leg.isRemoving = false;
+    leg.transition('cancel-removal');
     done(errno);
   });
   return true;
@@ -366,7 +352,7 @@ export function removeLeg(mirror: Mirror, leg: Leg, done: LegChangeCallback): bo
  * Because of this order, a crash in between leaves both legs in the mirror, and a later update
  * finishes the replacement. Each call removes at most one leg.
  */
-export function finishReplacements(mirror: Mirror, update: SuperblockUpdate): void {
+export function finishReplacements(mirror: MembershipContext, update: SuperblockUpdate): void {
   for (const leg of mirror.legs) {
     if (leg.replaces < 0 || leg.state !== 'in-sync') continue;
     const isDurable = update.legs.some(
@@ -392,22 +378,19 @@ export function finishReplacements(mirror: Mirror, update: SuperblockUpdate): vo
  * receives an errno if the update fails, or EIO if updates are suspended because the mirror waits
  * for a lost leg on another host (fencing.ts).
  */
-export function waitForCommit(mirror: Mirror, done: LegChangeCallback): void {
+export function waitForCommit(mirror: CommitContext, done: LegChangeCallback): void {
   if (mirror.updateQueue.blocksWrites) {
     mirror.updateQueue.wait({ requiredVersion: 0, isCommand: true, onCommitted: done });
     return;
   }
-  const complete = (): void => {
-    done(0);
-  };
-  mirror.loop.defer({ complete });
+  mirror.loop.defer({ complete: () => done(0) });
 }
 
 /**
  * Takes an inactive leg off the leg list, commits that change, and releases the leg. If the update
  * fails, the leg is put back and needs a full resync.
  */
-function commitRemoval(mirror: Mirror, leg: Leg, done: LegChangeCallback): void {
+function commitRemoval(mirror: MembershipContext, leg: Leg, done: LegChangeCallback): void {
   const index = unlistLeg(mirror, leg);
   waitForCommit(mirror, (errno) => {
     mirror.removingLegs.splice(mirror.removingLegs.indexOf(leg), 1);
@@ -416,7 +399,7 @@ function commitRemoval(mirror: Mirror, leg: Leg, done: LegChangeCallback): void 
     } else {
       // The commit failed, so put the leg back. The leg needs a full resync, because missed writes
       // were not tracked while it was off the list of legs.
-      leg.isRemoving = false;
+      leg.transition('cancel-removal');
       leg.requireFullResync();
       mirror.legs.splice(index, 0, leg);
       mirror.onLegsChanged();
@@ -429,7 +412,7 @@ function commitRemoval(mirror: Mirror, leg: Leg, done: LegChangeCallback): void 
  * Moves the leg from `legs` to `removingLegs`, requests a superblock update, and returns the leg's
  * former index.
  */
-function unlistLeg(mirror: Mirror, leg: Leg): number {
+function unlistLeg(mirror: MembershipContext, leg: Leg): number {
   const index = mirror.legs.indexOf(leg);
   assert(index >= 0, 'removed a leg of another mirror');
   mirror.legs.splice(index, 1);
@@ -442,7 +425,7 @@ function unlistLeg(mirror: Mirror, leg: Leg): number {
 /**
  * Returns the lowest leg number that is not in use, counting legs whose removal has not committed.
  */
-function findFreeSlot(mirror: Mirror): number {
+function findFreeSlot(mirror: MembershipContext): number {
   let slot = 0;
   const isTaken = (leg: Leg): boolean => leg.slot === slot;
   while (mirror.legs.some(isTaken) || mirror.removingLegs.some(isTaken)) slot += 1;

@@ -8,7 +8,7 @@ import { ERRNO } from '../../base/errno.ts';
 import { holdsLastCopy } from './last-copy.ts';
 import { DEFAULT_LEG_TIMEOUT_MS, type Leg } from './leg.ts';
 import { readSectors } from '../format/read.ts';
-import type { Mirror } from '../state.ts';
+import type { LegMonitorContext } from '../state.ts';
 
 /**
  * Reads one block from every other in-sync leg, in parallel, and waits until the legs that have
@@ -23,7 +23,7 @@ import type { Mirror } from '../state.ts';
  * disconnect does not fail the probed leg here, because `leg` may be just as unreachable.
  */
 export function probeOtherLegs(
-  mirror: Mirror,
+  mirror: LegMonitorContext,
   leg: Leg,
   done: (unresponsive: readonly Leg[]) => void,
 ): void {
@@ -70,7 +70,7 @@ function isInSyncWithDevice({ state, device }: Leg): boolean {
 }
 
 /** Reads and discards the first logical block of the leg's data. The leg must have a device. */
-function readProbeBlock(mirror: Mirror, leg: Leg, done: (errno: number) => void): void {
+function readProbeBlock(mirror: LegMonitorContext, leg: Leg, done: (errno: number) => void): void {
   if (leg.device === null) return;
   leg.beginIo();
   readSectors(mirror.ioClient, leg.device, leg.startSector, mirror.blockSectors, (errno) => {

@@ -4,7 +4,7 @@
  * A timer compares the average latencies of the legs while I/O is in flight. The monitor reacts in
  * four ways:
  *
- * - Avoidance: a leg whose reads are much slower than those of the fastest leg gets `Leg.isSlow`,
+ * - Avoidance: a leg whose reads are much slower than those of the fastest leg gets `isSlow`,
  *   and the read policy then prefers other legs. Probe reads detect when the leg has recovered. If
  *   all legs are equally slow, none is avoided.
  * - Hedging: a client read that has waited much longer than another leg would need is abandoned,
@@ -24,7 +24,7 @@ import type { Leg } from './leg.ts';
 import { holdsLastCopy } from './last-copy.ts';
 import { abandonLegBios } from './timeout.ts';
 import type { SlowLegRule } from '../options.ts';
-import type { Mirror } from '../state.ts';
+import type { LegMonitorContext } from '../state.ts';
 
 /**
  * The check interval while clients are reading. Writes cannot be redirected, so a longer interval
@@ -83,7 +83,7 @@ interface Slowdown {
  * `isEnabled` is false, the monitor does nothing at all.
  */
 export class SlowLegMonitor {
-  private readonly mirror: Mirror;
+  private readonly mirror: LegMonitorContext;
   private readonly isEnabled: boolean;
   private readonly rule: SlowLegRule | undefined;
   private timer: Timer | null = null;
@@ -103,7 +103,7 @@ export class SlowLegMonitor {
   private lastReadCount = 0;
   private hedgeBudget = MAX_HEDGE_BUDGET;
 
-  constructor(mirror: Mirror, isEnabled: boolean, rule?: SlowLegRule) {
+  constructor(mirror: LegMonitorContext, isEnabled: boolean, rule?: SlowLegRule) {
     this.mirror = mirror;
     this.isEnabled = isEnabled;
     this.rule = rule;
@@ -161,9 +161,12 @@ export class SlowLegMonitor {
     let worst: Slowdown | null = null;
     for (const latencyKey of LATENCY_KEYS) {
       const fastestLeg = this.findFastestLeg(latencyKey);
-      if (fastestLeg === null || leg[latencyKey] - fastestLeg[latencyKey] < MIN_REPORTED_GAP_MS)
+      if (
+        fastestLeg === null ||
+        leg.latency[latencyKey] - fastestLeg.latency[latencyKey] < MIN_REPORTED_GAP_MS
+      )
         continue;
-      const factor = Math.round(leg[latencyKey] / fastestLeg[latencyKey]);
+      const factor = Math.round(leg.latency[latencyKey] / fastestLeg.latency[latencyKey]);
       if (worst === null || factor > worst.factor) worst = { factor, fastestLeg };
     }
     // Report no slowdown if the factor is below 2, because the leg may be fast again although the
@@ -189,12 +192,12 @@ export class SlowLegMonitor {
     this.nowMs = nowMs;
     this.hasReads = false;
     this.hasOverdueRead = false;
-    for (const leg of legs) leg.oldestWriteAgeMs = 0;
+    for (const leg of legs) leg.latency.oldestWriteAgeMs = 0;
     ioClient.forEachInFlight(this.inspectBio);
     if (this.hasOverdueRead) this.hedgeOverdueReads();
     this.compareLatencies();
     const hasRecentRead = legs.some(
-      ({ lastClientReadMs }) => this.nowMs - lastClientReadMs < PROBE_INTERVAL_MS,
+      ({ latency }) => this.nowMs - latency.lastClientReadMs < PROBE_INTERVAL_MS,
     );
     for (const leg of legs) {
       const isReadCandidate = (this.hasReads || hasRecentRead) && isReadable(leg);
@@ -226,9 +229,9 @@ export class SlowLegMonitor {
     const device = request?.regions[tag]?.device;
     const leg = device === undefined ? null : this.mirror.findLegByDevice(device);
     if (leg === null) return;
-    leg.oldestWriteAgeMs = Math.max(leg.oldestWriteAgeMs, this.nowMs - submittedMs);
-    if (leg.oldestWriteAgeMs >= PROBE_INTERVAL_MS)
-      leg.writeMs = Math.max(leg.writeMs, leg.oldestWriteAgeMs);
+    leg.latency.oldestWriteAgeMs = Math.max(leg.latency.oldestWriteAgeMs, this.nowMs - submittedMs);
+    if (leg.latency.oldestWriteAgeMs >= PROBE_INTERVAL_MS)
+      leg.latency.writeMs = Math.max(leg.latency.writeMs, leg.latency.oldestWriteAgeMs);
   }
 
   /**
@@ -269,16 +272,16 @@ export class SlowLegMonitor {
       isReadable(other) &&
       // Accept a slow leg if it has no requests outstanding, because such a leg is still better
       // than the stalled one.
-      (!other.isSlow || other.inFlight === 0) &&
-      other.pendingFlushErrors === 0 &&
-      SLOW_FACTOR * other.readMs < waitedMs &&
+      (!other.latency.isSlow || other.inFlight === 0) &&
+      other.health.pendingFlushErrors === 0 &&
+      SLOW_FACTOR * other.latency.readMs < waitedMs &&
       other.canRead(first, last);
     const better = this.mirror.legs.find(isBetter);
     if (better === undefined) return false;
-    better.isSlow = false;
+    better.latency.isSlow = false;
     this.hedgeBudget -= 1;
-    leg.isSlow = true;
-    leg.readMs = Math.max(leg.readMs, waitedMs);
+    leg.latency.isSlow = true;
+    leg.latency.readMs = Math.max(leg.latency.readMs, waitedMs);
     // Count the abandoned read as in flight, so that the leg stays busy until the device responds.
     leg.beginIo();
     return true;
@@ -291,8 +294,8 @@ export class SlowLegMonitor {
   private findFastestLeg(latencyKey: 'readMs' | 'writeMs'): Leg | null {
     let best: Leg | null = null;
     for (const leg of this.mirror.legs) {
-      if (!isReadable(leg) || leg[latencyKey] === 0) continue;
-      if (best === null || leg[latencyKey] < best[latencyKey]) best = leg;
+      if (!isReadable(leg) || leg.latency[latencyKey] === 0) continue;
+      if (best === null || leg.latency[latencyKey] < best.latency[latencyKey]) best = leg;
     }
     return best;
   }
@@ -302,13 +305,14 @@ export class SlowLegMonitor {
    * leg.
    */
   private compareLatencies(): void {
-    const fastestReadMs = this.findFastestLeg('readMs')?.readMs ?? 0;
-    const fastestWriteMs = this.findFastestLeg('writeMs')?.writeMs ?? 0;
+    const fastestReadMs = this.findFastestLeg('readMs')?.latency.readMs ?? 0;
+    const fastestWriteMs = this.findFastestLeg('writeMs')?.latency.writeMs ?? 0;
     for (const leg of this.mirror.legs) {
       if (this.isEjected(leg)) continue;
-      if (isReadable(leg) && isSlower(leg.readMs, fastestReadMs, MIN_READ_GAP_MS))
-        leg.isSlow = true;
-      const isSlow = leg.isSlow || isSlower(leg.writeMs, fastestWriteMs, MIN_REPORTED_GAP_MS);
+      if (isReadable(leg) && isSlower(leg.latency.readMs, fastestReadMs, MIN_READ_GAP_MS))
+        leg.latency.isSlow = true;
+      const isSlow =
+        leg.latency.isSlow || isSlower(leg.latency.writeMs, fastestWriteMs, MIN_REPORTED_GAP_MS);
       if (isSlow && isReadable(leg)) this.handleSlowLeg(leg);
       else if (this.slowStates.has(leg)) this.clearSlow(leg);
     }
@@ -349,7 +353,7 @@ export class SlowLegMonitor {
       this.mirror.ejectLeg(leg, { code: 'ejected-as-slow', ...slowdown })
     ) {
       this.slowStates.set(leg, { ...slowState, fastProbes: 0, isReported: false, isEjected: true });
-      if (leg.oldestWriteAgeMs >= PROBE_INTERVAL_MS)
+      if (leg.latency.oldestWriteAgeMs >= PROBE_INTERVAL_MS)
         abandonLegBios(this.mirror, leg, 'the leg is too slow');
       return;
     }
@@ -363,9 +367,10 @@ export class SlowLegMonitor {
     if (this.rule === undefined || tooSlowMs < this.rule.ms) return false;
     // Never eject a leg that is shared with another host, because that would suspend client I/O
     // altogether (fencing.ts).
-    if (leg.mayStartAlone) return false;
+    if (leg.metadata.mayStartAlone) return false;
     const areOthersHealthy = this.mirror.legs.every(
-      (other) => other === leg || (other.reportedState === 'in-sync' && !other.isUnreachable),
+      (other) =>
+        other === leg || (other.reportedState === 'in-sync' && !other.health.isUnreachable),
     );
     return areOthersHealthy && !holdsLastCopy(this.mirror, leg);
   }
@@ -377,7 +382,7 @@ export class SlowLegMonitor {
   private clearSlow(leg: Leg): void {
     const isReported = this.slowStates.get(leg)?.isReported === true;
     this.slowStates.delete(leg);
-    leg.isSlow = false;
+    leg.latency.isSlow = false;
     // Emit no recovery event for an inactive leg, because that leg has not recovered and its
     // failure has already been reported.
     if (isReported && leg.isActive)
@@ -394,7 +399,7 @@ export class SlowLegMonitor {
     const isRecovering = (this.slowStates.get(leg)?.fastProbes ?? 0) > 0 && !this.isEjected(leg);
     const sinceMs = Math.max(
       this.lastProbeMs.get(leg) ?? -Infinity,
-      leg.isSlow ? -Infinity : leg.lastClientReadMs,
+      leg.latency.isSlow ? -Infinity : leg.latency.lastClientReadMs,
     );
     if (!isRecovering && this.nowMs - sinceMs < PROBE_INTERVAL_MS) return;
     this.lastProbeMs.set(leg, this.nowMs);
@@ -417,16 +422,16 @@ export class SlowLegMonitor {
    */
   private evaluateProbe(leg: Leg, latencyMs: number): void {
     const slowState = this.slowStates.get(leg);
-    if (slowState === undefined || !(leg.isSlow || slowState.isEjected)) return;
+    if (slowState === undefined || !(leg.latency.isSlow || slowState.isEjected)) return;
     const best = this.findFastestLeg('readMs');
     const isFast =
-      best === null || best === leg || !isSlower(latencyMs, best.readMs, MIN_READ_GAP_MS);
+      best === null || best === leg || !isSlower(latencyMs, best.latency.readMs, MIN_READ_GAP_MS);
     slowState.fastProbes = isFast ? slowState.fastProbes + 1 : 0;
     if (slowState.fastProbes < FAST_PROBES_TO_RECOVER) return;
     slowState.fastProbes = 0;
     if (slowState.isEjected) this.slowStates.delete(leg);
-    leg.isSlow = false;
-    leg.readMs = latencyMs;
+    leg.latency.isSlow = false;
+    leg.latency.readMs = latencyMs;
   }
 }
 
@@ -434,8 +439,8 @@ export class SlowLegMonitor {
  * Returns true if the leg is a normal candidate for client reads: in sync, present, reachable and
  * not write-mostly.
  */
-function isReadable({ state, isUnreachable, writeMostly, device }: Leg): boolean {
-  return state === 'in-sync' && !isUnreachable && !writeMostly && device !== null;
+function isReadable({ state, health, writeMostly, device }: Leg): boolean {
+  return state === 'in-sync' && !health.isUnreachable && !writeMostly && device !== null;
 }
 
 /**

@@ -35,7 +35,7 @@ import type { IoRegion } from '../../dm-io/region.ts';
 import type { DmIoRequest } from '../../dm-io/request.ts';
 import { holdsLastCopy } from './last-copy.ts';
 import type { Leg } from './leg.ts';
-import type { Mirror } from '../state.ts';
+import type { LegMonitorContext } from '../state.ts';
 
 /**
  * The number of checks per timeout. An overdue bio is therefore detected at most an eighth of a
@@ -57,7 +57,7 @@ interface OverdueBio {
 
 /** Detects and handles the timeouts of one mirror. */
 export class LegTimeoutMonitor {
-  private readonly mirror: Mirror;
+  private readonly mirror: LegMonitorContext;
   private readonly pauses = new ProcessPauses();
   private nextCheckMs = 0;
   private timer: Timer | null = null;
@@ -65,7 +65,7 @@ export class LegTimeoutMonitor {
   /** The time of the current check. */
   private nowMs = 0;
 
-  constructor(mirror: Mirror) {
+  constructor(mirror: LegMonitorContext) {
     this.mirror = mirror;
   }
 
@@ -123,15 +123,15 @@ export class LegTimeoutMonitor {
     const device = getBioDevice(bio);
     const leg = device === null ? null : this.mirror.findLegByDevice(device);
     const { nowMs } = this;
-    if (leg === null || leg.timeoutMs === 0 || leg.progressPolledMs === nowMs) return;
+    if (leg === null || leg.timeoutMs === 0 || leg.latency.progressPolledMs === nowMs) return;
     if (nowMs - bio.submittedMs < leg.timeoutMs / CHECKS_PER_TIMEOUT) return;
     const progress = device?.progress?.() ?? 0;
     // Ignore a change of the progress counter if the previous sample is at least one timeout old,
     // because such a change does not show that the disk is making progress now.
-    const isFirstSample = nowMs - leg.progressPolledMs >= leg.timeoutMs;
-    if (!isFirstSample && progress !== leg.progress) leg.lastProgressMs = nowMs;
-    leg.progress = progress;
-    leg.progressPolledMs = nowMs;
+    const isFirstSample = nowMs - leg.latency.progressPolledMs >= leg.timeoutMs;
+    if (!isFirstSample && progress !== leg.latency.progress) leg.latency.lastProgressMs = nowMs;
+    leg.latency.progress = progress;
+    leg.latency.progressPolledMs = nowMs;
   };
 
   /**
@@ -185,7 +185,8 @@ export class LegTimeoutMonitor {
    * writeback progress and process pauses. Always returns false for a leg without a timeout.
    */
   private hasTimedOut(leg: Leg, request: DmIoRequest | null, fromMs: number, factor = 1): boolean {
-    const sinceMs = request?.op === REQ_OP.READ ? fromMs : Math.max(fromMs, leg.lastProgressMs);
+    const sinceMs =
+      request?.op === REQ_OP.READ ? fromMs : Math.max(fromMs, leg.latency.lastProgressMs);
     if (leg.timeoutMs === 0 || this.nowMs - sinceMs < factor * leg.timeoutMs) return false;
     return this.nowMs - sinceMs - this.pauses.totalMsSince(sinceMs) >= factor * leg.timeoutMs;
   }
@@ -196,7 +197,7 @@ export class LegTimeoutMonitor {
    */
   private listOtherReachableLegs(leg: Leg): readonly Leg[] {
     return this.mirror.legs.filter(
-      (other) => other !== leg && other.state === 'in-sync' && !other.isUnreachable,
+      (other) => other !== leg && other.state === 'in-sync' && !other.health.isUnreachable,
     );
   }
 
@@ -229,7 +230,7 @@ export class LegTimeoutMonitor {
       // If the other leg has no part in the request, blame the overdue leg only if the other leg
       // has responded since the request's timeout expired. Otherwise the other leg may be just as
       // unresponsive, and `LegHeartbeat` sends a probe to find out.
-      if (status === 'none') return other.lastResponseMs >= submittedMs + leg.timeoutMs;
+      if (status === 'none') return other.latency.lastResponseMs >= submittedMs + leg.timeoutMs;
       // If the other leg has completed its part, measure the timeout from that completion, because
       // both legs may be slow.
       return (
@@ -244,7 +245,7 @@ export class LegTimeoutMonitor {
  * the message `reason`. The bios of a local leg cannot be canceled, so their requests continue with
  * ETIMEDOUT for this leg.
  */
-export function abandonLegBios({ ioClient }: Mirror, leg: Leg, reason: string): void {
+export function abandonLegBios({ ioClient }: LegMonitorContext, leg: Leg, reason: string): void {
   const { device } = leg;
   if (device === null) return;
   if (device.remote !== undefined) {

@@ -11,7 +11,7 @@ import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
 import { isEqual } from './compare-bytes.ts';
 import type { Leg } from '../legs/leg.ts';
-import type { Mirror } from '../state.ts';
+import type { RepairContext } from '../state.ts';
 
 /** The caller of a comparison. */
 export interface LegComparisonOwner {
@@ -31,7 +31,7 @@ export class LegComparison {
   sectors = 0;
   /** The result of each leg's read, 0 or an errno, in the order of `legs`. */
   readonly errors: number[] = [];
-  private readonly mirror: Mirror;
+  private readonly mirror: RepairContext;
   private readonly owner: LegComparisonOwner;
   private readonly reads: LegRead[] = [];
   /**
@@ -42,7 +42,7 @@ export class LegComparison {
   private readonly trustAtSubmit: number[] = [];
   private pendingReads = 0;
 
-  constructor(mirror: Mirror, owner: LegComparisonOwner) {
+  constructor(mirror: RepairContext, owner: LegComparisonOwner) {
     this.mirror = mirror;
     this.owner = owner;
   }
@@ -182,7 +182,7 @@ class LegRead implements DmIoOwner {
    * Submits the read of the comparison's range from `leg`. Allocates a new buffer if the size has
    * changed or the old buffer may still be in use.
    */
-  start(mirror: Mirror, leg: Leg, bufferBytes: number): void {
+  start(mirror: RepairContext, leg: Leg, bufferBytes: number): void {
     assert(leg.device !== null, 'a leg without a device was to be compared');
     if (this.buffer.length !== bufferBytes || this.request.hasAbandonedIo) {
       this.buffer = mirror.allocate(bufferBytes);

@@ -10,7 +10,7 @@
 
 import { ERRNO } from '../../base/errno.ts';
 import { MAX_LEGS, type Leg } from '../legs/leg.ts';
-import type { Mirror } from '../state.ts';
+import type { MirrorBase, ResyncContext } from '../state.ts';
 import { CHECKSUM_BLOCK_SECTORS } from '../checksums/block-checksum.ts';
 
 /**
@@ -23,9 +23,9 @@ const MAX_BAD_BLOCKS = 64;
  * Returns the in-sync legs if all of them are unreachable, so that the resync has no source.
  * Otherwise returns an empty list.
  */
-export function listLegsIfAllUnreachable({ legs }: Mirror): readonly Leg[] {
+export function listLegsIfAllUnreachable({ legs }: MirrorBase): readonly Leg[] {
   const inSyncLegs = legs.filter(({ state }) => state === 'in-sync');
-  return inSyncLegs.every(({ isUnreachable }) => isUnreachable) ? inSyncLegs : [];
+  return inSyncLegs.every(({ health }) => health.isUnreachable) ? inSyncLegs : [];
 }
 
 /**
@@ -39,7 +39,7 @@ export class CopySourceSelector {
   badBlocks: number[] = [];
   /** True if a read in this region has failed because a leg's server was unreachable. */
   sawDisconnect = false;
-  private readonly mirror: Mirror;
+  private readonly mirror: ResyncContext;
   private maxSectors = 0;
   private limitSectors = 0;
   /**
@@ -60,7 +60,7 @@ export class CopySourceSelector {
    */
   private noSpaceLegs: readonly Leg[] = [];
 
-  constructor(mirror: Mirror) {
+  constructor(mirror: ResyncContext) {
     this.mirror = mirror;
   }
 

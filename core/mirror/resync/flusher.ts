@@ -17,7 +17,7 @@
  */
 
 import type { Leg } from '../legs/leg.ts';
-import type { Mirror } from '../state.ts';
+import type { RepairContext } from '../state.ts';
 
 /** The target for the time that unflushed resync data adds to a client's FLUSH or FUA write. */
 const TARGET_FLUSH_MS = 150;
@@ -39,7 +39,7 @@ const LIMIT_GROWTH_FACTOR = 1.25;
 
 /** Limits the amount of data that the resync has written but not flushed. */
 export class ResyncFlusher {
-  private readonly mirror: Mirror;
+  private readonly mirror: RepairContext;
   /** The bytes copied since the last flush was submitted. */
   private unflushedBytes = 0;
   private unflushedRegions = 0;
@@ -50,7 +50,7 @@ export class ResyncFlusher {
   private minFlushMs = Infinity;
   private flushing = false;
 
-  constructor(mirror: Mirror) {
+  constructor(mirror: RepairContext) {
     this.mirror = mirror;
   }
 
@@ -81,11 +81,14 @@ export class ResyncFlusher {
     this.unflushedRegions = 0;
     this.firstCopyMs = -1;
     this.flushing = true;
-    const flushErrorsBefore = new Map(this.mirror.legs.map((leg) => [leg, leg.errors.flush]));
+    const flushErrorsBefore = new Map(
+      this.mirror.legs.map((leg) => [leg, leg.health.errors.flush]),
+    );
     this.mirror.flush(() => {
       this.flushing = false;
       this.adjustLimit(unflushedBytes, this.mirror.clock.nowMs() - sentMs);
-      const hasFailed = (leg: Leg): boolean => leg.errors.flush > (flushErrorsBefore.get(leg) ?? 0);
+      const hasFailed = (leg: Leg): boolean =>
+        leg.health.errors.flush > (flushErrorsBefore.get(leg) ?? 0);
       const { legs } = this.mirror;
       done(legs.filter((leg) => leg.state === 'resyncing' && hasFailed(leg)));
     });

@@ -46,7 +46,7 @@ import type { CommitWaiter } from '../superblock/update-queue.ts';
 import { isTruncatedErrno, type Leg } from '../legs/leg.ts';
 import { LegComparison, type LegComparisonOwner } from './compare.ts';
 import { RepairWriter, type RepairWriterOwner } from '../scrub/repair.ts';
-import type { Mirror, ChecksumWaiter } from '../state.ts';
+import type { ResyncContext, ChecksumWaiter } from '../state.ts';
 import type { UnreadableRangeReport } from './unreadable-report.ts';
 import {
   failedOnlyForNoSpace,
@@ -113,7 +113,7 @@ export class RegionCopy
    * stays marked.
    */
   isInvalidated = false;
-  private readonly mirror: Mirror;
+  private readonly mirror: ResyncContext;
   private readonly resync: RegionCopyOwner;
   private readonly lockRequest = new RangeLockRequest();
   private readonly request = new DmIoRequest();
@@ -171,7 +171,7 @@ export class RegionCopy
   private repairHitNoSpace = false;
   private outcome: CopyOutcome = 'resynced';
 
-  constructor(mirror: Mirror, resync: RegionCopyOwner) {
+  constructor(mirror: ResyncContext, resync: RegionCopyOwner) {
     this.mirror = mirror;
     this.resync = resync;
     this.comparison = new LegComparison(mirror, this);
@@ -492,7 +492,7 @@ export class RegionCopy
    */
   private skipBadBlock(): void {
     if (this.sourceSelector.badBlocks.length === 0)
-      for (const leg of this.targets) leg.recordError('resync', ERRNO.EIO);
+      for (const leg of this.targets) leg.health.recordError('resync', ERRNO.EIO);
     this.isDurableOnAll = false;
     this.resync.unreadable.add(this.sector, this.sectors);
     if (this.sourceSelector.skipBadBlock(this.sector)) this.finishChunk();

@@ -29,7 +29,7 @@ import { RegionBitset } from '../bitmap/bitset.ts';
 import { RegionCopy, type CopyOutcome } from './region-copy.ts';
 import { IDLE_QUEUE_DEPTH, type ResyncThrottle } from './throttle.ts';
 import { ThroughputMeter } from './throughput.ts';
-import type { Mirror, ResyncWaiter } from '../state.ts';
+import type { ResyncContext, ResyncWaiter } from '../state.ts';
 import { UnreadableRangeReport } from './unreadable-report.ts';
 
 /**
@@ -67,7 +67,7 @@ export interface ResyncProgress {
  * once.
  */
 export class Resync {
-  private readonly mirror: Mirror;
+  private readonly mirror: ResyncContext;
   private readonly copies: RegionCopy[] = [];
   /** The ranges that no leg could read in this run. */
   readonly unreadable = new UnreadableRangeReport();
@@ -120,7 +120,7 @@ export class Resync {
   private isPausedManually = false;
   private doneBytes = 0;
 
-  constructor(mirror: Mirror, throttle: ResyncThrottle) {
+  constructor(mirror: ResyncContext, throttle: ResyncThrottle) {
     this.mirror = mirror;
     this.throttle = throttle;
     this.flusher = new ResyncFlusher(mirror);
@@ -599,7 +599,7 @@ export class Resync {
       return;
     }
     const isPromotionPending = this.mirror.legs.some(
-      (leg) => leg.isReadyForPromotion || leg.promotionGeneration > 0,
+      (leg) => leg.isReadyForPromotion || leg.membership.phase === 'promoting',
     );
     if (this.hasPausedWork() || isPromotionPending || !this.running) return;
     this.running = false;
@@ -607,7 +607,11 @@ export class Resync {
     const failedCount = this.failedRegions.count;
     this.madeNoProgress = failedCount > 0 && this.doneBytes === 0;
     for (const leg of this.madeNoProgress ? [] : this.mirror.legs) {
-      if (leg.reportedState === 'in-sync' && leg.reason !== null && !leg.isUnreachable)
+      if (
+        leg.reportedState === 'in-sync' &&
+        leg.health.reason !== null &&
+        !leg.health.isUnreachable
+      )
         this.mirror.markRecovered(leg);
     }
     this.reportEnd(failedCount);

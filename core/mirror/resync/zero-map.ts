@@ -89,7 +89,7 @@ export class ZeroMap {
     this.getExtent(leg, sector, sectors, extent);
     // A leg with an unhandled flush error may have lost data, so its holes are not trusted. The
     // caller reads instead, and that read waits until the error has been handled.
-    if (leg.pendingFlushErrors > 0 || (extent.flags & EXTENT_FLAG.ZERO) === 0) return 0;
+    if (leg.health.pendingFlushErrors > 0 || (extent.flags & EXTENT_FLAG.ZERO) === 0) return 0;
     return extent.sectors - (extent.sectors % this.blockSectors);
   }
 

@@ -14,7 +14,7 @@ import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
 import { isEqual } from '../resync/compare-bytes.ts';
 import type { Leg } from '../legs/leg.ts';
-import type { Mirror } from '../state.ts';
+import type { RepairContext } from '../state.ts';
 
 /** The caller of a repair. */
 export interface RepairWriterOwner {
@@ -39,7 +39,7 @@ interface RepairExtent {
 export class RepairWriter implements DmIoOwner {
   /** The number of sectors queued since the last `begin`, summed over all legs. */
   sectors = 0;
-  private readonly mirror: Mirror;
+  private readonly mirror: RepairContext;
   private readonly owner: RepairWriterOwner;
   private readonly request = new DmIoRequest();
   private queuedExtents: RepairExtent[] = [];
@@ -47,7 +47,7 @@ export class RepairWriter implements DmIoOwner {
   private buffer: Uint8Array = new Uint8Array(0);
   private sector = 0;
 
-  constructor(mirror: Mirror, owner: RepairWriterOwner) {
+  constructor(mirror: RepairContext, owner: RepairWriterOwner) {
     this.mirror = mirror;
     this.owner = owner;
     this.request.owner = this;

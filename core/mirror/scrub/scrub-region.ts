@@ -33,7 +33,7 @@ import type { CommitWaiter } from '../superblock/update-queue.ts';
 import type { Leg } from '../legs/leg.ts';
 import { LegComparison, type LegComparisonOwner } from '../resync/compare.ts';
 import { RepairWriter, type RepairWriterOwner } from './repair.ts';
-import type { Arbiter, ResyncWaiter, DirtyBitWaiter, Mirror } from '../state.ts';
+import type { Arbiter, ResyncWaiter, DirtyBitWaiter, RepairContext } from '../state.ts';
 import { findMajorityLeg, type Mismatch, type ScrubFindings } from './scrub-report.ts';
 import { CHECKSUM_BLOCK_SECTORS } from '../checksums/block-checksum.ts';
 import { ZeroMap, type ZeroMapOwner } from '../resync/zero-map.ts';
@@ -97,7 +97,7 @@ export class RegionScrubber
    * notes here which change that write must include.
    */
   requiredVersion = 0;
-  private readonly mirror: Mirror;
+  private readonly mirror: RepairContext;
   private readonly scrub: RegionScrubberOwner;
   private readonly lockRequest = new RangeLockRequest();
   private readonly comparison: LegComparison;
@@ -134,7 +134,7 @@ export class RegionScrubber
   private failedWrites = 0;
   private outcome: ScrubOutcome = 'checked';
 
-  constructor(mirror: Mirror, scrub: RegionScrubberOwner) {
+  constructor(mirror: RepairContext, scrub: RegionScrubberOwner) {
     this.mirror = mirror;
     this.scrub = scrub;
     this.findings = scrub.findings;
@@ -423,7 +423,7 @@ export class RegionScrubber
       // the repair rewrites the block.
       if (errno === ERRNO.ENXIO || errno === ERRNO.ENOTCONN)
         this.mirror.legErrors.handleReadError(leg, sector, sectors, errno);
-      else leg.recordError('read', errno);
+      else leg.health.recordError('read', errno);
     }
     if (legs.some((_, legIndex) => errors[legIndex] === ERRNO.OK)) {
       this.mirror.legErrors.handleUnreachableLegs(sector, sectors);

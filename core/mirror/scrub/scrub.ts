@@ -32,7 +32,7 @@ import type {
   ScrubStatus,
 } from './scrub-report.ts';
 import { RegionScrubber, type ScrubOutcome, type RepairSource } from './scrub-region.ts';
-import type { Mirror } from '../state.ts';
+import type { RepairContext } from '../state.ts';
 import type { ScrubFailure } from '../../base/reasons.ts';
 
 /**
@@ -59,7 +59,7 @@ export class Scrub {
    */
   overridesChecksums = false;
   findings = new ScrubFindings();
-  private readonly mirror: Mirror;
+  private readonly mirror: RepairContext;
   private readonly throttle: ResyncThrottle;
   private readonly wallClockMs: () => number;
   private readonly scrubbers: RegionScrubber[] = [];
@@ -87,7 +87,7 @@ export class Scrub {
 
   /** `checkpoint` is the scrub state from the superblock, or null if there is none. */
   constructor(
-    mirror: Mirror,
+    mirror: RepairContext,
     throttle: ResyncThrottle,
     wallClockMs: () => number,
     checkpoint: ScrubCheckpoint | null,

@@ -6,7 +6,7 @@
  */
 
 import type { Leg } from '../legs/leg.ts';
-import type { Mirror } from '../state.ts';
+import type { SuperblockContext } from '../state.ts';
 
 /**
  * A leg whose out-of-sync bitmap must be written. `stateKey` combines the leg's state and re-add
@@ -38,7 +38,7 @@ export class BitmapBarrier {
       // that needs a full resync, because the write-intent bitmap does not cover everything that
       // such a leg is missing.
       const needsBitmap =
-        leg.state === 'resyncing' || (leg.needsFullResync && leg.state !== 'in-sync');
+        leg.state === 'resyncing' || (leg.metadata.needsFullResync && leg.state !== 'in-sync');
       const stateKey = `${leg.state} ${leg.reAddCount}`;
       if (!needsBitmap) this.writtenStateKeys.delete(leg);
       return needsBitmap && this.writtenStateKeys.get(leg) !== stateKey ? [{ leg, stateKey }] : [];
@@ -51,7 +51,7 @@ export class BitmapBarrier {
    * the mirror keeps these bitmaps only in memory, `done` is called synchronously with 0.
    */
   write(
-    { dirtyLog }: Mirror,
+    { dirtyLog }: SuperblockContext,
     pendingLegs: readonly PendingLeg[],
     done: (errno: number) => void,
   ): void {

@@ -10,7 +10,7 @@
  */
 
 import { assert } from '../../base/assert.ts';
-import type { Mirror } from '../state.ts';
+import type { SuperblockContext } from '../state.ts';
 import type { CommonSuperblock } from '../format/superblock.ts';
 import type { MirrorStateFile } from './state-file.ts';
 import { BitmapBarrier } from './bitmap-barrier.ts';
@@ -65,7 +65,7 @@ export class FileSuperblockStore implements SuperblockStore {
   private readonly file: MirrorStateFile;
   private readonly bitmapBarrier = new BitmapBarrier();
   private sequence: number;
-  private mirror: Mirror | null = null;
+  private mirror: SuperblockContext | null = null;
 
   constructor(identity: MirrorIdentity, file: MirrorStateFile) {
     this.identity = identity;
@@ -78,7 +78,7 @@ export class FileSuperblockStore implements SuperblockStore {
     return this.file.errorMessage;
   }
 
-  attach(mirror: Mirror): void {
+  attach(mirror: SuperblockContext): void {
     this.mirror = mirror;
     this.file.attach(mirror);
   }

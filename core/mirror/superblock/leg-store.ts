@@ -75,7 +75,7 @@ import {
   type MirrorIdentity,
 } from './update.ts';
 import type { SuperblockStore } from './store.ts';
-import type { Mirror } from '../state.ts';
+import type { SuperblockContext } from '../state.ts';
 import {
   encodeSuperblock,
   findLegEntry,
@@ -163,7 +163,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   private readonly bitmapBarrier = new BitmapBarrier();
   /** The update that is being written, or else the one that was last attempted. */
   private common: CommonSuperblock | null = null;
-  private mirror: Mirror | null = null;
+  private mirror: SuperblockContext | null = null;
   /** The highest sequence number in use. The next update uses the following number. */
   private sequence: number;
   private bytes = new Uint8Array(0);
@@ -194,7 +194,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     }
   }
 
-  attach(mirror: Mirror): void {
+  attach(mirror: SuperblockContext): void {
     this.mirror = mirror;
     this.failureNotices.attach(mirror);
   }
@@ -264,7 +264,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
       isActiveState(record?.state) ? [toAttachment(leg)] : [],
     );
     const returning = recipients.filter(
-      ({ leg }) => leg.mayStartAlone && leg.state === 'resyncing',
+      ({ leg }) => leg.metadata.mayStartAlone && leg.state === 'resyncing',
     );
     const { clearedGeneration } = mirror;
     const writeUpdate = (): void => {
@@ -274,7 +274,9 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
         this.writeFirstCopy(recipients, common),
       );
     };
-    const foreignLegs = recipients.flatMap(({ leg }) => (leg.needsFullResync ? [leg] : []));
+    const foreignLegs = recipients.flatMap(({ leg }) =>
+      leg.metadata.needsFullResync ? [leg] : [],
+    );
     const begin = (): void => {
       this.rewriteLoadedCopies((errno) => {
         if (errno !== 0) this.done(errno);
@@ -363,10 +365,10 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
    * is checked for a takeover, because any other leg may still hold an update that an earlier
    * incarnation left unfinished.
    */
-  private hasCurrentSuperblock({ isActive, needsFullResync, device, uuid }: Leg): boolean {
+  private hasCurrentSuperblock({ isActive, metadata, device, uuid }: Leg): boolean {
     const isCurrentIncarnation =
       this.trackedLegs.get(uuid ?? '')?.lastUpdate.run === this.identity.run;
-    return isActive && device !== null && !needsFullResync && isCurrentIncarnation;
+    return isActive && device !== null && !metadata.needsFullResync && isCurrentIncarnation;
   }
 
   /**
@@ -427,7 +429,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     const { device, deviceSectors } = leg;
     leg.beginIo();
     eraseSuperblocks(this.attachedMirror.ioClient, [{ device, deviceSectors }], (errno) => {
-      if (errno === 0 && leg.oldDeviceSectors > 0)
+      if (errno === 0 && leg.metadata.oldDeviceSectors > 0)
         this.wipeOldTrailer(leg, device, remainingLegs, done);
       else this.onWiped(leg, errno, remainingLegs, done);
     });
@@ -440,7 +442,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   private onWiped(leg: Leg, errno: number, remainingLegs: readonly Leg[], done: () => void): void {
     leg.finishIo();
     if (errno !== 0) this.failLeg(leg, errno);
-    else leg.needsFullResync = false;
+    else leg.metadata.needsFullResync = false;
     this.wipeForeignLegs(remainingLegs, done);
   }
 
@@ -462,15 +464,18 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
       regionSectors,
       sectors: dataSectors,
     } = this.attachedMirror;
-    const trailer = locateTrailer(leg.oldDeviceSectors, regions);
-    const checksumArea = locateChecksums(leg.oldDeviceSectors, { dataSectors, regionSectors });
+    const trailer = locateTrailer(leg.metadata.oldDeviceSectors, regions);
+    const checksumArea = locateChecksums(leg.metadata.oldDeviceSectors, {
+      dataSectors,
+      regionSectors,
+    });
     const metadataSector =
       checksums === null ? trailer.firstSector : (checksumArea?.firstSector ?? 0);
     // Skip the part that already lies in the data area, because the resync overwrites that part.
     const firstSector = Math.max(metadataSector, dataSectors);
     const sectors = Math.max(0, trailer.firstSector + trailer.sectors - firstSector);
     wipeRange(ioClient, device, { firstSector, sectors }, (errno) => {
-      if (errno === 0) leg.oldDeviceSectors = 0;
+      if (errno === 0) leg.metadata.oldDeviceSectors = 0;
       this.onWiped(leg, errno, remainingLegs, done);
     });
   }
@@ -527,7 +532,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     // leg is more than one update ahead, the other copy may be ahead too, so both are erased.
     const updatesAhead = isExpected ? 0 : sequence - this.sequence;
     tracked.copy = updatesAhead > 0 ? otherCopy(metadata.copy) : metadata.copy;
-    if (updatesAhead > 1) leg.needsFullResync = true;
+    if (updatesAhead > 1) leg.metadata.needsFullResync = true;
     leg.deviceSectors = metadata.superblock.deviceSectors;
     return null;
   }
@@ -561,7 +566,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     // A re-added leg that fails again before any write has succeeded still has the contents from
     // its earlier failure, so the leg keeps the earlier `clearedWhenLeft`.
     const becameInactive = wasActive && !isActiveState(record.state) && !leg.isUnwrittenSinceReAdd;
-    if (becameInactive) tracked.clearedWhenLeft = leg.clearedWhenLeft;
+    if (becameInactive) tracked.clearedWhenLeft = leg.metadata.clearedWhenLeft;
     tracked.state = record.state;
     const { changedGeneration, clearedWhenLeft, lastUpdate } = tracked;
     return {
@@ -703,7 +708,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
       }
       tracked.lastUpdate = lastUpdate;
       const isRecordedResyncing = leg.state === 'resyncing' && tracked.state === 'resyncing';
-      if (isRecordedResyncing) leg.mayStartAlone = false;
+      if (isRecordedResyncing) leg.metadata.mayStartAlone = false;
       tracked.copy = otherCopy(tracked.copy);
     }
     // Write the second copy only if all recipients stored the update, because two equal copies
@@ -806,7 +811,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     if (leg.isActive) this.attachedMirror.legErrors.failLeg(leg, 'write', errno);
   }
 
-  private get attachedMirror(): Mirror {
+  private get attachedMirror(): SuperblockContext {
     assert(this.mirror !== null, 'the superblock store is not attached to a mirror');
     return this.mirror;
   }

@@ -25,7 +25,7 @@ import { ERRNO, errnoName } from '../../base/errno.ts';
 import type { Completion } from '../../block/loop.ts';
 import { isActiveState, type Leg } from '../legs/leg.ts';
 import { writeSuperblocks } from '../format/write.ts';
-import type { Mirror } from '../state.ts';
+import type { SuperblockContext } from '../state.ts';
 import {
   findLegEntry,
   type CommonSuperblock,
@@ -73,7 +73,7 @@ export class FailureNotices implements Completion {
   private readonly notifiedGenerations = new Map<string, number>();
   /** The legs whose notice is waiting for other I/O on the leg to finish. */
   private readonly drainingLegs = new Set<Leg>();
-  private mirror: Mirror | null = null;
+  private mirror: SuperblockContext | null = null;
   /** The superblock to send as a notice, or null while paused. */
   private common: CommonSuperblock | null = null;
   /** The leg to which a notice is being written, or null. */
@@ -91,7 +91,7 @@ export class FailureNotices implements Completion {
     this.locations = locations;
   }
 
-  attach(mirror: Mirror): void {
+  attach(mirror: SuperblockContext): void {
     this.mirror = mirror;
   }
 
@@ -282,7 +282,7 @@ export class FailureNotices implements Completion {
     return location;
   }
 
-  private get attachedMirror(): Mirror {
+  private get attachedMirror(): SuperblockContext {
     assert(this.mirror !== null, 'the failure notices are not attached to a mirror');
     return this.mirror;
   }
@@ -298,8 +298,8 @@ export class FailureNotices implements Completion {
  * overwrite the only evidence of that split brain.
  */
 function canReceiveNotice(leg: Leg): boolean {
-  const isKnownStale = leg.state === 'stale' && leg.canResyncFromBitmap;
+  const isKnownStale = leg.state === 'stale' && leg.metadata.canResyncFromBitmap;
   if (leg.state !== 'failed' && !isKnownStale) return false;
-  if (leg.isRemoving || leg.needsFullResync) return false;
-  return leg.device !== null && !UNREACHABLE_ERRNOS.includes(leg.lastErrno);
+  if (leg.isRemoving || leg.metadata.needsFullResync) return false;
+  return leg.device !== null && !UNREACHABLE_ERRNOS.includes(leg.health.lastErrno);
 }

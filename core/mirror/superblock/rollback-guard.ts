@@ -15,7 +15,7 @@
 
 import { ERRNO } from '../../base/errno.ts';
 import type { Leg } from '../legs/leg.ts';
-import type { Mirror } from '../state.ts';
+import type { SuperblockContext } from '../state.ts';
 import type { CommonSuperblock, LegMetadata } from '../format/superblock.ts';
 import type { MirrorStateFile } from './state-file.ts';
 import type { LegSuperblockStore } from './leg-store.ts';
@@ -61,7 +61,7 @@ export class RollbackGuardStore implements SuperblockStore {
     return this.file.errorMessage;
   }
 
-  attach(mirror: Mirror): void {
+  attach(mirror: SuperblockContext): void {
     this.file.attach(mirror);
     this.legStore.attach(mirror);
   }

@@ -28,7 +28,7 @@ import {
   otherCopy,
   type SuperblockCopy,
 } from '../format/superblock.ts';
-import type { Mirror } from '../state.ts';
+import type { MirrorBase } from '../state.ts';
 import type { StateFileUnwritable } from '../../base/reasons.ts';
 
 /**
@@ -55,7 +55,7 @@ export class MirrorStateFile implements DmIoOwner {
   errorMessage: StateFileUnwritable | null = null;
   readonly device: BlockDevice;
   private readonly effect: StateFileUnwritable['effect'];
-  private mirror: Pick<Mirror, 'name' | 'log'> | null = null;
+  private mirror: Pick<MirrorBase, 'name' | 'log'> | null = null;
   private client: DmIoClient | null = null;
   private readonly request = new DmIoRequest();
   private readonly bytes = new Uint8Array(SUPERBLOCK_BYTES);
@@ -76,7 +76,7 @@ export class MirrorStateFile implements DmIoOwner {
   }
 
   /** Sets the mirror whose name and logger are used to report errors. */
-  attach(mirror: Pick<Mirror, 'name' | 'log'>): void {
+  attach(mirror: Pick<MirrorBase, 'name' | 'log'>): void {
     this.mirror = mirror;
   }
 

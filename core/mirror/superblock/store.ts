@@ -8,7 +8,7 @@
 import type { Loop } from '../../block/loop.ts';
 import type { Leg } from '../legs/leg.ts';
 import type { SuperblockUpdate } from './update.ts';
-import type { Mirror } from '../state.ts';
+import type { SuperblockContext } from '../state.ts';
 import type { LegMetadata } from '../format/superblock.ts';
 import type { StateFileUnwritable } from '../../base/reasons.ts';
 
@@ -41,7 +41,7 @@ export interface SuperblockStore {
    */
   readonly errorMessage?: StateFileUnwritable | null;
   /** Called once, before the first commit, with the mirror that the store belongs to. */
-  attach?(mirror: Mirror): void;
+  attach?(mirror: SuperblockContext): void;
 }
 
 /**
@@ -51,7 +51,7 @@ export interface SuperblockStore {
 export class NullSuperblockStore implements SuperblockStore {
   private loop: Loop | null = null;
 
-  attach({ loop }: Mirror): void {
+  attach({ loop }: SuperblockContext): void {
     this.loop = loop;
   }
 

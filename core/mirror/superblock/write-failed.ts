@@ -3,8 +3,7 @@
 import { ERRNO } from '../../base/errno.ts';
 import { isEnospcWithoutLoss } from '../../block/limits.ts';
 import type { Leg } from '../legs/leg.ts';
-import { handleLostWrites } from '../io/writeback-errors.ts';
-import type { Mirror } from '../state.ts';
+import type { MirrorBase } from '../state.ts';
 
 /**
  * Handles a metadata write that no in-sync leg accepted, and returns the errno to report. `errnos`
@@ -20,7 +19,7 @@ import type { Mirror } from '../state.ts';
  * flush, because such an error concerns only this write.
  */
 export function handleMetadataWriteFailure(
-  mirror: Mirror,
+  mirror: MirrorBase,
   legs: readonly Leg[],
   errnos: readonly number[],
 ): number {
@@ -33,6 +32,6 @@ export function handleMetadataWriteFailure(
   for (const [i, leg] of legs.entries()) {
     if (mayBeFlushError(errnos[i] ?? ERRNO.OK, i)) mirror.legErrors.markUnflushedOutOfSync(leg);
   }
-  handleLostWrites(mirror, errno);
+  mirror.legErrors.handleLostWrites(errno);
   return errno;
 }

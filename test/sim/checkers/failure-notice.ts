@@ -24,7 +24,7 @@ export const failureNoticeChecker: Checker = {
     if (daemon.mirror.updateQueue.blocksWrites || daemon.mirror.resync.isRetryScheduled) return;
     for (const leg of daemon.mirror.legs) {
       if (leg.state !== 'failed' || leg.device === null) continue;
-      if (leg.isRemoving || leg.needsFullResync) continue;
+      if (leg.isRemoving || leg.metadata.needsFullResync) continue;
       const metadata = native.readMetadata(getDiskIndex(leg.name));
       if (metadata.kind !== 'superblock') continue;
       const { superblock } = metadata;

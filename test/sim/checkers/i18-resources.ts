@@ -25,7 +25,7 @@ export const resourcesChecker: Checker = {
     // leak. Only a successful update releases that leg, and with failing disks no update may ever
     // succeed.
     const abortedAdds = mirror.removingLegs.filter(
-      ({ isAddAborted }) => isAddAborted && mirror.updateQueue.blocksWrites,
+      (leg) => leg.membership.phase === 'add-aborted' && mirror.updateQueue.blocksWrites,
     ).length;
     const inUse: Readonly<Record<string, number>> = {
       bios: mirror.ioClient.biosInFlight,
@@ -34,7 +34,7 @@ export const resourcesChecker: Checker = {
       writes: mirror.writes.inUse,
       'range locks': mirror.rangeLock.length,
       'dirty regions': mirror.pendingWrites.regionCount,
-      'pending reads': mirror.legs.reduce((sum, leg) => sum + leg.pendingReads, 0),
+      'pending reads': mirror.legs.reduce((sum, leg) => sum + leg.latency.pendingReads, 0),
       'requests at legs': mirror.legs.reduce((sum, leg) => sum + leg.inFlight, 0),
       'legs being removed': mirror.removingLegs.length + mirror.drainingLegs.length - abortedAdds,
       'bios at remote legs': sim.remoteSites.reduce(

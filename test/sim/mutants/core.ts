@@ -119,7 +119,7 @@ export const CORE_MUTANTS: readonly Mutant[] = [
   ),
   defineMutant('eject the last in-sync leg', 17, () =>
     patchMethod<MirrorDevice, [Leg]>(MirrorDevice.prototype, 'ejectLeg', (mirror, _, [leg]) => {
-      leg.state = 'failed';
+      leg.transition('fail');
       mirror.updateQueue.requestBarrierUpdate();
       return true;
     }),

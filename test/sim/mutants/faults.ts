@@ -118,7 +118,7 @@ export const FAULT_MUTANTS: readonly Mutant[] = [
         LegErrorHandler.prototype,
         'markTruncated',
         (_, __, [leg]) => {
-          if (leg.isActive) leg.isTruncated = true;
+          if (leg.isActive) leg.health.isTruncated = true;
         },
       ),
   ),

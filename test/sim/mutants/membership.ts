@@ -40,7 +40,8 @@ export const LEG_MUTANTS: readonly Mutant[] = [
   ),
   legMutant('treat an added leg as in-sync immediately', 1, () =>
     patchOnResyncStart((leg) => {
-      leg.state = 'in-sync';
+      leg.transition('promote');
+      leg.transition('commit-promotion');
     }),
   ),
   legMutant('count a copy that began before a re-add as resyncing the leg', 2, () =>
@@ -68,7 +69,7 @@ export const LEG_MUTANTS: readonly Mutant[] = [
   ),
   legMutant('report a leg as in-sync before that state is durable', 1, () =>
     patchMethod<MirrorDevice, [Leg]>(MirrorDevice.prototype, 'markRecovered', (_, call, [leg]) => {
-      leg.promotionGeneration = 0;
+      if (leg.membership.phase === 'promoting') leg.transition('commit-promotion');
       return call();
     }),
   ),

@@ -131,6 +131,6 @@ it('shows the worst error of a leg in the kernel status line, and escapes spaces
   const mirror = startMirror(legs);
   failOnce(at(legs, 1), REQ_OP.WRITE);
   submitToMirror(mirror, REQ_OP.WRITE);
-  at(mirror.legs, 1).recordError('read', ERRNO.EIO);
+  at(mirror.legs, 1).health.recordError('read', ERRNO.EIO);
   expect(formatKernelStatus(mirror, escapeWord)).toBe('2 /leg\\ 0 /leg\\ 1 15/16 1 AD 1 core');
 });

@@ -117,7 +117,7 @@ it('does not mark the last in-sync leg as manually failed when the command is re
   runUntilIdle(loop);
   expect(failLeg(mirror, at(mirror.legs, 1), () => undefined)).toBe(false);
   runUntilIdle(loop);
-  expect(mirror.legs.map(({ failedByHand }) => failedByHand)).toEqual([true, false]);
+  expect(mirror.legs.map((leg) => leg.membership.failedByHand)).toEqual([true, false]);
 });
 
 it('leaves an already failed leg unchanged if its manual failure cannot be recorded', () => {
@@ -132,12 +132,15 @@ it('leaves an already failed leg unchanged if its manual failure cannot be recor
     runUntilIdle(loop);
   };
   fail();
-  expect(leg.failedByHand).toBe(false);
-  expect(leg.reason).toEqual({ code: 'unreachable' });
+  expect(leg.membership.failedByHand).toBe(false);
+  expect(leg.health.reason).toEqual({ code: 'unreachable' });
   recorded.errno = 0;
   fail();
-  expect(leg.failedByHand).toBe(true);
-  expect(leg.reason).toEqual({ code: 'kept-out-manually', previous: { code: 'unreachable' } });
+  expect(leg.membership.failedByHand).toBe(true);
+  expect(leg.health.reason).toEqual({
+    code: 'kept-out-manually',
+    previous: { code: 'unreachable' },
+  });
   expect(errnos).toEqual([ERRNO.ENOSPC, 0]);
 });
 
@@ -152,12 +155,12 @@ it.each([false, true])(
     expect(ejectDeletedLeg(mirror, first)).toBe(true);
     expect(first.reportedState).toBe('failed');
     expect(first.outOfSync.count).toBe(16);
-    expect(first.needsFullResync).toBe(true);
+    expect(first.metadata.needsFullResync).toBe(true);
     for (let i = 0; i < 2; i += 1) expect(ejectDeletedLeg(mirror, last)).toBe(false);
     expect(last.reportedState).toBe('in-sync');
     expect(last.outOfSync.count).toBe(0);
-    expect(last.isTruncated).toBe(false);
-    expect(last.reason).toEqual({ code: 'last-copy-deleted' });
+    expect(last.health.isTruncated).toBe(false);
+    expect(last.health.reason).toEqual({ code: 'last-copy-deleted' });
     runUntilIdle(loop);
     expect(recorded.events).toEqual(['leg-failed', 'leg-failed']);
   },

@@ -21,7 +21,7 @@ const POLICIES: readonly ReadPolicy[] = [
 function createLegs(...writeMostly: readonly boolean[]): Leg[] {
   return writeMostly.map((flag, i) => {
     const slot = writeMostly.length - 1 - i;
-    return new Leg(slot, `leg${i}`, 0, DEVICE, 'in-sync', 8, flag);
+    return new Leg(slot, `leg${i}`, 0, DEVICE, 'in-sync', 8, { writeMostly: flag });
   });
 }
 
@@ -38,7 +38,7 @@ function choose(legs: readonly Leg[], policy: ReadPolicy, tried: readonly Leg[] 
 describe.each(POLICIES)('the read policy $kind', (policy) => {
   it('avoids a write-mostly leg even if the other leg is very busy', () => {
     const legs = createLegs(true, false);
-    at(legs, 1).pendingReads = 1000;
+    at(legs, 1).latency.pendingReads = 1000;
     expect(choose(legs, policy)).toBe('leg1');
   });
 
@@ -48,7 +48,7 @@ describe.each(POLICIES)('the read policy $kind', (policy) => {
     expect(choose(outOfSyncLegs, policy)).toBe('leg0');
     const legs = createLegs(true, false);
     expect(choose(legs, policy, [at(legs, 1)])).toBe('leg0');
-    at(legs, 1).state = 'failed';
+    at(legs, 1).transition('fail');
     expect(choose(legs, policy)).toBe('leg0');
   });
 

@@ -116,7 +116,7 @@ it.each([
   faultyLeg.failureRule = null;
   fixture.advanceTime(1000);
   expect(fixture.states()).toBe(Array<string>(legs).fill('in-sync').join(' '));
-  expect(at(fixture.mirror.legs, legs - 1).errors.read).toBe(1);
+  expect(at(fixture.mirror.legs, legs - 1).health.errors.read).toBe(1);
   expect(fixture.mirror.scrub.voters).toEqual(voters);
   fixture.start();
   expect(fixture.mirror.scrub.voters).toEqual(voters);

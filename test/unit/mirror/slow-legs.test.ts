@@ -76,7 +76,7 @@ it('stops treating a leg as slow after it completes several probe reads quickly'
     expect(read().errno).toBe(0);
     advanceTime(10);
   }
-  expect(mirror.legs.map(({ isSlow }) => isSlow)).toEqual([false, false]);
+  expect(mirror.legs.map(({ latency }) => latency.isSlow)).toEqual([false, false]);
 });
 
 it('counts the failure of a probe read as a read error', () => {
@@ -86,14 +86,14 @@ it('counts the failure of a probe read as a read error', () => {
   advanceTime(1100);
   a.failStalled(ERRNO.EIO);
   advanceTime(10);
-  expect(mirror.legs.map(({ errors }) => errors.read)).toEqual([1, 0]);
+  expect(mirror.legs.map(({ health }) => health.errors.read)).toEqual([1, 0]);
 });
 
 it('prefers a slow leg to a stalled leg', () => {
   const { a, read, advanceTime, mirror } = createFixture();
   read();
   a.stall();
-  at(mirror.legs, 1).isSlow = true;
+  at(mirror.legs, 1).latency.isSlow = true;
   const pending = read();
   advanceTime(30);
   expect(pending.errno).toBe(ERRNO.ETIMEDOUT);

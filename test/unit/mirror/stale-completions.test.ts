@@ -131,6 +131,6 @@ it('treats a successful FUA write as failed on a leg that failed a FLUSH which i
   b.release();
   runUntilIdle(mirror.loop);
   expect(fuaWrite.errno).toBe(0);
-  expect(mirror.legs[0]?.errors.write).toBe(1);
+  expect(mirror.legs[0]?.health.errors.write).toBe(1);
   expect(states()).toBe('failed in-sync');
 });

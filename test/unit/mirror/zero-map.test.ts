@@ -83,7 +83,7 @@ it('splits a large range into queries that fit an NBD request, and merges the re
 });
 
 it('stops querying a leg that has failed, and reports the whole range as data', () => {
-  const { device, extents } = queryAll((leg) => (leg.state = 'failed'));
+  const { device, extents } = queryAll((leg) => leg.transition('fail'));
   expect(device.queries).toHaveLength(1);
   expect(extents).toEqual([[4.5 * GIB_SECTORS, EXTENT_FLAG.DATA]]);
 });
