@@ -731,8 +731,8 @@ export class MirrorDevice {
   }
 
   /**
-   * Makes an active leg failed or resyncing, and requests a superblock update, which is
-   * a barrier update if the leg was in sync. The leg's checksums become invalid, and the leg no
+   * Fails an active leg or demotes it to resyncing, and requests a superblock update, which is a
+   * barrier update if the leg was in sync. The leg's checksums become invalid, and the leg no
    * longer counts when a scrub repairs a mismatch from the majority of the legs. Inconsistent
    * regions and lost writes are repaired only on in-sync legs, so they become out-of-sync regions
    * of this leg.

@@ -4,7 +4,7 @@
  *
  * If this host loses a leg that is on the other host (the peer), the superblock of that leg may
  * still list the leg as in-sync, and the peer could assemble the mirror from that leg
- * (`mayStartAlone` in leg.ts). Continuing here would make the two copies diverge. While such a leg is
+ * (`mayStartAlone` in leg.ts). Continuing here would make the copies diverge. While such a leg is
  * inactive (neither in sync nor resyncing), the mirror therefore suspends its superblock updates.
  * Client requests wait for the update that records the loss, so no further write is acknowledged
  * and no read is answered. The peer finds the leg as a crash of this host would have left it.

@@ -276,10 +276,10 @@ export class Leg {
     this.transition('re-add');
     this.reAddCount += 1;
     this.bytesWrittenAtReAdd = this.bytesWritten;
-    this.latency.readMs = this.latency.writeMs = 0;
-    this.latency.isSlow = this.health.isTruncated = this.health.isUnreachable = false;
-    this.health.reason = null;
-    this.health.recentReadErrors = 0;
+    const { health, latency } = this;
+    latency.readMs = latency.writeMs = health.recentReadErrors = 0;
+    latency.isSlow = health.isTruncated = health.isUnreachable = false;
+    health.reason = null;
   }
 
   /**

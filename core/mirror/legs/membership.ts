@@ -113,7 +113,8 @@ function abortAdd(mirror: MembershipContext, leg: Leg): void {
 
 /** Releases the legs of aborted adds that the committed `update` no longer lists. */
 export function finishAbortedAdds(mirror: MembershipContext, update: SuperblockUpdate): void {
-  for (const leg of mirror.removingLegs.filter((leg) => leg.membership.phase === 'add-aborted')) {
+  for (const leg of [...mirror.removingLegs]) {
+    if (leg.membership.phase !== 'add-aborted') continue;
     if (update.legs.some(({ slot }) => slot === leg.slot)) continue;
     mirror.removingLegs.splice(mirror.removingLegs.indexOf(leg), 1);
     releaseLeg(mirror, leg);

@@ -161,12 +161,10 @@ export class SlowLegMonitor {
     let worst: Slowdown | null = null;
     for (const latencyKey of LATENCY_KEYS) {
       const fastestLeg = this.findFastestLeg(latencyKey);
-      if (
-        fastestLeg === null ||
-        leg.latency[latencyKey] - fastestLeg.latency[latencyKey] < MIN_REPORTED_GAP_MS
-      )
-        continue;
-      const factor = Math.round(leg.latency[latencyKey] / fastestLeg.latency[latencyKey]);
+      if (fastestLeg === null) continue;
+      const [legMs, fastestMs] = [leg.latency[latencyKey], fastestLeg.latency[latencyKey]];
+      if (legMs - fastestMs < MIN_REPORTED_GAP_MS) continue;
+      const factor = Math.round(legMs / fastestMs);
       if (worst === null || factor > worst.factor) worst = { factor, fastestLeg };
     }
     // Report no slowdown if the factor is below 2, because the leg may be fast again although the
