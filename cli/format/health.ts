@@ -138,6 +138,8 @@ function describeNextStep(device: DeviceStatus): string {
  */
 function describeRemedy(name: string, { leg, state, cause, recovery }: LegStatus): string {
   if (state === 'in-sync') return `${leg} is unreachable. Check its server and the network.`;
+  if (recovery?.code === 'read-only')
+    return `To re-add ${leg}, first remove the device and start it without the read-only option.`;
   const reAdd = `dmio leg re-add ${name} ${shellQuote(leg)}`;
   const replace = `dmio leg replace ${name} ${shellQuote(leg)} NEW`;
   const orReplace = `To replace it, run: ${replace}`;

@@ -79,6 +79,8 @@ export function describeLegRecovery(recovery: LegRecovery, device: string, leg: 
   switch (recovery.code) {
     case 'needs-re-add':
       return `not re-added automatically. To re-add it, run: ${reAdd}`;
+    case 'read-only':
+      return 'cannot be re-added while the device is read-only';
     case 'needs-path':
       return `the path of this leg is unknown. To re-add it, run: dmio leg re-add ${shellQuote(device)} PATH`;
     case 'needs-confirmation':

@@ -51,8 +51,10 @@ export interface ReAddAttempts {
 
 /** How a leg can return to the mirror. */
 export type LegRecovery =
-  /** The leg was failed manually, so the daemon does not re-add the leg automatically. */
+  /** Only an operator re-adds the leg, because it was failed manually or automatic re-add is off. */
   | { readonly code: 'needs-re-add' }
+  /** The leg cannot be re-added, because the legs of the device are open read-only. */
+  | { readonly code: 'read-only' }
   /** The leg's path is unknown. */
   | { readonly code: 'needs-path' }
   /**

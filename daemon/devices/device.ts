@@ -23,6 +23,7 @@ import type { DeviceDefinition, DeviceRecordWriter } from '../state/device-recor
 import { RemoteLeg } from '../remote/leg.ts';
 import { TruncationWatcher } from './manage/truncation-watch.ts';
 import type { LegManager } from './manage/commands.ts';
+import { isActiveState } from '../../core/mirror/legs/leg.ts';
 import type { AutoReAdd } from './manage/auto-re-add.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
 import { formatPrintedTable } from '../table/print.ts';
@@ -222,6 +223,7 @@ export class Device {
    * here.
    */
   private findRecovery(leg: LegStatus): LegRecovery | null {
+    if (this.currentLegs.isReadOnly && !isActiveState(leg.state)) return { code: 'read-only' };
     const device = this.currentLegs.devices.get(leg.leg);
     const recovery = this.autoReAdd.recoveryOf(leg);
     if (recovery !== null || !(device instanceof RemoteLeg) || device.isConnected) return recovery;

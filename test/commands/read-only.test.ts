@@ -105,6 +105,21 @@ describe('a read-only mirror', () => {
     expect(code).not.toBe(0);
   });
 
+  it('does not suggest a re-add, which a read-only mirror would refuse', async () => {
+    await start();
+    await create();
+    await ok('leg fail data b.img');
+    await ok('remove data');
+    await ok('create data --mirror a.img b.img --read-only');
+    expect((await status()).legs.map(({ recovery }) => recovery)).toEqual([
+      null,
+      { code: 'read-only' },
+    ]);
+    const text = await ok('status data');
+    expect(text).toContain('start it without the read-only option');
+    expect(text).not.toContain('dmio leg');
+  });
+
   it('can be repaired if it has external metadata, because only its export is read-only', async () => {
     await start();
     await create('--metadata', 'external:.', '--read-only');

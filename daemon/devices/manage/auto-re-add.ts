@@ -67,22 +67,34 @@ export class AutoReAdd {
   }
 
   /**
-   * Returns, for `dmio status`, what an inactive leg is waiting for: an operator's action, or the
-   * next automatic attempt, or nothing because the attempts are used up. Returns null if the leg is
-   * active or no retry is scheduled.
+   * Returns, for `dmio status`, what an inactive leg is waiting for: an operator's action or the
+   * next automatic attempt. The result is `retrying` only if a poll is pending and that poll will
+   * consider the leg. Returns null if the leg is active, if no poll has seen the leg yet, or if the
+   * device has failed or is stopping, in which case the leg cannot be re-added at all.
    */
-  recoveryOf({ leg, state, failedByHand }: LegStatus): LegRecovery | null {
-    if (isActiveState(state)) return null;
-    if (failedByHand) return { code: 'needs-re-add' };
-    if (isUnknownPath(leg)) return { code: 'needs-path' };
-    if (this.legManager.isUnconfirmed(leg)) return { code: 'needs-confirmation' };
-    const retry = this.backoff.get(leg);
+  recoveryOf(status: LegStatus): LegRecovery | null {
+    if (isActiveState(status.state) || this.stopped) return null;
+    const operatorAction = this.findOperatorAction(status);
+    if (operatorAction !== null) return operatorAction;
+    // No poll is pending if automatic re-add is disabled, or if an error has ended the polling.
+    if (this.timer === null) return { code: 'needs-re-add' };
+    const retry = this.backoff.get(status.leg);
     if (retry === undefined) return null;
     const failures = { attempts: retry.attempts, lastError: retry.lastError };
     if (retry.attempts >= MAX_RE_ADD_ATTEMPTS && !retry.isBlockingIo)
       return { code: 'gave-up', ...failures };
     const inSeconds = Math.max(0, Math.ceil((retry.nextAttemptMs - performance.now()) / 1000));
     return { code: 'retrying', inSeconds, ...failures };
+  }
+
+  /**
+   * Returns what an operator must do before this inactive leg may be re-added, or null. Both the
+   * poll and the status use this method, so that they cannot disagree.
+   */
+  private findOperatorAction({ leg, failedByHand }: LegStatus): LegRecovery | null {
+    if (failedByHand) return { code: 'needs-re-add' };
+    if (isUnknownPath(leg)) return { code: 'needs-path' };
+    return this.legManager.isUnconfirmed(leg) ? { code: 'needs-confirmation' } : null;
   }
 
   /** Returns a quarter of the policy's delay, limited to the range from 50 ms to 1 s. */
@@ -123,9 +135,8 @@ export class AutoReAdd {
    * slow leg is re-added.
    */
   private async pollLeg(status: LegStatus, isWaitedFor: boolean): Promise<void> {
-    const { leg, state, failedByHand, slow } = status;
-    const needsOperator =
-      !isActiveState(state) && (failedByHand || this.legManager.isUnconfirmed(leg));
+    const { leg, state, slow } = status;
+    const needsOperator = !isActiveState(state) && this.findOperatorAction(status) !== null;
     if (needsOperator) this.backoff.reset(leg);
     if (needsOperator || !this.backoff.isDue(status, performance.now(), isWaitedFor)) return;
     const blocker =

@@ -99,6 +99,43 @@ const isRetryingAfterError = ({ recovery }: RetryState): boolean =>
   recovery?.code === 'retrying' && recovery.lastError !== null;
 const hasGivenUp = ({ recovery }: RetryState): boolean => recovery?.code === 'gave-up';
 
+describe('the status of a leg that nothing will retry', () => {
+  /** Returns an AutoReAdd whose mirror reports `leg` until `breakMirror` is called. */
+  function startPolling(leg: LegStatus, isAutomatic = true) {
+    let isBroken = false;
+    const call = (): Promise<unknown> =>
+      isBroken
+        ? Promise.reject(new Error('the I/O thread has exited'))
+        : Promise.resolve({ legs: [leg], waitsFor: [] });
+    const legManager = { isUnconfirmed: () => false } as unknown as LegManager;
+    const policy = { isAutomatic, delayMs: 3_600_000 };
+    const runner = { call } as unknown as Runner;
+    const autoReAdd = new AutoReAdd('data', runner, legManager, policy, SILENT_LOG);
+    autoReAdd.schedule();
+    const getCode = (): string | undefined => autoReAdd.recoveryOf(leg)?.code;
+    return { autoReAdd, getCode, breakMirror: () => (isBroken = true) };
+  }
+
+  it('asks for a manual re-add if automatic re-add is disabled', () => {
+    expect(startPolling(FAILED_LEG, false).getCode()).toBe('needs-re-add');
+  });
+
+  it('announces no retry after the device has failed', async () => {
+    const { autoReAdd, getCode } = startPolling(FAILED_LEG);
+    await pollUntil(() => getCode() === 'retrying');
+    autoReAdd.stop();
+    expect(getCode()).toBeUndefined();
+  });
+
+  it('asks for a manual re-add after an error has ended the polling', async () => {
+    const { getCode, breakMirror } = startPolling(FAILED_LEG);
+    await pollUntil(() => getCode() === 'retrying');
+    breakMirror();
+    await pollUntil(() => getCode() !== 'retrying');
+    expect(getCode()).toBe('needs-re-add');
+  });
+});
+
 describe('an inactive leg', () => {
   it('is retried eight times, and then stays inactive with the last error recorded', async () => {
     const { attempts, recovery } = await runUntil(FAILED_LEG, hasGivenUp);
