@@ -22,12 +22,13 @@ export function addReload(program: Command): void {
       reflow(`
         Validate a table and load it as the inactive table of a device, like dmsetup reload. The device
         keeps using its active table until you run "dmio resume". To discard the loaded table, run "dmio
-        clear".
+        clear". Neither table may contain a mirror. To change a mirror, use "dmio resize", "dmio leg" or
+        "dmio set", or remove the device and create it again.
       `),
     )
     .argument('<NAME>', 'name of the device')
     .requiredOption('--table <TABLE>', TABLE_HELP)
-    .option('--force', 'use legs even if they contain other data or are known to be out of sync');
+    .option('--force', 'activate the table even if the active table cannot be flushed');
   withExample(
     command,
     "dmio reload data --table '0 2048 linear /srv/a.img 0' && dmio resume data",

@@ -67,28 +67,18 @@ async function buildRestoreHint(name: string, context: CommandContext): Promise<
     context.call('info', { name }),
   ]);
   const table = tables[0]?.lines.join('\n') ?? '';
+  const { restart = null, readOnly: isReadOnly = false } = infos[0] ?? {};
   // Give no hint if the table is unknown, which can happen for a failed device.
-  if (table === '') return [];
+  if (restart === null) return [];
   const legs = devices[0]?.legs.filter(({ state }) => state === 'in-sync') ?? [];
-  const isReadOnly = infos[0]?.readOnly === true;
-  if (/ mirror native /.test(table)) {
+  if (restart.command === 'assemble') {
     if (legs.length === 0) return [];
-    const metadata = /external:\S+/.exec(table)?.[0];
-    const args = [
-      ...legs.map(({ leg }) => leg),
-      ...(metadata === undefined ? [] : ['--metadata', metadata]),
-    ];
+    const args = [...legs.map(({ leg }) => leg), ...restart.options];
     // If the device was read-only, warn that it will come back writable, because `dmio assemble`
     // has no read-only mode.
     const access = isReadOnly ? ' as a writable device' : '';
     return [`To start it again${access}, run: dmio assemble ${args.map(shellQuote).join(' ')}`];
   }
-  // `dmio create` refuses to build a mirror on legs that contain data unless it is given `--force`,
-  // because the mirror may overwrite the legs. The exception is a read-only mirror with the core
-  // log (a write-intent bitmap that is kept only in memory), which never writes.
-  const needsForce = / mirror /.test(table) && !(isReadOnly && / mirror core /.test(table));
-  const options = `${isReadOnly ? ' --read-only' : ''}${needsForce ? ' --force' : ''}`;
-  return [
-    `To start it again, run: dmio create ${shellQuote(name)} --table ${shellQuote(table)}${options}`,
-  ];
+  const args = [name, '--table', table, ...restart.options];
+  return [`To start it again, run: dmio create ${args.map(shellQuote).join(' ')}`];
 }

@@ -289,6 +289,14 @@ export interface LinesReport {
 
 /** The result of `info` for one device, modeled on `dmsetup info`. */
 export interface DeviceInfo {
+  /**
+   * The `dmio` command that starts the device again after `dmio remove`, and the options that the
+   * command needs besides the legs or the table. Null if the device record is unreadable.
+   */
+  readonly restart: {
+    readonly command: 'assemble' | 'create';
+    readonly options: readonly string[];
+  } | null;
   readonly name: string;
   /** `FAILED` means that the daemon knows the device but could not start it. */
   readonly state: 'ACTIVE' | 'SUSPENDED' | 'FAILED';

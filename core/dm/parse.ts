@@ -19,6 +19,8 @@ export interface TableLine {
   readonly lineNumber: number;
   readonly startSector: number;
   readonly sectors: number;
+  /** The words that follow the target type. */
+  readonly args: readonly string[];
   readonly spec: TargetSpec;
 }
 
@@ -86,7 +88,7 @@ function parseLine(
       const known = types.map((candidate) => candidate.name).sort();
       throw new TableError(`unknown target ${JSON.stringify(name)} (known: ${known.join(', ')})`);
     }
-    return { lineNumber, startSector, sectors, spec: type.parse(startSector, sectors, args) };
+    return { lineNumber, startSector, sectors, args, spec: type.parse(startSector, sectors, args) };
   } catch (error) {
     if (!(error instanceof TableError)) throw error;
     throw new TableError(`table line ${lineNumber}: ${error.message}`);

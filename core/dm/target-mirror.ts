@@ -12,9 +12,9 @@
 import { isPowerOfTwo, SECTOR_SIZE, sectorsCeil } from '../base/units.ts';
 import { computeDiskLogBytes } from '../mirror/bitmap/dm-log-format.ts';
 import type { BlockDevice } from '../block/device.ts';
-import { escapeWord, parseCount, parseSectors, splitWords } from './args.ts';
+import { escapeWord, parseCount, parseSectors } from './args.ts';
 import { TableError } from './target.ts';
-import type { DeviceReference, Target, TargetEnvironment, TargetType } from './target.ts';
+import type { Target, TargetEnvironment, TargetSpec, TargetType } from './target.ts';
 
 /**
  * The kernel requires at least two legs. A single leg is accepted here, because legs can be removed
@@ -43,11 +43,20 @@ const LOG_USAGE =
 /** The prefix of a metadata directory, both in a table line and on the command line. */
 export const EXTERNAL_PREFIX = 'external:';
 const LOG_TYPES = ['core', 'disk', 'native'] as const;
+type MirrorLogType = (typeof LOG_TYPES)[number];
+
 /**
- * Where the dirty bits are stored: only in memory (`core`), on a separate device (`disk`), or in
- * dmiod's own metadata (`native`), which is normally on the legs. The kernel has no `native` log.
+ * Where a mirror stores its metadata. A table line gives this as the log type and log arguments.
+ *
+ * - `native`: superblocks and bitmaps at the end of each leg. The kernel has no such log.
+ * - `external`: the same metadata in a file in `dir` (the `native` log with `external:DIR`).
+ * - `disk`: the dirty bits on the separate device `path`, in the format of the kernel's dm-mirror.
+ * - `core`: the dirty bits only in memory.
  */
-export type MirrorLogType = (typeof LOG_TYPES)[number];
+export type MetadataSpec =
+  | { readonly mode: 'native' | 'core' }
+  | { readonly mode: 'external'; readonly dir: string }
+  | { readonly mode: 'disk'; readonly path: string };
 
 interface MirrorLegArgs {
   readonly path: string;
@@ -70,20 +79,13 @@ interface MirrorFeatures {
 
 /** The parsed arguments of a mirror line. */
 export interface MirrorArgs {
-  readonly logType: MirrorLogType;
-  /** The path of the log device for a `disk` log, or null for the other log types. */
-  readonly logDevice: string | null;
+  readonly metadata: MetadataSpec;
   readonly regionSectors: number;
   /**
    * `sync` forces a full resync, and `nosync` declares the legs identical. If undefined, the log
    * determines what to resync.
    */
   readonly sync: 'sync' | 'nosync' | undefined;
-  /**
-   * The DIR of `external:DIR`, which makes a native log keep its metadata in that directory instead
-   * of on the legs. Null if the option is absent.
-   */
-  readonly metadataDir: string | null;
   readonly legs: readonly MirrorLegArgs[];
   readonly features: MirrorFeatures;
 }
@@ -111,8 +113,7 @@ export type BuildMirror = (
 
 /**
  * Returns the `mirror` target type, which parses the table line and delegates construction to
- * `build`. The devices that a parsed line requires are the legs, followed by the log device of a
- * `disk` log.
+ * `build`.
  */
 export function createMirrorTargetType(build: BuildMirror): TargetType {
   const type: TargetType = {
@@ -120,20 +121,25 @@ export function createMirrorTargetType(build: BuildMirror): TargetType {
     version: [1, 15, 0],
     parse(startSector, sectors, words) {
       const args = parseMirrorArgs(sectors, words);
-      const legs = args.legs.map((leg) => ({ ...leg, sectors, writable: true }));
-      const devices: readonly DeviceReference[] = [
-        ...legs,
-        ...listLogDeviceReferences(sectors, args),
-      ];
-      const config = { type, startSector, sectors, args };
-      return {
-        type,
-        devices,
-        build: (legs, environment) => build(config, legs, environment),
-      };
+      return createMirrorTargetSpec({ type, startSector, sectors, args }, build);
     },
   };
   return type;
+}
+
+/**
+ * Returns the spec of a mirror target whose arguments are already parsed. The devices that the
+ * target requires are the legs, followed by the log device of a `disk` log.
+ */
+export function createMirrorTargetSpec(config: MirrorTargetConfig, build: BuildMirror): TargetSpec {
+  const { type, sectors, args } = config;
+  const devices = args.legs.map((leg) => ({ ...leg, sectors, writable: true }));
+  if (args.metadata.mode === 'disk') {
+    const { path } = args.metadata;
+    const bytes = computeDiskLogBytes(Math.ceil(sectors / args.regionSectors), SECTOR_SIZE);
+    devices.push({ path, startSector: 0, sectors: sectorsCeil(bytes), writable: true });
+  }
+  return { type, devices, build: (open, environment) => build(config, open, environment) };
 }
 
 /**
@@ -159,8 +165,9 @@ export function parseMirrorArgs(sectors: number, args: readonly string[]): Mirro
       `the offset on ${legWithOffset.path} must be 0 with the native log, got ${legWithOffset.startSector}`,
     );
   }
-  if (legs.some(({ path }) => path === log.logDevice)) {
-    throw new TableError(`${log.logDevice} cannot be both the log device and a leg`);
+  const { metadata } = log;
+  if (metadata.mode === 'disk' && legs.some(({ path }) => path === metadata.path)) {
+    throw new TableError(`${metadata.path} cannot be both the log device and a leg`);
   }
   const features = words.isEmpty ? [] : words.nextGroup('the number of features');
   if (!words.isEmpty) {
@@ -173,40 +180,22 @@ export function parseMirrorArgs(sectors: number, args: readonly string[]): Mirro
 
 /** Formats the arguments as text that `parseMirrorArgs` reads back unchanged. */
 export function formatMirrorArgs(args: MirrorArgs): string {
+  const { metadata } = args;
   const log = [
-    ...(args.logDevice === null ? [] : [escapeWord(args.logDevice)]),
+    ...(metadata.mode === 'disk' ? [escapeWord(metadata.path)] : []),
     args.regionSectors,
     ...(args.sync === undefined ? [] : [args.sync]),
-    ...(args.metadataDir === null ? [] : [escapeWord(EXTERNAL_PREFIX + args.metadataDir)]),
+    ...(metadata.mode === 'external' ? [escapeWord(EXTERNAL_PREFIX + metadata.dir)] : []),
   ];
   const legs = args.legs.map((leg) => `${escapeWord(leg.path)} ${leg.startSector}`);
   const features = [
     ...(args.features.handleErrors ? ['handle_errors'] : []),
     ...(args.features.keepLog ? ['keep_log'] : []),
   ];
-  const words = [args.logType, log.length, ...log, legs.length, ...legs];
+  const logType = metadata.mode === 'external' ? 'native' : metadata.mode;
+  const words = [logType, log.length, ...log, legs.length, ...legs];
   if (features.length > 0) words.push(features.length, ...features);
   return words.join(' ');
-}
-
-/**
- * Takes the lines of a valid table, and returns the DIR of `external:DIR` in the first line.
- * Returns null if that line is not a mirror with external metadata.
- */
-export function parseMetadataDir([line = '']: readonly string[]): string | null {
-  const [, , type, logType, count, ...words] = splitWords(line);
-  const externalArg =
-    type === 'mirror' && logType === 'native' ? words[Number(count) - 1] : undefined;
-  return externalArg?.startsWith(EXTERNAL_PREFIX) === true
-    ? externalArg.slice(EXTERNAL_PREFIX.length)
-    : null;
-}
-
-/** Returns a mirror's complete table line with the legs replaced by `legs`. */
-export function withMirrorLegs(line: string, legs: MirrorArgs['legs']): string {
-  const [start = '', length = '', type = '', ...words] = splitWords(line);
-  const args = parseMirrorArgs(Number(length), words);
-  return `${start} ${length} ${type} ${formatMirrorArgs({ ...args, legs })}`;
 }
 
 /**
@@ -218,13 +207,12 @@ function parseLog(
   sectors: number,
   logType: MirrorLogType,
   logArgs: readonly string[],
-): Pick<MirrorArgs, 'logType' | 'logDevice' | 'regionSectors' | 'sync' | 'metadataDir'> {
-  const last = logArgs.at(-1);
-  const externalArg =
-    logType === 'native' && last?.startsWith(EXTERNAL_PREFIX) === true ? last : undefined;
-  const metadataDir = externalArg === undefined ? null : parseExternalDir(externalArg);
-  const words = externalArg === undefined ? logArgs : logArgs.slice(0, -1);
-  const [logDevice, rest] = logType === 'disk' ? [words[0] ?? null, words.slice(1)] : [null, words];
+): Pick<MirrorArgs, 'metadata' | 'regionSectors' | 'sync'> {
+  const rest = [...logArgs];
+  let metadata: MetadataSpec =
+    logType === 'disk' ? { mode: 'disk', path: rest.shift() ?? '' } : { mode: logType };
+  if (logType === 'native' && rest.at(-1)?.startsWith(EXTERNAL_PREFIX) === true)
+    metadata = { mode: 'external', dir: parseExternalDir(rest.pop() ?? '') };
   const [regionWord, sync] = rest;
   if (regionWord === undefined || rest.length > 2) {
     const counts = { core: '1 or 2', disk: '2 or 3', native: '1 to 3' }[logType];
@@ -247,7 +235,7 @@ function parseLog(
       `expected sync or nosync after the region size, got ${JSON.stringify(sync)}`,
     );
   }
-  return { logType, logDevice, regionSectors, sync, metadataDir };
+  return { metadata, regionSectors, sync };
 }
 
 /**
@@ -260,19 +248,6 @@ function parseExternalDir(externalArg: string): string {
   throw new TableError(
     `expected a directory path after ${EXTERNAL_PREFIX}, got ${JSON.stringify(externalArg)}`,
   );
-}
-
-/**
- * Returns the range of the log device that a `disk` log needs, or an empty list for the other log
- * types.
- */
-function listLogDeviceReferences(
-  sectors: number,
-  { logDevice, regionSectors }: MirrorArgs,
-): readonly DeviceReference[] {
-  if (logDevice === null) return [];
-  const bytes = computeDiskLogBytes(Math.ceil(sectors / regionSectors), SECTOR_SIZE);
-  return [{ path: logDevice, startSector: 0, sectors: sectorsCeil(bytes), writable: true }];
 }
 
 /**

@@ -13,26 +13,24 @@
  */
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { splitWords } from '../../core/dm/args.ts';
-import { EXTERNAL_PREFIX, parseMetadataDir } from '../../core/dm/target-mirror.ts';
 import { parseCacheSettings, listSpecPaths } from '../devices/create/spec.ts';
 import type { DeviceRequest } from '../devices/create/spec.ts';
-import {
-  formatMirrorLine,
-  isMirrorTable,
-  listLegPaths,
-  tryListTablePaths,
-  splitTableLines,
-  findLogPath,
-  parseMirrorLine,
-  parseTableText,
-} from '../table/table.ts';
 import {
   normalizeMirrorPolicy,
   type DeviceRecord,
   type MirrorPolicy,
 } from '../state/device-record.ts';
 import type { LoadedRecord } from '../state/store.ts';
+import { formatMetadataOptions, getCapabilities, parseMetadataOptions } from '../table/metadata.ts';
+import { formatDeviceSpec } from '../table/print.ts';
+import {
+  type DeviceSpec,
+  createMirrorSpec,
+  isLinear,
+  listDevicePaths,
+  withLegs,
+  listLegs,
+} from '../table/spec.ts';
 import { DEVICE_KINDS, type DeviceConfig } from './schema.ts';
 
 /**
@@ -50,9 +48,8 @@ export function configToDeviceRequest(name: string, config: DeviceConfig): Devic
     linear: config.linear,
     table: config.table,
     sizeBytes: config.size,
-    log: config.log,
     regionSizeBytes: config['region-size'],
-    metadataLocation: config.metadata,
+    metadataSpec: parseMetadataOptions(config, '/'),
     ...configToMirrorPolicy(config),
     cache: config.cache,
     writeMostly: config['write-mostly'],
@@ -116,7 +113,7 @@ function configToMirrorPolicy(config: DeviceConfig): MirrorPolicy {
  * recorded value stays.
  */
 function applyConfigOverrides(config: DeviceConfig, record: DeviceRecord): DeviceRecord {
-  const legs = [...tryListTablePaths(record.table.join('\n')), ...listSpecPaths(config)];
+  const legs = [...listDevicePaths(record.spec), ...listSpecPaths(config)];
   return {
     ...record,
     readOnly: config['read-only'] === true,
@@ -152,7 +149,7 @@ export function describeConfigDrift(
   const differingKeys = COMPARED_KEYS.filter(
     (key) =>
       config[key] !== undefined &&
-      normalizeSetting(key, config[key]) !== normalizeSetting(key, settings[key]),
+      normalizeSetting(config, key) !== normalizeSetting(settings, key),
   );
   if (differingKeys.length === 0) return undefined;
   // If the device is of another kind (mirror, linear or table), its legs are under a different key,
@@ -164,7 +161,7 @@ export function describeConfigDrift(
   const comparison = `the config file specifies ${formatSettings(config, differingKeys)}, but the device has ${formatSettings(settings, actualKeys)}`;
   return (
     `${comparison}. These settings apply only when the device is created. To change an ` +
-    'existing device, use dmio leg, dmio resize or dmio reload'
+    'existing device, use dmio leg or dmio resize, or dmio reload if it is not a mirror'
   );
 }
 
@@ -176,7 +173,10 @@ type Settings = Pick<DeviceConfig, ComparedKey>;
 function formatSettings(settings: Settings, keys: readonly ComparedKey[]): string {
   return keys
     .filter((key) => settings[key] !== undefined)
-    .map((key) => `${key} = ${JSON.stringify(settings[key])}`)
+    .map(
+      (key) =>
+        `${key} = ${JSON.stringify(key === 'table' ? formatTableSetting(settings.table) : settings[key])}`,
+    )
     .join(', ');
 }
 
@@ -185,70 +185,40 @@ function formatSettings(settings: Settings, keys: readonly ComparedKey[]): strin
  * the `table` key even for a plain mirror or linear device.
  */
 function recordToSettings(record: DeviceRecord, asTable: boolean): Settings {
-  const table = getEffectiveTable(record);
-  const spec = parseTableText(table);
-  const legs = listLegPaths(table);
+  // Omit a leg that is being replaced, because that leg is about to leave the mirror.
+  const states = record.mirror?.legs ?? [];
+  const replaced = states.filter(({ slot }) => states.some(({ replaces }) => replaces === slot));
+  const legs = listLegs(record.spec).filter(({ path }) =>
+    replaced.every((leg) => leg.path !== path),
+  );
+  const spec = withLegs(record.spec, legs);
   const size = sectorsToBytes(spec.sectors);
-  const [firstLine, ...others] = spec.lines;
-  if (!asTable && isMirrorTable(spec)) {
-    const log = findLogPath(table);
-    const dir = parseMetadataDir(splitTableLines(table));
-    const isNative = parseMirrorLine(table)?.args.logType === 'native';
-    const writeMostly = record.mirror?.legs.filter((leg) => leg.writeMostly) ?? [];
-    return {
-      mirror: [...legs],
-      size,
-      log: isNative ? 'native' : log === undefined ? 'core' : `disk=${log}`,
-      metadata: dir === null ? 'internal' : EXTERNAL_PREFIX + dir,
-      'write-mostly': writeMostly.map(({ path }) => path).filter((leg) => legs.includes(leg)),
-    };
-  }
-  const isLinear = others.length === 0 && firstLine?.spec.type.name === 'linear';
-  return !asTable && isLinear ? { linear: legs[0], size } : { table };
+  if (asTable) return { table: spec };
+  if (spec.kind !== 'mirror')
+    return isLinear(spec) ? { linear: listDevicePaths(spec)[0], size } : { table: spec };
+  return {
+    mirror: legs.map(({ path }) => path),
+    size,
+    ...formatMetadataOptions(spec.metadata),
+    'write-mostly': states
+      .filter((leg) => leg.writeMostly && !replaced.includes(leg))
+      .map(({ path }) => path),
+  };
 }
 
-/**
- * Returns the device's table without the legs that `dmio leg replace` is about to remove. A config
- * file that already lists the new leg instead of the old one then matches the table.
- */
-function getEffectiveTable({ table, mirror }: DeviceRecord): string {
-  const text = table.join('\n');
-  const line = parseMirrorLine(text);
-  const legs = mirror?.legs ?? [];
-  const replacedLegs = legs.filter(({ slot }) => legs.some(({ replaces }) => replaces === slot));
-  if (line === null || replacedLegs.length === 0) return text;
-  const isRetained = (path: string): boolean => replacedLegs.every((leg) => leg.path !== path);
-  const { args } = line;
-  return formatMirrorLine(line, {
-    ...args,
-    legs: args.legs.filter(({ path }) => isRetained(path)),
-  });
+/** Returns a string that is equal for equivalent values of a setting. Lists are unordered. */
+function normalizeSetting(settings: Settings, key: ComparedKey): string | undefined {
+  const { table, [key]: value } = settings;
+  if (key !== 'table') return JSON.stringify(Array.isArray(value) ? value.toSorted() : value);
+  if (table?.kind !== 'mirror') return formatTableSetting(table);
+  // Ignore the sync argument, because the stored leg states determine which legs are in sync. If
+  // the metadata describes the mirror, the features and the order of the legs do not matter either.
+  if (!getCapabilities(table.metadata).canAssemble)
+    return formatTableSetting({ ...table, sync: undefined });
+  const legs = table.legs.toSorted((a, b) => (a.path < b.path ? -1 : 1));
+  return formatTableSetting(createMirrorSpec(table, legs));
 }
 
-/**
- * Returns a canonical form of a setting, so that equivalent spellings compare equal. The order of
- * arrays is ignored.
- */
-function normalizeSetting(key: ComparedKey, value: Settings[ComparedKey]): string | undefined {
-  if (key === 'table' && typeof value === 'string') return normalizeTable(value);
-  return JSON.stringify(Array.isArray(value) ? value.toSorted() : value);
-}
-
-/**
- * Returns a canonical form of device-mapper table text, ignoring spacing and a mirror's `sync` or
- * `nosync` argument. If the mirror's log is `native`, the order of the legs and features such as
- * `handle_errors` are ignored too.
- */
-function normalizeTable(text: string): string {
-  const mirror = parseMirrorLine(text);
-  if (mirror === null) return JSON.stringify(splitTableLines(text).map(splitWords));
-  // Ignore the sync argument, because the stored leg states determine which legs are in sync.
-  const args = { ...mirror.args, sync: undefined };
-  if (args.logType === 'native') {
-    // With the native log, the superblocks on the legs determine the features, and the order of the
-    // legs does not matter.
-    args.features = { handleErrors: true, keepLog: false };
-    args.legs = args.legs.toSorted((a, b) => (a.path < b.path ? -1 : 1));
-  }
-  return formatMirrorLine(mirror, args);
+function formatTableSetting(spec: DeviceSpec | undefined): string | undefined {
+  return spec && formatDeviceSpec(spec).join('\n');
 }

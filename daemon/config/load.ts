@@ -12,13 +12,15 @@ import { ControlError } from '../../core/control/error.ts';
 import { isLegUri, validateLegNames } from '../../core/control/leg-name.ts';
 import { mapLegSettingName } from '../../core/control/leg-settings.ts';
 import { getErrorCode, describeError } from '../os/system-error.ts';
-import { mapLogPath, mapMetadataPath, type DeviceRequest } from '../devices/create/spec.ts';
+import type { DeviceRequest } from '../devices/create/spec.ts';
+import { type MetadataOptions, parseMetadataOptions } from '../table/metadata.ts';
+import { withAbsolutePaths, parseDeviceSpec } from '../table/parse.ts';
+import { type DeviceSpec, listDevicePaths } from '../table/spec.ts';
 import { validatePlainTcp, validateTlsFiles, type TlsFileCheck } from './network.ts';
 import { configSchema } from './schema.ts';
 import type { Config, DeviceConfig } from './schema.ts';
 import { parseTomlText, TomlError } from './toml.ts';
 import type { TomlDocument } from './toml.ts';
-import { tryListTablePaths, withAbsolutePaths } from '../table/table.ts';
 
 export const DEFAULT_CONFIG_FILE = '/etc/dmiod/dmiod.toml';
 
@@ -239,9 +241,9 @@ function resolveDevicePaths(device: DeviceConfig, dir: string): DeviceConfig {
   return {
     ...device,
     ...(mirror !== undefined && { mirror: mirror.map((leg) => resolveLegPath(leg, dir)) }),
-    ...(log !== undefined && { log: mapLogPath(log, (path) => resolve(dir, path)) }),
+    ...(log !== undefined && { log: log.replace(/(?<=^disk=).+/, (path) => resolve(dir, path)) }),
     ...(linear !== undefined && { linear: resolveLegPath(linear, dir) }),
-    ...(table !== undefined && { table: resolveTablePaths(table, dir) }),
+    ...(table !== undefined && { table: withAbsolutePaths(table, dir) }),
     ...(cache !== undefined && { cache: cache.map((setting) => resolveLegSetting(setting, dir)) }),
     ...(legTimeout !== undefined && {
       'leg-timeout': legTimeout.map((setting) => resolveLegSetting(setting, dir)),
@@ -252,26 +254,24 @@ function resolveDevicePaths(device: DeviceConfig, dir: string): DeviceConfig {
   };
 }
 
-type PathOptions = Pick<DeviceRequest, 'table' | 'cache' | 'legTimeout' | 'log'>;
+type PathOptions = Pick<DeviceRequest, 'cache' | 'legTimeout'>;
 
 /**
  * Picks the options of a new device that can contain paths, and returns them with those paths
- * resolved against `dir`. `log` says where a mirror stores its write-intent bitmap, for example
- * `disk=PATH`. The option `metadata` is returned under the name `metadataLocation`.
+ * resolved against `dir`. The table and the options that select the metadata mode are parsed.
  * @throws ControlError with code `bad-argument` or `bad-table` if a leg name or the table is
  *   invalid.
  */
 export function resolvePathOptions(
-  options: PathOptions & { readonly metadata?: string | undefined },
+  options: PathOptions & MetadataOptions & { readonly table?: string | undefined },
   dir: string,
-): PathOptions & Pick<DeviceRequest, 'metadataLocation'> {
+): PathOptions & Pick<DeviceRequest, 'table' | 'metadataSpec'> {
   const { table } = options;
   return {
-    table: table === undefined ? undefined : resolveTablePaths(table, dir),
+    table: table === undefined ? undefined : parseTableOption(table, dir),
     cache: options.cache?.map((setting) => resolveLegSetting(setting, dir)),
     legTimeout: options.legTimeout?.map((setting) => resolveLegSetting(setting, dir)),
-    log: mapLogPath(options.log, (path) => resolve(dir, path)),
-    metadataLocation: mapMetadataPath(options.metadata, (path) => resolve(dir, path)),
+    metadataSpec: parseMetadataOptions(options, dir),
   };
 }
 
@@ -295,11 +295,12 @@ export function resolveLegPath(leg: string, dir: string): string {
 }
 
 /**
- * Returns the table text with the paths of its legs resolved against `dir`.
- * @throws ControlError with code `bad-table` if a leg name is invalid.
+ * Parses the value of `--table`, and resolves the paths in the table against `dir`.
+ * @throws ControlError with code `bad-table` if the table or a leg name is invalid.
  */
-export function resolveTablePaths(text: string, dir: string): string {
-  const errorText = validateLegNames(tryListTablePaths(text));
+export function parseTableOption(text: string, dir: string): DeviceSpec {
+  const spec = parseDeviceSpec(text);
+  const errorText = validateLegNames(listDevicePaths(spec));
   if (errorText !== undefined) throw new ControlError('bad-table', errorText);
-  return withAbsolutePaths(text, dir);
+  return withAbsolutePaths(spec, dir);
 }

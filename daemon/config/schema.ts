@@ -25,9 +25,10 @@ import { METRICS_FORMAT, parseMetricsAddress } from '../monitoring/metrics.ts';
 import { LOG_LEVELS } from '../log/levels.ts';
 import { EVENT_KINDS } from '../log/message-ids.ts';
 import { LISTEN_FORMAT, parseListenAddress, validateSocketPath } from '../net/listen.ts';
+import { parseDeviceSpec } from '../table/parse.ts';
+import { validateNotSingleLeg, listDevicePaths } from '../table/spec.ts';
 import { ACCESS_KEYS, NETWORK_KEYS, checkRulesCanMatch, validateMetricsHost } from './network.ts';
 import { ENGINES } from '../uring/select-engine.ts';
-import { tryListTablePaths, validateNotSingleLeg, findNumericLegName } from '../table/table.ts';
 
 const path = z
   .string({ error: 'expected a path, as a string' })
@@ -88,25 +89,27 @@ const legs = z.array(path, { error: 'expected an array of legs' }).superRefine((
 });
 
 /**
- * A device-mapper table as text. Rejects a mirror with a single leg, and a device that is given as
- * a number, such as `5` or `8:16`, instead of a path.
+ * Parses a device-mapper table. Rejects a mirror with a single leg, and a device that is given as a
+ * number, because `5` looks like an offset and `8:16` may be a different disk after each boot.
  */
 const tableLines = z
   .string({ error: 'expected table lines, as a string' })
-  .superRefine((text, context) => {
+  .transform((text, context) => {
     try {
-      const errorText = validateNotSingleLeg(text) ?? validateLegNames(tryListTablePaths(text));
-      const number = findNumericLegName(text);
-      if (errorText !== undefined) context.addIssue(errorText);
-      else if (number !== undefined) {
-        context.addIssue(
+      const spec = parseDeviceSpec(text);
+      const paths = listDevicePaths(spec);
+      const errorText = validateNotSingleLeg(spec) ?? validateLegNames(paths);
+      const number = paths.find((path) => /^\d+(?::\d+)?$/.test(path));
+      if (errorText === undefined && number === undefined) return spec;
+      context.addIssue(
+        errorText ??
           `ambiguous device ${number}: specify a path (for a file in this directory: ./${number})`,
-        );
-      }
+      );
     } catch (error) {
       if (!(error instanceof ControlError)) throw error;
       context.addIssue(error.message);
     }
+    return z.NEVER;
   });
 
 const engine = z.enum(ENGINES, { error: `expected one of ${ENGINES.join(', ')}` });
@@ -201,7 +204,7 @@ const device = z
       context.addIssue({ code: 'custom', path: ['cache'], message: caches });
     }
     const legNames =
-      input.mirror ?? (input.table === undefined ? [] : tryListTablePaths(input.table));
+      input.mirror ?? (input.table === undefined ? [] : listDevicePaths(input.table));
     const errorText = validateLegTimeouts(input['leg-timeout'] ?? [], legNames);
     if (errorText !== undefined) {
       context.addIssue({ code: 'custom', path: ['leg-timeout'], message: errorText });

@@ -21,9 +21,11 @@ import { isLegUri } from '../../core/control/leg-name.ts';
 import { parseArgs } from '../../core/control/messages.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/messages.ts';
 import { PROTOCOL_VERSION, VERSION } from '../../core/control/version.ts';
-import { resolveTablePaths, resolvePathOptions } from '../config/load.ts';
-import { parseExternalDir, validateLegs, mapMetadataPath } from '../devices/create/spec.ts';
+import { resolvePathOptions, parseTableOption } from '../config/load.ts';
+import { validateLegs } from '../devices/create/spec.ts';
 import type { Attachments } from '../attach/attachments.ts';
+import { NATIVE_METADATA, parseMetadataOptions } from '../table/metadata.ts';
+import { ALL_TARGET_TYPES } from '../table/parse.ts';
 import type { EngineName } from '../uring/select-engine.ts';
 import type { Device } from '../devices/device.ts';
 import { listOutOfSyncLegs } from '../devices/close.ts';
@@ -42,7 +44,6 @@ import type { DeviceManager } from '../devices/manager.ts';
 import type { DeviceRequest } from '../devices/create/spec.ts';
 import type { StatsHistory } from '../monitoring/stats-history.ts';
 import type { CommandHandler } from './server.ts';
-import { ALL_TARGET_TYPES } from '../table/table.ts';
 import type { DeviceContext } from '../devices/context.ts';
 
 /** The parts of the daemon that the commands use. */
@@ -191,10 +192,8 @@ const COMMANDS: Commands = {
    * `cwd`. The command is refused while the mirror has suspended I/O because it lost a remote leg.
    */
   reload: async ({ name, table, cwd, force }, context, signal) => {
-    const load = async (device: Device, build: DeviceContext): Promise<void> => {
-      await device.runner.call('check-not-awaiting-peer', null);
-      await loadTable(device, resolveTablePaths(table, cwd ?? '/'), force === true, build);
-    };
+    const load = (device: Device, build: DeviceContext): Promise<void> =>
+      loadTable(device, parseTableOption(table, cwd ?? '/'), force === true, build);
     return reportTables(await context.manager.modify(name, load, signal), context);
   },
   /** Discards the inactive table. */
@@ -392,7 +391,7 @@ async function assemble(
     force: force === true,
     restart: restart === false ? false : undefined,
     onPeerLoss,
-    metadataDir: parseExternalDir(mapMetadataPath(metadata, (path) => resolve(cwd ?? '/', path))),
+    metadata: parseMetadataOptions({ metadata }, cwd ?? '/') ?? NATIVE_METADATA,
   });
   const { name } = device;
   const [status] = await manager.status(name);
@@ -451,7 +450,7 @@ function checkAbsolutePath(leg: string): void {
  *   path
  */
 function argsToDeviceRequest(args: CommandArgs<'create'>): DeviceRequest {
-  const { cwd, force, ...rest } = args;
+  const { cwd, force, table: _, ...rest } = args;
   for (const leg of args.mirror ?? []) if (leg !== '') checkAbsolutePath(leg);
   return {
     ...rest,

@@ -17,7 +17,6 @@ import type { SuperblockUpdate } from '../../core/mirror/superblock/update.ts';
 import { describeError } from '../os/system-error.ts';
 import type { Device } from './device.ts';
 import { checkNoSuspendedLower } from '../legs/stack.ts';
-import { parseMirrorLine } from '../table/table.ts';
 import { clearInactiveTable, resumeDevice } from './reconfigure/reload.ts';
 
 /** How long `close` waits after the final flush for timed-out leg requests to complete. */
@@ -135,10 +134,9 @@ export class ClosingDevices {
   private async shutDown(device: Device): Promise<void> {
     const errorText = await device.shutDown().catch(describeError);
     if (errorText !== undefined) this.log.error({ device: device.name }, errorText);
-    const { definition, recordWriter, runner } = device;
+    const { capabilities, recordWriter, runner } = device;
     if (recordWriter !== null) return;
-    const hasVolatileLog = parseMirrorLine(definition.table.join('\n'))?.args.logType === 'core';
-    const finalStates = hasVolatileLog
+    const finalStates = capabilities.isVolatile
       ? await runner.call('get-leg-states', null).catch(() => null)
       : null;
     this.finalStates.set(device.name, finalStates);

@@ -5,7 +5,7 @@
  * device).
  *
  * As in device-mapper, a device has a live table and may have an inactive table, which the next
- * resume activates. A mirror with the "native log" stores superblocks and bitmaps on the legs.
+ * resume activates.
  */
 import type { Log } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
@@ -17,40 +17,33 @@ import type {
   LegRecovery,
   LegStatus,
 } from '../../core/control/status.ts';
+import { isActiveState } from '../../core/mirror/legs/leg-state.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
 import type { ServedExport } from '../../core/export/served-export.ts';
 import type { DeviceDefinition, DeviceRecordWriter } from '../state/device-record.ts';
 import { RemoteLeg } from '../remote/leg.ts';
+import { type MetadataCapabilities, getCapabilities } from '../table/metadata.ts';
+import { type TargetsSpec, listDevicePaths, listTargetTypes } from '../table/spec.ts';
+import { transferLegOwnership } from './checks/ownership.ts';
+import { PersistedLegList } from './manage/context.ts';
 import { TruncationWatcher } from './manage/truncation-watch.ts';
-import type { LegManager } from './manage/commands.ts';
-import { isActiveState } from '../../core/mirror/legs/leg.ts';
-import type { AutoReAdd } from './manage/auto-re-add.ts';
+import { LegManager } from './manage/commands.ts';
+import { AutoReAdd } from './manage/auto-re-add.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
-import { formatPrintedTable } from '../table/print.ts';
+import { formatPrintedTable, describeRestart } from '../table/print.ts';
 import { describeShutdownError, type Runner } from '../runtime/runner.ts';
 import { saveWriteStamps } from './checks/external-writes.ts';
-import { isNativeTable, listTablePaths, parseTableText } from '../table/table.ts';
 import type { DeviceContext } from './context.ts';
-import type { NextTable } from './reconfigure/reload-leg-states.ts';
-import type { LegWithMetadata } from './checks/foreign-metadata.ts';
 import { describeDeviceReason, deviceReasonFields } from '../../core/control/device-text.ts';
 import { describeLegRecovery, legReasonFields } from '../../core/control/leg-text.ts';
 
 /** A table that `dmio reload` has validated and that the next resume activates. */
-export interface InactiveTable extends NextTable {
-  readonly definition: DeviceDefinition;
+export interface InactiveTable {
+  readonly spec: TargetsSpec;
+  /** True if the resume may proceed after a failed flush (`--force`). */
+  readonly force: boolean;
   /** The legs that were opened for this table because the live table does not have them open. */
   readonly addedLegs: OpenLegs;
-  /**
-   * The added legs that contain another mirror's metadata, which is erased when this table is
-   * activated.
-   */
-  readonly foreignMetadata: readonly LegWithMetadata[];
-  /**
-   * True if the table is equivalent to that of the running native-log mirror, so that activating it
-   * changes nothing.
-   */
-  readonly isSameMirror: boolean;
   /**
    * The context in which the table was loaded. The resume uses the context to check for upper
    * devices that have appeared since.
@@ -63,13 +56,10 @@ export interface DeviceOptions {
   readonly exported: ServedExport;
   readonly runner: Runner;
   readonly legs: OpenLegs;
-  readonly legManager: LegManager;
-  readonly autoReAdd: AutoReAdd;
   /**
    * Saves the device's record in the state directory. Null if the daemon has no state directory.
    */
   readonly recordWriter: DeviceRecordWriter | null;
-  readonly log: Log;
 }
 
 /** A running device. `FailedDevice` represents a device that could not start. */
@@ -94,14 +84,9 @@ export class Device {
   /** The name of the upper device that uses this device as a leg, if any. */
   holder: string | null = null;
   /**
-   * True after a failed table swap, while the device record may contain the wrong table. The device
-   * stays suspended until the record has been rewritten.
-   */
-  isRecordUncertain = false;
-  /**
-   * A restart of the mirror that must succeed before I/O resumes, or null if none is needed. A
-   * resize or a change of settings "freezes" the running mirror (stops its superblock updates),
-   * after which that mirror may no longer match the metadata on the legs.
+   * A step that must succeed before I/O resumes, or null if none is needed. The step either restarts
+   * a frozen mirror that may no longer match the metadata on the legs, or rewrites a device record
+   * that may contain the wrong table after a failed swap.
    */
   pendingRestart: (() => Promise<void>) | null = null;
   readonly log: Log;
@@ -109,40 +94,59 @@ export class Device {
   private readonly truncationWatcher: TruncationWatcher;
 
   /**
-   * Also starts polling the leg files for truncation and deletion, and logs when the device record
-   * becomes unwritable or writable again.
+   * Also starts the automatic re-adding of inactive legs and the polling of leg files for
+   * truncation and deletion, and forwards takeovers of remote legs to the mirror.
    */
-  constructor(options: DeviceOptions) {
-    this.name = options.definition.name;
-    this.source = options.definition.source;
-    this.definition = options.definition;
-    this.log = options.log;
+  constructor(options: DeviceOptions, context: DeviceContext) {
+    const { definition, runner, legs: currentLegs, recordWriter } = options;
+    const { environment, stack, reAddPolicy } = context;
+    const { name } = definition;
+    const { log } = environment;
+    this.name = name;
+    this.source = definition.source;
+    this.definition = definition;
+    this.log = log;
     this.exported = options.exported;
-    this.runner = options.runner;
-    this.currentLegs = options.legs;
-    this.legManager = options.legManager;
-    this.autoReAdd = options.autoReAdd;
-    this.recordWriter = options.recordWriter;
-    if (this.recordWriter !== null) {
-      this.recordWriter.onHealthChange = (errorText) => {
-        if (errorText !== null)
-          options.log.error({ device: this.name }, describeDeviceReason(errorText, this.name));
-        else options.log.info({ device: this.name }, 'the device record is writable again');
+    this.runner = runner;
+    this.currentLegs = currentLegs;
+    this.recordWriter = recordWriter;
+    if (recordWriter !== null) {
+      recordWriter.onHealthChange = (errorText) => {
+        if (errorText !== null) log.error({ device: name }, describeDeviceReason(errorText, name));
+        else log.info({ device: name }, 'the device record is writable again');
       };
     }
-    this.truncationWatcher = new TruncationWatcher(
-      this.name,
-      this.runner,
-      () => this.currentLegs,
-      options.log,
+    // The call fails if the device has already stopped.
+    currentLegs.onTakenOver = (leg, why) =>
+      void runner.call('report-leg-taken-over', { leg, why }).catch(() => undefined);
+    this.legManager = new LegManager({
+      name,
+      runner,
+      currentLegs,
+      environment,
+      stack,
+      legList: recordWriter === null ? null : new PersistedLegList(recordWriter, runner),
+      saveRecord: async () => recordWriter?.save(),
+      transferOwnership: (taken) => transferLegOwnership(context, name, taken),
+    });
+    const isAutomatic = reAddPolicy.isAutomatic && !currentLegs.isReadOnly;
+    this.autoReAdd = new AutoReAdd(
+      name,
+      runner,
+      this.legManager,
+      { ...reAddPolicy, isAutomatic },
+      log,
     );
+    // Schedule a check for legs to re-add now, because a leg that is missing or failed from the start
+    // produces no event that would trigger the re-add.
+    this.autoReAdd.schedule();
+    this.truncationWatcher = new TruncationWatcher(name, runner, currentLegs, log);
     this.legManager.beforeChange = () => this.truncationWatcher.poll();
-    this.legManager.isInInactiveTable = (leg) => this.inactive?.addedLegs.isOpen(leg) === true;
   }
 
-  /** True for a mirror that stores the metadata on the legs. */
-  get isNative(): boolean {
-    return isNativeTable(this.definition.table.join('\n'));
+  /** What the metadata mode of the device is capable of. */
+  get capabilities(): MetadataCapabilities {
+    return getCapabilities(this.definition.spec.metadata);
   }
 
   get connections(): number {
@@ -158,16 +162,19 @@ export class Device {
    */
   async status(uri: string | null, cells: number): Promise<DeviceStatus> {
     const runtimeStatus = await this.runner.call('status', { cells });
-    const { sizeBytes, targets, state, reason, eventNr, regions, resync, scrub, regionMap, legs } =
+    const { sizeBytes, spec, state, reason, eventNr, regions, resync, scrub, regionMap, legs } =
       runtimeStatus;
-    const noLegsMessage = { code: 'all-legs-failed', canAssemble: this.isNative } as const;
+    const noLegsMessage = {
+      code: 'all-legs-failed',
+      canAssemble: this.capabilities.isOnLegs,
+    } as const;
     const failure = reason === null ? noLegsMessage : this.withConnectError(reason);
     const warning = regions === null ? null : reason;
     const cause = this.recordWriter?.writeError ?? (state === 'failed' ? failure : warning);
     return {
       name: this.name,
       sizeBytes,
-      target: [...new Set(targets)].join('+'),
+      target: [...new Set(listTargetTypes(spec))].join('+'),
       state,
       onPeerLoss: runtimeStatus.onPeerLoss,
       waitsFor: runtimeStatus.waitsFor,
@@ -242,7 +249,7 @@ export class Device {
 
   /** Returns the report for `dmio info`, which is modeled on `dmsetup info`. */
   async info(uri: string | null): Promise<DeviceInfo> {
-    const { sizeBytes, targets, eventNr } = await this.runner.call('status', null);
+    const { sizeBytes, spec, eventNr } = await this.runner.call('status', null);
     return {
       name: this.name,
       state: this.isSuspended ? 'SUSPENDED' : 'ACTIVE',
@@ -250,16 +257,12 @@ export class Device {
       readOnly: this.exported.readOnly,
       openCount: this.connections + (this.holder === null ? 0 : 1),
       eventNr,
-      targets: targets.length,
+      targets: listTargetTypes(spec).length,
       sizeBytes,
       uri,
       source: this.source,
+      restart: describeRestart(this.definition),
     };
-  }
-
-  /** Returns the live table with the mirror's current legs. */
-  async tableLines(): Promise<readonly string[]> {
-    return (await this.runner.call('status', null)).tableLines;
   }
 
   /**
@@ -268,10 +271,11 @@ export class Device {
    * creating a device from this table does not trust a stale leg.
    */
   async printedTable(): Promise<readonly string[]> {
-    const { tableLines, legs, regions } = await this.runner.call('status', null);
+    const { spec, tableLines, legs, regions } = await this.runner.call('status', null);
+    if (spec.kind !== 'mirror') return tableLines;
     const inSync = legs.filter(({ state }) => state === 'in-sync').map(({ leg }) => leg);
     const areEqual = inSync.length === legs.length && regions?.outOfSync === 0;
-    return formatPrintedTable(tableLines, { inSync, areEqual });
+    return formatPrintedTable(spec, { inSync, areEqual });
   }
 
   /**
@@ -283,8 +287,7 @@ export class Device {
 
   /** Returns the paths of all backing devices, in table order and without duplicates. */
   async deps(): Promise<readonly string[]> {
-    const lines = await this.tableLines();
-    return [...new Set(listTablePaths(parseTableText(lines.join('\n'))))];
+    return listDevicePaths((await this.runner.call('status', null)).spec);
   }
 
   /**

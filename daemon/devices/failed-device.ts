@@ -13,14 +13,13 @@ import type {
   LegStatus,
 } from '../../core/control/status.ts';
 import { ControlError, EXIT } from '../../core/control/error.ts';
-import type { TableSpec } from '../../core/dm/parse.ts';
 import type { LegRecord } from '../../core/mirror/superblock/update.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
 import { describeError, toErrorInfo } from '../os/system-error.ts';
-import { formatPrintedTable } from '../table/print.ts';
-import { listTablePaths, parseTableText } from '../table/table.ts';
+import { formatPrintedTable, describeRestart } from '../table/print.ts';
 import { describeDeviceReason } from '../../core/control/device-text.ts';
 import { legReasonFields } from '../../core/control/leg-text.ts';
+import { listDevicePaths, listTargetTypes } from '../table/spec.ts';
 
 /** Maps the path of each leg that could not be opened to the reason. */
 type MissingLegs = ReadonlyMap<string, string>;
@@ -74,7 +73,6 @@ export class FailedDevice {
   readonly reasonWithHint: string;
   private readonly cause: DeviceReason;
   private readonly missingLegs: MissingLegs;
-  private readonly spec: TableSpec | null;
 
   constructor(
     name: string,
@@ -96,14 +94,13 @@ export class FailedDevice {
       ? { code: 'data-plane-died' }
       : { code: 'start-failed', error: toErrorInfo(error) };
     this.reasonWithHint = describeDeviceReason(this.cause, name);
-    this.spec = record === null ? null : tryParseTable(record);
   }
 
   status(): DeviceStatus {
     return {
       name: this.name,
-      sizeBytes: this.sizeBytes(),
-      target: this.targetNames(),
+      sizeBytes: this.record && sectorsToBytes(this.record.spec.sectors),
+      target: this.record && [...new Set(listTargetTypes(this.record.spec))].join('+'),
       state: 'failed',
       onPeerLoss: this.record?.onPeerLoss ?? 'continue',
       waitsFor: [],
@@ -130,56 +127,35 @@ export class FailedDevice {
       readOnly: this.record?.readOnly ?? false,
       openCount: 0,
       eventNr: this.eventNr,
-      targets: this.spec?.lines.length ?? 0,
-      sizeBytes: this.sizeBytes(),
+      targets: this.record === null ? 0 : listTargetTypes(this.record.spec).length,
+      sizeBytes: this.record && sectorsToBytes(this.record.spec.sectors),
       uri: null,
       source: this.source,
+      restart: this.record && describeRestart(this.record),
     };
   }
 
   /** Returns the paths of the backing devices in the recorded table. */
   deps(): readonly string[] {
-    return this.spec === null ? [] : [...new Set(listTablePaths(this.spec))];
+    return this.record === null ? [] : listDevicePaths(this.record.spec);
   }
 
   /**
    * Returns the recorded table for `dmio table`. For a mirror without superblocks, the in-sync legs
    * are listed first, and `nosync` is kept only if the legs are identical, so that creating a
-   * device from this table does not trust a stale leg. A table that cannot be parsed is returned
-   * unchanged, and the result is empty without a record.
+   * device from this table does not trust a stale leg. The result is empty without a record.
    */
   printedTable(): readonly string[] {
-    if (this.record === null || this.spec === null) return this.record?.table ?? [];
-    const { table, mirror } = this.record;
+    if (this.record === null) return [];
+    const { spec, mirror } = this.record;
     const inSync = mirror?.legs.filter(({ state }) => state === 'in-sync') ?? [];
     const areEqual = mirror?.clean === true && inSync.length === mirror.legs.length;
-    return formatPrintedTable(table, { inSync: inSync.map(({ path }) => path), areEqual });
+    return formatPrintedTable(spec, { inSync: inSync.map(({ path }) => path), areEqual });
   }
 
   /** Returns no lines, because a failed device has no running targets to report on. */
   statusLines(): readonly string[] {
     return [];
-  }
-
-  private sizeBytes(): number | null {
-    return this.spec === null ? null : sectorsToBytes(this.spec.sectors);
-  }
-
-  /** Returns the distinct target types joined by `+`, or null if the table is unknown. */
-  private targetNames(): string | null {
-    if (this.spec === null) return null;
-    return [...new Set(this.spec.lines.map(({ spec }) => spec.type.name))].join('+');
-  }
-}
-
-/**
- * Returns the parsed table of a record, or null if this version of dmiod cannot parse the table.
- */
-function tryParseTable(record: DeviceRecord): TableSpec | null {
-  try {
-    return parseTableText(record.table.join('\n'));
-  } catch {
-    return null;
   }
 }
 

@@ -140,7 +140,7 @@ export function growLegs(
   blocks: ReadonlyMap<string, BlockDevice>,
   dataSectors: number,
 ): Promise<string> {
-  assert(bitmap !== null, 'legs without metadata must be resized by reloading the table');
+  assert(bitmap !== null, 'cannot grow the metadata of legs that have none');
   const { states } = bitmap;
   const devices = paths.flatMap((path) => blocks.get(path) ?? []);
   const growth = { assembly, states, devices, dataSectors, nowMs: Date.now() };

@@ -18,11 +18,9 @@ import { sectorsToBytes } from '../../core/base/units.ts';
 import type { Clock, Log } from '../../core/base/ports.ts';
 import { assert } from '../../core/base/assert.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
-import { stackLimits } from '../../core/block/limits.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import type { SavedFingerprint } from '../../core/remote/fingerprints.ts';
 import type { CacheMode } from '../../core/control/cache.ts';
-import type { DeviceReference } from '../../core/dm/target.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { isRemoteLeg, isLegUri, parseStackedDeviceName } from '../../core/control/leg-name.ts';
 import { withHigherEpoch, type Writer } from '../../core/nbd/writer.ts';
@@ -31,6 +29,7 @@ import type { FileDevice } from '../fsio/file-device.ts';
 import { validateNewLegPath } from '../fsio/new-file.ts';
 import { OpenError, takenOverError } from '../fsio/open-error.ts';
 import { RemoteLeg } from '../remote/leg.ts';
+import type { MirrorSpec } from '../table/spec.ts';
 import { AbsentDevice } from './absent-device.ts';
 import {
   openErrorToControlError,
@@ -52,7 +51,7 @@ type CacheByPath = Readonly<Record<string, CacheMode>>;
  * Returns the size in bytes of a new dirty log file. For a new mirror, this function is called
  * after the legs have been opened.
  */
-export type LogSizeFn = (legs: OpenLegs) => number;
+type LogSizeFn = (legs: OpenLegs) => number;
 
 /**
  * The log device of a dm-mirror `disk` log. `hint` is appended to the error if the log is missing
@@ -77,13 +76,13 @@ export interface OpenLegsOptions {
   readonly clock: Clock;
   readonly log: Log;
   readonly readOnly: boolean;
-  /** The size with which missing leg files are created, or null to create none. */
-  readonly createBytes: number | null;
+  /** The size with which missing leg files are created, if any are to be created. */
+  readonly createBytes?: number | undefined;
   /**
-   * Advice on creating a missing leg, which is appended to the error. Empty if there is no such
-   * advice.
+   * Advice on creating a missing leg, which is appended to the error. Empty or omitted if there is
+   * no such advice.
    */
-  readonly createHint: string;
+  readonly createHint?: string;
   /** Marks one of the paths as a dirty log device instead of a leg. */
   readonly dirtyLog?: DirtyLogFile | undefined;
   /** Fingerprints (hashes of sample blocks) of data that a reopened remote leg must still hold. */
@@ -91,7 +90,7 @@ export interface OpenLegsOptions {
   /** True if a reopened remote leg is already known to have different content than before. */
   readonly hasContentChanged?: boolean;
   /** If true, an unavailable leg is recorded in `OpenLegs.missing` instead of causing an error. */
-  readonly mayBeMissing: boolean;
+  readonly mayBeMissing?: boolean;
   /**
    * Legs that are known to be failed or stale. Such a leg is recorded as missing after any error in
    * opening it.
@@ -176,10 +175,6 @@ export class OpenLegs {
     this.isReadOnly = isReadOnly;
   }
 
-  static empty(loop: Loop): OpenLegs {
-    return new OpenLegs(loop, {});
-  }
-
   /**
    * Opens each distinct path, taking an exclusive lock on local legs. On failure, closes all legs
    * and removes the files that were created.
@@ -197,7 +192,7 @@ export class OpenLegs {
     const legs = new OpenLegs(options.loop, options.cache, options.blockBytes, options.readOnly);
     legs.writer = options.writer ?? legs.writer;
     legs.openOptions = options;
-    if (options.mayBeMissing || options.mayBeUnreachable === true)
+    if (options.mayBeMissing === true || options.mayBeUnreachable === true)
       legs.startRemoteOpens(paths, options);
     try {
       for (const path of new Set(paths)) await legs.openOne(path, options);
@@ -229,7 +224,7 @@ export class OpenLegs {
   private openLeg(path: string, options: OpenLegsOptions): Promise<LegDevice> {
     const writer = options.claimOnOpen === true ? this.writer : { ...this.writer, number: 0 };
     const overrides = { cache: this.cache[path], maxBlockBytes: this.blockBytes, writer };
-    return openLeg(path, { ...options, ...overrides });
+    return openLeg(path, { ...options, ...overrides, createBytes: options.createBytes ?? null });
   }
 
   /**
@@ -322,33 +317,6 @@ export class OpenLegs {
   }
 
   /**
-   * Returns the largest logical block size, in bytes, of all open devices except the dirty log at
-   * `logPath`.
-   */
-  maxBlockBytes(logPath: string | undefined): number {
-    const open = [...this.devices].flatMap(([path, { limits }]) =>
-      path === logPath ? [] : [limits],
-    );
-    const lower = [...this.stacked.values()].map(({ lowerInfo: { limits } }) => limits);
-    return stackLimits([...open, ...lower]).logicalBlockSize;
-  }
-
-  /** Returns the name and size of every open device except the dirty log at `logPath`. */
-  listSizes(
-    logPath: string | null = null,
-  ): readonly { readonly name: string; readonly bytes: number }[] {
-    const open = [...this.devices].flatMap(([path, device]) => (path === logPath ? [] : [device]));
-    const lower = [...this.stacked.values()].map(({ name, lowerInfo: { sectors } }) => ({
-      name,
-      sectors,
-    }));
-    return [...open, ...lower].map(({ name, sectors }) => ({
-      name,
-      bytes: sectorsToBytes(sectors),
-    }));
-  }
-
-  /**
    * Returns a description of an open leg that can be sent to a worker thread. The leg must not be a
    * stacked leg.
    */
@@ -400,7 +368,6 @@ export class OpenLegs {
    */
   mergedView(added: OpenLegs, paths: readonly string[]): OpenLegs {
     const view = new OpenLegs(this.loop, this.cache);
-    view.stateFile = this.stateFile;
     for (const path of paths) {
       const device = this.devices.get(path) ?? added.devices.get(path);
       if (device !== undefined) view.devices.set(path, device);
@@ -419,22 +386,25 @@ export class OpenLegs {
   }
 
   /**
-   * Moves all open legs from `added` to this object, which then owns them. Keys and missing legs
-   * are not moved.
+   * Moves all open legs from `added` to this object, which then owns them, and hands the
+   * connections of remote legs to the I/O thread. Keys and missing legs are not moved.
    */
   adopt(added: OpenLegs): void {
-    for (const [path, device] of added.devices) this.register(path, device);
+    for (const [path, device] of added.devices) {
+      this.register(path, device);
+      if (device instanceof RemoteLeg) this.handOver(device);
+    }
     for (const [path, lower] of added.stacked) this.stacked.set(path, lower);
     added.devices.clear();
     added.stacked.clear();
   }
 
   /**
-   * Closes each leg that is too small for the range that the table uses, and records the leg as
+   * Closes each leg that is too small for `sectors` of data at its offset, and records the leg as
    * missing. Stacked legs are not checked.
    */
-  async dropUndersized(references: readonly DeviceReference[]): Promise<void> {
-    for (const { path, startSector, sectors } of references) {
+  async dropUndersized(legs: MirrorSpec['legs'], sectors: number): Promise<void> {
+    for (const { path, startSector } of legs) {
       const device = this.devices.get(path);
       if (device === undefined || device.sectors >= startSector + sectors) continue;
       const [actualBytes, requiredBytes] = [device.sectors, startSector + sectors].map(
@@ -448,9 +418,8 @@ export class OpenLegs {
     }
   }
 
-  /** Closes all legs that are not in `paths`, and clears the list of missing legs. */
+  /** Closes all legs that are not in `paths`. */
   async closeOthers(paths: readonly string[]): Promise<void> {
-    for (const path of this.missing.keys()) this.missing.delete(path);
     for (const path of [...this.devices.keys(), ...this.stacked.keys()]) {
       if (!paths.includes(path)) await this.closeOne(path);
     }
@@ -463,7 +432,11 @@ export class OpenLegs {
    *   is thrown even if `options` allows the leg to be missing.
    */
   async openAdditional(path: string, options: OpenLegsOptions): Promise<LegDevice> {
-    this.checkNotBeingRemoved(path);
+    // A removed leg stays open until its last request has completed.
+    if (this.isOpen(path)) {
+      const reason = 'still has requests in flight. Try again when they have completed';
+      throw new ControlError('busy', `leg ${path} was removed, but ${reason}`);
+    }
     try {
       await this.openOne(path, options);
     } catch (error) {
@@ -473,18 +446,6 @@ export class OpenLegs {
     if (device === undefined) throw new ControlError('no-leg', this.missing.get(path) ?? path);
     this.missing.delete(path);
     return device;
-  }
-
-  /**
-   * Throws if `path` is still open. A removed leg stays open until its last request has completed.
-   * @throws ControlError with code `busy`
-   */
-  checkNotBeingRemoved(path: string): void {
-    if (!this.isOpen(path)) return;
-    throw new ControlError(
-      'busy',
-      `leg ${path} was removed, but still has requests in flight. Try again when they have completed`,
-    );
   }
 
   /**
@@ -579,7 +540,7 @@ export class OpenLegs {
       if (options.claimOnOpen === true) await this.claim(path, false);
     } catch (error) {
       await this.closeOne(path);
-      if (!options.mayBeMissing || !(error instanceof ControlError)) throw error;
+      if (options.mayBeMissing !== true || !(error instanceof ControlError)) throw error;
       const isInactive = options.inactiveLegs?.includes(path) === true;
       if (!isInactive && error.code !== 'no-leg' && !hasHolder(path, stack)) throw error;
       this.missing.set(path, error.message);
@@ -611,7 +572,7 @@ export class OpenLegs {
       // allocated blocks.
       if (!existed && lstatSync(path).blocks === 0) this.created.push(path);
     } catch (error) {
-      const { mayBeMissing, skipUnusable = false } = options;
+      const { mayBeMissing = false, skipUnusable = false } = options;
       const maySkip = mayBeMissing || (skipUnusable && isLegUnusable(error));
       const isInactive =
         options.inactiveLegs?.includes(path) === true && error instanceof OpenError;
@@ -687,11 +648,11 @@ function toLegHandle(path: string, device: LegDevice): LegHandle {
  * applies.
  */
 async function withHint(path: string, error: unknown, options: OpenLegsOptions): Promise<unknown> {
-  const { createBytes, createHint, skipUnusable } = options;
+  const { createBytes, createHint = '', skipUnusable } = options;
   if (skipUnusable === false && isLegUnusable(error)) {
     return new OpenError(error.code, `${error.message}. To assemble without it, use --force`);
   }
-  const hintApplies = createBytes === null && createHint !== '';
+  const hintApplies = createBytes === undefined && createHint !== '';
   if (!hintApplies || !(error instanceof OpenError) || error.code !== 'missing') return error;
   const hint = (await validateNewLegPath(path)) ?? createHint;
   return new ControlError('no-leg', `leg ${error.message}; ${hint}`);

@@ -11,7 +11,6 @@ import { assert } from '../../core/base/assert.ts';
 import type { Log } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
-import type { TableSpec } from '../../core/dm/parse.ts';
 import type { LegRecord, SuperblockUpdate } from '../../core/mirror/superblock/update.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
 import type { OpenLegs } from './open-legs.ts';
@@ -91,15 +90,13 @@ function isUnique(keys: readonly (string | null)[], key: string): boolean {
  *   present
  */
 export async function relocateLegs(
-  { name, keys }: DeviceRecord,
+  { name, keys, spec }: DeviceRecord,
   mirror: SuperblockUpdate,
-  spec: TableSpec,
   legs: OpenLegs,
   log: Log,
 ): Promise<SuperblockUpdate> {
   const paths = mirror.legs.map(({ path }) => path);
-  const references = spec.lines.flatMap((line) => line.spec.devices);
-  await legs.dropUndersized(references.filter(({ path }) => paths.includes(path)));
+  await legs.dropUndersized(mirror.legs, spec.sectors);
   const located = locateLegs(
     mirror.legs.map((leg) => keyWithOffset(leg, keys[leg.path])),
     mirror.legs.map((leg) =>

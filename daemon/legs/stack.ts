@@ -219,7 +219,7 @@ export class StackedLeg {
  *   `bad-leg` if the stack would contain a loop; with code `busy` if the device has a holder or
  *   clients
  */
-export function findStackable(
+function findStackable(
   leg: string,
   upper: string,
   stack: Pick<DeviceStack, 'find'>,

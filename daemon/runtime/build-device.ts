@@ -10,10 +10,13 @@ import type { BlockDevice } from '../../core/block/device.ts';
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { buildTable } from '../../core/dm/build.ts';
 import { MappedDevice } from '../../core/dm/mapped-device.ts';
-import type { TableSpec } from '../../core/dm/parse.ts';
+import type { TableLine } from '../../core/dm/parse.ts';
 import type { Table } from '../../core/dm/table.ts';
-import { createMirrorTargetType } from '../../core/dm/target-mirror.ts';
-import type { BuildMirror, MirrorArgs, MirrorTargetConfig } from '../../core/dm/target-mirror.ts';
+import {
+  type BuildMirror,
+  type MirrorTargetConfig,
+  createMirrorTargetSpec,
+} from '../../core/dm/target-mirror.ts';
 import { targetTypes } from '../../core/dm/target-types.ts';
 import { TableError } from '../../core/dm/target.ts';
 import type { TargetEnvironment } from '../../core/dm/target.ts';
@@ -29,15 +32,16 @@ import { resolveLegTimeoutMs } from '../../core/control/leg-timeout.ts';
 import { parseSlowLeg } from '../../core/control/slow-leg.ts';
 import { assert } from '../../core/base/assert.ts';
 import { RemoteLeg } from '../remote/leg.ts';
+import { tableErrorToControlError, MIRROR_TARGET_TYPE } from '../table/parse.ts';
+import type { DeviceSpec } from '../table/spec.ts';
 import { MirrorTarget } from './mirror-target.ts';
 import { requireReadPolicy } from '../table/parse-read-policy.ts';
 import {
   loadMirrorFromPlan,
-  type LegBinding,
   type MirrorPlan,
   type LoadedMirror,
+  type MirrorDevices,
 } from './mirror-plan.ts';
-import { parseTableText, tableErrorToControlError } from '../table/table.ts';
 import type { LegHandle } from '../legs/open-leg.ts';
 import type { StackedLegHandle } from '../legs/stack.ts';
 import type { MirrorPolicy } from '../state/device-record.ts';
@@ -51,7 +55,7 @@ import type { MirrorPolicy } from '../state/device-record.ts';
  */
 export interface TableDefinition {
   readonly name: string;
-  readonly table: string;
+  readonly spec: DeviceSpec;
   readonly readOnly: boolean;
   /** The mirror's options, such as its read policy, leg timeouts and checksums. */
   readonly rules: MirrorPolicy;
@@ -60,11 +64,6 @@ export interface TableDefinition {
    */
   readonly plan: MirrorPlan | null;
   /**
-   * The contents of the mirror's `disk` log (a write-intent bitmap on a separate device, as in
-   * dm-mirror), or null if there is no such log or the log is to be initialized.
-   */
-  readonly log: Uint8Array | null;
-  /**
    * The event counter (as in `dmsetup wait`) of the mirror that this one replaces, from which the
    * new mirror continues.
    */
@@ -72,13 +71,7 @@ export interface TableDefinition {
 }
 
 /** Supplies the open block devices for the paths in a table. */
-interface LegSource {
-  /** Maps the path of each missing leg to the reason. */
-  readonly missing: ReadonlyMap<string, string>;
-  /**
-   * Returns the open device at `path`, or a placeholder that fails all I/O if the leg is missing.
-   */
-  getDeviceOrAbsent(path: string): BlockDevice;
+interface LegSource extends MirrorDevices {
   /**
    * Returns the block device for a leg that is added while the device runs. The control thread has
    * just opened the leg or, if the leg is another device of this daemon (`dm:NAME`), acquired it.
@@ -89,21 +82,13 @@ interface LegSource {
 /** A table definition, together with the objects that exist only in the thread that runs the device. */
 export interface BuildRequest extends TableDefinition {
   readonly legs: LegSource;
-  /**
-   * The open mirror state file, which records the leg states on this host, or null if there is
-   * none.
-   */
-  readonly stateFile: BlockDevice | null;
   readonly onEvent: (event: MirrorEvent) => void;
 }
 
-/**
- * The parts of a running device. `mapped` routes bios to the table's targets, and `exported` serves
- * NBD clients.
- */
-export interface BuiltDevice {
-  readonly mapped: MappedDevice;
-  readonly exported: Export;
+/** The parts of a running device that are replaced together with its table. */
+interface BuiltTable {
+  /** The spec from which the table was built. A mirror's legs may have changed since. */
+  spec: DeviceSpec;
   /** The mirror of the live table, or null if the table is not a mirror. */
   mirror: MirrorDevice | null;
   /** The store that writes the superblocks on the legs, or null if the legs have no metadata. */
@@ -112,6 +97,19 @@ export interface BuiltDevice {
    * The devices that a table without a mirror uses. Empty for a mirror, which manages its own legs.
    */
   lowerDevices: readonly BlockDevice[];
+}
+
+/** The parts of a running device. */
+export interface BuiltDevice extends BuiltTable {
+  /** Routes bios to the targets of the table. Use this only to manage the table or to suspend it. */
+  readonly mapped: MappedDevice;
+  /**
+   * The top of the device's stack of block devices, which defines the size and content that NBD
+   * clients and upper devices see. `buildDevice` is the only place that chooses this device.
+   */
+  readonly top: BlockDevice;
+  /** Serves `top` to NBD clients. */
+  readonly exported: Export;
   /** See `LegSource.attach`. */
   attach(leg: LegHandle | StackedLegHandle): BlockDevice;
   /** Request counts and latencies of the NBD clients. */
@@ -126,29 +124,18 @@ export interface BuiltDevice {
 export function buildDevice(request: BuildRequest, environment: TargetEnvironment): BuiltDevice {
   const { name, readOnly, legs } = request;
   const clientStats = new IoStats();
-  const { table, mirror, legSuperblocks, lowerDevices } = buildDeviceTable(
-    request,
-    environment,
-    clientStats,
-  );
+  const { table, ...built } = buildDeviceTable(request, environment, clientStats);
   const mapped = new MappedDevice(name, table, environment.loop);
+  const top = mapped;
   const metrics = { clock: environment.clock, stats: clientStats };
-  const exported = new Export({ name, device: mapped, readOnly, metrics });
+  const exported = new Export({ name, device: top, readOnly, metrics });
   const attach: LegSource['attach'] = (leg) => legs.attach(leg);
-  const parts: BuiltDevice = {
-    mapped,
-    exported,
-    mirror,
-    legSuperblocks,
-    lowerDevices,
-    clientStats,
-    attach,
-  };
+  const parts: BuiltDevice = { ...built, mapped, top, exported, clientStats, attach };
   exported.onWritersGone = () => {
     for (const remote of listRemoteDevices(parts)) remote.onWritersGone();
   };
   exported.onShutdown = () => parts.mirror?.stopWaitingForLegs();
-  builtDevices.set(mapped, parts);
+  builtDevices.set(top, parts);
   return parts;
 }
 
@@ -165,18 +152,13 @@ export function swapTable(
   request: BuildRequest,
   environment: TargetEnvironment,
 ): void {
-  const isSmaller = parseTableText(request.table).sectors < parts.mapped.sectors;
+  const isSmaller = request.spec.sectors < parts.mapped.sectors;
   if (isSmaller && parts.exported.connections > 0) {
     const reason = 'a client has connected and relies on the current size';
     throw new ControlError('busy', `cannot shrink ${request.name}: ${reason}`);
   }
-  const { table, mirror, legSuperblocks, lowerDevices } = buildDeviceTable(
-    request,
-    environment,
-    parts.clientStats,
-  );
-  parts.legSuperblocks = legSuperblocks;
-  parts.lowerDevices = lowerDevices;
+  const { table, ...built } = buildDeviceTable(request, environment, parts.clientStats);
+  const { mirror } = built;
   if (mirror !== null && parts.mirror !== null) {
     // The unreported writeback errors and the resync settings exist only in memory, so the new
     // mirror inherits them.
@@ -185,7 +167,7 @@ export function swapTable(
   }
   parts.mirror?.lifecycle.retire();
   parts.mapped.swapTable(table);
-  parts.mirror = mirror;
+  Object.assign(parts, built);
 }
 
 /**
@@ -196,42 +178,49 @@ export function buildDeviceTable(
   request: BuildRequest,
   environment: TargetEnvironment,
   clientStats = new IoStats(),
-): {
-  readonly table: Table;
-  readonly mirror: MirrorDevice | null;
-  readonly legSuperblocks: LegSuperblockStore | null;
-  readonly lowerDevices: readonly BlockDevice[];
-} {
-  let mirror: MirrorDevice | null = null;
-  let legSuperblocks: LegSuperblockStore | null = null;
-  const build: BuildMirror = (parts, devices) => {
-    const { args } = parts;
-    checkRegionSize(args.regionSectors, devices.slice(0, args.legs.length));
-    const { plan, stateFile, log: existingLog } = request;
-    assert(plan !== null, 'cannot start a mirror without a plan');
-    const device = args.logDevice === null ? undefined : devices[args.legs.length];
-    const log = device === undefined ? null : { device, existingLog };
-    const bindings = toLegBindings(args, devices, request.legs);
-    const start = loadMirrorFromPlan(plan, bindings, { args, stateFile, log });
-    legSuperblocks = start.legSuperblocks;
-    mirror = createMirror(request, start, parts, environment, clientStats);
-    return new MirrorTarget(parts, mirror);
+): BuiltTable & { readonly table: Table } {
+  const { spec, plan, legs, readOnly } = request;
+  const built: BuiltTable = { spec, mirror: null, legSuperblocks: null, lowerDevices: [] };
+  const build: BuildMirror = (config, devices) => {
+    assert(spec.kind === 'mirror' && plan !== null, 'cannot start a mirror without a plan');
+    checkRegionSize(spec.regionSectors, devices.slice(0, spec.legs.length));
+    const start = loadMirrorFromPlan(plan, spec, legs);
+    built.legSuperblocks = start.legSuperblocks;
+    built.mirror = createMirror(request, start, config, environment, clientStats);
+    return new MirrorTarget(config, built.mirror);
   };
   try {
-    const { legs, readOnly } = request;
-    const spec = parseTableText(request.table, [...targetTypes, createMirrorTargetType(build)]);
-    const devices = spec.lines.map((line) =>
+    // A read-only device does not require writable legs.
+    const lines = listTableLines(spec, build).map((line) => {
+      const devices = line.spec.devices.map((device) => ({ ...device, writable: !readOnly }));
+      return { ...line, spec: { ...line.spec, devices } };
+    });
+    const devices = lines.map((line) =>
       line.spec.devices.map(({ path }) => legs.getDeviceOrAbsent(path)),
     );
-    const table = buildTable(readOnly ? toReadOnlySpec(spec) : spec, devices, environment);
-    return { table, mirror, legSuperblocks, lowerDevices: mirror === null ? devices.flat() : [] };
+    const table = buildTable({ lines, sectors: spec.sectors }, devices, environment);
+    return { ...built, table, lowerDevices: spec.kind === 'mirror' ? [] : devices.flat() };
   } catch (error) {
     throw tableErrorToControlError(error);
   }
 }
 
+/** Converts a spec to the lines from which core/dm builds a table. `build` constructs a mirror. */
+function listTableLines(spec: DeviceSpec, build: BuildMirror): readonly TableLine[] {
+  if (spec.kind === 'mirror') {
+    const range = { startSector: 0, sectors: spec.sectors };
+    const config = { ...range, type: MIRROR_TARGET_TYPE, args: spec };
+    return [{ ...range, lineNumber: 1, args: [], spec: createMirrorTargetSpec(config, build) }];
+  }
+  return spec.targets.map((line) => {
+    const type = targetTypes.find(({ name }) => name === line.type);
+    assert(type !== undefined, 'a spec has an unknown target type');
+    return { ...line, spec: type.parse(line.startSector, line.sectors, line.args) };
+  });
+}
+
 /**
- * Maps the `mapped` device of each device in this thread to its parts, so that stacked devices can
+ * Maps the `top` device of each device in this thread to its parts, so that stacked devices can
  * be traversed.
  */
 const builtDevices = new WeakMap<BlockDevice, BuiltDevice>();
@@ -249,15 +238,6 @@ export function listRemoteDevices({ lowerDevices }: BuiltDevice): readonly Remot
   });
 }
 
-/** Returns a copy of `spec` that does not require writable devices, for a read-only device. */
-function toReadOnlySpec(spec: TableSpec): TableSpec {
-  const lines = spec.lines.map((line) => {
-    const devices = line.spec.devices.map((reference) => ({ ...reference, writable: false }));
-    return { ...line, spec: { ...line.spec, devices } };
-  });
-  return { ...spec, lines };
-}
-
 /**
  * Throws if a region is smaller than the logical block of a leg. Resync copies one region at a
  * time, so a region must consist of whole blocks on every leg.
@@ -270,26 +250,6 @@ function checkRegionSize(regionSectors: number, devices: readonly BlockDevice[])
         `logical block size of leg ${name} (${limits.logicalBlockSize} bytes)`,
     );
   }
-}
-
-/**
- * Pairs each leg of the mirror line with its open device, or with the reason why the leg is
- * missing.
- */
-function toLegBindings(
-  args: MirrorArgs,
-  devices: readonly BlockDevice[],
-  legs: LegSource,
-): readonly LegBinding[] {
-  return args.legs.map(({ path, startSector }, i) => {
-    const missingReason = legs.missing.get(path) ?? null;
-    return {
-      path,
-      startSector,
-      device: missingReason === null ? (devices[i] ?? null) : null,
-      missingReason,
-    };
-  });
 }
 
 /**

@@ -8,7 +8,6 @@
  * state file on this host.
  */
 import type { BlockDevice } from '../../core/block/device.ts';
-import type { MirrorArgs } from '../../core/dm/target-mirror.ts';
 import type { NativeAssembly } from '../../core/mirror/assemble/select-superblock.ts';
 import { loadDiskLog } from '../../core/mirror/bitmap/dm-log-load.ts';
 import type { LegSuperblockStore } from '../../core/mirror/superblock/leg-store.ts';
@@ -21,6 +20,9 @@ import {
   type LoadedMirrorOptions,
 } from '../../core/mirror/assemble/load.ts';
 import { RegionBitset } from '../../core/mirror/bitmap/bitset.ts';
+import { countSpecRegions } from '../table/geometry.ts';
+import { getCapabilities } from '../table/metadata.ts';
+import type { MirrorSpec } from '../table/spec.ts';
 
 export type MirrorAssembly = Extract<NativeAssembly, { kind: 'assembled' }>;
 
@@ -41,6 +43,11 @@ export interface MirrorPlan {
     /** For each leg, by its slot number, the out-of-sync bitmap (`RegionBitset.toWords`). */
     readonly outOfSync: readonly (readonly [slot: number, words: Uint32Array])[];
   } | null;
+  /**
+   * The content of a dm-mirror `disk` log, or null if there is no such log or the log was just
+   * initialized.
+   */
+  readonly diskLog: Uint8Array | null;
   /** The path and other stored details of each leg, in the order of the assembly's legs. */
   readonly legs: readonly LegRecord[];
   /** The path of each device that was examined, in the order of the assembly's inputs. */
@@ -52,31 +59,19 @@ export interface MirrorPlan {
   readonly incarnation: string;
 }
 
-/** A leg of the table together with its open device. */
-export interface LegBinding {
-  readonly path: string;
-  readonly startSector: number;
+/** The open devices of a mirror, in the thread that performs the I/O. */
+export interface MirrorDevices {
+  /** Maps the path of each missing leg to the reason. */
+  readonly missing: ReadonlyMap<string, string>;
   /**
-   * The leg's open block device, or null if the leg is missing, in which case `missingReason` says
-   * why.
+   * Returns the open device at `path`, or a placeholder that fails all I/O if the leg is missing.
    */
-  readonly device: BlockDevice | null;
-  readonly missingReason: string | null;
-}
-
-/** The resources of a mirror other than its legs. */
-export interface MirrorResources {
-  readonly args: MirrorArgs;
+  getDeviceOrAbsent(path: string): BlockDevice;
   /**
-   * The mirror state file. If null, a mirror without metadata on its legs stores the leg states at
-   * the end of the log device, if it has one.
+   * The open mirror state file, which records the leg states on this host, or null if there is
+   * none.
    */
   readonly stateFile: BlockDevice | null;
-  /**
-   * The device of a `disk` log and its content, or null if there is no such log. `existingLog`
-   * holds the bytes that were read from the log, or null if the log was just initialized.
-   */
-  readonly log: { readonly device: BlockDevice; readonly existingLog: Uint8Array | null } | null;
 }
 
 /**
@@ -98,12 +93,14 @@ export type LoadedMirror = LoadedMirrorOptions & {
  */
 export function loadMirrorFromPlan(
   plan: MirrorPlan,
-  bindings: readonly LegBinding[],
-  { args, stateFile, log }: MirrorResources,
+  spec: MirrorSpec,
+  open: MirrorDevices,
 ): LoadedMirror {
-  const { assembly, hasMetadataOnLegs, paths, incarnation } = plan;
-  const byPath = new Map(bindings.map((binding) => [binding.path, binding]));
-  const devices = paths.map((path) => getBoundDevice(path, byPath));
+  const { assembly, hasMetadataOnLegs, paths, incarnation, diskLog } = plan;
+  const { stateFile } = open;
+  const { logDevice } = getCapabilities(spec.metadata);
+  const log = logDevice === null ? null : open.getDeviceOrAbsent(logDevice);
+  const devices = paths.map((path) => open.getDeviceOrAbsent(path));
   const options = {
     assembly,
     devices,
@@ -111,19 +108,19 @@ export function loadMirrorFromPlan(
     run: incarnation,
     wallClockMs: () => Date.now(),
   };
-  const withLegNames = (parts: LoadedMirrorOptions): LoadedMirrorOptions => ({
-    ...parts,
-    legs: applyLegRecords(plan, parts, byPath),
-  });
   const bitmap = plan.bitmap && deserializeBitmap(plan.bitmap);
   if (!hasMetadataOnLegs || bitmap === null) {
-    const parts = withLegNames(
-      buildStateFileOptions(options, stateFile ?? log?.device ?? null, bitmap),
-    );
+    const loaded = buildStateFileOptions(options, stateFile ?? log, bitmap);
+    const parts = { ...loaded, legs: applyLegRecords(plan, loaded, open.missing) };
     if (log === null) return { ...parts, legSuperblocks: null };
-    const { sequence, dataSectors, regionSectors } = assembly.authoritative;
+    const { sequence } = assembly.authoritative;
     const { legs, isClean } = parts;
-    const found = { ...log, regions: Math.ceil(dataSectors / regionSectors), sync: args.sync };
+    const found = {
+      device: log,
+      existingLog: diskLog,
+      regions: countSpecRegions(spec),
+      sync: spec.sync,
+    };
     const logged = loadDiskLog({ ...found, hasSavedState: sequence > 1, legs, isClean });
     return { ...parts, ...logged, legSuperblocks: null };
   }
@@ -133,7 +130,8 @@ export function loadMirrorFromPlan(
     stateFile === null
       ? legSuperblocks
       : withRollbackGuard(legSuperblocks, stateFile, assembly.authoritative);
-  return { ...withLegNames(parts), superblockStore, legSuperblocks };
+  const legs = applyLegRecords(plan, parts, open.missing);
+  return { ...parts, legs, superblockStore, legSuperblocks };
 }
 
 /**
@@ -144,24 +142,18 @@ export function loadMirrorFromPlan(
 function applyLegRecords(
   plan: MirrorPlan,
   { legs }: LoadedMirrorOptions,
-  bindings: ReadonlyMap<string, LegBinding>,
+  missing: ReadonlyMap<string, string>,
 ): LoadedMirrorOptions['legs'] {
   return legs.map((leg, i) => {
     const known = plan.legs[i];
     if (known === undefined) return leg;
-    const { path, reason, failedByHand, deviceSectors = 0 } = known;
-    const { startSector = 0, missingReason = null } = bindings.get(path) ?? {};
-    const unavailable =
-      missingReason === null ? null : ({ code: 'unavailable', detail: missingReason } as const);
+    const { path, startSector, reason, failedByHand, deviceSectors = 0 } = known;
+    const detail = missing.get(path);
+    const unavailable = detail === undefined ? null : ({ code: 'unavailable', detail } as const);
     const reasonField = reason === null ? {} : { reason: unavailable ?? reason };
     const sizeField = deviceSectors === 0 ? {} : { deviceSectors };
     return { ...leg, ...reasonField, ...sizeField, name: path, startSector, failedByHand };
   });
-}
-
-/** Returns the device of an assembly input. The cast assumes that every input is an open leg. */
-function getBoundDevice(path: string, bindings: ReadonlyMap<string, LegBinding>): BlockDevice {
-  return bindings.get(path)?.device as BlockDevice;
 }
 
 /** Converts the plan's out-of-sync bitmaps into a lookup of one bitset per leg slot. */

@@ -29,7 +29,6 @@ import {
   waitForCommit,
 } from '../../core/mirror/legs/membership.ts';
 import type { LegLineage } from '../../core/mirror/assemble/lineage.ts';
-import { findDroppedLastCopy } from '../../core/mirror/legs/last-copy.ts';
 import { MAX_LEGS, type Leg } from '../../core/mirror/legs/leg.ts';
 import type { MirrorDevice } from '../../core/mirror/mirror.ts';
 import { countOutOfSyncBytes } from '../../core/mirror/status.ts';
@@ -128,21 +127,13 @@ export interface LegCalls {
    */
   'report-leg-deleted': { readonly args: { readonly leg: string }; readonly value: boolean };
   /**
-   * Rejects with code `would-lose-data` if the only up-to-date copy of some data is on a leg that
-   * is not in `legs`. Used before loading a new table that would trust only those legs.
-   */
-  'check-sync-sources': {
-    readonly args: { readonly legs: readonly string[] };
-    readonly value: null;
-  };
-  /**
    * Adds an open device as a new leg and starts its full resync. `replaces` names a leg to remove
    * once the new leg is in sync, or is null. A `writeMostly` leg is read only if no other leg has
    * the data.
    */
   'add-leg': {
     readonly args: {
-      readonly device: LegHandle;
+      readonly device: LegHandle | StackedLegHandle;
       readonly writeMostly: boolean;
       readonly replaces: string | null;
       /** The UUID to assign to the new leg. */
@@ -337,21 +328,6 @@ export const LEG_HANDLERS: LegHandlers = {
   'report-leg-deleted': ({ mirror }, { leg: name }, reply) => {
     const leg = mirror?.legs.find((item) => item.name === name);
     reply.done(mirror === null || leg === undefined || ejectDeletedLeg(mirror, leg));
-  },
-
-  'check-sync-sources': (parts, { legs }, reply) => {
-    const mirror = requireMirror(parts);
-    const lastCopyLeg = findDroppedLastCopy(mirror, legs);
-    if (lastCopyLeg === null) {
-      reply.done(null);
-      return;
-    }
-    const reason = `leg ${lastCopyLeg.name} has the only up-to-date copy of some data in mirror ${mirror.name}`;
-    const hint = 'Wait until the other legs are in sync, or load the table with --force';
-    throw new ControlError(
-      'would-lose-data',
-      `${reason}, and the new table drops this leg. ${hint}`,
-    );
   },
 
   'add-leg': (parts, { device, writeMostly, replaces, uuid }, reply) => {

@@ -110,7 +110,7 @@ interface DeviceCalls extends LegCalls {
 }
 
 /** The final leg states and event number of the old mirror, or null and 0 if there is no mirror. */
-interface FreezeResult {
+export interface FreezeResult {
   readonly record: SuperblockUpdate | null;
   readonly eventNr: number;
   /** The result of the flush, which can be nonzero only with `allowDataLoss`. */
@@ -211,8 +211,8 @@ const HANDLERS: Handlers = {
   'get-leg-states': ({ mirror }, _, reply) => {
     reply.done(mirror === null ? null : mirror.buildUpdate());
   },
-  block: ({ mapped }, command, reply) => {
-    submitBlockCommand(mapped, command, (result) => reply.done(result));
+  block: ({ top }, command, reply) => {
+    submitBlockCommand(top, command, (result) => reply.done(result));
   },
   'set-held-as-leg': (parts, { isHeldAsLeg }, reply) => {
     parts.exported.isStackedOn = isHeldAsLeg;
@@ -237,10 +237,10 @@ const HANDLERS: Handlers = {
 };
 
 /** Returns the current properties of the device's export. */
-export function getExportInfo({ exported, mapped }: BuiltDevice): ExportInfo {
+export function getExportInfo({ exported, top }: BuiltDevice): ExportInfo {
   const { sizeBytes, readOnly, transmissionFlags } = exported;
   const { logicalBlockBytes, preferredBlockBytes, contexts } = exported;
-  const { sectors, limits } = mapped;
+  const { sectors, limits } = top;
   return {
     sizeBytes,
     readOnly,

@@ -6,10 +6,9 @@
  * daemon/worker/runner.ts has the implementation for worker threads.
  */
 import { errnoName, ERRNO } from '../../core/base/errno.ts';
-import type { BlockDevice } from '../../core/block/device.ts';
 import type { MirrorDevice } from '../../core/mirror/mirror.ts';
 import type { BuiltDevice } from './build-device.ts';
-import type { DeviceDefinition } from '../state/device-record.ts';
+import type { DeviceDefinition, MirrorPolicy } from '../state/device-record.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
 import { FLUSH_COMMAND, submitBlockCommand } from '../legs/proxy-device.ts';
 import type { LowerDeviceInfo } from '../legs/stack.ts';
@@ -48,18 +47,13 @@ export interface Runner {
 
 /** The new table of a device, with its open legs and the initial state of its mirror. */
 export interface SwapPlan {
-  readonly definition: DeviceDefinition;
+  readonly definition: Pick<DeviceDefinition, 'name' | 'spec' | 'readOnly'> & MirrorPolicy;
   readonly legs: OpenLegs;
   /**
    * The metadata and leg states with which the new mirror starts, or null if the new table is not a
    * mirror.
    */
   readonly plan: MirrorPlan | null;
-  /**
-   * The content of the mirror's `disk` log (a write-intent bitmap on a separate device), or null if
-   * there is no such log or the log was just initialized.
-   */
-  readonly log: Uint8Array | null;
   /**
    * The event counter (as in `dmsetup wait`) of the old mirror, from which the new mirror
    * continues.
@@ -88,8 +82,8 @@ export class LocalRunner implements Runner {
   }
 
   getLowerInfo(): LowerDeviceInfo {
-    const { mapped } = this.parts;
-    return { sectors: mapped.sectors, limits: mapped.limits, device: mapped, placement: null };
+    const { top } = this.parts;
+    return { sectors: top.sectors, limits: top.limits, device: top, placement: null };
   }
 
   async setHeldAsLeg(isHeldAsLeg: boolean): Promise<void> {
@@ -98,7 +92,7 @@ export class LocalRunner implements Runner {
 
   drainAndStop(): Promise<number> {
     return new Promise((done) => {
-      shutDownDevice(this.parts.mapped, this.parts.mirror, done);
+      shutDownDevice(this.parts, done);
     });
   }
 
@@ -112,13 +106,9 @@ export class LocalRunner implements Runner {
 /**
  * Stops a mirror cleanly, or flushes any other device, and then calls `done` with 0 or an errno.
  */
-export function shutDownDevice(
-  mapped: BlockDevice,
-  mirror: MirrorDevice | null,
-  done: (errno: number) => void,
-): void {
+export function shutDownDevice({ top, mirror }: BuiltDevice, done: (errno: number) => void): void {
   if (mirror !== null) mirror.lifecycle.stop(done);
-  else submitBlockCommand(mapped, FLUSH_COMMAND, ({ errno }) => done(errno));
+  else submitBlockCommand(top, FLUSH_COMMAND, ({ errno }) => done(errno));
 }
 
 const IDLE_POLL_MS = 50;

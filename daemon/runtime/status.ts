@@ -12,9 +12,10 @@ import type {
   ScrubStatus,
 } from '../../core/control/status.ts';
 import type { OnPeerLoss } from '../../core/control/on-peer-loss.ts';
-import { formatTable } from '../../core/dm/parse.ts';
 import { formatStatusMap } from '../../core/mirror/status-map.ts';
 import { getMirrorStatus, type MirrorStatus } from '../../core/mirror/status.ts';
+import { type DeviceSpec, withLegs } from '../table/spec.ts';
+import { formatLiveTable } from '../table/print.ts';
 import { listRemoteDevices, type BuiltDevice } from './build-device.ts';
 import { listAwaitedLegs } from './peer-loss.ts';
 import { legReasonFields } from '../../core/control/leg-text.ts';
@@ -26,8 +27,8 @@ import type { MirrorDevice } from '../../core/mirror/mirror.ts';
  */
 export interface RuntimeStatus {
   readonly sizeBytes: number;
-  /** The target type of each table line, in table order. */
-  readonly targets: readonly string[];
+  /** The live spec, which lists the current legs of a mirror. */
+  readonly spec: DeviceSpec;
   readonly state: DeviceState;
   /**
    * The reason why the device has failed, or null. Each leg of a mirror has its own reason in
@@ -67,12 +68,13 @@ export interface RuntimeStatus {
 export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStatus {
   const { mapped, mirror, exported } = parts;
   const { entries } = mapped.table;
+  const currentLegs = mirror?.legs.map(({ name, startSector }) => ({ path: name, startSector }));
   const common = {
     onPeerLoss: mirror?.peerLossGate.policy ?? 'continue',
     waitsFor: listAwaitedLegs(mirror),
-    sizeBytes: sectorsToBytes(mapped.sectors),
-    targets: entries.map(({ target }) => target.type.name),
-    tableLines: formatTable(mapped.table).trimEnd().split('\n'),
+    sizeBytes: sectorsToBytes(parts.top.sectors),
+    spec: withLegs(parts.spec, currentLegs ?? []),
+    tableLines: formatLiveTable(mapped.table),
     statusLines: entries.map(({ startSector, endSector, target }) =>
       `${startSector} ${endSector - startSector} ${target.type.name} ${target.status()}`.trimEnd(),
     ),

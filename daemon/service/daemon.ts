@@ -13,6 +13,7 @@ import { allocateAligned } from '../os/aligned-memory.ts';
 import { ExportTable } from '../../core/export/export-table.ts';
 import { NODE_CLOCK } from '../os/clock.ts';
 import type { Config } from '../config/schema.ts';
+import { listDevicePaths } from '../table/spec.ts';
 import { selectEngine, type EngineName, type EngineOption } from '../uring/select-engine.ts';
 import {
   describeConfigDrift,
@@ -58,7 +59,6 @@ import { withReservedFds } from '../os/reserve-fds.ts';
 import { removeStaleSocket } from '../os/stale-socket.ts';
 import { StateStore } from '../state/store.ts';
 import type { LoadedRecord } from '../state/store.ts';
-import { tryListTablePaths } from '../table/table.ts';
 import { describeError } from '../os/system-error.ts';
 import { isUnconfirmedKey } from '../state/leg-keys.ts';
 import { withChangeTimeout } from '../devices/close.ts';
@@ -457,7 +457,7 @@ export class Daemon {
     const getLegs = (name: string): readonly string[] => {
       const config = this.devices[name];
       const record = recordsByName.get(name)?.record ?? null;
-      if (record !== null) return tryListTablePaths(record.table.join('\n'));
+      if (record !== null) return listDevicePaths(record.spec);
       return config === undefined ? [] : listSpecPaths(config);
     };
     const start = (name: string): Promise<void> => this.startDevice(name, recordsByName.get(name));

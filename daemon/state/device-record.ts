@@ -15,9 +15,10 @@ import { formatZodError } from '../../core/control/messages.ts';
 import { DEVICE_SOURCES, NO_LEG_ERRORS } from '../../core/control/status.ts';
 import { ON_PEER_LOSS, type OnPeerLoss } from '../../core/control/on-peer-loss.ts';
 import type { DeviceReason, DeviceSource } from '../../core/control/status.ts';
-import { splitWords } from '../../core/dm/args.ts';
-import { withMirrorLegs } from '../../core/dm/target-mirror.ts';
 import { DEFAULT_READ_POLICY } from '../../core/mirror/options.ts';
+import { parseDeviceSpec } from '../table/parse.ts';
+import { formatDeviceSpec } from '../table/print.ts';
+import { type DeviceSpec, listDevicePaths, withLegs } from '../table/spec.ts';
 import { removeFileDurably, AtomicFile } from './atomic-file.ts';
 import type { StateFileDir } from './mirror-state-files.ts';
 import { getErrorCode, toErrno, describeError } from '../os/system-error.ts';
@@ -120,10 +121,10 @@ export interface DeviceDefinition extends MirrorPolicy {
   /** What created the device: `dmio create`, the config file or `dmio serve`. */
   readonly source: DeviceSource;
   /**
-   * The table in device-mapper syntax, one line per target. A mirror line lists the legs that the
-   * mirror had when it was started.
+   * The targets of the device, which the file stores as table text. A mirror's spec lists the legs
+   * that the mirror had when it was started.
    */
-  readonly table: readonly string[];
+  readonly spec: DeviceSpec;
   readonly readOnly: boolean;
   /** The cache mode by leg path. A leg without an entry uses the default for its kind. */
   readonly cache: Readonly<Record<string, CacheMode>>;
@@ -149,7 +150,7 @@ export interface DeviceDefinition extends MirrorPolicy {
   readonly setUuid: string | null;
 }
 
-/** The content of devices/NAME.json. */
+/** The parsed content of devices/NAME.json. */
 export interface DeviceFile extends DeviceDefinition {
   readonly format: 2;
   readonly legs: readonly ListedLeg[];
@@ -218,7 +219,12 @@ export function parseDeviceFile(text: string, name: string): DeviceFile | string
   const parsed = deviceRecordSchema.safeParse(upgradePeerLossPolicy(value));
   if (!parsed.success) return `is invalid: ${formatZodError(parsed.error)}`;
   if (parsed.data.name !== name) return `belongs to another device, "${parsed.data.name}"`;
-  return parsed.data;
+  const { table, ...file } = parsed.data;
+  try {
+    return { ...file, spec: parseDeviceSpec(table.join('\n')) };
+  } catch (error) {
+    return `is invalid: ${describeError(error)}`;
+  }
 }
 
 /** Combines a parsed device file with the current content of its mirror state file. */
@@ -226,9 +232,9 @@ export function loadDeviceRecord(
   { legs, ...file }: DeviceFile,
   stateFiles: StateFileDir,
 ): DeviceRecord {
-  const { setUuid, table } = file;
+  const { setUuid, spec } = file;
   const mirror =
-    setUuid === null ? null : buildMirrorState(legs, stateFiles.forTable(table).read(setUuid));
+    setUuid === null ? null : buildMirrorState(legs, stateFiles.forSpec(spec).read(setUuid));
   return { ...file, mirror };
 }
 
@@ -383,22 +389,19 @@ export class DeviceRecordWriter {
   }
 
   /**
-   * The content to write. A mirror's table line is updated to list the current legs. Empty keys,
+   * The content to write. A mirror's spec is updated to list the current legs. Empty keys,
    * and keys and write stamps of paths that the mirror no longer uses, are omitted.
    */
   private get fileContent(): DeviceFile {
     const { definition, legs } = this;
-    const isMirror = definition.setUuid !== null;
-    const table = isMirror
-      ? definition.table.map((line) => withMirrorLegs(line, legs))
-      : definition.table;
-    const named = isMirror ? table.flatMap(splitWords) : [];
+    const spec = withLegs(definition.spec, legs);
+    const named = spec.kind === 'mirror' ? listDevicePaths(spec) : [];
     const keys = [...this.keys].filter(([path, key]) => key !== '' && named.includes(path));
     // Drop the stamps of paths that are no longer listed, such as the old path of a leg that was
     // re-added under a new one.
     const stamps = [...this.left].filter(([path]) => legs.some((leg) => leg.path === path));
     const left = stamps.length === 0 ? undefined : Object.fromEntries(stamps);
-    return { format: 2, ...definition, table, legs, keys: Object.fromEntries(keys), left };
+    return { format: 2, ...definition, spec, legs, keys: Object.fromEntries(keys), left };
   }
 
   /**
@@ -449,7 +452,8 @@ export class DeviceRecordWriter {
     if (this.removed) return ERRNO.OK;
     try {
       const file = this.fileContent;
-      await this.file.replace(`${JSON.stringify(file, null, 2)}\n`, () => {
+      const stored = { ...file, spec: undefined, table: formatDeviceSpec(file.spec) };
+      await this.file.replace(`${JSON.stringify(stored, null, 2)}\n`, () => {
         this.hasWritten = true;
         this.onFileChange(file);
       });

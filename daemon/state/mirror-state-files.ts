@@ -13,7 +13,6 @@ import { join } from 'node:path';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { parseMetadataDir } from '../../core/dm/target-mirror.ts';
 import { toStateFileSuperblock } from '../../core/mirror/superblock/state-file.ts';
 import { STATE_FILE_BYTES, SUPERBLOCK_BYTES } from '../../core/mirror/format/layout.ts';
 import {
@@ -28,6 +27,8 @@ import type { FileDevice } from '../fsio/file-device.ts';
 import { openErrorToControlError } from '../fsio/classify-open-error.ts';
 import { makeDirectory } from '../os/mkdir.ts';
 import { getErrorCode, describeError } from '../os/system-error.ts';
+import { getCapabilities } from '../table/metadata.ts';
+import type { DeviceSpec } from '../table/spec.ts';
 import { removeFileDurably, writeFileAtomic } from './atomic-file.ts';
 
 /** A directory that contains mirror state files. */
@@ -38,12 +39,9 @@ export class StateFileDir {
     this.dir = dir;
   }
 
-  /**
-   * Returns the `external:DIR` directory that the table specifies, or this directory if the table
-   * specifies none.
-   */
-  forTable(table: readonly string[]): StateFileDir {
-    const dir = parseMetadataDir(table);
+  /** Returns the external metadata directory of a device, or this directory if there is none. */
+  forSpec({ metadata }: DeviceSpec): StateFileDir {
+    const dir = getCapabilities(metadata).stateDir;
     return dir === null ? this : new StateFileDir(dir);
   }
 

@@ -8,8 +8,7 @@
  * valid device name: `-7 data` is tombstone number 7 and belongs to a device that was named `data`.
  */
 import { randomUUID } from 'node:crypto';
-import { splitWords } from '../../core/dm/args.ts';
-import { formatMirrorArgs, parseMirrorArgs } from '../../core/dm/target-mirror.ts';
+import { CORE_METADATA } from '../table/metadata.ts';
 import type { DeviceRecord } from './device-record.ts';
 import type { StateStore } from './store.ts';
 
@@ -43,25 +42,15 @@ export async function saveTombstone(store: StateStore, record: DeviceRecord): Pr
   const names = store.loadAll().map(({ name }) => name);
   const earlier = names.filter(isTombstoneName).sort((a, b) => parseSequence(a) - parseSequence(b));
   const name = `-${parseSequence(earlier.at(-1) ?? '') + 1} ${record.name}`;
-  const superblock = store.stateFiles.forTable(record.table).read(record.setUuid ?? '');
-  if (superblock === null) return;
+  const superblock = store.stateFiles.forSpec(record.spec).read(record.setUuid ?? '');
+  if (superblock === null || record.spec.kind !== 'mirror') return;
   const mirrorUuid = randomUUID();
   await store.stateFiles.create({ ...superblock, mirrorUuid });
-  const table = record.table.map(withCoreLog);
+  // The copy of the state file is in the state directory, which is where a `core` mirror has it.
+  const spec = { ...record.spec, metadata: CORE_METADATA };
   // Mark the tombstone as created by the config file, so that it is never started. Such a record is
   // started only if the config file lists its name, and a tombstone's name is not allowed there.
-  const tombstone = { ...record, name, table, source: 'config', setUuid: mirrorUuid } as const;
+  const tombstone = { ...record, name, spec, source: 'config', setUuid: mirrorUuid } as const;
   await store.createWriterForRecord(tombstone).save();
   for (const old of earlier.slice(0, 1 - MAX_TOMBSTONES)) await store.removeRecord(old);
-}
-
-/**
- * Rewrites a mirror table line to use the in-memory `core` log. The tombstone then does not refer
- * to an `external:DIR` directory, whose files must be left for a later `dmio assemble`.
- */
-function withCoreLog(line: string): string {
-  const [start = '', length = '', type = '', ...words] = splitWords(line);
-  const args = parseMirrorArgs(Number(length), words);
-  const core = { ...args, logType: 'core', logDevice: null, metadataDir: null } as const;
-  return `${start} ${length} ${type} ${formatMirrorArgs(core)}`;
 }

@@ -1,47 +1,58 @@
-/**
- * Formats a device's device-mapper table for `dmio table`, so that the output can safely recreate
- * the device with dmio or dmsetup.
- *
- * A new mirror copies the first leg (copy of the data) of its table line over the other legs. The
- * output therefore lists the in-sync legs first. It keeps `nosync`, which skips that copy, only if
- * the legs really are identical. A "native" mirror is one with superblocks on its legs. Its table
- * is printed unchanged, because the superblocks record which legs are in sync.
- */
-import type { MirrorArgs } from '../../core/dm/target-mirror.ts';
-import { formatMirrorLine, isNativeTable, parseMirrorLine } from './table.ts';
+/** Prints a `DeviceSpec` as a device-mapper table, for `dmio table` and for the device record. */
+import type { DeviceInfo } from '../../core/control/status.ts';
+import { escapeWord } from '../../core/dm/args.ts';
+import { formatTable } from '../../core/dm/parse.ts';
+import type { Table } from '../../core/dm/table.ts';
+import { formatMirrorArgs, EXTERNAL_PREFIX } from '../../core/dm/target-mirror.ts';
+import { getCapabilities } from './metadata.ts';
+import type { DeviceSpec } from './spec.ts';
 
-/** The current sync state of a mirror's legs. */
-export interface LegSyncInfo {
-  /** The paths of the in-sync legs. */
-  readonly inSync: readonly string[];
-  /** True if all legs have identical data in every region. */
-  readonly areEqual: boolean;
+/** Returns one table line per target, which `parseDeviceSpec` reads back as the same device. */
+export function formatDeviceSpec(spec: DeviceSpec): readonly string[] {
+  if (spec.kind === 'mirror') return [`0 ${spec.sectors} mirror ${formatMirrorArgs(spec)}`];
+  return spec.targets.map(({ startSector, sectors, type, args }) =>
+    [startSector, sectors, type, ...args.map(escapeWord)].join(' '),
+  );
+}
+
+/** Returns the lines of a running table, with the arguments in canonical form as in dmsetup. */
+export function formatLiveTable(table: Table): readonly string[] {
+  return formatTable(table).trimEnd().split('\n');
 }
 
 /**
- * Returns the table lines to print, given the live table. For a mirror that is not native, moves
- * the in-sync legs to the front and drops `nosync` unless all legs are identical. Returns any other
- * table unchanged.
+ * Returns the lines for `dmio table`, from which dmio or dmsetup can safely recreate the device.
+ *
+ * A new mirror copies the first leg of its table line over the other legs. The output therefore
+ * lists the in-sync legs first, and keeps `nosync`, which skips that copy, only if the legs really
+ * are identical. Neither is necessary if superblocks on the legs record which legs are in sync.
+ * @param inSync the paths of the in-sync legs
+ * @param areEqual true if all legs have identical data in every region
  */
 export function formatPrintedTable(
-  lines: readonly string[],
-  syncInfo: LegSyncInfo,
+  spec: DeviceSpec,
+  { inSync, areEqual }: { readonly inSync: readonly string[]; readonly areEqual: boolean },
 ): readonly string[] {
-  const mirror = parseMirrorLine(lines.join('\n'));
-  if (mirror === null || isNativeTable(lines.join('\n'))) return lines;
-  const { args } = mirror;
-  const isInSync = ({ path }: MirrorArgs['legs'][number]): boolean =>
-    syncInfo.inSync.includes(path);
-  const legs = [...args.legs.filter(isInSync), ...args.legs.filter((leg) => !isInSync(leg))];
-  const sync = args.sync === 'nosync' && !syncInfo.areEqual ? undefined : args.sync;
-  return [formatMirrorLine(mirror, { ...args, sync, legs })];
+  if (spec.kind !== 'mirror' || getCapabilities(spec.metadata).isOnLegs)
+    return formatDeviceSpec(spec);
+  const rank = ({ path }: { readonly path: string }): number => (inSync.includes(path) ? 0 : 1);
+  const legs = spec.legs.toSorted((a, b) => rank(a) - rank(b));
+  const sync = spec.sync === 'nosync' && !areEqual ? undefined : spec.sync;
+  return formatDeviceSpec({ ...spec, sync, legs });
 }
 
-/**
- * Returns the mirror arguments of a table, or null if the table describes a native mirror or no
- * mirror.
- */
-export function parseNonNativeMirror(lines: readonly string[]): MirrorArgs | null {
-  const text = lines.join('\n');
-  return isNativeTable(text) ? null : (parseMirrorLine(text)?.args ?? null);
+/** Returns how to start a device again after `dmio remove`. See `DeviceInfo.restart`. */
+export function describeRestart(device: {
+  spec: DeviceSpec;
+  readOnly: boolean;
+}): DeviceInfo['restart'] {
+  const { spec, readOnly } = device;
+  const { canAssemble, stateDir, isVolatile } = getCapabilities(spec.metadata);
+  const options = stateDir === null ? [] : ['--metadata', EXTERNAL_PREFIX + stateDir];
+  if (canAssemble) return { command: 'assemble', options };
+  if (readOnly) options.push('--read-only');
+  // `dmio create` refuses to build a mirror on legs that contain data unless it is given `--force`.
+  // The exception is a read-only mirror without stored metadata, which never writes.
+  if (spec.kind === 'mirror' && !(readOnly && isVolatile)) options.push('--force');
+  return { command: 'create', options };
 }

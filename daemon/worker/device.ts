@@ -122,12 +122,13 @@ export class WorkerDevice {
     const onEvent = (event: MirrorEvent): void => this.onMirrorEvent(event);
     const stateFile = table.stateFile === null ? null : this.createLegDevice(table.stateFile);
     const legs = {
+      stateFile,
       missing: new Map(table.missing),
       getDeviceOrAbsent: (path: string) => devices.get(path) ?? new AbsentDevice(path, loop),
       attach: (leg: LegHandle | StackedLegHandle) =>
         'number' in leg ? this.getLowerDevice(leg) : this.attachLeg(leg),
     };
-    return { ...table.definition, legs, stateFile, onEvent };
+    return { ...table.definition, legs, onEvent };
   }
 
   /**
@@ -156,8 +157,8 @@ export class WorkerDevice {
   }
 
   /** Returns the block device that a stacked device uses as its leg. */
-  get mapped(): BlockDevice {
-    return this.assembled.mapped;
+  get top(): BlockDevice {
+    return this.assembled.top;
   }
 
   /**
@@ -250,7 +251,7 @@ export class WorkerDevice {
    *   answers, and removes the device from the thread.
    */
   private call(id: number, call: WorkerCall): void {
-    const { mapped, mirror, exported } = this.assembled;
+    const { mirror, exported } = this.assembled;
     switch (call.name) {
       case 'device':
         callDevice(this.assembled, call.call, call.args, {
@@ -268,7 +269,7 @@ export class WorkerDevice {
         });
         return;
       case 'stop':
-        shutDownDevice(mapped, mirror, (errno) => {
+        shutDownDevice(this.assembled, (errno) => {
           this.post({ kind: 'answer', id, value: errno });
           for (const stream of this.streams.values()) stream.drop('the device was stopped');
         });

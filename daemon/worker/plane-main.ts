@@ -92,7 +92,7 @@ class DataPlaneWorker {
     };
     try {
       const { plane } = this;
-      const findDevice = (lowerNumber: number) => this.devices.get(lowerNumber)?.mapped;
+      const findDevice = (lowerNumber: number) => this.devices.get(lowerNumber)?.top;
       const onDeviceRemoved = (): void => void this.devices.delete(number);
       this.devices.set(
         number,

@@ -19,7 +19,6 @@ import type { FromWorkerLeg, ToWorkerLeg, WorkerTable } from './messages.ts';
 import type { LowerDeviceInfo, DataThread } from '../legs/stack.ts';
 import { closeClient } from '../uring/client-fds.ts';
 import { pickThread, type DataPlaneThread, asDataPlaneThread } from './threads.ts';
-import { parseTableText } from '../table/table.ts';
 
 export interface WorkerRunnerOptions {
   /** The device-mapper table of the device, with its open legs. */
@@ -177,7 +176,7 @@ export class WorkerRunner implements Runner {
   async swap(plan: SwapPlan): Promise<void> {
     const next = this.options.toWorkerTable(plan);
     const { sizeBytes, logicalBlockBytes } = this.currentExportInfo;
-    const nextBytes = sectorsToBytes(parseTableText(next.definition.table).sectors);
+    const nextBytes = sectorsToBytes(next.definition.spec.sectors);
     // Advertise the smaller of the old and new sizes during the swap. The I/O thread refuses to
     // shrink a device that has clients, but a client that connects now reaches that thread only
     // after the swap and escapes the check, so the handshake must not tell that client the old,

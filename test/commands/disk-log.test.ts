@@ -190,24 +190,6 @@ describe('a mirror with a disk log', () => {
     await stop();
     expect(readDirtyRegions()).toEqual([]);
   });
-
-  it('switches between the core log and a disk log by reloading the table', async () => {
-    await start();
-    await ok('create data --mirror a.img b.img --size 16M --log core');
-    await expectIo('data', 'write -P 4 0 1M');
-    writeFileSync('log', Buffer.alloc(4096));
-    const table = (log: string): string =>
-      `0 32768 mirror ${log} 2 ${path('a.img')} 0 ${path('b.img')} 0 1 handle_errors`;
-    await ok('reload data --table', table(`disk 2 ${path('log')} 1024`));
-    await ok('resume data');
-    expect(await ok('status data --dm')).toContain(`3 disk ${path('log')} A`);
-    await expectIo('data', 'write -P 5 8M 64k');
-    expect(readDirtyRegions()).toEqual(expect.arrayContaining([16]));
-    await ok('reload data --table', table('core 1 1024'));
-    await ok('resume data');
-    expect(await ok('status data --dm')).toMatch(/1 AA 1 core/);
-    await expectIo('data', 'read -P 5 8M 64k', 'read -P 4 0 1M');
-  });
 });
 
 describe('a missing or empty log file', () => {

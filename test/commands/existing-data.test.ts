@@ -156,15 +156,11 @@ describe('an md member whose superblock is at its end', () => {
     expect(hashFile('md.img')).toBe(before);
   });
 
-  it('is not overwritten by leg add, leg replace, leg re-add or reload', async () => {
+  it('is not overwritten by leg add, leg replace or leg re-add', async () => {
     await start();
     await ok('create m --mirror a.img b.img --log core --assume-clean');
     await expectError(MEMBER_ERROR, 'leg add m md.img');
     await expectError(MEMBER_ERROR, 'leg replace m b.img md.img');
-    await expectError(
-      MEMBER_ERROR,
-      "reload m --table '0 32768 mirror core 1 1024 2 a.img 0 md.img 0'",
-    );
     expect(hashFile('md.img')).toBe(before);
     await ok('leg fail m b.img');
     copyFileSync('md.img', 'b.img');

@@ -37,7 +37,6 @@ import {
   write,
   expectPattern,
   createSparseFile,
-  readLegData,
   blockRecordWrites,
   startMirror,
 } from '../support/daemon/in-process.ts';
@@ -163,24 +162,6 @@ describe('create --force when the device record cannot be written', () => {
 });
 
 describe('a running mirror', () => {
-  it('accepts a leg of another mirror in a reload only with --force, and resyncs it despite nosync', async () => {
-    await createAndRemoveMirror();
-    createSparseFile('x', DEVICE_BYTES);
-    await ok('create c --table', `0 ${DEVICE_BYTES / 512} linear ${path('x')} 0`);
-    const table = coreTable(['x', 'a.img']);
-    await expectRefused(5, HAS_METADATA, 'reload c --table', table);
-    const nosync = table.replace('core 1 128', 'core 2 128 nosync');
-    await ok('reload c --force --table', nosync);
-    await ok('clear c');
-    expect((await examine('a.img')).superblock).toMatchObject({ set: { name: 'data' } });
-    await ok('reload c --force --table', nosync);
-    await ok('resume c');
-    await waitForSync('c');
-    await expectNoMetadata('a.img');
-    expect(readLegData('a.img', DEVICE_BYTES).equals(readLegData('x', DEVICE_BYTES))).toBe(true);
-    expect((await examine('b.img')).superblock).toMatchObject({ set: { name: 'data' } });
-  });
-
   it('re-adds a leg of another mirror at the path of a failed leg only with --force', async () => {
     await createAndRemoveMirror();
     for (const leg of ['x', 'y']) createSparseFile(leg, DEVICE_BYTES);

@@ -1,5 +1,5 @@
-// Tests commands that stop a running mirror and start it again inside the daemon: `dmio checksums`,
-// `resize` and `reload`. That restart must preserve what the operator has set on the device: a
+// Tests commands that stop a running mirror and start it again inside the daemon: `dmio checksums`
+// and `resize`. That restart must preserve what the operator has set on the device: a
 // suspend, a paused resync and the resync rates.
 //
 // The log type selects where a mirror tracks dirty regions: "native" (the default) in metadata at
@@ -26,12 +26,6 @@ import {
   write,
 } from '../support/daemon/in-process.ts';
 
-/** Loads the current table of "data" again and activates it, which replaces the running mirror. */
-async function reloadSameTable(): Promise<void> {
-  await ok('reload data --table', (await ok('table data')).trim());
-  await ok('resume data');
-}
-
 /** Enlarges both leg files to 32 MiB, and grows the mirror to fill them. */
 async function growLegsAndResize(): Promise<void> {
   for (const leg of ['a.img', 'b.img']) truncateSync(leg, 32 * MIB);
@@ -56,7 +50,6 @@ describe.each(['node', 'auto'])('on the engine %s', (engine) => {
     ['checksums', 'native', () => ok('checksums data off')],
     ['resize', 'native', growLegsAndResize],
     ['resize', 'core', growLegsAndResize],
-    ['reload', 'core', reloadSameTable],
   ])('%s keeps the resync rates and the pause with the %s log', async (_, log, restartMirror) => {
     await create('--log', log);
     await write(7, 0, 1);

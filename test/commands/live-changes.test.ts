@@ -113,12 +113,11 @@ const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 's
     },
   },
   reload: {
-    'turns a linear device into a mirror': async () => {
+    'turns a linear device into a striped device': async () => {
       await createLinear();
-      await write(7, 0, 1);
-      await ok("reload data --table '0 2048 mirror core 1 128 2 a.img 0 b.img 0'");
+      await ok("reload data --table '0 2048 striped 2 128 a.img 0 b.img 0'");
       await ok('resume data');
-      await waitForSync();
+      await write(7, 0, 1);
       expect(readFirstByte('b.img')).toBe(7);
     },
   },

@@ -1,10 +1,9 @@
-// Tests table reloads, moved legs and stacked legs on a running mirror with the native log. That
+// Tests moved legs and stacked legs on a running mirror with the native log. That
 // log stores a superblock on each leg, so a leg is identified by its content and not by its path.
 // The device record is the daemon's own list of a device's legs, kept in the state directory.
 //
-// A table is a device-mapper table. `dmio reload` loads an inactive table, and `dmio resume`
-// activates it. A stacked leg, written `dm:NAME`, is another device of the same daemon. To assemble
-// a mirror is to start it from the superblocks.
+// A stacked leg, written `dm:NAME`, is another device of the same daemon. To assemble a mirror is
+// to start it from the superblocks.
 //
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
@@ -35,66 +34,6 @@ import {
   startMirror,
 } from '../support/daemon/in-process.ts';
 import { expectError } from '../support/daemon/command-error.ts';
-
-/**
- * Returns the table line of a mirror with the native log that is `sectors` sectors long. `logArgs`
- * holds the log arguments: their count, the region size in sectors, and any flags.
- */
-function nativeTable(sectors: number, logArgs: string, ...legs: readonly string[]): string {
-  const legArgs = legs.map((leg) => `${path(leg)} 0`).join(' ');
-  return `0 ${sectors} mirror native ${logArgs} ${legs.length} ${legArgs}`;
-}
-
-describe('reload', () => {
-  it('accepts the current table, even with a failed leg', async () => {
-    await startMirror();
-    for (const isFailed of [false, true]) {
-      if (isFailed) await ok('leg fail data b.img');
-      await write(1, isFailed ? 1 : 0, 1);
-      await ok('reload data --table', (await ok('table data')).trim());
-      expect(await ok('info data')).toContain('LIVE & INACTIVE');
-      await ok('resume data');
-      expect(await ok('info data')).not.toContain('INACTIVE');
-      expect(await legStates()).toEqual([
-        'a.img in-sync',
-        `b.img ${isFailed ? 'failed' : 'in-sync'}`,
-      ]);
-    }
-    expect((await reAddLeg('b.img')).outOfSyncBytes).toBe(MIB);
-    await waitForSync();
-    await expectPattern(1, 0, 2);
-  });
-
-  it('refuses any other table with a hint, and leaves the mirror unchanged', async () => {
-    await startMirror();
-    const sectors = DEVICE_BYTES / 512;
-    const currentTable = (await ok('table data')).trim();
-    const hint = /dmio leg, dmio resize or dmio resync, .* create it again/;
-    for (const table of [
-      `0 65536 ${currentTable.slice(8)}`,
-      nativeTable(sectors, '1 256', 'a.img', 'b.img'),
-      nativeTable(sectors, '1 128', 'b.img', 'a.img'),
-      nativeTable(sectors, '1 128', 'a.img', 'c.img'),
-      nativeTable(sectors, '2 128 sync', 'a.img', 'b.img'),
-      currentTable.replace('native', 'core'),
-      `0 ${sectors} linear ${path('a.img')} 0`,
-    ]) {
-      await expectRefused(5, hint, 'reload data --table', table);
-    }
-    await ok('create plain --table', `0 2048 zero`);
-    const mirrorTable = nativeTable(2048, '1 128', 'x.img', 'y.img');
-    await expectRefused(1, hint, 'reload plain --table', mirrorTable);
-    // A leg is added between the reload and the resume, so the loaded table is out of date.
-    await ok('reload data --table', currentTable);
-    await ok('leg add data c.img --create');
-    await waitForSync();
-    await expectRefused(5, hint, 'resume data');
-    expect(await status()).toMatchObject({ state: 'in-sync' });
-    await ok('clear data');
-    await write(1, 0, 1);
-    await expectPattern(1, 0, 1);
-  });
-});
 
 describe('a leg that was moved', () => {
   it('is re-added at its new path with a bitmap resync, while a copy of an active leg is refused', async () => {

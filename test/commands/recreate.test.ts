@@ -186,8 +186,6 @@ it.each(['core', 'disk=log', 'native'])(
     }
     await ok('create data --table', table, ...(logType === 'native' ? [] : ['--force']));
     expect(await legStates()).toEqual(['b.img in-sync']);
-    await ok('reload', 'data', '--table', (await ok('table data')).trim());
-    await ok('resume data');
     await ok('leg add data c.img --create');
     await waitForSync();
     await ok('leg remove data b.img');
@@ -211,10 +209,7 @@ describe.each(['core', 'disk=log'])('with the log %s', (logType) => {
     expect(table).toMatch(/ 2 \S*b\.img 0 \S*a\.img 0 /);
     expect(table).not.toContain('nosync');
     expect(await ok('status data --dm')).toMatch(/a\.img \S*b\.img .* DA /);
-    // The table lists b.img first, but reloading it does not reorder the legs of the running
-    // device.
-    await ok('reload data --table', table);
-    await ok('resume data');
+    await ok('leg re-add data a.img');
     await waitForSync();
     expect(await legStates()).toEqual(['a.img in-sync', 'b.img in-sync']);
     await ok('leg fail data a.img');

@@ -13,7 +13,7 @@
 // test process, in a new directory for each test. I/O commands use the syntax of qemu-io. The first
 // argument of `expectRefused` is the expected exit code: 1 (failed), 2 (invalid usage), 5 (busy or
 // data would be lost).
-import { readFileSync, renameSync, rmdirSync, writeFileSync } from 'node:fs';
+import { copyFileSync, readFileSync, rmdirSync } from 'node:fs';
 
 import type { InfoReport } from '../../core/control/status.ts';
 import { Prng } from '../../core/base/prng.ts';
@@ -111,44 +111,35 @@ describe('suspend and resume', () => {
 });
 
 describe('reload', () => {
-  it('converts between linear and mirror tables, and tracks which legs are in sync', async () => {
-    createSparseLegs('abc');
+  it('replaces the table at resume, releases the old legs, and survives a crash', async () => {
+    createSparseLegs('ab');
     await start('engine = "auto"\n');
     await ok('create d --table', linearTable('a'));
-    await expectIo('d', 'write -P 1 0 8M');
-
-    // The file "a" has the data. It is the second leg of the new table, but must still be the
-    // resync source.
-    await ok('reload d --table', mirrorTable('b', 'a'));
+    await ok('reload d --table', linearTable('b'));
     expect(await getInfo('d')).toMatchObject({ tables: ['live', 'inactive'] });
     expect(await ok('table d')).toBe(`${linearTable('a')}\n`);
     await ok('resume d');
-    await waitForSync('d');
-    expect(readFileSync('b').equals(readFileSync('a'))).toBe(true);
-
-    // Leg b misses a write after it is failed, so no new table may serve its data, even as the
-    // first leg.
-    await ok('leg fail d b');
-    await expectIo('d', 'write -P 2 0 4M');
-    const staleError = /leg .*\/b of d is failed, .* clients would read stale data/;
-    await expectRefused(5, staleError, 'reload d --table', linearTable('b'));
-    await reloadAndResume('d', mirrorTable('b', 'c', 'a'));
-    await expectIo('d', 'read -P 2 0 4M', 'read -P 1 4M 4M');
-    await waitForSync('d');
-    expect(readFileSync('b').equals(readFileSync('a'))).toBe(true);
-    expect(readFileSync('c').equals(readFileSync('a'))).toBe(true);
-
-    await reloadAndResume('d', linearTable('c'));
     await expectIo('d', 'write -P 3 0 1M');
-    expect(await ok('deps d')).toBe(`1 dependencies  : (${path('c')})\n`);
-    // The legs of the previous table have been released.
+    expect(['a', 'b'].map((leg) => readFileSync(leg)[0])).toEqual([0, 3]);
     await ok('create e --table', linearTable('a'));
-
-    // The device record holds the table that was activated last.
     await kill();
     await start();
-    expect(await ok('table d')).toBe(`${linearTable('c')}\n`);
-    await expectIo('d', 'read -P 3 0 1M', 'read -P 2 1M 3M', 'read -P 1 4M 4M');
+    expect(await ok('table d')).toBe(`${linearTable('b')}\n`);
+    await expectIo('d', 'read -P 3 0 1M');
+  });
+
+  it.each(['core', 'native'])('is refused if either table has a mirror: %s log', async (log) => {
+    await start();
+    await ok('create m --mirror a b --size 8M --log', log);
+    await ok('create z --table', '0 8 zero');
+    const table = (await ok('table m')).trim();
+    const hint =
+      /contains a mirror .* dmio resize, dmio leg add, dmio leg replace or dmio set\. .* dmio remove and then dmio create/;
+    await expectRefused(1, hint, 'reload m --table', table);
+    await expectRefused(1, hint, 'reload m --force --table', linearTable('a'));
+    await expectRefused(1, hint, 'reload z --table', mirrorTable('x', 'y'));
+    for (const name of ['m', 'z']) expect(await getInfo(name)).toMatchObject({ tables: ['live'] });
+    await expectIo('m', 'write -P 1 0 1M', 'read -P 1 0 1M');
   });
 
   it('is discarded by clear and by a restart, refuses invalid tables, and can grow a device', async () => {
@@ -183,16 +174,13 @@ describe('reload', () => {
     createSparseLegs('ab');
     await start();
     const halveSize = (line: string): string => line.replace(`${SECTORS}`, `${SECTORS / 2}`);
-    const withDiskLog = (line: string): string =>
-      line.replace('core 1 128', `disk 2 ${path('log')} 128`);
-    writeFileSync('log', Buffer.alloc(4096));
-    await ok('create d --table', withDiskLog(mirrorTable('a', 'b')));
+    await ok('create d --table', linearTable('a'));
     await expectIo('d', 'write -P 1 0 8M');
     await waitForSync('d');
 
     // A client connects between the reload and the resume. The resume is refused, and the old table
     // serves the client.
-    await ok('reload d --table', halveSize(withDiskLog(mirrorTable('a', 'b'))));
+    await ok('reload d --table', halveSize(linearTable('a')));
     await ok('suspend d');
     const client = expectIo('d', 'read -P 1 7M 1M');
     await waitUntil(async () => (await getInfo('d'))?.openCount === 1, 'd');
@@ -202,7 +190,7 @@ describe('reload', () => {
     await ok('resume d');
     await client;
 
-    await reloadAndResume('d', halveSize(withDiskLog(mirrorTable('a', 'b'))));
+    await reloadAndResume('d', halveSize(linearTable('a')));
     expect((await status('d')).sizeBytes).toBe(4 * MIB);
     await waitForSync('d');
     await expectIo('d', 'write -P 2 3M 1M');
@@ -211,7 +199,7 @@ describe('reload', () => {
     expect((await status('d')).sizeBytes).toBe(4 * MIB);
     await expectIo('d', 'read -P 1 0 3M', 'read -P 2 3M 1M');
 
-    await reloadAndResume('d', withDiskLog(mirrorTable('a', 'b')));
+    await reloadAndResume('d', linearTable('a'));
     await expectIo('d', 'read -P 1 0 3M', 'read -P 2 3M 1M', 'read -P 1 4M 4M');
     await ok('create top --table', `0 ${SECTORS} linear dm:d 0`);
     await expectRefused(
@@ -223,69 +211,13 @@ describe('reload', () => {
     await stop();
   });
 
-  it('is refused at resume if one of its legs has since been removed, and leaves that leg untouched', async () => {
-    createSparseLegs('abc');
-    await start();
-    await ok('create d --table', mirrorTable('a', 'b'));
-    await waitForSync('d');
-    await expectIo('d', 'write -P 1 0 8M');
-    const backup = readFileSync('b');
-    const message = `dmio: leg ${path('b')} of d was closed after the inactive table was loaded. Load the table again`;
-
-    await ok('reload d --table', mirrorTable('a', 'b'));
-    await ok('leg remove d b');
-    await expectIo('d', 'write -P 2 0 8M');
-    await expectRefused(5, message, 'resume d');
-    await expectIo('d', 'read -P 2 0 8M', 'write -P 3 0 1M');
-    await ok('suspend d');
-    await expectRefused(5, message, 'resume d');
-    expect((await status('d')).state).toBe('suspended');
-    await ok('clear d');
-    await ok('resume d');
-    expect(await ok('deps d')).toBe(`1 dependencies  : (${path('a')})\n`);
-    expect(readFileSync('b').equals(backup)).toBe(true);
-
-    // Repeat with a table whose only leg is replaced after the reload.
-    await ok('leg add d c');
-    await waitForSync('d');
-    await ok('reload d --table', linearTable('c'));
-    await ok('leg replace d c b');
-    await waitForSync('d');
-    await waitUntil(async () => (await status('d')).legs.length === 2);
-    await expectRefused(5, message.replace(path('b'), path('c')), 'resume d');
-    await expectIo('d', 'read -P 3 0 1M', 'read -P 2 1M 7M');
-    expect((await status('d')).state).toBe('in-sync');
-  });
-
-  it.each(['clear', 'resume'])(
-    'reserves the legs of the inactive table until %s',
-    async (command) => {
-      createSparseLegs('ab');
-      await start();
-      await ok('create d --table', mirrorTable('a', 'b'));
-      await waitForSync('d');
-      await ok('leg fail d b');
-      // Attempt `dmio leg re-add` while the file is absent. The failed attempt makes the running
-      // device close the leg, so that only the table loaded next will reserve it.
-      renameSync('b', 'away');
-      await expectError({ code: 'no-leg' }, 'leg re-add d b');
-      renameSync('away', 'b');
-      await ok('reload d --table', mirrorTable('a', 'b'));
-      const message = `dmio: leg ${path('b')} is in use by the inactive table of d. `;
-      for (const force of [[], ['--force']])
-        await expectRefused(5, message, 'leg re-add d b', ...force);
-      await ok(command, 'd');
-      if (command === 'clear') await ok('leg re-add d b');
-      await waitForSync('d');
-    },
-  );
-
   it('can be retried without data loss after the device record could not be written', async () => {
     createSparseLegs('ab');
     await start();
     await ok('create d --table', linearTable('a'));
     await expectIo('d', 'write -P 1 0 8M');
-    await ok('reload d --table', mirrorTable('b', 'a'));
+    copyFileSync('a', 'b');
+    await ok('reload d --table', linearTable('b'));
     // Block the write of the device record with a directory, because file permissions would not
     // stop root.
     const blockingDir = await blockRecordWrites('d');
@@ -300,74 +232,25 @@ describe('reload', () => {
     await start();
     await waitForSync('d');
     await expectIo('d', 'read -P 2 0 1M', 'read -P 1 1M 7M');
-    await stop();
-    expect(readFileSync('b').equals(readFileSync('a'))).toBe(true);
-  });
-
-  it('does not resync from an empty leg if the leg with the data failed after the reload', async () => {
-    createSparseLegs('abc');
-    await start();
-    await ok('create d --table', mirrorTable('a', 'b'));
-    await waitForSync('d');
-    await expectIo('d', 'write -P 1 0 8M');
-    await ok('reload d --table', mirrorTable('c', 'a'));
-    await ok('leg fail d a');
-    const [a, c] = [path('a'), path('c')];
-    const message =
-      `dmio: leg ${a} of d is failed, so with the new table clients would read ` +
-      `the contents of ${c}. To load the table anyway, use --force`;
-    await expectRefused(5, message, 'resume d');
-    await expectIo('d', 'read -P 1 0 8M', 'write -P 2 0 1M');
-    await expectRefused(5, message, 'reload d --table', mirrorTable('c', 'a'));
-    expect(readFileSync(a)[0]).toBe(1);
-  });
-
-  it('does not drop the only leg that can read a block, even if all legs are recorded as in sync', async () => {
-    createSparseLegs('ab');
-    await start();
-    await ok('create bad --table', `0 ${SECTORS} dust ${path('a')} 0 512`);
-    const legs = `dm:bad 0 ${path('b')} 0`;
-    await ok('create d --table', `0 ${SECTORS} mirror core 1 128 2 ${legs} 1 handle_errors`);
-    await waitForSync('d');
-    await expectIo('d', 'write -P 1 0 8M');
-    await ok('resync d --pause');
-    await ok('message bad addbadblock 9');
-    await ok('message bad enable');
-    // Read until the read policy picks the leg with the bad block.
-    while ((await status('d')).legs[0]?.errors.read === 0) await expectIo('d', 'read -P 1 0 64k');
-    await expectError({ code: 'would-lose-data' }, 'leg remove d b');
-
-    const table = `0 ${SECTORS} linear dm:bad 0`;
-    await ok('reload d --table', table);
-    await expectRefused(
-      5,
-      `dmio: leg ${path('b')} has the only up-to-date copy of some data in mirror d, and the new table drops ` +
-        'this leg. Wait until the other legs are in sync, or load the table with --force',
-      'resume d',
-    );
-    await expectIo('d', 'read -P 1 0 8M');
-    await ok('resync d');
-    await waitForSync('d');
-    await ok('resume d');
-    expect(await ok('table d')).toBe(`${table}\n`);
-    await expectIo('d', 'read -P 1 0 8M');
+    expect(['a', 'b'].map((leg) => readFileSync(leg)[0])).toEqual([1, 2]);
   });
 
   it('never causes client errors or wrong data under traffic', async () => {
-    createSparseLegs('abc');
+    createSparseLegs('a');
     await start('engine = "auto"\n');
     await ok('create d --table', linearTable('a'));
     const oracle = new WriteOracle(8 * MIB);
     const client = await TaggedWriter.start(path('nbd.sock'), 'd', oracle, new Prng(1));
+    // Every table maps the same data.
+    const half = SECTORS / 2;
     const tables = [
-      mirrorTable('a', 'b'),
-      linearTable('b'),
-      mirrorTable('c', 'b', 'a'),
+      `0 ${half} linear ${path('a')} 0\n${half} ${half} linear ${path('a')} ${half}`,
+      `0 ${SECTORS} delay ${path('a')} 0 1`,
+      `0 ${SECTORS} dust ${path('a')} 0 512`,
       linearTable('a'),
     ];
     for (let round = 0; round < 12; round += 1) {
       const table = tables[round % tables.length] ?? '';
-      if (table.includes('linear')) await waitForSync('d');
       if (round % 3 === 0) await ok('suspend d', ...(round % 2 === 0 ? [] : ['--noflush']));
       await reloadAndResume('d', table, '--force');
     }

@@ -7,7 +7,7 @@
 // device or leg), 5 (busy or data would be lost). The log type selects where a mirror tracks dirty
 // regions: "native" in metadata at the end of each leg, "core" in memory, and "disk" in a separate
 // file. With `--metadata external:DIR`, the native metadata is in a file in DIR instead.
-import { readFileSync, truncateSync, writeFileSync } from 'node:fs';
+import { readFileSync, rmdirSync, truncateSync, writeFileSync } from 'node:fs';
 
 import { sectorsToBytes, sectorsFloor } from '../../core/base/units.ts';
 import type { ResizeReport } from '../../core/control/status.ts';
@@ -23,13 +23,13 @@ import {
   path,
   start,
   kill,
-  dmio,
   ok,
   expectRefused,
   waitForSync,
   status,
   expectIo,
   restart,
+  blockRecordWrites,
 } from '../support/daemon/in-process.ts';
 
 /** Sets the size of each file to `mib` MiB, and creates missing files. */
@@ -168,15 +168,48 @@ it('warns at the resize and at the next start if the size differs from the confi
   expect(log.lines).toContain(message);
 });
 
-it('suggests a valid table if the resized mirror would have too many regions', async () => {
+it('refuses a size that would need too many regions', async () => {
   await start();
   await ok('create d --mirror a b --size 3T --region-size 64K --log core --assume-clean');
   setFileSizes(5 * 2 ** 20, 'a', 'b');
-  const { code, stderr } = await dmio('resize d');
-  const hint =
-    /^dmio: cannot resize d: its region size is too small .*: dmio reload d --table '(.*)' && /;
-  const largerTable = hint.exec(stderr)?.[1] ?? stderr;
-  expect(code).toBe(1);
-  expect(largerTable).toMatch(/^0 10737418240 mirror core /);
-  await ok('reload d --table', largerTable);
+  await expectRefused(1, /its region size is too small .* create it again/, 'resize d');
+  expect((await status('d')).sizeBytes).toBe(3 * 2 ** 40);
+});
+
+it('keeps the old mirror, even across a crash, if the device record cannot be written', async () => {
+  setFileSizes(4, 'a', 'b');
+  await start();
+  await ok('create d --mirror a b --log core --assume-clean');
+  setFileSizes(8, 'a', 'b');
+  const blockingDir = await blockRecordWrites('d');
+  await expectRefused(1, 'cannot write the device record of d: EISDIR', 'resize d');
+  expect(await status('d')).toMatchObject({ state: 'suspended', sizeBytes: 4 * MIB });
+  rmdirSync(blockingDir);
+  await ok('resume d');
+  await ok('leg fail d a');
+  await expectIo('d', 'write -P 5 0 1M');
+  await kill();
+  await start();
+  const legs = [{ state: 'stale' }, { state: 'in-sync' }];
+  expect(await status('d')).toMatchObject({ legs, sizeBytes: 4 * MIB });
+  await expectIo('d', 'read -P 5 0 1M');
+});
+
+it('does not resync the other legs from a first leg that cannot read a block', async () => {
+  setFileSizes(8, 'a', 'b');
+  await start();
+  await ok('create bad --table', `0 16384 dust ${path('a')} 0 512`);
+  await ok('create d --mirror dm:bad b --size 4M --log core --assume-clean');
+  await expectIo('d', 'write -P 1 0 4M');
+  await ok('resync d --pause');
+  await ok('message bad addbadblock 9');
+  await ok('message bad enable');
+  // Read until the read policy picks the leg with the bad block.
+  while ((await status('d')).legs[0]?.errors.read === 0) await expectIo('d', 'read -P 1 0 64k');
+  await expectRefused(5, 'cannot resize d: its legs may differ', 'resize d');
+  await ok('resync d');
+  await waitForSync('d');
+  expect(await resize()).toMatchObject({ sizeBytes: 8 * MIB });
+  await waitForSync('d');
+  await expectIo('d', 'read -P 1 0 4M');
 });

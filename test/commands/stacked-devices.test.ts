@@ -18,7 +18,6 @@ import {
   start,
   stop,
   kill,
-  dmio,
   ok,
   expectRefused,
   waitForSync,
@@ -93,10 +92,9 @@ describe('a stacked device', () => {
     await start(THREADED_CONFIG);
     await expectIo('a-top', 'read -P 9 1M 1M');
 
-    // A running device can release one of its lower devices through a reload.
+    // A running device can release one of its lower devices.
     await waitForSync('m');
-    await ok('reload m --table', linearTable('dm:x'));
-    await ok('resume m');
+    await ok('leg remove m dm:y');
     await ok('remove y');
     await expectIo('a-top', 'read -P 9 1M 1M');
     for (const name of ['a-top', 'm', 'x', 'z']) await ok('remove', name);
@@ -118,7 +116,7 @@ describe('a stacked device', () => {
     await ok('resume y');
   });
 
-  it('becomes a leg of a running mirror through the commands that leg replace suggests', async () => {
+  it('becomes a leg of a running mirror through leg add and leg replace', async () => {
     await start(THREADED_CONFIG);
     for (const leg of ['a', 'b', 'c', 'd']) writeFileSync(leg, Buffer.alloc(4 * MIB));
     await ok('create low --table', linearTable(path('c')));
@@ -129,23 +127,19 @@ describe('a stacked device', () => {
     await expectRefused(4, noDeviceError, 'leg add m dm:none');
     await expectRefused(4, noDeviceError, 'leg replace m a dm:none');
     await expectRefused(4, 'dmio: device m has no leg dm:none', 'leg re-add m dm:none');
-    await expectRefused(
-      1,
-      'dmio: cannot add leg dm:low: with the native log, a dm: device can only become a leg when the ' +
-        'mirror is created, as in: dmio create NAME --mirror LEG dm:low',
-      'leg add n dm:low',
-    );
+
+    await expectIo('n', 'write -P 6 0 2M');
+    await ok('leg add n dm:low');
+    await waitForSync('n');
+    await stop();
+    await start(THREADED_CONFIG);
+    expect(await status('n')).toMatchObject({ state: 'in-sync', legs: { length: 3 } });
+    expect(readLegData('c', 2 * MIB).equals(Buffer.alloc(2 * MIB, 6))).toBe(true);
+    await ok('leg remove n dm:low');
 
     await expectIo('m', 'write -P 7 0 4M');
-    const { code, stderr: line } = await dmio('leg replace m a dm:low');
-    expect(code).toBe(1);
-    const hint =
-      /^dmio: cannot add leg dm:low: .* by loading a new table\. To do so, run: (dmio .*)$/m.exec(
-        line,
-      );
-    const steps = (hint?.[1] ?? '').split(' && ').map((step) => step.slice('dmio '.length));
-    expect(steps).toHaveLength(4);
-    for (const step of steps) await ok(step);
+    await ok('leg replace m a dm:low --force');
+    await waitUntil(async () => (await status('m')).legs.length === 2, 'm');
     expect(await ok('deps m')).toBe(`2 dependencies  : (${path('b')}) (dm:low)\n`);
     expect(readFileSync('c').equals(Buffer.alloc(4 * MIB, 7))).toBe(true);
   });
@@ -224,8 +218,7 @@ it('restarts a mirror whose lower device used to belong to a mirror that was cre
   await ok('create old --mirror a b --log core --assume-clean');
   await ok('create young --mirror dm:x dm:y --log core --assume-clean');
   await ok('remove young');
-  await ok('reload old --table', `0 ${SECTORS} mirror core 1 1024 3 a 0 b 0 dm:x 0`);
-  await ok('resume old');
+  await ok('leg add old dm:x');
   await waitForSync('old');
   await stop();
   await start();

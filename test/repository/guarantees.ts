@@ -106,7 +106,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     status: ['unit/cli/format', 'describes a healthy mirror'],
     table: ['commands/cli', 'accepts a multi-line table with relative paths'],
     suspend: ['commands/reload', 'block client I/O without errors, and show the state'],
-    reload: ['commands/reload', 'converts between linear and mirror tables'],
+    reload: ['commands/reload', 'replaces the table at resume'],
     resize: ['commands/resize', 'log under traffic, and keeps the size after a crash'],
     resume: ['commands/recreate', 'once the legs are available, and keeps its identity'],
     clear: ['commands/reload', 'is discarded by clear and by a restart'],

@@ -62,9 +62,9 @@ const DYNAMIC_IMPORT_EXCEPTIONS = [
  * directly in daemon/ are exempt.
  */
 const DAEMON_LAYERS = [
+  'table',
   'state',
   'legs',
-  'table',
   'runtime',
   'worker',
   'devices',

@@ -14,8 +14,7 @@ const TIMEOUT_ARGS = ['--timeout', String(TIMEOUT_SECONDS)];
 /**
  * The scenarios by name, as accepted by the `--only` option of main.ts. The names `kill -9` and
  * `stop and start` refer to the daemon. `nothing` runs the traffic without a fault, and `replace`
- * swaps a random leg for a spare one. `reload` loads the device's unchanged device-mapper table and
- * activates it with a suspend and a resume.
+ * swaps a random leg for a spare one.
  */
 export const STRESS_FAULTS: Readonly<Record<string, FaultScenario>> = {
   nothing: () => Promise.resolve(),
@@ -77,12 +76,6 @@ export const STRESS_FAULTS: Readonly<Record<string, FaultScenario>> = {
   'suspend and resume': async (stress) => {
     await stress.dmio('suspend', DEVICE_NAME);
     await sleep(stress.prng.below(400));
-    await stress.dmio('resume', DEVICE_NAME);
-  },
-  reload: async (stress) => {
-    const line = (await stress.dmio('table', DEVICE_NAME)).replace(/^[^:]*: /, '').trim();
-    await stress.dmio('reload', DEVICE_NAME, '--table', line);
-    await stress.dmio('suspend', DEVICE_NAME);
     await stress.dmio('resume', DEVICE_NAME);
   },
 };

@@ -25,42 +25,11 @@ interface LastCopyContext {
 export function holdsLastCopy(mirror: LastCopyContext, leg: Leg): boolean {
   if (!leg.isActive) return false;
   const others = mirror.legs.filter((other) => other !== leg && other.state === 'in-sync');
-  if (others.length === 0) return leg.state === 'in-sync';
-  return findLegWithUniqueRegion([leg], others, mirror.badBlocks) !== null;
-}
-
-/**
- * Checks a reconfiguration that keeps only the legs in `keptNames`. Returns an in-sync or resyncing
- * leg that would be dropped although it has a region that none of the kept in-sync legs can supply.
- * Returns null if there is no such leg, or if no in-sync leg is kept at all.
- */
-export function findDroppedLastCopy(
-  { legs, badBlocks }: LastCopyContext,
-  keptNames: readonly string[],
-): Leg | null {
-  const isKept = ({ name, state }: Leg): boolean => state === 'in-sync' && keptNames.includes(name);
-  const others = legs.filter((leg) => leg.isActive && !isKept(leg));
-  return findLegWithUniqueRegion(others, legs.filter(isKept), badBlocks);
-}
-
-/**
- * Returns a candidate that has a current copy of a region that is out of sync on all `others`.
- * Returns null if there is none or `others` is empty. Regions with known bad blocks are ignored,
- * because everything readable in them has already been copied.
- */
-function findLegWithUniqueRegion(
-  candidates: readonly Leg[],
-  others: readonly Leg[],
-  badBlocks: BadBlocks,
-): Leg | null {
-  const [first] = others;
-  let region = first?.outOfSync.next(0) ?? -1;
-  while (first !== undefined && region >= 0) {
-    if (!badBlocks.test(region) && others.every(({ outOfSync }) => outOfSync.test(region))) {
-      const found = candidates.find(({ outOfSync }) => !outOfSync.test(region));
-      if (found !== undefined) return found;
-    }
-    region = first.outOfSync.next(region + 1);
+  const missed = others[0]?.outOfSync;
+  if (missed === undefined) return leg.state === 'in-sync';
+  for (let region = missed.next(0); region >= 0; region = missed.next(region + 1)) {
+    if (mirror.badBlocks.test(region) || leg.outOfSync.test(region)) continue;
+    if (others.every(({ outOfSync }) => outOfSync.test(region))) return true;
   }
-  return null;
+  return false;
 }

@@ -174,7 +174,8 @@ export class SuperblockUpdateQueue implements Completion {
 
   /** Ends a freeze, and starts a commit if write acknowledgments are blocked. */
   thaw(): void {
-    assert(this.frozen && this.onFrozen === null, 'the update queue is not frozen');
+    if (!this.frozen) return;
+    assert(this.onFrozen === null, 'the update queue was thawed before the freeze completed');
     this.frozen = false;
     if (this.blocksWrites) this.startCommit();
   }

@@ -10,7 +10,7 @@
  * - The mirror state file, a superblock that is stored on this host, if the legs have no metadata
  *   (`planFromStateFile`). With "external metadata", that file is in a directory that the user
  *   chose, and also holds the bitmaps.
- * - The caller, for a new mirror or a new table (`planNewMirror`, `planFromLegStates`).
+ * - The caller, for a new or resized mirror (`planNewMirror`, `planFromLegStates`).
  *
  * Legs are matched by UUID, and paths only say where to look. An outdated leg can claim to be in
  * sync, so the superblocks are also compared with the state file. A mirror is refused if its legs
@@ -32,18 +32,11 @@
 import { randomBytes, randomUUID } from 'node:crypto';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
-import {
-  formatMirrorArgs,
-  parseMetadataDir,
-  withMirrorLegs,
-} from '../../../core/dm/target-mirror.ts';
+import type { MetadataSpec } from '../../../core/dm/target-mirror.ts';
 import { isActiveState, type LegState } from '../../../core/mirror/legs/leg.ts';
 import { assembleLegs, readLegsMetadata, readMirrorBitmap } from '../../legs/metadata.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
-import { assert } from '../../../core/base/assert.ts';
 import { NO_LEG_ERRORS } from '../../../core/control/status.ts';
-import { parseMirrorGeometry } from '../../table/geometry.ts';
-import { splitTableLines, parseMirrorLine } from '../../table/table.ts';
 import type { MirrorPlan, MirrorAssembly } from '../../runtime/mirror-plan.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
 import type { NativeLegPlan } from '../../../core/mirror/assemble/select-superblock.ts';
@@ -54,7 +47,6 @@ import {
 } from '../../../core/mirror/assemble/load.ts';
 import type { LegRecord, SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import { REGION_STATE, type MergedBitmap } from '../../../core/mirror/format/bitmap-format.ts';
-import { countRegions } from '../../../core/mirror/format/describe.ts';
 import { buildStateFileSuperblock } from '../../../core/mirror/superblock/file-store.ts';
 import {
   TRUNCATION_MARK,
@@ -63,6 +55,7 @@ import {
 } from '../../../core/mirror/format/superblock.ts';
 import type { NativeLegInput } from '../../../core/mirror/assemble/no-divergent-writes.ts';
 import type { LegReason } from '../../../core/base/reasons.ts';
+import { type MirrorSpec, createMirrorSpec } from '../../table/spec.ts';
 import { checkMetadataMemory } from '../checks/metadata-memory.ts';
 
 /** The open inputs by path. */
@@ -280,6 +273,7 @@ async function buildNativePlan(
     assembly: { ...assembly, authoritative: { ...assembly.authoritative, lost } },
     hasMetadataOnLegs: true,
     bitmap: serializeBitmap(map, assembly),
+    diskLog: null,
     legs: buildLegRecords(assembly, { ...known, externallyWritten }, paths),
     paths,
     incarnation: newIncarnationId(),
@@ -333,6 +327,7 @@ export function planFromStateFile(
     assembly: trusted,
     hasMetadataOnLegs: false,
     bitmap: null,
+    diskLog: null,
     legs,
     paths,
     incarnation: newIncarnationId(),
@@ -346,37 +341,33 @@ export function planFromStateFile(
  */
 export function planNewMirror(
   name: string,
-  table: string,
+  spec: MirrorSpec,
   areEqual: boolean,
   writeMostly: readonly string[] = [],
 ): MirrorPlan {
-  const args = parseMirrorLine(table)?.args;
-  assert(args !== undefined, 'cannot plan the start of a device that is not a mirror');
-  const clean = areEqual || args.sync === 'nosync';
-  const legs = args.legs.map((leg, slot): LegRecord => {
+  const clean = areEqual || spec.sync === 'nosync';
+  const legs = spec.legs.map((leg, slot): LegRecord => {
     const hasVote = clean || slot === 0;
     const state = hasVote ? 'in-sync' : 'resyncing';
     const flags = { writeMostly: writeMostly.includes(leg.path), failedByHand: false, hasVote };
     const rest = { replaces: null, reason: null, errors: NO_LEG_ERRORS };
     return { ...leg, slot, state, ...flags, ...rest };
   });
-  return planFromLegStates(name, table, { generation: 0, clean, lost: false, legs }, 1);
+  return planFromLegStates(name, spec, { generation: 0, clean, lost: false, legs }, 1);
 }
 
 /**
  * Returns the plan for a mirror with a new UUID and the given leg states. All legs must be present.
- * Legs without a UUID or slot are assigned one, and the legs are sorted by slot. With external
- * metadata, the plan includes an initial bitmap.
+ * Legs without a UUID or slot are assigned one, and the legs are sorted by slot.
  * @param sequence the sequence number of the initial superblock: 1 for a new mirror, and higher if
  *   the leg states come from an earlier mirror
  */
 export function planFromLegStates(
   name: string,
-  table: string,
+  spec: MirrorSpec,
   record: SuperblockUpdate,
   sequence: number,
 ): MirrorPlan {
-  const { sectors, regionSectors } = parseMirrorGeometry(table);
   const slots = new Set(record.legs.map(({ slot }) => slot));
   const numbered = record.legs.map((leg) => {
     const uuid = leg.uuid === undefined || leg.uuid === '' ? randomUUID() : leg.uuid;
@@ -396,31 +387,8 @@ export function planFromLegStates(
     wallClockMs: () => Date.now(),
   };
   const numberedState = { ...record, legs };
-  const superblock = buildStateFileSuperblock(
-    identity,
-    { sectors, regionSectors },
-    numberedState,
-    sequence,
-  );
-  const plan = planFromStateFile(superblock, numberedState);
-  return parseMetadataDir(splitTableLines(table)) === null
-    ? plan
-    : withInitialBitmap(plan, sequence === 1);
-}
-
-/**
- * Adds the initial bitmap for a mirror with external metadata. Legs that are not in sync need a
- * full resync, because no bitmap records what they have missed. All regions start dirty unless the
- * mirror is new or clean.
- */
-function withInitialBitmap(plan: MirrorPlan, isNew: boolean): MirrorPlan {
-  const { authoritative, legs: found, isClean } = plan.assembly;
-  const areEqual = isNew || isClean;
-  const legs = found.map((leg) => ({ ...leg, canResyncFromBitmap: leg.state === 'in-sync' }));
-  const states = new Uint8Array(countRegions(authoritative));
-  if (!areEqual) states.fill(REGION_STATE.DIRTY);
-  const assembly = { ...plan.assembly, legs, isClean: areEqual };
-  return { ...plan, assembly, bitmap: { states, outOfSync: [] } };
+  const superblock = buildStateFileSuperblock(identity, spec, numberedState, sequence);
+  return planFromStateFile(superblock, numberedState);
 }
 
 /** Reserves and returns the lowest free slot number. */
@@ -587,31 +555,10 @@ export function listExcludedInputs(
   });
 }
 
-/**
- * Returns the native-log table line for a plan. `metadataDir` is the external metadata directory,
- * or null.
- */
-export function formatPlanTable(
-  { assembly, legs }: MirrorPlan,
-  metadataDir: string | null,
-): string {
-  const { dataSectors, regionSectors } = assembly.authoritative;
-  const args = formatMirrorArgs({
-    logType: 'native',
-    logDevice: null,
-    regionSectors,
-    sync: undefined,
-    metadataDir,
-    legs,
-    features: { handleErrors: true, keepLog: false },
-  });
-  return `0 ${dataSectors} mirror ${args}`;
-}
-
-/** Returns a recorded table with the legs replaced by those of the plan. */
-export function applyPlanToTable(lines: readonly string[], plan: MirrorPlan): readonly string[] {
-  if (plan.hasMetadataOnLegs) return [formatPlanTable(plan, null)];
-  return lines.map((line) => withMirrorLegs(line, plan.legs));
+/** Returns the spec of the mirror that stored metadata describes. */
+export function planToSpec({ assembly, legs }: MirrorPlan, metadata: MetadataSpec): MirrorSpec {
+  const { dataSectors: sectors, regionSectors } = assembly.authoritative;
+  return createMirrorSpec({ sectors, regionSectors, metadata }, legs);
 }
 
 /**

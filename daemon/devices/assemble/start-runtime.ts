@@ -9,9 +9,8 @@
  * initial mirror state, and the value at which the device's event counter starts.
  */
 import type { Table } from '../../../core/dm/table.ts';
-import type { TargetEnvironment } from '../../../core/dm/target.ts';
 import type { ServedExport } from '../../../core/export/served-export.ts';
-import { normalizeMirrorPolicy, type DeviceDefinition } from '../../state/device-record.ts';
+import { normalizeMirrorPolicy } from '../../state/device-record.ts';
 import {
   buildDevice,
   buildDeviceTable,
@@ -23,24 +22,11 @@ import { RemoteLeg } from '../../remote/leg.ts';
 import type { FromWorkerLeg, WorkerTable } from '../../worker/messages.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
 import { LocalRunner, type Runner, type SwapPlan } from '../../runtime/runner.ts';
-import type { MirrorPlan } from '../../runtime/mirror-plan.ts';
 import type { DeviceContext } from '../context.ts';
 import type { DataThread } from '../../legs/stack.ts';
 import type { MirrorEvent } from '../../../core/mirror/options.ts';
 
-export interface RuntimeOptions {
-  readonly definition: DeviceDefinition;
-  readonly legs: OpenLegs;
-  /**
-   * The initial leg states and bitmaps of the mirror (plan.ts), or null if the device is not a
-   * mirror.
-   */
-  readonly plan: MirrorPlan | null;
-  /**
-   * The content of the `disk` log (dm-mirror's dirty-region log on a separate device), or null if
-   * there is no such log or the log is newly initialized.
-   */
-  readonly log: Uint8Array | null;
+interface RuntimeOptions extends SwapPlan {
   /**
    * The required worker thread. Null selects the thread of the lower devices (`dm:NAME` legs), or
    * else any thread.
@@ -48,7 +34,7 @@ export interface RuntimeOptions {
   readonly thread: DataThread | null;
 }
 
-export interface DeviceRuntime {
+interface DeviceRuntime {
   readonly exported: ServedExport;
   readonly runner: Runner;
   /**
@@ -63,35 +49,21 @@ export interface DeviceRuntime {
  * @throws ControlError if the table cannot be built from these legs
  */
 export function dryRunTable(
-  definition: DeviceDefinition,
-  legs: OpenLegs,
-  plan: MirrorPlan | null,
-  environment: TargetEnvironment,
+  next: Omit<SwapPlan, 'eventNr'>,
+  { environment }: DeviceContext,
 ): Table {
-  const next = { definition, legs, plan, log: null, eventNr: 0 };
-  return buildDeviceTable(
-    toBuildRequest(next, () => undefined),
-    environment,
-  ).table;
+  const request = toBuildRequest({ ...next, eventNr: 0 }, () => undefined);
+  return buildDeviceTable(request, environment).table;
 }
 
 /** Returns the definition from which either engine builds a table. */
-function defineTable({ definition, plan, log, eventNr }: SwapPlan): TableDefinition {
-  const { name, readOnly, table } = definition;
-  return {
-    name,
-    table: table.join('\n'),
-    readOnly,
-    rules: normalizeMirrorPolicy(definition),
-    plan,
-    log,
-    eventNr,
-  };
+function defineTable({ definition, plan, eventNr }: SwapPlan): TableDefinition {
+  const { name, readOnly, spec } = definition;
+  return { name, spec, readOnly, rules: normalizeMirrorPolicy(definition), plan, eventNr };
 }
 
 function toBuildRequest(next: SwapPlan, onEvent: (event: MirrorEvent) => void): BuildRequest {
-  const { legs } = next;
-  return { ...defineTable(next), legs, stateFile: legs.stateFile, onEvent };
+  return { ...defineTable(next), legs: next.legs, onEvent };
 }
 
 /**
@@ -105,7 +77,7 @@ export function startLocalRuntime(
 ): DeviceRuntime {
   const { name } = options.definition;
   const forwardEvent = (event: MirrorEvent): void => onEvent(name, event);
-  const parts = buildDevice(toBuildRequest({ ...options, eventNr: 0 }, forwardEvent), environment);
+  const parts = buildDevice(toBuildRequest(options, forwardEvent), environment);
   const runner = new LocalRunner(parts, (next) => {
     swapTable(parts, toBuildRequest(next, forwardEvent), environment);
   });
@@ -130,7 +102,7 @@ export async function startWorkerRuntime(
   const lower = [...legs.stacked.values()].map(({ lowerInfo }) => lowerInfo.placement?.thread);
   const runner = await WorkerRunner.start({
     thread: options.thread ?? lower[0] ?? null,
-    spec: toWorkerTable({ ...options, eventNr: 0 }),
+    spec: toWorkerTable(options),
     toWorkerTable,
     log: context.environment.log,
     onEvent: (event) => context.onEvent(name, event),

@@ -18,10 +18,10 @@ import {
   type GrownLeg,
 } from '../../../core/mirror/format/grow.ts';
 import type { StateStore } from '../../state/store.ts';
-import { parseMirrorGeometry } from '../../table/geometry.ts';
-import { isNativeTable } from '../../table/table.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
 import type { DeviceRecordWriter } from '../../state/device-record.ts';
+import { getCapabilities } from '../../table/metadata.ts';
+import type { MirrorSpec } from '../../table/spec.ts';
 
 /** Limits the wait for a leg's size, because a hung filesystem never answers. */
 const SIZE_QUERY_TIMEOUT_MS = 1000;
@@ -62,7 +62,7 @@ export async function checkNoGrownLegs({
   recordWriter,
 }: RecordedDevice): Promise<void> {
   const record = recordWriter?.current;
-  if (record === undefined || !isNativeTable(record.table.join('\n'))) return;
+  if (record?.spec.kind !== 'mirror' || !getCapabilities(record.spec.metadata).isOnLegs) return;
   const queries = record.mirror?.legs.map(async ({ path, deviceSectors = 0 }) => {
     return {
       path,
@@ -76,7 +76,7 @@ export async function checkNoGrownLegs({
   );
   if (grown === undefined) return;
   const oldBytes = sectorsToBytes(grown.recordedSectors);
-  const resizeHint = resizeMovesMetadata(sizes, record.table.join('\n'))
+  const resizeHint = resizeMovesMetadata(sizes, record.spec)
     ? `move the metadata with dmio resize ${shellQuote(name)}, or `
     : '';
   throw new ControlError(
@@ -91,8 +91,8 @@ export async function checkNoGrownLegs({
  * Returns true if `dmio resize` could grow the mirror and would move the metadata to the current
  * end of every leg.
  */
-function resizeMovesMetadata(legs: readonly GrownLeg[], table: string): boolean {
-  const { sectors: dataSectors, regionSectors } = parseMirrorGeometry(table);
+function resizeMovesMetadata(legs: readonly GrownLeg[], spec: MirrorSpec): boolean {
+  const { sectors: dataSectors, regionSectors } = spec;
   const geometry = { dataSectors, regionSectors };
   const capacity = Math.min(...legs.map((leg) => computeGrownCapacity(leg, geometry)));
   const next = { dataSectors: capacity, regionSectors };

@@ -32,11 +32,11 @@ import {
 import { parseExportKey } from '../../remote/leg.ts';
 import type { StateStore } from '../../state/store.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
+import { getCapabilities } from '../../table/metadata.ts';
 import { getRequestedMirror } from '../create/check-source.ts';
 import { saveTombstone, stripTombstonePrefix } from '../../state/tombstones.ts';
 import type { DeviceRequest } from '../create/spec.ts';
 import { isUnconfirmedKey, UNCONFIRMED_KEY, type LegKey } from '../../state/leg-keys.ts';
-import { isNativeTable } from '../../table/table.ts';
 import type { MirrorPlan } from '../../runtime/mirror-plan.ts';
 import type { DeviceContext } from '../context.ts';
 
@@ -65,27 +65,20 @@ export function restoreMissingLegKeys(
  * Returns none if the device is not a mirror, or if the legs have superblocks, which identify the
  * owner without the record.
  */
-function getOwnedLegs({ table, mirror, keys }: DeviceRecord): readonly LegRecord[] {
-  if (mirror === null || isNativeTable(table.join('\n'))) return [];
+function getOwnedLegs({ spec, mirror, keys }: DeviceRecord): readonly LegRecord[] {
+  if (mirror === null || getCapabilities(spec.metadata).isOnLegs) return [];
   return mirror.legs.filter(({ path }) => !isUnconfirmedKey(keys[path]));
 }
 
 /**
  * Like `getOwnedLegs`, but without the leg states, so that the mirror state file need not be read.
  */
-function getListedLegs({ setUuid, table, legs, keys }: DeviceFile): readonly ListedLeg[] {
-  if (setUuid === null || isNativeTable(table.join('\n'))) return [];
+function getListedLegs({ setUuid, spec, legs, keys }: DeviceFile): readonly ListedLeg[] {
+  if (setUuid === null || getCapabilities(spec.metadata).isOnLegs) return [];
   return legs.filter(({ path }) => !isUnconfirmedKey(keys[path]));
 }
 
 const isInSync = ({ state }: LegRecord): boolean => state === 'in-sync';
-
-/** The legs of a mirror that is about to be created or loaded. */
-interface ProposedMirror {
-  readonly legs: readonly string[];
-  /** The legs whose data is kept. The other legs are overwritten by a resync. */
-  readonly syncSources: readonly string[];
-}
 
 /**
  * Deletes the record of a removed device. If the device was a mirror without superblocks on the
@@ -185,26 +178,7 @@ export function checkRequestNotStale(
     source === 'config'
       ? `dmio remove ${shellQuote(name)} and then dmio create ${shellQuote(name)} --force`
       : '--force';
-  checkSourcesNotStale(
-    store,
-    { legs, syncSources: assumeCleanOption === null ? legs.slice(0, 1) : legs },
-    keys,
-    force,
-  );
-}
-
-/**
- * Applies rules 1 and 2 against every record in the state directory. For a reload, `syncSources`
- * must contain only legs that are new to the mirror.
- * @param force how the error message tells the user to override the check
- * @throws ControlError with code `would-lose-data`
- */
-export function checkSourcesNotStale(
-  store: StateStore,
-  { legs, syncSources }: ProposedMirror,
-  keys: LegKeys,
-  force = '--force',
-): void {
+  const syncSources = assumeCleanOption === null ? legs.slice(0, 1) : legs;
   for (const file of store.listDeviceFiles()) {
     const isLeg = (path: string): boolean => legs.some((leg) => isSameLeg(file, path, leg, keys));
     // Read the mirror state file only for records that share a leg with the proposed mirror.

@@ -6,38 +6,22 @@
  * that command would create an empty file and copy it over the surviving data.
  */
 import { ControlError } from '../../../core/control/error.ts';
-import { splitWords } from '../../../core/dm/args.ts';
 import type { DeviceRequest } from './spec.ts';
-import { isMirrorTable, listLegPaths, parseTableText } from '../../table/table.ts';
 import { classifyLegContent, statLeg, isMissingOrEmpty } from '../../legs/blank-check.ts';
-
-/** What is known about the newly created legs of a new mirror. */
-export interface NewLegsInfo {
-  /** True if this command created all legs, so that they contain only zeros. */
-  readonly allCreated: boolean;
-  /**
-   * The result of `validateSyncSource`: the reason why these legs must not form a new mirror, or
-   * undefined.
-   */
-  readonly sourceError: ControlError | undefined;
-}
 
 /**
  * Returns the legs of the requested mirror, or no legs if the request is not for a mirror.
  * `assumeCleanOption` is the option with which the user declared the legs identical, or null.
  */
-export function getRequestedMirror({ mirror, table = '', assumeClean }: DeviceRequest): {
+export function getRequestedMirror({ mirror, table, assumeClean }: DeviceRequest): {
   readonly legs: readonly string[];
   readonly assumeCleanOption: string | null;
 } {
   if (mirror !== undefined)
     return { legs: mirror, assumeCleanOption: assumeClean ? '--assume-clean' : null };
-  if (table === '' || !isMirrorTable(parseTableText(table)))
-    return { legs: [], assumeCleanOption: null };
-  return {
-    legs: listLegPaths(table),
-    assumeCleanOption: splitWords(table).includes('nosync') ? 'nosync' : null,
-  };
+  if (table?.kind !== 'mirror') return { legs: [], assumeCleanOption: null };
+  const legs = table.legs.map(({ path }) => path);
+  return { legs, assumeCleanOption: table.sync === 'nosync' ? 'nosync' : null };
 }
 
 /**

@@ -18,12 +18,13 @@ import { isLegUri } from '../../../core/control/leg-name.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { canHoldMirror } from '../../../core/mirror/format/layout.ts';
 import { FileDevice } from '../../fsio/file-device.ts';
-import type { OpenLegs } from '../../legs/open-legs.ts';
 import { probeContent, type Content } from '../../legs/probe.ts';
 import { readNonZeroChunks } from '../../legs/sector-io.ts';
-import { isNativeTable, parseMirrorLine, type MirrorLine } from '../../table/table.ts';
 import { describeError } from '../../os/system-error.ts';
+import { getCapabilities } from '../../table/metadata.ts';
+import type { MirrorSpec } from '../../table/spec.ts';
 import type { LegWithMetadata } from '../checks/foreign-metadata.ts';
+import type { Creation } from '../metadata/mode.ts';
 import { formatOption, type DeviceRequest } from './spec.ts';
 
 /**
@@ -35,40 +36,32 @@ const ZERO_CHECK_SECTORS = sectorsFloor(16 * 2 ** 20);
 
 interface NewMirror {
   readonly request: DeviceRequest;
-  /** The parsed table line of the mirror. `line.sectors` is the size of the device. */
-  readonly line: MirrorLine;
+  /** The spec of the mirror. `spec.sectors` is the size of the device. */
+  readonly spec: MirrorSpec;
   /**
    * The legs that existed before this command. A file that the command creates is empty, and can
    * have any size.
    */
   readonly devices: ReadonlyMap<string, BlockDevice>;
-  readonly hasMetadataOnLegs: boolean;
 }
 
 /**
- * Throws if the mirror that `table` describes would truncate the data on a leg whose data is kept:
+ * Throws if the mirror that `spec` describes would truncate the data on a leg whose data is kept:
  * the first leg, or every leg if they are declared to be in sync. Legs that were just created or
  * are mapped at a nonzero offset are not checked. Writes nothing.
- * @param marked the legs that contain the metadata of an earlier mirror
  * @throws ControlError with code `would-lose-data`
  */
-export async function refuseTruncation(
-  request: DeviceRequest,
-  legs: OpenLegs,
-  table: string,
-  marked: readonly LegWithMetadata[],
-): Promise<void> {
-  const line = parseMirrorLine(table);
-  if (line === null) return;
-  const paths = line.args.legs.map(({ path }) => path);
+export async function refuseTruncation(creation: Creation, spec: MirrorSpec): Promise<void> {
+  const { request, legs, marked } = creation;
+  const paths = spec.legs.map(({ path }) => path);
   const devices = legs.getBlockDevices(paths.filter((path) => !legs.created.includes(path)));
-  const mirror = { request, line, devices, hasMetadataOnLegs: isNativeTable(table) };
-  const keepsAll = request.assumeClean || line.args.sync === 'nosync';
-  for (const { path, startSector } of keepsAll ? line.args.legs : line.args.legs.slice(0, 1)) {
+  const mirror = { request, spec, devices };
+  const keepsAll = request.assumeClean || spec.sync === 'nosync';
+  for (const { path, startSector } of keepsAll ? spec.legs : spec.legs.slice(0, 1)) {
     const device = devices.get(path);
     // Skip a leg that is used in full, or that is used from an offset, because the signature at the
     // start of the leg does not describe the part at that offset.
-    if (device === undefined || startSector !== 0 || device.sectors <= line.sectors) continue;
+    if (device === undefined || startSector !== 0 || device.sectors <= spec.sectors) continue;
     const metadata = marked.find((leg) => leg.path === path)?.metadata;
     const problem = await findTruncation(mirror, path, device, metadata);
     if (problem !== undefined) throw new ControlError('would-lose-data', `leg ${path} ${problem}`);
@@ -86,21 +79,21 @@ async function findTruncation(
   device: BlockDevice,
   metadata: LegWithMetadata['metadata'] | undefined,
 ): Promise<string | undefined> {
-  const { request, line } = mirror;
+  const { request, spec } = mirror;
   // `whole` is the size to assume for content of unknown size. On a leg of an earlier mirror, that
   // size excludes the metadata at the end.
   const whole = metadata?.kind === 'superblock' ? metadata.superblock.dataSectors : device.sectors;
   const refusal = (finding: string, needed: number, alternatives: string): string | undefined =>
-    needed <= line.sectors
+    needed <= spec.sectors
       ? undefined
-      : `${finding}, but the device would have only ${sectorsToBytes(line.sectors)} bytes. ` +
+      : `${finding}, but the device would have only ${sectorsToBytes(spec.sectors)} bytes. ` +
         `To keep the data, ${describeEnlarging(mirror, needed)}${alternatives}`;
   const assumed = `so all ${sectorsToBytes(whole)} bytes of the leg are assumed to be in use`;
   try {
     const content = await probeContent(device);
     if (content !== undefined) {
       const { description, extent } = content;
-      const alternatives = describeAlternatives(content, path, line.sectors);
+      const alternatives = describeAlternatives(content, path, spec.sectors);
       return extent === undefined
         ? refusal(`contains ${description} of unknown size, ${assumed}`, whole, alternatives)
         : refusal(
@@ -114,7 +107,7 @@ async function findTruncation(
     // or if the leg has damaged metadata of an earlier mirror, which would be mistaken for data.
     if (isSizeExplicit || metadata?.kind === 'invalid') return undefined;
     const ends = { startSectors: ZERO_CHECK_SECTORS, endSectors: ZERO_CHECK_SECTORS };
-    if ((await readNonZeroChunks(device, line.sectors, whole, ends)).length === 0) return undefined;
+    if ((await readNonZeroChunks(device, spec.sectors, whole, ends)).length === 0) return undefined;
     const discard =
       '. If the data at the end of the leg is not needed, specify the device size explicitly';
     return refusal(`contains unidentified data, ${assumed}`, whole, discard);
@@ -131,10 +124,7 @@ async function findTruncation(
  * Returns advice that lists every change needed for a device of `sectors`, so that the next command
  * succeeds at the first try.
  */
-function describeEnlarging(
-  { request, line, devices, hasMetadataOnLegs }: NewMirror,
-  sectors: number,
-): string {
+function describeEnlarging({ request, spec, devices }: NewMirror, sectors: number): string {
   const bytes = sectorsToBytes(sectors);
   const steps: string[] = [];
   if (request.sizeBytes !== undefined || request.table !== undefined) {
@@ -144,10 +134,13 @@ function describeEnlarging(
   if (small.length > 0) steps.push(`enlarge ${small.join(', ')} to at least ${bytes} bytes`);
   // Suggest external metadata if no other step applies, or if a leg has no space for the metadata.
   // A file always has space, because it can grow.
-  const geometry = { dataSectors: sectors, regionSectors: line.args.regionSectors };
+  const geometry = { dataSectors: sectors, regionSectors: spec.regionSectors };
   const hasNoSpace = (leg: BlockDevice): boolean =>
     !(leg instanceof FileDevice && leg.canExtend) && !canHoldMirror(leg.sectors, geometry);
-  if (steps.length === 0 || (hasMetadataOnLegs && [...devices.values()].some(hasNoSpace))) {
+  if (
+    steps.length === 0 ||
+    (getCapabilities(spec.metadata).isOnLegs && [...devices.values()].some(hasNoSpace))
+  ) {
     steps.push(`use external metadata (${formatOption(request, 'metadata', 'external:DIR')})`);
   }
   return steps.join(' and ');

@@ -14,46 +14,13 @@
  * For a new mirror, kept-data.ts checks beforehand that the metadata will not overwrite existing
  * data that the mirror is meant to preserve, such as a filesystem on the first leg.
  */
-import { sectorsToBytes, sectorsFloor } from '../../../core/base/units.ts';
-import { ControlError } from '../../../core/control/error.ts';
-import type { LegMetadata } from '../../../core/mirror/format/superblock.ts';
 import { locateBitmap, computeMinLegSectors } from '../../../core/mirror/format/layout.ts';
 import { FileDevice } from '../../fsio/file-device.ts';
 import { OpenError } from '../../fsio/open-error.ts';
 import { openErrorToControlError } from '../../fsio/classify-open-error.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
-import { formatOption, type DeviceRequest } from './spec.ts';
-import { isNativeTable } from '../../table/table.ts';
-import type { RuntimeStatus } from '../../runtime/status.ts';
-
-/**
- * The data size, region size and region count of a mirror. A region is the unit that one bitmap
- * entry covers.
- */
-interface Geometry {
-  readonly sectors: number;
-  readonly regionSectors: number;
-  readonly regions: number;
-}
-
-/** The legs that already have mirror metadata at their end. */
-type LegsWithMetadata = readonly { readonly path: string; readonly metadata: LegMetadata }[];
-
-/**
- * Returns the paths of the leg files whose entire content counts as data, so that the metadata must
- * be appended. These are the regular files that have no metadata yet. The result is empty if the
- * request has an explicit size, or gives a table instead of a list of legs.
- */
-export function findFullDataFiles(
-  { mirror = [], sizeBytes }: DeviceRequest,
-  legs: OpenLegs,
-  legsWithMetadata: LegsWithMetadata,
-): ReadonlySet<string> {
-  const isAllData = (path: string): boolean =>
-    getExtendableFile(legs, path) !== undefined &&
-    !legsWithMetadata.some((leg) => leg.path === path);
-  return new Set(sizeBytes === undefined ? mirror.filter(isAllData) : []);
-}
+import { countSpecRegions } from '../../table/geometry.ts';
+import type { MirrorSpec } from '../../table/spec.ts';
 
 /**
  * Extends a leg file so that the metadata fits after the data. Does nothing if the leg is not a
@@ -68,13 +35,14 @@ export function findFullDataFiles(
 export async function extendForMetadata(
   legs: OpenLegs,
   path: string,
-  { sectors, regionSectors, regions }: Geometry,
+  spec: MirrorSpec,
   isAllData: boolean,
 ): Promise<void> {
+  const { sectors, regionSectors } = spec;
   const file = getExtendableFile(legs, path);
   if (file === undefined || file.sectors < sectors) return;
   const dataSectors = isAllData ? file.sectors : sectors;
-  if (locateBitmap(file.sectors, regions) >= dataSectors) return;
+  if (locateBitmap(file.sectors, countSpecRegions(spec)) >= dataSectors) return;
   try {
     await file.extend(computeMinLegSectors(dataSectors, regionSectors));
   } catch (error) {
@@ -85,63 +53,8 @@ export async function extendForMetadata(
   }
 }
 
-/**
- * Extends a leg file that is being added to a running mirror, so that the metadata fits after the
- * mirror's data. The file's content beyond the mirror's size is not preserved. Does nothing unless
- * the device is a mirror that stores metadata on the legs. Like `extendForMetadata`, skips legs
- * that cannot or need not grow, and ignores every error except a full filesystem.
- */
-export async function extendNewLegForMetadata(
-  { tableLines, sizeBytes, regions }: RuntimeStatus,
-  legs: OpenLegs,
-  path: string,
-): Promise<void> {
-  const table = tableLines.join('\n');
-  if (regions === null || !isNativeTable(table)) return;
-  const geometry = {
-    sectors: sectorsFloor(sizeBytes),
-    regionSectors: sectorsFloor(regions.sizeBytes),
-    regions: regions.total,
-  };
-  await extendForMetadata(legs, path, geometry, false);
-}
-
-/**
- * Returns advice for an error message that names the two ways to keep metadata off the legs: the
- * `core` log, which keeps the dirty bits in memory, and a metadata directory (`external:DIR`).
- */
-export function formatNoMetadataHint(request: DeviceRequest): string {
-  const log = formatOption(request, 'log', 'core');
-  return `to keep metadata off the legs, use ${log} or ${formatOption(request, 'metadata', 'external:DIR')}`;
-}
-
 /** Returns the leg if it is an open regular file, and otherwise undefined. */
-function getExtendableFile(legs: OpenLegs, path: string): FileDevice | undefined {
+export function getExtendableFile(legs: OpenLegs, path: string): FileDevice | undefined {
   const device = legs.devices.get(path);
   return device instanceof FileDevice && device.canExtend ? device : undefined;
-}
-
-/**
- * Checks that a leg can hold `sectors` of data, not counting metadata. Skips `dm:NAME` legs and
- * legs that are not open.
- * @throws ControlError with code `bad-leg`
- */
-export function checkLegSize(path: string, legs: OpenLegs, sectors: number): void {
-  const legSectors = legs.devices.get(path)?.sectors ?? sectors;
-  if (legSectors < sectors) throw legTooSmallError(path, legSectors, sectors);
-}
-
-/**
- * Returns the error for a leg of `legSectors` in a device of `sectors`, with `suffix` appended to
- * the message.
- */
-export function legTooSmallError(
-  name: string,
-  legSectors: number,
-  sectors: number,
-  suffix = '',
-): ControlError {
-  const [bytes, requiredBytes] = [legSectors, sectors].map(sectorsToBytes);
-  const message = `leg ${name} (${bytes} bytes) is too small for a device of ${requiredBytes} bytes`;
-  return new ControlError('bad-leg', message + suffix);
 }

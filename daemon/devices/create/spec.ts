@@ -1,14 +1,12 @@
 /**
  * Defines the request for a new device, validates the request without opening any leg, and converts
- * it to a device-mapper table. Requests come from `dmio create`, `dmio serve` and the config file,
- * and create.ts executes them.
- *
- * A leg is a backing store, and a region is the unit that one dirty bit covers. A mirror keeps the
- * dirty bits in a log of type `native` (with superblocks, on the legs or in an external directory),
- * `disk` (on a separate device, in the kernel's dm-mirror format) or `core` (in memory).
+ * it to a `DeviceSpec`. Requests come from `dmio create`, `dmio serve` and the config file, and
+ * create.ts executes them. A leg is a backing store, and a region is the unit that one dirty bit
+ * covers.
  */
 import { statSync } from 'node:fs';
 import { SECTOR_SIZE, sectorsToBytes, sectorsFloor } from '../../../core/base/units.ts';
+import type { BlockDevice } from '../../../core/block/device.ts';
 import { parseCacheModes, type CacheMode } from '../../../core/control/cache.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { validateLegCount } from '../../../core/control/leg-name.ts';
@@ -19,22 +17,21 @@ import { validateDeviceName } from '../../../core/control/name.ts';
 import type { DeviceSource } from '../../../core/control/status.ts';
 import {
   EXTERNAL_PREFIX,
-  formatMirrorArgs,
-  parseMetadataDir,
   isValidRegionSize,
-  type MirrorLogType,
+  type MetadataSpec,
 } from '../../../core/dm/target-mirror.ts';
-import { escapeWord } from '../../../core/dm/args.ts';
+import type { OpenLegs } from '../../legs/open-legs.ts';
 import { minRegionSectors } from '../../table/geometry.ts';
 import { validateLegName } from '../../legs/open-leg.ts';
+import { CORE_METADATA, NATIVE_METADATA, getCapabilities } from '../../table/metadata.ts';
 import { requireReadPolicy } from '../../table/parse-read-policy.ts';
 import type { MirrorPolicy } from '../../state/device-record.ts';
 import {
-  tryListTablePaths,
-  splitTableLines,
-  listTablePaths,
-  parseTableText,
-} from '../../table/table.ts';
+  type DeviceSpec,
+  type MirrorSpec,
+  createMirrorSpec,
+  listDevicePaths,
+} from '../../table/spec.ts';
 
 /**
  * Describes a device to create. Exactly one of `mirror` (a list of legs), `linear` (one leg) and
@@ -45,13 +42,11 @@ export interface DeviceRequest extends MirrorPolicy {
   readonly source: DeviceSource;
   readonly mirror?: readonly string[] | undefined;
   readonly linear?: string | undefined;
-  readonly table?: string | undefined;
+  readonly table?: DeviceSpec | undefined;
   readonly sizeBytes?: number | undefined;
-  /** `native`, `core` or `disk=PATH`. See `getLogType` for the default. */
-  readonly log?: string | undefined;
+  /** The mode that `--log` and `--metadata` select. See `getRequestedMetadata` for the default. */
+  readonly metadataSpec?: MetadataSpec | undefined;
   readonly regionSizeBytes?: number | undefined;
-  /** Where the native log is stored: `internal` (on the legs) or `external:DIR`. */
-  readonly metadataLocation?: string | undefined;
   /** The `--cache` settings for the legs, as the user wrote them. See core/control/cache.ts. */
   readonly cache?: readonly string[] | undefined;
   /** The legs in `mirror` that serve reads only when no other leg has the data. */
@@ -79,16 +74,6 @@ export interface DeviceRequest extends MirrorPolicy {
 type MetadataPolicy = 'new' | 'start' | 'start-or-new';
 
 /**
- * The default log type by origin of the request. `dmio serve` writes no metadata to the legs unless
- * `--create` is given.
- */
-const DEFAULT_LOG = {
-  create: 'native',
-  config: 'native',
-  serve: 'core',
-} as const satisfies Readonly<Record<DeviceSource, MirrorLogType>>;
-
-/**
  * How to treat existing data on the legs. `accept` accepts the data, and normally comes from
  * `--force`.
  */
@@ -104,7 +89,6 @@ type ContentPolicy =
    */
   | { readonly kind: 'refuse-different'; readonly hint: string };
 
-const LOG_FORMAT = 'native, core or disk=PATH';
 const DEFAULT_REGION_BYTES = 512 * 1024;
 
 /**
@@ -113,12 +97,11 @@ const DEFAULT_REGION_BYTES = 512 * 1024;
  * @throws ControlError with code `bad-argument`
  */
 export function checkDeviceRequest(request: DeviceRequest): void {
-  const { name, mirror, sizeBytes, regionSizeBytes, log } = request;
+  const { name, mirror, sizeBytes, regionSizeBytes, linear, table } = request;
+  if ([mirror, linear, table].filter((kind) => kind !== undefined).length !== 1)
+    throw badArgument('specify exactly one of: a mirror, a linear leg, a table');
   const errorText =
-    validateDeviceName(name) ??
-    validateKind(request) ??
-    validateLegs(mirror) ??
-    validateWriteMostly(request);
+    validateDeviceName(name) ?? validateLegs(mirror) ?? validateWriteMostly(request);
   if (errorText !== undefined) throw badArgument(errorText);
   if (sizeBytes !== undefined && (sizeBytes === 0 || sizeBytes % SECTOR_SIZE !== 0)) {
     throw badArgument(
@@ -130,9 +113,10 @@ export function checkDeviceRequest(request: DeviceRequest): void {
       `the region size must be a power of two from 1 KiB to 1 TiB, got ${regionSizeBytes}`,
     );
   }
-  if (log !== undefined) checkLog(log);
-  if (log !== undefined && mirror === undefined)
-    throw badArgument('--log requires --mirror. In a table, specify the log on the mirror line');
+  if (request.metadataSpec !== undefined && mirror === undefined)
+    throw badArgument(
+      '--log or --metadata requires --mirror. In a table, specify the log on the mirror line',
+    );
   if (regionSizeBytes !== undefined && mirror === undefined)
     throw badArgument(
       '--region-size requires --mirror. In a table, specify the region size on the mirror line',
@@ -141,10 +125,12 @@ export function checkDeviceRequest(request: DeviceRequest): void {
     throw badArgument('--assume-clean requires --mirror. In a table, use nosync');
   // Refuse `--size` together with a table unless leg files may be created with that size, because a
   // table defines the size of the device itself.
-  const makesLegs = request.mayCreate && tryListTablePaths(request.table ?? '').length > 0;
-  if (sizeBytes !== undefined && request.table !== undefined && !makesLegs)
+  const makesLegs = request.mayCreate && listSpecPaths(request).length > 0;
+  if (sizeBytes !== undefined && table !== undefined && !makesLegs)
     throw badArgument('--size cannot be used with this table, which defines its own size');
-  checkMetadata(request);
+  const { stateDir } = getCapabilities(getRequestedMetadata(request));
+  if (stateDir !== null && statSync(stateDir, { throwIfNoEntry: false })?.isDirectory() !== true)
+    throw badArgument(`metadata ${EXTERNAL_PREFIX}${stateDir}: not an existing directory`);
   requireReadPolicy(request.readPolicy, mirror?.length);
   if (request.linear !== undefined && request.legTimeout !== undefined) {
     throw badArgument('--leg-timeout is only valid for a mirror');
@@ -153,9 +139,7 @@ export function checkDeviceRequest(request: DeviceRequest): void {
   checkChecksums(request);
   if ((request.onPeerLoss ?? 'continue') !== 'continue' && !hasMetadataOnLegs(request))
     throw badArgument(PEER_LOSS_UNSUPPORTED_MESSAGE);
-  // Check the timeouts here only if the request lists the legs directly. For a table, the caller
-  // checks the timeouts after parsing the legs.
-  if (mirror !== undefined) checkLegTimeouts(request, mirror);
+  checkLegTimeouts(request, listSpecPaths(request));
 }
 
 /**
@@ -170,8 +154,7 @@ function checkSlowLeg({ slowLeg, mirror }: DeviceRequest): void {
 }
 
 function hasMetadataOnLegs(request: DeviceRequest): boolean {
-  const isNative = request.mirror !== undefined && getLogType(request) === 'native';
-  return isNative && getSpecMetadataDir(request) === null;
+  return request.mirror !== undefined && getCapabilities(getRequestedMetadata(request)).isOnLegs;
 }
 
 /**
@@ -194,21 +177,26 @@ function checkChecksums(request: DeviceRequest): void {
  * Checks that the `--leg-timeout` values are valid for these legs.
  * @throws ControlError with code `bad-argument`
  */
-export function checkLegTimeouts({ legTimeout }: DeviceRequest, legs: readonly string[]): void {
+function checkLegTimeouts({ legTimeout }: DeviceRequest, legs: readonly string[]): void {
   const errorText = validateLegTimeouts(legTimeout ?? [], legs);
   if (errorText !== undefined) throw badArgument(errorText);
 }
 
 /**
- * Returns the table line for a mirror of `sectors` whose data starts at offset 0 of each leg.
+ * Returns the spec for a mirror of `sectors` on the legs in `request.mirror`.
  * @throws ControlError with code `bad-argument` if a region would be larger than the mirror
  */
-export function formatMirrorTable(
+export function buildMirrorSpec(
   request: DeviceRequest,
+  metadata: MetadataSpec,
   sectors: number,
-  regionSectors = chooseRegionSectors(request.regionSizeBytes, sectors),
-): string {
-  const legs = request.mirror ?? [];
+  preferredRegionSectors?: number,
+): MirrorSpec {
+  const regionSectors = chooseRegionSectors(
+    request.regionSizeBytes,
+    sectors,
+    preferredRegionSectors,
+  );
   if (regionSectors > sectors) {
     const [region, device] = [regionSectors, sectors].map(sectorsToBytes);
     if (request.regionSizeBytes === undefined) {
@@ -216,36 +204,63 @@ export function formatMirrorTable(
     }
     throw badArgument(`region size ${region} exceeds the size of the device (${device} bytes)`);
   }
-  const args = formatMirrorArgs({
-    logType: getLogType(request),
-    logDevice: parseLogDevice(request.log),
-    regionSectors,
-    // Omit `nosync` with the disk log. That line may be passed to the kernel's dm-mirror, which
-    // would skip the resync at every start, even after a crash.
-    sync: request.assumeClean && getLogType(request) !== 'disk' ? 'nosync' : undefined,
-    metadataDir: parseExternalDir(request.metadataLocation),
-    legs: legs.map((path) => ({ path, startSector: 0 })),
-    // dmiod always behaves as `handle_errors` specifies: a leg that fails is ejected, and I/O
-    // continues.
-    features: { handleErrors: true, keepLog: false },
-  });
-  return `0 ${sectors} mirror ${args}`;
+  const legs = (request.mirror ?? []).map((path) => ({ path }));
+  const spec = createMirrorSpec({ sectors, regionSectors, metadata }, legs);
+  // Omit `nosync` if there is a log device. That table may be passed to the kernel's dm-mirror,
+  // which would skip the resync at every start, even after a crash.
+  const isNosync = request.assumeClean && getCapabilities(metadata).logDevice === null;
+  return isNosync ? { ...spec, sync: 'nosync' } : spec;
 }
 
-export function formatLinearTable(path: string, sectors: number): string {
-  return `0 ${sectors} linear ${escapeWord(path)} 0`;
+/**
+ * Returns the requested size in sectors, or else the size of the smallest leg. The request must
+ * list its legs instead of giving a table.
+ * @throws ControlError with code `bad-leg` if a leg is smaller than the requested size
+ */
+export function chooseDeviceSectors(request: DeviceRequest, legs: OpenLegs): number {
+  const devices = [...legs.getBlockDevices(listSpecPaths(request))];
+  if (request.sizeBytes === undefined) return Math.min(...devices.map(([, leg]) => leg.sectors));
+  const sectors = sectorsFloor(request.sizeBytes);
+  for (const [path, leg] of devices) checkLegSize(path, leg, sectors);
+  return sectors;
+}
+
+/**
+ * Checks that a leg can hold `sectors` of data, not counting metadata.
+ * @throws ControlError with code `bad-leg`
+ */
+export function checkLegSize(path: string, leg: BlockDevice, sectors: number): void {
+  if (leg.sectors < sectors) throw legTooSmallError(path, leg.sectors, sectors);
+}
+
+/**
+ * Returns the error for a leg of `legSectors` in a device of `sectors`, with `suffix` appended to
+ * the message.
+ */
+export function legTooSmallError(
+  name: string,
+  legSectors: number,
+  sectors: number,
+  suffix = '',
+): ControlError {
+  const [bytes, requiredBytes] = [legSectors, sectors].map(sectorsToBytes);
+  const message = `leg ${name} (${bytes} bytes) is too small for a device of ${requiredBytes} bytes`;
+  return new ControlError('bad-leg', message + suffix);
 }
 
 /**
  * Returns the region size in sectors: the `requested` size in bytes if there is one, and otherwise
  * 512 KiB. The default is increased for a very large mirror to limit the number of regions, and
  * reduced for a small one because dm-mirror allows no region larger than the mirror.
+ * @param preferred replaces the default, in sectors, and is reduced in the same way
  */
-export function chooseRegionSectors(requested: number | undefined, sectors: number): number {
+export function chooseRegionSectors(
+  requested: number | undefined,
+  sectors: number,
+  preferred = Math.max(sectorsFloor(DEFAULT_REGION_BYTES), minRegionSectors(sectors)),
+): number {
   if (requested !== undefined) return sectorsFloor(requested);
-  let region = Math.max(sectorsFloor(DEFAULT_REGION_BYTES), minRegionSectors(sectors));
-  while (region > sectors && region > 2) region /= 2;
-  return region;
+  return Math.min(preferred, 2 ** Math.max(1, Math.floor(Math.log2(sectors))));
 }
 
 /** Returns true if `bytes` is a power of two from 1 KiB to 1 TiB. */
@@ -266,12 +281,6 @@ export function parseCacheSettings(
   return modes;
 }
 
-/** Returns an error message unless exactly one of `mirror`, `linear` and `table` is set. */
-function validateKind({ mirror, linear, table }: DeviceRequest): string | undefined {
-  const input = [mirror, linear, table].filter((kind) => kind !== undefined);
-  return input.length === 1 ? undefined : 'specify exactly one of: a mirror, a linear leg, a table';
-}
-
 /**
  * Returns the paths of the requested backing devices. A log device is included only if the request
  * is a table.
@@ -281,7 +290,8 @@ export function listSpecPaths({
   linear,
   table,
 }: Pick<DeviceRequest, 'mirror' | 'linear' | 'table'>): readonly string[] {
-  return mirror ?? (linear === undefined ? listTablePaths(parseTableText(table ?? '')) : [linear]);
+  if (table !== undefined) return listDevicePaths(table);
+  return mirror ?? (linear === undefined ? [] : [linear]);
 }
 
 /**
@@ -311,17 +321,18 @@ function validateWriteMostly({ mirror, writeMostly }: DeviceRequest): string | u
 }
 
 /**
- * Returns the log type for a request that lists the legs in `mirror`. Without an explicit log, the
- * type is `native`, except that `dmio serve` uses `core` unless it has `--create` or `--metadata`.
+ * Returns the metadata mode of the requested device, or null if the device is not a mirror. The
+ * default is `native`, except that `dmio serve` writes no metadata to the legs without `--create`.
  */
-export function getLogType(request: DeviceRequest): MirrorLogType {
-  const { log, source, metadataLocation, mayCreate } = request;
-  if (parseLogDevice(log) !== null) return 'disk';
-  // Specifying a metadata location, or allowing legs to be created, selects the native log by
-  // default.
-  const impliesNative = metadataLocation !== undefined || mayCreate;
-  const defaultType = impliesNative ? 'native' : DEFAULT_LOG[source];
-  return (log ?? defaultType) === 'native' ? 'native' : 'core';
+export function getRequestedMetadata(request: DeviceRequest): MetadataSpec | null {
+  const { mirror, table, metadataSpec, source, mayCreate } = request;
+  if (mirror === undefined) return table?.metadata ?? null;
+  return metadataSpec ?? (source === 'serve' && !mayCreate ? CORE_METADATA : NATIVE_METADATA);
+}
+
+/** Returns the request's table if that table is a mirror, and otherwise undefined. */
+export function getMirrorTable({ table }: DeviceRequest): MirrorSpec | undefined {
+  return table?.kind === 'mirror' ? table : undefined;
 }
 
 /**
@@ -334,87 +345,6 @@ export function formatOption(
   value: string | number,
 ): string {
   return source === 'config' ? `${key} = ${JSON.stringify(value)}` : `--${key} ${value}`;
-}
-
-/** Returns the PATH of `disk=PATH`, or null for any other log. */
-export function parseLogDevice(log: string | undefined): string | null {
-  return log?.startsWith(DISK_PREFIX) === true ? log.slice(DISK_PREFIX.length) : null;
-}
-
-/** Applies `absolute` to the PATH of `disk=PATH`. Returns any other log unchanged. */
-export function mapLogPath(
-  log: string | undefined,
-  absolute: (path: string) => string,
-): string | undefined {
-  const path = parseLogDevice(log);
-  return path === null || path === '' ? log : `${DISK_PREFIX}${absolute(path)}`;
-}
-
-const DISK_PREFIX = 'disk=';
-
-/** Throws unless `log` is `core`, `native`, or `disk=PATH` with an absolute path. */
-function checkLog(log: string): void {
-  if (log === 'core' || log === 'native') return;
-  const path = parseLogDevice(log);
-  if (path !== null) {
-    const isPath = path.startsWith('/') && !/[\0\n\r]/.test(path);
-    if (isPath) return;
-    throw badArgument(
-      `log ${JSON.stringify(log)}: expected disk=PATH with the path of a file or block device`,
-    );
-  }
-  throw badArgument(`log ${JSON.stringify(log)}: expected ${LOG_FORMAT}`);
-}
-
-/**
- * Throws if the external metadata directory does not exist, or if `--metadata` is used without
- * `--mirror` and the native log.
- */
-function checkMetadata(request: DeviceRequest): void {
-  const { metadataLocation, mirror } = request;
-  const dir = getSpecMetadataDir(request);
-  if (dir !== null && statSync(dir, { throwIfNoEntry: false })?.isDirectory() !== true) {
-    throw badArgument(`metadata ${EXTERNAL_PREFIX}${dir}: not an existing directory`);
-  }
-  if (metadataLocation === undefined) return;
-  if (mirror === undefined)
-    throw badArgument(
-      '--metadata requires --mirror. In a table, specify the metadata location on the mirror line',
-    );
-  if (getLogType(request) === 'native') return;
-  throw badArgument(`metadata ${metadataLocation} requires the native log. Use --log native`);
-}
-
-/**
- * Returns the DIR of `external:DIR`, or null if the metadata location is `internal` or unspecified.
- * @throws ControlError with code `bad-argument` if the value is malformed or DIR is not absolute
- */
-export function parseExternalDir(metadata: string | undefined): string | null {
-  if (metadata === undefined || metadata === 'internal') return null;
-  const dir = metadata.startsWith(EXTERNAL_PREFIX) ? metadata.slice(EXTERNAL_PREFIX.length) : '';
-  if (dir.startsWith('/') && !/[\0\n\r]/.test(dir)) return dir;
-  throw badArgument(
-    `metadata ${JSON.stringify(metadata)}: expected internal or ${EXTERNAL_PREFIX}DIR`,
-  );
-}
-
-/**
- * Returns the external metadata directory from the request's options or table, or null if there is
- * none.
- * @throws ControlError with code `bad-argument`
- */
-export function getSpecMetadataDir({ metadataLocation, table }: DeviceRequest): string | null {
-  return parseExternalDir(metadataLocation) ?? parseMetadataDir(splitTableLines(table ?? ''));
-}
-
-/** Applies `absolute` to the DIR of `external:DIR`. Returns any other value unchanged. */
-export function mapMetadataPath(
-  metadata: string | undefined,
-  absolute: (path: string) => string,
-): string | undefined {
-  if (metadata?.startsWith(EXTERNAL_PREFIX) !== true || metadata === EXTERNAL_PREFIX)
-    return metadata;
-  return EXTERNAL_PREFIX + absolute(metadata.slice(EXTERNAL_PREFIX.length));
 }
 
 function badArgument(message: string): ControlError {

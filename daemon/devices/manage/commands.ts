@@ -10,6 +10,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import { ControlError } from '../../../core/control/error.ts';
 import { isRemoteLeg, parseStackedDeviceName } from '../../../core/control/leg-name.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { ConfirmFencedReport, LegStatus } from '../../../core/control/status.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg.ts';
 import type { MirrorEvent } from '../../../core/mirror/options.ts';
@@ -23,12 +24,8 @@ import type { AddInitiator } from './resync-decision.ts';
 import { requireMirrorStatus, type LegContext } from './context.ts';
 import { isUnknownPath } from '../assemble/plan.ts';
 import { ExternalWriteDetector } from '../checks/external-writes.ts';
-import { findStackable, findLowerBlocker, checkNoSuspendedLower } from '../../legs/stack.ts';
-import { shellQuote } from '../../../core/control/shell-quote.ts';
+import { findLowerBlocker, checkNoSuspendedLower } from '../../legs/stack.ts';
 import { isUnconfirmedKey } from '../../state/leg-keys.ts';
-import { isNativeTable, parseMirrorLine } from '../../table/table.ts';
-import { withMirrorLegs } from '../../../core/dm/target-mirror.ts';
-import { assert } from '../../../core/base/assert.ts';
 import { describeLegRecovery } from '../../../core/control/leg-text.ts';
 
 /** The time limit for resolving the paths of legs in the filesystem. */
@@ -76,11 +73,6 @@ export class LegManager {
    * they do not count as good copies when another leg is removed.
    */
   beforeChange: () => Promise<void> = () => Promise.resolve();
-  /**
-   * Returns true if the inactive table (loaded by `dmio reload`) has the leg open, and therefore
-   * locked.
-   */
-  isInInactiveTable: (leg: string) => boolean = () => false;
   private readonly releaseWaiters = new Map<string, () => void>();
   /**
    * New legs whose addition could not be stored in the metadata. When the mirror releases such a
@@ -92,7 +84,7 @@ export class LegManager {
   constructor(context: LegContext) {
     this.context = context;
     this.externalWrites = new ExternalWriteDetector(context);
-    this.hotAdder = new LegHotAdder(context, this.externalWrites, (path) => this.findBlocker(path));
+    this.hotAdder = new LegHotAdder(context, this.externalWrites);
   }
 
   /**
@@ -120,18 +112,10 @@ export class LegManager {
 
   /**
    * Returns a message that says why the leg cannot be added now and what to do first, or null if
-   * nothing prevents it. The obstacle is either the state of a lower device or an inactive table
-   * that has the leg open.
+   * nothing prevents it. Only the state of a lower device can be such an obstacle.
    */
-  async findBlocker(leg: string): Promise<string | null> {
-    const lowerBlocker = await findLowerBlocker(leg, this.context);
-    if (lowerBlocker !== null) return lowerBlocker;
-    if (!this.isInInactiveTable(leg)) return null;
-    const name = shellQuote(this.context.name);
-    return (
-      `leg ${leg} is in use by the inactive table of ${this.context.name}. To activate that ` +
-      `table, run: dmio resume ${name}. To discard it, run: dmio clear ${name}`
-    );
+  findBlocker(leg: string): Promise<string | null> {
+    return findLowerBlocker(leg, this.context);
   }
 
   /**
@@ -155,7 +139,7 @@ export class LegManager {
   /**
    * Adds a new leg, which then gets a full resync.
    * @throws ControlError with code `exists`; with code `would-lose-data` if the leg contains data
-   *   and `force` is not set; with code `unsupported` for a `dm:NAME` leg; with code `busy`; with
+   *   and `force` is not set; with code `busy`; with
    *   code `bad-leg`; with code `io`; any error from opening the leg
    */
   async add(path: string, options: LegAddOptions, signal?: AbortSignal): Promise<LegAddResult> {
@@ -299,7 +283,7 @@ export class LegManager {
     if (this.unpersistedLegs.has(path)) {
       await this.waitForRelease(path, () => runner.call('wait-for-commit', null));
     }
-    const { legs: currentLegs, tableLines } = await requireMirrorStatus(this.context);
+    const { legs: currentLegs } = await requireMirrorStatus(this.context);
     const replacedLeg =
       options.replaces === null
         ? null
@@ -307,11 +291,6 @@ export class LegManager {
     const replaces = replacedLeg?.leg ?? null;
     await checkNotAlreadyLeg(name, path, currentLegs);
     await checkNoSuspendedLower(this.context);
-    if (parseStackedDeviceName(path) !== undefined) {
-      findStackable(path, name, this.context.stack);
-      const hint = formatStackingHint(name, path, tableLines.join('\n'), replaces);
-      throw new ControlError('unsupported', `cannot add leg ${path}: ${hint}`);
-    }
     await this.checkNotDuplicate(path);
     try {
       const initiator = force ? 'force' : 'operator';
@@ -454,39 +433,4 @@ async function checkNotAlreadyLeg(
     'exists',
     `leg ${path} is already part of ${name} (${known.state})${hint}`,
   );
-}
-
-/**
- * Returns advice on adding a `dm:NAME` leg, which `dmio leg add` cannot do. For a mirror with
- * superblocks on the legs, the advice is to create a new mirror. Otherwise it lists the commands
- * that reload the table `line` with the leg added.
- *
- * The commands remove `replacedLeg` only after the resync, because a table without that leg might
- * have no in-sync leg, and the first leg would then be copied over the others.
- */
-function formatStackingHint(
-  name: string,
-  leg: string,
-  line: string,
-  replacedLeg: string | null,
-): string {
-  const mirror = parseMirrorLine(line);
-  assert(mirror !== null, 'cannot add a leg to a device that is not a mirror');
-  const { legs } = mirror.args;
-  if (isNativeTable(line)) {
-    return (
-      'with the native log, a dm: device can only become a leg when the mirror is ' +
-      `created, as in: dmio create NAME --mirror LEG ${shellQuote(leg)}`
-    );
-  }
-  const table = withMirrorLegs(line, [...legs, { path: leg, startSector: 0 }]);
-  const device = shellQuote(name);
-  const steps = [`dmio reload ${device} --table ${shellQuote(table)}`, `dmio resume ${device}`];
-  if (replacedLeg !== null) {
-    steps.push(
-      `dmio wait ${device} --in-sync`,
-      `dmio leg remove ${device} ${shellQuote(replacedLeg)}`,
-    );
-  }
-  return `a dm: device can only be added by loading a new table. To do so, run: ${steps.join(' && ')}`;
 }

@@ -13,6 +13,7 @@ import type { RuntimeStatus } from '../../runtime/status.ts';
 import type { LegKey } from '../../state/leg-keys.ts';
 import type { LegRecord } from '../../../core/mirror/superblock/update.ts';
 import type { DeviceRecordWriter, ListedLeg } from '../../state/device-record.ts';
+import type { MirrorSpec } from '../../table/spec.ts';
 
 /** The parts of one running device that a leg change needs. */
 export interface LegContext {
@@ -50,9 +51,12 @@ export interface LegContext {
  * Returns the current status of the mirror.
  * @throws ControlError with code `unsupported` if the device is not a mirror
  */
-export async function requireMirrorStatus({ name, runner }: LegContext): Promise<RuntimeStatus> {
-  const status = await runner.call('status', null);
-  if (status.regions !== null) return status;
+export async function requireMirrorStatus({
+  name,
+  runner,
+}: LegContext): Promise<RuntimeStatus & { readonly spec: MirrorSpec }> {
+  const { spec, ...status } = await runner.call('status', null);
+  if (spec.kind === 'mirror') return { ...status, spec };
   throw new ControlError('unsupported', `device ${name} is not a mirror, so it has no legs`);
 }
 

@@ -26,11 +26,12 @@ import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { LegMetadata } from '../../../core/mirror/format/superblock.ts';
 import { checkNoSignature, checkContentMatches } from '../../legs/content.ts';
 import { eraseLegMetadata } from '../../legs/metadata.ts';
-import { StackedLeg } from '../../legs/stack.ts';
+import { StackedLeg, findLowerBlocker } from '../../legs/stack.ts';
 import type { DetachedRemoteState, LegInfo } from '../../runtime/rpc-legs.ts';
 import { createLegProxy } from '../../runtime/leg-proxy.ts';
-import { parseNonNativeMirror } from '../../table/print.ts';
 import { RemoteLeg } from '../../remote/leg.ts';
+import { getCapabilities } from '../../table/metadata.ts';
+import { extendForMetadata } from '../create/reserve-metadata.ts';
 import { LEG_DRAIN_TIMEOUT_MS, LegDetacher, type DetachedLeg } from './detached-legs.ts';
 import { identifyMovedLeg, checkNotAlias, probeLeg } from './probe.ts';
 import { decideResync, OVERWRITE_HINT, type AddInitiator } from './resync-decision.ts';
@@ -41,7 +42,6 @@ import {
   type LegWithMetadata,
 } from '../checks/foreign-metadata.ts';
 import { requireMirrorStatus, type LegContext } from './context.ts';
-import { extendNewLegForMetadata } from '../create/reserve-metadata.ts';
 import type { ExternalWriteDetector } from '../checks/external-writes.ts';
 import type { LegKey } from '../../state/leg-keys.ts';
 
@@ -93,18 +93,11 @@ export class LegHotAdder {
   private readonly context: LegContext;
   private readonly externalWrites: ExternalWriteDetector;
   private readonly detachedLegs: LegDetacher;
-  private readonly findBlocker: (path: string) => Promise<string | null>;
 
-  /** @param findBlocker returns what an operator must do before a leg can be added, or null */
-  constructor(
-    context: LegContext,
-    externalWrites: ExternalWriteDetector,
-    findBlocker: LegHotAdder['findBlocker'],
-  ) {
+  constructor(context: LegContext, externalWrites: ExternalWriteDetector) {
     this.context = context;
     this.externalWrites = externalWrites;
     this.detachedLegs = new LegDetacher(context, externalWrites);
-    this.findBlocker = findBlocker;
   }
 
   /**
@@ -117,14 +110,14 @@ export class LegHotAdder {
   async hotAdd(request: AddLegRequest): Promise<LegInfo> {
     const { currentLegs } = this.context;
     const { path } = request;
-    const blocker = await this.findBlocker(path);
+    const blocker = await findLowerBlocker(path, this.context);
     if (blocker !== null) throw new ControlError('busy', blocker);
     const savedKeys = new Map(currentLegs.keys);
     const detachedLeg =
       request.mode === 're-add' ? await this.detachedLegs.detachAndClose(path) : null;
-    // Open the leg unless it is a `dm:NAME` leg (another device of this daemon), which stays open
-    // while it is inactive.
-    const isStacked = currentLegs.stacked.has(path);
+    // Open the leg unless it is a returning `dm:NAME` leg (another device of this daemon), which
+    // stays open while it is inactive.
+    const isStacked = detachedLeg !== null && currentLegs.stacked.has(path);
     if (!isStacked) await this.open(request, detachedLeg?.remoteState);
     try {
       return await this.commit(
@@ -155,16 +148,15 @@ export class LegHotAdder {
       currentLegs.addStacked(await StackedLeg.acquireForRunning(path, this.context, stack));
       return;
     }
-    const { tableLines, sizeBytes } = await requireMirrorStatus(this.context);
-    const tableLeg = parseNonNativeMirror(tableLines)?.legs.find((leg) => leg.path === path);
+    const { spec } = await requireMirrorStatus(this.context);
+    const tableLeg = spec.legs.find((leg) => leg.path === path);
     await currentLegs.openAdditional(path, {
       ...environment,
       upper: name,
       stack: null,
       readOnly: false,
-      createBytes: create ? sectorsToBytes(tableLeg?.startSector ?? 0) + sizeBytes : null,
+      createBytes: create ? sectorsToBytes((tableLeg?.startSector ?? 0) + spec.sectors) : undefined,
       createHint: mode === 'moved' ? '' : 'to create it, use --create',
-      mayBeMissing: false,
       ...detached,
     });
   }
@@ -246,9 +238,9 @@ export class LegHotAdder {
     const { leg, metadata, foreignMetadata } = validated;
     // Extend a new or replaced file to hold the metadata, because the file may be exactly as large
     // as the data.
-    if (leg === null || metadata?.kind === 'none') {
-      await extendNewLegForMetadata(await requireMirrorStatus(this.context), currentLegs, path);
-    }
+    const { spec } = await requireMirrorStatus(this.context);
+    if (getCapabilities(spec.metadata).isOnLegs && (leg === null || metadata?.kind === 'none'))
+      await extendForMetadata(currentLegs, path, spec, false);
     const block = currentLegs.getBlockDevice(path);
     assert(block !== undefined, 'the new leg is not open');
     const device = { name: block.name, sectors: block.sectors, limits: block.limits };
@@ -295,21 +287,18 @@ export class LegHotAdder {
     sectors: number,
   ): Promise<LegInfo> {
     const { runner, currentLegs, legList } = this.context;
+    const device = currentLegs.stacked.get(path)?.handle ?? currentLegs.getHandle(path);
     if (typeof mode === 'object') {
       const uuid = randomUUID();
       await this.externalWrites.onLegAdded(path);
       await legList?.add({ uuid, path, startSector: 0, deviceSectors: sectors });
-      return this.awaitAttach(
-        path,
-        runner.call('add-leg', { ...mode, uuid, device: currentLegs.getHandle(path) }),
-      );
+      return this.awaitAttach(path, runner.call('add-leg', { ...mode, uuid, device }));
     }
     assert(leg !== null, 'the leg is neither new nor known');
     if (mode === 'moved' && metadata?.kind === 'superblock') {
       const { legUuid: uuid, deviceSectors } = metadata.superblock;
       await legList?.add({ uuid, path, startSector: 0, deviceSectors });
     }
-    const device = currentLegs.stacked.get(path)?.handle ?? currentLegs.getHandle(path);
     const info = await this.awaitAttach(
       path,
       runner.call('re-add-leg', { leg, device, isSame: canBitmapResync, found: metadata }),

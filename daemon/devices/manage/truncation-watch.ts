@@ -7,14 +7,13 @@
  * its open descriptor, but its data disappears when the daemon closes the file.
  */
 import type { Log } from '../../../core/base/ports.ts';
-import { sectorsFloor } from '../../../core/base/units.ts';
 import type { FileDevice } from '../../fsio/file-device.ts';
 import { RemoteLeg } from '../../remote/leg.ts';
 import { describeError } from '../../os/system-error.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
 import type { LegDevice } from '../../legs/open-leg.ts';
-import { parseNonNativeMirror } from '../../table/print.ts';
 import type { Runner } from '../../runtime/runner.ts';
+import { getCapabilities } from '../../table/metadata.ts';
 
 /** If a write extends a truncated file again between two polls, only a scrub finds the damage. */
 const POLL_INTERVAL_MS = 2000;
@@ -23,7 +22,7 @@ const POLL_INTERVAL_MS = 2000;
 export class TruncationWatcher {
   private readonly name: string;
   private readonly runner: Runner;
-  private readonly legs: () => OpenLegs;
+  private readonly legs: OpenLegs;
   private readonly log: Log;
   /** The legs whose truncation or deletion has been reported or is being handled. */
   private readonly truncated = new WeakSet<LegDevice>();
@@ -37,7 +36,7 @@ export class TruncationWatcher {
   private readonly timer: NodeJS.Timeout;
 
   /** @param legs returns the open legs of the current table */
-  constructor(name: string, runner: Runner, legs: () => OpenLegs, log: Log) {
+  constructor(name: string, runner: Runner, legs: OpenLegs, log: Log) {
     this.name = name;
     this.runner = runner;
     this.legs = legs;
@@ -57,13 +56,13 @@ export class TruncationWatcher {
   poll(): Promise<void> {
     // Handle truncated legs before deleted ones, because a deleted file still has all its data and
     // may have to remain as the last good copy.
-    for (const [leg, device] of this.legs().devices) {
+    for (const [leg, device] of this.legs.devices) {
       if (device instanceof RemoteLeg || this.truncated.has(device) || !device.isTruncated())
         continue;
       this.truncated.add(device);
       this.enqueue(leg, () => this.onTruncated(leg, device));
     }
-    for (const [leg, device] of this.legs().devices) {
+    for (const [leg, device] of this.legs.devices) {
       if (device instanceof RemoteLeg || this.deleted.has(device) || !device.isDeleted()) continue;
       this.deleted.add(device);
       this.enqueue(leg, () => this.onDeleted(leg, device));
@@ -101,9 +100,9 @@ export class TruncationWatcher {
    * a mirror with metadata on the legs, because that metadata is at the end of the file.
    */
   private async isDataIntact(path: string, sectors: number): Promise<boolean> {
-    const { tableLines, sizeBytes } = await this.runner.call('status', null);
-    const leg = parseNonNativeMirror(tableLines)?.legs.find((item) => item.path === path);
-    return leg !== undefined && leg.startSector + sectorsFloor(sizeBytes) <= sectors;
+    const { spec } = await this.runner.call('status', null);
+    if (spec.kind !== 'mirror' || getCapabilities(spec.metadata).isOnLegs) return false;
+    return spec.legs.some((leg) => leg.path === path && leg.startSector + spec.sectors <= sectors);
   }
 
   /**

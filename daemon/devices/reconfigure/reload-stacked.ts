@@ -8,12 +8,10 @@
  */
 import { ControlError } from '../../../core/control/error.ts';
 import { parseStackedDeviceName } from '../../../core/control/leg-name.ts';
-import type { TableLine } from '../../../core/dm/parse.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg.ts';
-import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
+import type { TargetRange, TargetsSpec } from '../../table/spec.ts';
 import type { Device } from '../device.ts';
 import type { DeviceStack, StackableDevice } from '../../legs/stack.ts';
-import type { LiveTableState } from './reload-leg-states.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 
 /**
@@ -25,12 +23,11 @@ import { shellQuote } from '../../../core/control/shell-quote.ts';
  */
 export async function checkUpperMirrorSafe(
   device: Device,
-  live: LiveTableState,
-  next: LiveTableState,
+  next: TargetsSpec,
   stack: Pick<DeviceStack, 'listRunning'>,
 ): Promise<void> {
-  if (device.holder === null) return;
-  const changed = findChangedSource(live, next);
+  const { spec: live } = device.definition;
+  const changed = live.kind === 'targets' ? findChangedSource(live, next) : undefined;
   if (changed === undefined) return;
   const above = await findUpperMirror(device, stack);
   if (above === null) return;
@@ -47,13 +44,13 @@ export async function checkUpperMirrorSafe(
  * new table would read a range that the live table reads from elsewhere. Returns undefined if there
  * is none. Sectors beyond the old end are ignored.
  */
-function findChangedSource(live: LiveTableState, next: LiveTableState): string | undefined {
-  for (const line of next.spec.lines) {
+function findChangedSource(live: TargetsSpec, next: TargetsSpec): string | undefined {
+  for (const line of next.targets) {
     const end = line.startSector + line.sectors;
-    const before = live.spec.lines
+    const before = live.targets
       .filter((old) => old.startSector < end && line.startSector < old.startSector + old.sectors)
-      .map((old) => new Set(listDataSources(old, live.mirror).map(({ location }) => location)));
-    const changed = listDataSources(line, next.mirror).find(
+      .map((old) => new Set(listDataSources(old).map(({ location }) => location)));
+    const changed = listDataSources(line).find(
       ({ location }) => !before.every((locations) => locations.has(location)),
     );
     if (changed !== undefined) return changed.name;
@@ -61,28 +58,20 @@ function findChangedSource(live: LiveTableState, next: LiveTableState): string |
   return undefined;
 }
 
-interface DataSource {
-  readonly name: string;
-  /**
-   * A string that is equal for two table lines if they map the same device sector to the same
-   * sector of the source.
-   */
-  readonly location: string;
-}
-
 /**
- * Returns the sources that a table line can read from. An `error` target has none, and a mirror has
- * only its in-sync legs.
+ * Returns the sources that a target can read from. An `error` target has none. Two targets have the
+ * same `location` if they map the same device sector to the same sector of the source.
  */
-function listDataSources(
-  { startSector, spec }: TableLine,
-  mirror: SuperblockUpdate | null,
-): readonly DataSource[] {
-  if (spec.type.name === 'zero') return [{ name: 'zeros', location: 'zero' }];
-  const inSync = mirror?.legs.filter(({ state }) => state === 'in-sync').map(({ path }) => path);
-  return spec.devices
-    .filter(({ path }) => inSync?.includes(path) ?? true)
-    .map((ref) => ({ name: ref.path, location: `${ref.startSector - startSector} ${ref.path}` }));
+function listDataSources({
+  startSector,
+  type,
+  legs,
+}: TargetRange): { name: string; location: string }[] {
+  if (type === 'zero') return [{ name: 'zeros', location: 'zero' }];
+  return legs.map((leg) => ({
+    name: leg.path,
+    location: `${leg.startSector - startSector} ${leg.path}`,
+  }));
 }
 
 /**

@@ -15,75 +15,31 @@
  */
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
-import { canGrow, computeGrownCapacity } from '../../../core/mirror/format/grow.ts';
+import { canGrow } from '../../../core/mirror/format/grow.ts';
+import type { MirrorSpec } from '../../table/spec.ts';
 import type { Device } from '../device.ts';
-import { resumeIo, suspendDevice } from './reload.ts';
 import { growLegs } from '../../legs/metadata.ts';
-import { parseMirrorGeometry } from '../../table/geometry.ts';
+import { legsMayDifferError, withFrozenMirror } from './reload.ts';
 import { reloadMirrorMetadata, restartMirror } from './restart-mirror.ts';
 
 /**
- * Returns a function that computes how many data sectors a leg can hold, given its path and its
- * current size in sectors.
- */
-export async function getDataCapacityFn(
-  { runner }: Device,
-  table: string,
-): Promise<(path: string, sectors: number) => number> {
-  const record = await runner.call('get-leg-states', null);
-  const formattedSectors = new Map(
-    record?.legs.map(({ path, deviceSectors }) => [path, deviceSectors]),
-  );
-  const { sectors: dataSectors, regionSectors } = parseMirrorGeometry(table);
-  return (path, sectors) => {
-    const leg = { recordedSectors: formattedSectors.get(path) ?? sectors, sectors };
-    return computeGrownCapacity(leg, { dataSectors, regionSectors });
-  };
-}
-
-/**
- * Suspends the device, grows the mirror to `dataSectors`, and resumes the device.
+ * Suspends the device, grows the mirror to `sectors`, and resumes the device. From step 3 until the
+ * restart has succeeded, `device.pendingRestart` is set, so that I/O cannot resume on the old
+ * mirror.
  * @throws ControlError with code `busy` if the legs may differ; with code `io` if a metadata write
  *   fails, in which case the device may have either size. The device resumes unless the mirror
  *   cannot be restarted.
  */
-export async function growNativeMirror(device: Device, dataSectors: number): Promise<void> {
-  await suspendDevice(device, true);
-  try {
-    await growSuspended(device, dataSectors);
-  } finally {
-    await resumeIo(device);
-  }
-}
-
-/**
- * Freezes, checks, grows and restarts the mirror of a suspended device. From step 3 until the
- * restart has succeeded, `device.pendingRestart` is set, so that I/O cannot resume on the old
- * mirror.
- */
-async function growSuspended(device: Device, dataSectors: number): Promise<void> {
+export function growNativeMirror(device: Device, { sectors }: MirrorSpec): Promise<void> {
   const { runner, name } = device;
-  const { record, eventNr } = await runner.call('freeze', { allowDataLoss: false });
-  let failure = '';
-  try {
+  return withFrozenMirror(device, async ({ record, eventNr }) => {
     const before = await reloadMirrorMetadata(device, record);
-    if (!canGrow(before.plan.assembly)) {
-      throw new ControlError(
-        'busy',
-        `cannot resize ${name}: its legs may differ. Wait until the mirror is in sync`,
-      );
-    }
+    if (!canGrow(before.plan.assembly)) throw legsMayDifferError(name);
     device.pendingRestart = () => restartMirror(device, record, eventNr);
-    failure = await growLegs(before.plan, before.blocks, dataSectors);
-  } catch (error) {
-    if (device.pendingRestart === null) await runner.call('thaw', null);
-    throw error;
-  }
-  await device.pendingRestart();
-  if (failure === '') return;
-  const sizeBytes = sectorsToBytes(runner.getLowerInfo().sectors);
-  throw new ControlError(
-    'io',
-    `I/O error while resizing ${name} (${failure}). Its size is now ${sizeBytes} bytes`,
-  );
+    const failure = await growLegs(before.plan, before.blocks, sectors);
+    await device.pendingRestart();
+    if (failure === '') return;
+    const size = `Its size is now ${sectorsToBytes(runner.getLowerInfo().sectors)} bytes`;
+    throw new ControlError('io', `I/O error while resizing ${name} (${failure}). ${size}`);
+  });
 }

@@ -2,24 +2,19 @@
  * Implements `dmio resize`, which grows a linear device or a mirror after the legs (backing stores)
  * have been enlarged.
  *
- * A resize reloads the device's own table with a larger size, so the guarantees of reload.ts apply:
- * the table is validated and made durable before going live, and clients only see a pause.
- *
- * The added space of a mirror must be identical on all legs. That is already true if that space is
- * a hole in every leg file. Otherwise all legs but one get a full resync, as in the kernel's
- * dm-mirror with the in-memory `core` log.
- *
- * The exception to all of this is a mirror with the native log, which stores its size in
- * superblocks on the legs. resize-native.ts grows such a mirror without a reload.
+ * This file validates the size. A linear device is then reloaded with a larger table (reload.ts),
+ * and a mirror is grown by its metadata mode (metadata/mode.ts). Either way, the new size is
+ * durable before it goes live, and clients only see a pause.
  */
-import { sectorsToBytes } from '../../../core/base/units.ts';
-import { ControlError } from '../../../core/control/error.ts';
-import type { TableSpec } from '../../../core/dm/parse.ts';
-import type { DeviceReference } from '../../../core/dm/target.ts';
-import { FileDevice } from '../../fsio/file-device.ts';
+import { sectorsToBytes, sectorsFloor } from '../../../core/base/units.ts';
+import { ControlError, type ErrorCode } from '../../../core/control/error.ts';
+import { computeGrownCapacity } from '../../../core/mirror/format/grow.ts';
+import type { LegRecord } from '../../../core/mirror/superblock/update.ts';
 import { RemoteLeg } from '../../remote/leg.ts';
+import { minRegionSectors } from '../../table/geometry.ts';
+import { type DeviceSpec, createLinearSpec, isLinear, listLegs } from '../../table/spec.ts';
 import type { Device } from '../device.ts';
-import { validateTableRegions } from '../../table/geometry.ts';
+import { selectMode } from '../metadata/select.ts';
 import {
   checkNotSuspended,
   clearInactiveTable,
@@ -28,15 +23,6 @@ import {
   resumeDevice,
   suspendDevice,
 } from './reload.ts';
-import { getDataCapacityFn, growNativeMirror } from './resize-native.ts';
-import { chooseRegionSectors } from '../create/spec.ts';
-import { shellQuote } from '../../../core/control/shell-quote.ts';
-import {
-  formatMirrorLine,
-  findLogPath,
-  parseMirrorLine,
-  parseTableText,
-} from '../../table/table.ts';
 import type { DeviceContext } from '../context.ts';
 
 /**
@@ -52,31 +38,32 @@ export async function growDevice(
   sizeBytes: number | null,
   context: DeviceContext,
 ): Promise<void> {
-  const lines = await device.tableLines();
-  const spec = parseTableText(lines.join('\n'));
-  const legRefs = getGrowableLegs(device, spec, lines.join('\n'));
-  await checkAllInSync(device);
+  const { name, runner, currentLegs } = device;
+  const { spec } = await runner.call('status', null);
+  const states = (await runner.call('get-leg-states', null))?.legs ?? [];
+  checkCanGrow(device, spec, states);
   await reconnectGrownExports(device);
-  await device.currentLegs.refreshSizes();
-  const blockSectors = device.exported.logicalBlockBytes / 512;
-  const { isNative } = device;
-  const getCapacity = isNative ? await getDataCapacityFn(device, lines.join('\n')) : fullCapacity;
-  const capacity = Math.min(
-    ...legRefs.map((ref) => getCapacity(ref.path, getAvailableSectors(device, ref))),
-  );
-  const maxSectors = capacity - (capacity % blockSectors);
-  const newSectors = sizeBytes === null ? Math.max(maxSectors, spec.sectors) : sizeBytes / 512;
-  checkSize(device, { newSectors, maxSectors, blockSectors, sectors: spec.sectors });
-  if (newSectors === spec.sectors) return;
-  if (isNative) {
-    await growNativeMirror(device, newSectors);
-    return;
+  await currentLegs.refreshSizes();
+  const capacities = listLegs(spec).map(({ path, startSector }) => {
+    const sectors = Math.max(0, (currentLegs.getBlockDevice(path)?.sectors ?? 0) - startSector);
+    if (spec.kind !== 'mirror' || !device.capabilities.isOnLegs) return sectors;
+    const recordedSectors = states.find((leg) => leg.path === path)?.deviceSectors ?? sectors;
+    const geometry = { dataSectors: spec.sectors, regionSectors: spec.regionSectors };
+    return computeGrownCapacity({ recordedSectors, sectors }, geometry);
+  });
+  const sectors = chooseSectors(device, sizeBytes, spec.sectors, Math.min(...capacities));
+  if (sectors === spec.sectors) return;
+  if (spec.kind === 'mirror') {
+    if (spec.regionSectors >= minRegionSectors(sectors))
+      return selectMode(spec.metadata).grow(device, { ...spec, sectors }, context);
+    throw new ControlError(
+      'unsupported',
+      `cannot resize ${name}: its region size is too small for ${sectorsToBytes(sectors)} bytes. ` +
+        'To use larger regions, remove the device and create it again with the new size',
+    );
   }
-  const table = lines.map((line) => line.replace(/^(\s*0\s+)\d+/, `$1${newSectors}`)).join('\n');
-  checkRegionCountFits(device.name, table);
-  const holes = legRefs.map((ref) => isHole(device, ref, spec.sectors, newSectors));
-  const isNewTailZeroed = (await Promise.all(holes)).every((is) => is);
-  await loadTable(device, table, false, context, isNewTailZeroed);
+  const { path = '', startSector = 0 } = listLegs(spec)[0] ?? {};
+  await loadTable(device, createLinearSpec(path, startSector, sectors), false, context);
   try {
     await resumeDevice(device);
   } catch (error) {
@@ -111,148 +98,58 @@ async function reconnectGrownExports(device: Device): Promise<void> {
   }
 }
 
-/** The capacity function for legs without metadata, whose entire size is available for data. */
-const fullCapacity = (_path: string, sectors: number): number => sectors;
-
 /**
- * Returns the path and offset of each leg, excluding a log device.
+ * Checks that a device can be resized now. `states` lists the legs of a mirror.
  * @throws ControlError with code `unsupported` unless the table is a single linear or mirror
- *   target; with code `busy` if the device is suspended or has an inactive table
+ *   target; with code `busy` if the device is suspended, has an inactive table, or has a leg that
+ *   is not in sync
  */
-function getGrowableLegs(
-  device: Device,
-  spec: TableSpec,
-  text: string,
-): readonly DeviceReference[] {
-  const { name, inactive } = device;
-  const unsupported = (reason: string): ControlError =>
-    new ControlError('unsupported', `cannot resize ${name}: ${reason}`);
-  const [line, ...more] = spec.lines;
-  const type = line?.spec.type.name;
-  if (line === undefined || more.length > 0 || (type !== 'linear' && type !== 'mirror')) {
-    throw unsupported(
-      'only a device with a single linear or mirror target can be ' +
-        'resized. Use dmio reload to load a larger table',
-    );
+function checkCanGrow(device: Device, spec: DeviceSpec, states: readonly LegRecord[]): void {
+  const refuse = (code: ErrorCode, reason: string): ControlError =>
+    new ControlError(code, `cannot resize ${device.name}: ${reason}`);
+  if (spec.kind !== 'mirror' && !isLinear(spec)) {
+    const reason = 'only a device with a single linear or mirror target can be resized';
+    throw refuse('unsupported', `${reason}. Use dmio reload to load a larger table`);
   }
-  if (inactive !== null) {
-    throw new ControlError(
-      'busy',
-      `cannot resize ${name}: it has an inactive table. Activate it with ` +
-        'dmio resume, or discard it with dmio clear',
-    );
+  if (device.inactive !== null) {
+    const hint = 'Activate it with dmio resume, or discard it with dmio clear';
+    throw refuse('busy', `it has an inactive table. ${hint}`);
   }
   checkNotSuspended(device, 'resize');
-  const log = findLogPath(text);
-  return line.spec.devices.filter(({ path }) => path !== log);
+  const leg = states.find(({ state }) => state !== 'in-sync');
+  if (leg === undefined) return;
+  const hint = 'Bring the leg back in sync or remove it first';
+  throw refuse('busy', `leg ${leg.path} is ${leg.state}. ${hint}`);
 }
 
 /**
- * Throws a ControlError with code `busy` unless all legs are in sync, because the reload would
- * start to resync a failed leg even if an operator had failed it on purpose.
+ * Returns the new size in sectors: `sizeBytes`, or else as much as `capacity` allows.
+ * @throws ControlError if `sizeBytes` is not a multiple of the block size, is below the current
+ *   size (`sectors`), or grows the device beyond `capacity` sectors
  */
-async function checkAllInSync({ name, runner }: Device): Promise<void> {
-  const mirror = await runner.call('get-leg-states', null);
-  const outOfSync = mirror?.legs.find(({ state }) => state !== 'in-sync');
-  if (outOfSync === undefined) return;
-  throw new ControlError(
-    'busy',
-    `cannot resize ${name}: leg ${outOfSync.path} is ${outOfSync.state}. ` +
-      'Bring the leg back in sync or remove it first',
-  );
-}
-
-/**
- * Returns the number of sectors from the device's offset on a leg to the end of that leg.
- * @throws ControlError with code `busy` if the leg is missing
- */
-function getAvailableSectors(
-  { name, currentLegs }: Device,
-  { path, startSector }: DeviceReference,
+function chooseSectors(
+  { name, exported }: Device,
+  sizeBytes: number | null,
+  sectors: number,
+  capacity: number,
 ): number {
-  const open = currentLegs.devices.get(path) ?? currentLegs.stacked.get(path)?.lowerInfo;
-  if (open === undefined) {
-    throw new ControlError(
-      'busy',
-      `cannot resize ${name}: leg ${path} is missing, so its size is unknown. Re-add or remove the leg first`,
-    );
-  }
-  return Math.max(0, open.sectors - startSector);
-}
-
-/**
- * The requested size, the maximum that the legs allow, the logical block size, and the current size
- * (`sectors`).
- */
-interface Sizes {
-  readonly newSectors: number;
-  readonly maxSectors: number;
-  readonly blockSectors: number;
-  readonly sectors: number;
-}
-
-/**
- * Throws if the new size is not a multiple of the block size, is below the current size, or grows
- * the device beyond what the legs allow.
- */
-function checkSize(
-  { name }: Device,
-  { newSectors, maxSectors, blockSectors, sectors }: Sizes,
-): void {
-  const bytes = sectorsToBytes(newSectors);
-  if (!Number.isInteger(newSectors) || newSectors % blockSectors !== 0) {
-    const block = sectorsToBytes(blockSectors);
+  const block = exported.logicalBlockBytes;
+  const maxBytes = sectorsToBytes(capacity - (capacity % sectorsFloor(block)));
+  const currentBytes = sectorsToBytes(sectors);
+  const bytes = sizeBytes ?? Math.max(maxBytes, currentBytes);
+  if (bytes % block !== 0)
     throw new ControlError(
       'bad-argument',
       `the size must be a multiple of ${block} bytes, got ${bytes}`,
     );
-  }
-  if (newSectors < sectors) {
+  if (bytes < currentBytes) {
     throw new ControlError(
       'would-lose-data',
-      `cannot shrink ${name} (${sectorsToBytes(sectors)} bytes) with dmio resize. ` +
-        'Load a smaller table with dmio reload, or remove the device and create it again',
+      `cannot shrink ${name} (${currentBytes} bytes) with dmio resize. Remove the device and ` +
+        'create it again, or use dmio reload if it is not a mirror',
     );
   }
-  if (newSectors > maxSectors && newSectors > sectors) {
-    throw new ControlError(
-      'bad-leg',
-      `cannot resize ${name} to ${bytes} bytes: its legs have space for only ${sectorsToBytes(maxSectors)}`,
-      { code: 'legs-too-small' },
-    );
-  }
-}
-
-/**
- * Refuses a size that needs too many regions. A resize keeps the region size, so the error suggests
- * a reload with larger regions.
- * @throws ControlError with code `unsupported`
- */
-function checkRegionCountFits(name: string, table: string): void {
-  const mirror = parseMirrorLine(table);
-  if (mirror === null || validateTableRegions(table) === undefined) return;
-  const { sectors, args } = mirror;
-  const regionSectors = chooseRegionSectors(undefined, sectors);
-  const line = formatMirrorLine(mirror, { ...args, regionSectors });
-  const device = shellQuote(name);
-  throw new ControlError(
-    'unsupported',
-    `cannot resize ${name}: its region size is too small for ${sectorsToBytes(sectors)} ` +
-      'bytes. To grow it with larger regions, which causes a full resync, run: dmio reload ' +
-      `${device} --table ${shellQuote(line)} && dmio resume ${device}`,
-  );
-}
-
-/**
- * Returns true if the device sectors [from, to) are a hole in the leg's file, and therefore read as
- * zeros. Always false for a leg that is not local.
- */
-async function isHole(
-  { currentLegs }: Device,
-  { path, startSector }: DeviceReference,
-  from: number,
-  to: number,
-): Promise<boolean> {
-  const file = currentLegs.devices.get(path);
-  return file instanceof FileDevice && (await file.isHole(startSector + from, startSector + to));
+  if (bytes <= Math.max(maxBytes, currentBytes)) return sectorsFloor(bytes);
+  const message = `cannot resize ${name} to ${bytes} bytes: its legs have space for only ${maxBytes}`;
+  throw new ControlError('bad-leg', message, { code: 'legs-too-small' });
 }

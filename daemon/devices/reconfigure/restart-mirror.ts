@@ -15,9 +15,10 @@ import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts
 import { createLegProxy } from '../../runtime/leg-proxy.ts';
 import { RemoteLeg } from '../../remote/leg.ts';
 import { normalizeMirrorPolicy, type MirrorPolicy } from '../../state/device-record.ts';
+import { NATIVE_METADATA } from '../../table/metadata.ts';
 import type { Device } from '../device.ts';
-import { checkNotSuspended, resumeIo, suspendDevice } from './reload.ts';
-import { applyPlanToLegs, planNativeMirror, formatPlanTable } from '../assemble/plan.ts';
+import { checkNotSuspended, withFrozenMirror } from './reload.ts';
+import { applyPlanToLegs, planNativeMirror, planToSpec } from '../assemble/plan.ts';
 
 /**
  * Applies new options by suspending the device, restarting the mirror, and resuming the device.
@@ -27,21 +28,17 @@ import { applyPlanToLegs, planNativeMirror, formatPlanTable } from '../assemble/
  *   error of the restart
  */
 export async function changeMirrorPolicy(device: Device, policy: MirrorPolicy): Promise<void> {
-  if (!device.isNative) {
+  if (!device.capabilities.isOnLegs) {
     throw new ControlError(
       'busy',
       `${device.name}: checksums require a mirror with the native log and internal metadata`,
     );
   }
   checkNotSuspended(device, 'change the settings of');
-  await suspendDevice(device, true);
-  try {
-    const { record, eventNr } = await device.runner.call('freeze', { allowDataLoss: false });
+  await withFrozenMirror(device, async ({ record, eventNr }) => {
     device.pendingRestart = () => restartMirror(device, record, eventNr, policy);
     await device.pendingRestart();
-  } finally {
-    await resumeIo(device);
-  }
+  });
 }
 
 /**
@@ -73,12 +70,12 @@ export async function restartMirror(
   const definition = {
     ...device.definition,
     ...normalizeMirrorPolicy(known),
-    table: [formatPlanTable(plan, null)],
+    spec: planToSpec(plan, NATIVE_METADATA),
   };
   // Ignore a failure to update the device record, because the superblocks on the legs are
   // authoritative and the next write of the record includes this change.
   await recordWriter?.replace(definition, plan.legs).catch(() => undefined);
-  await runner.swap({ definition, legs: currentLegs, plan, log: null, eventNr });
+  await runner.swap({ definition, legs: currentLegs, plan, eventNr });
   device.definition = definition;
   device.pendingRestart = null;
 }

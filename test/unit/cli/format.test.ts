@@ -190,6 +190,7 @@ describe('the formatting helpers', () => {
           name: 'x',
           state: 'ACTIVE',
           tables: ['live', 'inactive'],
+          restart: null,
           readOnly: true,
           openCount: 2,
           eventNr: 0,

@@ -13,6 +13,7 @@ import {
 import type { DeviceConfig } from '../../../daemon/config/schema.ts';
 import type { DeviceRecord } from '../../../daemon/state/device-record.ts';
 import type { LoadedRecord } from '../../../daemon/state/store.ts';
+import { parseDeviceSpec } from '../../../daemon/table/parse.ts';
 
 /** Returns the stored record of a device `d` that the config file created with `table`. */
 function makeFoundRecord(table: string, overrides: Partial<DeviceRecord> = {}): LoadedRecord {
@@ -26,7 +27,7 @@ function makeFoundRecord(table: string, overrides: Partial<DeviceRecord> = {}): 
   const device = { format: 2, name: 'd', source: 'config', mirror: null, ...defaults } as const;
   return {
     name: 'd',
-    record: { ...device, table: table.split('\n'), ...overrides },
+    record: { ...device, spec: parseDeviceSpec(table), ...overrides },
     loadError: null,
   };
 }
@@ -70,7 +71,7 @@ describe('a device that differs from the config file', () => {
     [
       'a different table',
       '0 8 zero',
-      { table: '0 8 linear /a 0' },
+      { table: parseDeviceSpec('0 8 linear /a 0') },
       'table = "0 8 linear /a 0"',
       'table = "0 8 zero"',
     ],
@@ -78,10 +79,12 @@ describe('a device that differs from the config file', () => {
     'starts unchanged, with a warning, if the file specifies %s',
     (_, table, config, configured, actual) => {
       const found = makeFoundRecord(table);
-      expect(resolveStartSource('d', config, found)).toMatchObject({ table: [table] });
+      expect(resolveStartSource('d', config, found)).toMatchObject({
+        spec: parseDeviceSpec(table),
+      });
       expect(describeConfigDrift(config, found)).toBe(
         `the config file specifies ${configured}, but the device has ${actual}. These settings apply only when the ` +
-          'device is created. To change an existing device, use dmio leg, dmio resize or dmio reload',
+          'device is created. To change an existing device, use dmio leg or dmio resize, or dmio reload if it is not a mirror',
       );
     },
   );
@@ -106,16 +109,24 @@ describe('a device that differs from the config file', () => {
 describe('a device that matches the config file', () => {
   it.each<[string, string, DeviceConfig]>([
     ['with the legs in a different order', MIRROR, { mirror: ['/b', '/a'] }],
-    ['with extra whitespace', '0 8 linear /a 0', { table: '  0  8 linear /a 0\n' }],
+    [
+      'with extra whitespace',
+      '0 8 linear /a 0',
+      { table: parseDeviceSpec('  0  8 linear /a 0\n') },
+    ],
     [
       'with nosync and reordered features in the table',
       '0 4096 mirror core 1 64 2 /a 0 /b 0 2 handle_errors keep_log',
-      { table: '0 4096 mirror core 2 64 nosync 2 /a 0 /b 0 2 keep_log handle_errors' },
+      {
+        table: parseDeviceSpec(
+          '0 4096 mirror core 2 64 nosync 2 /a 0 /b 0 2 keep_log handle_errors',
+        ),
+      },
     ],
     [
       'with a native-log table that differs only in what the superblocks record',
       '0 4096 mirror native 1 64 2 /a 0 /b 0 1 handle_errors',
-      { table: '0 4096 mirror native 2 64 nosync 2 /b 0 /a 0' },
+      { table: parseDeviceSpec('0 4096 mirror native 2 64 nosync 2 /b 0 /a 0') },
     ],
   ])('causes no warning %s', (_, table, config) => {
     expect(describeConfigDrift(config, makeFoundRecord(table))).toBeUndefined();

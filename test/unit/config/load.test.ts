@@ -10,6 +10,7 @@ import { loadConfig, NO_CONFIG, parseConfig } from '../../../daemon/config/load.
 import { validateMetricsHost } from '../../../daemon/config/network.ts';
 import { ACCESS_RULE_FORMAT } from '../../../daemon/net/access.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
+import { parseDeviceSpec } from '../../../daemon/table/parse.ts';
 
 const FILE = '/etc/dmiod/dmiod.toml';
 
@@ -73,9 +74,11 @@ table = "0 8192 mirror disk 2 log 64 2 /srv/a.img 0 dm:raw 0 1 handle_errors"
           'assume-clean': true,
         },
         'one leg': { linear: '/etc/dmiod/c.img', 'read-only': true },
-        raw: { table: '0 8 zero\n8 8 linear /etc/dmiod/d.img 8' },
+        raw: { table: parseDeviceSpec('0 8 zero\n8 8 linear /etc/dmiod/d.img 8') },
         pair: {
-          table: '0 8192 mirror disk 2 /etc/dmiod/log 64 2 /srv/a.img 0 dm:raw 0 1 handle_errors',
+          table: parseDeviceSpec(
+            '0 8192 mirror disk 2 /etc/dmiod/log 64 2 /srv/a.img 0 dm:raw 0 1 handle_errors',
+          ),
         },
       },
     });

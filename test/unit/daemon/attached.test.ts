@@ -13,6 +13,7 @@ import { openLog } from '../../../daemon/log/log.ts';
 import { describeAsRoot } from '../../support/process/root-only.ts';
 import { installSlowNbdClient } from '../../support/fakes/slow-nbd-client.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
+import { parseDeviceSpec } from '../../../daemon/table/parse.ts';
 
 const PID = 812;
 /** An nbd device index that no machine has, so that the tests cannot affect a real device. */
@@ -62,7 +63,7 @@ it.each([
   writeAttachState(join(stateDir, 'attached.json'), 'boot-1', [
     { index: INDEX, name: 'data', connections: 1, ...timeouts, sizeBytes: 2 ** 20, pid: PID },
   ]);
-  const devices = { data: { table: '0 2048 zero' }, top: { linear: 'dm:data' } };
+  const devices = { data: { table: parseDeviceSpec('0 2048 zero') }, top: { linear: 'dm:data' } };
   const daemon = await startDaemon(root, devices, null);
   const [top] = await daemon.manager.status('top');
   await daemon.stop(0);
@@ -77,7 +78,11 @@ describeAsRoot('a stop in the middle of an attach', () => {
     const root = join(dir, 'stop');
     const control = join(root, 'control');
     writeFakeFile(join(root, `sys/block/nbd${INDEX}/size`), '0\n');
-    const daemon = await startDaemon(root, { data: { table: '0 2048 zero' } }, control);
+    const daemon = await startDaemon(
+      root,
+      { data: { table: parseDeviceSpec('0 2048 zero') } },
+      control,
+    );
     const client = installSlowNbdClient(root, INDEX, PID);
     const device = `/dev/nbd${INDEX}`;
     const attached = call(control, 'attach', { name: 'data', device, connections: 1 });

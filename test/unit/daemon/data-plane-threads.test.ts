@@ -29,6 +29,7 @@ import { encodeRequest } from '../../support/nbd/messages.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { socketPair } from '../../support/uring/socket-pair.ts';
 import { pollUntil } from '../../support/util/poll.ts';
+import { createLinearSpec } from '../../../daemon/table/spec.ts';
 
 const LEG_BYTES = 2 ** 20;
 const path = join(createTempDir(), 'leg');
@@ -77,8 +78,8 @@ class Harness {
     const linearTable = (lengthSectors: number) => ({
       ...{ legs, lower: [], missing: [], stateFile: null },
       definition: {
-        ...{ name: 'x', table: `0 ${lengthSectors} linear ${path} 0`, readOnly: false },
-        ...{ rules: { readPolicy: 'round-robin' }, plan: null, log: null, eventNr: 0 },
+        ...{ name: 'x', spec: createLinearSpec(path, 0, lengthSectors), readOnly: false },
+        ...{ rules: { readPolicy: 'round-robin' }, plan: null, eventNr: 0 },
       },
     });
     const failures: string[] = [];

@@ -2,9 +2,9 @@
 
 import { mkdirSync, writeFileSync } from 'node:fs';
 
-import { resolveDeviceNumber } from '../../../daemon/legs/device-number.ts';
 import { Sandbox } from '../../support/process/sandbox.ts';
-import { withAbsolutePaths } from '../../../daemon/table/table.ts';
+import { resolveDeviceNumber } from '../../../daemon/os/device-number.ts';
+import { withAbsolutePaths, parseDeviceSpec } from '../../../daemon/table/parse.ts';
 
 const sandbox = new Sandbox();
 
@@ -31,10 +31,10 @@ it('resolves a device number, as printed by dmsetup, to a path', () => {
 
 it('explains why it refuses a number that no device has', () => {
   const line = '0 2048 mirror core 1 1024 2 4095:1 0 /srv/b.img 0';
-  expect(() => withAbsolutePaths(line, '/srv')).toThrow(
+  expect(() => withAbsolutePaths(parseDeviceSpec(line), '/srv')).toThrow(
     'no block device has the number 4095:1. For a file with this name, use ./4095:1',
   );
-  expect(withAbsolutePaths(line.replace('4095:1', './4095:1'), '/srv')).toBe(
-    '0 2048 mirror core 1 1024 2 /srv/4095:1 0 /srv/b.img 0',
+  expect(withAbsolutePaths(parseDeviceSpec(line.replace('4095:1', './4095:1')), '/srv')).toEqual(
+    parseDeviceSpec('0 2048 mirror core 1 1024 2 /srv/4095:1 0 /srv/b.img 0'),
   );
 });

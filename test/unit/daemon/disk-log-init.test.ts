@@ -9,17 +9,30 @@ import { decodeDiskLog } from '../../../core/mirror/bitmap/dm-log-format.ts';
 import type { LegDevice } from '../../../daemon/legs/open-leg.ts';
 import { OpenLegs } from '../../../daemon/legs/open-legs.ts';
 import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
-import { initializeDiskLog, parseDiskLogMirror } from '../../../daemon/runtime/dm-log.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
+import { initializeDiskLog } from '../../../daemon/devices/metadata/dm-log.ts';
+import { NODE_CLOCK } from '../../../daemon/os/clock.ts';
+import { SILENT_LOG } from '../../../core/base/ports.ts';
+import { countSpecRegions } from '../../../daemon/table/geometry.ts';
+import { parseDeviceSpec } from '../../../daemon/table/parse.ts';
 
 it('keeps all regions dirty if a crash interrupts the rewrite of a log without a header', async () => {
-  const mirror = parseDiskLogMirror('0 8192 mirror disk 2 /log 1024 2 /a 0 /b 0');
-  assert(mirror !== undefined, 'the table has no disk log');
+  const spec = parseDeviceSpec('0 8192 mirror disk 2 /log 1024 2 /a 0 /b 0');
+  assert(spec.kind === 'mirror', 'the table has no mirror');
+  const mirror = { ...spec, path: '/log' };
   const loop = createNodeLoop();
   const device = new MemoryDevice({ loop, sectors: 64 });
   // The header is zeroed, but the old bits remain. A set bit means that the region is clean.
   device.bytes.fill(0xff, 1024, 1025);
-  const legs = OpenLegs.empty(loop);
+  const legs = await OpenLegs.open([], {
+    upper: 'd',
+    stack: null,
+    loop,
+    clock: NODE_CLOCK,
+    log: SILENT_LOG,
+    readOnly: false,
+    cache: {},
+  });
   legs.devices.set('/log', device as unknown as LegDevice);
   const found = { bytes: new Uint8Array(device.bytes.length), record: null };
   let writes = 0;
@@ -27,8 +40,8 @@ it('keeps all regions dirty if a crash interrupts the rewrite of a log without a
 
   await expect(initializeDiskLog(mirror, legs, found)).rejects.toThrow('cannot be written');
 
-  const log = decodeDiskLog(device.bytes, mirror.regions, undefined);
+  const log = decodeDiskLog(device.bytes, countSpecRegions(spec), undefined);
   assert(log.kind === 'read', 'the log cannot be decoded');
-  const regions = Array.from({ length: mirror.regions }, (_, region) => region);
+  const regions = Array.from({ length: countSpecRegions(spec) }, (_, region) => region);
   expect(regions.filter((region) => !log.dirty.test(region))).toEqual([]);
 });

@@ -7,6 +7,7 @@ import { formatLegs } from '../../../daemon/legs/metadata.ts';
 import { openFileDevice } from '../../../daemon/fsio/open-file.ts';
 import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
 import { TestHost } from '../../support/daemon/device-manager.ts';
+import { NATIVE_METADATA } from '../../../daemon/table/metadata.ts';
 
 const host = new TestHost();
 
@@ -69,7 +70,7 @@ describe('a mirror whose creation was interrupted by a crash', () => {
       message: expect.stringMatching(/: no dmiod superblock\. The other/) as string,
     };
     await expect(create('other', [first, blank])).rejects.toMatchObject(expectedError);
-    await host.manager.assemble([first], 'other', { force: false, metadataDir: null });
+    await host.manager.assemble([first], 'other', { force: false, metadata: NATIVE_METADATA });
     await host.remove('other');
     await expect(create('other', [first, second])).rejects.toMatchObject(expectedError);
   });

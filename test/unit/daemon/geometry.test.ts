@@ -2,6 +2,8 @@
 // the part of a mirror that one bit of the write-intent bitmap covers.
 import { checkRegionCount } from '../../../daemon/table/geometry.ts';
 import { chooseRegionSectors } from '../../../daemon/devices/create/spec.ts';
+import type { MirrorSpec } from '../../../daemon/table/spec.ts';
+import { parseDeviceSpec } from '../../../daemon/table/parse.ts';
 
 const TIB_SECTORS = 2 ** 31;
 
@@ -10,8 +12,8 @@ const TIB_SECTORS = 2 ** 31;
  * arguments before the region size. The bitmap is in memory for `core`, in dmiod's own metadata for
  * `native`, and on a separate device for `disk`.
  */
-function mirrorTable(sectors: number, regionSectors: number, log = 'core 1'): string {
-  return `0 ${sectors} mirror ${log} ${regionSectors} 2 /a 0 /b 0`;
+function mirrorTable(sectors: number, regionSectors: number, log = 'core 1'): MirrorSpec {
+  return parseDeviceSpec(`0 ${sectors} mirror ${log} ${regionSectors} 2 /a 0 /b 0`) as MirrorSpec;
 }
 
 it.each(['core 1', 'native 1', 'disk 2 /log'])(

@@ -15,6 +15,7 @@ import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
 import { allocateAligned } from '../../../daemon/os/aligned-memory.ts';
 import { createDeviceManager } from '../../support/daemon/device-manager.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
+import { parseDeviceSpec } from '../../../daemon/table/parse.ts';
 
 const dir = createTempDir();
 /** The status that the fake mirror reports: 1 MiB, in 16 regions. */
@@ -22,7 +23,7 @@ const RUNTIME_STATUS = {
   sizeBytes: 2 ** 20,
   regions: { sizeBytes: 65536, total: 16 },
   legs: [],
-  tableLines: ['0 2048 mirror core 1 128 1 /srv/a 0'],
+  spec: parseDeviceSpec('0 2048 mirror core 1 128 1 /srv/a 0'),
 };
 const ioError = new ControlError('io', 'input/output error');
 
@@ -31,7 +32,15 @@ it.each([
   ['keeps the leg open if the mirror received it but could not record it', true, ['new.img']],
 ])('leg add %s', async (_, reachesMirror, expectedOpen) => {
   const path = join(dir, 'new.img');
-  const currentLegs = OpenLegs.empty(createNodeLoop());
+  const currentLegs = await OpenLegs.open([], {
+    upper: 'd',
+    stack: null,
+    loop: createNodeLoop(),
+    clock: NODE_CLOCK,
+    log: SILENT_LOG,
+    readOnly: false,
+    cache: {},
+  });
   if (!reachesMirror) {
     currentLegs.getHandle = () => {
       throw ioError;

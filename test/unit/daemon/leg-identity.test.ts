@@ -7,10 +7,11 @@
 import { readFileSync, renameSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs';
 
 import { TestHost } from '../../support/daemon/device-manager.ts';
+import { NATIVE_METADATA } from '../../../daemon/table/metadata.ts';
 
 const MIB = 2 ** 20;
 const FOREIGN_BYTES = Buffer.alloc(2 * MIB, 'theirs');
-const ASSEMBLE_OPTIONS = { force: false, metadataDir: null };
+const ASSEMBLE_OPTIONS = { force: false, metadata: NATIVE_METADATA };
 const IN_SYNC = { state: 'in-sync', reason: null };
 
 const host = new TestHost();

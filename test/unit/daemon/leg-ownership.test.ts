@@ -4,7 +4,6 @@
 // which mirror owns a leg, and a state file there lists the leg states of each mirror.
 import { renameSync } from 'node:fs';
 
-import { loadTable, resumeDevice } from '../../../daemon/devices/reconfigure/reload.ts';
 import { TestHost } from '../../support/daemon/device-manager.ts';
 
 const SECTORS = 2048;
@@ -49,7 +48,7 @@ async function markFailed(name: string, leg: string): Promise<void> {
 
 /** Creates the linear device `name` on the whole of one leg file. */
 const createLinear = (name: string, leg: string): Promise<unknown> =>
-  host.create(name, { table: `0 ${SECTORS} linear ${legPath(leg)} 0` }, { source: 'create' });
+  host.create(name, { linear: legPath(leg) }, { source: 'create' });
 
 /** The ways in which device y can take leg b. */
 const TAKEOVER_METHODS: Readonly<Record<string, () => Promise<void>>> = {
@@ -66,14 +65,6 @@ const TAKEOVER_METHODS: Readonly<Record<string, () => Promise<void>>> = {
     await host.manager.getLegManager('x').reAdd(legPath('b'), 'force');
     await host.restart('y');
     await host.manager.getLegManager('y').reAdd(legPath('b'), 'force');
-  },
-  reload: async () => {
-    await createLinear('y', 'c');
-    const nextTable = `0 ${SECTORS} mirror core 1 64 2 ${legPath('c')} 0 ${legPath('b')} 0`;
-    await host.manager.modify('y', (device, context) =>
-      loadTable(device, nextTable, false, context),
-    );
-    await host.manager.modify('y', resumeDevice);
   },
 };
 
@@ -110,30 +101,6 @@ it('keeps the leg states if a linear device has only been created on the legs', 
   await host.restart('x');
   expect((await getLegStates('x'))[0]).toBe('a in-sync');
   expect((await getLegStates('x'))[1]).not.toMatch(/in-sync|manually/);
-});
-
-it('transfers a leg when a linear device on that leg is reloaded as a mirror', async () => {
-  await create('x', ['a', 'b']);
-  await host.restart();
-  await createLinear('y', 'b');
-  const nextTable = `0 ${SECTORS} mirror core 1 64 2 ${legPath('b')} 0 ${legPath('c')} 0`;
-  /** Loads the mirror table into `y`, as `dmio reload` does. The table takes effect on resume. */
-  const reload = (force: boolean) =>
-    host.manager.modify('y', (device, context) => loadTable(device, nextTable, force, context));
-  await markFailed('x', 'b');
-  await expect(reload(false)).rejects.toMatchObject({
-    code: 'would-lose-data',
-    message: expect.stringMatching(
-      /b was failed in device x and is missing writes that are on .*a\./,
-    ) as string,
-  });
-  await reload(true);
-  await host.manager.modify('y', resumeDevice);
-  for (const _ of ['once', 'again']) {
-    await host.restart('x', 'y');
-    expect(await getLegStates('x')).toEqual(['a in-sync', 'b missing manually']);
-    expect((await getLegStates('y'))[0]).toBe('b in-sync');
-  }
 });
 
 it('releases a leg from a mirror that is running without it', async () => {

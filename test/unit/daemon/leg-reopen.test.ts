@@ -16,13 +16,15 @@ import type { FromWorker, WorkerCall, WorkerTable } from '../../../daemon/worker
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { startPollingPlane, interceptRing } from '../../support/uring/data-plane.ts';
 import { submitBio } from '../../support/util/submit-bio.ts';
+import { parseDeviceSpec } from '../../../daemon/table/parse.ts';
+import { createLinearSpec } from '../../../daemon/table/spec.ts';
 
 const SECTORS = 8192;
 const ZERO_TABLE: WorkerTable = {
   ...{ legs: [], lower: [], missing: [], stateFile: null },
   definition: {
-    ...{ name: 'd', table: '0 8 zero', readOnly: false, rules: {} },
-    ...{ plan: null, log: null, eventNr: 0 },
+    ...{ name: 'd', spec: parseDeviceSpec('0 8 zero'), readOnly: false, rules: {} },
+    ...{ plan: null, eventNr: 0 },
   },
 };
 
@@ -53,7 +55,7 @@ it('syncs a reopened leg through its new descriptors, not its old ones', async (
   const makeTable = (openId: number, syncFds: readonly number[]): WorkerTable => {
     const info = { direct: false, sectors: SECTORS, limits: DEFAULT_LIMITS, remote: null };
     const legs = [{ path, openId, fd, syncFds, ...info }];
-    const definition = { ...ZERO_TABLE.definition, table: `0 ${SECTORS} linear ${path} 0` };
+    const definition = { ...ZERO_TABLE.definition, spec: createLinearSpec(path, 0, SECTORS) };
     return { ...ZERO_TABLE, definition, legs };
   };
   const { plane, stop } = startPollingPlane();
@@ -79,7 +81,7 @@ it('syncs a reopened leg through its new descriptors, not its old ones', async (
   // Keep writing until two syncs run concurrently, so that both data descriptors are used.
   for (let i = 0; i < 5000 && synced.size < 2; i += 1) {
     const write = { flags: REQ_FLAG.FUA, sector: (i * 8) % SECTORS, bytes };
-    writes.push(submitBio(device.mapped, REQ_OP.WRITE, write));
+    writes.push(submitBio(device.top, REQ_OP.WRITE, write));
     await turn();
   }
   expect(new Set(await Promise.all(writes))).toEqual(new Set([0]));

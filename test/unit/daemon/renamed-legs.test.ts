@@ -8,6 +8,7 @@ import { REQ_OP } from '../../../core/block/op.ts';
 import type { Device } from '../../../daemon/devices/device.ts';
 import { readSectors, submitOneRequest } from '../../../daemon/legs/sector-io.ts';
 import { getBlockDevice, TestHost } from '../../support/daemon/device-manager.ts';
+import { NATIVE_METADATA } from '../../../daemon/table/metadata.ts';
 
 const DATA = Buffer.alloc(4096, 7);
 const ADD_OPTIONS = { writeMostly: false, force: true, create: false, replaces: null };
@@ -60,7 +61,7 @@ it('suggests dmio assemble if all legs were renamed, and assembles from the new 
   expect(await submitOneRequest(getBlockDevice(device), REQ_OP.WRITE, 0, DATA)).toBe(ERRNO.EIO);
   const failedStatus = { state: 'failed', cause: { code: 'all-legs-failed', canAssemble: true } };
   expect(await host.manager.status('m')).toMatchObject([failedStatus]);
-  const options = { force: false, metadataDir: null };
+  const options = { force: false, metadata: NATIVE_METADATA };
   const reassembled = await host.manager.assemble([newB, newA], null, options);
   expect(await readSectors(getBlockDevice(reassembled.device), 0, 8)).toEqual(DATA);
   expect(await host.manager.status()).toMatchObject([

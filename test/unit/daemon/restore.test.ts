@@ -27,6 +27,7 @@ import {
   createDeviceManager,
   TestHost,
 } from '../../support/daemon/device-manager.ts';
+import { NATIVE_METADATA } from '../../../daemon/table/metadata.ts';
 
 const host = new TestHost();
 
@@ -93,7 +94,7 @@ describe('a mirror with a leg that was missing at the last stop', () => {
   it('starts degraded if that leg was since assembled alone on another host', async () => {
     await writeWithoutLegB('native');
     const otherHost = createDeviceManager(null);
-    const options = { force: false, metadataDir: null };
+    const options = { force: false, metadata: NATIVE_METADATA };
     await write((await otherHost.assemble([b], 'rescue', options)).device);
     await otherHost.stopAll(0);
     await expectDegradedStart(/modified while it was out .*run: dmio leg re-add m .*b --force/);

@@ -17,11 +17,12 @@ import { StateStore, type LoadedRecord } from '../../../daemon/state/store.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { systemCalls } from '../../../daemon/os/syscalls.ts';
 import { makeUuid } from '../mirror/superblock-builders.ts';
+import { parseDeviceSpec } from '../../../daemon/table/parse.ts';
 
 const DEFINITION: DeviceDefinition = {
   name: 'data',
   source: 'create',
-  table: ['0 8 mirror core 1 2 2 /a 0 /b 0'],
+  spec: parseDeviceSpec('0 8 mirror core 1 2 2 /a 0 /b 0'),
   readOnly: false,
   readPolicy: 'least-pending',
   setUuid: makeUuid(0xabc),

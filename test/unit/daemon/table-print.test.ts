@@ -4,6 +4,7 @@
 // printed only if all legs are identical. Each test case has a description, the live table, the
 // in-sync legs and the expected output.
 import { formatPrintedTable } from '../../../daemon/table/print.ts';
+import { parseDeviceSpec } from '../../../daemon/table/parse.ts';
 
 /**
  * Returns the table line of a mirror. `log` is the log type with its argument count and arguments.
@@ -24,5 +25,5 @@ it.each([
   ['the device is not a mirror', '0 8 linear /a 0', '', '0 8 linear /a 0'],
 ])('prints the table when %s', (_, liveTable, inSyncLegs, expected) => {
   const inSync = inSyncLegs.split(' ');
-  expect(formatPrintedTable([liveTable], { inSync, areEqual: inSyncLegs === '/a /b' })).toEqual([expected]);
+  expect(formatPrintedTable(parseDeviceSpec(liveTable), { inSync, areEqual: inSyncLegs === '/a /b' })).toEqual([expected]);
 }); // prettier-ignore

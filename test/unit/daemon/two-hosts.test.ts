@@ -3,6 +3,7 @@
 import { renameSync } from 'node:fs';
 
 import { createDeviceManager, TestHost } from '../../support/daemon/device-manager.ts';
+import { NATIVE_METADATA } from '../../../daemon/table/metadata.ts';
 
 const host = new TestHost();
 
@@ -15,7 +16,7 @@ it('refuses a leg that another host used alone while this host used the other le
   // enough that its generation exceeds any that the first host has seen.
   const otherHost = createDeviceManager(null);
   for (let i = 0; i < 3; i += 1) {
-    await otherHost.assemble([a], 'data', { force: false, metadataDir: null });
+    await otherHost.assemble([a], 'data', { force: false, metadata: NATIVE_METADATA });
     await otherHost.remove('data', false, () => Promise.resolve());
   }
 

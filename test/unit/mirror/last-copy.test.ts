@@ -1,14 +1,10 @@
 // Tests the detection of legs that hold the last good copy of a region (a fixed-size part of the
 // mirror). Invariant I10 forbids ejecting such a leg. `holdsLastCopy` is true for a leg that is the
 // only in-sync leg, or that has a region which is out of sync on all other in-sync legs.
-// `findDroppedLastCopy` checks a new table that keeps only the named legs, and returns a dropped
-// leg that has a region which the kept in-sync legs cannot supply. It returns null if there is no
-// such leg, or if the table keeps no in-sync leg.
 //
-// Each row lists the legs, the names of those that hold a last copy, and the leg whose data would
-// be lost if only leg "a" were kept.
+// Each row lists the legs and the names of those that hold a last copy.
 import { BadBlocks } from '../../../core/mirror/legs/bad-blocks.ts';
-import { holdsLastCopy, findDroppedLastCopy } from '../../../core/mirror/legs/last-copy.ts';
+import { holdsLastCopy } from '../../../core/mirror/legs/last-copy.ts';
 import { Leg, type LegState } from '../../../core/mirror/legs/leg.ts';
 
 /** Returns a leg with four regions, of which `outOfSyncRegions` have no usable copy on this leg. */
@@ -19,16 +15,14 @@ function createLeg(name: string, state: LegState, ...outOfSyncRegions: readonly 
 }
 
 // prettier-ignore
-it.each<[string, readonly Leg[], readonly string[], readonly string[]]>([
-  ['both legs are complete', [createLeg('a', 'in-sync'), createLeg('b', 'in-sync')], [], []],
-  ['one leg is missing a region', [createLeg('a', 'in-sync', 2), createLeg('b', 'in-sync')], ['b'], ['b']],
-  ['both legs are missing the same region', [createLeg('a', 'in-sync', 2), createLeg('b', 'in-sync', 2)], [], []],
-  ['two other legs have the region', [createLeg('a', 'in-sync', 2), createLeg('b', 'in-sync'), createLeg('c', 'in-sync')], [], ['b']],
-  ['only a resyncing leg has the region', [createLeg('a', 'in-sync', 2), createLeg('b', 'resyncing', 1, 3)], ['a', 'b'], ['b']],
-  ['only a failed leg has the region', [createLeg('a', 'in-sync', 2), createLeg('b', 'failed')], ['a'], []],
-])('finds the last copies when %s', (_, legs, lastCopies, droppedIfOnlyA) => {
+it.each<[string, readonly Leg[], readonly string[]]>([
+  ['both legs are complete', [createLeg('a', 'in-sync'), createLeg('b', 'in-sync')], []],
+  ['one leg is missing a region', [createLeg('a', 'in-sync', 2), createLeg('b', 'in-sync')], ['b']],
+  ['both legs are missing the same region', [createLeg('a', 'in-sync', 2), createLeg('b', 'in-sync', 2)], []],
+  ['two other legs have the region', [createLeg('a', 'in-sync', 2), createLeg('b', 'in-sync'), createLeg('c', 'in-sync')], []],
+  ['only a resyncing leg has the region', [createLeg('a', 'in-sync', 2), createLeg('b', 'resyncing', 1, 3)], ['a', 'b']],
+  ['only a failed leg has the region', [createLeg('a', 'in-sync', 2), createLeg('b', 'failed')], ['a']],
+])('finds the last copies when %s', (_, legs, lastCopies) => {
   const mirror = { legs, badBlocks: new BadBlocks() };
   expect(legs.filter((candidate) => holdsLastCopy(mirror, candidate)).map(({ name }) => name)).toEqual(lastCopies);
-  expect(findDroppedLastCopy(mirror, ['a'])?.name).toBe(droppedIfOnlyA[0]);
-  expect(findDroppedLastCopy(mirror, ['other'])).toBeNull();
 });

@@ -10,6 +10,7 @@ import { ROOT } from '../../support/root.ts';
 import { runSync } from '../../support/process/run.ts';
 import { DpkgSandbox } from '../../support/process/dpkg-sandbox.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
+import { parseDeviceSpec } from '../../../daemon/table/parse.ts';
 
 const dir = createTempDir();
 const DAEMON_DIRS = ['etc/dmiod', 'run/dmiod', 'var/lib/dmiod'];
@@ -42,7 +43,12 @@ async function machineWithRecords(name: string): Promise<DpkgSandbox> {
     setUuid: null,
     cache: {},
   } as const;
-  const identity = { name: '.data', source: 'create', table: ['0 8 zero'], ...defaults } as const;
+  const identity = {
+    name: '.data',
+    source: 'create',
+    spec: parseDeviceSpec('0 8 zero'),
+    ...defaults,
+  } as const;
   await store.createWriter(identity, []).save();
   await store.owners.write('.data', { id: '0'.repeat(16), number: 1, host: 'a' });
   store.close();

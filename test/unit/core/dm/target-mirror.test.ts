@@ -14,7 +14,6 @@ import {
   createMirrorTargetType,
   formatMirrorArgs,
   parseMirrorArgs,
-  withMirrorLegs,
 } from '../../../../core/dm/target-mirror.ts';
 import type { MirrorTargetConfig } from '../../../../core/dm/target-mirror.ts';
 import { parseTable } from '../../../../core/dm/parse.ts';
@@ -33,9 +32,7 @@ const legs64 = Array.from({ length: 64 }, (_, i) => `/dev/leg${i} 0`).join(' ');
 describe('a mirror table line', () => {
   it('is parsed as in the kernel', () => {
     expect(parse('core 2 1024 nosync 2 /dev/a 0 /dev/b 8 1 handle_errors')).toEqual({
-      logType: 'core',
-      logDevice: null,
-      metadataDir: null,
+      metadata: { mode: 'core' },
       regionSectors: 1024,
       sync: 'nosync',
       legs: [
@@ -126,27 +123,5 @@ describe('a mirror table line', () => {
     ]);
     expect(() => spec?.build([], {} as Parameters<typeof spec.build>[1])).toThrow('built');
     expect(built).toMatchObject([{ startSector: 0, sectors: 2100, type: { name: 'mirror' } }]);
-  });
-});
-
-describe('withMirrorLegs', () => {
-  const line = '0 1048576 mirror core 2 1024 nosync 2 /dev/a 0 /dev/b 8 1 handle_errors';
-
-  it('replaces the legs and preserves the other arguments', () => {
-    const legs = [
-      { path: '/dev/b', startSector: 8 },
-      { path: '/dev/c d', startSector: 0 },
-      { path: '/dev/e', startSector: 0 },
-    ];
-    expect(withMirrorLegs(line, legs)).toBe(
-      '0 1048576 mirror core 2 1024 nosync 3 /dev/b 8 /dev/c\\ d 0 /dev/e 0 1 handle_errors',
-    );
-  });
-
-  it('can produce a line with a single leg, which the parser accepts', () => {
-    const one = withMirrorLegs(line, [{ path: '/dev/b', startSector: 8 }]);
-    expect(one).toBe('0 1048576 mirror core 2 1024 nosync 1 /dev/b 8 1 handle_errors');
-    expect(withMirrorLegs(one, [{ path: '/dev/c', startSector: 0 }])).toContain(' 1 /dev/c 0 ');
-    expect(parse(one.slice('0 1048576 mirror '.length)).legs).toHaveLength(1);
   });
 });

@@ -11,32 +11,33 @@
  * every region as dirty. A daemon without a state directory (`dmio serve`) also stores the leg
  * states (which legs are in sync) in two superblock copies at the end of the log device.
  */
-import { sectorsToBytes, sectorsFloor } from '../../core/base/units.ts';
-import { ERRNO, errnoName } from '../../core/base/errno.ts';
-import type { BlockDevice } from '../../core/block/device.ts';
-import { REQ_OP, type ReqOp } from '../../core/block/op.ts';
-import { ControlError } from '../../core/control/error.ts';
-import { buildMirrorState, type DeviceRecord } from '../state/device-record.ts';
-import { eraseLegMetadata, readLegsMetadata } from '../legs/metadata.ts';
-import { probeOrFail } from '../legs/content.ts';
-import type { SectorUndoLog } from '../legs/undo-log.ts';
-import type { OpenLegs } from '../legs/open-legs.ts';
-import { readRange, submitOneRequest } from '../legs/sector-io.ts';
-import { demoteBlankLegs } from '../legs/blank-check.ts';
-import { parseMirrorLine, type MirrorLine } from '../table/table.ts';
+import { sectorsToBytes, sectorsFloor } from '../../../core/base/units.ts';
+import { ERRNO, errnoName } from '../../../core/base/errno.ts';
+import type { BlockDevice } from '../../../core/block/device.ts';
+import { REQ_OP, type ReqOp } from '../../../core/block/op.ts';
+import { ControlError } from '../../../core/control/error.ts';
+import { buildMirrorState } from '../../state/device-record.ts';
+import { eraseLegMetadata, readLegsMetadata } from '../../legs/metadata.ts';
+import { probeOrFail } from '../../legs/content.ts';
+import type { SectorUndoLog } from '../../legs/undo-log.ts';
+import type { OpenLegs } from '../../legs/open-legs.ts';
+import { readRange, submitOneRequest } from '../../legs/sector-io.ts';
+import { demoteBlankLegs } from '../../legs/blank-check.ts';
 import {
   DISK_LOG_COUNT_OFFSET,
   DISK_LOG_HEADER_BYTES,
   computeDiskLogBytes,
   decodeDiskLog,
   encodeDiskLog,
-} from '../../core/mirror/bitmap/dm-log-format.ts';
-import { locateAtDeviceEnd, STATE_FILE_BYTES } from '../../core/mirror/format/layout.ts';
-import { matchesLegName, NO_LEG_UUID } from '../../core/mirror/format/superblock.ts';
-import type { SuperblockUpdate } from '../../core/mirror/superblock/update.ts';
+} from '../../../core/mirror/bitmap/dm-log-format.ts';
+import { locateAtDeviceEnd, STATE_FILE_BYTES } from '../../../core/mirror/format/layout.ts';
+import { matchesLegName, NO_LEG_UUID } from '../../../core/mirror/format/superblock.ts';
+import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
+import { countSpecRegions } from '../../table/geometry.ts';
+import type { MirrorSpec } from '../../table/spec.ts';
 
-/** A mirror table line with a `disk` log. `path` is the log device. */
-export interface DiskLogMirrorLine extends MirrorLine {
+/** A mirror with a `disk` log. `path` is the log device. */
+export interface DiskLog extends MirrorSpec {
   readonly path: string;
 }
 
@@ -59,17 +60,7 @@ export interface LoadedDiskLog {
 }
 
 /** The result for a log device whose content is not used and must be initialized. */
-export const NO_LOG: LoadedDiskLog = { bytes: null, record: null };
-
-/**
- * Returns the mirror line of a valid table, or undefined unless the table is a mirror with a `disk`
- * log.
- */
-export function parseDiskLogMirror(table: string): DiskLogMirrorLine | undefined {
-  const mirror = parseMirrorLine(table);
-  const path = mirror?.args.logDevice ?? null;
-  return mirror === null || path === null ? undefined : { ...mirror, path };
-}
+const NO_LOG: LoadedDiskLog = { bytes: null, record: null };
 
 /**
  * Returns the size of a new log file: the log, rounded up to 4 KiB so that it suits any disk, plus
@@ -96,13 +87,14 @@ export function computeLogFileBytes(sectors: number, regionSectors: number): num
  * @throws ControlError with code `bad-leg`, `no-leg`, `would-lose-data` or `io`
  */
 export async function loadDiskLog(
-  mirror: DiskLogMirrorLine,
+  mirror: DiskLog,
   legs: OpenLegs,
   policy: LogTrustPolicy,
   force: boolean,
 ): Promise<LoadedDiskLog> {
-  const { path, regions, args } = mirror;
-  const device = getLogDevice(mirror, legs);
+  const { path } = mirror;
+  const regions = countSpecRegions(mirror);
+  const device = legs.getDeviceOrAbsent(mirror.path);
   const length = computeDiskLogBytes(regions, device.limits.logicalBlockSize);
   if (sectorsToBytes(device.sectors) < length) {
     const actualBytes = sectorsToBytes(device.sectors);
@@ -144,7 +136,7 @@ export async function loadDiskLog(
         `mirror has ${regions}. To continue anyway, use --force`,
     );
   }
-  return args.sync === undefined ? { bytes, record: null } : NO_LOG;
+  return mirror.sync === undefined ? { bytes, record: null } : NO_LOG;
 }
 
 /**
@@ -158,13 +150,13 @@ export async function loadDiskLog(
  * @throws ControlError with code `io`
  */
 export async function initializeDiskLog(
-  mirror: DiskLogMirrorLine,
+  mirror: DiskLog,
   legs: OpenLegs,
   found: LoadedDiskLog,
   undoLog?: SectorUndoLog,
 ): Promise<void> {
-  const device = getLogDevice(mirror, legs);
-  const { regions } = mirror;
+  const device = legs.getDeviceOrAbsent(mirror.path);
+  const regions = countSpecRegions(mirror);
   const length = computeDiskLogBytes(regions, device.limits.logicalBlockSize);
   await undoLog?.save(device, 0, sectorsFloor(length + 511));
   if (found.bytes === null) {
@@ -184,40 +176,6 @@ export async function initializeDiskLog(
 }
 
 /**
- * Loads and initializes the log of a mirror that has a device record. Returns the content of the
- * log, or null if the mirror has no `disk` log.
- *
- * If the file or disk at the log's path is not the one that the record identifies, it is accepted
- * only if it marks no region as clean, because its clean bits would not describe this mirror.
- * @param isAllDirty mark every region as dirty, regardless of the stored bits
- * @throws ControlError with code `bad-leg`, `no-leg` or `io`
- */
-export async function openRecordedLog(
-  { table, keys }: DeviceRecord,
-  legs: OpenLegs,
-  isAllDirty: boolean,
-): Promise<Uint8Array | null> {
-  const log = parseDiskLogMirror(table.join('\n'));
-  if (log === undefined) return null;
-  const found = await loadDiskLog(log, legs, 'recorded', false);
-  const [recordedKey = '', currentKey = ''] = [keys[log.path], legs.keys.get(log.path)];
-  const isOtherDevice = recordedKey !== '' && currentKey !== '' && recordedKey !== currentKey;
-  // A log with only a header counts as empty, because an earlier attempt to start the mirror may
-  // have written the header and then failed.
-  const isEmpty = found.bytes?.subarray(DISK_LOG_HEADER_BYTES).every((byte) => byte === 0) ?? true;
-  if (isOtherDevice && !isEmpty) {
-    throw new ControlError(
-      'bad-leg',
-      `log ${log.path} is not the file or disk that was previously at this path, and is not ` +
-        'empty. To use it, fill it with zeros, which causes a full resync',
-    );
-  }
-  if (isAllDirty) found.bytes?.fill(0);
-  await initializeDiskLog(log, legs, found);
-  return found.bytes;
-}
-
-/**
  * Reads the leg states that a daemon without a state directory stored at the end of the log device,
  * and returns them with the log `bytes`. Returns null if there are no leg states or they list none
  * of these legs.
@@ -229,13 +187,13 @@ export async function openRecordedLog(
  */
 async function readLogLegStates(
   device: BlockDevice,
-  { args, sectors }: DiskLogMirrorLine,
+  { legs, sectors, regionSectors }: DiskLog,
   bytes: Uint8Array,
 ): Promise<LoadedDiskLog | null> {
   const [found] = await readLegsMetadata([{ device }]);
   if (found?.kind !== 'superblock' || found.superblock.legUuid !== NO_LEG_UUID) return null;
   const superblock = found.superblock;
-  const listed = args.legs.map((leg) => {
+  const listed = legs.map((leg) => {
     const uuid = superblock.legs.find(({ name }) => matchesLegName(name, leg.path))?.uuid ?? '';
     return { ...leg, uuid, deviceSectors: 0 };
   });
@@ -243,7 +201,7 @@ async function readLogLegStates(
   // The bits are meaningless if the size or region size has changed, so set the stored region count
   // to 0, which makes all regions dirty.
   const hasSameGeometry =
-    superblock.dataSectors === sectors && superblock.regionSectors === args.regionSectors;
+    superblock.dataSectors === sectors && superblock.regionSectors === regionSectors;
   if (!hasSameGeometry) bytes.fill(0, DISK_LOG_COUNT_OFFSET, DISK_LOG_HEADER_BYTES);
   const record = await demoteBlankLegs(buildMirrorState(listed, superblock), device.name);
   return { bytes, record, recordedSectors: superblock.dataSectors };
@@ -254,10 +212,10 @@ async function readLogLegStates(
  * directory stores there.
  * @throws ControlError with code `bad-leg`
  */
-export function checkLogFitsState(mirror: DiskLogMirrorLine, legs: OpenLegs): void {
-  const { sectors, limits } = getLogDevice(mirror, legs);
+export function checkLogFitsState(mirror: DiskLog, legs: OpenLegs): void {
+  const { sectors, limits } = legs.getDeviceOrAbsent(mirror.path);
   const requiredBytes =
-    computeDiskLogBytes(mirror.regions, limits.logicalBlockSize) + STATE_FILE_BYTES;
+    computeDiskLogBytes(countSpecRegions(mirror), limits.logicalBlockSize) + STATE_FILE_BYTES;
   const actualBytes = sectorsToBytes(sectors);
   if (actualBytes >= requiredBytes) return;
   throw new ControlError(
@@ -271,11 +229,11 @@ export function checkLogFitsState(mirror: DiskLogMirrorLine, legs: OpenLegs): vo
  * `undoLog`.
  */
 export async function eraseLogLegStates(
-  mirror: DiskLogMirrorLine,
+  mirror: DiskLog,
   legs: OpenLegs,
   undoLog?: SectorUndoLog,
 ): Promise<void> {
-  const log = locateAtDeviceEnd(getLogDevice(mirror, legs));
+  const log = locateAtDeviceEnd(legs.getDeviceOrAbsent(mirror.path));
   const [found] = await readLegsMetadata([log]);
   if (found?.kind === 'none') return;
   await undoLog?.saveSuperblocks([log]);
@@ -312,12 +270,6 @@ async function checkLogDeviceBlank(
   );
 }
 
-function getLogDevice({ path }: DiskLogMirrorLine, legs: OpenLegs): BlockDevice {
-  const device = legs.devices.get(path);
-  if (device === undefined) throw new ControlError('no-leg', `log ${path} is missing`);
-  return device;
-}
-
 const MAX_WRITE_SECTORS = 2048;
 
 /**
@@ -331,6 +283,11 @@ async function writeInOrder(
   bytes: Uint8Array,
   order: 'header-first' | 'header-last',
 ): Promise<void> {
+  const submit = async (op: ReqOp, sector: number, data: Uint8Array | null): Promise<void> => {
+    const errno = await submitOneRequest(device, op, sector, data);
+    if (errno === ERRNO.OK) return;
+    throw new ControlError('io', `log ${device.name} cannot be written: ${errnoName(errno)}`);
+  };
   const head = sectorsFloor(device.limits.logicalBlockSize);
   const parts = [
     [0, head],
@@ -340,24 +297,9 @@ async function writeInOrder(
     for (let at = from; at < end;) {
       const count = Math.min(end - at, device.limits.maxSectors, MAX_WRITE_SECTORS);
       const start = sectorsToBytes(at);
-      await submit(device, REQ_OP.WRITE, at, bytes.slice(start, start + sectorsToBytes(count)));
+      await submit(REQ_OP.WRITE, at, bytes.slice(start, start + sectorsToBytes(count)));
       at += count;
     }
-    await submit(device, REQ_OP.FLUSH, 0, null);
+    await submit(REQ_OP.FLUSH, 0, null);
   }
-}
-
-/**
- * Submits one write or flush to the log device.
- * @throws ControlError with code `io`
- */
-async function submit(
-  device: BlockDevice,
-  op: ReqOp,
-  sector: number,
-  bytes: Uint8Array | null,
-): Promise<void> {
-  const errno = await submitOneRequest(device, op, sector, bytes);
-  if (errno === ERRNO.OK) return;
-  throw new ControlError('io', `log ${device.name} cannot be written: ${errnoName(errno)}`);
 }

@@ -1,73 +1,95 @@
 /**
  * Supports RAID 1 mirrors whose legs (backing stores) are opened read-only, so that not even the
  * daemon writes to them. This is one of two kinds of mirror that `--read-only` can produce. The
- * other kind only rejects client writes, and `isReadOnlyMirror` tells the two apart.
+ * other kind only rejects client writes, and `hasReadOnlyLegs` tells the two apart.
  *
  * With read-only legs there are no superblock updates, persistent dirty bits or resyncs. The
  * mirror's table therefore names the `core` log, dm-mirror's dirty log that exists only in memory.
  * If the legs have superblocks, those decide which legs are in sync. A leg that cannot be trusted
  * gets the state `stale`, and is never read.
  *
- * A plan (plan.ts) holds the state with which each leg starts. A device record is the JSON file
+ * A plan (assemble/plan.ts) holds the state with which each leg starts. A device record is the JSON file
  * from which the daemon restarts a device.
  */
+import { randomUUID } from 'node:crypto';
 import { ControlError } from '../../../core/control/error.ts';
+import type { MetadataSpec } from '../../../core/dm/target-mirror.ts';
 import type { LegState } from '../../../core/mirror/legs/leg.ts';
 import type { MirrorPlan } from '../../runtime/mirror-plan.ts';
-import type { DeviceRecord } from '../../state/device-record.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
-import { planNativeMirror } from './plan.ts';
-import { getSpecMetadataDir, parseLogDevice, type DeviceRequest } from '../create/spec.ts';
-import { parseMirrorLine } from '../../table/table.ts';
+import { checkRegionCount } from '../../table/geometry.ts';
+import { CORE_METADATA } from '../../table/metadata.ts';
+import { listDevicePaths } from '../../table/spec.ts';
+import { planNativeMirror, planNewMirror } from '../assemble/plan.ts';
+import {
+  type DeviceRequest,
+  buildMirrorSpec,
+  getMirrorTable,
+  getRequestedMetadata,
+  listSpecPaths,
+} from '../create/spec.ts';
 import { findLegsWithMetadata } from '../checks/foreign-metadata.ts';
+import { CORE_MODE, chooseSpec, planFromRecord } from './core.ts';
+import type { MetadataMode } from './mode.ts';
+
+/** The variant of the `core` mode for legs that are open read-only. */
+export const READ_ONLY_MODE: MetadataMode = {
+  ...CORE_MODE,
+
+  async adopt({ request, legs, metadata }) {
+    const plan = await planReadOnlyMirror(listSpecPaths(request), legs, randomUUID());
+    if (plan === null) return null;
+    const { dataSectors } = plan.assembly.authoritative;
+    const spec = getMirrorTable(request) ?? buildMirrorSpec(request, metadata, dataSectors);
+    // The leg states in the metadata say nothing about any other range of the legs.
+    if (spec.sectors === dataSectors && spec.legs.every(({ startSector }) => startSector === 0))
+      return { spec, plan };
+    throw new ControlError(
+      'bad-table',
+      `the table does not match the metadata on its legs, which describes ${dataSectors} sectors ` +
+        'at offset 0. Use --mirror LEG... instead of --table',
+    );
+  },
+
+  // Without superblocks, only the first leg is read, unless the legs are declared identical.
+  async create(creation) {
+    const { name, assumeClean, writeMostly } = creation.request;
+    const spec = chooseSpec(creation);
+    checkRegionCount(spec);
+    return { spec, plan: toReadOnlyPlan(planNewMirror(name, spec, assumeClean, writeMostly)) };
+  },
+
+  load: async (record, legs, context) =>
+    (await planReadOnlyMirror(listDevicePaths(record.spec), legs, record.setUuid ?? '')) ??
+    toReadOnlyPlan(await planFromRecord(record, legs, context)),
+};
 
 /**
- * Returns true if the request is for a read-only mirror whose legs are to be opened read-only.
+ * Returns true if the legs of a device are to be opened read-only. `metadata` is null if the device
+ * is not a mirror.
  *
  * Returns false for the following read-only mirrors, which reject client writes but keep their legs
  * writable and still resync them:
  *
- * - A mirror with a metadata directory (`external:DIR`) or a dirty log on a separate device (the
- *   `disk` log), because that metadata must be updated.
- * - A mirror given as a table whose log type is not `core`.
+ * - A mirror in any mode but `core`, because its metadata must be updated.
  * - A mirror from the config file, because the administrator can remove the read-only setting from
  *   the file, and the same device must then start as a writable mirror.
  */
-export function isReadOnlyMirror(request: DeviceRequest): boolean {
-  const { readOnly, source, mirror, log, table } = request;
-  const hasNoExternalLog = parseLogDevice(log) === null && getSpecMetadataDir(request) === null;
-  const hasCoreLog =
-    table === undefined ? mirror !== undefined && hasNoExternalLog : isCoreLogMirror(table);
-  return readOnly && source !== 'config' && hasCoreLog;
+export function hasReadOnlyLegs(
+  { readOnly, source }: Pick<DeviceRequest, 'readOnly' | 'source'>,
+  metadata: MetadataSpec | null,
+): boolean {
+  return readOnly && (metadata === null || (metadata.mode === 'core' && source !== 'config'));
 }
 
 /**
- * Returns true if a recorded device is a mirror whose legs are opened read-only: the device is
- * read-only, does not come from the config file, and has the `core` log in its table.
+ * Like `hasReadOnlyLegs`, for a request. A read-only native mirror that is given as a list of legs
+ * instead of a table runs in the `core` mode.
  */
-export function isReadOnlyMirrorRecord({ readOnly, source, table }: DeviceRecord): boolean {
-  return readOnly && source !== 'config' && isCoreLogMirror(table.join('\n'));
-}
-
-function isCoreLogMirror(table: string): boolean {
-  return parseMirrorLine(table)?.args.logType === 'core';
-}
-
-/**
- * Checks that a table covers exactly the data that the metadata on the legs describes. The leg
- * states in the metadata say nothing about any other range.
- * @throws ControlError with code `bad-table`
- */
-export function checkTableMatchesMetadata(table: string, { assembly }: MirrorPlan): void {
-  const { dataSectors } = assembly.authoritative;
-  const mirror = parseMirrorLine(table);
-  const startsAtZero = mirror?.args.legs.every(({ startSector }) => startSector === 0) === true;
-  if (startsAtZero && mirror.sectors === dataSectors) return;
-  throw new ControlError(
-    'bad-table',
-    `the table does not match the metadata on its legs, which describes ${dataSectors} sectors ` +
-      'at offset 0. Use --mirror LEG... instead of --table',
-  );
+export function isReadOnlyRequest(request: DeviceRequest): boolean {
+  const metadata = getRequestedMetadata(request);
+  const usesCore = request.mirror !== undefined && metadata?.mode === 'native';
+  return hasReadOnlyLegs(request, usesCore ? CORE_METADATA : metadata);
 }
 
 /**
@@ -80,7 +102,7 @@ export function checkTableMatchesMetadata(table: string, { assembly }: MirrorPla
  * @throws ControlError with code `bad-leg` if a superblock is damaged, or any error of
  *   `planNativeMirror`
  */
-export async function planReadOnlyMirror(
+async function planReadOnlyMirror(
   paths: readonly string[],
   legs: OpenLegs,
   mirrorUuid: string,
@@ -111,7 +133,7 @@ export async function planReadOnlyMirror(
  *
  * The copy is also marked as clean, because the legs that remain in sync cannot differ.
  */
-export function toReadOnlyPlan(plan: MirrorPlan): MirrorPlan {
+function toReadOnlyPlan(plan: MirrorPlan): MirrorPlan {
   const { assembly } = plan;
   const first = assembly.legs.findIndex(({ state }) => state === 'in-sync');
   const toReadOnlyState = (state: LegState, i: number): LegState => {

@@ -1,0 +1,37 @@
+// Tests the conversion between the text of a device-mapper table and a `DeviceSpec`.
+import { parseDeviceFile } from '../../../daemon/state/device-record.ts';
+import { parseDeviceSpec, withAbsolutePaths } from '../../../daemon/table/parse.ts';
+import { formatDeviceSpec } from '../../../daemon/table/print.ts';
+
+/** Parses a device record in the format that the daemon has always written. */
+function loadRecord(table: readonly string[]): ReturnType<typeof parseDeviceFile> {
+  const options = { readOnly: false, readPolicy: 'least-pending', setUuid: null, legs: [] };
+  return parseDeviceFile(
+    JSON.stringify({ format: 2, name: 'd', source: 'create', table, ...options }),
+    'd',
+  );
+}
+
+it.each([
+  ['0 2048 mirror native 1 64 2 /a 0 /b 0 1 handle_errors'],
+  ['0 2048 mirror native 3 64 nosync external:/my\\ dir 2 /a 0 /b 0'],
+  ['0 2048 mirror disk 2 /log 64 2 /a 8 nbd://host/b 0'],
+  ['0 2048 mirror core 2 64 sync 1 dm:low 0'],
+  ['0 8 zero', '8 16 linear /my\\ file 8', '24 16 striped 2 8 /a 0 /b 0'],
+])('loads a stored table and prints it unchanged: %s', (...table) => {
+  const file = loadRecord(table);
+  expect(typeof file === 'string' ? file : formatDeviceSpec(file.spec)).toEqual(table);
+});
+
+it('reports a stored table that cannot be parsed', () => {
+  expect(loadRecord(['0 8 raid5'])).toMatch(/^is invalid: table line 1: unknown target "raid5"/);
+});
+
+it.each([
+  ['0 64 mirror core 1 8 2 core 0 dm:x 0', '0 64 mirror core 1 8 2 /srv/core 0 dm:x 0'],
+  ['0 64 mirror disk 2 log 8 2 a 0 /b 0', '0 64 mirror disk 2 /srv/log 8 2 /srv/a 0 /b 0'],
+  ['0 64 mirror native 2 8 external:m 1 a 0', '0 64 mirror native 2 8 external:/srv/m 1 /srv/a 0'],
+  ['0 64 delay a 0 5 b 0 5', '0 64 delay /srv/a 0 5 /srv/b 0 5'],
+])('resolves only the paths in %s', (table, expected) => {
+  expect(withAbsolutePaths(parseDeviceSpec(table), '/srv')).toEqual(parseDeviceSpec(expected));
+});
