@@ -58,6 +58,14 @@ export class Ring<T> {
     for (let item = this.shift(); item !== undefined; item = this.shift()) other.push(item);
   }
 
+  /** Visits the items from oldest to newest. The queue must not change meanwhile. */
+  *[Symbol.iterator](): Generator<T, void> {
+    for (let n = this.head; n < this.tail; n += 1) {
+      const item = this.items[n & this.mask];
+      if (item !== undefined) yield item;
+    }
+  }
+
   private grow(): void {
     const length = this.length;
     const grown = new Array<T | undefined>((this.mask + 1) * 2).fill(undefined);

@@ -27,6 +27,7 @@ const LAYERS: Readonly<Record<string, LayerRule>> = {
   'core/stats': { layers: ['core/base', 'core/block'], packages: [] },
   'core/mirror': { layers: ['core/base', 'core/block', 'core/dm-io', 'core/stats'], packages: [] },
   'core/dm': { layers: ['core/base', 'core/block', 'core/dm-io', 'core/mirror'], packages: [] },
+  'core/snapshot': { layers: ['core/base', 'core/block', 'core/dm-io'], packages: [] },
   'core/nbd': { layers: ['core/base'], packages: [] },
   'core/remote': { layers: ['core/base', 'core/block', 'core/nbd'], packages: [] },
   'core/export': {

@@ -1,0 +1,129 @@
+/*
+ * The plain data types of the snapshot layer (core/snapshot): checkpoints, status, events and
+ * failures. They are in core/base so that they can cross threads and appear in control messages.
+ * core/snapshot/README.md defines the terms. Sectors are 512 bytes.
+ */
+
+/** Why the layer gave up snapshots without being asked to. */
+export type SnapshotDropCause = 'store-full' | 'store-damaged' | 'store-io-error';
+
+/** What the caller decides about a new checkpoint. */
+export interface CheckpointIdentity {
+  /** A lowercase UUID. Checkpoints with the same ID stand for the same content, on any device. */
+  readonly id: string;
+  /** Unique among the snapshots. A bookmark keeps its name when a newer checkpoint reuses it. */
+  readonly name: string;
+  /** The group for retention, or the empty string. */
+  readonly label: string;
+  /** The creation time, in whole milliseconds since 1970. */
+  readonly timeMs: number;
+}
+
+/** A point in time. A snapshot can be read, whereas a bookmark only tracks changes. */
+export interface Checkpoint extends CheckpointIdentity {
+  readonly kind: 'snapshot' | 'bookmark';
+  /** The era that began with this checkpoint. Later checkpoints have higher eras. */
+  readonly era: number;
+  /** The size of the origin at the checkpoint. */
+  readonly sectors: number;
+  /** Set on a bookmark that was a snapshot until the layer had to drop it. */
+  readonly dropCause: SnapshotDropCause | null;
+}
+
+/** From the previous entry's end up to `endSector`, the origin holds the checkpoint with this ID. */
+export interface TransferProgress {
+  readonly endSector: number;
+  readonly checkpointId: string;
+}
+
+/** An unfinished operation that has left the origin between two states and closed to clients. */
+export interface SnapshotIntent {
+  readonly kind: 'rollback' | 'incoming';
+  /** The pinned snapshot: the target of the rollback, or the state before the transfer. */
+  readonly snapshotId: string | null;
+  /** Empty for a rollback. */
+  readonly progress: readonly TransferProgress[];
+}
+
+export interface CheckpointStatus extends Checkpoint {
+  /**
+   * The space of the chunks for which this is the newest snapshot that needs them, or 0 for a
+   * bookmark. The figures add up to the used space, and removing the oldest snapshot frees its own.
+   */
+  readonly usedBytes: number;
+}
+
+export interface SnapshotStatus {
+  readonly originSectors: number;
+  /** The size of the store, including its metadata. */
+  readonly storeSectors: number;
+  readonly chunkBytes: number;
+  /** The space for copied chunks. */
+  readonly capacityBytes: number;
+  readonly usedBytes: number;
+  /** Oldest first. */
+  readonly checkpoints: readonly CheckpointStatus[];
+  readonly intent: SnapshotIntent | null;
+  /** The number of chunks preserved since the layer was opened. */
+  readonly copiedChunks: number;
+}
+
+export type SnapshotEvent =
+  | {
+      /** The snapshot has become a bookmark, and its readers get EIO. */
+      readonly kind: 'snapshot-dropped';
+      readonly id: string;
+      readonly name: string;
+      readonly cause: SnapshotDropCause;
+    }
+  /** All snapshots and all bookmarks are gone, so the next backup cannot be incremental. */
+  | { readonly kind: 'checkpoints-dropped'; readonly cause: 'store-damaged' | 'store-io-error' }
+  /** The store has reached 80% of its capacity. */
+  | {
+      readonly kind: 'snapshot-store-nearly-full';
+      readonly usedBytes: number;
+      readonly capacityBytes: number;
+    }
+  /** Part of the era map was damaged. The chunks that it covers count as changed. */
+  | { readonly kind: 'change-tracking-damaged' }
+  /** No leg could read a chunk that had to be preserved. Snapshots return EIO for that chunk. */
+  | { readonly kind: 'snapshot-chunk-unreadable'; readonly sector: number };
+
+/** Why an operation of the snapshot layer failed. */
+export type SnapshotFailure =
+  /** `rule` describes the valid values. */
+  | {
+      readonly code: 'invalid-argument';
+      readonly argument: 'id' | 'name' | 'label' | 'time' | 'keep' | 'progress' | 'chunk-size';
+      readonly rule: string;
+    }
+  | { readonly code: 'not-found' | 'is-bookmark' | 'pinned'; readonly checkpoint: string }
+  /** A snapshot already has this name or ID. */
+  | { readonly code: 'exists'; readonly checkpoint: string }
+  /** The origin has been written since the snapshot that a transfer wanted to pin. */
+  | { readonly code: 'origin-written'; readonly checkpoint: string }
+  /** The snapshot has chunks that could not be preserved, so a rollback cannot restore them. */
+  | { readonly code: 'unreadable'; readonly checkpoint: string }
+  | { readonly code: 'too-many-snapshots'; readonly limit: number }
+  | { readonly code: 'no-space'; readonly neededBytes: number; readonly freeBytes: number }
+  /** The store filled up while the snapshot was being created. */
+  | { readonly code: 'dropped' }
+  | { readonly code: 'intent-pending'; readonly intent: SnapshotIntent['kind'] }
+  | { readonly code: 'no-transfer' }
+  /** The lower device must have at least `minSectors`. */
+  | { readonly code: 'store-too-small'; readonly minSectors: number }
+  /** The origin must keep its size or grow to at least `minSectors`. */
+  | { readonly code: 'growth-too-small'; readonly minSectors: number }
+  /** The origin or the store would have more than `limit` chunks. */
+  | { readonly code: 'too-many-chunks'; readonly limit: number }
+  | { readonly code: 'unsupported-block-size'; readonly maxBytes: number }
+  /** The store was written by a newer program. */
+  | { readonly code: 'unsupported-version'; readonly version: number }
+  /** The new size of the origin may or may not be committed. Writes fail until the next start. */
+  | { readonly code: 'restart-required' }
+  | { readonly code: 'read-only' | 'closed' }
+  | { readonly code: 'io-error'; readonly errno: number };
+
+export type SnapshotResult<T> =
+  | { readonly ok: true; readonly value: T }
+  | { readonly ok: false; readonly failure: SnapshotFailure };

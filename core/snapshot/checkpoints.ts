@@ -1,0 +1,125 @@
+/*
+ * The rules for the list of checkpoints (snapshots and bookmarks), as pure functions. A list is
+ * always ordered by era, oldest first.
+ */
+
+import type {
+  Checkpoint,
+  CheckpointIdentity,
+  SnapshotDropCause,
+  SnapshotFailure,
+  TransferProgress,
+} from '../base/snapshots.ts';
+
+export const MAX_CHECKPOINTS = 1024;
+const MAX_PROGRESS_ENTRIES = 64;
+
+const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/;
+const NAME = /^\w[\w.:+-]{0,63}$/;
+const LABEL = /^(\w[\w.:+-]{0,31})?$/;
+const CHARACTERS = 'letters, digits and "_.:+-", starting with a letter, a digit or "_"';
+
+export interface CreateRequest extends CheckpointIdentity {
+  /** The default is `snapshot`. */
+  readonly kind?: Checkpoint['kind'];
+  /** Turns all but the newest `keep` snapshots with this request's label into bookmarks. */
+  readonly keep?: number;
+}
+
+/**
+ * Returns the reason why a checkpoint cannot have this identity, or null. A name must not look like
+ * an ID, because one string can refer to a checkpoint by either.
+ */
+export function checkIdentity(identity: CheckpointIdentity): SnapshotFailure | null {
+  const code = 'invalid-argument';
+  if (!UUID.test(identity.id)) return { code, argument: 'id', rule: 'a lowercase UUID' };
+  if (!NAME.test(identity.name) || UUID.test(identity.name)) {
+    return { code, argument: 'name', rule: `1 to 64 ${CHARACTERS}, and not a UUID` };
+  }
+  if (!LABEL.test(identity.label)) {
+    return { code, argument: 'label', rule: `up to 32 ${CHARACTERS}` };
+  }
+  if (!Number.isSafeInteger(identity.timeMs) || identity.timeMs < 0 || identity.timeMs > 8.64e15) {
+    return { code, argument: 'time', rule: 'whole milliseconds since 1970' };
+  }
+  return null;
+}
+
+/** Returns the reason why this cannot be the progress list of a transfer, or null. */
+export function checkProgress(
+  progress: readonly TransferProgress[],
+  originSectors: number,
+): SnapshotFailure | null {
+  const isValid = ({ endSector, checkpointId }: TransferProgress, index: number): boolean =>
+    Number.isInteger(endSector) &&
+    endSector > (progress[index - 1]?.endSector ?? 0) &&
+    endSector <= originSectors &&
+    UUID.test(checkpointId);
+  if (progress.length <= MAX_PROGRESS_ENTRIES && progress.every(isValid)) return null;
+  const rule = `up to ${MAX_PROGRESS_ENTRIES} checkpoint IDs with ascending ends within the device`;
+  return { code: 'invalid-argument', argument: 'progress', rule };
+}
+
+export function isSnapshot(checkpoint: Checkpoint): boolean {
+  return checkpoint.kind === 'snapshot';
+}
+
+/** Returns the checkpoint with the ID `ref`, or else the newest one with the name `ref`. */
+export function findCheckpoint(list: readonly Checkpoint[], ref: string): Checkpoint | undefined {
+  return list.findLast(({ id, name }) => id === ref || name === ref);
+}
+
+/** Returns the reason why the requested checkpoint cannot be added to `list`, or null. */
+export function checkCreate(
+  list: readonly Checkpoint[],
+  request: CreateRequest,
+): SnapshotFailure | null {
+  const invalid = checkIdentity(request);
+  if (invalid !== null) return invalid;
+  if (request.keep !== undefined && !(Number.isInteger(request.keep) && request.keep >= 1)) {
+    return { code: 'invalid-argument', argument: 'keep', rule: 'a whole number of at least 1' };
+  }
+  const snapshots = list.filter(isSnapshot);
+  const taken = snapshots.find(({ id, name }) => id === request.id || name === request.name);
+  if (taken !== undefined) return { code: 'exists', checkpoint: taken.name };
+  if (snapshots.length < MAX_CHECKPOINTS) return null;
+  return { code: 'too-many-snapshots', limit: MAX_CHECKPOINTS };
+}
+
+/** Returns `list` with the given snapshots turned into bookmarks. */
+export function convertToBookmarks(
+  list: readonly Checkpoint[],
+  snapshots: readonly Checkpoint[],
+  dropCause: SnapshotDropCause | null,
+): Checkpoint[] {
+  return list.map((entry) =>
+    snapshots.includes(entry) ? { ...entry, kind: 'bookmark', dropCause } : entry,
+  );
+}
+
+/**
+ * Returns `list` with `added` appended, and with the retention limit `keep` applied to the label of
+ * `added`. A bookmark with the same ID is replaced. If the list is full, the oldest bookmark of the
+ * most frequent label is deleted, so that hourly bookmarks cannot displace that of a weekly backup.
+ */
+export function addCheckpoint(
+  list: readonly Checkpoint[],
+  added: Checkpoint,
+  keep = MAX_CHECKPOINTS,
+): Checkpoint[] {
+  const others = list.filter(({ id }) => id !== added.id);
+  if (others.length === MAX_CHECKPOINTS) others.splice(findExpendableBookmark(others), 1);
+  const result = [...others, added];
+  const expired = result.filter((entry) => isSnapshot(entry) && entry.label === added.label);
+  return convertToBookmarks(result, expired.slice(0, -keep), null);
+}
+
+/** Returns the index of the oldest bookmark of the label that has the most bookmarks. */
+function findExpendableBookmark(list: readonly Checkpoint[]): number {
+  const counts = new Map<string, number>();
+  for (const entry of list) {
+    if (!isSnapshot(entry)) counts.set(entry.label, (counts.get(entry.label) ?? 0) + 1);
+  }
+  const highest = Math.max(...counts.values());
+  return list.findIndex((entry) => !isSnapshot(entry) && counts.get(entry.label) === highest);
+}

@@ -1,0 +1,143 @@
+// The snapshot layer's own I/O, as tasks on top of dm-io.
+
+import type { AllocateBytes } from '../base/ports.ts';
+import { Pool } from '../base/pool.ts';
+import { SECTOR_SIZE } from '../base/units.ts';
+import { BioVec } from '../block/bio.ts';
+import { BufferRef, IoOrigin } from '../block/buffer-ref.ts';
+import type { BlockDevice } from '../block/device.ts';
+import { REQ_FLAG, REQ_OP, type ReqOp } from '../block/op.ts';
+import { DmIoClient } from '../dm-io/client.ts';
+import { MAX_REGIONS } from '../dm-io/region.ts';
+import { DmIoRequest } from '../dm-io/request.ts';
+import { attempt, SnapshotError, type Task } from './task.ts';
+
+/** META keeps the sync of a store write from also writing back the clients' unflushed data. */
+export const DURABLE = REQ_FLAG.FUA | REQ_FLAG.META;
+/** Bounds the memory of one set of chunk buffers, unless a single chunk is larger. */
+const BATCH_BYTES = 8 * 2 ** 20;
+/** Zeroing proceeds in steps of 64 MiB, so that it never locks a large range of the mirror. */
+const ZERO_STEP_SECTORS = 2 ** 17;
+const ZERO_BUFFER_BYTES = 256 * 1024;
+
+export interface Range {
+  readonly sector: number;
+  readonly sectors: number;
+}
+
+/** Memory for I/O, which is allocated on first use. */
+export class IoBuffer {
+  private readonly allocate: () => Uint8Array;
+  private memory: Uint8Array | null = null;
+
+  constructor(allocateBytes: AllocateBytes, lengthBytes: number) {
+    this.allocate = () => allocateBytes(lengthBytes);
+  }
+
+  /** The memory. Do not keep it across I/O, because `replace` may exchange it. */
+  get bytes(): Uint8Array {
+    return (this.memory ??= this.allocate());
+  }
+
+  /** Moves the content to new memory, because a hung leg may still access the old memory. */
+  replace(): void {
+    const old = this.bytes;
+    this.memory = null;
+    this.bytes.set(old);
+  }
+}
+
+/** Returns the buffers for one batch of chunks. One dm-io request can write all of them. */
+export function createChunkBuffers(allocateBytes: AllocateBytes, chunkSectors: number): IoBuffer[] {
+  const chunkBytes = chunkSectors * SECTOR_SIZE;
+  const length = Math.max(1, Math.min(MAX_REGIONS, BATCH_BYTES / chunkBytes));
+  return Array.from({ length }, () => new IoBuffer(allocateBytes, chunkBytes));
+}
+
+/** Appends a range to `ranges`, or extends the last range if the two are adjacent. */
+export function appendRange(ranges: Range[], sector: number, sectors: number): void {
+  const last = ranges.at(-1);
+  if (last === undefined || last.sector + last.sectors !== sector) ranges.push({ sector, sectors });
+  else ranges[ranges.length - 1] = { sector: last.sector, sectors: last.sectors + sectors };
+}
+
+/** Performs I/O on one device. Every method throws an `io-error` failure if the I/O fails. */
+export class DeviceIo {
+  private readonly device: BlockDevice;
+  private readonly client: DmIoClient;
+  private readonly requests = new Pool(1, Infinity, () => new DmIoRequest());
+  private readonly zeros: IoBuffer;
+  private readonly ioOrigin = new IoOrigin();
+
+  constructor(device: BlockDevice, allocateBytes: AllocateBytes) {
+    this.device = device;
+    this.client = new DmIoClient(device.loop);
+    this.zeros = new IoBuffer(allocateBytes, ZERO_BUFFER_BYTES);
+    // A writeback error that the mirror reports to this layer has not reached any client yet.
+    this.ioOrigin.closedUncleanly = true;
+  }
+
+  /**
+   * Reads into the start of `buffer`. A failed read is tried once more, because the mirror fails a
+   * read when a leg hangs, even if another leg has the data.
+   */
+  *read(sector: number, sectors: number, buffer: IoBuffer): Task {
+    const read = (): Task =>
+      this.submit(REQ_OP.READ, REQ_FLAG.NONE, [{ sector, sectors }], [buffer]);
+    if (!(yield* attempt(read())).ok) yield* read();
+  }
+
+  /** Writes the concatenation of `buffers` to up to 64 ranges, as one dm-io request. */
+  *write(ranges: readonly Range[], buffers: readonly IoBuffer[], flags: number): Task {
+    yield* this.submit(REQ_OP.WRITE, flags, ranges, buffers);
+  }
+
+  *flush(): Task {
+    yield* this.submit(REQ_OP.FLUSH, REQ_FLAG.NONE, [{ sector: 0, sectors: 0 }], []);
+  }
+
+  /** Zeroes the sectors [start, end). Writes zeros if the device cannot do that by itself. */
+  *zero(start: number, end: number, flags: number): Task {
+    for (let sector = start; sector < end; sector += ZERO_STEP_SECTORS) {
+      const sectors = Math.min(ZERO_STEP_SECTORS, end - sector);
+      const ranges = [{ sector, sectors }];
+      if ((yield* attempt(this.submit(REQ_OP.WRITE_ZEROES, flags, ranges, []))).ok) continue;
+      const length = Math.ceil((sectors * SECTOR_SIZE) / ZERO_BUFFER_BYTES);
+      const buffers = new Array<IoBuffer>(length).fill(this.zeros);
+      yield* this.write(ranges, buffers, flags & ~REQ_FLAG.NOUNMAP);
+    }
+  }
+
+  private *submit(
+    op: ReqOp,
+    flags: number,
+    ranges: readonly Range[],
+    buffers: readonly IoBuffer[],
+  ): Task {
+    const request = this.requests.get() ?? new DmIoRequest();
+    request.op = op;
+    request.flags = flags;
+    request.bufferRef = new BufferRef(this.ioOrigin);
+    const vecs = buffers.map(({ bytes }) => new BioVec(bytes, 0, bytes.length));
+    request.memory.setVecs(vecs, vecs.length);
+    request.clearRegions();
+    let memorySector = 0;
+    for (const { sector, sectors } of ranges) {
+      request.addRegion(this.device, sector, sectors, memorySector);
+      memorySector += sectors;
+    }
+    yield (resume) => {
+      request.owner = {
+        dmIoDone(): void {
+          resume.complete();
+        },
+      };
+      this.client.submit(request);
+    };
+    if (request.hasAbandonedIo) for (const buffer of new Set(buffers)) buffer.replace();
+    request.hasAbandonedIo = false;
+    const failed = request.regions.find((_, i) => request.errorBits.test(i));
+    this.requests.put(request);
+    if (failed !== undefined) throw new SnapshotError({ code: 'io-error', errno: failed.error });
+  }
+}

@@ -1,0 +1,434 @@
+/*
+ * The snapshot layer: the origin as a block device, and the operations on its checkpoints.
+ * README.md explains the design.
+ *
+ * Operations run one at a time, in order of arrival. Each reports its result to a callback, from
+ * the loop. All of them need I/O, so they wait while the lower device is suspended.
+ */
+
+import type { Timer } from '../base/ports.ts';
+import type {
+  Checkpoint,
+  SnapshotIntent,
+  SnapshotResult,
+  SnapshotStatus,
+  TransferProgress,
+} from '../base/snapshots.ts';
+import { SECTOR_SIZE } from '../base/units.ts';
+import type { BlockDevice } from '../block/device.ts';
+import type { Extent } from '../block/extent.ts';
+import {
+  addCheckpoint,
+  checkCreate,
+  checkProgress,
+  convertToBookmarks,
+  findCheckpoint,
+  isSnapshot,
+  type CreateRequest,
+} from './checkpoints.ts';
+import { FirstWrites } from './first-writes.ts';
+import { Growth, planGeometry, type GrowRequest } from './grow.ts';
+import type { Header } from './header.ts';
+import { createChunkBuffers, type IoBuffer } from './io.ts';
+import { StoreLoader, type FormatOptions } from './load.ts';
+import { OriginDevice } from './origin.ts';
+import { checkFreeSpace, Rollback } from './rollback.ts';
+import type { SnapshotOptions, Store } from './store.ts';
+import {
+  attempt,
+  Mutex,
+  runTask,
+  SnapshotError,
+  throwIfFailed,
+  type Done,
+  type Task,
+} from './task.ts';
+import { findChanges, SnapshotView } from './view.ts';
+
+/** The eras of an extent are saved when it has been idle for one whole period of this length. */
+const CLEANING_PERIOD_MS = 5000;
+
+export interface IncomingRequest {
+  /** A snapshot of the current state, which the store keeps until the transfer ends, or null. */
+  readonly pinnedRef: string | null;
+  /** Refuses the transfer unless the store has this much free space. */
+  readonly neededBytes?: number;
+}
+
+/**
+ * Adds snapshots and changed-block tracking to a lower device. Every write to the origin must pass
+ * through this device. A `ref` is the ID of a checkpoint, or the name of the newest one so named.
+ */
+export class SnapshotLayer extends OriginDevice {
+  private readonly transferDevice: OriginDevice;
+  private readonly operations: Mutex;
+  /** The chunk buffers for rollback and growth. */
+  private readonly buffers: IoBuffer[];
+  private readonly rollbacks: Rollback;
+  private timer: Timer | null = null;
+
+  private constructor(store: Store) {
+    const { lower, allocateBytes } = store.options;
+    const { path } = new FirstWrites(store, () => {
+      this.scheduleCleaning();
+    });
+    super(lower.name, store, path);
+    this.transferDevice = new OriginDevice(`${lower.name}@incoming`, store, path);
+    this.operations = new Mutex(lower.loop);
+    this.buffers = createChunkBuffers(allocateBytes, store.chunkSectors);
+    this.rollbacks = new Rollback(store, path, this.buffers);
+  }
+
+  /** Writes an empty store to all space behind the origin, and opens it. */
+  static format(options: SnapshotOptions, format: FormatOptions, done: Done<SnapshotLayer>): void {
+    runTask(options.lower.loop, SnapshotLayer.start(new StoreLoader(options).format(format)), done);
+  }
+
+  /**
+   * Loads the store, and finishes an interrupted rollback or growth. Damage and I/O errors are not
+   * failures. If a rollback cannot be finished, the layer opens with `intent` set.
+   */
+  static open(options: SnapshotOptions, done: Done<SnapshotLayer>): void {
+    runTask(options.lower.loop, SnapshotLayer.start(new StoreLoader(options).open()), done);
+  }
+
+  private static *start(loading: Task<Store>): Task<SnapshotLayer> {
+    const store = yield* loading;
+    const layer = new SnapshotLayer(store);
+    const { intent } = layer;
+    if (intent?.kind === 'rollback' && intent.snapshotId !== null) {
+      yield* attempt(layer.operations.run(layer.perform(layer.rollBack(intent.snapshotId))));
+    }
+    layer.openDevices();
+    layer.scheduleCleaning();
+    store.onChange = store.options.onChange;
+    return layer;
+  }
+
+  /**
+   * Waits for the writes in flight and saves the era map, so that the next start knows exactly what
+   * has changed. Interrupts a rollback or growth. Always succeeds.
+   */
+  close(done: Done<void>): void {
+    this.store.isClosing = true;
+    this.timer?.cancel();
+    runTask(this.loop, this.operations.run(this.shutDown()), done);
+  }
+
+  /** Oldest first. */
+  get checkpoints(): readonly Checkpoint[] {
+    return this.store.header.checkpoints;
+  }
+
+  /** While this is set, the origin is between two states, and its I/O fails with EBUSY. */
+  get intent(): SnapshotIntent | null {
+    return this.store.header.intent;
+  }
+
+  /** The origin as an incoming transfer sees it. At other times, its I/O fails with EBUSY. */
+  get incoming(): BlockDevice {
+    return this.transferDevice;
+  }
+
+  find(ref: string): Checkpoint | undefined {
+    return findCheckpoint(this.checkpoints, ref);
+  }
+
+  getStatus(): SnapshotStatus {
+    const { header, tables, slotCounts, copiedChunks } = this.store;
+    const chunkBytes = header.chunkSectors * SECTOR_SIZE;
+    return {
+      originSectors: header.originSectors,
+      storeSectors: header.endSector - header.originSectors,
+      chunkBytes,
+      capacityBytes: tables.layout.slots * chunkBytes,
+      usedBytes: tables.exceptions.usedSlots * chunkBytes,
+      checkpoints: header.checkpoints.map((checkpoint) => ({
+        ...checkpoint,
+        usedBytes: (slotCounts.get(checkpoint.era) ?? 0) * chunkBytes,
+      })),
+      intent: header.intent,
+      copiedChunks,
+    };
+  }
+
+  /** Returns true if the origin may have been written since the checkpoint. Growth is no write. */
+  isWrittenSince({ era }: Checkpoint): boolean {
+    return this.store.tables.eraMap.lastWriteEra >= era || era < this.store.trackedSinceEra;
+  }
+
+  /** Returns the snapshot as a read-only device, or undefined if `ref` is not a snapshot. */
+  openView(ref: string): SnapshotView | undefined {
+    const checkpoint = this.find(ref);
+    return checkpoint?.kind === 'snapshot' ? new SnapshotView(this.store, checkpoint) : undefined;
+  }
+
+  /**
+   * Stores in `extent` whether the range at `sector` differs (flags 1) or not (flags 0) between two
+   * checkpoints, in either order, or between a checkpoint and the origin (null). The extent may be
+   * shorter than `sectors`. It never misses a change, even if a checkpoint has been deleted since.
+   */
+  getChanges(
+    from: Checkpoint,
+    to: Checkpoint | null,
+    sector: number,
+    sectors: number,
+    extent: Extent,
+  ): void {
+    if (to?.era === from.era) extent.set(sectors, 0);
+    else if (to !== null && to.era < from.era)
+      findChanges(this.store, to, from, sector, sectors, extent);
+    else findChanges(this.store, from, to, sector, sectors, extent);
+  }
+
+  /**
+   * Creates a checkpoint that contains every write completed before this call, and no write
+   * submitted after `done`. Writes pause only until those in flight have completed.
+   */
+  create(request: CreateRequest, done: Done<Checkpoint>): void {
+    this.enqueue(this.createCheckpoint(request, null), done);
+  }
+
+  /** Turns a snapshot into a bookmark, or deletes it without `keepBookmark`. Deletes a bookmark. */
+  remove(ref: string, { keepBookmark }: { keepBookmark: boolean }, done: Done<void>): void {
+    const change = ({ checkpoints, intent }: Header): Partial<Header> => {
+      const removed = this.require(ref);
+      if (removed.id === intent?.snapshotId) {
+        throw new SnapshotError({ code: 'pinned', checkpoint: removed.name });
+      }
+      return keepBookmark && isSnapshot(removed)
+        ? { checkpoints: convertToBookmarks(checkpoints, [removed], null) }
+        : { checkpoints: checkpoints.filter((entry) => entry !== removed) };
+    };
+    this.enqueue(this.changeHeader(change), done);
+  }
+
+  /** Deletes all checkpoints and a transfer's progress, because a write has bypassed the layer. */
+  dropAll(done: Done<void>): void {
+    const change = ({ intent }: Header): Partial<Header> => ({
+      checkpoints: [],
+      intent: intent && { kind: intent.kind, snapshotId: null, progress: [] },
+    });
+    this.enqueue(this.changeHeader(change), done);
+  }
+
+  /**
+   * Restores the content of a snapshot, and keeps all checkpoints. If the origin has grown since the
+   * snapshot, the added range is unchanged. Client I/O fails meanwhile. A rollback replaces any
+   * intent, so a rollback to the pinned snapshot aborts a transfer.
+   */
+  rollback(ref: string, done: Done<void>): void {
+    this.enqueue(this.rollBack(ref), done);
+  }
+
+  /** Gives up an unfinished transfer or rollback, and opens the origin with whatever it holds. */
+  clearIntent(done: Done<void>): void {
+    this.enqueue(this.abandonIntent(), done);
+  }
+
+  /**
+   * Returns the size that the lower device needs for this origin and a store of at least
+   * `storeSectors`. That can be more than their sum, because the tables move to the added space.
+   */
+  planGrowth(originSectors: number, storeSectors: number): SnapshotResult<number> {
+    const endSector = Math.max(originSectors + storeSectors, this.store.options.lower.sectors);
+    try {
+      return { ok: true, value: planGeometry(this.store, originSectors, endSector).endSector };
+    } catch (error) {
+      if (error instanceof SnapshotError) return { ok: false, failure: error.failure };
+      throw error;
+    }
+  }
+
+  /**
+   * Uses the space that was added to the lower device (see `planGrowth`). The origin's new range
+   * reads as zeros. After a crash or failure, the same request finishes the growth.
+   */
+  grow(request: GrowRequest, done: Done<void>): void {
+    this.enqueue(new Growth(this.store, this.path, this.buffers).run(request), done);
+  }
+
+  /** Durably closes the origin to clients, and opens `incoming`. */
+  beginIncoming(request: IncomingRequest, done: Done<void>): void {
+    this.enqueue(this.beginTransfer(request), done);
+  }
+
+  /** Makes the transfer's completed writes durable, and then records `progress` in the intent. */
+  saveProgress(progress: readonly TransferProgress[], done: Done<void>): void {
+    this.enqueue(this.recordProgress(progress), done);
+  }
+
+  /** Ends the transfer: one header write adds a snapshot of the result and clears the intent. */
+  commitIncoming(request: CreateRequest, done: Done<Checkpoint>): void {
+    this.enqueue(this.createCheckpoint(request, 'incoming'), done);
+  }
+
+  private enqueue<T>(operation: Task<T>, done: Done<T>): void {
+    runTask(this.loop, this.operations.run(this.perform(operation)), done);
+  }
+
+  /** Runs an operation, and then opens the device that the resulting intent calls for. */
+  private *perform<T>(operation: Task<T>): Task<T> {
+    if (this.store.isClosing) throw new SnapshotError({ code: 'closed' });
+    if (this.limits.readOnly) throw new SnapshotError({ code: 'read-only' });
+    try {
+      return yield* operation;
+    } finally {
+      this.openDevices();
+    }
+  }
+
+  private openDevices(): void {
+    this.isOpen = this.intent === null;
+    this.transferDevice.isOpen = this.intent?.kind === 'incoming';
+  }
+
+  /** Rejects new I/O until the end of the operation, and waits for all accepted writes. */
+  private *closeDevices(): Task {
+    this.isOpen = false;
+    this.transferDevice.isOpen = false;
+    yield* this.drainWrites();
+  }
+
+  private *drainWrites(): Task {
+    yield (resume) => {
+      this.path.drain(resume);
+    };
+  }
+
+  private require(ref: string): Checkpoint {
+    const checkpoint = this.find(ref);
+    if (checkpoint === undefined) throw new SnapshotError({ code: 'not-found', checkpoint: ref });
+    return checkpoint;
+  }
+
+  private requireSnapshot(ref: string): Checkpoint {
+    const checkpoint = this.require(ref);
+    if (isSnapshot(checkpoint)) return checkpoint;
+    throw new SnapshotError({ code: 'is-bookmark', checkpoint: checkpoint.name });
+  }
+
+  private requireIntent(kind: 'incoming' | null): void {
+    const { intent } = this;
+    if ((intent?.kind ?? null) === kind) return;
+    throw new SnapshotError(
+      intent === null ? { code: 'no-transfer' } : { code: 'intent-pending', intent: intent.kind },
+    );
+  }
+
+  /** Commits a change that is computed under the lock, because a batch can drop snapshots. */
+  private *changeHeader(change: (header: Header) => Partial<Header>): Task {
+    const { store } = this;
+    function* commit(): Task {
+      yield* store.commit(change(store.header));
+    }
+    yield* store.lock.run(commit());
+  }
+
+  /**
+   * Begins a new era, makes everything before it durable, and then adds the checkpoint to the
+   * header. The write path protects the pending checkpoint from the start of its era.
+   */
+  private *createCheckpoint(request: CreateRequest, intent: 'incoming' | null): Task<Checkpoint> {
+    const { store } = this;
+    this.requireIntent(intent);
+    throwIfFailed(checkCreate(this.checkpoints, request));
+    if (intent !== null) yield* this.closeDevices();
+    const checkpoint = yield* store.lock.run(this.beginEra(request));
+    try {
+      yield* store.io.flush();
+      yield* store.saveEraMap(false);
+      yield* this.changeHeader(({ checkpoints }) => {
+        if (store.pending === null) throw new SnapshotError({ code: 'dropped' });
+        return { checkpoints: addCheckpoint(checkpoints, checkpoint, request.keep), intent: null };
+      });
+    } catch (error) {
+      yield* store.lock.run(this.abandonPending());
+      throw error;
+    }
+    return checkpoint;
+  }
+
+  // eslint-disable-next-line require-yield -- this is a task only so that it can run under the lock
+  private *abandonPending(): Task {
+    this.store.setPending(null);
+  }
+
+  /** Advances the era at a moment when no write is in flight. Needs the store's lock. */
+  private *beginEra({ id, name, label, timeMs, kind }: CreateRequest): Task<Checkpoint> {
+    const { store, path } = this;
+    yield* store.repair();
+    path.isFrozen = true;
+    yield* this.drainWrites();
+    store.era += 1;
+    const checkpoint: Checkpoint = {
+      id,
+      name,
+      label,
+      timeMs,
+      kind: kind ?? 'snapshot',
+      era: store.era,
+      sectors: this.sectors,
+      dropCause: null,
+    };
+    store.setPending(checkpoint);
+    path.isFrozen = false;
+    path.admitWaiting();
+    return checkpoint;
+  }
+
+  private *rollBack(ref: string): Task {
+    this.requireSnapshot(ref);
+    yield* this.closeDevices();
+    // Look again, because the last writes may have filled the store and dropped the snapshot.
+    yield* this.rollbacks.run(this.requireSnapshot(ref));
+  }
+
+  private *abandonIntent(): Task {
+    if (this.intent === null) return;
+    yield* this.closeDevices();
+    yield* this.changeHeader(() => ({ intent: null }));
+  }
+
+  private *beginTransfer({ pinnedRef, neededBytes = 0 }: IncomingRequest): Task {
+    this.requireIntent(null);
+    yield* this.closeDevices();
+    yield* this.changeHeader(() => {
+      const pinned = pinnedRef === null ? null : this.requireSnapshot(pinnedRef);
+      if (pinned !== null && this.isWrittenSince(pinned)) {
+        throw new SnapshotError({ code: 'origin-written', checkpoint: pinned.name });
+      }
+      checkFreeSpace(this.store, neededBytes);
+      return { intent: { kind: 'incoming', snapshotId: pinned?.id ?? null, progress: [] } };
+    });
+  }
+
+  private *recordProgress(progress: readonly TransferProgress[]): Task {
+    this.requireIntent('incoming');
+    throwIfFailed(checkProgress(progress, this.sectors));
+    yield* this.store.io.flush();
+    yield* this.changeHeader(({ intent }) => ({ intent: intent && { ...intent, progress } }));
+  }
+
+  private scheduleCleaning(): void {
+    const { store } = this;
+    if (this.timer !== null || store.isClosing || this.limits.readOnly) return;
+    if (store.tables.eraMap.isClean) return;
+    this.timer = store.options.clock.after(CLEANING_PERIOD_MS, () => {
+      // A failure needs no handling, because the flags stay set and the next period tries again.
+      this.enqueue(store.saveEraMap(true), () => {
+        store.tables.eraMap.startPeriod();
+        this.timer = null;
+        this.scheduleCleaning();
+      });
+    });
+  }
+
+  private *shutDown(): Task {
+    const { store } = this;
+    yield* this.closeDevices();
+    if (this.limits.readOnly) return;
+    yield* attempt(store.lock.run(store.repairHeader()));
+    yield* attempt(store.saveEraMap(false));
+  }
+}

@@ -1,0 +1,197 @@
+/*
+ * Formats and loads a snapshot store. Damage never keeps the device from starting, because the
+ * origin does not depend on the store. README.md lists what each kind of damage costs.
+ */
+
+import type { SnapshotIntent } from '../base/snapshots.ts';
+import { SECTOR_SIZE } from '../base/units.ts';
+import { REQ_FLAG } from '../block/op.ts';
+import { convertToBookmarks, isSnapshot } from './checkpoints.ts';
+import { FLAG } from './era-map.ts';
+import { decodeHeader, getHeaderLength, type Header } from './header.ts';
+import { DeviceIo, IoBuffer } from './io.ts';
+import {
+  BLOCK_BYTES,
+  BLOCK_SECTORS,
+  checkStoreSize,
+  chooseChunkBytes,
+  ERAS_PER_SECTOR,
+  getHeaderSector,
+  roundUp,
+} from './layout.ts';
+import { Store, type SnapshotOptions } from './store.ts';
+import { TABLE_BUFFER_BYTES, type TableDamage } from './tables.ts';
+import { attempt, SnapshotError, throwIfFailed, type Task } from './task.ts';
+
+export interface FormatOptions {
+  /** The default is the result of `chooseChunkBytes`. */
+  readonly chunkBytes?: number;
+  /** Allocates the slots on the lower device, so that a full filesystem cannot fail a copy. */
+  readonly preallocate?: boolean;
+}
+
+/** Opens or creates the store on one lower device. */
+export class StoreLoader {
+  private readonly options: SnapshotOptions;
+  private readonly io: DeviceIo;
+  private readonly buffer: IoBuffer;
+
+  constructor(options: SnapshotOptions) {
+    this.options = options;
+    this.io = new DeviceIo(options.lower, options.allocateBytes);
+    this.buffer = new IoBuffer(options.allocateBytes, TABLE_BUFFER_BYTES);
+  }
+
+  /** Writes an empty store behind the origin. */
+  *format({ chunkBytes, preallocate }: FormatOptions): Task<Store> {
+    const { lower, originSectors } = this.options;
+    this.checkBlockSize();
+    if (lower.limits.readOnly) throw new SnapshotError({ code: 'read-only' });
+    const store = this.createEmpty(
+      chunkBytes ?? chooseChunkBytes(originSectors, lower.sectors - originSectors),
+    );
+    if (preallocate === true) {
+      const start = getHeaderSector(originSectors, 0);
+      yield* this.io.zero(start, store.tables.layout.tablesSector, REQ_FLAG.NOUNMAP);
+    }
+    yield* store.saveEraMap(false);
+    yield* store.lock.run(store.repair());
+    return store;
+  }
+
+  /** Loads the store, and repairs it as far as the lower device allows. */
+  *open(): Task<Store> {
+    this.checkBlockSize();
+    const isWritable = !this.options.lower.limits.readOnly;
+    const first = yield* this.readHeader(0);
+    const second = yield* this.readHeader(1);
+    const isSecondNewer = (second?.sequence ?? -1) > (first?.sequence ?? -1);
+    const header = isSecondNewer ? second : first;
+    const store = header === null ? this.replaceLostStore() : yield* this.loadTables(header);
+    store.firstCopy = isSecondNewer ? 0 : 1;
+    if (!isWritable) return store;
+    yield* this.flushLoadedState(store);
+    // If this fails, the first client write tries again.
+    if ((yield* attempt(store.lock.run(store.repair()))).ok)
+      yield* attempt(store.saveEraMap(false));
+    return store;
+  }
+
+  /**
+   * Makes durable what was just read. After the daemon was killed, an exception can be visible in
+   * the page cache without being durable, and a power cut must not take it back once a client has
+   * overwritten the chunk. If the flush fails, all tables are rewritten instead.
+   */
+  private *flushLoadedState(store: Store): Task {
+    if (!(yield* attempt(this.io.flush())).ok) store.tables.markAllUnsaved();
+  }
+
+  private checkBlockSize(): void {
+    if (this.options.lower.limits.logicalBlockSize <= BLOCK_BYTES) return;
+    throw new SnapshotError({ code: 'unsupported-block-size', maxBytes: BLOCK_BYTES });
+  }
+
+  /** Returns a store without checkpoints that exists only in memory so far. */
+  private createEmpty(chunkBytes: number): Store {
+    const { lower, originSectors, randomU32 } = this.options;
+    throwIfFailed(checkStoreSize(originSectors, lower.sectors, chunkBytes));
+    const store = new Store(this.options, this.io, this.buffer, {
+      sequence: 0,
+      owner: randomU32(),
+      chunkSectors: chunkBytes / SECTOR_SIZE,
+      maxOriginSectors: originSectors,
+      endSector: lower.sectors,
+      originSectors,
+      formerOriginSectors: 0,
+      checkpoints: [],
+      intent: null,
+    });
+    store.tables.markAllUnsaved();
+    return store;
+  }
+
+  /** Returns an empty store. The chunk size is the default, unless that does not fit the space. */
+  private replaceLostStore(): Store {
+    const { lower, originSectors, onEvent } = this.options;
+    const preferred = chooseChunkBytes(originSectors, lower.sectors - originSectors);
+    const fitting = Array.from({ length: 13 }, (_, i) => BLOCK_BYTES * 2 ** i).filter(
+      (chunkBytes) => checkStoreSize(originSectors, lower.sectors, chunkBytes) === null,
+    );
+    const store = this.createEmpty(
+      fitting.findLast((size) => size <= preferred) ?? fitting[0] ?? preferred,
+    );
+    onEvent({ kind: 'checkpoints-dropped', cause: 'store-damaged' });
+    return store;
+  }
+
+  /** Returns one copy of the header, or null if that copy is unreadable or invalid. */
+  private *readHeader(copy: number): Task<Header | null> {
+    const { io, buffer } = this;
+    const { lower, originSectors } = this.options;
+    const sector = getHeaderSector(originSectors, copy);
+    if (!(yield* attempt(io.read(sector, BLOCK_SECTORS, buffer))).ok) return null;
+    const sectors = roundUp(getHeaderLength(buffer.bytes), BLOCK_BYTES) / SECTOR_SIZE;
+    if (sectors > BLOCK_SECTORS && !(yield* attempt(io.read(sector, sectors, buffer))).ok) {
+      return null;
+    }
+    const logicalBlockSectors = lower.limits.logicalBlockSize / SECTOR_SIZE;
+    const place = { originSectors, lowerSectors: lower.sectors, logicalBlockSectors };
+    const header = decodeHeader(buffer.bytes, place);
+    if (typeof header !== 'number') return header;
+    throw new SnapshotError({ code: 'unsupported-version', version: header });
+  }
+
+  private *loadTables(header: Header): Task<Store> {
+    const store = new Store(this.options, this.io, this.buffer, header);
+    const damage = yield* store.tables.load(this.buffer);
+    store.era = this.findCurrentEra(store);
+    if (damage.hasBadExceptions) {
+      const snapshots = header.checkpoints.filter(isSnapshot);
+      const checkpoints = convertToBookmarks(header.checkpoints, snapshots, 'store-damaged');
+      const intent: SnapshotIntent | null = header.intent && { ...header.intent, snapshotId: null };
+      store.header = { ...header, checkpoints, intent };
+      store.reportDropped(snapshots, 'store-damaged');
+    }
+    store.indexExceptions();
+    this.recoverEras(store, damage);
+    return store;
+  }
+
+  /**
+   * Returns the highest era in the store. The header alone is not enough, because exceptions can
+   * date from the era of a snapshot that never reached the header. If that era were used again, the
+   * next snapshot would read those outdated exceptions.
+   */
+  private findCurrentEra({ header, tables }: Store): number {
+    const known = Math.max(header.checkpoints.at(-1)?.era ?? 0, tables.eraMap.lastWriteEra);
+    return tables.exceptions.copyEras.reduce((a, b) => Math.max(a, b), known);
+  }
+
+  /**
+   * Counts every chunk whose stored era may be too low as written in the current era.
+   *
+   * Creating a checkpoint saves the era map, so only writes since the newest checkpoint can be
+   * missing. If that checkpoint is a snapshot, each of those writes has left an exception, and the
+   * other chunks of a flagged extent are known to be unchanged.
+   */
+  private recoverEras(store: Store, damage: TableDamage): void {
+    const { eraMap } = store.tables;
+    const stamp = (first: number, count: number, isExact: boolean): void => {
+      const end = Math.min(first + count, eraMap.eras.length);
+      for (let chunk = first; chunk < end; chunk += 1) {
+        if (!isExact || !store.needsCopy(chunk)) eraMap.stamp(chunk, store.era);
+      }
+      eraMap.unsaved[eraMap.getExtent(first)] = 1;
+    };
+    const newest = store.header.checkpoints.at(-1);
+    if (damage.hasBadFlags) eraMap.flags.fill(FLAG.WANTED);
+    eraMap.flags.forEach((flag, extent) => {
+      if (flag === FLAG.CLEAR) return;
+      stamp(extent * eraMap.extentChunks, eraMap.extentChunks, newest?.kind === 'snapshot');
+    });
+    for (const first of damage.badEraChunks) stamp(first, ERAS_PER_SECTOR, false);
+    if (newest !== undefined && (damage.hasBadFlags || damage.badEraChunks.length > 0)) {
+      this.options.onEvent({ kind: 'change-tracking-damaged' });
+    }
+  }
+}

@@ -1,0 +1,243 @@
+/*
+ * The state of an open snapshot store, and the commits that change its header.
+ *
+ * Two rules cover all failures of the store's own writes:
+ *
+ * 1. A change of the header takes effect in memory only after both copies are durable.
+ * 2. After a failed write, the disk may hold the old or the new state. No client write is then
+ *    admitted until `repair` has made the disk agree with memory again.
+ *
+ * `lock` serializes header commits, batches of first writes, and changes of the era and the flags.
+ */
+
+import type { AllocateBytes, Clock } from '../base/ports.ts';
+import type { Checkpoint, SnapshotDropCause, SnapshotEvent } from '../base/snapshots.ts';
+import { SECTOR_SIZE } from '../base/units.ts';
+import type { BlockDevice } from '../block/device.ts';
+import { REQ_FLAG } from '../block/op.ts';
+import { convertToBookmarks, isSnapshot } from './checkpoints.ts';
+import { NO_SLOT } from './exceptions.ts';
+import { encodeHeader, type Header } from './header.ts';
+import { DURABLE, IoBuffer, type DeviceIo } from './io.ts';
+import { computeLayout, getHeaderSector } from './layout.ts';
+import { FLAGS_BLOCK, TABLE_BUFFER_BYTES, Tables } from './tables.ts';
+import { Mutex, SnapshotError, type Task } from './task.ts';
+
+export interface SnapshotOptions {
+  /** Holds the origin, followed by the store. Its size may grow while the layer is open. */
+  readonly lower: BlockDevice;
+  readonly originSectors: number;
+  readonly clock: Clock;
+  readonly allocateBytes: AllocateBytes;
+  readonly randomU32: () => number;
+  readonly onEvent: (event: SnapshotEvent) => void;
+  /** Called after each change of the checkpoints, the intent or the size, once the layer is open. */
+  readonly onChange?: () => void;
+}
+
+/** Holds the header and the tables in memory, and keeps the disk consistent with them. */
+export class Store {
+  readonly options: SnapshotOptions;
+  readonly io: DeviceIo;
+  readonly lock: Mutex;
+  /** For metadata I/O under `lock`. It is large enough for a header too. */
+  readonly buffer: IoBuffer;
+  readonly chunkSectors: number;
+  header: Header;
+  tables: Tables;
+  era = 0;
+  /** A checkpoint whose era has begun, but which is not in the header yet. */
+  pending: Checkpoint | null = null;
+  /** Maps the era of each snapshot, including a pending one, to its number of slots. Oldest first. */
+  readonly slotCounts = new Map<number, number>();
+  /** Every write since the start of this era was tracked. Infinity while no checkpoint exists. */
+  trackedSinceEra = Infinity;
+  /** True if the disk may hold a header other than `header`. */
+  isHeaderUncertain = true;
+  /** The header copy that may be outdated or torn, and must therefore be overwritten first. */
+  firstCopy = 0;
+  /** True if it is unknown which size of the origin, and thus which header, a restart would use. */
+  isBoundaryUncertain = false;
+  isClosing = false;
+  copiedChunks = 0;
+  onChange: (() => void) | undefined = undefined;
+  private newestSnapshotEra = 0;
+  private newestSnapshotChunks = 0;
+  /** For saving the era map, which does not hold `lock`. */
+  private readonly eraBuffer: IoBuffer;
+
+  constructor(options: SnapshotOptions, io: DeviceIo, buffer: IoBuffer, header: Header) {
+    this.options = options;
+    this.io = io;
+    this.buffer = buffer;
+    this.eraBuffer = new IoBuffer(options.allocateBytes, TABLE_BUFFER_BYTES);
+    this.lock = new Mutex(options.lower.loop);
+    this.header = header;
+    this.chunkSectors = header.chunkSectors;
+    this.tables = new Tables(computeLayout(header), header.owner, io);
+  }
+
+  /** True if client writes must wait for `repair`. */
+  get needsRepair(): boolean {
+    return (
+      this.isHeaderUncertain ||
+      this.isBoundaryUncertain ||
+      this.header.formerOriginSectors !== 0 ||
+      (this.newestSnapshotEra > 0 && this.tables.unsavedBlocks.size > 0)
+    );
+  }
+
+  /** Returns true if the newest snapshot still reads this chunk from the origin. */
+  needsCopy(chunk: number): boolean {
+    return (
+      chunk < this.newestSnapshotChunks &&
+      this.tables.exceptions.find(chunk, this.newestSnapshotEra) === NO_SLOT
+    );
+  }
+
+  /** Makes new exceptions visible, and charges them to the newest snapshot. */
+  linkExceptions(slots: readonly number[]): void {
+    for (const slot of slots) this.tables.exceptions.link(slot);
+    const era = this.newestSnapshotEra;
+    if (era > 0) this.slotCounts.set(era, (this.slotCounts.get(era) ?? 0) + slots.length);
+    this.copiedChunks += slots.length;
+  }
+
+  /** Indexes freshly loaded or moved exceptions for the snapshots in the header. */
+  indexExceptions(): void {
+    const eras = this.header.checkpoints.filter(isSnapshot).map(({ era }) => era);
+    const counts = new Int32Array(eras.length);
+    this.tables.exceptions.buildIndex(eras, counts);
+    eras.forEach((era, index) => this.slotCounts.set(era, counts[index] ?? 0));
+    this.applyCheckpoints();
+  }
+
+  /** Starts protecting a checkpoint that is not in the header yet, or stops doing so. */
+  setPending(checkpoint: Checkpoint | null): void {
+    this.pending = checkpoint;
+    this.applyCheckpoints();
+  }
+
+  /** Durably changes the header, and then frees the slots of removed snapshots. Needs `lock`. */
+  *commit(changes: Partial<Header>): Task {
+    const header = yield* this.writeHeader(changes);
+    this.header = header;
+    if (header.checkpoints.at(-1) === this.pending) this.pending = null;
+    this.applyCheckpoints();
+    if (Object.keys(changes).length > 0) this.onChange?.();
+  }
+
+  /**
+   * Writes a changed header to both copies in turn, and returns it without adopting it. One copy
+   * would not be enough: if it were corrupted later, the other could bring back a removed snapshot
+   * whose slots have been reused. Needs `lock`.
+   */
+  *writeHeader(changes: Partial<Header>): Task<Header> {
+    if (this.isBoundaryUncertain) throw new SnapshotError({ code: 'restart-required' });
+    // A failed attempt uses up its sequence number, because it may have reached the disk.
+    this.header = { ...this.header, sequence: this.header.sequence + 1 };
+    const header = { ...this.header, ...changes };
+    const sectors = encodeHeader(header, this.buffer.bytes) / SECTOR_SIZE;
+    let copies = 0;
+    try {
+      for (; copies < 2; copies += 1) {
+        const sector = getHeaderSector(header.originSectors, this.firstCopy);
+        yield* this.io.write([{ sector, sectors }], [this.buffer], DURABLE);
+        this.firstCopy = 1 - this.firstCopy;
+      }
+    } finally {
+      this.isHeaderUncertain = copies < 2;
+    }
+    return header;
+  }
+
+  /** Rewrites the header if a write has failed, and finishes a growth. Needs `lock`. */
+  *repairHeader(): Task {
+    const { formerOriginSectors } = this.header;
+    if (formerOriginSectors !== 0) {
+      yield* this.io.zero(
+        formerOriginSectors,
+        getHeaderSector(formerOriginSectors, 2),
+        REQ_FLAG.FUA,
+      );
+      yield* this.commit({ formerOriginSectors: 0 });
+    } else if (this.isHeaderUncertain || this.isBoundaryUncertain) {
+      yield* this.commit({});
+    }
+  }
+
+  /**
+   * Makes the disk agree with memory. The header comes first, because a rewritten table block hides
+   * the damage for which the header must drop the snapshots. Needs `lock`.
+   */
+  *repair(): Task {
+    yield* this.repairHeader();
+    const { tables } = this;
+    yield* tables.write(tables.unsavedBlocks, this.buffer);
+    tables.unsavedBlocks.clear();
+  }
+
+  /** Turns snapshots into bookmarks against the user's wish, and reports that. Needs `lock`. */
+  *dropSnapshots(snapshots: readonly Checkpoint[], cause: SnapshotDropCause): Task {
+    const checkpoints = convertToBookmarks(this.header.checkpoints, snapshots, cause);
+    yield* this.commit({ checkpoints });
+    this.reportDropped(snapshots, cause);
+  }
+
+  reportDropped(snapshots: readonly Checkpoint[], cause: SnapshotDropCause): void {
+    for (const { id, name } of snapshots) {
+      this.options.onEvent({ kind: 'snapshot-dropped', id, name, cause });
+    }
+  }
+
+  /**
+   * Makes the era map durable, and then clears the flags that are no longer needed. With `onlyIdle`,
+   * skips the extents that were written in the current cleaning period. Calls must not overlap, and
+   * the caller must not hold `lock`.
+   */
+  *saveEraMap(onlyIdle: boolean): Task {
+    const { tables } = this;
+    const { unsaved, recent } = tables.eraMap;
+    const extents = [...unsaved.keys()].filter(
+      (extent) => unsaved[extent] === 1 && !(onlyIdle && recent[extent] === 1),
+    );
+    // Reset the marks first, so that an era that changes during the write marks its extent again.
+    for (const extent of extents) unsaved[extent] = 0;
+    try {
+      yield* tables.write(tables.getEraBlocks(extents), this.eraBuffer);
+    } catch (error) {
+      for (const extent of extents) unsaved[extent] = 1;
+      throw error;
+    }
+    yield* this.lock.run(this.clearFlags(onlyIdle));
+  }
+
+  private *clearFlags(onlyIdle: boolean): Task {
+    const { tables } = this;
+    if (tables.eraMap.clearFlags(onlyIdle)) yield* tables.write([FLAGS_BLOCK], this.buffer);
+  }
+
+  /** Frees the slots of snapshots that are gone, and updates what the write path looks at. */
+  private applyCheckpoints(): void {
+    const { slotCounts, pending } = this;
+    const checkpoints = [...this.header.checkpoints, ...(pending === null ? [] : [pending])];
+    const snapshots = checkpoints.filter(isSnapshot);
+    const kept = new Set(snapshots.map(({ era }) => era));
+    const before = [...slotCounts.keys()];
+    let previous = 0;
+    before.forEach((era, index) => {
+      if (kept.has(era)) previous = era;
+      else {
+        const count = this.tables.exceptions.release(previous, era, before[index + 1] ?? Infinity);
+        if (count > 0) slotCounts.set(previous, (slotCounts.get(previous) ?? 0) + count);
+        slotCounts.delete(era);
+      }
+    });
+    for (const era of kept) if (!slotCounts.has(era)) slotCounts.set(era, 0);
+    const newest = snapshots.at(-1);
+    this.newestSnapshotEra = newest?.era ?? 0;
+    this.newestSnapshotChunks = Math.ceil((newest?.sectors ?? 0) / this.chunkSectors);
+    const oldest = checkpoints[0];
+    this.trackedSinceEra = oldest ? Math.min(this.trackedSinceEra, oldest.era) : Infinity;
+  }
+}

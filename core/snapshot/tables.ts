@@ -1,0 +1,237 @@
+/*
+ * Reads and writes the tables at the end of a snapshot store: the extent flags, the era map and the
+ * exception table (format.md). Memory holds the complete tables, so a block is always written from
+ * memory and never read first.
+ *
+ * Each sector has its own checksum, because a power cut can tear a block between sectors. Every
+ * mixture of old and new sectors is a valid table.
+ */
+
+import { crc32c } from '../base/crc32c.ts';
+import { SECTOR_SIZE } from '../base/units.ts';
+import { EraMap, FLAG } from './era-map.ts';
+import { Exceptions, SLOT } from './exceptions.ts';
+import { appendRange, DURABLE, type DeviceIo, type IoBuffer, type Range } from './io.ts';
+import {
+  BLOCK_BYTES,
+  BLOCK_SECTORS,
+  ERAS_PER_SECTOR,
+  EXCEPTION_BYTES,
+  EXCEPTIONS_PER_SECTOR,
+  MAX_ERA,
+  PAYLOAD_BYTES,
+  type Layout,
+} from './layout.ts';
+import { attempt, type Task } from './task.ts';
+
+/** The number of blocks in one request, which may need a dm-io region for each. */
+const BLOCKS_PER_REQUEST = 64;
+export const TABLE_BUFFER_BYTES = BLOCKS_PER_REQUEST * BLOCK_BYTES;
+export const FLAGS_BLOCK = 0;
+/** The fields that follow the payload of a sector. */
+const OFFSET = { OWNER: PAYLOAD_BYTES, INDEX: 500, RESERVED: 504, CHECKSUM: 508 } as const;
+
+/** What `Tables.load` could not use. */
+export interface TableDamage {
+  hasBadFlags: boolean;
+  hasBadExceptions: boolean;
+  /** The first chunk of each bad sector of the era map. */
+  readonly badEraChunks: number[];
+}
+
+/** The tables of one layout. Growth replaces the whole object. */
+export class Tables {
+  readonly layout: Layout;
+  readonly eraMap: EraMap;
+  readonly exceptions: Exceptions;
+  /** The blocks of the exception table that are damaged on disk, or that lack an entry there. */
+  readonly unsavedBlocks = new Set<number>();
+  private readonly owner: number;
+  private readonly io: DeviceIo;
+
+  constructor(layout: Layout, owner: number, io: DeviceIo) {
+    this.layout = layout;
+    this.owner = owner;
+    this.io = io;
+    this.eraMap = new EraMap(layout.chunks);
+    this.exceptions = new Exceptions(layout.slots);
+  }
+
+  getSlotSector(slot: number): number {
+    return this.layout.slotsSector + slot * this.layout.chunkSectors;
+  }
+
+  getExceptionBlock(slot: number): number {
+    const entriesPerBlock = EXCEPTIONS_PER_SECTOR * BLOCK_SECTORS;
+    return this.layout.firstExceptionBlock + Math.floor(slot / entriesPerBlock);
+  }
+
+  /** Returns the blocks that hold the eras of the given extents. */
+  getEraBlocks(extents: readonly number[]): Set<number> {
+    const { extentChunks, eras } = this.eraMap;
+    const toBlock = (chunk: number): number =>
+      1 + Math.floor(chunk / (ERAS_PER_SECTOR * BLOCK_SECTORS));
+    const blocks = new Set<number>();
+    for (const extent of extents) {
+      const last = toBlock(Math.min((extent + 1) * extentChunks, eras.length) - 1);
+      for (let block = toBlock(extent * extentChunks); block <= last; block += 1) blocks.add(block);
+    }
+    return blocks;
+  }
+
+  /** Records that the disk holds nothing of these tables yet. */
+  markAllUnsaved(): void {
+    this.eraMap.unsaved.fill(1);
+    this.eraMap.flags.fill(FLAG.WANTED);
+    const { firstExceptionBlock, tableBlocks } = this.layout;
+    for (let block = firstExceptionBlock; block < tableBlocks; block += 1) {
+      this.unsavedBlocks.add(block);
+    }
+  }
+
+  /** Durably writes the blocks, with their content at the time of each request. */
+  *write(blocks: Iterable<number>, buffer: IoBuffer): Task {
+    const sorted = [...blocks].sort((a, b) => a - b);
+    for (let first = 0; first < sorted.length; first += BLOCKS_PER_REQUEST) {
+      const { bytes } = buffer;
+      const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.length);
+      const ranges: Range[] = [];
+      let offset = 0;
+      for (const block of sorted.slice(first, first + BLOCKS_PER_REQUEST)) {
+        appendRange(ranges, this.layout.tablesSector + block * BLOCK_SECTORS, BLOCK_SECTORS);
+        bytes.fill(0, offset, offset + BLOCK_BYTES);
+        for (let i = 0; i < BLOCK_SECTORS; i += 1, offset += SECTOR_SIZE) {
+          const index = block * BLOCK_SECTORS + i;
+          this.encodePayload(index, view, offset);
+          view.setUint32(offset + OFFSET.OWNER, this.owner, true);
+          view.setUint32(offset + OFFSET.INDEX, index, true);
+          const checksum = crc32c(bytes, offset, offset + OFFSET.CHECKSUM);
+          view.setUint32(offset + OFFSET.CHECKSUM, checksum, true);
+        }
+      }
+      yield* this.io.write(ranges, [buffer], DURABLE);
+    }
+  }
+
+  /** Reads all tables into memory, without indexing the exceptions. Never fails. */
+  *load(buffer: IoBuffer): Task<TableDamage> {
+    const damage: TableDamage = { hasBadFlags: false, hasBadExceptions: false, badEraChunks: [] };
+    const { tableBlocks } = this.layout;
+    for (let block = 0; block < tableBlocks; block += BLOCKS_PER_REQUEST) {
+      const count = Math.min(BLOCKS_PER_REQUEST, tableBlocks - block);
+      yield* this.loadBlocks(block, count, buffer, damage);
+    }
+    return damage;
+  }
+
+  /** Loads `count` blocks. After a read error, loads them singly in order to limit the damage. */
+  private *loadBlocks(first: number, count: number, buffer: IoBuffer, damage: TableDamage): Task {
+    const sector = this.layout.tablesSector + first * BLOCK_SECTORS;
+    const { ok } = yield* attempt(this.io.read(sector, count * BLOCK_SECTORS, buffer));
+    if (!ok && count > 1) {
+      for (let i = 0; i < count; i += 1) yield* this.loadBlocks(first + i, 1, buffer, damage);
+      return;
+    }
+    const { bytes } = buffer;
+    const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.length);
+    for (let i = 0; i < count * BLOCK_SECTORS; i += 1) {
+      const index = first * BLOCK_SECTORS + i;
+      const offset = i * SECTOR_SIZE;
+      const checksum = crc32c(bytes, offset, offset + OFFSET.CHECKSUM);
+      const isIntact =
+        ok &&
+        view.getUint32(offset + OFFSET.CHECKSUM, true) === checksum &&
+        view.getUint32(offset + OFFSET.OWNER, true) === this.owner &&
+        view.getUint32(offset + OFFSET.INDEX, true) === index &&
+        view.getUint32(offset + OFFSET.RESERVED, true) === 0;
+      if (!isIntact || !this.decodePayload(index, view, offset)) this.recordDamage(index, damage);
+    }
+  }
+
+  /** Returns the first chunk that sector `index` of the tables describes. */
+  private getFirstChunk(index: number): number {
+    return (index - BLOCK_SECTORS) * ERAS_PER_SECTOR;
+  }
+
+  /** Returns the first slot that sector `index` describes, which is negative in earlier tables. */
+  private getFirstSlot(index: number): number {
+    return (index - this.layout.firstExceptionBlock * BLOCK_SECTORS) * EXCEPTIONS_PER_SECTOR;
+  }
+
+  /** Fills in the payload of sector `index`, which must be zeroed. */
+  private encodePayload(index: number, view: DataView, offset: number): void {
+    const firstSlot = this.getFirstSlot(index);
+    if (firstSlot >= 0) {
+      const { chunks, copyEras, writeEras, kinds } = this.exceptions;
+      const end = Math.min(firstSlot + EXCEPTIONS_PER_SECTOR, kinds.length);
+      for (let slot = firstSlot, at = offset; slot < end; slot += 1, at += EXCEPTION_BYTES) {
+        view.setUint32(at, chunks[slot] ?? 0, true);
+        view.setUint32(at + 4, copyEras[slot] ?? 0, true);
+        view.setUint32(at + 8, writeEras[slot] ?? 0, true);
+        view.setUint32(at + 12, kinds[slot] ?? 0, true);
+      }
+    } else if (index >= BLOCK_SECTORS) {
+      const { eras } = this.eraMap;
+      const first = this.getFirstChunk(index);
+      const count = Math.min(ERAS_PER_SECTOR, eras.length - first);
+      for (let i = 0; i < count; i += 1) view.setUint32(offset + i * 4, eras[first + i] ?? 0, true);
+    } else if (index === 0) {
+      this.eraMap.flags.forEach((flag, extent) => {
+        const at = offset + (extent >>> 3);
+        if (flag !== FLAG.CLEAR) view.setUint8(at, view.getUint8(at) | (1 << (extent & 7)));
+      });
+    }
+  }
+
+  /** Loads the payload of sector `index`. Returns false at the first invalid value. */
+  private decodePayload(index: number, view: DataView, offset: number): boolean {
+    const firstSlot = this.getFirstSlot(index);
+    if (firstSlot >= 0) return this.decodeExceptions(firstSlot, view, offset);
+    const { eraMap } = this;
+    if (index >= BLOCK_SECTORS) {
+      const first = this.getFirstChunk(index);
+      const count = Math.min(ERAS_PER_SECTOR, eraMap.eras.length - first);
+      for (let i = 0; i < count; i += 1) {
+        const era = view.getUint32(offset + i * 4, true);
+        if (era > MAX_ERA) return false;
+        eraMap.eras[first + i] = era;
+        if (era > eraMap.lastWriteEra) eraMap.lastWriteEra = era;
+      }
+    } else if (index === 0) {
+      for (let extent = 0; extent < eraMap.flags.length; extent += 1) {
+        const isSet = (view.getUint8(offset + (extent >>> 3)) & (1 << (extent & 7))) !== 0;
+        eraMap.flags[extent] = isSet ? FLAG.DURABLE : FLAG.CLEAR;
+      }
+    }
+    return true;
+  }
+
+  private decodeExceptions(firstSlot: number, view: DataView, offset: number): boolean {
+    const end = Math.min(firstSlot + EXCEPTIONS_PER_SECTOR, this.layout.slots);
+    for (let slot = firstSlot, at = offset; slot < end; slot += 1, at += EXCEPTION_BYTES) {
+      const chunk = view.getUint32(at, true);
+      const copyEra = view.getUint32(at + 4, true);
+      const writeEra = view.getUint32(at + 8, true);
+      const kind = view.getUint32(at + 12, true);
+      const isInRange = kind <= SLOT.UNREADABLE && chunk < this.layout.chunks && copyEra <= MAX_ERA;
+      if (!isInRange || writeEra > copyEra || (kind === SLOT.FREE) !== (copyEra === 0))
+        return false;
+      this.exceptions.set(slot, kind, chunk, copyEra, writeEra);
+    }
+    return true;
+  }
+
+  /** Notes a bad sector, unless it is only padding. */
+  private recordDamage(index: number, damage: TableDamage): void {
+    const firstSlot = this.getFirstSlot(index);
+    if (firstSlot >= this.layout.slots) return;
+    if (firstSlot >= 0) {
+      damage.hasBadExceptions = true;
+      this.unsavedBlocks.add(this.getExceptionBlock(firstSlot));
+    } else if (index === 0) {
+      damage.hasBadFlags = true;
+    } else if (index >= BLOCK_SECTORS && this.getFirstChunk(index) < this.layout.chunks) {
+      damage.badEraChunks.push(this.getFirstChunk(index));
+    }
+  }
+}

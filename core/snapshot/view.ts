@@ -1,0 +1,215 @@
+/*
+ * Reading the past: the content of a snapshot, and the chunks that differ between two checkpoints.
+ *
+ * A snapshot reads each chunk from the chunk's earliest exception since the snapshot, or from the
+ * origin if there is none. A reader takes no lock, so it cannot delay a client of the origin.
+ * Instead it repeats the lookup after the read. If a chunk has moved meanwhile, the data may already
+ * have been overwritten, and the reader tries again at the new place.
+ */
+
+import { ERRNO } from '../base/errno.ts';
+import { Pool } from '../base/pool.ts';
+import type { Checkpoint } from '../base/snapshots.ts';
+import { SECTOR_SIZE } from '../base/units.ts';
+import type { Bio } from '../block/bio.ts';
+import { bioError, type BlockDevice } from '../block/device.ts';
+import { Extent, EXTENT_FLAG } from '../block/extent.ts';
+import type { QueueLimits } from '../block/limits.ts';
+import type { Completion, Loop } from '../block/loop.ts';
+import { REQ_OP } from '../block/op.ts';
+import { DmIoClient } from '../dm-io/client.ts';
+import { DmIoRequest, type DmIoOwner } from '../dm-io/request.ts';
+import { NO_SLOT, SLOT } from './exceptions.ts';
+import type { Store } from './store.ts';
+
+/** Bounds the time of one synchronous query. The caller asks again for the rest of its range. */
+const MAX_CHUNKS_PER_QUERY = 8192;
+// The places of a chunk that are not sectors of the lower device.
+const ZEROS = -1;
+const UNREADABLE = -2;
+
+/** A snapshot as a read-only block device. Reads fail with EIO once the snapshot is gone. */
+export class SnapshotView implements BlockDevice {
+  readonly name: string;
+  readonly sectors: number;
+  readonly limits: QueueLimits;
+  readonly loop: Loop;
+  readonly checkpoint: Checkpoint;
+  readonly lower: BlockDevice;
+  readonly client: DmIoClient;
+  /** The submitters bound the number of their bios, and thereby this pool. */
+  readonly reads: Pool<ViewRead>;
+  private readonly store: Store;
+
+  constructor(store: Store, checkpoint: Checkpoint) {
+    this.store = store;
+    this.checkpoint = checkpoint;
+    this.lower = store.options.lower;
+    this.name = `${this.lower.name}@${checkpoint.name}`;
+    this.sectors = checkpoint.sectors;
+    this.limits = { ...this.lower.limits, readOnly: true, discardZeroes: false };
+    this.loop = this.lower.loop;
+    this.client = new DmIoClient(this.loop, 1);
+    this.reads = new Pool(1, Infinity, () => new ViewRead(this));
+  }
+
+  submit(bio: Bio): void {
+    bio.error = bioError(this, bio);
+    if (bio.error !== 0 || bio.op !== REQ_OP.READ || bio.sectors === 0) this.loop.defer(bio);
+    else this.reads.get()!.start(bio);
+  }
+
+  getAllocation(sector: number, sectors: number, extent: Extent): void {
+    const limit = Math.min(sectors, MAX_CHUNKS_PER_QUERY * this.store.chunkSectors);
+    const place = this.locateRun(sector, limit, extent);
+    if (place === ZEROS) extent.flags = EXTENT_FLAG.HOLE | EXTENT_FLAG.ZERO;
+    else if (place === sector) this.lower.getAllocation?.(sector, extent.sectors, extent);
+  }
+
+  /**
+   * Returns the sector of the lower device that holds `sector` of the snapshot, or ZEROS or
+   * UNREADABLE. `run.sectors` receives how many of the `sectors` continue in the same way.
+   */
+  locateRun(sector: number, sectors: number, run: Extent): number {
+    const { chunkSectors } = this.store;
+    const place = this.locate(sector);
+    let length = chunkSectors - (sector % chunkSectors);
+    while (
+      length < sectors &&
+      this.locate(sector + length) === (place < 0 ? place : place + length)
+    ) {
+      length += chunkSectors;
+    }
+    run.set(Math.min(length, sectors), EXTENT_FLAG.DATA);
+    return place;
+  }
+
+  private locate(sector: number): number {
+    const { tables, chunkSectors, slotCounts } = this.store;
+    if (!slotCounts.has(this.checkpoint.era)) return UNREADABLE;
+    const slot = tables.exceptions.find(Math.floor(sector / chunkSectors), this.checkpoint.era);
+    if (slot === NO_SLOT) return sector;
+    const kind = tables.exceptions.kinds[slot];
+    if (kind === SLOT.DATA) return tables.getSlotSector(slot) + (sector % chunkSectors);
+    return kind === SLOT.ZERO ? ZEROS : UNREADABLE;
+  }
+}
+
+/** One read of a snapshot, which proceeds in runs that are contiguous on the lower device. */
+class ViewRead implements DmIoOwner, Completion {
+  private readonly view: SnapshotView;
+  private readonly request = new DmIoRequest();
+  private readonly run = new Extent();
+  private bio: Bio | null = null;
+  private doneSectors = 0;
+
+  constructor(view: SnapshotView) {
+    this.view = view;
+    this.request.owner = this;
+  }
+
+  start(bio: Bio): void {
+    this.bio = bio;
+    this.doneSectors = 0;
+    this.request.hasAbandonedIo = false;
+    this.request.bufferRef = bio.bufferRef;
+    this.request.memory.setVecs(bio.vecs, bio.vecCount);
+    this.readNextRun();
+  }
+
+  /** Accepts the part of the run that is still at the place from which it was read. */
+  dmIoDone(request: DmIoRequest): void {
+    const bio = this.bio!;
+    const region = request.regions[0]!;
+    const place = this.view.locateRun(bio.sector + this.doneSectors, region.count, this.run);
+    if (region.error !== 0) {
+      bio.error = region.error;
+      this.complete();
+      return;
+    }
+    if (place === region.sector) this.doneSectors += this.run.sectors;
+    this.readNextRun();
+  }
+
+  complete(): void {
+    const bio = this.bio!;
+    this.bio = null;
+    this.request.memory.setNone();
+    this.view.reads.put(this);
+    bio.complete();
+  }
+
+  private readNextRun(): void {
+    const { view, run, request } = this;
+    const bio = this.bio!;
+    while (this.doneSectors < bio.sectors && bio.error === 0) {
+      const place = view.locateRun(
+        bio.sector + this.doneSectors,
+        bio.sectors - this.doneSectors,
+        run,
+      );
+      if (place >= 0) {
+        request.clearRegions();
+        request.addRegion(view.lower, place, run.sectors, this.doneSectors);
+        view.client.submit(request);
+        return;
+      }
+      if (place === UNREADABLE) bio.error = ERRNO.EIO;
+      else fillZeros(bio, this.doneSectors * SECTOR_SIZE, run.sectors * SECTOR_SIZE);
+      this.doneSectors += run.sectors;
+    }
+    view.loop.defer(this);
+  }
+}
+
+/** Zeroes `lengthBytes` bytes of the bio's memory, starting `startBytes` bytes into that memory. */
+function fillZeros(bio: Bio, startBytes: number, lengthBytes: number): void {
+  let position = 0;
+  for (let i = 0; i < bio.vecCount; i += 1) {
+    const { page, offset, length } = bio.vecs[i]!;
+    const start = Math.max(0, startBytes - position);
+    const end = Math.min(length, startBytes + lengthBytes - position);
+    if (start < end) page.fill(0, offset + start, offset + end);
+    position += length;
+  }
+}
+
+/**
+ * Stores in `extent` the run at `sector` that is either all changed (flags 1) or all unchanged
+ * (flags 0) between `from` and the later checkpoint `to`, or the origin if `to` is null.
+ */
+export function findChanges(
+  store: Store,
+  from: Checkpoint,
+  to: Checkpoint | null,
+  sector: number,
+  sectors: number,
+  extent: Extent,
+): void {
+  // The space that growth has added counts as changed.
+  if (sector >= from.sectors || from.era < store.trackedSinceEra) {
+    extent.set(sectors, 1);
+    return;
+  }
+  const { chunkSectors } = store;
+  let chunk = Math.floor(sector / chunkSectors);
+  const end = Math.min(
+    sector + sectors,
+    from.sectors,
+    (chunk + MAX_CHUNKS_PER_QUERY) * chunkSectors,
+  );
+  const isChanged = getWriteEra(store, chunk, to) >= from.era;
+  do chunk += 1;
+  while (chunk * chunkSectors < end && getWriteEra(store, chunk, to) >= from.era === isChanged);
+  extent.set(Math.min(end, chunk * chunkSectors) - sector, isChanged ? 1 : 0);
+}
+
+/**
+ * Returns the era in which the chunk's content at `checkpoint` was written. For a bookmark, that
+ * content may be gone, and the result then belongs to a later version of the chunk.
+ */
+function getWriteEra(store: Store, chunk: number, checkpoint: Checkpoint | null): number {
+  const { exceptions, eraMap } = store.tables;
+  const slot = checkpoint === null ? NO_SLOT : exceptions.find(chunk, checkpoint.era);
+  return slot === NO_SLOT ? eraMap.eras[chunk]! : exceptions.writeEras[slot]!;
+}
