@@ -12,6 +12,7 @@ import { FAULT_MUTANTS } from './faults.ts';
 import { RESYNC_MUTANTS } from './resync.ts';
 import { REMOTE_MUTANTS } from './remote.ts';
 import { CHECKSUM_MUTANTS } from './checksums.ts';
+import { SNAPSHOT_MUTANTS } from './snapshots.ts';
 import { TWO_HOST_MUTANTS } from './two-hosts.ts';
 import {
   genOptions,
@@ -31,9 +32,9 @@ const MAX_SEEDS_PER_MUTANT = 2500;
  * A group of mutants with a common default scenario. There is one suite for each log type, which
  * says where the mirror keeps its write-intent bitmap: in memory (`core`), on a log device
  * (`disk`), on the legs (`native`) or in a state file (`external`). The other suites cover the NBD
- * server (`clients`), checksums (`sums`) and two-host operation.
+ * server (`clients`), checksums (`sums`), the snapshot layer and two-host operation.
  */
-export type MutantSuite = LogType | 'clients' | 'sums' | 'two-hosts';
+export type MutantSuite = LogType | 'clients' | 'sums' | 'snapshots' | 'two-hosts';
 
 /** The mutants of each suite. */
 export const MUTANT_SUITES: Readonly<Record<MutantSuite, readonly Mutant[]>> = {
@@ -42,6 +43,7 @@ export const MUTANT_SUITES: Readonly<Record<MutantSuite, readonly Mutant[]>> = {
   disk: DISK_MUTANTS,
   external: EXTERNAL_BITMAP_MUTANTS,
   native: NATIVE_MUTANTS,
+  snapshots: SNAPSHOT_MUTANTS,
   sums: CHECKSUM_MUTANTS,
   'two-hosts': TWO_HOST_MUTANTS,
 };
@@ -97,6 +99,6 @@ export function trySeed(mutant: Mutant, suite: MutantSuite, seed: number): strin
 function genSuiteOptions(seed: number, suite: MutantSuite): SimOptions {
   if (suite === 'clients') return genClientOptions(seed);
   if (suite === 'sums') return genChecksumOptions(seed);
-  const options = genOptions(seed, suite === 'two-hosts' ? 'native' : suite);
+  const options = genOptions(seed, suite === 'two-hosts' || suite === 'snapshots' ? 'native' : suite);
   return suite === 'native' && seed % 2 === 0 ? withMetadataFaults(options) : options;
 }

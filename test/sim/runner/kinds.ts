@@ -38,6 +38,7 @@ import { runSlowResync } from '../scenarios/slow-resync.ts';
 import type { SimResult } from '../harness/scenario.ts';
 import { runSyncOutage } from '../scenarios/sync-outage.ts';
 import { runTwoHosts } from '../scenarios/two-hosts.ts';
+import { runSnapshots } from '../snapshots/scenario.ts';
 import type { Trace } from '../harness/simulation.ts';
 
 /** A family of scenarios, from which a seed selects one. Only swarm kinds can be minimized. */
@@ -99,6 +100,7 @@ export const SCENARIO_KINDS = {
   rot: scriptedKind(3, 30, runCorruption),
   scrub: scriptedKind(2, 1000, runScrub),
   'two-hosts': scriptedKind(1, 300, runTwoHosts),
+  snapshots: scriptedKind(2, 150, runSnapshots),
   apart: scriptedKind(0, 600, runSplitBrain),
   growth: scriptedKind(0, GROW_CASES, runGrow),
   departures: scriptedKind(0, DOUBLE_EJECTION_CASES, runDoubleEjection),
@@ -131,6 +133,6 @@ const WEIGHTED_KINDS: readonly KindName[] = KIND_NAMES.flatMap((name) =>
 export function resolveKind(kind: KindName | 'mix', seed: number): KindName {
   if (kind !== 'mix') return kind;
   // The stride of 7 spreads consecutive seeds over different kinds. The stride must be coprime to
-  // the sum of the weights (44), or some entries would never be selected.
+  // the sum of the weights (46), or some entries would never be selected.
   return WEIGHTED_KINDS[(seed * 7) % WEIGHTED_KINDS.length] ?? 'core';
 }

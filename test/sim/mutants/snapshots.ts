@@ -1,0 +1,195 @@
+// The injected bugs for the snapshot layer (core/snapshot). Each omits one rule of its README.md.
+import { REQ_FLAG } from '../../../core/block/op.ts';
+import { EraMap } from '../../../core/snapshot/era-map.ts';
+import { FirstWrites } from '../../../core/snapshot/first-writes.ts';
+import { Growth } from '../../../core/snapshot/grow.ts';
+import { DeviceIo, type IoBuffer, type Range } from '../../../core/snapshot/io.ts';
+import { SnapshotLayer } from '../../../core/snapshot/layer.ts';
+import { getHeaderSector } from '../../../core/snapshot/layout.ts';
+import { StoreLoader } from '../../../core/snapshot/load.ts';
+import { Rollback } from '../../../core/snapshot/rollback.ts';
+import { Store } from '../../../core/snapshot/store.ts';
+import { FLAGS_BLOCK, Tables } from '../../../core/snapshot/tables.ts';
+import type { Task } from '../../../core/snapshot/task.ts';
+import { SnapshotView } from '../../../core/snapshot/view.ts';
+import { WritePath } from '../../../core/snapshot/write-path.ts';
+import { runSnapshots } from '../snapshots/scenario.ts';
+import { mutantFactory, patchMethod, type Mutant } from './inject.ts';
+
+const mutant = mutantFactory(runSnapshots);
+
+/** A task that does nothing. */
+function* skip(): Task {
+  yield* [];
+}
+
+/** Patches a task method. Returns a function that tells if that task is executing right now. */
+function watchTask(prototype: object, name: string): () => boolean {
+  let depth = 0;
+  patchMethod(prototype, name, function* (_, call): Task<unknown> {
+    const task = call() as Task<unknown>;
+    for (;;) {
+      depth += 1;
+      let step;
+      try {
+        step = task.next();
+      } finally {
+        depth -= 1;
+      }
+      if (step.done === true) return step.value;
+      yield step.value;
+    }
+  });
+  return () => depth > 0;
+}
+
+/** Removes FUA from the layer's writes while `applies` returns true. */
+function omitFua(applies: () => boolean): void {
+  patchMethod<DeviceIo, [Range[], IoBuffer[], number]>(DeviceIo.prototype, 'write', (_, call, args) =>
+    applies() ? call(args[0], args[1], args[2] & ~REQ_FLAG.FUA) : call(),
+  );
+}
+
+function omitFlush(prototype: object, name: string): void {
+  const isInside = watchTask(prototype, name);
+  patchMethod(DeviceIo.prototype, 'flush', (_, call) => (isInside() ? skip() : call()));
+}
+
+/** Makes a batch of first writes write the selected table blocks without FUA. */
+function omitFuaOfBlocks(select: (block: number) => boolean): void {
+  const isInBatch = watchTask(FirstWrites.prototype, 'writeTables');
+  let isSelected = false;
+  omitFua(() => isInBatch() && isSelected);
+  patchMethod<Tables, [Iterable<number>, IoBuffer]>(
+    Tables.prototype,
+    'write',
+    function* (_, call, [blocks, buffer]): Task {
+      const all = [...blocks];
+      for (const part of [true, false]) {
+        if (isInBatch()) isSelected = part;
+        yield* call(all.filter((block) => select(block) === part), buffer) as Task;
+      }
+    },
+  );
+}
+
+/** The rules that order the writes of snapshots, removals and rollbacks. */
+const ORDERING_MUTANTS: readonly Mutant[] = [
+  mutant('write an exception before its slot is durable', 1, () =>
+    omitFua(watchTask(FirstWrites.prototype, 'writeSlots')),
+  ),
+  mutant('admit a write before its exception is durable', 1, () =>
+    omitFuaOfBlocks((block) => block !== FLAGS_BLOCK),
+  ),
+  mutant('admit a write before its extent flag is durable', 1, () =>
+    omitFuaOfBlocks((block) => block === FLAGS_BLOCK),
+  ),
+  mutant('add a snapshot to the header without a flush', 1, () =>
+    omitFlush(SnapshotLayer.prototype, 'createCheckpoint'),
+  ),
+  mutant('start without a flush', 1, () => omitFlush(StoreLoader.prototype, 'open')),
+  mutant('reuse the slots of a dropped snapshot before the header is durable', 1, () =>
+    omitFua(watchTask(Store.prototype, 'dropSnapshots')),
+  ),
+  mutant('take the current era from the header alone', 1, () =>
+    patchMethod<StoreLoader, [Store]>(
+      StoreLoader.prototype,
+      'findCurrentEra',
+      (_, _call, [{ header }]) => header.checkpoints.at(-1)?.era ?? 0,
+    ),
+  ),
+  mutant('roll back without recording the intent', 1, () =>
+    patchMethod(Rollback.prototype, 'recordIntent', skip),
+  ),
+  mutant('clear the intent of a rollback without a flush', 1, () =>
+    omitFlush(Rollback.prototype, 'run'),
+  ),
+  mutant('bypass the write path in a rollback', 1, () =>
+    patchMethod<{ origin: DeviceIo; store: Store }>(Rollback.prototype, 'run', (self, call) => {
+      self.origin = self.store.io;
+      return call();
+    }),
+  ),
+];
+
+/** The rules that let the era map be saved lazily. */
+const ERA_MAP_MUTANTS: readonly Mutant[] = [
+  mutant('change an era without setting the extent flag', 1, () =>
+    patchMethod(EraMap.prototype, 'mayWrite', () => true),
+  ),
+  mutant('clear an extent flag before the eras are durable', 1, () =>
+    omitFua(watchTask(Store.prototype, 'saveEraMap')),
+  ),
+  mutant('clear the flag of an extent that was written while it was being saved', 1, () =>
+    patchMethod<EraMap>(EraMap.prototype, 'clearFlags', (map, call) => {
+      map.unsaved.fill(0);
+      return call();
+    }),
+  ),
+  mutant('ignore the extent flags after a crash', 1, () =>
+    patchMethod<StoreLoader, [Store, unknown]>(StoreLoader.prototype, 'recoverEras', (_, call, [store]) => {
+      store.tables.eraMap.flags.fill(0);
+      return call();
+    }),
+  ),
+  mutant('add a checkpoint to the header without saving the era map', 1, () => {
+    const isCreating = watchTask(SnapshotLayer.prototype, 'createCheckpoint');
+    patchMethod(Store.prototype, 'saveEraMap', (_, call) => (isCreating() ? skip() : call()));
+  }),
+];
+
+/** The rules for concurrent requests, I/O errors, damage, growth and transfers. */
+const OTHER_MUTANTS: readonly Mutant[] = [
+  mutant('change the era while writes are in flight', 1, () => {
+    const isCreating = watchTask(SnapshotLayer.prototype, 'beginEra');
+    patchMethod(SnapshotLayer.prototype, 'drainWrites', (_, call) => (isCreating() ? skip() : call()));
+  }),
+  mutant('read a snapshot without repeating the lookup', 1, () =>
+    patchMethod<SnapshotView>(SnapshotView.prototype, 'submit', (view, call) => {
+      // Answer the lookup that follows each read of the origin with the result of the one before.
+      const locateRun = view.locateRun.bind(view);
+      let origin: { sector: number; sectors: number } | null = null;
+      view.locateRun = (sector, sectors, run): number => {
+        if (origin?.sector === sector) {
+          run.set(origin.sectors, 0);
+          return sector;
+        }
+        const place = locateRun(sector, sectors, run);
+        origin = place === sector ? { sector, sectors: run.sectors } : null;
+        return place;
+      };
+      return call();
+    }),
+  ),
+  mutant('discard a chunk that a snapshot still needs', 1, () =>
+    patchMethod(WritePath.prototype, 'mayDiscard', () => true),
+  ),
+  mutant('admit writes after a write to the store has failed', 1, () =>
+    patchMethod(Store.prototype, 'needsRepair', () => false),
+  ),
+  mutant('update only one copy of the header', 1, () => {
+    const isDropping = watchTask(Store.prototype, 'dropSnapshots');
+    let skipped = -1;
+    patchMethod<Store>(Store.prototype, 'writeHeader', (store, call) => {
+      skipped = getHeaderSector(store.header.originSectors, 1);
+      return call();
+    });
+    patchMethod<DeviceIo, [Range[]]>(DeviceIo.prototype, 'write', (_, call, [ranges]) =>
+      isDropping() && ranges[0]?.sector === skipped ? skip() : call(),
+    );
+  }),
+  mutant('grow without copying the slots that changed during the first pass', 1, () => {
+    const isSwitching = watchTask(Growth.prototype, 'switchTables');
+    patchMethod(Growth.prototype, 'copySlots', (_, call) => (isSwitching() ? skip() : call()));
+  }),
+  mutant('grow without durable tables', 1, () => omitFua(watchTask(Growth.prototype, 'switchTables'))),
+  mutant('leave the old headers in the grown origin', 1, () => {
+    const isRepairing = watchTask(Store.prototype, 'repairHeader');
+    patchMethod(DeviceIo.prototype, 'zero', (_, call) => (isRepairing() ? skip() : call()));
+  }),
+  mutant('save the progress of a transfer without a flush', 1, () =>
+    omitFlush(SnapshotLayer.prototype, 'recordProgress'),
+  ),
+];
+
+export const SNAPSHOT_MUTANTS = [...ORDERING_MUTANTS, ...ERA_MAP_MUTANTS, ...OTHER_MUTANTS];

@@ -1,0 +1,158 @@
+/*
+ * The reference model of the snapshot simulation. It knows nothing of eras or exceptions, only
+ * which writes each sector may hold: now, after a power cut, and in each checkpoint. Every write has
+ * a tag, and 0 stands for zeros. A read is checked against the possible tags and then narrows them.
+ */
+
+import type { Checkpoint } from '../../../core/base/snapshots.ts';
+import { Extent } from '../../../core/block/extent.ts';
+import type { SnapshotLayer } from '../../../core/snapshot/layer.ts';
+import { SimFailure } from '../harness/failure.ts';
+
+/** Maps sectors to the tags that a read returned for them. */
+export type Observation = ReadonlyMap<number, number>;
+
+/** The tags that each sector of one state of the device may hold. */
+export class Content {
+  readonly tags: Map<number, readonly number[]>;
+
+  constructor(source?: Content) {
+    this.tags = new Map(source?.tags);
+  }
+
+  get(sector: number): readonly number[] {
+    return this.tags.get(sector) ?? [0];
+  }
+
+  allow(sector: number, tag: number): void {
+    if (!this.get(sector).includes(tag)) this.tags.set(sector, [...this.get(sector), tag]);
+  }
+
+  /** Describes the first observed sector that this content cannot explain, or returns null. */
+  findMismatch(observation: Observation): string | null {
+    for (const [sector, tag] of observation) {
+      const allowed = this.get(sector);
+      if (!allowed.includes(tag)) return `sector ${sector} holds ${tag}, not ${allowed.join(' or ')}`;
+    }
+    return null;
+  }
+
+  /** Checks a read, and requires all later reads to return the same. */
+  observe(observation: Observation, checker: string, name: string): void {
+    const mismatch = this.findMismatch(observation);
+    if (mismatch !== null) throw new SimFailure(checker, `in ${name}, ${mismatch}`);
+    for (const [sector, tag] of observation) this.tags.set(sector, [tag]);
+  }
+}
+
+/** What the simulation knows about a checkpoint that it has asked for. */
+export interface CheckpointModel {
+  readonly content: Content;
+  /** What the layer must still have. Null unless creation was acknowledged and not undone. */
+  required: Checkpoint['kind'] | null;
+  isRemovalAcknowledged: boolean;
+}
+
+/** Tracks the origin and the checkpoints, and checks the layer against them. */
+export class SnapshotModel {
+  origin = new Content();
+  readonly checkpoints = new Map<string, CheckpointModel>();
+  /** The result of a rollback that may or may not have taken effect. */
+  rolledBack: Content | null = null;
+  /** True once the store has been damaged or has failed, which may cost checkpoints. */
+  hasStoreFaults = false;
+  /** What a power cut may leave of the origin. */
+  private afterPowerCut = new Content();
+  /** Earlier states of the origin that may also include every write started since. Oldest first. */
+  private recordings: Content[] = [];
+
+  beginWrite(sector: number, sectors: number, tag: number): void {
+    for (const content of [this.origin, this.afterPowerCut, ...this.recordings]) {
+      for (let i = 0; i < sectors; i += 1) content.allow(sector + i, tag);
+    }
+  }
+
+  acknowledgeWrite(sector: number, sectors: number, tag: number): void {
+    for (let i = 0; i < sectors; i += 1) this.origin.tags.set(sector + i, [tag]);
+    this.rolledBack = null;
+  }
+
+  /** Returns the possible content at any moment from now until `endRecording`. */
+  beginRecording(): Content {
+    const recording = new Content(this.origin);
+    this.recordings.push(recording);
+    return recording;
+  }
+
+  /** Ends a recording. `isDurable` says that a flush has succeeded while it ran. */
+  endRecording(recording: Content, isDurable: boolean): void {
+    this.recordings = this.recordings.filter((other) => other !== recording);
+    if (isDurable) this.afterPowerCut = recording;
+  }
+
+  crash(isPowerCut: boolean): void {
+    this.recordings = [];
+    if (isPowerCut) this.origin = new Content(this.afterPowerCut);
+  }
+
+  /** Announces a rollback. Sectors beyond the snapshot's end keep their content. */
+  beginRollback({ id, sectors }: Checkpoint): void {
+    const result = new Content(this.getContent(id));
+    for (const [sector, tags] of this.origin.tags) if (sector >= sectors) result.tags.set(sector, tags);
+    this.rolledBack = result;
+  }
+
+  /** Records that the announced rollback has durably happened. */
+  finishRollback(): void {
+    this.origin = this.rolledBack ?? this.origin;
+    this.afterPowerCut = new Content(this.origin);
+    this.rolledBack = null;
+  }
+
+  /** Checks the whole origin after a start. An interrupted rollback must be all or nothing. */
+  observeOrigin(observation: Observation): void {
+    const { rolledBack } = this;
+    if (rolledBack?.findMismatch(observation) === null) {
+      if (this.origin.findMismatch(observation) !== null) this.finishRollback();
+    }
+    this.origin.observe(observation, rolledBack === null ? 'origin' : 'rollback', 'the origin');
+    this.rolledBack = null;
+  }
+
+  getContent(id: string): Content {
+    const model = this.checkpoints.get(id);
+    if (model === undefined) throw new SimFailure('checkpoints', `${id} was never created`);
+    return model.content;
+  }
+
+  /** Checks that no checkpoint has vanished or come back without a reason. */
+  checkList(layer: SnapshotLayer): void {
+    for (const [id, { required, isRemovalAcknowledged }] of this.checkpoints) {
+      const found = layer.find(id);
+      if (isRemovalAcknowledged && found?.kind === 'snapshot') {
+        throw new SimFailure('checkpoints', `the removed snapshot ${found.name} is back`);
+      }
+      const isExplained =
+        found === undefined
+          ? this.hasStoreFaults
+          : found.dropCause === 'store-full' || (found.dropCause !== null && this.hasStoreFaults);
+      const isKept = required === null || found?.kind === required;
+      if (!isKept && !isExplained) throw new SimFailure('checkpoints', `${id} is lost`);
+    }
+  }
+
+  /** Checks that the layer reports every sector in which the two states must differ. */
+  checkChanges(layer: SnapshotLayer, from: Checkpoint, to: Checkpoint | null): void {
+    const before = this.getContent(from.id);
+    const after = to === null ? this.origin : this.getContent(to.id);
+    const end = Math.max(from.sectors, to?.sectors ?? layer.sectors);
+    const extent = new Extent();
+    for (const sector of new Set([...before.tags.keys(), ...after.tags.keys()])) {
+      if (sector >= end || before.get(sector).some((tag) => after.get(sector).includes(tag))) continue;
+      layer.getChanges(from, to, sector, 1, extent);
+      if (extent.flags === 1 && (to !== null || layer.isWrittenSince(from))) continue;
+      const states = `${from.name} and ${to?.name ?? 'the origin'}`;
+      throw new SimFailure('changes', `the change of sector ${sector} between ${states} is missed`);
+    }
+  }
+}
