@@ -23,6 +23,12 @@ import { computeLayout, getHeaderSector } from './layout.ts';
 import { FLAGS_BLOCK, TABLE_BUFFER_BYTES, Tables } from './tables.ts';
 import { Mutex, SnapshotError, type Task } from './task.ts';
 
+/**
+ * Limits one cleaning period while clients are writing. Scattered writes would otherwise cause about
+ * one write of the era map each.
+ */
+const MAX_EXTENTS_WHILE_BUSY = 32;
+
 export interface SnapshotOptions {
   /** Holds the origin, followed by the store. Its size may grow while the layer is open. */
   readonly lower: BlockDevice;
@@ -198,9 +204,10 @@ export class Store {
   *saveEraMap(onlyIdle: boolean): Task {
     const { tables } = this;
     const { unsaved, recent } = tables.eraMap;
-    const extents = [...unsaved.keys()].filter(
+    const due = [...unsaved.keys()].filter(
       (extent) => unsaved[extent] === 1 && !(onlyIdle && recent[extent] === 1),
     );
+    const extents = onlyIdle && recent.includes(1) ? due.slice(0, MAX_EXTENTS_WHILE_BUSY) : due;
     // Reset the marks first, so that an era that changes during the write marks its extent again.
     for (const extent of extents) unsaved[extent] = 0;
     try {
