@@ -99,6 +99,9 @@ export function trySeed(mutant: Mutant, suite: MutantSuite, seed: number): strin
 function genSuiteOptions(seed: number, suite: MutantSuite): SimOptions {
   if (suite === 'clients') return genClientOptions(seed);
   if (suite === 'sums') return genChecksumOptions(seed);
-  const options = genOptions(seed, suite === 'two-hosts' || suite === 'snapshots' ? 'native' : suite);
+  const options = genOptions(
+    seed,
+    suite === 'two-hosts' || suite === 'snapshots' ? 'native' : suite,
+  );
   return suite === 'native' && seed % 2 === 0 ? withMetadataFaults(options) : options;
 }

@@ -45,8 +45,10 @@ function watchTask(prototype: object, name: string): () => boolean {
 
 /** Removes FUA from the layer's writes while `applies` returns true. */
 function omitFua(applies: () => boolean): void {
-  patchMethod<DeviceIo, [Range[], IoBuffer[], number]>(DeviceIo.prototype, 'write', (_, call, args) =>
-    applies() ? call(args[0], args[1], args[2] & ~REQ_FLAG.FUA) : call(),
+  patchMethod<DeviceIo, [Range[], IoBuffer[], number]>(
+    DeviceIo.prototype,
+    'write',
+    (_, call, args) => (applies() ? call(args[0], args[1], args[2] & ~REQ_FLAG.FUA) : call()),
   );
 }
 
@@ -67,7 +69,10 @@ function omitFuaOfBlocks(select: (block: number) => boolean): void {
       const all = [...blocks];
       for (const part of [true, false]) {
         if (isInBatch()) isSelected = part;
-        yield* call(all.filter((block) => select(block) === part), buffer) as Task;
+        yield* call(
+          all.filter((block) => select(block) === part),
+          buffer,
+        ) as Task;
       }
     },
   );
@@ -127,10 +132,14 @@ const ERA_MAP_MUTANTS: readonly Mutant[] = [
     }),
   ),
   mutant('ignore the extent flags after a crash', 1, () =>
-    patchMethod<StoreLoader, [Store, unknown]>(StoreLoader.prototype, 'recoverEras', (_, call, [store]) => {
-      store.tables.eraMap.flags.fill(0);
-      return call();
-    }),
+    patchMethod<StoreLoader, [Store, unknown]>(
+      StoreLoader.prototype,
+      'recoverEras',
+      (_, call, [store]) => {
+        store.tables.eraMap.flags.fill(0);
+        return call();
+      },
+    ),
   ),
   mutant('add a checkpoint to the header without saving the era map', 1, () => {
     const isCreating = watchTask(SnapshotLayer.prototype, 'createCheckpoint');
@@ -142,7 +151,9 @@ const ERA_MAP_MUTANTS: readonly Mutant[] = [
 const OTHER_MUTANTS: readonly Mutant[] = [
   mutant('change the era while writes are in flight', 1, () => {
     const isCreating = watchTask(SnapshotLayer.prototype, 'beginEra');
-    patchMethod(SnapshotLayer.prototype, 'drainWrites', (_, call) => (isCreating() ? skip() : call()));
+    patchMethod(SnapshotLayer.prototype, 'drainWrites', (_, call) =>
+      isCreating() ? skip() : call(),
+    );
   }),
   mutant('read a snapshot without repeating the lookup', 1, () =>
     patchMethod<SnapshotView>(SnapshotView.prototype, 'submit', (view, call) => {
@@ -182,7 +193,9 @@ const OTHER_MUTANTS: readonly Mutant[] = [
     const isSwitching = watchTask(Growth.prototype, 'switchTables');
     patchMethod(Growth.prototype, 'copySlots', (_, call) => (isSwitching() ? skip() : call()));
   }),
-  mutant('grow without durable tables', 1, () => omitFua(watchTask(Growth.prototype, 'switchTables'))),
+  mutant('grow without durable tables', 1, () =>
+    omitFua(watchTask(Growth.prototype, 'switchTables')),
+  ),
   mutant('leave the old headers in the grown origin', 1, () => {
     const isRepairing = watchTask(Store.prototype, 'repairHeader');
     patchMethod(DeviceIo.prototype, 'zero', (_, call) => (isRepairing() ? skip() : call()));

@@ -32,7 +32,8 @@ export class Content {
   findMismatch(observation: Observation): string | null {
     for (const [sector, tag] of observation) {
       const allowed = this.get(sector);
-      if (!allowed.includes(tag)) return `sector ${sector} holds ${tag}, not ${allowed.join(' or ')}`;
+      if (!allowed.includes(tag))
+        return `sector ${sector} holds ${tag}, not ${allowed.join(' or ')}`;
     }
     return null;
   }
@@ -98,7 +99,8 @@ export class SnapshotModel {
   /** Announces a rollback. Sectors beyond the snapshot's end keep their content. */
   beginRollback({ id, sectors }: Checkpoint): void {
     const result = new Content(this.getContent(id));
-    for (const [sector, tags] of this.origin.tags) if (sector >= sectors) result.tags.set(sector, tags);
+    for (const [sector, tags] of this.origin.tags)
+      if (sector >= sectors) result.tags.set(sector, tags);
     this.rolledBack = result;
   }
 
@@ -148,7 +150,8 @@ export class SnapshotModel {
     const end = Math.max(from.sectors, to?.sectors ?? layer.sectors);
     const extent = new Extent();
     for (const sector of new Set([...before.tags.keys(), ...after.tags.keys()])) {
-      if (sector >= end || before.get(sector).some((tag) => after.get(sector).includes(tag))) continue;
+      if (sector >= end || before.get(sector).some((tag) => after.get(sector).includes(tag)))
+        continue;
       layer.getChanges(from, to, sector, 1, extent);
       if (extent.flags === 1 && (to !== null || layer.isWrittenSince(from))) continue;
       const states = `${from.name} and ${to?.name ?? 'the origin'}`;

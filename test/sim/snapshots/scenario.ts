@@ -26,7 +26,7 @@ import { toSimFailure, type SimResult } from '../harness/scenario.ts';
 import type { Trace } from '../harness/simulation.ts';
 import { SnapshotModel, type CheckpointModel } from './model.ts';
 import { MAX_LOWER_SECTORS, SimStack, type LowerDevice } from './stack.ts';
-import { SPOT_SECTORS, Workload } from './workload.ts';
+import { getOpenDevice, SPOT_SECTORS, Workload } from './workload.ts';
 
 const TURNS = 300;
 const MAX_WAIT_MS = 600_000;
@@ -208,7 +208,13 @@ class SnapshotScenario {
     }
     const number = model.checkpoints.size;
     const kind = this.prng.ratio(this.bookmarkPercent, 100) ? 'bookmark' : 'snapshot';
-    const request = { id: makeUuid(number), name: `c${number}`, label: '', timeMs: 0, kind } as const;
+    const request = {
+      id: makeUuid(number),
+      name: `c${number}`,
+      label: '',
+      timeMs: 0,
+      kind,
+    } as const;
     const content = model.beginRecording();
     const checkpoint: CheckpointModel = { content, required: null, isRemovalAcknowledged: false };
     model.checkpoints.set(request.id, checkpoint);
@@ -249,7 +255,9 @@ class SnapshotScenario {
   private grow(): void {
     const { prng, layer, lower, workload } = this;
     const former = layer.sectors;
-    const originSectors = prng.ratio(1, 3) ? former : roundUp(former, 8) + prng.pick([768, 840, 1600]);
+    const originSectors = prng.ratio(1, 3)
+      ? former
+      : roundUp(former, 8) + prng.pick([768, 840, 1600]);
     const storeSectors = layer.getStatus().storeSectors + 8 * prng.below(20);
     const plan = layer.planGrowth(originSectors, storeSectors);
     if (!plan.ok || plan.value > MAX_LOWER_SECTORS) return;
@@ -267,7 +275,10 @@ class SnapshotScenario {
       });
     };
     const request = { originSectors, commitBoundary, preallocate: prng.ratio(1, 8) };
-    layer.grow(request, this.expect(`grow to ${originSectors}`, () => undefined));
+    layer.grow(
+      request,
+      this.expect(`grow to ${originSectors}`, () => undefined),
+    );
   }
 
   /** Begins a transfer, or saves its progress. `create` commits it, and `rollBack` aborts it. */
@@ -365,6 +376,11 @@ class SnapshotScenario {
       this.runUntil('opening', () => this.opened !== null || (left -= 1) < 0);
     }
     this.verify();
+    this.workload.resend(this.layer);
+    // A second crash soon after the first shows whether the recovery relied on volatile state.
+    if (!prng.ratio(1, 3)) return;
+    this.runUntil('the resent write', () => this.isIdle);
+    this.crash();
   }
 
   private verify(): void {
@@ -377,7 +393,7 @@ class SnapshotScenario {
       throw new SimFailure('transfer', 'the intent or the saved progress is lost');
     }
     model.checkList(layer);
-    workload.readSpots(intent === null ? layer : layer.incoming, (observation) => {
+    workload.readSpots(getOpenDevice(layer), (observation) => {
       model.observeOrigin(observation);
     });
     for (const snapshot of checkpoints.filter(isSnapshot)) {

@@ -39,19 +39,27 @@ export class LowerDevice implements BlockDevice {
   /** Selects the bios that fail. */
   shouldFail: ((bio: Bio) => boolean) | null = null;
   private readonly storage: BlockDevice;
+  private readonly clock: SimClock;
   private readonly prng: Prng;
 
-  constructor(storage: BlockDevice, sectors: number, prng: Prng) {
+  constructor(storage: BlockDevice, sectors: number, clock: SimClock, prng: Prng) {
     this.storage = storage;
+    this.clock = clock;
     this.limits = storage.limits;
     this.loop = storage.loop;
     this.sectors = sectors;
     this.prng = prng;
   }
 
-  /** Passes the bio on. Half of the failing bios are still executed, but are not durable. */
+  /** Holds back some bios for a long time, so that whole batches and operations overtake them. */
   submit(bio: Bio): void {
     if (bioError(this, bio) === ERRNO.EIO) throw new SimFailure('snapshot', 'I/O beyond the end');
+    if (!this.prng.ratio(1, 20)) this.execute(bio);
+    else this.clock.schedule(this.prng.below(10_000), () => this.execute(bio));
+  }
+
+  /** Passes the bio on. Half of the failing bios are still executed, but are not durable. */
+  private execute(bio: Bio): void {
     if (this.shouldFail?.(bio) !== true) {
       this.storage.submit(bio);
       return;
@@ -117,7 +125,7 @@ export class SimStack {
     const { native, disks, clock, prng } = this;
     if (native === null) {
       at(disks, 0).open(createSimLoop(clock, prng), true);
-      return new LowerDevice(at(disks, 0), sectors, prng);
+      return new LowerDevice(at(disks, 0), sectors, clock, prng);
     }
     const all = [...disks.keys()];
     for (const index of all) if (prng.ratio(2, 3)) native.reAddRequests.add(index);
@@ -129,7 +137,7 @@ export class SimStack {
       return result.parts;
     };
     this.daemon = new SimDaemon(this.options, open, clock, prng, () => undefined);
-    return new LowerDevice(this.daemon.device, sectors, prng);
+    return new LowerDevice(this.daemon.device, sectors, clock, prng);
   }
 
   /** Kills the daemon or cuts the power. Faults of the legs end. */
@@ -152,7 +160,8 @@ export class SimStack {
     const { faults, sectors } = at(disks, prng.between(1, disks.length - 1));
     const kind = prng.pick(['read', 'write', 'flush', 'hang'] as const);
     if (kind === 'hang') faults.stallUs = 2000 * LEG_TIMEOUT_MS;
-    else faults.add({ kind, first: 0, last: sectors, errno: ERRNO.EIO, remaining: prng.pick([1, 9]) });
+    else
+      faults.add({ kind, first: 0, last: sectors, errno: ERRNO.EIO, remaining: prng.pick([1, 9]) });
   }
 
   /** Overwrites a sector with noise on all disks. The daemon must not be running. */

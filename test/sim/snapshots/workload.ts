@@ -12,6 +12,7 @@ import { Bio } from '../../../core/block/bio.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { Extent, EXTENT_FLAG } from '../../../core/block/extent.ts';
 import { hasData, opName, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
+import type { Range } from '../../../core/snapshot/io.ts';
 import type { SnapshotLayer } from '../../../core/snapshot/layer.ts';
 import { SimFailure } from '../harness/failure.ts';
 import { decodeSector, encodeSector, forEachSector } from '../model/content.ts';
@@ -19,6 +20,11 @@ import type { Observation, SnapshotModel } from './model.ts';
 
 export const SPOT_SECTORS = 24;
 const OPS = [REQ_OP.READ, REQ_OP.FLUSH, REQ_OP.WRITE_ZEROES, REQ_OP.DISCARD] as const;
+
+/** Returns the device through which the origin can be reached now. */
+export function getOpenDevice(layer: SnapshotLayer): BlockDevice {
+  return layer.intent === null ? layer : layer.incoming;
+}
 
 /** Submits requests and checks their results against the model. */
 export class Workload {
@@ -35,6 +41,8 @@ export class Workload {
   private readonly log: (line: string) => void;
   /** The sectors of the origin with a request in flight. Requests never overlap. */
   private readonly busy = new Set<number>();
+  /** The writes in flight. After a crash, these are the ones that a client would send again. */
+  private readonly unanswered = new Set<Range>();
   private lastTag = 0;
   private isFlushing = false;
 
@@ -55,25 +63,35 @@ export class Workload {
 
   /** Submits a random request to the origin, or to the incoming transfer if there is one. */
   submitRandom(layer: SnapshotLayer): void {
-    const { prng, model } = this;
+    const op = this.prng.ratio(3, 4) ? REQ_OP.WRITE : this.prng.pick(OPS);
+    if (op === REQ_OP.FLUSH) this.flush(getOpenDevice(layer));
+    else this.submitToOrigin(layer, op, this.pickRange(layer));
+  }
+
+  /** Writes again to the range of the oldest write that a crash has interrupted, if there is one. */
+  resend(layer: SnapshotLayer): void {
+    const [oldest] = this.unanswered;
+    this.unanswered.clear();
+    if (oldest !== undefined) this.submitToOrigin(layer, REQ_OP.WRITE, oldest);
+  }
+
+  private submitToOrigin(layer: SnapshotLayer, op: ReqOp, request: Range): void {
+    const { model } = this;
+    const { sector, sectors } = request;
     const isIncoming = layer.intent !== null;
-    const device = isIncoming ? layer.incoming : layer;
-    const op = prng.ratio(3, 4) ? REQ_OP.WRITE : prng.pick(OPS);
-    if (op === REQ_OP.FLUSH) {
-      this.flush(device);
-      return;
-    }
-    const { sector, sectors } = this.pickRange(device);
     const range = Array.from({ length: sectors }, (_, i) => sector + i);
     if (sectors === 0 || range.some((used) => this.busy.has(used))) return;
     for (const used of range) this.busy.add(used);
     const tag = op === REQ_OP.WRITE ? (this.lastTag += 1) : 0;
     if (op !== REQ_OP.READ) model.beginWrite(sector, sectors, tag);
     this.inFlight += 1;
-    this.submit(device, { op, sector, sectors, tag }, (errno, observation) => {
+    if (op === REQ_OP.WRITE) this.unanswered.add(request);
+    this.submit(getOpenDevice(layer), { op, sector, sectors, tag }, (errno, observation) => {
       this.inFlight -= 1;
+      this.unanswered.delete(request);
       for (const used of range) this.busy.delete(used);
-      if (errno === 0 && op === REQ_OP.READ) model.origin.observe(observation, 'origin', 'the origin');
+      if (errno === 0 && op === REQ_OP.READ)
+        model.origin.observe(observation, 'origin', 'the origin');
       else if (errno === 0 && op !== REQ_OP.DISCARD) model.acknowledgeWrite(sector, sectors, tag);
       const isUnsupported = errno === ERRNO.EOPNOTSUPP && !hasData(op);
       // A transfer can run out of space, and fails instead of dropping snapshots.
@@ -139,7 +157,7 @@ export class Workload {
   }
 
   /** Returns part of a random spot, or the whole given one. The range ends with the device. */
-  private pickRange(device: BlockDevice, spot?: number): { sector: number; sectors: number } {
+  private pickRange(device: BlockDevice, spot?: number): Range {
     const { prng } = this;
     const unit = device.limits.logicalBlockSize / SECTOR_SIZE;
     const offset = spot === undefined ? unit * prng.below(SPOT_SECTORS / unit) : 0;
