@@ -14,6 +14,8 @@ import { sectorsToBytes } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 import type { Loop } from '../../core/block/loop.ts';
+import type { Checkpoint } from '../../core/base/snapshots.ts';
+import { SnapshotLayer } from '../../core/snapshot/layer.ts';
 import { NODE_CLOCK } from '../../daemon/os/clock.ts';
 import { openFileDevice } from '../../daemon/fsio/open-file.ts';
 import { createNodeLoop } from '../../daemon/os/node-loop.ts';
@@ -21,6 +23,7 @@ import { createManualLoop } from '../support/fakes/manual-loop.ts';
 import { createMappedDevice } from '../support/fakes/mapped-device.ts';
 import { createMirrorBlockDevice } from '../support/fakes/mirror.ts';
 import { MemoryDevice } from '../support/fakes/memory-device.ts';
+import { makeId, makeOptions, runOperation, unwrap } from '../support/fakes/snapshot-layer.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 import { suite } from './block-device.ts';
 import type { DeviceFactory } from './block-device.ts';
@@ -218,6 +221,25 @@ suite(
 suite(
   'a dust target without bad blocks',
   tableOverMemory('0 1000 dust disk 24 512\n', 1024),
+  MAPPED_TRAITS,
+);
+suite(
+  'the origin of a snapshot',
+  ({ seed }) => {
+    const loop = createManualLoop();
+    const disk = new MemoryDevice({
+      loop,
+      sectors: 4 * SECTORS,
+      prng: new Prng(seed),
+      maxDelayTurns: 3,
+    });
+    const device = unwrap<SnapshotLayer>(
+      runOperation(loop, (done) => SnapshotLayer.format(makeOptions(disk, SECTORS), {}, done)),
+    );
+    const request = { id: makeId(1), name: 'mon', label: '', timeMs: 0 };
+    unwrap<Checkpoint>(runOperation(loop, (done) => device.create(request, done)));
+    return { device, close: () => expect(disk.inFlight).toBe(0) };
+  },
   MAPPED_TRAITS,
 );
 suite('a zero target', tableOverMemory('0 1024 zero\n', 1), {

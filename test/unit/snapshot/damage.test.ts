@@ -1,0 +1,229 @@
+// Tests the snapshot layer with a store that is corrupt, forged, failing or read-only.
+import { crc32c } from '../../../core/base/crc32c.ts';
+import { ERRNO } from '../../../core/base/errno.ts';
+import { Prng } from '../../../core/base/prng.ts';
+import { REQ_OP } from '../../../core/block/op.ts';
+import { MAX_CHECKPOINTS } from '../../../core/snapshot/checkpoints.ts';
+import {
+  decodeHeader,
+  encodeHeader,
+  HEADER_BYTES,
+  type Header,
+} from '../../../core/snapshot/header.ts';
+import { SnapshotLayer } from '../../../core/snapshot/layer.ts';
+import { computeLayout, getHeaderSector, type Layout } from '../../../core/snapshot/layout.ts';
+import { CHUNK_SECTORS, makeId, SnapshotFixture } from '../../support/fakes/snapshot-layer.ts';
+
+/** A layer with the bookmark `mark`, and the snapshot `mon` in which chunks 0 and 1 hold 1. */
+class Populated extends SnapshotFixture {
+  readonly layout: Layout;
+
+  constructor() {
+    super({ chunks: 200 });
+    this.write(0, 1, 2);
+    this.create('mark', { kind: 'bookmark' });
+    this.create('mon');
+    this.write(0, 2);
+    const geometry = { maxOriginSectors: this.originSectors, endSector: this.disk.sectors };
+    this.layout = computeLayout({ ...geometry, chunkSectors: CHUNK_SECTORS });
+  }
+
+  getSector(sector: number): Buffer {
+    return Buffer.from(this.disk.bytes.buffer, sector * 512, 512);
+  }
+
+  getHeader(copy: number): Buffer {
+    return this.getSector(getHeaderSector(this.originSectors, copy));
+  }
+
+  /** Block 0 holds the flags, block 1 the era map and block 2 the exceptions. */
+  getTable(block: number): Buffer {
+    return this.getSector(this.layout.tablesSector + block * 8);
+  }
+}
+
+function sealHeader(header: Buffer): void {
+  header.writeUInt32LE(crc32c(header, 12, Math.min(512, header.readUInt32LE(16))), 8);
+}
+
+function sealTable(sector: Buffer): void {
+  sector.writeUInt32LE(crc32c(sector, 0, 508), 508);
+}
+
+describe('a corrupt snapshot store', () => {
+  it('loses nothing with one bad header at a time', () => {
+    const f = new Populated();
+    for (const copy of [0, 1, 0]) {
+      f.getHeader(copy).fill(7, 40, 41);
+      f.reopen();
+    }
+    expect([f.names, f.events, f.read('mon', 0)]).toEqual([['#mark', 'mon'], [], [1]]);
+  });
+
+  it('starts empty with two bad headers', () => {
+    const f = new Populated();
+    for (const copy of [0, 1]) f.getHeader(copy).fill(0);
+    f.reopen();
+    f.create('tue');
+    f.write(0, 3);
+    f.reopen();
+    expect(f.events).toEqual([{ kind: 'checkpoints-dropped', cause: 'store-damaged' }]);
+    expect([f.names, f.read('tue', 0)]).toEqual([['tue'], [2]]);
+  });
+
+  it.each([
+    ['a wrong checksum', 508, 1],
+    ['another owner', 496, 1],
+    ['another index', 500, 1],
+    ['a chunk beyond the end', 0, 200],
+    ['a huge era', 4, 2 ** 31],
+    ['a write after its copy', 8, 3],
+    ['an unknown kind', 12, 4],
+  ])('turns snapshots into bookmarks if an exception sector has %s', (_, offset, value) => {
+    const f = new Populated();
+    f.getTable(2).writeUInt32LE(value, offset);
+    if (offset !== 508) sealTable(f.getTable(2));
+    f.reopen();
+    f.create('tue');
+    f.reopen();
+    expect(f.events).toMatchObject([
+      { kind: 'snapshot-dropped', name: 'mon', cause: 'store-damaged' },
+    ]);
+    expect(f.names).toEqual(['#mark', '#mon', 'tue']);
+  });
+
+  it('counts the chunks of a bad era map sector as changed, and keeps the snapshots', () => {
+    const f = new Populated();
+    f.getTable(1).fill(0);
+    f.reopen();
+    f.reopen();
+    expect(f.events).toEqual([{ kind: 'change-tracking-damaged' }]);
+    expect(f.layer.checkpoints.map((checkpoint) => f.listChanges(checkpoint).length)).toEqual([
+      124, 124,
+    ]);
+    f.write(1, 2);
+    expect(f.read('mon', 0, 2)).toEqual([1, 1]);
+  });
+
+  it('keeps the origin closed if the snapshot of an unfinished rollback is lost', () => {
+    const f = new Populated();
+    f.disk.fault = ({ op, sector }) => (op === REQ_OP.WRITE && sector === 0 ? ERRNO.EIO : 0);
+    f.getFailure((done) => f.layer.rollback('mon', done));
+    f.disk.fault = () => 0;
+    f.getTable(2).fill(0);
+    f.reopen();
+    expect(f.read(f.layer, 0)).toBe(ERRNO.EBUSY);
+    f.run((done) => f.layer.clearIntent(done));
+    expect(f.read(f.layer, 0)).toEqual([2]);
+  });
+
+  it('is not overwritten if a newer program wrote it', () => {
+    const f = new Populated();
+    f.getHeader(0).writeUInt32LE(2, 12);
+    sealHeader(f.getHeader(0));
+    const before = f.disk.bytes.slice();
+    const failure = f.getFailure((done) => SnapshotLayer.open(f.options, done));
+    expect(failure).toEqual({ code: 'unsupported-version', version: 2 });
+    expect(Buffer.compare(f.disk.bytes, before)).toBe(0);
+  });
+
+  it('opens and leaves the origin intact with forged metadata that has valid checksums', () => {
+    const f = new Populated();
+    f.create('tue');
+    const image = f.disk.bytes.slice();
+    const prng = new Prng(1);
+    for (let round = 0; round < 200; round += 1) {
+      f.disk.bytes.set(image);
+      const isHeader = prng.ratio(2, 3);
+      const sector = isHeader ? f.getHeader(0) : f.getTable(prng.below(3));
+      sector[isHeader ? prng.between(16, 270) : prng.below(48)] = prng.pick([0, 1, 2, 8, 255]);
+      (isHeader ? sealHeader : sealTable)(sector);
+      f.reopen();
+      expect(f.read(f.layer, 0, 3)).toEqual([2, 1, 0]);
+      expect(f.write(1, 3, 3)).toBe(0);
+      f.create('new');
+    }
+  });
+});
+
+describe('the header', () => {
+  it('has room for the longest lists and names', () => {
+    const checkpoints = Array.from({ length: MAX_CHECKPOINTS }, (_, i) => ({
+      ...{ id: makeId(i), name: String(i).padStart(64, 'n'), label: 'l'.repeat(32) },
+      ...{
+        timeMs: 8.64e15,
+        kind: 'snapshot' as const,
+        era: i + 1,
+        sectors: 2 ** 35,
+        dropCause: null,
+      },
+    }));
+    const progress = checkpoints
+      .slice(0, 64)
+      .map(({ id, era }) => ({ endSector: era, checkpointId: id }));
+    const header: Header = {
+      ...{ sequence: 2 ** 40, owner: 2 ** 32 - 1, chunkSectors: 2048, endSector: 2 ** 36 },
+      ...{ originSectors: 2 ** 35, maxOriginSectors: 2 ** 35, formerOriginSectors: 8, checkpoints },
+      intent: { kind: 'incoming', snapshotId: makeId(3), progress },
+    };
+    const bytes = new Uint8Array(HEADER_BYTES);
+    encodeHeader(header, bytes);
+    const place = { originSectors: 2 ** 35, lowerSectors: 2 ** 36, logicalBlockSectors: 8 };
+    expect(decodeHeader(bytes, place)).toEqual(header);
+  });
+});
+
+describe('a failing snapshot store', () => {
+  function failWrites(f: Populated, first: number, end: number): void {
+    f.disk.fault = ({ op, sector }) =>
+      op === REQ_OP.WRITE && sector >= first && sector < end ? ERRNO.ENOSPC : 0;
+  }
+
+  it('drops the snapshots if the slots cannot be written', () => {
+    const f = new Populated();
+    failWrites(f, f.layout.slotsSector, f.layout.tablesSector);
+    expect(f.write(1, 2)).toBe(0);
+    expect(f.events).toMatchObject([{ kind: 'snapshot-dropped', cause: 'store-io-error' }]);
+    expect(f.names).toEqual(['#mark', '#mon']);
+  });
+
+  it('drops all checkpoints if the tables cannot be written', () => {
+    const f = new Populated();
+    failWrites(f, f.layout.tablesSector, Infinity);
+    expect(f.write(150, 2)).toBe(0);
+    expect(f.events.map(({ kind }) => kind)).toEqual(['snapshot-dropped', 'checkpoints-dropped']);
+    f.reopen();
+    expect(f.names).toEqual([]);
+  });
+
+  it('keeps all checkpoints through an outage of the whole device', () => {
+    const f = new Populated();
+    f.disk.fault = () => ERRNO.EIO;
+    for (let i = 0; i < 5; i += 1) expect(f.write(1, 2)).toBe(ERRNO.EIO);
+    expect(f.getFailure((done) => f.layer.create(f.makeRequest('x'), done))?.code).toBe('io-error');
+    f.disk.fault = () => 0;
+    expect(f.write(1, 2)).toBe(0);
+    expect([f.names, f.events, f.read('mon', 0, 2)]).toEqual([['#mark', 'mon'], [], [1, 1]]);
+  });
+
+  it('lets a write replace an unreadable chunk, which snapshots then fail to read', () => {
+    const f = new Populated();
+    f.disk.fault = ({ op, sector }) => (op === REQ_OP.READ && sector === 8 ? ERRNO.EIO : 0);
+    expect(f.write(1, 2)).toBe(0);
+    f.disk.fault = () => 0;
+    f.reopen();
+    expect(f.events).toEqual([{ kind: 'snapshot-chunk-unreadable', sector: 8 }]);
+    expect([f.read('mon', 0), f.read('mon', 1)]).toEqual([[1], ERRNO.EIO]);
+    expect(f.getFailure((done) => f.layer.rollback('mon', done))?.code).toBe('unreadable');
+  });
+
+  it('serves its snapshots from a read-only device without writing', () => {
+    const f = new Populated();
+    Object.assign(f.disk, { limits: { ...f.disk.limits, readOnly: true }, recorded: [] });
+    f.reopen();
+    expect(f.read('mon', 0)).toEqual([1]);
+    expect(f.getFailure((done) => f.layer.dropAll(done))).toEqual({ code: 'read-only' });
+    f.run((done) => f.layer.close(done));
+    expect(new Set(f.disk.recorded?.map(({ op }) => op))).toEqual(new Set([REQ_OP.READ]));
+  });
+});
