@@ -45,7 +45,7 @@ export interface SnapshotIntent {
   readonly progress: readonly TransferProgress[];
 }
 
-export interface CheckpointStatus extends Checkpoint {
+interface CheckpointStatus extends Checkpoint {
   /**
    * The space of the chunks for which this is the newest snapshot that needs them, or 0 for a
    * bookmark. The figures add up to the used space, and removing the oldest snapshot frees its own.

@@ -13,10 +13,9 @@
  * while the new tables are written.
  */
 
-import type { SnapshotFailure } from '../base/snapshots.ts';
 import { REQ_FLAG } from '../block/op.ts';
 import { SLOT } from './exceptions.ts';
-import { DURABLE, type IoBuffer } from './io.ts';
+import { DURABLE, ZERO_STEP_SECTORS, type IoBuffer } from './io.ts';
 import {
   checkGeometry,
   computeLayout,
@@ -105,18 +104,26 @@ export class Growth {
     }
     const former = store.header.originSectors;
     if (request.originSectors === former) return;
-    yield* store.io.zero(getHeaderSector(former, 2), request.originSectors, REQ_FLAG.FUA);
+    yield* this.zero(getHeaderSector(former, 2), request.originSectors, REQ_FLAG.FUA);
     yield* store.lock.run(this.moveBoundary(request));
   }
 
-  /** Phase 1. The slots are copied twice, so that clients wait only for those that changed. */
+  /** Zeroes the sectors [start, end), which can take hours on a disk, unless the layer is closed. */
+  private *zero(start: number, end: number, flags: number): Task {
+    for (let sector = start; sector < end; sector += ZERO_STEP_SECTORS) {
+      if (this.store.isClosing) throw new SnapshotError({ code: 'closed' });
+      yield* this.store.io.zero(sector, Math.min(end, sector + ZERO_STEP_SECTORS), flags);
+    }
+  }
+
+  /** Phase 1. A second pass under the lock copies the slots that changed during the first. */
   private *moveStore(layout: Layout, preallocate: boolean): Task {
     const { store } = this;
     const move = planMove(store.tables.layout, layout);
     const owner = store.options.randomU32();
     const next = new Tables(layout, owner, store.io);
     if (preallocate) {
-      yield* store.io.zero(next.getSlotSector(move.target), layout.tablesSector, REQ_FLAG.NOUNMAP);
+      yield* this.zero(next.getSlotSector(move.target), layout.tablesSector, REQ_FLAG.NOUNMAP);
     }
     yield* this.copySlots(next, move);
     yield* store.lock.run(this.switchTables(next, owner, move));
@@ -192,15 +199,13 @@ export class Growth {
     const formerOriginSectors = store.header.originSectors;
     const { originSectors } = request;
     const header = yield* store.writeHeader({ originSectors, formerOriginSectors });
-    const outcome: { failure: SnapshotFailure | null } = { failure: null };
     yield (resume) => {
       request.commitBoundary((errno) => {
-        if (errno !== 0) outcome.failure = { code: 'restart-required' };
+        store.isBoundaryUncertain = errno !== 0;
         store.options.lower.loop.defer(resume);
       });
     };
-    store.isBoundaryUncertain = outcome.failure !== null;
-    throwIfFailed(outcome.failure);
+    if (store.isBoundaryUncertain) throw new SnapshotError({ code: 'restart-required' });
     store.header = header;
     // The growth is committed. If the zeroing fails, the next write or the next start repeats it.
     if (!(yield* attempt(store.repairHeader())).ok) store.onChange?.();

@@ -41,7 +41,7 @@ export interface Header extends Geometry {
 }
 
 /** What the device that holds a header must look like. */
-export interface HeaderPlace {
+interface HeaderPlace {
   readonly originSectors: number;
   readonly lowerSectors: number;
   readonly logicalBlockSectors: number;

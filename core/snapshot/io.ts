@@ -17,7 +17,7 @@ export const DURABLE = REQ_FLAG.FUA | REQ_FLAG.META;
 /** Bounds the memory of one set of chunk buffers, unless a single chunk is larger. */
 const BATCH_BYTES = 8 * 2 ** 20;
 /** Zeroing proceeds in steps of 64 MiB, so that it never locks a large range of the mirror. */
-const ZERO_STEP_SECTORS = 2 ** 17;
+export const ZERO_STEP_SECTORS = 2 ** 17;
 const ZERO_BUFFER_BYTES = 256 * 1024;
 
 export interface Range {

@@ -48,7 +48,7 @@ import { findChanges, SnapshotView } from './view.ts';
 /** The eras of an extent are saved when it has been idle for one whole period of this length. */
 const CLEANING_PERIOD_MS = 5000;
 
-export interface IncomingRequest {
+interface IncomingRequest {
   /** A snapshot of the current state, which the store keeps until the transfer ends, or null. */
   readonly pinnedRef: string | null;
   /** Refuses the transfer unless the store has this much free space. */
@@ -248,7 +248,10 @@ export class SnapshotLayer extends OriginDevice {
     this.enqueue(new Growth(this.store, this.path, this.buffers).run(request), done);
   }
 
-  /** Durably closes the origin to clients, and opens `incoming`. */
+  /**
+   * Durably closes the origin to clients, and opens `incoming`. Disconnect the clients first, because
+   * their I/O can fail even if the transfer is refused.
+   */
   beginIncoming(request: IncomingRequest, done: Done<void>): void {
     this.enqueue(this.beginTransfer(request), done);
   }
@@ -349,7 +352,6 @@ export class SnapshotLayer extends OriginDevice {
     return checkpoint;
   }
 
-  // eslint-disable-next-line require-yield -- this is a task only so that it can run under the lock
   private *abandonPending(): Task {
     this.store.setPending(null);
   }

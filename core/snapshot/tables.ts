@@ -44,7 +44,7 @@ export class Tables {
   readonly layout: Layout;
   readonly eraMap: EraMap;
   readonly exceptions: Exceptions;
-  /** The blocks of the exception table that are damaged on disk, or that lack an entry there. */
+  /** The blocks of the exception table that are damaged on disk, or that are missing an entry there. */
   readonly unsavedBlocks = new Set<number>();
   private readonly owner: number;
   private readonly io: DeviceIo;

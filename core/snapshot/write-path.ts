@@ -19,7 +19,7 @@ import { REQ_OP } from '../block/op.ts';
 import type { Store } from './store.ts';
 
 /** A client's write, and at the same time the bio that carries it to the lower device. */
-export class OriginWrite extends Bio {
+class OriginWrite extends Bio {
   parent: Bio | null = null;
   firstChunk = 0;
   lastChunk = 0;
