@@ -1,4 +1,5 @@
 // The injected bugs for the snapshot layer (core/snapshot). Each omits one rule of its README.md.
+// The recorded seeds run on a single disk, so changes to the mirror's I/O do not affect them.
 import { REQ_FLAG } from '../../../core/block/op.ts';
 import { EraMap } from '../../../core/snapshot/era-map.ts';
 import { FirstWrites } from '../../../core/snapshot/first-writes.ts';
@@ -80,36 +81,36 @@ function omitFuaOfBlocks(select: (block: number) => boolean): void {
 
 /** The rules that order the writes of snapshots, removals and rollbacks. */
 const ORDERING_MUTANTS: readonly Mutant[] = [
-  mutant('write an exception before its slot is durable', 1, () =>
+  mutant('write an exception before its slot is durable', 4, () =>
     omitFua(watchTask(FirstWrites.prototype, 'writeSlots')),
   ),
-  mutant('admit a write before its exception is durable', 1, () =>
+  mutant('admit a write before its exception is durable', 4, () =>
     omitFuaOfBlocks((block) => block !== FLAGS_BLOCK),
   ),
-  mutant('admit a write before its extent flag is durable', 1, () =>
+  mutant('admit a write before its extent flag is durable', 6, () =>
     omitFuaOfBlocks((block) => block === FLAGS_BLOCK),
   ),
-  mutant('add a snapshot to the header without a flush', 1, () =>
+  mutant('add a snapshot to the header without a flush', 4, () =>
     omitFlush(SnapshotLayer.prototype, 'createCheckpoint'),
   ),
-  mutant('start without a flush', 1, () => omitFlush(StoreLoader.prototype, 'open')),
-  mutant('reuse the slots of a dropped snapshot before the header is durable', 1, () =>
+  mutant('start without a flush', 340, () => omitFlush(StoreLoader.prototype, 'open')),
+  mutant('reuse the slots of a dropped snapshot before the header is durable', 24, () =>
     omitFua(watchTask(Store.prototype, 'dropSnapshots')),
   ),
-  mutant('take the current era from the header alone', 1, () =>
+  mutant('take the current era from the header alone', 6, () =>
     patchMethod<StoreLoader, [Store]>(
       StoreLoader.prototype,
       'findCurrentEra',
       (_, _call, [{ header }]) => header.checkpoints.at(-1)?.era ?? 0,
     ),
   ),
-  mutant('roll back without recording the intent', 1, () =>
+  mutant('roll back without recording the intent', 4, () =>
     patchMethod(Rollback.prototype, 'recordIntent', skip),
   ),
-  mutant('clear the intent of a rollback without a flush', 1, () =>
+  mutant('clear the intent of a rollback without a flush', 4, () =>
     omitFlush(Rollback.prototype, 'run'),
   ),
-  mutant('bypass the write path in a rollback', 1, () =>
+  mutant('bypass the write path in a rollback', 48, () =>
     patchMethod<{ origin: DeviceIo; store: Store }>(Rollback.prototype, 'run', (self, call) => {
       self.origin = self.store.io;
       return call();
@@ -119,19 +120,19 @@ const ORDERING_MUTANTS: readonly Mutant[] = [
 
 /** The rules that let the era map be saved lazily. */
 const ERA_MAP_MUTANTS: readonly Mutant[] = [
-  mutant('change an era without setting the extent flag', 1, () =>
+  mutant('change an era without setting the extent flag', 6, () =>
     patchMethod(EraMap.prototype, 'mayWrite', () => true),
   ),
-  mutant('clear an extent flag before the eras are durable', 1, () =>
+  mutant('clear an extent flag before the eras are durable', 4, () =>
     omitFua(watchTask(Store.prototype, 'saveEraMap')),
   ),
-  mutant('clear the flag of an extent that was written while it was being saved', 1, () =>
+  mutant('clear the flag of an extent that was written while it was being saved', 4, () =>
     patchMethod<EraMap>(EraMap.prototype, 'clearFlags', (map, call) => {
       map.unsaved.fill(0);
       return call();
     }),
   ),
-  mutant('ignore the extent flags after a crash', 1, () =>
+  mutant('ignore the extent flags after a crash', 4, () =>
     patchMethod<StoreLoader, [Store, unknown]>(
       StoreLoader.prototype,
       'recoverEras',
@@ -141,7 +142,7 @@ const ERA_MAP_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  mutant('add a checkpoint to the header without saving the era map', 1, () => {
+  mutant('add a checkpoint to the header without saving the era map', 4, () => {
     const isCreating = watchTask(SnapshotLayer.prototype, 'createCheckpoint');
     patchMethod(Store.prototype, 'saveEraMap', (_, call) => (isCreating() ? skip() : call()));
   }),
@@ -149,13 +150,13 @@ const ERA_MAP_MUTANTS: readonly Mutant[] = [
 
 /** The rules for concurrent requests, I/O errors, damage, growth and transfers. */
 const OTHER_MUTANTS: readonly Mutant[] = [
-  mutant('change the era while writes are in flight', 1, () => {
+  mutant('change the era while writes are in flight', 24, () => {
     const isCreating = watchTask(SnapshotLayer.prototype, 'beginEra');
     patchMethod(SnapshotLayer.prototype, 'drainWrites', (_, call) =>
       isCreating() ? skip() : call(),
     );
   }),
-  mutant('read a snapshot without repeating the lookup', 1, () =>
+  mutant('read a snapshot without repeating the lookup', 17, () =>
     patchMethod<SnapshotView>(SnapshotView.prototype, 'submit', (view, call) => {
       // Answer the lookup that follows each read of the origin with the result of the one before.
       const locateRun = view.locateRun.bind(view);
@@ -172,13 +173,13 @@ const OTHER_MUTANTS: readonly Mutant[] = [
       return call();
     }),
   ),
-  mutant('discard a chunk that a snapshot still needs', 1, () =>
+  mutant('discard a chunk that a snapshot still needs', 4, () =>
     patchMethod(WritePath.prototype, 'mayDiscard', () => true),
   ),
-  mutant('admit writes after a write to the store has failed', 1, () =>
+  mutant('admit writes after a write to the store has failed', 60, () =>
     patchMethod(Store.prototype, 'needsRepair', () => false),
   ),
-  mutant('update only one copy of the header', 1, () => {
+  mutant('update only one copy of the header', 74, () => {
     const isDropping = watchTask(Store.prototype, 'dropSnapshots');
     let skipped = -1;
     patchMethod<Store>(Store.prototype, 'writeHeader', (store, call) => {
@@ -189,18 +190,18 @@ const OTHER_MUTANTS: readonly Mutant[] = [
       isDropping() && ranges[0]?.sector === skipped ? skip() : call(),
     );
   }),
-  mutant('grow without copying the slots that changed during the first pass', 1, () => {
+  mutant('grow without copying the slots that changed during the first pass', 24, () => {
     const isSwitching = watchTask(Growth.prototype, 'switchTables');
     patchMethod(Growth.prototype, 'copySlots', (_, call) => (isSwitching() ? skip() : call()));
   }),
-  mutant('grow without durable tables', 1, () =>
+  mutant('grow without durable tables', 726, () =>
     omitFua(watchTask(Growth.prototype, 'switchTables')),
   ),
-  mutant('leave the old headers in the grown origin', 1, () => {
+  mutant('leave the old headers in the grown origin', 24, () => {
     const isRepairing = watchTask(Store.prototype, 'repairHeader');
     patchMethod(DeviceIo.prototype, 'zero', (_, call) => (isRepairing() ? skip() : call()));
   }),
-  mutant('save the progress of a transfer without a flush', 1, () =>
+  mutant('save the progress of a transfer without a flush', 8, () =>
     omitFlush(SnapshotLayer.prototype, 'recordProgress'),
   ),
 ];

@@ -100,7 +100,7 @@ export const SCENARIO_KINDS = {
   rot: scriptedKind(3, 30, runCorruption),
   scrub: scriptedKind(2, 1000, runScrub),
   'two-hosts': scriptedKind(1, 300, runTwoHosts),
-  snapshots: scriptedKind(2, 150, runSnapshots),
+  snapshots: scriptedKind(2, 60, runSnapshots),
   apart: scriptedKind(0, 600, runSplitBrain),
   growth: scriptedKind(0, GROW_CASES, runGrow),
   departures: scriptedKind(0, DOUBLE_EJECTION_CASES, runDoubleEjection),

@@ -123,7 +123,7 @@ class SnapshotScenario {
       [[0, 1], () => this.stack.breakLeg()],
       [[0, 0, 2], () => this.toggleStoreFault()],
       [[0, 1, 3, 8], () => this.crash()],
-      [[0, 0, 0, 1], () => this.corruptStore()],
+      [[0, 0, 0, 3], () => this.corruptStore()],
       [[0, 0, 1], () => this.stop()],
     ];
     return weighted.flatMap(([weights, action]) =>
@@ -155,7 +155,7 @@ class SnapshotScenario {
 
   private readSnapshot(): void {
     const snapshot = this.pickCheckpoint(this.layer.checkpoints.filter(isSnapshot));
-    if (snapshot !== undefined) this.workload.readSnapshot(this.layer, snapshot);
+    if (snapshot !== undefined) this.workload.readSnapshot(this.layer, snapshot.id);
   }
 
   private checkRandomChanges(): void {
@@ -220,7 +220,10 @@ class SnapshotScenario {
     model.checkpoints.set(request.id, checkpoint);
     const done = this.expect<Checkpoint>(`create ${kind} ${request.name}`, ({ ok }) => {
       model.endRecording(content, false);
-      if (ok) checkpoint.required = kind;
+      if (!ok) return;
+      checkpoint.required = kind;
+      // An immediate read fixes the content before a late write could change it.
+      if (this.prng.ratio(1, 2)) this.workload.readWholeSnapshot(layer, request.id);
     });
     if (isCommit) layer.commitIncoming(request, done);
     else layer.create(request, done);
@@ -246,7 +249,7 @@ class SnapshotScenario {
     model.beginRollback(snapshot);
     const done: Done<void> = this.expect(`roll back to ${snapshot.name}`, (result) => {
       if (result.ok) model.finishRollback();
-      else if (result.failure.code !== 'io-error') model.rolledBack = null;
+      else if (!['io-error', 'closed'].includes(result.failure.code)) model.rolledBack = null;
     });
     layer.rollback(snapshot.id, done);
   }
@@ -340,7 +343,7 @@ class SnapshotScenario {
     // The tables consist of three blocks: the flags, the era map and the exceptions.
     const tables = [24, 16, 15, 8].map((distance) => end - distance);
     const headers = [0, 1].map((copy) => getHeaderSector(originSectors, copy));
-    const sector = prng.pick([...tables, ...headers]);
+    const sector = prng.pick(prng.pick([tables, headers]));
     this.log(`sector ${sector} is corrupted`);
     this.model.hasStoreFaults = true;
     this.crash(() => this.stack.corrupt(sector));
@@ -396,9 +399,7 @@ class SnapshotScenario {
     workload.readSpots(getOpenDevice(layer), (observation) => {
       model.observeOrigin(observation);
     });
-    for (const snapshot of checkpoints.filter(isSnapshot)) {
-      for (const spot of workload.spots) workload.readSnapshot(layer, snapshot, spot);
-    }
+    for (const { id } of checkpoints) workload.readWholeSnapshot(layer, id);
     this.runUntil('the verification', () => this.isIdle);
     checkpoints.forEach((checkpoint, index) => {
       model.checkChanges(layer, checkpoint, null);

@@ -6,7 +6,6 @@
 
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Prng } from '../../../core/base/prng.ts';
-import type { Checkpoint } from '../../../core/base/snapshots.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { Bio } from '../../../core/block/bio.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
@@ -101,7 +100,7 @@ export class Workload {
   }
 
   /** Reads from a snapshot, at a random range or at the whole spot that starts at `spot`. */
-  readSnapshot(layer: SnapshotLayer, { id }: Checkpoint, spot?: number): void {
+  readSnapshot(layer: SnapshotLayer, id: string, spot?: number): void {
     const view = layer.openView(id);
     if (view === undefined) return;
     const { sector, sectors } = this.pickRange(view, spot);
@@ -120,6 +119,11 @@ export class Workload {
       const mayBeLost = layer.find(id)?.kind !== 'snapshot' || this.model.hasStoreFaults;
       if (errno !== ERRNO.EIO || !mayBeLost) this.checkErrno(REQ_OP.READ, errno);
     });
+  }
+
+  /** Reads all spots of a snapshot. Does nothing for a bookmark. */
+  readWholeSnapshot(layer: SnapshotLayer, id: string): void {
+    for (const spot of this.spots) this.readSnapshot(layer, id, spot);
   }
 
   /** Reads all spots of `device`, and passes the result to `done`. No read may fail. */

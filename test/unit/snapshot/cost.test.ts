@@ -1,6 +1,6 @@
 // Counts the I/O that the snapshot layer adds to the writes of a client.
 import { Prng } from '../../../core/base/prng.ts';
-import { Bio } from '../../../core/block/bio.ts';
+import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { SnapshotLayer } from '../../../core/snapshot/layer.ts';
 import { ManualClock } from '../../support/fakes/manual-clock.ts';

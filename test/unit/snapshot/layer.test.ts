@@ -194,7 +194,7 @@ describe('a rollback', () => {
     expect(f.listChanges(tue)).toEqual([0, 1]);
   });
 
-  it('is refused for a missing snapshot, a bookmark or a lack of space', () => {
+  it('is refused for a missing snapshot, a bookmark or too little space', () => {
     const f = new SnapshotFixture({ slots: 5 });
     f.create('mark', { kind: 'bookmark' });
     f.create('mon');
