@@ -143,11 +143,18 @@ function formatFirstIssue(file: string, document: TomlDocument, error: z.ZodErro
   return errorAt(file, first.line, `key "${first.path.map(String).join('.')}": ${first.message}`);
 }
 
+const HOOKS_REMOVED =
+  '[hooks] is no longer supported. Delete the section, and run the program with: dmio monitor --run PROGRAM';
+
 /** Converts a zod issue into messages, with one message for each unknown key. */
 function toConfigIssues(issue: z.core.$ZodIssue): readonly ConfigIssue[] {
   if (issue.code === 'unrecognized_keys') {
     const message = `unknown key (allowed: ${formatAllowedKeys(issue.path)})`;
-    return issue.keys.map((key) => ({ path: [...issue.path, key], message, isUnknownKey: true }));
+    return issue.keys.map((key) => ({
+      path: [...issue.path, key],
+      message: key === 'hooks' ? HOOKS_REMOVED : message,
+      isUnknownKey: true,
+    }));
   }
   // For an invalid device name, report the nested issues, because they contain the explanation.
   if (issue.code === 'invalid_key') {
@@ -166,14 +173,13 @@ function formatAllowedKeys(path: readonly PropertyKey[]): string {
 /** The top-level keys that are written as TOML tables, with their headers. */
 const TOML_TABLE_HEADERS: Readonly<Record<string, string>> = {
   device: '[device.NAME]',
-  hooks: '[hooks]',
   tls: '[tls]',
   limits: '[limits]',
 };
 
 /**
- * Returns the schema's keys for the table at a path: the top level, `[tls]`, `[limits]`, `[hooks]`
- * or a device.
+ * Returns the schema's keys for the table at a path: the top level, `[tls]`, `[limits]` or a
+ * device.
  */
 function getSchemaShape([first]: readonly PropertyKey[]): object {
   const { shape } = configSchema;
@@ -184,8 +190,6 @@ function getSchemaShape([first]: readonly PropertyKey[]): object {
       return shape.tls.unwrap().shape;
     case 'limits':
       return shape.limits.unwrap().shape;
-    case 'hooks':
-      return shape.hooks.unwrap().shape;
     default:
       return shape.device.unwrap().valueType.shape;
   }

@@ -23,7 +23,6 @@ import { validateRegionCount } from '../table/geometry.ts';
 import { isRegionSize, validateLegs } from '../devices/create/spec.ts';
 import { METRICS_FORMAT, parseMetricsAddress } from '../monitoring/metrics.ts';
 import { LOG_LEVELS } from '../log/levels.ts';
-import { EVENT_KINDS } from '../log/message-ids.ts';
 import { LISTEN_FORMAT, parseListenAddress, validateSocketPath } from '../net/listen.ts';
 import { parseDeviceSpec } from '../table/parse.ts';
 import { validateNotSingleLeg, listDevicePaths } from '../table/spec.ts';
@@ -259,35 +258,6 @@ const MIRROR_ONLY_KEYS = [
   'assume-clean',
 ] as const;
 
-const seconds = z.int({ error: 'expected seconds, as a whole number' });
-
-/**
- * The `[hooks]` section: the program to run on events, the kinds of events to run it for, and its
- * timeout in seconds.
- */
-const hooks = z.strictObject(
-  {
-    run: z
-      .array(z.string({ error: 'expected a string' }), {
-        error: 'expected a program and its arguments',
-      })
-      .min(1, { error: 'expected a program and its arguments' })
-      .refine(([program = '']) => program.startsWith('/'), {
-        error: 'the program must be an absolute path',
-      }),
-    events: z
-      .array(z.enum(EVENT_KINDS, { error: `expected one of ${EVENT_KINDS.join(', ')}` }), {
-        error: `expected an array of ${EVENT_KINDS.join(', ')}`,
-      })
-      .optional(),
-    timeout: seconds
-      .min(1, { error: 'expected 1 to 3600 seconds' })
-      .max(3600, { error: 'expected 1 to 3600 seconds' })
-      .optional(),
-  },
-  { error: 'expected a table: [hooks]' },
-);
-
 const MODE_FORMAT = 'expected an octal mode as a string, such as "0660"';
 const socketMode = z
   .string({ error: MODE_FORMAT })
@@ -335,7 +305,6 @@ export const configSchema = z
       .min(0.1, { error: SECONDS_FORMAT })
       .max(86_400, { error: SECONDS_FORMAT })
       .optional(),
-    hooks: hooks.optional(),
     ...NETWORK_KEYS,
     device: z.record(deviceName, device, { error: 'expected tables: [device.NAME]' }).default({}),
   })

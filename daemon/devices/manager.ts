@@ -15,8 +15,7 @@
  * - A failed device is one that could not start or whose I/O thread died. Such a device stays
  *   listed, with the reason.
  * - To assemble a mirror is to start it from the metadata on the legs, as `mdadm --assemble` does.
- * - An event is a change to a device, such as a leg failure, that is logged, stored and passed to
- *   hooks.
+ * - An event is a change to a device, such as a leg failure, that is logged and stored.
  */
 import { ControlError } from '../../core/control/error.ts';
 import { parseStackedDeviceName } from '../../core/control/leg-name.ts';
@@ -26,7 +25,6 @@ import type {
   DeviceInfo,
   DeviceSource,
   DeviceStatus,
-  EventStatus,
   EventsReport,
   LegStatus,
   LinesReport,
@@ -77,8 +75,6 @@ export interface ManagerOptions extends Omit<
   'onEvent' | 'onLegInactive' | 'onWorkerDeath' | 'stack'
 > {
   readonly server: NbdServer;
-  /** Receives every device event, for example to run hooks and send alerts. */
-  publishEvent(event: EventStatus): void;
   readonly log: Log;
   /** Returns the creation requests for the devices in the config file. */
   configured(): readonly DeviceRequest[];
@@ -107,10 +103,7 @@ export class DeviceManager {
   constructor(options: ManagerOptions) {
     this.options = options;
     this.closing = new ClosingDevices(options.log);
-    this.events = new EventLog(
-      (event) => options.publishEvent(event),
-      options.store?.eventsPath ?? null,
-    );
+    this.events = new EventLog(options.store?.eventsPath ?? null);
     this.context = {
       ...options,
       stack: {
@@ -768,7 +761,7 @@ export class DeviceManager {
   }
 
   /**
-   * Logs and stores an event, passes it to `publishEvent`, and wakes the waiting commands.
+   * Logs and stores an event, and wakes the waiting commands.
    * `eventNr` is the value of the mirror's event counter, or 0 for an event that does not come from
    * a running mirror.
    */

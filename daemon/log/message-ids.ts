@@ -4,7 +4,7 @@
  */
 import type { EventData } from '../../core/control/event-text.ts';
 
-export type EventKind = EventData['kind'];
+type EventKind = EventData['kind'];
 
 /**
  * The ID of each event, for use with `journalctl MESSAGE_ID=...`. An ID must never change or be
@@ -31,8 +31,6 @@ export const JOURNAL_MESSAGE_IDS = {
   'device-io-suspended': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a20',
   'device-io-resumed': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a21',
 } as const satisfies Readonly<Record<EventKind, string>>;
-
-export const EVENT_KINDS = Object.keys(JOURNAL_MESSAGE_IDS) as [EventKind, ...EventKind[]];
 
 /** The events that are logged above the level `info`. */
 export const EVENT_LOG_LEVELS: Readonly<Partial<Record<EventKind, 'warn' | 'error'>>> = {

@@ -31,18 +31,15 @@ export class EventLog {
     string,
     { readonly count: number; readonly lastSeq: number }
   >();
-  private readonly onEvent: (event: EventStatus) => void;
   private readonly file: string | null;
   private linesInFile: number;
   private pendingWrite: Promise<void> = Promise.resolve();
 
   /**
    * Loads the stored events, if any.
-   * @param onEvent called for each new event
    * @param file the file that stores the events as JSON lines, or null to keep them only in memory
    */
-  constructor(onEvent: (event: EventStatus) => void = () => undefined, file: string | null = null) {
-    this.onEvent = onEvent;
+  constructor(file: string | null = null) {
     this.file = file;
     this.events = file === null ? [] : readEventFile(file);
     this.count = this.events.at(-1)?.seq ?? 0;
@@ -51,15 +48,14 @@ export class EventLog {
   }
 
   /**
-   * Assigns a sequence number and timestamp to an event, stores the event and passes it to
-   * `onEvent`. Evicts old events if the history exceeds `MAX_EVENTS`. The file is written in the
+   * Assigns a sequence number and timestamp to an event, and stores the event.
+   * Evicts old events if the history exceeds `MAX_EVENTS`. The file is written in the
    * background.
    */
   add(event: NewEvent): void {
     this.count += 1;
     const added = { seq: this.count, time: new Date().toISOString(), ...event };
     this.events.push(added);
-    this.onEvent(added);
     if (this.events.length > MAX_EVENTS) this.evictFromBusiestDevice();
     if (this.file !== null) this.persist(this.file, added);
   }

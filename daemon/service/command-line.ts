@@ -166,7 +166,6 @@ export function resolveSettings(
       delayMs: 1000 * (config['re-add-delay'] ?? DEFAULT_RE_ADD_POLICY.delayMs / 1000),
     },
     initialDevice: null,
-    hooks: config.hooks,
   };
 }
 

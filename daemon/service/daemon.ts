@@ -34,7 +34,6 @@ import { DeviceManager } from '../devices/manager.ts';
 import type { ReAddPolicy } from '../devices/manage/auto-re-add.ts';
 import { isTombstoneName } from '../state/tombstones.ts';
 import { StatsHistory } from '../monitoring/stats-history.ts';
-import { HookRunner } from '../monitoring/hooks.ts';
 import { listSpecPaths, type DeviceRequest } from '../devices/create/spec.ts';
 import {
   DEFAULT_NETWORK,
@@ -84,11 +83,6 @@ export interface DaemonSettings {
   readonly autoReAdd: ReAddPolicy;
   /** TLS and access rules. The default allows all local clients without TLS. */
   readonly network?: NetworkSettings;
-  /**
-   * The `[hooks]` section of the config file, which names a program to run on events such as a
-   * failed leg.
-   */
-  readonly hooks?: Config['hooks'];
   /** Access to the nbd devices in sysfs. The default is the real sysfs of this host. */
   readonly nbdBlocks?: NbdSysfs;
   /**
@@ -107,7 +101,6 @@ export class Daemon {
   readonly server: NbdServer;
   private readonly log: DaemonLog;
   private readonly attachments: Attachments;
-  private readonly hooks: HookRunner;
   private readonly engine: EngineName;
   private readonly store: StateStore | null;
   private readonly tls: TlsTerminator | undefined;
@@ -147,7 +140,6 @@ export class Daemon {
       limits,
       ownerStore: store?.owners,
     });
-    this.hooks = new HookRunner(settings.hooks, log);
     this.manager = new DeviceManager({
       environment: { loop: createNodeLoop(), clock: NODE_CLOCK, log, allocate: allocateAligned },
       exports,
@@ -160,7 +152,6 @@ export class Daemon {
         Object.entries(this.devices).map(([name, config]) => configToDeviceRequest(name, config)),
       getUri: (name) => this.findClientUri(name),
       getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
-      publishEvent: (event) => this.hooks.fire(event),
     });
     this.history = new StatsHistory((name) => this.manager.stats(name));
     this.lateLegs = new LateLegWatcher({
@@ -232,7 +223,7 @@ export class Daemon {
 
   /**
    * Applies a changed config file: starts new devices, stops removed ones that are not in use, and
-   * updates hooks, access rules, certificates and limits. Other changes to an existing device are
+   * updates access rules, certificates and limits. Other changes to an existing device are
    * not applied and cause a warning. Does nothing once shutdown has begun.
    */
   async reload(config: Config): Promise<void> {
@@ -240,7 +231,6 @@ export class Daemon {
     const { log } = this;
     const before = this.devices;
     this.devices = config.device;
-    this.hooks.setConfig(config.hooks);
     for (const name of this.manager.configured) {
       const device = config.device[name];
       if (device === undefined) await this.removeUnconfigured(name);

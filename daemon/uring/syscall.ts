@@ -104,7 +104,7 @@ export function ioUringRegister(fd: number, opcode: number, words: Uint32Array):
 /**
  * Page-aligned memory at a fixed address outside the V8 heap.
  *
- * Mappings are marked MADV_DONTFORK, so that child processes (hooks, nbd-client) do not share them.
+ * Mappings are marked MADV_DONTFORK, so that child processes (such as nbd-client) do not share them.
  * After a fork, an O_DIRECT read in flight could land in the wrong copy of a page (see open(2)),
  * and the next write to each page would have to copy the page.
  */

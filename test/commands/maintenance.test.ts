@@ -1,14 +1,13 @@
-// Tests `dmio scrub`, `resync`, `stats` and `events`, and the event hooks. A scrub compares the
+// Tests `dmio scrub`, `resync`, `stats` and `events`. A scrub compares the
 // legs (copies) of a mirror. The tests create mismatches by writing directly to the leg files.
 //
-// An event is an entry in the daemon's history of state changes, such as a leg failure. A hook is a
-// program that the daemon runs for each event of the selected kinds.
+// An event is an entry in the daemon's history of state changes, such as a leg failure.
 //
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
 // offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
 // code: 1 (failed), 2 (invalid usage), 5 (busy or data would be lost).
-import { existsSync, readFileSync, writeFileSync } from 'node:fs';
+import { readFileSync, writeFileSync } from 'node:fs';
 import { randomBytes } from 'node:crypto';
 
 import type {
@@ -226,26 +225,5 @@ describe('counters and events', () => {
     await ok('remove data');
     expect(await followed).toMatch(/failed manually\n(.*\n)*.*device data was removed\n$/);
     expect(await ok('events data')).toBe(await followed);
-  });
-});
-
-it('runs the hook once for each event of a selected kind, with the event as JSON on stdin', async () => {
-  const run = `run = ["/bin/sh", "-c", "cat >> ${path('$0')}; echo $0 >> ${path('kinds')}"]`;
-  const program = run.replaceAll('$0', '$DMIOD_EVENT');
-  await start(
-    `[hooks]\n${program}\nevents = ["leg-failed", "resync-started", "resync-finished"]\n`,
-  );
-  await ok('create data --mirror a b --size 8M --assume-clean');
-  await ok('leg fail data b');
-  await write(7, 0, 1);
-  await ok('leg re-add data b');
-  const kinds = (): string => (existsSync('kinds') ? readFileSync('kinds', 'utf8') : '');
-  await waitUntil(() => kinds().includes('resync-finished\n'));
-  expect(kinds()).toBe('leg-failed\nresync-started\nresync-finished\n');
-  expect(JSON.parse(readFileSync('leg-failed', 'utf8'))).toMatchObject({
-    kind: 'leg-failed',
-    device: 'data',
-    leg: path('b'),
-    time: expect.stringMatching(/^\d{4}-\d\d-\d\dT/) as string,
   });
 });

@@ -71,10 +71,6 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
       'unit/net/owners',
       'hangs up on the older writer',
     ],
-    'hooks run once for each event': [
-      'commands/maintenance',
-      'runs the hook once for each event of a selected kind',
-    ],
     'Prometheus metrics are served over HTTP': [
       'unit/daemon/metrics-server',
       'accepts only Host headers that name this host',
@@ -382,10 +378,6 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     'an unreachable remote leg is reported even if the mirror is idle': [
       'unit/mirror/unresponsive-legs',
       'ejects and reports a hung or disconnected leg of an idle mirror',
-    ],
-    'a device with many events does not delay the hooks of other devices': [
-      'unit/daemon/hooks',
-      'does not let the events of a noisy device delay',
     ],
     'the event log drops the events of the busiest device first': [
       'unit/daemon/event-log',

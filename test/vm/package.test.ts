@@ -1,7 +1,7 @@
 // Tests removal, reinstallation and purge of the Debian package in a user-mode-linux guest.
 //
-// The script ends by failing a leg, and checks that the installed daemon reports the failure to a
-// hook program, to the journal (with the MESSAGE_ID of `leg-failed`) and in the unit's status text.
+// The script ends by failing a leg, and checks that the installed daemon reports the failure in its
+// events, to the journal (with the MESSAGE_ID of `leg-failed`) and in the unit's status text.
 //
 // The script stops at the first failed command. `attach` attaches the mirror `data` as /dev/nbd0,
 // `fails COMMAND` requires a failure, `refused CODE COMMAND` requires that exit code, and
@@ -47,13 +47,9 @@ it('refuses removal while mounted, keeps the data across a purge, and reports ev
     dmio status again | grep -o '/dev/nbd0 on /mnt'
     umount /mnt
     journalctl MESSAGE_ID=6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a01 -o cat --no-pager | tee /run/ids; [ ! -s /run/ids ]
-    printf '#!/bin/sh\\ncat >> /run/hook.out\\n' > /usr/local/sbin/hook
-    chmod +x /usr/local/sbin/hook
-    printf '[hooks]\\nrun = ["/usr/local/sbin/hook"]\\nevents = ["leg-failed"]\\n' >> /etc/dmiod/dmiod.toml
     systemctl restart dmiod
     dmio leg fail again 1
-    until [ -s /run/hook.out ]; do sleep 0.2; done
-    grep '"kind":"leg-failed"' /run/hook.out
+    dmio --json events again | grep '"kind":"leg-failed"'
     journalctl MESSAGE_ID=6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a01 DMIOD_DEVICE=again -o cat --no-pager | grep failed
     until systemctl show -P StatusText dmiod | grep 'again is DEGRADED'; do sleep 0.2; done
     dmio detach again

@@ -51,7 +51,6 @@ export function createDeviceManager(
     configured: () => [],
     getUri: () => null,
     getAttachedPath: () => undefined,
-    publishEvent: () => undefined,
   });
 }
 

@@ -92,7 +92,7 @@ table = "0 8192 mirror disk 2 log 64 2 /srv/a.img 0 dm:raw 0 1 handle_errors"
 
 const LISTEN_FORMAT = 'unix:PATH or tcp:HOST:PORT';
 const KEYS =
-  'control, state-dir, listen, socket-mode, metrics, allow-remote-metrics, engine, log-level, auto-re-add, re-add-delay, [hooks], allow-plain-tcp, allow, allow-read, [tls], [limits], [device.NAME]';
+  'control, state-dir, listen, socket-mode, metrics, allow-remote-metrics, engine, log-level, auto-re-add, re-add-delay, allow-plain-tcp, allow, allow-read, [tls], [limits], [device.NAME]';
 const DEVICE_KEYS =
   'mirror, linear, table, size, log, region-size, metadata, read-policy, cache, leg-timeout, slow-leg, checksums, verify-reads, on-peer-loss, write-mostly, read-only, assume-clean, tls, allow, allow-read';
 const SIZE_FORMAT = 'a size such as 4096, 64KiB, 64K, 1GiB, 1G or 8s (sectors)';
@@ -293,25 +293,8 @@ it('does not confuse device names with properties of Object.prototype', () => {
   expect(parseConfig('x.toml', text).device['toString']).toEqual({ linear: '/x' });
 });
 
-describe('hooks', () => {
-  it('accept a program with an absolute path, a list of events and a timeout', () => {
-    const text = '[hooks]\nrun = ["/bin/notify", "x"]\nevents = ["leg-failed"]\ntimeout = 5';
-    expect(parseConfig('x.toml', text).hooks).toEqual({
-      run: ['/bin/notify', 'x'],
-      events: ['leg-failed'],
-      timeout: 5,
-    });
-  });
-
-  it.each([
-    ['run = []', 'x.toml:2: key "hooks.run": expected a program and its arguments'],
-    ['run = ["notify"]', 'x.toml:2: key "hooks.run": the program must be an absolute path'],
-    ['run = ["/x"]\ntimeout = 0', 'x.toml:3: key "hooks.timeout": expected 1 to 3600 seconds'],
-    [
-      'run = ["/x"]\nevents = ["leg-lost"]',
-      'x.toml:3: key "hooks.events.0": expected one of leg-failed,',
-    ],
-  ])('refuse %s', (text, message) => {
-    expect(() => parseConfig('x.toml', `[hooks]\n${text}`)).toThrow(message);
-  });
+it('names the replacement of the former [hooks] section', () => {
+  expect(() => parseConfig('x.toml', '[hooks]\nrun = ["/bin/notify"]')).toThrow(
+    /^x.toml:1: key "hooks": .* dmio monitor --run PROGRAM$/,
+  );
 });

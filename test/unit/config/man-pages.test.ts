@@ -20,11 +20,10 @@ describe('dmiod.toml(5)', () => {
   const page = readManPage('dmiod.toml.5');
 
   it('has an entry for every key, and for nothing else', () => {
-    const { tls, limits, hooks, device, ...topLevel } = configSchema.shape;
+    const { tls, limits, device, ...topLevel } = configSchema.shape;
     const tables = {
       '[tls]': tls.unwrap().shape,
       '[limits]': limits.unwrap().shape,
-      '[hooks]': hooks.unwrap().shape,
       '[device.NAME]': device.unwrap().valueType.shape,
     };
     const keys = Object.entries(tables).flatMap(([table, shape]) =>
@@ -42,8 +41,8 @@ describe('dmiod.toml(5)', () => {
       const roff = new RegExp(`^\\.B (?:\\[device\\.NAME\\] )?${key}\\n([^]*?)^\\.`, 'm');
       return roff.exec(page)?.[1]?.includes(`Default: ${value}`) !== true;
     });
-    // These keys have no default, so the sample file shows example values.
-    expect(withoutDefault.map(([, key]) => key)).toEqual(['mirror', 'run', 'events']);
+    // This key has no default, so the sample file shows an example value.
+    expect(withoutDefault.map(([, key]) => key)).toEqual(['mirror']);
   });
 
   it('has an example that parses', () => {
