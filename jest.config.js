@@ -31,6 +31,7 @@ const SLOW = [
   'commands/stacked-unavailable',
   'commands/damaged-leg-files',
   'commands/missing-first-leg',
+  'commands/options',
   'commands/remote-legs',
   'commands/remove-busy',
   'commands/bit-rot',

@@ -9,13 +9,11 @@
  */
 import { resolve } from 'node:path';
 import type { Command } from 'commander';
-import { InvalidArgumentError, Option } from 'commander';
+import { InvalidArgumentError } from 'commander';
 import { parseSize, SIZE_FORMAT } from '../core/base/units.ts';
 import { ControlError } from '../core/control/error.ts';
 import { isLegUri, validateLegNames } from '../core/control/leg-name.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../core/control/messages.ts';
-import { ON_PEER_LOSS } from '../core/control/on-peer-loss.ts';
-import { reflow } from '../core/control/reflow.ts';
 import { call, ControlConnection } from './client/connection.ts';
 
 export const DEFAULT_CONTROL_SOCKET = '/run/dmiod/control.sock';
@@ -91,63 +89,8 @@ export function parseSizeOption(text: string): number {
   return bytes;
 }
 
-/** Appends one value of a repeatable option to the values collected so far. */
-export function collectRepeatedOption(
-  text: string,
-  previous: readonly string[] | undefined,
-): string[] {
-  return [...(previous ?? []), text];
-}
-
 export const TABLE_HELP =
   'device-mapper table in dmsetup format, one target per line; "-" reads the table from standard input';
-
-export const CACHE_HELP = reflow(`
-  how legs are accessed: "none" (O_DIRECT) or "writeback" (through the page cache). Use LEG=MODE for a
-  single leg. May be repeated (default: none for block devices, writeback for files)
-`);
-
-/** The help text of `--log`, which selects where a mirror keeps its write-intent bitmap. */
-export const LOG_HELP = reflow(`
-  type of dirty log, which holds the write-intent bitmap: "native" (in dmiod's metadata,
-  normally on the legs), "disk=PATH" (a separate log device in the format of the kernel's dm-mirror) or
-  "core" (bitmap in memory only)
-`);
-
-export const METADATA_HELP = reflow(`
-  where the native log is stored: "internal" (at the end of each leg) or "external:DIR" (a file in DIR,
-  for legs without spare space). With internal metadata, leg files are slightly larger than --size, and
-  a mirror of disks is slightly smaller than its smallest disk (default: internal)
-`);
-
-export const REGION_SIZE_HELP = reflow(`
-  amount of data covered by one bit of the write-intent bitmap; a power of two from 1KiB to 1TiB
-  (default: 512KiB; larger for devices above 512GiB with the native log, or above 32TiB with other logs)
-`);
-
-/** Returns a new `--checksums on|off` option. */
-export function createChecksumsOption(): Option {
-  const help = reflow(`
-    store data checksums on the legs, so that a scrub can identify which leg is corrupt (default: on for
-    a new mirror with the native log and internal metadata)
-  `);
-  return new Option('--checksums <MODE>', help).choices(['on', 'off']);
-}
-
-/**
- * Returns a new `--on-peer-loss` option, which selects what a mirror does when a remote leg is
- * lost.
- */
-export function createOnPeerLossOption(): Option {
-  const help = reflow(`
-    what to do when a remote leg (an NBD export or dm:NAME) is lost. The risk is that another host
-    starts the mirror from that leg. "continue" keeps serving I/O from the remaining legs. "wait-for-fence"
-    prevents split brain by suspending I/O until the leg returns or "dmio confirm-fenced" is run. "wait"
-    does the same, but confirm-fenced then requires --force. Both waiting policies require the native log
-    with internal metadata. The default is "continue"
-  `);
-  return new Option('--on-peer-loss <POLICY>', help).choices(ON_PEER_LOSS);
-}
 
 /**
  * Resolves an argument that names an existing leg. A number is a leg index and is returned
@@ -157,16 +100,6 @@ export function createOnPeerLossOption(): Option {
 export function resolveLegOrIndex(legArg: string): string {
   return /^\d+$/.test(legArg) ? legArg : resolveLegPath(legArg);
 }
-
-export const VERIFY_READS_HELP = reflow(`
-  verify every client read against its checksum; corrupt data is repaired from another leg and is not
-  returned to the client (default: off)
-`);
-
-export const LEG_TIMEOUT_HELP = reflow(`
-  fail a leg that does not respond within SECONDS; 0 disables the timeout. Use LEG=SECONDS for a single
-  leg. May be repeated (default: 30; 10 for NBD legs; 90 for dm:NAME legs)
-`);
 
 /** Returns the socket path unchanged, and rejects an empty path. */
 export function parseSocketOption(text: string): string {

@@ -39,6 +39,7 @@ import { addResync } from './commands/resync.ts';
 import { addScrub } from './commands/scrub.ts';
 import { addResize } from './commands/resize.ts';
 import { addServe } from './commands/serve.ts';
+import { addSet } from './commands/set.ts';
 import { addStatus } from './commands/status.ts';
 import { addSuspend } from './commands/suspend.ts';
 import { addTop } from './commands/top.ts';
@@ -58,6 +59,7 @@ const COMMAND_GROUPS = {
     addLeg,
     addScrub,
     addResize,
+    addSet,
     addRemove,
     addAssemble,
     addMonitor,

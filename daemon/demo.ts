@@ -28,6 +28,7 @@ const DEMO_DEVICE: DeviceRequest = {
   sizeBytes: SIZE_BYTES,
   assumeClean: false,
   readOnly: false,
+  options: {},
   mayCreate: true,
   createHint: '',
   // If the legs already have mirror superblocks, start that mirror, so that the data survives even

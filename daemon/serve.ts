@@ -22,6 +22,7 @@ import { validateAccessRule } from './net/access.ts';
 import type { ListenAddress } from './net/address.ts';
 import { runUntilStopped, SignalHandlers, exitOnUncaughtException } from './service/process.ts';
 import { ENGINES, type EngineOption } from './uring/select-engine.ts';
+import type { GivenOptions } from '../core/control/options.ts';
 
 /** The command-line options of `dmio serve`. Sizes are in bytes. */
 export interface ServeOptions {
@@ -50,16 +51,8 @@ export interface ServeOptions {
   readonly metadata?: string;
   /** The amount of data that one bit of the write-intent bitmap covers. */
   readonly regionSize?: number;
-  readonly readPolicy?: string;
-  /** The unparsed `--cache` values, which select the cache mode of all legs or of one leg. */
-  readonly cache?: readonly string[];
-  /**
-   * The unparsed `--leg-timeout` values: the seconds that a request may take before its leg is
-   * failed.
-   */
-  readonly legTimeout?: readonly string[];
-  readonly checksums?: 'on' | 'off';
-  readonly verifyReads?: boolean;
+  readonly options: GivenOptions;
+  readonly writeMostly?: readonly string[];
   /** Skip the initial resync, because the user declares that the legs are identical. */
   readonly assumeClean?: boolean;
   /** The name of the device and its NBD export. The default is `data`. */
@@ -168,9 +161,8 @@ function toDeviceRequest(options: ServeOptions): DeviceRequest {
     ...resolvePathOptions({ ...options, table: text }, cwd),
     sizeBytes: options.size,
     regionSizeBytes: options.regionSize,
-    readPolicy: options.readPolicy,
-    checksums: options.checksums,
-    verifyReads: options.verifyReads,
+    options: options.options,
+    writeMostly: options.writeMostly?.map((leg) => resolveLegPath(leg, cwd)),
     assumeClean: options.assumeClean === true,
     readOnly: options.readOnly === true,
     mayCreate: create === true,

@@ -6,26 +6,23 @@
 
 import type { Command } from 'commander';
 import { formatBytes } from '../../core/base/units.ts';
-import { formatPeerLossMessage, type OnPeerLoss } from '../../core/control/on-peer-loss.ts';
+import { formatPeerLossMessage } from '../../core/control/on-peer-loss.ts';
 import { reflow } from '../../core/control/reflow.ts';
+import { resolveLegPath, CommandContext, collectLegsOption, withExample } from '../context.ts';
 import {
-  resolveLegPath,
-  CommandContext,
-  collectLegsOption,
-  createOnPeerLossOption,
-  withExample,
-} from '../context.ts';
+  addLayoutFlags,
+  addOptionFlags,
+  readOptionFlags,
+  toLayoutArgs,
+  type LayoutFlags,
+} from '../device-options.ts';
 
-interface AssembleOptions {
+interface AssembleOptions extends LayoutFlags {
   name?: string;
   /** Skips legs that are damaged or belong to another mirror, instead of failing. */
   force?: boolean;
-  /** The location of the metadata: `internal` (on the legs) or `external:DIR`. */
-  metadata?: string;
   /** False with `--no-restart`: the daemon does not start the mirror again after a restart. */
   restart: boolean;
-  /** Whether the mirror continues or suspends I/O when it loses a leg on another host. */
-  onPeerLoss?: OnPeerLoss;
 }
 
 /**
@@ -46,6 +43,11 @@ export function addAssemble(program: Command): void {
         The legs may be given in any order. If some are missing, the mirror starts degraded. The command
         refuses to start the mirror if all of the given legs are known to be stale, or if they have
         diverged (split brain).
+
+        The safety options, such as --verify-reads and --on-peer-loss, and the write-mostly legs come from
+        the metadata. Every option of "dmio create" is accepted as an override. --size, --log and
+        --region-size must match the mirror, and --assume-clean is refused if a leg needs a resync. With
+        --read-only, reads are not verified against the checksums.
       `),
     )
     .argument('<LEG...>', 'the available legs of the mirror', collectLegsOption)
@@ -60,12 +62,9 @@ export function addAssemble(program: Command): void {
     .option(
       '--no-restart',
       'do not start the mirror again when the daemon restarts; for mirrors that a cluster manager controls',
-    )
-    .option(
-      '--metadata <LOCATION>',
-      'where the metadata is stored: "internal" or "external:DIR" (default: internal)',
-    )
-    .addOption(createOnPeerLossOption());
+    );
+  addLayoutFlags(command);
+  addOptionFlags(command);
   withExample(
     command,
     'dmio assemble /srv/a.img /srv/b.img',
@@ -76,8 +75,11 @@ export function addAssemble(program: Command): void {
     const context = new CommandContext(command);
     const report = await context.call('assemble', {
       legs: legs.map(resolveLegPath),
-      cwd: process.cwd(),
-      ...options,
+      name: options.name,
+      force: options.force,
+      restart: options.restart,
+      ...toLayoutArgs(options),
+      options: readOptionFlags(options),
     });
     const size = formatBytes(report.sizeBytes);
     const notInSync = report.legs.filter(({ state }) => state !== 'in-sync');

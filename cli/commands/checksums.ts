@@ -20,7 +20,8 @@ export function addChecksums(program: Command): void {
     .summary('turn data checksums on or off')
     .description(
       reflow(`
-        Turn data checksums on or off for a running mirror. With checksums, a scrub can identify which
+        Turn data checksums on or off for a running mirror, like "dmio set --checksums". With
+        checksums, a scrub can identify which
         leg is corrupt and repair it, even in a mirror with two legs. Client I/O pauses briefly during
         the change, but does not fail. The device must not be suspended.
 
@@ -33,13 +34,13 @@ export function addChecksums(program: Command): void {
   withExample(command, 'dmio checksums data on && dmio scrub data');
   command.action(async (name: string, mode: 'on' | 'off') => {
     const context = new CommandContext(command);
-    const report = await context.call('checksums', { name, keep: mode === 'on' });
-    context.print(report, [
-      `${name}: checksums are ${report.checksums}`,
+    const { options, warnings } = await context.call('set', { name, options: { checksums: mode } });
+    context.print({ name, checksums: options.checksums, warnings }, [
+      `${name}: checksums are ${options.checksums}`,
       ...(mode === 'on'
         ? [`To compute checksums for existing data, run: dmio scrub ${shellQuote(name)}`]
         : []),
-      ...report.warnings,
+      ...warnings,
     ]);
   });
 }

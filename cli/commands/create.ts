@@ -10,49 +10,27 @@ import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { validateLegCount } from '../../core/control/leg-name.ts';
 import type { CreateReport } from '../../core/control/status.ts';
-import type { OnPeerLoss } from '../../core/control/on-peer-loss.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import {
   resolveLegPath,
   CommandContext,
-  CACHE_HELP,
-  createChecksumsOption,
-  LEG_TIMEOUT_HELP,
-  LOG_HELP,
-  METADATA_HELP,
-  REGION_SIZE_HELP,
   TABLE_HELP,
-  VERIFY_READS_HELP,
   collectLegsOption,
-  parseSizeOption,
-  createOnPeerLossOption,
   withExample,
-  collectRepeatedOption,
 } from '../context.ts';
+import {
+  addLayoutFlags,
+  addOptionFlags,
+  readOptionFlags,
+  toLayoutArgs,
+  type LayoutFlags,
+} from '../device-options.ts';
 
-interface CreateOptions {
+interface CreateOptions extends LayoutFlags {
   /** The legs. If only one value was given, it is a comma-separated list of legs. */
   mirror?: string[];
   /** The text of a device-mapper table, or `-` to read the table from standard input. */
   table?: string;
-  size?: number;
-  /**
-   * Where the write-intent bitmap is kept: `native` (in dmiod's own metadata), `disk=PATH` (on a
-   * log device in the format of dm-mirror) or `core` (only in memory).
-   */
-  log?: string;
-  metadata?: string;
-  regionSize?: number;
-  readPolicy?: string;
-  cache?: string[];
-  legTimeout?: string[];
-  slowLeg?: string;
-  checksums?: 'on' | 'off';
-  verifyReads?: boolean;
-  onPeerLoss?: OnPeerLoss;
-  writeMostly?: string[];
-  assumeClean?: boolean;
-  readOnly?: boolean;
   force?: boolean;
 }
 
@@ -78,7 +56,7 @@ export function addCreate(program: Command): void {
         A LEG is a file, a block device, an NBD export (nbd://HOST[:PORT]/NAME or
         nbd+unix:///NAME?socket=PATH) or another device of this daemon (dm:NAME). A SIZE is in bytes
         unless it has a suffix: K, M, G and T (or KiB, MiB, GiB and TiB) are powers of 1024, and s means
-        512-byte sectors.
+        512-byte sectors. With --size, leg files that do not exist are created.
       `),
     )
     .argument('<NAME>', 'name of the new device, also used as its NBD export name')
@@ -87,16 +65,13 @@ export function addCreate(program: Command): void {
       'create a mirror of 2 to 64 legs; the first leg is the source of the initial resync',
       collectLegsOption,
     )
-    .option('--table <TABLE>', TABLE_HELP)
-    .option(
-      '--size <SIZE>',
-      reflow(`
-        size of the mirror; leg files that do not exist are created (default: as large as the smallest
-        leg allows)
-      `),
-      parseSizeOption,
-    );
-  addTuningOptions(command);
+    .option('--table <TABLE>', TABLE_HELP);
+  addLayoutFlags(command);
+  addOptionFlags(command);
+  command.option(
+    '--force',
+    'use legs even if they contain a filesystem or other data; all legs but the first are overwritten',
+  );
   withExample(
     command,
     'dmio create data --mirror /srv/a.img /srv/b.img --size 1GiB',
@@ -108,7 +83,7 @@ export function addCreate(program: Command): void {
       command.error('error: specify either --mirror LEG LEG... or --table TABLE');
     }
     const context = new CommandContext(command);
-    const { size, regionSize, table, mirror: legArgs, writeMostly, ...rest } = options;
+    const { table, mirror: legArgs, force } = options;
     // A mirror needs at least two legs, so treat a single argument as a comma-separated list, such
     // as `a.img,b.img`.
     const mirror = legArgs?.length === 1 ? legArgs[0]?.split(',') : legArgs;
@@ -118,60 +93,16 @@ export function addCreate(program: Command): void {
     if (countError !== undefined) throw new ControlError('bad-argument', countError);
     const report = await context.call('create', {
       name,
-      ...rest,
+      force,
+      ...toLayoutArgs(options),
+      options: readOptionFlags(options),
       mirror: mirror?.map(resolveLegPath),
-      writeMostly: writeMostly?.map(resolveLegPath),
       table: table === '-' ? readFileSync(0, 'utf8') : table,
-      cwd: process.cwd(),
-      sizeBytes: size,
-      regionSizeBytes: regionSize,
     });
     const createdLines = report.createdLegs.map((leg) => `created ${leg}`);
     const summary = `${report.name}  ${formatBytes(report.sizeBytes)}  ${report.uri ?? 'no URI'}`;
     context.print(report, [...createdLines, summary, ...formatFreeSpaceWarnings(report)]);
   });
-}
-
-/** Adds the options that control how the device stores and accesses its data. */
-function addTuningOptions(command: Command): void {
-  command
-    .option('--log <LOG>', `${LOG_HELP} (default: native)`)
-    .option('--metadata <LOCATION>', METADATA_HELP)
-    .option('--region-size <SIZE>', REGION_SIZE_HELP, parseSizeOption)
-    .option(
-      '--read-policy <POLICY>',
-      reflow(`
-        how to choose the leg for a read: "least-pending" (fewest requests in flight), "round-robin" or
-        "prefer=N" (leg N, counted from 0) (default: least-pending)
-      `),
-    )
-    .option('--cache <MODE>', CACHE_HELP, collectRepeatedOption)
-    .option('--leg-timeout <SECONDS>', LEG_TIMEOUT_HELP, collectRepeatedOption)
-    .option(
-      '--slow-leg <RULE>',
-      reflow(`
-        with "eject=FACTOR/SECONDS", fail a leg that is FACTOR (4 to 10000) times slower than the
-        fastest leg for SECONDS, and re-add it when its latency recovers (default: slow legs are
-        reported but stay in the mirror)
-      `),
-    )
-    .addOption(createChecksumsOption())
-    .option('--verify-reads', VERIFY_READS_HELP)
-    .addOption(createOnPeerLossOption())
-    .option(
-      '--write-mostly <LEG...>',
-      'read from these legs only if no other leg can serve the read',
-      collectLegsOption,
-    )
-    .option(
-      '--assume-clean',
-      'skip the initial resync; use this only if the legs are already identical',
-    )
-    .option('--read-only', 'export the device read-only and never write to the legs')
-    .option(
-      '--force',
-      'use legs even if they contain a filesystem or other data; all legs but the first are overwritten',
-    );
 }
 
 /**

@@ -6,7 +6,14 @@
 
 import type { Command } from 'commander';
 import { shellQuote } from '../../core/control/shell-quote.ts';
-import { formatNotInSyncWarning } from '../../core/control/status.ts';
+import {
+  buildOptions,
+  formatOptionArgs,
+  validateOption,
+  type GivenOptions,
+  type Option,
+} from '../../core/control/options.ts';
+import { formatNotInSyncWarning, type LegStatus } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, withExample } from '../context.ts';
 
@@ -61,24 +68,49 @@ export function addRemove(program: Command): void {
  * Returns no line if the table is unknown, or if a mirror with the native log has no in-sync leg.
  */
 async function buildRestoreHint(name: string, context: CommandContext): Promise<readonly string[]> {
-  const [{ devices: tables }, { devices }, { devices: infos }] = await Promise.all([
+  const [{ devices: tables }, { devices }, { devices: infos }, { deps }] = await Promise.all([
     context.call('table', { name }),
     context.call('status', { name }),
     context.call('info', { name }),
+    context.call('deps', { name }),
   ]);
   const table = tables[0]?.lines.join('\n') ?? '';
-  const { restart = null, readOnly: isReadOnly = false } = infos[0] ?? {};
+  const { restart = null } = infos[0] ?? {};
   // Give no hint if the table is unknown, which can happen for a failed device.
   if (restart === null) return [];
-  const legs = devices[0]?.legs.filter(({ state }) => state === 'in-sync') ?? [];
-  if (restart.command === 'assemble') {
-    if (legs.length === 0) return [];
-    const args = [...legs.map(({ leg }) => leg), ...restart.options];
-    // If the device was read-only, warn that it will come back writable, because `dmio assemble`
-    // has no read-only mode.
-    const access = isReadOnly ? ' as a writable device' : '';
-    return [`To start it again${access}, run: dmio assemble ${args.map(shellQuote).join(' ')}`];
-  }
-  const args = [name, '--table', table, ...restart.options];
-  return [`To start it again, run: dmio create ${args.map(shellQuote).join(' ')}`];
+  const { legs: allLegs = [], options = {} } = devices[0] ?? {};
+  const legs = allLegs.filter(({ state }) => state === 'in-sync');
+  const isAssemble = restart.command === 'assemble';
+  if (isAssemble && legs.length === 0) return [];
+  const args = [
+    ...(isAssemble ? legs.map(({ leg }) => leg) : [name, '--table', table]),
+    ...restart.options,
+    ...listLostOptions(options, isAssemble ? legs : allLegs, deps),
+  ];
+  return [`To start it again, run: dmio ${restart.command} ${args.map(shellQuote).join(' ')}`];
+}
+
+/**
+ * Returns the arguments for the options that disappear with the device record. Omits an option that
+ * refers to a leg which the new command does not name, because that command would be refused.
+ * @param legs the mirror legs that the command names
+ * @param deps all backing devices, for a device that is not a mirror
+ */
+function listLostOptions(
+  options: GivenOptions,
+  legs: readonly LegStatus[],
+  deps: readonly string[],
+): readonly string[] {
+  const target = {
+    isMirror: legs.length > 0,
+    // This also omits the safety options, which the superblocks preserve.
+    hasSuperblocks: false,
+    legs: legs.length > 0 ? legs.map(({ leg }) => leg) : deps,
+    slots: legs.map(({ index }) => index),
+  };
+  const isValid = (option: Option): boolean =>
+    option.key in options && validateOption(option, options, target) === undefined;
+  return formatOptionArgs(
+    buildOptions((option) => (isValid(option) ? options[option.key] : undefined)),
+  );
 }

@@ -7,6 +7,7 @@ import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, parseSizeOption, withExample } from '../context.ts';
 import { formatResyncReport } from '../format/scrub-resync.ts';
+import { parseOptions } from '../../core/control/options.ts';
 
 interface ResyncOptions {
   pause?: boolean;
@@ -32,7 +33,8 @@ export function addResync(program: Command): void {
         retries regions that could not be read.
 
         A resync slows down when clients are busy, within the limits set by --min-rate and --max-rate. A
-        RATE is in bytes per second and accepts size suffixes, such as 50M.
+        RATE is in bytes per second and accepts size suffixes, such as 50M. The limits are the
+        options --resync-min-rate and --resync-max-rate of "dmio set", and survive a restart.
       `),
     )
     .argument('<NAME>', 'name of the mirror')
@@ -55,12 +57,11 @@ export function addResync(program: Command): void {
     if (minRate === 0)
       command.error('error: --min-rate must be greater than 0, or the resync might never finish');
     const context = new CommandContext(command);
-    const report = await context.call('resync', {
-      name,
-      action: pause === true ? 'pause' : 'start',
-      minBytesPerSecond: minRate,
-      maxBytesPerSecond: maxRate,
-    });
-    context.print(report, formatResyncReport(report));
+    const options = parseOptions({ resyncMinRate: minRate, resyncMaxRate: maxRate });
+    const hasRate = (minRate ?? maxRate) !== undefined;
+    const warnings = hasRate ? (await context.call('set', { name, options })).warnings : [];
+    const action = pause === true ? 'pause' : 'start';
+    const report = await context.call('resync', { name, action });
+    context.print(report, [...formatResyncReport(report), ...warnings]);
   });
 }

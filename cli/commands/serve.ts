@@ -7,21 +7,13 @@
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
 import {
-  CACHE_HELP,
-  createChecksumsOption,
-  LEG_TIMEOUT_HELP,
-  LOG_HELP,
-  METADATA_HELP,
-  REGION_SIZE_HELP,
   TABLE_HELP,
-  VERIFY_READS_HELP,
   parseCountOption,
   parseLegOption,
   collectLegsOption,
-  parseSizeOption,
   withExample,
-  collectRepeatedOption,
 } from '../context.ts';
+import { addLayoutFlags, addOptionFlags, readOptionFlags } from '../device-options.ts';
 
 /**
  * Registers `dmio serve`. The command serves the device until it is interrupted, ignores errors on
@@ -49,39 +41,23 @@ export function addServe(program: Command): void {
     )
     .option('--table <TABLE>', TABLE_HELP)
     .option(
-      '--size <SIZE>',
-      'size of the device (default: as large as the smallest leg allows)',
-      parseSizeOption,
-    )
-    .option(
       '--create',
       reflow(`
         create missing leg files with the size given by --size. With the native log, also write new metadata
         if the legs have none. The first leg keeps its data and is copied to the other legs. The command
         fails if another leg contains a filesystem that differs from the one on the first leg
       `),
-    )
-    .option(
-      '--log <LOG>',
-      `${LOG_HELP} (default: native if the legs have a superblock, otherwise core)`,
-    )
-    .option('--metadata <LOCATION>', METADATA_HELP)
-    .option('--region-size <SIZE>', REGION_SIZE_HELP, parseSizeOption)
-    .option('--cache <MODE>', CACHE_HELP, collectRepeatedOption)
-    .option('--leg-timeout <SECONDS>', LEG_TIMEOUT_HELP, collectRepeatedOption)
-    .addOption(createChecksumsOption())
-    .option('--verify-reads', VERIFY_READS_HELP)
-    .option(
-      '--assume-clean',
-      'skip the initial resync; use this only if the legs are already identical',
     );
+  addLayoutFlags(command, ' if the legs have a superblock, otherwise core');
+  addOptionFlags(command);
   addServerOptions(command);
   withExample(
     command,
     'dmio serve --mirror a.img b.img --size 1G --create --socket /tmp/nbd.sock',
     'dmio serve --linear disk.img --read-only --port 10809',
   );
-  command.action(async (options: object) => {
+  command.action(async (flags: object) => {
+    const options = readOptionFlags(flags);
     const { control, json } = command.optsWithGlobals<{ control?: string; json?: boolean }>();
     // Import the daemon only when needed, because loading it would add about 100 ms to every
     // command.
@@ -90,12 +66,12 @@ export function addServe(program: Command): void {
     // exits the process. The server must keep serving clients even if standard output is closed.
     process.stdout.removeAllListeners('error').on('error', () => undefined);
     // Exit explicitly, because I/O threads can still be running after a forced shutdown.
-    process.exit(await serve({ ...options, control, json }));
+    process.exit(await serve({ ...flags, options, control, json }));
   });
 }
 
 /**
- * Adds the options for the export name, the listening address, read-only mode, the I/O engine, TLS
+ * Adds the options for the export name, the listening address, the I/O engine, TLS
  * and access control.
  */
 function addServerOptions(command: Command): void {
@@ -108,7 +84,6 @@ function addServerOptions(command: Command): void {
       '--stdio',
       'serve one client on standard input and output, without TLS or access control',
     )
-    .option('--read-only', 'export the device read-only and never write to the legs')
     .option(
       '--engine <ENGINE>',
       reflow(`

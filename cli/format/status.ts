@@ -32,6 +32,7 @@ import {
   formatProgressParts,
   type Line,
 } from './text.ts';
+import { formatOptionArgs } from '../../core/control/options.ts';
 
 /** Shown in place of a value that is null in the JSON output. */
 const UNKNOWN = 'unknown';
@@ -60,7 +61,7 @@ export function formatDeviceList(report: ListReport): Line[] {
 /**
  * Returns the output of `dmio status`: the health summary, followed by a block for each device.
  * `isVerbose` adds the region counts, the region map (a one-line picture of the dirty and
- * out-of-sync regions) and the device's event counter.
+ * out-of-sync regions), the options that are set, and the device's event counter.
  */
 export function formatStatus(devices: readonly DeviceStatus[], isVerbose: boolean): Line[] {
   if (devices.length === 0) return ['no devices'];
@@ -105,6 +106,8 @@ function formatDeviceStatus(device: DeviceStatus, isVerbose: boolean): Line[] {
     if (regions !== null) fields.push(['regions', formatRegions(regions)]);
     if (device.regionMap !== null)
       fields.push(...formatRegionMap(device.regionMap, regions?.total ?? 0));
+    const options = formatOptionArgs(device.options);
+    if (options.length > 0) fields.push(['options', options.join(' ')]);
     fields.push(['event', String(device.eventNr)]);
   }
   const head = `${name}  ${targetSummary}  ${formatSize(sizeBytes)}  `;

@@ -6,8 +6,6 @@
 
 /** Describes one such option. */
 export interface LegSetting<T> {
-  /** The name of the setting, which starts each error message. */
-  readonly label: string;
   /** The accepted syntax, as shown in error messages. */
   readonly format: string;
   /** Parses the VALUE part. Returns undefined if the value is invalid. */
@@ -46,29 +44,28 @@ export function mapLegSettingName(arg: string, mapName: (leg: string) => string)
   return at <= 0 ? arg : mapName(arg.slice(0, at)) + arg.slice(at);
 }
 
-/**
- * Parses all arguments into a map from leg name to value, in which the key `undefined` holds the
- * value for all other legs. Returns an error message instead if an argument is malformed, names a
- * leg that is not in `legs`, or repeats an earlier argument's leg.
- */
-export function parseLegSettings<T>(
+/** Returns the value of the argument for `leg`, or for all legs if `leg` is undefined. */
+export function findLegSetting<T>(
   setting: LegSetting<T>,
   args: readonly string[],
+  leg: string | undefined,
+): T | undefined {
+  return args.map((arg) => parseLegSetting(setting, arg)).find((arg) => arg?.leg === leg)?.value;
+}
+
+/**
+ * Returns an error message if one of the well-formed `args` names a leg that is not in `legs`, or
+ * repeats an earlier argument's leg.
+ */
+export function validateLegSettings(
+  setting: LegSetting<unknown>,
+  args: readonly string[],
   legs: readonly string[],
-): ReadonlyMap<string | undefined, T> | string {
-  const { label, format } = setting;
-  const values = new Map<string | undefined, T>();
-  for (const arg of args) {
-    const parsed = parseLegSetting(setting, arg);
-    if (parsed === undefined) return `${label} ${JSON.stringify(arg)}: expected ${format}`;
-    const { leg, value } = parsed;
-    if (leg !== undefined && !legs.includes(leg)) {
-      return `${label} ${arg}: the device has no leg ${leg}`;
-    }
-    if (values.has(leg)) {
-      return `${label} ${arg}: specified twice for ${leg === undefined ? 'all legs' : 'the same leg'}`;
-    }
-    values.set(leg, value);
+): string | undefined {
+  const named = args.map((arg) => parseLegSetting(setting, arg)?.leg);
+  for (const [i, leg] of named.entries()) {
+    if (leg !== undefined && !legs.includes(leg)) return `the device has no leg ${leg}`;
+    if (named.indexOf(leg) !== i) return `specified twice for ${leg ?? 'all legs'}`;
   }
-  return values;
+  return undefined;
 }

@@ -5,7 +5,7 @@
  * `timeout=SECONDS` parameter in its NBD URI.
  */
 import { isRemoteLeg, parseStackedDeviceName } from './leg-name.ts';
-import { parseLegSetting, parseLegSettings, type LegSetting } from './leg-settings.ts';
+import { findLegSetting, type LegSetting } from './leg-settings.ts';
 
 const MAX_SECONDS = 86_400;
 /**
@@ -19,7 +19,6 @@ const REMOTE_TIMEOUT_MS = 10_000;
 
 /** The syntax of the option. Values are given in seconds and are parsed into milliseconds. */
 export const LEG_TIMEOUT_SETTING: LegSetting<number> = {
-  label: 'leg timeout',
   format: 'SECONDS or LEG=SECONDS (0.1 to 86400, or 0 for no timeout)',
   parse: (digits) => {
     const seconds = /^\d{1,5}(?:\.\d{1,3})?$/.test(digits) ? Number(digits) : NaN;
@@ -27,18 +26,6 @@ export const LEG_TIMEOUT_SETTING: LegSetting<number> = {
     return isValid ? Math.round(seconds * 1000) : undefined;
   },
 };
-
-/**
- * Returns an error message if the arguments are invalid for a mirror with these legs, and otherwise
- * undefined.
- */
-export function validateLegTimeouts(
-  args: readonly string[],
-  legs: readonly string[],
-): string | undefined {
-  const values = parseLegSettings(LEG_TIMEOUT_SETTING, args, legs);
-  return typeof values === 'string' ? values : undefined;
-}
 
 /**
  * Returns a leg's timeout in milliseconds, where 0 means no timeout. The first of these that exists
@@ -50,13 +37,10 @@ export function validateLegTimeouts(
  * 4. the default for remote or `dm:NAME` legs
  *
  * Returns undefined if none exists, so that the mirror's own default for local legs applies.
- * Invalid arguments are ignored.
  */
 export function resolveLegTimeoutMs(args: readonly string[], leg: string): number | undefined {
-  const parsed = args.map((arg) => parseLegSetting(LEG_TIMEOUT_SETTING, arg));
-  const forLeg = parsed.find((arg) => arg?.leg === leg);
-  const forAllLegs = parsed.find((arg) => arg !== undefined && arg.leg === undefined);
-  return forLeg?.value ?? parseUriTimeoutMs(leg) ?? forAllLegs?.value ?? getDefaultTimeoutMs(leg);
+  const find = (name?: string) => findLegSetting(LEG_TIMEOUT_SETTING, args, name);
+  return find(leg) ?? parseUriTimeoutMs(leg) ?? find() ?? getDefaultTimeoutMs(leg);
 }
 
 /**

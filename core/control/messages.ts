@@ -23,7 +23,6 @@ import type {
   AssembleReport,
   AttachedReport,
   AttachReport,
-  ChecksumsReport,
   CreateReport,
   DepsReport,
   EventsReport,
@@ -40,6 +39,7 @@ import type {
   RemoveReport,
   ResyncReport,
   ScrubReport,
+  SetReport,
   StatsReport,
   StatusReport,
   ResizeReport,
@@ -48,7 +48,7 @@ import type {
   VersionReport,
   WaitReport,
 } from './status.ts';
-import { ON_PEER_LOSS } from './on-peer-loss.ts';
+import { optionsSchema } from './option-schema.ts';
 
 /**
  * The maximum length of a request line. The limit allows for 64 legs with paths of PATH_MAX bytes.
@@ -67,6 +67,30 @@ const newLegArgs = {
   create: z.boolean().optional(),
 };
 
+/** The arguments that `create` and `assemble` share. */
+const deviceArgs = {
+  cwd: z.string().optional(),
+  sizeBytes: bytes.optional(),
+  /**
+   * Where the mirror stores its write-intent bitmap: `native` (in dmiod's own metadata, the
+   * default), `disk=PATH` (on a separate device) or `core` (in memory only).
+   */
+  log: z.string().optional(),
+  /**
+   * For `log: 'native'`, where dmiod's superblocks and bitmaps are stored: `internal` (on the
+   * legs) or `external:DIR` (in a directory).
+   */
+  metadata: z.string().optional(),
+  /** The amount of data that one bit of the write-intent bitmap covers. */
+  regionSizeBytes: bytes.optional(),
+  /** The legs that are read only if no other leg can serve the read. */
+  writeMostly: z.array(z.string()).optional(),
+  /** Skips the initial resync, because the legs are known to be identical. */
+  assumeClean: z.boolean().optional(),
+  readOnly: z.boolean().optional(),
+  options: optionsSchema.optional(),
+};
+
 /**
  * The schema of each command's arguments. The schemas check only the structure. The daemon checks
  * the values, because their validity depends on the state of the host.
@@ -81,51 +105,7 @@ const COMMAND_ARGS = {
      * against `cwd`.
      */
     table: z.string().optional(),
-    cwd: z.string().optional(),
-    sizeBytes: bytes.optional(),
-    /**
-     * Where the mirror stores its write-intent bitmap: `native` (in dmiod's own metadata, the
-     * default), `disk=PATH` (on a separate device) or `core` (in memory only).
-     */
-    log: z.string().optional(),
-    /**
-     * For `log: 'native'`, where dmiod's superblocks and bitmaps are stored: `internal` (on the
-     * legs) or `external:DIR` (in a directory).
-     */
-    metadata: z.string().optional(),
-    /** The amount of data that one bit of the write-intent bitmap covers. */
-    regionSizeBytes: bytes.optional(),
-    /** `least-pending` (the default), `round-robin` or `prefer=N`, where N is a leg index. */
-    readPolicy: z.string().optional(),
-    /**
-     * Whether the legs use O_DIRECT (`none`) or the page cache (`writeback`). Each entry is `MODE`
-     * for all legs, or `LEG=MODE` for one of the legs in `mirror`.
-     */
-    cache: z.array(z.string()).optional(),
-    /**
-     * How long a leg may take to respond before the mirror fails the leg. Each entry is `SECONDS`
-     * for all legs, or `LEG=SECONDS` for one of the legs in `mirror`.
-     */
-    legTimeout: z.array(z.string()).optional(),
-    /**
-     * `eject=FACTOR/SECONDS` fails a leg that has been FACTOR times slower than the fastest leg for
-     * SECONDS.
-     */
-    slowLeg: z.string().optional(),
-    /**
-     * Whether the mirror keeps a checksum of each data block. The default is `on` for a new mirror
-     * whose `log` is `native` and whose `metadata` is `internal`.
-     */
-    checksums: z.enum(['on', 'off']).optional(),
-    /** Verifies every client read against the checksums. */
-    verifyReads: z.boolean().optional(),
-    /** Whether I/O continues or is suspended when a remote leg is lost. */
-    onPeerLoss: z.enum(ON_PEER_LOSS).optional(),
-    /** The legs in `mirror` that are read only if no other leg can serve the read. */
-    writeMostly: z.array(z.string()).optional(),
-    /** Skips the initial resync, because the legs are known to be identical. */
-    assumeClean: z.boolean().optional(),
-    readOnly: z.boolean().optional(),
+    ...deviceArgs,
     /** Accepts legs that contain other data. All legs but the first are overwritten. */
     force: z.boolean().optional(),
   }),
@@ -137,10 +117,7 @@ const COMMAND_ARGS = {
     force: z.boolean().optional(),
     /** If false, the daemon does not start this mirror again when the daemon restarts. */
     restart: z.boolean().optional(),
-    /** The same as in `create`. */
-    metadata: z.string().optional(),
-    onPeerLoss: z.enum(ON_PEER_LOSS).optional(),
-    cwd: z.string().optional(),
+    ...deviceArgs,
   }),
   /** With `force`, removes the device even if it is attached to a /dev/nbdN or has clients. */
   remove: z.strictObject({ name: z.string(), force: z.boolean().optional() }),
@@ -189,8 +166,8 @@ const COMMAND_ARGS = {
   clear: nameArgs,
   /** Grows the device to `sizeBytes`, or by default to the largest size that the legs allow. */
   resize: z.strictObject({ name: z.string(), sizeBytes: z.int().positive().optional() }),
-  /** Turns the mirror's block checksums on if `keep` is true, and off otherwise. */
-  checksums: z.strictObject({ name: z.string(), keep: z.boolean() }),
+  /** Changes the given options of a running device. */
+  set: z.strictObject({ name: z.string(), options: optionsSchema }),
   message: z.strictObject({
     name: z.string(),
     /** Selects the target that contains this sector. The default, 0, selects the first target. */
@@ -233,13 +210,7 @@ const COMMAND_ARGS = {
    * Controls the resync, which starts automatically when a leg is out of sync. `start` resumes a
    * paused resync and retries the regions that could not be read.
    */
-  resync: z.strictObject({
-    name: z.string(),
-    action: z.enum(['start', 'pause']),
-    minBytesPerSecond: z.int().positive().optional(),
-    /** 0 means unlimited. */
-    maxBytesPerSecond: bytes.optional(),
-  }),
+  resync: z.strictObject({ name: z.string(), action: z.enum(['start', 'pause']) }),
   /** With `latencies`, the result also includes the latency histograms. */
   stats: z.strictObject({ name: z.string().optional(), latencies: z.boolean().optional() }),
   /**
@@ -306,7 +277,7 @@ export interface CommandResults {
   reload: TableChangeReport;
   clear: TableChangeReport;
   resize: ResizeReport;
-  checksums: ChecksumsReport;
+  set: SetReport;
   message: MessageReport;
   'confirm-fenced': ConfirmFencedReport;
   'leg-add': LegAddReport;

@@ -10,15 +10,9 @@
  */
 import { shellQuote } from './shell-quote.ts';
 
+/** Superblocks store the position in this list, so the order must not change. */
 export const ON_PEER_LOSS = ['continue', 'wait-for-fence', 'wait'] as const;
 export type OnPeerLoss = (typeof ON_PEER_LOSS)[number];
-
-/**
- * The error message for `wait` or `wait-for-fence` on a mirror that does not keep dmiod's own
- * metadata (the "native log") on its legs.
- */
-export const PEER_LOSS_UNSUPPORTED_MESSAGE =
-  'on-peer-loss wait and wait-for-fence require a mirror with the native log and internal metadata';
 
 interface SuspendedDevice {
   readonly name: string;

@@ -31,6 +31,8 @@ export type Refusal =
    * the data instead of overwriting it.
    */
   | { readonly code: 'leg-has-data'; readonly leg: string; readonly isSource: boolean }
+  /** The leg was removed from its mirror, so its data is outdated. */
+  | { readonly code: 'removed-leg'; readonly leg: string }
   /** The leg still has I/O in flight or is not responding. The same command may succeed later. */
   | { readonly code: 'leg-not-ready' }
   /** The legs have no space for the size that `dmio resize` requested. */

@@ -13,6 +13,7 @@ import type { LegReason, MirrorReason, ScrubFailure } from '../base/reasons.ts';
 import { escapeControlChars, type ErrorCode } from './error.ts';
 import type { Refusal } from './refusal.ts';
 import type { OnPeerLoss } from './on-peer-loss.ts';
+import type { DeviceOptions } from './options.ts';
 
 /** A `degraded` mirror is serving I/O, but at least one leg is failed, missing or stale. */
 export type DeviceState = 'in-sync' | 'degraded' | 'resyncing' | 'suspended' | 'failed';
@@ -231,6 +232,8 @@ export interface DeviceStatus {
    * split brain, in which another host starts the same mirror from that leg.
    */
   readonly onPeerLoss: OnPeerLoss;
+  /** The effective value of every option. A failed device reports those of its device record. */
+  readonly options: DeviceOptions;
   /**
    * The lost remote legs for which I/O is suspended. The device stays `suspended` until these legs
    * return or an operator runs `dmio confirm-fenced`.
@@ -440,9 +443,10 @@ export interface ResizeReport {
   readonly warnings: Warnings;
 }
 
-export interface ChecksumsReport {
+export interface SetReport {
   readonly name: string;
-  readonly checksums: 'on' | 'off';
+  /** The effective value of every option after the change. */
+  readonly options: DeviceOptions;
   readonly warnings: Warnings;
 }
 

@@ -50,6 +50,7 @@ import { DEFAULT_LEG_TIMEOUT_MS, MAX_LEGS, type Leg } from './legs/leg.ts';
 import { MirrorLifecycle } from './lifecycle.ts';
 import { WritebackErrors, markLostWrites } from './io/writeback-errors.ts';
 import type { MirrorOptions } from './options.ts';
+import type { MirrorSettings } from './settings.ts';
 import { PendingWrites } from './bitmap/pending-writes.ts';
 import { MirrorRead } from './io/read.ts';
 import type { SuperblockUpdate } from './superblock/update.ts';
@@ -126,6 +127,8 @@ export class MirrorDevice {
   readonly heartbeat: LegHeartbeat = new LegHeartbeat(this);
   readonly slowLegs: SlowLegMonitor;
   readonly lifecycle: MirrorLifecycle;
+  settings: MirrorSettings;
+  private readonly accounting: LegIoAccounting;
   private currentLimits: QueueLimits;
   private readonly options: MirrorOptions;
   private readonly flushQueue: FlushQueue;
@@ -166,7 +169,8 @@ export class MirrorDevice {
     assert(isPowerOfTwo(options.regionSectors), 'the region size is not a power of two');
     assert(options.sectors > 0, 'the mirror size must be positive');
     this.options = options;
-    this.slowLegs = new SlowLegMonitor(this, options.avoidsSlowLegs ?? true, options.slowLeg);
+    this.settings = options;
+    this.slowLegs = new SlowLegMonitor(this, options.avoidsSlowLegs ?? true);
     this.name = options.name;
     this.loop = options.loop;
     this.clock = options.clock;
@@ -187,9 +191,9 @@ export class MirrorDevice {
     this.ioClient = new DmIoClient(options.loop, 64, MAX_IN_FLIGHT);
     this.ioClient.syncFlags = REQ_FLAG.CLEAR_ERROR;
     this.pendingFlushErrors = new PendingFlushErrors(options.loop);
-    const accounting = new LegIoAccounting(this);
-    this.ioClient.observer = accounting;
-    this.lifecycle = new MirrorLifecycle(this, options.superblockStore, accounting);
+    this.accounting = new LegIoAccounting(this);
+    this.ioClient.observer = this.accounting;
+    this.lifecycle = new MirrorLifecycle(this, options.superblockStore, this.accounting);
     this.pendingWrites = new PendingWrites(this.regions);
     this.unflushed = new RegionBitset(this.regions);
     this.flushingRegions = new RegionBitset(this.regions);
@@ -271,6 +275,17 @@ export class MirrorDevice {
     this.dirtyLog.start();
     this.heartbeat.arm();
     this.resync.kick();
+  }
+
+  /**
+   * Replaces the settings of the running mirror. A new leg timeout also applies to the requests in
+   * flight. A component that reads `settings` at each use needs no code here.
+   */
+  reconfigure(settings: MirrorSettings): void {
+    this.settings = settings;
+    for (const leg of this.legs) leg.timeoutMs = this.getLegTimeoutMs(leg.name);
+    this.accounting.timeoutMonitor.rearm();
+    if (settings.resyncRate !== undefined) this.throttle.setLimits(settings.resyncRate);
   }
 
   /**
@@ -373,7 +388,7 @@ export class MirrorDevice {
    * leg has a current copy. Legs whose slot is nonzero in `tried` are skipped.
    */
   chooseReadLeg(first: number, last: number, tried: Uint8Array): Leg | null {
-    return selectReadLeg(this.legs, this.options.readPolicy, this.readCursor, first, last, tried);
+    return selectReadLeg(this.legs, this.settings.readPolicy, this.readCursor, first, last, tried);
   }
 
   /**
@@ -574,7 +589,7 @@ export class MirrorDevice {
   }
 
   getLegTimeoutMs(legName: string): number {
-    return this.options.legTimeoutMs?.(legName) ?? DEFAULT_LEG_TIMEOUT_MS;
+    return this.settings.legTimeoutMs?.(legName) ?? DEFAULT_LEG_TIMEOUT_MS;
   }
 
   /** Returns the leg that uses `device`, including a leg that is being removed, or null. */
@@ -813,6 +828,7 @@ export class MirrorDevice {
       lost: this.hasLostWrites(),
       legs: this.legs.map((leg) => toLegRecord(leg, this.findReplacedLeg(leg))),
       scrub: this.scrub.getCheckpoint(),
+      optionCodes: this.options.optionCodes,
     };
   }
 }

@@ -14,21 +14,10 @@ import type { LegState, ErrorCounts } from './legs/leg.ts';
 import type { SuperblockStore } from './superblock/store.ts';
 import type { RegionBitset } from './bitmap/bitset.ts';
 import type { DirtyLogOptions } from './bitmap/store.ts';
-import type { RateLimits } from './resync/throttle.ts';
+import type { MirrorSettings } from './settings.ts';
 import type { ScrubCheckpoint } from './scrub/scrub-report.ts';
 import type { LegReason } from '../base/reasons.ts';
 import type { MirrorEventData } from '../base/events.ts';
-
-/**
- * Selects the leg for a read when several legs have the data: the leg with the fewest reads in
- * flight, each leg in turn, or the leg whose slot number is `leg`. Under every policy, a
- * write-mostly or slow leg is used only if no other leg has the data.
- */
-export type ReadPolicy =
-  | { readonly kind: 'least-pending' }
-  | { readonly kind: 'round-robin' }
-  | { readonly kind: 'prefer'; readonly leg: number };
-export const DEFAULT_READ_POLICY = 'least-pending';
 
 /** The configuration and initial state of one leg. */
 export interface MirrorLegOptions {
@@ -79,7 +68,7 @@ export interface MirrorLegOptions {
   readonly canResyncFromBitmap?: boolean;
 }
 
-export interface MirrorOptions {
+export interface MirrorOptions extends MirrorSettings {
   readonly name: string;
   readonly loop: Loop;
   readonly clock: Clock;
@@ -110,18 +99,10 @@ export interface MirrorOptions {
    * durable.
    */
   readonly hasLostWrites?: boolean;
-  readonly readPolicy: ReadPolicy;
-  /**
-   * Returns the I/O timeout of the named leg, where 0 disables the timeout. The default is 30
-   * seconds.
-   */
-  readonly legTimeoutMs?: ((legName: string) => number | undefined) | undefined;
   /**
    * If true (the default), reads avoid slow legs, and an overdue read is retried on a faster leg.
    */
   readonly avoidsSlowLegs?: boolean;
-  /** The rule for ejecting slow legs. By default, a leg is never ejected for being slow. */
-  readonly slowLeg?: SlowLegRule | undefined;
   /** What to do when a leg that another host can use is lost. Defaults to `continue`. */
   readonly onPeerLoss?: OnPeerLoss | undefined;
   /**
@@ -136,6 +117,8 @@ export interface MirrorOptions {
   readonly keepsChecksums?: boolean | undefined;
   /** If true, client reads are verified against the checksums. Has no effect without checksums. */
   readonly verifyReads?: boolean | undefined;
+  /** The bytes that each superblock update stores as `Superblock.optionCodes`. */
+  readonly optionCodes?: readonly number[] | undefined;
   /** The persistent write-intent bitmap. Without one, all regions need a resync after a crash. */
   readonly dirtyLog?: DirtyLogOptions;
   /**
@@ -155,8 +138,6 @@ export interface MirrorOptions {
    * client I/O.
    */
   readonly clientStats?: IoStats;
-  /** The limits on the speed of resync and scrub. */
-  readonly resyncRate?: RateLimits;
   /**
    * The number of the last event of the mirror instance that this one replaces, so that numbering
    * continues.
@@ -172,15 +153,6 @@ export interface MirrorOptions {
  * `dmio confirm-fenced` is accepted only with its `--force` option (legs/fencing.ts).
  */
 export type OnPeerLoss = 'continue' | 'wait-for-fence' | 'wait';
-
-/**
- * Ejects a leg whose latency has been at least `times` times that of the fastest leg for `ms`
- * milliseconds.
- */
-export interface SlowLegRule {
-  readonly times: number;
-  readonly ms: number;
-}
 
 /** An event for the operator, such as a leg failure, with its sequence number. */
 export type MirrorEvent = MirrorEventData & { readonly eventNr: number };

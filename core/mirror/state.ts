@@ -40,11 +40,14 @@ import type { PooledRequest } from './io/request-pool.ts';
 import type { ResyncThrottle } from './resync/throttle.ts';
 import type { LegReason, TakenOver } from '../base/reasons.ts';
 import type { MirrorEventData } from '../base/events.ts';
+import type { MirrorSettings } from './settings.ts';
 
 // The roles.
 
 /** The mirror's environment, its legs, and the means to send I/O to them and report errors. */
 export interface MirrorBase {
+  /** The current run-time options. `dmio set` replaces the object, so do not keep a reference. */
+  readonly settings: MirrorSettings;
   readonly name: string;
   readonly loop: Loop;
   readonly clock: Clock;

@@ -4,22 +4,18 @@
  *
  * A section creates its device on the first start. From then on, the record defines what the device
  * is (its legs, size, log and metadata), because commands such as `dmio leg` can change those. The
- * config file continues to control only how the device is served: read-only mode, caching and the
- * mirror's policies. If the file and the record disagree about the definition, the daemon logs the
+ * config file continues to control only how the device is served: read-only mode and the options
+ * (core/control/options.ts). If the file and the record disagree about the definition, the daemon logs the
  * difference.
  *
  * A "leg" is a backing store of a device. A mirror's "log" is its write-intent bitmap, which is
  * `native` (in dmiod's own metadata), `disk=PATH` (on a separate device) or `core` (in memory).
  */
+import { isDeepStrictEqual } from 'node:util';
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { parseCacheSettings, listSpecPaths } from '../devices/create/spec.ts';
 import type { DeviceRequest } from '../devices/create/spec.ts';
-import {
-  normalizeMirrorPolicy,
-  type DeviceRecord,
-  type MirrorPolicy,
-} from '../state/device-record.ts';
+import type { DeviceRecord } from '../state/device-record.ts';
 import type { LoadedRecord } from '../state/store.ts';
 import { formatMetadataOptions, getCapabilities, parseMetadataOptions } from '../table/metadata.ts';
 import { formatDeviceSpec } from '../table/print.ts';
@@ -31,13 +27,21 @@ import {
   withLegs,
   listLegs,
 } from '../table/spec.ts';
-import { DEVICE_KINDS, type DeviceConfig } from './schema.ts';
+import { DEVICE_KINDS, getConfigOptions, type DeviceConfig } from './schema.ts';
+import {
+  listGivenOptions,
+  mergeOptions,
+  omitOptions,
+  withDefaults,
+  type GivenOptions,
+} from '../../core/control/options.ts';
 
 /**
  * Returns the request that creates a configured device which has no record yet. If the legs already
- * carry a mirror's metadata, the request assembles that mirror. Legs with other data are refused
- * unless `assume-clean` is set. Missing leg files are never created, because a daemon that starts
- * before a disk is mounted would create the files in the empty mount point.
+ * carry a mirror's metadata, the request assembles that mirror. Legs with other data are refused,
+ * except that `assume-clean` accepts copies of the first leg. Missing leg files are never created,
+ * because a daemon that starts before a disk is mounted would create the files in the empty mount
+ * point.
  */
 export function configToDeviceRequest(name: string, config: DeviceConfig): DeviceRequest {
   const assumeClean = config['assume-clean'] === true;
@@ -50,8 +54,7 @@ export function configToDeviceRequest(name: string, config: DeviceConfig): Devic
     sizeBytes: config.size,
     regionSizeBytes: config['region-size'],
     metadataSpec: parseMetadataOptions(config, '/'),
-    ...configToMirrorPolicy(config),
-    cache: config.cache,
+    options: getConfigOptions(config),
     writeMostly: config['write-mostly'],
     assumeClean,
     readOnly: config['read-only'] === true,
@@ -59,7 +62,10 @@ export function configToDeviceRequest(name: string, config: DeviceConfig): Devic
     createHint: '',
     metadata: 'start-or-new',
     content: assumeClean
-      ? { kind: 'accept' }
+      ? {
+          kind: 'refuse-different',
+          hint: 'the legs are not identical copies, as assume-clean claims. To overwrite the leg, use dmio create --force',
+        }
       : {
           kind: 'refuse',
           hint: 'creating the mirror could overwrite it. If the legs are identical copies, set assume-clean = true',
@@ -96,33 +102,15 @@ export function resolveStartSource(
     : applyConfigOverrides(config, record);
 }
 
-function configToMirrorPolicy(config: DeviceConfig): MirrorPolicy {
-  return {
-    readPolicy: config['read-policy'],
-    legTimeout: config['leg-timeout'],
-    slowLeg: config['slow-leg'],
-    checksums: config.checksums,
-    verifyReads: config['verify-reads'],
-    onPeerLoss: config['on-peer-loss'],
-  };
-}
-
 /**
  * Returns the record with the settings that the config file may change between starts: read-only
- * mode, the mirror's policies and the cache modes. If the file does not mention `checksums`, the
- * recorded value stays.
+ * mode and the options. An option that was deleted from the file returns to its default, except
+ * that the superblock preserves a safety option.
  */
 function applyConfigOverrides(config: DeviceConfig, record: DeviceRecord): DeviceRecord {
-  const legs = [...listDevicePaths(record.spec), ...listSpecPaths(config)];
-  return {
-    ...record,
-    readOnly: config['read-only'] === true,
-    ...normalizeMirrorPolicy({
-      ...configToMirrorPolicy(config),
-      checksums: config.checksums ?? record.checksums,
-    }),
-    cache: parseCacheSettings(config.cache, legs),
-  };
+  const configOptions = getConfigOptions(config);
+  const options = { ...omitOptions(record.options, record.configOptions), ...configOptions };
+  return { ...record, readOnly: config['read-only'] === true, options, configOptions };
 }
 
 /**
@@ -131,7 +119,25 @@ function applyConfigOverrides(config: DeviceConfig, record: DeviceRecord): Devic
  */
 export function needsRestart(config: DeviceConfig, { record }: LoadedRecord): boolean {
   if (record?.source !== 'config') return false;
-  return JSON.stringify(applyConfigOverrides(config, record)) !== JSON.stringify(record);
+  const { readOnly, options } = applyConfigOverrides(config, record);
+  return (
+    readOnly !== record.readOnly ||
+    !isDeepStrictEqual(withDefaults(options), withDefaults(record.options))
+  );
+}
+
+/** Returns one warning for each option whose value in the config file is not that in `options`. */
+export function listOptionDrift(
+  config: DeviceConfig | undefined,
+  options: GivenOptions,
+): readonly string[] {
+  const configured = mergeOptions(getConfigOptions(config ?? {}));
+  return listGivenOptions(configured)
+    .filter(({ key }) => !isDeepStrictEqual(configured[key], options[key]))
+    .map(
+      ({ key, name }) =>
+        `warning: the config file specifies ${name} = ${JSON.stringify(configured[key])}, which applies again at the next start`,
+    );
 }
 
 /**

@@ -10,14 +10,14 @@ import { dirname, resolve } from 'node:path';
 import type * as z from 'zod';
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri, validateLegNames } from '../../core/control/leg-name.ts';
-import { mapLegSettingName } from '../../core/control/leg-settings.ts';
+import { listGivenOptions, parseOptions } from '../../core/control/options.ts';
 import { getErrorCode, describeError } from '../os/system-error.ts';
 import type { DeviceRequest } from '../devices/create/spec.ts';
 import { type MetadataOptions, parseMetadataOptions } from '../table/metadata.ts';
 import { withAbsolutePaths, parseDeviceSpec } from '../table/parse.ts';
 import { type DeviceSpec, listDevicePaths } from '../table/spec.ts';
 import { validatePlainTcp, validateTlsFiles, type TlsFileCheck } from './network.ts';
-import { configSchema } from './schema.ts';
+import { configSchema, getConfigOptions } from './schema.ts';
 import type { Config, DeviceConfig } from './schema.ts';
 import { parseTomlText, TomlError } from './toml.ts';
 import type { TomlDocument } from './toml.ts';
@@ -240,25 +240,20 @@ function withoutPrototype<T>(devices: Record<string, T>): Record<string, T> {
  * in `table`, the bitmap device in `log`, and the LEG in settings of the form `LEG=VALUE`.
  */
 function resolveDevicePaths(device: DeviceConfig, dir: string): DeviceConfig {
-  const { mirror, linear, table, cache, log } = device;
-  const { 'leg-timeout': legTimeout, 'write-mostly': writeMostly } = device;
+  const { mirror, linear, table, log, 'write-mostly': writeMostly } = device;
+  const options = parseOptions(getConfigOptions(device), (leg) => resolveLegPath(leg, dir));
   return {
     ...device,
     ...(mirror !== undefined && { mirror: mirror.map((leg) => resolveLegPath(leg, dir)) }),
     ...(log !== undefined && { log: log.replace(/(?<=^disk=).+/, (path) => resolve(dir, path)) }),
     ...(linear !== undefined && { linear: resolveLegPath(linear, dir) }),
     ...(table !== undefined && { table: withAbsolutePaths(table, dir) }),
-    ...(cache !== undefined && { cache: cache.map((setting) => resolveLegSetting(setting, dir)) }),
-    ...(legTimeout !== undefined && {
-      'leg-timeout': legTimeout.map((setting) => resolveLegSetting(setting, dir)),
-    }),
+    ...Object.fromEntries(listGivenOptions(options).map(({ name, key }) => [name, options[key]])),
     ...(writeMostly !== undefined && {
       'write-mostly': writeMostly.map((leg) => resolveLegPath(leg, dir)),
     }),
   };
 }
-
-type PathOptions = Pick<DeviceRequest, 'cache' | 'legTimeout'>;
 
 /**
  * Picks the options of a new device that can contain paths, and returns them with those paths
@@ -267,24 +262,14 @@ type PathOptions = Pick<DeviceRequest, 'cache' | 'legTimeout'>;
  *   invalid.
  */
 export function resolvePathOptions(
-  options: PathOptions & MetadataOptions & { readonly table?: string | undefined },
+  options: MetadataOptions & { readonly table?: string | undefined },
   dir: string,
-): PathOptions & Pick<DeviceRequest, 'table' | 'metadataSpec'> {
+): Pick<DeviceRequest, 'table' | 'metadataSpec'> {
   const { table } = options;
   return {
     table: table === undefined ? undefined : parseTableOption(table, dir),
-    cache: options.cache?.map((setting) => resolveLegSetting(setting, dir)),
-    legTimeout: options.legTimeout?.map((setting) => resolveLegSetting(setting, dir)),
     metadataSpec: parseMetadataOptions(options, dir),
   };
-}
-
-/**
- * Resolves the leg's path in a setting that applies to a single leg. A setting for all legs is
- * returned unchanged.
- */
-function resolveLegSetting(setting: string, dir: string): string {
-  return mapLegSettingName(setting, (leg) => resolveLegPath(leg, dir));
 }
 
 /**

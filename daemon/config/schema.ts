@@ -11,14 +11,8 @@
 import * as z from 'zod';
 import { validateDeviceName } from '../../core/control/name.ts';
 import { parseSize, SECTOR_SIZE, SIZE_FORMAT } from '../../core/base/units.ts';
-import { CACHE_SETTING, parseCacheModes } from '../../core/control/cache.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { validateLegNames } from '../../core/control/leg-name.ts';
-import { LEG_TIMEOUT_SETTING, validateLegTimeouts } from '../../core/control/leg-timeout.ts';
-import { parseLegSetting, type LegSetting } from '../../core/control/leg-settings.ts';
-import { parseSlowLeg, SLOW_LEG_FORMAT } from '../../core/control/slow-leg.ts';
-import { ON_PEER_LOSS } from '../../core/control/on-peer-loss.ts';
-import { parseReadPolicy, READ_POLICY_FORMAT } from '../table/parse-read-policy.ts';
 import { validateRegionCount } from '../table/geometry.ts';
 import { isRegionSize, validateLegs } from '../devices/create/spec.ts';
 import { METRICS_FORMAT, parseMetricsAddress } from '../monitoring/metrics.ts';
@@ -28,6 +22,14 @@ import { parseDeviceSpec } from '../table/parse.ts';
 import { validateNotSingleLeg, listDevicePaths } from '../table/spec.ts';
 import { ACCESS_KEYS, NETWORK_KEYS, checkRulesCanMatch, validateMetricsHost } from './network.ts';
 import { ENGINES } from '../uring/select-engine.ts';
+import { buildOptionShape } from '../../core/control/option-schema.ts';
+import {
+  buildOptions,
+  listGivenOptions,
+  validateOption,
+  type DeviceOptions,
+  type GivenOptions,
+} from '../../core/control/options.ts';
 
 const path = z
   .string({ error: 'expected a path, as a string' })
@@ -113,30 +115,20 @@ const tableLines = z
 
 const engine = z.enum(ENGINES, { error: `expected one of ${ENGINES.join(', ')}` });
 
-const readPolicy = z
-  .string({ error: `expected ${READ_POLICY_FORMAT}` })
-  .refine((text) => parseReadPolicy(text) !== undefined, {
-    error: `expected ${READ_POLICY_FORMAT}`,
-  });
+/** Converts `verifyReads` to `verify-reads`. */
+type KebabCase<S extends string> = S extends `${infer First}${infer Rest}`
+  ? `${First extends Lowercase<First> ? First : `-${Lowercase<First>}`}${KebabCase<Rest>}`
+  : S;
 
-/**
- * Returns the schema for a setting that can differ between legs (core/control/leg-settings.ts). The
- * file may give one entry or an array of entries, and the result is always an array.
- */
-function perLegSettingSchema<T>(setting: LegSetting<T>): z.ZodType<string[]> {
-  const error = `expected ${setting.format}`;
-  const entry = z
-    .union([z.string(), z.number()], { error })
-    .transform(String)
-    .refine((text) => parseLegSetting(setting, text) !== undefined, { error });
-  return z.union([entry.transform((item) => [item]), z.array(entry)], {
-    error: `${error}, or an array of these`,
-  });
+/** The config keys of the device options (core/control/options.ts). */
+const OPTION_KEYS = buildOptionShape('name') as {
+  [K in keyof DeviceOptions as KebabCase<K>]: z.ZodOptional<z.ZodType<DeviceOptions[K]>>;
+};
+
+/** Returns the device options that a `[device.NAME]` section specifies. */
+export function getConfigOptions(section: Readonly<Record<string, unknown>>): GivenOptions {
+  return buildOptions(({ name }) => section[name]);
 }
-
-const slowLeg = z
-  .string({ error: `expected ${SLOW_LEG_FORMAT}` })
-  .refine((text) => parseSlowLeg(text) !== undefined, { error: `expected ${SLOW_LEG_FORMAT}` });
 
 const METADATA_FORMAT = 'expected "internal" or "external:/DIR"';
 const LOG_FORMAT = 'expected "native", "core" or "disk=PATH"';
@@ -145,7 +137,7 @@ const LOG_FORMAT = 'expected "native", "core" or "disk=PATH"';
  * A `[device.NAME]` section. The refinement checks the rules that involve several keys:
  *
  * - Exactly one of `mirror`, `linear` and `table` is set, and the MIRROR_ONLY_KEYS need `mirror`.
- * - Settings that name a leg refer to a leg of this device.
+ * - The options suit the device, and settings that name a leg refer to a leg of this device.
  * - `size` is not combined with `table`, and external metadata needs the `native` log.
  * - The region size neither exceeds `size` nor results in too many regions.
  */
@@ -165,15 +157,7 @@ const device = z
         .string({ error: METADATA_FORMAT })
         .regex(/^(?:internal|external:\/.*)$/, { error: METADATA_FORMAT })
         .optional(),
-      'read-policy': readPolicy.optional(),
-      cache: perLegSettingSchema(CACHE_SETTING).optional(),
-      'leg-timeout': perLegSettingSchema(LEG_TIMEOUT_SETTING).optional(),
-      'slow-leg': slowLeg.optional(),
-      checksums: z.enum(['on', 'off'], { error: 'expected "on" or "off"' }).optional(),
-      'verify-reads': boolean.optional(),
-      'on-peer-loss': z
-        .enum(ON_PEER_LOSS, { error: 'expected "continue", "wait-for-fence" or "wait"' })
-        .optional(),
+      ...OPTION_KEYS,
       'write-mostly': z.array(path, { error: 'expected an array of legs' }).optional(),
       'read-only': boolean.optional(),
       'assume-clean': boolean.optional(),
@@ -197,27 +181,20 @@ const device = z
         });
       }
     }
-    const legPaths = input.mirror ?? (input.linear === undefined ? undefined : [input.linear]);
-    const caches = legPaths === undefined ? {} : parseCacheModes(input.cache ?? [], legPaths);
-    if (typeof caches === 'string') {
-      context.addIssue({ code: 'custom', path: ['cache'], message: caches });
-    }
-    const legNames =
-      input.mirror ?? (input.table === undefined ? [] : listDevicePaths(input.table));
-    const errorText = validateLegTimeouts(input['leg-timeout'] ?? [], legNames);
-    if (errorText !== undefined) {
-      context.addIssue({ code: 'custom', path: ['leg-timeout'], message: errorText });
+    const { table, linear = '' } = input;
+    const legNames = input.mirror ?? (table === undefined ? [linear] : listDevicePaths(table));
+    // The location of a mirror's metadata is checked when the device is created.
+    const isMirror = table === undefined ? kind !== 'linear' : table.kind === 'mirror';
+    const target = { isMirror, hasSuperblocks: isMirror, legs: legNames };
+    const options = getConfigOptions(input);
+    for (const option of listGivenOptions(options)) {
+      const message = validateOption(option, options, target);
+      if (message !== undefined) context.addIssue({ code: 'custom', path: [option.name], message });
     }
     const unknownLeg = input['write-mostly']?.find((leg) => !legNames.includes(leg));
     if (unknownLeg !== undefined) {
       const message = `the device has no leg ${unknownLeg}`;
       context.addIssue({ code: 'custom', path: ['write-mostly'], message });
-    }
-    const policy = parseReadPolicy(input['read-policy'] ?? '');
-    const count = input.mirror?.length ?? 0;
-    if (policy?.kind === 'prefer' && kind === 'mirror' && policy.leg >= count) {
-      const message = `the leg number must be from 0 to ${count - 1}`;
-      context.addIssue({ code: 'custom', path: ['read-policy'], message });
     }
     if (input.size !== undefined && kind === 'table') {
       context.addIssue({
@@ -249,11 +226,6 @@ const MIRROR_ONLY_KEYS = [
   'log',
   'region-size',
   'metadata',
-  'read-policy',
-  'slow-leg',
-  'checksums',
-  'verify-reads',
-  'on-peer-loss',
   'write-mostly',
   'assume-clean',
 ] as const;

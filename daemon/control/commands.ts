@@ -24,7 +24,7 @@ import { PROTOCOL_VERSION, VERSION } from '../../core/control/version.ts';
 import { resolvePathOptions, parseTableOption } from '../config/load.ts';
 import { validateLegs } from '../devices/create/spec.ts';
 import type { Attachments } from '../attach/attachments.ts';
-import { NATIVE_METADATA, parseMetadataOptions } from '../table/metadata.ts';
+import { getCapabilities, NATIVE_METADATA, parseMetadataOptions } from '../table/metadata.ts';
 import { ALL_TARGET_TYPES } from '../table/parse.ts';
 import type { EngineName } from '../uring/select-engine.ts';
 import type { Device } from '../devices/device.ts';
@@ -36,7 +36,7 @@ import {
   suspendDevice,
 } from '../devices/reconfigure/reload.ts';
 import { growDevice } from '../devices/reconfigure/resize.ts';
-import { changeMirrorPolicy } from '../devices/reconfigure/restart-mirror.ts';
+import { setOptions } from '../devices/reconfigure/set-options.ts';
 import { isRedundant } from '../../core/control/redundancy.ts';
 import type { DeviceDetails, TableChangeReport } from '../../core/control/status.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
@@ -45,6 +45,7 @@ import type { DeviceRequest } from '../devices/create/spec.ts';
 import type { StatsHistory } from '../monitoring/stats-history.ts';
 import type { CommandHandler } from './server.ts';
 import type { DeviceContext } from '../devices/context.ts';
+import type { GivenOptions } from '../../core/control/options.ts';
 
 /** The parts of the daemon that the commands use. */
 export interface CommandContext {
@@ -60,6 +61,8 @@ export interface CommandContext {
    * Returns one sentence for each difference between the device and its entry in the config file.
    */
   readonly getWarnings: (name: string) => readonly string[];
+  /** Returns one sentence for each of `options` that the config file will override at a restart. */
+  readonly getOptionWarnings: (name: string, options: GivenOptions) => readonly string[];
   /**
    * Returns the NBD URI of a device, or null if the daemon has no address that a URI can express.
    */
@@ -200,16 +203,11 @@ const COMMANDS: Commands = {
   clear: async ({ name }, context, signal) =>
     reportTables(await context.manager.runExclusive(name, clearInactiveTable, signal), context),
   resize: resizeDevice,
-  /**
-   * Turns a mirror's data checksums on (`keep` is true) or off. Turning them off also disables the
-   * verification of reads. The mirror restarts to apply the setting, which briefly pauses client
-   * I/O.
-   */
-  checksums: async ({ name, keep }, { manager, getWarnings }, signal) => {
-    const checksums = keep ? ('on' as const) : ('off' as const);
-    const rules = keep ? { checksums } : { checksums, verifyReads: false };
-    await manager.modify(name, (device) => changeMirrorPolicy(device, rules), signal);
-    return { name, checksums, warnings: getWarnings(name) };
+  /** Changes options of a running device, and returns the effective value of every option. */
+  set: async ({ name, options }, { manager, getOptionWarnings }, signal) => {
+    const device = await manager.runExclusive(name, (found) => setOptions(found, options), signal);
+    const status = await device.status(null, 0);
+    return { name, options: status.options, warnings: getOptionWarnings(name, status.options) };
   },
   /** Sends `words` to the target at `sector` (default 0), as `dmsetup message` does. */
   message: async ({ name, sector, words }, { manager }) => ({
@@ -257,13 +255,8 @@ const COMMANDS: Commands = {
       force: force === true,
       anew: anew === true,
     }),
-  /** Controls a mirror's resync and its rate limits, and returns the resync status. */
-  resync: ({ name, action, minBytesPerSecond, maxBytesPerSecond }, { manager }) =>
-    manager.resync(name, {
-      action,
-      minBytesPerSecond: minBytesPerSecond ?? null,
-      maxBytesPerSecond: maxBytesPerSecond ?? null,
-    }),
+  /** Pauses or resumes a mirror's resync, and returns the resync status. */
+  resync: ({ name, action }, { manager }) => manager.resync(name, { action }),
   stats: ({ name, latencies }, { manager }) => manager.stats(name, latencies),
   overview,
   /**
@@ -378,20 +371,26 @@ async function assemble(
     legs: paths,
     name: requestedName,
     force,
+    log,
     metadata,
-    onPeerLoss,
     cwd,
     restart,
+    ...overrides
   }: CommandArgs<'assemble'>,
   { manager, getUri }: CommandContext,
 ): Promise<CommandResults['assemble']> {
   if (paths.length === 0) throw new ControlError('bad-argument', 'no legs were specified');
   for (const leg of paths) checkAbsolutePath(leg);
+  const metadataSpec = parseMetadataOptions({ log, metadata }, cwd ?? '/') ?? NATIVE_METADATA;
+  if (!getCapabilities(metadataSpec).canAssemble) {
+    const reason = 'does not match a mirror that can be assembled, which has the native log';
+    throw new ControlError('bad-argument', `log ${log} ${reason}. Use dmio create`);
+  }
   const { device, leftOut } = await manager.assemble(paths, requestedName ?? null, {
     force: force === true,
     restart: restart === false ? false : undefined,
-    onPeerLoss,
-    metadata: parseMetadataOptions({ metadata }, cwd ?? '/') ?? NATIVE_METADATA,
+    ...overrides,
+    metadata: metadataSpec,
   });
   const { name } = device;
   const [status] = await manager.status(name);
@@ -456,6 +455,7 @@ function argsToDeviceRequest(args: CommandArgs<'create'>): DeviceRequest {
     ...rest,
     ...resolvePathOptions(args, cwd ?? '/'),
     source: 'create',
+    options: args.options ?? {},
     assumeClean: args.assumeClean === true,
     readOnly: args.readOnly === true,
     mayCreate: true,

@@ -36,6 +36,7 @@ import { saveWriteStamps } from './checks/external-writes.ts';
 import type { DeviceContext } from './context.ts';
 import { describeDeviceReason, deviceReasonFields } from '../../core/control/device-text.ts';
 import { describeLegRecovery, legReasonFields } from '../../core/control/leg-text.ts';
+import { mergeOptions, withDefaults } from '../../core/control/options.ts';
 
 /** A table that `dmio reload` has validated and that the next resume activates. */
 export interface InactiveTable {
@@ -171,12 +172,15 @@ export class Device {
     const failure = reason === null ? noLegsMessage : this.withConnectError(reason);
     const warning = regions === null ? null : reason;
     const cause = this.recordWriter?.writeError ?? (state === 'failed' ? failure : warning);
+    const checksums = runtimeStatus.keepsChecksums ? 'on' : 'off';
+    const options = withDefaults(mergeOptions(this.definition.options, { checksums }));
     return {
       name: this.name,
       sizeBytes,
       target: [...new Set(listTargetTypes(spec))].join('+'),
       state,
-      onPeerLoss: runtimeStatus.onPeerLoss,
+      onPeerLoss: options.onPeerLoss,
+      options,
       waitsFor: runtimeStatus.waitsFor,
       uri,
       connections: this.connections,

@@ -20,6 +20,7 @@ import { formatPrintedTable, describeRestart } from '../table/print.ts';
 import { describeDeviceReason } from '../../core/control/device-text.ts';
 import { legReasonFields } from '../../core/control/leg-text.ts';
 import { listDevicePaths, listTargetTypes } from '../table/spec.ts';
+import { withDefaults } from '../../core/control/options.ts';
 
 /** Maps the path of each leg that could not be opened to the reason. */
 type MissingLegs = ReadonlyMap<string, string>;
@@ -97,12 +98,14 @@ export class FailedDevice {
   }
 
   status(): DeviceStatus {
+    const options = withDefaults(this.record?.options ?? {});
     return {
       name: this.name,
       sizeBytes: this.record && sectorsToBytes(this.record.spec.sectors),
       target: this.record && [...new Set(listTargetTypes(this.record.spec))].join('+'),
       state: 'failed',
-      onPeerLoss: this.record?.onPeerLoss ?? 'continue',
+      onPeerLoss: options.onPeerLoss,
+      options,
       waitsFor: [],
       uri: null,
       connections: 0,

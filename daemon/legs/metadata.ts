@@ -14,7 +14,11 @@ import { ControlError } from '../../core/control/error.ts';
 import { DmIoClient } from '../../core/dm-io/client.ts';
 import type { NativeAssembly } from '../../core/mirror/assemble/select-superblock.ts';
 import type { NativeLegInput } from '../../core/mirror/assemble/no-divergent-writes.ts';
-import type { LegMetadata } from '../../core/mirror/format/superblock.ts';
+import {
+  decodeRemovedSuperblock,
+  type LegMetadata,
+  type Superblock,
+} from '../../core/mirror/format/superblock.ts';
 import {
   dumpLegMetadata,
   countRegions,
@@ -31,7 +35,9 @@ import {
   toLegMetadata,
   probeSuperblocks,
   readBitmap,
+  readSuperblocks,
   type LegCandidate,
+  type SuperblockCopies,
 } from '../../core/mirror/format/read.ts';
 import {
   planAssemblyWithBitmaps,
@@ -61,6 +67,18 @@ function createIoClient([first]: readonly BlockDevice[]): DmIoClient {
 export function readLegDump(device: BlockDevice): Promise<LegMetadataDump> {
   return new Promise((done) => {
     dumpLegMetadata(createIoClient([device]), device, done);
+  });
+}
+
+/** Returns the last superblock of a leg that was removed from its mirror, or otherwise null. */
+export function readRemovedSuperblock(device: BlockDevice): Promise<Superblock | null> {
+  return new Promise((done) => {
+    const onRead = (copies: SuperblockCopies): void => {
+      const metadata = toLegMetadata(copies);
+      done(metadata.kind === 'superblock' ? metadata.superblock : null);
+    };
+    const client = createIoClient([device]);
+    readSuperblocks(client, locateAtDeviceEnd(device), onRead, decodeRemovedSuperblock);
   });
 }
 

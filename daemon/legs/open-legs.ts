@@ -20,7 +20,7 @@ import { assert } from '../../core/base/assert.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import type { SavedFingerprint } from '../../core/remote/fingerprints.ts';
-import type { CacheMode } from '../../core/control/cache.ts';
+import { resolveCacheMode } from '../../core/control/cache.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { isRemoteLeg, isLegUri, parseStackedDeviceName } from '../../core/control/leg-name.ts';
 import { withHigherEpoch, type Writer } from '../../core/nbd/writer.ts';
@@ -43,9 +43,6 @@ import { hasHolder, StackedLeg, type DeviceStack, type StackedLegHandle } from '
 import { pathMayExist, openLeg, type LegDevice, type LegHandle } from './open-leg.ts';
 import { createWriter } from './writer.ts';
 import type { LegKey } from '../state/leg-keys.ts';
-
-/** The cache mode of each leg, by path. A leg without an entry uses the default for its kind. */
-type CacheByPath = Readonly<Record<string, CacheMode>>;
 
 /**
  * Returns the size in bytes of a new dirty log file. For a new mirror, this function is called
@@ -162,13 +159,21 @@ export class OpenLegs {
   writer = createWriter();
   /** Called when the server of a remote leg reports that another host has claimed the leg. */
   onTakenOver: (path: string, reason: string) => void = () => undefined;
+  /** The error of the first leg that is missing only because `mayBeUnreachable` was set. */
+  unreachableError: unknown;
   /** The options that were passed to `open`. */
   private openOptions: OpenLegsOptions | undefined;
-  private readonly cache: CacheByPath;
+  /** The entries of the `cache` option. */
+  private readonly cache: readonly string[];
   /** The remote opens that `startRemoteOpens` has started and `openOne` has not yet consumed. */
   private readonly pendingOpens = new Map<string, Promise<LegDevice>>();
 
-  private constructor(loop: Loop, cache: CacheByPath, blockBytes?: number, isReadOnly = false) {
+  private constructor(
+    loop: Loop,
+    cache: readonly string[],
+    blockBytes?: number,
+    isReadOnly = false,
+  ) {
     this.loop = loop;
     this.cache = cache;
     this.blockBytes = blockBytes;
@@ -183,7 +188,7 @@ export class OpenLegs {
   static async open(
     paths: readonly string[],
     options: OpenLegsOptions & {
-      readonly cache: CacheByPath;
+      readonly cache: readonly string[];
       readonly blockBytes?: number | undefined;
       /** The stored writer identity. If omitted, a new identity is generated. */
       readonly writer?: Writer;
@@ -223,7 +228,11 @@ export class OpenLegs {
    */
   private openLeg(path: string, options: OpenLegsOptions): Promise<LegDevice> {
     const writer = options.claimOnOpen === true ? this.writer : { ...this.writer, number: 0 };
-    const overrides = { cache: this.cache[path], maxBlockBytes: this.blockBytes, writer };
+    const overrides = {
+      cache: resolveCacheMode(this.cache, path),
+      maxBlockBytes: this.blockBytes,
+      writer,
+    };
     return openLeg(path, { ...options, ...overrides, createBytes: options.createBytes ?? null });
   }
 
@@ -578,6 +587,8 @@ export class OpenLegs {
         options.inactiveLegs?.includes(path) === true && error instanceof OpenError;
       const isUnreachable =
         options.mayBeUnreachable === true && isRemoteLeg(path) && isLegUnreachable(error);
+      if (isUnreachable && !(maySkip && isLegUnavailable(error)))
+        this.unreachableError ??= openErrorToControlError(error);
       if (isInactive || isUnreachable || (maySkip && isLegUnavailable(error)))
         this.missing.set(path, error.message);
       else throw isLegUri(path) ? error : await withHint(path, error, options);
@@ -612,7 +623,7 @@ export class OpenLegs {
   ): Promise<void> {
     const existed = pathMayExist(path);
     try {
-      const cache = this.cache[path];
+      const cache = resolveCacheMode(this.cache, path);
       const createBytes = getSizeBytes?.(this) ?? null;
       const opened = await openLeg(path, { ...options, readOnly: false, createBytes, cache });
       await this.registerWithKey(path, opened);

@@ -22,6 +22,7 @@ import { TableError } from '../../core/dm/target.ts';
 import type { TargetEnvironment } from '../../core/dm/target.ts';
 import { Export } from '../../core/export/export.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
+import type { MirrorSettings } from '../../core/mirror/settings.ts';
 import type { LegSuperblockStore } from '../../core/mirror/superblock/leg-store.ts';
 import { MirrorDevice } from '../../core/mirror/mirror.ts';
 import { RemoteDevice } from '../../core/remote/device.ts';
@@ -35,8 +36,8 @@ import { RemoteLeg } from '../remote/leg.ts';
 import { tableErrorToControlError, MIRROR_TARGET_TYPE } from '../table/parse.ts';
 import type { DeviceSpec } from '../table/spec.ts';
 import { MirrorTarget } from './mirror-target.ts';
-import { requireReadPolicy } from '../table/parse-read-policy.ts';
 import {
+  getOptionCodes,
   loadMirrorFromPlan,
   type MirrorPlan,
   type LoadedMirror,
@@ -44,7 +45,12 @@ import {
 } from './mirror-plan.ts';
 import type { LegHandle } from '../legs/open-leg.ts';
 import type { StackedLegHandle } from '../legs/stack.ts';
-import type { MirrorPolicy } from '../state/device-record.ts';
+import {
+  encodeSafetyOptions,
+  withDefaults,
+  type GivenOptions,
+} from '../../core/control/options.ts';
+import { parseReadPolicy } from '../../core/control/read-policy.ts';
 
 /**
  * Everything that defines a table, apart from its open legs, as plain data.
@@ -57,8 +63,7 @@ export interface TableDefinition {
   readonly name: string;
   readonly spec: DeviceSpec;
   readonly readOnly: boolean;
-  /** The mirror's options, such as its read policy, leg timeouts and checksums. */
-  readonly rules: MirrorPolicy;
+  readonly options: GivenOptions;
   /**
    * The metadata and leg states with which the mirror starts, or null if the table has no mirror.
    */
@@ -142,8 +147,8 @@ export function buildDevice(request: BuildRequest, environment: TargetEnvironmen
 /**
  * Replaces the table of a suspended device, and updates `parts` in place. If the old table is a
  * mirror, its superblock updates must have been stopped with the `freeze` call (rpc.ts). A mirror
- * in the new table inherits the writeback errors not yet reported to clients, and the resync
- * settings of the old mirror, and starts when the device is resumed.
+ * in the new table inherits the writeback errors not yet reported to clients, and a manual
+ * pause of the resync, and starts when the device is resumed.
  * @throws ControlError with code `busy` if the device would shrink while clients are connected, or
  *   any error from building the table. The device then keeps its old table.
  */
@@ -160,7 +165,7 @@ export function swapTable(
   const { table, ...built } = buildDeviceTable(request, environment, parts.clientStats);
   const { mirror } = built;
   if (mirror !== null && parts.mirror !== null) {
-    // The unreported writeback errors and the resync settings exist only in memory, so the new
+    // The unreported writeback errors and the pause of the resync exist only in memory, so the new
     // mirror inherits them.
     mirror.writebackErrors = parts.mirror.writebackErrors;
     mirror.resync.inheritSettings(parts.mirror.resync);
@@ -253,29 +258,42 @@ function checkRegionSize(regionSectors: number, devices: readonly BlockDevice[])
 }
 
 /**
- * Constructs the mirror from its loaded metadata and the options in `rules`, without starting it.
- * @throws ControlError with code `bad-argument` if the read policy is invalid
+ * Converts device options to the form that a running mirror uses. An option whose name and type are
+ * the same in `MirrorSettings` needs no code here.
  */
+export function toMirrorSettings(given: GivenOptions): MirrorSettings {
+  const options = withDefaults(given);
+  const { legTimeout, resyncMinRate: min, resyncMaxRate: max } = options;
+  const readPolicy = parseReadPolicy(options.readPolicy);
+  assert(readPolicy !== undefined, 'the read policy was not validated');
+  return {
+    ...options,
+    readPolicy,
+    legTimeoutMs: (leg) => resolveLegTimeoutMs(legTimeout, leg),
+    slowLeg: parseSlowLeg(options.slowLeg),
+    resyncRate: max === 0 ? { min, max: Infinity } : { min: Math.min(min, max), max },
+  };
+}
+
+/** Constructs the mirror from its loaded metadata and its options, without starting it. */
 function createMirror(
-  { name, rules, onEvent, eventNr }: BuildRequest,
+  { name, options, plan, onEvent, eventNr }: BuildRequest,
   { legSuperblocks: _, ...start }: LoadedMirror,
   { sectors, args }: MirrorTargetConfig,
   environment: TargetEnvironment,
   clientStats: IoStats,
 ): MirrorDevice {
-  const { readPolicy, legTimeout = [], slowLeg, checksums, verifyReads, onPeerLoss } = rules;
+  const { checksums } = options;
   return new MirrorDevice({
     ...environment,
     ...start,
     name,
     sectors,
     regionSectors: args.regionSectors,
-    readPolicy: requireReadPolicy(readPolicy),
-    legTimeoutMs: (leg) => resolveLegTimeoutMs(legTimeout, leg),
-    slowLeg: slowLeg === undefined ? undefined : parseSlowLeg(slowLeg),
+    ...toMirrorSettings(options),
+    // A mirror from an earlier version may not store this option. Its legs then decide.
     keepsChecksums: checksums === undefined ? undefined : checksums === 'on',
-    verifyReads,
-    onPeerLoss,
+    optionCodes: encodeSafetyOptions(options, getOptionCodes(plan)),
     isShared: isLegUri,
     clientStats,
     eventNr,

@@ -59,6 +59,11 @@ export interface MirrorPlan {
   readonly incarnation: string;
 }
 
+/** Returns the bytes of the safety options on the legs, or no bytes if the legs have no metadata. */
+export function getOptionCodes(plan: MirrorPlan | null): readonly number[] {
+  return plan?.hasMetadataOnLegs === true ? plan.assembly.authoritative.optionCodes : [];
+}
+
 /** The open devices of a mirror, in the thread that performs the I/O. */
 export interface MirrorDevices {
   /** Maps the path of each missing leg to the reason. */

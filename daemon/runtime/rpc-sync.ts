@@ -36,14 +36,8 @@ export interface ScrubCommand {
   readonly anew: boolean;
 }
 
-/**
- * Pauses or resumes the resync and sets its rate limits. A null limit leaves that limit unchanged.
- */
 export interface ResyncCommand {
   readonly action: 'start' | 'pause';
-  readonly minBytesPerSecond: number | null;
-  /** The maximum resync rate. 0 means unlimited, and null keeps the current limit. */
-  readonly maxBytesPerSecond: number | null;
 }
 
 /**
@@ -97,24 +91,9 @@ export function runScrubCommand(parts: BuiltDevice, command: ScrubCommand): Sync
   return toSyncResult(mirror);
 }
 
-/**
- * Applies the rate limits, and then pauses or resumes the resync.
- * @throws ControlError with code `bad-argument` if the maximum rate is below the minimum
- */
+/** Pauses or resumes the resync. */
 export function runResyncCommand(parts: BuiltDevice, command: ResyncCommand): SyncCommandResult {
   const mirror = requireMirror(parts);
-  const { limits } = mirror.throttle;
-  const min = command.minBytesPerSecond ?? limits.min;
-  const max = command.maxBytesPerSecond ?? limits.max;
-  const effectiveMax = max === 0 ? Infinity : max;
-  if (effectiveMax < min) {
-    throw new ControlError(
-      'bad-argument',
-      `the maximum resync rate of ${mirror.name} (${effectiveMax} bytes/s) must ` +
-        `not be below the minimum (${min} bytes/s)`,
-    );
-  }
-  mirror.throttle.setLimits({ min, max: effectiveMax });
   if (command.action === 'pause') mirror.resync.pauseManually();
   else mirror.resync.resumeManually();
   return toSyncResult(mirror);

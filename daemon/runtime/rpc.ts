@@ -18,7 +18,7 @@ import type { MappedDevice } from '../../core/dm/mapped-device.ts';
 import { flushSuspended, resume, suspend } from '../../core/dm/suspend.ts';
 import { TableError } from '../../core/dm/target.ts';
 import type { SuperblockUpdate } from '../../core/mirror/superblock/update.ts';
-import type { BuiltDevice } from './build-device.ts';
+import { toMirrorSettings, type BuiltDevice } from './build-device.ts';
 import { submitBlockCommand, type BlockResult, type BlockCommand } from '../legs/proxy-device.ts';
 import { ioSuspendedError, checkIoNotSuspended } from './peer-loss.ts';
 import { LEG_HANDLERS, type LegCalls, type RpcReply } from './rpc-legs.ts';
@@ -26,6 +26,7 @@ import { runResyncCommand, runScrubCommand, getDeviceStats } from './rpc-sync.ts
 import type { DeviceStats, ResyncCommand, ScrubCommand, SyncCommandResult } from './rpc-sync.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 import { getRuntimeStatus, type RuntimeStatus } from './status.ts';
+import type { GivenOptions } from '../../core/control/options.ts';
 
 /** The properties of an export that the control thread needs for the NBD handshake. */
 export interface ExportInfo {
@@ -52,7 +53,9 @@ interface DeviceCalls extends LegCalls {
   status: { readonly args: { readonly cells: number } | null; readonly value: RuntimeStatus };
   /** Starts or stops a comparison of the mirror's legs, or reports its state. */
   scrub: { readonly args: ScrubCommand; readonly value: SyncCommandResult };
-  /** Pauses or resumes the resync, and sets its rate limits. */
+  /** Applies the options that can change without a restart of the mirror. */
+  'set-options': { readonly args: GivenOptions; readonly value: null };
+  /** Pauses or resumes the resync. */
   resync: { readonly args: ResyncCommand; readonly value: SyncCommandResult };
   stats: { readonly args: { readonly withLatencies: boolean }; readonly value: DeviceStats };
   /**
@@ -223,6 +226,10 @@ const HANDLERS: Handlers = {
   },
   message: ({ mapped }, { sector, words }, reply) => {
     reply.done(message(mapped, sector, words));
+  },
+  'set-options': ({ mirror }, options, reply) => {
+    mirror?.reconfigure(toMirrorSettings(options));
+    reply.done(null);
   },
   ...LEG_HANDLERS,
   scrub: (parts, command, reply) => {

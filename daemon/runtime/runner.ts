@@ -8,7 +8,7 @@
 import { errnoName, ERRNO } from '../../core/base/errno.ts';
 import type { MirrorDevice } from '../../core/mirror/mirror.ts';
 import type { BuiltDevice } from './build-device.ts';
-import type { DeviceDefinition, MirrorPolicy } from '../state/device-record.ts';
+import type { DeviceDefinition } from '../state/device-record.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
 import { FLUSH_COMMAND, submitBlockCommand } from '../legs/proxy-device.ts';
 import type { LowerDeviceInfo } from '../legs/stack.ts';
@@ -47,7 +47,7 @@ export interface Runner {
 
 /** The new table of a device, with its open legs and the initial state of its mirror. */
 export interface SwapPlan {
-  readonly definition: Pick<DeviceDefinition, 'name' | 'spec' | 'readOnly'> & MirrorPolicy;
+  readonly definition: Pick<DeviceDefinition, 'name' | 'spec' | 'readOnly' | 'options'>;
   readonly legs: OpenLegs;
   /**
    * The metadata and leg states with which the new mirror starts, or null if the new table is not a

@@ -11,7 +11,6 @@ import type {
   ResyncStatus,
   ScrubStatus,
 } from '../../core/control/status.ts';
-import type { OnPeerLoss } from '../../core/control/on-peer-loss.ts';
 import { formatStatusMap } from '../../core/mirror/status-map.ts';
 import { getMirrorStatus, type MirrorStatus } from '../../core/mirror/status.ts';
 import { type DeviceSpec, withLegs } from '../table/spec.ts';
@@ -35,11 +34,8 @@ export interface RuntimeStatus {
    * `legs`.
    */
   readonly reason: DeviceReason | null;
-  /**
-   * The peer-loss policy: whether the mirror continues or suspends I/O after losing a leg from
-   * which another host could start the mirror.
-   */
-  readonly onPeerLoss: OnPeerLoss;
+  /** Whether the mirror keeps checksums, which also depends on its legs and its region size. */
+  readonly keepsChecksums: boolean;
   /** The lost legs for which the peer-loss policy has suspended I/O. */
   readonly waitsFor: readonly string[];
   /** The mirror's event counter, as in `dmsetup wait`. 0 for other devices. */
@@ -70,7 +66,7 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
   const { entries } = mapped.table;
   const currentLegs = mirror?.legs.map(({ name, startSector }) => ({ path: name, startSector }));
   const common = {
-    onPeerLoss: mirror?.peerLossGate.policy ?? 'continue',
+    keepsChecksums: (mirror?.checksums ?? null) !== null,
     waitsFor: listAwaitedLegs(mirror),
     sizeBytes: sectorsToBytes(parts.top.sectors),
     spec: withLegs(parts.spec, currentLegs ?? []),

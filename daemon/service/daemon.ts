@@ -17,6 +17,7 @@ import { listDevicePaths } from '../table/spec.ts';
 import { selectEngine, type EngineName, type EngineOption } from '../uring/select-engine.ts';
 import {
   describeConfigDrift,
+  listOptionDrift,
   needsRestart,
   resolveStartSource,
   configToDeviceRequest,
@@ -587,6 +588,7 @@ export class Daemon {
         const difference = describeConfigDrift(this.devices[name], this.store?.find(name));
         return difference === undefined ? [] : [difference];
       },
+      getOptionWarnings: (name, options) => listOptionDrift(this.devices[name], options),
       getUri: (name) => this.findClientUri(name),
       engine: this.engine,
       attachments: this.attachments,

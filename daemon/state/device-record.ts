@@ -9,13 +9,11 @@
  */
 import * as z from 'zod';
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
-import { CACHE_MODES, type CacheMode } from '../../core/control/cache.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { formatZodError } from '../../core/control/messages.ts';
 import { DEVICE_SOURCES, NO_LEG_ERRORS } from '../../core/control/status.ts';
-import { ON_PEER_LOSS, type OnPeerLoss } from '../../core/control/on-peer-loss.ts';
+import type { OnPeerLoss } from '../../core/control/on-peer-loss.ts';
 import type { DeviceReason, DeviceSource } from '../../core/control/status.ts';
-import { DEFAULT_READ_POLICY } from '../../core/mirror/options.ts';
 import { parseDeviceSpec } from '../table/parse.ts';
 import { formatDeviceSpec } from '../table/print.ts';
 import { type DeviceSpec, listDevicePaths, withLegs } from '../table/spec.ts';
@@ -26,6 +24,8 @@ import type { LegRecord, SuperblockUpdate } from '../../core/mirror/superblock/u
 import type { Superblock } from '../../core/mirror/format/superblock.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
 import { legKeySchema, type LegKey } from './leg-keys.ts';
+import { optionsSchema } from '../../core/control/option-schema.ts';
+import { buildOptions, omitOptions, type GivenOptions } from '../../core/control/options.ts';
 
 const count = z.int().nonnegative();
 
@@ -56,13 +56,8 @@ const deviceRecordSchema = z.strictObject({
   source: z.enum(DEVICE_SOURCES),
   table: z.array(z.string()).min(1),
   readOnly: z.boolean(),
-  readPolicy: z.string(),
-  cache: z.record(z.string(), z.enum(CACHE_MODES)).default({}),
-  legTimeout: z.array(z.string()).optional(),
-  slowLeg: z.string().optional(),
-  checksums: z.enum(['on', 'off']).optional(),
-  verifyReads: z.boolean().optional(),
-  onPeerLoss: z.enum(ON_PEER_LOSS).optional(),
+  options: optionsSchema,
+  configOptions: optionsSchema.optional(),
   blockBytes: count.optional(),
   writer: z.strictObject({ id: z.string(), number: count }).optional(),
   restart: z.literal(false).optional(),
@@ -72,51 +67,11 @@ const deviceRecordSchema = z.strictObject({
   left: z.record(z.string(), writeStampSchema).optional(),
 });
 
-/** The behavioral options of a mirror, in the unparsed form in which the user specified them. */
-export interface MirrorPolicy {
-  readonly readPolicy?: string | undefined;
-  /** The `--leg-timeout` values, which set how long a request may take before its leg is failed. */
-  readonly legTimeout?: readonly string[] | undefined;
-  /** The `--slow-leg` policy for a leg that is much slower than the others. */
-  readonly slowLeg?: string | undefined;
-  /**
-   * Whether data checksums are stored on the legs. If omitted, the legs keep their current setting.
-   */
-  readonly checksums?: 'on' | 'off' | undefined;
-  /** Whether client reads are verified against the checksums. */
-  readonly verifyReads?: boolean | undefined;
-  /**
-   * What the mirror does after losing a leg from which another host could start the mirror. The
-   * default is to continue.
-   */
-  readonly onPeerLoss?: OnPeerLoss | undefined;
-}
-
-/**
- * Extracts the policy fields from `input`, applies the default read policy, and enables checksums
- * if `verifyReads` is set and `checksums` is not specified.
- */
-export function normalizeMirrorPolicy(
-  input: MirrorPolicy,
-): MirrorPolicy & Pick<DeviceDefinition, 'readPolicy'> {
-  const { readPolicy = DEFAULT_READ_POLICY, legTimeout, slowLeg, checksums, verifyReads } = input;
-  const effectiveChecksums = checksums ?? (verifyReads === true ? 'on' : undefined);
-  return {
-    readPolicy,
-    legTimeout,
-    slowLeg,
-    checksums: effectiveChecksums,
-    verifyReads,
-    onPeerLoss: input.onPeerLoss,
-  };
-}
-
 /**
  * The configuration of a device. Apart from the leg list of a mirror, it changes only through
  * `DeviceRecordWriter.replace`.
  */
-export interface DeviceDefinition extends MirrorPolicy {
-  readonly readPolicy: string;
+export interface DeviceDefinition {
   readonly name: string;
   /** What created the device: `dmio create`, the config file or `dmio serve`. */
   readonly source: DeviceSource;
@@ -126,8 +81,13 @@ export interface DeviceDefinition extends MirrorPolicy {
    */
   readonly spec: DeviceSpec;
   readonly readOnly: boolean;
-  /** The cache mode by leg path. A leg without an entry uses the default for its kind. */
-  readonly cache: Readonly<Record<string, CacheMode>>;
+  /** The options that any source has specified. The others have their default. */
+  readonly options: GivenOptions;
+  /**
+   * Those `options` that come from the config file. They override the superblock, and are forgotten
+   * when they disappear from the file.
+   */
+  readonly configOptions?: GivenOptions | undefined;
   /**
    * The logical block size advertised to clients, if any has been. It is stored because filesystems
    * on the device depend on it.
@@ -206,6 +166,21 @@ function upgradePeerLossPolicy(record: unknown): unknown {
 }
 
 /**
+ * Converts an older device record, which has each option as a top-level key, and the cache modes as
+ * an object with one key per leg.
+ */
+function upgradeOptions(record: unknown): unknown {
+  if (typeof record !== 'object' || record === null || 'options' in record) return record;
+  const { cache, ...old } = record as { cache?: Record<string, string>; [key: string]: unknown };
+  old['cache'] = Object.entries(cache ?? {}).map(([leg, mode]) => `${leg}=${mode}`);
+  const options = buildOptions(({ key }) => old[key]);
+  const rest = Object.fromEntries(Object.entries(old).filter(([key]) => !(key in options)));
+  // The config file was the only source of a configured device's options, except for `checksums`.
+  const configOptions = omitOptions(options, { checksums: 'on' });
+  return { ...rest, options, ...(old['source'] === 'config' && { configOptions }) };
+}
+
+/**
  * Parses the record of the device `name`. If the text is invalid, returns a phrase such as "is not
  * valid JSON".
  */
@@ -216,7 +191,7 @@ export function parseDeviceFile(text: string, name: string): DeviceFile | string
   } catch {
     return 'is not valid JSON';
   }
-  const parsed = deviceRecordSchema.safeParse(upgradePeerLossPolicy(value));
+  const parsed = deviceRecordSchema.safeParse(upgradeOptions(upgradePeerLossPolicy(value)));
   if (!parsed.success) return `is invalid: ${formatZodError(parsed.error)}`;
   if (parsed.data.name !== name) return `belongs to another device, "${parsed.data.name}"`;
   const { table, ...file } = parsed.data;
@@ -374,7 +349,7 @@ export class DeviceRecordWriter {
    * file.
    * @throws ControlError with code `io`
    */
-  replace(definition: DeviceDefinition, legs: readonly KnownLeg[]): Promise<void> {
+  replace(definition: DeviceDefinition, legs: readonly KnownLeg[] = this.legs): Promise<void> {
     this.definition = definition;
     this.legs = legs.map(toListedLeg);
     return this.save();

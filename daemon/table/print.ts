@@ -49,8 +49,8 @@ export function describeRestart(device: {
   const { spec, readOnly } = device;
   const { canAssemble, stateDir, isVolatile } = getCapabilities(spec.metadata);
   const options = stateDir === null ? [] : ['--metadata', EXTERNAL_PREFIX + stateDir];
-  if (canAssemble) return { command: 'assemble', options };
   if (readOnly) options.push('--read-only');
+  if (canAssemble) return { command: 'assemble', options };
   // `dmio create` refuses to build a mirror on legs that contain data unless it is given `--force`.
   // The exception is a read-only mirror without stored metadata, which never writes.
   if (spec.kind === 'mirror' && !(readOnly && isVolatile)) options.push('--force');

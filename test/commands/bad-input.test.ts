@@ -115,7 +115,7 @@ $ create x --mirror a.img b.img --region-size 2M
 $ create x --mirror a.img b.img --log paper
 2 log "paper": expected native, core or disk=PATH
 $ create x --mirror a.img b.img --read-policy prefer=2
-2 read policy prefer=2: the leg number must be from 0 to 1
+2 read-policy: the leg number must be one of 0, 1
 $ create x/y --mirror a.img b.img
 2 device name "x/y": a name must not contain "/"
 $ create x

@@ -46,8 +46,8 @@ it.each([
   // Each row has the options and the expected message, in which F/ stands for the test's directory.
   ['--cache off', 'cache "off": expected none, writeback, LEG=none or LEG=writeback'],
   ['--cache b.img=none', 'the device has no leg F/b.img'],
-  ['--cache none --cache writeback', 'cache writeback: specified twice for all legs'],
-  ['--cache a.img=none --cache a.img=none', 'cache F/a.img=none: specified twice for the same leg'],
+  ['--cache none --cache writeback', 'cache: specified twice for all legs'],
+  ['--cache a.img=none --cache a.img=none', 'cache: specified twice for F/a.img'],
 ])('refuses %s with a one-line error', async (args, message) => {
   createSparseFile('a.img', MIB);
   const expected = message.replaceAll('F/', path('/'));

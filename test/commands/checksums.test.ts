@@ -245,8 +245,8 @@ it('stores checksums from the first write on, even on large new files', async ()
 it('refuses checksum operations where checksums are unavailable', async () => {
   await start();
   await ok('create data --mirror a.img b.img --size 16M --log core');
-  await expectRefused(5, 'mirror with the native log and internal metadata', 'checksums data on');
+  await expectRefused(1, 'mirror with the native log and internal metadata', 'checksums data on');
   const conflicting = 'create x --mirror c.img d.img --size 16M --checksums off --verify-reads';
-  await expectRefused(2, 'verify-reads requires checksums', conflicting);
+  await expectRefused(2, 'verify-reads: requires checksums', conflicting);
   await expectRefused(1, 'no dmiod superblock found', 'verify a.img');
 });

@@ -24,6 +24,7 @@ import {
   expectIo,
   createSparseFile,
 } from '../support/daemon/in-process.ts';
+import { withDefaults } from '../../core/control/options.ts';
 
 const SIZE = 16 * MIB;
 /** Returns the NBD URI under which the test's daemon exports the device `name`. */
@@ -62,6 +63,7 @@ describe('a mirror', () => {
       target: 'mirror',
       state: 'in-sync',
       onPeerLoss: 'continue',
+      options: withDefaults({ checksums: 'on' }),
       waitsFor: [],
       uri: formatUri('data'),
       connections: 0,

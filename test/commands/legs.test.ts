@@ -62,8 +62,6 @@ function makeFilesystem(name: string, mib: number): void {
 
 it('changes legs under traffic without client errors, and keeps the new legs across a restart', async () => {
   await start('engine = "auto"\n');
-  // Disable checksums, because a removed leg would otherwise keep its superblock for `dmio verify`,
-  // and this test checks that the superblock is erased.
   await create('--checksums', 'off');
   const oracle = new WriteOracle(DEVICE_BYTES);
   const client = await TaggedWriter.start(path('nbd.sock'), 'data', oracle, new Prng(7));
@@ -83,8 +81,8 @@ it('changes legs under traffic without client errors, and keeps the new legs acr
   const table = await ok('table data');
   expect(table).toContain(`2 ${path('a.img')} 0 ${path('d.img')} 0`);
   expect(await ok('deps data')).toContain(`(${path('a.img')}) (${path('d.img')})`);
-  // Without checksums, a removed or replaced leg has no superblock, and is free for another mirror.
-  await expectRefused(1, /b\.img: no dmiod superblock/, 'examine b.img');
+  // Even without checksums, a replaced leg is marked as removed. It is free for another mirror.
+  expect(await ok('examine b.img')).toMatch(/^State: +removed from its mirror$/m);
   await ok('create other --mirror b.img c.img --force --assume-clean');
   await stop();
   expectEqualData('a.img', 'd.img');

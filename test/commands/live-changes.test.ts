@@ -70,8 +70,9 @@ type Scenarios = Readonly<Record<string, () => Promise<void>>>;
  * has none. The type makes a new command a compile error until it is classified here.
  */
 const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 'see test/vm'> = {
-  checksums: {
-    'on stores checksums for old and new data': async () => {
+  // options.test.ts checks the effect of every option.
+  set: {
+    'checksums on stores checksums for old and new data': async () => {
       await create('--checksums', 'off');
       await write(7, 0, 1);
       await ok('checksums data on');
@@ -80,7 +81,7 @@ const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 's
       await stop();
       expect(await ok('verify a.img')).toContain('2 MiB of 16 MiB');
     },
-    'off stops verifying reads': async () => {
+    'checksums off stops verifying reads': async () => {
       await create('--verify-reads');
       await write(7, 0, 1);
       await stop();

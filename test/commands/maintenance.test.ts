@@ -7,7 +7,7 @@
 // test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
 // offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
 // code: 1 (failed), 2 (invalid usage), 5 (busy or data would be lost).
-import { readFileSync, writeFileSync } from 'node:fs';
+import { writeFileSync } from 'node:fs';
 import { randomBytes } from 'node:crypto';
 
 import type {
@@ -25,7 +25,6 @@ import {
   expectRefused,
   waitForSync,
   status,
-  waitUntil,
   write,
   createSparseFile,
   readLegData,

@@ -120,7 +120,7 @@ it('can be stopped, started, removed and assembled while waiting for the peer', 
   expect(await ok('assemble a.img --on-peer-loss wait')).toContain('I/O is suspended until');
   await ok('confirm-fenced data 1 --force');
   await write(3, 0, 1);
-  await expectRefused(2, 'continue, wait-for-fence, wait', 'assemble a.img --on-peer-loss never');
+  await expectRefused(2, 'continue, wait-for-fence or wait', 'assemble a.img --on-peer-loss never');
   await expectRefused(
     2,
     'mirror with the native log and internal metadata',

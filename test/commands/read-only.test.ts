@@ -63,13 +63,13 @@ describe('a read-only mirror', () => {
     ['resize data'],
     ['reload data --table', '0 32776 mirror core 1 128 2 a.img 0 b.img 0'],
     ['resync data'],
-    ['checksums data on'],
     ['leg fail data b.img'],
   ])('refuses "%s"', async (...command) => {
     await createStoppedMirror();
     const before = readLegs();
     await ok('create data --mirror a.img b.img --read-only');
     await expectRefused(1, 'cannot modify device data: it is read-only', ...command);
+    await expectRefused(1, 'requires a writable mirror', 'checksums data on');
     expect(await status()).toMatchObject({ state: 'in-sync', sizeBytes: DEVICE_BYTES });
     expect(readLegs().equals(before)).toBe(true);
   });
@@ -127,7 +127,7 @@ describe('a read-only mirror', () => {
     await ok('scrub data --repair --from a.img');
     expectEqualData('a.img', 'b.img');
     expect(await ok('remove data')).toMatch(
-      /To start it again as a writable device, run: dmio assemble/,
+      /To start it again, run: dmio assemble .* --read-only\n/,
     );
   });
 });

@@ -436,7 +436,7 @@ describe('a slow leg', () => {
     await start('re-add-delay = 0.1\n');
     await expectRefused(
       2,
-      'slow leg "eject=2/1": expected eject=',
+      'slow-leg "eject=2/1": expected report or eject=',
       'create x --mirror a b --slow-leg eject=2/1',
     );
     const remoteUri = `nbd+unix:///?socket=${path('far.sock')}&timeout=600`;

@@ -380,7 +380,7 @@ export const SELECTION_RULES = {
    * `present` holds the superblocks of all inputs, including `candidate` and `other`.
    */
   isSuperseded(other: Superblock, candidate: Superblock, present: readonly Superblock[]): boolean {
-    // The history is limited to 14 incarnations, so a third leg may know a superblock that the
+    // The history is limited to 12 incarnations, so a third leg may know a superblock that the
     // candidate no longer knows. The direct case is included, because `link` can be the candidate.
     const linksToOther = (link: Superblock): boolean =>
       knowsUpdate(candidate, link) && knowsUpdate(link, other);

@@ -138,8 +138,16 @@ export interface Superblock {
   readonly oldMetadata: SectorRange | null;
   /** True if this leg's data checksums are valid for all regions that are not dirty. */
   readonly hasChecksums: boolean;
+  /**
+   * The mirror's safety options, one byte each. core/control/options.ts assigns the bytes, and the
+   * mirror only stores them.
+   */
+  readonly optionCodes: readonly number[];
   readonly legs: readonly LegEntry[];
 }
+
+/** The option bytes of a superblock that stores no option. */
+export const NO_OPTION_CODES: readonly number[] = new Array<number>(16).fill(0);
 
 /** The fields of a superblock that are the same on every leg. */
 export type CommonSuperblock = Omit<
@@ -205,7 +213,12 @@ export function isSameAttempt(a: Superblock, b: Superblock): boolean {
 }
 
 /** The maximum number of ancestor incarnations that a superblock records. */
-export const MAX_HISTORY = 14;
+export const MAX_HISTORY = 12;
+/**
+ * The limit in earlier versions. The last two entries occupied the bytes that are now the extension
+ * fields, so those fields count as zero in a superblock with more than MAX_HISTORY entries.
+ */
+const MAX_LEGACY_HISTORY = 14;
 
 /**
  * Returns true if the history is full and `earlier` predates its oldest entry, so that ancestry
@@ -249,8 +262,8 @@ export function matchesLegName(name: string, path: string): boolean {
 
 const MAGIC = 'DMIODMIR';
 /**
- * Replaces `MAGIC` on a removed leg. The device is then no longer recognized as a leg, but `dmio
- * verify` can still check the data against the checksums.
+ * Replaces `MAGIC` on a removed leg. The device is then no longer a leg. The daemon can still tell
+ * that the data is outdated, and `dmio verify` can check the data against the checksums.
  */
 const REMOVED_MAGIC = 'DMIOGONE';
 const VERSION = 1;
@@ -260,6 +273,7 @@ const FLAG_ZEROED = 2;
 const FLAG_LOST_WRITES = 4;
 const FLAG_CHECKSUMS = 8;
 const HISTORY_OFFSET = 144;
+const OPTIONS_OFFSET = 344;
 const NAME_OFFSET = 368;
 const FIRST_SEQUENCE_OFFSET = 432;
 const START_GENERATION_OFFSET = 440;
@@ -358,7 +372,10 @@ export function encodeSuperblock(superblock: Superblock, bytes: Uint8Array, offs
   view.setUint16(114, superblock.legs.length, true);
   putU64(view, 120, superblock.writtenAtMs);
   putHex(block, 128, superblock.run);
-  const history = superblock.history.slice(0, MAX_HISTORY);
+  block.set(superblock.optionCodes, OPTIONS_OFFSET);
+  // Keep a legacy history, which overwrites the extension fields, because assembly must be able to
+  // rewrite a superblock with identical bytes. Each new incarnation has at most MAX_HISTORY entries.
+  const history = superblock.history.slice(0, MAX_LEGACY_HISTORY);
   view.setUint16(136, history.length, true);
   putU64(view, FIRST_SEQUENCE_OFFSET, superblock.firstSequence);
   putU64(view, START_GENERATION_OFFSET, superblock.startGeneration);
@@ -618,7 +635,7 @@ function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number):
   const slot = view.getUint16(112, true);
   const legCount = view.getUint16(114, true);
   const historyLength = view.getUint16(136, true);
-  if (slot >= MAX_SLOTS || legCount > MAX_SLOTS || historyLength > MAX_HISTORY) {
+  if (slot >= MAX_SLOTS || legCount > MAX_SLOTS || historyLength > MAX_LEGACY_HISTORY) {
     return invalid(
       `superblock fields are out of range (slot ${slot}, ${legCount} legs, ${historyLength} history entries)`,
     );
@@ -636,6 +653,8 @@ function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number):
   );
   if (namedLegs === null || namedLegs.length < legCount)
     return invalid('the leg table in the superblock has an invalid entry');
+  // Clear a legacy history, so that the extension fields in the same bytes read as zero.
+  if (historyLength > MAX_HISTORY) block.fill(0, HISTORY_OFFSET, NAME_OFFSET);
   const flags = view.getUint32(20, true);
   return {
     kind: 'valid',
@@ -661,6 +680,7 @@ function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number):
       scrub: decodeScrub(view, regions),
       hasChecksums: (flags & FLAG_CHECKSUMS) !== 0,
       oldMetadata: decodeOldMetadata(view, readU64(96)),
+      optionCodes: NO_OPTION_CODES.map((_, i) => view.getUint8(OPTIONS_OFFSET + i)),
       legs: namedLegs,
     },
   };

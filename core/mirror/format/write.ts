@@ -39,6 +39,7 @@ import {
   decodeSuperblock,
   encodeSuperblock,
   markRemoved,
+  NO_OPTION_CODES,
   type LegEntry,
   type Superblock,
   type SuperblockCopy,
@@ -82,6 +83,8 @@ export interface FormatSpec {
    * start, because a checksum of 0 means "unknown".
    */
   readonly keepsChecksums?: boolean;
+  /** See `Superblock.optionCodes`. */
+  readonly optionCodes?: readonly number[];
   readonly nowMs: number;
   /** The legs. The index of a leg becomes its slot. */
   readonly legs: readonly FormatLegSpec[];
@@ -124,6 +127,7 @@ function buildInitialSuperblock(spec: FormatSpec, slot: number, leg: FormatLegSp
     regionSectors: spec.regionSectors,
     scrub: null,
     oldMetadata: null,
+    optionCodes: spec.optionCodes ?? NO_OPTION_CODES,
     hasChecksums:
       spec.keepsChecksums === true &&
       spec.zeroed &&
@@ -367,9 +371,9 @@ export function eraseSuperblocks(
 }
 
 /**
- * Invalidates the superblocks of a leg that was removed from its mirror. A copy that declares valid
- * data checksums gets a different magic number, so that `dmio verify` can still check the leg. Any
- * other copy is zeroed, and both are zeroed if they cannot be read. `done` receives the result of
+ * Invalidates the superblocks of a leg that was removed from its mirror. A valid copy gets a
+ * different magic number, so that the device is recognized as a removed leg. Any other copy is
+ * zeroed, and both are zeroed if they cannot be read. `done` receives the result of
  * the write, or 0 at once if the device cannot hold superblocks.
  */
 export function retireSuperblocks(
@@ -388,7 +392,7 @@ export function retireSuperblocks(
     const retired = new Uint8Array(2 * SUPERBLOCK_BYTES);
     for (const offset of errno === ERRNO.OK ? [0, SUPERBLOCK_BYTES] : []) {
       const decoded = decodeSuperblock(bytes, offset, deviceSectors);
-      if (decoded.kind !== 'valid' || !decoded.superblock.hasChecksums) continue;
+      if (decoded.kind !== 'valid') continue;
       retired.set(bytes.subarray(offset, offset + SUPERBLOCK_BYTES), offset);
       markRemoved(retired, offset);
     }

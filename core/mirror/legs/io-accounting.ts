@@ -25,7 +25,7 @@ const UNREACHABLE = { code: 'unreachable' } as const;
 export class LegIoAccounting implements BioObserver, Completion {
   private readonly clock: Clock;
   private readonly mirror: LegMonitorContext;
-  private readonly timeoutMonitor: LegTimeoutMonitor;
+  readonly timeoutMonitor: LegTimeoutMonitor;
 
   constructor(mirror: LegMonitorContext) {
     this.mirror = mirror;

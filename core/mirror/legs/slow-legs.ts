@@ -23,7 +23,6 @@ import type { InFlightBio } from '../../dm-io/client.ts';
 import type { Leg } from './leg.ts';
 import { holdsLastCopy } from './last-copy.ts';
 import { abandonLegBios } from './timeout.ts';
-import type { SlowLegRule } from '../options.ts';
 import type { LegMonitorContext } from '../state.ts';
 
 /**
@@ -79,13 +78,12 @@ interface Slowdown {
 }
 
 /**
- * Monitors the leg latencies of one mirror. Without a `rule`, slow legs are never ejected. If
+ * Monitors the leg latencies of one mirror. Without `settings.slowLeg`, slow legs are never ejected. If
  * `isEnabled` is false, the monitor does nothing at all.
  */
 export class SlowLegMonitor {
   private readonly mirror: LegMonitorContext;
   private readonly isEnabled: boolean;
-  private readonly rule: SlowLegRule | undefined;
   private timer: Timer | null = null;
   /** True if the pending check is too far away to hedge a new read in time. */
   private isOnLongInterval = false;
@@ -103,10 +101,9 @@ export class SlowLegMonitor {
   private lastReadCount = 0;
   private hedgeBudget = MAX_HEDGE_BUDGET;
 
-  constructor(mirror: LegMonitorContext, isEnabled: boolean, rule?: SlowLegRule) {
+  constructor(mirror: LegMonitorContext, isEnabled: boolean) {
     this.mirror = mirror;
     this.isEnabled = isEnabled;
-    this.rule = rule;
   }
 
   /**
@@ -344,7 +341,9 @@ export class SlowLegMonitor {
     // Cap the interval, because idle time between checks says nothing about the leg.
     const elapsedMs = Math.min(this.elapsedMs, PROBE_INTERVAL_MS);
     slowState.tooSlowMs =
-      factor >= (this.rule?.times ?? Infinity) ? slowState.tooSlowMs + elapsedMs : 0;
+      factor >= (this.mirror.settings.slowLeg?.times ?? Infinity)
+        ? slowState.tooSlowMs + elapsedMs
+        : 0;
     const slowdown = { factor, fasterLeg: fastestLeg.name };
     if (
       this.canEject(leg, slowState.tooSlowMs) &&
@@ -362,7 +361,7 @@ export class SlowLegMonitor {
 
   /** Returns true if the `--slow-leg` rule is met and the mirror can safely do without the leg. */
   private canEject(leg: Leg, tooSlowMs: number): boolean {
-    if (this.rule === undefined || tooSlowMs < this.rule.ms) return false;
+    if (tooSlowMs < (this.mirror.settings.slowLeg?.ms ?? Infinity)) return false;
     // Never eject a leg that is shared with another host, because that would suspend client I/O
     // altogether (fencing.ts).
     if (leg.metadata.mayStartAlone) return false;

@@ -82,6 +82,13 @@ export class LegTimeoutMonitor {
     this.timer = this.mirror.clock.after(periodMs, this.checkTimeouts);
   }
 
+  /** Schedules the next check again after the timeouts have changed. */
+  rearm(): void {
+    this.timer?.cancel();
+    this.timer = null;
+    if (!this.isStopped) this.arm();
+  }
+
   stop(): void {
     this.isStopped = true;
     this.timer?.cancel();

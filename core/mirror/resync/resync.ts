@@ -182,11 +182,10 @@ export class Resync {
   }
 
   /**
-   * Copies the administrator's rate limits and manual pause from `previous`. Used when a new mirror
+   * Copies the administrator's manual pause from `previous`. Used when a new mirror
    * object replaces the one to which `previous` belongs.
    */
   inheritSettings(previous: Resync): void {
-    this.throttle.setLimits(previous.throttle.limits);
     this.isPausedManually = previous.isPausedManually;
   }
 

@@ -12,6 +12,7 @@ import type { ErrorCounts, Leg, LegState } from '../legs/leg.ts';
 import type { ScrubCheckpoint } from '../scrub/scrub-report.ts';
 import type { CommonSuperblock, LegEntry, UpdateId, Superblock } from '../format/superblock.ts';
 import type { LegReason } from '../../base/reasons.ts';
+import { NO_OPTION_CODES } from '../format/superblock.ts';
 
 /**
  * The state that must survive a restart so that a stale leg is never trusted: which legs are in
@@ -40,6 +41,8 @@ export interface SuperblockUpdate {
   readonly seen?: UpdateId | undefined;
   /** The progress or result of the last scrub, if known. */
   readonly scrub?: ScrubCheckpoint | null | undefined;
+  /** See `Superblock.optionCodes`. */
+  readonly optionCodes?: readonly number[] | undefined;
 }
 
 /** The persistent state of one leg. */
@@ -135,6 +138,7 @@ export function buildCommonSuperblock(
     clean: update.clean,
     lost: update.lost,
     scrub: update.scrub ?? null,
+    optionCodes: update.optionCodes ?? NO_OPTION_CODES,
     dataSectors: sectors,
     regionSectors,
     ...updateFields,

@@ -43,9 +43,10 @@ import {
 import { isUnconfirmedKey } from '../../state/leg-keys.ts';
 import { checkNoDuplicateLegs } from '../../legs/names.ts';
 import { describeError } from '../../os/system-error.ts';
-import type { MirrorPlan } from '../../runtime/mirror-plan.ts';
+import { getOptionCodes, type MirrorPlan } from '../../runtime/mirror-plan.ts';
 import { createWriter } from '../../legs/writer.ts';
 import type { DeviceContext } from '../context.ts';
+import { resolveOptions } from '../../../core/control/options.ts';
 
 /**
  * Says whether the starting device already has a record, and what happens if the record cannot be
@@ -92,7 +93,7 @@ export async function startRecordedDevice(
     inactiveLegs:
       mirror?.legs.flatMap(({ path, state }) => (isActiveState(state) ? [] : [path])) ?? [],
     dirtyLog: describeRecordedLog(spec),
-    cache: record.cache,
+    cache: record.options.cache ?? [],
     blockBytes: record.blockBytes,
     writer: createWriter(record.writer),
   });
@@ -101,7 +102,8 @@ export async function startRecordedDevice(
     const plan = isMirror
       ? await selectMode(spec.metadata, readOnly).load({ ...record, spec, mirror }, legs, context)
       : null;
-    const definition = recordToDefinition(record);
+    const options = resolveOptions(record.options, getOptionCodes(plan), record.configOptions);
+    const definition = { ...recordToDefinition(record), options };
     return await activateDevice(
       { definition, legs, plan, record, thread, persistMode: 'optional' },
       context,

@@ -11,31 +11,33 @@
  * which the daemon restarts a device. The peer-loss policy decides whether a mirror continues or
  * suspends I/O when it loses a remote leg.
  */
+import { randomUUID } from 'node:crypto';
 import { isDeepStrictEqual } from 'node:util';
 import { assert } from '../../../core/base/assert.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { isRemoteLeg, isLegUri } from '../../../core/control/leg-name.ts';
-import {
-  PEER_LOSS_UNSUPPORTED_MESSAGE,
-  type OnPeerLoss,
-} from '../../../core/control/on-peer-loss.ts';
 import type { MetadataSpec } from '../../../core/dm/target-mirror.ts';
-import {
-  normalizeMirrorPolicy,
-  type DeviceDefinition,
-  type DeviceRecord,
-} from '../../state/device-record.ts';
-import { getCapabilities } from '../../table/metadata.ts';
+import type { DeviceDefinition, DeviceRecord } from '../../state/device-record.ts';
+import { CORE_METADATA, getCapabilities } from '../../table/metadata.ts';
 import type { Device } from '../device.ts';
 import { OpenLegs } from '../../legs/open-legs.ts';
 import { selectMode } from '../metadata/select.ts';
 import { listExcludedInputs, planToSpec } from './plan.ts';
 import { findExternallyWritten } from '../checks/external-writes.ts';
 import { checkNoDuplicateLegs } from '../../legs/names.ts';
-import type { MirrorPlan } from '../../runtime/mirror-plan.ts';
+import { getOptionCodes, type MirrorPlan } from '../../runtime/mirror-plan.ts';
 import type { DeviceContext } from '../context.ts';
 import { matchesLegName } from '../../../core/mirror/format/superblock.ts';
 import { activateDevice } from './activate.ts';
+import { checkOverrides, withWriteMostly, type AssembleOverrides } from './overrides.ts';
+import { detachFromMetadata } from '../metadata/read-only.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
+import {
+  mergeOptions,
+  omitOptions,
+  resolveOptions,
+  withDefaults,
+} from '../../../core/control/options.ts';
 
 export interface AssembleResult {
   readonly device: Device;
@@ -54,7 +56,7 @@ export interface OpenedMirror {
   readonly options: AssembleOptions;
 }
 
-export interface AssembleOptions {
+export interface AssembleOptions extends AssembleOverrides {
   /**
    * Exclude legs that are damaged or do not belong to the mirror, instead of refusing to assemble.
    */
@@ -63,8 +65,6 @@ export interface AssembleOptions {
   readonly metadata: MetadataSpec;
   /** False if the daemon must not start the device again when the daemon itself restarts. */
   readonly restart?: false | undefined;
-  /** The peer-loss policy. If omitted, the policy in the device record applies. */
-  readonly onPeerLoss?: OnPeerLoss | undefined;
 }
 
 /**
@@ -77,9 +77,7 @@ export async function openMirror(
   options: AssembleOptions,
   context: DeviceContext,
 ): Promise<OpenedMirror> {
-  if (!getCapabilities(options.metadata).isOnLegs && suspendsOnPeerLoss(options)) {
-    throw new ControlError('bad-argument', PEER_LOSS_UNSUPPORTED_MESSAGE);
-  }
+  const readOnly = options.readOnly === true && getCapabilities(options.metadata).isOnLegs;
   await checkNoDuplicateLegs(paths);
   await context.stack.colocate(paths, null);
   const legs = await OpenLegs.open(paths, {
@@ -88,24 +86,30 @@ export async function openMirror(
     // yet. `assembleDevice` fills in the name later.
     upper: '',
     stack: context.stack,
-    readOnly: false,
-    cache: {},
+    readOnly,
+    cache: options.options?.cache ?? [],
     skipUnusable: options.force,
-    // An unreachable leg may be a mistyped address. Tolerate such a leg only if the peer-loss
-    // policy suspends writes until the leg is reachable.
-    mayBeUnreachable: suspendsOnPeerLoss(options),
+    mayBeUnreachable: !readOnly,
   });
   try {
-    return { legs, plan: await planFromMetadata({ paths, options, legs }, null), paths, options };
+    const plan = await planFromMetadata({ paths, options, legs }, null).catch((error: unknown) => {
+      throw legs.unreachableError ?? error;
+    });
+    // An unreachable leg may be a mistyped address. Tolerate such a leg only if the peer-loss
+    // policy suspends writes until the leg is reachable.
+    const { onPeerLoss } = withDefaults(resolveOptions({}, getOptionCodes(plan), options.options));
+    if (onPeerLoss === 'continue' && legs.unreachableError !== undefined)
+      throw legs.unreachableError as Error;
+    checkOverrides(options, matchUnreachableLegs(plan, listUnreachableLegs(paths, legs)));
+    return { legs, plan, paths, options };
   } catch (error) {
     await legs.close();
     throw error;
   }
 }
 
-/** Returns true if the options explicitly select a peer-loss policy that suspends I/O. */
-function suspendsOnPeerLoss({ onPeerLoss = 'continue' }: AssembleOptions): boolean {
-  return onPeerLoss !== 'continue';
+function listUnreachableLegs(paths: readonly string[], legs: OpenLegs): readonly string[] {
+  return paths.filter((path) => isRemoteLeg(path) && legs.missing.has(path));
 }
 
 /** Reads the metadata and returns the plan. See `MetadataMode.assemble`. */
@@ -185,26 +189,40 @@ export async function assembleDevice(
   context: DeviceContext,
 ): Promise<AssembleResult> {
   const { legs, paths, options } = opened;
-  const { metadata, restart, onPeerLoss } = options;
+  const { metadata, restart, readOnly, writeMostly } = options;
   try {
-    const unreachable = paths.filter((path) => isRemoteLeg(path) && legs.missing.has(path));
-    const plan = matchUnreachableLegs(await takeOver(opened, record), unreachable);
+    if (legs.isReadOnly && record !== null) {
+      const hint = `To assemble it read-only, first run: dmio remove ${shellQuote(name)}`;
+      throw new ControlError('exists', `the mirror is the failed device ${name}. ${hint}`);
+    }
+    const unreachable = listUnreachableLegs(paths, legs);
+    // Like `dmio create --read-only`, a read-only assembly neither takes over nor writes the legs.
+    const found = legs.isReadOnly
+      ? detachFromMetadata(opened.plan, randomUUID())
+      : await takeOver(opened, record);
+    const plan = withWriteMostly(matchUnreachableLegs(found, unreachable), writeMostly);
     const leftOut = listExcludedLegs(legs, plan);
     legs.setHolder(name);
-    const spec = planToSpec(plan, metadata);
-    // The record must be rewritten if legs have moved, the peer-loss policy has changed, or a
-    // takeover has raised the writer epoch (the number by which the legs' servers recognize the
+    const spec = planToSpec(plan, legs.isReadOnly ? CORE_METADATA : metadata);
+    // The record must be rewritten if legs have moved, an option is overridden, or a takeover has
+    // raised the writer epoch (the number by which the legs' servers recognize the
     // current host).
     const hasSameLegs = isDeepStrictEqual(spec, record?.spec) && !paths.some(isLegUri);
+    const overrides = mergeOptions(options.options);
     const isRecordCurrent =
-      hasSameLegs && (onPeerLoss ?? record?.onPeerLoss) === record?.onPeerLoss;
+      hasSameLegs && readOnly === undefined && Object.keys(overrides).length === 0;
+    const configOptions = record?.configOptions && omitOptions(record.configOptions, overrides);
     const definition: DeviceDefinition = {
       name,
       source: record?.source ?? 'create',
       spec,
-      readOnly: record?.readOnly ?? false,
-      ...normalizeMirrorPolicy({ ...record, onPeerLoss: onPeerLoss ?? record?.onPeerLoss }),
-      cache: record?.cache ?? {},
+      readOnly: readOnly ?? record?.readOnly ?? false,
+      options: resolveOptions(
+        record?.options ?? {},
+        getOptionCodes(plan),
+        mergeOptions(configOptions, overrides),
+      ),
+      configOptions,
       blockBytes: record?.blockBytes,
       restart,
       setUuid: plan.assembly.authoritative.mirrorUuid,

@@ -10,7 +10,6 @@
  */
 import type { Table } from '../../../core/dm/table.ts';
 import type { ServedExport } from '../../../core/export/served-export.ts';
-import { normalizeMirrorPolicy } from '../../state/device-record.ts';
 import {
   buildDevice,
   buildDeviceTable,
@@ -58,8 +57,8 @@ export function dryRunTable(
 
 /** Returns the definition from which either engine builds a table. */
 function defineTable({ definition, plan, eventNr }: SwapPlan): TableDefinition {
-  const { name, readOnly, spec } = definition;
-  return { name, spec, readOnly, rules: normalizeMirrorPolicy(definition), plan, eventNr };
+  const { name, readOnly, spec, options } = definition;
+  return { name, spec, readOnly, options, plan, eventNr };
 }
 
 function toBuildRequest(next: SwapPlan, onEvent: (event: MirrorEvent) => void): BuildRequest {

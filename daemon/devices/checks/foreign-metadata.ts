@@ -9,7 +9,7 @@
  */
 import type { OpenLegs } from '../../legs/open-legs.ts';
 import { createLegProxy } from '../../runtime/leg-proxy.ts';
-import { readLegsMetadata } from '../../legs/metadata.ts';
+import { readLegsMetadata, readRemovedSuperblock } from '../../legs/metadata.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { FormattedSizes } from './grown-legs.ts';
@@ -50,6 +50,30 @@ export async function findLegsWithMetadata(
       metadata.kind === 'superblock' ? metadata.superblock : locateAtDeviceEnd(device);
     return [{ path, device, deviceSectors, metadata }];
   });
+}
+
+/**
+ * Refuses a leg that `dmio leg remove` or `dmio leg replace` took out of a mirror, because its data
+ * is outdated. Call this where a mirror may be created without an operator's explicit command.
+ * @param marked the legs with metadata, which have joined a mirror again
+ * @throws ControlError with code `would-lose-data`
+ */
+export async function checkNoRemovedLegs(
+  legs: OpenLegs,
+  paths: readonly string[],
+  marked: readonly LegWithMetadata[],
+): Promise<void> {
+  for (const [leg, device] of legs.getBlockDevices(paths)) {
+    if (marked.some(({ path }) => path === leg)) continue;
+    const superblock = await readRemovedSuperblock(device);
+    if (superblock === null) continue;
+    throw new ControlError(
+      'would-lose-data',
+      `leg ${leg} was removed from mirror ${superblock.mirrorName}, so its data is outdated. ` +
+        'Specify the current legs of that mirror. To use this leg in a new mirror, run dmio create',
+      { code: 'removed-leg', leg },
+    );
+  }
 }
 
 /**

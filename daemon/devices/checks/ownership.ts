@@ -165,10 +165,8 @@ export function checkRequestNotStale(
   store: StateStore | null,
 ): void {
   const { source, content, name } = request;
-  // `--force`, which sets `content.kind` to 'accept', skips the check for outdated legs. A request
-  // from the config file is still checked, because there 'accept' only declares that the legs are
-  // identical, not that they are current.
-  const isForced = content.kind === 'accept' && source !== 'config';
+  // `--force`, which sets `content.kind` to 'accept', skips the check for outdated legs.
+  const isForced = content.kind === 'accept';
   const { legs, assumeCleanOption } = getRequestedMirror(request);
   // Skip the check if this command created all legs. If their filesystem provides no persistent
   // keys, they would be mistaken for earlier files at the same paths.

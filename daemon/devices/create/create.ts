@@ -9,9 +9,9 @@
  */
 import { ControlError } from '../../../core/control/error.ts';
 import type { MetadataSpec } from '../../../core/dm/target-mirror.ts';
-import { normalizeMirrorPolicy, type DeviceDefinition } from '../../state/device-record.ts';
-import { getCapabilities } from '../../table/metadata.ts';
-import { validateNotSingleLeg, createLinearSpec, listDevicePaths } from '../../table/spec.ts';
+import type { DeviceDefinition } from '../../state/device-record.ts';
+import { getCapabilities, NATIVE_METADATA } from '../../table/metadata.ts';
+import { validateNotSingleLeg, createLinearSpec } from '../../table/spec.ts';
 import type { Device } from '../device.ts';
 import { getRecordedLegSizes } from '../checks/grown-legs.ts';
 import { SectorUndoLog } from '../../legs/undo-log.ts';
@@ -21,10 +21,9 @@ import type { Creation, PreparedMirror } from '../metadata/mode.ts';
 import { computeLegFileBytes } from '../metadata/native.ts';
 import { isReadOnlyRequest } from '../metadata/read-only.ts';
 import { resolveMetadata, selectMode } from '../metadata/select.ts';
-import { validateSyncSource } from './check-source.ts';
+import { getRequestedMirror, validateSyncSource } from './check-source.ts';
 import { checkRequestNotStale } from '../checks/ownership.ts';
 import {
-  parseCacheSettings,
   checkDeviceRequest,
   listSpecPaths,
   chooseDeviceSectors,
@@ -34,7 +33,9 @@ import type { DeviceRequest } from './spec.ts';
 import { checkNoDuplicateLegs } from '../../legs/names.ts';
 import type { DeviceContext } from '../context.ts';
 import { activateDevice } from '../assemble/activate.ts';
-import { findLegsWithMetadata } from '../checks/foreign-metadata.ts';
+import { checkNoRemovedLegs, findLegsWithMetadata } from '../checks/foreign-metadata.ts';
+import { getOptionCodes } from '../../runtime/mirror-plan.ts';
+import { checkOptions, resolveOptions } from '../../../core/control/options.ts';
 
 export interface CreateResult {
   readonly device: Device;
@@ -54,8 +55,11 @@ export async function createDevice(
   context: DeviceContext,
 ): Promise<CreateResult> {
   checkDeviceRequest(request);
-  const { name, source, readOnly, table, linear = '' } = request;
+  const { name, source, readOnly, options, table, linear = '' } = request;
   const requested = getRequestedMetadata(request);
+  // Only the legs can show whether a request without a log type is for a mirror with superblocks.
+  const isUnspecified = request.mirror !== undefined && request.metadataSpec === undefined;
+  checkRequestOptions(request, isUnspecified ? NATIVE_METADATA : requested);
   const sourceError = isReadOnlyRequest(request) ? undefined : await validateSyncSource(request);
   // `sourceError` says that a new mirror must not be created from these legs. Do not throw yet if
   // there may be metadata, because the request may then adopt an existing mirror instead.
@@ -74,8 +78,8 @@ export async function createDevice(
       source,
       spec,
       readOnly,
-      ...normalizeMirrorPolicy({ ...request, ...mirror?.policy }),
-      cache: parseCacheSettings(request.cache, listDevicePaths(spec)),
+      options: resolveOptions({}, getOptionCodes(plan), options),
+      configOptions: source === 'config' ? options : undefined,
       setUuid: plan?.assembly.authoritative.mirrorUuid ?? null,
     };
     const device = await activateDevice({ definition, legs, plan, persistMode: 'new' }, context);
@@ -88,6 +92,22 @@ export async function createDevice(
   }
 }
 
+/**
+ * Checks that the options of a request suit the requested device.
+ * @param metadata the metadata mode, or null if the device is not a mirror
+ * @throws ControlError with code `bad-argument`
+ */
+function checkRequestOptions(request: DeviceRequest, metadata: MetadataSpec | null): void {
+  const { isOnLegs, logDevice } = getCapabilities(metadata);
+  checkOptions(request.options, {
+    isMirror: metadata !== null,
+    hasSuperblocks: isOnLegs && !isReadOnlyRequest(request),
+    legs: [...listSpecPaths(request), ...(logDevice === null ? [] : [logDevice])],
+    slots: [...getRequestedMirror(request).legs.keys()],
+    regionBytes: request.regionSizeBytes,
+  });
+}
+
 /** Selects the metadata mode, and lets the mode adopt the existing mirror or create a new one. */
 async function prepareMirror(
   opened: Omit<Creation, 'metadata' | 'marked'>,
@@ -97,6 +117,9 @@ async function prepareMirror(
   const sizes = getRecordedLegSizes(context.store);
   const marked = await findLegsWithMetadata(legs, listSpecPaths(request), sizes);
   const metadata = resolveMetadata({ request, legs, marked }, requested);
+  checkRequestOptions(request, metadata);
+  if (request.metadata === 'start-or-new')
+    await checkNoRemovedLegs(legs, listSpecPaths(request), marked);
   const creation = { ...opened, marked, metadata };
   const mode = selectMode(metadata, legs.isReadOnly);
   const adopted = await mode.adopt?.(creation);
@@ -137,7 +160,7 @@ async function openRequestedLegs(
     upper: request.name,
     stack,
     readOnly,
-    cache: parseCacheSettings(request.cache, paths),
+    cache: request.options.cache ?? [],
     createBytes: mayCreate ? legBytes : undefined,
     createHint: hint,
     dirtyLog:

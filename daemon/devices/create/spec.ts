@@ -7,12 +7,8 @@
 import { statSync } from 'node:fs';
 import { SECTOR_SIZE, sectorsToBytes, sectorsFloor } from '../../../core/base/units.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
-import { parseCacheModes, type CacheMode } from '../../../core/control/cache.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { validateLegCount } from '../../../core/control/leg-name.ts';
-import { validateLegTimeouts } from '../../../core/control/leg-timeout.ts';
-import { PEER_LOSS_UNSUPPORTED_MESSAGE } from '../../../core/control/on-peer-loss.ts';
-import { parseSlowLeg, SLOW_LEG_FORMAT } from '../../../core/control/slow-leg.ts';
 import { validateDeviceName } from '../../../core/control/name.ts';
 import type { DeviceSource } from '../../../core/control/status.ts';
 import {
@@ -24,20 +20,19 @@ import type { OpenLegs } from '../../legs/open-legs.ts';
 import { minRegionSectors } from '../../table/geometry.ts';
 import { validateLegName } from '../../legs/open-leg.ts';
 import { CORE_METADATA, NATIVE_METADATA, getCapabilities } from '../../table/metadata.ts';
-import { requireReadPolicy } from '../../table/parse-read-policy.ts';
-import type { MirrorPolicy } from '../../state/device-record.ts';
 import {
   type DeviceSpec,
   type MirrorSpec,
   createMirrorSpec,
   listDevicePaths,
 } from '../../table/spec.ts';
+import type { GivenOptions } from '../../../core/control/options.ts';
 
 /**
  * Describes a device to create. Exactly one of `mirror` (a list of legs), `linear` (one leg) and
  * `table` must be set.
  */
-export interface DeviceRequest extends MirrorPolicy {
+export interface DeviceRequest {
   readonly name: string;
   readonly source: DeviceSource;
   readonly mirror?: readonly string[] | undefined;
@@ -47,8 +42,7 @@ export interface DeviceRequest extends MirrorPolicy {
   /** The mode that `--log` and `--metadata` select. See `getRequestedMetadata` for the default. */
   readonly metadataSpec?: MetadataSpec | undefined;
   readonly regionSizeBytes?: number | undefined;
-  /** The `--cache` settings for the legs, as the user wrote them. See core/control/cache.ts. */
-  readonly cache?: readonly string[] | undefined;
+  readonly options: GivenOptions;
   /** The legs in `mirror` that serve reads only when no other leg has the data. */
   readonly writeMostly?: readonly string[] | undefined;
   /** The user declares that the legs are identical, so the initial resync is skipped. */
@@ -92,7 +86,7 @@ type ContentPolicy =
 const DEFAULT_REGION_BYTES = 512 * 1024;
 
 /**
- * Checks that the options of a request are valid and compatible with each other, and that an
+ * Checks that the layout settings of a request are valid and compatible, and that an
  * external metadata directory exists.
  * @throws ControlError with code `bad-argument`
  */
@@ -131,55 +125,6 @@ export function checkDeviceRequest(request: DeviceRequest): void {
   const { stateDir } = getCapabilities(getRequestedMetadata(request));
   if (stateDir !== null && statSync(stateDir, { throwIfNoEntry: false })?.isDirectory() !== true)
     throw badArgument(`metadata ${EXTERNAL_PREFIX}${stateDir}: not an existing directory`);
-  requireReadPolicy(request.readPolicy, mirror?.length);
-  if (request.linear !== undefined && request.legTimeout !== undefined) {
-    throw badArgument('--leg-timeout is only valid for a mirror');
-  }
-  checkSlowLeg(request);
-  checkChecksums(request);
-  if ((request.onPeerLoss ?? 'continue') !== 'continue' && !hasMetadataOnLegs(request))
-    throw badArgument(PEER_LOSS_UNSUPPORTED_MESSAGE);
-  checkLegTimeouts(request, listSpecPaths(request));
-}
-
-/**
- * Throws unless `--slow-leg`, the policy for a leg that responds slowly, is absent, or is well
- * formed and used with `--mirror`.
- */
-function checkSlowLeg({ slowLeg, mirror }: DeviceRequest): void {
-  if (slowLeg === undefined) return;
-  if (mirror === undefined) throw badArgument('--slow-leg requires --mirror');
-  if (parseSlowLeg(slowLeg) !== undefined) return;
-  throw badArgument(`slow leg ${JSON.stringify(slowLeg)}: expected ${SLOW_LEG_FORMAT}`);
-}
-
-function hasMetadataOnLegs(request: DeviceRequest): boolean {
-  return request.mirror !== undefined && getCapabilities(getRequestedMetadata(request)).isOnLegs;
-}
-
-/**
- * Throws if read verification is requested with checksums off, or if either feature is requested
- * without metadata on the legs.
- */
-function checkChecksums(request: DeviceRequest): void {
-  const { checksums, verifyReads } = request;
-  if (checksums === 'off' && verifyReads === true) {
-    throw badArgument(
-      'verify-reads requires checksums, but checksums are off. Omit one of the two options',
-    );
-  }
-  if (checksums !== 'on' && verifyReads !== true) return;
-  if (hasMetadataOnLegs(request)) return;
-  throw badArgument('checksums require a mirror with the native log and internal metadata');
-}
-
-/**
- * Checks that the `--leg-timeout` values are valid for these legs.
- * @throws ControlError with code `bad-argument`
- */
-function checkLegTimeouts({ legTimeout }: DeviceRequest, legs: readonly string[]): void {
-  const errorText = validateLegTimeouts(legTimeout ?? [], legs);
-  if (errorText !== undefined) throw badArgument(errorText);
 }
 
 /**
@@ -266,19 +211,6 @@ export function chooseRegionSectors(
 /** Returns true if `bytes` is a power of two from 1 KiB to 1 TiB. */
 export function isRegionSize(bytes: number): boolean {
   return isValidRegionSize(bytes / SECTOR_SIZE);
-}
-
-/**
- * Returns the cache mode by path for the legs to which `settings` apply.
- * @throws ControlError with code `bad-argument`
- */
-export function parseCacheSettings(
-  settings: readonly string[] | undefined,
-  legs: readonly string[],
-): Readonly<Record<string, CacheMode>> {
-  const modes = parseCacheModes(settings ?? [], legs);
-  if (typeof modes === 'string') throw badArgument(modes);
-  return modes;
 }
 
 /**

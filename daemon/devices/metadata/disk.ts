@@ -58,7 +58,7 @@ async function createWithLog(creation: Creation, log: DiskLog): Promise<Prepared
   const { path: _, ...spec } = log;
   const isAccepted = request.content.kind === 'accept';
   const policy = request.table === undefined ? 'new' : 'from-table';
-  const found = await loadDiskLog(log, legs, policy, isAccepted && request.source !== 'config');
+  const found = await loadDiskLog(log, legs, policy, isAccepted);
   const { record } = found;
   if (context.store === null) checkLogFitsState(log, legs);
   let plan: MirrorPlan;

@@ -12,7 +12,7 @@ import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts
 import type { OpenLegs } from '../../legs/open-legs.ts';
 import type { SectorUndoLog } from '../../legs/undo-log.ts';
 import type { MirrorPlan } from '../../runtime/mirror-plan.ts';
-import type { DeviceRecord, MirrorPolicy } from '../../state/device-record.ts';
+import type { DeviceRecord } from '../../state/device-record.ts';
 import type { MirrorSpec } from '../../table/spec.ts';
 import type { LegWithMetadata } from '../checks/foreign-metadata.ts';
 import type { DeviceContext } from '../context.ts';
@@ -75,8 +75,6 @@ export interface Creation {
 export interface PreparedMirror {
   readonly spec: MirrorSpec;
   readonly plan: MirrorPlan;
-  /** Options that replace those of the request. */
-  readonly policy?: MirrorPolicy;
   /** The work that must wait until the device is running and its record is durable. */
   readonly onStarted?: (device: Device) => Promise<void>;
 }

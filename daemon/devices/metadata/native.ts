@@ -25,7 +25,7 @@ import {
 } from '../assemble/plan.ts';
 import type { MirrorPlan } from '../../runtime/mirror-plan.ts';
 import { isPartiallyCreated, type LegWithMetadata } from '../checks/foreign-metadata.ts';
-import { matchesLegName } from '../../../core/mirror/format/superblock.ts';
+import { matchesLegName, NO_OPTION_CODES } from '../../../core/mirror/format/superblock.ts';
 import { computeMirrorSectors } from '../../../core/mirror/format/write.ts';
 import {
   chooseRegionSectors as chooseNativeRegionSectors,
@@ -48,6 +48,8 @@ import type { Device } from '../device.ts';
 import { growNativeMirror } from '../reconfigure/resize-native.ts';
 import { areAllCreated } from './core.ts';
 import type { Creation, MetadataMode, PreparedMirror } from './mode.ts';
+import { encodeSafetyOptions, mergeOptions } from '../../../core/control/options.ts';
+import { checkGeometryMatches } from '../assemble/overrides.ts';
 
 /** Returns true if the request is for a mirror that stores the metadata on the legs. */
 export const NATIVE_MODE: MetadataMode = {
@@ -217,7 +219,8 @@ function checkLegsFitMetadata(request: DeviceRequest, spec: MirrorSpec, legs: Le
  */
 async function createNativeMirror(creation: Creation): Promise<PreparedMirror> {
   const { request, legs, marked, undoLog } = creation;
-  const { mirror = [], sizeBytes, checksums = 'on' } = request;
+  const { mirror = [], sizeBytes } = request;
+  const options = mergeOptions({ checksums: 'on' }, request.options);
   const blocks = legs.getBlockDevices(listSpecPaths(request));
   // Without an explicit size, the whole of a regular file without metadata counts as data.
   const isAllData = (path: string): boolean =>
@@ -244,7 +247,8 @@ async function createNativeMirror(creation: Creation): Promise<PreparedMirror> {
     dataSectors: spec.sectors,
     regionSectors: spec.regionSectors,
     zeroed,
-    keepsChecksums: checksums === 'on',
+    keepsChecksums: options.checksums === 'on',
+    optionCodes: encodeSafetyOptions(options, NO_OPTION_CODES),
     nowMs: Date.now(),
     legs: [...blocks].map(([name, device], i) => {
       const inSync = zeroed || spec.sync === 'nosync' || i === 0;
@@ -253,7 +257,7 @@ async function createNativeMirror(creation: Creation): Promise<PreparedMirror> {
     }),
   });
   const plan = await planNativeMirror(blocks, { setUuid: null, record: null });
-  return { spec: planToSpec(plan, NATIVE_METADATA), plan, policy: { checksums } };
+  return { spec: planToSpec(plan, NATIVE_METADATA), plan };
 }
 
 /**
@@ -280,13 +284,7 @@ async function adoptMirror({ request, legs, marked }: Creation): Promise<Prepare
     );
   }
   const spec = planToSpec(plan, NATIVE_METADATA);
-  const checkMatches = (what: string, bytes: number | undefined, sectors: number): void => {
-    if (bytes === undefined || bytes === sectorsToBytes(sectors)) return;
-    const existing = `the existing mirror on these legs (${sectorsToBytes(sectors)} bytes)`;
-    throw new ControlError('bad-argument', `${what} ${bytes} does not match ${existing}`);
-  };
-  checkMatches('size', request.sizeBytes, spec.sectors);
-  checkMatches('region size', request.regionSizeBytes, spec.regionSectors);
+  checkGeometryMatches(request, plan);
   // Delete the empty files that opening the legs created. The mirror starts without them.
   for (const path of legsToRecreate) await legs.rollBackOne(path);
   const onStarted = async ({ name, legManager, log }: Device): Promise<void> => {

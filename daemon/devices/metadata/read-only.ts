@@ -31,6 +31,7 @@ import {
 import { findLegsWithMetadata } from '../checks/foreign-metadata.ts';
 import { CORE_MODE, chooseSpec, planFromRecord } from './core.ts';
 import type { MetadataMode } from './mode.ts';
+import { NO_OPTION_CODES } from '../../../core/mirror/format/superblock.ts';
 
 /** The variant of the `core` mode for legs that are open read-only. */
 export const READ_ONLY_MODE: MetadataMode = {
@@ -117,9 +118,14 @@ async function planReadOnlyMirror(
   }
   if (legsWithMetadata.length === 0) return null;
   const known = { setUuid: null, record: null };
-  const plan = await planNativeMirror(legs.getBlockDevices(paths), known);
-  const authoritative = { ...plan.assembly.authoritative, mirrorUuid };
-  return toReadOnlyPlan({ ...plan, assembly: { ...plan.assembly, authoritative }, bitmap: null });
+  return detachFromMetadata(await planNativeMirror(legs.getBlockDevices(paths), known), mirrorUuid);
+}
+
+/** Converts a plan from superblocks to a read-only plan, as `planReadOnlyMirror` describes. */
+export function detachFromMetadata(plan: MirrorPlan, mirrorUuid: string): MirrorPlan {
+  const { assembly } = plan;
+  const authoritative = { ...assembly.authoritative, mirrorUuid, optionCodes: NO_OPTION_CODES };
+  return toReadOnlyPlan({ ...plan, assembly: { ...assembly, authoritative }, bitmap: null });
 }
 
 /**

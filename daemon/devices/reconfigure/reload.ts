@@ -53,13 +53,13 @@ export async function loadTable(
   const paths = listDevicePaths(spec);
   const unopened = paths.filter((path) => !currentLegs.isOpen(path));
   await context.stack.colocate(unopened, runner.getLowerInfo().placement?.thread ?? null);
-  const { readOnly, cache, blockBytes } = definition;
+  const { readOnly, blockBytes } = definition;
   const options = { upper: name, stack: context.stack, writer: currentLegs.writer };
   const addedLegs = await OpenLegs.open(unopened, {
     ...context.environment,
     ...options,
     readOnly,
-    cache,
+    cache: definition.options.cache ?? [],
     blockBytes,
   });
   try {

@@ -10,33 +10,23 @@
  * device.
  */
 import type { BlockDevice } from '../../../core/block/device.ts';
-import { ControlError } from '../../../core/control/error.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import { createLegProxy } from '../../runtime/leg-proxy.ts';
 import { RemoteLeg } from '../../remote/leg.ts';
-import { normalizeMirrorPolicy, type MirrorPolicy } from '../../state/device-record.ts';
 import { NATIVE_METADATA } from '../../table/metadata.ts';
 import type { Device } from '../device.ts';
-import { checkNotSuspended, withFrozenMirror } from './reload.ts';
+import { withFrozenMirror } from './reload.ts';
 import { applyPlanToLegs, planNativeMirror, planToSpec } from '../assemble/plan.ts';
 
 /**
- * Applies new options by suspending the device, restarting the mirror, and resuming the device.
+ * Applies the options in `device.definition` by suspending the device, restarting the mirror, and resuming the device.
  * Clients see only a pause. If the mirror cannot be restarted, the device stays suspended, and the
  * next resume tries again.
- * @throws ControlError with code `busy` if the device is suspended or has no native log, or any
- *   error of the restart
+ * @throws ControlError if the device cannot be suspended, or any error of the restart
  */
-export async function changeMirrorPolicy(device: Device, policy: MirrorPolicy): Promise<void> {
-  if (!device.capabilities.isOnLegs) {
-    throw new ControlError(
-      'busy',
-      `${device.name}: checksums require a mirror with the native log and internal metadata`,
-    );
-  }
-  checkNotSuspended(device, 'change the settings of');
+export async function suspendAndRestartMirror(device: Device): Promise<void> {
   await withFrozenMirror(device, async ({ record, eventNr }) => {
-    device.pendingRestart = () => restartMirror(device, record, eventNr, policy);
+    device.pendingRestart = () => restartMirror(device, record, eventNr);
     await device.pendingRestart();
   });
 }
@@ -53,7 +43,7 @@ export async function reloadMirrorMetadata(device: Device, record: SuperblockUpd
 
 /**
  * Replaces the frozen mirror with one built from the metadata on the legs, and clears
- * `device.pendingRestart`. The options in `policy` override the current ones. Also closes legs that
+ * `device.pendingRestart`. Also closes legs that
  * no longer belong to the mirror, and updates `device.definition` and the device record. A failure
  * to write the record is ignored.
  */
@@ -61,17 +51,11 @@ export async function restartMirror(
   device: Device,
   record: SuperblockUpdate | null,
   eventNr: number,
-  policy: MirrorPolicy = {},
 ): Promise<void> {
   const { runner, recordWriter, currentLegs } = device;
   const { plan } = await reloadMirrorMetadata(device, record);
   await applyPlanToLegs(currentLegs, plan);
-  const known = { ...device.definition, ...policy };
-  const definition = {
-    ...device.definition,
-    ...normalizeMirrorPolicy(known),
-    spec: planToSpec(plan, NATIVE_METADATA),
-  };
+  const definition = { ...device.definition, spec: planToSpec(plan, NATIVE_METADATA) };
   // Ignore a failure to update the device record, because the superblocks on the legs are
   // authoritative and the next write of the record includes this change.
   await recordWriter?.replace(definition, plan.legs).catch(() => undefined);

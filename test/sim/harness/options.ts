@@ -13,7 +13,7 @@
  */
 
 import { Prng } from '../../../core/base/prng.ts';
-import type { ReadPolicy, SlowLegRule } from '../../../core/mirror/options.ts';
+import type { ReadPolicy, SlowLegRule } from '../../../core/mirror/settings.ts';
 import { DEFAULT_RESYNC_RATE, type RateLimits } from '../../../core/mirror/resync/throttle.ts';
 import type { FrontendConfig } from '../clients/frontend.ts';
 import type { ZeroReporting } from '../devices/disk.ts';

@@ -9,6 +9,7 @@ import {
   type LegStatus,
   type ScrubStatus,
 } from '../../../core/control/status.ts';
+import { withDefaults } from '../../../core/control/options.ts';
 
 /**
  * Returns the status of an in-sync leg, with `overrides` applied. Legs 0, 1 and 2 have the paths
@@ -46,6 +47,7 @@ export function makeDeviceStatus(overrides: Partial<DeviceStatus> = {}): DeviceS
     target: 'mirror',
     state: 'in-sync',
     onPeerLoss: 'continue',
+    options: withDefaults({}),
     waitsFor: [],
     uri: null,
     connections: 0,

@@ -19,8 +19,7 @@ import { parseDeviceSpec } from '../../../daemon/table/parse.ts';
 function makeFoundRecord(table: string, overrides: Partial<DeviceRecord> = {}): LoadedRecord {
   const defaults = {
     readOnly: false,
-    readPolicy: 'least-pending',
-    cache: {},
+    options: {},
     setUuid: null,
     keys: {},
   };
@@ -136,7 +135,7 @@ describe('a device that matches the config file', () => {
 it('applies read-only, read-policy and cache from the file at the next start', () => {
   const config = { ...LEGS, 'read-only': true, 'read-policy': 'round-robin', cache: ['/a=none'] };
   const found = makeFoundRecord(MIRROR);
-  const served = { readOnly: true, readPolicy: 'round-robin', cache: { '/a': 'none' } };
+  const served = { readOnly: true, options: { readPolicy: 'round-robin', cache: ['/a=none'] } };
   expect(resolveStartSource('d', config, found)).toMatchObject(served);
   expect(describeConfigDrift(config, found)).toBeUndefined();
   expect(needsRestart(config, found)).toBe(true);

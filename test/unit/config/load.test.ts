@@ -11,6 +11,7 @@ import { validateMetricsHost } from '../../../daemon/config/network.ts';
 import { ACCESS_RULE_FORMAT } from '../../../daemon/net/access.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { parseDeviceSpec } from '../../../daemon/table/parse.ts';
+import { OPTION_LIST } from '../../../core/control/options.ts';
 
 const FILE = '/etc/dmiod/dmiod.toml';
 
@@ -93,8 +94,8 @@ table = "0 8192 mirror disk 2 log 64 2 /srv/a.img 0 dm:raw 0 1 handle_errors"
 const LISTEN_FORMAT = 'unix:PATH or tcp:HOST:PORT';
 const KEYS =
   'control, state-dir, listen, socket-mode, metrics, allow-remote-metrics, engine, log-level, auto-re-add, re-add-delay, allow-plain-tcp, allow, allow-read, [tls], [limits], [device.NAME]';
-const DEVICE_KEYS =
-  'mirror, linear, table, size, log, region-size, metadata, read-policy, cache, leg-timeout, slow-leg, checksums, verify-reads, on-peer-loss, write-mostly, read-only, assume-clean, tls, allow, allow-read';
+const OPTION_NAMES = OPTION_LIST.map(({ name }) => name).join(', ');
+const DEVICE_KEYS = `mirror, linear, table, size, log, region-size, metadata, ${OPTION_NAMES}, write-mostly, read-only, assume-clean, tls, allow, allow-read`;
 const SIZE_FORMAT = 'a size such as 4096, 64KiB, 64K, 1GiB, 1G or 8s (sectors)';
 
 const NBD_SYNTAX_ERROR =
@@ -127,9 +128,9 @@ const BAD_MIRROR_VALUES: readonly BadValue[] = [
   ['log = "paper"', 'expected "native", "core" or "disk=PATH"'],
   ['metadata = "external:here"', 'expected "internal" or "external:/DIR"'],
   ['read-policy = "fast"', 'expected least-pending, round-robin or prefer=N (leg number N)'],
-  ['read-policy = "prefer=2"', 'the leg number must be from 0 to 1'],
-  ['cache = 1', 'expected none, writeback, LEG=none or LEG=writeback, or an array of these'],
-  ['cache = ["none", "/c=writeback"]', 'cache /c=writeback: the device has no leg /c'],
+  ['read-policy = "prefer=2"', 'the leg number must be one of 0, 1'],
+  ['cache = 1', 'expected none, writeback, LEG=none or LEG=writeback'],
+  ['cache = ["none", "/c=writeback"]', 'the device has no leg /c'],
   ['write-mostly = ["/c"]', 'the device has no leg /c'],
   ['read-only = "no"', 'expected true or false'],
   ['tls = "required"', 'TLS is disabled. Set mode = "selective" or "required" in [tls]'],

@@ -7,6 +7,7 @@ import { parseConfig } from '../../../daemon/config/load.ts';
 import { configSchema } from '../../../daemon/config/schema.ts';
 import { makeProgram } from '../../../daemon/service/command-line.ts';
 import { ROOT } from '../../support/root.ts';
+import { OPTION_LIST } from '../../../core/control/options.ts';
 
 /** Returns the roff source of a man page, with escaped hyphens unescaped. */
 const readManPage = (name: string): string =>
@@ -19,7 +20,7 @@ const parseEntries = (page: string): readonly string[] =>
 describe('dmiod.toml(5)', () => {
   const page = readManPage('dmiod.toml.5');
 
-  it('has an entry for every key, and for nothing else', () => {
+  it('has an entry for every key except the device options, and for nothing else', () => {
     const { tls, limits, device, ...topLevel } = configSchema.shape;
     const tables = {
       '[tls]': tls.unwrap().shape,
@@ -29,7 +30,10 @@ describe('dmiod.toml(5)', () => {
     const keys = Object.entries(tables).flatMap(([table, shape]) =>
       Object.keys(shape).map((key) => `${table} ${key}`),
     );
-    expect([...parseEntries(page)].sort()).toEqual([...Object.keys(topLevel), ...keys].sort());
+    // The page refers to dmio(1) for the options, which is generated from their declarations.
+    const options = OPTION_LIST.map(({ name }) => `[device.NAME] ${name}`);
+    const documented = [...Object.keys(topLevel), ...keys.filter((key) => !options.includes(key))];
+    expect([...parseEntries(page)].sort()).toEqual(documented.sort());
   });
 
   it('gives the defaults that the installed dmiod.toml shows', () => {

@@ -28,6 +28,7 @@ const handler = createCommandHandler({
   attachments: attachments as Attachments,
   isConfigured: () => false,
   getWarnings: () => [],
+  getOptionWarnings: () => [],
   onRemoved: () => undefined,
   retryStart: () => Promise.resolve(),
   getUri: () => null,

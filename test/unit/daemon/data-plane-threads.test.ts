@@ -79,7 +79,7 @@ class Harness {
       ...{ legs, lower: [], missing: [], stateFile: null },
       definition: {
         ...{ name: 'x', spec: createLinearSpec(path, 0, lengthSectors), readOnly: false },
-        ...{ rules: { readPolicy: 'round-robin' }, plan: null, eventNr: 0 },
+        ...{ options: { readPolicy: 'round-robin' }, plan: null, eventNr: 0 },
       },
     });
     const failures: string[] = [];

@@ -31,7 +31,7 @@ it('keeps all regions dirty if a crash interrupts the rewrite of a log without a
     clock: NODE_CLOCK,
     log: SILENT_LOG,
     readOnly: false,
-    cache: {},
+    cache: [],
   });
   legs.devices.set('/log', device as unknown as LegDevice);
   const found = { bytes: new Uint8Array(device.bytes.length), record: null };

@@ -50,7 +50,7 @@ it('skips every stored line that is not an event', () => {
     file,
     `${[event, ...malformed].map((line) => JSON.stringify(line)).join('\n')}\n{"se`,
   );
-  expect(new EventLog(undefined, file).listSince(0, undefined)).toEqual({
+  expect(new EventLog(file).listSince(0, undefined)).toEqual({
     events: [{ ...event, details: {} }],
     lastSeq: 7,
     lost: 0,

@@ -39,7 +39,7 @@ it.each([
     clock: NODE_CLOCK,
     log: SILENT_LOG,
     readOnly: false,
-    cache: {},
+    cache: [],
   });
   if (!reachesMirror) {
     currentLegs.getHandle = () => {

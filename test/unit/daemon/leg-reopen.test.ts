@@ -23,7 +23,7 @@ const SECTORS = 8192;
 const ZERO_TABLE: WorkerTable = {
   ...{ legs: [], lower: [], missing: [], stateFile: null },
   definition: {
-    ...{ name: 'd', spec: parseDeviceSpec('0 8 zero'), readOnly: false, rules: {} },
+    ...{ name: 'd', spec: parseDeviceSpec('0 8 zero'), readOnly: false, options: {} },
     ...{ plan: null, eventNr: 0 },
   },
 };

@@ -27,8 +27,32 @@ it.each([
   ['wait', 'wait'],
 ])('loads whenAlone "%s" as onPeerLoss "%s"', (whenAlone, onPeerLoss) => {
   const record = parseWith(whenAlone);
-  expect(record).toMatchObject({ name: 'data', onPeerLoss });
+  expect(record).toMatchObject({ name: 'data', options: { onPeerLoss } });
   expect(record).not.toHaveProperty('whenAlone');
+});
+
+it('moves the top-level options of an older record into `options`', () => {
+  const old = { readPolicy: 'prefer=1', legTimeout: ['5'], verifyReads: true };
+  const fields = {
+    format: 2,
+    name: 'data',
+    source: 'config',
+    table: ['0 8 zero'],
+    readOnly: false,
+  };
+  const text = JSON.stringify({
+    ...fields,
+    ...old,
+    cache: { '/a': 'none' },
+    checksums: 'on',
+    setUuid: null,
+    legs: [],
+  });
+  const configOptions = { ...old, cache: ['/a=none'] };
+  expect(parseDeviceFile(text, 'data')).toMatchObject({
+    options: { ...configOptions, checksums: 'on' },
+    configOptions,
+  });
 });
 
 it('rejects an unknown whenAlone value instead of using the default policy', () => {

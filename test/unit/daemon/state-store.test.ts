@@ -24,9 +24,8 @@ const DEFINITION: DeviceDefinition = {
   source: 'create',
   spec: parseDeviceSpec('0 8 mirror core 1 2 2 /a 0 /b 0'),
   readOnly: false,
-  readPolicy: 'least-pending',
   setUuid: makeUuid(0xabc),
-  cache: { '/a': 'none' },
+  options: { cache: ['/a=none'] },
 };
 
 const legExtent = { startSector: 0, deviceSectors: 0 };

@@ -3,7 +3,7 @@
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { selectReadLeg, RoundRobinCursor } from '../../../core/mirror/io/read-policy.ts';
 import { Leg, MAX_LEGS } from '../../../core/mirror/legs/leg.ts';
-import type { ReadPolicy } from '../../../core/mirror/options.ts';
+import type { ReadPolicy } from '../../../core/mirror/settings.ts';
 import { at } from '../../sim/util/at.ts';
 
 const DEVICE = {} as BlockDevice;

@@ -10,6 +10,7 @@
 
 import type { LegState } from '../../../core/mirror/legs/leg.ts';
 import type { LegEntry, UpdateId, Superblock } from '../../../core/mirror/format/superblock.ts';
+import { NO_OPTION_CODES } from '../../../core/mirror/format/superblock.ts';
 
 const NO_ERRORS = { read: 0, write: 0, flush: 0, resync: 0 };
 
@@ -72,6 +73,7 @@ export function makeSuperblock(slot: number, overrides: Partial<Superblock> = {}
     regionSectors: 8,
     scrub: null,
     oldMetadata: null,
+    optionCodes: NO_OPTION_CODES,
     hasChecksums: false,
     legs: [makeLegEntry(0, 'in-sync'), makeLegEntry(1, 'in-sync')],
     ...overrides,

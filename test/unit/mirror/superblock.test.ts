@@ -52,10 +52,11 @@ describe('a superblock', () => {
         name: `/dev/disk/by-id/ünï-${slot}`,
       }),
     );
-    const history = Array.from({ length: 14 }, (_, i) => makeUpdateId(i + 2, 100 - i));
+    const history = Array.from({ length: 12 }, (_, i) => makeUpdateId(i + 2, 100 - i));
     const overrides = {
       legs,
       history,
+      optionCodes: Array.from({ length: 16 }, (_, i) => i + 1),
       clean: true,
       lost: true,
       zeroed: true,
@@ -84,6 +85,17 @@ describe('a superblock', () => {
     const reason = expect.stringContaining('twice') as string;
     expect(decode(encode({ legs }))).toEqual({ kind: 'invalid', reason });
   });
+
+  it.each([13, 14])(
+    'has no options and is rewritten identically with a legacy history of %i',
+    (length) => {
+      const history = Array.from({ length }, (_, i) => makeUpdateId(i + 2, 100 - i));
+      expect(decode(encode({ history }))).toEqual({
+        kind: 'valid',
+        superblock: makeSuperblock(1, { history }),
+      });
+    },
+  );
 
   it('is decoded from a slice of a larger Buffer without modifying that Buffer', () => {
     const shared = Buffer.concat([Buffer.alloc(100), encode()]);

@@ -39,9 +39,8 @@ async function machineWithRecords(name: string): Promise<DpkgSandbox> {
   const store = StateStore.open(state);
   const defaults = {
     readOnly: false,
-    readPolicy: 'least-pending',
     setUuid: null,
-    cache: {},
+    options: {},
   } as const;
   const identity = {
     name: '.data',

@@ -1,0 +1,349 @@
+/*
+ * Declares the options of a device, each exactly once. Everything else derives from `OPTIONS`: the
+ * flags of `dmio create`, `assemble`, `serve` and `set`, the keys of the config file, the control
+ * protocol, the device record, the superblock bytes and `options` in the status. The key
+ * `verifyReads` becomes the flag `--verify-reads` and the config key `verify-reads`.
+ * CONTRIBUTING.md describes how to add an option.
+ *
+ * An option says how a device is run. The legs, size, log type and region size say what the device
+ * is, and are part of its table instead.
+ *
+ * When a device starts, each option comes from the first of these sources that has a value:
+ *
+ * 1. The command that starts the device, or the device's section in the config file.
+ * 2. The superblock. Only safety options are stored there. The superblock wins over the record
+ *    because another host may have changed the option since this host last ran the mirror.
+ * 3. The device record.
+ * 4. The default.
+ *
+ * The result, like each later `dmio set`, is written to the record and the superblocks.
+ *
+ * The I/O threads load this module, so it must not import zod.
+ */
+import { CACHE_SETTING } from './cache.ts';
+import { ControlError, type ErrorCode } from './error.ts';
+import { mapLegSettingName, validateLegSettings } from './leg-settings.ts';
+import { LEG_TIMEOUT_SETTING } from './leg-timeout.ts';
+import { ON_PEER_LOSS } from './on-peer-loss.ts';
+import { choiceType, FLAG_TYPE, perLegType, sizeType, textType } from './option-types.ts';
+import type { OptionType } from './option-types.ts';
+import { parseReadPolicy, READ_POLICY_FORMAT } from './read-policy.ts';
+import { parseSlowLeg, SLOW_LEG_FORMAT } from './slow-leg.ts';
+
+interface OptionDeclaration<T> {
+  readonly type: OptionType<T>;
+  readonly default: NoInfer<T>;
+  /** The help text without the default. Line breaks and indentation are ignored. */
+  readonly help: string;
+  /** Describes the default in the help text, if the value alone would mislead. */
+  readonly defaultHelp?: string;
+  /**
+   * What the device must be for the option to have any value but the default. `superblocks` is a
+   * mirror with metadata on its legs.
+   */
+  readonly needs: 'any-device' | 'mirror' | 'superblocks';
+  /**
+   * How `dmio set` applies the option:
+   *
+   * - `live`: through `MirrorDevice.reconfigure`, without pausing I/O.
+   * - `restart`: by constructing the mirror again, which briefly pauses I/O. This requires
+   *   `needs: 'superblocks'`.
+   * - `never`: the option is read only when the device starts.
+   */
+  readonly change: 'live' | 'restart' | 'never';
+  /**
+   * Makes this a safety option, which travels with the legs. The value is the index (0 to 15) of
+   * the option's byte in the superblock (core/mirror/format.md). This requires a type with
+   * `choices`, and `change: 'restart'`.
+   */
+  readonly superblockByte?: number;
+  /** Returns why the value does not suit the device or its other options, if it does not. */
+  check?(value: NoInfer<T>, target: OptionTarget, others: UntypedOptions): string | undefined;
+}
+
+/** The properties of a device that decide which option values are valid. */
+export interface OptionTarget {
+  readonly isMirror: boolean;
+  readonly hasSuperblocks: boolean;
+  /** The paths of all backing devices. */
+  readonly legs: readonly string[];
+  /** The numbers of the legs, if they may differ from the positions in `legs`. */
+  readonly slots?: readonly number[];
+  readonly regionBytes?: number | undefined;
+}
+
+type UntypedOptions = Readonly<Record<string, unknown>>;
+
+/** Infers the value type of one declaration. */
+const declare = <T>(declaration: OptionDeclaration<T>): OptionDeclaration<T> => declaration;
+
+const OPTIONS = {
+  readPolicy: declare({
+    type: textType('POLICY', READ_POLICY_FORMAT, (text) => parseReadPolicy(text) !== undefined),
+    default: 'least-pending',
+    help: `how to choose the leg for a read: "least-pending" (fewest requests in flight),
+      "round-robin" or "prefer=N" (leg N, counted from 0)`,
+    needs: 'mirror',
+    change: 'live',
+    check: (text, { legs, slots = [...legs.keys()] }) => {
+      const policy = parseReadPolicy(text);
+      if (policy?.kind !== 'prefer' || slots.includes(policy.leg)) return undefined;
+      return `the leg number must be one of ${slots.join(', ')}`;
+    },
+  }),
+  cache: declare({
+    type: perLegType('MODE', CACHE_SETTING),
+    default: [],
+    help: `how legs are accessed: "none" (O_DIRECT) or "writeback" (through the page cache). Use
+      LEG=MODE for a single leg. May be repeated`,
+    defaultHelp: 'none for block devices, writeback for files',
+    needs: 'any-device',
+    change: 'never',
+  }),
+  legTimeout: declare({
+    type: perLegType('SECONDS', LEG_TIMEOUT_SETTING),
+    default: [],
+    help: `fail a leg that does not respond within SECONDS; 0 disables the timeout, and "default"
+      restores the defaults. Use LEG=SECONDS for a single leg. May be repeated`,
+    defaultHelp: '30; 10 for NBD legs; 90 for dm:NAME legs',
+    needs: 'mirror',
+    change: 'live',
+  }),
+  slowLeg: declare({
+    type: textType(
+      'RULE',
+      `report or ${SLOW_LEG_FORMAT}`,
+      (text) => text === 'report' || parseSlowLeg(text) !== undefined,
+    ),
+    default: 'report',
+    help: `with "eject=FACTOR/SECONDS", fail a leg that is FACTOR (4 to 10000) times slower than the
+      fastest leg for SECONDS, and re-add it when its latency recovers. With "report", a slow leg
+      stays in the mirror`,
+    needs: 'mirror',
+    change: 'live',
+  }),
+  resyncMinRate: declare({
+    type: sizeType('RATE'),
+    default: 4 * 2 ** 20,
+    help: 'bytes per second that a resync or scrub maintains even when clients are busy',
+    defaultHelp: '4MiB',
+    needs: 'mirror',
+    change: 'live',
+    check: (rate) =>
+      rate > 0 ? undefined : 'the rate must be greater than 0, or a resync might never finish',
+  }),
+  resyncMaxRate: declare({
+    type: sizeType('RATE'),
+    default: 0,
+    help: 'limit for a resync or scrub in bytes per second; 0 means unlimited',
+    needs: 'mirror',
+    change: 'live',
+  }),
+  checksums: declare({
+    type: choiceType('MODE', ['off', 'on']),
+    default: 'off',
+    help: `"on" stores data checksums on the legs, so that a scrub can identify which leg is
+      corrupt; "off" also turns off --verify-reads`,
+    defaultHelp: 'on for a new mirror with the native log and internal metadata',
+    needs: 'superblocks',
+    change: 'restart',
+    superblockByte: 0,
+    check: (mode, { regionBytes = Infinity }) =>
+      mode === 'on' && regionBytes < 4096 ? 'requires a region size of at least 4KiB' : undefined,
+  }),
+  verifyReads: declare({
+    type: FLAG_TYPE,
+    default: false,
+    help: `verify every client read against its checksum; corrupt data is repaired from another leg
+      and is not returned to the client. Turns on --checksums`,
+    defaultHelp: 'off',
+    needs: 'superblocks',
+    change: 'restart',
+    superblockByte: 1,
+    check: (isOn, _, others) =>
+      isOn && others['checksums'] === 'off'
+        ? 'requires checksums, but checksums are off. Omit one of the two options'
+        : undefined,
+  }),
+  onPeerLoss: declare({
+    type: choiceType('POLICY', ON_PEER_LOSS),
+    default: 'continue',
+    help: `what to do when a remote leg (an NBD export or dm:NAME) is lost. The risk is that another
+      host starts the mirror from that leg. "continue" keeps serving I/O from the remaining legs.
+      "wait-for-fence" prevents split brain by suspending I/O until the leg returns or "dmio
+      confirm-fenced" is run. "wait" does the same, but confirm-fenced then requires --force`,
+    needs: 'superblocks',
+    change: 'restart',
+    superblockByte: 2,
+  }),
+};
+
+export type OptionKey = keyof typeof OPTIONS;
+
+/** The value of every option. */
+export type DeviceOptions = { readonly [K in OptionKey]: (typeof OPTIONS)[K]['default'] };
+
+/** The options that one source specifies. A key is never present with the value undefined. */
+export type GivenOptions = Partial<DeviceOptions>;
+
+/** An option's declaration, with its key and its name on the command line and in the config file. */
+export interface Option extends OptionDeclaration<unknown> {
+  readonly key: OptionKey;
+  readonly name: string;
+}
+
+/** All options, in the order of the help text. */
+export const OPTION_LIST: readonly Option[] = Object.entries(OPTIONS).map(([key, declaration]) => ({
+  ...declaration,
+  key: key as OptionKey,
+  name: key.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`),
+}));
+
+/** Returns the options for which `getValue` returns a value. That value must be in canonical form. */
+export function buildOptions(getValue: (option: Option) => unknown): GivenOptions {
+  const entries = OPTION_LIST.map((option) => [option.key, getValue(option)] as const);
+  return Object.fromEntries(entries.filter(([, value]) => value !== undefined));
+}
+
+/** Returns the declarations of the options that `options` specifies. */
+export function listGivenOptions(options: GivenOptions): readonly Option[] {
+  return OPTION_LIST.filter(({ key }) => key in options);
+}
+
+/** Returns `options` without those that `omitted` specifies. */
+export function omitOptions(options: GivenOptions, omitted: GivenOptions = {}): GivenOptions {
+  return buildOptions(({ key }) => (key in omitted ? undefined : options[key]));
+}
+
+export function withDefaults(options: GivenOptions): DeviceOptions {
+  return buildOptions((option) => options[option.key] ?? option.default) as DeviceOptions;
+}
+
+/**
+ * Picks the options out of `input` and converts them to canonical form. Other keys are ignored.
+ * @param resolveLeg converts the LEG of each `LEG=VALUE` entry, for example to an absolute path
+ * @throws ControlError with code `bad-argument` if a value is invalid
+ */
+export function parseOptions(input: object, resolveLeg = (leg: string) => leg): GivenOptions {
+  return buildOptions(({ key, name, type }) => {
+    const raw = (input as UntypedOptions)[key];
+    if (raw === undefined) return undefined;
+    const value = type.parse(raw);
+    if (value === undefined) {
+      const text = JSON.stringify([raw].flat().find((item) => type.parse(item) === undefined));
+      throw new ControlError('bad-argument', `${name} ${text}: expected ${type.format}`);
+    }
+    if (type.legSetting === undefined) return value;
+    return (value as string[]).map((entry) => mapLegSettingName(entry, resolveLeg));
+  });
+}
+
+/**
+ * Combines several sources, of which a later one wins. Read verification needs checksums, so a
+ * source that turns verification on also turns checksums on, and a source that turns checksums off
+ * also turns verification off.
+ */
+export function mergeOptions(...sources: readonly (GivenOptions | undefined)[]): GivenOptions {
+  let merged: GivenOptions = {};
+  for (const source of sources) {
+    if (source?.verifyReads === true) merged = { ...merged, checksums: 'on' };
+    if (source?.checksums === 'off') merged = { ...merged, verifyReads: false };
+    merged = { ...merged, ...source };
+  }
+  return merged;
+}
+
+/** Returns why the option's value in `options` does not suit `target`, or undefined if it does. */
+export function validateOption(
+  option: Option,
+  options: GivenOptions,
+  target: OptionTarget,
+): string | undefined {
+  const { key, needs, type } = option;
+  const value = options[key];
+  if (isDefault(option, value)) return undefined;
+  if (needs === 'mirror' && !target.isMirror) return 'only valid for a mirror';
+  if (needs === 'superblocks' && !target.hasSuperblocks)
+    return 'requires a writable mirror with the native log and internal metadata';
+  const byLeg = type.legSetting && validateLegSettings(type.legSetting, value as [], target.legs);
+  return byLeg ?? option.check?.(value, target, options);
+}
+
+/**
+ * Checks that `options` suit a device.
+ * @param current the options that the device already has
+ * @throws ControlError with `code`
+ */
+export function checkOptions(
+  options: GivenOptions,
+  target: OptionTarget,
+  current: GivenOptions = {},
+  code: ErrorCode = 'bad-argument',
+): void {
+  for (const option of listGivenOptions(options)) {
+    const errorText = validateOption(option, options, target);
+    if (errorText !== undefined) throw new ControlError(code, `${option.name}: ${errorText}`);
+  }
+  const { resyncMinRate: min, resyncMaxRate: max } = withDefaults({ ...current, ...options });
+  if (max === 0 || max >= min) return;
+  throw new ControlError(
+    'bad-argument',
+    `the maximum resync rate (${max} bytes/s) must not be below the minimum (${min} bytes/s)`,
+  );
+}
+
+function isDefault(option: Option, value: unknown): boolean {
+  return JSON.stringify(value) === JSON.stringify(option.default);
+}
+
+/** Returns the command-line arguments that select those `options` that differ from the default. */
+export function formatOptionArgs(options: GivenOptions): readonly string[] {
+  return listGivenOptions(options).flatMap((option) => {
+    const { key, name, type } = option;
+    const value = options[key];
+    if (isDefault(option, value)) return [];
+    if (type.placeholder === null) return [value === true ? `--${name}` : `--no-${name}`];
+    return [value].flat().flatMap((item) => [`--${name}`, String(item)]);
+  });
+}
+
+/**
+ * Returns the option bytes of a superblock, updated with the safety options in `options`. A byte is
+ * 0 if the option is not stored, and otherwise the position of the value in `choices` plus 1. Bytes
+ * that this version does not know are preserved.
+ */
+export function encodeSafetyOptions(
+  options: GivenOptions,
+  previous: readonly number[],
+): readonly number[] {
+  return previous.map((code, byte) => {
+    const option = listGivenOptions(options).find(({ superblockByte }) => superblockByte === byte);
+    return option === undefined
+      ? code
+      : (option.type.choices ?? []).indexOf(options[option.key]) + 1;
+  });
+}
+
+/**
+ * Returns the options with which a device starts, by the precedence in the header comment.
+ * @param codes the option bytes of the authoritative superblock, or none if the legs have no
+ *   superblocks
+ * @throws ControlError with code `unsupported` if a later version has stored an unknown value and
+ *   `overrides` does not replace it, because the default could be less safe
+ */
+export function resolveOptions(
+  recorded: GivenOptions,
+  codes: readonly number[],
+  overrides: GivenOptions = {},
+): GivenOptions {
+  const stored = buildOptions(({ key, name, type, superblockByte = -1 }) => {
+    const code = codes[superblockByte] ?? 0;
+    const value = type.choices?.[code - 1];
+    if (code === 0 || value !== undefined || key in overrides) return value;
+    throw new ControlError(
+      'unsupported',
+      `the superblock has an unknown value for ${name}. Upgrade dmiod, or run dmio assemble with --${name}`,
+    );
+  });
+  return mergeOptions(recorded, stored, overrides);
+}

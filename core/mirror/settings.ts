@@ -1,0 +1,36 @@
+// The options of a RAID 1 mirror that can change while the mirror runs. options.ts has the others.
+
+import type { RateLimits } from './resync/throttle.ts';
+
+/** The options that `MirrorDevice.reconfigure` can change while the mirror runs. */
+export interface MirrorSettings {
+  readonly readPolicy: ReadPolicy;
+  /**
+   * Returns the I/O timeout of the named leg, where 0 disables the timeout. The default is 30
+   * seconds.
+   */
+  readonly legTimeoutMs?: ((legName: string) => number | undefined) | undefined;
+  /** The rule for ejecting slow legs. By default, a leg is never ejected for being slow. */
+  readonly slowLeg?: SlowLegRule | undefined;
+  /** The limits on the speed of resync and scrub. */
+  readonly resyncRate?: RateLimits;
+}
+
+/**
+ * Selects the leg for a read when several legs have the data: the leg with the fewest reads in
+ * flight, each leg in turn, or the leg whose slot number is `leg`. Under every policy, a
+ * write-mostly or slow leg is used only if no other leg has the data.
+ */
+export type ReadPolicy =
+  | { readonly kind: 'least-pending' }
+  | { readonly kind: 'round-robin' }
+  | { readonly kind: 'prefer'; readonly leg: number };
+
+/**
+ * Ejects a leg whose latency has been at least `times` times that of the fastest leg for `ms`
+ * milliseconds.
+ */
+export interface SlowLegRule {
+  readonly times: number;
+  readonly ms: number;
+}
