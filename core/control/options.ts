@@ -25,7 +25,14 @@ import { ControlError, type ErrorCode } from './error.ts';
 import { mapLegSettingName, validateLegSettings } from './leg-settings.ts';
 import { LEG_TIMEOUT_SETTING } from './leg-timeout.ts';
 import { ON_PEER_LOSS } from './on-peer-loss.ts';
-import { choiceType, FLAG_TYPE, perLegType, sizeType, textType } from './option-types.ts';
+import {
+  choiceType,
+  FLAG_TYPE,
+  integerType,
+  perLegType,
+  sizeType,
+  textType,
+} from './option-types.ts';
 import type { OptionType } from './option-types.ts';
 import { parseReadPolicy, READ_POLICY_FORMAT } from './read-policy.ts';
 import { parseSlowLeg, SLOW_LEG_FORMAT } from './slow-leg.ts';
@@ -119,6 +126,14 @@ const OPTIONS = {
     help: `with "eject=FACTOR/SECONDS", fail a leg that is FACTOR (4 to 10000) times slower than the
       fastest leg for SECONDS, and re-add it when its latency recovers. With "report", a slow leg
       stays in the mirror`,
+    needs: 'mirror',
+    change: 'live',
+  }),
+  maxReadErrors: declare({
+    type: integerType('COUNT', 0, 10_000),
+    default: 20,
+    help: `fail a leg that has more than COUNT new read errors within an hour, instead of repairing
+      the leg from the other legs`,
     needs: 'mirror',
     change: 'live',
   }),

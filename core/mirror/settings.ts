@@ -12,6 +12,8 @@ export interface MirrorSettings {
   readonly legTimeoutMs?: ((legName: string) => number | undefined) | undefined;
   /** The rule for ejecting slow legs. By default, a leg is never ejected for being slow. */
   readonly slowLeg?: SlowLegRule | undefined;
+  /** A leg with more new read errors than this within an hour is ejected. */
+  readonly maxReadErrors?: number;
   /** The limits on the speed of resync and scrub. */
   readonly resyncRate?: RateLimits;
 }

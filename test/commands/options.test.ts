@@ -55,6 +55,19 @@ async function writeToStalledLeg(): Promise<unknown> {
   return legs[1]?.cause;
 }
 
+/**
+ * Corrupts a block of a.img, and reads the correct data until `condition` holds. One read is not
+ * always enough, because on a busy machine the mirror may avoid a.img as slow for a while.
+ */
+async function readCorruptBlockUntil(condition: () => Promise<boolean>): Promise<void> {
+  await write(1, 0, 1);
+  overwrite('a.img', 4096, 'corrupt');
+  await waitUntil(async () => {
+    await expectIo('data', 'read -P 1 4k 4k');
+    return condition();
+  });
+}
+
 /** Returns the flags with which this process has opened `file`. */
 function listOpenFlags(file: string): readonly number[] {
   return readdirSync('/proc/self/fd').flatMap((fd) => {
@@ -110,11 +123,22 @@ const CASES: { readonly [K in OptionKey]: OptionCase<K> } = {
     },
   },
   slowLeg: {
-    args: '--slow-leg eject=10/1',
-    value: 'eject=10/1',
-    remote: '',
+    args: '--slow-leg eject=4/1',
+    value: 'eject=4/1',
+    remote: '&timeout=600',
     expectEffect: async () => {
       expect(await writeToStalledLeg()).toMatchObject({ code: 'ejected-as-slow' });
+    },
+  },
+  maxReadErrors: {
+    args: '--max-read-errors 0 --verify-reads',
+    value: 0,
+    expectEffect: async () => {
+      const countEjections = async (): Promise<number> =>
+        (await ok('events data')).split('too many read errors').length;
+      const before = await countEjections();
+      await readCorruptBlockUntil(async () => (await countEjections()) > before);
+      await waitForSync();
     },
   },
   resyncMinRate: {
@@ -150,10 +174,7 @@ const CASES: { readonly [K in OptionKey]: OptionCase<K> } = {
     args: '--verify-reads',
     value: true,
     expectEffect: async () => {
-      await write(1, 0, 1);
-      overwrite('a.img', 4096, 'corrupt');
-      await expectPattern(1, 0, 1);
-      await waitUntil(async () => ((await status()).legs[0]?.healedBlocks ?? 0) > 0);
+      await readCorruptBlockUntil(async () => ((await status()).legs[0]?.healedBlocks ?? 0) > 0);
     },
   },
   onPeerLoss: {
@@ -176,7 +197,12 @@ describe.each([...new Set([effectiveEngine(), 'node'])])('on the %s engine', (en
   beforeEach(() => {
     server = createNbdkit(path('.'), 'far', 'file', path('b.img'));
   });
-  afterEach(() => server.kill());
+  afterEach(async () => {
+    // Stop the daemon first, or its final flush would wait for the timeout of the remote leg.
+    server.signal('SIGCONT');
+    await stop();
+    await server.kill();
+  });
 
   it.each(OPTION_LIST)('$name takes effect and persists', async (option) => {
     const { args, value, remote, expectEffect } = CASES[option.key];

@@ -20,10 +20,7 @@ import { handleLostWrites } from '../io/writeback-errors.ts';
 import type { LegErrorContext, WriteFault } from '../state.ts';
 import type { LegReason } from '../../base/reasons.ts';
 
-/**
- * A leg is ejected if it has more read errors than this within an hour. The default limit of md is
- * also 20.
- */
+/** The default of `MirrorSettings.maxReadErrors`, which is also the default of md. */
 const MAX_READ_ERRORS_PER_HOUR = 20;
 const HOUR_MS = 3_600_000;
 
@@ -166,7 +163,8 @@ export class LegErrorHandler {
       return;
     }
     if (errno === ERRNO.EILSEQ) leg.corruptRegions.setRange(first, last);
-    const exceedsLimit = isNew && this.countRecentReadError(leg) > MAX_READ_ERRORS_PER_HOUR;
+    const { maxReadErrors = MAX_READ_ERRORS_PER_HOUR } = mirror.settings;
+    const exceedsLimit = isNew && this.countRecentReadError(leg) > maxReadErrors;
     if (exceedsLimit && this.hasOtherCompleteLeg(leg))
       mirror.ejectLeg(leg, { code: 'too-many-read-errors' });
     else this.scheduleRewrite(leg, first, last);
