@@ -85,10 +85,13 @@ export class Export implements ServedExport {
    */
   connections = 0;
   /**
-   * Maps each session of a writer to the writer's ID. An entry remains until the session has closed
-   * and all of its requests have completed.
+   * Maps each session with write access to the activation of its writer, or to undefined for an
+   * ordinary client. An entry remains until the session has closed and all of its requests have
+   * completed.
    */
-  readonly writers = new Map<object, string>();
+  readonly writers = new Map<object, string | undefined>();
+  /** The activation that last took over the export in this process, or null. */
+  owner: string | null = null;
   /** The number of requests that have started and not yet completed. */
   requestsInFlight = 0;
   /**
@@ -190,14 +193,15 @@ export class Export implements ServedExport {
     else this.onIdle = idle;
   }
 
-  /** Resolves to the result of `hasOtherWriterSync`, as the `ServedExport` interface requires. */
-  hasOtherWriter(id: string): Promise<boolean> {
-    return Promise.resolve(this.hasOtherWriterSync(id));
+  /** Resolves to the result of `handOverSync`, as the `ServedExport` interface requires. */
+  handOver(activation: string): Promise<boolean> {
+    return Promise.resolve(this.handOverSync(activation));
   }
 
-  /** Returns true if a writer other than `id` is connected or still has requests in flight. */
-  hasOtherWriterSync(id: string): boolean {
-    return [...this.writers.values()].some((other) => other !== id);
+  /** The synchronous form of `ServedExport.handOver`. */
+  handOverSync(activation: string): boolean {
+    this.owner = activation;
+    return [...this.writers.values()].every((other) => other === activation);
   }
 
   /**

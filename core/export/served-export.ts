@@ -24,10 +24,10 @@ export interface ServedExport extends NegotiableExport {
    */
   beginShutdown(): Promise<void>;
   /**
-   * Resolves to true if a mirror other than the one with writer ID `id` is connected for writing or
-   * still has requests in flight. A writer ID identifies a mirror that uses this export as a leg.
-   * The server lets a mirror take the export over only once the result is false, so that the
-   * previous mirror cannot write afterward (core/nbd/writer.ts).
+   * Lets the connections of the mirror `activation` write, and resolves to true if no other client
+   * with write access is connected or has requests in flight. The server repeats this call during a
+   * takeover, and admits the mirror only once the result is true, so that no earlier write can land
+   * afterward (core/nbd/writer.ts).
    */
-  hasOtherWriter(id: string): Promise<boolean>;
+  handOver(activation: string): Promise<boolean>;
 }

@@ -154,7 +154,7 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     this.blockStatus = new BlockStatusHandler(negotiated, arena);
     this.slotRequest.owner = this;
     target.onClientConnected();
-    if (negotiated.writerId !== undefined) target.writers.set(this, negotiated.writerId);
+    if (!negotiated.readOnly) target.writers.set(this, negotiated.activation);
   }
 
   /**

@@ -45,7 +45,8 @@ export function validateRequest(
   if ((header.flags & ~KNOWN_FLAGS) !== 0) return REJECTION.UNKNOWN_FLAG;
   if ((header.flags & ~allowed) !== 0) return REJECTION.WRONG_FLAG;
   if (header.type === COMMAND.FLUSH) return REJECTION.NONE;
-  if ((target.readOnly || negotiated.readOnly) && changesData(header.type))
+  const isFenced = negotiated.needsTakeover === true && negotiated.activation !== target.owner;
+  if ((target.readOnly || negotiated.readOnly || isFenced) && changesData(header.type))
     return REJECTION.READ_ONLY;
   if (header.type === COMMAND.BLOCK_STATUS) {
     if (negotiated.contexts === 0) return REJECTION.NO_CONTEXT;

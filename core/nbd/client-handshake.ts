@@ -42,7 +42,7 @@ import {
   readU64,
   writeOption,
 } from './wire.ts';
-import { decodeWriter, encodeWriter, type Owner, type Writer } from './writer.ts';
+import { decodeOwner, encodeWriter, type Owner, type WriterRequest } from './writer.ts';
 
 /**
  * The result of a successful handshake. This is plain data, so that it can be sent to another
@@ -171,7 +171,7 @@ export class ClientHandshake {
   private readonly exportName: string;
   private readonly sink: ByteSink;
   private readonly wantsTls: boolean;
-  private readonly writer: Writer | undefined;
+  private readonly writer: WriterRequest | undefined;
   /**
    * The export's owner as reported by the server, or null if the server has reported none.
    * Undefined until the server acknowledges WRITER. See `ServerInfo.owner`.
@@ -198,7 +198,7 @@ export class ClientHandshake {
    * @param wantsTls If true, STARTTLS is the only option that is sent in plaintext.
    * @param writer The identity to send in the WRITER option. If omitted, that option is skipped.
    */
-  constructor(exportName: string, sink: ByteSink, wantsTls = false, writer?: Writer) {
+  constructor(exportName: string, sink: ByteSink, wantsTls = false, writer?: WriterRequest) {
     this.exportName = exportName;
     this.canonicalName = exportName;
     this.sink = sink;
@@ -503,13 +503,13 @@ export class ClientHandshake {
   }
 
   /**
-   * Decodes the INFO reply of type OWNER, which names the mirror that owns the export: u16 type, u8
-   * that says whether that mirror is connected, and the mirror's identity (see `decodeWriter`).
+   * Decodes the INFO reply of type OWNER, which names the mirror that owns the export: u16 type,
+   * and the owner (see `decodeOwner`).
    */
   private onOwner(lengthBytes: number): void {
-    const writer = decodeWriter(this.buffer.subarray(3, lengthBytes));
-    if (writer === undefined) this.fail('INFO_OWNER reply has no valid writer');
-    else this.owner = { ...writer, isConnected: this.buffer[2] === 1 };
+    const owner = decodeOwner(this.buffer.subarray(2, lengthBytes));
+    if (owner === undefined) this.fail('INFO_OWNER reply has no valid writer');
+    else this.owner = owner;
   }
 
   /**

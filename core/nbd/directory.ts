@@ -8,7 +8,7 @@
  * takeover replaces that owner with a writer that has a higher epoch (writer.ts).
  */
 
-import type { Owner, Writer } from './writer.ts';
+import type { Owner, WriterRequest } from './writer.ts';
 
 /** The properties of an export that the handshake needs. */
 export interface NegotiableExport {
@@ -71,7 +71,16 @@ export interface ClientPolicy {
    * the export. `mayWrite` is false if the client would get read-only access. If this method is
    * absent, the server does not support the WRITER option.
    */
-  authorizeWriter?(target: NegotiableExport, writer: Writer, mayWrite: boolean): WriterDecision;
+  authorizeWriter?(
+    target: NegotiableExport,
+    writer: WriterRequest,
+    mayWrite: boolean,
+  ): WriterDecision;
+  /**
+   * Returns true if a mirror owns the export or is taking it over. The export is then read-only for
+   * clients that did not send WRITER.
+   */
+  isReserved?(target: NegotiableExport): boolean;
 }
 
 /**
@@ -80,14 +89,14 @@ export interface ClientPolicy {
  * - 'admitted': the client may open the export. `owner` is the export's owner after this decision,
  *   which is the client itself if it has taken the export over, or null if no mirror has ever owned
  *   the export.
- * - 'not-yet': a takeover is waiting for the previous owner's requests to complete, so the client
- *   should retry.
+ * - 'not-yet': a change of the owner is in progress, so the client should retry.
+ * - 'duplicate': another activation of the same writer is still connected.
  * - 'taken-over': another writer with the same or a higher epoch owns the export.
  * - 'failed': the server could not carry out the takeover.
  */
 export type WriterDecision =
   | { readonly kind: 'admitted'; readonly owner: Owner | null }
-  | { readonly kind: 'not-yet' | 'taken-over' | 'failed'; readonly reason: string };
+  | { readonly kind: 'not-yet' | 'duplicate' | 'taken-over' | 'failed'; readonly reason: string };
 
 /** A policy that gives the client write access to every export and does not offer TLS. */
 export const ALLOW_ALL_POLICY: ClientPolicy = { tls: TLS_MODE.OFF, getAccess: () => ACCESS.WRITE };

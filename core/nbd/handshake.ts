@@ -48,7 +48,7 @@ import {
 } from './option-request.ts';
 import { decodeUtf8 } from '../base/utf8.ts';
 import { isOption, readOptionLength, readOptionType } from './wire.ts';
-import { decodeWriter, type Writer } from './writer.ts';
+import { decodeWriter, isOwned, type WriterRequest } from './writer.ts';
 
 /** The destination of handshake output, such as a socket. */
 export interface ByteSink {
@@ -103,6 +103,7 @@ export type HandshakeState = keyof typeof HANDSHAKE_STATES;
  */
 const WRITER_ERROR_REPLIES = {
   'not-yet': REPLY.ERR_NOT_YET,
+  duplicate: REPLY.ERR_DUPLICATE_WRITER,
   'taken-over': REPLY.ERR_TAKEN_OVER,
   failed: REPLY.ERR_PLATFORM,
 } as const;
@@ -124,7 +125,7 @@ export class ServerHandshake<E extends NegotiableExport> {
    */
   private contextsExportName: string | undefined;
   /** The identity from the WRITER option, if the client sent one. */
-  private writer: Writer | undefined;
+  private writer: WriterRequest | undefined;
   private currentState: HandshakeState = 'CLIENT_FLAGS';
   private readonly exports: ExportDirectory<E>;
   private readonly sink: ByteSink;
@@ -551,7 +552,10 @@ export class ServerHandshake<E extends NegotiableExport> {
   private getTransmissionFlags(target: E, name: string): number {
     let flags = target.transmissionFlags;
     const { style } = this.negotiatedOptions;
-    if (this.policy.getAccess(target) === ACCESS.READ) flags |= TRANSMISSION_FLAG.READ_ONLY;
+    const isReserved = this.writer === undefined && this.policy.isReserved?.(target) === true;
+    if (isReserved || this.policy.getAccess(target) === ACCESS.READ) {
+      flags |= TRANSMISSION_FLAG.READ_ONLY;
+    }
     if (style !== REPLY_STYLE.SIMPLE) flags |= TRANSMISSION_FLAG.SEND_DF;
     if (style === REPLY_STYLE.EXTENDED && this.getSelectedContexts(name) !== 0) {
       flags |= TRANSMISSION_FLAG.BLOCK_STATUS_PAYLOAD;
@@ -636,8 +640,8 @@ export class ServerHandshake<E extends NegotiableExport> {
    *
    * For a mirror that did, the policy decides, and may transfer the right to write from another
    * mirror (the export's owner) to this one. If the policy refuses, sends an error reply. Otherwise
-   * sends the owner's identity, if there is an owner, and records the mirror's ID in `negotiated`
-   * if the mirror gets write access.
+   * sends the owner's identity, if there is an owner, and records the mirror's activation in
+   * `negotiated` if the mirror gets write access.
    */
   private checkWriter(found: E): boolean {
     const { writer } = this;
@@ -649,10 +653,15 @@ export class ServerHandshake<E extends NegotiableExport> {
       this.replyAndContinue(WRITER_ERROR_REPLIES[decision.kind], decision.reason);
       return false;
     }
-    if (decision.owner !== null) this.sink.write(reply.infoOwner(this.option, decision.owner));
-    // Record the mirror's writer ID only if it gets write access, because a read-only mirror cannot
-    // conflict with another mirror.
-    if (mayWrite) this.negotiatedOptions = { ...this.negotiatedOptions, writerId: writer.id };
+    const { owner } = decision;
+    if (owner !== null) this.sink.write(reply.infoOwner(this.option, owner));
+    // Record the mirror's activation only if it gets write access, because a read-only mirror
+    // cannot conflict with another mirror.
+    if (mayWrite) {
+      const { activation } = writer;
+      const needsTakeover = isOwned(owner) && owner.activation !== activation;
+      this.negotiatedOptions = { ...this.negotiatedOptions, activation, needsTakeover };
+    }
     return true;
   }
 

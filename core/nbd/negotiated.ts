@@ -26,10 +26,16 @@ export interface NegotiatedOptions {
    */
   readonly maxHeldBytes?: number;
   /**
-   * If the client is a mirror that opened the export for writing, the ID with which that mirror
-   * identified itself (writer.ts). Absent for other clients.
+   * If the client is a mirror that opened the export for writing, the activation with which that
+   * mirror identified itself (writer.ts). Absent for other clients.
    */
-  readonly writerId?: string;
+  readonly activation?: string;
+  /**
+   * True if that mirror opened an export that belongs to another writer. The export was not
+   * announced as read-only, because the mirror keeps the connection after a takeover, but writes
+   * fail until then.
+   */
+  readonly needsTakeover?: boolean;
 }
 
 /** The settings of a client that has selected an export without negotiating any other option. */

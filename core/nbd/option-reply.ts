@@ -15,7 +15,7 @@ import {
   writeInfoExport,
   writeOptionReply,
 } from './wire.ts';
-import { encodeWriter, type Owner } from './writer.ts';
+import { encodeOwner, type Owner } from './writer.ts';
 
 const NO_DATA = new Uint8Array(0);
 /**
@@ -114,11 +114,11 @@ export function infoBlockSize(option: number, entry: NegotiableExport): Uint8Arr
 
 /**
  * Returns an INFO reply that names the export's owner, which is the one mirror that may currently
- * write to the export (a dmiod extension, see writer.ts). The data is the u16 information type, a
- * u8 that is 1 if the owner is connected, and the owner's identity (see `encodeWriter`).
+ * write to the export (a dmiod extension, see writer.ts). The data is the u16 information type and
+ * the owner (see `encodeOwner`).
  */
 export function infoOwner(option: number, owner: Owner): Uint8Array {
-  const data = Uint8Array.of(0, 0, Number(owner.isConnected), ...encodeWriter(owner));
+  const data = Uint8Array.of(0, 0, ...encodeOwner(owner));
   new DataView(data.buffer).setUint16(0, INFO.OWNER);
   return optionReply(option, REPLY.INFO, data);
 }

@@ -91,6 +91,11 @@ export const REPLY = {
    * retry.
    */
   ERR_NOT_YET: REPLY_ERROR + 0x444d02,
+  /**
+   * A dmiod extension, sent only after WRITER. Another activation of the same writer is still
+   * connected.
+   */
+  ERR_DUPLICATE_WRITER: REPLY_ERROR + 0x444d03,
 } as const;
 export type ReplyType = (typeof REPLY)[keyof typeof REPLY];
 

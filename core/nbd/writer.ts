@@ -5,56 +5,111 @@
  * A mirror (RAID 1 device) can use another server's export as a leg. If a second host takes the
  * mirror over while the first host is still running, both could write to that leg. To prevent this,
  * a mirror identifies itself with the WRITER option before it opens the export. The server
- * remembers one writer as the export's owner, and replaces the owner only with a writer that has a
- * higher number (the writer epoch). Servers other than dmiod answer WRITER with ERR_UNSUP and
+ * remembers one writer as the export's owner, and no other client can write until that owner
+ * releases the export or is replaced. Servers other than dmiod answer WRITER with ERR_UNSUP and
  * provide no fencing.
  *
- * For example, host A owns an export with number 1. Host B connects with number 0 to learn the
- * owner, and then takes over with number 2. The server disconnects A, and refuses A when it
- * reconnects with number 1.
+ * Different writers are ordered by their number (the writer epoch). For example, host A owns an
+ * export with number 1. Host B inspects the export to learn the owner, and then claims the export
+ * with number 2. The server disconnects A, and refuses A when it reconnects with number 1.
+ *
+ * A writer keeps its ID and number when its daemon restarts, and so does a clone of the host. The
+ * owner is therefore one activation (one start) of a writer. A new activation replaces the previous
+ * one only if that one is no longer connected, and the previous one can then never reconnect.
  */
 import { decodeUtf8, encodeUtf8 } from '../base/utf8.ts';
 import { hasControlChars } from '../base/control-chars.ts';
 import { U64_OVERFLOW, readU64, writeU64 } from './wire.ts';
 
-/**
- * The identity of a mirror on one host. The identity lasts from `dmio create` or `dmio assemble`
- * until `dmio remove`.
- */
+/** The identity of a running mirror. */
 export interface Writer {
-  /** 16 random hexadecimal digits. */
+  /**
+   * 16 random hexadecimal digits that identify the mirror on one host. The ID is stored in the
+   * state directory, and lasts from `dmio create` or `dmio assemble` until `dmio remove`.
+   */
   readonly id: string;
+  /** 16 random hexadecimal digits that are chosen again at every start of the mirror. */
+  readonly activation: string;
   /**
    * The writer epoch. A takeover needs a higher number than the owner's, up to
-   * `computeWriterLimit`. A client with number 0 only inspects the export.
+   * `computeWriterLimit`.
    */
   readonly number: number;
   /** The host name, which is used only in messages. */
   readonly host: string;
 }
 
-/** The writer that currently owns an export. */
-export interface Owner extends Writer {
+/**
+ * The purposes for which a writer connects. The index is the value on the wire.
+ *
+ * - `inspect`: to read the export and learn its owner.
+ * - `check`: to learn whether a claim would succeed, without disturbing the owner.
+ * - `claim`: to become the owner.
+ * - `reconnect`: to add or replace a connection after a successful claim.
+ * - `release`: to give up the export, which makes it writable for ordinary clients again.
+ */
+const INTENTS = ['inspect', 'check', 'claim', 'reconnect', 'release'] as const;
+
+/** The content of the WRITER option. */
+export interface WriterRequest extends Writer {
+  readonly intent: (typeof INTENTS)[number];
+}
+
+/** The writer that claimed an export last. */
+export interface StoredOwner extends Writer {
+  /**
+   * True if the writer has given up the export. The server still remembers the writer, so that
+   * writers with a lower epoch stay fenced.
+   */
+  readonly isReleased: boolean;
+}
+
+export interface Owner extends StoredOwner {
   readonly isConnected: boolean;
 }
 
+/** Returns true if a writer has claimed the export and has not released it. */
+export function isOwned<T extends StoredOwner>(
+  owner: T | null | undefined,
+): owner is T & { readonly isReleased: false } {
+  return owner?.isReleased === false;
+}
+
 /**
- * Decides how a server treats a connecting writer, `candidate`. `owner` is the export's owner
- * before this decision, or null if the export has never had one.
+ * Decides how a server treats a connecting writer. `owner` is the export's owner before this
+ * decision, or null if the export has never had one.
  *
- * - 'takes-over': the candidate has a higher number than the owner. Before admitting the candidate,
- *   the server must disconnect all other writers, wait for their requests to complete, and store
- *   the new owner durably.
- * - 'proceeds': the candidate is the owner or only inspects the export, so the owner does not
- *   change.
- * - 'refused': another writer with the same or a higher number owns the export.
+ * - 'takes-over': the candidate may become the owner. Before admitting the candidate, the server
+ *   must store the new owner durably, disconnect all other clients that can write, and wait for
+ *   their requests to complete.
+ * - 'releases': the candidate owns the export and gives it up.
+ * - 'proceeds': the owner does not change, because the candidate already is the owner, only
+ *   inspects the export, or has nothing to release.
+ * - 'duplicate': another activation of the same writer is still connected, so one of the two runs
+ *   on a cloned host.
+ * - 'refused': the export belongs to a newer writer or a newer activation.
  */
 export function arbitrateWriter(
-  owner: Writer | null,
-  candidate: Writer,
-): 'proceeds' | 'takes-over' | 'refused' {
-  if (candidate.number > (owner?.number ?? 0)) return 'takes-over';
-  return candidate.number === 0 || candidate.id === owner?.id ? 'proceeds' : 'refused';
+  owner: Owner | null,
+  candidate: WriterRequest,
+): 'takes-over' | 'releases' | 'proceeds' | 'duplicate' | 'refused' {
+  const { intent } = candidate;
+  if (intent === 'inspect') return 'proceeds';
+  const isSameWriter = candidate.id === owner?.id;
+  const isSameActivation = isSameWriter && candidate.activation === owner.activation;
+  const isDuplicate = isSameWriter && !isSameActivation && owner.isConnected;
+  if (intent === 'release') {
+    return isSameWriter && !isDuplicate && !owner.isReleased ? 'releases' : 'proceeds';
+  }
+  if (owner === null) return 'takes-over';
+  if (isSameActivation) return owner.isReleased ? 'takes-over' : 'proceeds';
+  if (isSameWriter) {
+    if (intent === 'reconnect') return 'refused';
+    return isDuplicate ? 'duplicate' : 'takes-over';
+  }
+  // A released epoch may be claimed again, so that a cluster manager can repeat a start.
+  const mayReuseEpoch = owner.isReleased && intent !== 'reconnect';
+  return candidate.number >= owner.number + (mayReuseEpoch ? 0 : 1) ? 'takes-over' : 'refused';
 }
 
 /**
@@ -107,26 +162,58 @@ export function computeWriterLimit(owner: Writer | null, nowMs: number): number 
 /** Byte offsets of the fields in an encoded writer. */
 const FIELD_OFFSET = { NUMBER: 0, ID: 8, HOST: 24 } as const;
 const MAX_HOST_BYTES = 255;
+/** The length of the fields after the host name: NUL, u8 intent, activation. */
+const TRAILER_BYTES = 18;
 
 /**
- * Returns the wire format of a writer: u64 number, 16 ASCII hex digits of the ID, UTF-8 host name.
+ * Returns the wire format of a request: u64 number, 16 ASCII hex digits of the ID, UTF-8 host name,
+ * NUL, u8 intent, 16 ASCII hex digits of the activation.
  */
-export function encodeWriter({ id, number, host }: Writer): Uint8Array {
-  const text = encodeUtf8(id + host) ?? new Uint8Array(0);
+export function encodeWriter({ id, activation, number, host, intent }: WriterRequest): Uint8Array {
+  const text = encodeUtf8(`${id}${host}\0\0${activation}`) ?? new Uint8Array(0);
   const bytes = new Uint8Array(FIELD_OFFSET.ID + text.length);
   writeU64(new DataView(bytes.buffer), FIELD_OFFSET.NUMBER, number);
   bytes.set(text, FIELD_OFFSET.ID);
+  bytes[bytes.length - TRAILER_BYTES + 1] = INTENTS.indexOf(intent);
   return bytes;
 }
 
-/** Decodes the format of `encodeWriter`. Returns undefined if the bytes are not a valid writer. */
-export function decodeWriter(bytes: Uint8Array): Writer | undefined {
-  if (bytes.length < FIELD_OFFSET.HOST || bytes.length > FIELD_OFFSET.HOST + MAX_HOST_BYTES)
-    return undefined;
+/**
+ * Decodes the format of `encodeWriter`. Returns undefined if the bytes are not a valid request.
+ * Earlier versions of dmiod send nothing after the host name, which means a claim by a writer with
+ * a single activation. A request with number 0 always inspects.
+ */
+export function decodeWriter(bytes: Uint8Array): WriterRequest | undefined {
+  const separator = bytes.indexOf(0, FIELD_OFFSET.HOST);
+  const hasTrailer = separator >= 0;
+  const hostEnd = hasTrailer ? separator : bytes.length;
+  if (hostEnd < FIELD_OFFSET.HOST || hostEnd > FIELD_OFFSET.HOST + MAX_HOST_BYTES) return undefined;
+  if (hasTrailer && bytes.length !== hostEnd + TRAILER_BYTES) return undefined;
   const number = readU64(new DataView(bytes.buffer, bytes.byteOffset), FIELD_OFFSET.NUMBER);
   const id = decodeUtf8(bytes, FIELD_OFFSET.ID, FIELD_OFFSET.HOST) ?? '';
-  const host = decodeUtf8(bytes, FIELD_OFFSET.HOST, bytes.length);
-  if (number === U64_OVERFLOW || !/^[0-9a-f]{16}$/.test(id)) return undefined;
+  const host = decodeUtf8(bytes, FIELD_OFFSET.HOST, hostEnd);
+  const intent = hasTrailer ? INTENTS[bytes[hostEnd + 1] ?? 0] : 'claim';
+  const activation = hasTrailer ? (decodeUtf8(bytes, hostEnd + 2, bytes.length) ?? '') : id;
+  if (number === U64_OVERFLOW || intent === undefined) return undefined;
+  if (![id, activation].every((text) => /^[0-9a-f]{16}$/.test(text))) return undefined;
   // Reject control characters, because the host name appears in logs and on terminals.
-  return host === undefined || hasControlChars(host) ? undefined : { id, number, host };
+  if (host === undefined || hasControlChars(host)) return undefined;
+  return { id, activation, number, host, intent: number === 0 ? 'inspect' : intent };
+}
+
+/**
+ * Returns the wire format of an owner: a u8 that is 1 if the owner is connected, and the owner's
+ * last request, which is a claim or a release, in the format of `encodeWriter`.
+ */
+export function encodeOwner(owner: Owner): Uint8Array {
+  const intent = owner.isReleased ? 'release' : 'claim';
+  return Uint8Array.of(Number(owner.isConnected), ...encodeWriter({ ...owner, intent }));
+}
+
+/** Decodes the format of `encodeOwner`. Returns undefined if the bytes are not a valid owner. */
+export function decodeOwner(bytes: Uint8Array): Owner | undefined {
+  const request = decodeWriter(bytes.subarray(1));
+  if (request === undefined) return undefined;
+  const { intent, ...writer } = request;
+  return { ...writer, isReleased: intent === 'release', isConnected: bytes[0] === 1 };
 }

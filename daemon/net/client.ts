@@ -44,6 +44,11 @@ export function isInternalClient({ kind }: ClientIdentity): boolean {
   return kind === 'stdio';
 }
 
+/** Returns true for a TCP client that does not connect from a loopback address. */
+export function isNetworkClient({ address }: ClientIdentity): boolean {
+  return address !== null && address !== '::1' && !address.startsWith('127.');
+}
+
 /**
  * Returns the identity of a newly accepted TCP or Unix socket, before any TLS handshake. An IPv6
  * zone such as `%eth0` is removed from the address. A socket without a remote address counts as a

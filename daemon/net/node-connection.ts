@@ -110,12 +110,8 @@ export class NodeConnection implements SessionStream, ByteSink {
   private input: Readable;
   private output: Writable;
   identity: ClientIdentity;
-  /**
-   * If the client is a dmiod mirror that stores one of its copies on this export, the random ID
-   * that the mirror announced in the handshake (core/nbd/writer.ts). Undefined for ordinary
-   * clients.
-   */
-  writerId: string | undefined;
+  /** The result of the handshake, or undefined until the client has selected an export. */
+  negotiated: NegotiatedOptions | undefined;
   /**
    * The connection's handle in the TLS thread. The handle is kept after the TLS handshake, so that
    * the thread can be notified when the connection closes.
@@ -471,7 +467,7 @@ export class NodeConnection implements SessionStream, ByteSink {
       clearTimeout(this.handshakeTimer);
       this.handshake = undefined;
       const { selectedExport } = handshake;
-      this.writerId = handshake.negotiated.writerId;
+      this.negotiated = handshake.negotiated;
       this.context.log.info({ peer: this.peer, export: selectedExport.name }, 'client connected');
       if (isHandoffTarget(selectedExport)) {
         this.handOff(

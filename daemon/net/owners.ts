@@ -1,33 +1,41 @@
 /**
- * Ensures that an export which serves as a leg (one copy of the data) of a dmiod mirror is written
- * by only one mirror at a time. core/nbd/writer.ts defines the rule, and this module enforces it on
- * the server.
+ * Ensures that nothing but its owner writes to an export that serves as a leg (one copy of the
+ * data) of a dmiod mirror. core/nbd/writer.ts defines which mirror is the owner, and this module
+ * enforces the result on the server. An owned export is read-only for all other clients, also while
+ * the owner is disconnected, because the owner may have crashed and still relies on the content.
  *
- * A writer is a mirror that has identified itself in the NBD handshake. It sends a random ID and
- * its epoch (`Writer.number`), a counter that the mirror raises in order to take over an export.
- * The owner of an export is the writer with the highest epoch so far. Epoch 0 means that the mirror
- * only inspects the export. Ordinary NBD clients announce no writer and are not affected.
+ * A takeover has these steps:
  *
- * A writer with a higher epoch than the owner starts a takeover:
- *
- * 1. Older writers are refused from now on, and their connections are aborted.
- * 2. The server waits until the requests of all other writers have completed.
- * 3. The server stores the new owner durably.
+ * 1. The server stores the new owner durably. If that fails, nothing has changed, and the previous
+ *    owner continues.
+ * 2. The server aborts the connections of all other clients that can write, and refuses the
+ *    previous owner from now on.
+ * 3. The server waits until the requests of those clients have completed.
  * 4. Only then is the new owner admitted. Until then the answer is `not-yet`, and the writer
  *    retries.
+ *
+ * Each export has at most one change in progress. A request that arrives meanwhile is answered with
+ * `not-yet` and forgotten, so that a flood of requests leaves no backlog.
  */
+import { randomBytes } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import type { Log } from '../../core/base/ports.ts';
+import { ControlError } from '../../core/control/error.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { ExportTable } from '../../core/export/export-table.ts';
 import type { WriterDecision } from '../../core/nbd/directory.ts';
 import {
   computeWriterLimit,
   arbitrateWriter,
+  isOwned,
   type Owner,
-  type Writer,
+  type StoredOwner,
+  type WriterRequest,
 } from '../../core/nbd/writer.ts';
+import { RateLimitedLog } from '../log/rate-limit.ts';
 import { describeError } from '../os/system-error.ts';
+import { isNetworkClient, STDIO_CLIENT, type ClientIdentity } from './client.ts';
 import type { NodeConnection } from './node-connection.ts';
 
 /**
@@ -36,192 +44,303 @@ import type { NodeConnection } from './node-connection.ts';
  */
 const POLL_MS = 5;
 
+const NOT_YET = {
+  kind: 'not-yet',
+  reason: 'the previous owner still has requests in flight',
+} as const;
+
 /** Persistent storage for the owner of each export, by export name. */
 export interface OwnerStore {
   /** Returns the stored owner, or null if the export has never had one. */
-  read(name: string): Writer | null;
+  read(name: string): StoredOwner | null;
   /** Stores the owner, and resolves when the record is durable. */
-  write(name: string, owner: Writer): Promise<void>;
+  write(name: string, owner: StoredOwner): Promise<void>;
 }
 
 interface Ownership {
-  readonly writer: Writer;
+  owner: StoredOwner | null;
+  /** Resolves when the change in progress has ended. Null if there is no such change. */
+  change: Promise<void> | null;
   /**
-   * The progress of the takeover. Older writers are refused in every state, but `writer` is
-   * admitted only once the state is `complete`. `failure` holds the error that prevented storing the
-   * new owner.
+   * The outcome of the last request that ended without changing the owner, which is kept until the
+   * writer asks again. `error` is null for a successful check.
    */
-  state: 'in-progress' | 'complete' | { readonly failure: string };
-  /** Resolves when the takeover has succeeded or failed. */
-  takeoverDone: Promise<void>;
+  outcome: { readonly request: WriterRequest; readonly error: string | null } | null;
 }
 
-type Connections = Iterable<Pick<NodeConnection, 'target' | 'writerId' | 'abort'>>;
+type Connection = Pick<
+  NodeConnection,
+  'target' | 'negotiated' | 'identity' | 'hasClientHungUp' | 'abort'
+>;
+
+export interface ExportOwnersOptions {
+  readonly exports: ExportTable;
+  /** A live view of the server's connections. */
+  readonly connections: Iterable<Connection>;
+  readonly log: Log;
+  /** Without a store, owners are kept only in memory. */
+  readonly store: OwnerStore | undefined;
+  /** Returns the /dev/nbdN at which an export is attached for writing, if any. */
+  getAttachedPath(name: string): string | undefined;
+}
+
+export interface ClearOwnerOptions {
+  /** Disconnect an owner that is still connected, instead of refusing. */
+  readonly force: boolean;
+  /** Also forget the owner's epoch, so that a claim with any epoch succeeds. */
+  readonly resetEpoch: boolean;
+}
 
 /** Tracks the owner of each export of a server and performs takeovers. */
 export class ExportOwners {
-  private readonly exports: ExportTable;
-  private readonly connections: Connections;
+  private readonly options: ExportOwnersOptions;
+  /** Rate-limited, because any client with write access can cause these messages at will. */
   private readonly log: Log;
-  private readonly store: OwnerStore | undefined;
   private readonly byExport = new Map<string, Ownership>();
 
-  /**
-   * `connections` is a live view of the server's connections. Without a `store`, owners are kept
-   * only in memory.
-   */
-  constructor(exports: ExportTable, connections: Connections, log: Log, store?: OwnerStore) {
-    this.exports = exports;
-    this.connections = connections;
-    this.log = log;
-    this.store = store;
+  constructor(options: ExportOwnersOptions) {
+    this.options = options;
+    this.log = new RateLimitedLog(options.log);
   }
 
   /**
-   * Returns the export's owner and whether that owner is connected, or null if no mirror has ever
-   * owned the export.
+   * Returns the writer that claimed the export last, or null if no mirror has ever owned the
+   * export.
    */
   getOwner(name: string): Owner | null {
-    const writer = this.loadOwnership(name)?.writer;
-    if (writer === undefined) return null;
-    const isConnected = this.listWriterConnections(name).some(
-      ({ writerId }) => writerId === writer.id,
-    );
-    return { ...writer, isConnected };
+    const { owner } = this.load(name);
+    if (owner === null) return null;
+    return { ...owner, isConnected: this.listOwnerConnections(name).length > 0 };
+  }
+
+  /** Returns true if the export has an owner or may be about to get one. */
+  isReserved(name: string): boolean {
+    const { owner, change } = this.load(name);
+    return isOwned(owner) || change !== null;
   }
 
   /**
-   * Decides whether the mirror `candidate` may use the export `name`, and starts a takeover if the
-   * candidate has a higher epoch than the owner. `mayWrite` is the result of the access rules. A
-   * client without write access never starts or waits for a takeover. The result is one of:
-   *
-   * - `taken-over`: another writer owns the export, and the candidate's epoch is neither 0 nor
-   *   higher than the owner's.
-   * - `not-yet`: a takeover is in progress, possibly the one that this call started.
-   * - `failed`: the epoch is too high, or the new owner could not be stored. In the second case,
-   *   this call also restarts the takeover. Epochs have a limit, which rises over time, so that a
-   *   client cannot claim the highest possible epoch and prevent all later takeovers.
-   * - `admitted`: in all other cases, together with the current owner.
+   * Decides whether the mirror `candidate` may use the export `name`, and starts the takeover, check
+   * or release that the candidate asks for. `mayWrite` is the result of the access rules. A client
+   * without write access never starts or waits for a change. `WriterDecision` explains the results.
    */
-  admitWriter(name: string, candidate: Writer, mayWrite: boolean): WriterDecision {
-    const current = this.loadOwnership(name);
-    const decision = arbitrateWriter(current?.writer ?? null, candidate);
-    if (decision === 'refused') {
-      return { kind: 'taken-over', reason: `host ${current?.writer.host ?? ''} has taken it over` };
-    }
-    if (decision === 'takes-over' && mayWrite) {
-      const limit = computeWriterLimit(current?.writer ?? null, Date.now());
-      if (candidate.number > limit) {
-        const remedy =
-          'The limit is based on the system time. Check the clocks of both hosts and try again';
-        return {
-          kind: 'failed',
-          reason: `writer epoch ${candidate.number} exceeds the limit of ${limit}. ${remedy}`,
-        };
-      }
-      this.takeOver(name, candidate);
-    }
-    const state = this.loadOwnership(name)?.state ?? 'complete';
-    // While a takeover is in progress, make every client with write access wait, even one with
-    // epoch 0. If such a client were admitted, the takeover would wait forever for its connection
-    // to close.
-    if (state === 'in-progress' && mayWrite) {
-      return { kind: 'not-yet', reason: 'the previous owner still has requests in flight' };
-    }
-    if (typeof state === 'object' && mayWrite && candidate.number > 0) {
-      // The takeover has failed, so refuse the client, but start the takeover again for the
-      // client's next attempt, because the cause (such as a full disk) may be gone by then.
-      this.takeOver(name, current?.writer ?? candidate);
-      return {
-        kind: 'failed',
-        reason: `cannot record the new owner of the export: ${state.failure}`,
-      };
-    }
-    return { kind: 'admitted', owner: this.getOwner(name) };
-  }
-
-  /**
-   * Like `admitWriter`, for a mirror in this daemon that uses the export as a leg. Waits for a
-   * takeover to finish, and therefore never returns `not-yet`.
-   */
-  async claim(name: string, writer: Writer): Promise<WriterDecision> {
-    for (;;) {
-      const decision = this.admitWriter(name, writer, true);
-      if (decision.kind !== 'not-yet') return decision;
-      await this.loadOwnership(name)?.takeoverDone;
-    }
-  }
-
-  /**
-   * Returns the export's ownership, loading it from the store on first use. Returns undefined if
-   * there is no owner.
-   */
-  private loadOwnership(name: string): Ownership | undefined {
-    const writer = this.byExport.has(name) ? null : (this.store?.read(name) ?? null);
-    if (writer !== null) {
-      this.byExport.set(name, { writer, state: 'complete', takeoverDone: Promise.resolve() });
-    }
-    return this.byExport.get(name);
-  }
-
-  /**
-   * Returns the connections to the export `name` that announced a writer, whether or not it is the
-   * owner.
-   */
-  private listWriterConnections(name: string) {
-    return [...this.connections].filter(
-      ({ target, writerId }) => target?.name === name && writerId !== undefined,
-    );
-  }
-
-  /**
-   * Makes `writer` the owner, aborts the connections of all other writers, and starts the rest of
-   * the takeover in the background.
-   */
-  private takeOver(name: string, writer: Writer): void {
-    const previous = this.loadOwnership(name);
-    const ownership: Ownership = { writer, state: 'in-progress', takeoverDone: Promise.resolve() };
-    this.byExport.set(name, ownership);
-    const { host, number } = writer;
-    this.log.info(
-      { export: name, host, number, from: previous?.writer.host ?? null },
-      'export taken over',
-    );
-    for (const connection of this.listWriterConnections(name)) {
-      if (connection.writerId !== writer.id) connection.abort(`host ${host} has taken over`);
-    }
-    ownership.takeoverDone = this.completeTakeover(name, ownership, previous);
-  }
-
-  /**
-   * Waits until no other writer has connections or requests in flight, stores the new owner, and
-   * sets the state to `complete`. A newer takeover ends the wait early. An error is logged and
-   * recorded in the state instead of being thrown. The work starts only after the previous takeover
-   * of the export has finished, so that the store ends up with the later owner.
-   */
-  private async completeTakeover(
+  admitWriter(
     name: string,
-    ownership: Ownership,
-    previous?: Ownership,
-  ): Promise<void> {
-    const { writer } = ownership;
-    try {
-      await previous?.takeoverDone;
-      while (this.byExport.get(name) === ownership && (await this.hasOtherWriter(name, writer))) {
-        await sleep(POLL_MS, undefined, { ref: false });
-      }
-      await this.store?.write(name, writer);
-      ownership.state = 'complete';
-    } catch (error) {
-      ownership.state = { failure: describeError(error) };
-      this.log.error(
-        { export: name, why: describeError(error) },
-        'cannot record the new owner of the export',
+    candidate: WriterRequest,
+    mayWrite: boolean,
+    client: ClientIdentity,
+  ): WriterDecision {
+    const ownership = this.load(name);
+    const owner = this.getOwner(name);
+    const isConnected = this.isOwnerAlive(name, client);
+    const decision = arbitrateWriter(owner && { ...owner, isConnected }, candidate);
+    if (owner !== null && (decision === 'refused' || decision === 'duplicate')) {
+      return describeRefusal(decision, owner, candidate);
+    }
+    if (!mayWrite) return { kind: 'admitted', owner };
+    // Make even an inspecting mirror wait, because the takeover would otherwise wait forever for
+    // that mirror's connection to close.
+    if (ownership.change !== null) return NOT_YET;
+    if (decision === 'proceeds') return { kind: 'admitted', owner };
+    const { outcome } = ownership;
+    if (outcome !== null && isSameRequest(outcome.request, candidate)) {
+      ownership.outcome = null;
+      const { error } = outcome;
+      return error === null ? { kind: 'admitted', owner } : { kind: 'failed', reason: error };
+    }
+    const blocker = decision === 'takes-over' ? this.findBlocker(name, candidate) : undefined;
+    if (blocker !== undefined) return { kind: 'failed', reason: blocker };
+    void this.runExclusive(name, () => this.carryOut(name, candidate));
+    return NOT_YET;
+  }
+
+  /**
+   * Like `admitWriter`, for a mirror in this daemon that uses the export as a leg. Waits for the
+   * change to finish, and therefore never returns `not-yet`.
+   */
+  async request(name: string, writer: WriterRequest): Promise<WriterDecision> {
+    for (;;) {
+      const decision = this.admitWriter(name, writer, true, STDIO_CLIENT);
+      if (decision.kind !== 'not-yet') return decision;
+      await this.load(name).change;
+    }
+  }
+
+  /**
+   * Takes the export away from its owner at an operator's request, which makes the export writable
+   * for all clients. The former owner is refused like a mirror that was taken over.
+   * @throws ControlError with code `busy` if the owner is connected or is being changed; with code
+   *   `io` if the change cannot be stored
+   */
+  async clear(name: string, { force, resetEpoch }: ClearOwnerOptions): Promise<void> {
+    const owner = this.getOwner(name);
+    const failure = `cannot clear the owner of ${name}`;
+    if (this.load(name).change !== null) {
+      throw new ControlError('busy', `${failure}: a takeover is in progress. Try again later`);
+    }
+    if (owner === null || (owner.isReleased && !resetEpoch)) return;
+    if (owner.isConnected && (!force || resetEpoch)) {
+      const remedy = 'Remove the mirror or the leg on that host. To disconnect the mirror instead';
+      throw new ControlError(
+        'busy',
+        `${failure}: a mirror on host ${owner.host} is connected. ${remedy}, run: dmio owner ${shellQuote(name)} --clear --force`,
       );
     }
+    // Record a writer that does not exist, with the next epoch, so that the former owner can
+    // neither reconnect nor claim the export when it restarts.
+    const id = randomBytes(8).toString('hex');
+    const number = resetEpoch ? 1 : owner.number + 1;
+    const cleared = { id, activation: id, number, host: owner.host, isReleased: true };
+    await this.runExclusive(name, async () => {
+      await this.options.store?.write(name, cleared).catch((error: unknown) => {
+        throw new ControlError('io', `${failure}: ${describeError(error)}`);
+      });
+      if (isOwned(owner)) await this.replaceOwner(name, cleared, 'the owner was cleared');
+      else this.load(name).owner = cleared;
+      this.log.info({ export: name, from: owner.host }, 'export owner cleared');
+    });
   }
 
-  private async hasOtherWriter(name: string, { id }: Writer): Promise<boolean> {
-    return (await this.exports.find(name)?.hasOtherWriter(id)) === true;
+  /**
+   * Releases the export of a device that has been removed, so that a new device with the same name
+   * is writable. The owner can still claim that device, as it must after a disk was replaced. An
+   * error is only logged.
+   */
+  async onExportRemoved(name: string): Promise<void> {
+    const owner = this.getOwner(name);
+    if (isOwned(owner)) await this.request(name, { ...owner, intent: 'release' });
   }
+
+  /** Returns the export's ownership, which is read from the store on first use. */
+  private load(name: string): Ownership {
+    let ownership = this.byExport.get(name);
+    if (ownership === undefined) {
+      ownership = { owner: this.options.store?.read(name) ?? null, change: null, outcome: null };
+      this.byExport.set(name, ownership);
+    }
+    return ownership;
+  }
+
+  private listWritableConnections(name: string): readonly Connection[] {
+    return [...this.options.connections].filter(
+      ({ target, negotiated }) => target?.name === name && negotiated?.readOnly === false,
+    );
+  }
+
+  private listOwnerConnections(name: string): readonly Connection[] {
+    const { owner } = this.load(name);
+    if (!isOwned(owner)) return [];
+    return this.listWritableConnections(name).filter(
+      ({ negotiated }) => negotiated?.activation === owner.activation,
+    );
+  }
+
+  /**
+   * Returns true if the owner is still running, as far as the server can tell when `client` asks.
+   *
+   * A host that loses power leaves its TCP connections open on the server for minutes, and must not
+   * be mistaken for its own clone when it is back. A connection from the network address that
+   * `client` now has therefore does not count. If that guess is wrong, as for a clone behind the
+   * same NAT router, the clone takes over and the original is fenced, which is still safe.
+   */
+  private isOwnerAlive(name: string, client: ClientIdentity): boolean {
+    return this.listOwnerConnections(name).some(
+      ({ identity, hasClientHungUp }) =>
+        !hasClientHungUp && !(isNetworkClient(client) && identity.address === client.address),
+    );
+  }
+
+  /** Returns the reason why `candidate` cannot take over the export although its epoch suffices. */
+  private findBlocker(name: string, candidate: WriterRequest): string | undefined {
+    const limit = computeWriterLimit(this.load(name).owner, Date.now());
+    if (candidate.number > limit) {
+      const remedy =
+        'The limit is based on the system time. Check the clocks of both hosts and try again';
+      return `writer epoch ${candidate.number} exceeds the limit of ${limit}. ${remedy}`;
+    }
+    // Refuse instead of disconnecting the kernel, which would damage a mounted filesystem.
+    const attached = this.options.getAttachedPath(name);
+    if (attached === undefined) return undefined;
+    return `the export is attached for writing as ${attached} on its server. There, run: dmio detach ${shellQuote(name)}`;
+  }
+
+  /** Runs `change` as the export's change in progress, of which there must be none yet. */
+  private runExclusive(name: string, change: () => Promise<void>): Promise<void> {
+    const ownership = this.load(name);
+    const result = change().finally(() => (ownership.change = null));
+    ownership.change = result.catch(() => undefined);
+    return result;
+  }
+
+  /**
+   * Performs a takeover, a check or a release. A check stores the current owner again, which shows
+   * whether a new owner could be stored. An error is logged and kept in `outcome`, not thrown.
+   */
+  private async carryOut(name: string, request: WriterRequest): Promise<void> {
+    const ownership = this.load(name);
+    const previous = ownership.owner;
+    const { id, activation, host, intent } = request;
+    // Never lower the epoch. A forced claim can have given the same writer a higher epoch on this
+    // export than on its other legs.
+    const number = Math.max(request.number, previous?.number ?? 0);
+    const owner =
+      intent === 'release' && previous !== null
+        ? { ...previous, isReleased: true }
+        : { id, activation, number, host, isReleased: false };
+    try {
+      const stored = intent === 'check' ? previous : owner;
+      if (stored !== null) await this.options.store?.write(name, stored);
+    } catch (error) {
+      const [failure, why] = ['cannot record the new owner of the export', describeError(error)];
+      ownership.outcome = { request, error: `${failure}: ${why}` };
+      this.log.error({ export: name, why }, failure);
+      return;
+    }
+    if (intent === 'check') ownership.outcome = { request, error: null };
+    else if (intent === 'release') {
+      ownership.owner = owner;
+      this.log.info({ export: name, host }, 'export released');
+    } else {
+      const from = previous?.host ?? null;
+      this.log.info({ export: name, host, number, from }, 'export taken over');
+      await this.replaceOwner(name, owner, `a mirror on host ${host} has taken over the export`);
+    }
+  }
+
+  /** Performs steps 2 and 3 of a takeover. `reason` is logged for each aborted connection. */
+  private async replaceOwner(name: string, owner: StoredOwner, reason: string): Promise<void> {
+    this.load(name).owner = owner;
+    for (const connection of this.listWritableConnections(name)) {
+      if (connection.negotiated?.activation !== owner.activation) connection.abort(reason);
+    }
+    // The call fails if the device is stopping. The next attempt then finds no export, or the
+    // export of a restarted device, which has no earlier requests.
+    const handOver = (): Promise<boolean> | undefined =>
+      this.options.exports
+        .find(name)
+        ?.handOver(owner.activation)
+        .catch(() => false);
+    while ((await handOver()) === false) await sleep(POLL_MS, undefined, { ref: false });
+  }
+}
+
+function isSameRequest(a: WriterRequest, b: WriterRequest): boolean {
+  return a.activation === b.activation && a.intent === b.intent;
+}
+
+/** Returns the answer for a writer that `arbitrateWriter` has refused. */
+function describeRefusal(
+  decision: 'refused' | 'duplicate',
+  owner: Owner,
+  candidate: WriterRequest,
+): WriterDecision {
+  if (owner.id === candidate.id) {
+    const clone = `host ${owner.host} is using it with a copy of this host's state directory`;
+    return { kind: decision === 'duplicate' ? 'duplicate' : 'taken-over', reason: clone };
+  }
+  const epochs = `writer epoch ${owner.number}, and this mirror has epoch ${candidate.number}`;
+  const reason = owner.isReleased
+    ? `it was released at ${epochs}`
+    : `host ${owner.host} has taken it over with ${epochs}`;
+  return { kind: 'taken-over', reason };
 }

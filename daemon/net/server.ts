@@ -67,6 +67,11 @@ export interface NbdServerOptions {
    * data there (owners.ts). By default, owners are kept only in memory.
    */
   readonly ownerStore?: OwnerStore | undefined;
+  /**
+   * Returns the /dev/nbdN at which an export is attached for writing, even if that device is
+   * currently disconnected. No mirror can take over such an export.
+   */
+  readonly getAttachedPath?: (name: string) => string | undefined;
 }
 
 const DEFAULTS = {
@@ -136,7 +141,17 @@ export class NbdServer {
     const arena = new Arena(bytes, loop, arenaBytes, maxConnections);
     const arenaBuffer = Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length);
     this.rejectedClients = new RejectedClients(exports);
-    this.owners = new ExportOwners(exports, this.connections, log, options.ownerStore);
+    this.owners = new ExportOwners({
+      exports,
+      connections: this.connections,
+      log,
+      store: options.ownerStore,
+      getAttachedPath: (name) =>
+        options.getAttachedPath?.(name) ??
+        this.kernelConnections.find(
+          ({ target, negotiated }) => target?.name === name && negotiated?.readOnly === false,
+        )?.peer,
+    });
     this.context = {
       exports,
       arena,
@@ -187,7 +202,8 @@ export class NbdServer {
       getAccess: (exported) => rules().getAccess(exported),
       onDenied,
       authorizeWriter: ({ name }, writer, mayWrite) =>
-        this.owners.admitWriter(name, writer, mayWrite),
+        this.owners.admitWriter(name, writer, mayWrite, client),
+      isReserved: ({ name }) => this.owners.isReserved(name),
     };
   }
 
@@ -312,18 +328,20 @@ export class NbdServer {
    * 1. Stops accepting clients.
    * 2. Closes the connections of the kernel's nbd driver with `quiesce`, which fails none of their
    *    requests, and waits up to `drainMs` for them to close.
-   * 3. Fails new requests with ESHUTDOWN, waits up to `drainMs` for requests in flight, and
+   * 3. Runs `stopOwnClients`, which stops the devices of this daemon that are clients of this
+   *    server, and therefore need their connections for a final flush.
+   * 4. Fails new requests with ESHUTDOWN, waits up to `drainMs` for requests in flight, and
    *    disconnects all clients.
-   * 4. Waits up to `FINAL_IO_GRACE_MS` for the remaining device I/O, and stops the TLS thread.
+   * 5. Waits up to `FINAL_IO_GRACE_MS` for the remaining device I/O, and stops the TLS thread.
    *
    * Repeated calls return the same promise.
    */
-  close(drainMs: number = DEFAULTS.drainMs): Promise<void> {
-    this.closed ??= this.closeAll(drainMs);
+  close(drainMs: number = DEFAULTS.drainMs, stopOwnClients?: () => Promise<void>): Promise<void> {
+    this.closed ??= this.closeAll(drainMs, stopOwnClients);
     return this.closed;
   }
 
-  private async closeAll(drainMs: number): Promise<void> {
+  private async closeAll(drainMs: number, stopOwnClients?: () => Promise<void>): Promise<void> {
     for (const listener of this.listeners) listener.close();
     this.rejectedClients.close();
     clearInterval(this.stallTimer);
@@ -332,6 +350,7 @@ export class NbdServer {
     while (this.kernelConnections.length > 0 && performance.now() - startMs < drainMs) {
       await delay(DRAIN_POLL_MS);
     }
+    await stopOwnClients?.();
     const idle = this.options.exports.beginShutdown();
     await this.drain(idle, () => [...this.connections], drainMs);
     await this.options.tls?.close();

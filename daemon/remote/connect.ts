@@ -15,7 +15,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { ClientHandshake, type ServerInfo } from '../../core/nbd/client-handshake.ts';
 import { REPLY } from '../../core/nbd/proto.ts';
 import type { NbdUri } from '../../core/nbd/uri.ts';
-import type { Writer } from '../../core/nbd/writer.ts';
+import type { WriterRequest } from '../../core/nbd/writer.ts';
 import { getSocketFd } from '../net/socket-handoff.ts';
 import { loadClientTlsConfig, type ClientTlsConfig } from '../tls/client-config.ts';
 import { startTunnel, type TunnelAttempt } from '../tls/tunnel.ts';
@@ -66,7 +66,7 @@ export interface ConnectAttempt {
  * Starts connecting to the export that `uri` names. On failure, timeout or cancellation,
  * `connected` rejects with a `ConnectError`, and no socket is left open.
  */
-export function connectNbd(uri: NbdUri, timeoutMs: number, writer?: Writer): ConnectAttempt {
+export function connectNbd(uri: NbdUri, timeoutMs: number, writer?: WriterRequest): ConnectAttempt {
   let cancel = (): void => undefined;
   const connected = new Promise<NbdConnection>((resolve, reject) => {
     let tlsConfig: ClientTlsConfig | null;
@@ -89,22 +89,25 @@ export function connectNbd(uri: NbdUri, timeoutMs: number, writer?: Writer): Con
 const TAKEOVER_RETRY_MS = 25;
 
 /**
- * Like `connectNbd`, but retries while the server answers ERR_NOT_YET, which means that requests of
- * the export's previous writer are still in flight. `timeoutMs` limits each attempt, and the
- * retries continue for up to the URI's request timeout.
- * @throws ConnectError at once for any other failure, or for ERR_NOT_YET when the time is up.
+ * Like `connectNbd`, but retries while the server answers ERR_NOT_YET or ERR_DUPLICATE_WRITER. The
+ * first means that a change of the export's owner is in progress. The second is temporary if the
+ * server has not yet closed the connections of a daemon that has just died. `timeoutMs` limits each
+ * attempt, and the retries continue for up to the URI's request timeout.
+ * @throws ConnectError at once for any other failure, or for these two when the time is up.
  */
 export async function connectAsWriter(
   uri: NbdUri,
   timeoutMs: number,
-  writer: Writer | undefined,
+  writer: WriterRequest | undefined,
 ): Promise<NbdConnection> {
   const deadlineMs = performance.now() + uri.timeoutMs;
   for (let backoffMs = TAKEOVER_RETRY_MS; ; backoffMs += TAKEOVER_RETRY_MS) {
     try {
       return await connectNbd(uri, timeoutMs, writer).connected;
     } catch (error) {
-      if (getReplyCode(error) !== REPLY.ERR_NOT_YET || performance.now() > deadlineMs) throw error;
+      const code = getReplyCode(error);
+      const mayPass = code === REPLY.ERR_NOT_YET || code === REPLY.ERR_DUPLICATE_WRITER;
+      if (!mayPass || performance.now() > deadlineMs) throw error;
       await sleep(backoffMs);
     }
   }
@@ -138,7 +141,7 @@ interface ConnectOptions {
   /** The loaded certificates or pre-shared key, or null for a plaintext connection. */
   readonly tlsConfig: ClientTlsConfig | null;
   readonly timeoutMs: number;
-  readonly writer: Writer | undefined;
+  readonly writer: WriterRequest | undefined;
 }
 
 /**

@@ -18,7 +18,7 @@ import type { Log } from '../../core/base/ports.ts';
 import type { ServerInfo } from '../../core/nbd/client-handshake.ts';
 import { REPLY } from '../../core/nbd/proto.ts';
 import type { NbdUri } from '../../core/nbd/uri.ts';
-import type { Writer } from '../../core/nbd/writer.ts';
+import type { WriterRequest } from '../../core/nbd/writer.ts';
 import { findIncompatibleChange, validateRemoteExport } from '../../core/remote/capabilities.ts';
 import type { TlsCloseInfo } from '../tls/tunnel.ts';
 import { connectNbd, getReplyCode, type ConnectAttempt, type NbdConnection } from './connect.ts';
@@ -80,7 +80,7 @@ export class Dialer {
    * The identity that new connections announce to the server (core/nbd/writer.ts), or undefined for
    * none.
    */
-  writer: Writer | undefined;
+  writer: WriterRequest | undefined;
   /**
    * Called when the server refuses a slot's connection because another writer now owns the export.
    * The dialer does not retry that slot.
@@ -162,11 +162,14 @@ export class Dialer {
    * take effect after a crash of the daemon.
    *
    * Silently records nothing if the leg is read-only, or if the socket has no trace (an entry in
-   * the kernel's socket tables), as happens when the socket is no longer connected.
+   * the kernel's socket tables), as happens when the socket is no longer connected. Also records
+   * nothing if the mirror owns the export, because the server then waits for this connection's
+   * requests before it admits the next activation of the mirror.
    */
   registerConnection(slot: number, socket: RemoteSocket): void {
     const { keys, uri, readOnly } = this.options;
-    const trace = readOnly ? undefined : socket.trace();
+    const isOwner = this.serverInfo.owner !== undefined && this.writer?.intent === 'reconnect';
+    const trace = readOnly || isOwner ? undefined : socket.trace();
     const { timeoutMs } = uri;
     if (trace !== undefined)
       this.unregisterBySlot.set(slot, recordConnection({ keys, timeoutMs, trace }));

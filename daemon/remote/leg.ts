@@ -17,8 +17,8 @@
  * - A fingerprint is the digest of a few sectors. The device checks fingerprints on each new
  *   connection to detect an export whose contents have changed (core/remote/fingerprints.ts).
  * - A writer is the identity of a mirror, and its epoch (`number`) ranks it against other writers.
- *   A dmiod server lets only the writer with the highest epoch write to an export. Epoch 0 only
- *   inspects the export (core/nbd/writer.ts).
+ *   A dmiod server lets only the writer with the highest epoch write to an export
+ *   (core/nbd/writer.ts).
  */
 import { Socket } from 'node:net';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -35,7 +35,7 @@ import type { ServerInfo } from '../../core/nbd/client-handshake.ts';
 import { COMMAND, REPLY, SIZE, TRANSMISSION_FLAG } from '../../core/nbd/proto.ts';
 import { getExportKey, parseNbdUri, type NbdUri } from '../../core/nbd/uri.ts';
 import { RequestHeader, writeRequest } from '../../core/nbd/wire.ts';
-import type { Owner, Writer } from '../../core/nbd/writer.ts';
+import { type Owner, type Writer, type WriterRequest } from '../../core/nbd/writer.ts';
 import { RemoteDevice } from '../../core/remote/device.ts';
 import { hasTransmissionFlag, validateRemoteExport } from '../../core/remote/capabilities.ts';
 import { RemoteLink } from '../../core/remote/link.ts';
@@ -70,10 +70,10 @@ export interface OpenRemoteOptions {
   /** True if the export is already known not to match its earlier fingerprints. */
   readonly hasContentChanged?: boolean;
   /**
-   * The identity to announce to a dmiod server. With an epoch above 0, opening the leg takes the
+   * The identity to announce to a dmiod server. With the intent `claim`, opening the leg takes the
    * export over from an older writer.
    */
-  readonly writer?: Writer | undefined;
+  readonly writer?: WriterRequest | undefined;
 }
 
 /**
@@ -246,19 +246,37 @@ function rejectIfInUse(legUri: string, keys: readonly string[]): void {
 async function connectOrThrow(
   legUri: string,
   uri: NbdUri,
-  writer?: Writer,
+  writer?: WriterRequest,
 ): Promise<NbdConnection> {
   try {
     return await connectAsWriter(uri, getConnectTimeoutMs(uri), writer);
   } catch (error) {
     if (!(error instanceof ConnectError)) throw error;
-    if (error.replyCode === REPLY.ERR_TAKEN_OVER) throw takenOverError(legUri, error.message);
+    if ([REPLY.ERR_TAKEN_OVER, REPLY.ERR_DUPLICATE_WRITER].includes(error.replyCode)) {
+      throw takenOverError(legUri, error.message);
+    }
     if (error.replyCode === REPLY.ERR_NOT_YET) {
       throw new OpenError('unfenced', `${legUri} is in use: ${error.message}`);
     }
     const code = error.isUnreachable ? 'missing' : 'not-a-device';
     throw new OpenError(code, `${legUri} cannot be used: ${error.message}`);
   }
+}
+
+/** The longest time that a release waits for the server, which may be down. */
+const RELEASE_TIMEOUT_MS = 3000;
+
+/**
+ * Tells the server of `legUri` that `writer` no longer uses the export. The server ignores this if
+ * the export has another owner. Does nothing for an invalid URI.
+ * @throws ConnectError if the server is unreachable or cannot record the release
+ */
+export async function releaseExport(legUri: string, writer: Writer): Promise<void> {
+  const uri = parseNbdUri(legUri);
+  if (typeof uri === 'string') return;
+  const timeoutMs = RELEASE_TIMEOUT_MS;
+  const request = { ...writer, intent: 'release' } as const;
+  (await connectAsWriter({ ...uri, timeoutMs }, timeoutMs, request)).socket.destroy();
 }
 
 /** The parameters from which an I/O thread creates its own `RemoteDevice` for the leg. */
@@ -326,7 +344,7 @@ export class RemoteLeg implements BlockDevice {
   /**
    * Adopts `connection` as slot 0, records it for fencing after a crash, and starts connecting the
    * other slots. The leg uses a single slot if the server lacks CAN_MULTI_CONN, or if the leg is
-   * opened with epoch 0 while the writer that owns the export is connected.
+   * opened for inspection while the writer that owns the export is connected.
    */
   constructor(
     name: string,
@@ -340,7 +358,8 @@ export class RemoteLeg implements BlockDevice {
     const canMultiConn = hasTransmissionFlag(serverInfo, TRANSMISSION_FLAG.CAN_MULTI_CONN);
     // While another mirror is writing to the export, use one connection. The first connection takes
     // the fingerprints, and that mirror's writes could make a second connection fail to match them.
-    const isInUse = options.writer?.number === 0 && serverInfo.owner?.isConnected === true;
+    const { writer } = options;
+    const isInUse = writer?.intent === 'inspect' && serverInfo.owner?.isConnected === true;
     const links = canMultiConn && !isInUse ? uri.connections : 1;
     this.name = name;
     this.uri = uri;
@@ -361,7 +380,7 @@ export class RemoteLeg implements BlockDevice {
       { uri, name, keys, serverInfo, links, readOnly, log },
       this.createLocalListener(),
     );
-    this.dialer.writer = options.writer;
+    this.dialer.writer = writer?.intent === 'claim' ? { ...writer, intent: 'reconnect' } : writer;
     this.device = new RemoteDevice({
       ...this.spec,
       name,
@@ -388,16 +407,27 @@ export class RemoteLeg implements BlockDevice {
 
   /**
    * Uses `writer` as the identity for all future connections. If the leg was opened only for
-   * inspection (epoch 0) on a dmiod server, first takes the export over through a temporary
-   * connection. No request of an earlier writer is in flight after such a takeover.
+   * inspection on a dmiod server, first takes the export over through a temporary connection. No
+   * request of another client is in flight after such a takeover. Does nothing if the leg was
+   * opened without a writer.
    * @throws OpenError with code `taken-over` if a writer with the same or a higher epoch owns the
    *   export, or with another code if connecting fails. The identity then stays unchanged.
    */
   async claim(writer: Writer): Promise<void> {
-    if (this.owner !== undefined && this.dialer.writer?.number === 0) {
-      (await connectOrThrow(this.name, this.uri, writer)).socket.destroy();
+    if (this.dialer.writer?.intent !== 'inspect') return;
+    if (this.owner !== undefined) {
+      await this.sendWriterRequest({ ...writer, intent: 'claim' });
+      for (let slot = 0; slot < this.spec.links; slot += 1) this.dialer.unregisterConnection(slot);
     }
-    this.dialer.writer = writer;
+    this.dialer.writer = { ...writer, intent: 'reconnect' };
+  }
+
+  /**
+   * Sends a request about the ownership of the export on a temporary connection.
+   * @throws OpenError, as `claim` does
+   */
+  async sendWriterRequest(request: WriterRequest): Promise<void> {
+    (await connectOrThrow(this.name, this.uri, request)).socket.destroy();
   }
 
   /** Sets the function to call if the server gives the export to a writer with a higher epoch. */

@@ -96,12 +96,8 @@ interface DeviceCalls extends LegCalls {
     readonly args: { readonly isHeldAsLeg: boolean };
     readonly value: ExportInfo;
   };
-  /**
-   * Returns true if another mirror that uses this export as a leg is connected or still has
-   * requests in flight. Each such mirror sends an ID when it connects, and "another" means any ID
-   * except `id`.
-   */
-  'has-other-writer': { readonly args: { readonly id: string }; readonly value: boolean };
+  /** Gives the export to a mirror that uses it as a leg. See `ServedExport.handOver`. */
+  'hand-over': { readonly args: { readonly activation: string }; readonly value: boolean };
   /**
    * Sends a message to the target that maps `sector`, like `dmsetup message`, and returns the
    * response.
@@ -221,8 +217,8 @@ const HANDLERS: Handlers = {
     parts.exported.isStackedOn = isHeldAsLeg;
     reply.done(getExportInfo(parts));
   },
-  'has-other-writer': ({ exported }, { id }, reply) => {
-    reply.done(exported.hasOtherWriterSync(id));
+  'hand-over': ({ exported }, { activation }, reply) => {
+    reply.done(exported.handOverSync(activation));
   },
   message: ({ mapped }, { sector, words }, reply) => {
     reply.done(message(mapped, sector, words));

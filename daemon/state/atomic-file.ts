@@ -14,8 +14,8 @@ const SPARE_DIR = 'spare';
 const SPARE_HEADROOM_BYTES = 4096;
 
 /** Returns the path of the spare file, which reserves disk space for the next version of `path`. */
-function getSparePath(path: string): string {
-  return join(dirname(dirname(path)), SPARE_DIR, basename(path));
+function getSparePath(path: string, name = basename(path)): string {
+  return join(dirname(dirname(path)), SPARE_DIR, name);
 }
 
 /**
@@ -33,11 +33,16 @@ function getSparePath(path: string): string {
  */
 export class AtomicFile {
   private readonly path: string;
+  private readonly sparePath: string;
   /** The size of the spare file that this object has written, or 0 if none is known to exist. */
   private spareBytes = 0;
 
-  constructor(path: string) {
+  /**
+   * @param spareName the name of the spare file, which must be unique within the state directory
+   */
+  constructor(path: string, spareName = basename(path)) {
     this.path = path;
+    this.sparePath = getSparePath(path, spareName);
   }
 
   /**
@@ -54,7 +59,7 @@ export class AtomicFile {
     } catch (error) {
       if (getErrorCode(error) !== 'ENOSPC' && getErrorCode(error) !== 'EDQUOT') throw error;
       this.spareBytes = 0;
-      await rename(getSparePath(this.path), temporary).catch(() => {
+      await rename(this.sparePath, temporary).catch(() => {
         throw error;
       });
       await writeAndSync(temporary, bytes);
@@ -71,7 +76,7 @@ export class AtomicFile {
    * ignored.
    */
   private async reserveSpare(bytes: number): Promise<void> {
-    const spare = getSparePath(this.path);
+    const spare = this.sparePath;
     try {
       await mkdir(dirname(spare), { recursive: true, mode: 0o700 });
       await writeAndSync(spare, Buffer.alloc(bytes));

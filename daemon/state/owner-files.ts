@@ -10,17 +10,21 @@ import { mkdir } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
 import * as z from 'zod';
 
-import { UNREACHABLE_WRITER_NUMBER, type Writer } from '../../core/nbd/writer.ts';
+import { UNREACHABLE_WRITER_NUMBER, type StoredOwner } from '../../core/nbd/writer.ts';
 import type { OwnerStore } from '../net/owners.ts';
 import { readVolatileJson } from '../os/volatile-json.ts';
-import { writeFileAtomic, syncDir } from './atomic-file.ts';
+import { AtomicFile, syncDir } from './atomic-file.ts';
 
 const ownerSchema = z.strictObject({
   id: z.string(),
+  activation: z.string().optional(),
   // An impossibly high epoch means that the file is damaged. Accepting it would block all future
   // takeovers.
   number: z.int().positive().lt(UNREACHABLE_WRITER_NUMBER),
   host: z.string(),
+  // Earlier versions never released an export, so their owners may be long gone. An owner that
+  // still exists claims the export again when it connects.
+  isReleased: z.boolean().default(true),
 });
 
 /** Reads and writes the owner files in one directory, by export name. */
@@ -36,18 +40,21 @@ export class OwnerFiles implements OwnerStore {
    * file is acceptable, because the previous host also stops when it finds the new host's
    * superblocks on the legs. NBD servers other than dmiod do not track owners at all.
    */
-  read(name: string): Writer | null {
-    return readVolatileJson(this.getPath(name), ownerSchema);
+  read(name: string): StoredOwner | null {
+    const owner = readVolatileJson(this.getPath(name), ownerSchema);
+    return owner === null ? null : { ...owner, activation: owner.activation ?? owner.id };
   }
 
   /**
-   * Durably stores the owner of an export.
+   * Durably stores the owner of an export, and reserves space for the next owner, so that a
+   * takeover also works when the filesystem is full.
    * @throws the error from the filesystem
    */
-  async write(name: string, writer: Writer): Promise<void> {
+  async write(name: string, owner: StoredOwner): Promise<void> {
     const createdDir = await mkdir(this.dir, { recursive: true, mode: 0o700 });
     if (createdDir !== undefined) await syncDir(dirname(this.dir));
-    await writeFileAtomic(this.getPath(name), Buffer.from(`${JSON.stringify(writer)}\n`));
+    const file = new AtomicFile(this.getPath(name), `${name}.owner`);
+    await file.replace(`${JSON.stringify(owner)}\n`, () => undefined);
   }
 
   private getPath(name: string): string {

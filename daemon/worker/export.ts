@@ -100,13 +100,9 @@ export class WorkerExport implements HandoffTarget {
     return this.shutdown;
   }
 
-  /**
-   * Resolves to true if a mirror other than `id` is connected to this export or still has requests
-   * in flight. A dmiod mirror that stores one of its copies on the export identifies itself with
-   * such an ID in the NBD handshake.
-   */
-  hasOtherWriter(id: string): Promise<boolean> {
-    return this.runner.call('has-other-writer', { id });
+  /** See `ServedExport.handOver`. */
+  handOver(activation: string): Promise<boolean> {
+    return this.runner.call('hand-over', { activation });
   }
 
   /**

@@ -7,8 +7,8 @@
 //
 // 1. If a host loses a leg, and the peer could start the mirror from that leg, the host suspends
 //    I/O until the operator confirms that the peer is fenced.
-// 2. The server that exports a leg accepts only the writer with the newest epoch. The last three
-//    mutants patch the simulator's model of that server.
+// 2. The server that exports a leg accepts only the writer with the newest epoch, and neither
+//    its clone nor a plain client. The last five mutants patch the simulator's model of that server.
 import { SuperblockUpdateQueue } from '../../../core/mirror/superblock/update-queue.ts';
 import { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
 import { PeerLossGate } from '../../../core/mirror/legs/fencing.ts';
@@ -54,5 +54,11 @@ export const TWO_HOST_MUTANTS: readonly Mutant[] = [
   ),
   twoHostMutant('do not wait for the requests of the previous writer', 1, () =>
     patchMethod<unknown, [() => void]>(LegServer.prototype, 'whenIdle', (_, __, [done]) => done()),
+  ),
+  twoHostMutant('let a clone replace an owner that is still connected', 3, () =>
+    patchMethod(LegServer.prototype, 'isOwnerAlive', () => false),
+  ),
+  twoHostMutant('let plain clients write to an owned export', 3, () =>
+    patchMethod(LegServer.prototype, 'isReserved', () => false),
   ),
 ];

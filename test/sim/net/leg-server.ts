@@ -2,10 +2,11 @@
 // hosts share a mirror (scenarios/two-hosts.ts). Server and client exchange callbacks instead of
 // NBD messages.
 //
-// A writer is one activation of the mirror on one host. Its epoch (the field `number`) increases
-// each time a host takes over the mirror, so that the server can reject the previous host. The
+// A writer is the identity of one activation of the mirror. Its epoch (the field `number`)
+// increases each time a host takes over the mirror, so that the server can reject the previous
+// host. A restarted or cloned host has the same ID and epoch as before, but a new activation. The
 // server admits one writer at a time. The choice between two writers, called arbitration, uses the
-// real code in core/nbd/writer.ts.
+// real code in core/nbd/writer.ts. A plain client is one that is not a mirror.
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Prng } from '../../../core/base/prng.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
@@ -14,14 +15,21 @@ import type { BlockDevice } from '../../../core/block/device.ts';
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
 import type { Loop } from '../../../core/block/loop.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
-import { arbitrateWriter, type Writer } from '../../../core/nbd/writer.ts';
+import {
+  arbitrateWriter,
+  isOwned,
+  type StoredOwner,
+  type Writer,
+  type WriterRequest,
+} from '../../../core/nbd/writer.ts';
 import type { SimClock } from '../harness/clock.ts';
 import { SimFailure } from '../harness/failure.ts';
 
 const TIMEOUT_MS = 500;
 
 interface WriterConnection {
-  readonly writer: Writer;
+  /** Null for a plain client. */
+  readonly writer: Writer | null;
   isOpen: boolean;
 }
 
@@ -33,7 +41,7 @@ export class LegServer {
   readonly name: string;
   readonly bytes: Uint8Array;
   /** The writer whose connection attempt was accepted last, or null. */
-  owner: Writer | null = null;
+  owner: StoredOwner | null = null;
   isUp = true;
   /**
    * The hosts that cannot reach this server, each with its held packets. The packets are resent
@@ -43,10 +51,11 @@ export class LegServer {
   private connections: WriterConnection[] = [];
   private readonly inFlight = new Set<symbol>();
   /**
-   * The highest epoch admitted so far. It is tracked separately from `owner` in order to check the
-   * arbitration.
+   * The writer that was admitted last, and the activations that were admitted before it. They are
+   * tracked separately from `owner` in order to check the arbitration.
    */
-  private highestEpoch = 0;
+  private admitted: Writer | null = null;
+  private readonly replacedActivations = new Set<string>();
   private readonly clock: SimClock;
   private readonly prng: Prng;
 
@@ -89,26 +98,37 @@ export class LegServer {
    * including the same writer's, and replies once their requests have finished. There is no reply
    * if the server is down, or if the new connection is closed in the meantime.
    */
-  accept(writer: Writer, reply: (connection: WriterConnection | null) => void): void {
+  accept(writer: WriterRequest, reply: (connection: WriterConnection | null) => void): void {
     if (!this.isUp) return;
     if (this.isStaleWriter(writer)) {
       reply(null);
       return;
     }
-    this.owner = writer;
+    this.checkArbitration(writer);
+    this.owner = { ...writer, isReleased: false };
     this.closeConnections();
     const connection = { writer, isOpen: true };
     this.connections.push(connection);
     this.whenIdle(() => {
       if (!connection.isOpen) return;
-      this.highestEpoch = Math.max(this.highestEpoch, writer.number);
+      if (this.admitted !== null) this.replacedActivations.add(this.admitted.activation);
+      this.replacedActivations.delete(writer.activation);
+      this.admitted = writer;
       reply(connection);
     });
   }
 
+  /** Returns a writable connection for a plain client, or null if the export is read-only. */
+  acceptPlainClient(): WriterConnection | null {
+    if (!this.isUp || this.isReserved()) return null;
+    const connection = { writer: null, isOpen: true };
+    this.connections.push(connection);
+    return connection;
+  }
+
   /**
    * Executes a request after a random delay. `bytes` is the data to write at byte `offset`, or null
-   * for other requests. The run fails if a write lands after a writer with a higher epoch was
+   * for other requests. The run fails if a write lands after another writer was
    * admitted. A request on a closed connection is ignored. If the connection closes during the
    * delay, the write still lands unless the server was killed, but `done` is not called.
    */
@@ -123,8 +143,9 @@ export class LegServer {
     this.inFlight.add(request);
     this.clock.schedule(this.pickDelayUs(), () => {
       if (!this.inFlight.delete(request)) return;
-      if (bytes !== null && connection.writer.number < this.highestEpoch) {
-        throw new SimFailure('one writer', `a write of an older writer has landed on ${this.name}`);
+      const isOwner = connection.writer?.activation === this.admitted?.activation;
+      if (bytes !== null && !isOwner) {
+        throw new SimFailure('one writer', `a write of another client has landed on ${this.name}`);
       }
       if (bytes !== null) this.bytes.set(bytes, offset);
       if (connection.isOpen) done();
@@ -132,8 +153,36 @@ export class LegServer {
   }
 
   /** Returns whether the arbitration refuses `writer` in favor of the current owner. */
-  private isStaleWriter(writer: Writer): boolean {
-    return arbitrateWriter(this.owner, writer) === 'refused';
+  private isStaleWriter(writer: WriterRequest): boolean {
+    const owner = this.owner && { ...this.owner, isConnected: this.isOwnerAlive(writer.host) };
+    const decision = arbitrateWriter(owner, writer);
+    return decision === 'refused' || decision === 'duplicate';
+  }
+
+  /**
+   * Returns whether the owner has a connection from a host other than `host`. As in the real
+   * server, a connection from `host` itself counts as a leftover from before a crash.
+   */
+  private isOwnerAlive(host: string): boolean {
+    return this.connections.some(({ writer }) => writer !== null && writer.host !== host);
+  }
+
+  private isReserved(): boolean {
+    return isOwned(this.owner);
+  }
+
+  /** Fails the run if `writer`, which the arbitration has accepted, should have been refused. */
+  private checkArbitration({ id, activation, number, host, intent }: WriterRequest): void {
+    const isCloneOfConnected = this.connections.some(
+      ({ writer }) => writer?.id === id && writer.host !== host,
+    );
+    if (isCloneOfConnected) {
+      throw new SimFailure('clone', `a clone has displaced the connected owner of ${this.name}`);
+    }
+    const isReplaced = intent === 'reconnect' && this.replacedActivations.has(activation);
+    if (isReplaced || number < (this.admitted?.number ?? 0)) {
+      throw new SimFailure('one writer', `a replaced writer was admitted to ${this.name}`);
+    }
   }
 
   private closeConnections(): void {
@@ -176,7 +225,10 @@ export class LegClient implements BlockDevice {
   }
 
   /** Connects to the server. The outcome is `unreachable` if no reply arrives in time. */
-  connect(done: (outcome: 'connected' | 'refused' | 'unreachable') => void): void {
+  connect(
+    intent: 'claim' | 'reconnect',
+    done: (outcome: 'connected' | 'refused' | 'unreachable') => void,
+  ): void {
     const { server, writer } = this;
     let isFinished = false;
     const finish = (
@@ -193,7 +245,7 @@ export class LegClient implements BlockDevice {
       // Drop the connection attempt if the client has already timed out, because the handshake
       // could not complete.
       if (!isFinished)
-        server.accept(writer, (connection) =>
+        server.accept({ ...writer, intent }, (connection) =>
           server.transmit(writer.host, () => finish(connection, 'refused')),
         );
     });

@@ -5,6 +5,10 @@
 // Each server accepts I/O from one writer, its "owner". A host takes over by connecting with a
 // higher "writer epoch", a number that locks out writers with lower ones.
 //
+// A quarter of the seeds add intruders. A host may then start the mirror from the state directory
+// of an earlier instance, as a restarted or cloned host does, and plain NBD clients try to
+// overwrite the legs.
+//
 // The cluster manager behaves like Pacemaker. Under the `continue` policy, a mirror that loses a
 // leg ejects the leg and carries on. Under the `wait-for-fence` policy, the mirror suspends I/O
 // until `dmio confirm-fenced` lets it "abandon" that leg, which means to continue without it. The
@@ -96,11 +100,13 @@ class Cluster {
   writeCount = 0;
   private readonly instances = new Map<string, MirrorInstance>();
   private startCount = 0;
+  private readonly hasIntruders: boolean;
   private readonly trace: Trace;
 
   constructor(seed: number, trace: Trace) {
     this.prng = new Prng(seed);
     this.trace = trace;
+    this.hasIntruders = seed % 4 === 3;
     this.peerLossPolicy = this.prng.ratio(1, 6) ? 'continue' : 'wait-for-fence';
     const sectors = computeMinLegSectors(SECTORS, REGION_SECTORS);
     const names = ['leg0', 'leg1', ...(this.prng.ratio(1, 3) ? ['leg2'] : [])];
@@ -118,6 +124,7 @@ class Cluster {
   run(): void {
     const { prng, clock } = this;
     this.log(`${this.servers.length} legs, ${this.peerLossPolicy}`);
+    if (this.hasIntruders) for (const server of this.servers) this.runPlainClient(server);
     const first = this.startInstance('A');
     first.create();
     this.runUntil('the start', () => first.mirror !== null);
@@ -125,6 +132,7 @@ class Cluster {
       for (let remaining = prng.below(prng.pick([10, 60, 400])); remaining > 0; remaining -= 1)
         clock.step();
       this.injectFault(prng.pick(HOSTS));
+      if (this.hasIntruders && prng.ratio(1, 3)) this.injectIntruder(prng.pick(HOSTS));
     }
     this.recoverAndVerify();
   }
@@ -176,6 +184,29 @@ class Cluster {
     }
   }
 
+  /**
+   * Starts a plain client on one server, or starts the mirror on `host` with the writer ID and
+   * epoch of an existing instance. That is a restart if the instance is the host's own, and
+   * otherwise a clone.
+   */
+  private injectIntruder(host: string): void {
+    const { prng, servers } = this;
+    if (prng.ratio(1, 3)) this.runPlainClient(prng.pick(servers));
+    else if (at(servers, HOSTS.indexOf(host)).isUp) {
+      const original = prng.pick([...this.instances.values()]);
+      this.log(`${host} starts with the state directory of ${original.host}`);
+      this.startInstance(host, original.writer).assemble();
+    }
+  }
+
+  /** Overwrites the first sector of the leg repeatedly, for as long as the server allows that. */
+  private runPlainClient(server: LegServer): void {
+    const connection = server.acceptPlainClient();
+    if (connection === null) return;
+    const write = (): void => server.serve(connection, 0, new Uint8Array(SECTOR_SIZE), write);
+    write();
+  }
+
   /** Kills the host, including both its mirror instance and the leg server that runs on it. */
   private kill(host: string): void {
     this.log(`${host} is killed`);
@@ -184,17 +215,18 @@ class Cluster {
   }
 
   /**
-   * Replaces the host's mirror instance with a new one, whose writer epoch exceeds that of every
-   * reachable server's owner.
+   * Replaces the host's mirror instance with a new one. The instance gets the ID and epoch of
+   * `recorded` if that is given, and otherwise an epoch above that of every reachable server's owner.
    */
-  private startInstance(host: string): MirrorInstance {
+  private startInstance(host: string, recorded?: Writer): MirrorInstance {
     this.instances.get(host)?.terminate('restarted');
     this.startCount += 1;
     const reachable = this.servers.filter(({ isUp, partitions }) => isUp && !partitions.has(host));
-    const writer = withHigherEpoch(
-      { id: makeIncarnationId(this.startCount), number: 0, host },
-      reachable.map(({ owner }) => owner),
-    );
+    const activation = makeIncarnationId(this.startCount);
+    const owners = reachable.map(({ owner }) => owner);
+    const identity =
+      recorded ?? withHigherEpoch({ id: activation, activation, number: 0, host }, owners);
+    const writer = { ...identity, activation, host };
     const instance = new MirrorInstance(this, writer);
     this.instances.set(host, instance);
     return instance;
@@ -266,7 +298,7 @@ class MirrorInstance {
   private isDead = false;
   private store: LegSuperblockStore | null = null;
   private readonly cluster: Cluster;
-  private readonly writer: Writer;
+  readonly writer: Writer;
   private readonly loop: Loop;
   private readonly clock: Clock;
   private readonly client: DmIoClient;
@@ -380,7 +412,7 @@ class MirrorInstance {
   private acquireLegs(done: (links: readonly LegClient[]) => void): void {
     let remaining = this.links.length;
     for (const link of this.links) {
-      link.connect((outcome) => {
+      link.connect('claim', (outcome) => {
         remaining -= 1;
         if (outcome === 'refused') this.terminate('refused');
         else if (remaining === 0) done(this.links.filter(({ connection }) => connection !== null));
@@ -423,7 +455,7 @@ class MirrorInstance {
             bitmap,
             devices,
             names,
-            run: this.writer.id,
+            run: this.writer.activation,
             wallClockMs: () => 0,
           });
           this.log(`starts: ${parts.legs.map(({ state }) => state).join(' ')}`);
@@ -497,7 +529,7 @@ class MirrorInstance {
     const link = at(this.links, leg.slot);
     if (link.connection === null) {
       this.busy.add(leg);
-      link.connect((outcome) => {
+      link.connect(leg.isActive ? 'reconnect' : 'claim', (outcome) => {
         this.busy.delete(leg);
         if (outcome !== 'refused') return;
         // Stop the mirror, because another host has taken over. Keep the instance alive, so that

@@ -192,7 +192,8 @@ describe('an error reply to WRITER', () => {
    * valid handshake.
    */
   function answerWriterWith(type: number): ClientHandshake {
-    const writer = { id: 'a'.repeat(16), number: 1, host: 'a' };
+    const id = 'a'.repeat(16);
+    const writer = { id, activation: id, number: 1, host: 'a', intent: 'claim' } as const;
     const client = new ClientHandshake('data', { write: () => undefined }, false, writer);
     for (const part of [greeting(), reply(OPTION.WRITER, type), ...GOOD_HANDSHAKE.slice(1)]) {
       client.consume(part, 0, part.length);

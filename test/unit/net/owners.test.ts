@@ -1,25 +1,29 @@
 // Tests export ownership, which fences (locks out) a mirror's previous host after another host has
 // taken the mirror over. A mirror identifies itself to the server as a writer with an epoch
-// (`number`), and the writer with the highest epoch owns the export. Other writers are refused, but
-// clients that do not identify as writers are not. Epoch 0 only queries the owner. The server also
+// (`number`), and the writer with the highest epoch owns the export. Other writers are refused, and
+// ordinary clients can only read. Epoch 0 only queries the owner. The server also
 // refuses epochs above a limit that grows with time, so that no client can use up all epoch
 // numbers.
 //
 // The tests connect our NBD client to our server, on a memory device that can be stalled.
 import { join } from 'node:path';
 
+import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { Export } from '../../../core/export/export.ts';
 import { ExportTable } from '../../../core/export/export-table.ts';
-import { COMMAND, REPLY } from '../../../core/nbd/proto.ts';
+import { COMMAND, NBD_ERROR, REPLY, TRANSMISSION_FLAG } from '../../../core/nbd/proto.ts';
+import { DEFAULT_NEGOTIATED } from '../../../core/nbd/negotiated.ts';
 import { parseNbdUri, type NbdUri } from '../../../core/nbd/uri.ts';
 import {
   withHigherEpoch,
+  type Writer,
   computeWriterLimit,
   decodeWriter,
   encodeWriter,
-  type Writer,
+  type WriterRequest,
 } from '../../../core/nbd/writer.ts';
-import type { OwnerStore } from '../../../daemon/net/owners.ts';
+import { STDIO_CLIENT } from '../../../daemon/net/client.ts';
+import { ExportOwners, type OwnerStore } from '../../../daemon/net/owners.ts';
 import { NbdServer } from '../../../daemon/net/server.ts';
 import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
 import { connectNbd, connectAsWriter, type NbdConnection } from '../../../daemon/remote/connect.ts';
@@ -37,11 +41,19 @@ const NEVER_MS = 200_000;
  */
 const makeWriter = (host: string, number: number): Writer => ({
   id: host.repeat(16),
+  activation: host.repeat(16),
   number,
   host,
 });
 const [A, B] = [makeWriter('a', 1), makeWriter('b', 2)];
-const TAKEN_BY_B = { replyCode: REPLY.ERR_TAKEN_OVER, message: 'host b has taken it over' };
+/** The writer A after a restart, or on a clone of its host. */
+const A2 = { ...A, activation: '2'.repeat(16) };
+const TAKEN_OVER = { replyCode: REPLY.ERR_TAKEN_OVER };
+const TAKEN_BY_B = {
+  ...TAKEN_OVER,
+  message: expect.stringContaining('host b has taken it') as string,
+};
+const claim = (writer: Writer): WriterRequest => ({ ...writer, intent: 'claim' });
 
 const servers: NbdServer[] = [];
 afterEach(() => Promise.all(servers.splice(0).map((server) => server.close(0))));
@@ -51,19 +63,40 @@ afterEach(() => Promise.all(servers.splice(0).map((server) => server.close(0))))
  * The returned `connectWriter` connects as the given writer. Without an argument, it connects as an
  * ordinary client. The server is closed after the test.
  */
-async function serve(ownerStore?: OwnerStore, readOnly = false) {
+async function serve(ownerStore?: OwnerStore, readOnly = false, attachedAs?: string) {
   const path = join(createTempDir(), 'nbd.sock');
   const loop = createNodeLoop();
   const disk = new MemoryDevice({ loop, sectors: 64 });
   const exports = new ExportTable();
   exports.add(new Export({ name: 'disk', device: disk, readOnly }));
-  const server = new NbdServer({ exports, loop, ownerStore });
+  const server = new NbdServer({ exports, loop, ownerStore, getAttachedPath: () => attachedAs });
   servers.push(server);
   await server.listen({ kind: 'unix', path });
   const uri = parseNbdUri(`nbd+unix:///disk?socket=${path}&timeout=200`) as NbdUri;
-  const connectWriter = (identity?: Writer): Promise<NbdConnection> =>
-    connectAsWriter(uri, NEVER_MS, identity);
-  return { disk, server, uri, connectWriter };
+  const connectWriter = (identity?: Writer, intent: WriterRequest['intent'] = 'claim') =>
+    connectAsWriter(uri, NEVER_MS, identity && { ...identity, intent });
+  /** Closes the connection, and waits until the server has noticed that the owner is gone. */
+  const disconnect = async ({ socket }: NbdConnection): Promise<void> => {
+    socket.destroy();
+    await pollUntil(() => server.owners.getOwner('disk')?.isConnected === false);
+  };
+  return { disk, server, uri, connectWriter, disconnect };
+}
+
+/** Fills the first sector with `value`, and returns the error number of the reply. */
+async function write({ socket }: NbdConnection, value: number): Promise<number> {
+  const reply = await new Promise<Buffer>((resolve, reject) => {
+    socket.setListener({
+      onData: (bytes, count) => resolve(Buffer.from(bytes.subarray(0, count))),
+      onEnd: () => reject(new Error('the server closed the connection')),
+    });
+    socket.socket
+      .resume()
+      .write(encodeRequest({ type: COMMAND.WRITE, length: 512 }, Buffer.alloc(512, value)));
+  });
+  const isSimple = reply.readUInt32BE(0) === 0x67446698;
+  if (isSimple) return reply.readUInt32BE(4);
+  return reply.length > 20 ? reply.readUInt32BE(20) : 0;
 }
 
 /** Discards incoming data, and resolves when the server closes the connection. */
@@ -83,7 +116,7 @@ it('hangs up on the older writer, and admits the new one after the last old writ
   await waitForHangUp(old);
   await expect(connectWriter(A)).rejects.toMatchObject(TAKEN_BY_B);
   for (const newcomer of [B, makeWriter('c', 0)]) {
-    const early = connectNbd(uri, NEVER_MS, newcomer).connected;
+    const early = connectNbd(uri, NEVER_MS, claim(newcomer)).connected;
     await expect(early).rejects.toMatchObject({ replyCode: REPLY.ERR_NOT_YET });
   }
   disk.release();
@@ -96,26 +129,160 @@ it('remembers the owner across a restart, and refuses another writer with the sa
   const { connectWriter } = await serve(new OwnerFiles(dir));
   await expect(connectWriter(A)).rejects.toMatchObject(TAKEN_BY_B);
   await expect(connectWriter({ ...A, number: B.number })).rejects.toMatchObject(TAKEN_BY_B);
-  expect((await connectWriter(B)).serverInfo.owner).toEqual({ ...B, isConnected: false });
+  expect((await connectWriter(B)).serverInfo.owner).toEqual({
+    ...B,
+    isConnected: false,
+    isReleased: false,
+  });
   expect((await connectWriter(withHigherEpoch(A, [B]))).serverInfo.owner).toMatchObject({
     host: 'a',
     number: 3,
   });
 });
 
-it('refuses a new owner until it can be recorded', async () => {
-  let isFull = true;
-  const write = (): Promise<void> =>
-    isFull ? Promise.reject(new Error('disk full')) : Promise.resolve();
-  const { connectWriter } = await serve({ read: () => null, write });
-  await expect(connectWriter(A)).rejects.toThrow(
-    'cannot record the new owner of the export: disk full',
-  );
-  isFull = false;
-  // Try twice, because the first attempt may still see the failure of an owner update that the
-  // refused connection started.
-  await connectWriter(A).catch(() => connectWriter(A));
-  expect((await connectWriter({ ...B, number: 0 })).serverInfo.owner?.host).toBe('a');
+it.each(['claim', 'check'] as const)(
+  'leaves the owner connected if a %s cannot be recorded',
+  async (intent) => {
+    let isFull = false;
+    const store = () => (isFull ? Promise.reject(new Error('disk full')) : Promise.resolve());
+    const { connectWriter } = await serve({ read: () => null, write: store });
+    const old = await connectWriter(A);
+    isFull = true;
+    await expect(connectWriter(B, intent)).rejects.toThrow(
+      'cannot record the new owner of the export: disk full',
+    );
+    expect(await write(old, 1)).toBe(0);
+    isFull = false;
+    const { owner } = (await connectWriter(B, intent)).serverInfo;
+    expect(owner?.host).toBe(intent === 'claim' ? 'b' : 'a');
+  },
+);
+
+it('keeps no backlog of claims that arrive during a takeover', async () => {
+  const stored: number[] = [];
+  const { server, connectWriter } = await serve({
+    read: () => null,
+    write: (_, { number }) => Promise.resolve(void stored.push(number)),
+  });
+  for (let number = 1; number <= 1000; number += 1) {
+    const id = number.toString(16).padStart(16, '0');
+    const flooder = claim({ id, activation: id, number, host: 'c' });
+    server.owners.admitWriter('disk', flooder, true, STDIO_CLIENT);
+  }
+  await connectWriter(makeWriter('b', 2000));
+  expect(stored).toEqual([1, 2000]);
+});
+
+describe('clients other than the owner', () => {
+  it('can only read, also while the owner is away, until the owner releases the export', async () => {
+    const { disk, connectWriter, disconnect } = await serve();
+    await disconnect(await connectWriter(A));
+    const plain = await connectWriter();
+    expect(plain.serverInfo.transmissionFlags & TRANSMISSION_FLAG.READ_ONLY).not.toBe(0);
+    expect(await write(plain, 1)).toBe(NBD_ERROR.EPERM);
+    await connectWriter(B, 'release');
+    expect(await write(await connectWriter(), 2)).toBe(NBD_ERROR.EPERM);
+    expect(disk.bytes[0]).toBe(0);
+    await connectWriter(A2, 'release');
+    expect(await write(await connectWriter(), 3)).toBe(0);
+    expect(disk.bytes[0]).toBe(3);
+  });
+
+  it('are disconnected by a claim, which waits for their last write', async () => {
+    const { disk, connectWriter } = await serve();
+    const plain = await connectWriter();
+    disk.stall();
+    plain.socket.socket.write(
+      encodeRequest({ type: COMMAND.WRITE, length: 512 }, Buffer.alloc(512, 7)),
+    );
+    await pollUntil(() => disk.stalledCount > 0);
+    const takeover = connectWriter(A).then(() => disk.bytes[0]);
+    await waitForHangUp(plain);
+    disk.release();
+    expect(await takeover).toBe(7);
+  });
+
+  it('can write on an inspecting connection only after they have claimed the export', async () => {
+    const { connectWriter } = await serve();
+    await connectWriter(A);
+    const inspector = await connectWriter(B, 'inspect');
+    expect(await write(inspector, 1)).toBe(NBD_ERROR.EPERM);
+    await connectWriter(B);
+    expect(await write(inspector, 1)).toBe(0);
+  });
+
+  it('prevent a claim if they are a writable /dev/nbdN', async () => {
+    const { server, connectWriter } = await serve(undefined, false, '/dev/nbd3');
+    await expect(connectWriter(A)).rejects.toThrow('attached for writing as /dev/nbd3');
+    expect(server.owners.getOwner('disk')).toBeNull();
+  });
+
+  it('stay fenced after a release if their epoch is lower', async () => {
+    const { connectWriter, disconnect } = await serve();
+    await disconnect(await connectWriter(B));
+    await connectWriter(B, 'release');
+    await expect(connectWriter(A)).rejects.toMatchObject(TAKEN_OVER);
+    expect((await connectWriter(makeWriter('c', B.number))).serverInfo.owner?.host).toBe('c');
+  });
+});
+
+describe('another activation of the owner', () => {
+  it('is refused while the owner is connected, and cannot release the export', async () => {
+    const { server, uri, connectWriter } = await serve();
+    const original = await connectWriter(A);
+    await expect(connectNbd(uri, NEVER_MS, claim(A2)).connected).rejects.toMatchObject({
+      replyCode: REPLY.ERR_DUPLICATE_WRITER,
+    });
+    await connectWriter(A2, 'release');
+    expect(server.owners.getOwner('disk')).toMatchObject({ ...A, isReleased: false });
+    expect(await write(original, 1)).toBe(0);
+  });
+
+  it('permanently replaces an owner that is not connected', async () => {
+    const dir = join(createTempDir(), 'owners');
+    const first = await serve(new OwnerFiles(dir));
+    await first.disconnect(await first.connectWriter(A));
+    await first.connectWriter(A2);
+    const restarted = await serve(new OwnerFiles(dir));
+    await expect(restarted.connectWriter(A, 'reconnect')).rejects.toMatchObject(TAKEN_OVER);
+    expect(await write(await restarted.connectWriter(A2, 'reconnect'), 1)).toBe(0);
+  });
+
+  it.each([
+    ['192.0.2.1', '192.0.2.1', 'not-yet'],
+    ['192.0.2.1', '192.0.2.2', 'duplicate'],
+    ['127.0.0.1', '127.0.0.1', 'duplicate'],
+  ])('with an open connection from %s and a claim from %s gets %s', (from, to, kind) => {
+    const target = new Export({
+      name: 'disk',
+      device: new MemoryDevice({ loop: createNodeLoop(), sectors: 8 }),
+    });
+    const client = (address: string) => ({ ...STDIO_CLIENT, kind: 'tcp' as const, address });
+    const negotiated = { ...DEFAULT_NEGOTIATED, activation: A.activation };
+    const state = { identity: client(from), hasClientHungUp: false, abort: () => undefined };
+    const owners = new ExportOwners({
+      exports: new ExportTable(),
+      connections: [{ target, negotiated, ...state }],
+      log: SILENT_LOG,
+      store: { read: () => ({ ...A, isReleased: false }), write: () => Promise.resolve() },
+      getAttachedPath: () => undefined,
+    });
+    expect(owners.admitWriter('disk', claim(A2), true, client(to)).kind).toBe(kind);
+  });
+});
+
+it('clears a connected owner only by force, and then refuses that owner', async () => {
+  const { server, connectWriter } = await serve();
+  const closed = waitForHangUp(await connectWriter(B));
+  const options = { force: false, resetEpoch: false };
+  await expect(server.owners.clear('disk', options)).rejects.toMatchObject({ code: 'busy' });
+  await server.owners.clear('disk', { ...options, force: true });
+  await closed;
+  await expect(connectWriter(B, 'reconnect')).rejects.toMatchObject(TAKEN_OVER);
+  await expect(connectWriter(B)).rejects.toMatchObject(TAKEN_OVER);
+  expect(await write(await connectWriter(), 1)).toBe(0);
+  await server.owners.clear('disk', { ...options, resetEpoch: true });
+  expect((await connectWriter(A)).serverInfo.owner).toMatchObject(A);
 });
 
 it('keeps the owner when a client only queries, is read-only, or is not a mirror', async () => {
@@ -124,9 +291,10 @@ it('keeps the owner when a client only queries, is read-only, or is not a mirror
   expect((await connectWriter({ ...B, number: 0 })).serverInfo.owner).toEqual({
     ...A,
     isConnected: true,
+    isReleased: false,
   });
   expect((await connectWriter()).serverInfo.owner).toBeUndefined();
-  expect(server.owners.getOwner('disk')).toEqual({ ...A, isConnected: true });
+  expect(server.owners.getOwner('disk')).toEqual({ ...A, isConnected: true, isReleased: false });
   const readOnly = await serve(undefined, true);
   expect((await readOnly.connectWriter(B)).serverInfo.owner).toBeNull();
   expect(readOnly.server.owners.getOwner('disk')).toBeNull();
@@ -136,7 +304,7 @@ describe('the range of writer epochs', () => {
   /** Starts a server whose export is already owned by host `c`, with the epoch `number`. */
   async function serveWithOwnerFile(number: number) {
     const files = new OwnerFiles(join(createTempDir(), 'owners'));
-    await files.write('disk', makeWriter('c', number));
+    await files.write('disk', { ...makeWriter('c', number), isReleased: false });
     return serve(files);
   }
 
@@ -159,7 +327,7 @@ describe('the range of writer epochs', () => {
     await connectWriter(A);
     const greedy = makeWriter('c', Number.MAX_SAFE_INTEGER);
     await expect(connectWriter(greedy)).rejects.toThrow(`writer epoch ${greedy.number} exceeds`);
-    expect(server.owners.getOwner('disk')).toEqual({ ...A, isConnected: true });
+    expect(server.owners.getOwner('disk')).toEqual({ ...A, isConnected: true, isReleased: false });
   });
 
   it('lets a mirror take over all legs after a client has used the limit on one', async () => {
@@ -172,17 +340,25 @@ describe('the range of writer epochs', () => {
   });
 
   it('stays encodable whatever owner a server reports', () => {
-    const next = withHigherEpoch(B, [makeWriter('c', Number.MAX_SAFE_INTEGER)]);
+    const next = claim(withHigherEpoch(B, [makeWriter('c', Number.MAX_SAFE_INTEGER)]));
     expect(decodeWriter(encodeWriter(next))).toEqual(next);
   });
 });
 
+it('decodes the request of an earlier version, which ends after the host name, as a claim', () => {
+  expect(decodeWriter(encodeWriter({ ...A2, intent: 'release' }).subarray(0, 25))).toEqual(
+    claim(A),
+  );
+});
+
 it.each([
-  ['no id', encodeWriter(A).subarray(0, 20)],
-  ['an id that is not hexadecimal', encodeWriter(makeWriter('x', 1))],
-  ['a number beyond 2^53 - 1', encodeWriter(A).fill(0xff, 0, 8)],
-  ['a host name with terminal escapes', encodeWriter({ ...A, host: '\u001b[2J' })],
-  ['a host name that is too long', encodeWriter({ ...A, host: 'a'.repeat(256) })],
+  ['no id', encodeWriter(claim(A)).subarray(0, 20)],
+  ['an id that is not hexadecimal', encodeWriter(claim(makeWriter('x', 1)))],
+  ['a truncated activation', encodeWriter(claim(A)).subarray(0, 40)],
+  ['an unknown intent', encodeWriter(claim(A)).fill(9, 26, 27)],
+  ['a number beyond 2^53 - 1', encodeWriter(claim(A)).fill(0xff, 0, 8)],
+  ['a host name with terminal escapes', encodeWriter(claim({ ...A, host: '\u001b[2J' }))],
+  ['a host name that is too long', encodeWriter(claim({ ...A, host: 'a'.repeat(256) }))],
 ])('rejects a writer with %s', (_, bytes) => {
   expect(decodeWriter(bytes)).toBeUndefined();
 });

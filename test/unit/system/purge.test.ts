@@ -49,7 +49,14 @@ async function machineWithRecords(name: string): Promise<DpkgSandbox> {
     ...defaults,
   } as const;
   await store.createWriter(identity, []).save();
-  await store.owners.write('.data', { id: '0'.repeat(16), number: 1, host: 'a' });
+  const id = '0'.repeat(16);
+  await store.owners.write('.data', {
+    id,
+    activation: id,
+    number: 1,
+    host: 'a',
+    isReleased: false,
+  });
   store.close();
   const timeouts = { timeoutSeconds: 10, deadSeconds: 300 };
   const attached = {
