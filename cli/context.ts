@@ -9,10 +9,11 @@
  */
 import { resolve } from 'node:path';
 import type { Command } from 'commander';
-import { InvalidArgumentError } from 'commander';
+import { InvalidArgumentError, Option } from 'commander';
 import { parseSize, SIZE_FORMAT } from '../core/base/units.ts';
 import { ControlError } from '../core/control/error.ts';
 import { isLegUri, validateLegNames } from '../core/control/leg-name.ts';
+import { reflow } from '../core/control/reflow.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../core/control/messages.ts';
 import { call, ControlConnection } from './client/connection.ts';
 
@@ -91,6 +92,19 @@ export function parseSizeOption(text: string): number {
 
 export const TABLE_HELP =
   'device-mapper table in dmsetup format, one target per line; "-" reads the table from standard input';
+
+/** Returns the `--epoch` option of `dmio create` and `dmio assemble`. */
+export function createEpochOption(): Option {
+  const help = reflow(`
+    claim the legs that a dmiod exports with this writer epoch, and fail if another host has already
+    used the same or a higher one; for cluster managers (default: an epoch that displaces any other host)
+  `);
+  return new Option('--epoch <N>', help).argParser((text) => {
+    const epoch = parseCountOption(text);
+    if (epoch === 0) throw new InvalidArgumentError('Expected a number of at least 1.');
+    return epoch;
+  });
+}
 
 /**
  * Resolves an argument that names an existing leg. A number is a leg index and is returned

@@ -21,6 +21,7 @@ import { addEvents } from './commands/events.ts';
 import { addLeg } from './commands/leg.ts';
 import { addMessage } from './commands/message.ts';
 import { addMonitor } from './commands/monitor.ts';
+import { addOwner } from './commands/owner.ts';
 import { addPair } from './commands/pair.ts';
 import {
   addAttached,
@@ -68,6 +69,7 @@ const COMMAND_GROUPS = {
     addLs,
     addAttached,
     addPair,
+    addOwner,
     addEvents,
     addWait,
     addStats,

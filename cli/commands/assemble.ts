@@ -8,7 +8,7 @@ import type { Command } from 'commander';
 import { formatBytes } from '../../core/base/units.ts';
 import { formatPeerLossMessage } from '../../core/control/on-peer-loss.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { resolveLegPath, CommandContext, collectLegsOption, withExample } from '../context.ts';
+import { resolveLegPath, CommandContext, collectLegsOption, createEpochOption, withExample } from '../context.ts';
 import {
   addLayoutFlags,
   addOptionFlags,
@@ -23,6 +23,7 @@ interface AssembleOptions extends LayoutFlags {
   force?: boolean;
   /** False with `--no-restart`: the daemon does not start the mirror again after a restart. */
   restart: boolean;
+  epoch?: number;
 }
 
 /**
@@ -65,6 +66,7 @@ export function addAssemble(program: Command): void {
     );
   addLayoutFlags(command);
   addOptionFlags(command);
+  command.addOption(createEpochOption());
   withExample(
     command,
     'dmio assemble /srv/a.img /srv/b.img',
@@ -78,6 +80,7 @@ export function addAssemble(program: Command): void {
       name: options.name,
       force: options.force,
       restart: options.restart,
+      epoch: options.epoch,
       ...toLayoutArgs(options),
       options: readOptionFlags(options),
     });

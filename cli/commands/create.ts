@@ -16,6 +16,7 @@ import {
   CommandContext,
   TABLE_HELP,
   collectLegsOption,
+  createEpochOption,
   withExample,
 } from '../context.ts';
 import {
@@ -32,6 +33,7 @@ interface CreateOptions extends LayoutFlags {
   /** The text of a device-mapper table, or `-` to read the table from standard input. */
   table?: string;
   force?: boolean;
+  epoch?: number;
 }
 
 /**
@@ -68,6 +70,7 @@ export function addCreate(program: Command): void {
     .option('--table <TABLE>', TABLE_HELP);
   addLayoutFlags(command);
   addOptionFlags(command);
+  command.addOption(createEpochOption());
   command.option(
     '--force',
     'use legs even if they contain a filesystem or other data; all legs but the first are overwritten',
@@ -94,6 +97,7 @@ export function addCreate(program: Command): void {
     const report = await context.call('create', {
       name,
       force,
+      epoch: options.epoch,
       ...toLayoutArgs(options),
       options: readOptionFlags(options),
       mirror: mirror?.map(resolveLegPath),

@@ -20,6 +20,8 @@ export type LegReason =
   | { readonly code: 'timeout'; readonly timeoutMs: number }
   /** The server of a remote leg cannot be reached. */
   | { readonly code: 'unreachable' }
+  /** The server of a remote leg has given the leg to another owner, and the mirror continues. */
+  | { readonly code: 'claimed-elsewhere'; readonly detail: string }
   /**
    * The leg is still in the mirror, but has been taking `factor` times as long as `fasterLeg` for
    * `durationMs`. `readsAvoided` is true if reads go to the other legs.

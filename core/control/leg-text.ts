@@ -28,6 +28,8 @@ export function describeLegReason(reason: LegReason): string {
       return `no response within ${reason.timeoutMs / 1000} s`;
     case 'unreachable':
       return 'the remote server is unreachable';
+    case 'claimed-elsewhere':
+      return `the server no longer accepts this mirror (${reason.detail})`;
     case 'slow': {
       const seconds = Math.round(reason.durationMs / 1000);
       const duration = seconds < 120 ? `${seconds} s` : `${Math.round(seconds / 60)} min`;

@@ -16,6 +16,7 @@
  */
 import * as z from 'zod';
 import { ControlError } from './error.ts';
+import type { OwnerReport } from './owner.ts';
 import type { PairReport } from './pair.ts';
 import { parseJson } from './reply.ts';
 import type {
@@ -70,6 +71,8 @@ const newLegArgs = {
 /** The arguments that `create` and `assemble` share. */
 const deviceArgs = {
   cwd: z.string().optional(),
+  /** The writer epoch with which the mirror claims legs that a dmiod exports. */
+  epoch: z.int().positive().optional(),
   sizeBytes: bytes.optional(),
   /**
    * Where the mirror stores its write-intent bitmap: `native` (in dmiod's own metadata, the
@@ -134,6 +137,16 @@ const COMMAND_ARGS = {
   'status-dm': optionalNameArgs,
   /** Reports on mirrors whose legs are on more than one host. */
   pair: optionalNameArgs,
+  /** Reports which mirrors use the exports of this daemon as legs. */
+  owner: optionalNameArgs,
+  /** Takes an export away from the mirror that owns it. */
+  'clear-owner': z.strictObject({
+    name: z.string(),
+    /** Disconnects the mirror if it is still connected. */
+    force: z.boolean().optional(),
+    /** Also forgets the writer epoch. */
+    resetEpoch: z.boolean().optional(),
+  }),
   table: optionalNameArgs,
   info: optionalNameArgs,
   targets: noArgs,
@@ -266,6 +279,8 @@ export interface CommandResults {
   status: StatusReport;
   'status-dm': LinesReport;
   pair: PairReport;
+  owner: OwnerReport;
+  'clear-owner': OwnerReport;
   table: LinesReport;
   info: InfoReport;
   targets: TargetsReport;

@@ -149,6 +149,9 @@ const COMMANDS: Commands = {
    * legs are on different hosts. This host either runs that mirror or exports one of the legs.
    */
   pair: async ({ name }, { manager }) => ({ pairs: await manager.pairs(name) }),
+  owner: ({ name }, { manager }) => manager.owners(name),
+  'clear-owner': ({ name, force = false, resetEpoch = false }, { manager }) =>
+    manager.clearOwner(name, { force, resetEpoch }),
   table: async ({ name }, { manager }) => ({ devices: await manager.tables(name) }),
   info: async ({ name }, { manager }) => ({ devices: await manager.info(name) }),
   /** Lists the supported device-mapper target types and their versions, sorted by name. */
@@ -356,7 +359,10 @@ async function create(
   { manager, getUri }: CommandContext,
 ): Promise<CommandResults['create']> {
   const { name } = args;
-  const { device, createdLegs } = await manager.create(argsToDeviceRequest(args));
+  const { device, createdLegs } = await manager.create({
+    ...argsToDeviceRequest(args),
+    epoch: args.epoch,
+  });
   const { sizeBytes } = device.exported;
   return { name, sizeBytes, uri: getUri(name), createdLegs };
 }

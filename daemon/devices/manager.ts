@@ -20,6 +20,7 @@
 import { ControlError } from '../../core/control/error.ts';
 import { parseStackedDeviceName } from '../../core/control/leg-name.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
+import type { OwnerReport } from '../../core/control/owner.ts';
 import type { Pair } from '../../core/control/pair.ts';
 import type {
   DeviceInfo,
@@ -37,6 +38,7 @@ import type { Log } from '../../core/base/ports.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
 import { EVENT_LOG_LEVELS } from '../log/message-ids.ts';
+import type { ClearOwnerOptions } from '../net/owners.ts';
 import type { NbdServer } from '../net/server.ts';
 import { EventLog } from '../monitoring/event-log.ts';
 import { createDevice, type CreateResult } from './create/create.ts';
@@ -56,6 +58,7 @@ import { checkNoGrownLegs } from './checks/grown-legs.ts';
 import type { LegManager } from './manage/commands.ts';
 import type { DeviceRequest } from './create/spec.ts';
 import { removeDeviceRecord, checkRecordDisposable } from './checks/ownership.ts';
+import { listOwners, releaseRecordedLegs } from './export-owners.ts';
 import { listPairs } from './pairs.ts';
 import { NameLock } from './name-lock.ts';
 import { checkNoSuspendedLower, checkRestartable, type DataThread } from '../legs/stack.ts';
@@ -345,6 +348,8 @@ export class DeviceManager {
       await this.withNameLock(name, async () => {
         await detach();
         if (entry.hasRecord) await removeDeviceRecord(this.options, name, null, force);
+        if (!entry.hasDied) await releaseRecordedLegs(entry.record, this.context);
+        await this.options.server.owners.onExportRemoved(name);
         this.devices.delete(name);
         this.publish(name, { kind: 'device-removed', leg: null });
       });
@@ -364,6 +369,8 @@ export class DeviceManager {
         this.devices.set(name, new FailedDevice(name, entry.source, error, record, true));
         throw error;
       }
+      await entry.currentLegs.releaseClaims();
+      await this.options.server.owners.onExportRemoved(name);
       this.publish(name, { kind: 'device-removed', leg: null });
     });
     return lastState ?? this.closing.finalStates.get(name) ?? null;
@@ -384,10 +391,26 @@ export class DeviceManager {
       else {
         await checkNoSuspendedLower(entry);
         await this.stop(entry);
+        await entry.currentLegs.releaseClaims();
       }
       this.publish(name, { kind: 'device-removed', leg: null });
     });
     return true;
+  }
+
+  /**
+   * Stops one device during the shutdown, ahead of `stopAll`, and keeps its record. Does nothing
+   * unless the device is running.
+   */
+  async stopEarly(name: string, drainMs: number): Promise<void> {
+    const entry = this.devices.get(name);
+    if (entry instanceof Device) await this.unexportAndClose(entry, drainMs);
+  }
+
+  /** Returns the paths of the legs that each running device has open, by device name. */
+  listOpenLegs(): ReadonlyMap<string, readonly string[]> {
+    const running = this.devices.listRunning();
+    return new Map(running.map(({ name, currentLegs }) => [name, currentLegs.openPaths]));
   }
 
   /**
@@ -537,6 +560,32 @@ export class DeviceManager {
    */
   pairs(name?: string): Promise<readonly Pair[]> {
     return listPairs(this.devices.listRunning(), this.options.server.owners, name);
+  }
+
+  /**
+   * Returns the owner of the export of one device, or of all exports that have had an owner.
+   * @throws ControlError with code `no-device`
+   */
+  owners(name?: string): OwnerReport {
+    const entries =
+      name === undefined ? [...this.devices.values()] : [this.devices.getOrThrow(name)];
+    const all = listOwners(entries, this.options.server.owners);
+    return { exports: all.filter(({ epoch }) => name !== undefined || epoch !== null) };
+  }
+
+  /**
+   * Clears the owner of a device's export, and returns the result of `owners`.
+   * @throws ControlError with code `no-device`; with code `busy` if the device has a holder; any
+   *   error of `ExportOwners.clear`
+   */
+  async clearOwner(name: string, options: ClearOwnerOptions): Promise<OwnerReport> {
+    const entry = this.devices.getOrThrow(name);
+    if (entry instanceof Device && entry.holder !== null) {
+      const reason = `it is a leg of device ${entry.holder}. Remove that device or the leg first`;
+      throw new ControlError('busy', `cannot clear the owner of ${name}: ${reason}`);
+    }
+    await this.options.server.owners.clear(name, options);
+    return this.owners(name);
   }
 
   /** Returns the device-mapper table of one device or of all. */
@@ -758,6 +807,8 @@ export class DeviceManager {
     this.devices.delete(name);
     this.notifier.notify();
     await this.closing.close(device);
+    // A device without a record will not start again, so nothing else would release its legs.
+    if (device.recordWriter === null) await device.currentLegs.releaseClaims();
   }
 
   /**

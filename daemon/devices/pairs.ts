@@ -89,7 +89,8 @@ async function describeActivePair(
   const { name, state, legs, waitsFor } = await device.status(null, 0);
   const { writer } = device.currentLegs;
   if (!legs.some(({ leg }) => isLegUri(leg))) return null;
-  if (state === 'failed' && served.some(({ owner }) => owner.id !== writer.id)) return null;
+  if (state === 'failed' && served.some(({ owner }) => owner.activation !== writer.activation))
+    return null;
   const localSlots = served.map(({ superblock }) => superblock.slot);
   const sides = legs.map(({ index, leg, state: legState }) => ({
     leg,

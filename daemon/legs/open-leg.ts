@@ -13,7 +13,7 @@ import { isRemoteLeg } from '../../core/control/leg-name.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import type { SavedFingerprint } from '../../core/remote/fingerprints.ts';
 import { parseNbdUri } from '../../core/nbd/uri.ts';
-import type { Writer } from '../../core/nbd/writer.ts';
+import type { WriterRequest } from '../../core/nbd/writer.ts';
 import { openFileDevice } from '../fsio/open-file.ts';
 import type { FileDevice } from '../fsio/file-device.ts';
 import { openRemoteLeg, type RemoteLeg, type RemoteLegSpec } from '../remote/leg.ts';
@@ -75,7 +75,7 @@ export interface OpenLegOptions {
    * The identity that the mirror presents to the server of a remote leg, so that the server can
    * fence a host that ran the mirror earlier (core/nbd/writer.ts).
    */
-  readonly writer?: Writer | undefined;
+  readonly writer?: WriterRequest | undefined;
 }
 
 /**

@@ -10,8 +10,8 @@
  * To "claim" a leg is to register this device as the leg's only writer (its owner) with the dmiod
  * that exports the leg. Each writer presents a number, its writer epoch. The server accepts the
  * writer with the highest epoch and disconnects the others, which fences a host that served the
- * mirror earlier (core/nbd/writer.ts). A connection that presents epoch 0 can inspect an export
- * without claiming it.
+ * mirror earlier (core/nbd/writer.ts). A leg can also be inspected without claiming it. To
+ * "release" a leg is to give up the claim, so that ordinary clients can write to the export again.
  */
 import { lstatSync } from 'node:fs';
 import { sectorsToBytes } from '../../core/base/units.ts';
@@ -23,7 +23,14 @@ import type { SavedFingerprint } from '../../core/remote/fingerprints.ts';
 import { resolveCacheMode } from '../../core/control/cache.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { isRemoteLeg, isLegUri, parseStackedDeviceName } from '../../core/control/leg-name.ts';
-import { withHigherEpoch, type Writer } from '../../core/nbd/writer.ts';
+import {
+  arbitrateWriter,
+  isOwned,
+  withHigherEpoch,
+  type Owner,
+  type Writer,
+  type WriterRequest,
+} from '../../core/nbd/writer.ts';
 import type { WriteStamp } from '../state/device-record.ts';
 import type { FileDevice } from '../fsio/file-device.ts';
 import { validateNewLegPath } from '../fsio/new-file.ts';
@@ -41,8 +48,8 @@ import { readPersistentKey } from './identity.ts';
 import { ProxyBlockDevice, type BlockResult, type BlockCommand } from './proxy-device.ts';
 import { hasHolder, StackedLeg, type DeviceStack, type StackedLegHandle } from './stack.ts';
 import { pathMayExist, openLeg, type LegDevice, type LegHandle } from './open-leg.ts';
-import { createWriter } from './writer.ts';
-import type { LegKey } from '../state/leg-keys.ts';
+import { createWriter, releaseLegs } from './writer.ts';
+import { isUnconfirmedKey, type LegKey } from '../state/leg-keys.ts';
 
 /**
  * Returns the size in bytes of a new dirty log file. For a new mirror, this function is called
@@ -106,6 +113,13 @@ export interface OpenLegsOptions {
    * `claim` is called.
    */
   readonly claimOnOpen?: boolean;
+  /** If true, a leg that another host has taken over is recorded as missing. */
+  readonly mayBeTakenOver?: boolean;
+  /**
+   * The writer epoch for `takeOver`, from `--epoch`. If omitted, `takeOver` chooses an epoch that
+   * displaces any owner.
+   */
+  readonly epoch?: number | undefined;
 }
 
 /** The open legs of one device, keyed by the paths that the table uses. */
@@ -165,6 +179,10 @@ export class OpenLegs {
   private openOptions: OpenLegsOptions | undefined;
   /** The entries of the `cache` option. */
   private readonly cache: readonly string[];
+  /** The legs that this device has claimed and not released, including those that are closed. */
+  private readonly claimed = new Set<string>();
+  /** The open legs that had no owner before this device claimed them. A rollback releases them. */
+  private readonly previouslyUnowned = new Set<string>();
   /** The remote opens that `startRemoteOpens` has started and `openOne` has not yet consumed. */
   private readonly pendingOpens = new Map<string, Promise<LegDevice>>();
 
@@ -194,6 +212,8 @@ export class OpenLegs {
       readonly writer?: Writer;
     },
   ): Promise<OpenLegs> {
+    if (options.epoch !== undefined && (options.readOnly || !paths.some(isLegUri)))
+      throw unusedEpochError();
     const legs = new OpenLegs(options.loop, options.cache, options.blockBytes, options.readOnly);
     legs.writer = options.writer ?? legs.writer;
     legs.openOptions = options;
@@ -224,10 +244,11 @@ export class OpenLegs {
 
   /**
    * Opens a file, block device or remote leg with its configured cache mode, without tracking it.
-   * Presents epoch 0, and thus does not claim the leg, unless `claimOnOpen` is set.
+   * Only inspects a remote leg, unless `claimOnOpen` is set.
    */
   private openLeg(path: string, options: OpenLegsOptions): Promise<LegDevice> {
-    const writer = options.claimOnOpen === true ? this.writer : { ...this.writer, number: 0 };
+    const intent = options.claimOnOpen === true ? 'claim' : 'inspect';
+    const writer = { ...this.writer, intent } as const;
     const overrides = {
       cache: resolveCacheMode(this.cache, path),
       maxBlockBytes: this.blockBytes,
@@ -237,17 +258,72 @@ export class OpenLegs {
   }
 
   /**
-   * Claims all legs for a new mirror. First raises the epoch of `writer`, if necessary, above that
-   * of every other writer that owns one of the legs.
-   * @throws ControlError with code `taken-over` if another host claimed a leg in the meantime
+   * Claims all legs for a new mirror. Unless the caller has chosen the epoch, first raises the
+   * epoch of `writer` above that of every other writer that owns one of the legs.
+   * @throws ControlError with code `taken-over` if the chosen epoch is too low, or another host
+   *   claimed a leg in the meantime; with code `bad-argument` if no leg can enforce a chosen epoch
    */
   async takeOver(): Promise<void> {
-    const paths = [...this.devices.keys(), ...this.stacked.keys()];
-    this.writer = withHigherEpoch(
-      this.writer,
-      paths.map((path) => this.getOwner(path)),
-    );
-    for (const path of paths) await this.claim(path, false);
+    const owners = this.openPaths.map((path) => this.getOwner(path));
+    const epoch = this.openOptions?.epoch;
+    if (epoch === undefined) this.writer = withHigherEpoch(this.writer, owners);
+    else this.useEpoch(epoch);
+    // Ask every server before the first claim, because a takeover that fails halfway would have
+    // stopped the previous host without starting this one.
+    if (owners.length > 1 && owners.some(isOwned)) {
+      for (const path of this.openPaths) await this.send(path, { ...this.writer, intent: 'check' });
+    }
+    for (const path of this.openPaths) await this.claim(path, false);
+  }
+
+  /** The paths of all open legs, including stacked legs and the dirty log device. */
+  get openPaths(): readonly string[] {
+    return [...this.devices.keys(), ...this.stacked.keys()];
+  }
+
+  /** Gives `writer` the epoch that the caller has chosen, or throws as described at `takeOver`. */
+  private useEpoch(epoch: number): void {
+    const owners = this.openPaths.map((path) => [path, this.getOwner(path)] as const);
+    if (owners.every(([, owner]) => owner === undefined)) throw unusedEpochError();
+    this.writer = { ...this.writer, number: epoch };
+    for (const [path, owner = null] of owners) {
+      if (owner === null) continue;
+      if (arbitrateWriter(owner, { ...this.writer, intent: 'claim' }) !== 'refused') continue;
+      throw new ControlError(
+        'taken-over',
+        `cannot claim leg ${path} with epoch ${epoch}: host ${owner.host} has already used ` +
+          `epoch ${owner.number}. If this host is meant to take over, use a higher --epoch`,
+      );
+    }
+  }
+
+  /**
+   * Checks that a device which claims no legs, such as a linear device, may write to its legs.
+   * @throws ControlError with code `busy` if another mirror owns a leg
+   */
+  checkUnowned(): void {
+    if (this.openOptions?.epoch !== undefined) throw unusedEpochError();
+    for (const path of this.openPaths) {
+      const owner = this.getOwner(path);
+      if (!isOwned(owner)) continue;
+      throw new ControlError(
+        'busy',
+        `cannot write to leg ${path}: it belongs to a mirror on host ${owner.host}. If that ` +
+          'mirror no longer exists, run dmio owner NAME --clear on the server of the leg',
+      );
+    }
+  }
+
+  /**
+   * Releases closed legs that the mirror will not use again, by default all legs. This includes
+   * missing legs, which an earlier activation may have claimed. A failure is only logged.
+   */
+  async releaseClaims(paths = [...this.claimed, ...this.missing.keys()]): Promise<void> {
+    const mayOwn = (path: string): boolean =>
+      this.claimed.delete(path) ||
+      (this.missing.has(path) && !isUnconfirmedKey(this.keys.get(path)));
+    const owned = [...new Set(paths)].filter(mayOwn);
+    if (this.openOptions !== undefined) await releaseLegs(owned, this.writer, this.openOptions);
   }
 
   /**
@@ -260,47 +336,58 @@ export class OpenLegs {
     await this.takeOver();
     for (const [path, device] of [...this.devices]) {
       if (!(device instanceof RemoteLeg) || device.owner === undefined) continue;
-      await this.closeOne(path);
+      // Bypass `closeOne`, so that a rollback still releases the leg.
+      this.devices.delete(path);
+      await device.close();
       await this.openAdditional(path, { ...this.openOptions, claimOnOpen: true });
     }
   }
 
   /**
-   * Claims one leg, which makes its server disconnect writers with a lower epoch. Call this before
-   * the mirror writes to the leg or relies on data read from the leg. Does nothing for a file or
+   * Claims one leg, which makes its server disconnect all other clients that can write. Call this
+   * before the mirror writes to the leg or relies on data read from the leg. Does nothing for a file or
    * block device.
    * @param force use an epoch above that of the current owner, so that a newer writer is displaced
    *   too
    * @throws ControlError with code `taken-over` if a writer with a higher epoch owns the leg
    */
   async claim(path: string, force: boolean): Promise<void> {
-    const writer = force ? withHigherEpoch(this.writer, [this.getOwner(path)]) : this.writer;
+    const owner = this.getOwner(path);
+    const writer = force ? withHigherEpoch(this.writer, [owner]) : this.writer;
+    await this.send(path, { ...writer, intent: 'claim' });
+    if (owner !== undefined) this.claimed.add(path);
+    if (owner !== undefined && !isOwned(owner)) this.previouslyUnowned.add(path);
+  }
+
+  /**
+   * Sends a claim or a check to the server of a leg, if the leg has one. For a stacked leg, that is
+   * this daemon. Other devices of this daemon already cannot use the lower device, but mirrors on
+   * other hosts can reach it through its NBD export.
+   * @throws ControlError with code `taken-over` if the server refuses the writer
+   */
+  private async send(path: string, request: WriterRequest): Promise<void> {
     const device = this.devices.get(path);
     const lower = this.stacked.get(path)?.lower.name;
     try {
-      if (device instanceof RemoteLeg) await device.claim(writer);
-      else if (lower !== undefined) await this.claimLower(path, lower, writer);
+      if (device instanceof RemoteLeg) {
+        if (request.intent === 'claim') await device.claim(request);
+        else if (device.owner !== undefined) await device.sendWriterRequest(request);
+      } else if (lower !== undefined) {
+        const result = await this.openOptions?.stack?.owners.request(lower, request);
+        if (result === undefined || result.kind === 'admitted') return;
+        if (result.kind !== 'failed') throw takenOverError(path, result.reason);
+        throw new OpenError('failed', `${path} cannot be used: ${result.reason}`);
+      }
     } catch (error) {
       throw openErrorToControlError(error);
     }
   }
 
   /**
-   * Claims a stacked leg. Other devices of this daemon already cannot use the lower device, but the
-   * claim is needed because mirrors on other hosts can reach it through its NBD export.
-   */
-  private async claimLower(path: string, lower: string, writer: Writer): Promise<void> {
-    const result = await this.openOptions?.stack?.owners.claim(lower, writer);
-    if (result === undefined || result.kind === 'admitted') return;
-    if (result.kind === 'taken-over') throw takenOverError(path, result.reason);
-    throw new OpenError('failed', `${path} cannot be used: ${result.reason}`);
-  }
-
-  /**
    * Returns the writer that owns a leg, null if the leg has no owner, or undefined if the leg does
    * not track owners.
    */
-  private getOwner(path: string): Writer | null | undefined {
+  private getOwner(path: string): Owner | null | undefined {
     const device = this.devices.get(path);
     if (device instanceof RemoteLeg) return device.owner;
     const lower = this.stacked.get(path)?.lower.name;
@@ -481,9 +568,14 @@ export class OpenLegs {
     await (await this.release(path))?.close();
   }
 
-  /** Closes a leg that was never used, and removes its file if opening created the file. */
+  /**
+   * Closes a leg that was never used, removes its file if opening created the file, and releases
+   * the leg if it had no owner before.
+   */
   async rollBackOne(path: string): Promise<void> {
+    const wasUnowned = this.previouslyUnowned.has(path);
     await (await this.release(path))?.abandon();
+    if (wasUnowned) await this.releaseClaims([path]);
   }
 
   /**
@@ -495,6 +587,7 @@ export class OpenLegs {
     const lower = this.stacked.get(path);
     this.devices.delete(path);
     this.stacked.delete(path);
+    this.previouslyUnowned.delete(path);
     await lower?.release();
     return device;
   }
@@ -514,7 +607,8 @@ export class OpenLegs {
   }
 
   /**
-   * Closes all legs, and removes the leg files and the mirror state file that were newly created.
+   * Closes all legs, removes the leg files and the mirror state file that were newly created, and
+   * releases the legs that had no owner before.
    */
   async rollBack(): Promise<void> {
     for (const pending of this.pendingOpens.values()) {
@@ -529,6 +623,7 @@ export class OpenLegs {
     await this.closeStateFile();
     await this.removeNewStateFile();
     await this.releaseStacked();
+    await this.releaseClaims([...this.previouslyUnowned]);
   }
 
   private async releaseStacked(): Promise<void> {
@@ -551,7 +646,8 @@ export class OpenLegs {
       await this.closeOne(path);
       if (options.mayBeMissing !== true || !(error instanceof ControlError)) throw error;
       const isInactive = options.inactiveLegs?.includes(path) === true;
-      if (!isInactive && error.code !== 'no-leg' && !hasHolder(path, stack)) throw error;
+      const isLost = options.mayBeTakenOver === true && error.code === 'taken-over';
+      if (!isInactive && !isLost && error.code !== 'no-leg' && !hasHolder(path, stack)) throw error;
       this.missing.set(path, error.message);
     }
   }
@@ -577,6 +673,7 @@ export class OpenLegs {
       const pending = this.pendingOpens.get(path);
       this.pendingOpens.delete(path);
       await this.registerWithKey(path, await (pending ?? this.openLeg(path, options)));
+      if (options.claimOnOpen === true && this.getOwner(path) !== undefined) this.claimed.add(path);
       // Another process may have created the file first, so count it as new only if it has no
       // allocated blocks.
       if (!existed && lstatSync(path).blocks === 0) this.created.push(path);
@@ -584,7 +681,9 @@ export class OpenLegs {
       const { mayBeMissing = false, skipUnusable = false } = options;
       const maySkip = mayBeMissing || (skipUnusable && isLegUnusable(error));
       const isInactive =
-        options.inactiveLegs?.includes(path) === true && error instanceof OpenError;
+        error instanceof OpenError &&
+        (options.inactiveLegs?.includes(path) === true ||
+          (options.mayBeTakenOver === true && error.code === 'taken-over'));
       const isUnreachable =
         options.mayBeUnreachable === true && isRemoteLeg(path) && isLegUnreachable(error);
       if (isUnreachable && !(maySkip && isLegUnavailable(error)))
@@ -640,6 +739,11 @@ export class OpenLegs {
       throw openErrorToControlError(reported, 'log');
     }
   }
+}
+
+function unusedEpochError(): ControlError {
+  const reason = 'it needs a writable mirror with an available leg that a dmiod exports';
+  return new ControlError('bad-argument', `cannot enforce --epoch: ${reason}. Omit --epoch`);
 }
 
 /** Describes an open leg as plain data that can be sent to a worker thread. */

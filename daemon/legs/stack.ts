@@ -21,7 +21,7 @@ import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { LegStatus } from '../../core/control/status.ts';
 import type { SuperblockUpdate } from '../../core/mirror/superblock/update.ts';
 import type { WriterDecision } from '../../core/nbd/directory.ts';
-import type { Writer } from '../../core/nbd/writer.ts';
+import type { Owner, WriterRequest } from '../../core/nbd/writer.ts';
 import type { DeviceRecordWriter } from '../state/device-record.ts';
 import type { BlockResult, BlockCommand } from './proxy-device.ts';
 import type { LegKey } from '../state/leg-keys.ts';
@@ -134,8 +134,8 @@ export interface DeviceStack {
    * can also use the device as a leg, through the device's NBD export.
    */
   readonly owners: {
-    getOwner(name: string): Writer | null;
-    claim(name: string, writer: Writer): Promise<WriterDecision>;
+    getOwner(name: string): Owner | null;
+    request(name: string, writer: WriterRequest): Promise<WriterDecision>;
   };
 }
 

@@ -7,14 +7,44 @@
 import { randomBytes } from 'node:crypto';
 import { hostname } from 'node:os';
 
+import type { Log } from '../../core/base/ports.ts';
+import { isRemoteLeg, parseStackedDeviceName } from '../../core/control/leg-name.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
+import { describeError } from '../os/system-error.ts';
+import { releaseExport } from '../remote/leg.ts';
+import type { DeviceStack } from './stack.ts';
 
 /**
- * Returns a writer with this host's name, and with the ID and epoch in `recorded`, which were
+ * Returns a new activation of a writer, with this host's name and with the ID and epoch in `recorded`, which were
  * stored when the mirror last ran. If `recorded` is omitted, the ID is random and the epoch is the
  * current time in milliseconds. Of two hosts that start a mirror, the later one then has the higher
  * epoch, even if it could not ask a server for the current epoch.
  */
 export function createWriter(recorded?: Pick<Writer, 'id' | 'number'>): Writer {
-  return { id: randomBytes(8).toString('hex'), number: Date.now(), ...recorded, host: hostname() };
+  const [id, activation] = [randomBytes(8).toString('hex'), randomBytes(8).toString('hex')];
+  return { id, number: Date.now(), ...recorded, activation, host: hostname() };
+}
+
+/**
+ * Releases the exports among `legs` that `writer` owns, so that ordinary clients can write to them
+ * again. The legs must be closed. If a server cannot be told, logs a warning with the remedy
+ * instead of throwing, because a mirror must be removable while its servers are down.
+ */
+export async function releaseLegs(
+  legs: readonly string[],
+  writer: Writer,
+  { stack, log }: { readonly stack: Pick<DeviceStack, 'owners'> | null; readonly log: Log },
+): Promise<void> {
+  const release = async (leg: string): Promise<void> => {
+    const lower = parseStackedDeviceName(leg);
+    if (lower !== undefined) await stack?.owners.request(lower, { ...writer, intent: 'release' });
+    else if (isRemoteLeg(leg)) await releaseExport(leg, writer);
+  };
+  const warn = (leg: string, error: unknown): void =>
+    log.warn(
+      { leg, why: describeError(error) },
+      'cannot release the leg. If its server is dmiod, the export stays read-only for ordinary ' +
+        'clients. To make it writable, run dmio owner NAME --clear on that server',
+    );
+  await Promise.all(legs.map((leg) => release(leg).catch((error: unknown) => warn(leg, error))));
 }

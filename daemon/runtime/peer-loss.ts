@@ -6,9 +6,12 @@
  * mirror. Continuing could make the two copies diverge (split brain). The mirror continues when the
  * leg returns or the other host is confirmed as fenced. This is unrelated to `dmio suspend`, which
  * these functions ignore.
+ *
+ * The policy also decides whether a mirror survives the takeover of a remote leg.
  */
 import { ControlError } from '../../core/control/error.ts';
-import { formatPeerLossMessage } from '../../core/control/on-peer-loss.ts';
+import { isLegUri } from '../../core/control/leg-name.ts';
+import { formatPeerLossMessage, type OnPeerLoss } from '../../core/control/on-peer-loss.ts';
 import type { MirrorDevice } from '../../core/mirror/mirror.ts';
 
 /**
@@ -36,4 +39,24 @@ export function ioSuspendedError(mirror: MirrorDevice | null): ControlError | nu
 export function checkIoNotSuspended(mirror: MirrorDevice | null): void {
   const error = ioSuspendedError(mirror);
   if (error !== null) throw error;
+}
+
+/**
+ * Returns true if the mirror should continue without a leg that another host has taken over,
+ * instead of stopping. All of these must hold:
+ *
+ * - The policy is `continue`. The mirror would then also continue if the leg were merely
+ *   unreachable, so stopping could not guarantee anything.
+ * - The mirror has at least two local legs, so that the remote leg is an additional copy, such as a
+ *   backup. A mirror of one local and one remote leg is the usual layout for a manual failover.
+ * - A local leg is in sync. That leg is locked, and no other host can have taken it.
+ */
+export function survivesTakeover(
+  policy: OnPeerLoss,
+  legs: readonly { readonly path: string; readonly state: string }[],
+): boolean {
+  const local = legs.filter(({ path }) => !isLegUri(path));
+  return (
+    policy === 'continue' && local.length >= 2 && local.some(({ state }) => state === 'in-sync')
+  );
 }

@@ -37,7 +37,12 @@ import { RemoteDevice } from '../../core/remote/device.ts';
 import type { SavedFingerprint } from '../../core/remote/fingerprints.ts';
 import { RemoteLeg } from '../remote/leg.ts';
 import type { BuiltDevice } from './build-device.ts';
-import { ioSuspendedError, checkIoNotSuspended, listAwaitedLegs } from './peer-loss.ts';
+import {
+  ioSuspendedError,
+  checkIoNotSuspended,
+  listAwaitedLegs,
+  survivesTakeover,
+} from './peer-loss.ts';
 import { submitBlockCommand, type BlockResult, type BlockCommand } from '../legs/proxy-device.ts';
 import type { LegHandle } from '../legs/open-leg.ts';
 import type { StackedLegHandle } from '../legs/stack.ts';
@@ -217,12 +222,16 @@ export const LEG_HANDLERS: LegHandlers = {
 
   'report-leg-taken-over': ({ mirror }, args, reply) => {
     const leg = mirror?.legs.find(({ name }) => name === args.leg);
-    // Stop the mirror when another host takes over one of its legs, unless an operator has failed
-    // that leg or the leg has been stale since the start. Another host may legitimately take such a
-    // leg.
+    // Ignore the takeover if an operator has failed the leg or the leg has been stale since the
+    // start, because another host may legitimately take such a leg.
     const belongsToMirror =
       leg !== undefined && !leg.membership.failedByHand && leg.state !== 'stale';
-    if (belongsToMirror) mirror?.stopAfterTakeover(leg, args.why);
+    if (mirror !== null && belongsToMirror) {
+      const legs = mirror.legs.map(({ name, state }) => ({ path: name, state }));
+      if (!survivesTakeover(mirror.peerLossGate.policy, legs))
+        mirror.stopAfterTakeover(leg, args.why);
+      else if (leg.isActive) mirror.ejectLeg(leg, { code: 'claimed-elsewhere', detail: args.why });
+    }
     reply.done(null);
   },
 

@@ -62,6 +62,7 @@ import type { LoadedRecord } from '../state/store.ts';
 import { describeError } from '../os/system-error.ts';
 import { isUnconfirmedKey } from '../state/leg-keys.ts';
 import { withChangeTimeout } from '../devices/close.ts';
+import { findOwnClients } from '../devices/assemble/own-exports.ts';
 import { startConcurrently } from '../devices/assemble/start-order.ts';
 
 /** The time that in-flight NBD requests get to complete at shutdown. */
@@ -140,6 +141,7 @@ export class Daemon {
       ...(this.tls !== undefined && { tls: this.tls }),
       limits,
       ownerStore: store?.owners,
+      getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
     });
     this.manager = new DeviceManager({
       environment: { loop: createNodeLoop(), clock: NODE_CLOCK, log, allocate: allocateAligned },
@@ -199,7 +201,7 @@ export class Daemon {
       // Reserve descriptors for the control socket and the listeners. A host name may resolve to
       // two addresses.
       const sockets = 1 + 2 * (settings.listen.length + (settings.metrics === null ? 0 : 1));
-      await withReservedFds(sockets, () => daemon.startDevices(onDeviceStarting));
+      await withReservedFds(sockets, () => daemon.startDevices(settings.listen, onDeviceStarting));
       daemon.attachments.reconnectAll();
       await daemon.startServing(settings);
       log.info(engine.fields, engine.message);
@@ -419,7 +421,11 @@ export class Daemon {
     // reply.
     await Promise.all([this.manager.resumeAllForShutdown(), withChangeTimeout(controlClosed)]);
     this.attachments.stop();
-    await this.server.close(drainMs);
+    await this.server.close(drainMs, async () => {
+      const ownClients = findOwnClients(this.manager.listOpenLegs(), this.addresses);
+      for (const name of [...ownClients.keys()].reverse())
+        await this.manager.stopEarly(name, drainMs);
+    });
     await this.manager.stopAll(0);
     this.store?.close();
     for (const server of this.controlServers) server.close();
@@ -432,8 +438,14 @@ export class Daemon {
    * Deletes the record of any device that was started with `dmio assemble --no-restart`, and skips
    * tombstones (the records of removed mirrors). A leg that must not be opened until an operator
    * re-adds it (state/leg-keys.ts) is not watched.
+   *
+   * Devices with a leg that this daemon itself exports start last, after the NBD listeners have
+   * been opened on the addresses `listen`.
    */
-  private async startDevices(onDeviceStarting: (device: string) => void): Promise<void> {
+  private async startDevices(
+    listen: readonly ListenAddress[],
+    onDeviceStarting: (device: string) => void,
+  ): Promise<void> {
     const all = (this.store?.loadAll() ?? []).filter(({ name }) => !isTombstoneName(name));
     const restartable = all.filter(({ record }) => record?.restart !== false);
     for (const { name } of all.filter((entry) => !restartable.includes(entry))) {
@@ -452,7 +464,14 @@ export class Daemon {
       return config === undefined ? [] : listSpecPaths(config);
     };
     const start = (name: string): Promise<void> => this.startDevice(name, recordsByName.get(name));
-    await startConcurrently(names, getLegs, start, onDeviceStarting);
+    const ownClients = findOwnClients(new Map(names.map((name) => [name, getLegs(name)])), listen);
+    const others = names.filter((name) => !ownClients.has(name));
+    await startConcurrently(others, getLegs, start, onDeviceStarting);
+    if (ownClients.size > 0) {
+      await this.listenOnAll(listen);
+      const getDependencies = (name: string): readonly string[] => ownClients.get(name) ?? [];
+      await startConcurrently([...ownClients.keys()], getDependencies, start, onDeviceStarting);
+    }
     for (const name of names) {
       const keys = recordsByName.get(name)?.record?.keys ?? {};
       const legs = getLegs(name).filter((leg) => !isUnconfirmedKey(keys[leg]));
@@ -507,9 +526,7 @@ export class Daemon {
     const isNew = initialDevice !== null && !this.manager.has(initialDevice.name);
     if (isNew) await this.manager.create(initialDevice);
     try {
-      for (const address of listen) {
-        if (!this.isListeningOn(address)) await this.listen(address);
-      }
+      await this.listenOnAll(listen);
       if (metrics !== null) {
         const page = () => collectMetricsPage(this.manager);
         this.metrics = await MetricsServer.listen(metrics, page, this.log);
@@ -548,6 +565,14 @@ export class Daemon {
     return this.manager.retryStart(name, () =>
       resolveStartSource(name, this.devices[name], this.store?.find(name)),
     );
+  }
+
+  /** Opens the NBD listeners, unless they are open already. */
+  private async listenOnAll(listen: readonly ListenAddress[]): Promise<void> {
+    if (this.addresses.length > 0) return;
+    for (const address of listen) {
+      if (!this.isListeningOn(address)) await this.listen(address);
+    }
   }
 
   /**

@@ -282,6 +282,8 @@ const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 's
   info: 'changes no running device',
   ls: 'changes no running device',
   overview: 'changes no running device',
+  owner: 'changes no running device',
+  'clear-owner': 'changes no running device',
   pair: 'changes no running device',
   stats: 'changes no running device',
   status: 'changes no running device',

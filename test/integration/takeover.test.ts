@@ -30,7 +30,7 @@ const MIB = 2 ** 20;
 
 /** A simulated host: a daemon in its own directory that exports the 65 MiB device "disk". */
 class Host {
-  private readonly dir: string;
+  readonly dir: string;
   /** The NBD URI of this host's disk. */
   readonly leg: string;
   private daemon: TestProcess | undefined;
@@ -54,6 +54,17 @@ class Host {
   /** Kills the daemon with SIGKILL, which simulates a crash of the host. */
   async kill(): Promise<void> {
     await this.daemon?.stop('SIGKILL');
+  }
+
+  /** Stops the daemon in an orderly way. */
+  async stop(): Promise<void> {
+    await this.daemon?.stop('SIGTERM');
+  }
+
+  /** Returns whether an ordinary NBD client can overwrite the start of this host's disk. */
+  async isDiskWritable(): Promise<boolean> {
+    const args = ['-f', 'raw', '-c', 'write -P 0x66 0 4k', this.leg];
+    return (await runAsync(this.dir, 'qemu-io', ...args)).code === 0;
   }
 
   /** Runs a `dmio` command against this host's daemon. `line` is split at spaces. */
@@ -246,4 +257,113 @@ it('waits for an unreachable host, continues after fencing, and re-adds the leg 
   await b.ok('wait data --in-sync');
   expect(oracle.findViolations(a.data)).toEqual([]);
   expect(oracle.findViolations(b.data)).toEqual([]);
+});
+
+it('lets no other client write to a leg until its mirror or the leg is removed', async () => {
+  const [a, b] = await startTwoHosts();
+  await create(a, a.leg, b.leg);
+  expect(await b.isDiskWritable()).toBe(false);
+  await a.kill();
+  expect(await b.isDiskWritable()).toBe(false);
+  expect(await b.ok('owner')).toContain('which is disconnected');
+  for (const leg of ['dm:disk', b.leg]) {
+    const table = `0 2048 linear ${leg} 0`;
+    const stacked = call(join(b.dir, 'control.sock'), 'create', { name: 'view', table });
+    await expect(stacked).rejects.toThrow('it belongs to a mirror on host');
+  }
+  expect(b.data.every((byte) => byte === 0)).toBe(true);
+
+  await a.start();
+  expect((await b.dmio('owner disk --clear')).code).toBe(5);
+  await a.ok(`leg remove data ${b.leg}`);
+  expect(await b.isDiskWritable()).toBe(true);
+  expect(await a.isDiskWritable()).toBe(false);
+  await a.ok('remove data');
+  expect(await a.isDiskWritable()).toBe(true);
+});
+
+it('starts with a leg on its own socket after a shutdown and after a crash', async () => {
+  const [a, b] = await startTwoHosts();
+  await create(a, a.leg, b.leg, '--on-peer-loss wait-for-fence');
+  const oracle = new WriteOracle(MIB);
+  for (const end of ['stop', 'kill'] as const) {
+    await a.write(oracle);
+    await a[end]();
+    await a.start();
+    expect((await a.status()).legs.map(({ state }) => state)).toEqual(['in-sync', 'in-sync']);
+  }
+  expect(await a.ok('events data')).not.toContain('leg-failed');
+  expect(oracle.findViolations(a.data)).toEqual([]);
+});
+
+it('refuses a clone of a running host, and frees the leg of a lost host on request', async () => {
+  const [a, b] = await startTwoHosts();
+  await create(a, `${b.leg}&timeout=2`, 'local.img');
+  const clone = new Host(join(createTempDir(), 'clone'));
+  cpSync(join(a.dir, 'state'), join(clone.dir, 'state'), { recursive: true });
+  const oracle = new WriteOracle(MIB);
+  const writer = await a.startWriter(oracle);
+  await clone.start();
+  expect((await clone.status()).reason).toContain("a copy of this host's state directory");
+  await clone.ok('remove data');
+  await writer.stop();
+  expect(writer.errors).toEqual(new Map());
+  expect((await a.status()).state).toBe('in-sync');
+  expect(await b.isDiskWritable()).toBe(false);
+
+  await a.kill();
+  await pollUntil(async () => (await b.ok('owner')).includes('disconnected'));
+  expect(await b.ok('owner disk --clear')).toContain('disk has no owner');
+  expect(await b.isDiskWritable()).toBe(true);
+});
+
+it('orders takeovers by the epoch that the caller gives', async () => {
+  const [a, b] = await startTwoHosts();
+  await create(a, a.leg, b.leg, '--epoch 5');
+  for (const epoch of [4, 5]) {
+    const refused = await b.dmio(`assemble ${a.leg} ${b.leg} --epoch ${epoch}`);
+    expect(refused.stderr).toContain('has already used epoch 5');
+    expect(refused.code).toBe(5);
+  }
+  await a.write(new WriteOracle(MIB));
+  await b.ok(`assemble ${a.leg} ${b.leg} --epoch 6`);
+  expect(JSON.parse(await a.ok('--json owner disk'))).toEqual({
+    exports: [{ name: 'disk', state: 'connected', host: hostname(), epoch: 6 }],
+  });
+  const local = await a.dmio('create other --size 1M --mirror x.img y.img --epoch 1');
+  expect(local.stderr).toContain('cannot enforce --epoch');
+});
+
+it('takes over no leg if the server of one leg cannot record the new owner', async () => {
+  const [a, b] = await startTwoHosts();
+  await create(a, a.leg, b.leg);
+  mkdirSync(join(b.dir, 'state/owners/disk.json.tmp'));
+  const refused = await b.dmio(`assemble ${a.leg} ${b.leg}`);
+  expect(refused.stderr).toContain('cannot record the new owner');
+  await a.write(new WriteOracle(MIB));
+  expect((await a.status()).state).toBe('in-sync');
+});
+
+it('continues on two local legs when its remote leg is taken over', async () => {
+  const [a, b] = await startTwoHosts();
+  await create(a, 'one.img', 'two.img', b.leg);
+  const oracle = new WriteOracle(MIB);
+  const writer = await a.startWriter(oracle);
+  await b.ok('owner disk --clear --force');
+  await pollUntil(async () => (await a.status()).legs[2]?.state === 'failed');
+  await writer.stop();
+  expect(writer.errors).toEqual(new Map());
+  await a.ok(`leg re-add data ${b.leg} --force`);
+  await a.ok('wait data --in-sync');
+
+  await a.stop();
+  await b.ok('owner disk --clear');
+  await a.start();
+  await a.write(oracle);
+  expect((await a.status()).legs.map(({ state }) => state)).toEqual([
+    'in-sync',
+    'in-sync',
+    'missing',
+  ]);
+  expect(oracle.findViolations(readLegData(join(a.dir, 'one.img'), MIB))).toEqual([]);
 });

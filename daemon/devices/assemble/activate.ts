@@ -45,6 +45,7 @@ import { checkNoDuplicateLegs } from '../../legs/names.ts';
 import { describeError } from '../../os/system-error.ts';
 import { getOptionCodes, type MirrorPlan } from '../../runtime/mirror-plan.ts';
 import { createWriter } from '../../legs/writer.ts';
+import { survivesTakeover } from '../../runtime/peer-loss.ts';
 import type { DeviceContext } from '../context.ts';
 import { resolveOptions } from '../../../core/control/options.ts';
 
@@ -90,6 +91,7 @@ export async function startRecordedDevice(
     readOnly,
     mayBeMissing: isMirror,
     claimOnOpen: isMirror && !readOnly,
+    mayBeTakenOver: survivesTakeover(record.options.onPeerLoss ?? 'continue', mirror?.legs ?? []),
     inactiveLegs:
       mirror?.legs.flatMap(({ path, state }) => (isActiveState(state) ? [] : [path])) ?? [],
     dirtyLog: describeRecordedLog(spec),
@@ -150,6 +152,7 @@ export async function activateDevice(
   // 1. Make the open legs match the plan, and open the mirror state file.
   if (setUuid !== null) context.stack.checkMirrorUnclaimed(setUuid, name);
   if (plan !== null) await prepareMirrorLegs(activation, plan, context);
+  else if (!legs.isReadOnly) legs.checkUnowned();
   const definition = completeDefinition(activation);
   legs.blockBytes = definition.blockBytes;
 

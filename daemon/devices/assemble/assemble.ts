@@ -65,6 +65,8 @@ export interface AssembleOptions extends AssembleOverrides {
   readonly metadata: MetadataSpec;
   /** False if the daemon must not start the device again when the daemon itself restarts. */
   readonly restart?: false | undefined;
+  /** The writer epoch with which to claim the legs. See `OpenLegsOptions.epoch`. */
+  readonly epoch?: number | undefined;
 }
 
 /**
@@ -89,6 +91,7 @@ export async function openMirror(
     readOnly,
     cache: options.options?.cache ?? [],
     skipUnusable: options.force,
+    epoch: options.epoch,
     mayBeUnreachable: !readOnly,
   });
   try {
@@ -231,7 +234,7 @@ export async function assembleDevice(
     const activation = { definition, legs, plan, record, confirmedLegs: unreachable };
     return { device: await activateDevice({ ...activation, persistMode }, context), leftOut };
   } catch (error) {
-    await legs.close();
+    await legs.rollBack();
     throw error;
   }
 }

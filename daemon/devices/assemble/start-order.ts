@@ -53,7 +53,7 @@ export async function startConcurrently(
  * Sorts lower devices before their upper devices, and otherwise keeps the order. A cycle, which
  * only a damaged device record can cause, is broken.
  */
-function sortByStacking(names: readonly string[], getLegs: GetLegs): readonly string[] {
+export function sortByStacking(names: readonly string[], getLegs: GetLegs): readonly string[] {
   const sorted = new Set<string>();
   const visit = (name: string, ancestors: ReadonlySet<string>): void => {
     if (sorted.has(name) || ancestors.has(name)) return;

@@ -163,6 +163,7 @@ async function openRequestedLegs(
     cache: request.options.cache ?? [],
     createBytes: mayCreate ? legBytes : undefined,
     createHint: hint,
+    epoch: request.epoch,
     dirtyLog:
       logDevice === null
         ? undefined

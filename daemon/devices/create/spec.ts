@@ -50,6 +50,8 @@ export interface DeviceRequest {
   readonly readOnly: boolean;
   /** Allows missing leg files to be created, with space for `sizeBytes` of data. */
   readonly mayCreate: boolean;
+  /** The writer epoch with which to claim the legs. See `OpenLegsOptions.epoch`. */
+  readonly epoch?: number | undefined;
   /**
    * The advice that is appended to the error for a missing leg, such as the option that would
    * create it.

@@ -230,7 +230,9 @@ export class LegManager {
     this.externalWrites.onLegRemoved(leg);
     const closed = this.unpersistedLegs.delete(leg)
       ? this.context.currentLegs.rollBackOne(leg)
-      : this.context.currentLegs.closeOne(leg);
+      : this.context.currentLegs
+          .closeOne(leg)
+          .then(() => this.context.currentLegs.releaseClaims([leg]));
     closed.then(() => this.context.legList?.refresh()).catch(() => undefined);
     const closing = closed.finally(() => {
       this.closing.delete(closing);

@@ -273,7 +273,8 @@ export class LegHotAdder {
     const device = currentLegs.devices.get(path);
     const owner = device instanceof RemoteLeg ? device.owner : null;
     await currentLegs.claim(path, force);
-    if (force || owner?.isConnected !== true || owner.id === currentLegs.writer.id) return;
+    if (force || owner?.isConnected !== true || owner.activation === currentLegs.writer.activation)
+      return;
     // Refuse the leg if it was just taken over from another connected host. That host may have
     // written to the leg after the probe, so the validation is outdated.
     const message = `leg ${path} was just taken over from host ${owner.host}, which may have written to it`;
