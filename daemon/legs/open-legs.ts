@@ -623,7 +623,12 @@ export class OpenLegs {
     await this.closeStateFile();
     await this.removeNewStateFile();
     await this.releaseStacked();
-    await this.releaseClaims([...this.previouslyUnowned]);
+    await this.undoClaims();
+  }
+
+  /** Releases the legs that had no owner before, after a failed start. The legs must be closed. */
+  undoClaims(): Promise<void> {
+    return this.releaseClaims([...this.previouslyUnowned]);
   }
 
   private async releaseStacked(): Promise<void> {

@@ -234,7 +234,8 @@ export async function assembleDevice(
     const activation = { definition, legs, plan, record, confirmedLegs: unreachable };
     return { device: await activateDevice({ ...activation, persistMode }, context), leftOut };
   } catch (error) {
-    await legs.rollBack();
+    await legs.close();
+    await legs.undoClaims();
     throw error;
   }
 }
