@@ -53,7 +53,7 @@ export class OwnerFiles implements OwnerStore {
   async write(name: string, owner: StoredOwner): Promise<void> {
     const createdDir = await mkdir(this.dir, { recursive: true, mode: 0o700 });
     if (createdDir !== undefined) await syncDir(dirname(this.dir));
-    const file = new AtomicFile(this.getPath(name), `${name}.owner`);
+    const file = new AtomicFile(this.getPath(name), `${name}+owner.json`);
     await file.replace(`${JSON.stringify(owner)}\n`, () => undefined);
   }
 
