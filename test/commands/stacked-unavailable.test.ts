@@ -27,6 +27,7 @@ import {
   status,
   waitUntil,
   expectIo,
+  runIo,
   readLegData,
 } from '../support/daemon/in-process.ts';
 import { isLegNotReady } from '../support/process/leg-not-ready.ts';
@@ -111,6 +112,10 @@ describe('a lower device that starts after the mirror above it', () => {
   ])('is resynced over data that a client wrote directly to it, even if %s', async (_, action) => {
     await startWithoutLow('native');
     await restoreLow();
+    // "top" still owns "low", so a client can write only to a recreated device.
+    expect(await runIo('low', 'write -P 9 0 64k')).not.toEqual([]);
+    await ok('remove low');
+    await createLow();
     await expectIo('low', 'write -P 9 0 64k');
     await action();
     await ok('leg re-add top dm:low');
