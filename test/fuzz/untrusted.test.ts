@@ -217,7 +217,8 @@ function generateHandshake(prng: Prng): Uint8Array {
   );
 }
 
-const WRITER = { id: '0123456789abcdef', number: 1, host: 'here' };
+const ID = '0123456789abcdef';
+const WRITER = { id: ID, activation: ID, number: 1, host: 'here', intent: 'claim' } as const;
 
 it('keeps control characters from an NBD server out of the result of the handshake', async () => {
   const reached = await fuzz(1500, (prng, stats) => {

@@ -14,6 +14,7 @@ import {
 import { join } from 'node:path';
 
 import { removeFileDurably, AtomicFile } from '../../../daemon/state/atomic-file.ts';
+import { OwnerFiles } from '../../../daemon/state/owner-files.ts';
 import { mountSmallTmpfs } from '../../support/process/faulty-leg.ts';
 import { describeAsRoot } from '../../support/process/root-only.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
@@ -53,6 +54,17 @@ describeAsRoot('a file on a full disk', () => {
     await new AtomicFile(path).replace(makeText(20), onReplaced);
     expect(readFileSync(path, 'utf8')).toBe(makeText(20));
     expect(replaceCount).toBe(21);
+  });
+
+  it('can record a new owner of an export that has the name of a device', async () => {
+    const owners = new OwnerFiles(join(mountPoint, 'owners'));
+    const owner = { id: 'a', activation: 'a', number: 1, host: 'a', isReleased: false };
+    await owners.write('d', owner);
+    fillDisk();
+    await owners.write('d', { ...owner, number: 2 });
+    await file.replace(makeText(1), onReplaced);
+    expect(owners.read('d')?.number).toBe(2);
+    expect(readFileSync(path, 'utf8')).toBe(makeText(1));
   });
 
   it('is written completely if the free space holds only a part of it', async () => {
