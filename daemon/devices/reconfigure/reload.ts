@@ -63,6 +63,7 @@ export async function loadTable(
     blockBytes,
   });
   try {
+    if (!readOnly) addedLegs.checkUnowned();
     await checkUpperMirrorSafe(device, spec, context.stack);
     const legs = currentLegs.mergedView(addedLegs, paths);
     const { limits } = dryRunTable(
