@@ -8,7 +8,13 @@ import type { Command } from 'commander';
 import { formatBytes } from '../../core/base/units.ts';
 import { formatPeerLossMessage } from '../../core/control/on-peer-loss.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { resolveLegPath, CommandContext, collectLegsOption, createEpochOption, withExample } from '../context.ts';
+import {
+  resolveLegPath,
+  CommandContext,
+  collectLegsOption,
+  createEpochOption,
+  withExample,
+} from '../context.ts';
 import {
   addLayoutFlags,
   addOptionFlags,
