@@ -6,13 +6,10 @@
 
 import { Argument, type Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
-import { shellQuote } from '../../core/control/shell-quote.ts';
 import { CommandContext, withExample } from '../context.ts';
 
 /**
- * Registers `dmio checksums`, which prints the new setting and the daemon's warnings. After turning
- * checksums on, the command also reminds the user to run a scrub, because existing data has no
- * checksums until a scrub computes them.
+ * Registers `dmio checksums`, which prints the new setting and the daemon's warnings.
  */
 export function addChecksums(program: Command): void {
   const command = program
@@ -25,21 +22,19 @@ export function addChecksums(program: Command): void {
         leg is corrupt and repair it, even in a mirror with two legs. Client I/O pauses briefly during
         the change, but does not fail. The device must not be suspended.
 
-        After you turn checksums on, run "dmio scrub" to compute them for existing data. Turning
-        checksums off also turns off --verify-reads.
+        After you turn checksums on, the daemon computes them for existing data in the background.
+        Turning checksums off also turns off --verify-reads.
       `),
     )
     .argument('<NAME>', 'name of a mirror that uses the native log')
     .addArgument(new Argument('<MODE>', 'whether to store checksums').choices(['on', 'off']));
-  withExample(command, 'dmio checksums data on && dmio scrub data');
+  withExample(command, 'dmio checksums data on');
   command.action(async (name: string, mode: 'on' | 'off') => {
     const context = new CommandContext(command);
     const { options, warnings } = await context.call('set', { name, options: { checksums: mode } });
     context.print({ name, checksums: options.checksums, warnings }, [
       `${name}: checksums are ${options.checksums}`,
-      ...(mode === 'on'
-        ? [`To compute checksums for existing data, run: dmio scrub ${shellQuote(name)}`]
-        : []),
+      ...(mode === 'on' ? ['Checksums for existing data are computed in the background.'] : []),
       ...warnings,
     ]);
   });

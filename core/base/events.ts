@@ -27,8 +27,14 @@ type LegEvent = { readonly leg: string } & (
     }
   /**
    * A block failed checksum verification. `isRepairable` is true if another leg has a good copy.
+   * `mayBeInterruptedWrite` is set if the resync after a crash or a failed write found the block.
    */
-  | { readonly kind: 'leg-corruption'; readonly sector: number; readonly isRepairable: boolean }
+  | {
+      readonly kind: 'leg-corruption';
+      readonly sector: number;
+      readonly isRepairable: boolean;
+      readonly mayBeInterruptedWrite?: true;
+    }
   | ({ readonly kind: 'leg-slow' } & Slowdown)
   /**
    * The mirror has stopped, because another host has started the same mirror and writes to `leg`.

@@ -83,7 +83,9 @@ export function describeEvent(event: EventData, device: string): string {
       const repair = event.isRepairable
         ? 'repairing from another leg'
         : 'no other leg has a good copy';
-      return `leg ${event.leg} has a checksum mismatch at sector ${event.sector}; ${repair}`;
+      const cause =
+        event.mayBeInterruptedWrite === true ? ', from corruption or an interrupted write' : '';
+      return `leg ${event.leg} has a checksum mismatch at sector ${event.sector}${cause}; ${repair}`;
     }
     case 'log-failed':
       return `cannot ${event.operation} the dirty log ${event.logDevice}: ${event.errno}. Client writes fail with this error`;

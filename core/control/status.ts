@@ -255,6 +255,8 @@ export interface DeviceStatus {
   readonly resync: ResyncStatus | null;
   /** The progress or result of the most recent scrub, or null if no scrub has run. */
   readonly scrub: ScrubStatus | null;
+  /** The fraction (0 to 1) of written data that has a valid checksum, or null without checksums. */
+  readonly checksumCoverage: number | null;
   /**
    * One character for the state of each group of regions (see core/mirror/status-map.ts). Null
    * unless requested.

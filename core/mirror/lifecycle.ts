@@ -11,6 +11,7 @@
  */
 
 import { assert } from '../base/assert.ts';
+import type { Checksums } from './checksums/checksums.ts';
 import type { PeerLossGate } from './legs/fencing.ts';
 import type { LegHeartbeat } from './legs/heartbeat.ts';
 import type { LegIoAccounting } from './legs/io-accounting.ts';
@@ -25,6 +26,7 @@ import type { RepairContext } from './state.ts';
 /** A mirror, together with the background tasks that have to be paused or stopped. */
 interface LifecycleTarget extends RepairContext {
   readonly dirtyLog: DirtyLog;
+  readonly checksums: Checksums | null;
   readonly resync: Resync;
   readonly scrub: Scrub;
   readonly heartbeat: LegHeartbeat;
@@ -73,7 +75,7 @@ export class MirrorLifecycle {
     this.stopping = true;
     mirror.peerLossGate.shutdown();
     mirror.scrub.shutdown(() => {
-      mirror.resync.pause(() => {
+      this.pauseResyncAndChecksums(() => {
         assert(mirror.rangeLock.length === 0, 'a mirror was stopped with requests in flight');
         mirror.dirtyLog.stop(() => {
           mirror.flush((errno) => {
@@ -87,16 +89,25 @@ export class MirrorLifecycle {
     });
   }
 
+  /** Pauses the resync, and then writes the pending checksums, to which the resync may add. */
+  private pauseResyncAndChecksums(done: () => void): void {
+    const { resync, checksums } = this.mirror;
+    resync.pause(() => {
+      if (checksums === null) done();
+      else checksums.pause(done);
+    });
+  }
+
   /**
-   * Pauses the scrub, the resync, the bitmap cleaner and the heartbeat until `resume`. Calls `done`
+   * Pauses the scrub, the resync, the checksum tasks, the bitmap cleaner and the heartbeat until `resume`. Calls `done`
    * when their I/O has completed. Until `resume`, a superblock update fails instead of waiting for
    * a lost leg.
    */
   quiesce(done: () => void): void {
-    const { scrub, resync, dirtyLog, heartbeat } = this.mirror;
+    const { scrub, dirtyLog, heartbeat } = this.mirror;
     this.mirror.peerLossGate.setDeviceSuspended(true);
     scrub.pause(() => {
-      resync.pause(() => {
+      this.pauseResyncAndChecksums(() => {
         dirtyLog.pause(() => heartbeat.pause(done));
       });
     });
@@ -118,6 +129,7 @@ export class MirrorLifecycle {
     if (this.stopping) return;
     this.mirror.peerLossGate.setDeviceSuspended(false);
     this.mirror.dirtyLog.resume();
+    this.mirror.checksums?.resume();
     this.mirror.resync.resume();
     this.mirror.scrub.resume();
     this.mirror.heartbeat.resume();

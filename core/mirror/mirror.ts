@@ -254,7 +254,8 @@ export class MirrorDevice {
     }
     const dirtyRegions = new RegionBitset(this.regions);
     this.dirtyLog.addInitialDirtyTo(dirtyRegions);
-    return new Checksums(this, dirtyRegions);
+    const { checksumCoveredSectors: coveredSectors = 0, checksumLimits } = this.options;
+    return new Checksums(this, { dirtyRegions, coveredSectors, ...checksumLimits });
   }
 
   /**
@@ -273,6 +274,7 @@ export class MirrorDevice {
     if (hasMissingLeg || this.dirtyLog.isPersistent) this.updateQueue.requestBarrierUpdate();
     else this.updateQueue.requestUpdate();
     this.dirtyLog.start();
+    this.checksums?.start();
     this.heartbeat.arm();
     this.resync.kick();
   }
@@ -507,14 +509,18 @@ export class MirrorDevice {
   }
 
   /**
-   * Writes the whole bitmap to the legs and flushes them, so that fully resynced legs can be
-   * promoted. `done` receives 0 or an errno.
+   * Writes all checksums and the whole bitmap to the legs and flushes them, so that fully resynced
+   * legs can be promoted. `done` receives 0 or an errno.
    */
   preparePromotion(done: (errno: number) => void): void {
-    this.dirtyLog.rewriteAll((errno) => {
-      if (errno === 0) this.flushForPromotion(done);
-      else done(errno);
-    });
+    const writeBitmap = (): void => {
+      this.dirtyLog.rewriteAll((errno) => {
+        if (errno === 0) this.flushForPromotion(done);
+        else done(errno);
+      });
+    };
+    if (this.checksums === null) writeBitmap();
+    else this.checksums.preparePromotion((errno) => (errno === 0 ? writeBitmap() : done(errno)));
   }
 
   /**
@@ -650,6 +656,7 @@ export class MirrorDevice {
     assert(leg.outOfSync.count === 0, 'a leg with out-of-sync regions cannot become in sync');
     this.generation += 1;
     leg.transition('promote', this.generation);
+    this.checksums?.onPromoted(leg);
     this.peerLossGate.onLegInSync(leg);
     // Forget the bad blocks and mark each leg's unreadable regions as out of sync, because the
     // promoted leg may hold data that the other legs could not read. Those regions can now be
@@ -724,6 +731,8 @@ export class MirrorDevice {
     leg.outOfSync.addAll(this.unflushed);
     leg.outOfSync.addAll(this.flushingRegions);
     if (leg.health.isTruncated) leg.requireFullResync();
+    const checksums = isRemoval && leg.hasChecksums ? this.checksums : null;
+    leg.metadata.outdatedChecksums = checksums?.listOutdatedRegions() ?? null;
     this.downgradeLeg(leg, isManual ? 'fail-manually' : 'fail');
     if (!isRemoval) this.emit({ kind: 'leg-failed', leg: leg.name, cause: reason, isKept: false });
     this.resync.kick();
@@ -829,6 +838,7 @@ export class MirrorDevice {
       legs: this.legs.map((leg) => toLegRecord(leg, this.findReplacedLeg(leg))),
       scrub: this.scrub.getCheckpoint(),
       optionCodes: this.options.optionCodes,
+      ...(this.checksums !== null && { checksumCoveredSectors: this.checksums.coveredSectors }),
     };
   }
 }

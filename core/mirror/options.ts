@@ -115,6 +115,13 @@ export interface MirrorOptions extends MirrorSettings {
    * on legs with space for them. Defaults to true if any leg has valid checksums.
    */
   readonly keepsChecksums?: boolean | undefined;
+  /** The superblock's `checksumCoveredSectors`. The default is 0. */
+  readonly checksumCoveredSectors?: number;
+  /** Overrides the delay of the checksum writeback and the size of its table, for tests. */
+  readonly checksumLimits?: {
+    readonly writebackDelayMs?: number | undefined;
+    readonly maxTableEntries?: number | undefined;
+  };
   /** If true, client reads are verified against the checksums. Has no effect without checksums. */
   readonly verifyReads?: boolean | undefined;
   /** The bytes that each superblock update stores as `Superblock.optionCodes`. */

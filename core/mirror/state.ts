@@ -209,6 +209,7 @@ export interface WriteContext extends MirrorBase, Geometry, RegionState, FlushSt
 
 /** For the flush path (io/flush.ts). */
 export interface FlushContext extends MirrorBase, FlushState {
+  readonly checksums: ChecksumOps | null;
   readonly updateQueue: SuperblockUpdateQueue;
   /** Failures of flushes and FUA writes that the mirror has not handled yet. */
   readonly pendingFlushErrors: PendingFlushErrors;
@@ -328,7 +329,7 @@ export interface SuperblockContext extends MirrorBase, Geometry, Metadata {
 }
 
 /** For the checksums (checksums/). */
-export type ChecksumContext = MirrorBase & Geometry & Metadata;
+export type ChecksumContext = RepairContext;
 
 // The operations of the components.
 
@@ -457,12 +458,57 @@ export interface ChecksumWaiter {
   onChecksumsLoaded(): void;
 }
 
+/** Work that waits until the table of pending checksums has space again. */
+export interface ChecksumSpaceWaiter {
+  /** Called from the event loop. The table may be full again, so the waiter must check. */
+  onChecksumSpace(): void;
+}
+
+/** Computes the checksums of the blocks that a write covers in part (checksums/partial-write.ts). */
+export interface PartialBlocks {
+  /**
+   * Reads and verifies those blocks. The caller must hold an exclusive range lock on the whole
+   * blocks. Returns true if the waiter will be notified, or false if there is nothing to read.
+   */
+  prepare(bio: Bio): boolean;
+  /** Records the new checksums, when the write has just been submitted. */
+  commit(): void;
+}
+
+/**
+ * Gives current checksums to a region whose checksums are missing or may be out of date, from data
+ * that the resync reads anyway (checksums/settlement.ts). The chunks must be added in order, under
+ * one range lock. For any other region, adding chunks has no effect.
+ */
+export interface Settlement {
+  begin(region: number): void;
+  /** Adds a chunk that is a hole on all in-sync legs. */
+  addHole(sector: number, sectors: number): void;
+  /** Adds a chunk for which all in-sync legs hold `bytes`. Its checksums must be loaded. */
+  addData(bytes: Uint8Array, sector: number, sectors: number): void;
+  /**
+   * For each block in which the legs differ, copies the data of a leg that matches a checksum into
+   * `merged`, and reports the legs that match none. Other blocks of `merged` are unchanged. All
+   * reads must have succeeded, and the checksums must be loaded.
+   */
+  chooseBlocks(copies: ComparedLegs, merged: Uint8Array): void;
+  /** Leaves the region to the background scanner. */
+  abandon(): void;
+  /** Marks the region as settled if all its chunks were added. */
+  finish(): void;
+}
+
 /** The checksums of the data, one per 4 KiB block (checksums/checksums.ts). */
 interface ChecksumOps {
-  /** True if the cleaner has to run for the checksums even when no region is dirty. */
-  readonly hasWork: boolean;
-  /** Updates the checksums in memory for a write that has just been submitted. */
+  /**
+   * Returns false if there is memory for more checksums. Otherwise returns true, and notifies the
+   * waiter when the writeback has made space.
+   */
+  waitForSpace(waiter: ChecksumSpaceWaiter): boolean;
+  /** Updates the checksums of the whole blocks of a write that has just been submitted. */
   onWrite(bio: Bio): void;
+  createPartialBlocks(waiter: ChecksumWaiter): PartialBlocks;
+  createSettlement(): Settlement;
   /**
    * Returns the number of blocks in the range whose data does not match the checksum. The data
    * starts at `byteOffset` in `vecs`. Returns CHECKSUMS_NOT_LOADED if `load` has to be called
@@ -487,15 +533,14 @@ interface ChecksumOps {
   /** Marks the checksums of the range as unknown, for example after a failed write. */
   invalidate(sector: number, sectors: number): void;
   /**
-   * Marks the checksums of a region as unknown, because the region is inconsistent or has lost
-   * writes.
+   * Records that the checksums of a region may be out of date, because the region is inconsistent
+   * or has lost writes.
    */
-  invalidateRegion(region: number): void;
-  /**
-   * Computes checksums for the blocks on which the legs agree, unless the legs are resync copies of
-   * each other. All reads must have succeeded.
-   */
-  learnFromComparison(legs: ComparedLegs): void;
+  distrust(region: number): void;
+  /** Makes the scanner look for regions that the resync has left without current checksums. */
+  kick(): void;
+  /** Returns true if a resyncing leg has durably received all checksums, or cannot store any. */
+  isReadyForPromotion(leg: Leg): boolean;
   /** Returns false for a leg that was created without space for checksums. */
   hasChecksumArea(leg: Leg): boolean;
   createArbiter(): Arbiter;
@@ -505,20 +550,16 @@ interface ChecksumOps {
    */
   learn(arbiter: Arbiter, legs: ComparedLegs): void;
   /**
-   * Returns true if the region has checksums that exist only in memory. The region must stay dirty
-   * until they are saved.
+   * Returns true if the legs may not durably hold the current checksums of the region, which must
+   * therefore stay dirty. A flush alone may not change the result.
    */
   hasUnsaved(region: number): boolean;
-  /**
-   * Writes to the legs the unsaved checksums of the regions for which `isIdle` returns true. The
-   * caller then flushes the legs and calls `onFlushed`.
-   */
-  save(isIdle: (region: number) => boolean, done: () => void): void;
-  /** Records that the checksums written by `save` are now durable. */
+  /** Records the start of a flush of all legs. `onFlushed` follows if that flush succeeds. */
+  onFlushStarted(): void;
   onFlushed(): void;
   /**
-   * Invalidates the checksums that were saved but not flushed, after a flush or FUA write has
-   * failed on all in-sync legs. That failure may have dropped checksums as well as data.
+   * Handles a flush or FUA write that has failed on all in-sync legs, and may have dropped
+   * checksums as well as data. The lost writes must have been marked already.
    */
   handleFailedSync(): void;
 }

@@ -36,6 +36,8 @@ export interface MirrorStatus {
   readonly resync: ResyncProgress | null;
   /** The running or most recent scrub, or null if none is known. */
   readonly scrub: ScrubStatus | null;
+  /** The fraction (0 to 1) of written data that has a valid checksum, or null without checksums. */
+  readonly checksumCoverage: number | null;
   readonly legs: readonly LegStatus[];
 }
 
@@ -84,6 +86,7 @@ export function getMirrorStatus(mirror: MirrorDevice): MirrorStatus {
     },
     resync: mirror.resync.progress(),
     scrub: mirror.scrub.status(),
+    checksumCoverage: mirror.checksums?.computeCoverage() ?? null,
     legs: mirror.legs.map((leg) => ({
       slow: mirror.slowLegs.isSlow(leg),
       readLatencyUs: leg.latency.readMs === 0 ? null : Math.round(leg.latency.readMs * 1000),

@@ -190,6 +190,7 @@ export class Device {
       regions,
       resync,
       scrub,
+      checksumCoverage: runtimeStatus.checksumCoverage,
       regionMap,
       legs: legs.map((leg) => this.completeLegStatus(leg)),
       ...deviceReasonFields(cause, this.name),

@@ -115,6 +115,7 @@ export class FailedDevice {
       regions: null,
       resync: null,
       scrub: null,
+      checksumCoverage: null,
       regionMap: null,
       legs: this.record?.mirror?.legs.map((leg, i) => toLegStatus(leg, i, this.missingLegs)) ?? [],
       reason: this.reasonWithHint,

@@ -43,6 +43,7 @@ export interface RuntimeStatus {
   readonly regions: MirrorStatus['regions'] | null;
   readonly resync: ResyncStatus | null;
   readonly scrub: ScrubStatus | null;
+  readonly checksumCoverage: number | null;
   readonly regionMap: string | null;
   readonly legs: readonly LegStatus[];
   readonly tableLines: readonly string[];
@@ -90,11 +91,13 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
       regions: null,
       resync: null,
       scrub: null,
+      checksumCoverage: null,
       regionMap: null,
       legs: [],
     };
   }
-  const { state, reason, eventNr, regions, resync, legs } = getMirrorStatus(mirror);
+  const { state, reason, eventNr, regions, resync, checksumCoverage, legs } =
+    getMirrorStatus(mirror);
   const scrub = getScrubStatus(mirror);
   const regionMap = cells > 0 ? formatStatusMap(mirror, cells) : null;
   const described = legs.map((leg) => ({
@@ -104,7 +107,7 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
     recovery: null,
   }));
   const all = { ...common, eventNr, regions, resync, scrub, regionMap, legs: described };
-  return { ...all, state: suspendedState ?? state, reason };
+  return { ...all, checksumCoverage, state: suspendedState ?? state, reason };
 }
 
 /**

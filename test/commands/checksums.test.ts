@@ -11,7 +11,7 @@
 // offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
 // code: 1 (failed), 2 (invalid usage), 5 (busy or data would be lost).
 import { execFileSync } from 'node:child_process';
-import { copyFileSync, truncateSync } from 'node:fs';
+import { copyFileSync, truncateSync, writeFileSync } from 'node:fs';
 
 import type { ScrubReport } from '../../core/control/status.ts';
 import {
@@ -79,7 +79,9 @@ it('enables checksums on a running mirror, so that a scrub finds and repairs the
   await create('--checksums', 'off');
   await write(7, 0, 1);
   expect(await ok('examine a.img')).toMatch(/^Checksums: +none$/m);
-  expect(await ok('checksums data on')).toMatch(/^data: checksums are on\n.*dmio scrub data\n$/);
+  expect(await ok('checksums data on')).toMatch(
+    /^data: checksums are on\n.*in the background\.\n$/,
+  );
   await waitForChecksums();
   corruptBlock('b.img', 3);
 
@@ -97,6 +99,17 @@ it('enables checksums on a running mirror, so that a scrub finds and repairs the
   corruptBlock('b.img', 3);
   const { scrub } = JSON.parse((await dmio('--json scrub data --repair')).stdout) as ScrubReport;
   expect(scrub).toMatchObject({ mismatchedSectors: 1, repairedSectors: 0 });
+});
+
+it('computes checksums for the existing data of a converted disk during the initial resync', async () => {
+  await start();
+  writeFileSync('a.img', Buffer.alloc(4 * MIB, 7));
+  await ok('create data --mirror a.img b.img --size 4M --force');
+  await waitForSync();
+  expect((await status()).checksumCoverage).toBe(1);
+  expect(await ok('verify b.img')).toMatch(/4 MiB of 4 MiB covered by checksums, no corruption/);
+  await ok('checksums data off');
+  expect((await status()).checksumCoverage).toBeNull();
 });
 
 it('never returns corrupt data to clients with --verify-reads, and repairs the blocks', async () => {
@@ -170,9 +183,7 @@ it('verifies a leg that was removed from its mirror to serve as a backup', async
   expect((await dmio('verify b.img')).code).toBe(13);
   await ok('leg add data b.img --force');
   await ok('wait data --in-sync');
-  // Wait until the daemon has copied the checksums from a.img to the newly added b.img.
-  await waitUntil(async () => (await dmio('verify b.img')).stdout.includes('1 MiB of 16 MiB'));
-  expect(await ok('verify b.img')).toMatch(/no corruption found/);
+  expect(await ok('verify b.img')).toMatch(/1 MiB of 16 MiB covered by checksums, no corruption/);
 });
 
 it('keeps checksums across a crash, a leg replacement and a resize', async () => {

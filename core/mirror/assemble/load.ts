@@ -84,6 +84,7 @@ export type LoadedMirrorOptions = Pick<
   | 'dirtyLog'
   | 'clearedGeneration'
   | 'scrubCheckpoint'
+  | 'checksumCoveredSectors'
 >;
 export type NativeMirrorOptions = LoadedMirrorOptions & {
   readonly superblockStore: LegSuperblockStore;
@@ -219,6 +220,7 @@ export function buildNativeOptions(options: NativeLoadOptions): NativeMirrorOpti
     ...buildBaseOptions(options, legs),
     superblockStore,
     generation: Math.max(authoritative.generation, ...assembly.legs.map(getResyncingGeneration)),
+    checksumCoveredSectors: authoritative.checksumCoveredSectors ?? 0,
     dirtyLog: { store, states: bitmap.states, zeroed: authoritative.zeroed },
   };
 }

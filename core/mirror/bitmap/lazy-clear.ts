@@ -20,9 +20,9 @@
  *
  * One pass of the cleaner has these steps:
  *
- * 1. If the mirror keeps data checksums, write the changed ones of idle regions to the legs.
+ * 1. Wait until regions are idle.
  * 2. Flush all legs.
- * 3. Select the dirty regions that are idle, flushed and consistent.
+ * 3. Select the dirty regions that are idle, flushed and consistent, and have durable checksums.
  * 4. Store a new generation in the superblocks, and then store that number as the cleared
  *    generation. This step is skipped if the legs have no superblocks.
  * 5. Write the changed out-of-sync bitmaps, so that the regions that an absent leg has missed stay
@@ -79,29 +79,25 @@ export class BitmapCleaner implements IdleTask {
   }
 
   /**
-   * True while a leg is resyncing, a region is dirty, or out-of-sync bits or checksums have to be
+   * True while a leg is resyncing, a region is dirty, or out-of-sync bits have to be
    * written.
    */
   get hasWork(): boolean {
     const isResyncing = this.mirror.legs.some((leg) => leg.state === 'resyncing');
-    if (isResyncing || this.dirtyLog.dirtyCount > 0 || this.findChangedOutOfSyncBlocks().count > 0)
-      return true;
-    return this.mirror.checksums?.hasWork === true;
+    return (
+      isResyncing || this.dirtyLog.dirtyCount > 0 || this.findChangedOutOfSyncBlocks().count > 0
+    );
   }
 
   /**
    * Ages the dirty regions and refreshes the superblock if necessary. Returns true if a pass has
-   * regions to clean, or out-of-sync bits or checksums to write.
+   * regions to clean, or out-of-sync bits to write.
    */
   tick(): boolean {
     const hasCleanableGroup = this.ageDirtyRegions();
     this.ticksSinceRefresh += 1;
     if (this.hasRecentWrites && this.ticksSinceRefresh >= REFRESH_TICKS) this.refreshSuperblock();
-    return (
-      hasCleanableGroup ||
-      this.findChangedOutOfSyncBlocks().count > 0 ||
-      this.mirror.checksums?.hasWork === true
-    );
+    return hasCleanableGroup || this.findChangedOutOfSyncBlocks().count > 0;
   }
 
   /**
@@ -156,10 +152,7 @@ export class BitmapCleaner implements IdleTask {
    * when the mirror stops, treats all regions as idle.
    */
   runPass(isFinal: boolean, done: (errno: number) => void): void {
-    const { checksums } = this.mirror;
-    const isIdle = (region: number): boolean => isFinal || this.dirtyLog.dirtyState.isIdle(region);
-    if (checksums === null) this.flushAndClean(isFinal, done);
-    else checksums.save(isIdle, () => this.flushAndClean(isFinal, done));
+    this.flushAndClean(isFinal, done);
   }
 
   /**
@@ -173,7 +166,6 @@ export class BitmapCleaner implements IdleTask {
         done(errno);
         return;
       }
-      this.mirror.checksums?.onFlushed();
       const selected = this.selectCleanableRegions(isFinal);
       if (selected.count === 0 && this.findChangedOutOfSyncBlocks().count === 0) {
         done(ERRNO.OK);

@@ -10,7 +10,8 @@
 import { ERRNO } from '../../base/errno.ts';
 import { REQ_OP } from '../../block/op.ts';
 import type { ChecksumContext } from '../state.ts';
-import { CHECKSUM } from './block-checksum.ts';
+import { CHECKSUM, CHECKSUM_BLOCK_SECTORS } from './block-checksum.ts';
+import type { ChecksumCoverage } from './coverage.ts';
 import { SECTORS_PER_UNIT, CHECKSUMS_PER_UNIT, type ChecksumTable } from './table.ts';
 import { ChecksumIo } from './io.ts';
 
@@ -38,17 +39,37 @@ export class ChecksumCache {
   /** The cached units, in the order of loading. The oldest is evicted first. */
   private readonly units = new Map<number, UnitVersions>();
   private readonly loadWaiters = new Map<number, (() => void)[]>();
+  /** The units that have changed on the legs since the read that is in flight for them began. */
+  private readonly outdatedLoads = new Set<number>();
+  private readonly idleIos: ChecksumIo[] = [];
+  private readonly coverage: ChecksumCoverage;
 
-  constructor(mirror: ChecksumContext, table: ChecksumTable) {
+  constructor(mirror: ChecksumContext, table: ChecksumTable, coverage: ChecksumCoverage) {
     this.mirror = mirror;
     this.table = table;
+    this.coverage = coverage;
   }
 
   /**
-   * Returns the block's checksum from the table, or else the first known checksum on any leg.
-   * Returns CHECKSUM.UNKNOWN if there is none.
+   * Returns the checksum that the block's data must match, or CHECKSUM.UNKNOWN if there is none. A
+   * block in a suspect region has none, because its recorded checksum may be out of date.
    */
   get(block: number): number {
+    return this.isSuspect(block) ? CHECKSUM.UNKNOWN : this.getRecorded(block);
+  }
+
+  private isSuspect(block: number): boolean {
+    const { suspect } = this.coverage;
+    return (
+      suspect.count > 0 && suspect.test(this.mirror.sectorToRegion(block * CHECKSUM_BLOCK_SECTORS))
+    );
+  }
+
+  /**
+   * Returns the block's checksum from the table, or else the first known checksum on any leg, even
+   * in a suspect region. Returns CHECKSUM.UNKNOWN if there is none.
+   */
+  getRecorded(block: number): number {
     const checksum = this.table.get(block, NOT_IN_TABLE);
     if (checksum !== NOT_IN_TABLE) return checksum;
     for (const checksums of this.units.get(blockToUnit(block)) ?? NO_VERSIONS) {
@@ -64,6 +85,7 @@ export class ChecksumCache {
    * must store the same checksum.
    */
   isUnambiguous(block: number): boolean {
+    if (this.isSuspect(block)) return false;
     if (this.table.get(block, NOT_IN_TABLE) !== NOT_IN_TABLE)
       return this.get(block) !== CHECKSUM.UNKNOWN;
     const unit = this.units.get(blockToUnit(block)) ?? NO_VERSIONS;
@@ -103,11 +125,17 @@ export class ChecksumCache {
     this.load(first, last, done);
   }
 
+  /** Like `load`, for the blocks that overlap a range of data sectors. */
+  loadRange(sector: number, sectors: number, done: () => void): void {
+    const last = Math.floor((sector + sectors - 1) / CHECKSUM_BLOCK_SECTORS);
+    this.load(Math.floor(sector / CHECKSUM_BLOCK_SECTORS), last, done);
+  }
+
   /**
    * Reads the missing units for the blocks, and then calls `done`. The call is synchronous if all
    * units are cached already.
    */
-  load(first: number, last: number, done: () => void): void {
+  private load(first: number, last: number, done: () => void): void {
     for (let unit = blockToUnit(first); unit <= blockToUnit(last); unit += 1) {
       if (this.units.has(unit)) continue;
       this.loadUnit(unit, () => this.load(first, last, done));
@@ -119,11 +147,13 @@ export class ChecksumCache {
   /** Drops a unit whose content on the legs has changed. */
   evict(unit: number): void {
     this.units.delete(unit);
+    if (this.loadWaiters.has(unit)) this.outdatedLoads.add(unit);
   }
 
   /** Drops all units. Called when the mirror starts or stops using the checksums on some leg. */
   evictAll(): void {
     this.units.clear();
+    for (const unit of this.loadWaiters.keys()) this.outdatedLoads.add(unit);
   }
 
   /** Reads a unit and calls `done`. Concurrent callers share one read. */
@@ -140,34 +170,33 @@ export class ChecksumCache {
   /**
    * Reads a unit from all legs with valid checksums and caches the distinct versions. A leg whose
    * read fails is ignored. If no leg supplies the unit, an empty unit is cached, whose checksums
-   * are unknown. The reads are repeated if checksums were written to the legs in the meantime,
+   * are unknown. The reads are repeated if the unit was written to the legs in the meantime,
    * because the result may be outdated.
    */
   private readUnit(unit: number): void {
     const legs = this.mirror.legs.filter(({ hasChecksums }) => hasChecksums);
-    const { writebackCount } = this.table;
+    this.outdatedLoads.delete(unit);
     const versions: Uint32Array[] = [];
     let remaining = legs.length;
     const onLegRead = (): void => {
       remaining -= 1;
       if (remaining > 0) return;
-      // Read the unit again if checksums were written back from the table to the legs during the
-      // reads, because the reads may have missed those checksums.
-      if (this.table.writebackCount === writebackCount) this.insert(unit, versions);
-      else this.readUnit(unit);
+      if (this.outdatedLoads.has(unit)) this.readUnit(unit);
+      else this.insert(unit, versions);
     };
     for (const leg of legs) {
-      const transfer = new ChecksumIo(this.mirror);
+      const transfer = this.idleIos.pop() ?? new ChecksumIo(this.mirror);
       const range = { firstSector: unit * SECTORS_PER_UNIT, sectors: SECTORS_PER_UNIT };
       transfer.start(leg, REQ_OP.READ, range, (errno) => {
         if (errno === ERRNO.OK && leg.hasChecksums) {
-          const checksums = decodeChecksums(transfer.bytes);
+          const checksums = transfer.words.slice(0, CHECKSUMS_PER_UNIT);
           if (!versions.some((other) => areEqual(other, checksums))) versions.push(checksums);
         }
+        this.idleIos.push(transfer);
         onLegRead();
       });
     }
-    if (remaining === 0) this.mirror.loop.defer({ complete: () => this.insert(unit, versions) });
+    if (legs.length === 0) this.mirror.loop.defer({ complete: onLegRead });
   }
 
   /**
@@ -188,11 +217,6 @@ export class ChecksumCache {
 
 function blockToUnit(block: number): number {
   return Math.floor(block / CHECKSUMS_PER_UNIT);
-}
-
-function decodeChecksums(bytes: Uint8Array): Uint32Array {
-  const view = new DataView(bytes.buffer, bytes.byteOffset);
-  return Uint32Array.from({ length: CHECKSUMS_PER_UNIT }, (_, i) => view.getUint32(i * 4, true));
 }
 
 function areEqual(a: Uint32Array, b: Uint32Array): boolean {

@@ -3,103 +3,148 @@
  * the design.
  *
  * Each 4 KiB block of data has a 32-bit checksum, which shows whether the data on a leg (one copy)
- * is correct. A write puts its checksums into a table in memory. The cleaner, which is the
- * background task that clears the write-intent bitmap, later saves them to the legs and flushes
- * before it marks a region as clean. A region is the range that one bitmap entry covers. The
- * checksums on the legs can be trusted only for clean regions.
+ * is correct. A write puts its checksums into a table in memory, from which the writeback saves
+ * them to the legs. A region, the range that one bitmap entry covers, stays dirty in the
+ * write-intent bitmap until its checksums are durable. After a crash, only the checksums of dirty
+ * regions can therefore be out of date.
  *
  * A checksum sector is 512 bytes of the checksum area on a leg, and covers 512 KiB of data. A
  * checksum can be unknown, in which case its block is not verified.
  */
 
-import { computeBlockChecksum } from '../../base/nh.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import type { Bio, BioVec } from '../../block/bio.ts';
-import { REQ_OP } from '../../block/op.ts';
+import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
+import { RegionBitset } from '../bitmap/bitset.ts';
 import { DATA_PER_CHECKSUM_SECTOR } from '../format/layout.ts';
 import type { Leg } from '../legs/leg.ts';
-import type { RegionBitset } from '../bitmap/bitset.ts';
-import type { ComparedLegs, Arbiter, ChecksumContext, ChecksumWaiter } from '../state.ts';
-import {
-  CHECKSUM_BLOCK_BYTES,
-  CHECKSUM_BLOCK_SECTORS,
-  CHECKSUM,
-  CHECKSUMS_NOT_LOADED,
-} from './block-checksum.ts';
-import { ChecksumCache } from './cache.ts';
-import { PayloadChecksummer } from './payload.ts';
+import type {
+  Arbiter,
+  ChecksumContext,
+  ChecksumSpaceWaiter,
+  ChecksumWaiter,
+  ComparedLegs,
+} from '../state.ts';
 import { ChecksumArbiter } from './arbiter.ts';
-import { ChecksumTable } from './table.ts';
+import { CHECKSUM_BLOCK_SECTORS, CHECKSUM, CHECKSUMS_NOT_LOADED } from './block-checksum.ts';
+import { ChecksumCache } from './cache.ts';
+import { ChecksumCoverage } from './coverage.ts';
 import { getChecksumArea } from './io.ts';
+import { PartialWrite } from './partial-write.ts';
+import { PayloadChecksummer } from './payload.ts';
+import { ChecksumScanner } from './scanner.ts';
+import { RegionSettlement, type ChecksumState } from './settlement.ts';
+import { ChecksumTable } from './table.ts';
 import { ChecksumWriteback } from './writeback.ts';
 
-/**
- * The maximum number of corrupt blocks that are remembered per leg until their repair. The limit
- * does not affect detection or repair, but blocks beyond it are left out of `healedBlocks`, the
- * leg's count of repaired blocks.
- */
-const MAX_CORRUPT_BLOCKS = 4096;
+const DEFAULT_WRITEBACK_DELAY_MS = 1000;
 
-/** Computes, verifies and saves the checksums of one mirror. */
+/** The state at assembly, and the limits that tests change. */
+interface ChecksumOptions {
+  /** The regions that were dirty at assembly, whose checksums a crash may have left outdated. */
+  readonly dirtyRegions: RegionBitset;
+  /** The covered prefix from the superblock (coverage.ts), in sectors. */
+  readonly coveredSectors: number;
+  readonly writebackDelayMs?: number | undefined;
+  readonly maxTableEntries?: number | undefined;
+}
+
+/**
+ * Computes, verifies and saves the checksums of one mirror. `ChecksumOps` in ../state.ts documents
+ * the methods that have no docstring here.
+ */
 export class Checksums {
   private readonly mirror: ChecksumContext;
   private readonly table: ChecksumTable;
   private readonly cache: ChecksumCache;
+  private readonly coverage: ChecksumCoverage;
+  private readonly state: ChecksumState;
+  private readonly writeback: ChecksumWriteback;
+  private readonly scanner: ChecksumScanner;
   private readonly payload = new PayloadChecksummer();
   /**
    * The first sector of each corrupt block from the last `countCorruptBlocks` call that found any.
    */
   private readonly corruptSectors: number[] = [];
-  private readonly writeback: ChecksumWriteback;
-  /**
-   * True if a scrub has added checksums since the last `save` started. This flag makes the cleaner
-   * run to save them even if no region is dirty.
-   */
-  private hasLearnedChecksums = false;
 
-  /**
-   * `dirtyRegions` are the regions that were dirty at assembly. Their checksums start as unknown,
-   * because a crash may have left them outdated.
-   */
-  constructor(mirror: ChecksumContext, dirtyRegions: RegionBitset) {
-    this.mirror = mirror;
+  constructor(mirror: ChecksumContext, options: ChecksumOptions) {
+    const { dirtyRegions, writebackDelayMs = DEFAULT_WRITEBACK_DELAY_MS } = options;
     const sectors = Math.ceil(mirror.sectors / DATA_PER_CHECKSUM_SECTOR);
-    this.table = new ChecksumTable(sectors);
-    this.cache = new ChecksumCache(mirror, this.table);
-    this.writeback = new ChecksumWriteback(mirror, this.table, this.cache, sectors);
-    for (let region = dirtyRegions.next(0); region >= 0; region = dirtyRegions.next(region + 1)) {
-      this.invalidateRegion(region);
-    }
+    const hasValidLeg = mirror.legs.some(({ hasChecksums }) => hasChecksums);
+    const coveredSectors = hasValidLeg ? options.coveredSectors : 0;
+    this.mirror = mirror;
+    this.table = new ChecksumTable(sectors, options.maxTableEntries);
+    this.coverage = new ChecksumCoverage(mirror, dirtyRegions, coveredSectors);
+    this.cache = new ChecksumCache(mirror, this.table, this.coverage);
+    this.state = { mirror, table: this.table, cache: this.cache, coverage: this.coverage };
+    this.writeback = new ChecksumWriteback(this.state, writebackDelayMs);
+    this.scanner = new ChecksumScanner(this.state, this.writeback);
+  }
+
+  /** Starts the background tasks. Called once, when the mirror starts. */
+  start(): void {
+    this.writeback.start();
+    this.scanner.kick();
   }
 
   /**
-   * Updates the checksums for a write, WRITE_ZEROES or DISCARD that has just been submitted. The
-   * checksums of discarded and of partially written blocks become unknown. The request's range lock
-   * keeps readers from using the new checksums before the data is written.
+   * Stops the scanner, writes the pending checksums to the legs, and calls `done`. No more I/O
+   * starts until `resume`. Client writes, the resync and the scrub must have stopped.
+   */
+  pause(done: () => void): void {
+    this.scanner.pause(() => this.writeback.pause(done));
+  }
+
+  resume(): void {
+    this.writeback.resume();
+    this.scanner.resume();
+  }
+
+  /**
+   * Returns the fraction, from 0 to 1, of the written data that has a valid checksum. The unit is
+   * the region, and a region with any missing or suspect checksum counts as having none.
+   */
+  computeCoverage(): number {
+    return this.writeback.backfill.hasValidLeg ? this.coverage.computeFraction() : 0;
+  }
+
+  /** The covered prefix (coverage.ts) for the next superblock update, in sectors. */
+  get coveredSectors(): number {
+    return this.coverage.durableSectors;
+  }
+
+  waitForSpace(waiter: ChecksumSpaceWaiter): boolean {
+    return this.writeback.waitForSpace(waiter);
+  }
+
+  /**
+   * Updates the checksums of the whole blocks of a write, WRITE_ZEROES or DISCARD that has just
+   * been submitted. The mirror passes a DISCARD on only if all legs read zeros afterward. The
+   * request's range lock keeps readers from using the new checksums before the data is written.
    */
   onWrite(bio: Bio): void {
-    const end = bio.sector + bio.sectors;
+    const { table, payload } = this;
     const first = Math.ceil(bio.sector / CHECKSUM_BLOCK_SECTORS);
-    const last = Math.floor(end / CHECKSUM_BLOCK_SECTORS);
-    if (bio.op === REQ_OP.WRITE) this.payload.begin(bio.vecs);
-    for (let block = first; block < last; block += 1) {
-      this.table.put(block, this.computeWriteChecksum(bio, block));
-    }
-    // Record the checksum of a partially written first or last block as unknown, because it cannot
-    // be computed without the rest of the block's data.
-    if (bio.sector % CHECKSUM_BLOCK_SECTORS !== 0) this.table.put(first - 1, CHECKSUM.UNKNOWN);
-    if (end % CHECKSUM_BLOCK_SECTORS !== 0) this.table.put(last, CHECKSUM.UNKNOWN);
+    const end = Math.floor((bio.sector + bio.sectors) / CHECKSUM_BLOCK_SECTORS);
+    if (bio.op === REQ_OP.WRITE) {
+      payload.begin(bio.vecs);
+      for (let block = first; block < end; block += 1) {
+        const byteOffset = sectorsToBytes(block * CHECKSUM_BLOCK_SECTORS - bio.sector);
+        table.put(block, payload.computeAt(byteOffset, block));
+      }
+    } else if ((bio.flags & REQ_FLAG.NOUNMAP) === 0) table.putHole(first, end);
+    else for (let block = first; block < end; block += 1) table.put(block, CHECKSUM.ZEROS);
+    this.writeback.schedule();
   }
 
-  /**
-   * Returns the checksum that a block will have after the request, which is unknown after a
-   * DISCARD.
-   */
-  private computeWriteChecksum({ op, sector }: Bio, block: number): number {
-    if (op === REQ_OP.WRITE_ZEROES) return CHECKSUM.ZEROS;
-    if (op !== REQ_OP.WRITE) return CHECKSUM.UNKNOWN;
-    const byteOffset = sectorsToBytes(block * CHECKSUM_BLOCK_SECTORS - sector);
-    return this.payload.computeAt(byteOffset, block);
+  createPartialBlocks(waiter: ChecksumWaiter): PartialWrite {
+    return new PartialWrite(this.state, waiter, (sector, sectors) => {
+      this.invalidate(sector, sectors);
+    });
+  }
+
+  createSettlement(): RegionSettlement {
+    return new RegionSettlement(this.state, () => this.writeback.schedule());
   }
 
   /**
@@ -139,14 +184,9 @@ export class Checksums {
     return this.corruptSectors[0] ?? 0;
   }
 
-  /**
-   * Adds the corrupt blocks that `countCorruptBlocks` has just found to the leg's `corruptBlocks`,
-   * up to MAX_CORRUPT_BLOCKS in total.
-   */
-  recordCorruptBlocks({ corruptBlocks }: Leg): void {
-    for (const sector of this.corruptSectors) {
-      if (corruptBlocks.size < MAX_CORRUPT_BLOCKS) corruptBlocks.add(sector);
-    }
+  /** Attributes the corrupt blocks that `countCorruptBlocks` has just found to the leg. */
+  recordCorruptBlocks(leg: Leg): void {
+    for (const sector of this.corruptSectors) leg.recordCorruptBlock(sector);
   }
 
   /**
@@ -166,47 +206,33 @@ export class Checksums {
    * waiter.
    */
   load(sector: number, sectors: number, waiter: ChecksumWaiter): void {
-    const last = Math.floor((sector + sectors - 1) / CHECKSUM_BLOCK_SECTORS);
-    this.cache.load(Math.floor(sector / CHECKSUM_BLOCK_SECTORS), last, () =>
-      waiter.onChecksumsLoaded(),
-    );
+    this.cache.loadRange(sector, sectors, () => waiter.onChecksumsLoaded());
   }
 
   /**
    * Marks the checksums of all blocks that overlap the range as unknown, for example because a
-   * failed write may have changed any part of them.
+   * failed write may have changed any part of them. The scanner then computes them again.
    */
   invalidate(sector: number, sectors: number): void {
     const end = Math.ceil((sector + sectors) / CHECKSUM_BLOCK_SECTORS);
     for (let block = Math.floor(sector / CHECKSUM_BLOCK_SECTORS); block < end; block += 1) {
       this.table.put(block, CHECKSUM.UNKNOWN);
     }
+    const { mirror } = this;
+    this.coverage.uncover(
+      mirror.sectorToRegion(sector),
+      mirror.sectorToRegion(sector + sectors - 1),
+    );
+    this.writeback.schedule();
+    this.scanner.kick();
   }
 
-  /**
-   * Marks the checksums of all checksum sectors that overlap the region as unknown, because the
-   * region may not hold what clients last wrote.
-   */
-  invalidateRegion(region: number): void {
-    this.table.invalidate(this.getFirstChecksumSector(region), this.getLastChecksumSector(region));
+  distrust(region: number): void {
+    this.coverage.distrust(region);
   }
 
-  /**
-   * Computes checksums for the blocks on which the legs agreed when the resync compared them. Does
-   * nothing unless at least two of the legs are independent, meaning that their data is not merely
-   * a resync copy of another leg. Blocks that differed get no checksum, even though the resync has
-   * made them equal, because the chosen version may be corrupt.
-   */
-  learnFromComparison(comparison: ComparedLegs): void {
-    const { legs, sector, sectors } = comparison;
-    if (!hasIndependentCopies(legs)) return;
-    const bytes = comparison.getBuffer(0);
-    const end = Math.floor((sector + sectors) / CHECKSUM_BLOCK_SECTORS);
-    for (let block = Math.ceil(sector / CHECKSUM_BLOCK_SECTORS); block < end; block += 1) {
-      const byteOffset = sectorsToBytes(block * CHECKSUM_BLOCK_SECTORS - sector);
-      if (!comparison.isRangeEqual(byteOffset, byteOffset + CHECKSUM_BLOCK_BYTES)) continue;
-      this.table.put(block, computeBlockChecksum(bytes, byteOffset, block));
-    }
+  kick(): void {
+    this.scanner.kick();
   }
 
   /**
@@ -226,75 +252,88 @@ export class Checksums {
   }
 
   /**
-   * Fills in missing checksums from legs that a scrub found equal, and schedules the cleaner to
-   * save them. The second argument holds the data that the scrub read from the legs. The caller
-   * must first have passed it to `arbiter.start`, which loads the stored checksums, and waited for
-   * that call to finish.
+   * Fills in missing checksums from legs that a scrub found equal, unless the table is full. The
+   * second argument holds the data that the scrub read from the legs. The caller must first have
+   * passed it to `arbiter.start`, which loads the stored checksums, and waited for that call to
+   * finish.
    */
   learn(arbiter: Arbiter, { legs }: ComparedLegs): void {
-    if (!arbiter.learn(hasIndependentCopies(legs))) return;
-    this.hasLearnedChecksums = true;
-    this.mirror.dirtyLog.scheduleCleaner();
+    if (!this.table.isFull && arbiter.learn(hasIndependentCopies(legs))) this.writeback.schedule();
   }
 
-  /**
-   * Returns true if some checksums of the region exist only in memory. The region must then stay
-   * dirty, because the checksums on the legs are outdated.
-   */
   hasUnsaved(region: number): boolean {
-    return this.table.isPending(
-      this.getFirstChecksumSector(region),
-      this.getLastChecksumSector(region),
+    const first = this.getFirstChecksumSector(region);
+    return (
+      this.coverage.suspect.test(region) ||
+      this.writeback.hasUnsaved(first, this.getLastChecksumSector(region))
     );
   }
 
-  /** True if the cleaner has to run for the checksums even when no region is dirty. */
-  get hasWork(): boolean {
-    return this.hasLearnedChecksums || this.writeback.needsBackfill || this.writeback.needsRewrite;
-  }
-
   /**
-   * Writes unsaved checksums to the legs, for the regions that clients have not written recently
-   * according to `isIdle`. If an in-sync leg has no valid checksums, this also copies the next part
-   * of the checksum area to that leg (backfill). After `done`, the cleaner flushes the legs and
-   * calls `onFlushed`.
+   * Returns the regions in which the checksums that the legs hold at this moment, including
+   * unflushed ones, may not describe the data.
    */
-  save(isIdle: (region: number) => boolean, done: () => void): void {
-    this.hasLearnedChecksums = false;
-    const shouldSave = (sector: number): boolean => {
-      const first = this.mirror.sectorToRegion(sector * DATA_PER_CHECKSUM_SECTOR);
-      const end = Math.min(this.mirror.sectors, (sector + 1) * DATA_PER_CHECKSUM_SECTOR);
-      for (let region = first; region <= this.mirror.sectorToRegion(end - 1); region += 1) {
-        if (!isIdle(region)) return false;
-      }
-      return true;
-    };
-    // Backfill first, so that the backfilled leg also receives the checksums that are saved next.
-    this.writeback.backfill(() => {
-      this.writeback.save(shouldSave, done);
-    });
+  listOutdatedRegions(): RegionBitset {
+    const { mirror, table } = this;
+    const outdated = new RegionBitset(mirror.regions);
+    outdated.addAll(this.coverage.suspect);
+    outdated.addAll(mirror.inconsistent);
+    mirror.pendingWrites.addRegionsTo(outdated);
+    for (let region = 0; !table.isEmpty && region < mirror.regions; region += 1) {
+      if (table.isPending(this.getFirstChecksumSector(region), this.getLastChecksumSector(region)))
+        outdated.setRange(region, region);
+    }
+    return outdated;
   }
 
   /**
-   * Records that the saved checksums are durable. If a backfill is thereby complete, requests a
-   * superblock update that declares the leg's checksums valid, and ignores the result of that
-   * update.
+   * Gives all checksums to the legs that are about to be promoted. `done` receives 0 or an errno,
+   * and the caller then flushes the legs.
+   */
+  preparePromotion(done: (errno: number) => void): void {
+    this.writeback.drain(done);
+  }
+
+  isReadyForPromotion(leg: Leg): boolean {
+    return this.writeback.backfill.isReadyForPromotion(leg);
+  }
+
+  /** Starts using the checksums of a leg that has just become in-sync. */
+  onPromoted(leg: Leg): void {
+    this.writeback.backfill.enableIfComplete(leg);
+    this.writeback.scheduleIfNeeded();
+  }
+
+  onFlushStarted(): void {
+    this.writeback.onFlushStarted();
+    this.coverage.onFlushStarted();
+  }
+
+  /**
+   * Records that the checksums which the flush covered are durable. If that completes a backfill or
+   * the coverage of the mirror, requests a superblock update and ignores its result.
    */
   onFlushed(): void {
-    if (this.writeback.onFlushed())
-      this.mirror.updateQueue.requestBackgroundUpdate({
-        requiredVersion: 0,
-        onCommitted: () => undefined,
-      });
+    const hasNewValidLeg = this.writeback.onFlushed();
+    const isNewlyCovered = this.coverage.onFlushed();
+    if (!hasNewValidLeg && !isNewlyCovered) return;
+    const waiter = { requiredVersion: 0, onCommitted: () => undefined };
+    this.mirror.updateQueue.requestBackgroundUpdate(waiter);
+    this.scanner.kick();
   }
 
   /**
-   * Invalidates the saved but unflushed checksums after a flush or FUA write has failed on all
-   * in-sync legs, and schedules the cleaner to overwrite them.
+   * Handles a flush or FUA write that has failed on all in-sync legs. The regions with lost writes
+   * become suspect, because their data may have gone back to an older version.
    */
   handleFailedSync(): void {
+    this.coverage.lossCount += 1;
+    for (const { lostWrites } of this.mirror.legs) {
+      for (let region = lostWrites.next(0); region >= 0; region = lostWrites.next(region + 1))
+        this.coverage.distrust(region);
+    }
     this.writeback.handleFailedSync();
-    this.mirror.dirtyLog.scheduleCleaner();
+    this.scanner.kick();
   }
 
   private getFirstChecksumSector(region: number): number {

@@ -7,11 +7,13 @@
 import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes } from '../../base/units.ts';
+import { Extent, EXTENT_FLAG } from '../../block/extent.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../block/op.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
 import type { Leg } from '../legs/leg.ts';
 import { locateChecksums, type SectorRange } from '../format/layout.ts';
 import type { ChecksumContext } from '../state.ts';
+import { SECTORS_PER_UNIT } from './table.ts';
 
 const NO_BYTES = new Uint8Array(0);
 
@@ -69,6 +71,34 @@ export class ChecksumIo implements DmIoOwner {
     this.done = done;
     leg.beginIo();
     this.mirror.ioClient.submit(request);
+  }
+
+  /** The buffer as checksums. Like the hash function, this requires a little-endian host. */
+  get words(): Uint32Array {
+    return new Uint32Array(this.bytes.buffer, this.bytes.byteOffset, this.bytes.length / 4);
+  }
+
+  /**
+   * Returns the hole or the data at the start of `range`, in whole units and without I/O. A leg
+   * that cannot report holes counts as all data, and so does a leg with an unhandled flush error,
+   * whose holes may be lost writes.
+   */
+  findExtent(leg: Leg, range: SectorRange): { readonly isHole: boolean; readonly sectors: number } {
+    const area = getChecksumArea(this.mirror, leg);
+    const { device, health } = leg;
+    if (area === null || device?.getAllocation === undefined || health.pendingFlushErrors > 0)
+      return { isHole: false, sectors: range.sectors };
+    const extent = new Extent();
+    device.getAllocation(area.firstSector + range.firstSector, range.sectors, extent);
+    const units = extent.sectors / SECTORS_PER_UNIT;
+    const isHole = (extent.flags & EXTENT_FLAG.ZERO) !== 0 && units >= 1;
+    return { isHole, sectors: (isHole ? Math.floor(units) : Math.ceil(units)) * SECTORS_PER_UNIT };
+  }
+
+  /** Returns true if the whole range is known to be a hole on the leg. */
+  isHole(leg: Leg, range: SectorRange): boolean {
+    const { isHole, sectors } = this.findExtent(leg, range);
+    return isHole && sectors === range.sectors;
   }
 
   /**

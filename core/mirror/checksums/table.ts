@@ -9,9 +9,11 @@
  *
  * - Not pending: the checksums on the legs apply.
  * - Pending with an entry: the entry holds the changed checksums, and the legs hold the others.
- * - Pending without an entry: all checksums of the sector are unknown. This is the state after an
- *   invalidation, or after a change for which the table had no memory left. It is always safe,
- *   because a block with an unknown checksum is not verified.
+ * - Pending without an entry: the data of the whole sector has become a hole. Such a sector is
+ *   stored only if the leg already has checksums there, so that discarding a huge sparse mirror
+ *   needs neither memory nor space on the legs.
+ *
+ * The table never drops a checksum. Callers keep its size bounded by waiting while `isFull`.
  */
 
 import { assert } from '../../base/assert.ts';
@@ -24,27 +26,22 @@ const CHECKSUMS_PER_SECTOR = 128;
 export const SECTORS_PER_UNIT = 8;
 export const CHECKSUMS_PER_UNIT = CHECKSUMS_PER_SECTOR * SECTORS_PER_UNIT;
 
-/** The maximum number of entries: about 64 MiB of memory, for changes in 64 GiB of data. */
-const MAX_ENTRIES = 2 ** 17;
+/** The default limit of entries: about 32 MiB of memory, for changes in 32 GiB of data. */
+const MAX_ENTRIES = 2 ** 16;
 const ENTRIES_PER_CHUNK = 256;
 
-// An entry consists of 32-bit words: 128 checksums, then one valid bit for each checksum that
-// overrides the one on the legs, and then a word that is 1 if the entry has changed since its last
-// writeback began.
+// An entry consists of 32-bit words: 128 checksums, and then one valid bit for each checksum that
+// overrides the one on the legs.
 const VALID_BITS_OFFSET = CHECKSUMS_PER_SECTOR;
-const CHANGED_OFFSET = VALID_BITS_OFFSET + CHECKSUMS_PER_SECTOR / 32;
-const ENTRY_WORDS = CHANGED_OFFSET + 1;
+const VALID_WORDS = CHECKSUMS_PER_SECTOR / 32;
+const ENTRY_WORDS = VALID_BITS_OFFSET + VALID_WORDS;
 const ALL_BITS = 0xffffffff;
-const NO_ENTRY = -1;
 
 /** The pending checksums, stored in entries that are allocated in chunks and recycled. */
 export class ChecksumTable {
-  /**
-   * Increases whenever a sector has been written to the legs and leaves the table. Readers of the
-   * legs use this to detect a concurrent writeback.
-   */
-  writebackCount = 0;
   private readonly pending: RegionBitset;
+  /** The sectors that have changed since their last writeback began. */
+  private readonly changed: RegionBitset;
   /** Maps a sector to the number of its entry. */
   private readonly entries = new Map<number, number>();
   private readonly chunks: Uint32Array[] = [];
@@ -54,32 +51,50 @@ export class ChecksumTable {
   /** `sectors` is the number of checksum sectors for the whole mirror. */
   constructor(sectors: number, maxEntries = MAX_ENTRIES) {
     this.pending = new RegionBitset(sectors);
+    this.changed = new RegionBitset(sectors);
     this.maxEntries = maxEntries;
   }
 
-  /**
-   * Sets the checksum of a block. If the block's sector has no entry and the table is full, all
-   * checksums of that sector become unknown instead.
-   */
+  get isEmpty(): boolean {
+    return this.pending.count === 0;
+  }
+
+  /** True if the writeback should start at once, so that the table does not become full. */
+  get isHalfFull(): boolean {
+    return 2 * this.entries.size >= this.maxEntries;
+  }
+
+  /** True if new work that produces checksums has to wait for the writeback. */
+  get isFull(): boolean {
+    return this.entries.size >= this.maxEntries;
+  }
+
+  /** Sets the checksum of a block. */
   put(block: number, checksum: number): void {
     const sector = Math.floor(block / CHECKSUMS_PER_SECTOR);
-    const entry = this.entries.get(sector) ?? this.allocateEntry(sector, this.maxEntries);
-    if (entry === NO_ENTRY) return;
+    const entry = this.entries.get(sector) ?? this.allocateEntry(sector);
     const words = this.getChunk(entry);
     const base = (entry % ENTRIES_PER_CHUNK) * ENTRY_WORDS;
     const index = block % CHECKSUMS_PER_SECTOR;
     words[base + index] = checksum;
     words[base + VALID_BITS_OFFSET + (index >>> 5)]! |= 1 << (index & 31);
-    words[base + CHANGED_OFFSET] = 1;
+    this.changed.setRange(sector, sector);
   }
 
-  /** Marks all checksums in the sectors `first` to `last` (inclusive) as unknown. */
-  invalidate(first: number, last: number): void {
-    for (let sector = first; sector <= last; sector += 1) {
-      const entry = this.entries.get(sector);
-      if (entry !== undefined) this.resetEntry(entry, ALL_BITS);
+  /** Records that the blocks from `first` up to `end` (exclusive) have become a hole. */
+  putHole(first: number, end: number): void {
+    for (let block = first; block < end;) {
+      if (block % CHECKSUMS_PER_SECTOR === 0 && end - block >= CHECKSUMS_PER_SECTOR) {
+        const sector = block / CHECKSUMS_PER_SECTOR;
+        this.freeEntry(sector);
+        this.pending.setRange(sector, sector);
+        this.changed.setRange(sector, sector);
+        block += CHECKSUMS_PER_SECTOR;
+      } else {
+        this.put(block, CHECKSUM.ZEROS);
+        block += 1;
+      }
     }
-    this.pending.setRange(first, last);
   }
 
   /**
@@ -90,7 +105,7 @@ export class ChecksumTable {
     const sector = Math.floor(block / CHECKSUMS_PER_SECTOR);
     if (!this.pending.test(sector)) return onLeg;
     const entry = this.entries.get(sector);
-    if (entry === undefined) return CHECKSUM.UNKNOWN;
+    if (entry === undefined) return CHECKSUM.ZEROS;
     const words = this.getChunk(entry);
     const base = (entry % ENTRIES_PER_CHUNK) * ENTRY_WORDS;
     const index = block % CHECKSUMS_PER_SECTOR;
@@ -103,25 +118,56 @@ export class ChecksumTable {
     return this.pending.anyInRange(first, last);
   }
 
-  /** Returns the first pending sector at or above `from`, or -1 if there is none. */
-  nextPending(from: number): number {
-    return from < this.pending.total ? this.pending.next(from) : -1;
+  /** Returns the first unit at or above `from` that has a pending sector, or -1. */
+  findPendingUnit(from: number): number {
+    const sector = this.pending.next(from * SECTORS_PER_UNIT);
+    return sector < 0 ? -1 : Math.floor(sector / SECTORS_PER_UNIT);
+  }
+
+  /** Returns true if the unit has pending changes other than holes. */
+  hasEntries(unit: number): boolean {
+    for (let sector = unit * SECTORS_PER_UNIT; sector < this.getUnitEnd(unit); sector += 1) {
+      if (this.pending.test(sector) && this.entries.has(sector)) return true;
+    }
+    return false;
+  }
+
+  /**
+   * Applies the pending changes of a unit to the checksums that a leg stores for that unit, which
+   * start at `stored[offset]`. Returns true if the result has to be written to the leg.
+   */
+  mergeInto(unit: number, stored: Uint32Array, offset: number): boolean {
+    let mustWrite = false;
+    for (let sector = unit * SECTORS_PER_UNIT; sector < this.getUnitEnd(unit); sector += 1) {
+      if (!this.pending.test(sector)) continue;
+      const start = offset + (sector % SECTORS_PER_UNIT) * CHECKSUMS_PER_SECTOR;
+      const entry = this.entries.get(sector);
+      if (entry !== undefined) this.copyEntry(entry, stored, start);
+      else if (isSectorEmpty(stored, start)) continue;
+      else stored.fill(CHECKSUM.ZEROS, start, start + CHECKSUMS_PER_SECTOR);
+      mustWrite = true;
+    }
+    return mustWrite;
+  }
+
+  private copyEntry(entry: number, stored: Uint32Array, start: number): void {
+    const words = this.getChunk(entry);
+    const base = (entry % ENTRIES_PER_CHUNK) * ENTRY_WORDS;
+    for (let word = 0; word < VALID_WORDS; word += 1) {
+      for (let bits = words[base + VALID_BITS_OFFSET + word]!; bits !== 0; bits &= bits - 1) {
+        const index = word * 32 + 31 - Math.clz32(bits & -bits);
+        stored[start + index] = words[base + index]!;
+      }
+    }
   }
 
   /**
    * Records that a unit is about to be written. A sector that changes after this call stays pending
-   * after `finishWriteback`. To track such changes, every pending sector of the unit gets an entry,
-   * even if the table is full.
+   * after `finishWriteback`.
    */
   beginWriteback(unit: number): void {
-    const end = this.getUnitEnd(unit);
-    for (let sector = unit * SECTORS_PER_UNIT; sector < end; sector += 1) {
-      if (!this.pending.test(sector)) continue;
-      // If the sector has no entry, allocate one even beyond the table's size limit, because change
-      // tracking needs an entry until the unit has been written.
-      const entry = this.entries.get(sector) ?? this.allocateEntry(sector, Infinity);
-      this.getChunk(entry)[(entry % ENTRIES_PER_CHUNK) * ENTRY_WORDS + CHANGED_OFFSET] = 0;
-    }
+    for (let sector = unit * SECTORS_PER_UNIT; sector < this.getUnitEnd(unit); sector += 1)
+      this.changed.clear(sector);
   }
 
   /**
@@ -129,16 +175,10 @@ export class ChecksumTable {
    * sectors that have not changed since `beginWriteback`.
    */
   finishWriteback(unit: number): void {
-    const end = this.getUnitEnd(unit);
-    for (let sector = unit * SECTORS_PER_UNIT; sector < end; sector += 1) {
-      const entry = this.entries.get(sector);
-      if (entry === undefined) continue;
-      if (this.getChunk(entry)[(entry % ENTRIES_PER_CHUNK) * ENTRY_WORDS + CHANGED_OFFSET] === 1)
-        continue;
-      this.entries.delete(sector);
-      this.freeEntries.push(entry);
+    for (let sector = unit * SECTORS_PER_UNIT; sector < this.getUnitEnd(unit); sector += 1) {
+      if (this.changed.test(sector) || !this.pending.test(sector)) continue;
+      this.freeEntry(sector);
       this.pending.clear(sector);
-      this.writebackCount += 1;
     }
   }
 
@@ -146,20 +186,27 @@ export class ChecksumTable {
     return Math.min((unit + 1) * SECTORS_PER_UNIT, this.pending.total);
   }
 
-  /**
-   * Makes a sector pending and returns a new entry for it, or NO_ENTRY if `maxEntries` are in use.
-   * If the sector was already pending, its checksums remain unknown.
-   */
-  private allocateEntry(sector: number, maxEntries: number): number {
+  /** Makes a sector pending and returns a new entry for it. A pending hole is carried over. */
+  private allocateEntry(sector: number): number {
     assert(sector < this.pending.total, 'checksum index beyond the end of the data');
-    const isUnknown = this.pending.test(sector);
+    const isHole = this.pending.test(sector);
     this.pending.setRange(sector, sector);
-    if (this.entries.size >= maxEntries) return NO_ENTRY;
     if (this.freeEntries.length === 0) this.addChunk();
     const entry = this.freeEntries.pop()!;
-    this.resetEntry(entry, isUnknown ? ALL_BITS : 0);
+    const base = (entry % ENTRIES_PER_CHUNK) * ENTRY_WORDS;
+    const words = this.getChunk(entry);
+    if (isHole) words.fill(CHECKSUM.ZEROS, base, base + VALID_BITS_OFFSET);
+    for (let word = 0; word < VALID_WORDS; word += 1)
+      words[base + VALID_BITS_OFFSET + word] = isHole ? ALL_BITS : 0;
     this.entries.set(sector, entry);
     return entry;
+  }
+
+  private freeEntry(sector: number): void {
+    const entry = this.entries.get(sector);
+    if (entry === undefined) return;
+    this.entries.delete(sector);
+    this.freeEntries.push(entry);
   }
 
   private addChunk(): void {
@@ -169,19 +216,13 @@ export class ChecksumTable {
     for (let i = ENTRIES_PER_CHUNK - 1; i >= 0; i -= 1) this.freeEntries.push(first + i);
   }
 
-  /**
-   * Fills an entry with unknown checksums. With `validBits` set to ALL_BITS they override the
-   * checksums on the legs, and with 0 they do not.
-   */
-  private resetEntry(entry: number, validBits: number): void {
-    const base = (entry % ENTRIES_PER_CHUNK) * ENTRY_WORDS;
-    const words = this.getChunk(entry);
-    words.fill(CHECKSUM.UNKNOWN, base, base + VALID_BITS_OFFSET);
-    words.fill(validBits, base + VALID_BITS_OFFSET, base + CHANGED_OFFSET);
-    words[base + CHANGED_OFFSET] = 1;
-  }
-
   private getChunk(entry: number): Uint32Array {
     return this.chunks[Math.floor(entry / ENTRIES_PER_CHUNK)]!;
   }
+}
+
+function isSectorEmpty(stored: Uint32Array, start: number): boolean {
+  for (let i = start; i < start + CHECKSUMS_PER_SECTOR; i += 1)
+    if (stored[i] !== CHECKSUM.UNKNOWN) return false;
+  return true;
 }

@@ -1,338 +1,431 @@
 /*
- * Writes the data checksums of a RAID 1 mirror to its legs (the copies of the data). The caller is
- * the cleaner, the background task that afterward flushes the legs and marks regions as clean in
- * the write-intent bitmap. There are two jobs:
- *
- * - Saving writes the pending (changed) checksums from the in-memory `ChecksumTable` to every leg
- *   that stores checksums.
- * - Backfilling copies the whole checksum area to an in-sync leg that has no valid checksums, such
- *   as a leg that was just resynced. This may take several passes of the cleaner.
+ * Writes the pending data checksums of a RAID 1 mirror from the in-memory `ChecksumTable` to the
+ * legs (the copies of the data). This background task is independent of the write-intent bitmap,
+ * so checksums reach the legs about a second after a write, however long a region stays dirty.
  *
  * In this file, sectors are counted within the checksum area. A unit is 8 sectors, or 1024
- * checksums.
+ * checksums. A batch is a series of adjacent units, which takes one read and one write on each leg.
  *
- * An I/O error here disables the leg's checksums, but never fails the leg. The next superblock
- * update records that those checksums are invalid, and the cleaner always writes such an update
- * before it marks a region as clean.
+ * One pass has these steps:
+ *
+ * 1. Continue the backfill of legs that have no valid checksums (backfill.ts).
+ * 2. Write all pending units in ascending order, several batches at a time.
+ * 3. Flush the legs, but only if that completes a backfill or the coverage of the whole mirror.
+ *    Otherwise the checksums become durable with the next flush of a client or of the bitmap
+ *    cleaner, and `hasUnsaved` keeps their regions dirty until then.
+ *
+ * An I/O error here never fails a leg. If another leg has stored the batch, the failing leg's
+ * checksums are disabled. Otherwise the batch stays pending, because the error may be temporary.
+ * Only if the table fills up in that state are the checksums given up, so that writes can continue.
  */
 
-import { ERRNO, errnoName } from '../../base/errno.ts';
+import { ERRNO } from '../../base/errno.ts';
+import type { Timer } from '../../base/ports.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import { REQ_OP } from '../../block/op.ts';
-import type { Leg } from '../legs/leg.ts';
-import type { SectorRange } from '../format/layout.ts';
 import { RegionBitset } from '../bitmap/bitset.ts';
-import { isZero } from '../resync/compare-bytes.ts';
-import type { ChecksumContext } from '../state.ts';
-import { SECTORS_PER_UNIT, CHECKSUMS_PER_UNIT, type ChecksumTable } from './table.ts';
-import type { ChecksumCache } from './cache.ts';
-import { getChecksumArea, ChecksumIo } from './io.ts';
+import { DATA_PER_CHECKSUM_SECTOR } from '../format/layout.ts';
+import type { Leg } from '../legs/leg.ts';
+import type { ChecksumContext, ChecksumSpaceWaiter } from '../state.ts';
+import { ChecksumBackfill } from './backfill.ts';
+import { ChecksumIo } from './io.ts';
+import type { ChecksumState } from './settlement.ts';
+import { CHECKSUMS_PER_UNIT, SECTORS_PER_UNIT } from './table.ts';
 
-/**
- * The size of one backfill request: 1 MiB, which covers 1 GiB of data. Each pass of the cleaner
- * copies at most BACKFILL_CHUNKS_PER_PASS such chunks.
- */
-const BACKFILL_CHUNK_SECTORS = 2048;
-const BACKFILL_CHUNKS_PER_PASS = 16;
+const MAX_BATCH_UNITS = 32;
+const MAX_BATCHES_IN_FLIGHT = 32;
+/** The number of backfill requests after which a pass continues with the pending checksums. */
+const BACKFILL_CHUNKS_PER_PASS = 64;
+/** The upper limit of the delay between passes, which doubles after each failed pass. */
+const MAX_BACKOFF_MS = 30_000;
+const DATA_PER_UNIT = DATA_PER_CHECKSUM_SECTOR * SECTORS_PER_UNIT;
 
-/**
- * The progress of a backfill. `reAddCount` is the number of times that the leg had been re-added to
- * the mirror when the backfill began. If that number changes, the progress is no longer valid.
- */
-interface Backfill {
-  readonly leg: Leg;
-  readonly reAddCount: number;
-  /** The first sector that has not been copied yet. Saving keeps the earlier sectors up to date. */
-  nextSector: number;
+interface Batch {
+  readonly firstUnit: number;
+  readonly units: number;
+  /** False if all pending changes of the batch are holes. */
+  readonly hasEntries: boolean;
+  /** True if the legs are known to store no checksums for written data in the batch. */
+  readonly isUnused: boolean;
 }
 
-/** Saves and backfills the checksums of one mirror. */
+type Callback = (errno: number) => void;
+
+/** Schedules and performs the writeback of one mirror. */
 export class ChecksumWriteback {
+  readonly backfill: ChecksumBackfill;
+  private readonly state: ChecksumState;
   private readonly mirror: ChecksumContext;
-  private readonly table: ChecksumTable;
-  private readonly cache: ChecksumCache;
-  private readonly sectors: number;
-  private readonly ioPool: ChecksumIo[] = [];
-  private currentBackfill: Backfill | null = null;
-  /**
-   * The legs on which checksum I/O has failed, with their `reAddCount` at that time. Such a leg is
-   * not backfilled until it has been re-added.
-   */
-  private readonly failedLegs = new Map<Leg, number>();
-  /**
-   * The checksum sectors that were written to the legs since the cleaner's last successful flush.
-   */
-  private readonly unflushed: RegionBitset;
-  /**
-   * True if a failed sync (a flush or FUA write) may have dropped some of the `unflushed` sectors.
-   */
-  private mayHaveDropped = false;
+  private readonly delayMs: number;
+  private readonly idleIos: ChecksumIo[] = [];
+  /** The units whose data had never been written at assembly, and that have not been stored since. */
+  private readonly unusedUnits: RegionBitset;
+  /** The units written since the latest flush of all legs began, and those that the flush covers. */
+  private unflushed: RegionBitset;
+  private flushing: RegionBitset;
+  private failedSyncCount = 0;
+  /** How often a leg's checksums were disabled, and how many of those the superblock records. */
+  private disabledCount = 0;
+  private recordedDisabledCount = 0;
+  private spaceWaiters: ChecksumSpaceWaiter[] = [];
+  /** The callers that wait for a pass which has not started yet. */
+  private passWaiters: Callback[] = [];
+  private timer: Timer | null = null;
+  private isBusy = false;
+  private isPaused = false;
+  private failedPasses = 0;
 
-  /** `sectors` is the number of checksum sectors for the whole mirror. */
-  constructor(
-    mirror: ChecksumContext,
-    table: ChecksumTable,
-    cache: ChecksumCache,
-    sectors: number,
-  ) {
+  /** `delayMs` is the time for which changes are collected before a pass. */
+  constructor(state: ChecksumState, delayMs: number) {
+    const { mirror } = state;
+    const units = Math.ceil(mirror.sectors / DATA_PER_UNIT);
+    this.state = state;
     this.mirror = mirror;
-    this.table = table;
-    this.cache = cache;
-    this.sectors = Math.ceil(sectors / SECTORS_PER_UNIT) * SECTORS_PER_UNIT;
-    this.unflushed = new RegionBitset(sectors);
-  }
-
-  /** Returns true if the cleaner has to replace checksums that a failed sync may have dropped. */
-  get needsRewrite(): boolean {
-    return this.mayHaveDropped;
-  }
-
-  /**
-   * Handles a flush or FUA write that failed on all in-sync legs. Marks all unflushed checksums as
-   * unknown, so that their regions stay dirty until the sectors are written again. Otherwise the
-   * next flush would succeed, the regions would become clean, and the old checksums on the legs
-   * would reject good data.
-   *
-   * The backfill in progress starts over, and legs on which checksum I/O had failed may be
-   * backfilled again.
-   */
-  handleFailedSync(): void {
-    const { unflushed } = this;
-    for (let sector = unflushed.next(0); sector >= 0; sector = unflushed.next(sector + 1)) {
-      this.table.invalidate(sector, sector);
-      this.mayHaveDropped = true;
+    this.delayMs = delayMs;
+    this.unflushed = new RegionBitset(units);
+    this.flushing = new RegionBitset(units);
+    this.unusedUnits = new RegionBitset(units);
+    for (let unit = 0; unit < units; unit += 1) {
+      let region = this.getFirstRegion(unit);
+      const last = this.getLastRegion(unit);
+      while (region <= last && mirror.dirtyLog.readsZeros(region)) region += 1;
+      if (region > last) this.unusedUnits.setRange(unit, unit);
     }
-    this.currentBackfill = null;
-    // Forget which legs failed a checksum write. The failed sync affected all legs, so a write that
-    // failed during that outage does not show that one particular leg is faulty.
-    this.failedLegs.clear();
-  }
-
-  /** True if some in-sync leg needs a backfill. */
-  get needsBackfill(): boolean {
-    return this.mirror.legs.some((leg) => this.legNeedsBackfill(leg));
-  }
-
-  /**
-   * Writes each unit that has a pending sector for which `shouldSave` returns true, one unit after
-   * the other, and then calls `done`.
-   */
-  save(shouldSave: (sector: number) => boolean, done: () => void): void {
-    const { table } = this;
-    let sector = table.nextPending(0);
-    const next = (): void => {
-      while (sector >= 0) {
-        const unit = Math.floor(sector / SECTORS_PER_UNIT);
-        const isSelected = shouldSave(sector);
-        sector = table.nextPending(isSelected ? (unit + 1) * SECTORS_PER_UNIT : sector + 1);
-        if (isSelected && this.saveUnit(unit, next)) return;
-      }
-      done();
-    };
-    next();
-  }
-
-  /**
-   * Writes one unit to all legs that store it, and then drops the unit from the cache. Its sectors
-   * leave the table, unless they have changed again during the write. Returns true if `done` will
-   * be called. Returns false if no leg stores the unit, in which case its pending checksums have
-   * been discarded.
-   */
-  private saveUnit(unit: number, done: () => void): boolean {
-    const first = unit * SECTORS_PER_UNIT;
-    const legs = this.mirror.legs.filter((leg) => this.storesSector(leg, first));
-    const end = Math.min(first + SECTORS_PER_UNIT, this.unflushed.total);
-    for (let sector = first; sector < end; sector += 1) {
-      if (this.table.isPending(sector, sector)) this.unflushed.setRange(sector, sector);
-    }
-    this.table.beginWriteback(unit);
-    let remaining = legs.length;
-    const onDone = (): void => {
-      remaining -= 1;
-      if (remaining > 0) return;
-      this.finishUnit(unit);
-      done();
-    };
-    for (const [i, leg] of legs.entries()) this.mergeUnit(this.getIo(i), leg, unit, onDone);
-    if (remaining === 0) this.finishUnit(unit);
-    return remaining > 0;
-  }
-
-  private finishUnit(unit: number): void {
-    this.table.finishWriteback(unit);
-    this.cache.evict(unit);
-  }
-
-  /**
-   * Returns true if the leg must receive changes to the sector, because its checksums are valid or
-   * its backfill has passed the sector.
-   */
-  private storesSector(leg: Leg, sector: number): boolean {
-    if (!leg.isActive || leg.device === null) return false;
-    return (
-      leg.hasChecksums ||
-      (this.currentBackfill?.leg === leg && sector < this.currentBackfill.nextSector)
-    );
-  }
-
-  /**
-   * Reads a unit from one leg, replaces the checksums that are pending in the table, and writes the
-   * unit back. An error disables the leg's checksums, and `done` is called in any case.
-   */
-  private mergeUnit(io: ChecksumIo, leg: Leg, unit: number, done: () => void): void {
-    const range = { firstSector: unit * SECTORS_PER_UNIT, sectors: SECTORS_PER_UNIT };
-    const onDone = (errno: number): void => {
-      if (errno !== ERRNO.OK) this.disableChecksums(leg, errno);
-      done();
-    };
-    io.start(leg, REQ_OP.READ, range, (errno) => {
-      if (errno !== ERRNO.OK) {
-        onDone(errno);
-        return;
-      }
-      const { buffer, byteOffset } = io.bytes;
-      const view = new DataView(buffer, byteOffset, sectorsToBytes(SECTORS_PER_UNIT));
-      for (let i = 0; i < CHECKSUMS_PER_UNIT; i += 1) {
-        const checksum = this.table.get(unit * CHECKSUMS_PER_UNIT + i, view.getUint32(i * 4, true));
-        view.setUint32(i * 4, checksum, true);
-      }
-      io.start(leg, REQ_OP.WRITE, range, onDone);
+    this.backfill = new ChecksumBackfill(state, units * SECTORS_PER_UNIT, () => {
+      this.disabledCount += 1;
     });
   }
 
-  /**
-   * Continues the backfill of one leg by a limited number of chunks, and then calls `done`. Does
-   * nothing if no leg needs a backfill.
-   */
-  backfill(done: () => void): void {
-    let steps = 0;
-    const next = (): void => {
-      steps += 1;
-      const currentBackfill = this.selectBackfill();
-      if (
-        currentBackfill === null ||
-        currentBackfill.nextSector >= this.sectors ||
-        steps > BACKFILL_CHUNKS_PER_PASS
-      )
-        done();
-      else this.backfillChunk(currentBackfill, next);
-    };
-    next();
+  /** Arranges for a pass after the delay, or at once if the table is filling up. */
+  schedule(): void {
+    if (this.isBusy || this.isPaused || this.mirror.limits.readOnly) return;
+    const { table } = this.state;
+    if (table.isFull || (table.isHalfFull && this.failedPasses === 0)) this.runPass();
+    else this.timer ??= this.mirror.clock.after(this.computeDelayMs(), this.runPass);
+  }
+
+  private computeDelayMs(): number {
+    return Math.max(this.delayMs, Math.min(MAX_BACKOFF_MS, this.delayMs * 2 ** this.failedPasses));
+  }
+
+  /** Starts a pass at once if a leg needs a backfill. */
+  start(): void {
+    if (this.backfill.hasWork && !this.mirror.limits.readOnly) this.runPassSoon(() => undefined);
   }
 
   /**
-   * Returns the backfill in progress if it is still valid, and otherwise starts one for the next
-   * leg in need. Returns null if there is no such leg.
+   * Writes everything that is pending now, and completes all backfills. `done` receives 0, or an
+   * errno if a backfill has to be retried later.
    */
-  private selectBackfill(): Backfill | null {
-    const { currentBackfill } = this;
-    const isSameAttachment =
-      currentBackfill !== null && currentBackfill.leg.reAddCount === currentBackfill.reAddCount;
-    if (isSameAttachment && this.legNeedsBackfill(currentBackfill.leg)) return currentBackfill;
-    const leg = this.mirror.legs.find((candidate) => this.legNeedsBackfill(candidate));
-    this.currentBackfill =
-      leg === undefined ? null : { leg, reAddCount: leg.reAddCount, nextSector: 0 };
-    return this.currentBackfill;
-  }
-
-  /**
-   * Returns true if the leg is in sync, has space for checksums but no valid ones, and is not
-   * excluded by `failedLegs`.
-   */
-  private legNeedsBackfill(leg: Leg): boolean {
-    if (leg.hasChecksums || leg.state !== 'in-sync' || this.failedLegs.get(leg) === leg.reAddCount)
-      return false;
-    return getChecksumArea(this.mirror, leg) !== null;
-  }
-
-  /**
-   * Copies the next chunk from a leg with valid checksums. If there is no such leg, writes zeros,
-   * which mean that the checksums are unknown. A read error disables the checksums of the source
-   * leg and leaves the chunk for the next attempt.
-   */
-  private backfillChunk(currentBackfill: Backfill, done: () => void): void {
-    const sectors = Math.min(BACKFILL_CHUNK_SECTORS, this.sectors - currentBackfill.nextSector);
-    const range = { firstSector: currentBackfill.nextSector, sectors };
-    const io = this.getIo(0);
-    const source = this.mirror.legs.find((leg) => leg.hasChecksums && leg.isActive);
-    if (source === undefined) {
-      io.reserve(sectorsToBytes(sectors)).fill(0);
-      this.writeBackfillChunk(currentBackfill, range, done);
-      return;
-    }
-    io.start(source, REQ_OP.READ, range, (errno) => {
-      if (errno === ERRNO.OK) {
-        this.writeBackfillChunk(currentBackfill, range, done);
-        return;
-      }
-      this.disableChecksums(source, errno);
-      done();
+  drain(done: Callback): void {
+    this.runPassSoon((errno) => {
+      if (errno === ERRNO.OK && this.backfill.hasWork) this.drain(done);
+      else done(errno);
     });
   }
 
-  /**
-   * Writes the buffered chunk to the backfilled leg, and advances the backfill or, after an error,
-   * disables the leg's checksums. A chunk of zeros uses WRITE_ZEROES if the leg supports that, so
-   * that a sparse file stays sparse.
-   */
-  private writeBackfillChunk(
-    currentBackfill: Backfill,
-    range: SectorRange,
-    done: () => void,
-  ): void {
-    const { leg } = currentBackfill;
-    const io = this.getIo(0);
-    const onDone = (errno: number): void => {
-      if (errno === ERRNO.OK) currentBackfill.nextSector += range.sectors;
-      else this.disableChecksums(leg, errno);
-      done();
-    };
-    const canZero = (leg.device?.limits.maxWriteZeroesSectors ?? 0) > 0;
-    if (!canZero || !isZero(io.bytes, sectorsToBytes(range.sectors))) {
-      io.start(leg, REQ_OP.WRITE, range, onDone);
-      return;
-    }
-    io.start(leg, REQ_OP.WRITE_ZEROES, range, (errno) => {
-      if (errno === ERRNO.EOPNOTSUPP) io.start(leg, REQ_OP.WRITE, range, onDone);
-      else onDone(errno);
-    });
+  /** Writes everything that is pending, calls `done`, and starts no more I/O until `resume`. */
+  pause(done: () => void): void {
+    this.isPaused = true;
+    if (this.mirror.limits.readOnly) done();
+    else this.runPassSoon(() => done());
+  }
+
+  resume(): void {
+    this.isPaused = false;
+    this.scheduleIfNeeded();
+  }
+
+  scheduleIfNeeded(): void {
+    if (this.hasWork) this.schedule();
   }
 
   /**
-   * Records a successful flush of all legs. Returns true if that flush has completed a backfill.
-   * The leg's checksums are then in use, and the caller must record in the superblock that they are
-   * valid.
+   * Returns false if the table has space. Otherwise returns true, and calls the waiter from the
+   * event loop when the writeback has made space.
    */
-  onFlushed(): boolean {
-    this.unflushed.clearAll();
-    this.mayHaveDropped = false;
-    const { currentBackfill } = this;
-    if (currentBackfill === null || currentBackfill.nextSector < this.sectors) return false;
-    this.currentBackfill = null;
-    const { leg, reAddCount } = currentBackfill;
-    if (leg.reAddCount !== reAddCount || !this.legNeedsBackfill(leg)) return false;
-    leg.hasChecksums = true;
-    this.cache.evictAll();
+  waitForSpace(waiter: ChecksumSpaceWaiter): boolean {
+    if (!this.state.table.isFull) return false;
+    this.spaceWaiters.push(waiter);
+    this.schedule();
     return true;
   }
 
+  private get hasWork(): boolean {
+    const { backfill } = this;
+    if (!this.state.table.isEmpty || backfill.hasWork || this.needsFlush) return true;
+    return this.disabledCount > this.recordedDisabledCount;
+  }
+
+  private get needsFlush(): boolean {
+    const { backfill } = this;
+    return backfill.needsFlush || (backfill.hasValidLeg && this.state.coverage.needsFlush);
+  }
+
+  /** Runs a pass now or right after the current one, and passes the backfill's result to `done`. */
+  private runPassSoon(done: Callback): void {
+    this.passWaiters.push(done);
+    if (!this.isBusy) this.runPass();
+  }
+
+  private readonly runPass = (): void => {
+    this.timer?.cancel();
+    this.timer = null;
+    this.isBusy = true;
+    const waiters = this.passWaiters;
+    this.passWaiters = [];
+    const onBackfilled = (backfillErrno: number): void => {
+      const progress = this.state.coverage.beginWriteback();
+      this.writePending((isComplete) => {
+        if (isComplete) this.state.coverage.onWrittenBack(progress);
+        this.flushIfNeeded((flushErrno) => {
+          const isSuccess = isComplete && backfillErrno === ERRNO.OK && flushErrno === ERRNO.OK;
+          this.finishPass(isSuccess, () => waiters.forEach((done) => done(backfillErrno)));
+        });
+      });
+    };
+    this.mirror.loop.defer({ complete: () => this.continueBackfill(0, onBackfilled) });
+  };
+
   /**
-   * Stops using the checksums on a leg after an I/O error in its checksum area, and logs a warning.
-   * Also empties the cache, cancels the leg's backfill, and adds the leg to `failedLegs`.
+   * Performs step 1. While no leg has valid checksums, the backfill runs to its end, because the
+   * pending checksums would otherwise have nowhere to go.
    */
-  private disableChecksums(leg: Leg, errno: number): void {
-    leg.hasChecksums = false;
-    this.cache.evictAll();
-    this.failedLegs.set(leg, leg.reAddCount);
-    if (this.currentBackfill?.leg === leg) this.currentBackfill = null;
-    const logFields = { device: this.mirror.name, leg: leg.name, error: errnoName(errno) };
-    this.mirror.log.warn(
-      logFields,
-      'cannot write checksums to this leg; checksums are now disabled on it',
+  private continueBackfill(chunks: number, done: Callback): void {
+    const { backfill } = this;
+    const isDue = !backfill.hasValidLeg || chunks < BACKFILL_CHUNKS_PER_PASS;
+    if (this.isPaused || !isDue || !backfill.hasWork) {
+      done(ERRNO.OK);
+      return;
+    }
+    backfill.copyNext((errno) => {
+      if (errno === ERRNO.OK) this.continueBackfill(chunks + 1, done);
+      else done(errno);
+    });
+  }
+
+  /** Performs step 3. */
+  private flushIfNeeded(done: Callback): void {
+    if (this.isPaused || !this.needsFlush) done(ERRNO.OK);
+    // Each failed flush makes the resync rewrite the lost writes again, so let that work finish.
+    else if (this.mirror.hasLostWrites()) done(ERRNO.EIO);
+    else this.mirror.flush(done);
+  }
+
+  private finishPass(isSuccess: boolean, notify: () => void): void {
+    this.failedPasses = isSuccess ? 0 : this.failedPasses + 1;
+    if (!this.isPaused) this.recordDisabledLegs();
+    notify();
+    this.isBusy = false;
+    const continuesBackfill = isSuccess && !this.isPaused && this.backfill.hasWork;
+    if (this.passWaiters.length > 0 || continuesBackfill) this.runPass();
+    else this.scheduleIfNeeded();
+  }
+
+  /** Requests a superblock update if the checksums of some leg have been disabled. */
+  private recordDisabledLegs(): void {
+    const { disabledCount } = this;
+    if (disabledCount === this.recordedDisabledCount) return;
+    this.failedPasses += 1;
+    const onCommitted = (errno: number): void => {
+      if (errno === ERRNO.OK) this.recordedDisabledCount = disabledCount;
+    };
+    this.mirror.updateQueue.requestBackgroundUpdate({ requiredVersion: 0, onCommitted });
+  }
+
+  /** Performs step 2. `done` receives false if some batch stays pending because of an error. */
+  private writePending(done: (isComplete: boolean) => void): void {
+    let nextUnit = 0;
+    let inFlight = 0;
+    let isComplete = true;
+    const onBatchDone = (isStored: boolean): void => {
+      inFlight -= 1;
+      isComplete &&= isStored;
+      this.wakeSpaceWaiters();
+      startBatches();
+    };
+    const startBatches = (): void => {
+      while (nextUnit >= 0 && inFlight < MAX_BATCHES_IN_FLIGHT) {
+        const batch = this.findBatch(nextUnit);
+        nextUnit = batch === null ? -1 : batch.firstUnit + batch.units;
+        if (batch === null) break;
+        inFlight += 1;
+        this.writeBatch(batch, onBatchDone);
+      }
+      if (inFlight === 0) done(isComplete);
+    };
+    startBatches();
+  }
+
+  private wakeSpaceWaiters(): void {
+    if (this.spaceWaiters.length === 0 || this.state.table.isFull) return;
+    const waiters = this.spaceWaiters;
+    this.spaceWaiters = [];
+    for (const waiter of waiters) waiter.onChecksumSpace();
+  }
+
+  /** Returns the first batch of pending units at or above `from`, or null. */
+  private findBatch(from: number): Batch | null {
+    const { table } = this.state;
+    const firstUnit = table.findPendingUnit(from);
+    if (firstUnit < 0) return null;
+    const hasEntries = table.hasEntries(firstUnit);
+    const isUnused = this.unusedUnits.test(firstUnit);
+    let units = 1;
+    for (; units < MAX_BATCH_UNITS && firstUnit + units < this.unusedUnits.total; units += 1) {
+      const unit = firstUnit + units;
+      if (!table.isPending(unit * SECTORS_PER_UNIT, (unit + 1) * SECTORS_PER_UNIT - 1)) break;
+      if (table.hasEntries(unit) !== hasEntries || this.unusedUnits.test(unit) !== isUnused) break;
+    }
+    return { firstUnit, units, hasEntries, isUnused };
+  }
+
+  /**
+   * Writes a batch to all legs that store it. `done` is called from the event loop, with false if
+   * the batch stays pending.
+   */
+  private writeBatch(batch: Batch, done: (isStored: boolean) => void): void {
+    const { mirror, backfill, failedSyncCount } = this;
+    const { firstUnit, units } = batch;
+    for (let unit = firstUnit; unit < firstUnit + units; unit += 1)
+      this.state.table.beginWriteback(unit);
+    const legs = mirror.legs.filter((leg) =>
+      backfill.storesSector(leg, firstUnit * SECTORS_PER_UNIT),
+    );
+    const failures: [Leg, number][] = [];
+    let remaining = legs.length;
+    const finish = (): void => {
+      // A failed sync during the write may have dropped the batch.
+      const isStored = failedSyncCount === this.failedSyncCount && this.handleErrors(failures);
+      if (isStored) this.finishBatch(batch, legs.length > failures.length);
+      done(isStored);
+    };
+    for (const leg of legs) {
+      this.updateLeg(leg, batch, (errno) => {
+        if (errno !== ERRNO.OK && leg.isActive) failures.push([leg, errno]);
+        remaining -= 1;
+        if (remaining === 0) finish();
+      });
+    }
+    if (legs.length === 0) mirror.loop.defer({ complete: finish });
+  }
+
+  /** Disables the checksums of the legs that failed a batch, or returns false to retry the batch. */
+  private handleErrors(failures: readonly [Leg, number][]): boolean {
+    if (failures.length === 0) return true;
+    const { backfill } = this;
+    const isStoredElsewhere = this.mirror.legs.some(
+      (leg) => leg.hasChecksums && !failures.some(([failed]) => failed === leg),
+    );
+    const mustGiveUp = this.failedPasses > 0 && this.state.table.isFull;
+    if (!isStoredElsewhere && backfill.hasValidLeg && !mustGiveUp) return false;
+    for (const [leg, errno] of failures) backfill.disable(leg, errno);
+    return true;
+  }
+
+  /** Removes a batch from the table. `isOnSomeLeg` is false if its checksums are thereby lost. */
+  private finishBatch({ firstUnit, units }: Batch, isOnSomeLeg: boolean): void {
+    const { table, cache, coverage } = this.state;
+    const lastUnit = firstUnit + units - 1;
+    for (let unit = firstUnit; unit <= lastUnit; unit += 1) {
+      table.finishWriteback(unit);
+      cache.evict(unit);
+    }
+    this.unflushed.setRange(firstUnit, lastUnit);
+    if (!isOnSomeLeg)
+      coverage.uncover(this.getFirstRegion(firstUnit), this.getLastRegion(lastUnit));
+  }
+
+  /**
+   * Reads a batch from one leg, merges the pending checksums into it, and writes it back. Each leg
+   * keeps its own copy of the other checksums, so that corruption of one copy does not spread. No
+   * read is needed where the leg is known to store nothing.
+   */
+  private updateLeg(leg: Leg, batch: Batch, done: Callback): void {
+    const { firstUnit, units } = batch;
+    const io = this.idleIos.pop() ?? new ChecksumIo(this.mirror);
+    const range = { firstSector: firstUnit * SECTORS_PER_UNIT, sectors: units * SECTORS_PER_UNIT };
+    const onDone = (errno: number): void => {
+      this.idleIos.push(io);
+      done(errno);
+    };
+    const merge = (errno: number): void => {
+      let mustWrite = false;
+      for (let i = 0; errno === ERRNO.OK && i < units; i += 1) {
+        if (!this.state.table.mergeInto(firstUnit + i, io.words, i * CHECKSUMS_PER_UNIT)) continue;
+        this.unusedUnits.clear(firstUnit + i);
+        mustWrite = true;
+      }
+      if (mustWrite) io.start(leg, REQ_OP.WRITE, range, onDone);
+      else onDone(errno);
+    };
+    if (!batch.hasEntries && (batch.isUnused || io.isHole(leg, range))) {
+      this.mirror.loop.defer({ complete: () => onDone(ERRNO.OK) });
+    } else if (batch.isUnused) {
+      io.reserve(sectorsToBytes(range.sectors)).fill(0, 0, sectorsToBytes(range.sectors));
+      merge(ERRNO.OK);
+    } else io.start(leg, REQ_OP.READ, range, merge);
+  }
+
+  /**
+   * Returns true if the legs may durably hold outdated checksums in the sectors `first` to `last`
+   * (inclusive), or still declare the checksums of a disabled leg valid.
+   */
+  hasUnsaved(first: number, last: number): boolean {
+    const firstUnit = Math.floor(first / SECTORS_PER_UNIT);
+    const lastUnit = Math.floor(last / SECTORS_PER_UNIT);
+    return (
+      this.state.table.isPending(first, last) ||
+      this.unflushed.anyInRange(firstUnit, lastUnit) ||
+      this.flushing.anyInRange(firstUnit, lastUnit) ||
+      this.disabledCount > this.recordedDisabledCount
     );
   }
 
-  private getIo(i: number): ChecksumIo {
-    return (this.ioPool[i] ??= new ChecksumIo(this.mirror));
+  /** Records that a flush of all legs starts, which covers the checksums written so far. */
+  onFlushStarted(): void {
+    const { flushing, unflushed } = this;
+    if (flushing.count > 0) unflushed.addAll(flushing);
+    flushing.clearAll();
+    this.flushing = unflushed;
+    this.unflushed = flushing;
+    this.backfill.onFlushStarted();
+  }
+
+  /** Records that the flush has succeeded. Returns the result of `ChecksumBackfill.onFlushed`. */
+  onFlushed(): boolean {
+    this.flushing.clearAll();
+    return this.backfill.onFlushed();
+  }
+
+  /**
+   * Handles a flush or FUA write that failed on all in-sync legs, and may have dropped the
+   * unflushed checksums. Their dirty regions become suspect, because the legs may have kept older
+   * checksums. Their clean regions can at worst have lost checksums that the scanner had added.
+   */
+  handleFailedSync(): void {
+    const { coverage, cache } = this.state;
+    this.failedSyncCount += 1;
+    for (const units of [this.unflushed, this.flushing]) {
+      for (let unit = units.next(0); unit >= 0; unit = units.next(unit + 1)) {
+        const first = this.getFirstRegion(unit);
+        const last = this.getLastRegion(unit);
+        coverage.uncover(first, last);
+        for (let region = first; region <= last; region += 1) coverage.distrust(region);
+      }
+      units.clearAll();
+    }
+    cache.evictAll();
+    this.backfill.handleFailedSync();
+    this.scheduleIfNeeded();
+  }
+
+  private getFirstRegion(unit: number): number {
+    return this.mirror.sectorToRegion(unit * DATA_PER_UNIT);
+  }
+
+  private getLastRegion(unit: number): number {
+    const end = Math.min(this.mirror.sectors, (unit + 1) * DATA_PER_UNIT);
+    return this.mirror.sectorToRegion(end - 1);
   }
 }

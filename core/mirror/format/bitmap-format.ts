@@ -80,7 +80,7 @@ export function sealBitmapSector(
 /**
  * Returns true if the sector at `bytes[offset]` has the expected mirror tag, index and checksum.
  */
-function isValidBitmapSector(
+export function isValidBitmapSector(
   bytes: Uint8Array,
   offset: number,
   index: number,

@@ -143,6 +143,11 @@ export interface Superblock {
    * mirror only stores them.
    */
   readonly optionCodes: readonly number[];
+  /**
+   * The number of sectors at the start of the data in which every written block has a checksum, on
+   * the legs with `hasChecksums` and outside dirty regions. Undefined means 0.
+   */
+  readonly checksumCoveredSectors?: number | undefined;
   readonly legs: readonly LegEntry[];
 }
 
@@ -274,6 +279,7 @@ const FLAG_LOST_WRITES = 4;
 const FLAG_CHECKSUMS = 8;
 const HISTORY_OFFSET = 144;
 const OPTIONS_OFFSET = 344;
+const CHECKSUM_COVERED_OFFSET = 360;
 const NAME_OFFSET = 368;
 const FIRST_SEQUENCE_OFFSET = 432;
 const START_GENERATION_OFFSET = 440;
@@ -381,6 +387,8 @@ export function encodeSuperblock(superblock: Superblock, bytes: Uint8Array, offs
   putU64(view, START_GENERATION_OFFSET, superblock.startGeneration);
   for (const [i, update] of history.entries())
     encodeUpdateId(block, view, HISTORY_OFFSET + i * 16, update);
+  if (history.length <= MAX_HISTORY)
+    putU64(view, CHECKSUM_COVERED_OFFSET, superblock.checksumCoveredSectors ?? 0);
   putText(block, NAME_OFFSET, NAME_BYTES, superblock.mirrorName);
   if (superblock.scrub !== null) encodeScrub(view, superblock.scrub);
   const { oldMetadata } = superblock;
@@ -679,6 +687,7 @@ function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number):
       regionSectors,
       scrub: decodeScrub(view, regions),
       hasChecksums: (flags & FLAG_CHECKSUMS) !== 0,
+      checksumCoveredSectors: readU64(CHECKSUM_COVERED_OFFSET) || undefined,
       oldMetadata: decodeOldMetadata(view, readU64(96)),
       optionCodes: NO_OPTION_CODES.map((_, i) => view.getUint8(OPTIONS_OFFSET + i)),
       legs: namedLegs,

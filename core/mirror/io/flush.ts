@@ -79,7 +79,10 @@ export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
     }
     this.inFlightCallbacks = this.queuedCallbacks;
     this.queuedCallbacks = [];
-    if (this.flushesAllLegs) this.mirror.swapUnflushed();
+    if (this.flushesAllLegs) {
+      this.mirror.swapUnflushed();
+      this.mirror.checksums?.onFlushStarted();
+    }
     this.request.clearRegions();
     for (const leg of this.mirror.legs) {
       if (!leg.isActive || leg.device === null) continue;
@@ -117,7 +120,10 @@ export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
   finish(): void {
     if (this.error === 0) {
       this.mirror.clearBroken();
-      if (this.flushesAllLegs) this.mirror.flushingRegions.clearAll();
+      if (this.flushesAllLegs) {
+        this.mirror.flushingRegions.clearAll();
+        this.mirror.checksums?.onFlushed();
+      }
     }
     for (let i = 0; i < this.request.regionCount; i += 1) this.targetLegs[i]?.finishIo();
     if (this.mirror.updateQueue.blocksFlushes) this.mirror.updateQueue.wait(this);

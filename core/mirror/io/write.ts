@@ -4,7 +4,8 @@
  * A write goes through these steps:
  *
  * 1. Take an exclusive range lock. The lock is held until completion, so that no other request can
- *    observe the legs while they differ.
+ *    observe the legs while they differ. With checksums, the lock covers whole 4 KiB blocks, and
+ *    blocks that are written in part are read first (../checksums/partial-write.ts).
  * 2. Durably mark the mirror as dirty in the superblock, and the affected regions (the ranges that
  *    the bitmaps track) as dirty in the write-intent bitmap.
  * 3. Submit one dm-io request to all active (in-sync or resyncing) legs. On the other legs, mark
@@ -25,12 +26,27 @@ import { RangeLockRequest, type RangeLockOwner } from '../../block/range-lock.ts
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
 import type { CommitWaiter } from '../superblock/update-queue.ts';
 import type { Leg } from '../legs/leg.ts';
-import type { DirtyBitWaiter, WriteContext } from '../state.ts';
-import { handleWriteErrors } from './write-errors.ts';
+import { isBlockAligned } from '../checksums/aligned-read.ts';
+import { CHECKSUM_BLOCK_SECTORS } from '../checksums/block-checksum.ts';
+import type {
+  ChecksumSpaceWaiter,
+  ChecksumWaiter,
+  DirtyBitWaiter,
+  PartialBlocks,
+  WriteContext,
+} from '../state.ts';
+import { handleWriteErrors, isUnsupportedByAnyLeg } from './write-errors.ts';
 
 /** The state of one client write. Instances are pooled and reused. */
 export class MirrorWrite
-  implements RangeLockOwner, DmIoOwner, CommitWaiter, DirtyBitWaiter, Completion
+  implements
+    RangeLockOwner,
+    DmIoOwner,
+    CommitWaiter,
+    DirtyBitWaiter,
+    ChecksumWaiter,
+    ChecksumSpaceWaiter,
+    Completion
 {
   requiredVersion = 0;
   readonly lockRequest = new RangeLockRequest();
@@ -48,6 +64,10 @@ export class MirrorWrite
    */
   private errorSerialAtSubmit = 0;
   private error = 0;
+  /** Created for the first write that covers a checksum block only in part. */
+  private partialBlocks: PartialBlocks | null = null;
+  /** Whether this write has such blocks, and whether they have been read. */
+  private partialState: 'none' | 'unread' | 'read' = 'none';
 
   constructor(mirror: WriteContext) {
     this.mirror = mirror;
@@ -66,19 +86,52 @@ export class MirrorWrite
     this.lastRegion = this.mirror.sectorToRegion(bio.sector + bio.sectors - 1);
     this.lockRequest.start = bio.sector;
     this.lockRequest.end = bio.sector + bio.sectors;
+    this.partialState = 'none';
+    if (this.mirror.checksums !== null && !isBlockAligned(bio)) this.widenToBlocks();
     this.mirror.pendingWrites.increment(this.firstRegion, this.lastRegion);
     if (this.mirror.rangeLock.acquire(this.lockRequest)) this.onRangeGranted();
   }
 
+  /** Extends the range to lock to whole checksum blocks, which never leaves its regions. */
+  private widenToBlocks(): void {
+    const { lockRequest } = this;
+    const end = Math.ceil(lockRequest.end / CHECKSUM_BLOCK_SECTORS) * CHECKSUM_BLOCK_SECTORS;
+    lockRequest.start -= lockRequest.start % CHECKSUM_BLOCK_SECTORS;
+    lockRequest.end = Math.min(end, this.mirror.sectors);
+    this.partialState = 'unread';
+  }
+
   /**
-   * Submits the write if both the superblock and the bitmap are marked as dirty. Otherwise waits
-   * for the missing step, after which this method runs again. The range lock must be held.
+   * Submits the write if its checksums can be recorded, and both the superblock and the bitmap are
+   * marked as dirty. Otherwise waits for the missing step, after which this method runs again. The
+   * range lock must be held.
    */
   onRangeGranted(): void {
+    if (this.waitForChecksums()) return;
     if (!this.mirror.ensureMarkedDirty()) this.mirror.updateQueue.wait(this);
     else if (this.mirror.dirtyLog.dirtyState.tryBeginWrite(this.firstRegion, this.lastRegion))
       this.submit();
     else this.mirror.dirtyLog.markDirty(this);
+  }
+
+  /** Returns true if the write now waits for its partial blocks, or for memory for checksums. */
+  private waitForChecksums(): boolean {
+    const { checksums } = this.mirror;
+    if (checksums === null) return false;
+    if (this.partialState === 'unread') {
+      this.partialState = 'read';
+      this.partialBlocks ??= checksums.createPartialBlocks(this);
+      if (this.partialBlocks.prepare(this.bio!)) return true;
+    }
+    return checksums.waitForSpace(this);
+  }
+
+  onChecksumsLoaded(): void {
+    this.onRangeGranted();
+  }
+
+  onChecksumSpace(): void {
+    this.onRangeGranted();
   }
 
   /**
@@ -136,6 +189,7 @@ export class MirrorWrite
       return;
     }
     this.mirror.ioClient.submit(request);
+    if (this.partialState === 'read') this.partialBlocks?.commit();
     this.mirror.checksums?.onWrite(bio);
   }
 
@@ -147,7 +201,8 @@ export class MirrorWrite
   dmIoDone(request: DmIoRequest): void {
     if (!request.errorBits.isEmpty) this.error = handleWriteErrors(this.mirror, this);
     if (this.error === 0) this.mirror.clearBroken();
-    else
+    // A DISCARD that some leg does not support succeeds, but leaves that leg's data in place.
+    if (this.error !== 0 || (!request.errorBits.isEmpty && isUnsupportedByAnyLeg(request)))
       this.mirror.checksums?.invalidate(
         this.lockRequest.start,
         this.lockRequest.end - this.lockRequest.start,

@@ -66,6 +66,11 @@ const ERROR_SEVERITY: Readonly<Record<LegErrorKind, number>> = {
  * which dm-io calls regions.
  */
 export const MAX_LEGS = MAX_REGIONS;
+/**
+ * The maximum number of corrupt blocks that are remembered per leg until their repair. The limit
+ * does not affect detection or repair, but blocks beyond it are left out of `healedBlocks`.
+ */
+const MAX_CORRUPT_BLOCKS = 4096;
 
 /**
  * The default I/O timeout, equal to the kernel's default for a disk command and an nbd request.
@@ -170,6 +175,8 @@ export class Leg {
   healedBlocks = 0;
   /** The first sector of each block that failed verification and has not been rewritten yet. */
   readonly corruptBlocks = new Set<number>();
+  /** True once an event has reported that a resync rejected data of this leg by its checksum. */
+  hasReportedResyncMismatch = false;
 
   // Re-adds and requests in flight.
 
@@ -351,6 +358,11 @@ export class Leg {
     if (this.inFlightCount === 0) this.notifyIdle();
   }
 
+  /** Adds the block that starts at `sector` to `corruptBlocks`, unless that set is full. */
+  recordCorruptBlock(sector: number): void {
+    if (this.corruptBlocks.size < MAX_CORRUPT_BLOCKS) this.corruptBlocks.add(sector);
+  }
+
   private notifyIdle(): void {
     const callbacks = this.idleCallbacks;
     this.idleCallbacks = [];
@@ -486,6 +498,11 @@ class LegMetadataState {
    * without the leg.
    */
   mayStartAlone = false;
+  /**
+   * For a leg that had valid checksums when it was ejected for removal, the regions in which those
+   * checksums may be out of date. Otherwise null.
+   */
+  outdatedChecksums: RegionBitset | null = null;
 }
 
 /** Returns the status reason that describes an I/O error. */

@@ -19,6 +19,7 @@ import { assert } from '../../base/assert.ts';
 import { errnoName } from '../../base/errno.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import type { BlockDevice } from '../../block/device.ts';
+import { cleanRemovedLeg } from '../checksums/removed-leg.ts';
 import { retireSuperblocks } from '../format/write.ts';
 import { Leg, MAX_LEGS } from './leg.ts';
 import { holdsLastCopy } from './last-copy.ts';
@@ -299,7 +300,7 @@ function releaseLeg(mirror: MembershipContext, leg: Leg): void {
 
 /**
  * Marks the superblocks of a removed leg as removed, because they may still list the leg as
- * in-sync. A failure is only logged.
+ * in-sync, and then prepares the leg's checksums for `dmio verify`. A failure is only logged.
  */
 function retireMetadata(mirror: MembershipContext, leg: Leg, done: () => void): void {
   const { device, deviceSectors } = leg;
@@ -308,13 +309,18 @@ function retireMetadata(mirror: MembershipContext, leg: Leg, done: () => void): 
     return;
   }
   leg.beginIo();
-  retireSuperblocks(mirror.ioClient, { device, deviceSectors }, (errno) => {
+  const finish = (errno: number): void => {
     leg.finishIo();
     if (errno !== 0) {
       const logFields = { device: mirror.name, leg: leg.name, errno: errnoName(errno) };
-      mirror.log.warn(logFields, 'cannot mark the superblock of the removed leg as removed');
+      mirror.log.warn(logFields, 'cannot update the metadata of the removed leg');
     }
     done();
+  };
+  retireSuperblocks(mirror.ioClient, { device, deviceSectors }, (errno) => {
+    const outdated = leg.metadata.outdatedChecksums;
+    if (errno !== 0 || outdated === null) finish(errno);
+    else cleanRemovedLeg(mirror.ioClient, { device, deviceSectors }, outdated, finish);
   });
 }
 

@@ -28,6 +28,10 @@
  * After an unclean stop, an inconsistent region is almost always identical on the in-sync legs.
  * Such a region is therefore compared, and only the blocks that differ are written. After a failed
  * write or flush everything is written, because the data that a leg returns may not be durable.
+ *
+ * With checksums, every inconsistent region is compared first, and in each block that differs, a
+ * leg that matches the checksum wins. If the copy has seen the data of all in-sync legs, it also
+ * gives the region current checksums (../checksums/settlement.ts).
  */
 
 import { assert } from '../../base/assert.ts';
@@ -38,15 +42,15 @@ import { isEnospcWithoutLoss } from '../../block/limits.ts';
 import type { Completion } from '../../block/loop.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import { RangeLockRequest, type RangeLockOwner } from '../../block/range-lock.ts';
-import { CHECKSUMS_NOT_LOADED } from '../checksums/block-checksum.ts';
+import { CHECKSUM_BLOCK_SECTORS, CHECKSUMS_NOT_LOADED } from '../checksums/block-checksum.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
-import { isZero } from './compare-bytes.ts';
+import { isEqual, isZero } from './compare-bytes.ts';
 import { CopySourceSelector } from './copy-source.ts';
 import type { CommitWaiter } from '../superblock/update-queue.ts';
 import { isTruncatedErrno, type Leg } from '../legs/leg.ts';
 import { LegComparison, type LegComparisonOwner } from './compare.ts';
 import { RepairWriter, type RepairWriterOwner } from '../scrub/repair.ts';
-import type { ResyncContext, ChecksumWaiter } from '../state.ts';
+import type { ResyncContext, ChecksumSpaceWaiter, ChecksumWaiter, Settlement } from '../state.ts';
 import type { UnreadableRangeReport } from './unreadable-report.ts';
 import {
   failedOnlyForNoSpace,
@@ -99,6 +103,7 @@ export class RegionCopy
     ZeroMapOwner,
     CommitWaiter,
     ChecksumWaiter,
+    ChecksumSpaceWaiter,
     Completion
 {
   region = 0;
@@ -121,6 +126,8 @@ export class RegionCopy
   private readonly repairWriter: RepairWriter;
   private readonly zeroMap: ZeroMap;
   private readonly sourceSelector: CopySourceSelector;
+  /** Null if the mirror has no checksums. */
+  private readonly settlement: Settlement | null;
   /** The legs on which the region will be current after the copy. */
   private targets: Leg[] = [];
   /**
@@ -159,6 +166,8 @@ export class RegionCopy
    * unconditionally.
    */
   private isComparing = false;
+  /** True if each chunk is written to all targets even if the comparison finds no difference. */
+  private mustRewrite = false;
   private isWriting = false;
   private useWriteZeroes = false;
   /**
@@ -176,7 +185,10 @@ export class RegionCopy
     this.resync = resync;
     this.comparison = new LegComparison(mirror, this);
     this.repairWriter = new RepairWriter(mirror, this);
-    this.zeroMap = new ZeroMap(this, mirror.blockSectors);
+    this.settlement = mirror.checksums?.createSettlement() ?? null;
+    // With checksums, skip only holes of whole checksum blocks, so that the chunks stay aligned.
+    const minHoleSectors = this.settlement === null ? 1 : CHECKSUM_BLOCK_SECTORS;
+    this.zeroMap = new ZeroMap(this, Math.max(minHoleSectors, mirror.blockSectors));
     this.sourceSelector = new CopySourceSelector(mirror);
     this.lockRequest.owner = this;
     this.lockRequest.exclusive = true;
@@ -207,10 +219,11 @@ export class RegionCopy
   /**
    * Determines the targets and the method of the copy once the lock is held, asks the legs for
    * their holes (ranges that read as zeros), and starts the first chunk. If the region is
-   * inconsistent or has lost writes, its checksums are invalidated, because they may not describe
+   * inconsistent or has lost writes, its checksums become suspect, because they may not describe
    * the data.
    */
   onRangeGranted(): void {
+    if (this.mirror.checksums?.waitForSpace(this) === true) return;
     this.sector = this.lockRequest.start;
     this.writtenBytes = 0;
     this.isInvalidated = false;
@@ -219,11 +232,12 @@ export class RegionCopy
     this.unwritableLegs = [];
     this.isInconsistent = this.mirror.inconsistent.test(this.region);
     this.hasLostWrites = this.resync.hasLostWritesIn(this.region);
-    if (this.isInconsistent || this.hasLostWrites)
-      this.mirror.checksums?.invalidateRegion(this.region);
+    if (this.isInconsistent || this.hasLostWrites) this.mirror.checksums?.distrust(this.region);
+    this.settlement?.begin(this.region);
     this.isNeverWritten = !this.isInconsistent && this.mirror.dirtyLog.readsZeros(this.region);
-    this.isComparing = this.isInconsistent && this.resync.canCompare(this.region);
-    this.isDurableOnAll = (this.isInconsistent || this.hasLostWrites) && !this.isComparing;
+    this.mustRewrite = !this.isInconsistent || !this.resync.canCompare(this.region);
+    this.isComparing = this.isInconsistent && (!this.mustRewrite || this.settlement !== null);
+    this.isDurableOnAll = (this.isInconsistent || this.hasLostWrites) && this.mustRewrite;
     // Choose the target legs once, at the start of the copy. A leg that goes out of sync later must
     // not become a target, because it would have missed the earlier chunks.
     this.targets = this.mirror.legs.filter(
@@ -254,6 +268,10 @@ export class RegionCopy
     return this.mirror.legs.filter((leg) => leg.state === 'in-sync');
   }
 
+  onChecksumSpace(): void {
+    this.onRangeGranted();
+  }
+
   onZeroMapReady(): void {
     this.nextChunk();
   }
@@ -280,24 +298,37 @@ export class RegionCopy
    * written. Returns true if that has finished the region.
    */
   private skipCommonZeroes(inSyncLegs: readonly Leg[]): boolean {
-    if (this.targets.some((leg) => leg.state === 'resyncing')) return false;
+    if (this.mustRewrite || this.targets.some((leg) => leg.state === 'resyncing')) return false;
     const remainingSectors = this.lockRequest.end - this.sector;
-    this.sector += this.zeroMap.countCommonZeroes(inSyncLegs, this.sector, remainingSectors);
+    const holeSectors = this.zeroMap.countCommonZeroes(inSyncLegs, this.sector, remainingSectors);
+    this.settlement?.addHole(this.sector, holeSectors);
+    this.sector += holeSectors;
     if (this.sector < this.lockRequest.end) return false;
     this.sectors = 0;
     this.finishChunk();
     return true;
   }
 
+  onLegsRead(): void {
+    this.withChecksums(() => this.repairDifferences());
+  }
+
+  /** Calls `next` when the checksums of the chunk are loaded, or at once if there are none. */
+  private withChecksums(next: () => void): void {
+    const { checksums } = this.mirror;
+    if (checksums === null) next();
+    else checksums.load(this.sector, this.sectors, { onChecksumsLoaded: next });
+  }
+
   /**
-   * Chooses one of the compared legs as the source, and writes the blocks that differ to the other
-   * in-sync legs. The copy continues in `onRepairDone`.
+   * Chooses the data to keep from the compared legs, and writes the blocks that differ from it to
+   * the in-sync legs. The copy continues in `onRepairDone`.
    *
    * If a read failed or a leg has become less trustworthy, the chunk is retried as an ordinary copy
    * instead. A read error goes to the mirror's error handler only if it shows that the leg was
    * truncated or replaced.
    */
-  onLegsRead(): void {
+  private repairDifferences(): void {
     const { legs, errors, sector, sectors } = this.comparison;
     for (const [i, leg] of legs.entries()) {
       const errno = errors[i] ?? ERRNO.OK;
@@ -313,12 +344,29 @@ export class RegionCopy
     const sourceIndex = this.comparison.chooseSourceIndex();
     this.source = legs[sourceIndex] ?? null;
     this.payload = this.comparison.getBuffer(sourceIndex);
+    if (this.settlement !== null && !this.comparison.areEqual)
+      this.mergeByChecksums(this.settlement);
     this.repairWriter.begin(this.payload, this.sector);
     for (const [i, leg] of legs.entries()) {
-      if (i === sourceIndex || !leg.isActive) continue;
+      if (leg === this.source || !leg.isActive) continue;
       this.repairWriter.addDifferences(leg, this.comparison.getBuffer(i), this.sectors);
     }
     if (!this.repairWriter.start()) this.onRepairDone();
+  }
+
+  /**
+   * Replaces the blocks of the payload for which another leg matches the checksum. If there are
+   * any, no single leg is the source any more.
+   */
+  private mergeByChecksums(settlement: Settlement): void {
+    const sourceData = this.payload;
+    const bytes = sectorsToBytes(this.sectors);
+    if (this.buffer.length < this.chunkBytes) this.buffer = this.mirror.allocate(this.chunkBytes);
+    this.buffer.set(sourceData.subarray(0, bytes));
+    settlement.chooseBlocks(this.comparison, this.buffer);
+    if (isEqual(this.buffer, sourceData, 0, bytes)) return;
+    this.payload = this.buffer;
+    this.source = null;
   }
 
   /**
@@ -371,23 +419,25 @@ export class RegionCopy
   }
 
   /**
-   * Continues after the differing blocks have been written. Records checksums for the blocks on
-   * which the legs agreed, and writes the whole chunk to the resyncing legs. Neither happens if
-   * `onRepairError` has recorded a failure, which ends the copy, or an ENOSPC, after which the
-   * chunk is retried as an ordinary copy.
+   * Continues after the differing blocks have been written. Records the checksums of the chunk, and
+   * writes the whole chunk to the resyncing legs. Neither happens if `onRepairError` has recorded a
+   * failure, which ends the copy. After an ENOSPC, or if the chunk must be rewritten, an ordinary
+   * copy follows instead.
    */
   onRepairDone(): void {
     if (this.hasFailed) {
       this.finish('failed');
       return;
     }
-    if (this.repairHitNoSpace) {
+    if (this.repairHitNoSpace || this.mustRewrite) {
       this.repairHitNoSpace = false;
       this.readChunk();
       return;
     }
-    this.mirror.checksums?.learnFromComparison(this.comparison);
-    this.writeTo(this.targets.filter((leg) => leg.state === 'resyncing'));
+    this.withChecksums(() => {
+      this.settlement?.addData(this.payload, this.sector, this.sectors);
+      this.writeTo(this.targets.filter((leg) => leg.state === 'resyncing'));
+    });
   }
 
   /**
@@ -425,9 +475,11 @@ export class RegionCopy
       return;
     }
     this.ensureBuffer();
+    if (!this.isOnlyCopy(this.source)) this.settlement?.abandon();
     const zeroSectors = this.zeroMap.countZeroes(this.source, this.sector, this.sectors);
     if (zeroSectors > 0) {
       this.sectors = zeroSectors;
+      this.settlement?.addHole(this.sector, zeroSectors);
       this.buffer.fill(0, 0, sectorsToBytes(zeroSectors));
       this.writeTo(this.listChunkTargets(this.source));
       return;
@@ -442,6 +494,15 @@ export class RegionCopy
     this.source.beginIo();
     this.trustAtSubmit = this.source.getTrustLevel(this.region, this.region);
     this.mirror.ioClient.submit(this.request);
+  }
+
+  /**
+   * Returns true if the source's data is final and no other leg could contradict it, so that
+   * missing checksums may be computed from that data.
+   */
+  private isOnlyCopy(source: Leg): boolean {
+    if (this.isInconsistent || this.hasLostWrites) return false;
+    return this.mirror.legs.every((leg) => (leg.state === 'in-sync') === (leg === source));
   }
 
   private ensureBuffer(): void {
@@ -467,7 +528,7 @@ export class RegionCopy
    * `zeroMap.countZeroes` call.
    */
   private trimChunkAtZeroes(): void {
-    const { blockSectors } = this.mirror;
+    const { blockSectors } = this.zeroMap;
     const dataSectors = Math.max(this.zeroMap.extent.sectors, MIN_DATA_CHUNK_SECTORS);
     const alignedSectors = Math.ceil(dataSectors / blockSectors) * blockSectors;
     if (alignedSectors < this.sectors) this.sectors = alignedSectors;
@@ -528,6 +589,7 @@ export class RegionCopy
       return;
     }
     if (corruptCount > 0 && this.source !== null) checksums?.recordCorruptBlocks(this.source);
+    if (corruptCount === 0 && isTrusted) this.settlement?.addData(payload, sector, sectors);
     this.onChunkRead(corruptCount > 0 ? ERRNO.EILSEQ : ERRNO.OK);
   }
 
@@ -704,6 +766,7 @@ export class RegionCopy
       return;
     }
     this.mirror.badBlocks.clearRange(this.region, this.region);
+    if (this.unwritableLegs.length === 0) this.settlement?.finish();
     // If the region is durable on all active legs, stop tracking it as unflushed, because a later
     // failed flush cannot lose any of it.
     if (this.isDurableOnAll) this.mirror.clearUnflushed(this.region);

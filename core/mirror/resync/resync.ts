@@ -165,6 +165,7 @@ export class Resync {
     if (!this.running && this.findNextToCopy() >= 0) this.begin();
     this.startCopies();
     this.finishIfDone();
+    if (!this.running) this.mirror.checksums?.kick();
   }
 
   /** Ends a manual pause, and retries all failed work immediately. */
@@ -614,6 +615,7 @@ export class Resync {
         this.mirror.markRecovered(leg);
     }
     this.reportEnd(failedCount);
+    this.mirror.checksums?.kick();
     if (!this.isRetryScheduled) this.mirror.writebackErrors.clearLostFlag(this.mirror);
     if (failedCount > 0) this.retryLater();
   }
@@ -643,7 +645,8 @@ export class Resync {
         if (leg.reAddCount !== reAddCount || leg.state !== 'resyncing') continue;
         if (leg.outOfSync.count > 0) {
           this.deferLegResync(leg);
-        } else if (errno === 0) this.mirror.promoteToInSync(leg);
+        } else if (errno === 0 && (this.mirror.checksums?.isReadyForPromotion(leg) ?? true))
+          this.mirror.promoteToInSync(leg);
       }
       this.isPromotionDeferred = errno !== 0;
       if (this.isPromotionDeferred) this.retryLater();

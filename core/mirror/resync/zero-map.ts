@@ -32,7 +32,8 @@ export class ZeroMap {
   /** The extent that the last `countZeroes` call found, whether hole or data. */
   readonly extent = new Extent();
   private readonly owner: ZeroMapOwner;
-  private readonly blockSectors: number;
+  /** The granularity of the reported holes. */
+  readonly blockSectors: number;
   private readonly legQueries: LegZeroQuery[] = [];
   private queryCount = 0;
   private pending = 0;

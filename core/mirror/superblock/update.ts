@@ -43,6 +43,8 @@ export interface SuperblockUpdate {
   readonly scrub?: ScrubCheckpoint | null | undefined;
   /** See `Superblock.optionCodes`. */
   readonly optionCodes?: readonly number[] | undefined;
+  /** The superblock field of the same name. Absent if the mirror keeps no checksums. */
+  readonly checksumCoveredSectors?: number | undefined;
 }
 
 /** The persistent state of one leg. */
@@ -139,6 +141,7 @@ export function buildCommonSuperblock(
     lost: update.lost,
     scrub: update.scrub ?? null,
     optionCodes: update.optionCodes ?? NO_OPTION_CODES,
+    checksumCoveredSectors: update.checksumCoveredSectors,
     dataSectors: sectors,
     regionSectors,
     ...updateFields,

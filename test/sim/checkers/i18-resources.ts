@@ -5,8 +5,8 @@
  * An idle mirror may have three general timers, for retries and rate limits. It may also have one
  * each for clearing dirty bits, for detecting leg timeouts and for leg probes, which are periodic
  * tests of whether a leg responds. In runs that periodically replace the connections of remote
- * legs, each leg may have one more. After all repairs have finished, only the timers of leg probes
- * may remain.
+ * legs, each leg may have one more, and checksums add two for their writeback and scan. After all
+ * repairs have finished, only the timers of leg probes may remain.
  */
 
 import type { Leg } from '../../../core/mirror/legs/leg.ts';
@@ -20,7 +20,9 @@ export const resourcesChecker: Checker = {
   onIdle(sim) {
     const { mirror } = sim.daemon;
     const allowedTimers =
-      (mirror.dirtyLog.isArmed ? 1 : 0) + (sim.options.legTimeoutMs > 0 ? 1 : 0);
+      (mirror.dirtyLog.isArmed ? 1 : 0) +
+      (sim.options.legTimeoutMs > 0 ? 1 : 0) +
+      (mirror.checksums === null ? 0 : 2);
     // While superblock updates are failing, do not count a leg whose addition was aborted as a
     // leak. Only a successful update releases that leg, and with failing disks no update may ever
     // succeed.

@@ -137,6 +137,11 @@ export class SimDaemon {
       ...(start.dirtyLog && { dirtyLog: { ...start.dirtyLog, cleanAfterMs } }),
       readPolicy: options.readPolicy,
       keepsChecksums: options.keepsChecksums,
+      // One seed in seven has a table with space for one entry, so that writes have to wait.
+      checksumLimits: {
+        writebackDelayMs: cleanAfterMs === undefined ? undefined : cleanAfterMs / 5,
+        maxTableEntries: options.seed % 7 === 0 ? 1 : undefined,
+      },
       verifyReads: options.verifiesReads,
       avoidsSlowLegs: options.avoidsSlowLegs,
       slowLeg: options.slowLeg,

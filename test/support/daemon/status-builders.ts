@@ -57,6 +57,7 @@ export function makeDeviceStatus(overrides: Partial<DeviceStatus> = {}): DeviceS
     regions: null,
     resync: null,
     scrub: null,
+    checksumCoverage: null,
     regionMap: null,
     legs: [makeLegStatus(0), makeLegStatus(1)],
     reason: null,

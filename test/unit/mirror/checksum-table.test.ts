@@ -4,12 +4,12 @@
 //
 // Each 4 KiB data block has one checksum, and 0 means unknown. A sector of the checksum area holds
 // 128 checksums, so blocks 0 to 127 belong to sector 0, blocks 128 to 255 to sector 1, and so on.
-// `put` and `get` take block numbers, while `invalidate` and `isPending` take an inclusive range of
+// `put` and `get` take block numbers, while `isPending` takes an inclusive range of
 // checksum sectors.
 //
 // The constructor of the table takes the number of checksum sectors, and optionally the maximum
 // number of sectors for which the table can hold checksums. A sector is pending until it has been
-// written back. `nextPending` returns the first pending sector at or after its argument, or -1.
+// written back.
 import { computeBlockChecksum } from '../../../core/base/nh.ts';
 import { BioVec } from '../../../core/block/bio.ts';
 import { CHECKSUM_BLOCK_BYTES } from '../../../core/mirror/checksums/block-checksum.ts';
@@ -35,63 +35,48 @@ describe('ChecksumTable', () => {
     ]);
   });
 
-  it('reports every checksum of an invalidated sector as unknown', () => {
-    const table = new ChecksumTable(16);
-    table.put(130, 5);
-    table.invalidate(1, 2);
-    expect([127, 130, 131, 256].map((block) => table.get(block, ON_DISK_CHECKSUM))).toEqual([
-      ON_DISK_CHECKSUM,
-      0,
-      0,
-      0,
-    ]);
-    table.put(256, 9);
-    expect([256, 257].map((block) => table.get(block, ON_DISK_CHECKSUM))).toEqual([9, 0]);
-  });
-
-  it('drops checksums after writeback, except in sectors that changed during the writeback', () => {
+  it('keeps only the sectors that changed during their writeback', () => {
     const table = new ChecksumTable(16);
     table.put(0, 5);
     table.put(128, 6);
-    table.invalidate(2, 2);
     table.beginWriteback(0);
     table.put(129, 7);
+    table.putHole(256, 384);
     table.finishWriteback(0);
-    expect(table.nextPending(0)).toBe(1);
-    expect(table.nextPending(2)).toBe(-1);
     expect([0, 128, 129, 256].map((block) => table.get(block, ON_DISK_CHECKSUM))).toEqual([
       ON_DISK_CHECKSUM,
       6,
       7,
-      ON_DISK_CHECKSUM,
+      1,
     ]);
-    table.beginWriteback(0);
-    table.finishWriteback(0);
-    expect(table.nextPending(0)).toBe(-1);
   });
 
-  it('keeps a sector unknown if it was invalidated during its writeback', () => {
+  it('stores a hole only in sectors in which the leg has checksums', () => {
+    const table = new ChecksumTable(16, 1);
+    table.putHole(0, 256);
+    expect(table.isFull).toBe(false);
+    const stored = new Uint32Array(1024);
+    expect(table.mergeInto(0, stored, 0)).toBe(false);
+    stored[130] = ON_DISK_CHECKSUM;
+    expect(table.mergeInto(0, stored, 0)).toBe(true);
+    expect([0, 128, 130, 256].map((block) => stored[block])).toEqual([0, 1, 1, 0]);
+  });
+
+  it('keeps the rest of a pending hole when a block in it is written', () => {
     const table = new ChecksumTable(16);
-    table.put(0, 5);
-    table.beginWriteback(0);
-    table.invalidate(0, 0);
-    table.finishWriteback(0);
-    expect([0, 1].map((block) => table.get(block, ON_DISK_CHECKSUM))).toEqual([0, 0]);
+    table.putHole(0, 128);
+    table.put(31, 5);
+    const stored = new Uint32Array(1024).fill(ON_DISK_CHECKSUM);
+    table.mergeInto(0, stored, 0);
+    expect([30, 31, 127, 128].map((block) => stored[block])).toEqual([1, 5, 1, ON_DISK_CHECKSUM]);
   });
 
-  it('reports checksums that do not fit in the table as unknown until the next writeback', () => {
+  it('drops no checksum when it is full', () => {
     const table = new ChecksumTable(16, 1);
     table.put(0, 5);
+    expect(table.isFull).toBe(true);
     table.put(128, 6);
-    expect([0, 128, 129].map((block) => table.get(block, ON_DISK_CHECKSUM))).toEqual([5, 0, 0]);
-    table.beginWriteback(0);
-    expect([0, 128, 129].map((block) => table.get(block, ON_DISK_CHECKSUM))).toEqual([5, 0, 0]);
-    table.finishWriteback(0);
-    table.put(129, 8);
-    expect([128, 129].map((block) => table.get(block, ON_DISK_CHECKSUM))).toEqual([
-      ON_DISK_CHECKSUM,
-      8,
-    ]);
+    expect([0, 128].map((block) => table.get(block, ON_DISK_CHECKSUM))).toEqual([5, 6]);
   });
 });
 

@@ -10,10 +10,18 @@
  * clean afterward. `start([0])` starts the mirror with leg 0 alone.
  */
 
+import { ERRNO } from '../../../core/base/errno.ts';
 import { computeBlockChecksum } from '../../../core/base/nh.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
-import { locateChecksums, locateSuperblocks } from '../../../core/mirror/format/layout.ts';
+import { getPayloadOffset, REGION_STATE } from '../../../core/mirror/format/bitmap-format.ts';
+import {
+  locateBitmap,
+  locateChecksums,
+  locateSuperblocks,
+} from '../../../core/mirror/format/layout.ts';
 import { decodeSuperblock } from '../../../core/mirror/format/superblock.ts';
+import { removeLeg } from '../../../core/mirror/legs/membership.ts';
+import { getMirrorStatus } from '../../../core/mirror/status.ts';
 import { at } from '../../sim/util/at.ts';
 import { NativeFixture, REGION_SECTORS, type NativeLeg } from './native-fixture.ts';
 
@@ -74,7 +82,7 @@ describe('a mirror with checksums', () => {
     expect(fixture.mirror.dirtyLog.dirtyCount).toBe(0);
     for (const leg of fixture.legs) {
       expect(readChecksums(fixture, leg, [4, 5, 200])).toEqual([
-        0,
+        checksumForFill(0, 4),
         checksumForFill(3, 5),
         checksumForFill(4, 200),
       ]);
@@ -101,7 +109,7 @@ describe('a mirror with checksums', () => {
       expect(readChecksums(fixture, leg, [5])).toEqual([checksumForFill(3, 5)]);
   });
 
-  it('recomputes the checksums of dirty regions after a crash, where the legs agree', () => {
+  it('recomputes the checksums of dirty regions after a crash', () => {
     const fixture = new NativeFixture(REGIONS, { checksums: true });
     fixture.write(5, 3);
     fixture.write(6, 3);
@@ -117,17 +125,17 @@ describe('a mirror with checksums', () => {
       expect(readChecksums(fixture, leg, [5, 6, 7])).toEqual([
         checksumForFill(4, 5),
         checksumForFill(3, 6),
-        0,
+        checksumForFill(1, 7),
       ]);
     }
   });
 
-  it('marks the checksums of dirty regions as unknown if only one leg is left after a crash', () => {
+  it('recomputes the checksums of dirty regions if only one leg is left after a crash', () => {
     const fixture = createWrittenFixture();
     fixture.write(5, 4);
     fixture.start([0]);
     fixture.advanceTime(BITMAP_CLEAN_MS);
-    expect(readChecksums(fixture, at(fixture.legs, 0), [5])).toEqual([0]);
+    expect(readChecksums(fixture, at(fixture.legs, 0), [5])).toEqual([checksumForFill(4, 5)]);
   });
 
   it('keeps a leg in sync if its checksum writes fail, and marks its checksums as invalid', () => {
@@ -142,7 +150,7 @@ describe('a mirror with checksums', () => {
     expect([first, second].map((leg) => leg && readChecksumFlags(leg)[0])).toEqual([true, false]);
   });
 
-  it('invalidates the stored checksums when it starts with checksums disabled, and resets them once enabled', () => {
+  it('invalidates the stored checksums when it starts with checksums disabled, and recomputes them once enabled', () => {
     const fixture = createWrittenFixture();
     fixture.stop();
     fixture.keepsChecksums = false;
@@ -154,7 +162,9 @@ describe('a mirror with checksums', () => {
     fixture.keepsChecksums = true;
     fixture.start();
     fixture.advanceTime(BITMAP_CLEAN_MS);
-    expect(fixture.legs.map((leg) => readChecksums(fixture, leg, [5]))).toEqual([[0], [0]]);
+    expect(fixture.legs.map((leg) => readChecksums(fixture, leg, [5]))).toEqual(
+      fixture.legs.map(() => [checksumForFill(4, 5)]),
+    );
     expect(fixture.legs.map(readChecksumFlags).flat()).toEqual([true, true, true, true]);
   });
 
@@ -172,5 +182,124 @@ describe('a mirror with checksums', () => {
       fixture.legs.map(() => [checksumForFill(4, 5)]),
     );
     expect(fixture.legs.map(readChecksumFlags).flat()).toEqual([true, true, true, true]);
+  });
+});
+
+const getCoverage = ({ mirror }: NativeFixture): number | null =>
+  getMirrorStatus(mirror).checksumCoverage;
+
+const countChecksumBios = ({ submitted }: NativeFixture): number =>
+  submitted.filter(({ leg, area }) => leg === 0 && area === 'checksums').length;
+
+/** Returns a mirror on zeroed legs whose checksums are valid, with an empty log of bios. */
+function createZeroedFixture(regions: number, options: NativeFixture['mirrorOptions'] = {}) {
+  const fixture = new NativeFixture(regions, { checksums: true, zeroed: true });
+  fixture.stop();
+  fixture.mirrorOptions = options;
+  fixture.start();
+  fixture.submitted = [];
+  return fixture;
+}
+
+describe('the checksum writeback', () => {
+  it('stores adjacent units with one request, and needs no read for unused units', () => {
+    const fixture = createZeroedFixture(4096);
+    for (const expectedBios of [1, 2]) {
+      fixture.submitted = [];
+      for (const block of [3000, 5, 2000, 4000]) fixture.write(block, 3);
+      fixture.advanceTime(1000);
+      expect(countChecksumBios(fixture)).toBe(expectedBios);
+    }
+    expect(readChecksums(fixture, at(fixture.legs, 1), [2000])).toEqual([checksumForFill(3, 2000)]);
+  });
+
+  it('does no checksum I/O when never-written space is zeroed', () => {
+    const fixture = createZeroedFixture(4096);
+    expect(fixture.writeSectors(0, fixture.dataSectors, 0, REQ_OP.WRITE_ZEROES)).toBe(0);
+    fixture.advanceTime(BITMAP_CLEAN_MS);
+    expect(countChecksumBios(fixture)).toBe(0);
+  });
+
+  it('delays writes while the table is full, and loses no checksum', () => {
+    const fixture = createZeroedFixture(REGIONS, { checksumLimits: { maxTableEntries: 1 } });
+    const leg = at(fixture.legs, 1);
+    leg.heldArea = 'checksums';
+    expect([fixture.write(5, 3), fixture.write(200, 4)]).toEqual([0, -1]);
+    leg.heldArea = null;
+    for (const bio of leg.held.splice(0)) leg.submit(bio);
+    fixture.drain();
+    expect(fixture.completedErrnos).toEqual([0, 0]);
+    expect(readChecksums(fixture, leg, [5, 200])).toEqual([
+      checksumForFill(3, 5),
+      checksumForFill(4, 200),
+    ]);
+  });
+
+  it('retries checksums that no leg could store, and keeps their region dirty meanwhile', () => {
+    const fixture = createZeroedFixture(REGIONS);
+    for (const leg of fixture.legs) leg.failureRule = { op: REQ_OP.WRITE, area: 'checksums' };
+    fixture.write(5, 3);
+    fixture.advanceTime(BITMAP_CLEAN_MS);
+    expect(fixture.mirror.dirtyLog.dirtyCount).toBe(1);
+    for (const leg of fixture.legs) leg.failureRule = null;
+    fixture.advanceTime(3 * BITMAP_CLEAN_MS);
+    expect(fixture.mirror.dirtyLog.dirtyCount).toBe(0);
+    expect(readChecksums(fixture, at(fixture.legs, 0), [5])).toEqual([checksumForFill(3, 5)]);
+  });
+});
+
+describe('a removed leg', () => {
+  it('keeps only the regions dirty whose checksums it has not received', () => {
+    const fixture = createZeroedFixture(REGIONS);
+    fixture.write(5, 3);
+    fixture.advanceTime(1500);
+    fixture.write(200, 4);
+    removeLeg(fixture.mirror, at(fixture.mirror.legs, 1), () => undefined);
+    fixture.drain();
+    const leg = at(fixture.legs, 1);
+    const states = fixture
+      .readImage(leg)
+      .subarray(getPayloadOffset(locateBitmap(leg.sectors, REGIONS) * 512));
+    expect([states[5], states[200]]).toEqual([REGION_STATE.CLEAN, REGION_STATE.DIRTY]);
+  });
+});
+
+describe('a partial write', () => {
+  it('does not certify a block that is corrupt on all legs', () => {
+    const fixture = createZeroedFixture(REGIONS, { verifyReads: true });
+    fixture.write(5, 3);
+    for (const leg of fixture.legs) leg.overwriteAt(5 * 8 + 7, new Uint8Array(512).fill(9));
+    expect(fixture.writeSectors(5 * 8, 1, 4)).toBe(0);
+    fixture.advanceTime(BITMAP_CLEAN_MS);
+    expect(fixture.read(5)).toBe(ERRNO.EILSEQ);
+    fixture.write(5, 4);
+    expect(fixture.read(5)).toBe(0);
+  });
+});
+
+describe('the checksum coverage', () => {
+  it('is null without checksums', () => {
+    expect(getCoverage(new NativeFixture(REGIONS))).toBeNull();
+  });
+
+  it('counts only written data, and survives a restart while data is unreadable', () => {
+    const fixture = new NativeFixture(REGIONS, { zeroed: true, legs: 1 });
+    const leg = at(fixture.legs, 0);
+    fixture.write(5, 3);
+    fixture.stop();
+    fixture.keepsChecksums = true;
+    leg.failureRule = { op: REQ_OP.READ, area: 'data' };
+    for (let i = 0; i < 2; i += 1) {
+      fixture.start();
+      fixture.write(200, 4);
+      fixture.advanceTime(BITMAP_CLEAN_MS);
+      expect(getCoverage(fixture)).toBe(0.5);
+      fixture.stop();
+    }
+    leg.failureRule = null;
+    fixture.start();
+    fixture.advanceTime(BITMAP_CLEAN_MS);
+    expect(getCoverage(fixture)).toBe(1);
+    expect(readChecksums(fixture, leg, [4, 5])).toEqual([0, checksumForFill(3, 5)]);
   });
 });

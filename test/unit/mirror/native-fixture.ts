@@ -265,6 +265,13 @@ export class NativeFixture {
     return this.submitAndDrain(createWriteBio(region * REGION_SECTORS, BLOCK_SECTORS, fill));
   }
 
+  /** Like `write`, for any range of sectors and any writing operation. */
+  writeSectors(sector: number, sectors: number, fill: number, op: ReqOp = REQ_OP.WRITE): number {
+    const bio = createWriteBio(sector, sectors, fill);
+    bio.op = op;
+    return this.submitAndDrain(bio);
+  }
+
   /**
    * Reads a region through the mirror, discards the data, and runs the loop until it is idle.
    * Returns the errno, or -1 if the read is still pending.

@@ -1,0 +1,74 @@
+/*
+ * Makes the checksums of a removed leg usable for `dmio verify`, so that the leg can serve as a
+ * backup of a busy RAID 1 mirror.
+ *
+ * `dmio verify` trusts the checksums of clean regions only, and a busy mirror keeps large areas
+ * dirty in its write-intent bitmap. On a removed leg, that bitmap no longer has to record where the
+ * legs may differ. All regions whose checksums were current at the removal are therefore marked as
+ * clean there.
+ */
+
+import { ERRNO } from '../../base/errno.ts';
+import { SECTOR_SIZE } from '../../base/units.ts';
+import { REQ_OP } from '../../block/op.ts';
+import type { DmIoClient } from '../../dm-io/client.ts';
+import { DmIoRequest } from '../../dm-io/request.ts';
+import type { RegionBitset } from '../bitmap/bitset.ts';
+import {
+  getPayloadOffset,
+  isValidBitmapSector,
+  REGION_STATE,
+  sealBitmapSector,
+} from '../format/bitmap-format.ts';
+import { locateBitmap, STATES_PER_SECTOR, type MetadataLocation } from '../format/layout.ts';
+import { readSectors } from '../format/read.ts';
+import { writeRange } from '../format/write.ts';
+import { SECTORS_PER_UNIT } from './table.ts';
+
+/**
+ * Flushes a leg whose superblocks are marked as removed, and then marks its dirty regions as clean,
+ * except those in `outdated`. `done` receives 0 or an errno, after which regions may stay dirty.
+ */
+export function cleanRemovedLeg(
+  client: DmIoClient,
+  { device, deviceSectors }: MetadataLocation,
+  outdated: RegionBitset,
+  done: (errno: number) => void,
+): void {
+  const sector = locateBitmap(deviceSectors, outdated.total);
+  const units = Math.ceil(outdated.total / STATES_PER_SECTOR / SECTORS_PER_UNIT);
+  const onRead = (errno: number, bytes: Uint8Array): void => {
+    if (errno !== ERRNO.OK) {
+      done(errno);
+      return;
+    }
+    for (let index = 0; index * STATES_PER_SECTOR < outdated.total; index += 1)
+      cleanBitmapSector(bytes, index, outdated);
+    writeRange(client, device, sector, bytes, done);
+  };
+  const flush = new DmIoRequest();
+  flush.op = REQ_OP.FLUSH;
+  flush.addRegion(device, 0, 0);
+  flush.owner = {
+    dmIoDone: ({ errorBits, regions }) => {
+      if (errorBits.isEmpty) readSectors(client, device, sector, units * SECTORS_PER_UNIT, onRead);
+      else done(regions[0]?.error ?? ERRNO.EIO);
+    },
+  };
+  client.submit(flush);
+}
+
+/** Updates sector `index` of the region states in `bytes`, unless that sector is damaged. */
+function cleanBitmapSector(bytes: Uint8Array, index: number, outdated: RegionBitset): void {
+  const offset = index * SECTOR_SIZE;
+  const mirrorTag = new DataView(bytes.buffer, bytes.byteOffset).getUint32(offset + 4, true);
+  if (!isValidBitmapSector(bytes, offset, index, mirrorTag)) return;
+  const first = index * STATES_PER_SECTOR;
+  const end = Math.min(outdated.total, first + STATES_PER_SECTOR);
+  for (let region = first; region < end; region += 1) {
+    const position = getPayloadOffset(offset) + region - first;
+    if (bytes[position] === REGION_STATE.DIRTY && !outdated.test(region))
+      bytes[position] = REGION_STATE.CLEAN;
+  }
+  sealBitmapSector(bytes, offset, index, mirrorTag, 0);
+}
