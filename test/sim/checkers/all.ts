@@ -30,6 +30,7 @@ import { zeroesChecker } from './i17-zeroes.ts';
 import { resourcesChecker } from './i18-resources.ts';
 import { memoryChecker } from './memory.ts';
 import { checksumsChecker } from './s1-checksums.ts';
+import { checksumCoverageChecker } from './s3-checksum-coverage.ts';
 
 /**
  * All checkers, in the order in which they run. Checks of client-visible behavior come first, so
@@ -54,6 +55,7 @@ export const CHECKERS: readonly Checker[] = [
   metadataChecker,
   zeroesChecker,
   convergenceChecker,
+  checksumCoverageChecker,
   resourcesChecker,
   memoryChecker,
   answeredOnceChecker,

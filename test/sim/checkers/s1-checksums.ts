@@ -74,7 +74,7 @@ function check(sim: Simulation): void {
  * Returns the checksum of the data that the leg shows in a block, or null if a client write to the
  * block is in flight.
  */
-function computeVisibleChecksum(sim: Simulation, leg: number, block: number): number | null {
+export function computeVisibleChecksum(sim: Simulation, leg: number, block: number): number | null {
   const words = new Uint32Array(CHECKSUM_BLOCK_BYTES / 4);
   for (let i = 0; i < CHECKSUM_BLOCK_SECTORS; i += 1) {
     const sector = block * CHECKSUM_BLOCK_SECTORS + i;

@@ -258,8 +258,9 @@ export class NativeLegs {
   decodeBitmapSector(disk: number, content: SectorValue, index: number): Uint8Array | null {
     const cache = at(this.bitmapCaches, disk);
     const cached = cache.get(content);
-    if (cached?.index === index) return cached.states;
     const regions = Math.ceil(this.options.sectors / this.options.regionSectors);
+    // A sector that was decoded before the mirror grew lacks the new regions.
+    if (cached?.index === index && cached.states.length === regions) return cached.states;
     const bitmap = new MergedBitmap(regions, this.mirrorUuid, []);
     const isValid = bitmap.mergeSector(
       at(this.disks, disk).raw.readBytes([content], 0, 1),

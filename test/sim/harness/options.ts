@@ -136,7 +136,7 @@ export interface SimOptions {
   /** If present, the mirror and its legs grow during the run. */
   readonly grow?: GrowConfig;
   /** Native log: whether the mirror keeps data checksums. */
-  readonly keepsChecksums?: boolean;
+  keepsChecksums?: boolean;
   /** Whether client reads are verified against the checksums. */
   readonly verifiesReads?: boolean;
   /** The I/O timeout of each local leg. 0 means no timeout. */

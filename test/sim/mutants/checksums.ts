@@ -3,15 +3,22 @@
 //
 // Most of these bugs leave a checksum on a leg that the mirror trusts although it no longer matches
 // the data. The mirror would then mistake a good copy for a corrupt one.
+import type { Bio } from '../../../core/block/bio.ts';
+import { REQ_OP } from '../../../core/block/op.ts';
 import type { Leg } from '../../../core/mirror/legs/leg.ts';
+import { ChecksumBackfill } from '../../../core/mirror/checksums/backfill.ts';
 import { Checksums } from '../../../core/mirror/checksums/checksums.ts';
-import type { ChecksumTable } from '../../../core/mirror/checksums/table.ts';
 import { ChecksumCache } from '../../../core/mirror/checksums/cache.ts';
+import { ChecksumCoverage } from '../../../core/mirror/checksums/coverage.ts';
+import { PartialWrite } from '../../../core/mirror/checksums/partial-write.ts';
+import { ChecksumScanner } from '../../../core/mirror/checksums/scanner.ts';
+import { RegionSettlement } from '../../../core/mirror/checksums/settlement.ts';
 import { ChecksumWriteback } from '../../../core/mirror/checksums/writeback.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { reuseNativeMutant } from './native.ts';
 import { genSingleLegOptions, genChecksumOptions } from '../harness/options.ts';
 import { patchMethod, defineMutant, mutantFactory, type Mutant } from './inject.ts';
+import { runChecksumCoverage } from '../scenarios/checksum-coverage.ts';
 import { runCorruption } from '../scenarios/corruption.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
 import { runSyncOutage } from '../scenarios/sync-outage.ts';
@@ -49,7 +56,77 @@ const SINGLE_LEG_CHECKSUMS = {
   regionSectors: 8,
 } as const;
 
+const coverageMutant = mutantFactory(runChecksumCoverage);
+
+/** Bugs that lose checksums or certify corrupt data, in violation of invariant S3. */
+const COVERAGE_MUTANTS: readonly Mutant[] = [
+  coverageMutant('ignore the checksums when the legs differ after a crash', 1, () =>
+    patchMethod(RegionSettlement.prototype, 'chooseBlocks', () => undefined),
+  ),
+  coverageMutant('repair a corrupt block after a crash without an event', 1, () =>
+    patchMethod(RegionSettlement.prototype, 'reportRejected', () => undefined),
+  ),
+  coverageMutant('drop the checksums of dirty regions after a crash', 1, () =>
+    patchMethod<RegionSettlement, [Uint8Array, number, number]>(
+      RegionSettlement.prototype,
+      'addData',
+      (settlement, _, [, sector, sectors]) => settlement.addHole(sector, sectors),
+    ),
+  ),
+  coverageMutant('postpone the checksum writeback while clients write', 1, () =>
+    patchMethod<{ timer: { cancel(): void } | null }>(
+      ChecksumWriteback.prototype,
+      'schedule',
+      (writeback, call) => {
+        writeback.timer?.cancel();
+        writeback.timer = null;
+        return call();
+      },
+    ),
+  ),
+  coverageMutant('leave a partially written block without a checksum', 1, () => {
+    patchMethod(PartialWrite.prototype, 'computeChecksum', () => 0);
+    patchMethod(Checksums.prototype, 'invalidate', () => undefined);
+  }),
+  coverageMutant('merge a partial write into an unverified copy of the block', 1, () => {
+    patchMethod(PartialWrite.prototype, 'reportBadCopies', () => undefined);
+    patchMethod<PartialWrite, [number, number]>(
+      PartialWrite.prototype,
+      'computeChecksum',
+      (_, call, [, block]) => call(0, block),
+    );
+  }),
+  coverageMutant('keep the checksums of discarded blocks', 1, () =>
+    patchMethod<Checksums, [Bio]>(Checksums.prototype, 'onWrite', (_, call, [bio]) =>
+      bio.op === REQ_OP.DISCARD ? undefined : call(),
+    ),
+  ),
+  coverageMutant('promote a leg before it has the checksums', 2, () => {
+    patchMethod<Checksums, [(errno: number) => void]>(
+      Checksums.prototype,
+      'preparePromotion',
+      (_, __, [done]) => done(0),
+    );
+    patchMethod<ChecksumBackfill, [Leg]>(
+      ChecksumBackfill.prototype,
+      'isReadyForPromotion',
+      (_, call, [leg]) => leg.state === 'resyncing' || call(),
+    );
+  }),
+  coverageMutant('compute no checksums for existing data', 1, () =>
+    patchMethod(ChecksumCoverage.prototype, 'uncover', () => undefined),
+  ),
+  coverageMutant('settle no checksums after a crash with a single leg', 1, () =>
+    patchMethod<{ mirror: MirrorDevice }>(
+      ChecksumScanner.prototype,
+      'findNextRegion',
+      ({ mirror }, call) => (mirror.legs.some(({ state }) => state === 'missing') ? -1 : call()),
+    ),
+  ),
+];
+
 export const CHECKSUM_MUTANTS: readonly Mutant[] = [
+  ...COVERAGE_MUTANTS,
   mutantFactory(runSyncOutage)('do not rewrite checksums that a failed sync dropped', 21, () =>
     patchMethod(ChecksumWriteback.prototype, 'handleFailedSync', () => undefined),
   ),
@@ -58,46 +135,26 @@ export const CHECKSUM_MUTANTS: readonly Mutant[] = [
   mutantFactory(runCorruption)('accept any data as matching its checksum', 1, () =>
     patchMethod(ChecksumCache.prototype, 'matches', () => true),
   ),
-  defineMutant('mark a region clean before its checksums are on the legs', 6, () =>
-    // Skip only every second write of a unit (a piece of the checksum table). If all writes were
-    // skipped, no leg would ever store a checksum that could become outdated.
-    patchMethod<{ table: ChecksumTable; calls?: number }, [number]>(
-      ChecksumWriteback.prototype,
-      'saveUnit',
-      (writer, call, [unit]) => {
-        writer.calls = (writer.calls ?? 0) + 1;
-        if (writer.calls % 2 === 1) return call();
-        writer.table.beginWriteback(unit);
-        writer.table.finishWriteback(unit);
-        return false;
-      },
-    ),
+  defineMutant('mark a region clean before its checksums are on the legs', 3, () =>
+    patchMethod(ChecksumWriteback.prototype, 'hasUnsaved', () => false),
   ),
-  defineMutant('keep the checksums of dirty regions after a crash', 12, () =>
-    patchMethod(Checksums.prototype, 'invalidateRegion', () => undefined),
+  defineMutant('trust the checksums of dirty regions after a crash', 5, () =>
+    patchMethod(ChecksumCache.prototype, 'isSuspect', () => false),
   ),
-  singleLegMutant('keep the checksum of a failed write', 59, () =>
+  singleLegMutant('keep the checksum of a failed write', 1, () =>
     patchMethod(Checksums.prototype, 'invalidate', () => undefined),
   ),
   defineMutant('keep the checksum of a partially written block', 1, () =>
-    patchMethod<Checksums, [{ sector: number; sectors: number }]>(
-      Checksums.prototype,
-      'onWrite',
-      (_, call, [bio]) => (bio.sector % 8 === 0 && bio.sectors % 8 === 0 ? call() : undefined),
-    ),
+    patchMethod(PartialWrite.prototype, 'commit', () => undefined),
   ),
-  defineMutant('keep trusting the old checksums of a returning leg', 958, () =>
+  defineMutant('keep trusting the old checksums of a returning leg', 77, () =>
     patchMethod<MirrorDevice, [Leg]>(MirrorDevice.prototype, 'downgradeLeg', (_, call, [leg]) => {
       const { hasChecksums } = leg;
       call();
       leg.hasChecksums = hasChecksums;
     }),
   ),
-  metadataFaultMutant('keep trusting the checksums of a leg that failed to store them', 3, () =>
-    patchMethod<ChecksumWriteback, [Leg]>(
-      ChecksumWriteback.prototype,
-      'disableChecksums',
-      () => undefined,
-    ),
+  metadataFaultMutant('keep trusting the checksums of a leg that failed to store them', 57, () =>
+    patchMethod(ChecksumWriteback.prototype, 'handleErrors', () => true),
   ),
 ];

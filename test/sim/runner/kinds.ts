@@ -32,6 +32,7 @@ import {
   type SimOptions,
 } from '../harness/options.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
+import { runChecksumCoverage } from '../scenarios/checksum-coverage.ts';
 import { runCorruption } from '../scenarios/corruption.ts';
 import { runScrub } from '../scenarios/scrub.ts';
 import { runSlowResync } from '../scenarios/slow-resync.ts';
@@ -97,6 +98,7 @@ export const SCENARIO_KINDS = {
   slow: swarmKind(1, 10, genSlowLegOptions),
   cut: swarmKind(1, 200, genTruncationOptions),
   'only-leg': swarmKind(0, 10, genSingleLegOptions),
+  'sums-coverage': scriptedKind(2, 20, runChecksumCoverage),
   rot: scriptedKind(3, 30, runCorruption),
   scrub: scriptedKind(2, 1000, runScrub),
   'two-hosts': scriptedKind(1, 300, runTwoHosts),

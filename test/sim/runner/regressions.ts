@@ -186,6 +186,9 @@ export const REGRESSIONS: Partial<Record<KindName, Readonly<Record<number, strin
       'I14: a request that holds a lock and needs a new buffer queues behind a request whose ' +
       'memory depends on that lock',
   },
+  'native-sums': {
+    '239': 'S3: a second leg gets a zeroed checksum area although the first has checksums already',
+  },
   'stuck-clients': {
     '25':
       'liveness: a READ of more than half the arena times out, and then waits forever for ' +

@@ -1,0 +1,229 @@
+/*
+ * A simulator scenario for invariant S3: a block that no client has written in the last few seconds
+ * has a valid checksum on every in-sync leg, whatever has happened to its neighbors or the mirror.
+ *
+ * The mirror has the default timing and no I/O errors. Each step writes random data, including
+ * partial blocks and discards, waits until the checksums are stored but the regions are still
+ * dirty, and then causes one of the situations that could lose a checksum or certify corruption.
+ * The simulation's other checkers are paused while a leg is corrupt.
+ */
+
+import { Prng } from '../../../core/base/prng.ts';
+import { REQ_OP } from '../../../core/block/op.ts';
+import { CHECKSUM, CHECKSUM_BLOCK_SECTORS } from '../../../core/mirror/checksums/block-checksum.ts';
+import { addLeg, validateLegDevice } from '../../../core/mirror/legs/membership.ts';
+import { fail, getInSyncLegs, readVisible } from '../checkers/checker.ts';
+import {
+  checkChecksumCoverage,
+  checksumCoverageChecker,
+  readStoredChecksums,
+} from '../checkers/s3-checksum-coverage.ts';
+import { genLegChangeOptions, withChecksums, type SimOptions } from '../harness/options.ts';
+import { runScenario, type SimResult } from '../harness/scenario.ts';
+import type { Simulation, Trace } from '../harness/simulation.ts';
+import { Workload } from '../harness/workload.ts';
+import type { SectorValue } from '../model/content.ts';
+import { at } from '../util/at.ts';
+import { getDiskIndex } from '../util/disk-index.ts';
+
+/** No client write uses this tag. */
+const CORRUPT_TAG = 900_000_000;
+const WRITES_PER_STEP = 8;
+/** Longer than the delay of the checksum writeback, and shorter than that of the bitmap cleaner. */
+const WRITEBACK_MS = 2000;
+
+/** Runs the scenario for one seed. */
+export function runChecksumCoverage(seed: number, trace: Trace = null): SimResult {
+  return runScenario(genScenarioOptions(seed), trace, (sim) => new CoverageScenario(sim).run());
+}
+
+function genScenarioOptions(seed: number): SimOptions {
+  const base = withChecksums(genLegChangeOptions(seed, 'native'), new Prng(seed + 2 ** 46));
+  return {
+    ...base,
+    sectors: Math.max(32, base.sectors),
+    atlas: 'calm',
+    initialInSyncLegs: Array.from({ length: base.legs }, (_, i) => i),
+    weights: { read: 0, write: 6, zeroes: 1, discard: 1, flush: 0 },
+    legTimeoutMs: 0,
+    cleanAfterMs: 5000,
+  };
+}
+
+class CoverageScenario {
+  private readonly sim: Simulation;
+  private readonly prng: Prng;
+  private readonly workload: Workload;
+  /** The size of the smallest possible write. */
+  private readonly minSectors: number;
+
+  constructor(sim: Simulation) {
+    this.sim = sim;
+    this.prng = new Prng(sim.options.seed + 2 ** 47);
+    this.workload = new Workload(sim.options, new Prng(sim.options.seed + 2 ** 48));
+    this.minSectors = Math.max(...sim.options.blockSizes) / 512;
+  }
+
+  run(): void {
+    const { sim } = this;
+    sim.start();
+    const lastSteps = [() => this.replaceLegs(), () => this.crashDegraded()];
+    const steps = [
+      () => this.turnChecksumsOffAndOn(),
+      () => this.keepNeighborBusy(),
+      () => this.crashWithCorruption(),
+      () => this.writeIntoCorruptBlock(),
+      this.prng.pick(lastSteps),
+    ];
+    for (const step of steps) {
+      this.writeRandomly();
+      this.waitAndCheck();
+      step();
+      this.waitAndCheck();
+    }
+  }
+
+  private writeRandomly(): void {
+    for (let i = 0; i < WRITES_PER_STEP; i += 1) {
+      this.sim.submit(this.workload.next());
+      this.sim.advanceBy(this.prng.below(8));
+    }
+    this.sim.runUntilIdle();
+  }
+
+  private write(sector: number, sectors: number): void {
+    this.sim.submit({ op: REQ_OP.WRITE, flags: 0, sector, sectors });
+    this.sim.runUntilIdle();
+  }
+
+  /** Waits for the writeback, and then checks the checksums and the data of all in-sync legs. */
+  private waitAndCheck(): void {
+    const { sim } = this;
+    sim.advanceTime(WRITEBACK_MS);
+    sim.runUntilIdle();
+    for (const leg of getInSyncLegs(sim)) {
+      for (let sector = 0; sector < sim.options.sectors; sector += 1) {
+        if (readVisible(sim, leg, sector) === CORRUPT_TAG)
+          fail(checksumCoverageChecker, `leg ${leg} holds corrupt data in sector ${sector}`);
+      }
+    }
+    sim.areCheckersPaused = false;
+    checkChecksumCoverage(sim);
+  }
+
+  /** Writes without checksums, so that all data needs new ones afterward. */
+  private turnChecksumsOffAndOn(): void {
+    const { sim } = this;
+    for (const keepsChecksums of [false, true]) {
+      if (keepsChecksums) this.writeRandomly();
+      sim.stopCleanly();
+      sim.options.keepsChecksums = keepsChecksums;
+      sim.restart(sim.present);
+      sim.runUntilIdle();
+    }
+    sim.advanceTime(WRITEBACK_MS);
+  }
+
+  /** Keeps the first region dirty, and checks the other blocks while the writes continue. */
+  private keepNeighborBusy(): void {
+    this.writeRandomly();
+    for (let i = 0; i < 8; i += 1) {
+      this.write(0, CHECKSUM_BLOCK_SECTORS);
+      this.sim.advanceTime(WRITEBACK_MS / 4);
+    }
+    this.sim.runUntilIdle();
+    checkChecksumCoverage(this.sim, 0);
+  }
+
+  /** Writes a random block, makes the block and its checksum durable, and corrupts it on one leg. */
+  private corruptWrittenBlock(): number {
+    const { sim, prng } = this;
+    const blocks = Math.floor(sim.options.sectors / CHECKSUM_BLOCK_SECTORS);
+    const sector = prng.between(1, blocks - 1) * CHECKSUM_BLOCK_SECTORS;
+    this.write(sector, CHECKSUM_BLOCK_SECTORS);
+    sim.advanceTime(WRITEBACK_MS);
+    sim.submit({ op: REQ_OP.FLUSH, flags: 0, sector: 0, sectors: 0 });
+    sim.runUntilIdle();
+    sim.areCheckersPaused = true;
+    const { medium } = at(sim.disks, prng.pick(getInSyncLegs(sim)));
+    const values = new Array<SectorValue>(medium.blockSectors).fill(CORRUPT_TAG);
+    medium.corruptBlock((sector + CHECKSUM_BLOCK_SECTORS) / medium.blockSectors - 1, values);
+    return sector;
+  }
+
+  /**
+   * Crashes during a write while a block in a dirty region is corrupt on one leg, and crashes again
+   * during the resync.
+   */
+  private crashWithCorruption(): void {
+    const { sim, prng } = this;
+    let isReported = false;
+    sim.onEvent = ({ kind }): void => {
+      isReported ||= kind === 'leg-corruption';
+    };
+    this.corruptWrittenBlock();
+    sim.submit({ op: REQ_OP.WRITE, flags: 0, sector: 0, sectors: CHECKSUM_BLOCK_SECTORS });
+    for (let i = 0; i < 2; i += 1) {
+      sim.advanceBy(prng.below(20));
+      this.crashAndRestart(sim.present);
+      // A power cut during the first superblock update can leave a leg out of sync, and the data
+      // of such a leg is no evidence against an in-sync leg.
+      while (sim.daemon.mirror.updateQueue.blocksWrites && sim.advance());
+    }
+    this.finishResync();
+    if (!isReported) fail(checksumCoverageChecker, 'the resync did not report the corrupt block');
+  }
+
+  private crashAndRestart(present: readonly boolean[]): void {
+    this.sim.crash(this.prng.ratio(1, 2));
+    this.sim.fence();
+    this.sim.restart(present);
+  }
+
+  private finishResync(): void {
+    const { sim } = this;
+    sim.runUntilIdle();
+    while (sim.daemon.mirror.resync.isRunning && sim.advance());
+    sim.advanceTime(WRITEBACK_MS);
+  }
+
+  /** Writes the start of a block whose end is corrupt on one leg. */
+  private writeIntoCorruptBlock(): void {
+    this.write(this.corruptWrittenBlock(), this.minSectors);
+    this.finishResync();
+  }
+
+  /** Crashes directly after some writes, and restarts with a single leg. */
+  private crashDegraded(): void {
+    const survivor = this.prng.pick(getInSyncLegs(this.sim));
+    this.writeRandomly();
+    this.crashAndRestart(this.sim.present.map((_, i) => i === survivor));
+    this.finishResync();
+  }
+
+  /** Replaces legs by all spares at once, and checks each new leg when it becomes in-sync. */
+  private replaceLegs(): void {
+    const { sim } = this;
+    const { mirror, loop } = sim.daemon;
+    const oldLegs = [...mirror.legs];
+    const first = at(oldLegs, 0);
+    const expected = readStoredChecksums(sim, getDiskIndex(first.name), first.deviceSectors);
+    sim.onEvent = ({ kind, leg: name }): void => {
+      const leg = mirror.legs.find((candidate) => candidate.name === name);
+      if (kind !== 'leg-in-sync' || leg === undefined) return;
+      const stored = readStoredChecksums(sim, getDiskIndex(leg.name), leg.deviceSectors);
+      const isMissing = expected.some((sum, i) => sum !== CHECKSUM.UNKNOWN && sum !== stored[i]);
+      if (isMissing || !leg.hasChecksums)
+        fail(checksumCoverageChecker, `${leg.name} is in sync before it has the checksums`);
+    };
+    for (const [i, device] of sim.disks.slice(sim.options.legs).entries()) {
+      if (validateLegDevice(mirror, device, 0) !== null) continue;
+      device.open(loop, false);
+      sim.attached.add(device.name);
+      const identity = { name: device.name, uuid: (sim.native ?? sim.stateFile).genUuid() };
+      const role = { writeMostly: false, replaces: oldLegs[i] ?? null };
+      addLeg(mirror, { ...identity, ...role, startSector: 0, device }, () => undefined);
+    }
+    this.finishResync();
+  }
+}
