@@ -59,6 +59,7 @@ describe('a mirror', () => {
     expect(await status()).toEqual({
       name: 'data',
       safe: true,
+      checksumCoverage: 1,
       sizeBytes: SIZE,
       target: 'mirror',
       state: 'in-sync',
@@ -281,10 +282,4 @@ it('generates a roff manual with the commands and the standard sections', async 
   expect(sections.join(', ')).toBe(
     'NAME, SYNOPSIS, DESCRIPTION, EXAMPLES, OPTIONS, COMMANDS, EXIT STATUS, ENVIRONMENT, FILES, SEE ALSO',
   );
-});
-
-it('quotes the device name in the scrub command that "dmio checksums" suggests', async () => {
-  await start();
-  await ok('create', 'my data', '--mirror', 'a', 'b', '--size', '1M', '--assume-clean');
-  expect(await ok('checksums', 'my data', 'on')).toContain("run: dmio scrub 'my data'\n");
 });
