@@ -379,6 +379,7 @@ export function encodeSuperblock(superblock: Superblock, bytes: Uint8Array, offs
   putU64(view, 120, superblock.writtenAtMs);
   putHex(block, 128, superblock.run);
   block.set(superblock.optionCodes, OPTIONS_OFFSET);
+  putU64(view, CHECKSUM_COVERED_OFFSET, superblock.checksumCoveredSectors ?? 0);
   // Keep a legacy history, which overwrites the extension fields, because assembly must be able to
   // rewrite a superblock with identical bytes. Each new incarnation has at most MAX_HISTORY entries.
   const history = superblock.history.slice(0, MAX_LEGACY_HISTORY);
@@ -387,8 +388,6 @@ export function encodeSuperblock(superblock: Superblock, bytes: Uint8Array, offs
   putU64(view, START_GENERATION_OFFSET, superblock.startGeneration);
   for (const [i, update] of history.entries())
     encodeUpdateId(block, view, HISTORY_OFFSET + i * 16, update);
-  if (history.length <= MAX_HISTORY)
-    putU64(view, CHECKSUM_COVERED_OFFSET, superblock.checksumCoveredSectors ?? 0);
   putText(block, NAME_OFFSET, NAME_BYTES, superblock.mirrorName);
   if (superblock.scrub !== null) encodeScrub(view, superblock.scrub);
   const { oldMetadata } = superblock;
