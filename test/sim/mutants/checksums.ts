@@ -3,6 +3,7 @@
 //
 // Most of these bugs leave a checksum on a leg that the mirror trusts although it no longer matches
 // the data. The mirror would then mistake a good copy for a corrupt one.
+import { Prng } from '../../../core/base/prng.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { Leg } from '../../../core/mirror/legs/leg.ts';
@@ -16,7 +17,12 @@ import { RegionSettlement } from '../../../core/mirror/checksums/settlement.ts';
 import { ChecksumWriteback } from '../../../core/mirror/checksums/writeback.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { reuseNativeMutant } from './native.ts';
-import { genSingleLegOptions, genChecksumOptions } from '../harness/options.ts';
+import {
+  genSingleLegOptions,
+  genChecksumOptions,
+  genLegChangeOptions,
+  withChecksums,
+} from '../harness/options.ts';
 import { patchMethod, defineMutant, mutantFactory, type Mutant } from './inject.ts';
 import { runChecksumCoverage } from '../scenarios/checksum-coverage.ts';
 import { runCorruption } from '../scenarios/corruption.ts';
@@ -56,6 +62,17 @@ const SINGLE_LEG_CHECKSUMS = {
   regionSectors: 8,
 } as const;
 
+/** Defines a mutant whose scenario often fails and re-adds legs, without crashes or faults. */
+const legChangeMutant = mutantFactory((seed) =>
+  runSwarm({
+    ...withChecksums(genLegChangeOptions(seed, 'native'), new Prng(seed)),
+    atlas: 'anchor',
+    actions: 100,
+    faultEvery: 0,
+    crashEvery: 0,
+    legChangeEvery: 10,
+  }),
+);
 const coverageMutant = mutantFactory(runChecksumCoverage);
 
 /** Bugs that lose checksums or certify corrupt data, in violation of invariant S3. */
@@ -73,7 +90,7 @@ const COVERAGE_MUTANTS: readonly Mutant[] = [
       (settlement, _, [, sector, sectors]) => settlement.addHole(sector, sectors),
     ),
   ),
-  coverageMutant('postpone the checksum writeback while clients write', 1, () =>
+  coverageMutant('postpone the checksum writeback while clients write', 3, () =>
     patchMethod<{ timer: { cancel(): void } | null }>(
       ChecksumWriteback.prototype,
       'schedule',
@@ -131,11 +148,11 @@ export const CHECKSUM_MUTANTS: readonly Mutant[] = [
     patchMethod(ChecksumWriteback.prototype, 'handleFailedSync', () => undefined),
   ),
   // With checksums, this bug makes the mirror trust a checksum before the data is durable.
-  reuseNativeMutant('clear dirty bits before the flush', 12),
+  reuseNativeMutant('clear dirty bits before the flush', 1),
   mutantFactory(runCorruption)('accept any data as matching its checksum', 1, () =>
     patchMethod(ChecksumCache.prototype, 'matches', () => true),
   ),
-  defineMutant('mark a region clean before its checksums are on the legs', 3, () =>
+  defineMutant('mark a region clean before its checksums are on the legs', 12, () =>
     patchMethod(ChecksumWriteback.prototype, 'hasUnsaved', () => false),
   ),
   defineMutant('trust the checksums of dirty regions after a crash', 5, () =>
@@ -147,14 +164,14 @@ export const CHECKSUM_MUTANTS: readonly Mutant[] = [
   defineMutant('keep the checksum of a partially written block', 1, () =>
     patchMethod(PartialWrite.prototype, 'commit', () => undefined),
   ),
-  defineMutant('keep trusting the old checksums of a returning leg', 77, () =>
+  legChangeMutant('keep trusting the old checksums of a returning leg', 1, () =>
     patchMethod<MirrorDevice, [Leg]>(MirrorDevice.prototype, 'downgradeLeg', (_, call, [leg]) => {
       const { hasChecksums } = leg;
       call();
       leg.hasChecksums = hasChecksums;
     }),
   ),
-  metadataFaultMutant('keep trusting the checksums of a leg that failed to store them', 57, () =>
+  metadataFaultMutant('keep trusting the checksums of a leg that failed to store them', 25, () =>
     patchMethod(ChecksumWriteback.prototype, 'handleErrors', () => true),
   ),
 ];
