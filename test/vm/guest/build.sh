@@ -5,7 +5,7 @@
 #
 #   DIR/uml        Debian 12's kernel
 #   DIR/newer      a newer kernel that is three times faster, if it can be downloaded
-#   DIR/root.img   an ext4 root filesystem with systemd, both kernels' modules, nbd-client, fio and other tools
+#   DIR/root.img   an ext4 root filesystem with systemd, udev, LVM, cryptsetup, mdadm, both kernels' modules and other tools
 #
 # Requires root, mmdebstrap, e2fsprogs, kmod and gcc. Uses the host's Debian mirror if apt has one, and otherwise
 # deb.debian.org. The host's package lists need not be up to date.
@@ -14,7 +14,7 @@ guest=$(realpath -m "$1")
 work=$guest.new
 rm -rf "$work" && mkdir -p "$work" && cd "$work"
 root=$work/rootfs
-packages=systemd-sysv,udev,dbus,kmod,e2fsprogs,xfsprogs,nbd-client,fio,util-linux,mount,procps,dmsetup,init-system-helpers,libstdc++6,libgcc-s1,psmisc,fdisk,nbdkit,libnbd-bin,openssl,jq
+packages=systemd-sysv,udev,dbus,kmod,e2fsprogs,xfsprogs,nbd-client,fio,util-linux,mount,procps,dmsetup,init-system-helpers,libstdc++6,libgcc-s1,psmisc,fdisk,nbdkit,libnbd-bin,openssl,jq,lvm2,cryptsetup,mdadm,initramfs-tools-core
 
 known=$(apt-get indextargets --format '$(REPO_URI) $(RELEASE) $(COMPONENT)' 'Created-By: Packages' | sed -n 's/ bookworm main$//p' | sed q)
 mirror=${known:-http://deb.debian.org/debian}
@@ -52,7 +52,7 @@ copy_modules() {
   local modules=$root/lib/modules/$version
   mkdir -p "$modules/kernel"
   (cd "$1/usr/lib/uml/modules/$version" && cp modules.builtin* modules.order "$modules/" && cd kernel &&
-    for path in drivers/block drivers/md fs/xfs fs/ext4 fs/jbd2 lib crypto; do [ ! -e $path ] || cp -r --parents $path "$modules/kernel/"; done)
+    for path in drivers/block drivers/md fs/xfs fs/ext4 fs/jbd2 lib crypto security/keys; do [ ! -e $path ] || cp -r --parents $path "$modules/kernel/"; done)
   depmod -b "$root" "$version"
 }
 copy_modules uml
@@ -111,13 +111,18 @@ OOMScoreAdjust=-900
 G
 printf '[Unit]\nDescription=guest test target\nRequires=multi-user.target\nWants=guest-run.service\nAfter=multi-user.target\nAllowIsolate=yes\n' > "$root/etc/systemd/system/guest.target"
 # Mask units and generators that slow down the boot and that no test needs.
-for unit in systemd-timesyncd systemd-update-utmp systemd-random-seed systemd-logind systemd-pstore systemd-binfmt systemd-machine-id-commit systemd-firstboot systemd-hwdb-update nbd-client lvm2-monitor e2scrub_reap systemd-udev-trigger systemd-sysusers getty@tty1 console-getty systemd-journal-flush systemd-ask-password-console systemd-ask-password-wall systemd-user-sessions systemd-update-utmp-runlevel; do
+for unit in systemd-timesyncd systemd-update-utmp systemd-random-seed systemd-logind systemd-pstore systemd-binfmt systemd-machine-id-commit systemd-firstboot systemd-hwdb-update nbd-client e2scrub_reap systemd-sysusers getty@tty1 console-getty systemd-journal-flush systemd-ask-password-console systemd-ask-password-wall systemd-user-sessions systemd-update-utmp-runlevel; do
   ln -sf /dev/null "$root/etc/systemd/system/$unit.service"; done
 for unit in apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer fstrim.timer getty.target dev-hugepages.mount sys-kernel-debug.mount sys-kernel-tracing.mount sys-fs-fuse-connections.mount dev-mqueue.mount systemd-tmpfiles-clean.timer; do
   ln -sf /dev/null "$root/etc/systemd/system/$unit"; done
 mkdir -p "$root/etc/systemd/system-generators"
 for generator in "$root"/lib/systemd/system-generators/*; do
-  case $generator in *fstab*) ;; *) ln -s /dev/null "$root/etc/systemd/system-generators/${generator##*/}" ;; esac; done
+  case $generator in *fstab* | *cryptsetup*) ;; *) ln -s /dev/null "$root/etc/systemd/system-generators/${generator##*/}" ;; esac; done
+# udev scans the disks at boot, as on any host. The other subsystems are skipped, because they only slow down the boot.
+mkdir -p "$root/etc/systemd/system/systemd-udev-trigger.service.d"
+printf '[Service]\nExecStart=\nExecStart=udevadm trigger --action=add --subsystem-match=block\n' > "$root/etc/systemd/system/systemd-udev-trigger.service.d/disks.conf"
+# Create fewer unused nbd devices than the default of 16, because udev processes each one at boot.
+echo 'options nbd nbds_max=4' > "$root/etc/modprobe.d/nbd.conf"
 # Node.js 24 maps an io_uring in every thread, and the guest kernel fails with "Bad page map" when such a process
 # forks. This preload library marks those mappings MADV_DONTFORK, since children do not use them. The daemon's own
 # rings are never inherited.
