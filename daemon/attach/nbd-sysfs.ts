@@ -2,10 +2,10 @@
  * Reads the state of the kernel's /dev/nbdN devices from /sys and /proc: whether a device is
  * connected, its size, and what is using it. `index` is always the N of /dev/nbdN.
  */
-import { existsSync, readdirSync, readFileSync } from 'node:fs';
+import { existsSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { parseMounts, unescapeOctal } from '../os/mounts.ts';
+import { listDiskMounts, listDiskUsers, tryReadDir, tryReadFile } from '../os/disk-users.ts';
 
 /**
  * Returns 7 for `/dev/nbd7` or `nbd7`. Returns undefined for anything else, including a partition.
@@ -69,12 +69,7 @@ export class NbdSysfs {
    * Returns the mount points of the device and its partitions in this process's mount namespace.
    */
   listMounts(index: number): readonly string[] {
-    const { numbers, names } = this.readDeviceIds(index);
-    const mounts = parseMounts(tryReadFile(this.path('proc/self/mountinfo')) ?? '');
-    const matching = mounts.filter(
-      ({ device, source }) => numbers.has(device) || names.has(source),
-    );
-    return [...new Set(matching.map(({ mountPoint }) => mountPoint))];
+    return listDiskMounts(this.path(`sys/block/nbd${index}`), this.root);
   }
 
   /**
@@ -82,16 +77,7 @@ export class NbdSysfs {
    * example "mounted on /mnt". Processes that merely have the device open are not found.
    */
   listUsers(index: number): readonly string[] {
-    const users = this.listMounts(index).map((point) => `mounted on ${point}`);
-    const { names } = this.readDeviceIds(index);
-    for (const line of (tryReadFile(this.path('proc/swaps')) ?? '').split('\n').slice(1)) {
-      const [name = ''] = line.split(/\s/);
-      if (names.has(unescapeOctal(name))) users.push(`swap on ${name}`);
-    }
-    for (const part of this.listSysfsDirs(index)) {
-      users.push(...tryReadDir(join(part, 'holders')).map((name) => `used by ${name}`));
-    }
-    return users;
+    return listDiskUsers(this.path(`sys/block/nbd${index}`), this.root);
   }
 
   /**
@@ -102,45 +88,7 @@ export class NbdSysfs {
     return tryReadFile(this.path('proc/sys/kernel/random/boot_id')) ?? '';
   }
 
-  /** Returns the `major:minor` numbers and the /dev paths of the device and its partitions. */
-  private readDeviceIds(index: number): { numbers: Set<string>; names: Set<string> } {
-    const numbers = new Set<string>();
-    const names = new Set<string>();
-    for (const dir of this.listSysfsDirs(index)) {
-      const number = tryReadFile(join(dir, 'dev'));
-      if (number !== undefined) numbers.add(number);
-      names.add(`/dev/${dir.slice(dir.lastIndexOf('/') + 1)}`);
-    }
-    return { numbers, names };
-  }
-
-  /** Returns the sysfs directories of the device and its partitions. */
-  private listSysfsDirs(index: number): readonly string[] {
-    const name = `nbd${index}`;
-    const dir = this.path(`sys/block/${name}`);
-    const partitions = tryReadDir(dir).filter((entry) => entry.startsWith(`${name}p`));
-    return [dir, ...partitions.map((part) => join(dir, part))];
-  }
-
   private path(path: string): string {
     return join(this.root, path);
-  }
-}
-
-/** Returns the trimmed contents of a file, or undefined if it cannot be read. */
-function tryReadFile(path: string): string | undefined {
-  try {
-    return readFileSync(path, 'utf8').trim();
-  } catch {
-    return undefined;
-  }
-}
-
-/** Returns the names in a directory, or an empty list if the directory cannot be read. */
-function tryReadDir(path: string): readonly string[] {
-  try {
-    return readdirSync(path);
-  } catch {
-    return [];
   }
 }

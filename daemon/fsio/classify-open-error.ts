@@ -16,6 +16,7 @@ const ERROR_CODES: Readonly<Record<OpenErrorCode, ErrorCode>> = {
   permission: 'bad-leg',
   'read-only': 'bad-leg',
   busy: 'busy',
+  held: 'busy',
   unfenced: 'busy',
   'taken-over': 'taken-over',
   'same-file': 'bad-leg',
@@ -46,7 +47,7 @@ export function openErrorToControlError(
 
 /**
  * The errors that allow a mirror to start without the leg. `busy` is not among them, because
- * another process may be writing to a locked leg.
+ * another dmiod may be running the same mirror on that leg.
  */
 const UNAVAILABLE_CODES: readonly OpenErrorCode[] = [
   'missing',
@@ -59,6 +60,7 @@ const UNAVAILABLE_CODES: readonly OpenErrorCode[] = [
   'no-direct',
   'broken',
   'foreign',
+  'held',
   // The NBD server may still execute writes from earlier connections, and that can last
   // indefinitely.
   'unfenced',

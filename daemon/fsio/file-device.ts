@@ -4,7 +4,7 @@
  * open file description, the kernel object that each open(2) creates.
  *
  * open-file.ts creates these devices. If the caller asks for exclusive access, open-file.ts also
- * takes an flock(2) lock on the file, which the device holds until it is closed.
+ * takes a lock on the file (or claims the disk), which the device holds until it is closed.
  *
  * An engine is the daemon's I/O backend, which the `--engine` option selects. The `node` engine
  * submits bios here. The `uring` engine does the I/O itself through io_uring

@@ -13,8 +13,10 @@ export type OpenErrorCode =
   | 'not-a-device'
   | 'permission'
   | 'read-only'
-  /** The file is locked, mounted or otherwise in use. */
+  /** The file is in use, possibly by another dmiod. */
   | 'busy'
+  /** The file is mounted or otherwise in use, by something that is not a dmiod (holder.ts). */
+  | 'held'
   /** Writes from earlier connections to the export may still be in flight. */
   | 'unfenced'
   /** Another host has taken over the NBD export, whose server now refuses this host's mirror. */

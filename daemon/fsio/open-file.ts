@@ -18,6 +18,7 @@ import { getErrorCode } from '../os/system-error.ts';
 import { LOCK, systemCalls, type SystemCalls } from '../os/syscalls.ts';
 import { readBlockDeviceInfo, type BlockDeviceInfo } from './block-device-info.ts';
 import { FileDevice } from './file-device.ts';
+import { createInUseError } from './holder.ts';
 import { validateNewLegPath } from './new-file.ts';
 import { OpenError, toOpenError } from './open-error.ts';
 import { resolveTrustedPath, verifyOpenedPath } from './trusted-path.ts';
@@ -44,9 +45,9 @@ export interface OpenFileOptions {
    */
   readonly maxBlockBytes?: number | undefined;
   /**
-   * If true, the device holds an exclusive flock(2) until it is closed, and opening fails if the
-   * file is already locked. A writable block device is also opened with O_EXCL, which rejects a
-   * mounted disk.
+   * If true, the device has exclusive use of the file until it is closed, and opening fails if the
+   * file is in use. A regular file is locked with flock(2). A block device is claimed with O_EXCL
+   * instead, because udev postpones all events of a disk that is locked with flock(2).
    */
   readonly exclusive: boolean;
   /** Replaces the system calls in tests. */
@@ -54,16 +55,16 @@ export interface OpenFileOptions {
 }
 
 /**
- * The number of attempts to take the lock. Retries are needed because udev briefly locks a block
- * device to probe it after a close. On a busy machine, a lock has also been seen to outlast this
- * daemon's own close of the file.
+ * The number of attempts to lock a file or claim a disk. Retries are needed because udev briefly
+ * claims a disk to read its partition table after a close. On a busy machine, a lock has also been
+ * seen to outlast this daemon's own close of the file.
  */
 const LOCK_TRIES = 20;
 const LOCK_RETRY_MS = 50;
 
 /**
- * Maps the identity of each file that this process has locked to its path. flock(2) alone cannot
- * show whether this process or another one holds a lock.
+ * Maps the identity of each file that this process has locked or claimed to its path. The kernel
+ * does not show whether this process or another one holds a lock.
  */
 const lockedFiles = new Map<string, string>();
 
@@ -149,7 +150,7 @@ class FileOpener {
     checkFileType(path, opened);
     const identity = getFileIdentity(opened);
     const isBlockDevice = opened.isBlockDevice();
-    if (options.exclusive) await this.lock(fd, identity);
+    if (options.exclusive) await this.lock(fd, opened);
     await this.initializeSize(fd);
     const info = isBlockDevice ? await readBlockDeviceInfo(opened.rdev) : await readFileInfo(fd);
     checkSize(path, info.sizeBytes);
@@ -245,6 +246,10 @@ class FileOpener {
     }
   }
 
+  /**
+   * Opens an existing file, and claims it if it is a block device and `exclusive` is set.
+   * @throws OpenError with code `busy` or `held` if the disk is still in use after about a second
+   */
   private async openExisting(existing: BigIntStats): Promise<number> {
     const { readOnly, exclusive } = this.options;
     const { O_RDONLY, O_RDWR, O_EXCL } = constants;
@@ -253,10 +258,18 @@ class FileOpener {
     if (exclusive) this.rejectIfLocked(getFileIdentity(existing));
     // With O_EXCL, the kernel rejects a block device that is mounted or claimed, for example by md
     // or LVM.
-    const exclusiveFlag = existing.isBlockDevice() && exclusive && !readOnly ? O_EXCL : 0;
-    const fd = await open(this.path, (readOnly ? O_RDONLY : O_RDWR) | exclusiveFlag);
-    this.fds.push(fd);
-    return fd;
+    const exclusiveFlag = existing.isBlockDevice() && exclusive ? O_EXCL : 0;
+    for (let triesLeft = LOCK_TRIES; triesLeft > 0; triesLeft -= 1) {
+      try {
+        const fd = await open(this.path, (readOnly ? O_RDONLY : O_RDWR) | exclusiveFlag);
+        this.fds.push(fd);
+        return fd;
+      } catch (error) {
+        if (getErrorCode(error) !== 'EBUSY') throw error;
+      }
+      await sleep(LOCK_RETRY_MS);
+    }
+    throw createInUseError(this.path, existing);
   }
 
   /**
@@ -305,16 +318,18 @@ class FileOpener {
   }
 
   /**
-   * Takes an exclusive flock(2), retrying for about a second, and records the file in
-   * `lockedFiles`. Then checks that the path still names the file.
-   * @throws OpenError with code `busy` if the file is already locked or was replaced, in which case
-   *   `undo` leaves the file alone, or `failed` for any other error from flock(2).
+   * Takes an exclusive flock(2) on a regular file, retrying for about a second. A block device has
+   * already been claimed by `openExisting`. Then records the file in `lockedFiles`, and checks that
+   * the path still names the file.
+   * @throws OpenError with code `busy` or `held` if the file is already locked or was replaced, in
+   *   which case `undo` leaves the file alone, or `failed` for any other error from flock(2).
    */
-  private async lock(fd: number, identity: string): Promise<void> {
+  private async lock(fd: number, stats: BigIntStats): Promise<void> {
     const { path, syscalls } = this;
+    const identity = getFileIdentity(stats);
     this.rejectIfLocked(identity);
     let triesLeft = LOCK_TRIES;
-    for (;;) {
+    while (stats.isFile()) {
       const errno = syscalls.flock(fd, LOCK.EX | LOCK.NB);
       triesLeft -= 1;
       if (errno === ERRNO.OK) break;
@@ -323,7 +338,7 @@ class FileOpener {
       }
       if (triesLeft === 0) {
         this.isOwnedElsewhere = true;
-        throw new OpenError('busy', `${path} is in use: another process holds its lock`);
+        throw createInUseError(path, stats);
       }
       await sleep(LOCK_RETRY_MS);
     }

@@ -196,16 +196,35 @@ describe('a device that cannot start', () => {
     expect(await ok('ls')).toBe('no devices\n');
   });
 
-  it('does not use a leg that another process has locked, and resumes after the unlock', async () => {
+  /** Stops the daemon, and starts it again while `program` holds the lock of a.img. */
+  async function restartWhileLocked(...program: readonly string[]) {
     await startMirror('--log', 'core');
     await stop();
-    const lockHolder = spawn('flock', ['a.img', 'sh', '-c', 'echo locked; exec cat']);
-    await once(lockHolder.stdout, 'data');
+    const holder = spawn('flock', ['--no-fork', 'a.img', ...program]);
+    await once(holder.stdout, 'data');
     await start();
-    const reason = `leg ${path('a.img')} is in use: another process holds its lock. To retry, run: dmio resume data`;
+    const release = async (): Promise<void> => {
+      holder.stdin.end();
+      await once(holder, 'close');
+    };
+    return { pid: holder.pid, release };
+  }
+
+  it('starts degraded if an unrelated program has locked a leg, and names the program', async () => {
+    const { pid, release } = await restartWhileLocked('sh', '-c', 'echo locked; exec cat');
+    expect(await legStates('data')).toEqual(['a.img missing', 'b.img in-sync']);
+    expect((await status()).legs[0]?.reason).toContain(`is in use by process ${pid} (`);
+    await release();
+    await ok('leg re-add data a.img');
+    await waitForSync();
+  });
+
+  it('does not start if the holder of a leg could be another dmiod, and resumes after the unlock', async () => {
+    const script = 'console.log("locked"); process.stdin.resume()';
+    const { pid, release } = await restartWhileLocked(process.execPath, '-e', script);
+    const reason = `leg ${path('a.img')} is in use by process ${pid} (node). To retry, run: dmio resume data`;
     expect(await status()).toMatchObject({ state: 'failed', reason });
-    lockHolder.stdin.end();
-    await once(lockHolder, 'close');
+    await release();
     await ok('resume data');
   });
 });

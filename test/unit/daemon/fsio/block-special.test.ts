@@ -77,12 +77,19 @@ describeAsRoot('a loop device', () => {
     fs.mkdirSync(mount);
     runProgram('mount', path, mount);
     try {
-      const message = `${path} is in use by the system, for example as a mounted filesystem`;
-      const expectedError = { code: 'busy', message };
+      const message = `${path} is in use (mounted on ${mount})`;
+      const expectedError = { code: 'held', message };
       await expect(openFileDevice(path, options)).rejects.toMatchObject(expectedError);
     } finally {
       runProgram('umount', mount);
     }
+  });
+
+  it('is claimed without flock, which would stall udev', async () => {
+    const device = await openFileDevice(path, { ...options, readOnly: true });
+    expect(runProgram('flock', '--nonblock', path, 'echo', 'free')).toBe('free');
+    expect(() => fs.openSync(path, fs.constants.O_EXCL)).toThrow('EBUSY');
+    await device.close();
   });
 
   it('is refused for writing when it is read-only', async () => {

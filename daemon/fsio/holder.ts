@@ -1,0 +1,111 @@
+/**
+ * Finds out what holds a leg that the daemon cannot open exclusively, and thereby whether the
+ * mirror may start without the leg.
+ *
+ * If the holder is a filesystem, LVM or an unrelated program, the leg is merely unavailable. If the
+ * holder is another dmiod, that daemon may be running the same mirror, and a start from the other
+ * legs would cause a split brain. A holder that cannot be identified is treated like another dmiod.
+ */
+import { readlinkSync, realpathSync, statSync, type BigIntStats } from 'node:fs';
+import { basename } from 'node:path';
+import { listDiskUsers, tryReadDir, tryReadFile } from '../os/disk-users.ts';
+import { getErrorCode } from '../os/system-error.ts';
+import { formatDeviceNumber } from './block-device-info.ts';
+import { OpenError } from './open-error.ts';
+
+/**
+ * Returns the error for a file that is locked or a disk that is claimed. The message names the
+ * holder if possible. The code is `held` if the holder is known not to be a dmiod, and otherwise
+ * `busy`.
+ */
+export function createInUseError(path: string, stats: BigIntStats): OpenError {
+  const isDisk = stats.isBlockDevice();
+  if (isDisk) {
+    const users = listDiskUsers(realpathSync(`/sys/dev/block/${formatDeviceNumber(stats.rdev)}`));
+    if (users.length > 0) return new OpenError('held', `${path} is in use (${users.join(', ')})`);
+  }
+  const pids = isDisk ? listPossibleOpeners(stats) : listLockOwners(stats);
+  const holders = pids.flatMap((pid) => {
+    const program = readProgramName(pid);
+    return program === '' ? [] : [{ pid, program }];
+  });
+  if (holders.length === 0) {
+    const remedy = `To find that process, run: fuser -v ${path}`;
+    return new OpenError('busy', `${path} is in use by another process. ${remedy}`);
+  }
+  const names = holders.map(({ pid, program }) => `process ${pid} (${program})`).join(' or ');
+  const code = holders.some(({ program }) => mayBeDmiod(program)) ? 'busy' : 'held';
+  return new OpenError(code, `${path} is in use by ${names}`);
+}
+
+/** Returns true for dmiod, `dmio serve`, and any other Node.js program, which could embed dmiod. */
+function mayBeDmiod(program: string): boolean {
+  return /^(node|dmio)/.test(program);
+}
+
+/** Returns the file name of a process's program, or an empty string if the process has exited. */
+function readProgramName(pid: string): string {
+  const [command = ''] = (tryReadFile(`/proc/${pid}/cmdline`) ?? '').split('\0');
+  return basename(command);
+}
+
+/**
+ * Returns the PIDs of the processes that took a flock(2) lock on a file, according to /proc/locks.
+ * Returns none on a filesystem such as btrfs, whose device number differs between that file and
+ * stat(2).
+ */
+function listLockOwners({ dev, ino }: BigIntStats): readonly string[] {
+  const [major, minor] = formatDeviceNumber(dev)
+    .split(':')
+    .map((number) => Number(number).toString(16).padStart(2, '0'));
+  return (tryReadFile('/proc/locks') ?? '').split('\n').flatMap((line) => {
+    const [, kind, , , pid = '', file] = line.split(/\s+/);
+    return kind === 'FLOCK' && file === `${major}:${minor}:${ino}` ? [pid] : [];
+  });
+}
+
+/**
+ * Returns the PIDs of the other processes that have a disk open, because the kernel does not show
+ * which of them has claimed the disk. Returns none if a process that may be a dmiod cannot be
+ * inspected, because the list could then lack the real holder.
+ */
+function listPossibleOpeners({ rdev }: BigIntStats): readonly string[] {
+  const pids = tryReadDir('/proc').filter((name) => /^\d+$/.test(name) && +name !== process.pid);
+  const openers: string[] = [];
+  for (const pid of pids) {
+    const isOpen = hasDiskOpen(pid, rdev);
+    if (isOpen === undefined && mayBeDmiod(readProgramName(pid))) return [];
+    if (isOpen === true) openers.push(pid);
+  }
+  return openers;
+}
+
+/** Returns whether a process has the disk `rdev` open, or undefined if that cannot be determined. */
+function hasDiskOpen(pid: string, rdev: bigint): boolean | undefined {
+  const fds = tryReadDir(`/proc/${pid}/fd`);
+  if (fds.length === 0) return undefined;
+  try {
+    return fds.some((fd) => {
+      const link = `/proc/${pid}/fd/${fd}`;
+      // Examine only device nodes, because stat(2) blocks on a file of a hung filesystem.
+      if (!tryReadLink(link).startsWith('/dev/')) return false;
+      const stats = statSync(link, { bigint: true, throwIfNoEntry: false });
+      return stats?.isBlockDevice() === true && stats.rdev === rdev;
+    });
+  } catch {
+    return undefined;
+  }
+}
+
+/**
+ * Returns the target of a symbolic link, or an empty string if the link no longer exists.
+ * @throws Node's system error for any other failure, such as EACCES
+ */
+function tryReadLink(path: string): string {
+  try {
+    return readlinkSync(path);
+  } catch (error) {
+    if (getErrorCode(error) === 'ENOENT') return '';
+    throw error;
+  }
+}
