@@ -130,7 +130,7 @@ export function makeProgram(): Command {
     program,
     'dmio create data --mirror /srv/a.img /srv/b.img --size 1G',
     'dmio status',
-    'dmio attach data && mkfs.ext4 /dev/nbd0 && mount /dev/nbd0 /mnt',
+    'dmio attach data && mkfs.ext4 /dev/dmiod/data && mount /dev/dmiod/data /mnt',
   );
   for (const [title, group] of Object.entries(COMMAND_GROUPS)) {
     program.commandsGroup(title);

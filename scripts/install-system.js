@@ -1,9 +1,10 @@
-// Implements `npm run install:system`, which installs dmiod under /usr/local and the systemd units
-// in /etc/systemd/system. The script does not start any service. Run it as root, or set DESTDIR to
+// Implements `npm run install:system`, which installs dmiod under /usr/local and the systemd units,
+// udev rules and initramfs hook in /etc.
+// The script does not start any service. Run it as root, or set DESTDIR to
 // install into another directory.
 import { execFileSync } from 'node:child_process';
 import { existsSync } from 'node:fs';
-import { stage } from './system/stage.js';
+import { stage, updateInitramfs } from './system/stage.js';
 
 const root = process.env.DESTDIR ?? '/';
 if (root === '/' && process.getuid?.() !== 0) {
@@ -18,5 +19,6 @@ if (root === '/' && existsSync('/run/systemd/system')) {
   execFileSync('systemd-sysusers', ['dmiod.conf']);
   execFileSync('systemctl', ['daemon-reload']);
 }
+if (root === '/') updateInitramfs();
 console.log('Installed. To start dmiod now and at every boot, run: systemctl enable --now dmiod');
 console.log('To restart a running dmiod (devices stay attached), run: systemctl restart dmiod');

@@ -30,6 +30,7 @@ try {
   };
   control('control', formatControlFile(), 0o644);
   control('conffiles', '/etc/dmiod/dmiod.toml\n', 0o644);
+  control('triggers', 'activate-noawait update-initramfs\n', 0o644);
   for (const script of ['preinst', 'postinst', 'prerm', 'postrm']) {
     control(script, readFileSync(join(import.meta.dirname, 'system', script)), 0o755);
   }
@@ -51,14 +52,14 @@ Architecture: ${architecture}
 Maintainer: dmiod maintainers <root@localhost>
 Installed-Size: ${Math.ceil(getTreeBytes(tree) / 1024)}
 Depends: libc6, libstdc++6, init-system-helpers (>= 1.51), jq, util-linux (>= 2.33)
-Recommends: nbd-client, kmod, systemd
+Recommends: nbd-client, kmod, systemd, udev
 Suggests: default-mta | mail-transport-agent, cockpit, pacemaker, pacemaker-cli-utils, fence-agents
 Section: admin
 Priority: optional
 Description: ${description.split(':')[0]}
  dmiod mirrors data across two or more files, block devices or remote NBD
  exports, and serves each mirror as a block device over NBD. The dmio command
- manages the mirrors and attaches them as /dev/nbdN.
+ manages the mirrors and attaches them as /dev/dmiod/NAME.
  .
  Membership in the group of /run/dmiod/control.sock is equivalent to root
  access, because a client can make the daemon overwrite any file or disk.

@@ -7,7 +7,7 @@
 import { execFileSync, spawnSync } from 'node:child_process';
 import { existsSync, readdirSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
-import { layout, UNITS } from './system/stage.js';
+import { layout, UNITS, updateInitramfs } from './system/stage.js';
 
 const root = process.env.DESTDIR ?? '/';
 if (root === '/' && process.getuid?.() !== 0) {
@@ -39,6 +39,7 @@ const files = [
   ...['dmio', 'dmiod'].map((name) => `${paths.bin}/${name}`),
   ...UNITS.map((unit) => `${paths.units}/${unit}`),
   ...Object.values(paths.completions),
+  ...Object.values(paths.hooks),
   ...pages,
   paths.sysusers,
   paths.lib,
@@ -52,6 +53,7 @@ for (const file of files) {
   rmSync(join(root, file), { recursive: true, force: true });
   console.log(`removed /${file}`);
 }
+if (root === '/' && isInstalled) updateInitramfs();
 if (process.argv.includes('--purge')) purgeState();
 if (isLive) {
   execFileSync('systemctl', ['daemon-reload']);

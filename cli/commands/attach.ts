@@ -7,6 +7,7 @@ import { availableParallelism } from 'node:os';
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, parseCountOption, withExample } from '../context.ts';
+import { checkCanPersist, enableAtBoot } from './persistent.ts';
 
 /**
  * Without `--connections`, the kernel gets one NBD connection per CPU, up to this limit. More than
@@ -15,6 +16,8 @@ import { CommandContext, parseCountOption, withExample } from '../context.ts';
 const MAX_DEFAULT_CONNECTIONS = 4;
 
 interface AttachOptions {
+  persistent?: boolean;
+  readOnly?: boolean;
   connections?: number;
   /** Seconds after which the kernel resends a request that has had no reply. */
   timeout?: number;
@@ -29,19 +32,23 @@ interface AttachOptions {
 export function addAttach(program: Command): void {
   const command = program
     .command('attach')
-    .summary('attach a device as a local block device (/dev/nbdN)')
+    .summary('attach a device as a local block device (/dev/dmiod/NAME)')
     .description(
       reflow(`
         Connect a device to the kernel's NBD driver and print the resulting /dev/nbdN, which you can
-        format and mount like any disk. This requires the nbd kernel module and nbd-client; "dmio
-        doctor" checks both.
+        format and mount like any disk. Refer to it by its stable name, /dev/dmiod/NAME, and to its
+        partitions as /dev/dmiod/NAME-partN. This requires the nbd kernel module and nbd-client; "dmio
+        doctor" checks both. The command succeeds if the device is already attached.
 
-        The device stays attached when the daemon restarts, and I/O waits in the meantime. To attach a
-        device at every boot, enable dmiod-attach@NAME.service.
+        The device stays attached when the daemon restarts, and I/O waits in the meantime. With
+        --persistent, it is also attached at every boot, so that /etc/fstab can list it like any disk.
+        "dmio detach NAME --persistent" undoes that.
       `),
     )
     .argument('<NAME>', 'name of the device')
-    .argument('[DEVICE]', 'the /dev/nbdN to use (default: the first free one)')
+    .argument('[DEVICE]', 'the /dev/nbdN to use (default: the first free one from /dev/nbd100 on)')
+    .option('--persistent', 'also attach the device at every boot')
+    .option('--read-only', 'make the block device read-only')
     .option(
       '--connections <COUNT>',
       'number of connections between the kernel and the daemon, 1 to 16 (default: one per CPU, at most 4)',
@@ -57,19 +64,31 @@ export function addAttach(program: Command): void {
       'how long I/O waits for a stopped daemon to return before it fails (default: 300)',
       parseCountOption,
     );
-  withExample(command, 'dmio attach data', 'dmio attach data /dev/nbd3 --connections 2');
+  withExample(command, 'dmio attach data', 'dmio attach data --persistent');
   command.action(async (name: string, device: string | undefined, options: AttachOptions) => {
     const context = new CommandContext(command);
+    if (options.persistent === true) checkCanPersist(name, context.control);
     const connections =
       options.connections ?? Math.min(availableParallelism(), MAX_DEFAULT_CONNECTIONS);
     const report = await context.call('attach', {
       name,
       device,
+      readOnly: options.readOnly,
       connections,
       timeoutSeconds: options.timeout,
       deadSeconds: options.deadTimeout,
     });
+    if (options.persistent === true) enableAtBoot(name, device ?? '', formatOptions(options));
     context.print(report, [report.device]);
     if (report.warning !== null) process.stderr.write(`dmio: warning: ${report.warning}\n`);
   });
+}
+
+/** Returns the command-line options with which the device is to be attached at boot. */
+function formatOptions({ readOnly, connections, timeout, deadTimeout }: AttachOptions): string[] {
+  const counts = Object.entries({ connections, timeout, 'dead-timeout': deadTimeout });
+  return [
+    ...(readOnly === true ? ['--read-only'] : []),
+    ...counts.flatMap(([option, count]) => (count === undefined ? [] : [`--${option}=${count}`])),
+  ];
 }

@@ -10,6 +10,7 @@ import { ControlError } from '../../core/control/error.ts';
 import type { DetachReport } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, parseCountOption, withExample } from '../context.ts';
+import { checkCanPersist, disableAtBoot, isEnabledAtBoot } from './persistent.ts';
 
 /**
  * Delay between attempts with `--unmount`. Retries are needed at shutdown, when the processes that
@@ -20,6 +21,7 @@ const DEFAULT_TIMEOUT_SECONDS = 60;
 
 interface DetachOptions {
   all?: boolean;
+  persistent?: boolean;
   unmount?: boolean;
   timeout?: number;
 }
@@ -45,33 +47,74 @@ export function addDetach(program: Command): void {
       'a device name, to detach all of its attachments, or a single /dev/nbdN',
     )
     .option('--all', 'detach everything that was attached with "dmio attach"')
-    .option('--unmount', 'unmount filesystems first, and retry while they are busy')
+    .option('--persistent', 'also stop attaching the device at boot')
+    .option(
+      '--unmount',
+      'first unmount filesystems and stop LVM, LUKS and md devices on top, and retry while they are busy',
+    )
     .option(
       '--timeout <SECONDS>',
       'with --unmount, how long to keep retrying (default: 60)',
       parseCountOption,
     );
-  withExample(command, 'dmio detach data', 'dmio detach /dev/nbd3 --unmount');
+  withExample(command, 'dmio detach data', 'dmio detach data --unmount --persistent');
   command.action(async (target: string | undefined, options: DetachOptions) => {
     if ((target === undefined) !== (options.all === true)) {
       command.error('error: specify either one device or --all');
+    }
+    if (options.persistent === true && target?.startsWith('/') !== false) {
+      command.error('error: --persistent requires a device name');
     }
     if (options.timeout !== undefined && options.unmount !== true) {
       command.error('error: --timeout requires --unmount');
     }
     const context = new CommandContext(command);
-    const targets = target === undefined ? await listManagedAttachments(context) : [target];
-    const reports = targets.map((nbdTarget) =>
-      options.unmount === true
-        ? unmountAndDetach(context, nbdTarget, options.timeout ?? DEFAULT_TIMEOUT_SECONDS)
-        : context.call('detach', { target: nbdTarget }),
-    );
-    const detached = (await Promise.all(reports)).flatMap((report) => report.detached);
+    const detached =
+      options.persistent === true
+        ? await detachPersistently(context, target ?? '', options)
+        : await detachAll(
+            context,
+            target === undefined ? await listManagedAttachments(context) : [target],
+            options,
+          );
     context.print(
       { detached },
       detached.map((device) => `detached ${device}`),
     );
   });
+}
+
+/** Detaches the targets concurrently, and returns each /dev/nbdN that was detached. */
+async function detachAll(
+  context: CommandContext,
+  targets: readonly string[],
+  options: DetachOptions,
+): Promise<readonly string[]> {
+  const reports = targets.map((target) =>
+    options.unmount === true
+      ? unmountAndDetach(context, target, options.timeout ?? DEFAULT_TIMEOUT_SECONDS)
+      : context.call('detach', { target }),
+  );
+  return (await Promise.all(reports)).flatMap((report) => report.detached);
+}
+
+/**
+ * Detaches a device and stops attaching it at boot. A device that is set up for boot need not be
+ * attached or exist, so that the setup can also be undone after `dmio remove`.
+ */
+async function detachPersistently(
+  context: CommandContext,
+  name: string,
+  options: DetachOptions,
+): Promise<readonly string[]> {
+  checkCanPersist(name, context.control);
+  const detached = await detachAll(context, [name], options).catch((error: unknown) => {
+    const isDetached = error instanceof ControlError && error.code === 'no-device';
+    if (isDetached && isEnabledAtBoot(name)) return [];
+    throw error;
+  });
+  disableAtBoot(name);
+  return detached;
 }
 
 /**
@@ -107,6 +150,7 @@ async function unmountAndDetach(
       // Unmount in reverse order, because a later mount can cover an earlier one. If umount fails,
       // the detach below reports that the device is busy.
       for (const path of [...mounts].reverse()) spawnSync('umount', [path], { stdio: 'ignore' });
+      stopStackedDevices(device);
     }
     try {
       return await context.call('detach', { target });
@@ -115,5 +159,22 @@ async function unmountAndDetach(
       if (!isBusy || performance.now() >= deadlineMs) throw error;
     }
     await sleep(RETRY_MS);
+  }
+}
+
+/**
+ * Unmounts and stops the device-mapper and md devices that are stacked on `device`, such as logical
+ * volumes, from the top down. Nothing else stops those at shutdown. Errors are ignored.
+ */
+function stopStackedDevices(device: string): void {
+  const run = (program: string, ...args: string[]): string =>
+    spawnSync(program, args, { encoding: 'utf8' }).output?.[1] ?? '';
+  // lsblk lists each device before the devices that are stacked on it.
+  const lines = run('lsblk', '--raw', '--noheadings', '--output=KNAME', device).split('\n');
+  for (const name of lines.filter((line) => /^(dm-|md)\d+$/.test(line)).reverse()) {
+    const path = `/dev/${name}`;
+    run('umount', '--all-targets', path);
+    if (name.startsWith('md')) run('mdadm', '--stop', path);
+    else run('dmsetup', 'remove', path);
   }
 }

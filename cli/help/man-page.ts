@@ -21,7 +21,7 @@ const EXAMPLES = [
   ['Create a mirror of two files:', 'dmio create data --mirror /srv/a.img /srv/b.img --size 1G'],
   [
     'Create a filesystem on the mirror and mount it:',
-    'dmio attach data /dev/nbd0 && mkfs.ext4 /dev/nbd0 && mount /dev/nbd0 /mnt',
+    'dmio attach data && mkfs.ext4 /dev/dmiod/data && mount /dev/dmiod/data /mnt',
   ],
   ['Check the health of all mirrors:', 'dmio status'],
   ['Replace a failed disk:', 'dmio leg replace data /dev/sdb /dev/sdc'],

@@ -37,7 +37,7 @@ const COMMAND_REWRITES: readonly (readonly [RegExp, string])[] = [
   [/^(?:assemble|examine) ([^\s./]+)$/, 'status $1'],
   [/^verify ([^\s./]+)$/, 'scrub $1'],
   [/^create ([^\s-]\S*) (?:mirror )?(?=[^\s-])/, 'create $1 --mirror '],
-  [/^(attach \S+) (\/(?!dev\/)\S*)$/, '$1 /dev/nbd0 && mount /dev/nbd0 $2'],
+  [/^attach (\S+) (\/(?!dev\/)\S*)$/, 'attach $1 && mount /dev/dmiod/$1 $2'],
   [/( \d+) (?=[KMGT]\b)/, '$1'],
 ];
 

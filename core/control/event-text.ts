@@ -11,8 +11,10 @@ import type {
 } from '../base/events.ts';
 import { sectorsToBytes } from '../base/units.ts';
 import { describeDeviceReason, describeScrubFailure } from './device-text.ts';
+import { parseStackedDeviceName } from './leg-name.ts';
 import { describeLegReason } from './leg-text.ts';
 import type { LegReason } from '../base/reasons.ts';
+import { shellQuote } from './shell-quote.ts';
 import type { ErrorInfo, LegState } from './status.ts';
 
 /** An event that the daemon itself raises. */
@@ -23,6 +25,13 @@ type DaemonEventData =
       readonly how: 'created' | 'assembled' | 'restarted';
     }
   | { readonly kind: 'device-removed'; readonly leg: null }
+  /** Another program has disconnected `nbd`, the /dev/nbdN as which the device was attached. */
+  | { readonly kind: 'device-disconnected'; readonly leg: null; readonly nbd: string }
+  /**
+   * Another program has written to the leg, and a resync is about to discard those writes.
+   * `hasIntactLeg` is false if that happened to all in-sync legs, so that the first leg wins.
+   */
+  | { readonly kind: 'leg-modified'; readonly leg: string; readonly hasIntactLeg: boolean }
   | {
       readonly kind: 'device-failed';
       readonly leg: null;
@@ -47,6 +56,12 @@ export function describeEvent(event: EventData, device: string): string {
       return `device ${device} was ${{ created: 'created', assembled: 'assembled from its legs', restarted: 'restarted' }[event.how]}`;
     case 'device-removed':
       return `device ${device} was removed`;
+    case 'device-disconnected':
+      return `another program disconnected ${event.nbd}, so a filesystem on it may have failed. Unmount that filesystem, and then run: dmio attach ${shellQuote(device)}`;
+    case 'leg-modified':
+      return event.hasIntactLeg
+        ? `leg ${event.leg} ${parseStackedDeviceName(event.leg) === undefined ? 'was' : 'may have been'} modified outside the mirror. A full resync from the other legs discards those changes`
+        : `leg ${event.leg} may have been modified outside the mirror, like every in-sync leg. Where the legs differ, a resync overwrites all but one of them`;
     case 'device-failed':
       if (event.cause.code === 'start-failed') {
         return `device ${device} failed to start: ${event.cause.error.message}`;

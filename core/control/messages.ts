@@ -190,8 +190,9 @@ const COMMAND_ARGS = {
   /** Connects the device to the kernel's nbd driver on this host. */
   attach: z.strictObject({
     name: z.string(),
-    /** The /dev/nbdN to use. The default is the first free one. */
+    /** The /dev/nbdN to use. The default is the first free one from /dev/nbd100 on. */
     device: z.string().optional(),
+    readOnly: z.boolean().optional(),
     connections: z.int(),
     /** The time after which the kernel resends a request that has had no reply. */
     timeoutSeconds: z.int().optional(),

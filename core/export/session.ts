@@ -123,6 +123,8 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
    * waiting for a suspended device. A shutdown waits for such a request instead of rejecting it.
    */
   private isCountedInFlight = false;
+  /** True if the client has asked to disconnect, with DISC. */
+  hasReceivedDisc = false;
   /** True after DISC, the end of the input, or a failure. Any further input is discarded. */
   private inputClosed = false;
   private abandoned = false;
@@ -313,6 +315,7 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
   private beginRequest(): void {
     const header = this.framer.header;
     if (header.type === COMMAND.DISC) {
+      this.hasReceivedDisc = true;
       this.endInput(false);
       return;
     }

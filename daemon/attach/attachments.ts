@@ -17,6 +17,7 @@ import { join } from 'node:path';
 import { errnoName, ERRNO } from '../../core/base/errno.ts';
 import type { Log } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { AttachedReport, AttachReport, DetachReport } from '../../core/control/status.ts';
 import type { ExportTable } from '../../core/export/export-table.ts';
 import type { ServedExport } from '../../core/export/served-export.ts';
@@ -40,9 +41,11 @@ import {
   validateAttachRequest,
   DEFAULT_DEAD_CONN_SECONDS,
   DEFAULT_TIMEOUT_SECONDS,
+  FIRST_INDEX,
   parseRequestedIndex,
   type AttachRequest,
 } from './request.ts';
+import { publishAttachment, settleUdev, withdrawAttachment } from './udev.ts';
 
 /**
  * The kernel accepts no block size above the page size. An export with larger blocks still works,
@@ -54,7 +57,6 @@ const MAX_BLOCK_BYTES = 4096;
  * table before nbd-client exits.
  */
 const CLIENT_TIMEOUT_MS = 30_000;
-const UDEV_SETTLE_TIMEOUT_MS = 10_000;
 
 export interface AttachmentsOptions {
   readonly server: NbdServer;
@@ -67,6 +69,8 @@ export interface AttachmentsOptions {
   readonly statePath: string | null;
   /** Reconfigures a connected /dev/nbdN through netlink. Returns 0 or an errno. */
   reconfigure(change: NbdReconfigure): number;
+  /** Called when another program has disconnected `nbd`, the /dev/nbdN of the device `name`. */
+  onForeignDisconnect(name: string, nbd: string): void;
 }
 
 /** The paths of the nbd devices that were resized, and a warning for each one that could not be. */
@@ -199,12 +203,13 @@ export class Attachments {
   }
 
   /**
-   * Attaches a device as the requested /dev/nbdN, or as the first free one, and loads the nbd
-   * kernel module if necessary. The report has a warning if the attachment will not survive a
+   * Attaches a device as the requested /dev/nbdN, or as the first free one from `FIRST_INDEX` on,
+   * and loads the nbd kernel module if necessary. Succeeds without a change if the device is
+   * already attached as requested. The report has a warning if the attachment will not survive a
    * restart of the daemon.
-   * @throws ControlError with code `exists` if the device is already attached, even manually; with
-   *   code `no-device` if the device or the nbd device does not exist; with code `busy` if no
-   *   suitable nbd device is free or the device is being attached; with code `bad-argument` for an
+   * @throws ControlError with code `exists` if the device is attached differently or manually; with
+   *   code `no-device` if the device does not exist; with code `busy` if the requested nbd device
+   *   is in use or the device is being attached; with code `bad-argument` for an
    *   invalid request; with code `unsupported` if the host cannot attach devices; or `io` if
    *   nbd-client fails.
    */
@@ -215,14 +220,13 @@ export class Attachments {
       throw new ControlError('no-device', `device ${name} does not exist or is not running`);
     const requestedIndex = parseRequestedIndex(request.device);
     validateAttachRequest(request);
-    const [existing] = this.listNbdPaths(name);
-    if (existing !== undefined) {
-      // Refuse to attach a device twice, because the two nbd devices would have separate page
-      // caches, which would not be coherent.
-      throw new ControlError('exists', `device ${name} is already attached as ${existing}`);
-    }
     if (this.attaching.has(name)) {
       throw new ControlError('busy', `device ${name} is already being attached`);
+    }
+    const existing = this.pruneAndListManaged().find((attached) => attached.name === name);
+    if (existing !== undefined) {
+      const isReadOnly = request.readOnly === true || exported.readOnly;
+      return this.confirmAttached(existing, requestedIndex, isReadOnly);
     }
     this.rejectIfManuallyAttached((entry) => entry.name === name);
     this.attaching.add(name);
@@ -235,8 +239,31 @@ export class Attachments {
   }
 
   /**
-   * Connects the nbd device `index`, sets its timeouts, creates its `Reconnector` and saves the
-   * state file. If the timeouts cannot be set, the attach still succeeds with a warning. The caller
+   * Returns the report for a device that is already attached. A device is never attached twice,
+   * because the two nbd devices would have separate page caches, which would not be coherent.
+   * @throws ControlError with code `exists` if the attachment has another index or access mode
+   */
+  private confirmAttached(
+    { index, name }: AttachedDevice,
+    requestedIndex: number | undefined,
+    wantsReadOnly: boolean,
+  ): AttachReport {
+    const device = nbdPath(index);
+    const isReadOnly = this.options.sysfs.isReadOnly(index);
+    if ((requestedIndex ?? index) === index && isReadOnly === wantsReadOnly) {
+      return { device, name, warning: null };
+    }
+    throw new ControlError(
+      'exists',
+      `device ${name} is already attached ${isReadOnly ? 'read-only' : 'read-write'} as ` +
+        `${device}. To attach it differently, first run: dmio detach ${shellQuote(name)}`,
+    );
+  }
+
+  /**
+   * Connects the nbd device `index`, sets its timeouts, creates its `Reconnector`, saves the
+   * state file and waits for udev's links. If the timeouts or the links cannot be set,
+   * the attach still succeeds with a warning. The caller
    * has reserved `index`, and this method always releases the reservation.
    */
   private async attachAs(
@@ -252,7 +279,11 @@ export class Attachments {
       this.saveState();
       const { log } = this.options;
       log.info({ device: name, nbd: nbdPath(index), connections: request.connections }, 'attached');
-      return { device: nbdPath(index), name, warning: timeoutWarning };
+      const linkWarning = await publishAttachment(attached).then(
+        () => null,
+        (error: unknown) => `cannot create /dev/dmiod/${name}: ${describeError(error)}`,
+      );
+      return { device: nbdPath(index), name, warning: timeoutWarning ?? linkWarning };
     } finally {
       this.reserved.delete(index);
     }
@@ -298,21 +329,24 @@ export class Attachments {
   async forceDetach(name: string): Promise<void> {
     for (const attached of this.pruneAndListManaged().filter((entry) => entry.name === name)) {
       await this.disconnect(attached);
+      await withdrawAttachment(attached);
     }
   }
 
   /**
    * Returns the managed attachments that are still connected. As a side effect, forgets each
-   * attachment whose nbd device another process has disconnected or reconnected: stops its
-   * `Reconnector` and removes it from the state file.
+   * attachment whose nbd device another process has disconnected or reconnected: reports the
+   * disconnect, stops its `Reconnector`, and removes it from the state file and from /dev/dmiod.
    */
   private pruneAndListManaged(): readonly AttachedDevice[] {
     const { sysfs } = this.options;
     for (const [index, reconnector] of this.reconnectors) {
       if (sysfs.readPid(index) === reconnector.attached.pid) continue;
+      reconnector.reportDisconnect();
       reconnector.stop();
       this.reconnectors.delete(index);
       this.saveState();
+      withdrawAttachment(reconnector.attached).catch(() => undefined);
     }
     return [...this.reconnectors.values()].map(({ attached }) => attached);
   }
@@ -344,6 +378,7 @@ export class Attachments {
     const reconnector = new Reconnector(attached, {
       ...this.options,
       onChange: () => this.saveState(),
+      onGone: () => void this.pruneAndListManaged(),
     });
     this.reconnectors.set(attached.index, reconnector);
     if (this.isStopped) reconnector.stop();
@@ -387,27 +422,16 @@ export class Attachments {
   }
 
   /**
-   * Reserves and returns the requested index, or the first free index if none was requested.
-   * @throws ControlError with code `no-device` if the nbd device does not exist, or `busy` if it is
-   *   in use or none is free.
+   * Reserves and returns the requested index, or the first free index from `FIRST_INDEX` on. The
+   * nbd device need not exist, because the kernel creates it when nbd-client connects it.
+   * @throws ControlError with code `busy` if the requested nbd device is in use.
    */
   private reserve(requestedIndex: number | undefined): number {
     const { sysfs } = this.options;
     const isFree = (index: number): boolean =>
       sysfs.readPid(index) === null && !this.reserved.has(index);
-    const indexes = sysfs.listIndexes();
-    const index = requestedIndex ?? indexes.find(isFree);
-    if (index === undefined) {
-      throw new ControlError('busy', `all ${indexes.length} nbd devices are in use`);
-    }
-    if (!indexes.includes(index)) {
-      const last = indexes.at(-1) ?? 0;
-      throw new ControlError(
-        'no-device',
-        `${nbdPath(index)} does not exist: the last nbd device is ${nbdPath(last)}. For ` +
-          'more devices, raise the nbds_max parameter of the nbd module',
-      );
-    }
+    let index = requestedIndex ?? FIRST_INDEX;
+    while (requestedIndex === undefined && !isFree(index)) index += 1;
     if (!isFree(index)) throw new ControlError('busy', `${nbdPath(index)} is in use`);
     this.reserved.add(index);
     return index;
@@ -433,8 +457,8 @@ export class Attachments {
     const timeoutSeconds = request.timeoutSeconds ?? DEFAULT_TIMEOUT_SECONDS;
     const { connections } = request;
     try {
-      const listener = await server.listenInternal(socketPath, nbdPath(index), () => {
-        this.reconnectors.get(index)?.scheduleReconnect();
+      const listener = await server.listenInternal(socketPath, nbdPath(index), (byRequest) => {
+        this.reconnectors.get(index)?.onConnectionClosed(byRequest);
       });
       try {
         await runNbdClient(
@@ -445,6 +469,7 @@ export class Attachments {
             connections,
             timeoutSeconds,
             blockBytes: Math.min(exported.logicalBlockBytes, MAX_BLOCK_BYTES),
+            readOnly: request.readOnly === true,
           }),
           CLIENT_TIMEOUT_MS,
         );
@@ -500,9 +525,7 @@ export class Attachments {
    */
   private async detachOne(attached: AttachedDevice): Promise<void> {
     const path = nbdPath(attached.index);
-    const udevadm = findProgram('udevadm');
-    if (udevadm !== undefined)
-      await runProgram(udevadm, ['settle', '--timeout=5'], UDEV_SETTLE_TIMEOUT_MS);
+    await settleUdev();
     let file;
     try {
       // Open read-only, because udev rescans a disk when a writer closes it, and this disk would be
@@ -525,6 +548,8 @@ export class Attachments {
     } finally {
       await file.close();
     }
+    // Remove the links only now, because the kernel keeps the device's content while it is open.
+    await withdrawAttachment(attached);
   }
 
   /**

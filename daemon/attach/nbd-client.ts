@@ -32,6 +32,7 @@ export interface ConnectOptions {
   readonly connections: number;
   readonly timeoutSeconds: number;
   readonly blockBytes: number;
+  readonly readOnly: boolean;
 }
 
 /**
@@ -42,6 +43,7 @@ export function buildConnectArgs(options: ConnectOptions): readonly string[] {
   return [
     ...['-unix', options.socketPath, '-name', options.exportName],
     ...['-connections', String(options.connections), '-timeout', String(options.timeoutSeconds)],
+    ...(options.readOnly ? ['-readonly'] : []),
     ...['-block-size', String(options.blockBytes), nbdPath(options.index)],
   ];
 }

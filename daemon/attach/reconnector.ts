@@ -42,6 +42,10 @@ export interface ReconnectorOptions {
   reconfigure(change: NbdReconfigure): number;
   /** Called when `Reconnector.attached` has changed, so that the change can be saved. */
   onChange(): void;
+  /** Called when the kernel no longer has the attachment. */
+  onGone(): void;
+  /** Called when another program has disconnected `nbd`, the /dev/nbdN of the device `name`. */
+  onForeignDisconnect(name: string, nbd: string): void;
 }
 
 /**
@@ -61,6 +65,7 @@ export class Reconnector {
   private connectedAtMs = 0;
   private isReconnecting = false;
   private isStopped = false;
+  private hasReportedDisconnect = false;
 
   /**
    * Starts a timer that periodically aborts the server's end of each connection that the kernel has
@@ -88,6 +93,26 @@ export class Reconnector {
       void this.reconnect();
     }, this.backoffMs);
     this.backoffMs = Math.min(2 * this.backoffMs, MAX_BACKOFF_MS);
+  }
+
+  /**
+   * Handles the end of one connection. `byRequest` means that the kernel sent NBD_CMD_DISC, which
+   * it does only when a program disconnects the nbd device. sysfs does not show such a disconnect
+   * while the nbd device is mounted or open.
+   */
+  onConnectionClosed(byRequest: boolean): void {
+    if (byRequest) this.reportDisconnect();
+    this.scheduleReconnect();
+  }
+
+  /**
+   * Reports once that another program has disconnected the nbd device. Does nothing after `stop`,
+   * which precedes the daemon's own disconnect.
+   */
+  reportDisconnect(): void {
+    if (this.isStopped || this.hasReportedDisconnect) return;
+    this.hasReportedDisconnect = true;
+    this.options.onForeignDisconnect(this.attached.name, nbdPath(this.attached.index));
   }
 
   /** Stops reconnecting permanently. Existing connections stay open. */
@@ -148,7 +173,10 @@ export class Reconnector {
     const { index, name, pid } = attached;
     const nbd = nbdPath(index);
     const { log, sysfs, exports } = options;
-    if (sysfs.readPid(index) !== pid) return 'stop';
+    if (sysfs.readPid(index) !== pid) {
+      options.onGone();
+      return 'stop';
+    }
     const { missingConnections } = this;
     if (missingConnections <= 0) return 'done';
     // Retry later if the export is missing. An export is missing if its dmiod device failed to
@@ -204,7 +232,9 @@ export class Reconnector {
     const opened: LoopbackConnection[] = [];
     while (opened.length < count) {
       const connection = await openLoopbackConnection(name, (socket) => {
-        void server.serve(socket, socket, nbdPath(index)).then(() => this.scheduleReconnect());
+        void server
+          .serve(socket, socket, nbdPath(index))
+          .then((byRequest) => this.onConnectionClosed(byRequest));
       });
       if (connection === null) break;
       opened.push(connection);

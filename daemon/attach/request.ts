@@ -15,14 +15,21 @@ export const DEFAULT_TIMEOUT_SECONDS = 10;
  * fails.
  */
 export const DEFAULT_DEAD_CONN_SECONDS = 300;
+/**
+ * The lowest N of a /dev/nbdN that is chosen automatically. Other tools and their instructions
+ * assume that the low numbers are free, and `qemu-nbd -d /dev/nbd0` disconnects whatever is there.
+ */
+export const FIRST_INDEX = 100;
 const MAX_SECONDS = 86_400;
 const MAX_CONNECTIONS = 16;
 
 export interface AttachRequest {
   /** The name of the dmiod device. */
   readonly name: string;
-  /** The /dev/nbdN to use. If undefined, the first free one is used. */
+  /** The /dev/nbdN to use. If undefined, the first free one from `FIRST_INDEX` on is used. */
   readonly device?: string | undefined;
+  /** If true, the kernel rejects writes to the nbd device. */
+  readonly readOnly?: boolean | undefined;
   /** The number of parallel connections between the kernel and the daemon. */
   readonly connections: number;
   /** Overrides `DEFAULT_TIMEOUT_SECONDS`. */

@@ -22,6 +22,11 @@ import { clearInactiveTable, resumeDevice } from './reconfigure/reload.ts';
 /** How long `close` waits after the final flush for timed-out leg requests to complete. */
 const RELEASE_TIMEOUT_MS = 2000;
 /**
+ * How long `close` then waits for idle legs to be stamped and closed. Stamping reads from each disk,
+ * which can take seconds during a shutdown.
+ */
+const STAMP_TIMEOUT_MS = 15_000;
+/**
  * The interval at which `close` checks that legs with requests in flight are still making progress.
  */
 const PROGRESS_POLL_MS = 10_000;
@@ -100,13 +105,16 @@ export class ClosingDevices {
     if (holder === null) {
       this.closing.set(name, device);
       const flushed = this.shutDown(device);
-      const released = flushed.then(() => this.release(device));
+      const legs = { areIdle: false };
+      const released = flushed.then(() => this.release(device, () => (legs.areIdle = true)));
       const isFlushed = flushed.then(() => true);
       const isDone = await (isBusy
         ? Promise.race([isFlushed, this.waitUntilStalled(device)])
         : isFlushed);
-      const timeout = sleep(isDone ? RELEASE_TIMEOUT_MS : 0, false, { ref: false });
-      if (await Promise.race([released, timeout])) return;
+      const waitForRelease = (timeoutMs: number): Promise<boolean> =>
+        Promise.race([released, sleep(timeoutMs, false, { ref: false })]);
+      if (await waitForRelease(isDone ? RELEASE_TIMEOUT_MS : 0)) return;
+      if (await waitForRelease(legs.areIdle ? STAMP_TIMEOUT_MS : 0)) return;
     }
     // Warn that the device could not be closed in time or still has a holder. If client requests
     // are still in flight, the mirror is not marked as cleanly stopped, so the next start resyncs
@@ -146,10 +154,10 @@ export class ClosingDevices {
    * Closes the legs once their I/O has completed, and frees the device's name. An error is only
    * logged.
    */
-  private async release(device: Device): Promise<true> {
+  private async release(device: Device, onIdle: () => void): Promise<true> {
     const { name } = device;
     try {
-      await device.releaseLegs();
+      await device.releaseLegs(onIdle);
     } catch (error) {
       this.log.error({ device: name, why: describeError(error) }, 'cannot close the legs');
     }

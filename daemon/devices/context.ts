@@ -4,6 +4,7 @@
  */
 
 /** The dependencies and event callbacks that all devices of a daemon share. */
+import type { EventData } from '../../core/control/event-text.ts';
 import type { LegStatus } from '../../core/control/status.ts';
 import type { TargetEnvironment } from '../../core/dm/target.ts';
 import type { ExportTable } from '../../core/export/export-table.ts';
@@ -35,6 +36,8 @@ export interface DeviceContext {
   readonly onEvent: (device: string, event: MirrorEvent) => void;
   /** Called for each leg that was already failed, missing or stale when the device started. */
   readonly onLegInactive: (device: string, leg: LegStatus) => void;
+  /** Publishes an event that the control thread raises. */
+  readonly publish: (device: string, event: EventData) => void;
   /** Called when the I/O thread of a device exits unexpectedly. */
   readonly onWorkerDeath: (device: string, reason: string) => void;
 }

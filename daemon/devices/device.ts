@@ -127,6 +127,7 @@ export class Device {
       environment,
       stack,
       legList: recordWriter === null ? null : new PersistedLegList(recordWriter, runner),
+      publish: (event) => context.publish(name, event),
       saveRecord: async () => recordWriter?.save(),
       transferOwnership: (taken) => transferLegOwnership(context, name, taken),
     });
@@ -341,9 +342,11 @@ export class Device {
    * Closes the legs, including those of an inactive table, once all their I/O has completed. Call
    * this after `shutDown`. The timestamps or write counters of the legs are first saved in the
    * device record, so that the next start can detect writes by other programs.
+   * @param onIdle called when the I/O has completed
    */
-  async releaseLegs(): Promise<void> {
+  async releaseLegs(onIdle?: () => void): Promise<void> {
     await this.runner.waitUntilIdle();
+    onIdle?.();
     if (this.recordWriter !== null) await saveWriteStamps(this.currentLegs, this.recordWriter);
     await this.inactive?.addedLegs.close();
     await this.currentLegs.close();

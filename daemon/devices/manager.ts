@@ -75,7 +75,7 @@ type DetachCallback = () => Promise<void>;
 
 export interface ManagerOptions extends Omit<
   DeviceContext,
-  'onEvent' | 'onLegInactive' | 'onWorkerDeath' | 'stack'
+  'onEvent' | 'onLegInactive' | 'onWorkerDeath' | 'publish' | 'stack'
 > {
   readonly server: NbdServer;
   readonly log: Log;
@@ -119,6 +119,7 @@ export class DeviceManager {
       },
       onEvent: (name, event) => this.onMirrorEvent(name, event),
       onLegInactive: (name, leg) => this.onLegInactive(name, leg),
+      publish: (name, event) => this.publish(name, event),
       onWorkerDeath: (name, reason) => this.onWorkerDeath(name, reason),
     };
   }
@@ -816,7 +817,7 @@ export class DeviceManager {
    * `eventNr` is the value of the mirror's event counter, or 0 for an event that does not come from
    * a running mirror.
    */
-  private publish(device: string, event: EventData, eventNr = 0): void {
+  publish(device: string, event: EventData, eventNr = 0): void {
     const { kind, leg, ...details } = event;
     const message = describeEvent(event, device);
     const fields = { device, event: kind, eventNr, ...(leg !== null && { leg }) };

@@ -49,6 +49,7 @@ const EMPTY_UNIT = Buffer.alloc(CHECKSUMS_PER_UNIT * 4);
  * device or in the first partition.
  */
 const HEAD_BLOCKS = 512;
+export const HEAD_SECTORS = HEAD_BLOCKS * CHECKSUM_BLOCK_SECTORS;
 
 type BlockPredicate = (block: number) => boolean;
 

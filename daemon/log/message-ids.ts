@@ -30,15 +30,19 @@ export const JOURNAL_MESSAGE_IDS = {
   'leg-corruption': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a11',
   'device-io-suspended': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a20',
   'device-io-resumed': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a21',
+  'leg-modified': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a49',
+  'device-disconnected': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a4a',
 } as const satisfies Readonly<Record<EventKind, string>>;
 
 /** The events that are logged above the level `info`. */
 export const EVENT_LOG_LEVELS: Readonly<Partial<Record<EventKind, 'warn' | 'error'>>> = {
   'device-failed': 'error',
+  'device-disconnected': 'error',
   'log-failed': 'error',
   'device-io-suspended': 'warn',
   'leg-failed': 'warn',
   'leg-corruption': 'warn',
+  'leg-modified': 'warn',
   'leg-slow': 'warn',
   'scrub-mismatch': 'warn',
 };

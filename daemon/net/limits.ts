@@ -56,8 +56,8 @@ export const DEFAULT_SERVER_LIMITS: ServerLimits = {
 
 /**
  * The number of connections that are reserved, in addition to `maxConnections`, for clients that
- * the daemon arranges itself, such as attached /dev/nbdN devices. This covers 16 such devices (the
- * number that the kernel creates by default) with 16 connections each.
+ * the daemon arranges itself, such as attached /dev/nbdN devices. This covers 64 such devices with
+ * the default of 4 connections each.
  */
 export const INTERNAL_CONNECTIONS = 256;
 /**

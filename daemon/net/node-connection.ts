@@ -103,10 +103,10 @@ export class NodeConnection implements SessionStream, ByteSink {
   private completedTransfers = 0;
   private payloadBytes = 0;
 
-  /** Resolves when the connection has closed. */
-  readonly closed: Promise<void>;
+  /** Resolves when the connection has closed, with true if the client sent NBD_CMD_DISC. */
+  readonly closed: Promise<boolean>;
 
-  private resolveClosed: () => void = () => undefined;
+  private resolveClosed: (byRequest: boolean) => void = () => undefined;
   private input: Readable;
   private output: Writable;
   identity: ClientIdentity;
@@ -330,7 +330,7 @@ export class NodeConnection implements SessionStream, ByteSink {
     this.unconsumed = undefined;
     this.session?.abandon();
     this.context.onConnectionClosed(this);
-    this.resolveClosed();
+    this.resolveClosed(this.session?.hasReceivedDisc === true);
   }
 
   /**
@@ -536,8 +536,8 @@ export class NodeConnection implements SessionStream, ByteSink {
       }
       const unconsumed = this.input.read() as Buffer | null;
       const bytes = unconsumed === null ? earlyData : Buffer.concat([earlyData, unconsumed]);
-      this.handoff = handoffTarget.take(fds, new Uint8Array(bytes), options, (reason) =>
-        this.onHandoffClosed(reason),
+      this.handoff = handoffTarget.take(fds, new Uint8Array(bytes), options, (reason, byRequest) =>
+        this.onHandoffClosed(reason, byRequest),
       );
       if (this.handoff === undefined) {
         this.reject('no file descriptors left');
@@ -615,12 +615,12 @@ export class NodeConnection implements SessionStream, ByteSink {
    * Marks the connection as closed after the export's thread has closed it. Releases the TLS
    * connection, logs a nonempty `reason`, notifies the server and resolves `closed`.
    */
-  private onHandoffClosed(reason: string): void {
+  private onHandoffClosed(reason: string, byRequest: boolean): void {
     this.isClosed = true;
     this.tlsAttempt?.abandon();
     if (reason !== '') this.context.log.info({ peer: this.peer, why: reason }, 'client dropped');
     this.context.onConnectionClosed(this);
-    this.resolveClosed();
+    this.resolveClosed(byRequest);
   }
 
   /** Logs a warning that the client was refused, and closes the connection immediately. */

@@ -231,11 +231,15 @@ export class NbdServer {
 
   /**
    * Opens a Unix socket for internal clients, accessible only to the daemon's user. Every
-   * connection is named `peer`, and `onClosed` is called whenever one of them closes. The caller
-   * must close the listener.
+   * connection is named `peer`, and `onClosed` is called whenever one of them closes, with true
+   * if the client sent NBD_CMD_DISC. The caller must close the listener.
    * @throws ControlError with code `address-in-use` or `io` if the socket cannot be opened.
    */
-  listenInternal(path: string, peer: string, onClosed: () => void): Promise<Listener> {
+  listenInternal(
+    path: string,
+    peer: string,
+    onClosed: (byRequest: boolean) => void,
+  ): Promise<Listener> {
     // Access rules do not apply here, because the permissions of the daemon's management socket
     // already decide which users may attach a device.
     return listen({ kind: 'unix', path, mode: 0o600 }, (socket) => {
@@ -275,9 +279,12 @@ export class NbdServer {
     );
   }
 
-  /** Serves one internal client on a pair of streams. Resolves when the connection has closed. */
-  serve(input: Readable, output: Writable, peer: string): Promise<void> {
-    return this.accept(input, output, peer, STDIO_CLIENT)?.closed ?? Promise.resolve();
+  /**
+   * Serves one internal client on a pair of streams. Resolves when the connection has closed, with
+   * true if the client sent NBD_CMD_DISC.
+   */
+  serve(input: Readable, output: Writable, peer: string): Promise<boolean> {
+    return this.accept(input, output, peer, STDIO_CLIENT)?.closed ?? Promise.resolve(false);
   }
 
   /**
@@ -299,9 +306,9 @@ export class NbdServer {
   }
 
   /** Serves one client on stdin and stdout. Resolves when the connection has closed. */
-  serveStdio(): Promise<void> {
+  async serveStdio(): Promise<void> {
     const { input, output } = openStdioStreams();
-    return this.serve(input, output, 'stdio');
+    await this.serve(input, output, 'stdio');
   }
 
   /** The arena memory in use by all connections of this thread. */

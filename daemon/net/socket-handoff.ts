@@ -42,7 +42,7 @@ export interface HandoffTarget extends ServedExport {
    * Takes over a client with the options that it negotiated (`options`). The descriptors are
    * duplicated before this method returns, so the caller must still close its own. `earlyData`
    * holds the bytes that were already received after the handshake. `onClosed` is called once, when
-   * the connection has closed.
+   * the connection has closed, with `byRequest` set if the client sent NBD_CMD_DISC.
    *
    * Returns undefined, without taking over the client, if the process is out of file descriptors.
    */
@@ -50,7 +50,7 @@ export interface HandoffTarget extends ServedExport {
     fds: ClientFds,
     earlyData: Uint8Array,
     options: NegotiatedOptions,
-    onClosed: (reason: string) => void,
+    onClosed: (reason: string, byRequest: boolean) => void,
   ): HandedOffClient | undefined;
 }
 

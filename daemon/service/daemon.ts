@@ -171,6 +171,8 @@ export class Daemon {
       socketDir: control === null ? tmpdir() : dirname(control),
       statePath: stateDir === null ? null : getAttachStatePath(stateDir),
       reconfigure: reconfigureNbd,
+      onForeignDisconnect: (name, nbd) =>
+        this.manager.publish(name, { kind: 'device-disconnected', leg: null, nbd }),
     });
   }
 

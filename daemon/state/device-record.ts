@@ -43,11 +43,20 @@ export type ListedLeg = Readonly<z.infer<typeof listedLegSchema>>;
 /** The fields of a running mirror's leg that the device record stores. */
 type KnownLeg = Pick<LegRecord, 'uuid' | 'path' | 'startSector' | 'deviceSectors'>;
 
+/** Hashes of the start and the end of a leg (legs/modified.ts). */
+const contentDigestsSchema = z.strictObject({ head: z.string(), tail: z.string() });
+export type ContentDigests = Readonly<z.infer<typeof contentDigestsSchema>>;
+
 /**
  * A "write stamp": the identity (`key`) and the mtime or write counters (`written`) of a leg after
- * the mirror's last write to it.
+ * the mirror's last write to it. A disk that was active when the mirror stopped also has `content`.
+ * If such a disk has no usable counters, `key` and `written` are empty.
  */
-const writeStampSchema = z.strictObject({ key: z.string(), written: z.string() });
+const writeStampSchema = z.strictObject({
+  key: z.string(),
+  written: z.string(),
+  content: contentDigestsSchema.optional(),
+});
 export type WriteStamp = Readonly<z.infer<typeof writeStampSchema>>;
 
 const deviceRecordSchema = z.strictObject({

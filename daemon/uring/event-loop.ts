@@ -175,7 +175,7 @@ export class DataPlane implements StreamHost<UringStream> {
     fds: StreamFds,
     target: Export,
     earlyData: Uint8Array,
-    onClosed: (failure: string) => void,
+    onClosed: (failure: string, byRequest: boolean) => void,
     agreement: NegotiatedOptions = DEFAULT_NEGOTIATED,
   ): UringStream | null {
     const slot = this.freeRecvSlots.pop();
@@ -260,7 +260,7 @@ export class DataPlane implements StreamHost<UringStream> {
     this.streams.delete(stream);
     this.freeRecvSlots.push((stream.recvBufferOffset - this.recvBuffersOffset) / RECV_BUFFER_BYTES);
     this.freeScratch.push(stream.scratch);
-    stream.onClosed(stream.failure);
+    stream.onClosed(stream.failure, stream.session?.hasReceivedDisc === true);
   }
 
   /**

@@ -78,7 +78,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
   /** The reason why the connection failed, or an empty string after a normal close. */
   failure = '';
   /** Called once, after the stream has closed. */
-  readonly onClosed: (failure: string) => void;
+  readonly onClosed: (failure: string, byRequest: boolean) => void;
   /**
    * The offset of the receive buffer in `memory.bytes`. Bytes [start, end) of that buffer are
    * unprocessed.
@@ -128,7 +128,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
     host: StreamHost<UringStream>,
     fds: StreamFds,
     buffers: { readonly recvBufferOffset: number; readonly scratch: ScratchBuffer },
-    onClosed: (failure: string) => void,
+    onClosed: (failure: string, byRequest: boolean) => void,
   ) {
     this.host = host;
     this.fds = fds;
@@ -729,6 +729,6 @@ export class UringStream implements SessionStream, StreamOpOwner {
    */
   abort(): void {
     closeClient(this.fds);
-    this.onClosed('the I/O thread of the device has failed');
+    this.onClosed('the I/O thread of the device has failed', false);
   }
 }

@@ -312,10 +312,10 @@ export class WorkerDevice {
     const fds = { input, output, isSocket };
     // The stream can close before `plane.connect` returns, and must not be added to `streams` then.
     let isClosed = false;
-    const onClosed = (reason: string): void => {
+    const onClosed = (reason: string, byRequest: boolean): void => {
       isClosed = true;
       this.streams.delete(id);
-      this.post({ kind: 'closed', id, reason });
+      this.post({ kind: 'closed', id, reason, byRequest });
     };
     const stream = this.plane.connect(fds, this.assembled.exported, earlyData, onClosed, agreement);
     if (stream === null) {

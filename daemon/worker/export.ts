@@ -14,7 +14,7 @@ import type { ExportInfo } from '../runtime/rpc.ts';
 interface WorkerClient {
   /** The duplicated descriptors. The I/O thread closes them, unless that thread dies first. */
   readonly fds: ClientFds;
-  readonly onClosed: (reason: string) => void;
+  readonly onClosed: (reason: string, byRequest: boolean) => void;
 }
 
 const WORKER_DIED_MESSAGE = 'the I/O thread of the device has failed';
@@ -116,7 +116,7 @@ export class WorkerExport implements HandoffTarget {
     fds: ClientFds,
     earlyData: Uint8Array,
     agreement: NegotiatedOptions,
-    onClosed: (reason: string) => void,
+    onClosed: (reason: string, byRequest: boolean) => void,
   ): HandedOffClient | undefined {
     const copies = duplicateFds(fds);
     if (copies === undefined) return undefined;
@@ -136,10 +136,10 @@ export class WorkerExport implements HandoffTarget {
   }
 
   /** Removes a closed client and calls its `onClosed` callback. */
-  onClientClosed(id: number, reason: string): void {
+  onClientClosed(id: number, reason: string, byRequest = false): void {
     const client = this.clients.get(id);
     this.clients.delete(id);
-    client?.onClosed(reason);
+    client?.onClosed(reason, byRequest);
   }
 
   /**

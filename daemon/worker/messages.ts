@@ -168,7 +168,13 @@ export type FromWorker =
       readonly reason: string;
       readonly refusal?: Refusal | undefined;
     }
-  | { readonly kind: 'closed'; readonly id: number; readonly reason: string }
+  /** `byRequest` is true if the client sent NBD_CMD_DISC. */
+  | {
+      readonly kind: 'closed';
+      readonly id: number;
+      readonly reason: string;
+      readonly byRequest?: boolean;
+    }
   | FromWorkerLeg
   | { readonly kind: 'event'; readonly event: MirrorEvent }
   | {

@@ -42,7 +42,7 @@ export interface WorkerRunnerOptions {
    */
   onLegMessage(message: FromWorkerLeg): void;
   /** Called when a client that was passed to `connect` has been closed. */
-  onClosed(id: number, reason: string): void;
+  onClosed(id: number, reason: string, byRequest: boolean): void;
   /**
    * Called if the I/O thread exits unexpectedly, unless `drainAndStop` has been called. `reason`
    * describes the error.
@@ -274,7 +274,7 @@ export class WorkerRunner implements Runner {
         );
         return;
       case 'closed':
-        this.options.onClosed(message.id, message.reason);
+        this.options.onClosed(message.id, message.reason, message.byRequest === true);
         return;
       case 'leg-connect':
       case 'leg-fence':

@@ -11,6 +11,7 @@ export const UNITS = [
   'dmiod.socket',
   'dmiod-attach@.service',
   'dmiod-detach.service',
+  'dmiod-legs.service',
   'dmiod-monitor.service',
   'dmiod-scrub.service',
   'dmiod-scrub.timer',
@@ -39,6 +40,14 @@ export function layout(prefix) {
     bin: `${prefix.slice(1)}/bin`,
     units: prefix === '/usr' ? 'usr/lib/systemd/system' : 'etc/systemd/system',
     sysusers: `${prefix.slice(1)}/lib/sysusers.d/dmiod.conf`,
+    // The files that udev, systemd and initramfs-tools run, by their source in systemd/.
+    hooks: {
+      'udev/64-0-dmiod.rules': `${prefix === '/usr' ? 'usr/lib' : 'etc'}/udev/rules.d/64-0-dmiod.rules`,
+      'udev/initramfs-hook': `${prefix === '/usr' ? 'usr/share' : 'etc'}/initramfs-tools/hooks/dmiod`,
+      'udev/dmiod-probe': `${prefix.slice(1)}/lib/dmiod/dmiod-probe`,
+      'dmiod-generator': `${prefix.slice(1)}/lib/systemd/system-generators/dmiod-generator`,
+      'wait-for-legs': `${prefix.slice(1)}/lib/dmiod/wait-for-legs`,
+    },
     man: `${share}/man`,
     doc: `${share}/doc/dmiod`,
     share: `${share}/dmiod`,
@@ -54,7 +63,7 @@ export function layout(prefix) {
 }
 
 /**
- * Installs the programs, systemd units, manual pages, shell completions, web page, cluster files and
+ * Installs the programs, systemd units, udev rules, manual pages, shell completions, web page, cluster files and
  * documentation under `root`, and returns the installed paths. `prefix` is as for `layout`. An
  * existing configuration file is not overwritten. Also sets the umask of this process to 022.
  */
@@ -85,9 +94,9 @@ export function stage(root, prefix) {
       0o755,
     );
   }
-  for (const unit of UNITS) {
-    const text = readFileSync(join(ROOT, 'systemd', unit), 'utf8');
-    put(`${paths.units}/${unit}`, text.replaceAll('/usr/bin/', `/${paths.bin}/`));
+  for (const unit of UNITS) put(`${paths.units}/${unit}`, readRelocated(unit, paths));
+  for (const [source, path] of Object.entries(paths.hooks)) {
+    put(path, readRelocated(source, paths), source.endsWith('.rules') ? 0o644 : 0o755);
   }
   put(paths.sysusers, readFileSync(join(ROOT, 'systemd/dmiod.sysusers')));
   for (const page of readdirSync(join(ROOT, 'systemd/man'))) {
@@ -117,6 +126,22 @@ export function stage(root, prefix) {
   }
   mkdirSync(join(root, 'etc/dmiod/attach'), { recursive: true });
   return installed;
+}
+
+/** Returns the text of a file in systemd/, with the paths of dmiod's programs set to `paths`. */
+function readRelocated(source, paths) {
+  return readFileSync(join(ROOT, 'systemd', source), 'utf8')
+    .replaceAll('/usr/bin/dmio', `/${paths.bin}/dmio`)
+    .replaceAll('/usr/lib/dmiod', `/${paths.lib}`);
+}
+
+/**
+ * Rebuilds the initramfs of the running system, if it uses initramfs-tools, so that the initramfs
+ * gains or loses dmiod's udev rules.
+ */
+export function updateInitramfs() {
+  const program = '/usr/sbin/update-initramfs';
+  if (existsSync(program)) execFileSync(program, ['-u'], { stdio: 'inherit' });
 }
 
 /**

@@ -85,7 +85,7 @@ const USAGE_ERRORS: UsageError[] = [
   ['grow data', 'dmio resize data'],
   // Mounting and checking a mirror.
   ['mount data /mnt', 'dmio attach data'],
-  ['attach data /mnt', 'mount /dev/nbd0 /mnt'],
+  ['attach data /mnt', 'mount /dev/dmiod/data /mnt'],
   ['detach data', 'not attached'],
   ['check data', 'dmio scrub data'],
   ['scrub', 'data: scrub done'],

@@ -22,18 +22,21 @@ const CREATE = 'dmio create data --mirror /dev/ubdb /dev/ubdc --assume-clean >/d
 const ATTACH_SCRIPT = `
     systemctl start dmiod
     ${CREATE}
-    [ "$(dmio attach data)" = /dev/nbd0 ]
-    blockdev --getsize64 /dev/nbd0 > /root/size
+    [ "$(dmio attach data)" = /dev/nbd100 ]
+    blockdev --getsize64 /dev/nbd100 > /root/size
     dmio status data --json | grep -q "\\"name\\":\\"data\\",\\"sizeBytes\\":$(cat /root/size),"
-    [ "$(cat /sys/block/nbd0/queue/logical_block_size)" = 512 ]
-    dmio status data --json | grep -q '"attached":\\["/dev/nbd0"\\]'
-    refused 5 dmio attach data
+    [ "$(cat /sys/block/nbd100/queue/logical_block_size)" = 512 ]
+    dmio status data --json | grep -q '"attached":\\["/dev/nbd100"\\]'
+    [ /dev/dmiod/data -ef /dev/nbd100 ]
+    [ "$(dmio attach data)" = /dev/nbd100 ]
+    refused 5 dmio attach data /dev/nbd1
+    refused 5 dmio attach data --read-only
     refused 4 dmio attach nothing
     refused 4 dmio detach /dev/nbd7
     refused 4 dmio detach nothing
     refused 2 dmio attach data /dev/sda
-    mkfs.ext4 -q /dev/nbd0
-    mount /dev/nbd0 /mnt
+    mkfs.ext4 -q /dev/nbd100
+    mount /dev/nbd100 /mnt
     cp -r /usr/lib/systemd /mnt/
     dmio attached
     dmio status data
@@ -41,11 +44,24 @@ const ATTACH_SCRIPT = `
     refused 5 dmio remove data
     diff -r /usr/lib/systemd /mnt/systemd
     umount /mnt
-    e2fsck -fn /dev/nbd0
+    e2fsck -fn /dev/nbd100
     dmio detach data
-    [ ! -e /sys/block/nbd0/pid ]
+    [ ! -e /sys/block/nbd100/pid ]
+    [ ! -L /dev/dmiod/data ]
     dmio status data --json | grep -q '"attached":\\[\\]'
     legs_equal
+    echo READ-ONLY, AND A DISCONNECT BY ANOTHER PROGRAM
+    dmio events data > /run/events; fails grep disconnected /run/events
+    dmio attach data --read-only
+    fails dd if=/dev/zero of=/dev/dmiod/data bs=4k count=1 oflag=direct
+    mount -o ro /dev/dmiod/data /mnt
+    nbd-client -d /dev/nbd100
+    until grep 'another program disconnected /dev/nbd100' <(dmio events data); do sleep 0.2; done
+    umount /mnt
+    while [ -L /dev/dmiod/data ]; do dmio attached; done
+    [ "$(dmio events data | grep -c disconnected)" = 1 ]
+    # Discard the messages about any reads that the disconnect interrupted.
+    dmesg --clear
 `;
 
 // Debian 12's kernel runs three times slower than the default guest kernel, so only this test uses
@@ -53,7 +69,7 @@ const ATTACH_SCRIPT = `
 it('attaches, mounts and detaches a mirror on the Debian 12 kernel', async () => {
   guest = new Guest('attach-debian-12', { kernel: 'debian 12' });
   const { code, console } = await guest.boot(ATTACH_SCRIPT);
-  expect(console).toMatch(/attached as \/dev\/nbd0 on \/mnt/);
+  expect(console).toMatch(/attached as \/dev\/nbd100 on \/mnt/);
   expect(code).toBe(0);
 });
 
@@ -64,7 +80,7 @@ it('attaches, mounts and detaches a mirror, and reports a missing daemon, module
     dmio attach data
     udevadm settle
     # The kernel keeps the size of a detached device while it is open, so any probe by udev would fail.
-    exec 8< /dev/nbd0
+    exec 8< /dev/nbd100
     dmio detach data
     udevadm settle
     exec 8<&-
@@ -82,23 +98,23 @@ it('attaches, mounts and detaches a mirror, and reports a missing daemon, module
     refused 5 dmio detach /dev/nbd2
     nbd-client -d /dev/nbd2
     dmio attach data
-    mkswap /dev/nbd0 >/dev/null
-    swapon /dev/nbd0
+    mkswap /dev/nbd100 >/dev/null
+    swapon /dev/nbd100
     refused 5 dmio detach data
-    swapoff /dev/nbd0
+    swapoff /dev/nbd100
     dmio detach data
     echo WITHOUT THE DAEMON
     dmio attach data --timeout 2 --dead-timeout 5
     [ "$(cat /proc/$(systemctl show -P MainPID dmiod)/oom_score_adj)" = -1000 ]
     systemctl stop dmiod.socket dmiod
-    fails dd if=/dev/nbd0 iflag=direct of=/dev/null bs=4k count=1
+    fails dd if=/dev/nbd100 iflag=direct of=/dev/null bs=4k count=1
     systemctl start dmiod
-    until dd if=/dev/nbd0 iflag=direct of=/dev/null bs=4k count=1; do sleep 0.2; done
+    until dd if=/dev/nbd100 iflag=direct of=/dev/null bs=4k count=1; do sleep 0.2; done
     dmio detach data
     echo SUSPENDED FOR THREE TIMES THE DEAD TIMEOUT
     dmio attach data --timeout 1 --dead-timeout 2
     dmio suspend data
-    dd if=/dev/nbd0 iflag=direct of=/dev/null bs=4k count=1 & reader=$!
+    dd if=/dev/nbd100 iflag=direct of=/dev/null bs=4k count=1 & reader=$!
     sleep 6
     dmio resume data
     wait $reader
@@ -134,11 +150,11 @@ it('attaches, mounts and detaches a mirror, and reports a missing daemon, module
   );
   expect(console).toMatch(/WITHOUT THE CLIENT[^]*nbd-client is not installed\. .*apt-get install/);
   expect(console).toMatch(/WITHOUT CAP_SYS_ADMIN[^]*require CAP_SYS_ADMIN\. Run dmiod as root/);
-  expect(console).toContain('dmio: /dev/nbd0 is in use (mounted on /mnt)');
+  expect(console).toContain('dmio: /dev/nbd100 is in use (mounted on /mnt)');
   expect(console).toMatch(/\/dev\/nbd2 +data \(attached manually\)/);
   expect(console).toContain('To detach it, run: nbd-client -d /dev/nbd2');
-  expect(console).toContain('dmio: /dev/nbd0 is in use (swap on /dev/nbd0)');
-  expect(console).toMatch(/attached as \/dev\/nbd0 on \/mnt/);
+  expect(console).toContain('dmio: /dev/nbd100 is in use (swap on /dev/nbd100)');
+  expect(console).toMatch(/attached as \/dev\/nbd100 on \/mnt/);
   expect(console).toContain('no devices are attached');
   expect(console).toMatch(/ok +I\/O flusher/);
   expect(code).toBe(0);
@@ -150,25 +166,25 @@ it('grows a mounted device, and keeps the new size across a daemon restart', asy
     systemctl start dmiod
     truncate -s 32M /srv/a.img /srv/b.img
     dmio create data --mirror /srv/a.img /srv/b.img --log core --assume-clean >/dev/null
-    [ "$(dmio attach data)" = /dev/nbd0 ]
-    mkfs.ext4 -q /dev/nbd0
-    mount /dev/nbd0 /mnt
+    [ "$(dmio attach data)" = /dev/nbd100 ]
+    mkfs.ext4 -q /dev/nbd100
+    mount /dev/nbd100 /mnt
     cp /usr/bin/bash /mnt/
     truncate -s 64M /srv/a.img /srv/b.img
-    [ "$(blockdev --getsize64 /dev/nbd0)" = ${32 * MIB} ]
+    [ "$(blockdev --getsize64 /dev/nbd100)" = ${32 * MIB} ]
     dmio resize data
-    [ "$(blockdev --getsize64 /dev/nbd0)" = ${64 * MIB} ]
+    [ "$(blockdev --getsize64 /dev/nbd100)" = ${64 * MIB} ]
     dmio attached --json | grep '"sizeBytes":${64 * MIB}'
-    resize2fs /dev/nbd0
+    resize2fs /dev/nbd100
     dd if=/dev/urandom of=/mnt/filler bs=1M count=44 conv=fsync status=none
     systemctl restart dmiod
-    [ "$(blockdev --getsize64 /dev/nbd0)" = ${64 * MIB} ]
+    [ "$(blockdev --getsize64 /dev/nbd100)" = ${64 * MIB} ]
     echo 3 > /proc/sys/vm/drop_caches
     cmp /usr/bin/bash /mnt/bash
     sha256sum /mnt/filler > /run/sum
     umount /mnt
-    e2fsck -fn /dev/nbd0
-    mount /dev/nbd0 /mnt
+    e2fsck -fn /dev/nbd100
+    mount /dev/nbd100 /mnt
     sha256sum -c /run/sum
     umount /mnt
     dmio detach data

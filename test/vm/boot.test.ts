@@ -1,5 +1,5 @@
-// Tests boot and shutdown in a user-mode-linux guest: a mirror is attached as /dev/nbd0 and mounted
-// at boot, and a shutdown leaves both the filesystem and the mirror clean. The legs are the guest's
+// Tests boot and shutdown in a user-mode-linux guest: a mirror is attached and mounted at
+// boot, and a shutdown leaves both the filesystem and the mirror clean. The legs are the guest's
 // disks /dev/ubdb and /dev/ubdc.
 //
 // `guest.boot` runs a shell script that stops at the first failed command, and `orderly` selects a
@@ -15,11 +15,11 @@ let guest: Guest;
 afterEach(() => guest.destroy());
 
 /**
- * Waits for /srv/data to be mounted, and starts a service that keeps writing copies of
+ * Requires /srv/data to be mounted, and starts a service that keeps writing copies of
  * /usr/bin/perl there until the shutdown terminates it. Continues once two copies exist.
  */
 const WRITER_SCRIPT = `
-    until mountpoint -q /srv/data; do sleep 0.2; done
+    mountpoint /srv/data
     dmio attached
     cat > /root/writer <<'W'
 #!/bin/bash
@@ -36,11 +36,11 @@ W
  * files from WRITER_SCRIPT are intact. Then deletes those files.
  */
 const CHECK_SCRIPT = `
-    until mountpoint -q /srv/data; do sleep 0.2; done
-    blockdev --getsize64 /dev/nbd0 > /root/size
+    mountpoint /srv/data
+    blockdev --getsize64 /dev/dmiod/data > /root/size
     journalctl -k -o cat --no-pager > /run/kernel; journalctl -u dmiod -o cat --no-pager > /run/dmiod.log
-    grep -i 'nbd0.*mounted' /run/kernel
-    fails grep 'EXT4-fs (nbd0).*recover' /run/kernel
+    grep -i 'nbd100.*mounted' /run/kernel
+    fails grep 'EXT4-fs (nbd100).*recover' /run/kernel
     fails grep -i resync /run/dmiod.log
     dmio status data --check
     for copy in /srv/data/copy-*; do cmp $copy /usr/bin/perl; done
@@ -117,7 +117,7 @@ it('keeps a busy filesystem from fstab and its mirror clean across a power-off a
     ${CHECK_SCRIPT}
     systemctl stop srv-data.mount
     systemctl stop dmiod-attach@data
-    [ ! -e /sys/block/nbd0/pid ]
+    [ ! -e /sys/block/nbd100/pid ]
     legs_equal
     e2fsck -fn /dev/ubdb`,
     { orderly: true },

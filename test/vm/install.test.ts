@@ -32,7 +32,9 @@ it('installs, reinstalls under a mounted device, refuses to uninstall while in u
     systemctl enable --now dmiod
     grep /usr/local/bin/dmiod /etc/systemd/system/dmiod.service
     dmio create data --mirror /dev/ubdb /dev/ubdc --assume-clean >/dev/null
-    systemctl enable --now dmiod-attach@data
+    dmio attach data /dev/nbd0 --persistent
+    [ /dev/dmiod/data -ef /dev/nbd0 ]
+    udevadm info /dev/ubdb | grep ID_FS_TYPE=dmiod_member
     blockdev --getsize64 /dev/nbd0 > /root/size
     mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt; cp -r /usr/lib/systemd /mnt
     echo '# mine' >> /etc/dmiod/dmiod.toml

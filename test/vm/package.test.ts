@@ -43,7 +43,7 @@ it('refuses removal while mounted, keeps the data across a purge, and reports ev
     dpkg -i /host/dmiod.deb
     systemctl is-active dmiod.service
     dmio create again --mirror /dev/ubdb /dev/ubdc --assume-clean --force >/dev/null
-    dmio attach again; mount /dev/nbd0 /mnt; grep kept /mnt/file
+    dmio attach again /dev/nbd0; mount /dev/nbd0 /mnt; grep kept /mnt/file
     dmio status again | grep -o '/dev/nbd0 on /mnt'
     umount /mnt
     journalctl MESSAGE_ID=6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a01 -o cat --no-pager | tee /run/ids; [ ! -s /run/ids ]

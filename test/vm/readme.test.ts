@@ -75,11 +75,11 @@ it('matches the README transcripts, sends mail for a failed leg, scrubs, and run
     cp dmiod.toml before
     ${remoteLegScript}
     dmio wait data --in-sync
-    blockdev --getsize64 /dev/nbd0 > /root/size; legs_equal /srv/c.img /dev/ubdb
+    blockdev --getsize64 /dev/dmiod/data > /root/size; legs_equal /srv/c.img /dev/ubdb
     dmio leg remove data nbd://127.0.0.1/spare
     cp before dmiod.toml
     ${tlsScript}
-    cmp copy.img /dev/nbd0
+    cmp copy.img /dev/dmiod/data
     dmio detach data`);
   const outputs = splitOutputs(readFileSync(join(guest.shareDir, 'printed'), 'utf8'));
   expect(commands.flatMap((command, i) => diffOutput(command, outputs[i] ?? []) ?? [])).toEqual([]);

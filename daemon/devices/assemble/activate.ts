@@ -37,7 +37,7 @@ import { findUpperThread, type DataThread } from '../../legs/stack.ts';
 import { startLocalRuntime, startWorkerRuntime } from './start-runtime.ts';
 import {
   restoreInactiveStamps,
-  logExternalWrites,
+  listModifiedLegEvents,
   findExternallyWritten,
 } from '../checks/external-writes.ts';
 import { isUnconfirmedKey } from '../../state/leg-keys.ts';
@@ -46,6 +46,7 @@ import { describeError } from '../../os/system-error.ts';
 import { getOptionCodes, type MirrorPlan } from '../../runtime/mirror-plan.ts';
 import { createWriter } from '../../legs/writer.ts';
 import { survivesTakeover } from '../../runtime/peer-loss.ts';
+import { reprobeLegs } from '../../attach/udev.ts';
 import type { DeviceContext } from '../context.ts';
 import { resolveOptions } from '../../../core/control/options.ts';
 
@@ -100,7 +101,7 @@ export async function startRecordedDevice(
     writer: createWriter(record.writer),
   });
   try {
-    legs.externallyWritten = await findExternallyWritten(legs, record);
+    if (record.mirror !== null) legs.externallyWritten = await findExternallyWritten(legs, record);
     const plan = isMirror
       ? await selectMode(spec.metadata, readOnly).load({ ...record, spec, mirror }, legs, context)
       : null;
@@ -180,6 +181,8 @@ export async function activateDevice(
     throw error;
   }
 
+  if (persistMode === 'new') await reprobeLegs(legs.devices.values());
+
   // 4. Export and start the device. Capture the leg states first, because the mirror reports any
   // later failure as an event of its own. The call fails if the device has already stopped.
   context.exports.add(exported);
@@ -211,10 +214,8 @@ async function prepareMirrorLegs(
   await applyPlanToLegs(legs, plan);
   restoreMissingLegKeys(legs, plan, record);
   for (const path of confirmedLegs) legs.keys.delete(path);
-  if (!isNew) {
-    restoreInactiveStamps(legs, plan.legs, context.store?.find(name)?.record?.left);
-    logExternalWrites(name, plan.legs, context.environment.log);
-  }
+  if (!isNew) restoreInactiveStamps(legs, plan.legs, context.store?.find(name)?.record?.left);
+  for (const event of listModifiedLegEvents(plan.legs)) context.publish(name, event);
   if (legs.stateFile !== null) return;
   legs.stateFile = await openStateFile(spec, plan, isNew, context);
   if (isNew) legs.removeNewStateFile = async () => getStateFileDir(spec, context)?.remove(setUuid);

@@ -140,8 +140,9 @@ async function takeOver(opened: OpenedMirror, record: DeviceRecord | null): Prom
       legs.missing.set(path, reason);
     }
     await legs.takeOverAndReopen();
-  } else if (record === null) return plan;
-  if (record !== null) legs.externallyWritten = await findExternallyWritten(legs, record);
+  }
+  legs.externallyWritten = await findExternallyWritten(legs, record);
+  if (record === null && legs.externallyWritten.size === 0 && !paths.some(isLegUri)) return plan;
   return planFromMetadata(opened, record);
 }
 

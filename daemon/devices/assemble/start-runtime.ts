@@ -106,7 +106,7 @@ export async function startWorkerRuntime(
     log: context.environment.log,
     onEvent: (event) => context.onEvent(name, event),
     onLegMessage: (message) => onWorkerLegMessage(legs, message),
-    onClosed: (id, reason) => workerExport.onClientClosed(id, reason),
+    onClosed: (id, reason, byRequest) => workerExport.onClientClosed(id, reason, byRequest),
     onDeath: (reason) => {
       workerExport.onWorkerDied();
       context.onWorkerDeath(name, reason);

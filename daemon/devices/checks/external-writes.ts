@@ -13,7 +13,7 @@
  *
  * At the next start, assemble/plan.ts treats the in-sync legs as follows:
  *
- * - A leg whose stamp is unchanged, or that has no stamp, stays in sync.
+ * - A leg whose stamp is unchanged stays in sync.
  * - A leg whose stamp has changed gets a full resync from an unchanged leg.
  * - If the stamps of all in-sync legs have changed, the legs stay in sync, but all regions are
  *   compared and the first leg wins.
@@ -22,14 +22,15 @@
  * where they may differ. Comparing the timestamps of the legs would not help, because a resync or
  * repair writes to only one leg, and filesystems persist timestamps much later than data.
  *
- * Stamps cannot detect writes after the daemon was killed, or writes to an NBD export. A disk's
- * stamp is useless after a reboot, which resets the counter. A partition gets no stamp, because its
- * counter covers the whole disk.
+ * A disk's counter is useless after a reboot, and that of a partition covers the whole disk. NBD
+ * exports have no counter at all. Every leg without a usable stamp is therefore judged by the
+ * content of its first 2 MiB (legs/modified.ts). A leg with a usable stamp is not, because a change
+ * without a write is corruption, which a scrub repairs without discarding the rest of the leg.
  */
 import { fsync as fsyncOf } from 'node:fs';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { promisify } from 'node:util';
-import type { Log } from '../../../core/base/ports.ts';
+import type { EventData } from '../../../core/control/event-text.ts';
 import { parseStackedDeviceName } from '../../../core/control/leg-name.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg.ts';
 import type { LegRecord } from '../../../core/mirror/superblock/update.ts';
@@ -39,7 +40,7 @@ import { RemoteLeg } from '../../remote/leg.ts';
 import { readLegIdentity, type LegIdentity } from '../../legs/identity.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
 import type { LegContext } from '../manage/context.ts';
-import { describeLegReason } from '../../../core/control/leg-text.ts';
+import { hasModifiedHead, readContentDigests } from '../../legs/modified.ts';
 
 const fsync = promisify(fsyncOf);
 
@@ -175,12 +176,14 @@ export class ExternalWriteDetector {
 
 /**
  * Returns the paths of the open legs that were, or may have been, modified since the record's
- * stamps (`left`) were taken.
+ * stamps (`left`) were taken. `record` is null for a mirror that is new to this host.
  */
 export async function findExternallyWritten(
   { devices, stacked }: OpenLegs,
-  { left = {} }: Pick<DeviceRecord, 'left'>,
+  record: Pick<DeviceRecord, 'left'> | null,
 ): Promise<ReadonlySet<string>> {
+  const left = record?.left ?? {};
+  const digests = Object.values(left).flatMap(({ content }) => content ?? []);
   // Treat every `dm:NAME` leg that has a stamp as possibly written, because such a leg gets a stamp
   // only if the mirror did not have it open (see UNTRACKED_STAMP).
   const written = new Set([...stacked.keys()].filter((path) => left[path] !== undefined));
@@ -188,7 +191,11 @@ export async function findExternallyWritten(
     const current = await readLegIdentity(device).catch(() => null);
     // Look up the leg's stamp by key instead of by path, because the legs may have swapped paths.
     const stamp = Object.values(left).find(({ key }) => key === current?.key);
-    if (stamp !== undefined && stamp.written !== current?.written) written.add(path);
+    const isWritten =
+      stamp === undefined
+        ? await hasModifiedHead(device, digests)
+        : stamp.written !== current?.written;
+    if (isWritten) written.add(path);
   }
   return written;
 }
@@ -221,15 +228,15 @@ export function restoreInactiveStamps(
 }
 
 /**
- * Logs a warning at startup for each leg that was modified externally. The status shows the same
- * reason until the resync ends.
+ * Returns an event for each leg that is about to be resynced because it was modified externally.
+ * The status shows the same reason until the resync ends.
  */
-export function logExternalWrites(name: string, legs: readonly LegRecord[], log: Log): void {
-  for (const { path: leg, reason } of legs) {
-    if (reason?.code === 'modified-externally' || reason?.code === 'possibly-modified-externally') {
-      log.warn({ device: name, leg }, describeLegReason(reason));
-    }
-  }
+export function listModifiedLegEvents(legs: readonly LegRecord[]): readonly EventData[] {
+  return legs.flatMap(({ path: leg, reason }) => {
+    const hasIntactLeg = reason?.code === 'modified-externally';
+    const isModified = hasIntactLeg || reason?.code === 'possibly-modified-externally';
+    return isModified ? [{ kind: 'leg-modified', leg, hasIntactLeg } as const] : [];
+  });
 }
 
 /**
@@ -244,7 +251,10 @@ export async function saveWriteStamps(
     const device = legs.devices.get(path);
     if (!isActiveState(state) || device === undefined || device instanceof RemoteLeg) continue;
     const stamp = await readWriteStamp(device).catch(() => null);
-    if (stamp !== null) legs.writeStamps.set(path, stamp);
+    // A file needs no digests, because its timestamp survives a reboot.
+    const content = device.canExtend ? null : await readContentDigests(device).catch(() => null);
+    if (content !== null) legs.writeStamps.set(path, { key: '', written: '', ...stamp, content });
+    else if (stamp !== null) legs.writeStamps.set(path, stamp);
   }
   await recordWriter.save().catch(() => undefined);
 }
@@ -265,8 +275,8 @@ async function readWriteStamp(device: FileDevice): Promise<WriteStamp | null> {
   return isShared || !isAllCounted || key === null || written === null ? null : { key, written };
 }
 
-function stampToIdentity(stamp: WriteStamp): LegIdentity {
-  return { ...stamp, isShared: false, sectors: 0 };
+function stampToIdentity({ key, written }: WriteStamp): LegIdentity {
+  return { key, written, isShared: false, sectors: 0 };
 }
 
 /**

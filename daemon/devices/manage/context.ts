@@ -12,6 +12,7 @@ import type { Runner } from '../../runtime/runner.ts';
 import type { RuntimeStatus } from '../../runtime/status.ts';
 import type { LegKey } from '../../state/leg-keys.ts';
 import type { LegRecord } from '../../../core/mirror/superblock/update.ts';
+import type { EventData } from '../../../core/control/event-text.ts';
 import type { DeviceRecordWriter, ListedLeg } from '../../state/device-record.ts';
 import type { MirrorSpec } from '../../table/spec.ts';
 
@@ -40,6 +41,8 @@ export interface LegContext {
    * @throws ControlError with code `io`
    */
   readonly saveRecord: () => Promise<void>;
+  /** Publishes an event of this device. */
+  readonly publish: (event: EventData) => void;
   /**
    * Durably marks the given legs (path and key) as no longer owned in the records of other mirrors,
    * so that those mirrors do not use them again.

@@ -43,6 +43,7 @@ import {
 } from '../checks/foreign-metadata.ts';
 import { requireMirrorStatus, type LegContext } from './context.ts';
 import type { ExternalWriteDetector } from '../checks/external-writes.ts';
+import { reprobeLegs } from '../../attach/udev.ts';
 import type { LegKey } from '../../state/leg-keys.ts';
 
 export interface AddLegRequest {
@@ -80,6 +81,8 @@ interface ValidatedLeg {
   readonly metadata: LegMetadata | null;
   /** The metadata of another mirror, which must be erased. */
   readonly foreignMetadata: readonly LegWithMetadata[];
+  /** True if another program wrote to the leg while it was out of the mirror. */
+  readonly wasModified?: boolean;
 }
 
 /**
@@ -193,7 +196,8 @@ export class LegHotAdder {
     if (!force) await this.checkContent(path, key);
     if (decision !== 'changed' && initiator === 'automatic')
       throw needsOperatorError(context.name, path, decision);
-    return { leg, canBitmapResync: false, metadata, foreignMetadata };
+    const wasModified = probe.wasWrittenExternally;
+    return { leg, canBitmapResync: false, metadata, foreignMetadata, wasModified };
   }
 
   /**
@@ -247,11 +251,15 @@ export class LegHotAdder {
     const replaces = typeof mode === 'object' ? mode.replaces : null;
     await runner.call('check-leg', { leg, replaces, device });
     await this.claim(path, leg === null || initiator === 'force');
+    if (validated.wasModified === true) {
+      this.context.publish({ kind: 'leg-modified', leg: path, hasIntactLeg: true });
+    }
     await eraseLegMetadata(foreignMetadata);
     await transferOwnership(new Map([[path, currentLegs.keys.get(path) ?? '']]));
     try {
       const info = await this.attachToMirror(request, validated, block.sectors);
       await legList?.refresh();
+      await reprobeLegs([currentLegs.devices.get(path)]);
       return info;
     } catch (error) {
       // After a failed add, remove the leg from the device record again, unless the mirror still

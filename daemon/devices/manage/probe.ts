@@ -14,9 +14,9 @@ import { isLegUri } from '../../../core/control/leg-name.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg.ts';
 import type { LegMetadata, Superblock } from '../../../core/mirror/format/superblock.ts';
 import { readLegIdentity } from '../../legs/identity.ts';
-import { LegChecksums } from '../../legs/leg-checksums.ts';
+import { hasModifiedHead } from '../../legs/modified.ts';
 import { FLUSH_COMMAND, submitBlockCommand } from '../../legs/proxy-device.ts';
-import { readLegDump, readLegsMetadata } from '../../legs/metadata.ts';
+import { readLegsMetadata } from '../../legs/metadata.ts';
 import { RemoteLeg } from '../../remote/leg.ts';
 import type { DetachedLeg } from './detached-legs.ts';
 import type { ProbeResult } from './resync-decision.ts';
@@ -58,8 +58,9 @@ export async function probeLeg(
   const current = device === undefined ? null : await readLegIdentity(device);
   const hasChangedStamp =
     current === null ? currentLegs.writeStamps.has(path) : baseline?.wasWritten(current) === true;
+  const digests = [currentLegs.writeStamps.get(path)?.content ?? []].flat();
   const wasWrittenExternally =
-    hasChangedStamp || (onDisk?.kind === 'superblock' && (await hasModifiedHead(block, onDisk)));
+    hasChangedStamp || (onDisk?.kind === 'superblock' && (await hasModifiedHead(block, digests)));
   if (wasWrittenExternally) {
     const message = `the leg ${current === null ? 'may have been' : 'was'} modified while it was out of the mirror`;
     environment.log.warn({ device: name, leg: path }, `${message}, so it needs a full resync`);
@@ -75,20 +76,6 @@ export async function probeLeg(
       remoteState.remembered.length > 0 && (await isExportIntact(context, device));
   const keys = { previous: detachedLeg.key, current: currentLegs.keys.get(path) ?? '' };
   return { history, onDisk, trusted, wasWrittenExternally, isProvenUnchanged, keys };
-}
-
-/**
- * Returns true if the data at the start of the leg no longer matches the leg's own checksums. This
- * can reveal external writes where no write stamp is available.
- */
-async function hasModifiedHead(
-  block: BlockDevice,
-  { superblock }: { readonly superblock: Superblock },
-): Promise<boolean> {
-  if (!superblock.hasChecksums) return false;
-  const checksums = LegChecksums.open(block, await readLegDump(block));
-  // Return false after a read error, because the error is no evidence of an external write.
-  return (await checksums?.hasModifiedHead().catch(() => false)) === true;
 }
 
 /**

@@ -10,6 +10,7 @@ import { sectorsToBytes, sectorsFloor } from '../../../core/base/units.ts';
 import { ControlError, type ErrorCode } from '../../../core/control/error.ts';
 import { computeGrownCapacity } from '../../../core/mirror/format/grow.ts';
 import type { LegRecord } from '../../../core/mirror/superblock/update.ts';
+import { reprobeLegs } from '../../attach/udev.ts';
 import { RemoteLeg } from '../../remote/leg.ts';
 import { minRegionSectors } from '../../table/geometry.ts';
 import { type DeviceSpec, createLinearSpec, isLinear, listLegs } from '../../table/spec.ts';
@@ -54,8 +55,10 @@ export async function growDevice(
   const sectors = chooseSectors(device, sizeBytes, spec.sectors, Math.min(...capacities));
   if (sectors === spec.sectors) return;
   if (spec.kind === 'mirror') {
-    if (spec.regionSectors >= minRegionSectors(sectors))
-      return selectMode(spec.metadata).grow(device, { ...spec, sectors }, context);
+    if (spec.regionSectors >= minRegionSectors(sectors)) {
+      await selectMode(spec.metadata).grow(device, { ...spec, sectors }, context);
+      return reprobeLegs(currentLegs.devices.values());
+    }
     throw new ControlError(
       'unsupported',
       `cannot resize ${name}: its region size is too small for ${sectorsToBytes(sectors)} bytes. ` +

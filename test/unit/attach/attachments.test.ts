@@ -55,6 +55,7 @@ function createAttachments(reconfigures: NbdReconfigure[], errors: string[] = []
     sysfs: new NbdSysfs(root),
     log: { ...SILENT_LOG, error: (_, message) => errors.push(message) },
     socketDir: root,
+    onForeignDisconnect: (name, nbd) => errors.push(`${name} lost ${nbd}`),
     statePath,
     reconfigure: (change) => {
       reconfigures.push(change);
@@ -105,6 +106,40 @@ describe('after a restart', () => {
     expect(reconfigures).toEqual([]);
     expect(readRecordedSize()).toBe(2 * SIZE_BYTES);
   });
+});
+
+it('reports an attachment that was disconnected while no daemon was running', async () => {
+  writeAttachState(statePath, BOOT_ID, [
+    {
+      index: 1,
+      name: 'data',
+      connections: 1,
+      timeoutSeconds: 10,
+      deadSeconds: 300,
+      sizeBytes: SIZE_BYTES,
+      pid: PID,
+    },
+  ]);
+  const errors: string[] = [];
+  const attachments = createAttachments([], errors);
+  attachments.loadState();
+  attachments.reconnectAll();
+  await pollUntil(() => errors.length !== 0);
+  expect(attachments.listNbdPaths('data')).toEqual([]);
+  expect(errors).toEqual(['data lost /dev/nbd1']);
+});
+
+it('accepts a repeated attach, unless it asks for another nbd device or access mode', async () => {
+  writeRecordWithSize(SIZE_BYTES);
+  const attachments = createAttachments([]);
+  attachments.loadState();
+  const request = { name: 'data', connections: 1 };
+  expect(await attachments.attach(request)).toMatchObject({ device: '/dev/nbd0' });
+  for (const other of [{ device: '/dev/nbd1' }, { readOnly: true }]) {
+    await expect(attachments.attach({ ...request, ...other })).rejects.toMatchObject({
+      code: 'exists',
+    });
+  }
 });
 
 it('refuses a concurrent second attach of a device, even if the first attach fails', async () => {

@@ -89,9 +89,15 @@ it('reads CAP_SYS_ADMIN from bit 21 of the effective capabilities', () => {
 });
 
 it('passes every attachment parameter to nbd-client', () => {
-  const plan = { index: 2, exportName: 'data', socketPath: '/run/s', connections: 3 };
+  const plan = {
+    index: 2,
+    exportName: 'data',
+    socketPath: '/run/s',
+    connections: 3,
+    readOnly: true,
+  };
   expect(buildConnectArgs({ ...plan, timeoutSeconds: 10, blockBytes: 4096 }).join(' ')).toBe(
-    '-unix /run/s -name data -connections 3 -timeout 10 -block-size 4096 /dev/nbd2',
+    '-unix /run/s -name data -connections 3 -timeout 10 -readonly -block-size 4096 /dev/nbd2',
   );
 });
 

@@ -34,7 +34,15 @@ function serveData() {
   const sysfs = { readPid: () => ATTACHED.pid } satisfies Partial<
     Record<keyof NbdSysfs, unknown>
   > as unknown as NbdSysfs;
-  const services = { exports, sysfs, log: SILENT_LOG, onChange: () => undefined };
+  const ignore = (): void => undefined;
+  const services = {
+    exports,
+    sysfs,
+    log: SILENT_LOG,
+    onChange: ignore,
+    onGone: ignore,
+    onForeignDisconnect: ignore,
+  };
   return { device, server: new NbdServer({ exports, loop }), services };
 }
 
@@ -49,7 +57,7 @@ it('replaces a connection that is lost while another one is being replaced', asy
       // Never resolve, so that no closing connection triggers another reconnect. The second
       // reconnect can then only come from the `scheduleReconnect` call that `reconfigure` makes
       // below, while the Reconnector is busy.
-      await new Promise(() => undefined);
+      return new Promise<boolean>(() => undefined);
     },
   };
   const socketCounts: number[] = [];

@@ -69,6 +69,7 @@ it.each([
       colocate: () => Promise.resolve(),
     },
     legList: null,
+    publish: () => undefined,
     saveRecord: () => Promise.resolve(),
     transferOwnership: () => Promise.resolve(),
   });

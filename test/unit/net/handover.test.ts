@@ -68,7 +68,7 @@ function createRecordingExport(earlyData: Buffer[], hasCapacity = true): Handoff
     take: (_fds, bytes, _agreed, onClosed) => {
       earlyData.push(Buffer.from(bytes));
       if (!hasCapacity) return undefined;
-      setImmediate(onClosed, '');
+      setImmediate(onClosed, '', false);
       const noop = (): void => undefined;
       return { hangUp: noop, quiesce: noop, drop: noop, fd: -1 };
     },

@@ -24,6 +24,11 @@ it('install:system makes every file world-readable, even with umask 077', () => 
   expect(installed).toContain('usr/local/share/cockpit/dmiod/index.html');
   expect(installed).toContain('usr/local/share/dmiod/grafana-dashboard.json');
   expect(installed).toContain('usr/local/share/dmiod/prometheus-alerts.yml');
+  const rules = readFileSync(join(root, 'etc/udev/rules.d/64-0-dmiod.rules'), 'utf8');
+  expect(rules).toContain('"/usr/local/lib/dmiod/dmiod-probe ');
+  expect(rules).toContain('"/usr/bin/partx ');
+  expect(installed).toContain('usr/local/lib/dmiod/dmiod-probe');
+  expect(installed).toContain('etc/initramfs-tools/hooks/dmiod');
   // docs/pair.md refers to these files.
   expect(installed).toContain('usr/local/share/dmiod/pair/cluster.xml');
   expect(statSync(join(root, 'usr/lib/ocf/resource.d/dmiod/device')).mode & 0o777).toBe(0o755);
@@ -44,15 +49,3 @@ it.each([
     /group\b.{0,80} is (as powerful as|equivalent to) root/s,
   );
 });
-
-// Every leg carries the same filesystem label and UUID as the mirror, so mounting by label or UUID
-// could mount and modify a single leg.
-it.each(['systemd/README.md', 'systemd/fstab.example'])(
-  '%s mounts the /dev/nbdN path that the attach unit is configured to use',
-  (page) => {
-    const text = readFileSync(join(ROOT, page), 'utf8');
-    const [, device = ''] = /\bDEVICE=(\/dev\/nbd\d+)\b/.exec(text) ?? [];
-    const mounted = [...text.matchAll(/^(?:echo ')?(\S+) +\/srv\/data +ext4 /gm)];
-    expect(mounted.map(([, source]) => source)).toEqual([device]);
-  },
-);

@@ -45,6 +45,8 @@ const LOG_BYTES = 2 ** 20;
 
 interface GuestOptions {
   readonly legBytes?: number;
+  /** Replaces the three default disks with this many of `legBytes` each, at most 15. */
+  readonly disks?: number;
   readonly kernel?: Kernel;
 }
 
@@ -167,6 +169,8 @@ export class Guest {
   private readonly logPath: string;
   private readonly running = new Set<RunningBoot>();
   private readonly kernel: Kernel;
+  /** The names of the backing files of /dev/ubdb and the following disks. */
+  private readonly diskNames: readonly string[];
 
   /**
    * Creates the disks and the shared directory, and empties the console log, LOG_DIR/`name`.log.
@@ -174,7 +178,7 @@ export class Guest {
    * installed but has no devices. If PREPARED does not exist yet, the guest starts from the base
    * image without dmiod.
    */
-  constructor(name: string, { legBytes = LEG_BYTES, kernel = 'newer' }: GuestOptions = {}) {
+  constructor(name: string, { legBytes = LEG_BYTES, disks, kernel = 'newer' }: GuestOptions = {}) {
     this.kernel = kernel;
     this.dir = mkdtempSync(join(process.env['DMIOD_VM_SCRATCH'] ?? tmpdir(), `${name}-`));
     this.shareDir = join(this.dir, 'host');
@@ -184,8 +188,9 @@ export class Guest {
     writeFileSync(this.logPath, '');
     this.root = join(this.dir, 'root.cow');
     if (existsSync(PREPARED)) copySparse(PREPARED, this.root);
-    for (const leg of ['a', 'b']) this.makeDisk(leg, legBytes);
-    this.makeDisk('log', LOG_BYTES);
+    this.diskNames =
+      disks === undefined ? ['a', 'b', 'log'] : Array.from({ length: disks }, (_, i) => `disk${i}`);
+    for (const disk of this.diskNames) this.makeDisk(disk, disk === 'log' ? LOG_BYTES : legBytes);
   }
 
   /**
@@ -198,7 +203,7 @@ export class Guest {
     closeSync(fd);
   }
 
-  /** Returns the host path of the backing file of disk `a`, `b` or `log`. */
+  /** Returns the host path of the backing file of disk `a`, `b` or `log`, or `diskN` with `disks`. */
   disk(name: string): string {
     return join(this.dir, `${name}.img`);
   }
@@ -260,9 +265,7 @@ export class Guest {
     const root = join(imageDir(), 'root.img');
     const child = startKernel(this.kernel, [
       `ubd0=${this.root},${root}`,
-      `ubdb=${this.disk('a')}`,
-      `ubdc=${this.disk('b')}`,
-      `ubdd=${this.disk('log')}`,
+      ...this.diskNames.map((name, i) => `ubd${'bcdefghijklmnop'.charAt(i)}=${this.disk(name)}`),
       `mem=${memory}`,
       `uml_dir=${mkdtempSync(join(this.dir, 'uml-'))}`,
       `guest.share=${this.shareDir}`,
@@ -296,7 +299,7 @@ function listProductionPackages(): readonly string[] {
  *
  * - `fails COMMAND` requires the command to fail. `! COMMAND` would assert nothing under `set -e`.
  * - `refused CODE COMMAND` requires the command to exit with CODE.
- * - `attach [OPTION...]` attaches the device `data` and stores its size in /root/size.
+ * - `attach [OPTION...]` attaches the device `data` as /dev/nbd0 and stores its size in /root/size.
  * - `legs_equal [LEG LEG]` compares the first /root/size bytes of the legs, and so excludes the
  *   metadata, which differs. It compares hashes because `cmp` is three times slower in the guest.
  */
@@ -313,7 +316,7 @@ legs_equal() {
   b=$(sum_of \${2:-/dev/ubdc})
   [ "$a" = "$b" ] || { echo "FAILED: the legs differ"; exit 1; }
 }
-attach() { dmio attach data "$@"; blockdev --getsize64 /dev/nbd0 > /root/size; }
+attach() { dmio attach data /dev/nbd0 "$@"; blockdev --getsize64 /dev/nbd0 > /root/size; }
 fails() { if "$@"; then echo "FAILED: unexpected success: $*"; exit 1; fi; }
 trap 'echo "FAILED: line $LINENO: $BASH_COMMAND"; journalctl -u dmiod --no-pager -o cat 2>/dev/null | tail -40' ERR
 trap 'journalctl --sync || true' EXIT`;

@@ -56,11 +56,10 @@ export function itSurvivesPowerCuts({ cuts, log, legKind, a, b }: PowerCutOption
     const first = await guest.boot(
       `mkdir -p /var/legs
       dmio create data --mirror ${a} ${b} --size 64M --log ${log} --read-policy round-robin >/dev/null
-      attach
+      attach --persistent
       mkfs.ext4 -q /dev/nbd0
       dmio detach data
-      ${INSTALL_WRITER}
-      systemctl enable dmiod-attach@data.service`,
+      ${INSTALL_WRITER}`,
       { orderly: true },
     );
     expect(first.code).toBe(0);

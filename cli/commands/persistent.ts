@@ -1,0 +1,80 @@
+/*
+ * Implements `--persistent` of `dmio attach` and `dmio detach` by enabling and disabling
+ * dmiod-attach@NAME.service. The CLI does this itself, because the daemon cannot write to /etc.
+ */
+
+import { spawnSync } from 'node:child_process';
+import { accessSync, constants, existsSync, mkdirSync, rmSync, writeFileSync } from 'node:fs';
+import { ControlError } from '../../core/control/error.ts';
+import { DEFAULT_CONTROL_SOCKET } from '../context.ts';
+
+/** The directory of the unit's environment files, which are named after the devices. */
+const SETTINGS_DIR = '/etc/dmiod/attach';
+
+/**
+ * Checks that the boot configuration of the device `name` can be changed. `control` is the path of
+ * the daemon's control socket.
+ * @throws ControlError with code `bad-argument` if the name cannot be part of a unit name, or
+ *   `unsupported` if the daemon is not the systemd service or the user lacks the permission
+ */
+export function checkCanPersist(name: string, control: string): void {
+  if (!/^[\w:.@-]+$/.test(name)) {
+    throw new ControlError(
+      'bad-argument',
+      `cannot use --persistent with ${name}: a systemd unit needs a device name that consists of ` +
+        'ASCII letters, digits and the characters : . @ _ -',
+    );
+  }
+  if (!existsSync('/run/systemd/system') || control !== DEFAULT_CONTROL_SOCKET) {
+    throw new ControlError(
+      'unsupported',
+      '--persistent works only with the daemon that systemd runs as dmiod.service. With another ' +
+        `service manager, have it run at boot: dmio attach ${name}`,
+    );
+  }
+  try {
+    accessSync('/etc/systemd/system', constants.W_OK);
+  } catch {
+    throw new ControlError('unsupported', '--persistent cannot write to /etc. Run dmio as root');
+  }
+}
+
+/**
+ * Has systemd run `dmio attach NAME DEVICE OPTIONS` now and at every boot. Replaces any earlier
+ * settings of the device.
+ * @throws ControlError with code `io` if systemctl fails
+ */
+export function enableAtBoot(name: string, device: string, options: readonly string[]): void {
+  mkdirSync(SETTINGS_DIR, { recursive: true });
+  const text = `DEVICE=${device}\nOPTIONS="${options.join(' ')}"\n`;
+  writeFileSync(`${SETTINGS_DIR}/${name}`, text, { flush: true });
+  runSystemctl('enable', '--now', getUnitName(name));
+}
+
+/** Returns true if the device is set up to be attached at boot. */
+export function isEnabledAtBoot(name: string): boolean {
+  return spawnSync('systemctl', ['--quiet', 'is-enabled', getUnitName(name)]).status === 0;
+}
+
+/**
+ * Undoes `enableAtBoot`. The device should have been detached, because stopping the unit would
+ * otherwise unmount it.
+ * @throws ControlError with code `io` if systemctl fails
+ */
+export function disableAtBoot(name: string): void {
+  runSystemctl('disable', '--now', getUnitName(name));
+  rmSync(`${SETTINGS_DIR}/${name}`, { force: true });
+}
+
+function getUnitName(name: string): string {
+  return `dmiod-attach@${name}.service`;
+}
+
+function runSystemctl(...args: readonly string[]): void {
+  const { status, stderr, error } = spawnSync('systemctl', ['--quiet', ...args], {
+    encoding: 'utf8',
+  });
+  if (status === 0) return;
+  const reason = error?.message ?? stderr.trim();
+  throw new ControlError('io', `systemctl ${args.join(' ')} failed: ${reason}`);
+}

@@ -1,0 +1,84 @@
+/**
+ * Keeps udev's view of legs and attached devices up to date (systemd/udev/64-0-dmiod.rules). On a
+ * host without udev, the functions do nothing. Failures of udevadm are ignored, because the devices
+ * work without udev's links.
+ */
+import { existsSync, fstatSync, mkdirSync, rmSync, writeFileSync } from 'node:fs';
+import { formatDeviceNumber } from '../fsio/block-device-info.ts';
+import { FileDevice } from '../fsio/file-device.ts';
+import { findProgram, runProgram } from './nbd-client.ts';
+import { NbdSysfs } from './nbd-sysfs.ts';
+import type { AttachedDevice } from './attach-state.ts';
+
+/** The directory from which the udev rules read the names of attached devices. */
+const NAMES_DIR = '/run/dmiod/udev';
+/** The longest wait for udev, whose queue can be held up by an unrelated device. */
+const UDEV_TIMEOUT_MS = 10_000;
+
+/** Returns true if udev is running on this host. */
+export function isUdevRunning(): boolean {
+  return existsSync('/run/udev/control');
+}
+
+/** Waits until udev has processed all pending events. */
+export function settleUdev(): Promise<void> {
+  return runUdevadm(['settle']);
+}
+
+/**
+ * Makes udev probe the disks among the open legs again, and waits for the result. Call this after
+ * writing the first superblock to a leg. udev notices a change by itself only when a writer closes
+ * the disk, which the daemon does not do while the leg is in use.
+ */
+export async function reprobeLegs(legs: Iterable<object | undefined>): Promise<void> {
+  if (!isUdevRunning()) return;
+  const disks = [...legs].flatMap((leg) => {
+    if (!(leg instanceof FileDevice) || leg.canExtend) return [];
+    return [`/sys/dev/block/${formatDeviceNumber(fstatSync(leg.fd, { bigint: true }).rdev)}`];
+  });
+  if (disks.length > 0) await trigger('change', disks);
+}
+
+/**
+ * Has udev create /dev/dmiod/NAME and the links for the partitions of a newly connected nbd device,
+ * and waits for the links.
+ * @throws Node's system error if the name cannot be written to /run
+ */
+export async function publishAttachment(attached: AttachedDevice): Promise<void> {
+  if (!isUdevRunning()) return;
+  mkdirSync(NAMES_DIR, { recursive: true });
+  writeFileSync(getNameFile(attached), `DMIOD_NAME=${encodeLinkName(attached.name)}\n`);
+  // Announce the device as new, because LVM activates volume groups only on `add` events. The
+  // kernel sent that event before the device was connected.
+  await trigger('add', [`/sys/block/nbd${attached.index}`]);
+}
+
+/** Has udev remove the links of a disconnected nbd device, for which the kernel sends no event. */
+export async function withdrawAttachment(attached: AttachedDevice): Promise<void> {
+  if (!isUdevRunning() || !existsSync(getNameFile(attached))) return;
+  rmSync(getNameFile(attached), { force: true });
+  // Use `remove` unless another program has connected the device since. After `change`, udev would
+  // read the device, which keeps its size while it is open, and the kernel would log I/O errors.
+  const isReused = (new NbdSysfs().readPid(attached.index) ?? attached.pid) !== attached.pid;
+  await trigger(isReused ? 'change' : 'remove', [`/sys/block/nbd${attached.index}`]);
+}
+
+function getNameFile({ index, pid }: AttachedDevice): string {
+  return `${NAMES_DIR}/nbd${index}-${pid}`;
+}
+
+/** Writes the ASCII characters that udev forbids in a link as `\xNN`, as in /dev/disk/by-label. */
+function encodeLinkName(name: string): string {
+  return name.replace(/[^\w#+.:=@\u0080-\uffff-]/g, (c) => `\\x${c.charCodeAt(0).toString(16)}`);
+}
+
+/** Sends an event for the disks and their partitions, and waits until udev has processed those. */
+function trigger(action: 'add' | 'change' | 'remove', sysfsDirs: readonly string[]): Promise<void> {
+  const options = ['--settle', '--subsystem-match=block', `--action=${action}`];
+  return runUdevadm(['trigger', ...options, ...sysfsDirs]);
+}
+
+async function runUdevadm(args: readonly string[]): Promise<void> {
+  const udevadm = isUdevRunning() ? findProgram('udevadm') : undefined;
+  if (udevadm !== undefined) await runProgram(udevadm, args, UDEV_TIMEOUT_MS);
+}
