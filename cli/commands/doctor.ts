@@ -8,7 +8,8 @@ import { formatColumns } from '../format/text.ts';
 
 /**
  * Registers `dmio doctor`. The command prints one row per check, with a verdict, the finding and
- * any suggested fix. The verdicts do not affect the exit code.
+ * any suggested fix. The verdicts affect the exit code only with `--check`, as in `dmio status`,
+ * because a host can lack a feature, such as the nbd module, that its user does not need.
  */
 export function addDoctor(program: Command): void {
   const command = program
@@ -17,12 +18,13 @@ export function addDoctor(program: Command): void {
     .description(
       reflow(`
         Check the requirements of dmiod on this host, including the nbd kernel module, nbd-client,
-        io_uring, privileges and resource limits, and whether the daemon is reachable. Each problem is
+        io_uring, privileges, resource limits, udev and LVM, and whether the daemon is reachable. Each problem is
         printed with a suggested fix. This command also works when the daemon is not running.
       `),
-    );
+    )
+    .option('--check', 'exit with status 1 if any verdict is BAD (default: exit with 0)');
   withExample(command, 'dmio doctor', 'dmio doctor --json');
-  command.action(async () => {
+  command.action(async (options: { check?: boolean }) => {
     const context = new CommandContext(command);
     // Run the daemon's host checks in this process, so that they work when no daemon is running.
     // The import is dynamic to keep the other commands fast to start.
@@ -34,6 +36,10 @@ export function addDoctor(program: Command): void {
       remedy === null ? finding : `${finding} -> ${remedy}`,
     ]);
     context.print({ checks }, formatColumns(rows));
+    const failed = checks.filter(({ verdict }) => verdict === 'bad').map(({ name }) => name);
+    if (options.check === true && failed.length > 0) {
+      throw new ControlError('unsupported', `these checks failed: ${failed.join(', ')}`);
+    }
   });
 }
 

@@ -10,9 +10,11 @@ import { errnoName } from '../../core/base/errno.ts';
 import { formatBytes } from '../../core/base/units.ts';
 import { NbdSysfs } from '../attach/nbd-sysfs.ts';
 import { findProgram, hasCapSysAdmin } from '../attach/nbd-client.ts';
+import { isUdevRunning } from '../attach/udev.ts';
 import { probeUring } from '../uring/select-engine.ts';
 import { PR_GET_IO_FLUSHER, systemCalls } from '../os/syscalls.ts';
 import { describeError } from '../os/system-error.ts';
+import { checkLvm } from './lvm-check.ts';
 
 /**
  * `bad` means that a feature does not work on this host, and `warn` that dmiod works with
@@ -38,7 +40,8 @@ const MIN_LOCKED_BYTES = 8 * 2 ** 20;
 
 /**
  * Runs all checks and returns the results in display order. The PR_SET_IO_FLUSHER check is omitted
- * if the FFI library for system calls cannot be loaded.
+ * if the FFI library for system calls cannot be loaded, and the udev and LVM checks on a host
+ * without those programs.
  */
 export async function runHostChecks(): Promise<readonly HostCheck[]> {
   const native = checkNativeCalls();
@@ -66,6 +69,8 @@ export async function runHostChecks(): Promise<readonly HostCheck[]> {
       'set LimitMEMLOCK=infinity in the unit, or run: ulimit -l unlimited',
     ),
     checkSystemd(),
+    ...(isUdevRunning() ? [checkUdevRules()] : []),
+    ...checkLvm(),
   ];
 }
 
@@ -114,7 +119,7 @@ function checkNbdModule(): HostCheck {
   const name = 'nbd module';
   const blocks = new NbdSysfs();
   if (blocks.isLoaded) {
-    return makeCheck(name, 'ok', `loaded, ${blocks.listIndexes().length} devices`, null);
+    return makeCheck(name, 'ok', 'loaded', null);
   }
   const moduleDir = `/lib/modules/${release()}`;
   const modules = ['modules.dep', 'modules.builtin'].map((file) =>
@@ -237,6 +242,18 @@ function checkSystemd(): HostCheck {
     'not running',
     'run dmiod under another service manager that restarts it when it exits',
   );
+}
+
+/** Warns if dmiod's udev rules, which hide disk legs and create /dev/dmiod/NAME, are missing. */
+function checkUdevRules(): HostCheck {
+  const name = 'udev rules';
+  const path = ['/etc', '/usr/lib']
+    .map((dir) => `${dir}/udev/rules.d/64-0-dmiod.rules`)
+    .find((candidate) => existsSync(candidate));
+  if (path !== undefined) return makeCheck(name, 'ok', path, null);
+  const remedy = 'install the dmiod package, or run: npm run install:system';
+  const finding = 'not installed, so disk legs are not hidden, and there is no /dev/dmiod';
+  return makeCheck(name, 'warn', finding, remedy);
 }
 
 /** Builds a result, omitting the remedy if the check passed. */
