@@ -14,6 +14,7 @@ import {
   ok,
   overwrite,
   path,
+  restart,
   start,
   stop,
   waitForSync,
@@ -108,6 +109,11 @@ describeAsRoot('disks without checksums whose write counters were reset', () => 
     await start();
     await ok('create data --assume-clean --checksums off --mirror a.img.disk b.img.disk');
     await write(7, 0, 1);
+    // Raise the generation in an incarnation without writes.
+    await restart();
+    await ok('leg fail data 1');
+    await ok('leg re-add data 1');
+    await waitForSync();
     await stop();
     // A new loop device has a new disk sequence number, like a disk after a reboot.
     runProgram('losetup', '--detach', ...disks);
