@@ -14,21 +14,8 @@ import { isUdevRunning } from '../attach/udev.ts';
 import { probeUring } from '../uring/select-engine.ts';
 import { PR_GET_IO_FLUSHER, systemCalls } from '../os/syscalls.ts';
 import { describeError } from '../os/system-error.ts';
+import type { HostCheck } from './host-check.ts';
 import { checkLvm } from './lvm-check.ts';
-
-/**
- * `bad` means that a feature does not work on this host, and `warn` that dmiod works with
- * limitations.
- */
-type CheckStatus = 'ok' | 'warn' | 'bad';
-
-export interface HostCheck {
-  readonly name: string;
-  readonly verdict: CheckStatus;
-  readonly finding: string;
-  /** Advice on fixing the problem, or null if the check passed. */
-  readonly remedy: string | null;
-}
 
 /**
  * Enough file descriptors for a mirror of 64 legs with two descriptors each, 256 clients, and some
@@ -259,7 +246,7 @@ function checkUdevRules(): HostCheck {
 /** Builds a result, omitting the remedy if the check passed. */
 function makeCheck(
   name: string,
-  verdict: CheckStatus,
+  verdict: HostCheck['verdict'],
   finding: string,
   remedy: string | null,
 ): HostCheck {

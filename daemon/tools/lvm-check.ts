@@ -7,7 +7,7 @@ import { spawnSync } from 'node:child_process';
 import { existsSync, realpathSync } from 'node:fs';
 import { findProgram } from '../attach/nbd-client.ts';
 import { tryReadDir } from '../os/disk-users.ts';
-import type { HostCheck } from './doctor.ts';
+import type { HostCheck } from './host-check.ts';
 
 const LINK_DIR = '/dev/disk/by-id';
 const LINK_PREFIX = 'dmiod-leg-';
