@@ -32,7 +32,7 @@ export async function readContentDigests(device: BlockDevice): Promise<ContentDi
  * Returns true if the head of the leg differs from what the mirror left there. A read error is no
  * evidence of a write, and yields false.
  *
- * `recorded` holds the digests of the disks that were active when the mirror last stopped. The tail
+ * `recorded` holds the digests of the legs that were active when the mirror last stopped. The tail
  * selects the leg's own entry, because disk names can change at a reboot, and because it shows that
  * no other daemon has run the mirror since. Without such an entry, as after a crash, the head is
  * compared with the leg's data checksums.

@@ -122,6 +122,12 @@ export interface OpenLegsOptions {
   readonly epoch?: number | undefined;
 }
 
+/**
+ * The legs that were written while their mirror was stopped, by path. `mayBeDmiod` is true if the
+ * writer could have been another dmiod that ran the mirror.
+ */
+export type ExternalWrites = ReadonlyMap<string, { readonly mayBeDmiod: boolean }>;
+
 /** The open legs of one device, keyed by the paths that the table uses. */
 export class OpenLegs {
   /** The open files, block devices and remote legs, including the dirty log device. */
@@ -153,7 +159,7 @@ export class OpenLegs {
   /**
    * The paths of the legs that another program has written to since their write stamp was taken.
    */
-  externallyWritten: ReadonlySet<string> = new Set();
+  externallyWritten: ExternalWrites = new Map();
   /** The paths of the files that were just created, and therefore contain only zeros. */
   readonly created: string[] = [];
   /**

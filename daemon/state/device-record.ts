@@ -49,7 +49,7 @@ export type ContentDigests = Readonly<z.infer<typeof contentDigestsSchema>>;
 
 /**
  * A "write stamp": the identity (`key`) and the mtime or write counters (`written`) of a leg after
- * the mirror's last write to it. A disk that was active when the mirror stopped also has `content`.
+ * the mirror's last write to it. A leg that was active when the mirror stopped also has `content`.
  * If such a disk has no usable counters, `key` and `written` are empty.
  */
 const writeStampSchema = z.strictObject({

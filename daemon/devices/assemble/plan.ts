@@ -38,7 +38,7 @@ import { assembleLegs, readLegsMetadata, readMirrorBitmap } from '../../legs/met
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { NO_LEG_ERRORS } from '../../../core/control/status.ts';
 import type { MirrorPlan, MirrorAssembly } from '../../runtime/mirror-plan.ts';
-import type { OpenLegs } from '../../legs/open-legs.ts';
+import type { ExternalWrites, OpenLegs } from '../../legs/open-legs.ts';
 import type { NativeLegPlan } from '../../../core/mirror/assemble/select-superblock.ts';
 import { isUuid } from '../../../core/mirror/format/bytes.ts';
 import {
@@ -70,7 +70,7 @@ export interface KnownMirrorState {
   /** The leg states that this host last stored, or null if this host has never run the mirror. */
   readonly record: SuperblockUpdate | null;
   /** The paths of the legs that another program has modified since `record` was stored. */
-  readonly externallyWritten?: ReadonlySet<string>;
+  readonly externallyWritten?: ExternalWrites;
   /**
    * The size of each leg when the metadata was written, by path. Used to locate the metadata if
    * `record` is null.
@@ -299,7 +299,7 @@ export function planFromStateFile(
   superblock: CommonSuperblock,
   record: SuperblockUpdate,
   isPresent: (path: string) => boolean = () => true,
-  externallyWritten: ReadonlySet<string> = new Set(),
+  externallyWritten: ExternalWrites = new Map(),
 ): MirrorPlan {
   const present = record.legs.filter(({ path }) => isPresent(path));
   const paths = present.map(({ path }) => path);
@@ -400,17 +400,19 @@ function allocateSlot(slots: Set<number>): number {
 }
 
 /**
- * Returns the externally modified legs, or none if the metadata accounts for the change. A
- * generation that has advanced since a clean stop means that another daemon ran the mirror and
- * tracked its own writes.
+ * Returns the externally modified legs, except those whose change the metadata accounts for. A
+ * generation that has advanced since a clean stop suggests that another daemon ran the mirror and
+ * tracked its own writes. That is not proof, because the state file of an idle mirror can lag.
  */
 function getUntrackedWrites(
   { authoritative }: MirrorAssembly,
-  { record, externallyWritten }: KnownMirrorState,
-): ReadonlySet<string> {
+  { record, externallyWritten = new Map() }: KnownMirrorState,
+): ExternalWrites {
   const isTrackedByMetadata =
     record?.clean === true && authoritative.generation > record.generation;
-  return externallyWritten === undefined || isTrackedByMetadata ? new Set() : externallyWritten;
+  return new Map(
+    [...externallyWritten].filter(([, { mayBeDmiod }]) => !(mayBeDmiod && isTrackedByMetadata)),
+  );
 }
 
 /**
@@ -421,7 +423,7 @@ function getUntrackedWrites(
  */
 function demoteWrittenLegs(
   found: MirrorAssembly,
-  written: ReadonlySet<string>,
+  written: ExternalWrites,
   paths: readonly string[],
 ): { readonly trusted: MirrorAssembly; readonly isAllDirty: boolean } {
   const isWritten = ({ input }: NativeLegPlan): boolean =>
@@ -489,7 +491,7 @@ function checkNotRolledBack(
  */
 function buildLegRecords(
   assembly: MirrorAssembly,
-  { record, externallyWritten = new Set() }: KnownMirrorState,
+  { record, externallyWritten = new Map() }: KnownMirrorState,
   paths: readonly string[],
 ): readonly LegRecord[] {
   const recordedLegs = new Map(record?.legs.map((leg) => [leg.uuid, leg]));

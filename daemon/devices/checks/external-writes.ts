@@ -38,7 +38,7 @@ import type { DeviceRecord, DeviceRecordWriter, WriteStamp } from '../../state/d
 import type { FileDevice } from '../../fsio/file-device.ts';
 import { RemoteLeg } from '../../remote/leg.ts';
 import { readLegIdentity, type LegIdentity } from '../../legs/identity.ts';
-import type { OpenLegs } from '../../legs/open-legs.ts';
+import type { ExternalWrites, OpenLegs } from '../../legs/open-legs.ts';
 import type { LegContext } from '../manage/context.ts';
 import { hasModifiedHead, readContentDigests } from '../../legs/modified.ts';
 
@@ -175,27 +175,30 @@ export class ExternalWriteDetector {
 }
 
 /**
- * Returns the paths of the open legs that were, or may have been, modified since the record's
+ * Returns the open legs that were, or may have been, modified since the record's
  * stamps (`left`) were taken. `record` is null for a mirror that is new to this host.
  */
 export async function findExternallyWritten(
   { devices, stacked }: OpenLegs,
   record: Pick<DeviceRecord, 'left'> | null,
-): Promise<ReadonlySet<string>> {
+): Promise<ExternalWrites> {
   const left = record?.left ?? {};
   const digests = Object.values(left).flatMap(({ content }) => content ?? []);
   // Treat every `dm:NAME` leg that has a stamp as possibly written, because such a leg gets a stamp
   // only if the mirror did not have it open (see UNTRACKED_STAMP).
-  const written = new Set([...stacked.keys()].filter((path) => left[path] !== undefined));
+  const stamped = [...stacked.keys()].filter((path) => left[path] !== undefined);
+  const written = new Map(stamped.map((path) => [path, { mayBeDmiod: true }]));
   for (const [path, device] of devices) {
     const current = await readLegIdentity(device).catch(() => null);
     // Look up the leg's stamp by key instead of by path, because the legs may have swapped paths.
     const stamp = Object.values(left).find(({ key }) => key === current?.key);
-    const isWritten =
-      stamp === undefined
-        ? await hasModifiedHead(device, digests)
-        : stamp.written !== current?.written;
-    if (isWritten) written.add(path);
+    if (stamp === undefined) {
+      if (await hasModifiedHead(device, digests)) written.set(path, { mayBeDmiod: false });
+    } else if (stamp.written !== current?.written) {
+      // A daemon that runs the mirror always rewrites the superblocks, which are in the tail.
+      const now = await readContentDigests(device).catch(() => null);
+      written.set(path, { mayBeDmiod: now === null || now.tail !== stamp.content?.tail });
+    }
   }
   return written;
 }
@@ -251,8 +254,7 @@ export async function saveWriteStamps(
     const device = legs.devices.get(path);
     if (!isActiveState(state) || device === undefined || device instanceof RemoteLeg) continue;
     const stamp = await readWriteStamp(device).catch(() => null);
-    // A file needs no digests, because its timestamp survives a reboot.
-    const content = device.canExtend ? null : await readContentDigests(device).catch(() => null);
+    const content = await readContentDigests(device).catch(() => null);
     if (content !== null) legs.writeStamps.set(path, { key: '', written: '', ...stamp, content });
     else if (stamp !== null) legs.writeStamps.set(path, stamp);
   }

@@ -142,7 +142,9 @@ async function planExternalMirror(
   const { legs: currentLegs } = await demoteBlankLegs(record, dir);
   const isBlank = ({ path, state }: (typeof currentLegs)[number]): boolean =>
     record.legs.some((leg) => leg.path === path && leg.state !== state);
-  const blankLegs = new Set(currentLegs.filter(isBlank).map(({ path }) => path));
+  const blankLegs = new Map(
+    currentLegs.filter(isBlank).map(({ path }) => [path, { mayBeDmiod: false }]),
+  );
   const plan = planFromStateFile(superblock, record, (path) => legs.isOpen(path), blankLegs);
   // `dmio assemble` calls this function a second time after taking over remote legs. Close the
   // state file first, because the lock from the first call would block the new open.
