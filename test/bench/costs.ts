@@ -6,6 +6,7 @@
 // The type `Row` is different: it is the workload and setup (legs, transport, CPU pinning) of a
 // trial. The fairness rows measure `unevenness`, the busiest connection's request count divided by
 // the least busy one's. An engine is dmiod's I/O backend, io_uring or plain Node.js.
+import { buildDefaultConfigRows } from './default-config.ts';
 import { DEFAULT_SETUP, makeRow } from './matrix.ts';
 import { measureControlLatency, type ControlCalls } from './control-latency.ts';
 import { dmiodServer, getEngine, toMultiDeviceServer, dmiodService } from './servers.ts';
@@ -64,6 +65,7 @@ export function buildCostRows(available: readonly BenchServer[]): readonly CostR
   return [
     ...dmiodServers.flatMap((server) => MIRROR_LOADS.map((load) => mirrorCost(server, load))),
     ...dmiodServers.flatMap((server) => LOG_LOADS.map((load) => logCost(server, load))),
+    ...buildDefaultConfigRows(servers),
     ...([1, 2] as const).map((legs) => startupCost(servers, legs)),
     ...[1, 64, 256].map((connections) => memoryCost(servers, connections, 1)),
     memoryCost(servers, 64, 2),

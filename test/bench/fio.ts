@@ -18,7 +18,7 @@ export function buildFioArgs(
   sizeBytes: number,
   seconds: number,
 ): readonly string[] {
-  const { pattern, blockBytes, depth, connections, sync } = load;
+  const { pattern, blockBytes, depth, connections, sync, maxBytes } = load;
   // Each sequential job gets its own part of the device. Random jobs share the whole device.
   const isSequential = pattern === 'read' || pattern === 'write';
   const bytesPerJob = isSequential ? roundDown(sizeBytes / connections, blockBytes) : sizeBytes;
@@ -37,7 +37,7 @@ export function buildFioArgs(
     `--size=${bytesPerJob}`,
     ...(isSequential && connections > 1 ? [`--offset_increment=${bytesPerJob}`] : []),
     '--norandommap',
-    '--time_based',
+    ...(maxBytes === undefined ? ['--time_based'] : [`--io_size=${maxBytes}`, '--randrepeat=0']),
     `--runtime=${Math.round(seconds * 1000)}ms`,
     '--group_reporting',
     '--unified_rw_reporting=mixed',
@@ -45,6 +45,7 @@ export function buildFioArgs(
     '--clat_percentiles=0',
     '--percentile_list=50:99:99.9',
     ...(sync === 'flush' && !isReadOnly(pattern) ? [`--fsync=${FLUSH_EVERY}`] : []),
+    ...(sync === 'commit' ? ['--fsync=1'] : []),
     '--output-format=json',
   ];
 }

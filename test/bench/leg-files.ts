@@ -88,6 +88,20 @@ export class LegFiles {
     return parts;
   }
 
+  /** Zeroes the space after the data of all files, so that they are no longer legs of a mirror. */
+  eraseMetadata(): void {
+    const zeros = Buffer.alloc(METADATA_BYTES);
+    for (const path of this.created) {
+      const fd = openSync(path, 'r+');
+      try {
+        writeSync(fd, zeros, 0, zeros.length, this.sizeBytes);
+        fdatasyncSync(fd);
+      } finally {
+        closeSync(fd);
+      }
+    }
+  }
+
   /** Syncs files that a trial has written, and marks them for eviction by `reloadPageCache`. */
   markWritten(paths: readonly string[]): void {
     syncFiles(paths);

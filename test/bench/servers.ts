@@ -266,24 +266,29 @@ const NBD_SERVER: BenchServer = {
   },
 };
 
-const QEMU_QUORUM: BenchServer = {
-  ...THIRD_PARTY_DEFAULTS,
-  id: 'qemu-quorum',
-  exportName: 'bench',
-  requirement: BENCH_REQUIREMENTS.quorum,
-  version: ['qemu-storage-daemon', '--version'],
-  supports: isMirror,
-  start: ({ legs, address: { transport, path, port } }) => {
-    const files = legs.map(
-      (leg) => `driver=file,filename=${leg.replaceAll(',', ',,')},aio=io_uring,discard=unmap`,
-    );
-    const listen =
-      transport === 'unix'
-        ? `addr.type=unix,addr.path=${path}`
-        : `addr.type=inet,addr.host=127.0.0.1,addr.port=${port}`;
-    return { argv: quorumArgv(files, listen) };
-  },
-};
+/** Describes qemu's quorum driver, which uses O_DIRECT if `kind` is `direct`. */
+export function qemuQuorum(kind: BenchServer['files']): BenchServer {
+  const flags = `aio=io_uring,discard=unmap,cache.direct=${kind === 'direct' ? 'on' : 'off'}`;
+  return {
+    ...THIRD_PARTY_DEFAULTS,
+    files: kind,
+    id: 'qemu-quorum',
+    exportName: 'bench',
+    requirement: BENCH_REQUIREMENTS.quorum,
+    version: ['qemu-storage-daemon', '--version'],
+    supports: isMirror,
+    start: ({ legs, address: { transport, path, port } }) => {
+      const files = legs.map((leg) => `driver=file,filename=${leg.replaceAll(',', ',,')},${flags}`);
+      const listen =
+        transport === 'unix'
+          ? `addr.type=unix,addr.path=${path}`
+          : `addr.type=inet,addr.host=127.0.0.1,addr.port=${port}`;
+      return { argv: quorumArgv(files, listen) };
+    },
+  };
+}
+
+const QEMU_QUORUM = qemuQuorum('cached');
 
 /**
  * Returns the command that exports a qemu quorum mirror as `bench`. The mirror writes to all legs

@@ -17,8 +17,16 @@ export interface Load {
   /** Requests in flight on each connection. */
   readonly depth: number;
   readonly connections: number;
-  /** `fua` sets FUA on every write. `flush` sends a FLUSH after every 32 writes on a connection. */
-  readonly sync: 'none' | 'fua' | 'flush';
+  /**
+   * `fua` sets FUA on every write. `flush` sends a FLUSH after every 32 writes on a connection, and
+   * `commit` after every write.
+   */
+  readonly sync: 'none' | 'fua' | 'flush' | 'commit';
+  /**
+   * If set, a fio job ends early once it has transferred this much, and does not repeat the offsets
+   * of earlier runs.
+   */
+  readonly maxBytes?: number;
   /**
    * The load generator. `own` is the benchmark's built-in client, which exists because fio's NBD
    * engine cannot send FUA or hold 256 connections cheaply.
