@@ -30,7 +30,10 @@ export const ERRNO = {
   EPIPE: 32,
   EDEADLK: 35,
   ENOSYS: 38,
+  EBADE: 52,
   ENODATA: 61,
+  ENOLINK: 67,
+  EBADMSG: 74,
   EOVERFLOW: 75,
   EILSEQ: 84,
   EOPNOTSUPP: 95,
@@ -38,8 +41,31 @@ export const ERRNO = {
   ESHUTDOWN: 108,
   ETIMEDOUT: 110,
   ESTALE: 116,
+  EUCLEAN: 117,
+  EREMOTEIO: 121,
   EDQUOT: 122,
+  ENOMEDIUM: 123,
 } as const;
+
+/** A bit above the range of Linux errno values, which ends at 4095 (MAX_ERRNO). */
+const SYNC_ERROR_FLAG = 0x1000;
+
+/**
+ * Returns the error that a device reports when syncing its cache has failed with `errno`.
+ *
+ * Callers draw conclusions from specific errors, for example that ENOSPC or EOPNOTSUPP has lost no
+ * earlier write. None of that holds after a failed sync. The result therefore equals no `ERRNO`
+ * value but EIO, and so is handled like EIO everywhere, including in replies to NBD clients. Only
+ * `errnoName` shows the original error, which tells the operator what to repair.
+ */
+export function toSyncError(errno: number): number {
+  return errno === ERRNO.EIO ? errno : errno | SYNC_ERROR_FLAG;
+}
+
+/** Returns true for a result of `toSyncError` other than EIO. */
+export function isSyncError(errno: number): boolean {
+  return errno >= SYNC_ERROR_FLAG;
+}
 
 const NAMES: ReadonlyMap<number, string> = new Map(
   Object.entries(ERRNO).map(([name, number]) => [number, name]),
@@ -50,5 +76,6 @@ const NAMES: ReadonlyMap<number, string> = new Map(
  * This is for messages, not for the hot path.
  */
 export function errnoName(errno: number): string {
-  return NAMES.get(errno) ?? `errno ${String(errno)}`;
+  const original = isSyncError(errno) ? errno & ~SYNC_ERROR_FLAG : errno;
+  return NAMES.get(original) ?? `errno ${String(original)}`;
 }

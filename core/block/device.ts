@@ -38,7 +38,7 @@ export interface BlockDevice extends ExtentSource {
    * - A failed WRITE may have changed any part of its range, and a failed READ may have changed any
    *   part of its memory.
    * - ENOSPC means that this write found no free space and that no earlier write was lost, unless
-   *   `limits.flushMayReturnEnospc` is true.
+   *   `limits.flushMayReturnEnospc` is true. Other devices report a failed sync with `toSyncError`.
    * - A bio that `bioError` rejects completes with that errno and has no effect.
    * - Any other bio of zero sectors, except a FLUSH, succeeds and has no effect.
    */

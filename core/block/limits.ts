@@ -82,15 +82,6 @@ export function stackLimits(lowerLimits: readonly QueueLimits[]): QueueLimits {
 }
 
 /**
- * Returns the errno that a device reports when flushing its cache has failed with `errno`. ENOSPC
- * becomes EIO, because callers take ENOSPC to mean that no earlier write was lost. Other values are
- * unchanged.
- */
-export function toFlushErrno(errno: number): number {
-  return errno === ERRNO.ENOSPC ? ERRNO.EIO : errno;
-}
-
-/**
  * Returns true if `errno` is an ENOSPC that affects only the failed write, and not any earlier
  * writes. That is every ENOSPC, unless `limits` is given and has `flushMayReturnEnospc` set.
  */

@@ -18,7 +18,7 @@
  * 2. Every file description has consumed the kernel's error. Otherwise a rarely used description
  *    would report the same failure again hours later, when the disk is healthy.
  */
-import { ERRNO } from '../base/errno.ts';
+import { ERRNO, toSyncError } from '../base/errno.ts';
 import { Ring } from '../base/ring.ts';
 import type { Bio } from './bio.ts';
 import { isWriteOp, REQ_FLAG, REQ_OP } from './op.ts';
@@ -44,6 +44,8 @@ export class SyncErrorLatch {
   private state: 'clear' | 'set' | 'clearing' = 'clear';
   /** Counts the bios that the latch applies to, between `admit` and `end`. */
   private inFlight = 0;
+  /** The error of the sync that set the latch, in the form of `toSyncError`. */
+  private error: number = ERRNO.EIO;
 
   constructor(device: LatchedDevice) {
     this.device = device;
@@ -57,9 +59,14 @@ export class SyncErrorLatch {
     return this.state !== 'clear';
   }
 
-  /** Records that a sync has failed. Call this before ending the bios that waited for the sync. */
-  set(): void {
-    if (this.state === 'clear') this.state = 'set';
+  /**
+   * Records that a sync has failed with `errno`. Call this before ending the bios that waited for
+   * the sync, which may then be ended with 0.
+   */
+  set(errno: number): void {
+    if (this.state !== 'clear') return;
+    this.state = 'set';
+    this.error = toSyncError(errno);
   }
 
   /**
@@ -76,8 +83,9 @@ export class SyncErrorLatch {
    * Completes a bio that was passed to `admit`, where `errno` is the result of the I/O or 0.
    *
    * - If the latch is clear or does not apply, the bio completes with `errno`.
-   * - Otherwise, a bio without CLEAR_ERROR fails with `errno`, or with EIO if `errno` is 0.
-   * - A bio with CLEAR_ERROR is held, and fails with EIO when the latch is cleared.
+   * - Otherwise, a bio without CLEAR_ERROR fails with `errno`, or with the latched error if
+   *   `errno` is 0.
+   * - A bio with CLEAR_ERROR is held, and fails with the latched error when the latch is cleared.
    *
    * If bios are held and this was the last bio in flight that the latch applies to, the device is
    * asked to consume the kernel's errors, after which the latch is cleared.
@@ -90,21 +98,18 @@ export class SyncErrorLatch {
       return;
     }
     if (clearsError(bio)) this.held.push(bio);
-    else this.device.completeBio(bio, errno === ERRNO.OK ? ERRNO.EIO : errno);
+    else this.device.completeBio(bio, errno === ERRNO.OK ? this.error : errno);
     if (this.state === 'set' && this.inFlight === 0 && this.held.length > 0) {
       this.state = 'clearing';
       this.device.consumeKernelErrors(this.clear);
     }
   }
 
-  /**
-   * Clears the latch and fails all held bios. The error is always EIO, because ENOSPC or EOPNOTSUPP
-   * would tell the sender that no earlier write was lost.
-   */
+  /** Clears the latch and fails all held bios with the latched error. */
   private readonly clear = (): void => {
     this.state = 'clear';
     for (let bio = this.held.shift(); bio !== undefined; bio = this.held.shift()) {
-      this.device.completeBio(bio, ERRNO.EIO);
+      this.device.completeBio(bio, this.error);
     }
   };
 }

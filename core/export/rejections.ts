@@ -3,7 +3,7 @@
  * sends in the error chunks of structured replies.
  */
 
-import { ERRNO, errnoName } from '../base/errno.ts';
+import { ERRNO, errnoName, isSyncError } from '../base/errno.ts';
 import { encodeUtf8 } from '../base/utf8.ts';
 
 /**
@@ -104,7 +104,9 @@ const NO_TEXT = new Uint8Array(0);
  */
 export function getErrorText(rejection: Rejection, errno: number): Uint8Array {
   return (
-    (rejection === REJECTION.NONE ? ERRNO_TEXTS[errno] : REJECTION_TEXTS[rejection]) ?? NO_TEXT
+    (rejection === REJECTION.NONE
+      ? ERRNO_TEXTS[isSyncError(errno) ? ERRNO.EIO : errno]
+      : REJECTION_TEXTS[rejection]) ?? NO_TEXT
   );
 }
 

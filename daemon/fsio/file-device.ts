@@ -21,7 +21,7 @@ import { sectorsToBytes, SECTOR_SIZE } from '../../core/base/units.ts';
 import type { Bio } from '../../core/block/bio.ts';
 import { bioError } from '../../core/block/device.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
-import { DEFAULT_LIMITS, toFlushErrno } from '../../core/block/limits.ts';
+import { DEFAULT_LIMITS } from '../../core/block/limits.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import { hasData, REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
@@ -171,7 +171,7 @@ export class FileDevice implements BlockDevice {
     this.diskWrites = new DiskWriteCounter(file.fd);
     this.ops = new Pool(PREALLOCATED_OPS, MAX_OPS, () => new FileOp(this, file));
     this.syncDone = (error) => {
-      this.onSyncComplete(error === null ? ERRNO.OK : toFlushErrno(toErrno(error)));
+      this.onSyncComplete(error === null ? ERRNO.OK : toErrno(error));
     };
   }
 
@@ -386,7 +386,7 @@ export class FileDevice implements BlockDevice {
    * latched as a sync error, because it may be the writeback error of other data that is now lost.
    */
   private onMetaWriteComplete(bio: Bio, errno: number): void {
-    if (errno === ERRNO.EIO) this.syncError.set();
+    if (errno === ERRNO.EIO) this.syncError.set(errno);
     this.endBio(bio, errno);
     this.isMetaBusy = false;
     const next = this.metaWaiting.shift();
@@ -412,7 +412,7 @@ export class FileDevice implements BlockDevice {
   /**
    * Completes a bio by way of the sync error latch, which calls `completeBio`. While the latch is
    * set, a FLUSH or FUA bio fails even if `errno` is 0, and a CLEAR_ERROR bio is held until the
-   * latch clears and then fails with EIO.
+   * latch clears and then fails.
    */
   private endBio(bio: Bio, errno: number): void {
     this.syncError.end(bio, errno);
@@ -439,10 +439,10 @@ export class FileDevice implements BlockDevice {
     this.loop.defer(bio);
   }
 
-  /** Adds the bio to the next sync, or fails the bio with EIO if a sync error is latched. */
+  /** Adds the bio to the next sync, or lets the latch fail the bio if a sync error is latched. */
   private queueSync(bio: Bio): void {
     if (this.syncError.isSet) {
-      this.endBio(bio, ERRNO.EIO);
+      this.endBio(bio, ERRNO.OK);
       return;
     }
     this.nextSyncBios.push(bio);
@@ -460,17 +460,18 @@ export class FileDevice implements BlockDevice {
 
   /**
    * Latches the error of a failed sync, and completes the bios that the sync covered. If more bios
-   * are waiting, starts their sync, or fails them with EIO if an error is latched.
+   * are waiting, starts their sync unless an error is latched. The latch supplies the error of
+   * every bio that ends while it is set.
    */
   private onSyncComplete(errno: number): void {
     this.isSyncRunning = false;
-    if (errno !== 0) this.syncError.set();
+    if (errno !== 0) this.syncError.set(errno);
     for (
       let bio = this.currentSyncBios.shift();
       bio !== undefined;
       bio = this.currentSyncBios.shift()
     ) {
-      this.endBio(bio, errno);
+      this.endBio(bio, ERRNO.OK);
     }
     if (this.nextSyncBios.length === 0) return;
     if (!this.syncError.isSet) {
@@ -478,7 +479,7 @@ export class FileDevice implements BlockDevice {
       return;
     }
     for (let bio = this.nextSyncBios.shift(); bio !== undefined; bio = this.nextSyncBios.shift()) {
-      this.endBio(bio, ERRNO.EIO);
+      this.endBio(bio, ERRNO.OK);
     }
   }
 }

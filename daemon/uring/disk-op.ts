@@ -5,7 +5,7 @@
  */
 
 import { assert } from '../../core/base/assert.ts';
-import { ERRNO } from '../../core/base/errno.ts';
+import { ERRNO, toSyncError } from '../../core/base/errno.ts';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
 import type { Bio } from '../../core/block/bio.ts';
 import { hasData, REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
@@ -35,7 +35,7 @@ interface Device {
   readonly direct: boolean;
   readonly isRemoteFs: boolean;
   readonly limits: QueueLimits;
-  readonly syncError: { set(): void };
+  readonly syncError: { set(errno: number): void };
   usesDsync(bio: Bio): boolean;
   onTransferred(bio: Bio, errno: number): void;
 }
@@ -54,6 +54,8 @@ export class DiskOp extends RingOp {
   private doneBytes = 0;
   /** True while a failed O_DIRECT FUA write is being repeated without RWF_DSYNC. See `onError`. */
   private isRetryWithoutDsync = false;
+  /** The error of the RWF_DSYNC write that is being repeated. */
+  private dsyncErrno = 0;
 
   constructor(engine: Engine) {
     super();
@@ -208,7 +210,7 @@ export class DiskOp extends RingOp {
    * Handles the kernel's result: retries after EINTR or EAGAIN, passes other errors to `onError`,
    * continues a short transfer, or finishes the bio. Data that was read into the bounce buffer is
    * copied into the bio before the bio finishes. The bio fails with ENXIO if the transfer hits the
-   * end of the file, and with EIO if a write succeeded only when `onError` repeated it without
+   * end of the file, and with a sync error if a write succeeded only when `onError` repeated it without
    * RWF_DSYNC.
    */
   onComplete(result: number): void {
@@ -233,8 +235,8 @@ export class DiskOp extends RingOp {
       if (this.isBounced && bio.op === REQ_OP.READ) copyBounceBuffer(bio, this.bounce!.bytes);
     }
     if (this.isRetryWithoutDsync) {
-      this.device!.syncError.set();
-      this.finish(ERRNO.EIO);
+      this.device!.syncError.set(this.dsyncErrno);
+      this.finish(toSyncError(this.dsyncErrno));
       return;
     }
     this.finish(ERRNO.OK);
@@ -243,13 +245,14 @@ export class DiskOp extends RingOp {
   /**
    * Fails the bio with `errno`, except after the first failure of an RWF_DSYNC write. That error
    * does not show whether the write or the sync failed, so the write is repeated without RWF_DSYNC.
-   * If the repeat succeeds, the sync was at fault. `onComplete` then fails the bio with EIO and
+   * If the repeat succeeds, the sync was at fault. `onComplete` then fails the bio and
    * sets the device's `syncError`, which makes later flushes fail too.
    */
   private onError(errno: number): void {
     const bio = this.bio!;
     if (this.device!.usesDsync(bio) && !this.isRetryWithoutDsync) {
       this.isRetryWithoutDsync = true;
+      this.dsyncErrno = errno;
       this.doneBytes = 0;
       this.issue();
       return;

@@ -228,7 +228,7 @@ export class UringDevice implements BlockDevice {
    * other bio of zero length succeeds without I/O. The bio fails without I/O in these cases:
    *
    * - The bio is invalid for this device.
-   * - A sync error is latched, and the bio is a FLUSH or has FUA or CLEAR_ERROR (EIO).
+   * - A sync error is latched, and the bio is a FLUSH or has FUA or CLEAR_ERROR.
    * - The bio would write a mirror's metadata beyond the end of a truncated local file (ENXIO).
    */
   submit(bio: Bio): void {

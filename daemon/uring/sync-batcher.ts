@@ -7,7 +7,6 @@ import { assert } from '../../core/base/assert.ts';
 import { ERRNO } from '../../core/base/errno.ts';
 import { Ring as Queue } from '../../core/base/ring.ts';
 import type { Bio } from '../../core/block/bio.ts';
-import { toFlushErrno } from '../../core/block/limits.ts';
 import type { Completion, Loop } from '../../core/block/loop.ts';
 import { REQ_FLAG } from '../../core/block/op.ts';
 import type { SyncErrorLatch } from '../../core/block/sync-error-latch.ts';
@@ -157,7 +156,7 @@ class FsyncOp extends RingOp {
   }
 
   /**
-   * Takes all bios from `waiting` and starts their sync, or fails them with EIO if a sync error is
+   * Takes all bios from `waiting` and starts their sync, or fails them if a sync error is
    * latched.
    */
   begin(waiting: Queue<Bio>): void {
@@ -168,7 +167,7 @@ class FsyncOp extends RingOp {
       this.end = Math.max(this.end, (bio.sector + bio.sectors) * SECTOR_SIZE);
       this.bios.push(bio);
     }
-    if (this.device.syncError.isSet) this.endBios(ERRNO.EIO);
+    if (this.device.syncError.isSet) this.endBios();
     else this.issue();
   }
 
@@ -186,8 +185,7 @@ class FsyncOp extends RingOp {
   /**
    * Handles the result of the sync, which is repeated after EINTR or EAGAIN. The result of a sync
    * that only consumes an error is ignored. Any other sync completes its bios and schedules the
-   * next sync. A failure also latches the error, and ENOSPC is reported as EIO, because callers
-   * would conclude from ENOSPC that no earlier write was lost.
+   * next sync. A failure also latches the error.
    */
   onComplete(result: number): void {
     if (result === -EINTR || result === -ERRNO.EAGAIN) {
@@ -200,8 +198,8 @@ class FsyncOp extends RingOp {
       this.owner.errorConsumed();
       return;
     }
-    if (result < 0) this.device.syncError.set();
-    this.endBios(result < 0 ? toFlushErrno(-result) : ERRNO.OK);
+    if (result < 0) this.device.syncError.set(-result);
+    this.endBios();
     this.owner.schedule();
   }
 
@@ -222,9 +220,10 @@ class FsyncOp extends RingOp {
       ring.prepare(this, IORING_OP.FSYNC, this.fd, 0, bytes, this.start, IORING_FSYNC_DATASYNC);
   }
 
-  private endBios(errno: number): void {
+  /** Ends the bios of this sync. They fail if the device's sync error latch is set. */
+  private endBios(): void {
     for (let bio = this.bios.shift(); bio !== undefined; bio = this.bios.shift()) {
-      this.device.endBio(bio, errno);
+      this.device.endBio(bio, ERRNO.OK);
     }
   }
 }

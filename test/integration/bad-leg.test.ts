@@ -76,6 +76,25 @@ describeAsRoot('a leg on a full filesystem', () => {
   });
 });
 
+it.each([
+  ['uring', 'flush'],
+  ['uring', 'write -f 0 4k'],
+  ['node', 'flush'],
+  ['node', 'write -f 0 4k'],
+])('names ENOSPC from a failed sync as the cause: %s engine, "%s"', async (engine, command) => {
+  const leg = await createFaultyLeg(sandbox.dir, 'bad', 'flush', 8);
+  await startDaemon(sandbox.dir, '--engine', engine);
+  ok('create', 'data', '--mirror', 'good.img', leg.path, '--size', '4M', '--assume-clean');
+  const qemuIo = (...commands: readonly string[]): number | null => {
+    const args = ['-t', 'writeback', '-f', 'raw', ...commands.flatMap((text) => ['-c', text])];
+    return runSync(sandbox.dir, 'qemu-io', ...args, sandbox.exportUri('data')).code;
+  };
+  expect(qemuIo('write 0 4k')).toBe(0);
+  leg.injectFault('ENOSPC');
+  expect(qemuIo('write 0 4k', command)).toBe(0);
+  expect(status().legs[1]).toMatchObject({ state: 'failed', cause: { errno: 'ENOSPC' } });
+});
+
 it.each(['core', 'native'])(
   'still reports a flush that failed on all legs after the daemon is killed and restarted: %s log',
   async (log) => {

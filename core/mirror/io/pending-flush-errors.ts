@@ -22,7 +22,7 @@
  * READ therefore fails with EIO instead of being deferred.
  */
 
-import { ERRNO } from '../../base/errno.ts';
+import { ERRNO, toSyncError } from '../../base/errno.ts';
 import type { Bio } from '../../block/bio.ts';
 import type { Completion, Loop } from '../../block/loop.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
@@ -42,6 +42,7 @@ export interface FlushErrorWaiter {
 interface FlushFailure {
   readonly request: DmIoRequest;
   readonly leg: Leg;
+  readonly errno: number;
 }
 
 /**
@@ -73,10 +74,10 @@ export class PendingFlushErrors implements CompletionHook, Completion {
     this.explicitlyResolved.push(request);
   }
 
-  /** Records that `request`, a FLUSH or FUA write, has failed on `leg`. */
-  add(request: DmIoRequest, leg: Leg): void {
+  /** Records that `request`, a FLUSH or FUA write, has failed on `leg` with `errno`. */
+  add(request: DmIoRequest, leg: Leg, errno: number): void {
     request.completionHook = this;
-    this.failures.push({ request, leg });
+    this.failures.push({ request, leg, errno });
     leg.health.pendingFlushErrors += 1;
   }
 
@@ -103,7 +104,7 @@ export class PendingFlushErrors implements CompletionHook, Completion {
   }
 
   /**
-   * Applies the rules above to a bio that succeeded on `leg`, which may change its result to EIO.
+   * Applies the rules above to a bio that succeeded on `leg`, which may change its result to an error.
    * Returns true if the bio may complete now, or false if it has been deferred. `mayDefer` is false
    * while requests wait for the bio pool.
    */
@@ -113,8 +114,16 @@ export class PendingFlushErrors implements CompletionHook, Completion {
       this.deferredReads.push({ bio, leg });
       return false;
     }
-    if (bio.op === REQ_OP.READ || (bio.flags & REQ_FLAG.FUA) !== 0) bio.error = ERRNO.EIO;
+    if (bio.op === REQ_OP.READ || (bio.flags & REQ_FLAG.FUA) !== 0) bio.error = this.findError(leg);
     return true;
+  }
+
+  /**
+   * Returns the error of the leg's unhandled flush failure. A bio that fails because of that
+   * failure may be the one that ejects the leg, and so must name the original error.
+   */
+  private findError(leg: Leg): number {
+    return toSyncError(this.failures.find((failure) => failure.leg === leg)?.errno ?? ERRNO.EIO);
   }
 
   /**

@@ -110,7 +110,7 @@ export class LegIoAccounting implements BioObserver, Completion {
     const isFlushOrFua = op === REQ_OP.FLUSH || (flags & REQ_FLAG.FUA) !== 0;
     if (!isFlushOrFua || request === null || !leg.isActive) return;
     if (error === ERRNO.EOPNOTSUPP || isEnospcWithoutLoss(device.limits, error)) return;
-    this.mirror.pendingFlushErrors.add(request, leg);
+    this.mirror.pendingFlushErrors.add(request, leg, error);
   }
 
   /**

@@ -439,7 +439,7 @@ export class SimDisk implements BlockDevice {
     bio.error = validationErrno === 0 ? this.execute(transfer) : validationErrno;
     this.transfers.delete(transfer);
     if (isWriteOp(bio.op)) this.changeCount += 1;
-    if (bio.error === ERRNO.EIO && needsSync(bio)) this.syncError?.set();
+    if (bio.error === ERRNO.EIO && needsSync(bio)) this.syncError?.set(bio.error);
     if (this.syncError === null) this.loop.defer(bio);
     else this.syncError.end(bio, bio.error);
   }

@@ -12,7 +12,8 @@ import { pollUntil } from '../util/poll.ts';
 /** A file on which one kind of operation fails with EIO between `injectFault` and `clearFault`. */
 export interface FaultyLeg {
   readonly path: string;
-  injectFault(): void;
+  /** `errno` replaces EIO, but only if the failing operation is the flush. */
+  injectFault(errno?: 'EIO' | 'ENOSPC'): void;
   clearFault(): void;
   /** Stops nbdkit with SIGSTOP, so that I/O on the file hangs until `resumeServer`. */
   pauseServer(): void;
@@ -55,7 +56,7 @@ function buildNbdkitArgs(
     `pwrite=dd of=${file} seek=$4 oflag=seek_bytes conv=notrunc status=none`,
     'can_write=exit 0',
     'can_flush=exit 0',
-    `flush=[ ! -e ${trigger} ] || { echo EIO broken >&2; exit 1; }`,
+    `flush=[ ! -e ${trigger} ] || { echo $(cat ${trigger}) broken >&2; exit 1; }`,
   ];
 }
 
@@ -96,7 +97,7 @@ export async function createFaultyLeg(
   cleanups.push(() => spawnSync('sh', ['-c', `kill -CONT $(cat ${fusePid})`]));
   return {
     path: fuse,
-    injectFault: () => writeFileSync(trigger, ''),
+    injectFault: (errno = 'EIO') => writeFileSync(trigger, errno),
     clearFault: () => rmSync(trigger, { force: true }),
     pauseServer: () => pauseProcess(readPidFile(pid)),
     resumeServer: () => process.kill(readPidFile(pid), 'SIGCONT'),

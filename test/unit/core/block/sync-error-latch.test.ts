@@ -44,7 +44,7 @@ function submit(op: ReqOp, flags: number): Bio {
 it('fails a FUA write that was in flight during the failure, even if its own sync succeeds', () => {
   const write = submit(REQ_OP.WRITE, REQ_FLAG.FUA | REQ_FLAG.CLEAR_ERROR);
   const flush = submit(REQ_OP.FLUSH, REQ_FLAG.CLEAR_ERROR);
-  latch.set();
+  latch.set(ERRNO.EIO);
   latch.end(flush, ERRNO.EIO);
   expect(consuming).toHaveLength(0);
   latch.end(write, ERRNO.OK);
@@ -57,14 +57,14 @@ it('fails a FUA write that was in flight during the failure, even if its own syn
 
 it('reports EIO instead of ENOSPC, which would hide the loss of earlier writes', () => {
   const write = submit(REQ_OP.WRITE, REQ_FLAG.FUA | REQ_FLAG.CLEAR_ERROR);
-  latch.set();
+  latch.set(ERRNO.EIO);
   latch.end(write, ERRNO.ENOSPC);
   consuming[0]?.();
   expect(results.get(write)).toBe(ERRNO.EIO);
 });
 
 it('fails a FLUSH that arrives while the kernel errors are being consumed', () => {
-  latch.set();
+  latch.set(ERRNO.EIO);
   submit(REQ_OP.FLUSH, REQ_FLAG.CLEAR_ERROR);
   const late = submit(REQ_OP.FLUSH, REQ_FLAG.CLEAR_ERROR);
   expect(consuming).toHaveLength(1);
@@ -73,7 +73,7 @@ it('fails a FLUSH that arrives while the kernel errors are being consumed', () =
 });
 
 it('stays set for a sender without CLEAR_ERROR, and lets plain writes pass', () => {
-  latch.set();
+  latch.set(ERRNO.EIO);
   const flush = submit(REQ_OP.FLUSH, REQ_FLAG.NONE);
   const write = submit(REQ_OP.WRITE, REQ_FLAG.NONE);
   latch.end(write, ERRNO.OK);

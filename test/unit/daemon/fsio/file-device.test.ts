@@ -7,7 +7,7 @@
 
 import fs from 'node:fs';
 import { join } from 'node:path';
-import { ERRNO } from '../../../../core/base/errno.ts';
+import { ERRNO, toSyncError } from '../../../../core/base/errno.ts';
 import { Prng } from '../../../../core/base/prng.ts';
 import { sectorsToBytes } from '../../../../core/base/units.ts';
 import { REQ_FLAG, REQ_OP } from '../../../../core/block/op.ts';
@@ -241,19 +241,20 @@ describe('syncs', () => {
     await device.close();
   });
 
-  it('keep failing after one has failed', async () => {
+  it('keep failing with the original errno after one has failed', async () => {
+    const latched = toSyncError(ERRNO.ENOSPC);
     const device = await openNew();
     const harness = new DeviceHarness(device);
     const syncs = interceptSyncs();
     const bios = [1, 2, 3].map(() => harness.submit(harness.createBio({ op: REQ_OP.FLUSH })));
     syncs[0]?.(Object.assign(new Error('ENOSPC'), { errno: -ERRNO.ENOSPC }));
     await harness.drain();
-    expect(bios.map(({ error }) => error)).toEqual([ERRNO.EIO, ERRNO.EIO, ERRNO.EIO]);
-    await harness.expectErrno(ERRNO.EIO, 'a FLUSH', { op: REQ_OP.FLUSH });
+    expect(bios.map(({ error }) => error)).toEqual([latched, latched, latched]);
+    await harness.expectErrno(latched, 'a FLUSH', { op: REQ_OP.FLUSH });
     const bytes = new Uint8Array(512);
     const write = { op: REQ_OP.WRITE, sectors: 1, bytes };
     await harness.expectErrno(ERRNO.OK, 'a WRITE', write);
-    await harness.expectErrno(ERRNO.EIO, 'a WRITE with FUA', { ...write, flags: REQ_FLAG.FUA });
+    await harness.expectErrno(latched, 'a WRITE with FUA', { ...write, flags: REQ_FLAG.FUA });
     expect(syncs).toHaveLength(1);
     await device.close();
   });
