@@ -72,7 +72,7 @@ export function formatStatus(devices: readonly DeviceStatus[], isVerbose: boolea
 }
 
 /**
- * Returns the block for one device. The last four lines of this example appear only in verbose
+ * Returns the block for one device. The last five lines of this example appear only in verbose
  * mode:
  *
  *     data  mirror [UUr]  1 GiB  resyncing
@@ -83,6 +83,7 @@ export function formatStatus(devices: readonly DeviceStatus[], isVerbose: boolea
  *       scrub    done, no mismatches: 1 GiB compared
  *       export   nbd+unix:///data?socket=/run/dmiod/nbd.sock, 1 connection
  *       regions  2048 x 512 KiB: 0 dirty, 640 out of sync
+ *       bitmap   24 MiB to resync after a crash, marked in areas of 2 MiB; 57 writes waited
  *       map      ............................................xxxxxxxxxxxxxxxxxxxx
  *                . clean, x out of sync on at least one leg; each character is 32 regions
  *       event    12
@@ -104,6 +105,7 @@ function formatDeviceStatus(device: DeviceStatus, isVerbose: boolean): Line[] {
   else if (device.attached.length > 0) fields.push(['export', formatExport(device, 'no URI')]);
   if (isVerbose) {
     if (regions !== null) fields.push(['regions', formatRegions(regions)]);
+    if (device.bitmap !== null) fields.push(['bitmap', formatBitmap(device.bitmap)]);
     if (device.regionMap !== null)
       fields.push(...formatRegionMap(device.regionMap, regions?.total ?? 0));
     const options = formatOptionArgs(device.options);
@@ -121,6 +123,15 @@ function formatDeviceStatus(device: DeviceStatus, isVerbose: boolean): Line[] {
 
 function formatRegions({ total, sizeBytes, dirty, outOfSync }: RegionsStatus): string {
   return `${total} x ${formatBytes(sizeBytes)}: ${dirty} dirty, ${outOfSync} out of sync`;
+}
+
+function formatBitmap({
+  dirtyBytes,
+  areaBytes,
+  misses,
+}: NonNullable<DeviceStatus['bitmap']>): string {
+  const exposure = `${formatBytes(dirtyBytes)} to resync after a crash`;
+  return `${exposure}, marked in areas of ${formatBytes(areaBytes)}; ${pluralize(misses, 'write')} waited`;
 }
 
 const LEG_LETTERS: Readonly<Record<LegState, string>> = {

@@ -129,6 +129,16 @@ export interface LegStatus {
   readonly healedBlocks: number;
 }
 
+/** What the write-intent bitmap currently costs, and would cost after a crash. */
+export interface BitmapStatus {
+  /** The amount of data that would be resynced if the daemon crashed now. */
+  readonly dirtyBytes: number;
+  /** The size of the area that a write to a clean region marks as dirty. */
+  readonly areaBytes: number;
+  /** The number of writes that have waited for a bitmap write since the mirror started. */
+  readonly misses: number;
+}
+
 /**
  * The size of one region, and the numbers of all regions, of dirty regions and of out-of-sync
  * regions.
@@ -251,6 +261,8 @@ export interface DeviceStatus {
   readonly eventNr: number;
   /** The status of the device's regions, or null if the device's target has no regions. */
   readonly regions: RegionsStatus | null;
+  /** Null unless the device is a running mirror with a persistent write-intent bitmap. */
+  readonly bitmap: BitmapStatus | null;
   /** The progress of the current resync, or null if no resync is running. */
   readonly resync: ResyncStatus | null;
   /** The progress or result of the most recent scrub, or null if no scrub has run. */

@@ -10,7 +10,6 @@
 import type { Extent } from '../block/extent.ts';
 import { EXTENT_FLAG } from '../block/extent.ts';
 import type { Leg } from './legs/leg.ts';
-import { DIRTY_STATE } from './bitmap/dirty-state.ts';
 import type { MirrorDevice } from './mirror.ts';
 
 /** The status flags of a region, as the NBD metadata context `x-dmiod:mirror` reports them. */
@@ -56,11 +55,8 @@ function getRegionStatus(mirror: MirrorDevice, region: number): number {
  * state.
  */
 export function isNeverWritten(mirror: MirrorDevice, first: number, last: number = first): boolean {
-  const { states } = mirror.dirtyLog.dirtyState;
   for (let region = first; region <= last; region += 1) {
-    const dirtyState = states[region];
-    if (dirtyState !== DIRTY_STATE.NEVER_WRITTEN && dirtyState !== DIRTY_STATE.CLEARING_UNWRITTEN)
-      return false;
+    if (!mirror.dirtyLog.dirtyState.isNeverWritten(region)) return false;
   }
   return true;
 }

@@ -12,6 +12,7 @@ import type { ResyncProgress } from './resync/resync.ts';
 import { RegionBitset } from './bitmap/bitset.ts';
 import type { ScrubStatus } from './scrub/scrub-report.ts';
 import { getErrorCounts } from './mirror-init.ts';
+import type { BitmapStatus } from './bitmap/write-intent.ts';
 import type { MirrorDevice } from './mirror.ts';
 import type { LegReason, MirrorReason } from '../base/reasons.ts';
 
@@ -33,6 +34,8 @@ export interface MirrorStatus {
     /** The number of regions that are inconsistent, or out of sync on at least one leg. */
     readonly outOfSync: number;
   };
+  /** Null if the mirror has no persistent write-intent bitmap. */
+  readonly bitmap: BitmapStatus | null;
   readonly resync: ResyncProgress | null;
   /** The running or most recent scrub, or null if none is known. */
   readonly scrub: ScrubStatus | null;
@@ -84,6 +87,7 @@ export function getMirrorStatus(mirror: MirrorDevice): MirrorStatus {
       dirty: mirror.pendingWrites.regionCount,
       outOfSync: countOutOfSync(mirror),
     },
+    bitmap: mirror.dirtyLog.status(),
     resync: mirror.resync.progress(),
     scrub: mirror.scrub.status(),
     checksumCoverage: mirror.checksums?.computeCoverage() ?? null,

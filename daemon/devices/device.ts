@@ -189,6 +189,7 @@ export class Device {
       mounts: [],
       eventNr,
       regions,
+      bitmap: runtimeStatus.bitmap,
       resync,
       scrub,
       checksumCoverage: runtimeStatus.checksumCoverage,

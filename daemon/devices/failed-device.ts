@@ -113,6 +113,7 @@ export class FailedDevice {
       mounts: [],
       eventNr: this.eventNr,
       regions: null,
+      bitmap: null,
       resync: null,
       scrub: null,
       checksumCoverage: null,

@@ -140,6 +140,18 @@ export function renderMetricsPage(
   return page.toString();
 }
 
+/** Adds the metrics of the device's write-intent bitmap, if the device has a persistent one. */
+function addBitmap(page: Page, { name, bitmap }: DeviceStatus): void {
+  if (bitmap === null) return;
+  const labels = formatLabels({ device: name });
+  page
+    .metric('dmiod_bitmap_dirty_bytes', 'gauge', 'Bytes that would be resynced after a crash.')
+    .add(labels, bitmap.dirtyBytes);
+  page
+    .metric('dmiod_bitmap_misses_total', 'counter', 'Writes that waited for a bitmap write.')
+    .add(labels, bitmap.misses);
+}
+
 /**
  * Adds the metrics for one device's state, redundancy, size, connections, event counter, regions,
  * resync and scrub, and the metrics of its legs. A metric whose value is unknown or does not apply
@@ -179,6 +191,7 @@ function addStatus(page: Page, device: DeviceStatus): void {
       regions.outOfSync,
     );
   }
+  addBitmap(page, device);
   gauge('resync_running', '1 if a resync is in progress, otherwise 0.', resync === null ? 0 : 1);
   if (resync !== null) {
     const { doneBytes, totalBytes, etaSeconds } = resync;

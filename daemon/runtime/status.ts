@@ -41,6 +41,7 @@ export interface RuntimeStatus {
   /** The mirror's event counter, as in `dmsetup wait`. 0 for other devices. */
   readonly eventNr: number;
   readonly regions: MirrorStatus['regions'] | null;
+  readonly bitmap: MirrorStatus['bitmap'];
   readonly resync: ResyncStatus | null;
   readonly scrub: ScrubStatus | null;
   readonly checksumCoverage: number | null;
@@ -89,6 +90,7 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
       reason,
       eventNr: 0,
       regions: null,
+      bitmap: null,
       resync: null,
       scrub: null,
       checksumCoverage: null,
@@ -96,7 +98,7 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
       legs: [],
     };
   }
-  const { state, reason, eventNr, regions, resync, checksumCoverage, legs } =
+  const { state, reason, eventNr, regions, bitmap, resync, checksumCoverage, legs } =
     getMirrorStatus(mirror);
   const scrub = getScrubStatus(mirror);
   const regionMap = cells > 0 ? formatStatusMap(mirror, cells) : null;
@@ -106,7 +108,7 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
     note: null,
     recovery: null,
   }));
-  const all = { ...common, eventNr, regions, resync, scrub, regionMap, legs: described };
+  const all = { ...common, eventNr, regions, bitmap, resync, scrub, regionMap, legs: described };
   return { ...all, checksumCoverage, state: suspendedState ?? state, reason };
 }
 

@@ -18,9 +18,9 @@ export const SIZE_BYTES = 24 * 2 ** 20;
 /** The client never accesses the data beyond this offset, so I/O there indicates a full resync. */
 export const UNTOUCHED_OFFSET = 16 * 2 ** 20;
 /**
- * The amount of data that one entry of the write-intent bitmap covers. During a burst of writes,
- * dmiod may mark a whole group of 496 consecutive regions dirty, and resyncs all of them after a
- * crash. Regions are small so that the group that the client writes to ends below UNTOUCHED_OFFSET.
+ * The amount of data that one entry of the write-intent bitmap covers. Under load, dmiod marks aligned
+ * areas of regions as dirty, and resyncs all of them after a crash. Regions are small so that the
+ * areas that the client writes to end below UNTOUCHED_OFFSET.
  */
 const REGION_BYTES = 32 * 2 ** 10;
 /** The space after the data on each disk, for the mirror's metadata. */

@@ -7,68 +7,89 @@
  * task that marks regions as clean again once they have been idle for a few of its timer ticks.
  */
 
+import { REGION_STATE } from '../format/bitmap-format.ts';
+
 /**
- * The state of a region, including changes that have not reached the disk yet. The first three
- * values equal those of the on-disk format. The order matters: a region in state DIRTY or above may
- * be dirty on disk.
+ * The state of a region, including changes that have not reached the disk yet. The order matters: a
+ * region in state DIRTY or above may be dirty on disk.
  */
 export const DIRTY_STATE = {
-  /** The region has never been written, and the on-disk bitmap says so. */
-  NEVER_WRITTEN: 0,
-  /** The region is clean on disk and has not been written since. */
-  CLEAN: 1,
+  /** The on-disk bitmap shows the region as clean or as never written. */
+  CLEAN: 0,
   /**
    * The region is dirty on disk, on every leg that receives writes. Only this state allows data to
    * be written.
    */
-  DIRTY: 2,
+  DIRTY: 1,
   /**
    * The region needs a bitmap write before data may be written. The region may or may not be dirty
    * on disk already.
    */
-  SET_PENDING: 3,
+  SET_PENDING: 2,
   /**
    * The bitmap write that marks the region as dirty is in flight. The region can also stay in this
    * state after that write, until a pending superblock update is durable. For example, if leg B
    * fails and only leg A stores the mark, the superblock must first record that B has failed.
    * Otherwise a restart could trust B's bitmap, in which the region is still clean.
    */
-  SETTING: 4,
+  SETTING: 3,
   /** The bitmap write that marks the region as clean is queued or in flight. */
-  CLEARING: 5,
-  /**
-   * Like CLEARING, for a region that was marked in anticipation of a write that never came. The
-   * region returns to NEVER_WRITTEN.
-   */
-  CLEARING_UNWRITTEN: 6,
+  CLEARING: 4,
 } as const;
 
+/** The flag in a region's `activity` byte which says that the region may ever have been written. */
+const EVER_WRITTEN = 0x80;
+/** The flag in a region's `activity` byte which says that it was written during the current tick. */
+const WRITTEN_THIS_TICK = 0x40;
 /**
- * The flag in a region's `activity` byte that a write sets. The flag is cleared when the region
- * becomes clean.
+ * The mask and the maximum of the countdown in a region's `activity` byte. The countdown is
+ * COUNTDOWN minus the number of ticks that have ended since the last write, and stops at 0. A write
+ * during the current tick does not change the countdown until that tick ends.
  */
-const WRITTEN_FLAG = 0x80;
-/** The number of cleaner ticks without a write after which a region counts as idle. */
-const IDLE_TICKS = 3;
+const COUNTDOWN = 0x3f;
 
 /**
  * Tells the write path whether a range is already dirty, and tracks how recently each region was
- * written. This takes two bytes per region. A mirror without a persistent bitmap passes 0 for
- * `regions`, and all writes may then proceed at once.
+ * written. This takes two bytes per region. A mirror without a persistent bitmap passes no
+ * regions, and all writes may then proceed at once.
  */
 export class RegionDirtyState {
   readonly isEnabled: boolean;
   /** The DIRTY_STATE of each region. */
   readonly states: Uint8Array;
-  /**
-   * For each region, WRITTEN_FLAG combined with the number of ticks left until the region is idle.
-   */
+  /** The number of regions that may be dirty on disk, and would need a resync after a crash. */
+  dirtyCount = 0;
+  /** For each region, EVER_WRITTEN, WRITTEN_THIS_TICK and the countdown. */
   private readonly activity: Uint8Array;
 
-  constructor(regions: number) {
-    this.isEnabled = regions > 0;
-    this.states = new Uint8Array(regions);
-    this.activity = new Uint8Array(regions);
+  /** `storedStates` has the REGION_STATE of each region, as read at startup. */
+  constructor(storedStates: Uint8Array) {
+    this.isEnabled = storedStates.length > 0;
+    this.states = new Uint8Array(storedStates.length);
+    this.activity = new Uint8Array(storedStates.length);
+    for (let region = 0; region < storedStates.length; region += 1) {
+      if (storedStates[region] !== REGION_STATE.NEVER_WRITTEN) this.activity[region] = EVER_WRITTEN;
+      // A region that starts as dirty needs a bitmap write. The stored states combine the bitmaps
+      // of all legs, so the region may be marked on only some of the legs.
+      if (storedStates[region] === REGION_STATE.DIRTY) this.requestMark(region);
+    }
+  }
+
+  /** Puts the region into state SET_PENDING. */
+  requestMark(region: number): void {
+    if (this.states[region] === DIRTY_STATE.CLEAN) this.dirtyCount += 1;
+    this.states[region] = DIRTY_STATE.SET_PENDING;
+  }
+
+  isBeingMarked(region: number): boolean {
+    const state = this.states[region];
+    return state === DIRTY_STATE.SET_PENDING || state === DIRTY_STATE.SETTING;
+  }
+
+  /** Puts a region that was in state CLEARING into state CLEAN. */
+  finishClearing(region: number): void {
+    this.dirtyCount -= 1;
+    this.states[region] = DIRTY_STATE.CLEAN;
   }
 
   /**
@@ -83,35 +104,59 @@ export class RegionDirtyState {
       if (this.states[region] !== DIRTY_STATE.DIRTY) return false;
     }
     for (let region = first; region <= last; region += 1)
-      this.activity[region] = WRITTEN_FLAG | IDLE_TICKS;
+      this.activity[region]! |= EVER_WRITTEN | WRITTEN_THIS_TICK;
     return true;
   }
 
-  /** Returns true if the region has been written since the last `advanceIdle`. */
-  wasWrittenThisTick(region: number): boolean {
-    return this.activity[region] === (WRITTEN_FLAG | IDLE_TICKS);
+  /**
+   * Returns true if no write to the region has ever begun. This is independent of the region's
+   * state, because most regions of a large dirty area may not be written at all. Always returns
+   * false if the bitmap format does not record never-written regions.
+   */
+  isNeverWritten(region: number): boolean {
+    return this.isEnabled && (this.activity[region]! & EVER_WRITTEN) === 0;
   }
 
-  /** Counts one cleaner tick for the region, and returns true if the region is now idle. */
-  advanceIdle(region: number): boolean {
-    const ticksLeft = this.activity[region]! & ~WRITTEN_FLAG;
-    if (ticksLeft === 0) return true;
-    this.activity[region]! -= 1;
-    return ticksLeft === 1;
+  /**
+   * Returns true if `idleTicks` ticks have ended since the last write to the regions from `first`
+   * up to `end` (exclusive), or if they have had no write at all.
+   */
+  isIdle(first: number, end: number, idleTicks: number): boolean {
+    for (let region = first; region < end; region += 1) {
+      if ((this.activity[region]! & ~EVER_WRITTEN) > COUNTDOWN - idleTicks) return false;
+    }
+    return true;
   }
 
-  /** Returns true if the region has had no write for IDLE_TICKS cleaner ticks, or none at all. */
-  isIdle(region: number): boolean {
-    return (this.activity[region]! & ~WRITTEN_FLAG) === 0;
+  /**
+   * Returns the number of aligned runs of `areaRegions` regions that were written during the
+   * current tick, after `idleTicks` or more ticks without a write.
+   */
+  countReactivatedAreas(areaRegions: number, idleTicks: number): number {
+    const { activity } = this;
+    let count = 0;
+    for (let first = 0; first < activity.length; first += areaRegions) {
+      const end = Math.min(activity.length, first + areaRegions);
+      let flags = 0;
+      let region = first;
+      for (; region < end && (activity[region]! & COUNTDOWN) <= COUNTDOWN - idleTicks; region += 1)
+        flags |= activity[region]!;
+      if (region === end && (flags & WRITTEN_THIS_TICK) !== 0) count += 1;
+    }
+    return count;
   }
 
-  /** Returns true if the region has been written since the last `resetActivity`. */
-  wasWritten(region: number): boolean {
-    return (this.activity[region]! & WRITTEN_FLAG) !== 0;
-  }
-
-  /** Forgets the region's writes, after the region has become clean on disk. */
-  resetActivity(region: number): void {
-    this.activity[region] = 0;
+  /** Ends the current tick, and returns true if any region was written during that tick. */
+  advanceTick(): boolean {
+    const { activity } = this;
+    let hasWrites = false;
+    for (let region = 0; region < activity.length; region += 1) {
+      const value = activity[region]!;
+      if ((value & ~EVER_WRITTEN) === 0) continue;
+      const isWritten = (value & WRITTEN_THIS_TICK) !== 0;
+      hasWrites ||= isWritten;
+      activity[region] = (isWritten ? EVER_WRITTEN | COUNTDOWN : value) - 1;
+    }
+    return hasWrites;
   }
 }

@@ -30,7 +30,7 @@ export interface IdleTask {
   tick(): boolean;
   /**
    * Runs one pass and calls `done` with 0 or an errno. `isFinal` is true when the mirror is
-   * stopping: no more writes will arrive, and the mirror is flushed after the pass.
+   * stopping or pausing: no writes will arrive, and the mirror is flushed after the pass.
    */
   runPass(isFinal: boolean, done: (errno: number) => void): void;
 }
@@ -101,13 +101,27 @@ export class IdleTimer {
     this.isStopped = true;
     this.timer?.cancel();
     this.timer = null;
-    const runFinalPass = (): void => {
-      this.task.runPass(true, () => {
-        done();
-      });
-    };
-    if (this.isBusy) this.onPassDone = runFinalPass;
-    else runFinalPass();
+    if (this.isBusy) this.onPassDone = () => this.runFinalPass(done);
+    else this.runFinalPass(done);
+  }
+
+  /**
+   * Runs a pass that does not wait for regions to become idle, ignores its result, and calls
+   * `done`. The timer must be paused or stopped, with no pass running.
+   */
+  runFinalPass(done: () => void): void {
+    this.isBusy = true;
+    this.task.runPass(true, () => {
+      this.endPass();
+      done();
+    });
+  }
+
+  private endPass(): void {
+    this.isBusy = false;
+    const { onPassDone } = this;
+    this.onPassDone = null;
+    onPassDone?.();
   }
 
   /**
@@ -125,11 +139,8 @@ export class IdleTimer {
     }
     this.isBusy = true;
     const done = (errno: number): void => {
-      this.isBusy = false;
       this.consecutiveFailures = errno === ERRNO.OK ? 0 : this.consecutiveFailures + 1;
-      const { onPassDone } = this;
-      this.onPassDone = null;
-      onPassDone?.();
+      this.endPass();
       this.armIfNeeded();
     };
     if (isPassDue) this.task.runPass(false, done);

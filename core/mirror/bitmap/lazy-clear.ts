@@ -7,13 +7,13 @@
  *
  * - A leg is one copy of the data, and a region is the fixed-size range that one bitmap entry
  *   covers.
- * - A group is the 496 regions whose states share one sector in dmiod's own bitmap format. A block
- *   is the unit in which the bitmap is written.
+ * - A block is the unit in which the bitmap is written.
  * - Each leg also has an out-of-sync bitmap, which records the regions that the leg has missed.
  * - A region is inconsistent if the in-sync legs may differ there. Lost writes are acknowledged
  *   writes that may not be durable because a flush failed on all in-sync legs.
  * - A tick is one period of `IdleTimer`, by default a third of 5 seconds. A region is idle after
- *   three ticks without a write.
+ *   three ticks without a write, or more under load. Regions are cleaned in aligned runs, once the
+ *   whole run is idle. area-policy.ts chooses both the delay and the length of the runs.
  * - Each superblock has a sequence number, which increases whenever the superblock is written, and
  *   a generation, which increases when a leg changes state and before bits are cleared. The cleared
  *   generation is the latest generation at which bits may have been cleared.
@@ -38,7 +38,7 @@
  */
 
 import { ERRNO } from '../../base/errno.ts';
-import { STATES_PER_SECTOR } from '../format/layout.ts';
+import type { AreaPolicy } from './area-policy.ts';
 import { RegionBitset } from './bitset.ts';
 import type { BitmapStore } from './store.ts';
 import { DIRTY_STATE, type RegionDirtyState } from './dirty-state.ts';
@@ -49,6 +49,7 @@ import { IDLE_TICKS, type IdleTask } from './idle-timer.ts';
 interface CleanableLog {
   readonly store: BitmapStore | null;
   readonly dirtyState: RegionDirtyState;
+  readonly areaPolicy: AreaPolicy;
   readonly isOnLegs: boolean;
   /** The number of regions that would need a resync if the daemon crashed now. */
   readonly dirtyCount: number;
@@ -83,6 +84,8 @@ export class BitmapCleaner implements IdleTask {
    * written.
    */
   get hasWork(): boolean {
+    // Only ticks make enlarged areas shrink again.
+    if (this.dirtyLog.areaPolicy.isEnlarged) return true;
     const isResyncing = this.mirror.legs.some((leg) => leg.state === 'resyncing');
     return (
       isResyncing || this.dirtyLog.dirtyCount > 0 || this.findChangedOutOfSyncBlocks().count > 0
@@ -94,10 +97,22 @@ export class BitmapCleaner implements IdleTask {
    * regions to clean, or out-of-sync bits to write.
    */
   tick(): boolean {
-    const hasCleanableGroup = this.ageDirtyRegions();
+    const { areaPolicy, dirtyState } = this.dirtyLog;
+    areaPolicy.endTick();
+    if (dirtyState.advanceTick()) this.hasRecentWrites = true;
     this.ticksSinceRefresh += 1;
-    if (this.hasRecentWrites && this.ticksSinceRefresh >= REFRESH_TICKS) this.refreshSuperblock();
-    return hasCleanableGroup || this.findChangedOutOfSyncBlocks().count > 0;
+    if (this.hasRecentWrites && this.ticksSinceRefresh >= REFRESH_TICKS) {
+      this.refreshSuperblock();
+      // Enlarged areas may never become idle, so run a pass for the sake of its flush. A leg that
+      // fails must later receive every region that was written since the last flush.
+      if (areaPolicy.isEnlarged) return true;
+    }
+    // Require a region that a flush would make cleanable. Otherwise a region that stays
+    // inconsistent because its resync keeps failing would cause endless flushes.
+    return (
+      this.someIdleDirtyRegion(false, (region) => this.isCleanableAfterFlush(region)) ||
+      this.findChangedOutOfSyncBlocks().count > 0
+    );
   }
 
   /**
@@ -120,36 +135,27 @@ export class BitmapCleaner implements IdleTask {
   }
 
   /**
-   * Moves every dirty region one tick closer to idle, and sets `hasRecentWrites` if any was written
-   * during this tick.
-   *
-   * Returns true if some group meets two conditions: all its dirty regions are idle, and a flush
-   * would make at least one of them cleanable. Without the second condition, a region that stays
-   * inconsistent because its resync keeps failing would cause endless flushes.
+   * Calls `visit` for each dirty region whose whole run is idle, until `visit` returns true, and
+   * returns whether that happened. A run with a recently written region is skipped, because the
+   * neighbors of that region are likely to be written soon. With `isFinal`, all runs count as idle.
    */
-  private ageDirtyRegions(): boolean {
-    const { states } = this.dirtyLog.dirtyState;
-    let hasCleanableGroup = false;
-    for (let first = 0; first < this.mirror.regions; first += STATES_PER_SECTOR) {
-      const end = Math.min(this.mirror.regions, first + STATES_PER_SECTOR);
-      let dirtyCount = 0;
-      let idleCount = 0;
-      let cleanableCount = 0;
+  private someIdleDirtyRegion(isFinal: boolean, visit: (region: number) => boolean): boolean {
+    const { dirtyState } = this.dirtyLog;
+    const { states } = dirtyState;
+    const { cleaningRegions, idleTicks } = this.dirtyLog.areaPolicy;
+    for (let first = 0; first < states.length; first += cleaningRegions) {
+      const end = Math.min(states.length, first + cleaningRegions);
+      if (!isFinal && !dirtyState.isIdle(first, end, idleTicks)) continue;
       for (let region = first; region < end; region += 1) {
-        if ((states[region] ?? 0) < DIRTY_STATE.DIRTY) continue;
-        dirtyCount += 1;
-        if (this.dirtyLog.dirtyState.wasWrittenThisTick(region)) this.hasRecentWrites = true;
-        if (this.dirtyLog.dirtyState.advanceIdle(region)) idleCount += 1;
-        if (this.isCleanableAfterFlush(region)) cleanableCount += 1;
+        if (states[region] !== DIRTY_STATE.CLEAN && visit(region)) return true;
       }
-      if (cleanableCount > 0 && idleCount === dirtyCount) hasCleanableGroup = true;
     }
-    return hasCleanableGroup;
+    return false;
   }
 
   /**
    * Runs the steps that the file header lists, and calls `done` with 0 or an errno. The final pass,
-   * when the mirror stops, treats all regions as idle.
+   * when the mirror stops or pauses, treats all regions as idle.
    */
   runPass(isFinal: boolean, done: (errno: number) => void): void {
     this.flushAndClean(isFinal, done);
@@ -210,30 +216,19 @@ export class BitmapCleaner implements IdleTask {
     this.dirtyLog.clear(blocks, done);
   }
 
-  /**
-   * Returns the cleanable regions of all groups whose dirty regions are all idle. A group with a
-   * recently written region is skipped, because the neighbors of that region are likely to be
-   * written soon. With `isFinal`, every region counts as idle.
-   */
+  /** Returns the cleanable regions of all idle runs. With `isFinal`, every run counts as idle. */
   private selectCleanableRegions(isFinal: boolean): RegionBitset {
     const selected = new RegionBitset(this.mirror.regions);
-    const { states } = this.dirtyLog.dirtyState;
-    for (let first = 0; first < this.mirror.regions; first += STATES_PER_SECTOR) {
-      const end = Math.min(this.mirror.regions, first + STATES_PER_SECTOR);
-      let isGroupIdle = true;
-      let hasDirty = false;
-      for (let region = first; region < end && isGroupIdle; region += 1) {
-        if ((states[region] ?? 0) < DIRTY_STATE.DIRTY) continue;
-        hasDirty = true;
-        isGroupIdle = isFinal || this.dirtyLog.dirtyState.isIdle(region);
-      }
-      // Skip groups without dirty regions, because scanning a million regions would delay client
-      // requests.
-      for (let region = first; region < end && isGroupIdle && hasDirty; region += 1) {
-        if (this.canClean(region, isFinal)) selected.setRange(region, region);
-      }
-    }
+    this.someIdleDirtyRegion(isFinal, (region) => {
+      if (this.canClean(region, isFinal)) selected.setRange(region, region);
+      return false;
+    });
     return selected;
+  }
+
+  private isIdle(region: number): boolean {
+    const { dirtyState, areaPolicy } = this.dirtyLog;
+    return dirtyState.isIdle(region, region + 1, areaPolicy.idleTicks);
   }
 
   /**
@@ -242,7 +237,7 @@ export class BitmapCleaner implements IdleTask {
    */
   private canClean(region: number, isFinal: boolean): boolean {
     const { mirror } = this;
-    if (!isFinal && !this.dirtyLog.dirtyState.isIdle(region)) return false;
+    if (!isFinal && !this.isIdle(region)) return false;
     if (!this.isCleanableAfterFlush(region) || mirror.checksums?.hasUnsaved(region) === true)
       return false;
     return !mirror.unflushed.test(region) && !mirror.flushingRegions.test(region);

@@ -91,8 +91,10 @@ export interface DirtyLogOptions {
    */
   readonly zeroed?: boolean;
   /**
-   * How long a region must go without writes before it is marked as clean. The default is 5
-   * seconds.
+   * How long a region must go without writes before it is marked as clean, under a light load. The
+   * default is 5 seconds.
    */
   readonly cleanAfterMs?: number;
+  /** The number of misses per tick that enlarges the areas (area-policy.ts). The default is 16. */
+  readonly frequentMisses?: number;
 }

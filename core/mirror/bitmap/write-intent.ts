@@ -11,12 +11,12 @@
  * - A region is the fixed-size range that one bitmap entry covers. dirty-state.ts lists its states.
  * - A block is the unit in which the `BitmapStore` writes the bitmap. The store also holds each
  *   leg's out-of-sync bits, which mark the regions that the leg has missed.
- * - A group is the 496 regions whose states share one sector of the native format.
  * - An active leg receives writes. To eject a leg is to mark the leg as failed.
  *
  * A bitmap write delays the client, so two techniques reduce their number. First, only one bitmap
  * write is in flight at a time, and the marks that arrive meanwhile share the next write. Second,
- * repeated marks in one group also mark neighboring regions in advance (premarking).
+ * when writes often have to wait, a mark covers a whole area of neighboring regions
+ * (area-policy.ts).
  *
  * A mark counts only once every leg that a restart could trust has stored it. Suppose that leg B
  * fails and the mark reaches only leg A. Until the superblock records that failure, B could be
@@ -27,9 +27,10 @@
 import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { Ring } from '../../base/ring.ts';
+import { sectorsToBytes } from '../../base/units.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import { IdleFlush } from './idle-flush.ts';
-import { STATES_PER_SECTOR } from '../format/layout.ts';
+import { AreaPolicy } from './area-policy.ts';
 import { RegionBitset } from './bitset.ts';
 import type { DirtyLogOptions, BitmapStore } from './store.ts';
 import { REGION_STATE } from '../format/bitmap-format.ts';
@@ -49,16 +50,18 @@ interface Barrier {
   readonly done: (errno: number) => void;
 }
 
+/** What the write-intent bitmap currently costs, and would cost after a crash. */
+export interface BitmapStatus {
+  /** The amount of data that would be resynced if the daemon crashed now. */
+  readonly dirtyBytes: number;
+  /** The size of the area that a write to a clean region marks as dirty. */
+  readonly areaBytes: number;
+  /** The number of writes that have waited for a bitmap write since the mirror started. */
+  readonly misses: number;
+}
+
 /** The maximum number of blocks in one bitmap write. */
 const MAX_BATCH_BLOCKS = 32;
-/**
- * The number of regions that one mark covers, as an aligned span around the requested region. The
- * index is the group's burst level, which counts the recent marks in the group. The first mark
- * covers 1 region, the second 4, and the sixth the whole group.
- */
-const PREMARK_SPANS = [1, 1, 4, 16, 64, 256, STATES_PER_SECTOR] as const;
-/** The burst level from which premarking also includes regions that have never been written. */
-const PREMARK_UNWRITTEN_LEVEL = 3;
 
 /**
  * Tracks the state of each region and schedules the bitmap writes. A mirror without a persistent
@@ -66,6 +69,7 @@ const PREMARK_UNWRITTEN_LEVEL = 3;
  */
 export class DirtyLog {
   readonly dirtyState: RegionDirtyState;
+  readonly areaPolicy: AreaPolicy;
   readonly store: BitmapStore | null;
   /** The number of bitmap writes started so far. */
   writeCount = 0;
@@ -86,14 +90,6 @@ export class DirtyLog {
    */
   private readonly awaitingCommit: RegionBitset;
   private isAwaitingCommit = false;
-  /** The regions that had never been written when they were premarked. */
-  private readonly premarked: RegionBitset;
-  /**
-   * The burst level of each group, which determines how many regions are premarked. The level is
-   * the number of `markDirty` calls since a region of the group was last cleaned, up to the last
-   * index of PREMARK_SPANS.
-   */
-  private readonly burstLevels: Uint8Array;
   private barriers: Barrier[] = [];
   private inFlightBlocks: readonly number[] = [];
   private isWriting = false;
@@ -106,28 +102,26 @@ export class DirtyLog {
     this.store = initial?.store ?? null;
     this.zeroed = initial?.zeroed ?? false;
     const regions = initial === null ? 0 : mirror.regions;
-    this.dirtyState = new RegionDirtyState(regions);
-    this.premarked = new RegionBitset(Math.max(1, regions));
+    this.dirtyState = new RegionDirtyState(initial?.states ?? new Uint8Array(0));
+    assert(
+      this.dirtyState.states.length === regions,
+      'the bitmap has a different region count than the mirror',
+    );
+    this.areaPolicy = new AreaPolicy(this.dirtyState, initial?.frequentMisses);
     this.awaitingCommit = new RegionBitset(Math.max(1, regions));
-    this.burstLevels = new Uint8Array(Math.ceil(regions / STATES_PER_SECTOR));
     this.pendingBlocks = new RegionBitset(this.store?.blockCount ?? 1);
     this.idleFlush = initial === null ? new IdleFlush(mirror) : null;
     const task = this.idleFlush ?? new BitmapCleaner(mirror, this);
     this.idleTimer = new IdleTimer(mirror, task, initial?.cleanAfterMs);
-    if (initial === null) return;
-    assert(
-      initial.states.length === mirror.regions,
-      'the bitmap has a different region count than the mirror',
-    );
-    for (let region = 0; region < regions; region += 1) {
-      const state = initial.states[region];
-      // Schedule a bitmap write for each region that starts as dirty. The initial states combine
-      // the bitmaps of all legs, so the region may be marked on only some of the legs.
-      this.dirtyState.states[region] =
-        state === REGION_STATE.DIRTY
-          ? DIRTY_STATE.SET_PENDING
-          : (state ?? DIRTY_STATE.NEVER_WRITTEN);
-    }
+  }
+
+  /**
+   * Limits the amount of data that is marked as dirty in anticipation of writes (area-policy.ts).
+   * 0 removes the limit.
+   */
+  setMaxDirtyBytes(bytes: number): void {
+    const regionBytes = sectorsToBytes(this.mirror.regionSectors);
+    this.areaPolicy.maxDirtyRegions = bytes === 0 ? Infinity : Math.floor(bytes / regionBytes);
   }
 
   /**
@@ -155,9 +149,20 @@ export class DirtyLog {
 
   /** The number of regions that would need a resync if the daemon crashed now. */
   get dirtyCount(): number {
-    let count = 0;
-    for (const state of this.dirtyState.states) if (state >= DIRTY_STATE.DIRTY) count += 1;
-    return count;
+    return this.dirtyState.dirtyCount;
+  }
+
+  /** Returns the current status, or null if the mirror has no persistent bitmap. */
+  status(): BitmapStatus | null {
+    if (this.store === null) return null;
+    const { sectors, regionSectors } = this.mirror;
+    const toBytes = (regions: number): number =>
+      sectorsToBytes(Math.min(sectors, regions * regionSectors));
+    return {
+      dirtyBytes: toBytes(this.dirtyCount),
+      areaBytes: toBytes(this.areaPolicy.chooseMarkRegions()),
+      misses: this.areaPolicy.missCount,
+    };
   }
 
   /**
@@ -202,11 +207,21 @@ export class DirtyLog {
     this.idleTimer.stop(done);
   }
 
-  /** Pauses the cleaner until `resume`, and calls `done` once no bitmap write is outstanding. */
+  /**
+   * Pauses the cleaner until `resume`, and calls `done` once no bitmap write is outstanding.
+   * Clients must have stopped writing.
+   *
+   * Enlarged areas are cleaned first, because the mirror may now be assembled again from its legs.
+   * The new mirror would have to assume that every dirty region has been written.
+   */
   pause(done: () => void): void {
-    this.idleTimer.pause(() => {
+    const waitUntilIdle = (): void => {
       if (this.isIdle) done();
       else this.onIdle = done;
+    };
+    this.idleTimer.pause(() => {
+      if (this.areaPolicy.isEnlarged) this.idleTimer.runFinalPass(waitUntilIdle);
+      else waitUntilIdle();
     });
   }
 
@@ -241,13 +256,14 @@ export class DirtyLog {
   }
 
   /**
-   * Marks the waiter's regions as dirty, premarks their neighbors, and schedules the cleaner. Calls
+   * Marks the waiter's regions and their area as dirty, and schedules the cleaner. Calls
    * `waiter.onMarkedDirty` asynchronously, with 0 once the marks are durable, or with an errno if a
    * bitmap write or the necessary superblock update has failed.
    */
   markDirty(waiter: DirtyBitWaiter): void {
-    this.markRange(waiter.firstRegion, waiter.lastRegion, false);
-    this.premarkNeighbors(waiter.firstRegion);
+    this.areaPolicy.recordMiss(waiter.lastRegion);
+    this.markRange(waiter.firstRegion, waiter.lastRegion);
+    this.markArea(waiter.lastRegion);
     this.waiters.push(waiter);
     this.idleTimer.arm();
     this.writeNext();
@@ -296,12 +312,10 @@ export class DirtyLog {
 
   /**
    * Makes the next write of the region's block store the region as clean, or as never written if
-   * the region was only premarked. Only the cleaner calls this, followed by `clear`.
+   * no write has ever come. Only the cleaner calls this, followed by `clear`.
    */
   beginClean(region: number): void {
-    const { states } = this.dirtyState;
-    const isPremarkedOnly = this.premarked.test(region) && !this.dirtyState.wasWritten(region);
-    states[region] = isPremarkedOnly ? DIRTY_STATE.CLEARING_UNWRITTEN : DIRTY_STATE.CLEARING;
+    this.dirtyState.states[region] = DIRTY_STATE.CLEARING;
   }
 
   /**
@@ -310,7 +324,7 @@ export class DirtyLog {
    * has never been written.
    */
   readsZeros(region: number): boolean {
-    return this.zeroed && this.dirtyState.states[region] === DIRTY_STATE.NEVER_WRITTEN;
+    return this.zeroed && this.dirtyState.isNeverWritten(region);
   }
 
   /**
@@ -324,52 +338,28 @@ export class DirtyLog {
   /** Returns the REGION_STATE that a bitmap write starting now must store for the region. */
   getRegionState(region: number): number {
     const state = this.dirtyState.states[region];
-    if (state === DIRTY_STATE.NEVER_WRITTEN || state === DIRTY_STATE.CLEARING_UNWRITTEN)
-      return REGION_STATE.NEVER_WRITTEN;
-    const isClean = state === DIRTY_STATE.CLEAN || state === DIRTY_STATE.CLEARING;
-    return isClean ? REGION_STATE.CLEAN : REGION_STATE.DIRTY;
+    if (state !== DIRTY_STATE.CLEAN && state !== DIRTY_STATE.CLEARING) return REGION_STATE.DIRTY;
+    return this.dirtyState.isNeverWritten(region) ? REGION_STATE.NEVER_WRITTEN : REGION_STATE.CLEAN;
   }
 
   /**
    * Queues a bitmap write for each region from `first` to `last` (inclusive) that is neither dirty
-   * nor being marked. With `isPremark`, regions that have never been written are also added to
-   * `premarked`, so that they can return to that state if no write comes.
+   * nor being marked.
    */
-  private markRange(first: number, last: number, isPremark: boolean): void {
+  private markRange(first: number, last: number): void {
     const { states } = this.dirtyState;
     for (let region = first; region <= last; region += 1) {
-      const state = states[region];
-      if (state === DIRTY_STATE.DIRTY || state === DIRTY_STATE.SETTING) continue;
-      const wasNeverWritten =
-        state === DIRTY_STATE.NEVER_WRITTEN || state === DIRTY_STATE.CLEARING_UNWRITTEN;
-      if (isPremark && wasNeverWritten) this.premarked.setRange(region, region);
-      states[region] = DIRTY_STATE.SET_PENDING;
+      if (states[region] === DIRTY_STATE.DIRTY || states[region] === DIRTY_STATE.SETTING) continue;
+      this.dirtyState.requestMark(region);
       this.queueRegionBlock(region);
     }
   }
 
-  /**
-   * Raises the burst level of the region's group and marks the clean regions of the surrounding
-   * span, because nearby regions are likely to be written next. Never-written regions are included
-   * from PREMARK_UNWRITTEN_LEVEL on.
-   */
-  private premarkNeighbors(region: number): void {
-    const group = Math.floor(region / STATES_PER_SECTOR);
-    const level = Math.min((this.burstLevels[group] ?? 0) + 1, PREMARK_SPANS.length - 1);
-    this.burstLevels[group] = level;
-    const span = PREMARK_SPANS[level] ?? 1;
-    const start = group * STATES_PER_SECTOR;
-    const first = start + Math.floor((region - start) / span) * span;
-    const last = Math.min(first + span, start + STATES_PER_SECTOR, this.mirror.regions) - 1;
-    const { states } = this.dirtyState;
-    for (let neighbor = first; neighbor <= last; neighbor += 1) {
-      const isNeverWritten = states[neighbor] === DIRTY_STATE.NEVER_WRITTEN;
-      if (
-        states[neighbor] === DIRTY_STATE.CLEAN ||
-        (isNeverWritten && level >= PREMARK_UNWRITTEN_LEVEL)
-      )
-        this.markRange(neighbor, neighbor, true);
-    }
+  /** Marks the area that contains the region, because nearby regions may be written next. */
+  private markArea(region: number): void {
+    const regions = this.areaPolicy.chooseMarkRegions();
+    const first = region - (region % regions);
+    this.markRange(first, Math.min(first + regions, this.mirror.regions) - 1);
   }
 
   private queueRegionBlock(region: number): void {
@@ -444,8 +434,7 @@ export class DirtyLog {
    * Advances the state of a region whose block has just been written, with result `errno`.
    *
    * A region that was being marked becomes DIRTY, or joins `awaitingCommit`. A region that was
-   * being cleared becomes CLEAN or NEVER_WRITTEN, which also resets its write activity and the
-   * burst level of its group. After an error, both kinds of region become SET_PENDING.
+   * being cleared becomes CLEAN. After an error, both kinds of region become SET_PENDING.
    */
   private applyWriteResult(region: number, errno: number): void {
     const { states } = this.dirtyState;
@@ -455,18 +444,11 @@ export class DirtyLog {
       if (errno !== ERRNO.OK) states[region] = DIRTY_STATE.SET_PENDING;
       else if (this.mustAwaitCommit()) this.awaitingCommit.setRange(region, region);
       else states[region] = DIRTY_STATE.DIRTY;
-    } else if (state === DIRTY_STATE.CLEARING || state === DIRTY_STATE.CLEARING_UNWRITTEN) {
+    } else if (state === DIRTY_STATE.CLEARING) {
       // If the write that clears the bit failed, the state on disk is unknown, so the region must
       // be marked dirty again before data is written to it.
-      const isClean = errno === 0;
-      if (!isClean) states[region] = DIRTY_STATE.SET_PENDING;
-      else
-        states[region] =
-          state === DIRTY_STATE.CLEARING ? DIRTY_STATE.CLEAN : DIRTY_STATE.NEVER_WRITTEN;
-      if (!isClean) return;
-      this.dirtyState.resetActivity(region);
-      this.premarked.clear(region);
-      this.burstLevels[Math.floor(region / STATES_PER_SECTOR)] = 0;
+      if (errno === ERRNO.OK) this.dirtyState.finishClearing(region);
+      else states[region] = DIRTY_STATE.SET_PENDING;
     }
   }
 
@@ -540,7 +522,7 @@ export class DirtyLog {
         // Mark the range again and requeue the waiter, because the range is not entirely dirty yet.
         // The cleaner may have cleared a region again if the waiter is a scrub's repair, because
         // the cleaner sees no write in progress there while the repair waits.
-        this.markRange(waiter.firstRegion, waiter.lastRegion, false);
+        this.markRange(waiter.firstRegion, waiter.lastRegion);
         this.waiters.push(waiter);
       }
     }

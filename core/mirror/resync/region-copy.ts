@@ -118,6 +118,8 @@ export class RegionCopy
    * stays marked.
    */
   isInvalidated = false;
+  /** The sectors that needed no I/O because they are holes on all in-sync legs. */
+  skippedSectors = 0;
   private readonly mirror: ResyncContext;
   private readonly resync: RegionCopyOwner;
   private readonly lockRequest = new RangeLockRequest();
@@ -203,6 +205,7 @@ export class RegionCopy
     assert(!this.isBusy, 'started a region copy that is already in use');
     this.isBusy = true;
     this.region = region;
+    this.skippedSectors = 0;
     this.lockRequest.start = region * this.mirror.regionSectors;
     this.lockRequest.end = this.lockRequest.start + this.mirror.getRegionSectors(region);
     if (this.mirror.rangeLock.acquire(this.lockRequest)) this.onRangeGranted();
@@ -303,6 +306,7 @@ export class RegionCopy
     const holeSectors = this.zeroMap.countCommonZeroes(inSyncLegs, this.sector, remainingSectors);
     this.settlement?.addHole(this.sector, holeSectors);
     this.sector += holeSectors;
+    this.skippedSectors += holeSectors;
     if (this.sector < this.lockRequest.end) return false;
     this.sectors = 0;
     this.finishChunk();

@@ -320,6 +320,7 @@ export class Resync {
    */
   onCopyDone(copy: RegionCopy, outcome: CopyOutcome): void {
     this.inFlight -= 1;
+    if (copy.skippedSectors > 0) this.refundHoles(copy.skippedSectors);
     // Unless the copy must be repeated, clear the region's unreadable mark on every leg, because
     // the targets have now received everything that any leg can read of this region.
     if (outcome !== 'again')
@@ -345,6 +346,16 @@ export class Resync {
     }
     this.startCopies();
     this.finishIfDone();
+  }
+
+  /**
+   * Takes back the throttle's charge for holes that a comparison has skipped, and ends any delay
+   * that the charge has caused. After a crash under load, terabytes of holes can be dirty.
+   */
+  private refundHoles(sectors: number): void {
+    this.throttle.charge(-sectorsToBytes(sectors));
+    this.throttleTimer?.cancel();
+    this.throttleTimer = null;
   }
 
   /**

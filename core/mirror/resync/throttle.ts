@@ -158,7 +158,7 @@ export class ResyncThrottle {
 
   /**
    * Deducts `bytes` without waiting, for a caller that did not know the amount when it called
-   * `reserve`.
+   * `reserve`. A negative amount returns credit that was reserved but not used.
    */
   charge(bytes: number): void {
     if (this.bytesPerSecond !== Infinity) this.creditBytes -= bytes;

@@ -125,8 +125,8 @@ export class SimDaemon {
 
   private createMirror(start: DaemonStart, eventNr: number): MirrorDevice {
     const { options, loop, clock, onEvent } = this;
-    const { cleanAfterMs } = options;
-    return new MirrorDevice({
+    const { cleanAfterMs, frequentMisses } = options;
+    const mirror = new MirrorDevice({
       name: 'sim',
       loop,
       clock,
@@ -134,7 +134,7 @@ export class SimDaemon {
       sectors: options.sectors,
       regionSectors: options.regionSectors,
       ...start,
-      ...(start.dirtyLog && { dirtyLog: { ...start.dirtyLog, cleanAfterMs } }),
+      ...(start.dirtyLog && { dirtyLog: { ...start.dirtyLog, cleanAfterMs, frequentMisses } }),
       readPolicy: options.readPolicy,
       keepsChecksums: options.keepsChecksums,
       // One seed in seven has a table with space for one entry, so that writes have to wait.
@@ -154,6 +154,8 @@ export class SimDaemon {
         return remote?.legs[getDiskIndex(leg)] === true ? remote.timeoutMs : options.legTimeoutMs;
       },
     });
+    mirror.dirtyLog.setMaxDirtyBytes(options.maxDirtyRegions * options.regionSectors * 512);
+    return mirror;
   }
 
   private createTable(mirror: MirrorDevice): Table {

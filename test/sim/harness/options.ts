@@ -117,6 +117,10 @@ export interface SimOptions {
   readonly log: LogType;
   /** How long a region stays dirty in an on-disk bitmap after its last write. */
   readonly cleanAfterMs: number;
+  /** The number of bitmap misses per tick at which the mirror marks larger areas as dirty. */
+  readonly frequentMisses: number;
+  /** The limit on the number of dirty regions, or 0 for none. */
+  readonly maxDirtyRegions: number;
   /**
    * Native log: the chance that metadata is corrupted while the daemon is down. `rollbackPercent`
    * is the chance that a leg is restored from an old image at that time.
@@ -277,6 +281,9 @@ export function genOptions(seed: number, log: LogType = 'core'): SimOptions {
     cleanAfterMs: Math.max(logPrng.pick([1, 10, 100, 5000]), stalls.legTimeoutMs),
     corruptionPercent: logPrng.pick([0, 0, 20, 50]),
     rollbackPercent: logPrng.pick([0, 0, 20]),
+    // These mirrors have too few regions for the default of 16 misses to enlarge the areas.
+    frequentMisses: logPrng.pick([1, 2, 16]),
+    maxDirtyRegions: logPrng.pick([0, 0, 0, 5]),
     // With the native log, disable state file faults and the data offset, because that log has no
     // state file and its data starts at sector 0.
     ...(log === 'native' && { dataOffset: 0, storeFailureEvery: 0 }),
@@ -308,6 +315,8 @@ export function smallMirrorOptions(
     latencyUs: perLeg(50),
     readPolicy: { kind: 'round-robin' },
     cleanAfterMs: 1,
+    frequentMisses: 16,
+    maxDirtyRegions: 0,
     corruptionPercent: 0,
     rollbackPercent: 0,
   };

@@ -31,6 +31,7 @@ import { BITMAP_EVIDENCE } from '../../../core/mirror/assemble/no-divergent-writ
 import { runSplitBrain } from '../scenarios/split-brain.ts';
 import { runDoubleEjection } from '../scenarios/double-ejection.ts';
 import { genGrowOptions } from '../harness/grow.ts';
+import { AREA_MUTANTS } from './dirty-areas.ts';
 import { runLiveCopy } from '../scenarios/live-copy.ts';
 import { forgottenLossMutant } from './faults.ts';
 import { genLegChangeOptions, genOptions, withMetadataFaults } from '../harness/options.ts';
@@ -83,6 +84,7 @@ function commitOutdatedUpdates(): void {
 }
 
 export const NATIVE_MUTANTS: readonly Mutant[] = [
+  ...AREA_MUTANTS,
   forgottenLossMutant(79, 'native'),
   splitBrainMutant('trust a torn or corrupt superblock', 73, () =>
     patchMethod(SUPERBLOCK_CHECKSUM, 'matches', () => true),
@@ -154,7 +156,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
       patchMethod<DirtyLog, [number]>(
         DirtyLog.prototype,
         'readsZeros',
-        ({ dirtyState }, _, [region]) => dirtyState.states[region] === DIRTY_STATE.NEVER_WRITTEN,
+        ({ dirtyState }, _, [region]) => dirtyState.isNeverWritten(region),
       ),
   ),
   defineMutant('clear dirty bits before the flush', 1, () => {

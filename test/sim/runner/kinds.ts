@@ -15,6 +15,7 @@ import { Prng } from '../../../core/base/prng.ts';
 import { runSplitBrain } from '../scenarios/split-brain.ts';
 import { genClientOptions, genStalledClientOptions } from '../clients/options.ts';
 import { DOUBLE_EJECTION_CASES, runDoubleEjection } from '../scenarios/double-ejection.ts';
+import { runDirtyAreas } from '../scenarios/dirty-areas.ts';
 import { runFlapping } from '../scenarios/flapping.ts';
 import { genGrowOptions } from '../harness/grow.ts';
 import { GROW_CASES, runGrow } from '../scenarios/grow.ts';
@@ -106,6 +107,7 @@ export const SCENARIO_KINDS = {
   apart: scriptedKind(0, 600, runSplitBrain),
   growth: scriptedKind(0, GROW_CASES, runGrow),
   departures: scriptedKind(0, DOUBLE_EJECTION_CASES, runDoubleEjection),
+  'dirty-areas': scriptedKind(0, 50, runDirtyAreas),
   flapping: scriptedKind(0, 1, runFlapping),
   'live-copies': scriptedKind(0, 300, runLiveCopy),
   'slow-copies': scriptedKind(0, 4, runSlowResync),

@@ -55,6 +55,7 @@ export function makeDeviceStatus(overrides: Partial<DeviceStatus> = {}): DeviceS
     mounts: [],
     eventNr: 0,
     regions: null,
+    bitmap: null,
     resync: null,
     scrub: null,
     checksumCoverage: null,

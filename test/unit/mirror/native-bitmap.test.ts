@@ -61,9 +61,6 @@ describe('regions that were never written', () => {
   function addForeignLeg(zeroed: boolean): NativeFixture {
     const fixture = new NativeFixture(100, { zeroed });
     for (const region of WRITTEN) fixture.write(region, 5);
-    // The mirror also marks some regions as dirty in advance of a write. Wait until those that were
-    // not written count as never written again, because the resync would otherwise read them.
-    fixture.advanceTime(20_000);
     const foreignLeg = new NativeLeg(fixture, 2);
     foreignLeg.overwrite(new Uint8Array(foreignLeg.sectors * 512).fill(0xee));
     fixture.submitted = [];

@@ -1,0 +1,133 @@
+/*
+ * Adapts the write-intent bitmap of a RAID 1 mirror to the load.
+ *
+ * A miss is a write to a region that is not dirty. The write has to wait for a bitmap write, so
+ * misses are slow. Marking more regions avoids misses, but lengthens the resync after a crash. One
+ * number, the level, sets this trade-off:
+ *
+ * - A miss marks the whole area around its region. An area is an aligned run of 4^level regions.
+ * - An area stays dirty until it has had no write for 3 + 2 * level ticks. A tick is one period of
+ *   the cleaner's timer (idle-timer.ts), by default a third of 5 seconds.
+ *
+ * The level starts at 0, where an area is a single region, and changes as follows:
+ *
+ * - The level rises at the 16th, 32nd, 64th, ... miss within one tick. The doubling keeps a short
+ *   burst of scattered writes from marking the whole device.
+ * - The level falls after a tick in which the next lower level would have had fewer than 8 misses.
+ *   The actual misses cannot decide this, because a level that suits the load has none. Lowering
+ *   that level would clean areas that are about to be written again.
+ *
+ * For example, 1,000 random writes per second on 2^20 regions settle at level 5. Each of the 1,024
+ * areas is then written about once per second, and stays dirty. At level 4, about 20 writes per
+ * tick would find an area that had become idle. When the writes stop, the level falls at every
+ * tick.
+ *
+ * The operator can limit the number of dirty regions. A miss never marks neighbors beyond that
+ * limit. Writes themselves can exceed the limit, because a region must be dirty in order to be
+ * written. The cleaner then clears single regions as early as at level 0.
+ */
+
+import type { RegionDirtyState } from './dirty-state.ts';
+import { IDLE_TICKS } from './idle-timer.ts';
+
+const AREA_GROWTH = 4;
+const IDLE_TICKS_PER_LEVEL = 2;
+/** About 10 misses per second, which a rotating disk spends a noticeable part of its time on. */
+const DEFAULT_FREQUENT_MISSES = 16;
+/**
+ * The cleaner waits for at least this many adjacent regions to be idle, even if areas are smaller.
+ * Otherwise a light load on a few neighboring regions would cause a flush and two superblock
+ * updates at every tick.
+ */
+const MIN_CLEANING_REGIONS = 256;
+
+/** Decides how many regions a miss marks, and how long they stay dirty. */
+export class AreaPolicy {
+  /** The limit on the number of dirty regions, which may be changed at any time. */
+  maxDirtyRegions = Infinity;
+  /** The number of misses since the mirror started. */
+  missCount = 0;
+  private readonly dirtyState: RegionDirtyState;
+  private readonly frequentMisses: number;
+  private level = 0;
+  private missesThisTick = 0;
+  /** The value of `missesThisTick` at which the level rises next. */
+  private missesToRise: number;
+
+  /** `frequentMisses` is the number of misses within one tick at which the level first rises. */
+  constructor(dirtyState: RegionDirtyState, frequentMisses = DEFAULT_FREQUENT_MISSES) {
+    this.dirtyState = dirtyState;
+    this.frequentMisses = frequentMisses;
+    this.missesToRise = frequentMisses;
+  }
+
+  /** True if the load has raised the level above 0. */
+  get isEnlarged(): boolean {
+    return this.level > 0;
+  }
+
+  /** The number of regions in an area. The last area of the mirror can be shorter. */
+  get areaRegions(): number {
+    return AREA_GROWTH ** this.level;
+  }
+
+  /** The length of the aligned runs of regions that the cleaner clears once they are all idle. */
+  get cleaningRegions(): number {
+    return this.isOverLimit ? 1 : Math.max(MIN_CLEANING_REGIONS, this.areaRegions);
+  }
+
+  /** The number of ticks without a write after which a region is idle. */
+  get idleTicks(): number {
+    return computeIdleTicks(this.isOverLimit ? 0 : this.level);
+  }
+
+  private get isOverLimit(): boolean {
+    return this.dirtyState.dirtyCount > this.maxDirtyRegions;
+  }
+
+  /**
+   * Counts a miss whose area is marked around `region`, and raises the level if misses are
+   * frequent. Call this before marking the region.
+   */
+  recordMiss(region: number): void {
+    this.missCount += 1;
+    // A larger area would not have helped a write whose region is already being marked. Otherwise
+    // one deep queue of writes to a single region could raise the level several times.
+    if (this.dirtyState.isBeingMarked(region)) return;
+    this.missesThisTick += 1;
+    if (this.missesThisTick < this.missesToRise) return;
+    this.missesToRise *= 2;
+    if (this.areaRegions < this.dirtyState.states.length) this.level += 1;
+  }
+
+  /**
+   * Returns the length of the aligned run of regions that a miss should mark now. This is an area,
+   * or the largest area of a lower level that is sure to fit within the limit.
+   */
+  chooseMarkRegions(): number {
+    const allowedRegions = this.maxDirtyRegions - this.dirtyState.dirtyCount;
+    let regions = this.areaRegions;
+    while (regions > 1 && regions > allowedRegions) regions /= AREA_GROWTH;
+    return regions;
+  }
+
+  /**
+   * Ends a tick, and lowers the level if the load allows. Call this before
+   * `RegionDirtyState.advanceTick`, which forgets which regions were written during the tick.
+   */
+  endTick(): void {
+    this.missesThisTick = 0;
+    this.missesToRise = this.frequentMisses;
+    if (this.level > 0 && this.predictMisses(this.level - 1) < this.frequentMisses / 2)
+      this.level -= 1;
+  }
+
+  /** Returns the number of misses that the tick now ending would have had at `level`. */
+  private predictMisses(level: number): number {
+    return this.dirtyState.countReactivatedAreas(AREA_GROWTH ** level, computeIdleTicks(level));
+  }
+}
+
+function computeIdleTicks(level: number): number {
+  return IDLE_TICKS + IDLE_TICKS_PER_LEVEL * level;
+}
