@@ -119,6 +119,8 @@ function formatFreeSpaceWarnings({ createdLegs, sizeBytes }: CreateReport): stri
   for (const leg of createdLegs) {
     try {
       const { dev } = statSync(dirname(leg));
+      // A preallocated leg needs no further space.
+      if (statSync(leg).blocks * 512 >= sizeBytes) continue;
       const { bavail, bsize } = statfsSync(dirname(leg));
       const disk = disks.get(dev) ?? { freeBytes: bavail * bsize, legs: [] };
       disks.set(dev, { ...disk, legs: [...disk.legs, leg] });

@@ -154,6 +154,24 @@ const OPTIONS = {
     needs: 'mirror',
     change: 'live',
   }),
+  maxDirty: declare({
+    type: sizeType('SIZE'),
+    default: 0,
+    help: `limit for the data that the write-intent bitmap marks in anticipation of writes, and that
+      a crash would have to resync; 0 means unlimited. A low limit slows down random writes. Regions
+      that were written in the last 5 seconds are dirty in any case`,
+    needs: 'mirror',
+    change: 'live',
+  }),
+  preallocate: declare({
+    type: FLAG_TYPE,
+    default: false,
+    help: `allocate all space of the leg files when the mirror is created or resized and when a leg is
+      added, instead of leaving the files sparse`,
+    defaultHelp: 'off',
+    needs: 'mirror',
+    change: 'never',
+  }),
   checksums: declare({
     type: choiceType('MODE', ['off', 'on']),
     default: 'off',

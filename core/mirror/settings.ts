@@ -16,6 +16,10 @@ export interface MirrorSettings {
   readonly maxReadErrors?: number;
   /** The limits on the speed of resync and scrub. */
   readonly resyncRate?: RateLimits;
+  /** The limit on dirty regions (bitmap/area-policy.ts) in bytes. 0, the default, means none. */
+  readonly maxDirty?: number;
+  /** If true, the resync keeps the space of the ranges that it zeroes allocated. */
+  readonly preallocate?: boolean;
 }
 
 /**

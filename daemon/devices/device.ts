@@ -126,6 +126,7 @@ export class Device {
       currentLegs,
       environment,
       stack,
+      preallocates: this.definition.options.preallocate === true,
       legList: recordWriter === null ? null : new PersistedLegList(recordWriter, runner),
       publish: (event) => context.publish(name, event),
       saveRecord: async () => recordWriter?.save(),

@@ -7,7 +7,15 @@
 // test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
 // offset and a length, both in MiB. `runIo` returns the failed commands, each followed by its NBD
 // error (5 is EIO). The first argument of `expectRefused` is the expected exit code.
-import { constants, cpSync, readdirSync, readFileSync, readlinkSync, rmSync } from 'node:fs';
+import {
+  constants,
+  cpSync,
+  readdirSync,
+  readFileSync,
+  readlinkSync,
+  rmSync,
+  statSync,
+} from 'node:fs';
 
 import { OPTION_LIST, type DeviceOptions, type OptionKey } from '../../core/control/options.ts';
 import type { ResyncReport, StatsReport } from '../../core/control/status.ts';
@@ -88,6 +96,8 @@ interface OptionCase<K extends OptionKey> {
   readonly value: DeviceOptions[K];
   /** Makes leg 1 an export of `server`, with these URI parameters, instead of the file b.img. */
   readonly remote?: string;
+  /** Further arguments of `dmio create`. */
+  readonly createArgs?: string;
   /** Fails if the mirror behaves as it does by default. Leaves the mirror in sync. */
   readonly expectEffect: () => Promise<void> | void;
 }
@@ -159,6 +169,24 @@ const CASES: { readonly [K in OptionKey]: OptionCase<K> } = {
       expect(performance.now() - startMs).toBeGreaterThan(200);
     },
   },
+  maxDirty: {
+    args: '--max-dirty 8K',
+    value: 8192,
+    createArgs: '--region-size 4K',
+    expectEffect: async () => {
+      // Without the limit, these misses would enlarge the areas to at least four regions.
+      await expectIo('data', ...Array.from({ length: 64 }, (_, i) => `write -P 1 ${i * 64}k 4k`));
+      const { bitmap } = await status();
+      expect(bitmap?.areaBytes).toBe(4096);
+      expect(bitmap?.dirtyBytes).toBeLessThanOrEqual(64 * 4096);
+      expect(bitmap?.misses).toBeGreaterThan(0);
+    },
+  },
+  preallocate: {
+    args: '--preallocate',
+    value: true,
+    expectEffect: () => expect(statSync(path('a.img')).blocks * 512).toBeGreaterThan(4 * MIB),
+  },
   checksums: {
     args: '--checksums off',
     value: 'off',
@@ -205,7 +233,7 @@ describe.each([...new Set([effectiveEngine(), 'node'])])('on the %s engine', (en
   });
 
   it.each(OPTION_LIST)('$name takes effect and persists', async (option) => {
-    const { args, value, remote, expectEffect } = CASES[option.key];
+    const { args, value, remote, createArgs = '', expectEffect } = CASES[option.key];
     const expectOption = async (): Promise<void> => {
       await waitForSync();
       expect((await getOptions())[option.key]).toEqual(value);
@@ -217,7 +245,10 @@ describe.each([...new Set([effectiveEngine(), 'node'])])('on the %s engine', (en
     const secondLeg =
       remote === undefined ? 'b.img' : `nbd+unix:///?socket=${path('far.sock')}${remote}`;
     const isFixed = option.change === 'never';
-    await ok(`create data --size 4M ${isFixed ? args : ''} --mirror a.img`, secondLeg);
+    await ok(
+      `create data --size 4M ${createArgs} ${isFixed ? args : ''} --mirror a.img`,
+      secondLeg,
+    );
     if (isFixed)
       await expectRefused(1, 'cannot be changed while data is running', `set data ${args}`);
     else await ok(`set data ${args}`);

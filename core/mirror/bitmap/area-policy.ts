@@ -22,11 +22,13 @@
  * tick would find an area that had become idle. When the writes stop, the level falls at every
  * tick.
  *
- * The operator can limit the number of dirty regions. A miss never marks neighbors beyond that
+ * The operator can limit the dirty regions (`maxDirty`). A miss never marks neighbors beyond that
  * limit. Writes themselves can exceed the limit, because a region must be dirty in order to be
  * written. The cleaner then clears single regions as early as at level 0.
  */
 
+import { sectorsToBytes } from '../../base/units.ts';
+import type { BitmapContext } from '../state.ts';
 import type { RegionDirtyState } from './dirty-state.ts';
 import { IDLE_TICKS } from './idle-timer.ts';
 
@@ -41,12 +43,13 @@ const DEFAULT_FREQUENT_MISSES = 16;
  */
 const MIN_CLEANING_REGIONS = 256;
 
+type PolicyContext = Pick<BitmapContext, 'settings' | 'regionSectors'>;
+
 /** Decides how many regions a miss marks, and how long they stay dirty. */
 export class AreaPolicy {
-  /** The limit on the number of dirty regions, which may be changed at any time. */
-  maxDirtyRegions = Infinity;
   /** The number of misses since the mirror started. */
   missCount = 0;
+  private readonly mirror: PolicyContext;
   private readonly dirtyState: RegionDirtyState;
   private readonly frequentMisses: number;
   private level = 0;
@@ -55,7 +58,12 @@ export class AreaPolicy {
   private missesToRise: number;
 
   /** `frequentMisses` is the number of misses within one tick at which the level first rises. */
-  constructor(dirtyState: RegionDirtyState, frequentMisses = DEFAULT_FREQUENT_MISSES) {
+  constructor(
+    mirror: PolicyContext,
+    dirtyState: RegionDirtyState,
+    frequentMisses = DEFAULT_FREQUENT_MISSES,
+  ) {
+    this.mirror = mirror;
     this.dirtyState = dirtyState;
     this.frequentMisses = frequentMisses;
     this.missesToRise = frequentMisses;
@@ -79,6 +87,12 @@ export class AreaPolicy {
   /** The number of ticks without a write after which a region is idle. */
   get idleTicks(): number {
     return computeIdleTicks(this.isOverLimit ? 0 : this.level);
+  }
+
+  private get maxDirtyRegions(): number {
+    const { maxDirty = 0 } = this.mirror.settings;
+    if (maxDirty === 0) return Infinity;
+    return Math.floor(maxDirty / sectorsToBytes(this.mirror.regionSectors));
   }
 
   private get isOverLimit(): boolean {

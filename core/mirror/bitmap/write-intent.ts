@@ -107,21 +107,12 @@ export class DirtyLog {
       this.dirtyState.states.length === regions,
       'the bitmap has a different region count than the mirror',
     );
-    this.areaPolicy = new AreaPolicy(this.dirtyState, initial?.frequentMisses);
+    this.areaPolicy = new AreaPolicy(mirror, this.dirtyState, initial?.frequentMisses);
     this.awaitingCommit = new RegionBitset(Math.max(1, regions));
     this.pendingBlocks = new RegionBitset(this.store?.blockCount ?? 1);
     this.idleFlush = initial === null ? new IdleFlush(mirror) : null;
     const task = this.idleFlush ?? new BitmapCleaner(mirror, this);
     this.idleTimer = new IdleTimer(mirror, task, initial?.cleanAfterMs);
-  }
-
-  /**
-   * Limits the amount of data that is marked as dirty in anticipation of writes (area-policy.ts).
-   * 0 removes the limit.
-   */
-  setMaxDirtyBytes(bytes: number): void {
-    const regionBytes = sectorsToBytes(this.mirror.regionSectors);
-    this.areaPolicy.maxDirtyRegions = bytes === 0 ? Infinity : Math.floor(bytes / regionBytes);
   }
 
   /**

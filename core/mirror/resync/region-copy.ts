@@ -715,6 +715,7 @@ export class RegionCopy
     const needsFua = this.isInconsistent || this.hasLostWrites || hadCorruption;
     this.request.flags = needsFua ? REQ_FLAG.FUA : REQ_FLAG.BACKGROUND;
     if (this.useWriteZeroes) {
+      if (this.mirror.settings.preallocate === true) this.request.flags |= REQ_FLAG.NOUNMAP;
       this.request.memory.setNone();
     } else {
       this.request.memory.setBytes(this.payload, 0);

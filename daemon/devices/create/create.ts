@@ -36,6 +36,7 @@ import { activateDevice } from '../assemble/activate.ts';
 import { checkNoRemovedLegs, findLegsWithMetadata } from '../checks/foreign-metadata.ts';
 import { getOptionCodes } from '../../runtime/mirror-plan.ts';
 import { checkOptions, resolveOptions } from '../../../core/control/options.ts';
+import { preallocateLegs } from '../../legs/preallocate.ts';
 
 export interface CreateResult {
   readonly device: Device;
@@ -82,6 +83,7 @@ export async function createDevice(
       configOptions: source === 'config' ? options : undefined,
       setUuid: plan?.assembly.authoritative.mirrorUuid ?? null,
     };
+    if (options.preallocate === true) await preallocateLegs(legs, listSpecPaths(request));
     const device = await activateDevice({ definition, legs, plan, persistMode: 'new' }, context);
     await mirror?.onStarted?.(device);
     return { device, createdLegs: [...legs.created] };

@@ -24,6 +24,8 @@ export interface LegContext {
   readonly runner: Runner;
   readonly currentLegs: OpenLegs;
   readonly environment: TargetEnvironment;
+  /** The device option `preallocate`, which cannot change while the device runs. */
+  readonly preallocates: boolean;
   /**
    * Finds the other devices of this daemon that can be legs, and moves them into this device's
    * thread.

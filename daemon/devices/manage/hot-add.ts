@@ -45,6 +45,7 @@ import { requireMirrorStatus, type LegContext } from './context.ts';
 import type { ExternalWriteDetector } from '../checks/external-writes.ts';
 import { reprobeLegs } from '../../attach/udev.ts';
 import type { LegKey } from '../../state/leg-keys.ts';
+import { preallocateLegs } from '../../legs/preallocate.ts';
 
 export interface AddLegRequest {
   readonly path: string;
@@ -250,6 +251,8 @@ export class LegHotAdder {
     const device = { name: block.name, sectors: block.sectors, limits: block.limits };
     const replaces = typeof mode === 'object' ? mode.replaces : null;
     await runner.call('check-leg', { leg, replaces, device });
+    if (this.context.preallocates && !validated.canBitmapResync)
+      await preallocateLegs(currentLegs, [path]);
     await this.claim(path, leg === null || initiator === 'force');
     if (validated.wasModified === true) {
       this.context.publish({ kind: 'leg-modified', leg: path, hasIntactLeg: true });

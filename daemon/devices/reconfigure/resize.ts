@@ -25,6 +25,7 @@ import {
   suspendDevice,
 } from './reload.ts';
 import type { DeviceContext } from '../context.ts';
+import { preallocateLegs } from '../../legs/preallocate.ts';
 
 /**
  * Grows a device to `sizeBytes`, or to the largest size that its legs allow if `sizeBytes` is null.
@@ -56,6 +57,11 @@ export async function growDevice(
   if (sectors === spec.sectors) return;
   if (spec.kind === 'mirror') {
     if (spec.regionSectors >= minRegionSectors(sectors)) {
+      if (device.definition.options.preallocate === true)
+        await preallocateLegs(
+          currentLegs,
+          spec.legs.map(({ path }) => path),
+        );
       await selectMode(spec.metadata).grow(device, { ...spec, sectors }, context);
       return reprobeLegs(currentLegs.devices.values());
     }

@@ -126,7 +126,7 @@ export class SimDaemon {
   private createMirror(start: DaemonStart, eventNr: number): MirrorDevice {
     const { options, loop, clock, onEvent } = this;
     const { cleanAfterMs, frequentMisses } = options;
-    const mirror = new MirrorDevice({
+    return new MirrorDevice({
       name: 'sim',
       loop,
       clock,
@@ -149,13 +149,12 @@ export class SimDaemon {
       onEvent,
       clientStats: this.clientStats,
       resyncRate: options.resyncRate,
+      maxDirty: options.maxDirtyRegions * options.regionSectors * 512,
       legTimeoutMs: (leg) => {
         const { remote } = options;
         return remote?.legs[getDiskIndex(leg)] === true ? remote.timeoutMs : options.legTimeoutMs;
       },
     });
-    mirror.dirtyLog.setMaxDirtyBytes(options.maxDirtyRegions * options.regionSectors * 512);
-    return mirror;
   }
 
   private createTable(mirror: MirrorDevice): Table {

@@ -71,6 +71,7 @@ it.each([
     legList: null,
     publish: () => undefined,
     saveRecord: () => Promise.resolve(),
+    preallocates: false,
     transferOwnership: () => Promise.resolve(),
   });
   const options = { writeMostly: false, force: false, create: true, replaces: null };

@@ -119,7 +119,7 @@ describe('enlarged areas', () => {
   it('shrink to a limit that is set under load', () => {
     const fixture = createLoadedMirror();
     const { dirtyLog } = fixture.mirror;
-    dirtyLog.setMaxDirtyBytes(500 * REGION_BYTES);
+    fixture.mirror.reconfigure({ ...fixture.mirror.settings, maxDirty: 500 * REGION_BYTES });
     runLoad(fixture, { rate: 20, seconds: 10 }, randomRegions(fixture));
     // The limit may be exceeded by the writes of the last 5 seconds.
     expect(dirtyLog.dirtyCount).toBeLessThanOrEqual(500 + 20 * 5);

@@ -1,0 +1,39 @@
+// Tests that `dmio create --preallocate` keeps the leg files of a mirror fully allocated.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test.
+import { existsSync, statSync, truncateSync } from 'node:fs';
+
+import {
+  expectPattern,
+  expectRefused,
+  MIB,
+  ok,
+  path,
+  start,
+  waitForSync,
+  write,
+} from '../support/daemon/in-process.ts';
+
+const getAllocatedBytes = (file: string): number => statSync(path(file)).blocks * 512;
+
+it('also preallocates a new leg and the space that a resize adds', async () => {
+  await start();
+  await ok('create data --size 8M --preallocate --mirror a.img b.img');
+  await write(7, 0, 1);
+  await ok('leg add data c.img --create');
+  await waitForSync();
+  expect(getAllocatedBytes('c.img')).toBeGreaterThanOrEqual(8 * MIB);
+  const legs = ['a.img', 'b.img', 'c.img'];
+  for (const leg of legs) truncateSync(path(leg), 17 * MIB);
+  await ok('resize data --size 16M');
+  await waitForSync();
+  for (const leg of legs) expect(getAllocatedBytes(leg)).toBeGreaterThanOrEqual(16 * MIB);
+  await expectPattern(7, 0, 1);
+});
+
+it('refuses a size that the filesystem cannot hold, and leaves no leg files behind', async () => {
+  await start();
+  await expectRefused(1, 'ENOSPC', 'create data --size 15T --preallocate --mirror a.img b.img');
+  expect(['a.img', 'b.img'].filter((leg) => existsSync(path(leg)))).toEqual([]);
+});
