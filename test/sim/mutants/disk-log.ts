@@ -20,8 +20,8 @@ export const DISK_MUTANTS: readonly Mutant[] = [
   reuseNativeMutant('write data before the dirty bit', 4),
   reuseNativeMutant('treat a dirty bit as durable on submission', 144),
   reuseNativeMutant('clear dirty bits before the flush', 11),
-  reuseNativeMutant('clear the dirty bit of a region that is being written', 47),
-  forgottenLossMutant(17, 'disk'),
+  reuseNativeMutant('clear the dirty bit of a region that is being written', 361),
+  forgottenLossMutant(41, 'disk'),
   defineMutant('do not flush the log device', 3, () =>
     patchMethod<{ finishWrite(errno: number, health: string): void }, [DmIoRequest]>(
       DmLogStore.prototype,
@@ -51,7 +51,7 @@ export const DISK_MUTANTS: readonly Mutant[] = [
   defineMutant('do not resync dirty regions at startup', 14, () =>
     patchMethod(DirtyLog.prototype, 'addInitialDirtyTo', () => undefined),
   ),
-  defineMutant('allow writes to a region while its dirty bit is being cleared', 62, () =>
+  defineMutant('allow writes to a region while its dirty bit is being cleared', 1164, () =>
     patchMethod<RegionDirtyState, [number, number]>(
       RegionDirtyState.prototype,
       'tryBeginWrite',

@@ -115,7 +115,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
   defineMutant('write data before the dirty bit', 1, () =>
     patchMethod(RegionDirtyState.prototype, 'tryBeginWrite', () => true),
   ),
-  defineMutant('treat a dirty bit as durable on submission', 3, () =>
+  defineMutant('treat a dirty bit as durable on submission', 1, () =>
     patchMethod<DirtyLog, [number, number]>(
       DirtyLog.prototype,
       'markRange',
@@ -146,7 +146,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
   defineMutant('ignore a superblock write that failed on a leg', 186, () =>
     patchMethod(LegSuperblockStore.prototype, 'failLeg', () => undefined),
   ),
-  defineMutant('treat unreadable parts of the bitmap as clean', 196, () =>
+  defineMutant('treat unreadable parts of the bitmap as clean', 226, () =>
     patchMethod(MergedBitmap.prototype, 'finish', () => undefined),
   ),
   defineMutant(
@@ -159,7 +159,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
         ({ dirtyState }, _, [region]) => dirtyState.isNeverWritten(region),
       ),
   ),
-  defineMutant('clear dirty bits before the flush', 1, () => {
+  defineMutant('clear dirty bits before the flush', 2, () => {
     patchMethod<CleanerInternals, [number]>(
       BitmapCleaner.prototype,
       'canClean',
@@ -182,7 +182,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
       ({ dirtyLog }, _, [region]) => dirtyLog.dirtyState.states[region] === DIRTY_STATE.DIRTY,
     ),
   ),
-  rollbackMutant('do not advance the generation before clearing dirty bits', 158, () =>
+  rollbackMutant('do not advance the generation before clearing dirty bits', 97, () =>
     patchMethod<MirrorDevice, [ErrnoCallback]>(
       MirrorDevice.prototype,
       'advanceClearedGeneration',
@@ -196,7 +196,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
       (cleaner, _, args) => cleaner.clearDirtyBits(...args),
     ),
   ),
-  metadataLegMutant('record a leg as resyncing before its out-of-sync bitmap is written', 940, () =>
+  metadataLegMutant('record a leg as resyncing before its out-of-sync bitmap is written', 285, () =>
     patchMethod(BitmapBarrier.prototype, 'findPendingLegs', () => []),
   ),
   defineMutant('do not resync dirty regions after a crash', 3, () =>
@@ -210,7 +210,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
         call(legs.filter(({ isActive }) => isActive).slice(0, 1), common),
     ),
   ),
-  defineMutant('overwrite the newest copy of the superblock', 71, () =>
+  defineMutant('overwrite the newest copy of the superblock', 14, () =>
     patchMethod<{ trackedLegs: Map<string, { copy: string }> }, [Leg]>(
       LegSuperblockStore.prototype,
       'addTarget',
@@ -222,7 +222,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  defineMutant('write only one copy of the superblock', 5, () =>
+  defineMutant('write only one copy of the superblock', 9, () =>
     patchMethod(LegSuperblockStore.prototype, 'writeSecondCopy', () => undefined),
   ),
   growMutant('assume that the legs are identical in the space added by a grow', 1, () =>

@@ -19,12 +19,12 @@ import { runTwoHosts } from '../scenarios/two-hosts.ts';
 const twoHostMutant = mutantFactory(runTwoHosts);
 
 export const TWO_HOST_MUTANTS: readonly Mutant[] = [
-  twoHostMutant('continue without the peer instead of suspending I/O', 2, () =>
+  twoHostMutant('continue without the peer instead of suspending I/O', 7, () =>
     patchMethod(SuperblockUpdateQueue.prototype, 'suspend', () => undefined),
   ),
   twoHostMutant(
     'release waiting requests when a superblock update ends during a suspension',
-    13,
+    16,
     () =>
       patchMethod<{ version: number }, [number, unknown, number]>(
         SuperblockUpdateQueue.prototype,
@@ -32,7 +32,7 @@ export const TWO_HOST_MUTANTS: readonly Mutant[] = [
         ({ version }, call, [, update]) => call(version, update, 0),
       ),
   ),
-  twoHostMutant('do not suspend I/O for the loss of a leg that was resynced', 106, () =>
+  twoHostMutant('do not suspend I/O for the loss of a leg that was resynced', 3, () =>
     patchMethod<{ mirror: { peerLossGate?: PeerLossGate } }>(
       PeerLossGate.prototype,
       'onLegInSync',
@@ -46,10 +46,10 @@ export const TWO_HOST_MUTANTS: readonly Mutant[] = [
       (_, __, [, , proceed]) => proceed(),
     ),
   ),
-  twoHostMutant('keep the connections of the previous writer open', 1, () =>
+  twoHostMutant('keep the connections of the previous writer open', 2, () =>
     patchMethod(LegServer.prototype, 'closeConnections', () => undefined),
   ),
-  twoHostMutant('accept new connections from the previous writer', 1, () =>
+  twoHostMutant('accept new connections from the previous writer', 3, () =>
     patchMethod(LegServer.prototype, 'isStaleWriter', () => false),
   ),
   twoHostMutant('do not wait for the requests of the previous writer', 1, () =>
