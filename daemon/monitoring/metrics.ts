@@ -130,7 +130,10 @@ export function renderMetricsPage(
     'Always 1; the version label is the version of dmiod.',
   );
   info.add(formatLabels({ version: VERSION }), 1);
-  for (const device of devices) addStatus(page, device);
+  for (const device of devices) {
+    addStatus(page, device);
+    addBitmap(page, device);
+  }
   const deviceMetrics = new RequestMetrics(page, 'device');
   const legMetrics = new RequestMetrics(page, 'leg');
   for (const { name, io, legs } of counts) {
@@ -191,7 +194,6 @@ function addStatus(page: Page, device: DeviceStatus): void {
       regions.outOfSync,
     );
   }
-  addBitmap(page, device);
   gauge('resync_running', '1 if a resync is in progress, otherwise 0.', resync === null ? 0 : 1);
   if (resync !== null) {
     const { doneBytes, totalBytes, etaSeconds } = resync;

@@ -72,6 +72,7 @@ describe('a mirror', () => {
       mounts: [],
       eventNr: expect.any(Number) as number,
       regions: { sizeBytes: 524288, total: 32, dirty: 0, outOfSync: 0 },
+      bitmap: { dirtyBytes: 0, areaBytes: 524288, misses: 0 },
       resync: null,
       scrub: null,
       regionMap: null,

@@ -7,7 +7,11 @@
 import { NativeBitmapStore } from '../../../core/mirror/bitmap/native-store.ts';
 import { BitmapBarrier } from '../../../core/mirror/superblock/bitmap-barrier.ts';
 import { reuseNativeMutant } from './native.ts';
-import { genLegChangeOptions, genOptions } from '../harness/options.ts';
+import { ejectLegManually, reAddLeg } from '../../../core/mirror/legs/membership.ts';
+import { SimFailure } from '../harness/failure.ts';
+import { genOptions, smallMirrorOptions } from '../harness/options.ts';
+import { runScenario, type SimResult } from '../harness/scenario.ts';
+import { at } from '../util/at.ts';
 import { patchMethod, mutantFactory, type Mutant } from './inject.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
 
@@ -20,27 +24,42 @@ const bitmapFaultMutant = mutantFactory((seed) =>
 );
 
 /**
- * Defines a mutant whose scenario crashes soon after leg changes. The limit on dirty regions keeps
- * large dirty areas from covering up for an outdated out-of-sync bitmap.
+ * Re-adds a leg that needs a full resync, and cuts the power as soon as that is recorded. The leg
+ * must still need all regions afterward. Random runs rarely crash within this short window.
  */
-const newLegMutant = mutantFactory((seed) =>
-  runSwarm({
-    ...genLegChangeOptions(seed, 'external'),
-    actions: 100,
-    crashEvery: 8,
-    maxDirtyRegions: 1,
-  }),
-);
+function runCrashAfterReAdd(seed: number): SimResult {
+  const options = smallMirrorOptions({ seed, legs: 2 }, 'external');
+  return runScenario({ ...options, cleanAfterMs: 5000, storeFailureEvery: 0 }, null, (sim) => {
+    sim.start();
+    const { mirror } = sim.daemon;
+    const leg = at(mirror.legs, 1);
+    // Wait for the cleaner, because a leg receives all dirty regions in any case.
+    sim.advanceTime(10_000);
+    ejectLegManually(mirror, leg);
+    sim.runUntilIdle();
+    mirror.resync.pauseManually();
+    const errnos: number[] = [];
+    reAddLeg(mirror, leg, at(sim.disks, 1), false, (errno) => errnos.push(errno));
+    while (errnos.length === 0) sim.advance();
+    sim.crash(true);
+    sim.restart(sim.present);
+    if (at(sim.daemon.mirror.legs, 1).outOfSync.count < mirror.regions)
+      throw new SimFailure('I8', 'a crash has cut the full resync of a leg short');
+  });
+}
 
 export const EXTERNAL_BITMAP_MUTANTS: readonly Mutant[] = [
   reuseNativeMutant('write data before the dirty bit', 3),
   reuseNativeMutant('clear dirty bits before the flush', 11),
-  newLegMutant('record a leg as resyncing before its out-of-sync bitmap is written', 1580, () =>
-    patchMethod<BitmapBarrier, [unknown, unknown, (errno: number) => void]>(
-      BitmapBarrier.prototype,
-      'write',
-      (_, __, [, , done]) => done(0),
-    ),
+  mutantFactory(runCrashAfterReAdd)(
+    'record a leg as resyncing before its out-of-sync bitmap is written',
+    1,
+    () =>
+      patchMethod<BitmapBarrier, [unknown, unknown, (errno: number) => void]>(
+        BitmapBarrier.prototype,
+        'write',
+        (_, __, [, , done]) => done(0),
+      ),
   ),
   bitmapFaultMutant('ignore a failed bitmap write to the state file', 309, () =>
     patchMethod(NativeBitmapStore.prototype, 'getTargetErrno', () => 0),

@@ -17,7 +17,10 @@ function createLargeMirror(): NativeFixture {
     const submit = leg.submit.bind(leg);
     leg.submit = (bio: Bio): void => {
       const { op, sector, sectors } = bio;
-      if (op !== REQ_OP.WRITE || sector >= fixture.dataSectors) return submit(bio);
+      if (op !== REQ_OP.WRITE || sector >= fixture.dataSectors) {
+        submit(bio);
+        return;
+      }
       fixture.submitted.push({ leg: i, op, area: 'data', sector, sectors });
       bio.error = 0;
       fixture.loop.defer(bio);
