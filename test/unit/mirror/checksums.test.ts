@@ -115,7 +115,6 @@ describe('a mirror with checksums', () => {
     fixture.write(6, 3);
     fixture.advanceTime(BITMAP_CLEAN_MS);
     fixture.write(5, 4);
-    fixture.write(6, 3);
     // Simulate an interrupted write that leaves the legs with different data in block 7.
     fixture.write(7, 1);
     at(fixture.legs, 1).overwriteAt(7 * REGION_SECTORS, new Uint8Array(4096).fill(9));
