@@ -152,13 +152,13 @@ export const CHECKSUM_MUTANTS: readonly Mutant[] = [
   mutantFactory(runCorruption)('accept any data as matching its checksum', 1, () =>
     patchMethod(ChecksumCache.prototype, 'matches', () => true),
   ),
-  defineMutant('mark a region clean before its checksums are on the legs', 12, () =>
+  defineMutant('mark a region clean before its checksums are on the legs', 54, () =>
     patchMethod(ChecksumWriteback.prototype, 'hasUnsaved', () => false),
   ),
   defineMutant('trust the checksums of dirty regions after a crash', 5, () =>
     patchMethod(ChecksumCache.prototype, 'isSuspect', () => false),
   ),
-  singleLegMutant('keep the checksum of a failed write', 1, () =>
+  singleLegMutant('keep the checksum of a failed write', 2, () =>
     patchMethod(Checksums.prototype, 'invalidate', () => undefined),
   ),
   defineMutant('keep the checksum of a partially written block', 1, () =>
