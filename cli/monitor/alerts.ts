@@ -44,6 +44,11 @@ const ALERT_EVENT_KINDS = new Set([
   'device-io-resumed',
   'scrub-mismatch',
   'log-failed',
+  'snapshot-dropped',
+  'checkpoints-dropped',
+  'snapshot-store-nearly-full',
+  'change-tracking-damaged',
+  'snapshot-chunk-unreadable',
 ]);
 /**
  * Maximum time to wait for an event before checking the status again. Some problems, such as a lack

@@ -127,3 +127,9 @@ export type SnapshotFailure =
 export type SnapshotResult<T> =
   | { readonly ok: true; readonly value: T }
   | { readonly ok: false; readonly failure: SnapshotFailure };
+
+/** Returns the NBD description of a snapshot's export, from which clients learn its identity. */
+export function formatSnapshotDescription({ id, timeMs, label }: CheckpointIdentity): string {
+  const labelField = label === '' ? '' : ` label=${label}`;
+  return `snapshot id=${id} time=${new Date(timeMs).toISOString()}${labelField}`;
+}

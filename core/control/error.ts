@@ -18,7 +18,7 @@ export const EXIT = {
   USAGE: 2,
   /** No daemon answers on the control socket. */
   UNREACHABLE: 3,
-  /** The device or leg does not exist. */
+  /** The device, leg or snapshot does not exist. */
   NOT_FOUND: 4,
   /**
    * The device is busy, or data would be lost. If `--force` overrides the refusal, the message says
@@ -48,6 +48,8 @@ export const ERROR_EXIT = {
   /** A valid request that this version does not support. */
   unsupported: EXIT.FAILED,
   io: EXIT.FAILED,
+  /** The snapshot store, or the filesystem that would have to hold it, is too full. */
+  'no-space': EXIT.FAILED,
   /** Another process is already listening on the TCP port or the Unix socket. */
   'address-in-use': EXIT.FAILED,
   timeout: EXIT.FAILED,
@@ -56,6 +58,7 @@ export const ERROR_EXIT = {
   unreachable: EXIT.UNREACHABLE,
   'no-device': EXIT.NOT_FOUND,
   'no-leg': EXIT.NOT_FOUND,
+  'no-snapshot': EXIT.NOT_FOUND,
   exists: EXIT.REFUSED,
   busy: EXIT.REFUSED,
   /** The server that exports a remote leg has handed the leg over to another host. */

@@ -15,6 +15,7 @@ import { parseStackedDeviceName } from './leg-name.ts';
 import { describeLegReason } from './leg-text.ts';
 import type { LegReason } from '../base/reasons.ts';
 import { shellQuote } from './shell-quote.ts';
+import { describeSnapshotEvent, type SnapshotEventData } from './snapshots.ts';
 import type { ErrorInfo, LegState } from './status.ts';
 
 /** An event that the daemon itself raises. */
@@ -47,7 +48,7 @@ type DaemonEventData =
       readonly stateAtStart: LegState;
     };
 
-export type EventData = MirrorEventData | DaemonEventData;
+export type EventData = MirrorEventData | DaemonEventData | SnapshotEventData;
 
 /** Returns the message for an event of `device`. */
 export function describeEvent(event: EventData, device: string): string {
@@ -116,6 +117,15 @@ export function describeEvent(event: EventData, device: string): string {
       return describeMismatch(event);
     case 'scrub-finished':
       return describeScrubOutcome(event);
+    case 'snapshot-created':
+    case 'snapshot-removed':
+    case 'snapshot-rolled-back':
+    case 'snapshot-dropped':
+    case 'checkpoints-dropped':
+    case 'snapshot-store-nearly-full':
+    case 'change-tracking-damaged':
+    case 'snapshot-chunk-unreadable':
+      return describeSnapshotEvent(event, device);
   }
 }
 

@@ -15,6 +15,9 @@ export function validateDeviceName(name: string): string | undefined {
   if (name === '') return 'a device name must not be empty';
   const quoted = JSON.stringify(name);
   if (name.includes('/')) return `device name ${quoted}: a name must not contain "/"`;
+  if (name.includes('@')) {
+    return `device name ${quoted}: a name must not contain "@", which is reserved for snapshots`;
+  }
   if (name.startsWith('-')) return `device name ${quoted}: a name must not begin with "-"`;
   if (name === '.' || name === '..') return `device name ${quoted}: a name must not be "." or ".."`;
   if (hasControlChars(name)) {
@@ -26,4 +29,11 @@ export function validateDeviceName(name: string): string | undefined {
     return `device name is too long: ${bytes} bytes (maximum ${MAX_NAME_BYTES})`;
   }
   return undefined;
+}
+
+/** Splits `DEVICE@SNAPSHOT` into its parts. `snapshot` is null if the text has no `@`. */
+export function splitSnapshotName(text: string): { device: string; snapshot: string | null } {
+  const at = text.indexOf('@');
+  if (at < 0) return { device: text, snapshot: null };
+  return { device: text.slice(0, at), snapshot: text.slice(at + 1) };
 }

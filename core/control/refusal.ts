@@ -4,6 +4,8 @@
  * file in the daemon's state directory that lists the legs to open.
  */
 
+import type { SnapshotFailure } from '../base/snapshots.ts';
+
 /**
  * Distinguishes errors that share an error code, where a program has to react differently. For
  * example, a split brain and an attempt to assemble only stale legs are both `would-lose-data`.
@@ -37,6 +39,8 @@ export type Refusal =
   | { readonly code: 'leg-not-ready' }
   /** The legs have no space for the size that `dmio resize` requested. */
   | { readonly code: 'legs-too-small' }
+  /** The snapshot layer has refused the operation. */
+  | { readonly code: 'snapshot'; readonly failure: SnapshotFailure }
   /** The device exists, but has no such leg. */
   | { readonly code: 'unknown-leg'; readonly leg: string }
   /** The configuration file has an error at this line. */

@@ -1,6 +1,7 @@
 /*
- * Answers NBD BLOCK_STATUS requests. The server supports two metadata contexts: base:allocation
- * reports holes and zeros, and x-dmiod:mirror reports the state of a mirror's regions.
+ * Answers NBD BLOCK_STATUS requests. The server supports three kinds of metadata context:
+ * base:allocation reports holes and zeros, x-dmiod:mirror reports the state of a mirror's regions,
+ * and qemu:dirty-bitmap:NAME reports the blocks that have changed since a checkpoint.
  *
  * The handler queries the device synchronously, without bios, and writes the finished reply chunks
  * into the request's slot, which is the request's buffer in the arena (the payload memory that all
@@ -8,11 +9,11 @@
  */
 
 import { assert } from '../base/assert.ts';
+import type { Checkpoint } from '../base/snapshots.ts';
 import { sectorsToBytes, sectorsCeil, sectorsFloor } from '../base/units.ts';
 import type { Arena } from '../block/arena.ts';
-import type { BlockDevice } from '../block/device.ts';
 import { Extent, EXTENT_FLAG } from '../block/extent.ts';
-import type { NegotiatedOptions } from '../nbd/negotiated.ts';
+import { FIRST_BITMAP_ID, type NegotiatedOptions } from '../nbd/negotiated.ts';
 import {
   chunkHeaderBytes,
   ChunkHeader,
@@ -39,12 +40,12 @@ import { isWithinExport } from './validate.ts';
  */
 const MAX_LOOKUPS = 64;
 
-/**
- * The bit of each context in a selection mask, which is also the context's ID. `Export.contexts`
- * lists the names in the same order.
- */
-const ALLOCATION_BIT = 1;
-const MIRROR_BIT = 2;
+/** The ID of x-dmiod:mirror, which follows base:allocation in `Export.contexts`. */
+const MIRROR_ID = 2;
+/** A selection mask has the bit `id - 1` for each context. */
+const MAX_CONTEXT_ID = 31;
+/** The flag of a changed range in a dirty bitmap (qemu's NBD_STATE_DIRTY). */
+const STATE_DIRTY = 1;
 
 /**
  * Size of the u64 effect length (the length of the queried range) at the start of a request
@@ -59,9 +60,14 @@ const ID_BYTES = 4;
  * and never extend beyond the requested range.
  */
 export class BlockStatusHandler {
+  private readonly target: Export;
   private readonly style: ReplyStyle;
   /** Bitmask of the contexts that the client selected during the handshake. */
   private readonly contexts: number;
+  /** The checkpoint of each selected dirty bitmap, unless it was deleted during the handshake. */
+  private readonly checkpoints: readonly (Checkpoint | undefined)[];
+  /** MAX_LOOKUPS, or less if that many extents for each context would not fit in the slot. */
+  private readonly maxLookups: number;
   private readonly view: DataView;
   private readonly extent = new Extent();
   private readonly chunk = new ChunkHeader();
@@ -72,8 +78,14 @@ export class BlockStatusHandler {
   private requestedContexts = 0;
   private isReqOne = false;
 
-  constructor(negotiated: NegotiatedOptions, arena: Arena) {
-    this.style = negotiated.style;
+  constructor(target: Export, negotiated: NegotiatedOptions, arena: Arena) {
+    const { style, bitmaps = [] } = negotiated;
+    const shareBytes = BLOCK_STATUS_REPLY_BYTES / (FIRST_BITMAP_ID - 1 + bitmaps.length);
+    const listBytes = shareBytes - chunkHeaderBytes(style) - statusHeaderBytes(style);
+    this.maxLookups = Math.min(MAX_LOOKUPS, Math.floor(listBytes / extentBytes(style)));
+    this.checkpoints = bitmaps.map((id) => target.history?.find(id));
+    this.target = target;
+    this.style = style;
     this.contexts = negotiated.contexts;
     this.view = new DataView(arena.bytes.buffer, arena.bytes.byteOffset, arena.bytes.length);
   }
@@ -83,7 +95,7 @@ export class BlockStatusHandler {
    * request's error if the payload is invalid, or if the range is empty or extends beyond the
    * export. The caller queues the reply in either case.
    */
-  handle(request: ExportRequest, target: Export): void {
+  handle(request: ExportRequest): void {
     this.offset = request.offset;
     this.effectBytes = request.lengthBytes;
     this.requestedContexts = this.contexts;
@@ -92,10 +104,10 @@ export class BlockStatusHandler {
       request.reject(REJECTION.BAD_CONTEXTS);
     } else if (this.effectBytes === 0) {
       request.reject(REJECTION.NO_RANGE);
-    } else if (!isWithinExport(target, this.offset, this.effectBytes)) {
+    } else if (!isWithinExport(this.target, this.offset, this.effectBytes)) {
       request.reject(REJECTION.READ_PAST_END);
     } else {
-      request.statusBytes = this.writeChunks(target.device, request);
+      request.statusBytes = this.writeChunks(request);
     }
   }
 
@@ -112,7 +124,7 @@ export class BlockStatusHandler {
     this.requestedContexts = 0;
     for (let at = EFFECT_BYTES; at < end; at += ID_BYTES) {
       const id = this.view.getUint32(request.slot + at);
-      const bit = id >= 1 && id <= 2 ? id : 0;
+      const bit = id >= 1 && id <= MAX_CONTEXT_ID ? 1 << (id - 1) : 0;
       if ((this.contexts & bit) === 0 || (this.requestedContexts & bit) !== 0) return false;
       this.requestedContexts |= bit;
     }
@@ -123,15 +135,15 @@ export class BlockStatusHandler {
    * Writes one chunk per requested context into the request's slot. Returns the number of bytes
    * written.
    */
-  private writeChunks(device: BlockDevice, request: ExportRequest): number {
+  private writeChunks(request: ExportRequest): number {
     const at = request.slot;
     let end = at;
-    for (let bit = ALLOCATION_BIT; bit <= MIRROR_BIT; bit *= 2) {
-      if ((this.requestedContexts & bit) === 0) continue;
-      const isLast = this.requestedContexts < 2 * bit;
+    for (let id = 1, left = this.requestedContexts; left !== 0; id += 1, left >>= 1) {
+      if ((left & 1) === 0) continue;
+      const isLast = left === 1;
       const from = end;
       const head = from + chunkHeaderBytes(this.style);
-      end = this.writeContent(device, bit, head);
+      end = this.writeContent(id, head);
       this.writeHeader(request, isLast, from, end - head);
     }
     assert(
@@ -163,14 +175,12 @@ export class BlockStatusHandler {
   }
 
   /**
-   * Writes the payload of the chunk for context `bit` at arena offset `at`. Returns the end offset.
+   * Writes the payload of the chunk for context `id` at arena offset `at`. Returns the end offset.
    */
-  private writeContent(device: BlockDevice, bit: number, at: number): number {
+  private writeContent(id: number, at: number): number {
     const first = at + statusHeaderBytes(this.style);
-    const end = this.writeExtents(device, bit, first);
-    // Write the context's bit as its context ID. The two contexts have the bits 1 and 2, which
-    // equal their IDs.
-    this.view.setUint32(at, bit);
+    const end = this.writeExtents(id, first);
+    this.view.setUint32(at, id);
     if (this.style === REPLY_STYLE.EXTENDED) {
       this.view.setUint32(at + 4, (end - first) / extentBytes(this.style));
     }
@@ -178,24 +188,24 @@ export class BlockStatusHandler {
   }
 
   /**
-   * Writes the extent descriptors for context `bit` at arena offset `first`, and returns the offset
+   * Writes the extent descriptors for context `id` at arena offset `first`, and returns the offset
    * after the last descriptor. Adjacent extents with equal flags are merged.
    *
-   * The list ends early after MAX_LOOKUPS lookups, after one extent if the client set REQ_ONE, or
+   * The list ends early after `maxLookups` lookups, after one extent if the client set REQ_ONE, or
    * at an extent that is too long for a 32-bit descriptor. The protocol allows a reply to cover
    * less than the requested range.
    */
-  private writeExtents(device: BlockDevice, bit: number, first: number): number {
+  private writeExtents(id: number, first: number): number {
     const size = extentBytes(this.style);
     const maxExtentBytes = this.style === REPLY_STYLE.EXTENDED ? Infinity : MAX_COMPACT_EXTENT;
     const rangeEnd = this.offset + this.effectBytes;
     let from = this.offset;
-    let to = this.lookUpExtent(device, bit, from, rangeEnd);
+    let to = this.lookUpExtent(id, from, rangeEnd);
     let flags = this.extent.flags;
     let at = first;
     for (let lookups = 1; ; lookups += 1) {
-      const isLast = to >= rangeEnd || lookups === MAX_LOOKUPS;
-      const next = isLast ? to : this.lookUpExtent(device, bit, to, rangeEnd);
+      const isLast = to >= rangeEnd || lookups === this.maxLookups;
+      const next = isLast ? to : this.lookUpExtent(id, to, rangeEnd);
       if (!isLast && this.extent.flags === flags && next - from <= maxExtentBytes) {
         to = next;
         continue;
@@ -214,10 +224,12 @@ export class BlockStatusHandler {
    * bytes, at most `rangeEnd`, and leaves its flags in `this.extent.flags`. A device without
    * allocation information reports everything as data.
    */
-  private lookUpExtent(device: BlockDevice, bit: number, from: number, rangeEnd: number): number {
+  private lookUpExtent(id: number, from: number, rangeEnd: number): number {
+    const { device } = this.target;
     const sector = sectorsFloor(from);
     const sectors = sectorsCeil(rangeEnd) - sector;
-    if (bit === MIRROR_BIT) device.getMirrorState!(sector, sectors, this.extent);
+    if (id >= FIRST_BITMAP_ID) this.lookUpChanges(id, sector, sectors);
+    else if (id === MIRROR_ID) device.getMirrorState!(sector, sectors, this.extent);
     else if (device.getAllocation === undefined) this.extent.set(sectors, EXTENT_FLAG.DATA);
     else device.getAllocation(sector, sectors, this.extent);
     assert(
@@ -225,5 +237,13 @@ export class BlockStatusHandler {
       'an extent lies outside the requested range',
     );
     return Math.min(sectorsToBytes(sector + this.extent.sectors), rangeEnd);
+  }
+
+  /** Queries the dirty bitmap `id`. Without its checkpoint, everything counts as changed. */
+  private lookUpChanges(id: number, sector: number, sectors: number): void {
+    const { history, snapshot = null } = this.target;
+    const since = this.checkpoints[id - FIRST_BITMAP_ID];
+    if (history === null || since === undefined) this.extent.set(sectors, STATE_DIRTY);
+    else history.getChanges(since, snapshot, sector, sectors, this.extent);
   }
 }

@@ -38,15 +38,19 @@ export class ExportTable implements ExportDirectory<ServedExport> {
 
   /**
    * Returns the named export, or undefined if there is none. The empty name means the default
-   * export, which exists only if the table has exactly one export.
+   * export, which exists only if the table has exactly one device. `DEVICE@REF` means the snapshot
+   * with the name or ID REF.
    */
   find(name: string): ServedExport | undefined {
-    if (name !== '') return this.byName.get(name);
-    return this.byName.size === 1 ? this.list()[0] : undefined;
+    if (name === '') return this.byName.size === 1 ? [...this.byName.values()][0] : undefined;
+    const at = name.indexOf('@');
+    if (at < 0) return this.byName.get(name);
+    return this.byName.get(name.slice(0, at))?.snapshots?.find(name.slice(at + 1));
   }
 
+  /** Returns the export of each device, followed by those of its snapshots. */
   list(): readonly ServedExport[] {
-    return [...this.byName.values()];
+    return [...this.byName.values()].flatMap((entry) => [entry, ...(entry.snapshots?.list() ?? [])]);
   }
 
   /**
@@ -55,7 +59,7 @@ export class ExportTable implements ExportDirectory<ServedExport> {
    * the same promise.
    */
   beginShutdown(): Promise<void> {
-    this.shutdown ??= Promise.all(this.list().map((entry) => entry.beginShutdown())).then(
+    this.shutdown ??= Promise.all([...this.byName.values()].map((entry) => entry.beginShutdown())).then(
       () => undefined,
     );
     return this.shutdown;

@@ -8,14 +8,18 @@
 
 import { assert } from '../base/assert.ts';
 import type { Clock } from '../base/ports.ts';
+import { formatSnapshotDescription, type Checkpoint } from '../base/snapshots.ts';
 import { sectorsToBytes, MAX_BYTES, PAGE_SIZE } from '../base/units.ts';
 import type { BlockDevice } from '../block/device.ts';
+import type { Extent } from '../block/extent.ts';
 import { RangeLock } from '../block/range-lock.ts';
+import type { DirtyBitmap } from '../nbd/directory.ts';
 import { CONTEXT, LIMIT, TRANSMISSION_FLAG } from '../nbd/proto.ts';
 import { encodeUtf8 } from '../base/utf8.ts';
 import type { IoStats } from '../stats/io-stats.ts';
 import type { ServedExport } from './served-export.ts';
 import { ZeroingThrottle } from './bio-sizing.ts';
+import { listDirtyBitmaps, SnapshotExports } from './snapshot-exports.ts';
 import { Suspension } from './suspension.ts';
 
 /** Reports an invalid export definition. The message is written for the user. */
@@ -30,6 +34,25 @@ export interface ExportOptions {
   readonly description?: string;
   /** Where to record request statistics. If omitted, none are recorded. */
   readonly metrics?: RequestMetrics;
+  /** Returns the device's snapshot layer, or null while the device has none. */
+  readonly getHistory?: (() => DeviceHistory | null) | undefined;
+  /** For a snapshot, the export of its device. The two share their suspension and shutdown. */
+  readonly parent?: Export;
+  readonly snapshot?: Checkpoint;
+}
+
+/** The part of the snapshot layer (core/snapshot/layer.ts) that exports use. */
+export interface DeviceHistory {
+  readonly checkpoints: readonly Checkpoint[];
+  find(ref: string): Checkpoint | undefined;
+  openView(ref: string): BlockDevice | undefined;
+  getChanges(
+    from: Checkpoint,
+    to: Checkpoint | null,
+    sector: number,
+    sectors: number,
+    extent: Extent,
+  ): void;
 }
 
 /** The counters for client requests, and the clock that measures request latency. */
@@ -73,6 +96,12 @@ export class Export implements ServedExport {
   readonly description: string;
   readonly device: BlockDevice;
   readonly metrics: RequestMetrics | null;
+  readonly parent: Export | undefined;
+  readonly snapshot: Checkpoint | undefined;
+  readonly snapshots = new SnapshotExports<Export>(
+    () => this.history?.checkpoints ?? [],
+    (snapshot) => this.exportSnapshot(snapshot),
+  );
   /** Locks the sectors that are being modified, so that overlapping writes run one at a time. */
   readonly writeLock = new RangeLock();
   /** Limits the size of the bios for large TRIM and WRITE_ZEROES requests. */
@@ -92,7 +121,7 @@ export class Export implements ServedExport {
   readonly writers = new Map<object, string | undefined>();
   /** The activation that last took over the export in this process, or null. */
   owner: string | null = null;
-  /** The number of requests that have started and not yet completed. */
+  /** The number of requests that have started and not yet completed, including on snapshots. */
   requestsInFlight = 0;
   /**
    * True while another dmiod device uses this device as its backing storage (is stacked on it),
@@ -110,6 +139,7 @@ export class Export implements ServedExport {
   onShutdown: (() => void) | null = null;
 
   private readonly forcedReadOnly: boolean;
+  private readonly getHistory: ExportOptions['getHistory'];
   private shutdown: Promise<void> | undefined;
   private shuttingDown = false;
   private onIdle: (() => void) | undefined;
@@ -119,7 +149,10 @@ export class Export implements ServedExport {
     this.name = checkNbdString('name', options.name);
     this.description = checkNbdString('description', options.description ?? '');
     this.device = options.device;
-    this.suspension = new Suspension(options.device);
+    this.parent = options.parent;
+    this.snapshot = options.snapshot;
+    this.getHistory = options.getHistory;
+    this.suspension = options.parent?.suspension ?? new Suspension(options.device);
     this.metrics = options.metrics ?? null;
     this.zeroing = new ZeroingThrottle(this.metrics?.clock ?? null);
     this.forcedReadOnly = options.readOnly ?? false;
@@ -150,6 +183,27 @@ export class Export implements ServedExport {
     return hasMirrorState === true ? CONTEXT_NAMES : CONTEXT_NAMES.slice(0, 1);
   }
 
+  get history(): DeviceHistory | null {
+    return this.getHistory?.() ?? null;
+  }
+
+  get bitmaps(): readonly DirtyBitmap[] {
+    return listDirtyBitmaps(this.history?.checkpoints ?? [], this.snapshot ?? null);
+  }
+
+  private exportSnapshot(snapshot: Checkpoint): Export {
+    const device = this.history?.openView(snapshot.id);
+    assert(device !== undefined, 'a listed snapshot cannot be opened');
+    return new Export({
+      name: `${this.name}@${snapshot.name}`,
+      description: formatSnapshotDescription(snapshot),
+      device,
+      getHistory: this.getHistory,
+      parent: this,
+      snapshot,
+    });
+  }
+
   get transmissionFlags(): number {
     return this.readOnly ? CAPABILITIES | TRANSMISSION_FLAG.READ_ONLY : CAPABILITIES;
   }
@@ -167,7 +221,7 @@ export class Export implements ServedExport {
   }
 
   get isShuttingDown(): boolean {
-    return this.shuttingDown;
+    return this.shuttingDown || this.parent?.shuttingDown === true;
   }
 
   /**
@@ -222,6 +276,7 @@ export class Export implements ServedExport {
   onRequestStarted(): void {
     assert(!this.isShuttingDown, 'a request was started after the shutdown began');
     this.requestsInFlight += 1;
+    this.parent?.onRequestStarted();
   }
 
   /**
@@ -231,6 +286,7 @@ export class Export implements ServedExport {
   onRequestCompleted(): void {
     assert(this.requestsInFlight > 0, 'more requests completed than were started');
     this.requestsInFlight -= 1;
+    this.parent?.onRequestCompleted();
     if (this.requestsInFlight === 0 && this.onIdle !== undefined) this.onIdle();
   }
 }

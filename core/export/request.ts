@@ -50,10 +50,7 @@ import { ReadExtents } from './read-extents.ts';
 import { BlockRange, mergeHead, mergeTail, zeroHead, zeroTail } from './block-range.ts';
 import { REJECTION, REJECTIONS, type Rejection } from './rejections.ts';
 
-/**
- * Slot size for a BLOCK_STATUS reply: enough for two chunks, each with headers and 64 16-byte
- * extents.
- */
+/** Slot size for a BLOCK_STATUS reply. The selected contexts share this space equally. */
 export const BLOCK_STATUS_REPLY_BYTES = 4096;
 
 /** The callbacks through which a request reports to its session. */

@@ -3,7 +3,9 @@
  * I/O.
  */
 
+import type { Checkpoint } from '../base/snapshots.ts';
 import type { NegotiableExport } from '../nbd/directory.ts';
+import type { SnapshotExports } from './snapshot-exports.ts';
 
 /**
  * An export as the server sees it. This is either an `Export` in the server's thread, or a proxy
@@ -11,6 +13,10 @@ import type { NegotiableExport } from '../nbd/directory.ts';
  */
 export interface ServedExport extends NegotiableExport {
   readonly readOnly: boolean;
+  /** The exports of the device's snapshots. They shut down together with this export. */
+  readonly snapshots?: Pick<SnapshotExports<ServedExport>, 'find' | 'list' | 'connections'>;
+  /** The snapshot that this export serves, if any. */
+  readonly snapshot?: Checkpoint | undefined;
   /** The smallest unit that can be written without a read-modify-write. */
   readonly logicalBlockBytes: number;
   /** The number of connections that have completed the handshake. */

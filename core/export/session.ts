@@ -153,7 +153,7 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
       () => new ExportRequest(this, target, arena, negotiated.style, this.origin),
     );
     this.replacementBuffers = new ReplacementBuffers(arena);
-    this.blockStatus = new BlockStatusHandler(negotiated, arena);
+    this.blockStatus = new BlockStatusHandler(target, negotiated, arena);
     this.slotRequest.owner = this;
     target.onClientConnected();
     if (!negotiated.readOnly) target.writers.set(this, negotiated.activation);
@@ -522,7 +522,7 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     }
     if (!isCountedInFlight) target.onRequestStarted();
     if (request.type === COMMAND.BLOCK_STATUS) {
-      this.blockStatus.handle(request, target);
+      this.blockStatus.handle(request);
       this.onRequestDone(request);
     } else request.start();
   }

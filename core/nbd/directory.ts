@@ -21,8 +21,19 @@ export interface NegotiableExport {
   /** The preferred size in INFO_BLOCK_SIZE. A power of two, at least 512. */
   readonly preferredBlockBytes: number;
   readonly isShuttingDown: boolean;
-  /** Names of the export's metadata contexts, at most 31. A context's ID is its index plus 1. */
+  /** Names of the export's fixed metadata contexts, at most two. An ID is the index plus 1. */
   readonly contexts: readonly string[];
+  /** The dirty bitmaps that the export offers as further contexts, oldest first. */
+  readonly bitmaps?: readonly DirtyBitmap[];
+  /** For the export of a snapshot, the export of its device, whose access rules apply. */
+  readonly parent?: NegotiableExport | undefined;
+}
+
+/** The blocks that have changed since one checkpoint (a snapshot or a bookmark). */
+export interface DirtyBitmap {
+  readonly id: string;
+  /** Null if a client can select the bitmap only by its ID. */
+  readonly name: string | null;
 }
 
 /**

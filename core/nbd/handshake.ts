@@ -498,16 +498,17 @@ export class ServerHandshake<E extends NegotiableExport> {
     }
     const found = this.findAccessibleExport(request.exportName);
     if (found === undefined) return;
-    const indexes = (isSet ? selectContexts : listContexts)(found.contexts, request.queries);
-    let contexts = 0;
-    for (const index of indexes) {
-      const id = isSet ? index + 1 : 0;
-      this.sink.write(reply.metaContext(this.option, id, found.contexts[index] ?? ''));
-      contexts |= 1 << index;
-    }
     if (isSet) {
-      this.negotiatedOptions = { ...this.negotiatedOptions, contexts };
+      const selected = selectContexts(found, request.queries);
+      for (const { id, name } of selected) this.sink.write(reply.metaContext(this.option, id, name));
+      const contexts = selected.reduce((mask, { id }) => mask | (1 << (id - 1)), 0);
+      const ids = selected.flatMap(({ checkpointId }) => checkpointId ?? []);
+      const bitmaps = ids.length > 0 ? ids : undefined;
+      this.negotiatedOptions = { ...this.negotiatedOptions, contexts, bitmaps };
       this.contextsExportName = request.exportName;
+    } else {
+      for (const name of listContexts(found, request.queries))
+        this.sink.write(reply.metaContext(this.option, 0, name));
     }
     this.replyAndContinue(REPLY.ACK);
   }

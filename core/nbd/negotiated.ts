@@ -5,15 +5,20 @@
 
 import { REPLY_STYLE, type ReplyStyle } from './chunk.ts';
 
+/** The context ID of the first selected dirty bitmap. Lower IDs belong to the fixed contexts. */
+export const FIRST_BITMAP_ID = 3;
+
 /** The settings of one connection. This is plain data, so that it can be sent to another thread. */
 export interface NegotiatedOptions {
   /** Whether the connection uses simple, structured or extended replies. */
   readonly style: ReplyStyle;
   /**
-   * Bitmask of the selected metadata contexts. Bit i stands for the export's `contexts[i]`, with ID
-   * i + 1.
+   * Bitmask of the selected metadata contexts. Bit i stands for the context with ID i + 1, which is
+   * the export's `contexts[i]` or, from FIRST_BITMAP_ID on, an entry of `bitmaps`.
    */
   readonly contexts: number;
+  /** The checkpoint IDs of the selected dirty bitmaps. Absent if none is selected. */
+  readonly bitmaps?: readonly string[] | undefined;
   /**
    * True if the handshake announced the export as read-only to this client. The restriction lasts
    * for the whole connection, even if the export later becomes writable.

@@ -5,7 +5,9 @@
  * message to the client.
  */
 
-import { LIMIT, INFO } from './proto.ts';
+import type { NegotiableExport } from './directory.ts';
+import { FIRST_BITMAP_ID } from './negotiated.ts';
+import { CHECKPOINTS_QUERY, DIRTY_BITMAP_PREFIX, LIMIT, INFO } from './proto.ts';
 import { decodeUtf8 } from '../base/utf8.ts';
 
 /** The decoded data of a LIST_META_CONTEXT or SET_META_CONTEXT option. */
@@ -58,25 +60,58 @@ export function parseContextRequest(
 }
 
 /**
- * Returns the indexes in `offered` of the contexts that LIST_META_CONTEXT reports. A query matches
- * a full name or a whole namespace, and an empty list of queries matches every context.
+ * Returns the names of the contexts that LIST_META_CONTEXT reports. A query matches a full name, a
+ * whole namespace such as `base:`, or, as in qemu, all dirty bitmaps. An empty list of queries
+ * matches everything. A bitmap is listed by ID only in reply to that ID or to CHECKPOINTS_QUERY.
  */
-export function listContexts(offered: readonly string[], queries: readonly string[]): number[] {
-  const indexes = [...offered.keys()];
-  if (queries.length === 0) return indexes;
-  return indexes.filter((index) => {
-    const name = offered[index] ?? '';
-    // A bare namespace such as "base:" is a wildcard in LIST_META_CONTEXT.
-    return queries.some((query) => query === name || query === `${name.split(':')[0] ?? ''}:`);
-  });
+export function listContexts(
+  { contexts, bitmaps = [] }: NegotiableExport,
+  queries: readonly string[],
+): string[] {
+  const asked = new Set(queries);
+  const matches = (name: string): boolean =>
+    asked.size === 0 ||
+    asked.has(name) ||
+    asked.has(name.slice(0, name.indexOf(':') + 1)) ||
+    (name.startsWith(DIRTY_BITMAP_PREFIX) && asked.has(DIRTY_BITMAP_PREFIX));
+  const byName = bitmaps.flatMap(({ name }) => (name === null ? [] : DIRTY_BITMAP_PREFIX + name));
+  const byId = bitmaps.map(({ id }) => DIRTY_BITMAP_PREFIX + id);
+  return [
+    ...[...contexts, ...byName].filter(matches),
+    ...byId.filter((name) => asked.has(name) || asked.has(CHECKPOINTS_QUERY)),
+  ];
+}
+
+/** A context that SET_META_CONTEXT has selected. */
+interface SelectedContext {
+  readonly id: number;
+  readonly name: string;
+  /** Present for a dirty bitmap. */
+  readonly checkpointId?: string;
 }
 
 /**
- * Returns the indexes in `offered` of the contexts that SET_META_CONTEXT selects. Only exact names
- * match. Unknown names are ignored, as the specification requires.
+ * Returns the contexts that SET_META_CONTEXT selects, in the order of their IDs. Only exact names
+ * match. Unknown names are ignored, as the specification requires, and so are the dirty bitmaps
+ * beyond LIMIT.DIRTY_BITMAPS.
  */
-export function selectContexts(offered: readonly string[], queries: readonly string[]): number[] {
-  return [...offered.keys()].filter((index) => queries.includes(offered[index] ?? ''));
+export function selectContexts(
+  { contexts, bitmaps = [] }: NegotiableExport,
+  queries: readonly string[],
+): SelectedContext[] {
+  const asked = new Set(queries);
+  const isAsked = ({ name }: { name: string }): boolean => asked.has(name);
+  const offered = bitmaps.flatMap(({ id, name }) =>
+    (name === null ? [id] : [name, id]).map((ref) => ({
+      name: DIRTY_BITMAP_PREFIX + ref,
+      checkpointId: id,
+    })),
+  );
+  const selected = offered.filter(isAsked).slice(0, LIMIT.DIRTY_BITMAPS);
+  return [
+    ...contexts.map((name, index) => ({ id: index + 1, name })).filter(isAsked),
+    ...selected.map((bitmap, index) => ({ ...bitmap, id: FIRST_BITMAP_ID + index })),
+  ];
 }
 
 /** The decoded data of an INFO or GO option. Requests for unknown information types are ignored. */

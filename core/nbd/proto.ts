@@ -151,6 +151,10 @@ export const ALLOCATION = { HOLE: 1 << 0, ZERO: 1 << 1 } as const;
  * the RAID 1 state of each range of a mirror.
  */
 export const CONTEXT = { ALLOCATION: 'base:allocation', MIRROR: 'x-dmiod:mirror' } as const;
+/** Followed by the name or ID of a checkpoint, as in qemu's docs/interop/nbd.txt. */
+export const DIRTY_BITMAP_PREFIX = 'qemu:dirty-bitmap:';
+/** A query of dmiod for LIST_META_CONTEXT that lists the dirty bitmaps by ID instead of by name. */
+export const CHECKPOINTS_QUERY = 'x-dmiod:checkpoints';
 
 /** "Error values" (u32). */
 export const NBD_ERROR = {
@@ -210,6 +214,8 @@ export const LIMIT = {
    * option data closes the connection.
    */
   SKIPPED_OPTION_BYTES: 32 * 2 ** 20,
+  /** The maximum number of dirty bitmaps that one connection can select. */
+  DIRTY_BITMAPS: 14,
   /** The maximum number of options in one handshake. */
   OPTIONS: 1024,
   /**

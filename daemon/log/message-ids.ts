@@ -32,6 +32,14 @@ export const JOURNAL_MESSAGE_IDS = {
   'device-io-resumed': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a21',
   'leg-modified': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a49',
   'device-disconnected': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a4a',
+  'snapshot-created': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a50',
+  'snapshot-removed': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a51',
+  'snapshot-rolled-back': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a52',
+  'snapshot-dropped': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a53',
+  'checkpoints-dropped': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a54',
+  'snapshot-store-nearly-full': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a55',
+  'change-tracking-damaged': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a56',
+  'snapshot-chunk-unreadable': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a57',
 } as const satisfies Readonly<Record<EventKind, string>>;
 
 /** The events that are logged above the level `info`. */
@@ -45,4 +53,9 @@ export const EVENT_LOG_LEVELS: Readonly<Partial<Record<EventKind, 'warn' | 'erro
   'leg-modified': 'warn',
   'leg-slow': 'warn',
   'scrub-mismatch': 'warn',
+  'snapshot-dropped': 'warn',
+  'checkpoints-dropped': 'warn',
+  'snapshot-store-nearly-full': 'warn',
+  'change-tracking-damaged': 'warn',
+  'snapshot-chunk-unreadable': 'warn',
 };

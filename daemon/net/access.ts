@@ -195,7 +195,7 @@ export class AccessPolicy {
   rulesFor(client: ClientIdentity): ClientPolicy {
     return {
       tls: this.selectTlsMode(client),
-      getAccess: ({ name }) => this.accessTo(client, name),
+      getAccess: ({ name, parent }) => this.accessTo(client, parent?.name ?? name),
     };
   }
 

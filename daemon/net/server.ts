@@ -317,7 +317,7 @@ export class NbdServer {
   }
 
   /**
-   * Removes an export. New clients no longer find the export, and new requests fail with ESHUTDOWN.
+   * Removes an export and its snapshots. New clients no longer find the export, and new requests fail with ESHUTDOWN.
    * Requests in flight get up to `drainMs` to complete, and then the export's connections are
    * closed. Returns false if there is no such export.
    */
@@ -463,7 +463,7 @@ export class NbdServer {
   }
 
   private listConnectionsTo(exported: ServedExport): readonly NodeConnection[] {
-    return [...this.connections].filter(({ target }) => target === exported);
+    return [...this.connections].filter(({ target }) => (target?.parent ?? target) === exported);
   }
 
   /**

@@ -1,0 +1,228 @@
+/*
+ * The results of the snapshot commands, and the texts for the snapshot layer's failures and events.
+ * docs/snapshots.md defines the terms. As in status.ts, the keys are a stable interface.
+ */
+
+import type {
+  Checkpoint,
+  SnapshotDropCause,
+  SnapshotEvent,
+  SnapshotFailure,
+  SnapshotIntent,
+} from '../base/snapshots.ts';
+import { errnoName, ERRNO } from '../base/errno.ts';
+import { formatBytes, sectorsToBytes } from '../base/units.ts';
+import { ControlError, type ErrorCode } from './error.ts';
+import { shellQuote } from './shell-quote.ts';
+
+/** A snapshot or a bookmark. */
+export interface CheckpointInfo {
+  readonly id: string;
+  readonly name: string;
+  readonly label: string | null;
+  readonly kind: Checkpoint['kind'];
+  readonly timeMs: number;
+  /** The size of the device at that time. */
+  readonly sizeBytes: number;
+  /** The space of the chunks that were overwritten between this snapshot and the next. */
+  readonly usedBytes: number;
+  /** Set on a bookmark that was a snapshot until dmiod had to drop it. */
+  readonly dropCause: SnapshotDropCause | null;
+  /** The NBD URI of a snapshot. Null for a bookmark. */
+  readonly uri: string | null;
+}
+
+/** The size and usage of a device's snapshot store. */
+export interface StoreUsage {
+  readonly chunkBytes: number;
+  /** The size of the store, including its metadata. */
+  readonly storeBytes: number;
+  /** The space for old data. */
+  readonly capacityBytes: number;
+  readonly usedBytes: number;
+  /** The amount of old data that has been preserved since the device was started. */
+  readonly copiedBytes: number;
+  /** An unfinished rollback or transfer, during which clients cannot use the device. */
+  readonly pending: SnapshotIntent | null;
+}
+
+/** The part of a device's status that describes its snapshots. */
+export interface SnapshotSummary extends StoreUsage {
+  /** The number of snapshots. */
+  readonly count: number;
+  readonly bookmarks: number;
+  /** The time of the newest checkpoint, or null if there is none. */
+  readonly newestTimeMs: number | null;
+  /** The names of the snapshots that dmiod had to drop since the last checkpoint was created. */
+  readonly dropped: readonly string[];
+}
+
+export interface SnapshotListReport {
+  /** The devices that have a store. Checkpoints are listed oldest first. */
+  readonly devices: readonly (StoreUsage & {
+    readonly name: string;
+    readonly checkpoints: readonly CheckpointInfo[];
+  })[];
+}
+
+export interface SnapshotReport {
+  readonly name: string;
+  readonly snapshot: CheckpointInfo;
+}
+
+export interface SnapshotCreateReport extends SnapshotReport {
+  /** The size of the store if the command had to add one, and otherwise null. */
+  readonly addedStoreBytes: number | null;
+  /** The names of the snapshots that `keep` has turned into bookmarks. */
+  readonly removed: readonly string[];
+  readonly warnings: readonly string[];
+}
+
+export interface SnapshotRemoveReport {
+  readonly name: string;
+  readonly snapshot: string;
+  readonly id: string;
+  /** What the checkpoint was before the command. */
+  readonly kind: Checkpoint['kind'];
+  readonly isBookmarkKept: boolean;
+}
+
+export interface ByteRange {
+  readonly offsetBytes: number;
+  readonly lengthBytes: number;
+}
+
+/** One page of the ranges that differ between two states of a device. */
+export interface SnapshotDiffReport {
+  readonly name: string;
+  readonly from: string;
+  /** Null stands for the live device. */
+  readonly to: string | null;
+  /** The size of the later state. */
+  readonly sizeBytes: number;
+  readonly ranges: readonly ByteRange[];
+  /** The offset at which the next page starts, or null if this page is the last. */
+  readonly nextOffsetBytes: number | null;
+}
+
+/** An event of the snapshot layer, or of a command that has changed the checkpoints. */
+export type SnapshotEventData = { readonly leg: null } & (
+  | SnapshotEvent
+  | { readonly kind: 'checkpoints-dropped'; readonly cause: 'external-write' }
+  | {
+      readonly kind: 'snapshot-created' | 'snapshot-removed' | 'snapshot-rolled-back';
+      readonly id: string;
+      readonly name: string;
+      readonly checkpoint: Checkpoint['kind'];
+    }
+);
+
+const DROP_CAUSES = {
+  'store-full': 'the snapshot store is full',
+  'store-damaged': 'the snapshot store is damaged',
+  'store-io-error': 'the snapshot store could not be written',
+  'external-write': 'another program may have written to the legs',
+} as const;
+
+/** Returns the message for a snapshot event of `device`. */
+export function describeSnapshotEvent(event: SnapshotEventData, device: string): string {
+  const enlarge = `To enlarge the store, run: dmio resize ${shellQuote(device)} --snapshot-space SIZE`;
+  switch (event.kind) {
+    case 'snapshot-created':
+      return `${event.checkpoint} ${device}@${event.name} was created`;
+    case 'snapshot-removed':
+      return `${event.checkpoint} ${device}@${event.name} was removed`;
+    case 'snapshot-rolled-back':
+      return `device ${device} was rolled back to snapshot ${event.name}`;
+    case 'snapshot-dropped': {
+      const hint = event.cause === 'store-full' ? `. ${enlarge}` : '';
+      return `snapshot ${device}@${event.name} was dropped because ${DROP_CAUSES[event.cause]}${hint}`;
+    }
+    case 'checkpoints-dropped':
+      return `all snapshots and bookmarks were dropped because ${DROP_CAUSES[event.cause]}. The next backup cannot be incremental`;
+    case 'snapshot-store-nearly-full':
+      return (
+        `the snapshot store is nearly full (${formatBytes(event.usedBytes)} of ${formatBytes(event.capacityBytes)}). ` +
+        `When it is full, the oldest snapshot is dropped. ${enlarge}`
+      );
+    case 'change-tracking-damaged':
+      return 'part of the changed-block tracking data is damaged, so the affected blocks count as changed';
+    case 'snapshot-chunk-unreadable':
+      return `no leg could read the old data at sector ${event.sector}, so snapshots return an I/O error there`;
+  }
+}
+
+/**
+ * Converts a failure of the snapshot layer to the error for a command on `device`.
+ * @param action completes "cannot ...", for example "create snapshot data@mon"
+ */
+export function snapshotError(
+  action: string,
+  device: string,
+  failure: SnapshotFailure,
+): ControlError {
+  const [code, reason] = explainFailure(failure, shellQuote(device));
+  return new ControlError(code, `cannot ${action}: ${reason}`, { code: 'snapshot', failure });
+}
+
+function explainFailure(failure: SnapshotFailure, device: string): readonly [ErrorCode, string] {
+  const list = `To list the snapshots, run: dmio snapshot ls ${device}`;
+  const enlarge = `dmio resize ${device} --snapshot-space SIZE`;
+  switch (failure.code) {
+    case 'invalid-argument':
+      return ['bad-argument', `invalid ${failure.argument}: expected ${failure.rule}`];
+    case 'not-found':
+      return ['no-snapshot', `there is no snapshot named ${failure.checkpoint}. ${list}`];
+    case 'is-bookmark':
+      return ['no-snapshot', `${failure.checkpoint} is a bookmark, which has no data. ${list}`];
+    case 'pinned':
+      return ['busy', `an unfinished rollback or transfer needs ${failure.checkpoint}. ${list}`];
+    case 'exists':
+      return [
+        'exists',
+        `the snapshot already exists. Choose another name, or first run: dmio snapshot remove ${device}@${failure.checkpoint}`,
+      ];
+    case 'origin-written':
+      return ['would-lose-data', `the device has been written since ${failure.checkpoint}`];
+    case 'unreadable':
+      return ['io', `part of ${failure.checkpoint} could not be preserved. Use another snapshot`];
+    case 'too-many-snapshots':
+      return ['no-space', `a device can have ${failure.limit} snapshots. Remove some first`];
+    case 'no-space':
+      return [
+        'no-space',
+        `preserving the snapshots takes ${formatBytes(failure.neededBytes)}, but the store has only ` +
+          `${formatBytes(failure.freeBytes)} free. Remove snapshots, or run: ${enlarge}`,
+      ];
+    case 'dropped':
+      return ['no-space', `the store filled up meanwhile. To enlarge it, run: ${enlarge}`];
+    case 'intent-pending':
+      return ['busy', `a rollback or an incoming transfer has not finished. ${list}`];
+    case 'no-transfer':
+      return ['busy', 'no incoming transfer is in progress'];
+    case 'store-too-small':
+      return ['bad-argument', 'the snapshot space is too small for the metadata and one chunk'];
+    case 'growth-too-small':
+      return [
+        'bad-argument',
+        `the device has a snapshot store, so its new size must be at least ${sectorsToBytes(failure.minSectors)} bytes`,
+      ];
+    case 'too-many-chunks':
+      return ['unsupported', `the chunk size is too small: the limit is ${failure.limit} chunks`];
+    case 'unsupported-block-size':
+      return ['unsupported', `snapshots need a block size of at most ${failure.maxBytes} bytes`];
+    case 'unsupported-version':
+      return ['unsupported', `the snapshot store has version ${failure.version}. Upgrade dmiod`];
+    case 'restart-required':
+      return ['io', 'the new size could not be recorded. Check the legs, and then restart dmiod'];
+    case 'read-only':
+      return ['unsupported', 'the device is read-only'];
+    case 'closed':
+      return ['busy', 'the device is being stopped'];
+    case 'io-error':
+      return [
+        failure.errno === ERRNO.ENOSPC ? 'no-space' : 'io',
+        `I/O failed with ${errnoName(failure.errno)}. To check the legs, run: dmio status ${device}`,
+      ];
+  }
+}
