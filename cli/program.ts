@@ -41,6 +41,7 @@ import { addScrub } from './commands/scrub.ts';
 import { addResize } from './commands/resize.ts';
 import { addServe } from './commands/serve.ts';
 import { addSet } from './commands/set.ts';
+import { addSnapshot } from './commands/snapshot.ts';
 import { addStatus } from './commands/status.ts';
 import { addSuspend } from './commands/suspend.ts';
 import { addTop } from './commands/top.ts';
@@ -58,6 +59,7 @@ const COMMAND_GROUPS = {
     addAttach,
     addDetach,
     addLeg,
+    addSnapshot,
     addScrub,
     addResize,
     addSet,

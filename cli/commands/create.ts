@@ -26,8 +26,9 @@ import {
   toLayoutArgs,
   type LayoutFlags,
 } from '../device-options.ts';
+import { addStoreFlags, toStoreArgs, type StoreFlags } from '../store-options.ts';
 
-interface CreateOptions extends LayoutFlags {
+interface CreateOptions extends LayoutFlags, StoreFlags {
   /** The legs. If only one value was given, it is a comma-separated list of legs. */
   mirror?: string[];
   /** The text of a device-mapper table, or `-` to read the table from standard input. */
@@ -69,6 +70,11 @@ export function addCreate(program: Command): void {
     )
     .option('--table <TABLE>', TABLE_HELP);
   addLayoutFlags(command);
+  addStoreFlags(
+    command,
+    `reserve this much space on each leg for snapshots. On disks this reduces the size of the device, and
+    is hard to add later; leg files get the space automatically with the first snapshot (default: none)`,
+  );
   addOptionFlags(command);
   command.addOption(createEpochOption());
   command.option(
@@ -99,14 +105,31 @@ export function addCreate(program: Command): void {
       force,
       epoch: options.epoch,
       ...toLayoutArgs(options),
+      ...toStoreArgs(options),
       options: readOptionFlags(options),
       mirror: mirror?.map(resolveLegPath),
       table: table === '-' ? readFileSync(0, 'utf8') : table,
     });
     const createdLines = report.createdLegs.map((leg) => `created ${leg}`);
     const summary = `${report.name}  ${formatBytes(report.sizeBytes)}  ${report.uri ?? 'no URI'}`;
-    context.print(report, [...createdLines, summary, ...formatFreeSpaceWarnings(report)]);
+    context.print(report, [
+      ...createdLines,
+      summary,
+      ...formatFreeSpaceWarnings(report),
+      ...formatSnapshotHint(mirror ?? [], options),
+    ]);
   });
+}
+
+/** Returns a note if a disk has been filled with the device, which rules out snapshots. */
+function formatSnapshotHint(legs: readonly string[], options: CreateOptions): string[] {
+  const { size, snapshotSpace, log = 'native', readOnly } = options;
+  const fillsLegs = size === undefined && snapshotSpace === undefined;
+  if (!fillsLegs || log !== 'native' || readOnly === true) return [];
+  if (!legs.some((leg) => resolveLegPath(leg).startsWith('/dev/'))) return [];
+  return [
+    'note: the disks have no space left for snapshots. To reserve some, create the device with --snapshot-space SIZE',
+  ];
 }
 
 /**

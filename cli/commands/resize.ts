@@ -11,6 +11,7 @@ import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { ResizeReport } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, parseSizeOption, withExample } from '../context.ts';
+import { addStoreFlags, toStoreArgs, type StoreFlags } from '../store-options.ts';
 import { showProgressUntilSynced } from '../terminal/progress.ts';
 
 /**
@@ -18,6 +19,10 @@ import { showProgressUntilSynced } from '../terminal/progress.ts';
  * fraction of the growth.
  */
 const METADATA_SHARE = 0.01;
+
+interface ResizeOptions extends StoreFlags {
+  size?: RequestedSize;
+}
 
 interface RequestedSize {
   readonly bytes: number;
@@ -38,7 +43,8 @@ export function addResize(program: Command): void {
     .description(
       reflow(`
         Grow a device while it is in use. If the legs have no unused space, enlarge them first. All legs
-        of a mirror must be present and in sync. A device cannot be shrunk.
+        of a mirror must be present and in sync. A device cannot be shrunk. If the device has a
+        snapshot store or gets one, leg files are extended automatically, and snapshots are kept.
 
         An attached /dev/nbdN grows immediately; grow its filesystem afterward with resize2fs or
         xfs_growfs. Other NBD clients see the new size when they reconnect, because NBD cannot change
@@ -55,29 +61,42 @@ export function addResize(program: Command): void {
       parseRequestedSize,
     )
     .option('--size <SIZE>', 'same as the SIZE argument', parseRequestedSize);
-  withExample(command, 'truncate -s 2G /srv/a.img /srv/b.img && dmio resize data');
-  command.action(
-    async (name: string, size: RequestedSize | undefined, options: { size?: RequestedSize }) => {
-      const context = new CommandContext(command);
-      const requested = size ?? options.size;
-      const report = await (requested === undefined
-        ? context.call('resize', { name })
-        : resizeTo(name, requested, context));
-      const { attached, warnings } = report;
-      const hasGrown = report.sizeBytes > report.beforeBytes;
-      context.print(report, [
-        hasGrown
-          ? `${name}: resized from ${formatBytes(report.beforeBytes)} to ${formatBytes(report.sizeBytes)}`
-          : `${name}: size unchanged at ${formatBytes(report.sizeBytes)}. To grow the device, enlarge its legs first.`,
-        ...attached.map(
-          (device) =>
-            `${device} has the new size. To grow its filesystem, use xfs_growfs (XFS) or run: resize2fs ${device}`,
-        ),
-        ...warnings,
-      ]);
-      if (hasGrown) await showProgressUntilSynced(context, name);
-    },
+  addStoreFlags(command, 'add a snapshot store of this size, or enlarge the store to this size');
+  withExample(
+    command,
+    'truncate -s 2G /srv/a.img /srv/b.img && dmio resize data',
+    'dmio resize data --snapshot-space 300M',
   );
+  command.action(async (name: string, size: RequestedSize | undefined, options: ResizeOptions) => {
+    const context = new CommandContext(command);
+    const requested = size ?? options.size;
+    const report = await (requested === undefined
+      ? context.call('resize', { name, ...toStoreArgs(options) })
+      : resizeTo(name, requested, options, context));
+    context.print(report, formatResize(report, options.snapshotSpace !== undefined));
+    if (report.sizeBytes > report.beforeBytes) await showProgressUntilSynced(context, name);
+  });
+}
+
+/** Returns the command's output. `isStoreRequested` is true after `--snapshot-space`. */
+function formatResize(report: ResizeReport, isStoreRequested: boolean): string[] {
+  const { name, sizeBytes, beforeBytes, snapshotSpaceBytes, attached, warnings } = report;
+  const store =
+    snapshotSpaceBytes === null
+      ? []
+      : [`${name}: the snapshot store has ${formatBytes(snapshotSpaceBytes)}`];
+  if (isStoreRequested && sizeBytes === beforeBytes) return [...store, ...warnings];
+  return [
+    sizeBytes > beforeBytes
+      ? `${name}: resized from ${formatBytes(beforeBytes)} to ${formatBytes(sizeBytes)}`
+      : `${name}: size unchanged at ${formatBytes(sizeBytes)}. To grow the device, enlarge its legs first.`,
+    ...store,
+    ...attached.map(
+      (device) =>
+        `${device} has the new size. To grow its filesystem, use xfs_growfs (XFS) or run: resize2fs ${device}`,
+    ),
+    ...warnings,
+  ];
 }
 
 /** Parses an absolute size, such as `2G`, or an increment, such as `+1G`. */
@@ -95,13 +114,14 @@ function parseRequestedSize(text: string): RequestedSize {
 async function resizeTo(
   name: string,
   { bytes, isRelative }: RequestedSize,
+  store: StoreFlags,
   context: CommandContext,
 ): Promise<ResizeReport> {
   const { devices } = await context.call('status', { name });
   const currentBytes = devices[0]?.sizeBytes ?? 0;
   const sizeBytes = isRelative ? currentBytes + bytes : bytes;
   try {
-    return await context.call('resize', { name, sizeBytes });
+    return await context.call('resize', { name, sizeBytes, ...toStoreArgs(store) });
   } catch (error) {
     if (!(error instanceof ControlError) || error.refusal?.code !== 'legs-too-small') throw error;
     const legs = (devices[0]?.legs ?? []).map(({ leg }) => leg).filter((leg) => !isLegUri(leg));

@@ -55,9 +55,11 @@ export function addVerify(program: Command): void {
     }).finally(() => line?.close());
     const { dataBytes, checkedBytes, wrong } = report;
     const wrongBytes = wrong.reduce((sum, { bytes }) => sum + bytes, 0);
+    const where = (byte: number): string =>
+      byte >= (report.snapshotStoreByte ?? Infinity) ? ' in the snapshot store' : '';
     const shown = wrong
       .slice(0, MAX_RANGES_SHOWN)
-      .map(({ byte, bytes }) => `  byte ${byte}: ${formatBytes(bytes)}`);
+      .map(({ byte, bytes }) => `  byte ${byte}: ${formatBytes(bytes)}${where(byte)}`);
     const rest = wrong.length - shown.length;
     let result = `${formatBytes(wrongBytes)} corrupt`;
     if (wrong.length === 0) {

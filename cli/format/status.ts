@@ -22,6 +22,7 @@ import type {
   ResyncStatus,
 } from '../../core/control/status.ts';
 import { formatMismatchAdvice, formatScrubSummary } from './scrub-resync.ts';
+import { formatSnapshotSummary } from './snapshots.ts';
 import { formatHealthLines } from './health.ts';
 import {
   sortByIndex,
@@ -101,6 +102,8 @@ function formatDeviceStatus(device: DeviceStatus, isVerbose: boolean): Line[] {
   }
   if (resync !== null) fields.push(['resync', formatResync(resync, legs)]);
   if (scrub !== null) fields.push(['scrub', formatScrubSummary(scrub)]);
+  if (device.snapshots !== null)
+    fields.push(['snapshots', formatSnapshotSummary(device.snapshots)]);
   if (device.uri !== null) fields.push(['export', formatExport(device, device.uri)]);
   else if (device.attached.length > 0) fields.push(['export', formatExport(device, 'no URI')]);
   if (isVerbose) {

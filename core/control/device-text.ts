@@ -5,6 +5,7 @@
  */
 import type { ScrubFailure } from '../base/reasons.ts';
 import { shellQuote } from './shell-quote.ts';
+import { snapshotError } from './snapshots.ts';
 import type { DeviceReason, DeviceStatus } from './status.ts';
 
 /**
@@ -53,6 +54,13 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
       );
     case 'remote-leg-unavailable':
       return `${reason.leg}: ${reason.detail}${reason.connectError === null ? '' : `: ${reason.connectError}`}`;
+    case 'snapshot-store-unusable':
+      return snapshotError('open the snapshot store', name, reason.failure).message;
+    case 'rollback-unfinished':
+      return (
+        'a rollback could not finish, so client I/O fails. Check the legs, and repeat the rollback. ' +
+        `To keep the partial result instead, run: dmio snapshot rollback --abandon ${device}`
+      );
     case 'start-failed':
       // Do not suggest a retry after another host has taken over the mirror, because a retry would
       // take the legs back from that host.

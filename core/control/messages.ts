@@ -18,6 +18,13 @@ import * as z from 'zod';
 import { ControlError } from './error.ts';
 import type { OwnerReport } from './owner.ts';
 import type { PairReport } from './pair.ts';
+import type {
+  SnapshotCreateReport,
+  SnapshotDiffReport,
+  SnapshotListReport,
+  SnapshotRemoveReport,
+  SnapshotReport,
+} from './snapshots.ts';
 import { parseJson } from './reply.ts';
 import type {
   ConfirmFencedReport,
@@ -60,6 +67,12 @@ const bytes = z.int().nonnegative();
 const nameArgs = z.strictObject({ name: z.string() });
 const optionalNameArgs = z.strictObject({ name: z.string().optional() });
 const noArgs = z.strictObject({});
+const storeArgs = {
+  /** The size of the snapshot store, which follows the device's data on each leg. */
+  snapshotSpaceBytes: bytes.optional(),
+  /** The unit in which a new store preserves data and tracks changes. */
+  chunkSizeBytes: bytes.optional(),
+};
 const newLegArgs = {
   writeMostly: z.boolean().optional(),
   /** Accepts a leg that contains other data, which is overwritten. */
@@ -109,6 +122,7 @@ const COMMAND_ARGS = {
      */
     table: z.string().optional(),
     ...deviceArgs,
+    ...storeArgs,
     /** Accepts legs that contain other data. All legs but the first are overwritten. */
     force: z.boolean().optional(),
   }),
@@ -178,7 +192,11 @@ const COMMAND_ARGS = {
   /** Discards the inactive table. */
   clear: nameArgs,
   /** Grows the device to `sizeBytes`, or by default to the largest size that the legs allow. */
-  resize: z.strictObject({ name: z.string(), sizeBytes: z.int().positive().optional() }),
+  resize: z.strictObject({
+    name: z.string(),
+    sizeBytes: z.int().positive().optional(),
+    ...storeArgs,
+  }),
   /** Changes the given options of a running device. */
   set: z.strictObject({ name: z.string(), options: optionsSchema }),
   message: z.strictObject({
@@ -250,6 +268,36 @@ const COMMAND_ARGS = {
     legs: z.array(z.string()).optional(),
     force: z.boolean().optional(),
   }),
+  /** In these commands, `snapshot`, `from` and `to` are the name or the ID of a checkpoint. */
+  'snapshot-create': z.strictObject({
+    name: z.string(),
+    /** The default consists of the label and the time. */
+    snapshot: z.string().optional(),
+    label: z.string().optional(),
+    /** Turns all but this many snapshots with the label into bookmarks. */
+    keep: z.int().optional(),
+    /** Creates a bookmark instead of a snapshot. */
+    bookmark: z.boolean().optional(),
+  }),
+  'snapshot-ls': optionalNameArgs,
+  'snapshot-remove': z.strictObject({
+    name: z.string(),
+    snapshot: z.string(),
+    /** The default is true. */
+    keepBookmark: z.boolean().optional(),
+    /** Removes a snapshot even if clients are reading it. */
+    force: z.boolean().optional(),
+  }),
+  'snapshot-rollback': z.strictObject({ name: z.string(), snapshot: z.string() }),
+  /** Gives up an unfinished rollback or incoming transfer. */
+  'snapshot-abandon': nameArgs,
+  /** Returns the page of changed ranges at `offsetBytes`. `to` defaults to the live device. */
+  'snapshot-diff': z.strictObject({
+    name: z.string(),
+    from: z.string(),
+    to: z.string().optional(),
+    offsetBytes: bytes.multipleOf(512).optional(),
+  }),
   'leg-fail': z.strictObject({ name: z.string(), leg: z.string() }),
   'leg-remove': z.strictObject({ name: z.string(), leg: z.string() }),
   'leg-re-add': z.strictObject({
@@ -301,6 +349,12 @@ export interface CommandResults {
   'leg-remove': LegRemoveReport;
   'leg-re-add': LegReAddReport;
   'leg-replace': LegAddReport;
+  'snapshot-create': SnapshotCreateReport;
+  'snapshot-ls': SnapshotListReport;
+  'snapshot-remove': SnapshotRemoveReport;
+  'snapshot-rollback': SnapshotReport;
+  'snapshot-abandon': { readonly name: string; readonly wasPending: boolean };
+  'snapshot-diff': SnapshotDiffReport;
   attach: AttachReport;
   detach: DetachReport;
   attached: AttachedReport;

@@ -39,6 +39,8 @@ export type Refusal =
   | { readonly code: 'leg-not-ready' }
   /** The legs have no space for the size that `dmio resize` requested. */
   | { readonly code: 'legs-too-small' }
+  /** The leg cannot be extended, and has no space for a snapshot store. */
+  | { readonly code: 'no-spare-space'; readonly leg: string }
   /** The snapshot layer has refused the operation. */
   | { readonly code: 'snapshot'; readonly failure: SnapshotFailure }
   /** The device exists, but has no such leg. */

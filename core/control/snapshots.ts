@@ -55,6 +55,8 @@ export interface SnapshotSummary extends StoreUsage {
   readonly newestTimeMs: number | null;
   /** The names of the snapshots that dmiod had to drop since the last checkpoint was created. */
   readonly dropped: readonly string[];
+  /** The number of snapshots that dmiod had to drop since the device was started. */
+  readonly droppedCount: number;
 }
 
 export interface SnapshotListReport {
@@ -90,6 +92,14 @@ export interface SnapshotRemoveReport {
 export interface ByteRange {
   readonly offsetBytes: number;
   readonly lengthBytes: number;
+}
+
+/** Appends a range to an ascending list, and merges it with the last range if the two touch. */
+export function appendRange(ranges: ByteRange[], range: ByteRange): void {
+  const last = ranges.at(-1);
+  if (last === undefined || last.offsetBytes + last.lengthBytes < range.offsetBytes)
+    ranges.push(range);
+  else ranges[ranges.length - 1] = { ...last, lengthBytes: last.lengthBytes + range.lengthBytes };
 }
 
 /** One page of the ranges that differ between two states of a device. */

@@ -10,6 +10,8 @@
  * bytes.
  */
 import type { LegReason, MirrorReason, ScrubFailure } from '../base/reasons.ts';
+import type { SnapshotFailure } from '../base/snapshots.ts';
+import type { SnapshotSummary } from './snapshots.ts';
 import { escapeControlChars, type ErrorCode } from './error.ts';
 import type { Refusal } from './refusal.ts';
 import type { OnPeerLoss } from './on-peer-loss.ts';
@@ -85,6 +87,10 @@ export type DeviceReason =
       readonly detail: string;
       readonly connectError: string | null;
     }
+  /** The snapshot store cannot be opened, and no write may bypass it. */
+  | { readonly code: 'snapshot-store-unusable'; readonly failure: SnapshotFailure }
+  /** A rollback has failed, so the device holds a mixture of two states. */
+  | { readonly code: 'rollback-unfinished' }
   | { readonly code: 'start-failed'; readonly error: ErrorInfo }
   /** The thread that performs the device's I/O has crashed. */
   | { readonly code: 'data-plane-died' };
@@ -269,6 +275,8 @@ export interface DeviceStatus {
   readonly scrub: ScrubStatus | null;
   /** The fraction (0 to 1) of written data that has a valid checksum, or null without checksums. */
   readonly checksumCoverage: number | null;
+  /** The snapshots and the usage of their store, or null if the device has no store. */
+  readonly snapshots: SnapshotSummary | null;
   /**
    * One character for the state of each group of regions (see core/mirror/status-map.ts). Null
    * unless requested.
@@ -452,6 +460,8 @@ export interface ResizeReport {
   readonly sizeBytes: number;
   /** The size before the resize. */
   readonly beforeBytes: number;
+  /** The size of the snapshot store, or null if the device has none. */
+  readonly snapshotSpaceBytes: number | null;
   /** Each /dev/nbdN on this host that has the new size. */
   readonly attached: readonly string[];
   readonly warnings: Warnings;

@@ -50,7 +50,10 @@ export class ExportTable implements ExportDirectory<ServedExport> {
 
   /** Returns the export of each device, followed by those of its snapshots. */
   list(): readonly ServedExport[] {
-    return [...this.byName.values()].flatMap((entry) => [entry, ...(entry.snapshots?.list() ?? [])]);
+    return [...this.byName.values()].flatMap((entry) => [
+      entry,
+      ...(entry.snapshots?.list() ?? []),
+    ]);
   }
 
   /**
@@ -59,9 +62,9 @@ export class ExportTable implements ExportDirectory<ServedExport> {
    * the same promise.
    */
   beginShutdown(): Promise<void> {
-    this.shutdown ??= Promise.all([...this.byName.values()].map((entry) => entry.beginShutdown())).then(
-      () => undefined,
-    );
+    this.shutdown ??= Promise.all(
+      [...this.byName.values()].map((entry) => entry.beginShutdown()),
+    ).then(() => undefined);
     return this.shutdown;
   }
 }

@@ -144,6 +144,7 @@ export class MirrorDevice {
   private readonly readCursor: RoundRobinCursor;
   clearedGeneration: number;
   private generation: number;
+  private movedOriginSectors: number | null = null;
   private lastEventNr = 0;
   /**
    * The clean flag for the next superblock update. False from the first write until the mirror is
@@ -296,6 +297,21 @@ export class MirrorDevice {
    */
   get limits(): QueueLimits {
     return this.currentLimits;
+  }
+
+  /** The sector at which the snapshot store begins, or 0 if the mirror has none. */
+  get originSectors(): number {
+    return this.movedOriginSectors ?? this.options.originSectors ?? 0;
+  }
+
+  /**
+   * Records a new start of the snapshot store in the superblock. `done` receives 0 when the update
+   * is committed, or an errno, after which the superblock may hold either value.
+   */
+  commitOriginSectors(originSectors: number, done: (errno: number) => void): void {
+    this.movedOriginSectors = originSectors;
+    this.updateQueue.requestUpdate();
+    this.updateQueue.wait({ requiredVersion: 0, onCommitted: done });
   }
 
   /** The sequence number of the most recent event. */
@@ -835,6 +851,7 @@ export class MirrorDevice {
       generation: this.generation,
       clean: this.clean,
       lost: this.hasLostWrites(),
+      originSectors: this.originSectors,
       legs: this.legs.map((leg) => toLegRecord(leg, this.findReplacedLeg(leg))),
       scrub: this.scrub.getCheckpoint(),
       optionCodes: this.options.optionCodes,

@@ -133,6 +133,8 @@ export interface MirrorOptions extends MirrorSettings {
    * `generation`.
    */
   readonly clearedGeneration?: number;
+  /** The initial `Superblock.originSectors`, which the mirror only stores. */
+  readonly originSectors?: number;
   /** The saved state of the last scrub before this activation, or null if there was none. */
   readonly scrubCheckpoint?: ScrubCheckpoint | null;
   /**

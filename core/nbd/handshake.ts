@@ -500,7 +500,8 @@ export class ServerHandshake<E extends NegotiableExport> {
     if (found === undefined) return;
     if (isSet) {
       const selected = selectContexts(found, request.queries);
-      for (const { id, name } of selected) this.sink.write(reply.metaContext(this.option, id, name));
+      for (const { id, name } of selected)
+        this.sink.write(reply.metaContext(this.option, id, name));
       const contexts = selected.reduce((mask, { id }) => mask | (1 << (id - 1)), 0);
       const ids = selected.flatMap(({ checkpointId }) => checkpointId ?? []);
       const bitmaps = ids.length > 0 ? ids : undefined;

@@ -17,6 +17,11 @@ const attachedDeviceSchema = z.strictObject({
   index: nonNegativeInt,
   /** The name of the dmiod device, which is also the name of its export. */
   name: z.string(),
+  /**
+   * For a snapshot, `DEVICE@ID`. Reconnects use this instead of `name`, which may by then belong to
+   * a newer snapshot with different content.
+   */
+  exportName: z.string().optional(),
   connections: z.int().positive(),
   timeoutSeconds: z.int().positive(),
   deadSeconds: z.int().positive(),

@@ -18,6 +18,8 @@ import { errnoName, ERRNO } from '../../core/base/errno.ts';
 import type { Log } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
+import { splitSnapshotName } from '../../core/control/name.ts';
+import { snapshotError } from '../../core/control/snapshots.ts';
 import type { AttachedReport, AttachReport, DetachReport } from '../../core/control/status.ts';
 import type { ExportTable } from '../../core/export/export-table.ts';
 import type { ServedExport } from '../../core/export/served-export.ts';
@@ -134,6 +136,13 @@ export class Attachments {
       .map(({ index }) => nbdPath(index));
   }
 
+  /** Returns the managed attachments of a device and of its snapshots. */
+  listUsers(name: string): readonly (AttachedDevice & { readonly path: string })[] {
+    return this.pruneAndListManaged()
+      .filter((attached) => splitSnapshotName(attached.name).device === name)
+      .map((attached) => ({ ...attached, path: nbdPath(attached.index) }));
+  }
+
   /**
    * Returns the path of a managed nbd device through which the device can be written, or undefined
    * if there is none.
@@ -216,8 +225,12 @@ export class Attachments {
   async attach(request: AttachRequest): Promise<AttachReport> {
     const { name } = request;
     const exported = this.options.exports.list().find((entry) => entry.name === name);
-    if (exported === undefined)
-      throw new ControlError('no-device', `device ${name} does not exist or is not running`);
+    if (exported === undefined) {
+      const { device, snapshot } = splitSnapshotName(name);
+      if (snapshot === null)
+        throw new ControlError('no-device', `device ${name} does not exist or is not running`);
+      throw snapshotError(`attach ${name}`, device, { code: 'not-found', checkpoint: snapshot });
+    }
     const requestedIndex = parseRequestedIndex(request.device);
     validateAttachRequest(request);
     if (this.attaching.has(name)) {
@@ -327,7 +340,7 @@ export class Attachments {
    * which makes their I/O fail. Used when a device is removed by force.
    */
   async forceDetach(name: string): Promise<void> {
-    for (const attached of this.pruneAndListManaged().filter((entry) => entry.name === name)) {
+    for (const { path: _, ...attached } of this.listUsers(name)) {
       await this.disconnect(attached);
       await withdrawAttachment(attached);
     }
@@ -487,8 +500,9 @@ export class Attachments {
       );
     const deadSeconds = request.deadSeconds ?? DEFAULT_DEAD_CONN_SECONDS;
     const sizeBytes = sysfs.readSizeBytes(index);
-    const { name } = exported;
-    return { index, name, connections, timeoutSeconds, deadSeconds, sizeBytes, pid };
+    const { name, parent, snapshot } = exported;
+    const byId = parent && snapshot && { exportName: `${parent.name}@${snapshot.id}` };
+    return { index, name, ...byId, connections, timeoutSeconds, deadSeconds, sizeBytes, pid };
   }
 
   /**

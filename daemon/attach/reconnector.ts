@@ -182,7 +182,7 @@ export class Reconnector {
     // Retry later if the export is missing. An export is missing if its dmiod device failed to
     // start, and that device may still start while the kernel holds I/O.
     const getExportSize = (): number | undefined =>
-      exports.list().find((exported) => exported.name === name)?.sizeBytes;
+      exports.find(attached.exportName ?? name)?.sizeBytes;
     if (getExportSize() === undefined) return 'retry';
     const opened = await this.openConnections(missingConnections);
     try {
@@ -228,10 +228,10 @@ export class Reconnector {
    */
   private async openConnections(count: number): Promise<readonly LoopbackConnection[]> {
     const { server } = this.options;
-    const { index, name } = this.attached;
+    const { index, name, exportName = name } = this.attached;
     const opened: LoopbackConnection[] = [];
     while (opened.length < count) {
-      const connection = await openLoopbackConnection(name, (socket) => {
+      const connection = await openLoopbackConnection(exportName, (socket) => {
         void server
           .serve(socket, socket, nbdPath(index))
           .then((byRequest) => this.onConnectionClosed(byRequest));

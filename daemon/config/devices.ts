@@ -13,6 +13,7 @@
  */
 import { isDeepStrictEqual } from 'node:util';
 import { sectorsToBytes } from '../../core/base/units.ts';
+import { getImageSectors } from '../../core/mirror/format/superblock.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { DeviceRequest } from '../devices/create/spec.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
@@ -197,7 +198,8 @@ function recordToSettings(record: DeviceRecord, asTable: boolean): Settings {
   const legs = listLegs(record.spec).filter(({ path }) =>
     replaced.every((leg) => leg.path !== path),
   );
-  const spec = withLegs(record.spec, legs);
+  const sectors = getImageSectors(record.spec.sectors, record.mirror);
+  const spec = withLegs({ ...record.spec, sectors }, legs);
   const size = sectorsToBytes(spec.sectors);
   if (asTable) return { table: spec };
   if (spec.kind !== 'mirror')

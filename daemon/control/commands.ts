@@ -18,6 +18,7 @@
 import { resolve } from 'node:path';
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
+import { splitSnapshotName } from '../../core/control/name.ts';
 import { parseArgs } from '../../core/control/messages.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/messages.ts';
 import { PROTOCOL_VERSION, VERSION } from '../../core/control/version.ts';
@@ -35,7 +36,6 @@ import {
   resumeDevice,
   suspendDevice,
 } from '../devices/reconfigure/reload.ts';
-import { growDevice } from '../devices/reconfigure/resize.ts';
 import { setOptions } from '../devices/reconfigure/set-options.ts';
 import { isRedundant } from '../../core/control/redundancy.ts';
 import type { DeviceDetails, TableChangeReport } from '../../core/control/status.ts';
@@ -98,12 +98,12 @@ const COMMANDS: Commands = {
   remove: async ({ name, force }, { manager, isConfigured, attachments, onRemoved }) => {
     // Without `force`, refuse to remove a device that is attached as /dev/nbdN, because it may be
     // mounted even if the kernel has no NBD connection at the moment.
-    const [attached] = force === true ? [] : attachments.listNbdPaths(name);
+    const [attached] = force === true ? [] : attachments.listUsers(name);
     if (attached !== undefined) {
-      const hint = `To remove it anyway, use --force. To detach it first, run: dmio detach ${shellQuote(name)}`;
+      const hint = `To remove it anyway, use --force. To detach it first, run: dmio detach ${shellQuote(attached.name)}`;
       throw new ControlError(
         'busy',
-        `cannot remove device ${name}: it is attached as ${attached}. ${hint}`,
+        `cannot remove device ${name}: ${attached.name === name ? 'it' : attached.name} is attached as ${attached.path}. ${hint}`,
       );
     }
     const lastState = await manager.remove(name, force === true, () =>
@@ -136,7 +136,7 @@ const COMMANDS: Commands = {
   },
   /** Connects a running device to the kernel's nbd driver as /dev/nbdN. */
   attach: (args, { manager, attachments }) => {
-    manager.checkRunning(args.name);
+    manager.checkRunning(splitSnapshotName(args.name).device);
     return attachments.attach(args);
   },
   detach: ({ target }, { attachments }) => attachments.detach(target),
@@ -260,6 +260,13 @@ const COMMANDS: Commands = {
     }),
   /** Pauses or resumes a mirror's resync, and returns the resync status. */
   resync: ({ name, action }, { manager }) => manager.resync(name, { action }),
+  'snapshot-create': (args, { manager }) => manager.snapshots.create(args),
+  'snapshot-ls': ({ name }, { manager }) => manager.snapshots.list(name),
+  'snapshot-remove': (args, { manager }) => manager.snapshots.remove(args),
+  'snapshot-rollback': ({ name, snapshot }, { manager }) =>
+    manager.snapshots.rollback(name, snapshot),
+  'snapshot-abandon': ({ name }, { manager }) => manager.snapshots.abandon(name),
+  'snapshot-diff': (args, { manager }) => manager.snapshots.diff(args),
   stats: ({ name, latencies }, { manager }) => manager.stats(name, latencies),
   overview,
   /**
@@ -336,21 +343,14 @@ function reportTables(
  * while the mirror has suspended I/O because it lost a remote leg.
  */
 async function resizeDevice(
-  { name, sizeBytes }: CommandArgs<'resize'>,
+  { name, ...request }: CommandArgs<'resize'>,
   { manager, attachments, getWarnings }: CommandContext,
   signal: AbortSignal,
 ): Promise<CommandResults['resize']> {
-  let beforeBytes = 0;
-  const change = async (found: Device, build: DeviceContext): Promise<void> => {
-    await found.runner.call('check-not-awaiting-peer', null);
-    beforeBytes = found.exported.sizeBytes;
-    await growDevice(found, sizeBytes ?? null, build);
-  };
-  const device = await manager.modify(name, change, signal);
-  const bytes = device.exported.sizeBytes;
-  const notified = attachments.propagateSize(name, bytes);
+  const sizes = await manager.snapshots.resize(name, request, signal);
+  const notified = attachments.propagateSize(name, sizes.sizeBytes);
   const warnings = [...notified.warnings, ...getWarnings(name)];
-  return { name, beforeBytes, sizeBytes: bytes, ...notified, warnings };
+  return { name, ...sizes, ...notified, warnings };
 }
 
 /** Creates and starts a device. Returns its size, its URI and the leg files that were created. */

@@ -152,8 +152,9 @@ export class Device {
     return getCapabilities(this.definition.spec.metadata);
   }
 
+  /** The number of NBD connections to the device and to its snapshots. */
   get connections(): number {
-    return this.exported.connections;
+    return this.exported.connections + (this.exported.snapshots?.connections ?? 0);
   }
 
   /**
@@ -194,6 +195,7 @@ export class Device {
       resync,
       scrub,
       checksumCoverage: runtimeStatus.checksumCoverage,
+      snapshots: runtimeStatus.snapshots,
       regionMap,
       legs: legs.map((leg) => this.completeLegStatus(leg)),
       ...deviceReasonFields(cause, this.name),

@@ -12,6 +12,7 @@ import type {
   DeviceStatus,
   LegStatus,
 } from '../../core/control/status.ts';
+import { getImageSectors } from '../../core/mirror/format/superblock.ts';
 import { ControlError, EXIT } from '../../core/control/error.ts';
 import type { LegRecord } from '../../core/mirror/superblock/update.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
@@ -97,11 +98,16 @@ export class FailedDevice {
     this.reasonWithHint = describeDeviceReason(this.cause, name);
   }
 
+  private get sizeBytes(): number | null {
+    const { record } = this;
+    return record && sectorsToBytes(getImageSectors(record.spec.sectors, record.mirror));
+  }
+
   status(): DeviceStatus {
     const options = withDefaults(this.record?.options ?? {});
     return {
       name: this.name,
-      sizeBytes: this.record && sectorsToBytes(this.record.spec.sectors),
+      sizeBytes: this.sizeBytes,
       target: this.record && [...new Set(listTargetTypes(this.record.spec))].join('+'),
       state: 'failed',
       onPeerLoss: options.onPeerLoss,
@@ -117,6 +123,7 @@ export class FailedDevice {
       resync: null,
       scrub: null,
       checksumCoverage: null,
+      snapshots: null,
       regionMap: null,
       legs: this.record?.mirror?.legs.map((leg, i) => toLegStatus(leg, i, this.missingLegs)) ?? [],
       reason: this.reasonWithHint,
@@ -133,7 +140,7 @@ export class FailedDevice {
       openCount: 0,
       eventNr: this.eventNr,
       targets: this.record === null ? 0 : listTargetTypes(this.record.spec).length,
-      sizeBytes: this.record && sectorsToBytes(this.record.spec.sectors),
+      sizeBytes: this.sizeBytes,
       uri: null,
       source: this.source,
       restart: this.record && describeRestart(this.record),

@@ -60,6 +60,8 @@ import type { DeviceRequest } from './create/spec.ts';
 import { removeDeviceRecord, checkRecordDisposable } from './checks/ownership.ts';
 import { listOwners, releaseRecordedLegs } from './export-owners.ts';
 import { listPairs } from './pairs.ts';
+import { SnapshotCommands, waitForStore } from './snapshots/commands.ts';
+import { formatStore, hasStoreSpace } from './snapshots/store.ts';
 import { NameLock } from './name-lock.ts';
 import { checkNoSuspendedLower, checkRestartable, type DataThread } from '../legs/stack.ts';
 import type { DeviceContext } from './context.ts';
@@ -102,6 +104,7 @@ export class DeviceManager {
   private readonly notifier = new ChangeNotifier();
   private readonly events: EventLog;
   readonly closing: ClosingDevices;
+  readonly snapshots: SnapshotCommands;
 
   constructor(options: ManagerOptions) {
     this.options = options;
@@ -122,6 +125,19 @@ export class DeviceManager {
       publish: (name, event) => this.publish(name, event),
       onWorkerDeath: (name, reason) => this.onWorkerDeath(name, reason),
     };
+    this.snapshots = new SnapshotCommands({
+      getRunning: (name) => this.devices.getRunning(name),
+      listRunning: () => this.devices.listRunning(),
+      isLocked: (name) => this.nameLock.has(name),
+      withLock: (name, action) => {
+        this.checkModifiable(name);
+        return this.withNameLock(name, () => action(this.context)).finally(() =>
+          this.notifier.notify(),
+        );
+      },
+      getUri: (name) => options.getUri(name),
+      getAttachedPath: (name) => options.getAttachedPath(name),
+    });
   }
 
   /**
@@ -141,7 +157,13 @@ export class DeviceManager {
     checkRecordDisposable(this.options.store, name, request.content.kind === 'accept');
     return this.withNameLock(name, async () => {
       const created = await createDevice(request, this.context);
-      this.devices.set(name, created.device);
+      await this.addRunning(created.device);
+      if (request.snapshotSpaceBytes !== undefined) {
+        await formatStore(created.device, request).catch(async (error: unknown) => {
+          await this.undoCreate(name);
+          throw error;
+        });
+      }
       this.publish(name, { kind: 'device-created', leg: null, how: 'created' });
       return created;
     });
@@ -173,7 +195,7 @@ export class DeviceManager {
       checkRecordDisposable(this.options.store, name, options.force);
       return await this.withNameLock(name, async () => {
         const { device, leftOut } = await assembleDevice(name, opened, record, this.context);
-        this.devices.set(name, device);
+        await this.addRunning(device);
         this.options.log.info(
           { device: name, setUuid: mirrorUuid, legs: paths.join(' ') },
           'device assembled',
@@ -185,6 +207,12 @@ export class DeviceManager {
       await opened.legs.close();
       throw error;
     }
+  }
+
+  /** Lists a device that has just started, and waits until its snapshots are exported. */
+  private async addRunning(device: Device): Promise<void> {
+    this.devices.set(device.name, device);
+    if (hasStoreSpace(device)) await waitForStore(device);
   }
 
   /**
@@ -248,7 +276,7 @@ export class DeviceManager {
   private async startFromRecord(record: DeviceRecord, thread?: DataThread): Promise<void> {
     const { name, source } = record;
     try {
-      this.devices.set(name, await startRecordedDevice(record, this.context, thread));
+      await this.addRunning(await startRecordedDevice(record, this.context, thread));
       this.options.log.info({ device: name }, 'device started');
     } catch (error) {
       this.addFailed(name, source, error, record, true);
@@ -300,7 +328,7 @@ export class DeviceManager {
           'format' in recordOrRequest
             ? await startRecordedDevice(recordOrRequest, this.context)
             : (await createDevice(recordOrRequest, this.context)).device;
-        this.devices.set(name, device);
+        await this.addRunning(device);
         this.publish(name, { kind: 'device-created', leg: null, how: 'restarted' });
       } catch (error) {
         this.addFailed(name, failed.source, error, record, failed.hasRecord);

@@ -14,6 +14,7 @@
 
 import fs from 'node:fs';
 import { assert } from '../../core/base/assert.ts';
+import { FALLOC_FL } from '../os/syscalls.ts';
 import { ERRNO } from '../../core/base/errno.ts';
 import { Pool } from '../../core/base/pool.ts';
 import { Ring } from '../../core/base/ring.ts';
@@ -243,6 +244,18 @@ export class FileDevice implements BlockDevice {
       throw toOpenError(this.name, error);
     }
     this.currentSectors = sectors;
+  }
+
+  /**
+   * Allocates the sectors [startSector, endSector) without changing the file's content or size.
+   * Resolves to 0 or an errno.
+   */
+  allocate(startSector: number, endSector: number): Promise<number> {
+    const { fd, syscalls } = this.file;
+    const [offset, bytes] = [sectorsToBytes(startSector), sectorsToBytes(endSector - startSector)];
+    return new Promise((done) => {
+      syscalls.fallocateAsync(fd, FALLOC_FL.KEEP_SIZE, offset, bytes, done);
+    });
   }
 
   /**

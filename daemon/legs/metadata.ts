@@ -152,16 +152,18 @@ interface LoadedMetadata {
  * Returns the empty string on success, and otherwise an error message. After a failure, the mirror
  * may have the old or the new size, so the caller must read the metadata again to find out.
  * @param blocks the open devices by leg path
+ * @param originSectors the start of the snapshot store, if it is to be recorded with the new size
  */
 export function growLegs(
   { assembly, bitmap, paths }: LoadedMetadata,
   blocks: ReadonlyMap<string, BlockDevice>,
   dataSectors: number,
+  originSectors?: number,
 ): Promise<string> {
   assert(bitmap !== null, 'cannot grow the metadata of legs that have none');
   const { states } = bitmap;
   const devices = paths.flatMap((path) => blocks.get(path) ?? []);
-  const growth = { assembly, states, devices, dataSectors, nowMs: Date.now() };
+  const growth = { assembly, states, devices, dataSectors, originSectors, nowMs: Date.now() };
   return new Promise((done) => {
     growMirror(createIoClient(devices), growth, (errno, device) => {
       done(errno === 0 ? '' : `leg ${device?.name ?? ''}: ${errnoName(errno)}`);

@@ -133,6 +133,7 @@ export function renderMetricsPage(
   for (const device of devices) {
     addStatus(page, device);
     addBitmap(page, device);
+    addSnapshots(page, device);
   }
   const deviceMetrics = new RequestMetrics(page, 'device');
   const legMetrics = new RequestMetrics(page, 'leg');
@@ -230,6 +231,40 @@ function addStatus(page: Page, device: DeviceStatus): void {
     );
   }
   for (const legStatus of legs) addLeg(page, name, legStatus);
+}
+
+/** Adds the metrics for the snapshots of a device that has a store. */
+function addSnapshots(page: Page, { name, snapshots }: DeviceStatus): void {
+  if (snapshots === null) return;
+  const labels = formatLabels({ device: name });
+  const add = (metric: string, help: string, value: number): void =>
+    page
+      .metric(`dmiod_${metric}`, metric.endsWith('_total') ? 'counter' : 'gauge', help)
+      .add(labels, value);
+  add('snapshots', 'Number of snapshots.', snapshots.count);
+  add('bookmarks', 'Number of bookmarks.', snapshots.bookmarks);
+  add(
+    'snapshot_store_capacity_bytes',
+    'Space for old data in the snapshot store.',
+    snapshots.capacityBytes,
+  );
+  add('snapshot_store_used_bytes', 'Old data in the snapshot store.', snapshots.usedBytes);
+  add(
+    'snapshot_copied_bytes_total',
+    'Old data copied to the snapshot store.',
+    snapshots.copiedBytes,
+  );
+  add(
+    'snapshots_dropped_total',
+    'Snapshots dropped because the store was full or damaged.',
+    snapshots.droppedCount,
+  );
+  if (snapshots.newestTimeMs !== null)
+    add(
+      'snapshot_newest_timestamp_seconds',
+      'Creation time of the newest snapshot or bookmark.',
+      snapshots.newestTimeMs / 1000,
+    );
 }
 
 /**

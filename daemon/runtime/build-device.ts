@@ -35,9 +35,12 @@ import { assert } from '../../core/base/assert.ts';
 import { RemoteLeg } from '../remote/leg.ts';
 import { tableErrorToControlError, MIRROR_TARGET_TYPE } from '../table/parse.ts';
 import type { DeviceSpec } from '../table/spec.ts';
+import type { SnapshotEventData } from '../../core/control/snapshots.ts';
+import { TopDevice, type StoreStart } from './top-device.ts';
 import { MirrorTarget } from './mirror-target.ts';
 import {
   getOptionCodes,
+  keepsExternalWrites,
   loadMirrorFromPlan,
   type MirrorPlan,
   type LoadedMirror,
@@ -88,6 +91,9 @@ interface LegSource extends MirrorDevices {
 export interface BuildRequest extends TableDefinition {
   readonly legs: LegSource;
   readonly onEvent: (event: MirrorEvent) => void;
+  readonly onSnapshotEvent: (event: SnapshotEventData) => void;
+  /** Called when the snapshot layer has changed the device's size or checkpoints. */
+  readonly onExportChange: () => void;
 }
 
 /** The parts of a running device that are replaced together with its table. */
@@ -112,7 +118,7 @@ export interface BuiltDevice extends BuiltTable {
    * The top of the device's stack of block devices, which defines the size and content that NBD
    * clients and upper devices see. `buildDevice` is the only place that chooses this device.
    */
-  readonly top: BlockDevice;
+  readonly top: TopDevice;
   /** Serves `top` to NBD clients. */
   readonly exported: Export;
   /** See `LegSource.attach`. */
@@ -131,17 +137,42 @@ export function buildDevice(request: BuildRequest, environment: TargetEnvironmen
   const clientStats = new IoStats();
   const { table, ...built } = buildDeviceTable(request, environment, clientStats);
   const mapped = new MappedDevice(name, table, environment.loop);
-  const top = mapped;
+  const top = new TopDevice(mapped, chooseStoreStart(request.plan), {
+    ...environment,
+    getOriginSectors: () => built.mirror?.originSectors ?? 0,
+    onEvent: request.onSnapshotEvent,
+    onChange: request.onExportChange,
+  });
   const metrics = { clock: environment.clock, stats: clientStats };
-  const exported = new Export({ name, device: top, readOnly, metrics });
+  const exported = new Export({
+    name,
+    device: top,
+    readOnly,
+    metrics,
+    getHistory: () => top.layer,
+  });
   const attach: LegSource['attach'] = (leg) => legs.attach(leg);
-  const parts: BuiltDevice = { ...built, mapped, top, exported, clientStats, attach };
+  const parts: BuiltDevice = Object.assign(built, { mapped, top, exported, clientStats, attach });
   exported.onWritersGone = () => {
     for (const remote of listRemoteDevices(parts)) remote.onWritersGone();
   };
   exported.onShutdown = () => parts.mirror?.stopWaitingForLegs();
   builtDevices.set(top, parts);
   return parts;
+}
+
+/** Returns what happens to the snapshot store when a device starts with this plan. */
+function chooseStoreStart(plan: MirrorPlan | null): StoreStart {
+  if (plan === null || plan.isStoreNew === true) return 'none';
+  if (plan.assembly.authoritative.originSectors === 0) return 'none';
+  // A write that bypassed the snapshot layer has changed the snapshots, and was not tracked.
+  return keepsExternalWrites(plan) ? 'discard' : 'open';
+}
+
+/** Starts a mirror, which stores the leg states and begins any resync, and loads its snapshots. */
+export function startDevice({ mirror, top }: BuiltDevice): void {
+  mirror?.start();
+  top.start();
 }
 
 /**

@@ -57,6 +57,13 @@ export interface MirrorPlan {
    * digits.
    */
   readonly incarnation: string;
+  /** True if the mirror was just created with space for a snapshot store, which is unformatted. */
+  readonly isStoreNew?: boolean;
+}
+
+/** Returns true if another program may have written to the content that the mirror keeps. */
+export function keepsExternalWrites({ legs }: MirrorPlan): boolean {
+  return legs.some(({ reason }) => reason?.code === 'possibly-modified-externally');
 }
 
 /** Returns the bytes of the safety options on the legs, or no bytes if the legs have no metadata. */

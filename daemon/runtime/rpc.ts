@@ -14,6 +14,7 @@
  */
 import { ControlError } from '../../core/control/error.ts';
 import { errnoName } from '../../core/base/errno.ts';
+import type { Checkpoint } from '../../core/base/snapshots.ts';
 import type { MappedDevice } from '../../core/dm/mapped-device.ts';
 import { flushSuspended, resume, suspend } from '../../core/dm/suspend.ts';
 import { TableError } from '../../core/dm/target.ts';
@@ -22,6 +23,7 @@ import { toMirrorSettings, type BuiltDevice } from './build-device.ts';
 import { submitBlockCommand, type BlockResult, type BlockCommand } from '../legs/proxy-device.ts';
 import { ioSuspendedError, checkIoNotSuspended } from './peer-loss.ts';
 import { LEG_HANDLERS, type LegCalls, type RpcReply } from './rpc-legs.ts';
+import { SNAPSHOT_HANDLERS, type SnapshotCalls } from './rpc-snapshots.ts';
 import { runResyncCommand, runScrubCommand, getDeviceStats } from './rpc-sync.ts';
 import type { DeviceStats, ResyncCommand, ScrubCommand, SyncCommandResult } from './rpc-sync.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
@@ -42,10 +44,12 @@ export interface ExportInfo {
   readonly logicalBlockBytes: number;
   /** The NBD metadata contexts that the export supports for block status. */
   readonly contexts: readonly string[];
+  /** The snapshots and bookmarks of the device, oldest first. */
+  readonly checkpoints: readonly Checkpoint[];
 }
 
 /** The argument and result types of every call. */
-interface DeviceCalls extends LegCalls {
+interface DeviceCalls extends LegCalls, SnapshotCalls {
   /**
    * Returns the current status. `cells` is the width in characters of a text map of the mirror's
    * regions, and 0 or null omits the map.
@@ -228,6 +232,7 @@ const HANDLERS: Handlers = {
     reply.done(null);
   },
   ...LEG_HANDLERS,
+  ...SNAPSHOT_HANDLERS,
   scrub: (parts, command, reply) => {
     reply.done(runScrubCommand(parts, command));
   },
@@ -251,6 +256,7 @@ export function getExportInfo({ exported, top }: BuiltDevice): ExportInfo {
     logicalBlockBytes,
     preferredBlockBytes,
     contexts,
+    checkpoints: top.layer?.checkpoints ?? [],
     sectors,
     limits,
   };

@@ -104,10 +104,10 @@ export class LocalRunner implements Runner {
 }
 
 /**
- * Stops a mirror cleanly, or flushes any other device, and then calls `done` with 0 or an errno.
+ * Closes the snapshot layer and stops a mirror cleanly, or flushes any other device, and then calls `done` with 0 or an errno.
  */
 export function shutDownDevice({ top, mirror }: BuiltDevice, done: (errno: number) => void): void {
-  if (mirror !== null) mirror.lifecycle.stop(done);
+  if (mirror !== null) top.close(() => mirror.lifecycle.stop(done));
   else submitBlockCommand(top, FLUSH_COMMAND, ({ errno }) => done(errno));
 }
 

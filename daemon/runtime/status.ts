@@ -16,6 +16,8 @@ import { getMirrorStatus, type MirrorStatus } from '../../core/mirror/status.ts'
 import { type DeviceSpec, withLegs } from '../table/spec.ts';
 import { formatLiveTable } from '../table/print.ts';
 import { listRemoteDevices, type BuiltDevice } from './build-device.ts';
+import { getSnapshotSummary } from './rpc-snapshots.ts';
+import type { SnapshotSummary } from '../../core/control/snapshots.ts';
 import { listAwaitedLegs } from './peer-loss.ts';
 import { legReasonFields } from '../../core/control/leg-text.ts';
 import { describeScrubFailure } from '../../core/control/device-text.ts';
@@ -45,6 +47,7 @@ export interface RuntimeStatus {
   readonly resync: ResyncStatus | null;
   readonly scrub: ScrubStatus | null;
   readonly checksumCoverage: number | null;
+  readonly snapshots: SnapshotSummary | null;
   readonly regionMap: string | null;
   readonly legs: readonly LegStatus[];
   readonly tableLines: readonly string[];
@@ -71,6 +74,7 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
     keepsChecksums: (mirror?.checksums ?? null) !== null,
     waitsFor: listAwaitedLegs(mirror),
     sizeBytes: sectorsToBytes(parts.top.sectors),
+    snapshots: getSnapshotSummary(parts),
     spec: withLegs(parts.spec, currentLegs ?? []),
     tableLines: formatLiveTable(mapped.table),
     statusLines: entries.map(({ startSector, endSector, target }) =>
@@ -108,8 +112,17 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
     note: null,
     recovery: null,
   }));
-  const all = { ...common, eventNr, regions, bitmap, resync, scrub, regionMap, legs: described };
-  return { ...all, checksumCoverage, state: suspendedState ?? state, reason };
+  const all = { ...common, eventNr, regions, bitmap, resync, scrub, regionMap, checksumCoverage, legs: described };
+  const storeError = state === 'failed' ? null : findStoreError(parts);
+  if (storeError !== null) return { ...all, state: suspendedState ?? 'failed', reason: storeError };
+  return { ...all, state: suspendedState ?? state, reason };
+}
+
+/** Returns the reason why the snapshot layer rejects all client I/O until an operator acts, or null. */
+function findStoreError({ top }: BuiltDevice): DeviceReason | null {
+  if (top.failure !== null) return { code: 'snapshot-store-unusable', failure: top.failure };
+  const isStuck = top.layer?.intent?.kind === 'rollback' && !top.isSuspended;
+  return isStuck ? { code: 'rollback-unfinished' } : null;
 }
 
 /**

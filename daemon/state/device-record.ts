@@ -250,8 +250,8 @@ export function buildMirrorState(
     };
   });
   if (superblock === null) return { generation: 0, clean: false, lost: false, legs };
-  const { generation, clean, lost, run, sequence } = superblock;
-  return { generation, clean, lost, legs, seen: { run, sequence } };
+  const { generation, clean, lost, originSectors, run, sequence } = superblock;
+  return { generation, clean, lost, originSectors, legs, seen: { run, sequence } };
 }
 
 /**

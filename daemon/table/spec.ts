@@ -14,7 +14,13 @@ export type DeviceSpec = MirrorSpec | TargetsSpec;
 /** A RAID 1 mirror, which is always the only target of its device. */
 export interface MirrorSpec extends MirrorArgs {
   readonly kind: 'mirror';
+  /** The size of the mirror, including a snapshot store. */
   readonly sectors: number;
+  /**
+   * Tells a metadata mode that creates or grows the mirror where the snapshot store begins. No
+   * other code reads this field, because afterward the superblock is authoritative.
+   */
+  readonly originSectors?: number;
 }
 
 /** A device without a mirror, whose targets cover sectors 0 to `sectors` - 1 in order. */

@@ -126,6 +126,9 @@ function formatSummaryRows(path: string, description: LegDescription): Rows {
       'Data:',
       `${formatBytes(superblock.dataBytes)} (leg size ${formatBytes(superblock.deviceBytes)})`,
     ],
+    ...(superblock.snapshotStoreBytes === 0
+      ? []
+      : [['Snapshots:', `store of ${formatBytes(superblock.snapshotStoreBytes)} after the data`]]),
     ['Regions:', `${regions} x ${formatBytes(regionBytes)}`],
     ['Superblock A:', formatSuperblockCopy(superblockA)],
     ['Superblock B:', formatSuperblockCopy(superblockB)],

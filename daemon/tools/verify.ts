@@ -14,7 +14,10 @@ import { createNodeLoop } from '../os/node-loop.ts';
 
 export interface VerifyReport {
   readonly leg: string;
+  /** The size of the checked area, including a snapshot store. */
   readonly dataBytes: number;
+  /** The offset at which the snapshot store begins, or null if the leg has none. */
+  readonly snapshotStoreByte: number | null;
   /**
    * The number of bytes that have a valid checksum. The remaining 4 KiB blocks were never written,
    * were written recently, or were only partly written.
@@ -49,6 +52,7 @@ export async function verifyLeg(
     const checksums = LegChecksums.open(device, metadata);
     if (checksums === null)
       throw badLegError(leg, 'no checksums are stored on this leg, so it cannot be verified');
+    const { originSectors } = metadata.superblock;
     const dataBytes = sectorsToBytes(metadata.superblock.dataSectors);
     const { checked, mismatches } = await checksums.verify((block) => {
       onProgress(block * CHECKSUM_BLOCK_BYTES, dataBytes);
@@ -56,6 +60,7 @@ export async function verifyLeg(
     return {
       leg,
       dataBytes,
+      snapshotStoreByte: originSectors === 0 ? null : sectorsToBytes(originSectors),
       checkedBytes: checked * CHECKSUM_BLOCK_BYTES,
       wrong: toByteRanges(mismatches),
     };

@@ -15,7 +15,10 @@ import { IORING_FSYNC_DATASYNC, IORING_OP } from './abi.ts';
 import { RingOp, type IoUring } from './ring.ts';
 
 const EINTR = 4;
+/** The length of one ranged sync is limited, because the SQE has only 32 bits for it. */
 const MAX_RANGE_BYTES = 2 ** 30;
+/** Each range costs a cache flush of the disk, so more than this many are replaced by a full sync. */
+const MAX_RANGES = 4;
 
 /** The part of UringDevice (engine.ts) that the batcher uses. */
 interface Device {
@@ -43,7 +46,7 @@ export class SyncBatcher implements Completion {
   private readonly syncs: readonly FsyncOp[];
   private readonly waiting = new Queue<Bio>(64);
   /**
-   * The sync for a mirror's metadata writes (REQ_FLAG.META). It covers only their byte range, so
+   * The sync for writes to metadata and snapshots (REQ_FLAG.META). It covers only their ranges, so
    * that they need not wait minutes for a sync of the whole file. Null if there is no description
    * for this purpose, in which case metadata uses the ordinary syncs.
    */
@@ -139,11 +142,13 @@ class FsyncOp extends RingOp {
   private readonly owner: SyncBatcher;
   private readonly device: Device;
   private readonly fd: number;
-  /** True if the operation syncs only the byte range of its bios instead of the whole file. */
+  /** True if the operation syncs only the byte ranges of its bios instead of the whole file. */
   private readonly isRanged: boolean;
   private readonly bios = new Queue<Bio>(64);
-  private start = 0;
-  private end = 0;
+  /** The byte ranges that remain to be synced, last first. Without any, the whole file is synced. */
+  private readonly starts = new Float64Array(MAX_RANGES);
+  private readonly ends = new Float64Array(MAX_RANGES);
+  private ranges = 0;
   /** The sync runs only to consume an error, and covers no bio. */
   private isConsumingError = false;
 
@@ -160,15 +165,38 @@ class FsyncOp extends RingOp {
    * latched.
    */
   begin(waiting: Queue<Bio>): void {
-    this.start = Infinity;
-    this.end = 0;
+    this.ranges = 0;
+    let isRanged = this.isRanged;
     for (let bio = waiting.shift(); bio !== undefined; bio = waiting.shift()) {
-      this.start = Math.min(this.start, bio.sector * SECTOR_SIZE);
-      this.end = Math.max(this.end, (bio.sector + bio.sectors) * SECTOR_SIZE);
+      isRanged &&= this.addRange(
+        bio.sector * SECTOR_SIZE,
+        (bio.sector + bio.sectors) * SECTOR_SIZE,
+      );
       this.bios.push(bio);
     }
+    if (!isRanged) this.ranges = 0;
     if (this.device.syncError.isSet) this.endBios();
     else this.issue();
+  }
+
+  /**
+   * Widens a nearby range to cover the bytes [start, end), or else adds a range. Returns false if
+   * only a sync of the whole file can cover them.
+   */
+  private addRange(start: number, end: number): boolean {
+    const { starts, ends } = this;
+    if (end === start || end - start > MAX_RANGE_BYTES) return false;
+    for (let i = 0; i < this.ranges; i += 1) {
+      if (Math.max(end, ends[i]!) - Math.min(start, starts[i]!) > MAX_RANGE_BYTES) continue;
+      starts[i] = Math.min(start, starts[i]!);
+      ends[i] = Math.max(end, ends[i]!);
+      return true;
+    }
+    if (this.ranges === MAX_RANGES) return false;
+    starts[this.ranges] = start;
+    ends[this.ranges] = end;
+    this.ranges += 1;
+    return true;
   }
 
   /**
@@ -177,8 +205,8 @@ class FsyncOp extends RingOp {
    */
   consumeKernelError(): void {
     this.isConsumingError = true;
-    this.start = 0;
-    this.end = SECTOR_SIZE;
+    this.ranges = 0;
+    this.addRange(0, SECTOR_SIZE);
     this.issue();
   }
 
@@ -189,6 +217,11 @@ class FsyncOp extends RingOp {
    */
   onComplete(result: number): void {
     if (result === -EINTR || result === -ERRNO.EAGAIN) {
+      this.issue();
+      return;
+    }
+    if (result >= 0 && this.ranges > 1) {
+      this.ranges -= 1;
       this.issue();
       return;
     }
@@ -204,20 +237,16 @@ class FsyncOp extends RingOp {
   }
 
   /**
-   * Registers the operation if necessary, and queues an fdatasync of the byte range [start, end) or
+   * Registers the operation if necessary, and queues an fdatasync of the last remaining range or
    * of the whole file.
    */
   private issue(): void {
     const { ring } = this.device.engine;
     if (this.index === -1) ring.register(this);
-    const isRanged = this.isRanged || this.isConsumingError;
-    const bytes = isRanged ? this.end - this.start : 0;
-    // A length of 0 syncs the whole file. Use it also for ranges that are too large for the SQE's
-    // length field.
-    if (bytes === 0 || bytes > MAX_RANGE_BYTES) {
-      ring.prepare(this, IORING_OP.FSYNC, this.fd, 0, 0, 0, IORING_FSYNC_DATASYNC);
-    } else
-      ring.prepare(this, IORING_OP.FSYNC, this.fd, 0, bytes, this.start, IORING_FSYNC_DATASYNC);
+    const start = this.ranges === 0 ? 0 : this.starts[this.ranges - 1]!;
+    // An offset and a length of 0 sync the whole file.
+    const bytes = this.ranges === 0 ? 0 : this.ends[this.ranges - 1]! - start;
+    ring.prepare(this, IORING_OP.FSYNC, this.fd, 0, bytes, start, IORING_FSYNC_DATASYNC);
   }
 
   /** Ends the bios of this sync. They fail if the device's sync error latch is set. */

@@ -17,7 +17,7 @@ import { ControlError } from '../../core/control/error.ts';
 import type { TargetEnvironment } from '../../core/dm/target.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
 import { AbsentDevice } from '../legs/absent-device.ts';
-import { buildDevice, swapTable } from '../runtime/build-device.ts';
+import { buildDevice, startDevice, swapTable } from '../runtime/build-device.ts';
 import type { BuiltDevice, BuildRequest } from '../runtime/build-device.ts';
 import { callDevice, getExportInfo, type ExportInfo } from '../runtime/rpc.ts';
 import { shutDownDevice, whenLegsIdle } from '../runtime/runner.ts';
@@ -128,7 +128,13 @@ export class WorkerDevice {
       attach: (leg: LegHandle | StackedLegHandle) =>
         'number' in leg ? this.getLowerDevice(leg) : this.attachLeg(leg),
     };
-    return { ...table.definition, legs, onEvent };
+    return {
+      ...table.definition,
+      legs,
+      onEvent,
+      onSnapshotEvent: (event) => this.post({ kind: 'snapshot-event', event }),
+      onExportChange: () => this.post({ kind: 'export-changed', exportInfo: this.getExportInfo() }),
+    };
   }
 
   /**
@@ -207,7 +213,7 @@ export class WorkerDevice {
         return;
       }
       case 'start-mirror':
-        this.assembled.mirror?.start();
+        startDevice(this.assembled);
         return;
       case 'call':
         this.call(message.id, message.call);
@@ -307,7 +313,15 @@ export class WorkerDevice {
    * (`agreement`). Posts `closed` when the connection ends. If the thread is at its connection
    * limit, closes the descriptors and posts `closed` at once.
    */
-  private connect({ id, fds: { input, output }, earlyData, agreement }: ConnectMessage): void {
+  private connect({
+    id,
+    fds: { input, output },
+    earlyData,
+    agreement,
+    snapshotId,
+  }: ConnectMessage): void {
+    const { exported } = this.assembled;
+    const target = snapshotId === null ? exported : exported.snapshots.find(snapshotId);
     const isSocket = [input, output].every((fd) => fstatSync(fd).isSocket());
     const fds = { input, output, isSocket };
     // The stream can close before `plane.connect` returns, and must not be added to `streams` then.
@@ -317,10 +331,13 @@ export class WorkerDevice {
       this.streams.delete(id);
       this.post({ kind: 'closed', id, reason, byRequest });
     };
-    const stream = this.plane.connect(fds, this.assembled.exported, earlyData, onClosed, agreement);
+    const stream = target ? this.plane.connect(fds, target, earlyData, onClosed, agreement) : null;
     if (stream === null) {
       closeClient({ input, output });
-      this.post({ kind: 'closed', id, reason: 'the I/O thread has reached its connection limit' });
+      const reason = target
+        ? 'the I/O thread has reached its connection limit'
+        : 'the snapshot was removed during the handshake';
+      this.post({ kind: 'closed', id, reason });
     } else if (!isClosed) this.streams.set(id, stream);
   }
 

@@ -3,6 +3,11 @@
  * runs in an I/O thread. The control thread performs the NBD handshake, and then hands the client's
  * descriptors to the I/O thread through this module.
  */
+import { formatSnapshotDescription, type Checkpoint } from '../../core/base/snapshots.ts';
+import { sectorsToBytes } from '../../core/base/units.ts';
+import { listDirtyBitmaps, SnapshotExports } from '../../core/export/snapshot-exports.ts';
+import type { DirtyBitmap } from '../../core/nbd/directory.ts';
+import { CONTEXT, TRANSMISSION_FLAG } from '../../core/nbd/proto.ts';
 import type { NegotiatedOptions } from '../../core/nbd/negotiated.ts';
 import type { ClientFds, HandoffTarget, HandedOffClient } from '../net/socket-handoff.ts';
 import { closeClient } from '../uring/client-fds.ts';
@@ -15,6 +20,8 @@ interface WorkerClient {
   /** The duplicated descriptors. The I/O thread closes them, unless that thread dies first. */
   readonly fds: ClientFds;
   readonly onClosed: (reason: string, byRequest: boolean) => void;
+  /** The snapshot that the client reads, or null for the device itself. */
+  readonly snapshot: Checkpoint | null;
 }
 
 const WORKER_DIED_MESSAGE = 'the I/O thread of the device has failed';
@@ -26,6 +33,10 @@ const WORKER_DIED_MESSAGE = 'the I/O thread of the device has failed';
 export class WorkerExport implements HandoffTarget {
   readonly name: string;
   readonly description = '';
+  readonly snapshots = new SnapshotExports<WorkerSnapshotExport>(
+    () => this.checkpoints,
+    (snapshot) => new WorkerSnapshotExport(this, snapshot),
+  );
   private readonly runner: WorkerRunner;
   private readonly clients = new Map<number, WorkerClient>();
   private lastClientId = 0;
@@ -73,7 +84,21 @@ export class WorkerExport implements HandoffTarget {
 
   /** The number of clients that were handed to the I/O thread and have not closed. */
   get connections(): number {
-    return this.clients.size;
+    return this.countClients(null);
+  }
+
+  get checkpoints(): readonly Checkpoint[] {
+    return this.info.checkpoints;
+  }
+
+  get bitmaps(): readonly DirtyBitmap[] {
+    return listDirtyBitmaps(this.checkpoints, null);
+  }
+
+  /** Returns the number of clients of a snapshot, or of the device itself (null). */
+  countClients(snapshot: Checkpoint | null): number {
+    return [...this.clients.values()].filter((client) => client.snapshot?.era === snapshot?.era)
+      .length;
   }
 
   /**
@@ -117,13 +142,14 @@ export class WorkerExport implements HandoffTarget {
     earlyData: Uint8Array,
     agreement: NegotiatedOptions,
     onClosed: (reason: string, byRequest: boolean) => void,
+    snapshot: Checkpoint | null = null,
   ): HandedOffClient | undefined {
     const copies = duplicateFds(fds);
     if (copies === undefined) return undefined;
     this.lastClientId += 1;
     const id = this.lastClientId;
-    this.clients.set(id, { fds: copies, onClosed });
-    this.runner.connect(id, copies, earlyData, agreement);
+    this.clients.set(id, { fds: copies, onClosed, snapshot });
+    this.runner.connect(id, copies, earlyData, agreement, snapshot?.id ?? null);
     // If the I/O thread is dead, report the client as closed from here, because the thread cannot
     // do so. The runner has already closed the descriptors.
     if (this.isDead) setImmediate(() => this.onClientClosed(id, WORKER_DIED_MESSAGE));
@@ -155,6 +181,60 @@ export class WorkerExport implements HandoffTarget {
       closeClient(fds);
       this.onClientClosed(id, WORKER_DIED_MESSAGE);
     }
+  }
+}
+
+/** The export of a snapshot. Its clients and its shutdown are managed by the device's export. */
+class WorkerSnapshotExport implements HandoffTarget {
+  readonly name: string;
+  readonly description: string;
+  readonly sizeBytes: number;
+  readonly transmissionFlags: number;
+  readonly logicalBlockBytes: number;
+  readonly preferredBlockBytes: number;
+  readonly readOnly = true;
+  readonly contexts = [CONTEXT.ALLOCATION];
+  readonly parent: WorkerExport;
+  readonly snapshot: Checkpoint;
+
+  constructor(parent: WorkerExport, snapshot: Checkpoint) {
+    this.parent = parent;
+    this.snapshot = snapshot;
+    this.name = `${parent.name}@${snapshot.name}`;
+    this.description = formatSnapshotDescription(snapshot);
+    this.transmissionFlags = parent.transmissionFlags | TRANSMISSION_FLAG.READ_ONLY;
+    this.logicalBlockBytes = parent.logicalBlockBytes;
+    this.preferredBlockBytes = parent.preferredBlockBytes;
+    const bytes = sectorsToBytes(snapshot.sectors);
+    this.sizeBytes = bytes - (bytes % this.logicalBlockBytes);
+  }
+
+  get bitmaps(): readonly DirtyBitmap[] {
+    return listDirtyBitmaps(this.parent.checkpoints, this.snapshot);
+  }
+
+  get connections(): number {
+    return this.parent.countClients(this.snapshot);
+  }
+
+  get requestsInFlight(): number {
+    return this.parent.requestsInFlight;
+  }
+
+  get isShuttingDown(): boolean {
+    return this.parent.isShuttingDown;
+  }
+
+  beginShutdown(): Promise<void> {
+    return this.parent.beginShutdown();
+  }
+
+  hasOtherWriter(): Promise<boolean> {
+    return Promise.resolve(false);
+  }
+
+  take(...args: Parameters<HandoffTarget['take']>): HandedOffClient | undefined {
+    return this.parent.take(...args, this.snapshot);
   }
 }
 

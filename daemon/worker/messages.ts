@@ -16,6 +16,7 @@ import type { RingProfile } from '../uring/setup.ts';
 import type { LegHandle } from '../legs/open-leg.ts';
 import type { StackedLegHandle } from '../legs/stack.ts';
 import type { TableDefinition } from '../runtime/build-device.ts';
+import type { SnapshotEventData } from '../../core/control/snapshots.ts';
 import type { Refusal } from '../../core/control/refusal.ts';
 
 /** A device-mapper table together with its open legs. */
@@ -71,6 +72,8 @@ export type ToWorker =
       readonly fds: ClientFds;
       readonly earlyData: Uint8Array;
       readonly agreement: NegotiatedOptions;
+      /** The ID of the snapshot that the client has opened, or null for the device itself. */
+      readonly snapshotId: string | null;
     }
   | { readonly kind: 'hang-up'; readonly id: number }
   | { readonly kind: 'quiesce'; readonly id: number }
@@ -177,6 +180,9 @@ export type FromWorker =
     }
   | FromWorkerLeg
   | { readonly kind: 'event'; readonly event: MirrorEvent }
+  | { readonly kind: 'snapshot-event'; readonly event: SnapshotEventData }
+  /** The snapshot layer has changed the size or the checkpoints. */
+  | { readonly kind: 'export-changed'; readonly exportInfo: ExportInfo }
   | {
       readonly kind: 'log';
       readonly level: LogLevel;

@@ -9,6 +9,7 @@ import { ERRNO } from '../../core/base/errno.ts';
 import type { Log } from '../../core/base/ports.ts';
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError, type ErrorCode } from '../../core/control/error.ts';
+import type { SnapshotEventData } from '../../core/control/snapshots.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
 import type { NegotiatedOptions } from '../../core/nbd/negotiated.ts';
 import type { CallArgs, CallName, CallValue, ExportInfo } from '../runtime/rpc.ts';
@@ -36,6 +37,7 @@ export interface WorkerRunnerOptions {
   readonly log: Log;
   /** Called for each state change that the device's mirror reports. */
   onEvent(event: MirrorEvent): void;
+  onSnapshotEvent(event: SnapshotEventData): void;
   /**
    * Called when a leg that is an NBD export needs a new connection, or needs a lost connection
    * fenced, which means making sure that the connection's writes can no longer take effect.
@@ -132,9 +134,15 @@ export class WorkerRunner implements Runner {
    * received, and `agreement` holds the negotiated options. The I/O thread takes ownership of
    * `fds`. If the thread is dead, this method closes `fds` instead.
    */
-  connect(id: number, fds: ClientFds, earlyData: Uint8Array, agreement: NegotiatedOptions): void {
+  connect(
+    id: number,
+    fds: ClientFds,
+    earlyData: Uint8Array,
+    agreement: NegotiatedOptions,
+    snapshotId: string | null = null,
+  ): void {
     if (this.isDead) closeClient(fds);
-    else this.post({ kind: 'connect', id, fds, earlyData, agreement });
+    else this.post({ kind: 'connect', id, fds, earlyData, agreement, snapshotId });
   }
 
   /** Sends a message about the connections of a remote leg. */
@@ -282,6 +290,12 @@ export class WorkerRunner implements Runner {
         return;
       case 'event':
         this.options.onEvent(message.event);
+        return;
+      case 'snapshot-event':
+        this.options.onSnapshotEvent(message.event);
+        return;
+      case 'export-changed':
+        this.currentExportInfo = message.exportInfo;
         return;
       case 'log':
         log[message.level](message.fields, message.message);

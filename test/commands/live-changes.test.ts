@@ -69,7 +69,10 @@ type Scenarios = Readonly<Record<string, () => Promise<void>>>;
  * The scenarios for each command of the daemon's control protocol, or the reason why the command
  * has none. The type makes a new command a compile error until it is classified here.
  */
-const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 'see test/vm'> = {
+const COMMANDS: Record<
+  CommandName,
+  Scenarios | 'changes no running device' | 'see test/vm' | 'see snapshots.test.ts'
+> = {
   // options.test.ts checks the effect of every option.
   set: {
     'checksums on stores checksums for old and new data': async () => {
@@ -93,6 +96,40 @@ const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 's
       expect(await runIo('data', read)).toEqual([`${read}: other bytes`]);
     },
   },
+  'snapshot-create': {
+    'preserves the content that clients then overwrite': async () => {
+      await create();
+      await write(7, 0, 1);
+      await ok('snapshot create data@mon');
+      await write(8, 0, 1);
+      await expectIo('data@mon', 'read -P 7 0 1048576');
+      expect(readFirstByte('a.img')).toBe(8);
+    },
+  },
+  'snapshot-remove': {
+    'frees the space of the snapshot': async () => {
+      await create('--snapshot-space', '4M');
+      await write(7, 0, 1);
+      await ok('snapshot create data@mon');
+      await write(8, 0, 1);
+      expect((await status()).snapshots).toMatchObject({ count: 1, usedBytes: MIB });
+      await ok('snapshot remove data@mon');
+      expect((await status()).snapshots).toMatchObject({ count: 0, bookmarks: 1, usedBytes: 0 });
+    },
+  },
+  'snapshot-rollback': {
+    'restores the old content on the legs': async () => {
+      await create('--snapshot-space', '4M');
+      await write(7, 0, 1);
+      await ok('snapshot create data@mon');
+      await write(8, 0, 1);
+      await ok('snapshot rollback data@mon');
+      expect(['a.img', 'b.img'].map(readFirstByte)).toEqual([7, 7]);
+    },
+  },
+  'snapshot-abandon': 'see snapshots.test.ts',
+  'snapshot-ls': 'changes no running device',
+  'snapshot-diff': 'changes no running device',
   suspend: {
     'blocks writes': async () => {
       await create();

@@ -76,6 +76,7 @@ export type LoadedMirrorOptions = Pick<
   MirrorOptions,
   | 'superblockStore'
   | 'sectors'
+  | 'originSectors'
   | 'regionSectors'
   | 'legs'
   | 'generation'
@@ -294,7 +295,7 @@ function buildBaseOptions(
     clearedGeneration,
     lost: hasLostWrites,
   } = authoritative;
-  const size = { sectors, regionSectors };
+  const size = { sectors, regionSectors, originSectors: authoritative.originSectors };
   const { scrub: scrubCheckpoint } = authoritative;
   return { ...size, legs, generation, clearedGeneration, scrubCheckpoint, isClean, hasLostWrites };
 }

@@ -29,6 +29,7 @@ import { readBitmap, readSuperblocks, type SuperblockCopies } from './read.ts';
 import type { MergedBitmap } from './bitmap-format.ts';
 import {
   decodeRemovedSuperblock,
+  getImageSectors,
   pickNewerCopy,
   type LegEntry,
   type Superblock,
@@ -73,7 +74,10 @@ interface SuperblockDescription {
   readonly run: string;
   readonly clean: boolean;
   readonly writtenAt: string;
+  /** The size of the device, which is the plain image at the start of the leg. */
   readonly dataBytes: number;
+  /** The size of the snapshot store that follows the image, or 0. */
+  readonly snapshotStoreBytes: number;
   readonly deviceBytes: number;
   readonly regionBytes: number;
   readonly regions: number;
@@ -195,6 +199,7 @@ function describeCopy(copy: DecodedSuperblock, sector: number): CopyDescription 
 }
 
 function describeSuperblock(superblock: Superblock): SuperblockDescription {
+  const imageSectors = getImageSectors(superblock.dataSectors, superblock);
   return {
     set: { uuid: superblock.mirrorUuid, name: superblock.mirrorName },
     leg: { uuid: superblock.legUuid, slot: superblock.slot },
@@ -204,7 +209,8 @@ function describeSuperblock(superblock: Superblock): SuperblockDescription {
     run: superblock.run,
     clean: superblock.clean,
     writtenAt: formatIsoTime(superblock.writtenAtMs),
-    dataBytes: sectorsToBytes(superblock.dataSectors),
+    dataBytes: sectorsToBytes(imageSectors),
+    snapshotStoreBytes: sectorsToBytes(superblock.dataSectors - imageSectors),
     deviceBytes: sectorsToBytes(superblock.deviceSectors),
     regionBytes: sectorsToBytes(superblock.regionSectors),
     regions: countRegions(superblock),

@@ -123,6 +123,8 @@ export interface GrowOptions {
   readonly devices: readonly BlockDevice[];
   /** The new data size, which must exceed the current size. */
   readonly dataSectors: number;
+  /** The start of a snapshot store, which takes effect together with the new size. */
+  readonly originSectors?: number | undefined;
   readonly nowMs: number;
 }
 
@@ -320,7 +322,7 @@ function buildGrownBitmap({
  */
 function writeGrownSuperblocks(
   client: DmIoClient,
-  { assembly, dataSectors, nowMs }: GrowOptions,
+  { assembly, dataSectors, originSectors, nowMs }: GrowOptions,
   legs: readonly GrowingLeg[],
   relocated: readonly GrowingLeg[],
   done: (errno: number, legIndex: number) => void,
@@ -334,6 +336,7 @@ function writeGrownSuperblocks(
     clean: false,
     writtenAtMs: nowMs,
     dataSectors,
+    originSectors: originSectors ?? authoritative.originSectors,
     legs: assembly.legs.map(({ entry, onDisk }) => {
       const { run, sequence } = onDisk?.superblock ?? entry.last;
       return { ...entry, last: { run, sequence } };

@@ -126,6 +126,11 @@ export interface Superblock {
    */
   readonly writtenAtMs: number;
   readonly dataSectors: number;
+  /**
+   * If the data ends with a snapshot store, the number of sectors before it, which are the ones that
+   * clients see. Otherwise 0. The mirror itself treats the store as ordinary data.
+   */
+  readonly originSectors: number;
   /** The size of this leg's device when the metadata was placed at its end. */
   readonly deviceSectors: number;
   readonly regionSectors: number;
@@ -176,6 +181,15 @@ export function findLegEntry(
   legUuid: string | null,
 ): LegEntry | undefined {
   return legs.find(({ uuid }) => uuid === legUuid);
+}
+
+/** Returns how much of a mirror's `dataSectors` clients see, which is all but the snapshot store. */
+export function getImageSectors(
+  dataSectors: number,
+  state: { readonly originSectors?: number | undefined } | null | undefined,
+): number {
+  const originSectors = state?.originSectors ?? 0;
+  return originSectors === 0 ? dataSectors : originSectors;
 }
 
 /** Returns true if the superblock lists the leg that stores it as in-sync. */
@@ -272,6 +286,11 @@ const MAGIC = 'DMIODMIR';
  */
 const REMOVED_MAGIC = 'DMIOGONE';
 const VERSION = 1;
+/**
+ * The version of a superblock with a snapshot store. Earlier programs refuse it, and thus cannot
+ * write to the mirror without preserving the snapshots.
+ */
+const VERSION_WITH_STORE = 2;
 const CRC_OFFSET = 8;
 const FLAG_CLEAN = 1;
 const FLAG_ZEROED = 2;
@@ -280,6 +299,7 @@ const FLAG_CHECKSUMS = 8;
 const HISTORY_OFFSET = 144;
 const OPTIONS_OFFSET = 344;
 const CHECKSUM_COVERED_OFFSET = 360;
+const ORIGIN_OFFSET = 336;
 const NAME_OFFSET = 368;
 const FIRST_SEQUENCE_OFFSET = 432;
 const START_GENERATION_OFFSET = 440;
@@ -358,7 +378,7 @@ export function encodeSuperblock(superblock: Superblock, bytes: Uint8Array, offs
   const view = new DataView(block.buffer, block.byteOffset, SUPERBLOCK_BYTES);
   const regions = Math.ceil(superblock.dataSectors / superblock.regionSectors);
   putText(block, 0, MAGIC.length, MAGIC);
-  view.setUint32(12, VERSION, true);
+  view.setUint32(12, superblock.originSectors === 0 ? VERSION : VERSION_WITH_STORE, true);
   view.setUint32(16, SUPERBLOCK_BYTES, true);
   const clean = superblock.clean ? FLAG_CLEAN : 0;
   const lost = superblock.lost ? FLAG_LOST_WRITES : 0;
@@ -370,6 +390,7 @@ export function encodeSuperblock(superblock: Superblock, bytes: Uint8Array, offs
   putU64(view, 64, superblock.generation);
   putU64(view, 72, superblock.clearedGeneration);
   putU64(view, 80, superblock.dataSectors);
+  putU64(view, ORIGIN_OFFSET, superblock.originSectors);
   putU64(view, 88, superblock.deviceSectors);
   putU64(view, 96, locateBitmap(superblock.deviceSectors, regions));
   view.setUint32(104, superblock.regionSectors, true);
@@ -580,8 +601,9 @@ export function decodeSuperblock(
   const view = new DataView(block.buffer);
   if (getText(block, 0, MAGIC.length) !== MAGIC) return { kind: 'none' };
   const version = view.getUint32(12, true);
-  if (version !== VERSION) {
-    return invalid(`unsupported superblock version ${version} (supported: ${VERSION})`);
+  if (version !== VERSION && version !== VERSION_WITH_STORE) {
+    const supported = `${VERSION} and ${VERSION_WITH_STORE}`;
+    return invalid(`unsupported superblock version ${version} (supported: ${supported})`);
   }
   const storedCrc = view.getUint32(CRC_OFFSET, true);
   view.setUint32(CRC_OFFSET, 0, true);
@@ -592,8 +614,13 @@ export function decodeSuperblock(
         `computed ${formatCrc(computedCrc)}): torn write or corruption`,
     );
   const decoded = decodeFields(block, view, deviceSectors);
-  const error = decoded.kind === 'valid' ? validateDecoded(decoded.superblock) : null;
-  return error === null ? decoded : invalid(error);
+  if (decoded.kind !== 'valid') return decoded;
+  const originSectors = version === VERSION ? 0 : (getU64(view, ORIGIN_OFFSET) ?? 0);
+  const superblock = { ...decoded.superblock, originSectors };
+  if (version !== VERSION && (originSectors === 0 || originSectors >= superblock.dataSectors))
+    return invalid('the snapshot store does not begin within the data area');
+  const error = validateDecoded(superblock);
+  return error === null ? { kind: 'valid', superblock } : invalid(error);
 }
 
 /**
@@ -682,6 +709,7 @@ function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number):
       zeroed: (flags & FLAG_ZEROED) !== 0,
       writtenAtMs: readU64(120),
       dataSectors,
+      originSectors: 0,
       deviceSectors: recordedSectors,
       regionSectors,
       scrub: decodeScrub(view, regions),

@@ -85,6 +85,8 @@ export interface FormatSpec {
   readonly keepsChecksums?: boolean;
   /** See `Superblock.optionCodes`. */
   readonly optionCodes?: readonly number[];
+  /** See `Superblock.originSectors`. */
+  readonly originSectors?: number | undefined;
   readonly nowMs: number;
   /** The legs. The index of a leg becomes its slot. */
   readonly legs: readonly FormatLegSpec[];
@@ -124,6 +126,7 @@ function buildInitialSuperblock(spec: FormatSpec, slot: number, leg: FormatLegSp
     writtenAtMs: spec.nowMs,
     dataSectors: spec.dataSectors,
     deviceSectors: leg.device.sectors,
+    originSectors: spec.originSectors ?? 0,
     regionSectors: spec.regionSectors,
     scrub: null,
     oldMetadata: null,

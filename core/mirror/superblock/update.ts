@@ -33,6 +33,8 @@ export interface SuperblockUpdate {
    */
   readonly lost: boolean;
   readonly legs: readonly LegRecord[];
+  /** See `Superblock.originSectors`. */
+  readonly originSectors?: number | undefined;
   /**
    * The ID of the superblock version that this host saved in the mirror state file, a file apart
    * from the legs. Assembly refuses legs that have missed this version (rollback-guard.ts). Set
@@ -143,6 +145,7 @@ export function buildCommonSuperblock(
     optionCodes: update.optionCodes ?? NO_OPTION_CODES,
     checksumCoveredSectors: update.checksumCoveredSectors,
     dataSectors: sectors,
+    originSectors: update.originSectors ?? 0,
     regionSectors,
     ...updateFields,
   };

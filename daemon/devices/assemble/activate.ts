@@ -43,7 +43,7 @@ import {
 import { isUnconfirmedKey } from '../../state/leg-keys.ts';
 import { checkNoDuplicateLegs } from '../../legs/names.ts';
 import { describeError } from '../../os/system-error.ts';
-import { getOptionCodes, type MirrorPlan } from '../../runtime/mirror-plan.ts';
+import { getOptionCodes, keepsExternalWrites, type MirrorPlan } from '../../runtime/mirror-plan.ts';
 import { createWriter } from '../../legs/writer.ts';
 import { survivesTakeover } from '../../runtime/peer-loss.ts';
 import { reprobeLegs } from '../../attach/udev.ts';
@@ -163,6 +163,7 @@ export async function activateDevice(
   const { exported, runner } = runtime;
 
   // 3. Make the device record durable before clients can use the device.
+  const pendingStamps = keepEvidenceOfExternalWrites(activation, context);
   const recordWriter =
     store?.createWriter(definition, plan?.legs ?? [], legs.keys, legs.writeStamps) ?? null;
   try {
@@ -191,6 +192,7 @@ export async function activateDevice(
 
   // 5. Start managing the legs, and report those that started inactive.
   const device = new Device({ definition, exported, runner, legs, recordWriter }, context);
+  if (pendingStamps.length > 0) void forgetStampsOnceLoaded(device, pendingStamps);
   void initialStatus.then((status) => {
     for (const leg of status?.legs.filter(({ state }) => !isActiveState(state)) ?? []) {
       device.legManager.onInactiveAtStart(leg);
@@ -198,6 +200,37 @@ export async function activateDevice(
     }
   });
   return device;
+}
+
+/**
+ * Keeps the stamps that show an external write in the device record, if that write invalidates the
+ * snapshots. A crash before the snapshots are dropped then cannot hide the write from the next start.
+ * Returns the paths of the legs whose stamps were kept.
+ */
+function keepEvidenceOfExternalWrites(
+  { definition, legs, plan }: Activation,
+  { store }: DeviceContext,
+): readonly string[] {
+  if (plan === null || plan.assembly.authoritative.originSectors === 0) return [];
+  if (!keepsExternalWrites(plan)) return [];
+  const stamps = Object.entries(store?.find(definition.name)?.record?.left ?? {});
+  const kept = stamps.filter(([path]) => !legs.writeStamps.has(path));
+  for (const [path, stamp] of kept) legs.writeStamps.set(path, stamp);
+  return kept.map(([path]) => path);
+}
+
+/** Removes the stamps once the snapshots have been dropped. After a failure, they simply remain. */
+async function forgetStampsOnceLoaded(device: Device, paths: readonly string[]): Promise<void> {
+  try {
+    await device.runner.call('snapshot-wait', null);
+    for (const path of paths) device.currentLegs.writeStamps.delete(path);
+    await device.recordWriter?.save();
+  } catch (error) {
+    device.log.warn(
+      { device: device.name, why: describeError(error) },
+      'cannot update the device record',
+    );
+  }
 }
 
 /**

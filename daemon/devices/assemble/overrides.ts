@@ -5,6 +5,7 @@
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { checkOptions, type GivenOptions } from '../../../core/control/options.ts';
+import { getImageSectors } from '../../../core/mirror/format/superblock.ts';
 import type { MirrorPlan } from '../../runtime/mirror-plan.ts';
 
 export interface AssembleOverrides {
@@ -24,7 +25,11 @@ export interface AssembleOverrides {
 export function checkGeometryMatches(request: AssembleOverrides, { assembly }: MirrorPlan): void {
   const { dataSectors, regionSectors } = assembly.authoritative;
   for (const [label, requested, actual] of [
-    ['size', request.sizeBytes, sectorsToBytes(dataSectors)],
+    [
+      'size',
+      request.sizeBytes,
+      sectorsToBytes(getImageSectors(dataSectors, assembly.authoritative)),
+    ],
     ['region size', request.regionSizeBytes, sectorsToBytes(regionSectors)],
   ] as const) {
     if (requested === undefined || requested === actual) continue;

@@ -386,7 +386,7 @@ export function planFromLegStates(
     sequence: sequence - 1,
     wallClockMs: () => Date.now(),
   };
-  const numberedState = { ...record, legs };
+  const numberedState = { ...record, legs, originSectors: spec.originSectors };
   const superblock = buildStateFileSuperblock(identity, spec, numberedState, sequence);
   return planFromStateFile(superblock, numberedState);
 }

@@ -13,6 +13,7 @@ import type { ServedExport } from '../../../core/export/served-export.ts';
 import {
   buildDevice,
   buildDeviceTable,
+  startDevice,
   swapTable,
   type BuildRequest,
   type TableDefinition,
@@ -23,7 +24,6 @@ import type { OpenLegs } from '../../legs/open-legs.ts';
 import { LocalRunner, type Runner, type SwapPlan } from '../../runtime/runner.ts';
 import type { DeviceContext } from '../context.ts';
 import type { DataThread } from '../../legs/stack.ts';
-import type { MirrorEvent } from '../../../core/mirror/options.ts';
 
 interface RuntimeOptions extends SwapPlan {
   /**
@@ -51,7 +51,10 @@ export function dryRunTable(
   next: Omit<SwapPlan, 'eventNr'>,
   { environment }: DeviceContext,
 ): Table {
-  const request = toBuildRequest({ ...next, eventNr: 0 }, () => undefined);
+  const request = toBuildRequest(
+    { ...next, eventNr: 0 },
+    { onEvent: ignore, onSnapshotEvent: ignore },
+  );
   return buildDeviceTable(request, environment).table;
 }
 
@@ -61,8 +64,20 @@ function defineTable({ definition, plan, eventNr }: SwapPlan): TableDefinition {
   return { name, spec, readOnly, options, plan, eventNr };
 }
 
-function toBuildRequest(next: SwapPlan, onEvent: (event: MirrorEvent) => void): BuildRequest {
-  return { ...defineTable(next), legs: next.legs, onEvent };
+type EventHandlers = Pick<BuildRequest, 'onEvent' | 'onSnapshotEvent'>;
+
+const ignore = (): void => undefined;
+
+function forwardEvents(name: string, context: DeviceContext): EventHandlers {
+  return {
+    onEvent: (event) => context.onEvent(name, event),
+    onSnapshotEvent: (event) => context.publish(name, event),
+  };
+}
+
+/** An export in this thread reads its properties from the device, so a change needs no action. */
+function toBuildRequest(next: SwapPlan, handlers: EventHandlers): BuildRequest {
+  return { ...defineTable(next), legs: next.legs, ...handlers, onExportChange: ignore };
 }
 
 /**
@@ -70,17 +85,14 @@ function toBuildRequest(next: SwapPlan, onEvent: (event: MirrorEvent) => void): 
  * calls `start`.
  * @throws ControlError if the table cannot be built
  */
-export function startLocalRuntime(
-  options: RuntimeOptions,
-  { environment, onEvent }: DeviceContext,
-): DeviceRuntime {
-  const { name } = options.definition;
-  const forwardEvent = (event: MirrorEvent): void => onEvent(name, event);
-  const parts = buildDevice(toBuildRequest(options, forwardEvent), environment);
+export function startLocalRuntime(options: RuntimeOptions, context: DeviceContext): DeviceRuntime {
+  const { environment } = context;
+  const handlers = forwardEvents(options.definition.name, context);
+  const parts = buildDevice(toBuildRequest(options, handlers), environment);
   const runner = new LocalRunner(parts, (next) => {
-    swapTable(parts, toBuildRequest(next, forwardEvent), environment);
+    swapTable(parts, toBuildRequest(next, handlers), environment);
   });
-  return { exported: parts.exported, runner, start: () => parts.mirror?.start() };
+  return { exported: parts.exported, runner, start: () => startDevice(parts) };
 }
 
 /**
@@ -104,7 +116,7 @@ export async function startWorkerRuntime(
     spec: toWorkerTable(options),
     toWorkerTable,
     log: context.environment.log,
-    onEvent: (event) => context.onEvent(name, event),
+    ...forwardEvents(name, context),
     onLegMessage: (message) => onWorkerLegMessage(legs, message),
     onClosed: (id, reason, byRequest) => workerExport.onClientClosed(id, reason, byRequest),
     onDeath: (reason) => {

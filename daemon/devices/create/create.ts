@@ -73,7 +73,8 @@ export async function createDevice(
       (await prepareMirror({ request, legs, sourceError, undoLog, context }, requested));
     const spec =
       mirror?.spec ?? table ?? createLinearSpec(linear, 0, chooseDeviceSectors(request, legs));
-    const plan = mirror?.plan ?? null;
+    const isStoreNew = request.snapshotSpaceBytes !== undefined;
+    const plan = mirror ? { ...mirror.plan, isStoreNew } : null;
     const definition: DeviceDefinition = {
       name,
       source,

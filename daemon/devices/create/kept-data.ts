@@ -17,6 +17,7 @@ import { ControlError } from '../../../core/control/error.ts';
 import { isLegUri } from '../../../core/control/leg-name.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { canHoldMirror } from '../../../core/mirror/format/layout.ts';
+import { getImageSectors } from '../../../core/mirror/format/superblock.ts';
 import { FileDevice } from '../../fsio/file-device.ts';
 import { probeContent, type Content } from '../../legs/probe.ts';
 import { readNonZeroChunks } from '../../legs/sector-io.ts';
@@ -81,8 +82,9 @@ async function findTruncation(
 ): Promise<string | undefined> {
   const { request, spec } = mirror;
   // `whole` is the size to assume for content of unknown size. On a leg of an earlier mirror, that
-  // size excludes the metadata at the end.
-  const whole = metadata?.kind === 'superblock' ? metadata.superblock.dataSectors : device.sectors;
+  // size excludes the snapshot store and the metadata.
+  const former = metadata?.kind === 'superblock' ? metadata.superblock : null;
+  const whole = getImageSectors(former?.dataSectors ?? device.sectors, former);
   const refusal = (finding: string, needed: number, alternatives: string): string | undefined =>
     needed <= spec.sectors
       ? undefined

@@ -17,6 +17,7 @@ import {
   type MetadataSpec,
 } from '../../../core/dm/target-mirror.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
+import { CHUNK_SIZE_WITHOUT_STORE, type StoreRequest } from '../snapshots/new-store.ts';
 import { minRegionSectors } from '../../table/geometry.ts';
 import { validateLegName } from '../../legs/open-leg.ts';
 import { CORE_METADATA, NATIVE_METADATA, getCapabilities } from '../../table/metadata.ts';
@@ -32,7 +33,7 @@ import type { GivenOptions } from '../../../core/control/options.ts';
  * Describes a device to create. Exactly one of `mirror` (a list of legs), `linear` (one leg) and
  * `table` must be set.
  */
-export interface DeviceRequest {
+export interface DeviceRequest extends StoreRequest {
   readonly name: string;
   readonly source: DeviceSource;
   readonly mirror?: readonly string[] | undefined;
@@ -124,9 +125,22 @@ export function checkDeviceRequest(request: DeviceRequest): void {
   const makesLegs = request.mayCreate && listSpecPaths(request).length > 0;
   if (sizeBytes !== undefined && table !== undefined && !makesLegs)
     throw badArgument('--size cannot be used with this table, which defines its own size');
+  checkStoreRequest(request);
   const { stateDir } = getCapabilities(getRequestedMetadata(request));
   if (stateDir !== null && statSync(stateDir, { throwIfNoEntry: false })?.isDirectory() !== true)
     throw badArgument(`metadata ${EXTERNAL_PREFIX}${stateDir}: not an existing directory`);
+}
+
+/** Throws unless the options for a snapshot store are absent, or suit the requested device. */
+function checkStoreRequest(request: DeviceRequest): void {
+  const { snapshotSpaceBytes, chunkSizeBytes, mirror, readOnly } = request;
+  if (snapshotSpaceBytes === undefined) {
+    if (chunkSizeBytes !== undefined) throw badArgument(CHUNK_SIZE_WITHOUT_STORE);
+    return;
+  }
+  const { canAssemble } = getCapabilities(getRequestedMetadata(request));
+  if (mirror === undefined || readOnly || !canAssemble)
+    throw badArgument('--snapshot-space requires a writable --mirror with the native log');
 }
 
 /**

@@ -18,6 +18,8 @@ import type { MirrorSpec } from '../../table/spec.ts';
 import { planFromLegStates, planFromStateFile, planNewMirror } from '../assemble/plan.ts';
 import { dryRunTable } from '../assemble/start-runtime.ts';
 import type { DeviceContext } from '../context.ts';
+import { getExtendableFile } from '../create/reserve-metadata.ts';
+import { reserveStore, subtractStore } from '../create/reserve-store.ts';
 import { checkNewMirror } from '../create/check-content.ts';
 import {
   buildMirrorSpec,
@@ -42,9 +44,16 @@ export const CORE_MODE: MetadataMode = {
  * @throws ControlError with code `bad-leg` or `bad-argument` if the size does not fit
  */
 export function chooseSpec({ request, metadata, legs }: Creation): MirrorSpec {
-  return (
-    getMirrorTable(request) ??
-    buildMirrorSpec(request, metadata, chooseDeviceSectors(request, legs))
+  const table = getMirrorTable(request);
+  if (table !== undefined) return table;
+  const fixed = [...legs.getBlockDevices(listSpecPaths(request))].filter(
+    ([path]) => request.sizeBytes === undefined && getExtendableFile(legs, path) === undefined,
+  );
+  const limits = fixed.map(([, { sectors }]) => subtractStore(request, sectors));
+  return buildMirrorSpec(
+    request,
+    metadata,
+    Math.min(chooseDeviceSectors(request, legs), ...limits),
   );
 }
 
@@ -54,10 +63,11 @@ export function chooseSpec({ request, metadata, legs }: Creation): MirrorSpec {
  */
 export async function createOnDataLegs(
   creation: Creation,
-  spec: MirrorSpec,
+  origin: MirrorSpec,
 ): Promise<PreparedMirror> {
   const { request, legs, marked, undoLog, context } = creation;
-  await checkNewMirror(creation, spec);
+  await checkNewMirror(creation, origin);
+  const spec = await reserveStore(creation, origin);
   const areEqual = request.assumeClean || areAllCreated(creation);
   const plan = planNewMirror(request.name, spec, areEqual, request.writeMostly);
   await legs.takeOver();
@@ -93,11 +103,6 @@ export async function planFromRecord(
   }
   const found = await relocateLegs(record, record.mirror, legs, context.environment.log);
   return planFromStateFile(superblock, found, (path) => legs.isOpen(path), legs.externallyWritten);
-}
-
-/** Returns true if another program may have written to all in-sync legs, so no bitmap is valid. */
-export function isBitmapOutdated({ legs }: MirrorPlan): boolean {
-  return legs.some(({ reason }) => reason?.code === 'possibly-modified-externally');
 }
 
 /**

@@ -7,19 +7,13 @@ import { DISK_LOG_HEADER_BYTES } from '../../../core/mirror/bitmap/dm-log-format
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import { checkCopiesOrBlank, probeOrFail } from '../../legs/content.ts';
 import type { OpenLegs, OpenLegsOptions } from '../../legs/open-legs.ts';
-import type { MirrorPlan } from '../../runtime/mirror-plan.ts';
+import { keepsExternalWrites, type MirrorPlan } from '../../runtime/mirror-plan.ts';
 import { checkRegionCount } from '../../table/geometry.ts';
 import type { DeviceSpec } from '../../table/spec.ts';
 import { planFromLegStates } from '../assemble/plan.ts';
 import { refuseTruncation } from '../create/kept-data.ts';
 import { type DeviceRequest, chooseDeviceSectors, chooseRegionSectors } from '../create/spec.ts';
-import {
-  chooseSpec,
-  createOnDataLegs,
-  growFromLegStates,
-  isBitmapOutdated,
-  planFromRecord,
-} from './core.ts';
+import { chooseSpec, createOnDataLegs, growFromLegStates, planFromRecord } from './core.ts';
 import {
   type DiskLog,
   checkLogFitsState,
@@ -138,7 +132,7 @@ async function withRecordedLog(
         'empty. To use it, fill it with zeros, which causes a full resync',
     );
   }
-  if (isBitmapOutdated(plan)) found.bytes?.fill(0);
+  if (keepsExternalWrites(plan)) found.bytes?.fill(0);
   await initializeDiskLog(log, legs, found);
   return { ...plan, diskLog: found.bytes };
 }

@@ -15,20 +15,14 @@ import { matchesLegName, type Superblock } from '../../../core/mirror/format/sup
 import { demoteBlankLegs } from '../../legs/blank-check.ts';
 import { readStateFileBitmap } from '../../legs/metadata.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
-import type { MirrorPlan } from '../../runtime/mirror-plan.ts';
+import { keepsExternalWrites, type MirrorPlan } from '../../runtime/mirror-plan.ts';
 import { buildMirrorState } from '../../state/device-record.ts';
 import { StateFileDir } from '../../state/mirror-state-files.ts';
 import { listDevicePaths } from '../../table/spec.ts';
 import { planFromStateFile, serializeBitmap, planToSpec } from '../assemble/plan.ts';
 import { checkLegSize, type DeviceRequest, listSpecPaths } from '../create/spec.ts';
 import type { Device } from '../device.ts';
-import {
-  chooseSpec,
-  createOnDataLegs,
-  growFromLegStates,
-  isBitmapOutdated,
-  planFromRecord,
-} from './core.ts';
+import { chooseSpec, createOnDataLegs, growFromLegStates, planFromRecord } from './core.ts';
 import type { MetadataMode } from './mode.ts';
 
 /** Returns the mode for the metadata directory `dir`. */
@@ -159,7 +153,7 @@ async function planExternalMirror(
  */
 async function withStoredBitmap(plan: MirrorPlan, file: BlockDevice): Promise<MirrorPlan> {
   const bitmap = await readStateFileBitmap(file, plan.assembly);
-  if (isBitmapOutdated(plan)) bitmap.states.fill(REGION_STATE.DIRTY);
+  if (keepsExternalWrites(plan)) bitmap.states.fill(REGION_STATE.DIRTY);
   return { ...plan, bitmap: serializeBitmap(bitmap, plan.assembly) };
 }
 

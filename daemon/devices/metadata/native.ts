@@ -25,7 +25,10 @@ import {
 } from '../assemble/plan.ts';
 import type { MirrorPlan } from '../../runtime/mirror-plan.ts';
 import { isPartiallyCreated, type LegWithMetadata } from '../checks/foreign-metadata.ts';
-import { matchesLegName, NO_OPTION_CODES } from '../../../core/mirror/format/superblock.ts';
+import {
+  matchesLegName,
+  NO_OPTION_CODES,
+} from '../../../core/mirror/format/superblock.ts';
 import { computeMirrorSectors } from '../../../core/mirror/format/write.ts';
 import {
   chooseRegionSectors as chooseNativeRegionSectors,
@@ -33,6 +36,7 @@ import {
   MAX_LOGICAL_BLOCK_BYTES,
   computeMinLegSectors,
 } from '../../../core/mirror/format/layout.ts';
+import { reserveStore, subtractStore } from '../create/reserve-store.ts';
 import { checkNewMirror } from '../create/check-content.ts';
 import { extendForMetadata, getExtendableFile } from '../create/reserve-metadata.ts';
 import {
@@ -165,7 +169,9 @@ function buildNativeSpec(
   const fixedLegSectors = [...legs]
     .filter(([path]) => !fullDataLegs.has(path))
     .map(([, { sectors }]) => sectors);
-  const sectors = requested ?? Math.min(...sizes, computeMirrorSectors(fixedLegSectors, region));
+  const sectors =
+    requested ??
+    Math.min(...sizes, subtractStore(request, computeMirrorSectors(fixedLegSectors, region)));
   if (sectors <= 0) {
     const [name, { sectors: legSectors }] = [...legs].reduce((smallest, leg) =>
       leg[1].sectors < smallest[1].sectors ? leg : smallest,
@@ -226,8 +232,9 @@ async function createNativeMirror(creation: Creation): Promise<PreparedMirror> {
   const isAllData = (path: string): boolean =>
     getExtendableFile(legs, path) !== undefined && !marked.some((leg) => leg.path === path);
   const fullDataLegs = new Set(sizeBytes === undefined ? mirror.filter(isAllData) : []);
-  const spec = getMirrorTable(request) ?? buildNativeSpec(request, blocks, fullDataLegs);
-  await checkNewMirror(creation, spec);
+  const origin = getMirrorTable(request) ?? buildNativeSpec(request, blocks, fullDataLegs);
+  await checkNewMirror(creation, origin);
+  const spec = await reserveStore(creation, origin);
   for (const path of mirror) await extendForMetadata(legs, path, spec, fullDataLegs.has(path));
   checkLegsFitMetadata(request, spec, blocks);
   await legs.takeOver();
@@ -245,6 +252,7 @@ async function createNativeMirror(creation: Creation): Promise<PreparedMirror> {
     name: request.name,
     run: newIncarnationId(),
     dataSectors: spec.sectors,
+    originSectors: spec.originSectors,
     regionSectors: spec.regionSectors,
     zeroed,
     keepsChecksums: options.checksums === 'on',

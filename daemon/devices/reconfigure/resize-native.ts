@@ -30,13 +30,16 @@ import { reloadMirrorMetadata, restartMirror } from './restart-mirror.ts';
  *   fails, in which case the device may have either size. The device resumes unless the mirror
  *   cannot be restarted.
  */
-export function growNativeMirror(device: Device, { sectors }: MirrorSpec): Promise<void> {
+export function growNativeMirror(
+  device: Device,
+  { sectors, originSectors }: MirrorSpec,
+): Promise<void> {
   const { runner, name } = device;
   return withFrozenMirror(device, async ({ record, eventNr }) => {
     const before = await reloadMirrorMetadata(device, record);
     if (!canGrow(before.plan.assembly)) throw legsMayDifferError(name);
     device.pendingRestart = () => restartMirror(device, record, eventNr);
-    const failure = await growLegs(before.plan, before.blocks, sectors);
+    const failure = await growLegs(before.plan, before.blocks, sectors, originSectors);
     await device.pendingRestart();
     if (failure === '') return;
     const size = `Its size is now ${sectorsToBytes(runner.getLowerInfo().sectors)} bytes`;

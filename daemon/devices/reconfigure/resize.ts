@@ -13,7 +13,13 @@ import type { LegRecord } from '../../../core/mirror/superblock/update.ts';
 import { reprobeLegs } from '../../attach/udev.ts';
 import { RemoteLeg } from '../../remote/leg.ts';
 import { minRegionSectors } from '../../table/geometry.ts';
-import { type DeviceSpec, createLinearSpec, isLinear, listLegs } from '../../table/spec.ts';
+import {
+  type DeviceSpec,
+  type MirrorSpec,
+  createLinearSpec,
+  isLinear,
+  listLegs,
+} from '../../table/spec.ts';
 import type { Device } from '../device.ts';
 import { selectMode } from '../metadata/select.ts';
 import {
@@ -40,36 +46,12 @@ export async function growDevice(
   sizeBytes: number | null,
   context: DeviceContext,
 ): Promise<void> {
-  const { name, runner, currentLegs } = device;
-  const { spec } = await runner.call('status', null);
-  const states = (await runner.call('get-leg-states', null))?.legs ?? [];
-  checkCanGrow(device, spec, states);
-  await reconnectGrownExports(device);
-  await currentLegs.refreshSizes();
-  const capacities = listLegs(spec).map(({ path, startSector }) => {
-    const sectors = Math.max(0, (currentLegs.getBlockDevice(path)?.sectors ?? 0) - startSector);
-    if (spec.kind !== 'mirror' || !device.capabilities.isOnLegs) return sectors;
-    const recordedSectors = states.find((leg) => leg.path === path)?.deviceSectors ?? sectors;
-    const geometry = { dataSectors: spec.sectors, regionSectors: spec.regionSectors };
-    return computeGrownCapacity({ recordedSectors, sectors }, geometry);
-  });
+  const { spec, capacities } = await measureLegs(device);
   const sectors = chooseSectors(device, sizeBytes, spec.sectors, Math.min(...capacities));
   if (sectors === spec.sectors) return;
   if (spec.kind === 'mirror') {
-    if (spec.regionSectors >= minRegionSectors(sectors)) {
-      if (device.definition.options.preallocate === true)
-        await preallocateLegs(
-          currentLegs,
-          spec.legs.map(({ path }) => path),
-        );
-      await selectMode(spec.metadata).grow(device, { ...spec, sectors }, context);
-      return reprobeLegs(currentLegs.devices.values());
-    }
-    throw new ControlError(
-      'unsupported',
-      `cannot resize ${name}: its region size is too small for ${sectorsToBytes(sectors)} bytes. ` +
-        'To use larger regions, remove the device and create it again with the new size',
-    );
+    checkRegionLimit(device, spec, sectors);
+    return growMirrorTo(device, { ...spec, sectors }, context);
   }
   const { path = '', startSector = 0 } = listLegs(spec)[0] ?? {};
   await loadTable(device, createLinearSpec(path, startSector, sectors), false, context);
@@ -79,6 +61,56 @@ export async function growDevice(
     await clearInactiveTable(device);
     throw error;
   }
+}
+
+/** Grows a mirror whose legs have the space for `spec`. @throws ControlError as `growDevice` */
+export async function growMirrorTo(
+  device: Device,
+  spec: MirrorSpec,
+  context: DeviceContext,
+): Promise<void> {
+  const { currentLegs, definition } = device;
+  const paths = spec.legs.map(({ path }) => path);
+  if (definition.options.preallocate === true) await preallocateLegs(currentLegs, paths);
+  await selectMode(spec.metadata).grow(device, spec, context);
+  await reprobeLegs(currentLegs.devices.values());
+}
+
+/**
+ * Checks that the device can grow now, and returns its live spec. For each leg, also returns the
+ * number of data sectors that the leg can hold, and the leg's size when its metadata was placed.
+ * @throws ControlError with code `unsupported` or `busy`
+ */
+export async function measureLegs(
+  device: Device,
+): Promise<{ spec: DeviceSpec; capacities: number[]; recordedSectors: number[] }> {
+  const { runner, currentLegs } = device;
+  const { spec } = await runner.call('status', null);
+  const states = (await runner.call('get-leg-states', null))?.legs ?? [];
+  checkCanGrow(device, spec, states);
+  await reconnectGrownExports(device);
+  await currentLegs.refreshSizes();
+  const legs = listLegs(spec).map(({ path, startSector }) => {
+    const sectors = Math.max(0, (currentLegs.getBlockDevice(path)?.sectors ?? 0) - startSector);
+    const recordedSectors = states.find((leg) => leg.path === path)?.deviceSectors ?? sectors;
+    return { recordedSectors, sectors };
+  });
+  const capacities = legs.map((leg) =>
+    spec.kind === 'mirror' && device.capabilities.isOnLegs
+      ? computeGrownCapacity(leg, { dataSectors: spec.sectors, regionSectors: spec.regionSectors })
+      : leg.sectors,
+  );
+  return { spec, capacities, recordedSectors: legs.map((leg) => leg.recordedSectors) };
+}
+
+/** @throws ControlError with code `unsupported` if a mirror of `sectors` had too many regions */
+export function checkRegionLimit({ name }: Device, spec: MirrorSpec, sectors: number): void {
+  if (spec.regionSectors >= minRegionSectors(sectors)) return;
+  throw new ControlError(
+    'unsupported',
+    `cannot resize ${name}: its region size is too small for ${sectorsToBytes(sectors)} bytes. ` +
+      'To use larger regions, remove the device and create it again with the new size',
+  );
 }
 
 /**
@@ -136,7 +168,7 @@ function checkCanGrow(device: Device, spec: DeviceSpec, states: readonly LegReco
  * @throws ControlError if `sizeBytes` is not a multiple of the block size, is below the current
  *   size (`sectors`), or grows the device beyond `capacity` sectors
  */
-function chooseSectors(
+export function chooseSectors(
   { name, exported }: Device,
   sizeBytes: number | null,
   sectors: number,

@@ -59,6 +59,7 @@ export function makeDeviceStatus(overrides: Partial<DeviceStatus> = {}): DeviceS
     resync: null,
     scrub: null,
     checksumCoverage: null,
+    snapshots: null,
     regionMap: null,
     legs: [makeLegStatus(0), makeLegStatus(1)],
     reason: null,

@@ -90,6 +90,7 @@ class Harness {
       toWorkerTable: () => linearTable(sectors / 2),
       log: { info: noop, warn: noop, error: noop },
       onEvent: noop,
+      onSnapshotEvent: noop,
       onLegMessage: noop,
       onClosed: (id, reason) => workerExport.onClientClosed(id, reason),
       onDeath: (reason) => {

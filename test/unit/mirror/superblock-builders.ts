@@ -73,6 +73,7 @@ export function makeSuperblock(slot: number, overrides: Partial<Superblock> = {}
     regionSectors: 8,
     scrub: null,
     oldMetadata: null,
+    originSectors: 0,
     optionCodes: NO_OPTION_CODES,
     hasChecksums: false,
     legs: [makeLegEntry(0, 'in-sync'), makeLegEntry(1, 'in-sync')],

@@ -1,0 +1,99 @@
+// Formats the daemon's reports for `dmio snapshot`, and the snapshot line of `dmio status`.
+
+import { formatBytes } from '../../core/base/units.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
+import type {
+  CheckpointInfo,
+  SnapshotCreateReport,
+  SnapshotDiffReport,
+  SnapshotListReport,
+  SnapshotSummary,
+  StoreUsage,
+} from '../../core/control/snapshots.ts';
+import { formatColumns, formatDuration, pluralize } from './text.ts';
+
+const DAY_SECONDS = 86_400;
+
+/** Returns the output of `dmio snapshot ls`: for each device, a table and the store's usage. */
+export function formatSnapshotList({ devices }: SnapshotListReport, nowMs: number): string[] {
+  if (devices.length === 0) return ['no snapshots'];
+  return devices.flatMap((device, index) => {
+    const rows = device.checkpoints.map((entry) => [
+      `${device.name}@${entry.name}`,
+      formatKind(entry),
+      formatAge(Math.max(0, nowMs - entry.timeMs) / 1000),
+      entry.kind === 'snapshot' ? formatBytes(entry.usedBytes) : '-',
+      entry.label ?? '-',
+    ]);
+    const table = formatColumns([['NAME', 'TYPE', 'AGE', 'USED', 'LABEL'], ...rows]);
+    return [
+      ...(index > 0 ? [''] : []),
+      ...(rows.length > 0 ? table : []),
+      `${device.name}: ${formatUsage(device)}, in chunks of ${formatBytes(device.chunkBytes)}${formatPending(device)}`,
+    ];
+  });
+}
+
+function formatKind({ kind, dropCause }: CheckpointInfo): string {
+  return dropCause === null ? kind : `${kind} (dropped: ${dropCause.replaceAll('-', ' ')})`;
+}
+
+function formatAge(seconds: number): string {
+  if (seconds < 2 * DAY_SECONDS) return formatDuration(seconds);
+  return `${Math.floor(seconds / DAY_SECONDS)} days`;
+}
+
+function formatUsage({ usedBytes, capacityBytes }: StoreUsage): string {
+  return `${formatBytes(usedBytes)} of ${formatBytes(capacityBytes)} used`;
+}
+
+function formatPending({ pending }: StoreUsage): string {
+  if (pending === null) return '';
+  const what = pending.kind === 'rollback' ? 'a rollback' : 'an incoming transfer';
+  return `; ${what} has not finished, so clients cannot use the device`;
+}
+
+/** Returns the `snapshots` line of `dmio status`. */
+export function formatSnapshotSummary(summary: SnapshotSummary): string {
+  const { count, bookmarks, dropped } = summary;
+  const counts = `${pluralize(count, 'snapshot')}, ${pluralize(bookmarks, 'bookmark')}`;
+  const lost = dropped.length === 0 ? '' : `; had to drop ${dropped.join(', ')}`;
+  return `${counts}, ${formatUsage(summary)}${lost}${formatPending(summary)}`;
+}
+
+/** Returns the output of `dmio snapshot create`. */
+export function formatSnapshotCreated(report: SnapshotCreateReport): string[] {
+  const { name, snapshot, addedStoreBytes, removed } = report;
+  const lines = [`created ${snapshot.kind} ${name}@${snapshot.name}  ${snapshot.uri ?? ''}`.trim()];
+  if (addedStoreBytes !== null) {
+    lines.unshift(
+      `${name}: added a snapshot store of ${formatBytes(addedStoreBytes)} to each leg. ` +
+        `To enlarge it, run: dmio resize ${shellQuote(name)} --snapshot-space SIZE`,
+    );
+  }
+  return [...lines, ...removed.map((old) => `removed snapshot ${name}@${old}`)];
+}
+
+/** Returns the changed ranges as a table in bytes, followed by their total. */
+export function formatDiff({ ranges, sizeBytes }: SnapshotDiffReport): string[] {
+  if (ranges.length === 0) return ['no changes'];
+  const total = ranges.reduce((sum, { lengthBytes }) => sum + lengthBytes, 0);
+  const rows = ranges.map(({ offsetBytes, lengthBytes }) => [`${offsetBytes}`, `${lengthBytes}`]);
+  return [
+    ...formatColumns([['OFFSET', 'LENGTH'], ...rows]),
+    `${formatBytes(total)} of ${formatBytes(sizeBytes)} changed in ${pluralize(ranges.length, 'range')}`,
+  ];
+}
+
+/** Returns a map for `borg create --map`, which must cover the whole device without gaps. */
+export function formatBorgMap({ ranges, sizeBytes }: SnapshotDiffReport): string[] {
+  const lines: string[] = [];
+  let end = 0;
+  for (const { offsetBytes, lengthBytes } of ranges) {
+    if (offsetBytes > end) lines.push(`${end} ${offsetBytes - end} same`);
+    lines.push(`${offsetBytes} ${lengthBytes} data`);
+    end = offsetBytes + lengthBytes;
+  }
+  if (end < sizeBytes) lines.push(`${end} ${sizeBytes - end} same`);
+  return lines;
+}

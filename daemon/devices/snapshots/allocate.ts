@@ -1,0 +1,69 @@
+/**
+ * Obtains the space for a snapshot store from the filesystems that hold a mirror's leg files. The
+ * space is allocated in advance, so that preserving old data can never fill a filesystem and thereby
+ * fail a client's write.
+ */
+import { fstat, ftruncate } from 'node:fs';
+import { statfs } from 'node:fs/promises';
+import { promisify } from 'node:util';
+import { errnoName, ERRNO } from '../../../core/base/errno.ts';
+import { formatBytes, sectorsToBytes } from '../../../core/base/units.ts';
+import { ControlError } from '../../../core/control/error.ts';
+import { openErrorToControlError } from '../../fsio/classify-open-error.ts';
+import type { FileDevice } from '../../fsio/file-device.ts';
+
+/** A leg file and the size in sectors that it needs, which may be its current size. */
+export interface FileGrowth {
+  readonly file: FileDevice;
+  readonly sectors: number;
+}
+
+/**
+ * Allocates the range [startSector, endSector) in each file, and then extends the files. No file
+ * changes its size unless all have the space, because the metadata of a leg that has grown is found
+ * only through the device record. A filesystem without fallocate(2) leaves the range sparse.
+ * @param action completes "cannot ..."
+ * @throws ControlError with code `no-space` or `io`
+ */
+export async function allocateStore(
+  files: readonly FileGrowth[],
+  { startSector, endSector }: { readonly startSector: number; readonly endSector: number },
+  action: string,
+): Promise<void> {
+  const neededBytes = sectorsToBytes(endSector - startSector);
+  try {
+    for (const { file } of files) {
+      // Look first, because a failing fallocate fills the filesystem, if only for a moment.
+      const errno = (await hasFreeSpace(file, neededBytes))
+        ? await file.allocate(startSector, endSector)
+        : ERRNO.ENOSPC;
+      if (errno === ERRNO.OK || errno === ERRNO.EOPNOTSUPP) continue;
+      throw new ControlError(
+        errno === ERRNO.ENOSPC ? 'no-space' : 'io',
+        `cannot ${action}: allocating ${formatBytes(neededBytes)} for snapshots in ${file.name} failed ` +
+          `with ${errnoName(errno)}. Free some space on that filesystem, or use a smaller --snapshot-space`,
+      );
+    }
+  } catch (error) {
+    for (const { file } of files) await releaseBeyondEnd(file).catch(() => undefined);
+    throw error;
+  }
+  for (const { file, sectors } of files) {
+    if (sectors <= file.sectors) continue;
+    await file.extend(sectors).catch((error: unknown) => {
+      throw openErrorToControlError(error);
+    });
+  }
+}
+
+/** Returns false if the filesystem is known to have less free space than `bytes`. */
+async function hasFreeSpace(file: FileDevice, bytes: number): Promise<boolean> {
+  const found = await statfs(`/proc/self/fd/${file.fd}`).catch(() => null);
+  return found === null || found.blocks === 0 || found.bavail * found.bsize >= bytes;
+}
+
+/** Frees the blocks beyond the end of the file, by truncating the file to its present size. */
+async function releaseBeyondEnd({ fd }: FileDevice): Promise<void> {
+  const { size } = await promisify(fstat)(fd);
+  await promisify(ftruncate)(fd, size);
+}

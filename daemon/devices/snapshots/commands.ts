@@ -1,0 +1,269 @@
+/**
+ * Implements `dmio snapshot` in the control thread. runtime/rpc-snapshots.ts does the work in the
+ * device's thread, where the snapshot layer runs one operation at a time. Creating and removing a
+ * snapshot therefore need no lock here, and the timers of several schedules can fire together.
+ */
+import { randomUUID } from 'node:crypto';
+import { setTimeout as sleep } from 'node:timers/promises';
+import type { Checkpoint } from '../../../core/base/snapshots.ts';
+import { sectorsToBytes } from '../../../core/base/units.ts';
+import { ControlError } from '../../../core/control/error.ts';
+import type { CommandArgs } from '../../../core/control/messages.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
+import {
+  snapshotError,
+  type CheckpointInfo,
+  type SnapshotCreateReport,
+  type SnapshotDiffReport,
+  type SnapshotListReport,
+  type SnapshotRemoveReport,
+  type SnapshotReport,
+} from '../../../core/control/snapshots.ts';
+import type { ResizeReport } from '../../../core/control/status.ts';
+import { checkCreate, type CreateRequest } from '../../../core/snapshot/checkpoints.ts';
+import { checkNoSuspendedLower } from '../../legs/stack.ts';
+import { toStoreUsage } from '../../runtime/rpc-snapshots.ts';
+import type { DeviceContext } from '../context.ts';
+import type { Device } from '../device.ts';
+import { checkNotSuspended } from '../reconfigure/reload.ts';
+import { growDevice } from '../reconfigure/resize.ts';
+import { CHUNK_SIZE_WITHOUT_STORE } from './new-store.ts';
+import {
+  formatStore,
+  getStoreStatus,
+  hasStoreSpace,
+  resizeWithStore,
+  type ResizeRequest,
+} from './store.ts';
+
+/** What the snapshot commands need from the device manager. */
+export interface SnapshotHost {
+  /** @throws ControlError if the device does not exist or has failed */
+  getRunning(name: string): Device;
+  listRunning(): readonly Device[];
+  /** Runs `action` while no other command suspends, resizes, removes or stacks on the device. */
+  withLock<T>(name: string, action: (context: DeviceContext) => Promise<T>): Promise<T>;
+  isLocked(name: string): boolean;
+  getUri(exportName: string): string | null;
+  /** Returns the writable /dev/nbdN of the device, even if it is currently disconnected. */
+  getAttachedPath(name: string): string | undefined;
+}
+
+/** The export `DEVICE@incoming` is reserved for transfers into the device. */
+const RESERVED_NAME = 'incoming';
+/** How long the start of a device waits for its store. A long rollback continues afterward. */
+const LOAD_WAIT_MS = 10_000;
+
+/** Waits for the store of a device that has just started, so that its snapshots are exported. */
+export async function waitForStore(device: Device): Promise<void> {
+  // The status reports a store that cannot be opened.
+  const loaded = getStoreStatus(device).catch(() => null);
+  await Promise.race([loaded, sleep(LOAD_WAIT_MS, null, { ref: false })]);
+}
+
+/** The snapshot commands of all devices. Each method throws a ControlError if it is refused. */
+export class SnapshotCommands {
+  private readonly host: SnapshotHost;
+  /** The additions of a store that are in progress. */
+  private readonly additions = new Map<Device, Promise<void>>();
+
+  constructor(host: SnapshotHost) {
+    this.host = host;
+  }
+
+  /** Creates a snapshot or a bookmark, after adding a store if the device has none. */
+  async create(args: CommandArgs<'snapshot-create'>): Promise<SnapshotCreateReport> {
+    const { name, label = '', keep } = args;
+    const device = await this.getActive(name, 'take a snapshot of');
+    const timeMs = Date.now();
+    const time = new Date(timeMs).toISOString().replace(/\.\d+/, '');
+    const request: CreateRequest = {
+      id: randomUUID(),
+      name: args.snapshot ?? (label === '' ? time : `${label}-${time}`),
+      label,
+      timeMs,
+      kind: args.bookmark === true ? 'bookmark' : 'snapshot',
+      ...(keep !== undefined && { keep }),
+    };
+    checkRequest(name, request);
+    const addedStoreBytes = await this.ensureStore(device);
+    for (let attempt = 1; ; attempt += 1) {
+      const numbered = attempt === 1 ? request.name : `${request.name}.${attempt}`;
+      const isGenerated = args.snapshot === undefined;
+      // A generated name does not hide a bookmark from the same second either.
+      if (isGenerated && device.exported.bitmaps?.some((bitmap) => bitmap.name === numbered))
+        continue;
+      try {
+        const result = await device.runner.call('snapshot-create', { ...request, name: numbered });
+        const snapshot = this.describe(name, result.created);
+        return { name, snapshot, addedStoreBytes, removed: result.removed, warnings: [] };
+      } catch (error) {
+        if (!isGenerated || !(error instanceof ControlError) || error.code !== 'exists')
+          throw error;
+      }
+    }
+  }
+
+  /**
+   * Adds a store of the default size unless the device has one. Returns the size of the added store
+   * in bytes, or null if this call has added none.
+   */
+  async ensureStore(device: Device): Promise<number | null> {
+    if ((await getStoreStatus(device)) !== null) return null;
+    const running = this.additions.get(device);
+    if (running !== undefined) return running.then(() => null);
+    const action = `take a snapshot of ${device.name}`;
+    const addition = this.host.withLock(device.name, async (context) => {
+      if ((await getStoreStatus(device)) !== null) return;
+      if (hasStoreSpace(device)) await formatStore(device, {});
+      else await resizeWithStore(device, {}, context, action);
+    });
+    this.additions.set(device, addition);
+    await addition.finally(() => this.additions.delete(device));
+    return sectorsToBytes((await getStoreStatus(device))?.storeSectors ?? 0);
+  }
+
+  /**
+   * Grows a device, its store or both. A device without a store gets one only if `request` asks for
+   * it. Returns the old and new sizes.
+   */
+  resize(
+    name: string,
+    request: ResizeRequest,
+    signal: AbortSignal,
+  ): Promise<Pick<ResizeReport, 'beforeBytes' | 'sizeBytes' | 'snapshotSpaceBytes'>> {
+    const device = this.host.getRunning(name);
+    return this.host.withLock(name, async (context) => {
+      await device.runner.call('check-not-awaiting-peer', null);
+      const beforeBytes = device.exported.sizeBytes;
+      if (request.snapshotSpaceBytes !== undefined || hasStoreSpace(device)) {
+        await resizeWithStore(device, request, context);
+      } else if (request.chunkSizeBytes === undefined) {
+        const grow = (): Promise<void> => growDevice(device, request.sizeBytes ?? null, context);
+        await device.legManager.runExclusive(grow, signal);
+      } else throw new ControlError('bad-argument', CHUNK_SIZE_WITHOUT_STORE);
+      const status = await device.runner.call('snapshot-status', null);
+      const snapshotSpaceBytes = status && sectorsToBytes(status.storeSectors);
+      return { beforeBytes, sizeBytes: device.exported.sizeBytes, snapshotSpaceBytes };
+    });
+  }
+
+  /** Lists the checkpoints of one device, or of all running devices. */
+  async list(name: string | undefined): Promise<SnapshotListReport> {
+    const devices = name === undefined ? this.host.listRunning() : [this.host.getRunning(name)];
+    const found = devices.map(async (device) => {
+      const status = await device.runner.call('snapshot-status', null);
+      if (status === null) return [];
+      const checkpoints = status.checkpoints.map((entry) => this.describe(device.name, entry));
+      return [{ name: device.name, ...toStoreUsage(status), checkpoints }];
+    });
+    return { devices: (await Promise.all(found)).flat() };
+  }
+
+  /** Turns a snapshot into a bookmark, or deletes a checkpoint. */
+  async remove(args: CommandArgs<'snapshot-remove'>): Promise<SnapshotRemoveReport> {
+    const { name, snapshot: ref, keepBookmark = true, force = false } = args;
+    const { runner } = await this.getActive(name, 'remove a snapshot of');
+    const removed = await runner.call('snapshot-remove', { ref, keepBookmark, force });
+    const { id, kind } = removed;
+    const isBookmarkKept = keepBookmark && kind === 'snapshot';
+    return { name, snapshot: removed.name, id, kind, isBookmarkKept };
+  }
+
+  /** Restores the content of a snapshot. */
+  async rollback(name: string, ref: string): Promise<SnapshotReport> {
+    const checkpoint = await this.withoutClients(name, 'roll back', ({ runner }) =>
+      runner.call('snapshot-rollback', { ref }),
+    );
+    return { name, snapshot: this.describe(name, checkpoint) };
+  }
+
+  /** Gives up an unfinished rollback or transfer, and leaves the content as it is. */
+  async abandon(name: string): Promise<{ name: string; wasPending: boolean }> {
+    const device = await this.getActive(name, 'reopen');
+    return this.host.withLock(name, async () => {
+      const wasPending = ((await getStoreStatus(device))?.intent ?? null) !== null;
+      if (wasPending) await device.runner.call('snapshot-abandon', null);
+      return { name, wasPending };
+    });
+  }
+
+  /** Returns one page of the ranges that differ between two states of a device. */
+  diff({
+    name,
+    from,
+    to,
+    offsetBytes = 0,
+  }: CommandArgs<'snapshot-diff'>): Promise<SnapshotDiffReport> {
+    const { runner } = this.host.getRunning(name);
+    return runner.call('snapshot-diff', { from, to: to ?? null, offsetBytes });
+  }
+
+  /**
+   * Runs an action that replaces the content of a device. Refuses a read-only device, and a device
+   * whose users may have cached the present content.
+   * @param verb completes "cannot ... NAME"
+   */
+  async withoutClients<T>(
+    name: string,
+    verb: string,
+    action: (device: Device) => Promise<T>,
+  ): Promise<T> {
+    const device = await this.getActive(name, verb);
+    return this.host.withLock(name, () => {
+      const attached = this.host.getAttachedPath(name);
+      const blocker =
+        (device.holder !== null && `${device.holder} uses it as a leg. Remove that device first`) ||
+        (attached !== undefined &&
+          `it is attached as ${attached}. Unmount it, and then run: dmio detach ${shellQuote(name)}`) ||
+        (device.exported.connections > 0 && 'clients are connected. Disconnect them first');
+      if (blocker !== false) throw new ControlError('busy', `cannot ${verb} ${name}: ${blocker}`);
+      if (device.definition.readOnly)
+        throw snapshotError(`${verb} ${name}`, name, { code: 'read-only' });
+      return action(device);
+    });
+  }
+
+  /** Returns a device whose store can do I/O now. `verb` completes "cannot ... NAME". */
+  private async getActive(name: string, verb: string): Promise<Device> {
+    const device = this.host.getRunning(name);
+    if (device.currentLegs.isReadOnly)
+      throw snapshotError(`${verb} ${name}`, name, { code: 'read-only' });
+    // A suspension under the name lock belongs to a resize or a similar command, and ends soon.
+    if (!this.host.isLocked(name)) checkNotSuspended(device, verb);
+    await checkNoSuspendedLower(device);
+    await getStoreStatus(device);
+    return device;
+  }
+
+  private describe(
+    device: string,
+    checkpoint: Checkpoint & { readonly usedBytes?: number },
+  ): CheckpointInfo {
+    const { id, name, label, kind, timeMs, sectors, usedBytes = 0, dropCause } = checkpoint;
+    return {
+      id,
+      name,
+      label: label === '' ? null : label,
+      kind,
+      timeMs,
+      sizeBytes: sectorsToBytes(sectors),
+      usedBytes,
+      dropCause,
+      uri: kind === 'snapshot' ? this.host.getUri(`${device}@${name}`) : null,
+    };
+  }
+}
+
+/** Refuses an invalid request before a store is added for it. */
+function checkRequest(device: string, request: CreateRequest): void {
+  const action = `create snapshot ${device}@${request.name}`;
+  const refuse = (reason: string): ControlError =>
+    new ControlError('bad-argument', `cannot ${action}: ${reason}`);
+  const failure = checkCreate([], request);
+  if (failure !== null) throw snapshotError(action, device, failure);
+  if (request.name === RESERVED_NAME) throw refuse('that name is reserved. Choose another name');
+  // Without a label, retention would remove snapshots that were taken manually.
+  if (request.keep !== undefined && request.label === '')
+    throw refuse('--keep applies to the snapshots with one label. Add --label LABEL');
+}

@@ -1,0 +1,50 @@
+/**
+ * Checks the options for a new snapshot store. The
+ * origin is the part of the mirror that clients see, and the store follows it.
+ */
+import { sectorsCeil } from '../../../core/base/units.ts';
+import { snapshotError } from '../../../core/control/snapshots.ts';
+import {
+  BLOCK_BYTES,
+  BLOCK_SECTORS,
+  checkStoreSize,
+  chooseChunkBytes,
+  roundUp,
+} from '../../../core/snapshot/layout.ts';
+
+/** The options `--snapshot-space` and `--chunk-size`. */
+export interface StoreRequest {
+  readonly snapshotSpaceBytes?: number | undefined;
+  readonly chunkSizeBytes?: number | undefined;
+}
+
+export const UNSUPPORTED_REASON =
+  'snapshots require a mirror with the native log. Create one with dmio create --mirror, and copy the data to it';
+
+export const CHUNK_SIZE_WITHOUT_STORE = '--chunk-size requires --snapshot-space';
+
+/** Returns the size of the requested store in whole 4 KiB blocks, or 0 if none is requested. */
+export function getStoreSectors({ snapshotSpaceBytes = 0 }: StoreRequest): number {
+  return roundUp(sectorsCeil(snapshotSpaceBytes), BLOCK_SECTORS);
+}
+
+/**
+ * Returns the chunk size in bytes for a store in a mirror of `sectors`.
+ * @param action completes "cannot ..."
+ * @throws ControlError if the snapshot layer would refuse to format that store
+ */
+export function checkNewStore(
+  mirror: { readonly originSectors: number; readonly sectors: number; readonly blockBytes: number },
+  { chunkSizeBytes }: StoreRequest,
+  action: string,
+  device: string,
+): number {
+  const { originSectors, sectors, blockBytes } = mirror;
+  const chunkBytes = chunkSizeBytes ?? chooseChunkBytes(originSectors, sectors - originSectors);
+  const failure =
+    blockBytes > BLOCK_BYTES
+      ? ({ code: 'unsupported-block-size', maxBytes: BLOCK_BYTES } as const)
+      : checkStoreSize(originSectors, sectors, chunkBytes);
+  if (failure !== null) throw snapshotError(action, device, failure);
+  return chunkBytes;
+}

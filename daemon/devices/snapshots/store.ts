@@ -1,0 +1,240 @@
+/**
+ * Adds a snapshot store to a running mirror, and grows a mirror that has one.
+ *
+ * The mirror's data consists of the origin, which clients see, and the store behind it. The
+ * superblock records the boundary. Each change takes three steps, and a crash between them leaves a
+ * working device on which the same command can be repeated:
+ *
+ * 1. Allocate the space in the leg files, and extend them. The metadata stays where it is.
+ * 2. Grow the mirror. The superblock that has the new size also has the boundary, so clients never
+ *    see the added space.
+ * 3. Let the snapshot layer format or take over the added space, and move the boundary if the origin
+ *    grows. If a new store was not formatted, the next start formats it.
+ *
+ * The caller holds the device's name lock. Only steps 1 and 2 exclude leg commands, because step 3
+ * may have to wait until a lost leg has been re-added.
+ */
+import type { SnapshotStatus } from '../../../core/base/snapshots.ts';
+import { formatBytes, MAX_SECTORS, sectorsCeil, sectorsToBytes } from '../../../core/base/units.ts';
+import { ControlError } from '../../../core/control/error.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
+import { snapshotError } from '../../../core/control/snapshots.ts';
+import { computeMinLegSectors, locateTrailer } from '../../../core/mirror/format/layout.ts';
+import { BLOCK_SECTORS, roundUp } from '../../../core/snapshot/layout.ts';
+import { countSpecRegions } from '../../table/geometry.ts';
+import type { MirrorSpec } from '../../table/spec.ts';
+import type { DeviceContext } from '../context.ts';
+import { getExtendableFile } from '../create/reserve-metadata.ts';
+import type { Device } from '../device.ts';
+import { checkNotSuspended, legsMayDifferError } from '../reconfigure/reload.ts';
+import { checkRegionLimit, chooseSectors, growMirrorTo, measureLegs } from '../reconfigure/resize.ts';
+import { allocateStore } from './allocate.ts';
+import {
+  checkNewStore,
+  getStoreSectors,
+  UNSUPPORTED_REASON,
+  type StoreRequest,
+} from './new-store.ts';
+
+/** A store that is added automatically has a fifth of the device's size, but at least 4 MiB. */
+const DEFAULT_STORE_SHARE = 0.2;
+const MIN_DEFAULT_STORE_BYTES = 4 * 2 ** 20;
+
+/** The arguments of `dmio resize`. */
+export interface ResizeRequest extends StoreRequest {
+  readonly sizeBytes?: number | undefined;
+}
+
+/**
+ * Returns the status of the device's store once it has been loaded, or null if there is no store.
+ * @throws ControlError if the store cannot be used, or if I/O is suspended for a lost leg
+ */
+export async function getStoreStatus({ runner }: Device): Promise<SnapshotStatus | null> {
+  await runner.call('check-not-awaiting-peer', null);
+  await runner.call('snapshot-wait', null);
+  return runner.call('snapshot-status', null);
+}
+
+/** Returns true if the mirror is larger than the origin, whether or not the store is formatted. */
+export function hasStoreSpace({ definition, runner }: Device): boolean {
+  return definition.spec.sectors > runner.getLowerInfo().sectors;
+}
+
+/** Returns the size of the store that the first snapshot adds to a device of `sizeBytes`. */
+function chooseStoreBytes(sizeBytes: number): number {
+  return Math.max(MIN_DEFAULT_STORE_BYTES, roundUp(sizeBytes * DEFAULT_STORE_SHARE, 2 ** 20));
+}
+
+/**
+ * Gives the device a store of at least `snapshotSpaceBytes`, and an origin of `sizeBytes`. With
+ * neither, the origin takes all space that the legs have. Leg files are extended as necessary.
+ * @param action completes "cannot ..."
+ * @throws ControlError as `growDevice`; with code `no-space` if a filesystem is too full
+ */
+export async function resizeWithStore(
+  device: Device,
+  request: ResizeRequest,
+  context: DeviceContext,
+  action = `resize ${device.name}`,
+): Promise<void> {
+  if (!device.capabilities.canAssemble)
+    throw new ControlError('unsupported', `cannot ${action}: ${UNSUPPORTED_REASON}`);
+  checkNotSuspended(device, 'resize');
+  const growth = new StoreGrowth(device, context, action);
+  if (hasStoreSpace(device) && (await getStoreStatus(device)) === null)
+    await formatStore(device, request);
+  const status = await getStoreStatus(device);
+  const { sectors } = device.runner.getLowerInfo();
+  const { sizeBytes } = request;
+  const originSectors =
+    sizeBytes === undefined ? undefined : chooseSectors(device, sizeBytes, sectors, MAX_SECTORS);
+  if (status === null) await growth.addStore(originSectors ?? sectors, request);
+  else await growth.growStore(status, originSectors, request);
+}
+
+/** Formats the space behind the origin as an empty store. */
+export function formatStore(device: Device, request: StoreRequest): Promise<void> {
+  const { name, definition, exported, runner } = device;
+  const mirror = {
+    originSectors: runner.getLowerInfo().sectors,
+    sectors: definition.spec.sectors,
+    blockBytes: exported.logicalBlockBytes,
+  };
+  const chunkBytes = checkNewStore(mirror, request, `add a snapshot store to ${name}`, name);
+  return device.runner.call('snapshot-format', { chunkBytes, preallocate: areLegsFiles(device) });
+}
+
+/** Only files are zeroed to allocate the slots, because zeroing a disk can take hours. */
+function areLegsFiles({ currentLegs }: Device): boolean {
+  const paths = [...currentLegs.devices.keys(), ...currentLegs.stacked.keys()];
+  return paths.every((path) => getExtendableFile(currentLegs, path) !== undefined);
+}
+
+/** One change of a device's store. */
+class StoreGrowth {
+  private readonly device: Device;
+  private readonly context: DeviceContext;
+  private readonly action: string;
+
+  constructor(device: Device, context: DeviceContext, action: string) {
+    this.device = device;
+    this.context = context;
+    this.action = action;
+  }
+
+  /** Adds a store to a device that has none. */
+  async addStore(originSectors: number, request: StoreRequest): Promise<void> {
+    const { device, action } = this;
+    const { snapshotSpaceBytes = chooseStoreBytes(sectorsToBytes(originSectors)) } = request;
+    const sectors = originSectors + getStoreSectors({ snapshotSpaceBytes });
+    // An upper mirror relies on DISCARD zeroing its legs, which the snapshot layer does not promise.
+    if (device.holder !== null) {
+      const hint = `Take snapshots of ${device.holder} instead, or add the store while it is stopped`;
+      throw new ControlError(
+        'busy',
+        `cannot ${action}: ${device.holder} uses it as a leg. ${hint}`,
+      );
+    }
+    const geometry = { originSectors, sectors, blockBytes: device.exported.logicalBlockBytes };
+    checkNewStore(geometry, request, action, device.name);
+    await this.growMirror(sectors, originSectors, originSectors);
+    await formatStore(device, request);
+  }
+
+  /** Grows the store, the origin or both. Also completes a growth that was interrupted. */
+  async growStore(
+    status: SnapshotStatus,
+    requestedSectors: number | undefined,
+    { snapshotSpaceBytes, chunkSizeBytes = status.chunkBytes }: StoreRequest,
+  ): Promise<void> {
+    const { device, action } = this;
+    if (chunkSizeBytes !== status.chunkBytes) {
+      const reason = `the chunk size of its store is fixed at ${formatBytes(status.chunkBytes)}`;
+      throw new ControlError('unsupported', `cannot ${action}: ${reason}. Omit --chunk-size`);
+    }
+    const storeSectors = sectorsCeil(snapshotSpaceBytes ?? sectorsToBytes(status.storeSectors));
+    if (storeSectors < status.storeSectors && requestedSectors === undefined) {
+      const reason = `the store already has ${formatBytes(sectorsToBytes(status.storeSectors))}, and cannot shrink`;
+      throw new ControlError('would-lose-data', `cannot ${action}: ${reason}`);
+    }
+    const isOnlyStore = requestedSectors === undefined && snapshotSpaceBytes !== undefined;
+    const originSectors = isOnlyStore
+      ? status.originSectors
+      : (requestedSectors ?? (await this.findLargestOrigin(status)));
+    const planned = await device.runner.call('snapshot-plan-growth', {
+      originSectors,
+      storeSectors: roundUp(Math.max(storeSectors, status.storeSectors), BLOCK_SECTORS),
+    });
+    if (!planned.ok) throw snapshotError(action, device.name, planned.failure);
+    await this.growMirror(planned.value, status.originSectors, originSectors);
+    await device.runner.call('snapshot-grow', { originSectors, preallocate: areLegsFiles(device) });
+  }
+
+  /** Returns the largest origin that fits on the legs as they are, beside the present store. */
+  private async findLargestOrigin({ storeSectors, ...status }: SnapshotStatus): Promise<number> {
+    const { runner, legManager } = this.device;
+    const { capacities } = await legManager.runExclusive(() => measureLegs(this.device));
+    const capacity = Math.min(...capacities);
+    let originSectors = capacity - storeSectors;
+    for (;;) {
+      originSectors -= originSectors % BLOCK_SECTORS;
+      if (originSectors <= status.originSectors) return status.originSectors;
+      const planned = await runner.call('snapshot-plan-growth', { originSectors, storeSectors });
+      if (!planned.ok && planned.failure.code === 'growth-too-small') return status.originSectors;
+      if (!planned.ok || planned.value <= capacity) return originSectors;
+      originSectors -= planned.value - capacity;
+    }
+  }
+
+  /**
+   * Steps 1 and 2: grows the mirror to `sectors`, with the boundary at `boundarySector`. The store
+   * will finally begin at `storeSector`. Does nothing if the mirror is large enough.
+   */
+  private async growMirror(
+    sectors: number,
+    boundarySector: number,
+    storeSector: number,
+  ): Promise<void> {
+    const { device, action } = this;
+    if (sectors <= device.definition.spec.sectors) return;
+    await device.legManager.runExclusive(async () => {
+      const { spec, capacities, recordedSectors } = await measureLegs(device);
+      if (spec.kind !== 'mirror') return;
+      checkRegionLimit(device, spec, sectors);
+      const { regions } = await device.runner.call('status', null);
+      if (regions?.outOfSync !== 0) throw legsMayDifferError(device.name);
+      const files = spec.legs.flatMap(({ path, startSector }, i) => {
+        const file = getExtendableFile(device.currentLegs, path);
+        const missing = sectors - (capacities[i] ?? 0);
+        if (file === undefined && missing > 0) throw this.noSpareSpaceError(path, missing);
+        if (file === undefined) return [];
+        const needed = startSector + this.computeLegSectors(spec, sectors, recordedSectors[i] ?? 0);
+        return [{ file, sectors: missing > 0 ? needed : file.sectors }];
+      });
+      const range = { startSector: Math.max(storeSector, spec.sectors), endSector: sectors };
+      await allocateStore(files, range, action);
+      const grown = { ...spec, sectors, originSectors: boundarySector };
+      await growMirrorTo(device, grown, this.context);
+    });
+  }
+
+  /** Returns the size that a leg needs. Its new metadata must not overlap the present metadata. */
+  private computeLegSectors(spec: MirrorSpec, sectors: number, recordedSectors: number): number {
+    if (!this.device.capabilities.isOnLegs) return sectors;
+    const needed = computeMinLegSectors(sectors, spec.regionSectors);
+    const trailer = locateTrailer(needed, countSpecRegions({ ...spec, sectors }));
+    return Math.max(needed, roundUp(recordedSectors + 2 * trailer.sectors, BLOCK_SECTORS));
+  }
+
+  private noSpareSpaceError(leg: string, missingSectors: number): ControlError {
+    const name = shellQuote(this.device.name);
+    return new ControlError(
+      'bad-leg',
+      `cannot ${this.action}: leg ${leg} has no spare space for the snapshot store, and needs about ` +
+        `${formatBytes(sectorsToBytes(missingSectors))} more. Copy the data to a new device that was created with ` +
+        '--snapshot-space, or enlarge the legs (or replace them with larger ones, using dmio leg replace) ' +
+        `and then run: dmio resize ${name} --snapshot-space SIZE`,
+      { code: 'no-spare-space', leg },
+    );
+  }
+}

@@ -1,0 +1,255 @@
+/**
+ * The calls (rpc.ts) that operate on a device's snapshot layer. They run in the thread that performs
+ * the device's I/O. A `ref` is the name or the ID of a checkpoint, which is a snapshot or a bookmark.
+ */
+import { ERRNO } from '../../core/base/errno.ts';
+import type { Checkpoint, SnapshotResult, SnapshotStatus } from '../../core/base/snapshots.ts';
+import { sectorsFloor, sectorsToBytes } from '../../core/base/units.ts';
+import { Extent } from '../../core/block/extent.ts';
+import { ControlError } from '../../core/control/error.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
+import {
+  appendRange,
+  snapshotError,
+  type ByteRange,
+  type SnapshotDiffReport,
+  type SnapshotSummary,
+  type StoreUsage,
+} from '../../core/control/snapshots.ts';
+import { isSnapshot, type CreateRequest } from '../../core/snapshot/checkpoints.ts';
+import type { SnapshotLayer } from '../../core/snapshot/layer.ts';
+import type { FormatOptions } from '../../core/snapshot/load.ts';
+import type { Done } from '../../core/snapshot/task.ts';
+import type { BuiltDevice } from './build-device.ts';
+import { checkIoNotSuspended } from './peer-loss.ts';
+import type { RpcReply } from './rpc-legs.ts';
+
+interface Call<A, V> {
+  readonly args: A;
+  readonly value: V;
+}
+
+/** The argument and result types of the snapshot calls. */
+export interface SnapshotCalls {
+  /** Replies when the store has been loaded. Rejects if the store cannot be used. */
+  'snapshot-wait': Call<null, null>;
+  /** Returns the state of the store, or null if the device has no usable store. */
+  'snapshot-status': Call<null, SnapshotStatus | null>;
+  /** Formats the part of the mirror behind the origin as an empty store. */
+  'snapshot-format': Call<FormatOptions, void>;
+  /** Returns the size in sectors that the mirror needs for this origin and store. */
+  'snapshot-plan-growth': Call<
+    { readonly originSectors: number; readonly storeSectors: number },
+    SnapshotResult<number>
+  >;
+  /** Divides a mirror that has grown between the origin and the store. */
+  'snapshot-grow': Call<{ readonly originSectors: number; readonly preallocate: boolean }, void>;
+  /** `removed` names the snapshots that the request's `keep` has turned into bookmarks. */
+  'snapshot-create': Call<CreateRequest, { created: Checkpoint; removed: readonly string[] }>;
+  /** Returns the checkpoint as it was. Without `force`, refuses a snapshot that has clients. */
+  'snapshot-remove': Call<
+    { readonly ref: string; readonly keepBookmark: boolean; readonly force: boolean },
+    Checkpoint
+  >;
+  /** Refuses a device that has clients. Clients that connect during the rollback wait for it. */
+  'snapshot-rollback': Call<{ readonly ref: string }, Checkpoint>;
+  /** Gives up an unfinished rollback or transfer. */
+  'snapshot-abandon': Call<null, void>;
+  'snapshot-diff': Call<
+    { readonly from: string; readonly to: string | null; readonly offsetBytes: number },
+    SnapshotDiffReport
+  >;
+}
+
+type Handler<A, V> = (parts: BuiltDevice, args: A, reply: RpcReply<V>) => void;
+type Handlers = {
+  readonly [C in keyof SnapshotCalls]: Handler<SnapshotCalls[C]['args'], SnapshotCalls[C]['value']>;
+};
+
+/** One page of a diff covers at most this many chunks, so that it delays client I/O only briefly. */
+const DIFF_PAGE_CHUNKS = 2 ** 16;
+
+export const SNAPSHOT_HANDLERS: Handlers = {
+  'snapshot-wait': ({ top }, _, reply) => {
+    top.whenSettled(() => {
+      if (top.failure === null) reply.done(null);
+      else reply.reject(snapshotError(`open the snapshots of ${top.name}`, top.name, top.failure));
+    });
+  },
+  'snapshot-status': ({ top }, _, reply) => {
+    reply.done(top.layer?.getStatus() ?? null);
+  },
+  'snapshot-format': ({ top }, format, reply) => {
+    top.format(format, toReply(`add a snapshot store to ${top.name}`, top.name, reply));
+  },
+  'snapshot-plan-growth': (parts, { originSectors, storeSectors }, reply) => {
+    reply.done(requireLayer(parts).planGrowth(originSectors, storeSectors));
+  },
+  'snapshot-grow': operation(
+    (name) => `resize ${name}`,
+    (layer, request, done, parts) => {
+      const commit = (onCommitted: (errno: number) => void): void => {
+        if (parts.mirror === null) onCommitted(ERRNO.EIO);
+        else parts.mirror.commitOriginSectors(request.originSectors, onCommitted);
+      };
+      layer.grow({ ...request, commitBoundary: commit }, done);
+    },
+  ),
+  'snapshot-create': operation(
+    (name, request) => `create snapshot ${name}@${request.name}`,
+    (layer, request, done, parts) => {
+      const before = layer.checkpoints.filter(isSnapshot);
+      layer.create(request, (result) => {
+        if (!result.ok) return done(result);
+        const expired = before.filter(({ id, label }) => {
+          const now = layer.find(id);
+          return label === request.label && now?.kind === 'bookmark' && now.dropCause === null;
+        });
+        report(parts, 'snapshot-created', result.value);
+        for (const snapshot of expired) report(parts, 'snapshot-removed', snapshot);
+        const removed = expired.map(({ name }) => name);
+        done({ ok: true, value: { created: result.value, removed } });
+      });
+    },
+  ),
+  'snapshot-remove': operation(
+    (name, { ref }) => `remove ${name}@${ref}`,
+    (layer, { ref, keepBookmark, force }, done, parts) => {
+      const checkpoint = requireCheckpoint(parts, ref, 'remove');
+      if (!force && (parts.exported.snapshots.find(checkpoint.id)?.connections ?? 0) > 0) {
+        const reason = 'clients are reading it. To remove it anyway, use --force';
+        throw new ControlError('busy', `cannot remove ${layer.name}@${ref}: ${reason}`);
+      }
+      layer.remove(checkpoint.id, { keepBookmark }, (result) => {
+        if (result.ok) report(parts, 'snapshot-removed', checkpoint);
+        done(result.ok ? { ok: true, value: checkpoint } : result);
+      });
+    },
+  ),
+  'snapshot-rollback': operation(
+    (name, { ref }) => `roll back to ${name}@${ref}`,
+    (layer, { ref }, done, parts) => {
+      const { top, exported } = parts;
+      const checkpoint = requireCheckpoint(parts, ref, 'roll back to');
+      if (exported.connections > 0) {
+        const reason = 'clients are connected to the device. Disconnect them first';
+        throw new ControlError('busy', `cannot roll back to ${top.name}@${ref}: ${reason}`);
+      }
+      top.hold();
+      layer.rollback(checkpoint.id, (result) => {
+        top.release();
+        if (result.ok) report(parts, 'snapshot-rolled-back', checkpoint);
+        done(result.ok ? { ok: true, value: checkpoint } : result);
+      });
+    },
+  ),
+  'snapshot-abandon': operation(
+    (name) => `reopen ${name}`,
+    (layer, _, done) => layer.clearIntent(done),
+  ),
+  'snapshot-diff': (parts, request, reply) => {
+    const from = requireCheckpoint(parts, request.from, 'compare');
+    const to = request.to === null ? null : requireCheckpoint(parts, request.to, 'compare');
+    reply.done(listChanges(requireLayer(parts), from, to, request.offsetBytes));
+  },
+};
+
+/**
+ * Returns the handler for an operation that needs I/O. The handler refuses a mirror that waits for
+ * a lost leg, and converts a failure to a ControlError.
+ * @param describe returns the words that complete "cannot ..." for the device `name`
+ */
+function operation<A, V>(
+  describe: (name: string, args: A) => string,
+  run: (layer: SnapshotLayer, args: A, done: Done<V>, parts: BuiltDevice) => void,
+): Handler<A, V> {
+  return (parts, args, reply) => {
+    const { name } = parts.top;
+    checkIoNotSuspended(parts.mirror);
+    run(requireLayer(parts), args, toReply(describe(name, args), name, reply), parts);
+  };
+}
+
+function toReply<V>(action: string, device: string, reply: RpcReply<V>): Done<V> {
+  return (result) => {
+    if (result.ok) reply.done(result.value);
+    else reply.reject(snapshotError(action, device, result.failure));
+  };
+}
+
+function requireLayer({ top }: BuiltDevice): SnapshotLayer {
+  if (top.layer !== null) return top.layer;
+  const hint = `To create one, run: dmio snapshot create ${shellQuote(top.name)}@NAME`;
+  throw new ControlError('no-snapshot', `device ${top.name} has no snapshots. ${hint}`);
+}
+
+function requireCheckpoint(parts: BuiltDevice, ref: string, verb: string): Checkpoint {
+  const { name } = parts.top;
+  const checkpoint = requireLayer(parts).find(ref);
+  if (checkpoint !== undefined) return checkpoint;
+  throw snapshotError(`${verb} ${name}@${ref}`, name, { code: 'not-found', checkpoint: ref });
+}
+
+function report(
+  { top }: BuiltDevice,
+  kind: 'snapshot-created' | 'snapshot-removed' | 'snapshot-rolled-back',
+  { id, name, kind: checkpoint }: Checkpoint,
+): void {
+  top.report({ kind, leg: null, id, name, checkpoint });
+}
+
+/** Returns the page of changed ranges that starts at `offsetBytes`. */
+function listChanges(
+  layer: SnapshotLayer,
+  from: Checkpoint,
+  to: Checkpoint | null,
+  offsetBytes: number,
+): SnapshotDiffReport {
+  const sectors = Math.max(from.sectors, (to ?? layer).sectors);
+  const pageBytes = DIFF_PAGE_CHUNKS * layer.getStatus().chunkBytes;
+  const end = Math.min(sectors, sectorsFloor(offsetBytes + pageBytes));
+  const extent = new Extent();
+  const ranges: ByteRange[] = [];
+  for (let sector = sectorsFloor(offsetBytes); sector < end; sector += extent.sectors) {
+    layer.getChanges(from, to, sector, end - sector, extent);
+    if (extent.flags === 0) continue;
+    const [start, lengthBytes] = [sectorsToBytes(sector), sectorsToBytes(extent.sectors)];
+    appendRange(ranges, { offsetBytes: start, lengthBytes });
+  }
+  return {
+    name: layer.name,
+    from: from.name,
+    to: to?.name ?? null,
+    sizeBytes: sectorsToBytes(sectors),
+    ranges,
+    nextOffsetBytes: end < sectors ? sectorsToBytes(end) : null,
+  };
+}
+
+/** Converts the layer's status to the figures that commands report. */
+export function toStoreUsage(status: SnapshotStatus): StoreUsage {
+  const { chunkBytes, capacityBytes, usedBytes, intent } = status;
+  return {
+    chunkBytes,
+    storeBytes: sectorsToBytes(status.storeSectors),
+    capacityBytes,
+    usedBytes,
+    copiedBytes: status.copiedChunks * chunkBytes,
+    pending: intent,
+  };
+}
+
+/** Returns the snapshot part of a device's status, or null if the device has no usable store. */
+export function getSnapshotSummary({ top }: BuiltDevice): SnapshotSummary | null {
+  if (top.layer === null) return null;
+  const { checkpoints } = top.layer;
+  const count = checkpoints.filter(isSnapshot).length;
+  return {
+    ...toStoreUsage(top.layer.getStatus()),
+    count,
+    bookmarks: checkpoints.length - count,
+    newestTimeMs: checkpoints.at(-1)?.timeMs ?? null,
+    dropped: [...top.dropped],
+    droppedCount: top.droppedCount,
+  };
+}

@@ -1,0 +1,222 @@
+/**
+ * The block device that NBD clients and upper devices see.
+ *
+ * If the mirror has a snapshot store, every write must pass through the snapshot layer
+ * (core/snapshot), because a write that bypasses the layer is neither copied nor tracked. The layer
+ * needs I/O to load, and can be added to a running device. Users therefore get this one object for
+ * the lifetime of the device, and it routes each bio:
+ *
+ * - into a queue, while the layer loads or rolls back;
+ * - to the layer, once there is one;
+ * - otherwise directly to the mapped device.
+ *
+ * The origin is the part of the mirror that clients see. The store occupies the rest.
+ */
+import { randomInt } from 'node:crypto';
+import { ERRNO } from '../../core/base/errno.ts';
+import type { SnapshotFailure } from '../../core/base/snapshots.ts';
+import type { Bio } from '../../core/block/bio.ts';
+import type { BlockDevice } from '../../core/block/device.ts';
+import type { Extent } from '../../core/block/extent.ts';
+import type { QueueLimits } from '../../core/block/limits.ts';
+import type { Loop } from '../../core/block/loop.ts';
+import type { SnapshotEventData } from '../../core/control/snapshots.ts';
+import type { MappedDevice } from '../../core/dm/mapped-device.ts';
+import type { TargetEnvironment } from '../../core/dm/target.ts';
+import { SnapshotLayer } from '../../core/snapshot/layer.ts';
+import type { FormatOptions } from '../../core/snapshot/load.ts';
+import type { SnapshotOptions } from '../../core/snapshot/store.ts';
+import type { Done } from '../../core/snapshot/task.ts';
+
+export interface TopDeviceOptions extends Pick<TargetEnvironment, 'clock' | 'allocate'> {
+  /** Returns the size of the origin according to the superblock, or 0 if there is no store. */
+  readonly getOriginSectors: () => number;
+  readonly onEvent: (event: SnapshotEventData) => void;
+  /** Called when the size or the checkpoints have changed. */
+  readonly onChange: () => void;
+}
+
+/**
+ * What to do with the store when the device starts. `discard` opens it and deletes all checkpoints.
+ * `none` means that there is no store, or that it has yet to be formatted.
+ */
+export type StoreStart = 'none' | 'open' | 'discard';
+
+/** Routes the I/O of a device's users, and owns the device's snapshot layer. */
+export class TopDevice implements BlockDevice {
+  readonly name: string;
+  readonly loop: Loop;
+  layer: SnapshotLayer | null = null;
+  /** Why the store could not be opened. All I/O then fails, because it would bypass the layer. */
+  failure: SnapshotFailure | null = null;
+  /** The snapshots that the layer had to drop since the last checkpoint was created. */
+  dropped: string[] = [];
+  droppedCount = 0;
+  private readonly mapped: MappedDevice;
+  private readonly options: TopDeviceOptions;
+  private readonly storeStart: StoreStart;
+  /** The bios that wait for `release`, or null while bios pass. */
+  private held: Bio[] | null;
+  /** The callbacks that wait for the layer to be loaded or formatted, or null if neither runs. */
+  private waiters: (() => void)[] | null = null;
+
+  constructor(mapped: MappedDevice, storeStart: StoreStart, options: TopDeviceOptions) {
+    this.name = mapped.name;
+    this.loop = mapped.loop;
+    this.mapped = mapped;
+    this.options = options;
+    this.storeStart = storeStart;
+    this.held = storeStart === 'none' ? null : [];
+  }
+
+  get sectors(): number {
+    if (this.layer !== null) return this.layer.sectors;
+    const originSectors = this.options.getOriginSectors();
+    return originSectors > 0 ? originSectors : this.mapped.sectors;
+  }
+
+  /** With a store, DISCARD may leave data in place, even if the layer has not been loaded yet. */
+  get limits(): QueueLimits {
+    if (this.layer !== null) return this.layer.limits;
+    const { limits } = this.mapped;
+    return this.options.getOriginSectors() > 0 ? { ...limits, discardZeroes: false } : limits;
+  }
+
+  /** True while bios have to wait. The export then keeps requests from taking buffers. */
+  get isSuspended(): boolean {
+    return this.held !== null || this.mapped.isSuspended;
+  }
+
+  get hasMirrorState(): boolean {
+    return this.mapped.hasMirrorState;
+  }
+
+  submit(bio: Bio): void {
+    if (this.held !== null) this.held.push(bio);
+    else if (this.failure !== null) {
+      bio.error = ERRNO.EIO;
+      this.loop.defer(bio);
+    }
+    // An empty bio is a FLUSH or the export's probe for the end of a suspension. The probe has to
+    // wait in the mapped device, whereas the layer would complete it at once.
+    else if (this.layer === null || bio.sectors === 0) this.mapped.submit(bio);
+    else this.layer.submit(bio);
+  }
+
+  getAllocation(sector: number, sectors: number, extent: Extent): void {
+    this.mapped.getAllocation(sector, sectors, extent);
+  }
+
+  getMirrorState(sector: number, sectors: number, extent: Extent): void {
+    this.mapped.getMirrorState(sector, sectors, extent);
+  }
+
+  progress(): number {
+    return this.mapped.progress();
+  }
+
+  /** Begins to load the store, if there is one. Call this once the mirror has been started. */
+  start(): void {
+    if (this.storeStart === 'none') return;
+    this.waiters = [];
+    const finish = (failure: SnapshotFailure | null): void => {
+      this.failure = failure;
+      this.release();
+      this.settle();
+    };
+    SnapshotLayer.open(this.getLayerOptions(), (opened) => {
+      if (!opened.ok) return finish(opened.failure);
+      const layer = opened.value;
+      const adopt = (): void => {
+        this.layer = layer;
+        finish(null);
+      };
+      if (this.storeStart === 'open' || layer.checkpoints.length === 0) return adopt();
+      layer.dropAll((result) => {
+        if (!result.ok) return layer.close(() => finish(result.failure));
+        this.report({ kind: 'checkpoints-dropped', cause: 'external-write', leg: null });
+        adopt();
+      });
+    });
+  }
+
+  /**
+   * Writes an empty store behind the origin while clients keep running, and inserts the layer. The
+   * mapped device must not be suspended meanwhile.
+   */
+  format(format: FormatOptions, done: Done<void>): void {
+    this.waiters = [];
+    SnapshotLayer.format(this.getLayerOptions(), format, (result) => {
+      if (!result.ok) {
+        this.settle();
+        return done(result);
+      }
+      // Wait for the writes that have bypassed the layer, so that none overlaps a first snapshot.
+      this.hold();
+      this.mapped.suspendIo({
+        complete: () => {
+          this.layer = result.value;
+          this.mapped.resumeIo();
+          this.release();
+          this.settle();
+          done({ ok: true, value: undefined });
+        },
+      });
+    });
+  }
+
+  /** Makes new bios wait until `release`. */
+  hold(): void {
+    this.held ??= [];
+  }
+
+  release(): void {
+    const { held } = this;
+    this.held = null;
+    for (const bio of held ?? []) this.submit(bio);
+  }
+
+  /** Calls `done`, possibly at once, when the layer is neither being loaded nor formatted. */
+  whenSettled(done: () => void): void {
+    if (this.waiters === null) done();
+    else this.waiters.push(done);
+  }
+
+  /** Closes the layer. The mirror must still be serving I/O. `done` may be called at once. */
+  close(done: () => void): void {
+    this.whenSettled(() => {
+      if (this.layer === null) done();
+      else this.layer.close(done);
+    });
+  }
+
+  /** Counts the event for the status, and passes it on. */
+  report(event: SnapshotEventData): void {
+    if (event.kind === 'snapshot-created') this.dropped = [];
+    if (event.kind === 'snapshot-dropped') {
+      this.dropped.push(event.name);
+      this.droppedCount += 1;
+    }
+    this.options.onEvent(event);
+  }
+
+  private settle(): void {
+    const { waiters } = this;
+    this.waiters = null;
+    this.options.onChange();
+    for (const waiter of waiters ?? []) waiter();
+  }
+
+  private getLayerOptions(): SnapshotOptions {
+    const { clock, allocate = (bytes) => new Uint8Array(bytes), onChange } = this.options;
+    return {
+      lower: this.mapped,
+      originSectors: this.sectors,
+      clock,
+      allocateBytes: allocate,
+      randomU32: () => randomInt(2 ** 32),
+      onEvent: (event) => this.report({ ...event, leg: null }),
+      onChange,
+    };
+  }
+}
