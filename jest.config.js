@@ -34,6 +34,7 @@ const SLOW = [
   'commands/options',
   'commands/remote-legs',
   'commands/remove-busy',
+  'commands/snapshots',
   'commands/bit-rot',
   'conformance/remote',
   'fuzz/*',

@@ -111,12 +111,12 @@ function exitStillAttached(device) {
 }
 
 /**
- * Returns the instances of dmiod-attach@.service, and dmiod-monitor.service, that are enabled at
+ * Returns the instances of the templates, and dmiod-monitor.service, that are enabled at
  * boot.
  */
 function listEnabledUnits() {
   const wants = readdirSync(join(root, paths.units)).filter((name) => name.endsWith('.wants'));
   return wants
     .flatMap((dir) => readdirSync(join(root, paths.units, dir)))
-    .filter((name) => /^dmiod-(?:attach@|monitor)/.test(name));
+    .filter((name) => /^dmiod-(?:attach@|snapshot@|monitor)/.test(name));
 }

@@ -69,3 +69,22 @@ groups:
             No data has been copied for 15 minutes, and a leg stays out of sync until the resync finishes.
             To resume a paused resync or retry unreadable regions, run: dmio resync {{ $labels.device }}.
             To check its progress, run: dmio status {{ $labels.device }}
+
+      - alert: DmiodSnapshotStoreNearlyFull
+        expr: dmiod_snapshot_store_used_bytes / dmiod_snapshot_store_capacity_bytes >= 0.8
+        labels:
+          severity: warning
+        annotations:
+          summary: The snapshot store of {{ $labels.device }} on {{ $labels.instance }} is nearly full
+          description: >-
+            When the store is full, the oldest snapshot is dropped.
+            To enlarge the store, run: dmio resize {{ $labels.device }} --snapshot-space SIZE
+
+      - alert: DmiodSnapshotDropped
+        expr: increase(dmiod_snapshots_dropped_total[1h]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: A snapshot of {{ $labels.device }} on {{ $labels.instance }} was dropped
+          description: >-
+            The snapshot store was full or damaged. For details, run: dmio snapshot ls {{ $labels.device }}

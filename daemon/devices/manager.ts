@@ -135,6 +135,8 @@ export class DeviceManager {
           this.notifier.notify(),
         );
       },
+      waitForSync: (name, timeoutMs) =>
+        this.wait(name, { timeoutMs }, new AbortController().signal).catch(() => undefined),
       getUri: (name) => options.getUri(name),
       getAttachedPath: (name) => options.getAttachedPath(name),
     });

@@ -34,7 +34,8 @@ const DEFAULT_PORT = 10809;
  * socket has no URI and yields `fd:N`.
  */
 export function formatNbdUri(address: ListenAddress, exportName: string, isSecure = false): string {
-  const name = encodeURIComponent(exportName);
+  // A path may contain `@` and `:` (RFC 3986), which keeps the URIs of snapshots readable.
+  const name = encodeURIComponent(exportName).replace(/%40|%3A/g, decodeURIComponent);
   const scheme = isSecure ? 'nbds' : 'nbd';
   switch (address.kind) {
     case 'unix':

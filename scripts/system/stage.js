@@ -15,6 +15,8 @@ export const UNITS = [
   'dmiod-monitor.service',
   'dmiod-scrub.service',
   'dmiod-scrub.timer',
+  'dmiod-snapshot@.service',
+  'dmiod-snapshot@.timer',
 ];
 /** Alert rules and a dashboard, described in docs/monitoring.md. */
 const MONITORING = ['prometheus-alerts.yml', 'grafana-dashboard.json'];

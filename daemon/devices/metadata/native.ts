@@ -25,10 +25,7 @@ import {
 } from '../assemble/plan.ts';
 import type { MirrorPlan } from '../../runtime/mirror-plan.ts';
 import { isPartiallyCreated, type LegWithMetadata } from '../checks/foreign-metadata.ts';
-import {
-  matchesLegName,
-  NO_OPTION_CODES,
-} from '../../../core/mirror/format/superblock.ts';
+import { matchesLegName, NO_OPTION_CODES } from '../../../core/mirror/format/superblock.ts';
 import { computeMirrorSectors } from '../../../core/mirror/format/write.ts';
 import {
   chooseRegionSectors as chooseNativeRegionSectors,

@@ -44,6 +44,8 @@ export interface SnapshotHost {
   /** Runs `action` while no other command suspends, resizes, removes or stacks on the device. */
   withLock<T>(name: string, action: (context: DeviceContext) => Promise<T>): Promise<T>;
   isLocked(name: string): boolean;
+  /** Resolves when the device is in sync, has failed or is gone, or after `timeoutMs`. */
+  waitForSync(name: string, timeoutMs: number): Promise<unknown>;
   getUri(exportName: string): string | null;
   /** Returns the writable /dev/nbdN of the device, even if it is currently disconnected. */
   getAttachedPath(name: string): string | undefined;
@@ -53,6 +55,7 @@ export interface SnapshotHost {
 const RESERVED_NAME = 'incoming';
 /** How long the start of a device waits for its store. A long rollback continues afterward. */
 const LOAD_WAIT_MS = 10_000;
+const SYNC_WAIT_MS = 5000;
 
 /** Waits for the store of a device that has just started, so that its snapshots are exported. */
 export async function waitForStore(device: Device): Promise<void> {
@@ -95,6 +98,8 @@ export class SnapshotCommands {
         continue;
       try {
         const result = await device.runner.call('snapshot-create', { ...request, name: numbered });
+        // The added space is resynced. That is normally quick, and the next command may depend on it.
+        if (addedStoreBytes !== null) await this.host.waitForSync(name, SYNC_WAIT_MS);
         const snapshot = this.describe(name, result.created);
         return { name, snapshot, addedStoreBytes, removed: result.removed, warnings: [] };
       } catch (error) {
@@ -113,10 +118,19 @@ export class SnapshotCommands {
     const running = this.additions.get(device);
     if (running !== undefined) return running.then(() => null);
     const action = `take a snapshot of ${device.name}`;
+    const explainGrowth = (error: unknown): never => {
+      if (!(error instanceof ControlError) || error.code !== 'busy') throw error;
+      const reason = 'its first snapshot needs a store, for which the mirror must grow';
+      throw new ControlError(
+        'busy',
+        `cannot ${action}, because ${reason}: ${error.message}`,
+        error.refusal,
+      );
+    };
     const addition = this.host.withLock(device.name, async (context) => {
       if ((await getStoreStatus(device)) !== null) return;
       if (hasStoreSpace(device)) await formatStore(device, {});
-      else await resizeWithStore(device, {}, context, action);
+      else await resizeWithStore(device, {}, context, action).catch(explainGrowth);
     });
     this.additions.set(device, addition);
     await addition.finally(() => this.additions.delete(device));

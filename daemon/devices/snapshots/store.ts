@@ -132,7 +132,7 @@ class StoreGrowth {
       const hint = `Take snapshots of ${device.holder} instead, or add the store while it is stopped`;
       throw new ControlError(
         'busy',
-        `cannot ${action}: ${device.holder} uses it as a leg. ${hint}`,
+        `cannot resize ${device.name}: ${device.holder} uses it as a leg. ${hint}`,
       );
     }
     const geometry = { originSectors, sectors, blockBytes: device.exported.logicalBlockBytes };

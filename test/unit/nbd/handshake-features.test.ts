@@ -49,6 +49,37 @@ describe('metadata contexts', () => {
     expect(listContexts(session).slice(1)).toEqual(['1 base:allocation', 'ACK']);
   });
 
+  it.each([
+    [['qemu:'], ['mon']],
+    [['qemu:dirty-bitmap:'], ['mon']],
+    [['qemu:dirty-bitmap:mo'], []],
+    [['qemu:dirty-bitmap:id1'], ['id1']],
+    [['x-dmiod:checkpoints'], ['id1', 'id2']],
+  ])('list for the query %j the dirty bitmaps %j', (queries, names) => {
+    const bitmaps = [
+      { id: 'id1', name: null },
+      { id: 'id2', name: 'mon' },
+    ];
+    const session = startHandshake(makeExport('a', { bitmaps }));
+    session.send(encodeOption(OPTION.LIST_META_CONTEXT, encodeMetaContextData('a', queries)));
+    expect(listContexts(session)).toEqual([
+      ...names.map((name) => `0 qemu:dirty-bitmap:${name}`),
+      'ACK',
+    ]);
+  });
+
+  it('include a limited number of dirty bitmaps, which are resolved to checkpoint IDs', () => {
+    const bitmaps = Array.from({ length: 20 }, (_, i) => ({ id: `id${i}`, name: `s${i}` }));
+    const session = startHandshake(makeExport('a', { bitmaps }));
+    const queries = bitmaps.map(({ name }) => `qemu:dirty-bitmap:${name}`);
+    session.send(encodeOption(STRUCTURED_REPLY));
+    session.send(encodeOption(SET_META_CONTEXT, encodeMetaContextData('a', queries)));
+    const selected = queries.slice(0, LIMIT.DIRTY_BITMAPS).map((name, i) => `${i + 3} ${name}`);
+    expect(listContexts(session)).toEqual(['ACK', ...selected, 'ACK']);
+    const ids = bitmaps.slice(0, LIMIT.DIRTY_BITMAPS).map(({ id }) => id);
+    expect(session.handshake.negotiated).toMatchObject({ contexts: 0xfffc, bitmaps: ids });
+  });
+
   it('apply only to the export name for which they were selected', () => {
     const session = startHandshake(makeExport('a'));
     session.send(encodeOption(STRUCTURED_REPLY));

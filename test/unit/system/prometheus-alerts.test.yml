@@ -134,3 +134,33 @@ tests:
             exp_annotations:
               summary: dmiod is not responding
               description: *down
+
+  - name: a snapshot store that fills up
+    interval: 1m
+    input_series:
+      - series: 'dmiod_snapshot_store_capacity_bytes{instance="store", device="data"}'
+        values: '100x10'
+      - series: 'dmiod_snapshot_store_used_bytes{instance="store", device="data"}'
+        values: '70 70 90 0x7'
+      - series: 'dmiod_snapshots_dropped_total{instance="store", device="data"}'
+        values: '0 0 0 1x7'
+    alert_rule_test:
+      - { eval_time: 1m, alertname: DmiodSnapshotStoreNearlyFull, exp_alerts: [] }
+      - { eval_time: 2m, alertname: DmiodSnapshotDropped, exp_alerts: [] }
+      - eval_time: 2m
+        alertname: DmiodSnapshotStoreNearlyFull
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: store, device: data }
+            exp_annotations:
+              summary: The snapshot store of data on store is nearly full
+              description: >-
+                When the store is full, the oldest snapshot is dropped.
+                To enlarge the store, run: dmio resize data --snapshot-space SIZE
+      - eval_time: 4m
+        alertname: DmiodSnapshotDropped
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: store, device: data }
+            exp_annotations:
+              summary: A snapshot of data on store was dropped
+              description: >-
+                The snapshot store was full or damaged. For details, run: dmio snapshot ls data
