@@ -28,6 +28,11 @@ import {
 } from '../device-options.ts';
 import { addStoreFlags, toStoreArgs, type StoreFlags } from '../store-options.ts';
 
+const SNAPSHOT_SPACE_HELP = `
+  reserve this much space on each leg for snapshots. On disks this reduces the size of the device, and
+  is hard to add later; leg files get the space automatically with the first snapshot (default: none)
+`;
+
 interface CreateOptions extends LayoutFlags, StoreFlags {
   /** The legs. If only one value was given, it is a comma-separated list of legs. */
   mirror?: string[];
@@ -70,11 +75,7 @@ export function addCreate(program: Command): void {
     )
     .option('--table <TABLE>', TABLE_HELP);
   addLayoutFlags(command);
-  addStoreFlags(
-    command,
-    `reserve this much space on each leg for snapshots. On disks this reduces the size of the device, and
-    is hard to add later; leg files get the space automatically with the first snapshot (default: none)`,
-  );
+  addStoreFlags(command, SNAPSHOT_SPACE_HELP);
   addOptionFlags(command);
   command.addOption(createEpochOption());
   command.option(

@@ -131,5 +131,6 @@ export type SnapshotResult<T> =
 /** Returns the NBD description of a snapshot's export, from which clients learn its identity. */
 export function formatSnapshotDescription({ id, timeMs, label }: CheckpointIdentity): string {
   const labelField = label === '' ? '' : ` label=${label}`;
+  // eslint-disable-next-line no-restricted-globals -- formats a given time, and reads no clock
   return `snapshot id=${id} time=${new Date(timeMs).toISOString()}${labelField}`;
 }

@@ -128,6 +128,7 @@ export class DeviceManager {
     this.snapshots = new SnapshotCommands({
       getRunning: (name) => this.devices.getRunning(name),
       listRunning: () => this.devices.listRunning(),
+      isOwned: (name) => options.server.owners.isReserved(name),
       isLocked: (name) => this.nameLock.has(name),
       withLock: (name, action) => {
         this.checkModifiable(name);

@@ -100,7 +100,10 @@ export const SNAPSHOT_HANDLERS: Handlers = {
     (layer, request, done, parts) => {
       const before = layer.checkpoints.filter(isSnapshot);
       layer.create(request, (result) => {
-        if (!result.ok) return done(result);
+        if (!result.ok) {
+          done(result);
+          return;
+        }
         const expired = before.filter(({ id, label }) => {
           const now = layer.find(id);
           return label === request.label && now?.kind === 'bookmark' && now.dropCause === null;

@@ -104,7 +104,8 @@ export class LocalRunner implements Runner {
 }
 
 /**
- * Closes the snapshot layer and stops a mirror cleanly, or flushes any other device, and then calls `done` with 0 or an errno.
+ * Closes the snapshot layer and stops a mirror cleanly, or flushes any other device, and then calls
+ * `done` with 0 or an errno.
  */
 export function shutDownDevice({ top, mirror }: BuiltDevice, done: (errno: number) => void): void {
   if (mirror !== null) top.close(() => mirror.lifecycle.stop(done));

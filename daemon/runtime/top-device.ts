@@ -119,25 +119,28 @@ export class TopDevice implements BlockDevice {
   start(): void {
     if (this.storeStart === 'none') return;
     this.waiters = [];
-    const finish = (failure: SnapshotFailure | null): void => {
-      this.failure = failure;
-      this.release();
-      this.settle();
-    };
     SnapshotLayer.open(this.getLayerOptions(), (opened) => {
-      if (!opened.ok) return finish(opened.failure);
-      const layer = opened.value;
-      const adopt = (): void => {
-        this.layer = layer;
-        finish(null);
-      };
-      if (this.storeStart === 'open' || layer.checkpoints.length === 0) return adopt();
-      layer.dropAll((result) => {
-        if (!result.ok) return layer.close(() => finish(result.failure));
-        this.report({ kind: 'checkpoints-dropped', cause: 'external-write', leg: null });
-        adopt();
-      });
+      if (!opened.ok) this.finishLoading(null, opened.failure);
+      else if (this.storeStart === 'discard' && opened.value.checkpoints.length > 0)
+        this.discardCheckpoints(opened.value);
+      else this.finishLoading(opened.value, null);
     });
+  }
+
+  private discardCheckpoints(layer: SnapshotLayer): void {
+    layer.dropAll((result) => {
+      if (result.ok) {
+        this.report({ kind: 'checkpoints-dropped', cause: 'external-write', leg: null });
+        this.finishLoading(layer, null);
+      } else layer.close(() => this.finishLoading(null, result.failure));
+    });
+  }
+
+  private finishLoading(layer: SnapshotLayer | null, failure: SnapshotFailure | null): void {
+    this.layer = layer;
+    this.failure = failure;
+    this.release();
+    this.settle();
   }
 
   /**
@@ -149,7 +152,8 @@ export class TopDevice implements BlockDevice {
     SnapshotLayer.format(this.getLayerOptions(), format, (result) => {
       if (!result.ok) {
         this.settle();
-        return done(result);
+        done(result);
+        return;
       }
       // Wait for the writes that have bypassed the layer, so that none overlaps a first snapshot.
       this.hold();

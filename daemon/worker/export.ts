@@ -229,8 +229,9 @@ class WorkerSnapshotExport implements HandoffTarget {
     return this.parent.beginShutdown();
   }
 
-  hasOtherWriter(): Promise<boolean> {
-    return Promise.resolve(false);
+  /** A snapshot has no writers that a takeover would have to wait for. */
+  handOver(): Promise<boolean> {
+    return Promise.resolve(true);
   }
 
   take(...args: Parameters<HandoffTarget['take']>): HandedOffClient | undefined {

@@ -75,6 +75,7 @@ describe('a mirror', () => {
       bitmap: { dirtyBytes: 0, areaBytes: 524288, misses: 0 },
       resync: null,
       scrub: null,
+      snapshots: null,
       regionMap: null,
       legs: [
         { index: 0, leg: a, ...healthyLeg },

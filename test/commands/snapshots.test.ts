@@ -465,6 +465,22 @@ describe('with the default engine', () => {
     await expectSnapshotIntact();
   });
 
+  it('snapshots a mirror with a remote leg, and never rolls back the leg behind its back', async () => {
+    await ok('create leg --mirror c.img d.img --size 24M');
+    await ok('snapshot create leg@empty');
+    await ok(`create data --mirror a.img ${uri('leg')} --size 16M --force`);
+    await waitForSync();
+    await write(1, 0, 2);
+    await ok('snapshot create data@mon');
+    await write(2, 1, 1);
+    await expectError({ code: 'busy', message: /dmio owner leg/ }, 'snapshot rollback leg@empty');
+    await waitForSync();
+    await ok('remove data');
+    await ok(`assemble ${uri('leg')}`);
+    await expectSnapshotIntact();
+    await ok('remove data');
+  });
+
   it('needs spare space on legs that are not files', async () => {
     const createOnDisks = async (name: string, options: string): Promise<void> => {
       for (const disk of [`${name}1`, `${name}2`]) {

@@ -644,11 +644,16 @@ function validateDecoded(superblock: Superblock): string | null {
   return null;
 }
 
+/** The result of decoding the fields that all format versions have. */
+type DecodedFields =
+  | { readonly kind: 'valid'; readonly superblock: Omit<Superblock, 'originSectors'> }
+  | DecodedSuperblock;
+
 /**
  * Decodes and validates the fields. The checksum has already matched, so an invalid value here is
  * not the result of a torn write.
  */
-function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number): DecodedSuperblock {
+function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number): DecodedFields {
   const areNumbersSafe = U64_FIELD_OFFSETS.every((offset) => getU64(view, offset) !== null);
   if (!areNumbersSafe) return invalid('a superblock field is out of range (2^53 or more)');
   const readU64 = (offset: number): number => getU64(view, offset) ?? 0;
@@ -709,7 +714,6 @@ function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number):
       zeroed: (flags & FLAG_ZEROED) !== 0,
       writtenAtMs: readU64(120),
       dataSectors,
-      originSectors: 0,
       deviceSectors: recordedSectors,
       regionSectors,
       scrub: decodeScrub(view, regions),

@@ -46,6 +46,8 @@ export interface SnapshotHost {
   isLocked(name: string): boolean;
   /** Resolves when the device is in sync, has failed or is gone, or after `timeoutMs`. */
   waitForSync(name: string, timeoutMs: number): Promise<unknown>;
+  /** Returns true if a mirror elsewhere uses the device's export as a leg, even if disconnected. */
+  isOwned(name: string): boolean;
   getUri(exportName: string): string | null;
   /** Returns the writable /dev/nbdN of the device, even if it is currently disconnected. */
   getAttachedPath(name: string): string | undefined;
@@ -130,7 +132,12 @@ export class SnapshotCommands {
     const addition = this.host.withLock(device.name, async (context) => {
       if ((await getStoreStatus(device)) !== null) return;
       if (hasStoreSpace(device)) await formatStore(device, {});
-      else await resizeWithStore(device, {}, context, action).catch(explainGrowth);
+      else {
+        // The mirror can only grow when it is in sync, so let a short resync finish.
+        const { state } = await device.runner.call('status', null);
+        if (state === 'resyncing') await this.host.waitForSync(device.name, SYNC_WAIT_MS);
+        await resizeWithStore(device, {}, context, action).catch(explainGrowth);
+      }
     });
     this.additions.set(device, addition);
     await addition.finally(() => this.additions.delete(device));
@@ -228,6 +235,8 @@ export class SnapshotCommands {
       const attached = this.host.getAttachedPath(name);
       const blocker =
         (device.holder !== null && `${device.holder} uses it as a leg. Remove that device first`) ||
+        (this.host.isOwned(name) &&
+          `another mirror uses it as a leg. For details, run: dmio owner ${shellQuote(name)}`) ||
         (attached !== undefined &&
           `it is attached as ${attached}. Unmount it, and then run: dmio detach ${shellQuote(name)}`) ||
         (device.exported.connections > 0 && 'clients are connected. Disconnect them first');
