@@ -124,9 +124,9 @@ export function addCreate(program: Command): void {
 
 /** Returns a note if a disk has been filled with the device, which rules out snapshots. */
 function formatSnapshotHint(legs: readonly string[], options: CreateOptions): string[] {
-  const { size, snapshotSpace, log = 'native', readOnly } = options;
+  const { size, snapshotSpace, log, readOnly } = options;
   const fillsLegs = size === undefined && snapshotSpace === undefined;
-  if (!fillsLegs || log !== 'native' || readOnly === true) return [];
+  if (!fillsLegs || log !== undefined || readOnly === true) return [];
   if (!legs.some((leg) => resolveLegPath(leg).startsWith('/dev/'))) return [];
   return [
     'note: the disks have no space left for snapshots. To reserve some, create the device with --snapshot-space SIZE',

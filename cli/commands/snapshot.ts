@@ -124,7 +124,9 @@ export async function syncFilesystems(context: CommandContext, name: string): Pr
   const paths = device.mounts.map(({ path }) => path);
   // Syncing everything needs no access to the mount points, and also covers an unmounted device.
   if ((paths.length > 0 && sync(['--file-system', ...paths])) || sync([])) return [];
-  return [`cannot sync ${device.attached.join(', ')}, so the snapshot may lack recent writes`];
+  return [
+    `cannot sync ${device.attached.join(', ')}, so the snapshot may be missing recent writes`,
+  ];
 }
 
 function addSnapshotLs(parent: Command): void {

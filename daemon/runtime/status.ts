@@ -112,7 +112,17 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
     note: null,
     recovery: null,
   }));
-  const all = { ...common, eventNr, regions, bitmap, resync, scrub, regionMap, checksumCoverage, legs: described };
+  const all = {
+    ...common,
+    eventNr,
+    regions,
+    bitmap,
+    resync,
+    scrub,
+    regionMap,
+    checksumCoverage,
+    legs: described,
+  };
   const storeError = state === 'failed' ? null : findStoreError(parts);
   if (storeError !== null) return { ...all, state: suspendedState ?? 'failed', reason: storeError };
   return { ...all, state: suspendedState ?? state, reason };

@@ -332,7 +332,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'a metadata write does not wait for the writeback of the whole leg': [
       'unit/daemon/uring/metadata-sync',
-      'syncs concurrent metadata writes as one range',
+      'nearby metadata writes as one range',
     ],
     'an interrupted resync resumes where it stopped': [
       'unit/mirror/resync-flush',

@@ -27,7 +27,12 @@ import type { DeviceContext } from '../context.ts';
 import { getExtendableFile } from '../create/reserve-metadata.ts';
 import type { Device } from '../device.ts';
 import { checkNotSuspended, legsMayDifferError } from '../reconfigure/reload.ts';
-import { checkRegionLimit, chooseSectors, growMirrorTo, measureLegs } from '../reconfigure/resize.ts';
+import {
+  checkRegionLimit,
+  chooseSectors,
+  growMirrorTo,
+  measureLegs,
+} from '../reconfigure/resize.ts';
 import { allocateStore } from './allocate.ts';
 import {
   checkNewStore,

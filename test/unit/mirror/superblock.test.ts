@@ -57,6 +57,7 @@ describe('a superblock', () => {
       legs,
       history,
       optionCodes: Array.from({ length: 16 }, (_, i) => i + 1),
+      originSectors: 8,
       clean: true,
       lost: true,
       zeroed: true,
@@ -215,8 +216,9 @@ describe('a superblock', () => {
       'the superblock was written for a device of 2000 sectors, but this device has 4000',
     );
     const newerVersion = encode();
-    newerVersion[512 + 12] = 2;
-    expect(getReason(newerVersion)).toBe('unsupported superblock version 2 (supported: 1)');
+    newerVersion[512 + 12] = 3;
+    expect(getReason(newerVersion)).toBe('unsupported superblock version 3 (supported: 1 and 2)');
+    expect(getReason(encode({ originSectors: 1999 }))).toMatch(/snapshot store does not begin/);
     expect(getReason(encode({ regionSectors: 12 }))).toMatch(/power of two/);
     expect(getReason(encode({ dataSectors: 1999 }))).toMatch(/invalid location/);
   });
