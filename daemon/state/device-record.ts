@@ -408,7 +408,8 @@ export class DeviceRecordWriter {
     await this.save();
     await removeDeviceFile(this.path);
     this.onFileChange(null);
-    await this.stateFiles.remove(this.definition.setUuid);
+    // The device is gone with its record. The next start of the daemon deletes a leftover state file.
+    await this.stateFiles.remove(this.definition.setUuid).catch(() => undefined);
   }
 
   /**

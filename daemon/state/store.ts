@@ -162,7 +162,8 @@ export class StateStore {
     const setUuid = this.find(name)?.record?.setUuid ?? null;
     await removeDeviceFile(this.getPath(name));
     this.updateCache(name, null);
-    await this.stateFiles.remove(setUuid);
+    // The device is gone with its record. The next start of the daemon deletes a leftover state file.
+    await this.stateFiles.remove(setUuid).catch(() => undefined);
   }
 
   /** Releases the lock, so that another daemon can use the directory. */
