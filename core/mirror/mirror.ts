@@ -186,7 +186,9 @@ export class MirrorDevice {
     this.lastEventNr = options.eventNr ?? 0;
     this.legs = options.legs.map((leg, index) => createLeg(leg, index, this.regions));
     for (const leg of this.legs) leg.timeoutMs = this.getLegTimeoutMs(leg.name);
-    this.currentLimits = computeMirrorLimits(this.legs);
+    const limits = computeMirrorLimits(this.legs);
+    const logicalBlockSize = Math.max(limits.logicalBlockSize, options.blockBytes ?? 0);
+    this.currentLimits = { ...limits, logicalBlockSize };
     this.blockSectors = this.limits.logicalBlockSize / SECTOR_SIZE;
     this.inconsistent = new RegionBitset(this.regions);
     this.ioClient = new DmIoClient(options.loop, 64, MAX_IN_FLIGHT);
@@ -856,6 +858,7 @@ export class MirrorDevice {
       scrub: this.scrub.getCheckpoint(),
       optionCodes: this.options.optionCodes,
       ...(this.checksums !== null && { checksumCoveredSectors: this.checksums.coveredSectors }),
+      blockBytes: this.options.blockBytes,
     };
   }
 }

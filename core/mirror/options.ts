@@ -126,6 +126,8 @@ export interface MirrorOptions extends MirrorSettings {
   readonly verifyReads?: boolean | undefined;
   /** The bytes that each superblock update stores as `Superblock.optionCodes`. */
   readonly optionCodes?: readonly number[] | undefined;
+  /** The logical block size, if it must not follow the legs. No leg may have larger blocks. */
+  readonly blockBytes?: number | undefined;
   /** The persistent write-intent bitmap. Without one, all regions need a resync after a crash. */
   readonly dirtyLog?: DirtyLogOptions;
   /**

@@ -67,6 +67,8 @@ export interface TableDefinition {
   readonly spec: DeviceSpec;
   readonly readOnly: boolean;
   readonly options: GivenOptions;
+  /** The logical block size of a mirror, or undefined to use the largest of its legs. */
+  readonly blockBytes?: number | undefined;
   /**
    * The metadata and leg states with which the mirror starts, or null if the table has no mirror.
    */
@@ -308,7 +310,7 @@ export function toMirrorSettings(given: GivenOptions): MirrorSettings {
 
 /** Constructs the mirror from its loaded metadata and its options, without starting it. */
 function createMirror(
-  { name, options, plan, onEvent, eventNr }: BuildRequest,
+  { name, options, blockBytes, plan, onEvent, eventNr }: BuildRequest,
   { legSuperblocks: _, ...start }: LoadedMirror,
   { sectors, args }: MirrorTargetConfig,
   environment: TargetEnvironment,
@@ -325,6 +327,7 @@ function createMirror(
     // A mirror from an earlier version may not store this option. Its legs then decide.
     keepsChecksums: checksums === undefined ? undefined : checksums === 'on',
     optionCodes: encodeSafetyOptions(options, getOptionCodes(plan)),
+    blockBytes,
     isShared: isLegUri,
     clientStats,
     eventNr,

@@ -47,7 +47,10 @@ export interface Runner {
 
 /** The new table of a device, with its open legs and the initial state of its mirror. */
 export interface SwapPlan {
-  readonly definition: Pick<DeviceDefinition, 'name' | 'spec' | 'readOnly' | 'options'>;
+  readonly definition: Pick<
+    DeviceDefinition,
+    'name' | 'spec' | 'readOnly' | 'options' | 'blockBytes'
+  >;
   readonly legs: OpenLegs;
   /**
    * The metadata and leg states with which the new mirror starts, or null if the new table is not a

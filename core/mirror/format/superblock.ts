@@ -153,6 +153,11 @@ export interface Superblock {
    * the legs with `hasChecksums` and outside dirty regions. Undefined means 0.
    */
   readonly checksumCoveredSectors?: number | undefined;
+  /**
+   * The logical block size that clients see, or undefined if it is not recorded. It must not change
+   * with the legs, because partition tables count in logical blocks.
+   */
+  readonly blockBytes?: number | undefined;
   readonly legs: readonly LegEntry[];
 }
 
@@ -308,6 +313,7 @@ const SCRUB_OFFSET = 448;
 const SCRUB_DONE_SECONDS_OFFSET = 116;
 const SCRUB_PRIOR_MISMATCH_OFFSET = 140;
 const SCRUB_HOLES_OFFSET = 504;
+const BLOCK_SHIFT_OFFSET = 451;
 const OLD_METADATA_OFFSET = 488;
 /** The codes for a scrub's repair mode. A stored 0 means that no scrub is recorded. */
 const SCRUB_REPAIR = { CHECK: 1, MAJORITY: 2, FROM_LEG: 3 } as const;
@@ -411,6 +417,7 @@ export function encodeSuperblock(superblock: Superblock, bytes: Uint8Array, offs
     encodeUpdateId(block, view, HISTORY_OFFSET + i * 16, update);
   putText(block, NAME_OFFSET, NAME_BYTES, superblock.mirrorName);
   if (superblock.scrub !== null) encodeScrub(view, superblock.scrub);
+  view.setUint8(BLOCK_SHIFT_OFFSET, Math.log2(superblock.blockBytes ?? 1));
   const { oldMetadata } = superblock;
   putU64(view, OLD_METADATA_OFFSET, oldMetadata?.firstSector ?? 0);
   putU64(view, OLD_METADATA_OFFSET + 8, oldMetadata?.sectors ?? 0);
@@ -440,6 +447,12 @@ function encodeScrub(view: DataView, checkpoint: ScrubCheckpoint): void {
   view.setUint32(SCRUB_OFFSET + 4, Math.min(MAX_U32, ranges), true);
   const numbers = [region, mismatchedSectors, repairedSectors, unreadableSectors];
   for (const [i, value] of numbers.entries()) putU64(view, SCRUB_OFFSET + 8 + i * 8, value);
+}
+
+/** Returns the logical block size, or undefined unless it is from 512 bytes to 64 KiB. */
+function decodeBlockBytes(view: DataView): number | undefined {
+  const shift = view.getUint8(BLOCK_SHIFT_OFFSET);
+  return shift >= 9 && shift <= 16 ? 2 ** shift : undefined;
 }
 
 /**
@@ -721,6 +734,7 @@ function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number):
       checksumCoveredSectors: readU64(CHECKSUM_COVERED_OFFSET) || undefined,
       oldMetadata: decodeOldMetadata(view, readU64(96)),
       optionCodes: NO_OPTION_CODES.map((_, i) => view.getUint8(OPTIONS_OFFSET + i)),
+      blockBytes: decodeBlockBytes(view),
       legs: namedLegs,
     },
   };

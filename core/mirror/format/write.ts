@@ -87,6 +87,8 @@ export interface FormatSpec {
   readonly optionCodes?: readonly number[];
   /** See `Superblock.originSectors`. */
   readonly originSectors?: number | undefined;
+  /** See `Superblock.blockBytes`. */
+  readonly blockBytes?: number | undefined;
   readonly nowMs: number;
   /** The legs. The index of a leg becomes its slot. */
   readonly legs: readonly FormatLegSpec[];
@@ -130,6 +132,7 @@ function buildInitialSuperblock(spec: FormatSpec, slot: number, leg: FormatLegSp
     regionSectors: spec.regionSectors,
     scrub: null,
     oldMetadata: null,
+    blockBytes: spec.blockBytes,
     optionCodes: spec.optionCodes ?? NO_OPTION_CODES,
     hasChecksums:
       spec.keepsChecksums === true &&

@@ -47,6 +47,8 @@ export interface SuperblockUpdate {
   readonly optionCodes?: readonly number[] | undefined;
   /** The superblock field of the same name. Absent if the mirror keeps no checksums. */
   readonly checksumCoveredSectors?: number | undefined;
+  /** See `Superblock.blockBytes`. */
+  readonly blockBytes?: number | undefined;
 }
 
 /** The persistent state of one leg. */
@@ -144,6 +146,7 @@ export function buildCommonSuperblock(
     scrub: update.scrub ?? null,
     optionCodes: update.optionCodes ?? NO_OPTION_CODES,
     checksumCoveredSectors: update.checksumCoveredSectors,
+    blockBytes: update.blockBytes,
     dataSectors: sectors,
     originSectors: update.originSectors ?? 0,
     regionSectors,

@@ -60,8 +60,8 @@ export function dryRunTable(
 
 /** Returns the definition from which either engine builds a table. */
 function defineTable({ definition, plan, eventNr }: SwapPlan): TableDefinition {
-  const { name, readOnly, spec, options } = definition;
-  return { name, spec, readOnly, options, plan, eventNr };
+  const { name, readOnly, spec, options, blockBytes } = definition;
+  return { name, spec, readOnly, options, blockBytes, plan, eventNr };
 }
 
 type EventHandlers = Pick<BuildRequest, 'onEvent' | 'onSnapshotEvent'>;
