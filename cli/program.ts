@@ -48,6 +48,7 @@ import { addTop } from './commands/top.ts';
 import { addVerify } from './commands/verify.ts';
 import { addVersion } from './commands/version.ts';
 import { addWait } from './commands/wait.ts';
+import { addZeroSuperblock } from './commands/zero-superblock.ts';
 import { DEFAULT_CONTROL_SOCKET, parseSocketOption, withExample } from './context.ts';
 import { encodeLine, toReplyError, type ReplyError } from '../core/control/reply.ts';
 
@@ -84,6 +85,7 @@ const COMMAND_GROUPS = {
   'Other commands:': [
     addServe,
     addResync,
+    addZeroSuperblock,
     addConfirmFenced,
     addCompletion,
     addComplete,

@@ -6,8 +6,12 @@
 
 import type { Command } from 'commander';
 import { formatBytes } from '../../core/base/units.ts';
+import { ControlError } from '../../core/control/error.ts';
 import { formatPeerLossMessage } from '../../core/control/on-peer-loss.ts';
 import { reflow } from '../../core/control/reflow.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
+import type { AssembleReport } from '../../core/control/status.ts';
+import { findLegUser, listLegUsers } from '../client/leg-users.ts';
 import {
   resolveLegPath,
   CommandContext,
@@ -25,6 +29,7 @@ import {
 
 interface AssembleOptions extends LayoutFlags {
   name?: string;
+  scan?: boolean;
   /** Skips legs that are damaged or belong to another mirror, instead of failing. */
   force?: boolean;
   /** False with `--no-restart`: the daemon does not start the mirror again after a restart. */
@@ -51,13 +56,22 @@ export function addAssemble(program: Command): void {
         refuses to start the mirror if all of the given legs are known to be stale, or if they have
         diverged (split brain).
 
+        With --scan, the command searches all block devices, or the given files and directories. A mirror
+        is not started if one of its in-sync legs is a file or an NBD export that the search did not
+        find, because that leg may be in use elsewhere.
+
         The safety options, such as --verify-reads and --on-peer-loss, and the write-mostly legs come from
         the metadata. Every option of "dmio create" is accepted as an override. --size, --log and
         --region-size must match the mirror, and --assume-clean is refused if a leg needs a resync. With
         --read-only, reads are not verified against the checksums.
       `),
     )
-    .argument('<LEG...>', 'the available legs of the mirror', collectLegsOption)
+    .argument(
+      '[LEG...]',
+      'the available legs of the mirror; with --scan, the files, disks or directories to search',
+      collectLegsOption,
+    )
+    .option('--scan', 'find legs by their superblocks, and start every mirror that is not running')
     .option(
       '--name <NAME>',
       'device and NBD export name (default: the name stored in the metadata)',
@@ -76,29 +90,109 @@ export function addAssemble(program: Command): void {
   withExample(
     command,
     'dmio assemble /srv/a.img /srv/b.img',
+    'dmio assemble --scan',
     'dmio assemble /srv/b.img --name rescue',
     'dmio assemble /dev/sdb /dev/sdc --metadata external:/srv/meta',
   );
-  command.action(async (legs: string[], options: AssembleOptions) => {
+  command.action(async (legArgs: string[] | undefined, options: AssembleOptions) => {
     const context = new CommandContext(command);
-    const report = await context.call('assemble', {
-      legs: legs.map(resolveLegPath),
-      name: options.name,
-      force: options.force,
-      restart: options.restart,
-      epoch: options.epoch,
-      ...toLayoutArgs(options),
-      options: readOptionFlags(options),
-    });
-    const size = formatBytes(report.sizeBytes);
-    const notInSync = report.legs.filter(({ state }) => state !== 'in-sync');
-    context.print(report, [
-      `${report.name}  ${size}  ${report.state}  ${report.uri ?? 'no URI'}`,
-      ...notInSync.map(
-        ({ leg, state, reason }) => `${leg} is ${state}${reason === null ? '' : `: ${reason}`}`,
-      ),
-      ...report.leftOut.map((leg) => `${leg} was skipped: it is not a usable leg of this mirror`),
-      ...(report.waitsFor.length > 0 ? [formatPeerLossMessage(report)] : []),
-    ]);
+    const legs = (legArgs ?? []).map(resolveLegPath);
+    if (options.scan === true) {
+      if (options.name !== undefined || options.metadata !== undefined)
+        command.error('error: --scan cannot be used with --name or --metadata');
+      await assembleAll(context, legs, options);
+      return;
+    }
+    if (legs.length === 0) {
+      const code = 'commander.missingArgument';
+      command.error("error: missing required argument 'LEG', or --scan", { code });
+    }
+    const report = await assemble(context, legs, options);
+    context.print(report, formatReport(report));
   });
+}
+
+function assemble(
+  context: CommandContext,
+  legs: string[],
+  options: AssembleOptions,
+): Promise<AssembleReport> {
+  return context.call('assemble', {
+    legs,
+    name: options.name,
+    force: options.force,
+    restart: options.restart,
+    epoch: options.epoch,
+    ...toLayoutArgs(options),
+    options: readOptionFlags(options),
+  });
+}
+
+/**
+ * Starts each mirror that has legs in `places` and is not running. One failure does not stop the
+ * other mirrors from starting.
+ * @throws ControlError with the code of the first failure, or `no-leg` if nothing was found
+ */
+async function assembleAll(
+  context: CommandContext,
+  places: readonly string[],
+  options: AssembleOptions,
+): Promise<void> {
+  const { scanForMirrors } = await import('../../daemon/tools/scan.ts');
+  const users = await listLegUsers(context);
+  const attached = users.flatMap(({ device }) => device.attached);
+  const { mirrors, unreadable } = await scanForMirrors(places, attached);
+  if (mirrors.length === 0) {
+    const where = places.length === 0 ? 'on any block device' : `in ${places.join(', ')}`;
+    const hint = unreadable[0] ?? 'To search for leg files, run: dmio assemble --scan DIRECTORY';
+    throw new ControlError('no-leg', `no leg was found ${where}. ${hint}`);
+  }
+  const assembled: AssembleReport[] = [];
+  const inUse: string[] = [];
+  const errors: ControlError[] = [];
+  for (const { name, legs, unsearched } of mirrors) {
+    const running = users.filter(({ device }) => device.state !== 'failed');
+    if (legs.some((leg) => findLegUser(running, leg) !== undefined)) {
+      inUse.push(name);
+      continue;
+    }
+    try {
+      if (unsearched.length > 0) {
+        const all = [...legs, ...unsearched].map(shellQuote).join(' ');
+        const reason = `the search did not find ${unsearched.join(', ')}`;
+        throw new ControlError(
+          'no-leg',
+          `${reason}. Check these legs, and run: dmio assemble ${all}`,
+        );
+      }
+      assembled.push(await assemble(context, legs, options));
+    } catch (error) {
+      if (!(error instanceof ControlError)) throw error;
+      errors.push(
+        new ControlError(error.code, `cannot start ${name}: ${error.message}`, error.refusal),
+      );
+    }
+  }
+  const notes = inUse.map((name) => `${name} is already in use`);
+  context.print({ assembled, inUse }, [...assembled.flatMap(formatReport), ...notes]);
+  const [first] = errors;
+  if (first !== undefined)
+    throw new ControlError(
+      first.code,
+      errors.map(({ message }) => message).join('; '),
+      first.refusal,
+    );
+}
+
+function formatReport(report: AssembleReport): string[] {
+  const size = formatBytes(report.sizeBytes);
+  const notInSync = report.legs.filter(({ state }) => state !== 'in-sync');
+  return [
+    `${report.name}  ${size}  ${report.state}  ${report.uri ?? 'no URI'}`,
+    ...notInSync.map(
+      ({ leg, state, reason }) => `${leg} is ${state}${reason === null ? '' : `: ${reason}`}`,
+    ),
+    ...report.leftOut.map((leg) => `${leg} was skipped: it is not a usable leg of this mirror`),
+    ...(report.waitsFor.length > 0 ? [formatPeerLossMessage(report)] : []),
+  ];
 }

@@ -3,13 +3,14 @@
  * block devices or NBD exports that each hold one copy of the data), or any device-mapper table.
  */
 
-import { readFileSync, statfsSync, statSync } from 'node:fs';
+import { existsSync, readFileSync, statfsSync, statSync } from 'node:fs';
 import { dirname } from 'node:path';
 import type { Command } from 'commander';
 import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { validateLegCount } from '../../core/control/leg-name.ts';
 import type { CreateReport } from '../../core/control/status.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import {
   resolveLegPath,
@@ -38,6 +39,8 @@ interface CreateOptions extends LayoutFlags, StoreFlags {
   mirror?: string[];
   /** The text of a device-mapper table, or `-` to read the table from standard input. */
   table?: string;
+  from?: string;
+  shrink?: boolean;
   force?: boolean;
   epoch?: number;
 }
@@ -59,7 +62,12 @@ export function addCreate(program: Command): void {
 
         A new mirror is usable immediately. An initial resync copies the first leg to the other legs in
         the background, overwriting their contents. To start a mirror that already exists, use "dmio
-        assemble" instead.
+        assemble" instead. A mirror with one leg is degraded until "dmio leg add" gives it another.
+
+        To mirror existing data, unmount it and name its leg with --from. That leg becomes leg 0, and
+        the mirror keeps its data and sector size. An image file grows to hold the metadata. On a disk,
+        the metadata takes about 0.1% at the end, and the command explains how to free that space if
+        necessary. Other leg files that do not exist are created.
 
         A LEG is a file, a block device, an NBD export (nbd://HOST[:PORT]/NAME or
         nbd+unix:///NAME?socket=PATH) or another device of this daemon (dm:NAME). A SIZE is in bytes
@@ -68,10 +76,11 @@ export function addCreate(program: Command): void {
       `),
     )
     .argument('<NAME>', 'name of the new device, also used as its NBD export name')
+    .option('--mirror <LEG...>', 'create a mirror of 1 to 64 legs', collectLegsOption)
+    .option('--from <LEG>', 'keep the data of this leg, and copy it to the other legs')
     .option(
-      '--mirror <LEG...>',
-      'create a mirror of 2 to 64 legs; the first leg is the source of the initial resync',
-      collectLegsOption,
+      '--shrink',
+      'with --from, run e2fsck and resize2fs if an ext2/3/4 filesystem does not fit; make a backup first, because resize2fs must not be interrupted',
     )
     .option('--table <TABLE>', TABLE_HELP);
   addLayoutFlags(command);
@@ -80,11 +89,12 @@ export function addCreate(program: Command): void {
   command.addOption(createEpochOption());
   command.option(
     '--force',
-    'use legs even if they contain a filesystem or other data; all legs but the first are overwritten',
+    'overwrite legs that contain a filesystem or other data; the --from leg, or else the first leg, is kept',
   );
   withExample(
     command,
     'dmio create data --mirror /srv/a.img /srv/b.img --size 1GiB',
+    'dmio create data --mirror /dev/sdb /dev/sdc --from /dev/sdb',
     'dmio create fast --mirror /srv/a.img /dev/vdb --cache none',
     "dmio create part --table '0 2048 linear /srv/a.img 0'",
   );
@@ -92,34 +102,63 @@ export function addCreate(program: Command): void {
     if ((options.mirror === undefined) === (options.table === undefined)) {
       command.error('error: specify either --mirror LEG LEG... or --table TABLE');
     }
-    const context = new CommandContext(command);
-    const { table, mirror: legArgs, force } = options;
-    // A mirror needs at least two legs, so treat a single argument as a comma-separated list, such
-    // as `a.img,b.img`.
-    const mirror = legArgs?.length === 1 ? legArgs[0]?.split(',') : legArgs;
-    // Check the number of legs here, so that this usage error is reported even if the daemon is not
-    // running.
-    const countError = mirror === undefined ? undefined : validateLegCount(mirror.length);
-    if (countError !== undefined) throw new ControlError('bad-argument', countError);
-    const report = await context.call('create', {
-      name,
-      force,
-      epoch: options.epoch,
-      ...toLayoutArgs(options),
-      ...toStoreArgs(options),
-      options: readOptionFlags(options),
-      mirror: mirror?.map(resolveLegPath),
-      table: table === '-' ? readFileSync(0, 'utf8') : table,
-    });
-    const createdLines = report.createdLegs.map((leg) => `created ${leg}`);
-    const summary = `${report.name}  ${formatBytes(report.sizeBytes)}  ${report.uri ?? 'no URI'}`;
-    context.print(report, [
-      ...createdLines,
-      summary,
-      ...formatFreeSpaceWarnings(report),
-      ...formatSnapshotHint(mirror ?? [], options),
-    ]);
+    if (options.shrink === true && options.from === undefined)
+      command.error('error: --shrink requires --from LEG');
+    await create(new CommandContext(command), name, options);
   });
+}
+
+/** Creates the device and prints the result. With `--shrink`, makes the filesystem fit first. */
+async function create(
+  context: CommandContext,
+  name: string,
+  options: CreateOptions,
+): Promise<void> {
+  const { table, force, shrink } = options;
+  const mirror = splitLegList(options.mirror)?.map(resolveLegPath);
+  // Check the number of legs here, so that this usage error is reported even if the daemon is not
+  // running.
+  const countError = mirror === undefined ? undefined : validateLegCount(mirror.length);
+  if (countError !== undefined) throw new ControlError('bad-argument', countError);
+  const args = {
+    name,
+    force,
+    epoch: options.epoch,
+    ...toLayoutArgs(options),
+    ...toStoreArgs(options),
+    options: readOptionFlags(options),
+    mirror,
+    from: options.from === undefined ? undefined : resolveLegPath(options.from),
+    table: table === '-' ? readFileSync(0, 'utf8') : table,
+  };
+  const lines: string[] = [];
+  const report = await context.call('create', args).catch(async (error: unknown) => {
+    // The daemon checks the size after the content of the other legs, so a wrong leg does not cause
+    // a needless shrink.
+    const refusal = error instanceof ControlError ? error.refusal : undefined;
+    if (shrink !== true || refusal?.code !== 'filesystem-too-large') throw error;
+    const { shrinkFilesystem } = await import('../../daemon/tools/shrink.ts');
+    shrinkFilesystem(refusal.leg, refusal.sizeBytes);
+    lines.push(`shrank the filesystem on ${refusal.leg} to ${formatBytes(refusal.sizeBytes)}`);
+    return context.call('create', args);
+  });
+  lines.push(...report.createdLegs.map((leg) => `created ${leg}`));
+  lines.push(`${report.name}  ${formatBytes(report.sizeBytes)}  ${report.uri ?? 'no URI'}`);
+  if (mirror?.length === 1) {
+    const add = `dmio leg add ${shellQuote(name)} LEG`;
+    lines.push(`${name} is DEGRADED: it has only one leg. To add a leg, run: ${add}`);
+  }
+  context.print(report, [
+    ...lines,
+    ...formatFreeSpaceWarnings(report),
+    ...formatSnapshotHint(mirror ?? [], options),
+  ]);
+}
+
+/** Splits a single argument such as `a.img,b.img` at its commas, unless a file has that name. */
+function splitLegList(legs: string[] | undefined): string[] | undefined {
+  const [first = ''] = legs ?? [];
+  return legs?.length === 1 && !existsSync(first) ? first.split(',') : legs;
 }
 
 /** Returns a note if a disk has been filled with the device, which rules out snapshots. */

@@ -33,7 +33,7 @@ export function addServe(program: Command): void {
         or --stdio. See "dmio create --help" for the syntax of LEG and SIZE.
       `),
     )
-    .option('--mirror <LEG...>', 'serve a mirror of 2 to 64 legs', collectLegsOption)
+    .option('--mirror <LEG...>', 'serve a mirror of 1 to 64 legs', collectLegsOption)
     .option(
       '--linear <LEG>',
       'serve a single file, block device or NBD export without mirroring',

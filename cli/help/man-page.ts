@@ -9,7 +9,7 @@ import { reflow } from '../../core/control/reflow.ts';
 
 const DESCRIPTION = reflow(`
   dmio controls dmiod(8), a daemon that provides software RAID 1 in user space and serves it over NBD. A
-  mirror keeps the same data on 2 to 64 legs, which are files, block devices or exports of other NBD
+  mirror keeps the same data on 1 to 64 legs, which are files, block devices or exports of other NBD
   servers. Clients use the mirror as one block device, either directly over NBD or through /dev/nbdN.
 
   If a leg fails, I/O continues on the remaining legs, and "dmio status" shows the failed leg and the

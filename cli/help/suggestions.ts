@@ -72,7 +72,7 @@ export async function suggestNextStep(error: unknown, program: Command): Promise
   }
   const refusal = isParserError ? undefined : error.refusal;
   // The daemon refused to create a mirror because the first leg contains data. A new mirror copies
-  // its first leg to the other legs, so overriding the refusal with `dmio create --force` would
+  // its first leg to the other legs, so overriding the refusal with `dmio create --from` would
   // keep that data. Tell the user how to start with an empty mirror instead.
   if (refusal?.code === 'leg-has-data' && refusal.isSource) {
     return `. To erase the existing data instead, run: wipefs -a ${shellQuote(refusal.leg)}`;

@@ -9,7 +9,7 @@
 
 import { MAX_REGIONS } from '../base/error-bits.ts';
 
-const MIN_LEGS = 2;
+const MIN_LEGS = 1;
 
 /** Returns true for a remote or stacked leg, and false for a path. */
 export function isLegUri(leg: string): boolean {
@@ -58,7 +58,7 @@ export function toStackedLegName(name: string): string {
 }
 
 /**
- * Returns an error message unless `count` is from 2 to 64, the number of legs that a new mirror can
+ * Returns an error message unless `count` is from 1 to 64, the number of legs that a new mirror can
  * have, and otherwise undefined. The upper limit exists because a write goes to all legs in one
  * dm-io request, which can address 64 devices.
  */

@@ -123,6 +123,8 @@ const COMMAND_ARGS = {
     table: z.string().optional(),
     ...deviceArgs,
     ...storeArgs,
+    /** The leg in `mirror` whose data is kept. It becomes the first leg. */
+    from: z.string().optional(),
     /** Accepts legs that contain other data. All legs but the first are overwritten. */
     force: z.boolean().optional(),
   }),

@@ -29,12 +29,17 @@ export type Refusal =
   | { readonly code: 'unrecorded-legs'; readonly legs: readonly string[] }
   /**
    * The leg contains recognizable data, such as a filesystem. `isSource` is true if the initial
-   * resync would copy this leg to the others. Repeating the command with `--force` would then keep
-   * the data instead of overwriting it.
+   * resync would copy this leg to the others. Repeating the command with `--from` would then keep
+   * the data.
    */
   | { readonly code: 'leg-has-data'; readonly leg: string; readonly isSource: boolean }
   /** The leg was removed from its mirror, so its data is outdated. */
   | { readonly code: 'removed-leg'; readonly leg: string }
+  /**
+   * The new mirror would be smaller than the ext2, ext3 or ext4 filesystem on `leg`. It fits once
+   * the filesystem has been shrunk to `sizeBytes`.
+   */
+  | { readonly code: 'filesystem-too-large'; readonly leg: string; readonly sizeBytes: number }
   /** The leg still has I/O in flight or is not responding. The same command may succeed later. */
   | { readonly code: 'leg-not-ready' }
   /** The legs have no space for the size that `dmio resize` requested. */

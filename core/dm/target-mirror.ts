@@ -257,7 +257,7 @@ function parseExternalDir(externalArg: string): string {
 function parseLegs(words: ArgReader): MirrorLegArgs[] {
   const count = parseCount(words.next('the number of legs'), 'the number of legs');
   if (count < MIN_LEGS || count > MAX_LEGS) {
-    throw new TableError(`a mirror needs 2 to ${MAX_LEGS} legs, got ${count}`);
+    throw new TableError(`a mirror needs ${MIN_LEGS} to ${MAX_LEGS} legs, got ${count}`);
   }
   const legs: MirrorLegArgs[] = [];
   while (legs.length < count) {

@@ -19,7 +19,7 @@ import { METRICS_FORMAT, parseMetricsAddress } from '../monitoring/metrics.ts';
 import { LOG_LEVELS } from '../log/levels.ts';
 import { LISTEN_FORMAT, parseListenAddress, validateSocketPath } from '../net/listen.ts';
 import { parseDeviceSpec } from '../table/parse.ts';
-import { validateNotSingleLeg, listDevicePaths } from '../table/spec.ts';
+import { listDevicePaths } from '../table/spec.ts';
 import { ACCESS_KEYS, NETWORK_KEYS, checkRulesCanMatch, validateMetricsHost } from './network.ts';
 import { ENGINES } from '../uring/select-engine.ts';
 import { buildOptionShape } from '../../core/control/option-schema.ts';
@@ -90,8 +90,8 @@ const legs = z.array(path, { error: 'expected an array of legs' }).superRefine((
 });
 
 /**
- * Parses a device-mapper table. Rejects a mirror with a single leg, and a device that is given as a
- * number, because `5` looks like an offset and `8:16` may be a different disk after each boot.
+ * Parses a device-mapper table. Rejects a device that is given as a number,
+ * because `5` looks like an offset and `8:16` may be a different disk after each boot.
  */
 const tableLines = z
   .string({ error: 'expected table lines, as a string' })
@@ -99,7 +99,7 @@ const tableLines = z
     try {
       const spec = parseDeviceSpec(text);
       const paths = listDevicePaths(spec);
-      const errorText = validateNotSingleLeg(spec) ?? validateLegNames(paths);
+      const errorText = validateLegNames(paths);
       const number = paths.find((path) => /^\d+(?::\d+)?$/.test(path));
       if (errorText === undefined && number === undefined) return spec;
       context.addIssue(

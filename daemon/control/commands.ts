@@ -441,7 +441,7 @@ async function addLeg(
  * because the daemon's working directory differs from the user's.
  */
 function checkAbsolutePath(leg: string): void {
-  const errorText = validateLegs([leg, leg]);
+  const errorText = validateLegs([leg]);
   if (errorText !== undefined) throw new ControlError('bad-argument', errorText);
   if (isLegUri(leg) || resolve(leg) === leg) return;
   throw new ControlError('bad-argument', `leg ${leg}: expected an absolute path`);
@@ -450,7 +450,7 @@ function checkAbsolutePath(leg: string): void {
 /**
  * Converts the arguments of `create` to a request for the device manager, resolving relative paths
  * in options against `cwd`. The request permits creating missing leg files. `force` permits legs
- * that contain data.
+ * that contain data. The leg `from` is moved to the front, because the first leg is the sync source.
  * @throws ControlError with code `bad-argument` if a mirror leg is neither a URI nor an absolute
  *   path
  */
@@ -460,34 +460,16 @@ function argsToDeviceRequest(args: CommandArgs<'create'>): DeviceRequest {
   return {
     ...rest,
     ...resolvePathOptions(args, cwd ?? '/'),
+    mirror: args.mirror?.toSorted((a, b) => Number(b === args.from) - Number(a === args.from)),
     source: 'create',
     options: args.options ?? {},
     assumeClean: args.assumeClean === true,
     readOnly: args.readOnly === true,
     mayCreate: true,
     createHint: 'to create it, use --size SIZE',
-    content: force === true ? { kind: 'accept' } : buildContentPolicy(args),
+    content: force === true ? { kind: 'accept' } : { kind: 'refuse', hint: FORCE_HINT },
     metadata: 'new',
   };
 }
 
-/**
- * Returns the policy that refuses legs with existing data, together with the text that ends the
- * error message.
- *
- * That text normally warns that the first leg "would be copied" over the other legs. With
- * `--assume-clean` or a device-mapper table (which can specify `nosync`), the initial copy can be
- * skipped, so the text says "may be copied" instead.
- */
-function buildContentPolicy({
-  assumeClean,
-  table,
-}: CommandArgs<'create'>): DeviceRequest['content'] {
-  const verb = assumeClean === true || table !== undefined ? 'may' : 'would';
-  const force = 'To continue anyway, use --force';
-  return {
-    kind: 'refuse',
-    hint: `the initial resync ${verb} overwrite it. ${force}`,
-    firstLegHint: `because it is the first leg, its data would be kept and ${verb} be copied over the other legs. ${force}`,
-  };
-}
+const FORCE_HINT = 'the new mirror may overwrite it. To continue anyway, use --force';

@@ -121,7 +121,7 @@ export async function probeOrFail(
  * Like `probeOrFail` for an open leg, but returns undefined without probing if the file was just
  * created.
  */
-async function probeLeg(legs: OpenLegs, path: string): Promise<Content | undefined> {
+export async function probeLeg(legs: OpenLegs, path: string): Promise<Content | undefined> {
   return legs.created.includes(path)
     ? undefined
     : await probeOrFail(getDevice(legs, path), `leg ${path}`);

@@ -9,18 +9,20 @@ export interface Extent {
   /** The offset of the first byte after the content. */
   readonly endBytes: number;
   /** The program that can shrink the content, if there is one. */
-  readonly shrinkWith?: 'resize2fs' | 'btrfs filesystem resize' | 'fdisk';
+  readonly shrinkWith?: 'resize2fs' | 'btrfs' | 'pvresize' | 'sfdisk';
+  /** For a GPT, the value of `endBytes` if the backup table directly followed the last partition. */
+  readonly minBytes?: number;
 }
 
 /**
- * All fields that are read here lie within this many bytes of the start. A shorter buffer is padded
- * with zeros.
+ * All fields that are read here lie within this many bytes of the start, which covers the default
+ * metadata area of LVM. A shorter buffer is padded with zeros.
  */
-const HEADER_BYTES = 68 * 1024;
+const HEADER_BYTES = 2 ** 20;
 
 /**
  * Returns where the filesystem or partition table ends. Returns undefined if the format is not
- * ext2/3/4, XFS, Btrfs, MBR or GPT, or if the header is invalid.
+ * ext2/3/4, XFS, Btrfs, LVM, MBR or GPT, or if the header is invalid.
  * @param format blkid's TYPE or PTTYPE
  * @param head the first bytes of the device
  */
@@ -50,12 +52,14 @@ function parseExtent(format: string, head: Buffer, logicalBlockBytes: number): E
       // device.
       return {
         endBytes: Number(head.readBigUInt64LE(0x1_00d1)),
-        shrinkWith: 'btrfs filesystem resize',
+        shrinkWith: 'btrfs',
       };
     case 'dos':
-      return { endBytes: readMbrSectors(head) * logicalBlockBytes, shrinkWith: 'fdisk' };
+      return { endBytes: readMbrSectors(head) * logicalBlockBytes, shrinkWith: 'sfdisk' };
     case 'gpt':
-      return readGptExtent(head.subarray(SECTOR_SIZE, 2 * SECTOR_SIZE));
+      return readGptExtent(head);
+    case 'LVM2_member':
+      return readLvmExtent(head);
     default:
       return undefined;
   }
@@ -86,11 +90,12 @@ function readMbrSectors(mbr: Buffer): number {
 }
 
 /**
- * Returns the end of a GPT with 512-byte sectors, given its primary header. A GPT ends with its
+ * Returns the end of a GPT with 512-byte sectors, given the start of the disk. A GPT ends with its
  * backup header, which follows all partitions. Returns undefined if the header is too short, fails
  * its CRC, or places the backup header before the end of the usable area.
  */
-function readGptExtent(sector: Buffer): Extent | undefined {
+function readGptExtent(head: Buffer): Extent | undefined {
+  const sector = head.subarray(SECTOR_SIZE, 2 * SECTOR_SIZE);
   // Verify the primary GPT header here, because blkid also accepts a GPT of which only the backup
   // is valid.
   const header = Buffer.from(sector.subarray(0, sector.readUInt32LE(12)));
@@ -99,5 +104,49 @@ function readGptExtent(sector: Buffer): Extent | undefined {
   if (crc32(header.fill(0, 16, 20)) !== checksum) return undefined;
   const backupLba = Number(header.readBigUInt64LE(32));
   const lastUsableLba = Number(header.readBigUInt64LE(48));
-  return backupLba > lastUsableLba ? { endBytes: (backupLba + 1) * SECTOR_SIZE } : undefined;
+  if (backupLba <= lastUsableLba) return undefined;
+  const extent = { endBytes: (backupLba + 1) * SECTOR_SIZE, shrinkWith: 'sfdisk' } as const;
+  const entriesStart = Number(header.readBigUInt64LE(72)) * SECTOR_SIZE;
+  const entryBytes = header.readUInt32LE(84);
+  const entriesEnd = entriesStart + header.readUInt32LE(80) * entryBytes;
+  if (entryBytes < 128 || entriesEnd > head.length) return extent;
+  // Each entry has its last sector at offset 40. An unused entry is all zeros.
+  let lastLba = 0;
+  for (let at = entriesStart; at < entriesEnd; at += entryBytes)
+    lastLba = Math.max(lastLba, Number(head.readBigUInt64LE(at + 40)));
+  return { ...extent, minBytes: (lastLba + 2) * SECTOR_SIZE + entriesEnd - entriesStart };
+}
+
+/**
+ * Returns the size of an LVM physical volume (PV), or undefined if it cannot be determined.
+ *
+ * The label is in one of the first four sectors, and leads to the PV header: the UUID, the size, and
+ * the lists of data and metadata areas. For a PV in a volume group, pvresize updates only `dev_size`
+ * in the group's metadata text, so that value takes precedence over the header's size.
+ */
+function readLvmExtent(head: Buffer): Extent | undefined {
+  const readU64 = (at: number): number =>
+    at + 8 <= head.length ? Number(head.readBigUInt64LE(at)) : 0;
+  const label = [0, 1, 2, 3]
+    .map((sector) => sector * SECTOR_SIZE)
+    .find((at) => head.toString('latin1', at, at + 8) === 'LABELONE');
+  if (label === undefined) return undefined;
+  const header = label + head.readUInt32LE(label + 20);
+  // Both lists consist of (offset, size) pairs, and end with an offset of 0.
+  let at = header + 40;
+  while (readU64(at) !== 0) at += 16;
+  const [area, areaBytes] = [readU64(at + 16), readU64(at + 24)];
+  if (area === 0 || area + areaBytes > head.length) return undefined;
+  const secondAreaEnd = readU64(at + 32) + readU64(at + 40);
+  const [offset, length] = [readU64(area + 40), readU64(area + 48)];
+  let sizeBytes = readU64(header + 32);
+  if (offset !== 0) {
+    // The text is in a ring buffer that starts after the first sector of the area.
+    const ring = head.toString('latin1', area + SECTOR_SIZE, area + areaBytes);
+    const text = (ring + ring).slice(offset - SECTOR_SIZE, offset - SECTOR_SIZE + length);
+    const uuid = head.toString('latin1', header, header + 32);
+    const section = text.replaceAll('-', '').split(`id = "${uuid}"`)[1]?.split('}')[0];
+    sizeBytes = Number(/dev_size = (\d+)/m.exec(section ?? '')?.[1]) * SECTOR_SIZE;
+  }
+  return { endBytes: Math.max(sizeBytes, secondAreaEnd), shrinkWith: 'pvresize' };
 }

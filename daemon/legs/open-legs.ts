@@ -20,7 +20,7 @@ import { assert } from '../../core/base/assert.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import type { SavedFingerprint } from '../../core/remote/fingerprints.ts';
-import { resolveCacheMode } from '../../core/control/cache.ts';
+import { resolveCacheMode, type CacheMode } from '../../core/control/cache.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { isRemoteLeg, isLegUri, parseStackedDeviceName } from '../../core/control/leg-name.ts';
 import {
@@ -35,6 +35,7 @@ import type { WriteStamp } from '../state/device-record.ts';
 import type { FileDevice } from '../fsio/file-device.ts';
 import { validateNewLegPath } from '../fsio/new-file.ts';
 import { OpenError, takenOverError } from '../fsio/open-error.ts';
+import { describeError } from '../os/system-error.ts';
 import { RemoteLeg } from '../remote/leg.ts';
 import type { MirrorSpec } from '../table/spec.ts';
 import { AbsentDevice } from './absent-device.ts';
@@ -82,11 +83,15 @@ export interface OpenLegsOptions {
   readonly readOnly: boolean;
   /** The size with which missing leg files are created, if any are to be created. */
   readonly createBytes?: number | undefined;
+  /** A leg that is opened first, and whose size is the default for `createBytes`. */
+  readonly createLike?: string | undefined;
   /**
    * Advice on creating a missing leg, which is appended to the error. Empty or omitted if there is
    * no such advice.
    */
   readonly createHint?: string;
+  /** Overrides the `cache` option. */
+  readonly cacheMode?: CacheMode;
   /** Marks one of the paths as a dirty log device instead of a leg. */
   readonly dirtyLog?: DirtyLogFile | undefined;
   /** Fingerprints (hashes of sample blocks) of data that a reopened remote leg must still hold. */
@@ -256,11 +261,13 @@ export class OpenLegs {
     const intent = options.claimOnOpen === true ? 'claim' : 'inspect';
     const writer = { ...this.writer, intent } as const;
     const overrides = {
-      cache: resolveCacheMode(this.cache, path),
+      cache: options.cacheMode ?? resolveCacheMode(this.cache, path),
       maxBlockBytes: this.blockBytes,
       writer,
     };
-    return openLeg(path, { ...options, ...overrides, createBytes: options.createBytes ?? null });
+    const model = this.getBlockDevice(options.createLike ?? '');
+    const createBytes = options.createBytes ?? (model ? sectorsToBytes(model.sectors) : null);
+    return openLeg(path, { ...options, ...overrides, createBytes });
   }
 
   /**
@@ -520,6 +527,24 @@ export class OpenLegs {
     }
   }
 
+  /** Returns true if the `cache` option explicitly requires O_DIRECT for the leg. */
+  requiresDirect(path: string): boolean {
+    return resolveCacheMode(this.cache, path) === 'none';
+  }
+
+  /**
+   * Reopens an idle file or disk through the page cache, so that it accepts blocks of `blockBytes`.
+   * @throws ControlError if the leg cannot be opened, or is no longer the same file or disk
+   */
+  async reopenBuffered(path: string): Promise<void> {
+    assert(this.openOptions !== undefined, 'cannot reopen legs that were not opened');
+    const key = this.keys.get(path);
+    await this.closeOne(path);
+    await this.openAdditional(path, { ...this.openOptions, cacheMode: 'writeback' });
+    if (this.keys.get(path) !== key)
+      throw new ControlError('busy', `leg ${path} was replaced while it was being opened`);
+  }
+
   /** Closes all legs that are not in `paths`. */
   async closeOthers(paths: readonly string[]): Promise<void> {
     for (const path of [...this.devices.keys(), ...this.stacked.keys()]) {
@@ -580,7 +605,8 @@ export class OpenLegs {
    */
   async rollBackOne(path: string): Promise<void> {
     const wasUnowned = this.previouslyUnowned.has(path);
-    await (await this.release(path))?.abandon();
+    const device = await this.release(path);
+    await device?.abandon().catch(this.logFailedRollback);
     if (wasUnowned) await this.releaseClaims([path]);
   }
 
@@ -614,7 +640,8 @@ export class OpenLegs {
 
   /**
    * Closes all legs, removes the leg files and the mirror state file that were newly created, and
-   * releases the legs that had no owner before.
+   * releases the legs that had no owner before. A file that cannot be removed or truncated is only
+   * logged, so that all locks are released and the caller can report the original error.
    */
   async rollBack(): Promise<void> {
     for (const pending of this.pendingOpens.values()) {
@@ -624,10 +651,11 @@ export class OpenLegs {
       );
     }
     this.pendingOpens.clear();
-    for (const device of this.devices.values()) await device.abandon();
+    for (const device of this.devices.values())
+      await device.abandon().catch(this.logFailedRollback);
     this.devices.clear();
     await this.closeStateFile();
-    await this.removeNewStateFile();
+    await this.removeNewStateFile().catch(this.logFailedRollback);
     await this.releaseStacked();
     await this.undoClaims();
   }
@@ -636,6 +664,14 @@ export class OpenLegs {
   undoClaims(): Promise<void> {
     return this.releaseClaims([...this.previouslyUnowned]);
   }
+
+  private readonly logFailedRollback = (error: unknown): void => {
+    const { log, upper: device = '' } = this.openOptions ?? {};
+    log?.warn(
+      { device, why: describeError(error) },
+      'cannot undo the creation or extension of a file',
+    );
+  };
 
   private async releaseStacked(): Promise<void> {
     for (const lower of this.stacked.values()) await lower.release();

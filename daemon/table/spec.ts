@@ -58,15 +58,6 @@ export function createMirrorSpec(
   return { kind: 'mirror', sectors, regionSectors, metadata, sync: undefined, legs, features };
 }
 
-/**
- * Returns an error message if the spec is a mirror with only one leg, and otherwise undefined. This
- * check is for new mirrors only, because a mirror that was reduced to one leg must remain valid.
- */
-export function validateNotSingleLeg(spec: DeviceSpec | undefined): string | undefined {
-  if (spec?.kind !== 'mirror' || spec.legs.length > 1) return undefined;
-  return 'table line 1: a mirror needs 2 to 64 legs, got 1';
-}
-
 /** Returns the spec with the legs of a mirror replaced. Returns any other spec unchanged. */
 export function withLegs(spec: DeviceSpec, legs: MirrorSpec['legs']): DeviceSpec {
   if (spec.kind !== 'mirror') return spec;

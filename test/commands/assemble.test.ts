@@ -182,7 +182,8 @@ it('refuses to assemble a stale leg alone, and suggests how to recover its data'
   await ok('leg fail data b.img');
   await write(1, 0, 1);
   await ok('remove data');
-  const hint = 'from the data on the remaining leg: dmio create NAME --mirror LEG NEW --force';
+  const hint =
+    'from the data on the remaining leg: dmio create NAME --mirror LEG NEW --from LEG --force';
   await expectRefused(5, hint, 'assemble b.img');
   await ok('create rest --mirror b.img new.img --size 16M --force');
   await waitForSync('rest');
@@ -263,8 +264,7 @@ describe('dmio create', () => {
     const native = 'create x --log native --mirror';
     const ownMetadataError =
       /a\.img belongs to mirror data \(UUID .*--force.*run: dmio assemble .*a\.img .*b\.img$/m;
-    const overwriteError =
-      /b\.img belongs to mirror data .*; the initial resync would overwrite it/;
+    const overwriteError = /b\.img belongs to mirror data .*; the new mirror may overwrite it/;
     const tooSmallError =
       /dm:small \(1048576 bytes\) is too small .* of 1048576 bytes plus .* \(\d+ bytes in total\); .*use --log core or/;
     await expectRefused(5, ownMetadataError, `${native} a.img b.img`);

@@ -68,7 +68,7 @@ function hashFiles(): readonly string[] {
 /** The start of the error for fs.img, on which `makeBadLegs` creates an ext2 filesystem. */
 const FILESYSTEM_MESSAGE = 'leg F/fs.img contains a filesystem (ext2)';
 /** The error if fs.img is the first leg, which a new mirror (RAID 1) copies to its other legs. */
-const FIRST_LEG_MESSAGE = `${FILESYSTEM_MESSAGE}; because it is the first leg, its data would be kept and would be copied over the other legs`;
+const FIRST_LEG_MESSAGE = `${FILESYSTEM_MESSAGE}; to keep that data, use --from F/fs.img`;
 /** The device-mapper targets that dmiod implements, as an error message lists them. */
 const TARGETS = 'delay, dust, error, flakey, linear, mirror, striped, zero';
 
@@ -99,9 +99,9 @@ $ create x --mirror a.img odd.img
 $ create x --mirror a.img empty.img
 1 leg F/empty.img is empty
 $ create x --mirror a.img fs.img
-5 ${FILESYSTEM_MESSAGE}; the initial resync would overwrite it. To continue anyway, use --force
+5 ${FILESYSTEM_MESSAGE}; it would be overwritten from the first leg, F/a.img, which has no recognizable data. --force does not allow that. To keep the data, use --from F/fs.img. To discard it, run: wipefs -a F/fs.img
 $ create x --mirror fs.img a.img
-5 ${FIRST_LEG_MESSAGE}. To continue anyway, use --force. To erase the existing data instead, run: wipefs -a F/fs.img
+5 ${FIRST_LEG_MESSAGE}. To erase the existing data instead, run: wipefs -a F/fs.img
 $ create x --mirror --size 1M a.img
 2 option '--mirror <LEG...>' argument '--size' is invalid. Expected a leg. For a file whose name starts with "-", write ./--size
 $ create x --mirror a.img ''

@@ -167,7 +167,7 @@ it('prints versions and targets, and reports usage errors without a daemon', asy
   );
   await stop();
   expect(await dmio('version')).toMatchObject({ code: 3, stdout: `dmio     ${VERSION}\n` });
-  expect((await dmio('create x --mirror a.img')).code).toBe(2);
+  expect((await dmio(`create x --mirror ${'a.img '.repeat(65)}`)).code).toBe(2);
   expect((await dmio('create x --mirror a.img b.img')).code).toBe(3);
 });
 

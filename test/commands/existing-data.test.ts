@@ -135,6 +135,7 @@ describe('an md member whose superblock is at its end', () => {
     await start();
     await expectError(expectedError(command), command);
     expect(hashFile('md.img')).toBe(before);
+    if (!command.includes('disk=')) shell('mkfs.ext4 -q a.img 4M');
     await ok(command, '--force');
   });
 
@@ -317,7 +318,7 @@ describe('the size of a mirror that keeps the data of a leg', () => {
   });
 
   it('depends on the second leg only if the legs are declared to be in sync', async () => {
-    createSparseFile('a.img', 12 * MIB);
+    makeImage('a.img', 'mkfs.ext4 -q @', 12 * MIB);
     makeImage('b.img', 'mkfs.ext4 -q @');
     await start();
     await expectRefused(5, TOO_SMALL, 'create m --mirror a.img b.img --force --assume-clean');
@@ -424,11 +425,11 @@ describeAsRoot('a disk that an ext4 filesystem fills', () => {
     const disk = shell('losetup --find --show disk.img');
     try {
       await start();
-      const create = `create data --mirror ${disk} b.img --force`;
+      const create = `create data --mirror ${disk} b.img --from ${disk}`;
       const { code, stderr } = await dmio(create);
       expect(code).toBe(5);
       expect(stderr).not.toContain('--size');
-      const [, shrink = 'false'] = /\((e2fsck -f .*K)\)/.exec(stderr) ?? [];
+      const [, shrink = 'false'] = /with: (e2fsck -f .*K)$/m.exec(stderr) ?? [];
       // Without a terminal, e2fsck needs -p.
       shell(shrink.replace('e2fsck -f', 'e2fsck -fp'));
       await ok(create);

@@ -163,7 +163,7 @@ describe('dmio create, when the first leg does not exist and another leg holds d
       copyFileSync('b', 'before');
       const make = (legs: string): string =>
         `create data --size 4M --log ${logType} --mirror ${legs}`;
-      await expectRefused(5, /specify .*\/b first\. To overwrite it, use --force$/m, make('a b'));
+      await expectRefused(5, /use --from .*\/b\. To overwrite it, use --force$/m, make('a b'));
       await expectRefused(5, /the legs are not identical/, make('b a'), '--assume-clean');
       expect(['a', 'L'].filter((file) => existsSync(file))).toEqual([]);
       expect(readFileSync('b').equals(readFileSync('before'))).toBe(true);

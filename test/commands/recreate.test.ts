@@ -174,17 +174,7 @@ it.each(['core', 'disk=log', 'native'])(
     await ok('leg remove data a.img');
     const table = (await ok('table data')).trim();
     await ok('remove data');
-    // A new mirror with only one leg requires --force. With the native log, the superblock shows
-    // that the mirror already exists, so --force is not needed.
-    if (logType !== 'native') {
-      await expectRefused(
-        1,
-        '2 to 64 legs, got 1; to recreate a mirror that has only this leg left, use --force',
-        'create data --table',
-        table,
-      );
-    }
-    await ok('create data --table', table, ...(logType === 'native' ? [] : ['--force']));
+    await ok('create data --table', table);
     expect(await legStates()).toEqual(['b.img in-sync']);
     await ok('leg add data c.img --create');
     await waitForSync();

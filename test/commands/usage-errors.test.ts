@@ -39,7 +39,7 @@ const USAGE_ERRORS: UsageError[] = [
   ['create vm --mirror new1.img new2.img --size 4MB', '4M'],
   ['create vm --mirror new1.img new2.img --size 4 M', '--size 4M'],
   ['create vm --mirror new1.img new2.img --size', '--size 1G'],
-  ['create vm --mirror c.img', 'a mirror needs 2 to 64 legs'],
+  [`create vm --mirror ${'c.img '.repeat(65)}`, 'a mirror needs 1 to 64 legs'],
   ['create vm --mirror c.img disks', 'not a file or block device'],
   ['create vm --mirror c.img a.img', 'data'],
   ['create data --mirror c.img new.img --size 4M', 'dmio remove data'],

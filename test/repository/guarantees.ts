@@ -119,6 +119,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
       'integration/takeover',
       'waits for an unreachable host, continues after fencing, and re-adds the leg automatically',
     ],
+    'zero-superblock': ['commands/migrate', 'keeps the data and makes the leg an ordinary file'],
     examine: [
       'commands/remote-legs',
       'is recognized under a different URI, and after its server has moved',

@@ -32,6 +32,7 @@ import { applyPlanToLegs } from './plan.ts';
 import { Device } from '../device.ts';
 import { OpenLegs } from '../../legs/open-legs.ts';
 import { restoreMissingLegKeys, transferLegOwnership } from '../checks/ownership.ts';
+import { adaptLegsToBlockSize } from '../checks/block-size.ts';
 import { StartError } from '../failed-device.ts';
 import { findUpperThread, type DataThread } from '../../legs/stack.ts';
 import { startLocalRuntime, startWorkerRuntime } from './start-runtime.ts';
@@ -156,6 +157,12 @@ export async function activateDevice(
   else if (!legs.isReadOnly) legs.checkUnowned();
   const definition = completeDefinition(activation);
   legs.blockBytes = definition.blockBytes;
+  if (plan !== null)
+    await adaptLegsToBlockSize(
+      legs,
+      plan.legs.map(({ path }) => path),
+      log,
+    );
 
   // 2. Build the table in the thread that will perform the I/O. Nothing runs yet.
   const startRuntime = context.engine === 'uring' ? startWorkerRuntime : startLocalRuntime;
@@ -258,7 +265,8 @@ async function prepareMirrorLegs(
  * Returns the definition with the following values filled in:
  *
  * - The size and the legs of a mirror, from the plan, because the metadata is authoritative.
- * - `blockBytes`, the logical block size for clients, unless the definition already has one.
+ * - `blockBytes`, the logical block size for clients. The first that exists applies: the size in
+ *   the definition, in the superblock, of the leg whose data is kept, or of the largest leg.
  * - `writer`, the ID and epoch number with which this host identifies itself to the NBD servers of
  *   remote legs. A host that takes over a mirror uses a higher epoch, and the servers then reject
  *   writes from the previous host.
@@ -269,7 +277,11 @@ function completeDefinition({ definition, legs, plan }: Activation): DeviceDefin
     spec = withLegs({ ...spec, sectors: plan.assembly.authoritative.dataSectors }, plan.legs);
   const open = legs.getBlockDevices(listLegs(spec).map(({ path }) => path));
   const { logicalBlockSize } = stackLimits([...open.values()].map(({ limits }) => limits));
-  const { blockBytes = logicalBlockSize } = definition;
+  const blockBytes =
+    definition.blockBytes ??
+    plan?.assembly.authoritative.blockBytes ??
+    legs.blockBytes ??
+    logicalBlockSize;
   const { id, number } = legs.writer;
   return { ...definition, spec, blockBytes, writer: { id, number } };
 }

@@ -231,7 +231,7 @@ function invalidateInactiveLegs(
 
 const NO_IN_SYNC_LEG_HINT =
   '. If the in-sync legs are permanently lost, create a new mirror from the data on ' +
-  'the remaining leg: dmio create NAME --mirror LEG NEW --force';
+  'the remaining leg: dmio create NAME --mirror LEG NEW --from LEG --force';
 
 /**
  * Selects the authoritative superblock, checks it against what the daemon knows, reads the bitmaps,

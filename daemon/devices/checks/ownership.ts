@@ -200,10 +200,10 @@ export function checkRequestNotStale(
     const [first] = inSync;
     const missingText =
       first === undefined ? 'is missing writes' : `is missing writes that are on ${first.path}`;
-    const hint =
-      index === 0
-        ? `Specify ${first?.path ?? 'an in-sync leg'} first`
-        : 'Do not use --assume-clean or nosync with this leg';
+    const current = first?.path ?? 'an in-sync leg';
+    const keep =
+      request.from === undefined ? `Specify ${current} first` : `Use --from with ${current}`;
+    const hint = index === 0 ? keep : 'Do not use --assume-clean or nosync with this leg';
     throw new ControlError(
       'would-lose-data',
       `leg ${path} ${stateText} device ${stripTombstonePrefix(record.name)} and ` +

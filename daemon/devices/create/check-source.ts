@@ -6,7 +6,7 @@
  * that command would create an empty file and copy it over the surviving data.
  */
 import { ControlError } from '../../../core/control/error.ts';
-import type { DeviceRequest } from './spec.ts';
+import { describeKeeping, type DeviceRequest } from './spec.ts';
 import { classifyLegContent, statLeg, isMissingOrEmpty } from '../../legs/blank-check.ts';
 
 /**
@@ -31,11 +31,16 @@ export function getRequestedMirror({ mirror, table, assumeClean }: DeviceRequest
  *
  * Only requests that can create leg files (`mayCreate` and a size) are checked. Call this before
  * the legs are opened, because opening creates the missing files.
+ * @throws ControlError with code `no-leg` if the leg that `--from` names is missing or empty
  */
 export async function validateSyncSource(
   request: DeviceRequest,
 ): Promise<ControlError | undefined> {
-  const { mayCreate, sizeBytes, content, source } = request;
+  const { mayCreate, sizeBytes, content, source, from } = request;
+  if (from !== undefined && isMissingOrEmpty(await statLeg(from))) {
+    const hint = 'Specify the leg that contains the data';
+    throw new ControlError('no-leg', `--from ${from}: the leg is missing or empty. ${hint}`);
+  }
   const { legs, assumeCleanOption } = getRequestedMirror(request);
   if (legs.length === 0 || !mayCreate || sizeBytes === undefined) return undefined;
   const stats = await Promise.all(legs.map(statLeg));
@@ -58,6 +63,6 @@ export async function validateSyncSource(
   const isForced = content.kind === 'accept' && source !== 'serve';
   if (emptyLeg !== legs[0] || isForced) return undefined;
   const forceHint = source === 'serve' ? '' : '. To overwrite it, use --force';
-  const hint = `the initial resync would overwrite that data. To keep the data, specify ${dataLeg} first${forceHint}`;
+  const hint = `the initial resync would overwrite that data. To keep the data, ${describeKeeping(request, dataLeg)}${forceHint}`;
   return new ControlError('would-lose-data', `${message}; ${hint}`);
 }

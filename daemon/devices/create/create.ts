@@ -7,11 +7,10 @@
  * legs for existing data and initializes new metadata. assemble/activate.ts starts the device. On
  * failure, created files are deleted and overwritten sectors are restored.
  */
-import { ControlError } from '../../../core/control/error.ts';
 import type { MetadataSpec } from '../../../core/dm/target-mirror.ts';
 import type { DeviceDefinition } from '../../state/device-record.ts';
 import { getCapabilities, NATIVE_METADATA } from '../../table/metadata.ts';
-import { validateNotSingleLeg, createLinearSpec } from '../../table/spec.ts';
+import { createLinearSpec } from '../../table/spec.ts';
 import type { Device } from '../device.ts';
 import { getRecordedLegSizes } from '../checks/grown-legs.ts';
 import { SectorUndoLog } from '../../legs/undo-log.ts';
@@ -22,6 +21,7 @@ import { computeLegFileBytes } from '../metadata/native.ts';
 import { isReadOnlyRequest } from '../metadata/read-only.ts';
 import { resolveMetadata, selectMode } from '../metadata/select.ts';
 import { getRequestedMirror, validateSyncSource } from './check-source.ts';
+import { keepSourceBlockSize } from '../checks/block-size.ts';
 import { checkRequestNotStale } from '../checks/ownership.ts';
 import {
   checkDeviceRequest,
@@ -49,7 +49,7 @@ export interface CreateResult {
  * that. A new mirror also takes over its remote legs from any other host, and erases the metadata
  * of other mirrors from the legs.
  * @throws ControlError if the request is invalid, would destroy data, or fails. Created files are
- *   then deleted and overwritten sectors restored, but an existing file may remain extended.
+ *   then deleted and overwritten sectors restored, as far as the storage allows. The legs are always closed.
  */
 export async function createDevice(
   request: DeviceRequest,
@@ -118,7 +118,9 @@ async function prepareMirror(
 ): Promise<PreparedMirror> {
   const { request, legs, context } = opened;
   const sizes = getRecordedLegSizes(context.store);
-  const marked = await findLegsWithMetadata(legs, listSpecPaths(request), sizes);
+  const findMarked = (): Promise<Creation['marked']> =>
+    findLegsWithMetadata(legs, listSpecPaths(request), sizes);
+  const marked = await findMarked();
   const metadata = resolveMetadata({ request, legs, marked }, requested);
   checkRequestOptions(request, metadata);
   if (request.metadata === 'start-or-new')
@@ -127,14 +129,11 @@ async function prepareMirror(
   const mode = selectMode(metadata, legs.isReadOnly);
   const adopted = await mode.adopt?.(creation);
   if (adopted) return adopted;
-  // A mirror table with only one leg is usually a mistake. `--force` allows such a table, so that a
-  // mirror that was reduced to one leg can be recreated.
-  const isForced = request.content.kind === 'accept' && request.source !== 'serve';
-  const errorText = isForced || legs.isReadOnly ? undefined : validateNotSingleLeg(request.table);
-  const hint = 'to recreate a mirror that has only this leg left, use --force';
-  if (errorText !== undefined) throw new ControlError('bad-table', `${errorText}; ${hint}`);
   checkRequestNotStale(request, legs, context.store);
-  return mode.create(creation);
+  const source = marked.find(({ path }) => path === listSpecPaths(request)[0]);
+  const wasReopened = await keepSourceBlockSize(request, legs, source?.metadata);
+  // `marked` refers to the open devices, so it is outdated if legs have been reopened.
+  return mode.create(wasReopened ? { ...creation, marked: await findMarked() } : creation);
 }
 
 /**
@@ -165,6 +164,7 @@ async function openRequestedLegs(
     readOnly,
     cache: request.options.cache ?? [],
     createBytes: mayCreate ? legBytes : undefined,
+    createLike: request.from,
     createHint: hint,
     epoch: request.epoch,
     dirtyLog:

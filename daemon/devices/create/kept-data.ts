@@ -8,17 +8,19 @@
  * overrides it.
  *
  * The exception is a leg without a known signature, whose data may be left over from earlier use.
- * An explicit size may cut off such data. Without an explicit size, the part that is cut off has to
- * be zeros.
+ * An explicit size may cut off such data, unless `--from` names the leg. Otherwise the part that is
+ * cut off has to be zeros.
  */
 import { sectorsToBytes, sectorsCeil, sectorsFloor } from '../../../core/base/units.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { isLegUri } from '../../../core/control/leg-name.ts';
+import type { Refusal } from '../../../core/control/refusal.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
-import { canHoldMirror } from '../../../core/mirror/format/layout.ts';
+import { canHoldMirror, computeMinLegSectors } from '../../../core/mirror/format/layout.ts';
 import { getImageSectors } from '../../../core/mirror/format/superblock.ts';
 import { FileDevice } from '../../fsio/file-device.ts';
+import type { Extent } from '../../legs/extent.ts';
 import { probeContent, type Content } from '../../legs/probe.ts';
 import { readNonZeroChunks } from '../../legs/sector-io.ts';
 import { describeError } from '../../os/system-error.ts';
@@ -30,8 +32,7 @@ import { formatOption, type DeviceRequest } from './spec.ts';
 
 /**
  * The part of a leg beyond the end of the device can have terabytes, so only this much at each end
- * of that part is checked for zeros. 16 MiB is enough to cover the area that a bitmap of the
- * default size overwrites.
+ * of that part is checked for zeros, in addition to the area that the metadata would overwrite.
  */
 const ZERO_CHECK_SECTORS = sectorsFloor(16 * 2 ** 20);
 
@@ -64,14 +65,14 @@ export async function refuseTruncation(creation: Creation, spec: MirrorSpec): Pr
     // start of the leg does not describe the part at that offset.
     if (device === undefined || startSector !== 0 || device.sectors <= spec.sectors) continue;
     const metadata = marked.find((leg) => leg.path === path)?.metadata;
-    const problem = await findTruncation(mirror, path, device, metadata);
-    if (problem !== undefined) throw new ControlError('would-lose-data', `leg ${path} ${problem}`);
+    const error = await findTruncation(mirror, path, device, metadata);
+    if (error !== undefined) throw error;
   }
 }
 
 /**
  * Probes one leg for data beyond the end of the device. Returns undefined if all data fits, and
- * otherwise the part of the error message that follows "leg PATH". If the leg cannot be probed, the
+ * otherwise the error. If the leg cannot be probed, the
  * whole leg counts as data.
  */
 async function findTruncation(
@@ -79,39 +80,52 @@ async function findTruncation(
   path: string,
   device: BlockDevice,
   metadata: LegWithMetadata['metadata'] | undefined,
-): Promise<string | undefined> {
+): Promise<ControlError | undefined> {
   const { request, spec } = mirror;
   // `whole` is the size to assume for content of unknown size. On a leg of an earlier mirror, that
   // size excludes the snapshot store and the metadata.
   const former = metadata?.kind === 'superblock' ? metadata.superblock : null;
   const whole = getImageSectors(former?.dataSectors ?? device.sectors, former);
-  const refusal = (finding: string, needed: number, alternatives: string): string | undefined =>
+  const refusal = (
+    finding: string,
+    needed: number,
+    alternatives: string,
+    details?: Refusal,
+  ): ControlError | undefined =>
     needed <= spec.sectors
       ? undefined
-      : `${finding}, but the device would have only ${sectorsToBytes(spec.sectors)} bytes. ` +
-        `To keep the data, ${describeEnlarging(mirror, needed)}${alternatives}`;
+      : new ControlError(
+          'would-lose-data',
+          `leg ${path} ${finding}, but the device would have only ${sectorsToBytes(spec.sectors)} ` +
+            `bytes. To keep the data, ${describeEnlarging(mirror, needed)}${alternatives}`,
+          details,
+        );
   const assumed = `so all ${sectorsToBytes(whole)} bytes of the leg are assumed to be in use`;
   try {
     const content = await probeContent(device);
     if (content !== undefined) {
       const { description, extent } = content;
-      const alternatives = describeAlternatives(content, path, spec.sectors);
+      const sizeBytes = sectorsToBytes(spec.sectors);
+      const alternatives = describeAlternatives(request, content, path, sizeBytes);
+      const canShrink = extent?.shrinkWith === 'resize2fs' && !isLegUri(path);
       return extent === undefined
         ? refusal(`contains ${description} of unknown size, ${assumed}`, whole, alternatives)
         : refusal(
             `contains ${description} of ${extent.endBytes} bytes`,
             Math.min(sectorsCeil(extent.endBytes), device.sectors),
             alternatives,
+            canShrink ? { code: 'filesystem-too-large', leg: path, sizeBytes } : undefined,
           );
     }
+    const isSource = path === request.from;
     const isSizeExplicit = request.sizeBytes !== undefined || request.table !== undefined;
     // Skip the search for unidentified data at the end of the leg if the user specified the size,
     // or if the leg has damaged metadata of an earlier mirror, which would be mistaken for data.
-    if (isSizeExplicit || metadata?.kind === 'invalid') return undefined;
-    const ends = { startSectors: ZERO_CHECK_SECTORS, endSectors: ZERO_CHECK_SECTORS };
-    if ((await readNonZeroChunks(device, spec.sectors, whole, ends)).length === 0) return undefined;
-    const discard =
-      '. If the data at the end of the leg is not needed, specify the device size explicitly';
+    if ((isSizeExplicit && !isSource) || metadata?.kind === 'invalid') return undefined;
+    if (await isTailZero(device, spec, whole)) return undefined;
+    const discard = isSource
+      ? ''
+      : '. If the data at the end of the leg is not needed, specify the device size explicitly';
     return refusal(`contains unidentified data, ${assumed}`, whole, discard);
   } catch (error) {
     return refusal(
@@ -120,6 +134,23 @@ async function findTruncation(
       '',
     );
   }
+}
+
+/** Returns true if the leg appears to contain only zeros from the end of the mirror to `end`. */
+async function isTailZero(device: BlockDevice, spec: MirrorSpec, end: number): Promise<boolean> {
+  const step = ZERO_CHECK_SECTORS;
+  const metadataSectors = getCapabilities(spec.metadata).isOnLegs
+    ? computeMinLegSectors(spec.sectors, spec.regionSectors) - spec.sectors
+    : 0;
+  const starts = [spec.sectors];
+  for (let at = Math.max(spec.sectors, end - metadataSectors - step); at < end; at += step)
+    starts.push(at);
+  for (const at of starts) {
+    const ends = { startSectors: step, endSectors: 0 };
+    if ((await readNonZeroChunks(device, at, Math.min(at + step, end), ends)).length > 0)
+      return false;
+  }
+  return true;
 }
 
 /**
@@ -143,28 +174,54 @@ function describeEnlarging({ request, spec, devices }: NewMirror, sectors: numbe
     steps.length === 0 ||
     (getCapabilities(spec.metadata).isOnLegs && [...devices.values()].some(hasNoSpace))
   ) {
-    steps.push(`use external metadata (${formatOption(request, 'metadata', 'external:DIR')})`);
+    steps.push(
+      `use external metadata (${formatOption(request, 'metadata', 'external:DIR')}) in a directory on another disk`,
+    );
   }
   return steps.join(' and ');
 }
 
 /**
- * Returns advice on shrinking the content to `sectors` or discarding it. Shrinking is offered only
- * if there is a known tool that reduces the size recorded in the content's own header, because
- * otherwise this check would refuse the leg again.
+ * Returns advice on shrinking the content to `sizeBytes`. Discarding the content is offered too,
+ * unless the request shows that the user is migrating it, with `--from` or with a table.
  */
-function describeAlternatives({ extent }: Content, path: string, sectors: number): string {
-  const bytes = sectorsToBytes(sectors);
-  const isLocal = !isLegUri(path);
-  const tool = extent?.shrinkWith;
-  const command =
-    tool === 'resize2fs' && isLocal
-      ? `e2fsck -f ${shellQuote(path)} && resize2fs ${shellQuote(path)} ${Math.floor(bytes / 1024)}K`
-      : tool;
-  const what = tool === 'fdisk' ? 'the last partition and its filesystem' : 'the filesystem';
-  const shrink = command === undefined ? '' : `, or first shrink ${what} (${command})`;
-  const wipe = isLocal
-    ? `run: wipefs -a ${shellQuote(path)}`
-    : 'run wipefs -a on the underlying device';
-  return `${shrink}. To discard the data instead, ${wipe}`;
+function describeAlternatives(
+  { from, table }: DeviceRequest,
+  { extent }: Content,
+  path: string,
+  sizeBytes: number,
+): string {
+  const leg = isLegUri(path) ? 'UNDERLYING_DEVICE' : shellQuote(path);
+  const isMigration = from !== undefined || table !== undefined;
+  const discard = isMigration ? '' : `. To discard the data instead, run: wipefs -a ${leg}`;
+  const advice = extent && describeShrinking(extent, leg, sizeBytes);
+  if (advice === undefined) return discard;
+  const hasOption = extent?.shrinkWith === 'resize2fs' && path === from && !isLegUri(path);
+  return `${hasOption ? ', or add --shrink' : ''}, or first ${advice}${discard}`;
+}
+
+/**
+ * Returns the steps that make the content end within `sizeBytes`, or undefined if no tool reduces
+ * the size that the content records. `leg` is quoted for the shell.
+ */
+function describeShrinking(extent: Extent, leg: string, sizeBytes: number): string | undefined {
+  const size = `${Math.floor(sizeBytes / 1024)}K`;
+  const { shrinkWith, minBytes = Infinity } = extent;
+  if (shrinkWith === undefined) return undefined;
+  if (shrinkWith === 'sfdisk' && minBytes <= sizeBytes)
+    return `move the backup partition table with: sfdisk --relocate gpt-bak-mini ${leg}`;
+  switch (shrinkWith) {
+    case 'resize2fs':
+      return `shrink the filesystem with: e2fsck -f ${leg} && resize2fs ${leg} ${size}`;
+    case 'btrfs':
+      return `shrink the filesystem with: mount ${leg} /mnt && btrfs filesystem resize ${size} /mnt && umount /mnt`;
+    case 'pvresize':
+      return `shrink the physical volume, whose last extents must be free, with: pvresize --setphysicalvolumesize ${size} ${leg}`;
+    case 'sfdisk':
+      // No command is given, because shrinking a partition before its content destroys data.
+      return (
+        `shrink the last partition and its content to end at least 1 MiB below ${sizeBytes} bytes. ` +
+        'It is simpler to mirror a partition instead of the whole disk'
+      );
+  }
 }

@@ -9,6 +9,7 @@ import { SECTOR_SIZE, sectorsToBytes, sectorsFloor } from '../../../core/base/un
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { validateLegCount } from '../../../core/control/leg-name.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { validateDeviceName } from '../../../core/control/name.ts';
 import type { DeviceSource } from '../../../core/control/status.ts';
 import {
@@ -37,6 +38,11 @@ export interface DeviceRequest extends StoreRequest {
   readonly name: string;
   readonly source: DeviceSource;
   readonly mirror?: readonly string[] | undefined;
+  /**
+   * The leg whose data the user wants to keep (`--from`), which must be the first in `mirror`. The
+   * content policy then applies only to the other legs.
+   */
+  readonly from?: string | undefined;
   readonly linear?: string | undefined;
   readonly table?: DeviceSpec | undefined;
   readonly sizeBytes?: number | undefined;
@@ -76,11 +82,8 @@ type MetadataPolicy = 'new' | 'start' | 'start-or-new';
  */
 type ContentPolicy =
   | { readonly kind: 'accept' }
-  /**
-   * Refuses legs with recognizable data. `hint` ends the error message, and `firstLegHint` replaces
-   * it for the first leg, whose data would be kept.
-   */
-  | { readonly kind: 'refuse'; readonly hint: string; readonly firstLegHint?: string }
+  /** Refuses legs with recognizable data. `hint` ends the error message. */
+  | { readonly kind: 'refuse'; readonly hint: string }
   /**
    * Accepts legs that are blank or copies of one another, such as the legs of an earlier mirror.
    */
@@ -98,7 +101,10 @@ export function checkDeviceRequest(request: DeviceRequest): void {
   if ([mirror, linear, table].filter((kind) => kind !== undefined).length !== 1)
     throw badArgument('specify exactly one of: a mirror, a linear leg, a table');
   const errorText =
-    validateDeviceName(name) ?? validateLegs(mirror) ?? validateWriteMostly(request);
+    validateDeviceName(name) ??
+    validateLegs(mirror) ??
+    validateWriteMostly(request) ??
+    validateFrom(request);
   if (errorText !== undefined) throw badArgument(errorText);
   if (sizeBytes !== undefined && (sizeBytes === 0 || sizeBytes % SECTOR_SIZE !== 0)) {
     throw badArgument(
@@ -260,6 +266,15 @@ export function validateLegs(legs: readonly string[] | undefined): string | unde
   return `invalid leg ${JSON.stringify(invalid)}: a path must not be empty or contain NUL or line breaks`;
 }
 
+/** Returns an error message if `--from` does not suit the rest of the request. */
+function validateFrom({ from, mirror, assumeClean }: DeviceRequest): string | undefined {
+  if (from === undefined) return undefined;
+  if (mirror === undefined) return '--from requires --mirror. In a table, list that leg first';
+  if (from !== mirror[0]) return `--from ${from}: not a leg of the mirror. Add it to --mirror`;
+  // A leg that wrongly counts as in sync could be copied over the source by a resync or a repair.
+  return assumeClean ? '--from copies the data to the other legs. Omit --assume-clean' : undefined;
+}
+
 /** Returns an error message if a write-mostly entry is not one of the mirror's legs. */
 function validateWriteMostly({ mirror, writeMostly }: DeviceRequest): string | undefined {
   const unknownLeg = (writeMostly ?? []).find((leg) => mirror?.includes(leg) !== true);
@@ -293,6 +308,12 @@ export function formatOption(
   value: string | number,
 ): string {
   return source === 'config' ? `${key} = ${JSON.stringify(value)}` : `--${key} ${value}`;
+}
+
+/** Returns advice on making `leg` the sync source, such as "use --from /dev/sdb". */
+export function describeKeeping({ source, mirror }: DeviceRequest, leg: string): string {
+  const hasFromOption = source === 'create' && mirror !== undefined;
+  return hasFromOption ? `use --from ${shellQuote(leg)}` : `specify ${leg} first`;
 }
 
 function badArgument(message: string): ControlError {

@@ -54,6 +54,12 @@ async function createWithLog(creation: Creation, log: DiskLog): Promise<Prepared
   const policy = request.table === undefined ? 'new' : 'from-table';
   const found = await loadDiskLog(log, legs, policy, isAccepted);
   const { record } = found;
+  if (record !== null && request.from !== undefined) {
+    throw new ControlError(
+      'would-lose-data',
+      `log ${log.path} records which of these legs are in sync, which could override --from. Omit --from, or use a new log`,
+    );
+  }
   if (context.store === null) checkLogFitsState(log, legs);
   let plan: MirrorPlan;
   if (record === null) {

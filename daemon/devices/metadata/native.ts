@@ -225,10 +225,13 @@ async function createNativeMirror(creation: Creation): Promise<PreparedMirror> {
   const { mirror = [], sizeBytes } = request;
   const options = mergeOptions({ checksums: 'on' }, request.options);
   const blocks = legs.getBlockDevices(listSpecPaths(request));
-  // Without an explicit size, the whole of a regular file without metadata counts as data.
+  // Without an explicit size, and always with `--from`, the whole of a regular file without
+  // metadata counts as data.
   const isAllData = (path: string): boolean =>
     getExtendableFile(legs, path) !== undefined && !marked.some((leg) => leg.path === path);
-  const fullDataLegs = new Set(sizeBytes === undefined ? mirror.filter(isAllData) : []);
+  const fullDataLegs = new Set(
+    mirror.filter((path) => isAllData(path) && (sizeBytes === undefined || path === request.from)),
+  );
   const origin = getMirrorTable(request) ?? buildNativeSpec(request, blocks, fullDataLegs);
   await checkNewMirror(creation, origin);
   const spec = await reserveStore(creation, origin);
@@ -254,6 +257,7 @@ async function createNativeMirror(creation: Creation): Promise<PreparedMirror> {
     zeroed,
     keepsChecksums: options.checksums === 'on',
     optionCodes: encodeSafetyOptions(options, NO_OPTION_CODES),
+    blockBytes: legs.blockBytes,
     nowMs: Date.now(),
     legs: [...blocks].map(([name, device], i) => {
       const inSync = zeroed || spec.sync === 'nosync' || i === 0;

@@ -198,7 +198,7 @@ const BAD_CONFIGS: readonly (readonly [string, number, string])[] = [
   ],
   ['[device.x]\nmirror = "/a"', 2, 'key "device.x.mirror": expected an array of legs'],
   ['[device.x]\nmirror = ["/a",\n  7]', 3, 'key "device.x.mirror.1": expected a path, as a string'],
-  ['[device.x]\nmirror = ["/a"]', 2, 'key "device.x.mirror": a mirror needs 2 to 64 legs, got 1'],
+  ['[device.x]\nmirror = []', 2, 'key "device.x.mirror": a mirror needs 1 to 64 legs, got 0'],
   ['[device.x]\nmirror = ["/a", "/a"]', 2, 'key "device.x.mirror": leg "/a" is specified twice'],
   [
     '[device.x]\nmirror = ["/a", "/b"]\nregion-size = "4M"\nsize = "1M"',
@@ -223,9 +223,9 @@ const BAD_CONFIGS: readonly (readonly [string, number, string])[] = [
     'key "device.x.table": ambiguous device 8:16: specify a path (for a file in this directory: ./8:16)',
   ],
   [
-    '[device.x]\ntable = "0 8192 mirror core 1 1024 1 /a 0"',
+    '[device.x]\ntable = "0 8192 mirror core 1 1024 0"',
     2,
-    'key "device.x.table": table line 1: a mirror needs 2 to 64 legs, got 1',
+    'key "device.x.table": table line 1: a mirror needs 1 to 64 legs, got 0',
   ],
   [
     '[device.x]\ntable = "0 1 zero"\nsize = 512',

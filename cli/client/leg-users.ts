@@ -1,0 +1,39 @@
+/** Asks the daemon which of its devices uses a file, disk or export as a leg (backing store). */
+import { realpathSync } from 'node:fs';
+import type { StatusReport } from '../../core/control/status.ts';
+import type { CommandContext } from '../context.ts';
+
+interface LegUser {
+  readonly device: StatusReport['devices'][number];
+  readonly legs: readonly string[];
+}
+
+/**
+ * Returns each device with its legs, including inactive legs and those of failed devices.
+ * @throws ControlError with code `unreachable` if the daemon is not running
+ */
+export async function listLegUsers(context: CommandContext): Promise<readonly LegUser[]> {
+  const { devices } = await context.call('status', {});
+  const users = devices.map(async (device) => {
+    const legs = device.legs.map(({ leg }) => leg);
+    // The status lists legs only for a mirror.
+    if (legs.length > 0 || device.state === 'failed') return { device, legs };
+    return { device, legs: (await context.call('deps', { name: device.name })).deps };
+  });
+  return Promise.all(users);
+}
+
+/** Returns the name of the device that lists `leg`, possibly under another symbolic link. */
+export function findLegUser(users: readonly LegUser[], leg: string): string | undefined {
+  const target = resolveLinks(leg);
+  return users.find(({ legs }) => legs.some((path) => resolveLinks(path) === target))?.device.name;
+}
+
+function resolveLinks(leg: string): string {
+  try {
+    return realpathSync(leg);
+  } catch {
+    // The leg is a URI or a missing file.
+    return leg;
+  }
+}

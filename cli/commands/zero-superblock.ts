@@ -1,0 +1,59 @@
+/*
+ * `dmio zero-superblock` erases the superblock of a leg (one copy of a RAID 1 mirror's data). The
+ * `dmio` process writes to the leg itself, so the command also works without the daemon.
+ */
+
+import type { Command } from 'commander';
+import { ControlError } from '../../core/control/error.ts';
+import { reflow } from '../../core/control/reflow.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
+import { findLegUser, listLegUsers } from '../client/leg-users.ts';
+import { resolveLegPath, CommandContext, withExample } from '../context.ts';
+import { resolveLegLocation } from './examine.ts';
+
+/** Registers `dmio zero-superblock`, which prints the name of the mirror that the leg belonged to. */
+export function addZeroSuperblock(program: Command): void {
+  const command = program
+    .command('zero-superblock')
+    .summary('erase the superblock of a leg and keep its data')
+    .description(
+      reflow(`
+        Erase the superblock of a leg, like mdadm --zero-superblock. The leg becomes an ordinary file or
+        disk with the data that it had, and can no longer be assembled. To erase that data too, run
+        wipefs -a afterward.
+
+        The command refuses a leg that is in use or belongs to a device of the daemon, even with
+        --force. It also works without the daemon, except for dm:NAME legs.
+      `),
+    )
+    .argument('<LEG>', 'a file, a block device, an NBD URI or dm:NAME')
+    .option(
+      '--force',
+      'also erase an invalid superblock, or that of an NBD export whose mirror was not stopped cleanly',
+    );
+  withExample(command, 'dmio zero-superblock /dev/sdb');
+  command.action(async (legArg: string, { force }: { force?: boolean }) => {
+    const context = new CommandContext(command);
+    const leg = resolveLegPath(legArg);
+    // The lock on the leg is not enough, because the daemon does not hold every leg of a mirror open.
+    const users = await listLegUsers(context).catch((error: unknown) => {
+      if (error instanceof ControlError && error.code === 'unreachable') return [];
+      throw error;
+    });
+    const user = findLegUser(users, leg);
+    if (user !== undefined) {
+      const hint = `Remove the leg with dmio leg remove, or the device with: dmio remove ${shellQuote(user)}`;
+      throw new ControlError('busy', `${leg} is in use as a leg of ${user}. ${hint}`);
+    }
+    const { zeroSuperblock } = await import('../../daemon/tools/zero-superblock.ts');
+    const mirror = await zeroSuperblock(
+      leg,
+      await resolveLegLocation(context, leg),
+      force === true,
+    );
+    const owner = mirror === null ? '' : ` of mirror ${mirror}`;
+    context.print({ leg, mirror }, [
+      `erased the superblock${owner} on ${leg}; the data is unchanged`,
+    ]);
+  });
+}

@@ -1,0 +1,85 @@
+/**
+ * Keeps the logical block size (sector size) of a mirror constant, whatever legs the mirror has.
+ *
+ * A partition table counts in logical blocks. If a disk with 512-byte blocks were mirrored to one
+ * with 4096-byte blocks ("4Kn") and the mirror presented the larger size, every partition would move
+ * to eight times its offset. The size is therefore chosen once and stored in the superblock and the
+ * device record. A local leg with larger blocks is accessed through the page cache, which accepts
+ * any size. Any other leg with larger blocks is refused.
+ */
+import type { Log } from '../../../core/base/ports.ts';
+import { SECTOR_SIZE } from '../../../core/base/units.ts';
+import { ControlError } from '../../../core/control/error.ts';
+import { FileDevice } from '../../fsio/file-device.ts';
+import { probeLeg } from '../../legs/content.ts';
+import type { OpenLegs } from '../../legs/open-legs.ts';
+import { getRequestedMirror } from '../create/check-source.ts';
+import { getExtendableFile } from '../create/reserve-metadata.ts';
+import type { DeviceRequest } from '../create/spec.ts';
+import type { LegWithMetadata } from './foreign-metadata.ts';
+
+/**
+ * Sets `legs.blockBytes` to the block size of the first leg if that leg has data to keep, and adapts
+ * the other legs. A blank mirror instead gets the largest size of its legs, which allows O_DIRECT on
+ * all of them. Call this before anything is written. Returns true if legs were reopened.
+ * @param metadata the superblock of an earlier mirror on the first leg, whose size takes precedence
+ * @throws ControlError with code `bad-leg` if a leg cannot use that block size
+ */
+export async function keepSourceBlockSize(
+  request: DeviceRequest,
+  legs: OpenLegs,
+  metadata: LegWithMetadata['metadata'] | undefined,
+): Promise<boolean> {
+  const paths = getRequestedMirror(request).legs;
+  const [source = ''] = paths;
+  const isFile = getExtendableFile(legs, source) !== undefined;
+  const recorded = metadata?.kind === 'superblock' ? metadata.superblock.blockBytes : undefined;
+  const blockBytes = recorded ?? (isFile ? SECTOR_SIZE : getBlockBytes(legs, source));
+  const larger = paths.filter((path) => getBlockBytes(legs, path) > blockBytes);
+  // Content that cannot be probed counts as data.
+  const hasData = async (): Promise<boolean> =>
+    request.from !== undefined || (await probeLeg(legs, source).catch(() => null)) !== undefined;
+  if (larger.length > 0 && !(await hasData())) return false;
+  legs.blockBytes = blockBytes;
+  const direct = larger.find((path) => legs.requiresDirect(path));
+  if (direct !== undefined)
+    throw blockSizeError(legs, direct, 'Use --cache writeback for that leg');
+  await adaptLegsToBlockSize(legs, larger);
+  return larger.length > 0;
+}
+
+/**
+ * Reopens each open local leg whose blocks are larger than `legs.blockBytes` through the page cache.
+ * This overrides `cache=none` with a warning, so that the option cannot keep a mirror from starting.
+ * @throws ControlError with code `bad-leg` if a remote or stacked leg has larger blocks
+ */
+export async function adaptLegsToBlockSize(
+  legs: OpenLegs,
+  paths: readonly string[],
+  log?: Log,
+): Promise<void> {
+  for (const leg of paths) {
+    const legBytes = getBlockBytes(legs, leg);
+    if (legBytes <= (legs.blockBytes ?? Infinity)) continue;
+    if (!(legs.devices.get(leg) instanceof FileDevice)) {
+      const command = `nbdkit --filter=blocksize nbd uri=URI minblock=${legBytes}`;
+      throw blockSizeError(legs, leg, `To serve it with smaller blocks, run: ${command}`);
+    }
+    if (legs.requiresDirect(leg))
+      log?.warn({ leg }, 'ignoring cache=none, because the leg has larger blocks than the mirror');
+    await legs.reopenBuffered(leg);
+  }
+}
+
+/** Returns the logical block size of a leg, or 0 if the leg is not open. */
+function getBlockBytes(legs: OpenLegs, path: string): number {
+  return legs.getBlockDevice(path)?.limits.logicalBlockSize ?? 0;
+}
+
+function blockSizeError(legs: OpenLegs, path: string, remedy: string): ControlError {
+  return new ControlError(
+    'bad-leg',
+    `leg ${path} has a logical block size of ${getBlockBytes(legs, path)} bytes, but the data ` +
+      `needs ${legs.blockBytes ?? 0}. ${remedy}`,
+  );
+}

@@ -1,0 +1,58 @@
+/**
+ * Implements `dmio zero-superblock`, which turns a leg into an ordinary file or disk, like `mdadm
+ * --zero-superblock`. Only the two superblock copies are overwritten, so the data stays.
+ */
+import { SILENT_LOG } from '../../core/base/ports.ts';
+import { ControlError } from '../../core/control/error.ts';
+import { isLegUri } from '../../core/control/leg-name.ts';
+import { describeLeg } from '../../core/mirror/format/describe.ts';
+import { locateAtDeviceEnd } from '../../core/mirror/format/layout.ts';
+import { openErrorToControlError } from '../fsio/classify-open-error.ts';
+import { eraseLegMetadata, readLegDump } from '../legs/metadata.ts';
+import { openLeg } from '../legs/open-leg.ts';
+import { NODE_CLOCK } from '../os/clock.ts';
+import { createNodeLoop } from '../os/node-loop.ts';
+
+/**
+ * Locks the leg and erases its superblocks. Returns the name of the mirror that the leg belonged to,
+ * or null if the superblock was invalid.
+ * @param location the path or URI at which `leg` is opened
+ * @param force also erase an invalid superblock, or that of an NBD export that may be in use
+ * @throws ControlError with code `busy` if the leg is in use; with code `bad-leg` if it has no
+ *   superblock; with code `would-lose-data`, `no-leg` or `io`
+ */
+export async function zeroSuperblock(
+  leg: string,
+  location: string,
+  force: boolean,
+): Promise<string | null> {
+  const environment = { loop: createNodeLoop(), clock: NODE_CLOCK, log: SILENT_LOG };
+  const options = { ...environment, readOnly: false, createBytes: null, cache: undefined };
+  const device = await openLeg(location, options).catch((error: unknown) => {
+    throw openErrorToControlError(error);
+  });
+  try {
+    const { superblock, superblockA, superblockB, removed } = describeLeg(
+      device,
+      await readLegDump(device),
+    );
+    const damage = superblockA.reason ?? superblockB.reason;
+    if (superblock === null && damage === null)
+      throw new ControlError('bad-leg', `${leg} has no dmiod superblock, so nothing was erased`);
+    const hint = 'To erase it anyway, use --force';
+    // A superblock is also invalid if it belongs to the last partition of the disk, or is unreadable.
+    if (superblock === null && !force) {
+      const message = `${leg} has an invalid superblock (${damage ?? ''}), which may be part of its data`;
+      throw new ControlError('would-lose-data', `${message}. ${hint}`);
+    }
+    // An export cannot be locked, so the clean flag is the only evidence of another user.
+    if (isLegUri(location) && superblock?.clean === false && !removed && !force) {
+      const message = `${leg} may be in use by mirror ${superblock.set.name}, which was not stopped cleanly`;
+      throw new ControlError('busy', `${message}. ${hint}`);
+    }
+    await eraseLegMetadata([locateAtDeviceEnd(device)]);
+    return superblock?.set.name ?? null;
+  } finally {
+    await device.close();
+  }
+}
