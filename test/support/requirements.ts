@@ -71,6 +71,7 @@ export const REQUIREMENTS: readonly Requirement[] = [
   { command: 'e2fsck', debianPackage: 'e2fsprogs', reason: 'checks ext4 filesystems' },
   { command: 'mkfs.xfs', debianPackage: 'xfsprogs', reason: 'creates XFS filesystems' },
   { command: 'blkid', debianPackage: 'util-linux', reason: 'recognizes existing data on a leg' },
+  { command: 'gcc', debianPackage: 'gcc', reason: 'builds the library that injects I/O errors' },
   { command: 'sfdisk', debianPackage: 'fdisk', reason: 'creates partition tables on legs' },
   { command: 'losetup', debianPackage: 'mount', reason: 'creates loop devices' },
   { command: 'ip', debianPackage: 'iproute2', reason: 'creates network namespaces' },
