@@ -5,6 +5,7 @@
 // an entry to SCENARIOS. Each scenario has two disks of its own, $A and $B, and uses its name,
 // $NAME, for its mirror.
 import { execFileSync } from 'node:child_process';
+import { readFileSync } from 'node:fs';
 
 import { Guest } from './support/guest.ts';
 
@@ -47,6 +48,17 @@ hidden() {
   fails grep -E 'by-(uuid|label)' <(udevadm info --query=symlink $1)
 }
 has_event() { dmio events $NAME --json > /run/events; grep -o "\\"kind\\":\\"$1\\"" /run/events; }`;
+
+/** The commands of "Convert a disk" in docs/migration.md, for the disks and name of a scenario. */
+const CONVERSION_RECIPE = readFileSync(
+  new URL('../../../docs/migration.md', import.meta.url),
+  'utf8',
+)
+  .split('## Convert a disk')[1]
+  ?.split('```')[1]
+  ?.replaceAll('/dev/sdb', '$A')
+  .replaceAll('/dev/sdc', '$B')
+  .replaceAll('data', '$NAME');
 
 const SCENARIOS: Readonly<Record<string, Scenario>> = {
   // The mirror holds a virtual machine's disk, with LVM in one partition and md in another. The host
@@ -137,6 +149,28 @@ const SCENARIOS: Readonly<Record<string, Scenario>> = {
       dmio events alone | grep "leg $A was modified outside the mirror"
       dmio scrub alone
       dmio attach alone --read-only; mount -o ro /dev/dmiod/alone /mnt; [ ! -e /mnt/stray ]; umount /mnt`,
+  },
+  // A disk that ext4 fills is converted in place, and its UUID= line stays in /etc/fstab.
+  old: {
+    setUp: `
+      mkfs.ext4 -q $A; udevadm settle; add_mount UUID=$(blkid -po value -s UUID $A); store
+      ${CONVERSION_RECIPE ?? 'false'}
+      dmio wait old --in-sync`,
+    check: 'hidden $A; hidden $B; verify',
+    finish: `
+      echo A SCAN FINDS THE LEGS
+      dmio detach old --unmount --persistent; dmio remove old
+      dmio assemble --scan; dmio status old --check; dmio remove old
+      echo WITHOUT ITS SUPERBLOCK THE DISK IS MOUNTED DIRECTLY AGAIN
+      dmio zero-superblock $A; udevadm settle; mount /srv/old
+      [ $(findmnt -no SOURCE /srv/old) = $A ]; cmp /srv/old/file /usr/bin/bash
+      echo A PHYSICAL VOLUME FITS AFTER THE SUGGESTED COMMAND
+      dmio zero-superblock $B; wipefs -qa $B
+      truncate -s 32M /root/pv.img; pv=$(losetup --find --show /root/pv.img)
+      vgcreate -q moved $pv
+      refused 5 dmio create pv --mirror $B $pv --from $pv 2> /run/said
+      eval "$(sed -n 's/.*with: pvresize/pvresize --yes/p' /run/said)"
+      dmio create pv --mirror $B $pv --from $pv`,
   },
   // The legs are a file on a filesystem that is itself mounted from /etc/fstab, and the last
   // partition of $B. That disk ends with the leg's superblock, but is not a leg.
