@@ -25,7 +25,7 @@ export const EXIT = {
    * so.
    */
   REFUSED: 5,
-  /** The legs of a mirror contain different data, or a leg does not match its checksums. */
+  /** The legs of a mirror contain different data, or a leg or backup fails its checksums. */
   DIFFER: 13,
 } as const;
 
@@ -65,6 +65,10 @@ export const ERROR_EXIT = {
   'taken-over': EXIT.REFUSED,
   'would-lose-data': EXIT.REFUSED,
   'legs-differ': EXIT.DIFFER,
+  /** A backup image does not match its checksums, or the files that accompany it are damaged. */
+  'bad-image': EXIT.DIFFER,
+  /** A comparison found differences where changed-block tracking reported none. */
+  'untracked-change': EXIT.DIFFER,
 } as const satisfies Readonly<Record<string, ExitCode>>;
 
 export type ErrorCode = keyof typeof ERROR_EXIT;

@@ -10,6 +10,8 @@
  * 2. WRITER, if the caller is a mirror. This dmiod extension identifies the mirror, so that the
  *    server can keep a second host from writing to the same export (writer.ts).
  * 3. STRUCTURED_REPLY, and if the server agrees, SET_META_CONTEXT for base:allocation.
+ *    A caller that passes a `Discovery` first receives the results of LIST and LIST_META_CONTEXT,
+ *    and then chooses the export and the context.
  * 4. GO, or EXPORT_NAME if the server is too old to support GO.
  *
  * An invalid reply never throws. The handshake enters the CLOSED state and describes the reason in
@@ -80,6 +82,19 @@ export interface ServerInfo {
   readonly owner?: Owner | null;
 }
 
+/** Lets a client choose what it connects to, and learn what the server offers. */
+export interface Discovery {
+  /**
+   * If present, LIST is sent, and this function chooses the export from a map of names to
+   * descriptions. Returning undefined fails the handshake.
+   */
+  readonly selectExport?: (exports: ReadonlyMap<string, string>) => string | undefined;
+  /** If present, LIST_META_CONTEXT is sent with this query, and `onContext` receives each result. */
+  readonly listing?: { readonly query: string; onContext(name: string): void };
+  /** The context to select instead of base:allocation. Its ID is reported as `allocationId`. */
+  readonly context?: string;
+}
+
 /**
  * The client's states in "Fixed newstyle negotiation". `next` maps each event to the resulting
  * state, and `transition` asserts that every step is listed here. Only one option is outstanding at
@@ -104,7 +119,15 @@ const CLIENT_HANDSHAKE_STATES = {
   },
   STRUCTURED: {
     comment: 'STRUCTURED_REPLY was sent; a refusal is not fatal',
-    next: { yes: 'CONTEXT', no: 'GO', refused: 'CLOSED' },
+    next: { list: 'LIST', query: 'LIST_CONTEXTS', yes: 'CONTEXT', no: 'GO', refused: 'CLOSED' },
+  },
+  LIST: {
+    comment: 'LIST was sent; SERVER replies arrive until the ACK',
+    next: { query: 'LIST_CONTEXTS', answered: 'CONTEXT', refused: 'CLOSED' },
+  },
+  LIST_CONTEXTS: {
+    comment: 'LIST_META_CONTEXT was sent; a refusal is not fatal',
+    next: { answered: 'CONTEXT', refused: 'CLOSED' },
   },
   CONTEXT: {
     comment: 'SET_META_CONTEXT for base:allocation was sent; a refusal is not fatal',
@@ -139,6 +162,8 @@ const OPTION_BY_STATE: Readonly<Partial<Record<ClientHandshakeState, number>>> =
   STARTTLS: OPTION.STARTTLS,
   WRITER: OPTION.WRITER,
   STRUCTURED: OPTION.STRUCTURED_REPLY,
+  LIST: OPTION.LIST,
+  LIST_CONTEXTS: OPTION.LIST_META_CONTEXT,
   CONTEXT: OPTION.SET_META_CONTEXT,
   GO: OPTION.GO,
 };
@@ -147,6 +172,7 @@ const OPTION_BY_STATE: Readonly<Partial<Record<ClientHandshakeState, number>>> =
  * Limits on the number and the size of replies to one option. Exceeding either fails the handshake.
  */
 const MAX_REPLIES = 64;
+const MAX_LIST_REPLIES = 65536;
 const MAX_REPLY_BYTES = 2 * LIMIT.STRING_BYTES;
 const DEFAULT_BLOCK_SIZES = { minimum: 1, preferred: 4096, maximum: LIMIT.PAYLOAD_BYTES };
 /**
@@ -168,7 +194,9 @@ export class ClientHandshake {
   errorReply = 0;
 
   private currentState: ClientHandshakeState = 'GREETING';
-  private readonly exportName: string;
+  private exportName: string;
+  private readonly discovery: Discovery;
+  private readonly exports = new Map<string, string>();
   private readonly sink: ByteSink;
   private readonly wantsTls: boolean;
   private readonly writer: WriterRequest | undefined;
@@ -198,7 +226,14 @@ export class ClientHandshake {
    * @param wantsTls If true, STARTTLS is the only option that is sent in plaintext.
    * @param writer The identity to send in the WRITER option. If omitted, that option is skipped.
    */
-  constructor(exportName: string, sink: ByteSink, wantsTls = false, writer?: WriterRequest) {
+  constructor(
+    exportName: string,
+    sink: ByteSink,
+    wantsTls = false,
+    writer?: WriterRequest,
+    discovery: Discovery = {},
+  ) {
+    this.discovery = discovery;
     this.exportName = exportName;
     this.canonicalName = exportName;
     this.sink = sink;
@@ -338,6 +373,8 @@ export class ClientHandshake {
     const { view } = this;
     const pendingOption = OPTION_BY_STATE[this.currentState];
     const lengthBytes = readOptionReplyLength(view, 0);
+    const isList = this.currentState === 'LIST' || this.currentState === 'LIST_CONTEXTS';
+    const maxReplies = isList ? MAX_LIST_REPLIES : MAX_REPLIES;
     this.replyCount += 1;
     if (!isOptionReply(view, 0)) this.fail('invalid option reply magic');
     else if (readOptionReplyOption(view, 0) !== pendingOption) {
@@ -346,8 +383,8 @@ export class ClientHandshake {
       );
     } else if (lengthBytes > MAX_REPLY_BYTES) {
       this.fail(`option reply is too long (${lengthBytes} bytes)`);
-    } else if (this.replyCount > MAX_REPLIES) {
-      this.fail(`more than ${MAX_REPLIES} replies to one option`);
+    } else if (this.replyCount > maxReplies) {
+      this.fail(`more than ${maxReplies} replies to one option`);
     } else {
       this.replyType = readOptionReplyType(view, 0);
       this.replyBytes = lengthBytes;
@@ -363,6 +400,8 @@ export class ClientHandshake {
     if (this.currentState === 'STARTTLS') this.onStartTls(lengthBytes);
     else if (this.currentState === 'WRITER') this.onWriter(lengthBytes);
     else if (this.currentState === 'STRUCTURED') this.onStructured(lengthBytes);
+    else if (this.currentState === 'LIST') this.onList(lengthBytes);
+    else if (this.currentState === 'LIST_CONTEXTS') this.onListContexts(lengthBytes);
     else if (this.currentState === 'CONTEXT') this.onContext(lengthBytes);
     else this.onGo(lengthBytes);
   }
@@ -401,7 +440,63 @@ export class ClientHandshake {
       this.sendGo();
       return;
     }
-    this.sendOption(OPTION.SET_META_CONTEXT, encodeMetaContextRequest(this.exportName));
+    if (this.discovery.selectExport === undefined) {
+      this.listContexts();
+      return;
+    }
+    this.sendOption(OPTION.LIST, new Uint8Array(0));
+    this.transition('LIST', SIZE.OPTION_REPLY);
+  }
+
+  /**
+   * Collects the replies to LIST, each of which has a u32 name length, the name and a description.
+   * After the ACK, continues with the export that the caller chooses.
+   */
+  private onList(lengthBytes: number): void {
+    if (this.replyType === REPLY.SERVER) {
+      const nameEnd = lengthBytes < 4 ? Infinity : 4 + this.view.getUint32(0);
+      const name = nameEnd > lengthBytes ? undefined : decodeUtf8(this.buffer, 4, nameEnd);
+      if (name === undefined) this.fail('SERVER reply has an invalid name');
+      else this.exports.set(name, decodeUtf8(this.buffer, nameEnd, lengthBytes) ?? '');
+    } else if (this.replyType === REPLY.ACK) {
+      const name = this.discovery.selectExport?.(this.exports);
+      if (name === undefined) this.fail('the server lists no suitable export');
+      else {
+        this.exportName = name;
+        this.listContexts();
+      }
+    } else
+      this.fail(`the server did not list its exports (${getConstantName(REPLY, this.replyType)})`);
+  }
+
+  /** Sends LIST_META_CONTEXT if the caller has a query, and otherwise SET_META_CONTEXT. */
+  private listContexts(): void {
+    const { listing } = this.discovery;
+    if (listing === undefined) {
+      this.selectContext();
+      return;
+    }
+    const request = encodeMetaContextRequest(this.exportName, listing.query);
+    this.sendOption(OPTION.LIST_META_CONTEXT, request);
+    this.transition('LIST_CONTEXTS', SIZE.OPTION_REPLY);
+  }
+
+  /** Passes each listed context to the caller. Any other reply ends the list. */
+  private onListContexts(lengthBytes: number): void {
+    if (this.replyType !== REPLY.META_CONTEXT) this.selectContext();
+    else if (lengthBytes >= 4)
+      this.discovery.listing?.onContext(decodeUtf8(this.buffer, 4, lengthBytes) ?? '');
+  }
+
+  private get context(): string {
+    return this.discovery.context ?? CONTEXT.ALLOCATION;
+  }
+
+  private selectContext(): void {
+    this.sendOption(
+      OPTION.SET_META_CONTEXT,
+      encodeMetaContextRequest(this.exportName, this.context),
+    );
     this.transition('CONTEXT', SIZE.OPTION_REPLY);
   }
 
@@ -414,7 +509,7 @@ export class ClientHandshake {
   private onContext(lengthBytes: number): void {
     if (this.replyType === REPLY.META_CONTEXT) {
       const name = lengthBytes < 4 ? undefined : decodeUtf8(this.buffer, 4, lengthBytes);
-      if (name !== CONTEXT.ALLOCATION)
+      if (name !== this.context)
         this.fail('the server selected a metadata context that was not requested');
       else this.allocationId = this.view.getUint32(0);
     } else if (this.replyType === REPLY.ACK || isErrorReply(this.replyType)) {
@@ -577,12 +672,12 @@ export class ClientHandshake {
 }
 
 /**
- * Returns the data of an NBD_OPT_SET_META_CONTEXT that selects base:allocation: u32 name length,
+ * Returns the data of an NBD_OPT_SET_META_CONTEXT or LIST_META_CONTEXT with one query: u32 name length,
  * export name, u32 query count, u32 query length, query.
  */
-function encodeMetaContextRequest(exportName: string): Uint8Array {
+function encodeMetaContextRequest(exportName: string, context: string): Uint8Array {
   const name = encodeUtf8(exportName) ?? new Uint8Array(0);
-  const query = encodeUtf8(CONTEXT.ALLOCATION) ?? new Uint8Array(0);
+  const query = encodeUtf8(context) ?? new Uint8Array(0);
   const data = new Uint8Array(12 + name.length + query.length);
   const view = new DataView(data.buffer);
   view.setUint32(0, name.length);

@@ -17,6 +17,11 @@ export interface SystemCalls {
   /** Calls flock(2). `operation` combines `LOCK` values. */
   flock(fd: number, operation: number): number;
   /**
+   * Returns true if the file is open through another descriptor on this host, for example as a loop
+   * device. Returns false if that cannot be determined. `fd` must be this process's only one.
+   */
+  isOpenElsewhere(fd: number): boolean;
+  /**
    * Sets O_DIRECT on an open descriptor. Returns EINVAL if the filesystem does not support
    * O_DIRECT.
    */
@@ -150,6 +155,11 @@ export function systemCalls(): SystemCalls {
 const F_SETFD = 2;
 const F_GETFL = 3;
 const F_SETFL = 4;
+const F_SETSIG = 10;
+const F_SETLEASE = 1024;
+const F_WRLCK = 1;
+const F_UNLCK = 2;
+const SIGURG = 23;
 const F_DUPFD_CLOEXEC = 1030;
 const MFD_CLOEXEC = 1;
 const SOL_SOCKET = 1;
@@ -264,6 +274,14 @@ function createSystemCalls(koffi: Koffi): SystemCalls {
   const errno = (value: number): number => (value === -1 ? koffi.errno() : ERRNO.OK);
   return {
     flock: (fd, operation) => errno(c.flock(fd, operation)),
+    isOpenElsewhere: (fd) => {
+      // The kernel grants a write lease only to a file's sole user. If another process opens the
+      // file during the lease, the default signal SIGIO would be fatal, whereas SIGURG is ignored.
+      c.fcntl(fd, F_SETSIG, SIGURG);
+      const error = errno(c.fcntl(fd, F_SETLEASE, F_WRLCK));
+      c.fcntl(fd, F_SETLEASE, F_UNLCK);
+      return error === ERRNO.EAGAIN;
+    },
     setDirect: (fd) => {
       const flags = c.fcntl(fd, F_GETFL, 0);
       return errno(flags < 0 ? flags : c.fcntl(fd, F_SETFL, flags | constants.O_DIRECT));

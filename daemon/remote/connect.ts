@@ -12,7 +12,11 @@
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import { ClientHandshake, type ServerInfo } from '../../core/nbd/client-handshake.ts';
+import {
+  ClientHandshake,
+  type Discovery,
+  type ServerInfo,
+} from '../../core/nbd/client-handshake.ts';
 import { REPLY } from '../../core/nbd/proto.ts';
 import type { NbdUri } from '../../core/nbd/uri.ts';
 import type { WriterRequest } from '../../core/nbd/writer.ts';
@@ -66,7 +70,12 @@ export interface ConnectAttempt {
  * Starts connecting to the export that `uri` names. On failure, timeout or cancellation,
  * `connected` rejects with a `ConnectError`, and no socket is left open.
  */
-export function connectNbd(uri: NbdUri, timeoutMs: number, writer?: WriterRequest): ConnectAttempt {
+export function connectNbd(
+  uri: NbdUri,
+  timeoutMs: number,
+  writer?: WriterRequest,
+  discovery?: Discovery,
+): ConnectAttempt {
   let cancel = (): void => undefined;
   const connected = new Promise<NbdConnection>((resolve, reject) => {
     let tlsConfig: ClientTlsConfig | null;
@@ -76,7 +85,11 @@ export function connectNbd(uri: NbdUri, timeoutMs: number, writer?: WriterReques
       reject(new ConnectError((error as Error).message, false));
       return;
     }
-    const connector = new Connector({ uri, tlsConfig, timeoutMs, writer }, resolve, reject);
+    const connector = new Connector(
+      { uri, tlsConfig, timeoutMs, writer, discovery },
+      resolve,
+      reject,
+    );
     cancel = () => connector.fail('the connection attempt was canceled', true);
   });
   return { connected, cancel: () => cancel() };
@@ -142,6 +155,7 @@ interface ConnectOptions {
   readonly tlsConfig: ClientTlsConfig | null;
   readonly timeoutMs: number;
   readonly writer: WriterRequest | undefined;
+  readonly discovery: Discovery | undefined;
 }
 
 /**
@@ -165,7 +179,7 @@ class Connector {
   private isAborted = false;
 
   constructor(
-    { uri, tlsConfig, timeoutMs, writer }: ConnectOptions,
+    { uri, tlsConfig, timeoutMs, writer, discovery }: ConnectOptions,
     resolve: (connected: NbdConnection) => void,
     reject: (error: ConnectError) => void,
   ) {
@@ -182,7 +196,13 @@ class Connector {
       this.isOpen = true;
     });
     const sink = { write: (bytes: Uint8Array) => this.socket.socket.write(bytes) };
-    this.handshake = new ClientHandshake(uri.exportName, sink, tlsConfig !== null, writer);
+    this.handshake = new ClientHandshake(
+      uri.exportName,
+      sink,
+      tlsConfig !== null,
+      writer,
+      discovery,
+    );
     this.attachListener();
   }
 

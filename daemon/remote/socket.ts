@@ -31,6 +31,8 @@ export interface SocketListener {
    * Otherwise it is Node's error code, such as ETIMEDOUT, or the description of a TLS error.
    */
   onEnd(code: string): void;
+  /** Called after `onData`. Returns the memory that the next read fills, instead of the default. */
+  getBuffer?(): Uint8Array;
 }
 
 const NOOP_LISTENER: SocketListener = { onData: () => undefined, onEnd: () => undefined };
@@ -68,8 +70,9 @@ export class RemoteSocket {
     this.tlsClose = tlsClose;
     this.peer = peer;
     this.trace = trace;
+    const defaultBuffer = Buffer.allocUnsafeSlow(READ_BYTES);
     this.socket = open({
-      buffer: Buffer.allocUnsafeSlow(READ_BYTES),
+      buffer: () => this.listener.getBuffer?.() ?? defaultBuffer,
       callback: (count, buffer) => {
         this.listener.onData(buffer, count);
         return true;

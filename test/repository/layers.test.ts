@@ -58,6 +58,8 @@ const DYNAMIC_IMPORT_EXCEPTIONS = [
   { from: 'cli/commands/assemble.ts', to: 'daemon/tools/scan.ts' },
   { from: 'cli/commands/create.ts', to: 'daemon/tools/shrink.ts' },
   { from: 'cli/commands/zero-superblock.ts', to: 'daemon/tools/zero-superblock.ts' },
+  { from: 'cli/commands/verify.ts', to: 'daemon/transfer/image.ts' },
+  { from: 'cli/commands/backup.ts', to: 'daemon/transfer/backup.ts' },
 ];
 
 /**
@@ -74,6 +76,7 @@ const DAEMON_LAYERS = [
   'devices',
   'config',
   'control',
+  'transfer',
   'tools',
   'service',
 ];

@@ -1,0 +1,88 @@
+/*
+ * The reports about transfers, which are backups and replications. A transfer runs in the `dmio`
+ * process and reports its outcome to the daemon, so that status, metrics and alerts can show a
+ * transfer that has failed or has stopped running. As in status.ts, the keys are a stable interface.
+ */
+
+/**
+ * The label of the snapshots that `dmio backup` takes. Such a snapshot becomes a bookmark when the
+ * control connection that created it closes, or at the next start of the device.
+ */
+export const BACKUP_LABEL = 'dmio-backup';
+/** Allows one nightly run to be late, or to take most of a day. */
+export const DEFAULT_MAX_AGE_SECONDS = 2 * 86400;
+export const TRANSFER_KINDS = ['backup', 'replication'] as const;
+
+/** Identifies a recurring transfer of one device. */
+export interface TransferKey {
+  readonly kind: (typeof TRANSFER_KINDS)[number];
+  /** The directory of a backup, or the URI of a replication's source. */
+  readonly peer: string;
+}
+
+/** The state of a recurring transfer. */
+export interface TransferStatus extends Omit<TransferKey, 'peer'> {
+  /** Null for a backup that this host knows only from the device's bookmarks. */
+  readonly peer: string | null;
+  /** The time of the snapshot that the last successful run copied, or null if none has succeeded. */
+  readonly dataTimeMs: number | null;
+  /** The time since `dataTimeMs`, or else since the first attempt. For a replica, this is the lag. */
+  readonly ageSeconds: number;
+  /** Null if the transfer is never overdue. */
+  readonly maxAgeSeconds: number | null;
+  readonly overdue: boolean;
+  /** The message of the last run that failed, or null if a run has succeeded since. */
+  readonly error: string | null;
+}
+
+export interface TransferEventData extends Pick<TransferKey, 'peer'> {
+  readonly kind: 'transfer-failed';
+  readonly leg: null;
+  readonly transfer: TransferKey['kind'];
+  readonly error: string;
+}
+
+/** The progress of a running transfer, counted in bytes read from the source. */
+export interface TransferProgressReport {
+  readonly doneBytes: number;
+  readonly totalBytes: number;
+  readonly bytesPerSecond: number | null;
+  readonly etaSeconds: number | null;
+}
+
+/** The result of `dmio backup`. */
+export interface BackupReport {
+  readonly name: string;
+  /** The path of the new image. */
+  readonly image: string;
+  readonly snapshot: { readonly id: string; readonly name: string; readonly timeMs: number };
+  readonly sizeBytes: number;
+  /** False if there was no earlier backup or progress whose checkpoint the device knows. */
+  readonly incremental: boolean;
+  /** True if the run continued an interrupted backup. */
+  readonly resumed: boolean;
+  /** True if the image shares its unchanged blocks with an earlier image. */
+  readonly reflinked: boolean;
+  /** Read from the device. */
+  readonly readBytes: number;
+  /** The data from the device that was written to the image, including runs of zeros. */
+  readonly writtenBytes: number;
+  /** Zeroed in the image without being read. */
+  readonly zeroedBytes: number;
+  /** Copied from the previous image, on a filesystem without reflinks. */
+  readonly copiedBytes: number;
+  /** Compared between the device and the earlier content of the image. */
+  readonly comparedBytes: number;
+  /** Found to differ although no change was tracked, and repaired in the new image. */
+  readonly mismatchedBytes: number;
+  readonly durationMs: number;
+  /** The images that `--keep` has removed. */
+  readonly removed: readonly string[];
+  readonly warnings: readonly string[];
+}
+
+/** Returns a phrase such as "backup to /backup/data". */
+export function describeTransfer({ kind, peer }: Pick<TransferStatus, 'kind' | 'peer'>): string {
+  if (peer === null) return kind;
+  return `${kind} ${kind === 'backup' ? 'to' : 'from'} ${peer}`;
+}

@@ -1,0 +1,344 @@
+/*
+ * A backup image: a complete sparse raw image, its checksums and its manifest. README.md specifies
+ * the three files.
+ */
+
+import { constants, existsSync, writeSync } from 'node:fs';
+import { open, readFile, type FileHandle } from 'node:fs/promises';
+import * as z from 'zod';
+import { ERRNO, errnoName } from '../../core/base/errno.ts';
+import { allocateHashableMemory, computeBlockChecksum } from '../../core/base/nh.ts';
+import type { CheckpointIdentity } from '../../core/base/snapshots.ts';
+import { ControlError } from '../../core/control/error.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
+import type { ByteRange } from '../../core/control/snapshots.ts';
+import { CHECKSUM } from '../../core/mirror/checksums/block-checksum.ts';
+import { FALLOC_FL, SEEK, systemCalls } from '../os/syscalls.ts';
+import { describeError, getErrorCode } from '../os/system-error.ts';
+import { BLOCK_BYTES, WINDOW_BYTES, type TransferSource } from './plan.ts';
+import { addRange, alignRanges, getEnd, intersect, splitRange, toRange, unite } from './ranges.ts';
+
+export const MANIFEST_SUFFIX = '.json';
+export const CHECKSUMS_SUFFIX = '.checksums';
+const CHECKSUM_BYTES = 4;
+/** The number of image bytes per byte of the checksum file. */
+const CHECKSUM_RATIO = BLOCK_BYTES / CHECKSUM_BYTES;
+/** Zeros between data become a hole only from this size, which limits fragmentation. */
+const MIN_HOLE_BYTES = 64 * 1024;
+const BUFFER_BYTES = 4 * 2 ** 20;
+let zeros: Uint8Array | undefined;
+
+const count = z.int().nonnegative();
+const manifestSchema = z.object({
+  format: z.literal(1),
+  device: z.string(),
+  mirrorUuid: z.string().nullable(),
+  checkpoint: z.object({ id: z.uuid(), name: z.string(), label: z.string(), timeMs: count }),
+  sizeBytes: count,
+  /** Orders the backups in a directory, even if the clock has been set back. */
+  sequence: count,
+  /** Images with a lower `sequence` may be wrong, so no later backup is based on them. */
+  trustedSequence: count,
+  /** When the whole device was last read for this directory. */
+  comparedTimeMs: count,
+  /** The modification time of the finished image, which reveals later writes. */
+  mtimeMs: z.number(),
+});
+
+/** The content of IMAGE.json. */
+export type Manifest = Readonly<z.infer<typeof manifestSchema>>;
+
+export function isBackupImage(path: string): boolean {
+  return existsSync(path + CHECKSUMS_SUFFIX) || existsSync(path + MANIFEST_SUFFIX);
+}
+
+/**
+ * Reads the manifest of the image at `path`.
+ * @throws ControlError with code `bad-image` if the manifest is missing or invalid, or `io`
+ */
+export async function readManifest(path: string): Promise<Manifest> {
+  const file = path + MANIFEST_SUFFIX;
+  const text = await readFile(file, 'utf8').catch((error: unknown) => {
+    throw toOpenError(path, file, error);
+  });
+  try {
+    return manifestSchema.parse(JSON.parse(text));
+  } catch {
+    throw badImageError(path, `${file} is invalid, or was written by a newer version of dmiod`);
+  }
+}
+
+function badImageError(path: string, reason: string): ControlError {
+  return new ControlError('bad-image', `backup image ${path} is damaged: ${reason}`);
+}
+
+function toOpenError(path: string, file: string, error: unknown): ControlError {
+  return getErrorCode(error) === 'ENOENT' && existsSync(path)
+    ? badImageError(path, `${file} is missing`)
+    : new ControlError('io', `cannot open ${file}: ${describeError(error)}`);
+}
+
+export function getChecksumFileBytes(sizeBytes: number): number {
+  return Math.ceil(sizeBytes / BLOCK_BYTES) * CHECKSUM_BYTES;
+}
+
+/** A raw image and its checksum file, which change together. Methods throw filesystem errors. */
+export class ImageFiles {
+  private readonly data: FileHandle;
+  private readonly checksums: FileHandle;
+
+  /** @param flags for open(2). New files are readable only by their owner. */
+  static async open(path: string, flags: number): Promise<ImageFiles> {
+    const data = await open(path, flags, 0o600);
+    try {
+      return new ImageFiles(data, await open(path + CHECKSUMS_SUFFIX, flags, 0o600));
+    } catch (error) {
+      await data.close();
+      throw error;
+    }
+  }
+
+  private constructor(data: FileHandle, checksums: FileHandle) {
+    this.data = data;
+    this.checksums = checksums;
+  }
+
+  /** Returns the size of the image, or null if the size of the checksum file does not match it. */
+  async getSize(): Promise<number | null> {
+    const { size } = await this.data.stat();
+    return (await this.checksums.stat()).size === getChecksumFileBytes(size) ? size : null;
+  }
+
+  async resize(sizeBytes: number): Promise<void> {
+    await this.data.truncate(sizeBytes);
+    await this.checksums.truncate(getChecksumFileBytes(sizeBytes));
+  }
+
+  /**
+   * Returns the parts of `ranges` in which the image has data, or should have data according to the
+   * checksums. The latter reveal data that has been replaced by a hole.
+   */
+  async listData(ranges: readonly ByteRange[]): Promise<ByteRange[]> {
+    const [first, last] = [ranges[0], ranges.at(-1)];
+    if (first === undefined || last === undefined) return [];
+    const checksummed: ByteRange[] = [];
+    const start = Math.floor(first.offsetBytes / BLOCK_BYTES) * CHECKSUM_BYTES;
+    const entries = toRange(start, getChecksumFileBytes(getEnd(last)));
+    for (const extent of listAllocated(this.checksums, entries)) {
+      const stored = Buffer.alloc(extent.lengthBytes);
+      await readFully(this.checksums, stored, extent.offsetBytes);
+      for (let at = 0; at < stored.length; at += CHECKSUM_BYTES) {
+        const offset = (extent.offsetBytes + at) * CHECKSUM_RATIO;
+        if (stored.readUInt32LE(at) !== 0) addRange(checksummed, offset, offset + BLOCK_BYTES);
+      }
+    }
+    const allocated = listAllocated(this.data, toRange(first.offsetBytes, getEnd(last)));
+    return intersect(unite(allocated, checksummed), ranges);
+  }
+
+  /** Reads whole blocks, and returns the ranges that do not match their checksums. */
+  async read(buffer: Uint8Array, offsetBytes: number): Promise<ByteRange[]> {
+    const stored = Buffer.alloc(getChecksumFileBytes(buffer.length));
+    await readFully(this.data, buffer, offsetBytes);
+    await readFully(this.checksums, stored, offsetBytes / CHECKSUM_RATIO);
+    const actual = computeChecksums(buffer, offsetBytes);
+    if (actual.equals(stored)) return [];
+    const isWrong = (at: number): boolean => actual.readUInt32LE(at) !== stored.readUInt32LE(at);
+    return selectBlocks({ offsetBytes, lengthBytes: buffer.length }, isWrong);
+  }
+
+  /** Writes whole blocks and their checksums. Runs of zeros become holes. */
+  async write(buffer: Uint8Array, offsetBytes: number): Promise<void> {
+    const checksums = computeChecksums(buffer, offsetBytes);
+    const whole = { offsetBytes, lengthBytes: buffer.length };
+    const holes = selectBlocks(whole, (at) => checksums.readUInt32LE(at) === 0).filter((run) => {
+      const start = run.offsetBytes - offsetBytes;
+      const isLarge = run.lengthBytes >= Math.min(MIN_HOLE_BYTES, buffer.length);
+      // Crafted data can have the checksum of zeros, so check the data itself.
+      return isLarge && isZero(buffer.subarray(start, start + run.lengthBytes));
+    });
+    let start = offsetBytes;
+    for (const hole of [...holes, toRange(getEnd(whole), getEnd(whole))]) {
+      const part = buffer.subarray(start - offsetBytes, hole.offsetBytes - offsetBytes);
+      await writeFully(this.data, part, start);
+      await punchHole(this.data, hole);
+      start = getEnd(hole);
+    }
+    // This small write only reaches the page cache, which costs less than a trip to the thread pool.
+    const position = offsetBytes / CHECKSUM_RATIO;
+    for (let at = 0; at < checksums.length;)
+      at += writeSync(this.checksums.fd, checksums, at, checksums.length - at, position + at);
+  }
+
+  async zero(range: ByteRange): Promise<void> {
+    await punchHole(this.data, range);
+    const entries = toRange(
+      range.offsetBytes / CHECKSUM_RATIO,
+      getChecksumFileBytes(getEnd(range)),
+    );
+    await punchHole(this.checksums, entries);
+  }
+
+  async flush(): Promise<void> {
+    await this.data.sync();
+    await this.checksums.sync();
+  }
+
+  async close(): Promise<void> {
+    await Promise.all([this.data.close(), this.checksums.close()]);
+  }
+}
+
+/** A finished backup, open for reading. The caller must close it. */
+export class BackupImage implements TransferSource {
+  readonly path: string;
+  readonly manifest: Manifest;
+  readonly checkpoint: CheckpointIdentity;
+  readonly sizeBytes: number;
+  readonly history: readonly string[];
+  private readonly files: ImageFiles;
+
+  /** @throws ControlError with code `bad-image` if a file is missing or has the wrong size, or `io` */
+  static async open(path: string): Promise<BackupImage> {
+    const manifest = await readManifest(path);
+    const files = await ImageFiles.open(path, constants.O_RDONLY).catch((error: unknown) => {
+      throw toOpenError(path, (error as NodeJS.ErrnoException).path ?? path, error);
+    });
+    if ((await files.getSize()) === manifest.sizeBytes)
+      return new BackupImage(path, manifest, files);
+    await files.close();
+    const reason = `the image or its checksum file does not have the size of a ${manifest.sizeBytes}-byte device`;
+    throw badImageError(path, reason);
+  }
+
+  private constructor(path: string, manifest: Manifest, files: ImageFiles) {
+    this.path = path;
+    this.manifest = manifest;
+    this.checkpoint = manifest.checkpoint;
+    this.sizeBytes = manifest.sizeBytes;
+    this.history = [manifest.checkpoint.id];
+    this.files = files;
+  }
+
+  /** An image knows only its own checkpoint, since which nothing has changed. */
+  listChanges(): Promise<ByteRange[]> {
+    return Promise.resolve([]);
+  }
+
+  listData(ranges: readonly ByteRange[]): Promise<ByteRange[]> {
+    return this.files.listData(ranges).catch((error: unknown) => {
+      throw badImageError(this.path, `cannot read its checksums: ${describeError(error)}`);
+    });
+  }
+
+  /** @throws ControlError with code `bad-image` unless the data matches its checksums */
+  async read(buffer: Uint8Array, offsetBytes: number): Promise<void> {
+    const [wrong] = await this.check(buffer, offsetBytes);
+    if (wrong === undefined) return;
+    const remedy = `To list the damage, run: dmio verify ${shellQuote(this.path)}`;
+    throw badImageError(this.path, `byte ${wrong.offsetBytes} is corrupt or unreadable. ${remedy}`);
+  }
+
+  /** Returns all ranges that are unreadable or do not match their checksums. Skips the holes. */
+  async verify(onProgress: (doneBytes: number, totalBytes: number) => void): Promise<ByteRange[]> {
+    const buffer = allocateHashableMemory(BUFFER_BYTES);
+    const wrong: ByteRange[] = [];
+    for (const window of splitRange(toRange(0, this.sizeBytes), WINDOW_BYTES)) {
+      for (const extent of alignRanges(await this.listData([window]), BLOCK_BYTES, [window])) {
+        for (const { offsetBytes, lengthBytes } of splitRange(extent, BUFFER_BYTES)) {
+          for (const range of await this.check(buffer.subarray(0, lengthBytes), offsetBytes))
+            addRange(wrong, range.offsetBytes, getEnd(range));
+          onProgress(offsetBytes + lengthBytes, this.sizeBytes);
+        }
+      }
+    }
+    return wrong;
+  }
+
+  close(): Promise<void> {
+    return this.files.close();
+  }
+
+  /** Reads and returns the corrupt ranges. After a read error, that is the whole range. */
+  private check(buffer: Uint8Array, offsetBytes: number): Promise<ByteRange[]> {
+    const whole = { offsetBytes, lengthBytes: buffer.length };
+    return this.files.read(buffer, offsetBytes).catch(() => [whole]);
+  }
+}
+
+/** Returns the entries of the checksum file for the data at `offsetBytes`. */
+function computeChecksums(data: Uint8Array, offsetBytes: number): Buffer {
+  const checksums = Buffer.alloc(getChecksumFileBytes(data.length));
+  for (let at = 0; at < data.length; at += BLOCK_BYTES) {
+    const block = (offsetBytes + at) / BLOCK_BYTES;
+    const checksum =
+      at + BLOCK_BYTES <= data.length
+        ? computeBlockChecksum(data, at, block)
+        : computeBlockChecksum(Buffer.concat([data.subarray(at)], BLOCK_BYTES), 0, block);
+    checksums.writeUInt32LE(checksum - CHECKSUM.ZEROS, at / CHECKSUM_RATIO);
+  }
+  return checksums;
+}
+
+/** Returns the blocks of `range` that `isSelected` accepts, given the offset of their checksum. */
+function selectBlocks(range: ByteRange, isSelected: (at: number) => boolean): ByteRange[] {
+  const selected: ByteRange[] = [];
+  for (let at = 0; at < range.lengthBytes; at += BLOCK_BYTES) {
+    const start = range.offsetBytes + at;
+    if (isSelected(at / CHECKSUM_RATIO))
+      addRange(selected, start, Math.min(getEnd(range), start + BLOCK_BYTES));
+  }
+  return selected;
+}
+
+/** Bytes are all equal if they stay the same when shifted by one. */
+function isZero(bytes: Uint8Array): boolean {
+  return bytes[0] === 0 && Buffer.compare(bytes.subarray(1), bytes.subarray(0, -1)) === 0;
+}
+
+/** Returns the parts of `range` that are not holes. After an error, the rest counts as allocated. */
+function listAllocated({ fd }: FileHandle, range: ByteRange): ByteRange[] {
+  const calls = systemCalls();
+  const extents: ByteRange[] = [];
+  for (let at = range.offsetBytes; at < getEnd(range);) {
+    const data = calls.lseek(fd, at, SEEK.DATA);
+    if (data === -ERRNO.ENXIO) break;
+    const start = Math.max(at, data);
+    const hole = calls.lseek(fd, start, SEEK.HOLE);
+    at = hole > start ? Math.min(hole, getEnd(range)) : getEnd(range);
+    addRange(extents, start, at);
+  }
+  return extents;
+}
+
+/** Makes the range read as zeros. On a filesystem that cannot punch holes, writes zeros instead. */
+async function punchHole(file: FileHandle, range: ByteRange): Promise<void> {
+  if (range.lengthBytes === 0) return;
+  const mode = FALLOC_FL.PUNCH_HOLE | FALLOC_FL.KEEP_SIZE;
+  const errno = await new Promise<number>((resolve) => {
+    systemCalls().fallocateAsync(file.fd, mode, range.offsetBytes, range.lengthBytes, resolve);
+  });
+  if (errno === ERRNO.OK) return;
+  if (errno !== ERRNO.EOPNOTSUPP) throw Object.assign(new Error(), { code: errnoName(errno) });
+  for (const extent of listAllocated(file, range)) {
+    for (const { offsetBytes, lengthBytes } of splitRange(extent, BUFFER_BYTES))
+      await writeFully(
+        file,
+        (zeros ??= new Uint8Array(BUFFER_BYTES)).subarray(0, lengthBytes),
+        offsetBytes,
+      );
+  }
+}
+
+async function readFully(file: FileHandle, buffer: Uint8Array, offsetBytes: number): Promise<void> {
+  for (let at = 0; at < buffer.length;) {
+    const { bytesRead } = await file.read(buffer, at, buffer.length - at, offsetBytes + at);
+    if (bytesRead === 0) throw new Error('unexpected end of file');
+    at += bytesRead;
+  }
+}
+
+async function writeFully(file: FileHandle, data: Uint8Array, offsetBytes: number): Promise<void> {
+  for (let at = 0; at < data.length;)
+    at += (await file.write(data, at, data.length - at, offsetBytes + at)).bytesWritten;
+}

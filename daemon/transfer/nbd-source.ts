@@ -1,0 +1,124 @@
+/*
+ * A snapshot of a local or remote dmiod as the source of a transfer. It needs only read access.
+ *
+ * One connection carries the data and base:allocation. A second connection selects the dirty bitmap
+ * that is currently needed, so that any number of bitmaps can be used. Both the snapshot and the
+ * bitmap are then named by ID, because names can be reused.
+ */
+
+import { parseSnapshotDescription, type CheckpointIdentity } from '../../core/base/snapshots.ts';
+import { ControlError } from '../../core/control/error.ts';
+import { splitSnapshotName } from '../../core/control/name.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
+import type { ByteRange } from '../../core/control/snapshots.ts';
+import { BACKUP_LABEL } from '../../core/control/transfers.ts';
+import { CHECKPOINTS_QUERY, DIRTY_BITMAP_PREFIX } from '../../core/nbd/proto.ts';
+import type { NbdUri } from '../../core/nbd/uri.ts';
+import { checkIdentity } from '../../core/snapshot/checkpoints.ts';
+import { describeExport, NbdClient } from './nbd-client.ts';
+import type { TransferSource } from './plan.ts';
+
+/** The flag of a changed range in a dirty bitmap (qemu's NBD_STATE_DIRTY). */
+const STATE_DIRTY = 1;
+
+/** An open snapshot export. The caller must close it. */
+export class NbdSource implements TransferSource {
+  readonly checkpoint: CheckpointIdentity;
+  readonly sizeBytes: number;
+  /** The IDs of all checkpoints of the source device, oldest first, including later ones. */
+  readonly checkpointIds: readonly string[];
+  readonly history: readonly string[];
+  /** The export as DEVICE@NAME. */
+  readonly exportName: string;
+  /** Names the snapshot by its ID. */
+  private readonly uri: NbdUri;
+  private readonly client: NbdClient;
+  private bitmap: { readonly id: string; readonly client: NbdClient } | null = null;
+
+  /**
+   * Opens the snapshot that the URI names, or the newest snapshot if the URI names a device.
+   * @throws ControlError with code `no-snapshot` or `io`
+   */
+  static async open(uri: NbdUri): Promise<NbdSource> {
+    const { device, snapshot } = splitSnapshotName(uri.exportName);
+    const checkpointIds: string[] = [];
+    // An object, because the handshake fills it in through a callback.
+    const found: { isListed?: boolean; checkpoint?: CheckpointIdentity | undefined } = {};
+    const selectExport = (exports: ReadonlyMap<string, string>): string | undefined => {
+      found.isListed = true;
+      // The snapshot of a running backup can disappear at any time, so it is never the default.
+      found.checkpoint = listSnapshots(exports, device).findLast(({ id, name, label }) =>
+        snapshot === null ? label !== BACKUP_LABEL : snapshot === id || snapshot === name,
+      );
+      return found.checkpoint && `${device}@${found.checkpoint.id}`;
+    };
+    const onContext = (name: string): void =>
+      void checkpointIds.push(name.slice(DIRTY_BITMAP_PREFIX.length));
+    const listing = { query: CHECKPOINTS_QUERY, onContext };
+    const client = await NbdClient.connect(uri, { selectExport, listing }).catch(
+      (error: unknown) => {
+        if (found.isListed !== true || found.checkpoint !== undefined) throw error;
+        return null;
+      },
+    );
+    if (client !== null && found.checkpoint !== undefined)
+      return new NbdSource(uri, client, found.checkpoint, checkpointIds);
+    client?.close();
+    throw new ControlError(
+      'no-snapshot',
+      `found no snapshot for ${describeExport(uri)}. Check the name and the access rules. ` +
+        `To create a snapshot, run on the source: dmio snapshot create ${shellQuote(uri.exportName)}`,
+    );
+  }
+
+  private constructor(
+    uri: NbdUri,
+    client: NbdClient,
+    checkpoint: CheckpointIdentity,
+    checkpointIds: readonly string[],
+  ) {
+    const { device } = splitSnapshotName(uri.exportName);
+    const earlierCount = Math.max(0, checkpointIds.indexOf(checkpoint.id));
+    this.checkpoint = checkpoint;
+    this.sizeBytes = client.sizeBytes;
+    this.checkpointIds = checkpointIds;
+    this.history = [...checkpointIds.slice(0, earlierCount), checkpoint.id];
+    this.exportName = `${device}@${checkpoint.name}`;
+    this.uri = { ...uri, exportName: `${device}@${checkpoint.id}` };
+    this.client = client;
+  }
+
+  /** If the checkpoint has been deleted since `open`, the whole range counts as changed. */
+  async listChanges(sinceId: string, range: ByteRange): Promise<ByteRange[]> {
+    if (sinceId === this.checkpoint.id) return [];
+    if (this.bitmap?.id !== sinceId) {
+      this.bitmap?.client.close();
+      const context = DIRTY_BITMAP_PREFIX + sinceId;
+      this.bitmap = { id: sinceId, client: await NbdClient.connect(this.uri, { context }) };
+    }
+    return this.bitmap.client.listExtents([range], (flags) => (flags & STATE_DIRTY) !== 0);
+  }
+
+  listData(ranges: readonly ByteRange[]): Promise<ByteRange[]> {
+    return this.client.listData(ranges);
+  }
+
+  read(buffer: Uint8Array, offsetBytes: number): Promise<void> {
+    return this.client.read(buffer, offsetBytes);
+  }
+
+  close(): void {
+    this.bitmap?.client.close();
+    this.client.close();
+  }
+}
+
+/** Returns the snapshots of `device` among the listed exports, in the server's order: oldest first. */
+function listSnapshots(exports: ReadonlyMap<string, string>, device: string): CheckpointIdentity[] {
+  return [...exports].flatMap(([exportName, description]) => {
+    const { device: listedDevice, snapshot: name } = splitSnapshotName(exportName);
+    if (listedDevice !== device || name === null) return [];
+    const checkpoint = parseSnapshotDescription(name, description);
+    return checkpoint !== undefined && checkIdentity(checkpoint) === null ? [checkpoint] : [];
+  });
+}

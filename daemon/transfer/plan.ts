@@ -1,0 +1,157 @@
+/*
+ * Decides what a transfer has to do, from what the target is known to hold.
+ *
+ * The target records a checkpoint ID for each of a few ranges, and the source keeps no state about
+ * any target. A range whose checkpoint the source knows needs only the blocks that have changed
+ * since then. Any other range is compared.
+ *
+ * An interrupted transfer of snapshot S1 can leave fragments of S1 anywhere in a range that is
+ * recorded as holding the earlier checkpoint B. The changes from B to a later snapshot S2 include
+ * those fragments, but only if S1 lies between B and S2 in the source's history. That is not so
+ * after the source has been assembled from a stale leg that knows B but not S1. The target therefore
+ * also records the ID of S1, and everything is compared unless the source knows that ID.
+ */
+
+import { NH_BYTES } from '../../core/base/nh.ts';
+import type { CheckpointIdentity } from '../../core/base/snapshots.ts';
+import type { ByteRange } from '../../core/control/snapshots.ts';
+import { alignRanges, intersect, splitRange, subtract, toRange, unite } from './ranges.ts';
+
+/** The alignment of all transferred ranges, and the unit of comparisons and checksums. */
+export const BLOCK_BYTES = NH_BYTES;
+/** The range that is planned at a time. It bounds the memory use, and fits in one NBD request. */
+export const WINDOW_BYTES = 2 ** 30;
+const MAX_STATE_RANGES = 32;
+
+/** One unchanging state of a device: a snapshot or a backup image. */
+export interface TransferSource {
+  readonly checkpoint: CheckpointIdentity;
+  readonly sizeBytes: number;
+  /** The IDs that `listChanges` accepts, oldest first. The last is that of `checkpoint`. */
+  readonly history: readonly string[];
+  /** Returns the parts of `range` that may have changed since the checkpoint `sinceId`. */
+  listChanges(sinceId: string, range: ByteRange): Promise<ByteRange[]>;
+  /** Returns the parts of `ranges` that may contain something other than zeros. */
+  listData(ranges: readonly ByteRange[]): Promise<ByteRange[]>;
+  read(buffer: Uint8Array, offsetBytes: number): Promise<void>;
+}
+
+/** What a target holds. */
+export interface TargetState {
+  /**
+   * From the previous entry's end up to `endBytes`, the target holds the checkpoint with this ID.
+   * The content is unknown where the ID is null, and beyond the last entry.
+   */
+  readonly ranges: readonly { readonly endBytes: number; readonly checkpointId: string | null }[];
+  /** The checkpoint that an unfinished transfer was copying, or null. */
+  readonly copyingId: string | null;
+}
+
+/** The destination of a transfer. Calls are concurrent, but their ranges never overlap. */
+export interface TransferTarget {
+  readonly state: TargetState;
+  /** Returns the parts of `ranges` that may contain something other than zeros. */
+  listData(ranges: readonly ByteRange[]): Promise<ByteRange[]>;
+  /** Fills the buffer, and returns the ranges that do not match the target's own checksums. */
+  read(buffer: Uint8Array, offsetBytes: number): Promise<readonly ByteRange[]>;
+  write(buffer: Uint8Array, offsetBytes: number): Promise<void>;
+  zero(range: ByteRange): Promise<void>;
+  /** Makes the completed writes durable, and only then stores `state` durably. */
+  saveState(state: TargetState): Promise<void>;
+}
+
+export interface PlanOptions {
+  /** Also compares the ranges that have not changed according to the tracking data. */
+  readonly compare?: boolean | undefined;
+  /** Returns where the target itself has changed since the checkpoint that its state names. */
+  readonly listTargetChanges?: ((range: ByteRange) => Promise<ByteRange[]>) | undefined;
+}
+
+/**
+ * One step of a transfer. `compare` and `check` both write only the blocks that differ, but `check`
+ * expects to find none.
+ */
+export interface Step extends ByteRange {
+  readonly action: 'copy' | 'zero' | 'compare' | 'check';
+}
+
+export const UNKNOWN_STATE: TargetState = { ranges: [], copyingId: null };
+
+/** Returns the state of a target that holds exactly one checkpoint. */
+export function holdingState(checkpointId: string, sizeBytes: number): TargetState {
+  return { ranges: [{ endBytes: sizeBytes, checkpointId }], copyingId: null };
+}
+
+/**
+ * Returns `state` as a transfer from `source` has to record it before the first write. The result
+ * covers exactly the size of the source, and names only checkpoints that the source knows.
+ */
+export function beginState(state: TargetState, source: TransferSource): TargetState {
+  const { history, sizeBytes, checkpoint } = source;
+  const isUsable = state.copyingId === null || history.includes(state.copyingId);
+  const ranges: TargetState['ranges'][number][] = [];
+  const rest = { endBytes: sizeBytes, checkpointId: null };
+  for (const { endBytes: end, checkpointId: id } of [...(isUsable ? state.ranges : []), rest]) {
+    const endBytes = end >= sizeBytes ? sizeBytes : end - (end % BLOCK_BYTES);
+    const checkpointId = id !== null && history.includes(id) ? id : null;
+    if (endBytes <= (ranges.at(-1)?.endBytes ?? 0)) continue;
+    if (ranges.at(-1)?.checkpointId === checkpointId) ranges.pop();
+    ranges.push({ endBytes, checkpointId });
+  }
+  // Each interrupted transfer can add one entry. Forgetting the first entries makes space.
+  const excess = ranges.length - (MAX_STATE_RANGES - 1);
+  const forgotten = { endBytes: ranges[excess]?.endBytes ?? 0, checkpointId: null };
+  if (excess > 0) ranges.splice(0, excess + 1, forgotten);
+  return { ranges, copyingId: checkpoint.id };
+}
+
+/** Returns the result of `beginState` after the transfer has completed [0, doneBytes). */
+export function advanceState(state: TargetState, doneBytes: number): TargetState {
+  if (doneBytes === 0) return state;
+  const rest = state.ranges.filter(({ endBytes }) => endBytes > doneBytes);
+  return { ...state, ranges: [{ endBytes: doneBytes, checkpointId: state.copyingId }, ...rest] };
+}
+
+/** Yields the steps that make the target equal to the source, in ascending order and in batches. */
+export async function* planTransfer(
+  source: TransferSource,
+  target: Pick<TransferTarget, 'state' | 'listData'>,
+  { compare = false, listTargetChanges }: PlanOptions,
+): AsyncGenerator<Step[]> {
+  const listData = async (side: Pick<TransferSource, 'listData'>, ranges: ByteRange[]) =>
+    alignRanges(await side.listData(ranges), BLOCK_BYTES, ranges);
+
+  async function planUnknown(window: ByteRange): Promise<Step[]> {
+    const [wanted, present] = [await listData(source, [window]), await listData(target, [window])];
+    return [
+      ...toSteps('copy', subtract(wanted, present)),
+      ...toSteps('zero', subtract(present, wanted)),
+      ...toSteps('compare', intersect(wanted, present)),
+    ];
+  }
+
+  async function planKnown(window: ByteRange, sinceId: string): Promise<Step[]> {
+    const own = (await listTargetChanges?.(window)) ?? [];
+    const either = unite(await source.listChanges(sinceId, window), own);
+    const changed = alignRanges(either, BLOCK_BYTES, [window]);
+    const data = await listData(source, changed);
+    const steps = [...toSteps('copy', data), ...toSteps('zero', subtract(changed, data))];
+    if (!compare) return steps;
+    const rest = subtract([window], changed);
+    const checked = unite(await listData(source, rest), await listData(target, rest));
+    return [...steps, ...toSteps('check', checked)];
+  }
+
+  let start = 0;
+  for (const { endBytes, checkpointId } of beginState(target.state, source).ranges) {
+    for (const window of splitRange(toRange(start, endBytes), WINDOW_BYTES)) {
+      const steps = checkpointId === null ? planUnknown(window) : planKnown(window, checkpointId);
+      yield (await steps).sort((a, b) => a.offsetBytes - b.offsetBytes);
+    }
+    start = endBytes;
+  }
+}
+
+function toSteps(action: Step['action'], ranges: readonly ByteRange[]): Step[] {
+  return ranges.map((range) => ({ ...range, action }));
+}
