@@ -11,6 +11,7 @@ import { suggestNextStep } from './help/suggestions.ts';
 import { addConfirmFenced } from './commands/confirm-fenced.ts';
 import { addAssemble } from './commands/assemble.ts';
 import { addAttach } from './commands/attach.ts';
+import { addBackup } from './commands/backup.ts';
 import { addChecksums } from './commands/checksums.ts';
 import { addComplete, addCompletion, addManual } from './commands/completion.ts';
 import { addCreate } from './commands/create.ts';
@@ -61,6 +62,7 @@ const COMMAND_GROUPS = {
     addDetach,
     addLeg,
     addSnapshot,
+    addBackup,
     addScrub,
     addResize,
     addSet,

@@ -54,8 +54,8 @@ export function addMonitor(program: Command): void {
     .description(
       reflow(`
         Watch all devices and send an alert when a leg fails or becomes slow, corruption is found, a
-        mirror degrades, fails, vanishes or recovers, or the daemon stops. This is the equivalent of
-        mdadm --monitor. Alerts are also printed to standard output. A failed delivery is retried
+        mirror degrades, fails, vanishes or recovers, a backup or replication fails or is overdue, or
+        the daemon stops. This is the equivalent of mdadm --monitor. Alerts are also printed to standard output. A failed delivery is retried
         every 30 seconds for about 10 minutes, and does not delay the other destinations.
 
         The command runs in the foreground until it is stopped. To run it as a service, put a line such

@@ -103,7 +103,7 @@ function addSnapshotCreate(parent: Command): void {
 }
 
 /** Returns false if the device does not exist here, or if another host has taken it over. */
-async function isServedHere(context: CommandContext, name: string): Promise<boolean> {
+export async function isServedHere(context: CommandContext, name: string): Promise<boolean> {
   const { devices } = await context.call('status', {});
   const cause = devices.find((device) => device.name === name)?.cause;
   if (cause?.code === 'start-failed') return cause.error.code !== 'taken-over';

@@ -12,6 +12,7 @@ import { resolveLegPath, CommandContext, withExample } from '../context.ts';
 import { shouldShowProgress } from '../terminal/progress.ts';
 import { ProgressLine } from '../terminal/screen.ts';
 import { formatProgressBar } from '../format/text.ts';
+import { verifyImage } from './verify-image.ts';
 import { resolveLegLocation } from './examine.ts';
 
 /** Maximum number of corrupt ranges to list in the human-readable output. */
@@ -28,23 +29,29 @@ const MAX_RANGES_SHOWN = 20;
 export function addVerify(program: Command): void {
   const command = program
     .command('verify')
-    .summary('verify a single leg against its checksums')
+    .summary('verify a backup image or a single leg against its checksums')
     .description(
       reflow(`
-        Read a leg and verify its data against the checksums stored on it. Use this command to check a
-        backup copy or a leg that is not part of a running mirror. For a running mirror, use "dmio
-        scrub".
+        Read an image that "dmio backup" has written, or a leg that is not part of a running mirror, and
+        verify its data against its checksums. For a running mirror, use "dmio scrub".
 
         This command does not modify the leg. It works without the daemon, except for dm:NAME legs.
 
         Exit status: 0 if all blocks that have a checksum match it, 13 if any block does not.
       `),
     )
-    .argument('<LEG>', 'a file, a block device, an NBD URI or dm:NAME');
-  withExample(command, 'dmio verify /srv/a.img', 'dmio --json verify /dev/sdb1');
+    .argument('<LEG|IMAGE>', 'a file, a block device, an NBD URI or dm:NAME');
+  withExample(
+    command,
+    'dmio verify /srv/a.img',
+    'dmio verify /backup/data/data-2026-03-01T020000.000Z.img',
+    'dmio --json verify /dev/sdb1',
+  );
   command.action(async (legArg: string) => {
     const context = new CommandContext(command);
     const leg = resolveLegPath(legArg);
+    const images = await import('../../daemon/transfer/image.ts');
+    if (images.isBackupImage(leg)) return verifyImage(context, await images.BackupImage.open(leg));
     const location = await resolveLegLocation(context, leg);
     const { verifyLeg } = await import('../../daemon/tools/verify.ts');
     const line = shouldShowProgress(context) ? new ProgressLine() : null;

@@ -65,13 +65,13 @@ export function formatSnapshotSummary(summary: SnapshotSummary): string {
 export function formatSnapshotCreated(report: SnapshotCreateReport): string[] {
   const { name, snapshot, addedStoreBytes, removed } = report;
   const lines = [`created ${snapshot.kind} ${name}@${snapshot.name}  ${snapshot.uri ?? ''}`.trim()];
-  if (addedStoreBytes !== null) {
-    lines.unshift(
-      `${name}: added a snapshot store of ${formatBytes(addedStoreBytes)} to each leg. ` +
-        `To enlarge it, run: dmio resize ${shellQuote(name)} --snapshot-space SIZE`,
-    );
-  }
+  if (addedStoreBytes !== null) lines.unshift(formatAddedStore(name, addedStoreBytes));
   return [...lines, ...removed.map((old) => `removed snapshot ${name}@${old}`)];
+}
+
+export function formatAddedStore(name: string, storeBytes: number): string {
+  const enlarge = `To enlarge it, run: dmio resize ${shellQuote(name)} --snapshot-space SIZE`;
+  return `${name}: added a snapshot store of ${formatBytes(storeBytes)} to each leg. ${enlarge}`;
 }
 
 /** Returns the changed ranges as a table in bytes, followed by their total. */

@@ -23,6 +23,7 @@ import type {
 } from '../../core/control/status.ts';
 import { formatMismatchAdvice, formatScrubSummary } from './scrub-resync.ts';
 import { formatSnapshotSummary } from './snapshots.ts';
+import { formatTransferStatus } from './transfers.ts';
 import { formatHealthLines } from './health.ts';
 import {
   sortByIndex,
@@ -104,6 +105,11 @@ function formatDeviceStatus(device: DeviceStatus, isVerbose: boolean): Line[] {
   if (scrub !== null) fields.push(['scrub', formatScrubSummary(scrub)]);
   if (device.snapshots !== null)
     fields.push(['snapshots', formatSnapshotSummary(device.snapshots)]);
+  for (const transfer of device.transfers)
+    fields.push([
+      transfer.kind === 'backup' ? 'backup' : 'replica',
+      formatTransferStatus(transfer),
+    ]);
   if (device.uri !== null) fields.push(['export', formatExport(device, device.uri)]);
   else if (device.attached.length > 0) fields.push(['export', formatExport(device, 'no URI')]);
   if (isVerbose) {

@@ -3,8 +3,9 @@
  * mirrors. channels.ts delivers the alerts.
  *
  * Alerts have four sources: important entries in the daemon's event log, such as the failure of a
- * leg (one copy of a mirror's data); changes in a device's overall condition, found by comparing
- * successive status reports; a device that has vanished without being removed; and the daemon
+ * leg (one copy of a mirror's data); changes in a device's overall condition or in whether a backup
+ * or replication is overdue, found by comparing successive status reports;
+ * a device that has vanished without being removed; and the daemon
  * itself becoming unreachable or returning.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -15,13 +16,15 @@ import { classifyHealth, isRedundant } from '../../core/control/redundancy.ts';
 import type { DeviceReason, DeviceStatus, EventStatus } from '../../core/control/status.ts';
 import type { CommandContext } from '../context.ts';
 import { formatHealth } from '../format/health.ts';
+import { formatTransferAlert } from '../format/transfers.ts';
 import { KnownDevices } from './known-devices.ts';
 
 /** A notification for the operator. An alert that concerns no device has an empty `device`. */
 export interface Alert {
   /**
    * The kind of the underlying event, or the new `Condition` of a device (`safe`, `degraded` or
-   * `failed`), or one of `device-vanished`, `daemon-gone`, `daemon-back` and `test`.
+   * `failed`), or one of `device-vanished`, `transfer-overdue`, `transfer-current`, `daemon-gone`,
+   * `daemon-back` and `test`.
    */
   readonly kind: string;
   readonly device: string;
@@ -49,6 +52,7 @@ const ALERT_EVENT_KINDS = new Set([
   'snapshot-store-nearly-full',
   'change-tracking-damaged',
   'snapshot-chunk-unreadable',
+  'transfer-failed',
 ]);
 /**
  * Maximum time to wait for an event before checking the status again. Some problems, such as a lack
@@ -106,6 +110,7 @@ export async function* followAlerts(
   { known = new KnownDevices(), timeoutMs = DAEMON_DOWN_TIMEOUT_MS, clock = SYSTEM_CLOCK } = {},
 ): AsyncGenerator<readonly Alert[], never> {
   const lastConditions = new Map<string, Condition>();
+  const overdue = new Set<string>();
   const retry = <T>(request: (isRetry: boolean) => Promise<T>) =>
     retryUntilReachable(request, timeoutMs, clock);
   let { lastSeq: after } = yield* retry(() => daemon.call('events', {}));
@@ -130,6 +135,7 @@ export async function* followAlerts(
         });
       }
     }
+    alerts.push(...findTransferAlerts(devices, overdue));
     const expected = devices.map(({ name }) => name);
     for (const name of known.names.filter((knownName) => !expected.includes(knownName))) {
       const absence = yield* retry(() => classifyAbsence(daemon, name));
@@ -151,6 +157,25 @@ export async function* followAlerts(
     after = report.lastSeq;
     newEvents = report.events;
   }
+}
+
+/**
+ * Returns an alert for each backup or replication that has become overdue or has caught up.
+ * @param overdue the keys of the transfers that were overdue at the previous poll, which this updates
+ */
+function findTransferAlerts(devices: readonly DeviceStatus[], overdue: Set<string>): Alert[] {
+  const before = new Set(overdue);
+  overdue.clear();
+  return devices.flatMap(({ name: device, transfers }) =>
+    transfers.flatMap((transfer) => {
+      const key = JSON.stringify([device, transfer.kind, transfer.peer]);
+      if (transfer.overdue) overdue.add(key);
+      if (transfer.overdue === before.has(key)) return [];
+      const kind = transfer.overdue ? 'transfer-overdue' : 'transfer-current';
+      const subject = `${device}: the ${transfer.kind} is ${transfer.overdue ? 'OVERDUE' : 'up to date'}`;
+      return [{ kind, device, leg: null, message: formatTransferAlert(device, transfer), subject }];
+    }),
+  );
 }
 
 /**

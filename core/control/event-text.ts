@@ -17,6 +17,7 @@ import type { LegReason } from '../base/reasons.ts';
 import { shellQuote } from './shell-quote.ts';
 import { describeSnapshotEvent, type SnapshotEventData } from './snapshots.ts';
 import type { ErrorInfo, LegState } from './status.ts';
+import type { TransferEventData } from './transfers.ts';
 
 /** An event that the daemon itself raises. */
 type DaemonEventData =
@@ -48,7 +49,7 @@ type DaemonEventData =
       readonly stateAtStart: LegState;
     };
 
-export type EventData = MirrorEventData | DaemonEventData | SnapshotEventData;
+export type EventData = MirrorEventData | DaemonEventData | SnapshotEventData | TransferEventData;
 
 /** Returns the message for an event of `device`. */
 export function describeEvent(event: EventData, device: string): string {
@@ -126,6 +127,8 @@ export function describeEvent(event: EventData, device: string): string {
     case 'change-tracking-damaged':
     case 'snapshot-chunk-unreadable':
       return describeSnapshotEvent(event, device);
+    case 'transfer-failed':
+      return `the ${event.transfer} failed: ${event.error}`;
   }
 }
 

@@ -25,6 +25,7 @@ import type {
   SnapshotRemoveReport,
   SnapshotReport,
 } from './snapshots.ts';
+import { TRANSFER_KINDS } from './transfers.ts';
 import { parseJson } from './reply.ts';
 import type {
   ConfirmFencedReport,
@@ -280,6 +281,8 @@ const COMMAND_ARGS = {
     keep: z.int().optional(),
     /** Creates a bookmark instead of a snapshot. */
     bookmark: z.boolean().optional(),
+    /** Uses the label BACKUP_LABEL, so that the snapshot lasts only as long as this connection. */
+    forBackup: z.boolean().optional(),
   }),
   'snapshot-ls': optionalNameArgs,
   'snapshot-remove': z.strictObject({
@@ -287,6 +290,8 @@ const COMMAND_ARGS = {
     snapshot: z.string(),
     /** The default is true. */
     keepBookmark: z.boolean().optional(),
+    /** Fails instead of deleting a bookmark. */
+    onlySnapshot: z.boolean().optional(),
     /** Removes a snapshot even if clients are reading it. */
     force: z.boolean().optional(),
   }),
@@ -299,6 +304,19 @@ const COMMAND_ARGS = {
     from: z.string(),
     to: z.string().optional(),
     offsetBytes: bytes.multipleOf(512).optional(),
+  }),
+  /** Records the outcome of a backup of the device, or of a replication into the device. */
+  'transfer-report': z.strictObject({
+    name: z.string(),
+    kind: z.enum(TRANSFER_KINDS),
+    peer: z.string(),
+    /** Null means that the transfer is never overdue. If omitted, the limit stays as it is. */
+    maxAgeSeconds: z.int().positive().nullable().optional(),
+    outcome: z.discriminatedUnion('code', [
+      z.strictObject({ code: z.enum(['started', 'forgotten']) }),
+      z.strictObject({ code: z.literal('succeeded'), dataTimeMs: z.int().nonnegative() }),
+      z.strictObject({ code: z.literal('failed'), error: z.string() }),
+    ]),
   }),
   'leg-fail': z.strictObject({ name: z.string(), leg: z.string() }),
   'leg-remove': z.strictObject({ name: z.string(), leg: z.string() }),
@@ -357,6 +375,7 @@ export interface CommandResults {
   'snapshot-rollback': SnapshotReport;
   'snapshot-abandon': { readonly name: string; readonly wasPending: boolean };
   'snapshot-diff': SnapshotDiffReport;
+  'transfer-report': { readonly name: string };
   attach: AttachReport;
   detach: DetachReport;
   attached: AttachedReport;

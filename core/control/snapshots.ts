@@ -53,6 +53,8 @@ export interface SnapshotSummary extends StoreUsage {
   readonly bookmarks: number;
   /** The time of the newest checkpoint, or null if there is none. */
   readonly newestTimeMs: number | null;
+  /** The time of the newest checkpoint that `dmio backup` has created, or null. */
+  readonly newestBackupTimeMs: number | null;
   /** The names of the snapshots that dmiod had to drop since the last checkpoint was created. */
   readonly dropped: readonly string[];
   /** The number of snapshots that dmiod had to drop since the device was started. */

@@ -12,6 +12,7 @@
 import type { LegReason, MirrorReason, ScrubFailure } from '../base/reasons.ts';
 import type { SnapshotFailure } from '../base/snapshots.ts';
 import type { SnapshotSummary } from './snapshots.ts';
+import type { TransferStatus } from './transfers.ts';
 import { escapeControlChars, type ErrorCode } from './error.ts';
 import type { Refusal } from './refusal.ts';
 import type { OnPeerLoss } from './on-peer-loss.ts';
@@ -277,6 +278,8 @@ export interface DeviceStatus {
   readonly checksumCoverage: number | null;
   /** The snapshots and the usage of their store, or null if the device has no store. */
   readonly snapshots: SnapshotSummary | null;
+  /** The recurring backups of the device, and the replications into the device. */
+  readonly transfers: readonly TransferStatus[];
   /**
    * One character for the state of each group of regions (see core/mirror/status-map.ts). Null
    * unless requested.
@@ -323,6 +326,8 @@ export interface DeviceInfo {
     readonly options: readonly string[];
   } | null;
   readonly name: string;
+  /** The UUID of a mirror, which stays the same on any host. Null for other devices. */
+  readonly uuid: string | null;
   /** `FAILED` means that the daemon knows the device but could not start it. */
   readonly state: 'ACTIVE' | 'SUSPENDED' | 'FAILED';
   /** Includes `inactive` if a table has been loaded with `reload` and is waiting for `resume`. */

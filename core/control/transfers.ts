@@ -75,6 +75,8 @@ export interface BackupReport {
   readonly comparedBytes: number;
   /** Found to differ although no change was tracked, and repaired in the new image. */
   readonly mismatchedBytes: number;
+  /** The size of the snapshot store if the command had to add one, and otherwise null. */
+  readonly addedStoreBytes: number | null;
   readonly durationMs: number;
   /** The images that `--keep` has removed. */
   readonly removed: readonly string[];

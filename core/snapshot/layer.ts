@@ -189,12 +189,22 @@ export class SnapshotLayer extends OriginDevice {
     this.enqueue(this.createCheckpoint(request, null), done);
   }
 
-  /** Turns a snapshot into a bookmark, or deletes it without `keepBookmark`. Deletes a bookmark. */
-  remove(ref: string, { keepBookmark }: { keepBookmark: boolean }, done: Done<void>): void {
+  /**
+   * Turns a snapshot into a bookmark, or deletes it without `keepBookmark`. Deletes a bookmark, or
+   * with `onlySnapshot` fails instead.
+   */
+  remove(
+    ref: string,
+    { keepBookmark, onlySnapshot }: { keepBookmark: boolean; onlySnapshot?: boolean | undefined },
+    done: Done<void>,
+  ): void {
     const change = ({ checkpoints, intent }: Header): Partial<Header> => {
       const removed = this.require(ref);
       if (removed.id === intent?.snapshotId) {
         throw new SnapshotError({ code: 'pinned', checkpoint: removed.name });
+      }
+      if (onlySnapshot === true && !isSnapshot(removed)) {
+        throw new SnapshotError({ code: 'is-bookmark', checkpoint: removed.name });
       }
       return keepBookmark && isSnapshot(removed)
         ? { checkpoints: convertToBookmarks(checkpoints, [removed], null) }

@@ -109,6 +109,7 @@ const COMMANDS: Commands = {
     const lastState = await manager.remove(name, force === true, () =>
       attachments.forceDetach(name),
     );
+    await manager.transfers.remove(name);
     onRemoved();
     return { name, inConfig: isConfigured(name), notInSync: listOutOfSyncLegs(lastState) };
   },
@@ -260,13 +261,18 @@ const COMMANDS: Commands = {
     }),
   /** Pauses or resumes a mirror's resync, and returns the resync status. */
   resync: ({ name, action }, { manager }) => manager.resync(name, { action }),
-  'snapshot-create': (args, { manager }) => manager.snapshots.create(args),
+  'snapshot-create': (args, { manager }, signal) => manager.snapshots.create(args, signal),
   'snapshot-ls': ({ name }, { manager }) => manager.snapshots.list(name),
   'snapshot-remove': (args, { manager }) => manager.snapshots.remove(args),
   'snapshot-rollback': ({ name, snapshot }, { manager }) =>
     manager.snapshots.rollback(name, snapshot),
   'snapshot-abandon': ({ name }, { manager }) => manager.snapshots.abandon(name),
   'snapshot-diff': (args, { manager }) => manager.snapshots.diff(args),
+  'transfer-report': async (report, { manager }) => {
+    for (const status of await manager.status(report.name))
+      await manager.transfers.record(status, report);
+    return { name: report.name };
+  },
   stats: ({ name, latencies }, { manager }) => manager.stats(name, latencies),
   overview,
   /**

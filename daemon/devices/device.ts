@@ -196,6 +196,7 @@ export class Device {
       scrub,
       checksumCoverage: runtimeStatus.checksumCoverage,
       snapshots: runtimeStatus.snapshots,
+      transfers: [],
       regionMap,
       legs: legs.map((leg) => this.completeLegStatus(leg)),
       ...deviceReasonFields(cause, this.name),
@@ -262,6 +263,7 @@ export class Device {
     const { sizeBytes, spec, eventNr } = await this.runner.call('status', null);
     return {
       name: this.name,
+      uuid: this.definition.setUuid,
       state: this.isSuspended ? 'SUSPENDED' : 'ACTIVE',
       tables: this.inactive === null ? ['live'] : ['live', 'inactive'],
       readOnly: this.exported.readOnly,

@@ -124,6 +124,7 @@ export class FailedDevice {
       scrub: null,
       checksumCoverage: null,
       snapshots: null,
+      transfers: [],
       regionMap: null,
       legs: this.record?.mirror?.legs.map((leg, i) => toLegStatus(leg, i, this.missingLegs)) ?? [],
       reason: this.reasonWithHint,
@@ -134,6 +135,7 @@ export class FailedDevice {
   info(): DeviceInfo {
     return {
       name: this.name,
+      uuid: this.record?.setUuid ?? null,
       state: 'FAILED',
       tables: [],
       readOnly: this.record?.readOnly ?? false,

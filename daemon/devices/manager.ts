@@ -37,6 +37,7 @@ import type {
 import type { Log } from '../../core/base/ports.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
+import { TransferLog } from '../state/transfer-log.ts';
 import { EVENT_LOG_LEVELS } from '../log/message-ids.ts';
 import type { ClearOwnerOptions } from '../net/owners.ts';
 import type { NbdServer } from '../net/server.ts';
@@ -105,6 +106,7 @@ export class DeviceManager {
   private readonly events: EventLog;
   readonly closing: ClosingDevices;
   readonly snapshots: SnapshotCommands;
+  readonly transfers: TransferLog;
 
   constructor(options: ManagerOptions) {
     this.options = options;
@@ -125,6 +127,9 @@ export class DeviceManager {
       publish: (name, event) => this.publish(name, event),
       onWorkerDeath: (name, reason) => this.onWorkerDeath(name, reason),
     };
+    this.transfers = new TransferLog(options.store?.transfersDir ?? null, (name, event) =>
+      this.publish(name, event),
+    );
     this.snapshots = new SnapshotCommands({
       getRunning: (name) => this.devices.getRunning(name),
       listRunning: () => this.devices.listRunning(),
@@ -576,9 +581,10 @@ export class DeviceManager {
    * which summarizes the sync state of each part of a mirror, or 0 for no map.
    */
   status(name?: string, cells = 0): Promise<readonly DeviceStatus[]> {
-    return this.devices.query(name, (entry) =>
-      entry.status(this.options.getUri(entry.name), cells),
-    );
+    return this.devices.query(name, async (entry) => {
+      const status = await entry.status(this.options.getUri(entry.name), cells);
+      return { ...status, transfers: this.transfers.getStatus(status) };
+    });
   }
 
   info(name?: string): Promise<readonly DeviceInfo[]> {

@@ -40,6 +40,7 @@ export const JOURNAL_MESSAGE_IDS = {
   'snapshot-store-nearly-full': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a55',
   'change-tracking-damaged': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a56',
   'snapshot-chunk-unreadable': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a57',
+  'transfer-failed': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a60',
 } as const satisfies Readonly<Record<EventKind, string>>;
 
 /** The events that are logged above the level `info`. */
@@ -58,4 +59,5 @@ export const EVENT_LOG_LEVELS: Readonly<Partial<Record<EventKind, 'warn' | 'erro
   'snapshot-store-nearly-full': 'warn',
   'change-tracking-damaged': 'warn',
   'snapshot-chunk-unreadable': 'warn',
+  'transfer-failed': 'warn',
 };

@@ -134,6 +134,7 @@ export function renderMetricsPage(
     addStatus(page, device);
     addBitmap(page, device);
     addSnapshots(page, device);
+    addTransfers(page, device);
   }
   const deviceMetrics = new RequestMetrics(page, 'device');
   const legMetrics = new RequestMetrics(page, 'leg');
@@ -231,6 +232,19 @@ function addStatus(page: Page, device: DeviceStatus): void {
     );
   }
   for (const legStatus of legs) addLeg(page, name, legStatus);
+}
+
+/** Adds the metrics for the recurring backups and replications of a device. */
+function addTransfers(page: Page, { name, transfers }: DeviceStatus): void {
+  for (const { kind, peer, ageSeconds, maxAgeSeconds, error } of transfers) {
+    const labels = formatLabels({ device: name, kind, peer: peer ?? '' });
+    const add = (metric: string, help: string, value: number): void =>
+      page.metric(`dmiod_transfer_${metric}`, 'gauge', help).add(labels, value);
+    add('age_seconds', 'Age of the data in the last backup, or the replication lag.', ageSeconds);
+    if (maxAgeSeconds !== null)
+      add('max_age_seconds', 'Age above which the transfer is overdue.', maxAgeSeconds);
+    add('failed', '1 if the last run of the transfer failed.', error === null ? 0 : 1);
+  }
 }
 
 /** Adds the metrics for the snapshots of a device that has a store. */

@@ -16,6 +16,7 @@ import {
   type SnapshotSummary,
   type StoreUsage,
 } from '../../core/control/snapshots.ts';
+import { BACKUP_LABEL } from '../../core/control/transfers.ts';
 import { isSnapshot, type CreateRequest } from '../../core/snapshot/checkpoints.ts';
 import type { SnapshotLayer } from '../../core/snapshot/layer.ts';
 import type { FormatOptions } from '../../core/snapshot/load.ts';
@@ -48,7 +49,13 @@ export interface SnapshotCalls {
   'snapshot-create': Call<CreateRequest, { created: Checkpoint; removed: readonly string[] }>;
   /** Returns the checkpoint as it was. Without `force`, refuses a snapshot that has clients. */
   'snapshot-remove': Call<
-    { readonly ref: string; readonly keepBookmark: boolean; readonly force: boolean },
+    {
+      readonly ref: string;
+      readonly keepBookmark: boolean;
+      readonly force: boolean;
+      /** Fails instead of deleting a bookmark. */
+      readonly onlySnapshot?: boolean | undefined;
+    },
     Checkpoint
   >;
   /** Refuses a device that has clients. Clients that connect during the rollback wait for it. */
@@ -117,13 +124,13 @@ export const SNAPSHOT_HANDLERS: Handlers = {
   ),
   'snapshot-remove': operation(
     (name, { ref }) => `remove ${name}@${ref}`,
-    (layer, { ref, keepBookmark, force }, done, parts) => {
+    (layer, { ref, keepBookmark, force, onlySnapshot }, done, parts) => {
       const checkpoint = requireCheckpoint(parts, ref, 'remove');
       if (!force && (parts.exported.snapshots.find(checkpoint.id)?.connections ?? 0) > 0) {
         const reason = 'clients are reading it. To remove it anyway, use --force';
         throw new ControlError('busy', `cannot remove ${layer.name}@${ref}: ${reason}`);
       }
-      layer.remove(checkpoint.id, { keepBookmark }, (result) => {
+      layer.remove(checkpoint.id, { keepBookmark, onlySnapshot }, (result) => {
         if (result.ok) report(parts, 'snapshot-removed', checkpoint);
         done(result.ok ? { ok: true, value: checkpoint } : result);
       });
@@ -252,6 +259,7 @@ export function getSnapshotSummary({ top }: BuiltDevice): SnapshotSummary | null
     count,
     bookmarks: checkpoints.length - count,
     newestTimeMs: checkpoints.at(-1)?.timeMs ?? null,
+    newestBackupTimeMs: checkpoints.findLast(({ label }) => label === BACKUP_LABEL)?.timeMs ?? null,
     dropped: [...top.dropped],
     droppedCount: top.droppedCount,
   };

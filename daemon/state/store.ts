@@ -8,6 +8,7 @@
  *     STATE/sets/UUID             mirror state file: which legs are in sync (mirror-state-files.ts)
  *     STATE/owners/NAME.json      the mirror that uses this export as a leg (owner-files.ts)
  *     STATE/spare/NAME.json       space reserved for the next device record (atomic-file.ts)
+ *     STATE/transfers/NAME.json   the last backups and replications (transfer-log.ts)
  *     STATE/events                recent events (daemon/monitoring/event-log.ts)
  */
 import { closeSync, existsSync, openSync, readdirSync, readFileSync, unlinkSync } from 'node:fs';
@@ -46,6 +47,7 @@ export class StateStore {
   readonly stateFiles: StateFileDir;
   readonly owners: OwnerFiles;
   readonly eventsPath: string;
+  readonly transfersDir: string;
   private readonly dir: string;
   private readonly lockFd: number;
   /**
@@ -60,6 +62,7 @@ export class StateStore {
     this.dir = dir;
     this.owners = new OwnerFiles(join(dirname(dir), 'owners'));
     this.eventsPath = join(dirname(dir), 'events');
+    this.transfersDir = join(dirname(dir), 'transfers');
     this.lockFd = lockFd;
   }
 

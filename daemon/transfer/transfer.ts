@@ -110,7 +110,7 @@ class Transfer {
   private readonly state: TargetState;
   private readonly ring = allocateHashableMemory(RING_BYTES);
   /** Receives the target's data for a comparison, at the same offsets as in `ring`. */
-  private readonly targetRing = allocateHashableMemory(RING_BYTES);
+  private targetRing: Uint8Array | null = null;
   private ringOffset = 0;
   private usedRingBytes = 0;
   /** In ascending order. A request stays here until it and all earlier requests have succeeded. */
@@ -226,6 +226,7 @@ class Transfer {
     result.readBytes += lengthBytes;
     let needed: readonly ByteRange[] = [step];
     if (action !== 'copy') {
+      this.targetRing ??= allocateHashableMemory(RING_BYTES);
       const present = this.targetRing.subarray(ringOffset, ringOffset + lengthBytes);
       const damaged = await target.read(present, offsetBytes);
       needed = unite(findDifferences(data, present, offsetBytes), damaged);

@@ -128,6 +128,7 @@ const COMMANDS: Record<
     },
   },
   'snapshot-abandon': 'see snapshots.test.ts',
+  'transfer-report': 'changes no running device',
   'snapshot-ls': 'changes no running device',
   'snapshot-diff': 'changes no running device',
   suspend: {

@@ -20,7 +20,8 @@ import {
   type SnapshotReport,
 } from '../../../core/control/snapshots.ts';
 import type { ResizeReport } from '../../../core/control/status.ts';
-import { checkCreate, type CreateRequest } from '../../../core/snapshot/checkpoints.ts';
+import { BACKUP_LABEL } from '../../../core/control/transfers.ts';
+import { checkCreate, isSnapshot, type CreateRequest } from '../../../core/snapshot/checkpoints.ts';
 import { checkNoSuspendedLower } from '../../legs/stack.ts';
 import { toStoreUsage } from '../../runtime/rpc-snapshots.ts';
 import type { DeviceContext } from '../context.ts';
@@ -59,11 +60,29 @@ const RESERVED_NAME = 'incoming';
 const LOAD_WAIT_MS = 10_000;
 const SYNC_WAIT_MS = 5000;
 
-/** Waits for the store of a device that has just started, so that its snapshots are exported. */
+/**
+ * Waits for the store of a device that has just started, so that its snapshots are exported. Releases
+ * the snapshots of the backups that were running when the device stopped.
+ */
 export async function waitForStore(device: Device): Promise<void> {
   // The status reports a store that cannot be opened.
-  const loaded = getStoreStatus(device).catch(() => null);
+  const loaded = getStoreStatus(device).then(
+    async (status) => {
+      for (const { id, label } of status?.checkpoints.filter(isSnapshot) ?? [])
+        if (label === BACKUP_LABEL) await releaseBackupSnapshot(device, id);
+    },
+    () => null,
+  );
   await Promise.race([loaded, sleep(LOAD_WAIT_MS, null, { ref: false })]);
+}
+
+/**
+ * Turns the snapshot of a backup that has ended into a bookmark, unless that has already happened.
+ * If the device has stopped or cannot be written, its next start tries again.
+ */
+async function releaseBackupSnapshot({ runner }: Device, id: string): Promise<void> {
+  const args = { ref: id, keepBookmark: true, force: true, onlySnapshot: true };
+  await runner.call('snapshot-remove', args).catch(() => undefined);
 }
 
 /** The snapshot commands of all devices. Each method throws a ControlError if it is refused. */
@@ -77,8 +96,17 @@ export class SnapshotCommands {
   }
 
   /** Creates a snapshot or a bookmark, after adding a store if the device has none. */
-  async create(args: CommandArgs<'snapshot-create'>): Promise<SnapshotCreateReport> {
-    const { name, label = '', keep } = args;
+  async create(
+    args: CommandArgs<'snapshot-create'>,
+    disconnected: AbortSignal,
+  ): Promise<SnapshotCreateReport> {
+    const { name, keep, forBackup = false } = args;
+    if (args.label === BACKUP_LABEL)
+      throw new ControlError(
+        'bad-argument',
+        `the label ${BACKUP_LABEL} is reserved. Choose another`,
+      );
+    const label = forBackup ? BACKUP_LABEL : (args.label ?? '');
     const device = await this.getActive(name, 'take a snapshot of');
     const timeMs = Date.now();
     const time = new Date(timeMs).toISOString().replace(/\.\d+/, '');
@@ -103,6 +131,9 @@ export class SnapshotCommands {
         // The added space is resynced. That is normally quick, and the next command may depend on it.
         if (addedStoreBytes !== null) await this.host.waitForSync(name, SYNC_WAIT_MS);
         const snapshot = this.describe(name, result.created);
+        const release = (): void => void releaseBackupSnapshot(device, snapshot.id);
+        if (forBackup && disconnected.aborted) release();
+        else if (forBackup) disconnected.addEventListener('abort', release);
         return { name, snapshot, addedStoreBytes, removed: result.removed, warnings: [] };
       } catch (error) {
         if (!isGenerated || !(error instanceof ControlError) || error.code !== 'exists')
@@ -183,9 +214,14 @@ export class SnapshotCommands {
 
   /** Turns a snapshot into a bookmark, or deletes a checkpoint. */
   async remove(args: CommandArgs<'snapshot-remove'>): Promise<SnapshotRemoveReport> {
-    const { name, snapshot: ref, keepBookmark = true, force = false } = args;
+    const { name, snapshot: ref, keepBookmark = true, force = false, onlySnapshot } = args;
     const { runner } = await this.getActive(name, 'remove a snapshot of');
-    const removed = await runner.call('snapshot-remove', { ref, keepBookmark, force });
+    const removed = await runner.call('snapshot-remove', {
+      ref,
+      keepBookmark,
+      force,
+      onlySnapshot,
+    });
     const { id, kind } = removed;
     const isBookmarkKept = keepBookmark && kind === 'snapshot';
     return { name, snapshot: removed.name, id, kind, isBookmarkKept };

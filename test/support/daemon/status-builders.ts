@@ -60,6 +60,7 @@ export function makeDeviceStatus(overrides: Partial<DeviceStatus> = {}): DeviceS
     scrub: null,
     checksumCoverage: null,
     snapshots: null,
+    transfers: [],
     regionMap: null,
     legs: [makeLegStatus(0), makeLegStatus(1)],
     reason: null,

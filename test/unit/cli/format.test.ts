@@ -188,6 +188,7 @@ describe('the formatting helpers', () => {
       formatInfo([
         {
           name: 'x',
+          uuid: null,
           state: 'ACTIVE',
           tables: ['live', 'inactive'],
           restart: null,

@@ -1,0 +1,117 @@
+// `dmio backup` writes a snapshot of a device to a directory as a raw image (daemon/transfer).
+
+import { resolve } from 'node:path';
+import { InvalidArgumentError, type Command } from 'commander';
+import { escapeControlChars } from '../../core/base/control-chars.ts';
+import { splitSnapshotName } from '../../core/control/name.ts';
+import { reflow } from '../../core/control/reflow.ts';
+import { CommandContext, parseCountOption, parseSocketOption, withExample } from '../context.ts';
+import { formatBackup } from '../format/transfers.ts';
+import {
+  addTransferOptions,
+  forgetTransfer,
+  parseDurationOption,
+  trackTransfer,
+  withTransferProgress,
+  type TransferCliOptions,
+} from '../transfer.ts';
+import { isServedHere, syncFilesystems } from './snapshot.ts';
+
+interface BackupOptions extends TransferCliOptions {
+  keep?: number;
+  /** In seconds. */
+  compareEvery?: number;
+  ifActive?: boolean;
+}
+
+/** Registers `dmio backup`. */
+export function addBackup(program: Command): void {
+  const command = program
+    .command('backup')
+    .summary('back up a device in use to a directory, incrementally')
+    .description(
+      reflow(`
+        Take a snapshot of a mirror and write it to DIR as a complete sparse raw image, which any tool
+        can mount or copy. After the first backup, only the changed blocks are read from the device. On
+        a filesystem with reflinks, such as XFS or Btrfs, the images share their unchanged blocks.
+
+        An interrupted backup resumes at the next run. A failure never affects the existing images. If
+        the device has no snapshot store, the command adds one, as "dmio snapshot create" does.
+
+        Exit status: 0 on success. 13 means that the new image is complete, but that an earlier backup
+        was found to be damaged or wrong.
+      `),
+    )
+    .argument('<NAME|NAME@SNAPSHOT>', 'the device, or an existing snapshot of it')
+    .argument('<DIR>', 'a directory for this device alone, created if necessary', parseSocketOption)
+    .option('--keep <COUNT>', 'after a success, remove all but the newest COUNT images', parseKeep);
+  addTransferOptions(command)
+    .option(
+      '--compare-every <TIME>',
+      'act like --compare if the last comparison is at least this old, such as 30d',
+      parseDurationOption,
+    )
+    .option(
+      '--if-active',
+      'do nothing if this host does not serve the device, as on a standby node',
+    );
+  withExample(
+    command,
+    'dmio backup data /backup/data --keep 14',
+    'dmio backup data /backup/data --compare --bandwidth-limit 100M',
+  );
+  command.action((target: string, directory: string, options: BackupOptions) =>
+    runBackup(new CommandContext(command), target, resolve(directory), options),
+  );
+}
+
+function parseKeep(text: string): number {
+  const count = parseCountOption(text);
+  if (count === 0) throw new InvalidArgumentError('Expected at least 1.');
+  return count;
+}
+
+async function runBackup(
+  context: CommandContext,
+  target: string,
+  directory: string,
+  options: BackupOptions,
+): Promise<void> {
+  const { device: name, snapshot } = splitSnapshotName(target);
+  const tracked = { name, kind: 'backup', peer: directory, maxAgeSeconds: options.maxAge } as const;
+  if (options.ifActive === true && !(await isServedHere(context, name))) {
+    context.print({ name, image: null }, [
+      `this host does not serve ${name}, so no backup was made`,
+    ]);
+    return;
+  }
+  if (options.forget === true) return forgetTransfer(context, tracked);
+  const { backUp } = await import('../../daemon/transfer/backup.ts');
+  const daemon = context.connect();
+  const warnings: string[] = [];
+  await trackTransfer(context, tracked, async (tracker) => {
+    const onStart = async (): Promise<void> => {
+      await tracker.started();
+      if (snapshot === null) warnings.push(...(await syncFilesystems(context, name)));
+    };
+    const { report, damage } = await withTransferProgress(context, name, (onProgress) =>
+      backUp(daemon, {
+        name,
+        snapshot,
+        directory,
+        keep: options.keep,
+        compare: options.compare,
+        compareEverySeconds: options.compareEvery,
+        bytesPerSecond: options.bandwidthLimit,
+        onStart,
+        onWarning: (warning) => warnings.push(warning),
+        onProgress,
+      }),
+    ).finally(() => daemon.close());
+    context.print({ ...report, warnings }, formatBackup({ ...report, warnings }));
+    for (const warning of warnings)
+      process.stderr.write(`dmio: warning: ${escapeControlChars(warning)}\n`);
+    await tracker.succeeded(report.snapshot.timeMs);
+    if (damage !== null) throw damage;
+  });
+}

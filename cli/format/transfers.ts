@@ -1,0 +1,58 @@
+// Formats the result of a backup, and the state of recurring backups and replications.
+
+import { formatBytes } from '../../core/base/units.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
+import {
+  describeTransfer,
+  type BackupReport,
+  type TransferStatus,
+} from '../../core/control/transfers.ts';
+import { formatAddedStore } from './snapshots.ts';
+import { formatDuration } from './text.ts';
+
+const DAY_SECONDS = 86400;
+
+/** Returns the output of `dmio backup`. */
+export function formatBackup(report: BackupReport): string[] {
+  const { name, image, addedStoreBytes, readBytes, writtenBytes, copiedBytes } = report;
+  const kind = report.resumed ? 'resumed' : report.incremental ? 'incremental' : 'full';
+  const copied =
+    copiedBytes === 0 ? '' : `, copied ${formatBytes(copiedBytes)} from the previous image`;
+  return [
+    ...(addedStoreBytes === null ? [] : [formatAddedStore(name, addedStoreBytes)]),
+    `created ${image}`,
+    `${kind} backup: read ${formatBytes(readBytes)} of ${formatBytes(report.sizeBytes)}, ` +
+      `wrote ${formatBytes(writtenBytes)}${copied}, in ${formatDuration(report.durationMs / 1000)}`,
+    ...report.removed.map((path) => `removed ${path}`),
+  ];
+}
+
+/** Returns the state of a transfer for `dmio status`, to be shown after the transfer's kind. */
+export function formatTransferStatus(transfer: TransferStatus): string {
+  const { peer, overdue, error } = transfer;
+  const problems = [
+    overdue ? ', OVERDUE' : '',
+    error === null ? '' : `, last run FAILED: ${error}`,
+  ];
+  return `${peer ?? 'before the device was started here'}: ${describeAge(transfer)}${problems.join('')}`;
+}
+
+/** Returns the message of the alert for a transfer that has become overdue, or is no longer overdue. */
+export function formatTransferAlert(device: string, transfer: TransferStatus): string {
+  const { kind, overdue, error } = transfer;
+  const subject = `${device}: the ${describeTransfer(transfer)}`;
+  if (!overdue) return `${subject} is up to date again: ${describeAge(transfer)}`;
+  const job =
+    kind === 'backup' ? 'backup job' : 'replication job and the snapshot timer on the source';
+  const next =
+    error === null
+      ? `Check the ${job}. For details, run: dmio status ${shellQuote(device)}`
+      : `The last run failed: ${error}`;
+  return `${subject} is OVERDUE: ${describeAge(transfer)}. ${next}`;
+}
+
+function describeAge({ dataTimeMs, ageSeconds }: TransferStatus): string {
+  const days = Math.floor(ageSeconds / DAY_SECONDS);
+  const age = days >= 2 ? `${days} days` : formatDuration(ageSeconds);
+  return dataTimeMs === null ? `no complete copy after ${age}` : `the newest copy is ${age} old`;
+}

@@ -1,0 +1,137 @@
+/*
+ * Remembers the outcome of each recurring transfer (a backup or a replication) of a device, so that
+ * a transfer that has stopped running becomes overdue. The transfers of a device are stored in
+ * transfers/NAME.json in the state directory, until the device is removed.
+ *
+ * A device that arrives from another host, as in a failover, has no such file. The bookmark of its
+ * last backup then stands in, so that the backups cannot stop unnoticed at that point either.
+ */
+
+import { rm } from 'node:fs/promises';
+import { dirname, join } from 'node:path';
+import * as z from 'zod';
+import { ControlError, escapeControlChars } from '../../core/control/error.ts';
+import type { CommandArgs } from '../../core/control/messages.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
+import type { DeviceStatus } from '../../core/control/status.ts';
+import {
+  DEFAULT_MAX_AGE_SECONDS,
+  describeTransfer,
+  TRANSFER_KINDS,
+  type TransferEventData,
+  type TransferStatus,
+} from '../../core/control/transfers.ts';
+import { makeDirectory } from '../os/mkdir.ts';
+import { describeError } from '../os/system-error.ts';
+import { readVolatileJson } from '../os/volatile-json.ts';
+import { writeFileAtomic } from './atomic-file.ts';
+
+/** Beyond this many transfers of one device, the one that ran least recently is forgotten. */
+const MAX_ENTRIES = 64;
+
+const entriesSchema = z.array(
+  z.object({
+    kind: z.enum(TRANSFER_KINDS),
+    peer: z.string().nullable(),
+    firstAttemptMs: z.number(),
+    dataTimeMs: z.number().nullable(),
+    maxAgeSeconds: z.number().nullable(),
+    error: z.string().nullable(),
+  }),
+);
+type Entry = Readonly<z.infer<typeof entriesSchema>[number]>;
+
+/** The recurring transfers of all devices. */
+export class TransferLog {
+  private readonly dir: string | null;
+  private readonly onFailure: (device: string, event: TransferEventData) => void;
+  /** Caches the files. Null stands for a device without a file. */
+  private readonly entries = new Map<string, readonly Entry[] | null>();
+  private lastWrite: Promise<unknown> = Promise.resolve();
+
+  /** @param dir null for a daemon without a state directory */
+  constructor(dir: string | null, onFailure: TransferLog['onFailure']) {
+    this.dir = dir;
+    this.onFailure = onFailure;
+  }
+
+  getStatus({ name, snapshots }: DeviceStatus): TransferStatus[] {
+    const timeMs = snapshots?.newestBackupTimeMs ?? null;
+    const inherited =
+      timeMs === null ? [] : [{ ...createEntry('backup', null), dataTimeMs: timeMs }];
+    return (this.load(name) ?? inherited).map(({ firstAttemptMs, ...entry }) => {
+      const ageMs = Math.max(0, Date.now() - (entry.dataTimeMs ?? firstAttemptMs));
+      const overdue = ageMs > (entry.maxAgeSeconds ?? Infinity) * 1000;
+      return { ...entry, ageSeconds: Math.floor(ageMs / 1000), overdue };
+    });
+  }
+
+  /**
+   * Records a report. A transfer that fails before it has ever started, as with a mistyped
+   * directory, raises an event but is not remembered. Repeated failures raise only one event.
+   * @throws ControlError with code `bad-argument` if there is nothing to forget, or `io`
+   */
+  async record(status: DeviceStatus, report: CommandArgs<'transfer-report'>): Promise<void> {
+    const { name, kind, peer, outcome, maxAgeSeconds } = report;
+    const entries = this.load(name) ?? [];
+    const known = entries.find((entry) => entry.kind === kind && entry.peer === peer);
+    const others = entries.filter((entry) => entry !== known);
+    if (outcome.code === 'forgotten') {
+      const isListed = (listed: TransferStatus): boolean =>
+        listed.kind === kind && (listed.peer ?? peer) === peer;
+      if (this.getStatus(status).some(isListed)) return this.save(name, others);
+      const list = `To list the transfers, run: dmio status ${shellQuote(name)}`;
+      throw new ControlError('bad-argument', `${name} has no ${describeTransfer(report)}. ${list}`);
+    }
+    if (outcome.code === 'failed') {
+      const event = { kind: 'transfer-failed', leg: null, transfer: kind, peer } as const;
+      if ((known?.error ?? null) === null) this.onFailure(name, { ...event, error: outcome.error });
+      if (known === undefined) return;
+    }
+    const entry = {
+      ...(known ?? createEntry(kind, peer)),
+      ...(maxAgeSeconds !== undefined && { maxAgeSeconds }),
+      ...(outcome.code === 'succeeded' && { dataTimeMs: outcome.dataTimeMs, error: null }),
+      ...(outcome.code === 'failed' && { error: escapeControlChars(outcome.error) }),
+    };
+    return this.save(name, [...others, entry].slice(-MAX_ENTRIES));
+  }
+
+  /** Forgets the transfers of a device that has been removed. */
+  async remove(name: string): Promise<void> {
+    this.entries.set(name, null);
+    // A file that stays behind at worst makes a later device of this name report an overdue transfer.
+    await this.write(name, (path) => rm(path, { force: true })).catch(() => undefined);
+  }
+
+  private load(name: string): readonly Entry[] | null {
+    if (this.dir !== null && !this.entries.has(name))
+      this.entries.set(name, readVolatileJson(join(this.dir, `${name}.json`), entriesSchema));
+    return this.entries.get(name) ?? null;
+  }
+
+  private async save(name: string, entries: readonly Entry[]): Promise<void> {
+    this.entries.set(name, entries);
+    await this.write(name, (path) => {
+      makeDirectory(dirname(path), 0o700);
+      return writeFileAtomic(path, Buffer.from(`${JSON.stringify(entries)}\n`));
+    }).catch((error: unknown) => {
+      const reason = describeError(error);
+      throw new ControlError('io', `cannot record the transfer in ${this.dir}: ${reason}`);
+    });
+  }
+
+  /** Changes the file of a device after all earlier changes have finished. */
+  private write(name: string, change: (path: string) => Promise<void>): Promise<void> {
+    const { dir } = this;
+    if (dir === null) return Promise.resolve();
+    const done = this.lastWrite.then(() => change(join(dir, `${name}.json`)));
+    this.lastWrite = done.catch(() => undefined);
+    return done;
+  }
+}
+
+function createEntry(kind: Entry['kind'], peer: string | null): Entry {
+  const maxAgeSeconds = DEFAULT_MAX_AGE_SECONDS;
+  return { kind, peer, firstAttemptMs: Date.now(), dataTimeMs: null, maxAgeSeconds, error: null };
+}

@@ -1,0 +1,350 @@
+/*
+ * Implements `dmio backup`. A backup takes a snapshot, brings the work image up to the newest
+ * finished image, transfers the changes since then from the snapshot, and renames the work image.
+ *
+ * With reflinks, the work image starts as a clone of the newest image. Without them, the work image
+ * is the image that expired at the previous backup, and receives the blocks that it lacks from the
+ * newest image. Either way the device supplies only the changes since the newest image, and a
+ * failure leaves every finished image intact.
+ */
+
+import { formatBytes } from '../../core/base/units.ts';
+import { ControlError } from '../../core/control/error.ts';
+import type { CommandArgs, CommandName, CommandResults } from '../../core/control/messages.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
+import type { CheckpointInfo } from '../../core/control/snapshots.ts';
+import { BACKUP_LABEL, type BackupReport } from '../../core/control/transfers.ts';
+import { parseNbdUri } from '../../core/nbd/uri.ts';
+import { describeError, getErrorCode } from '../os/system-error.ts';
+import { BackupDirectory, type ListedImage, type Owner, type WorkImage } from './directory.ts';
+import { BackupImage } from './image.ts';
+import { NbdSource } from './nbd-source.ts';
+import { beginState, type TargetState, type TransferSource } from './plan.ts';
+import { transfer, type TransferOptions } from './transfer.ts';
+
+/** The daemon is local, so silence means slow disks or a suspended device rather than a lost link. */
+const TIMEOUT_MS = 600_000;
+
+/** One control connection. The snapshot of a backup lasts only as long as this connection. */
+interface Daemon {
+  call<C extends CommandName>(command: C, args: CommandArgs<C>): Promise<CommandResults[C]>;
+}
+
+export interface BackupRequest extends Pick<TransferOptions, 'compare' | 'bytesPerSecond'> {
+  readonly name: string;
+  /** An existing snapshot to back up, or null to take one. */
+  readonly snapshot: string | null;
+  /** An absolute path. */
+  readonly directory: string;
+  /** The number of images to keep. The default is all. */
+  readonly keep?: number | undefined;
+  /** Implies `compare` if the whole device was last read at least this long ago. */
+  readonly compareEverySeconds?: number | undefined;
+  /** Called when the directory has been accepted, just before the snapshot is taken. */
+  readonly onStart: () => Promise<void>;
+  readonly onWarning: (warning: string) => void;
+  readonly onProgress: TransferOptions['onProgress'];
+}
+
+export interface BackupOutcome {
+  readonly report: Omit<BackupReport, 'warnings'>;
+  /** Damage that was found in earlier backups. The new image is correct, and none was removed. */
+  readonly damage: ControlError | null;
+}
+
+/**
+ * Makes one backup.
+ * @throws ControlError. Finished images are then unchanged, and the next run resumes this one.
+ */
+export async function backUp(daemon: Daemon, request: BackupRequest): Promise<BackupOutcome> {
+  const { name } = request;
+  const [info] = (await daemon.call('info', { name })).devices;
+  let directory: BackupDirectory | undefined;
+  try {
+    directory = new BackupDirectory(request.directory);
+    const owner = { device: name, mirrorUuid: info?.uuid ?? null };
+    return await new Backup(daemon, request, directory, owner).run();
+  } catch (error) {
+    const isFull = ['ENOSPC', 'EDQUOT'].includes(getErrorCode(error) ?? '');
+    const remedy = isFull
+      ? 'The existing backups are intact. Free some space, and then repeat the command to resume'
+      : 'Check that the directory is mounted and writable, and then repeat the command';
+    const prefix = `cannot back up ${name} to ${request.directory}: ${describeError(error)}`;
+    if (error instanceof ControlError) throw new ControlError(error.code, prefix, error.refusal);
+    throw new ControlError(isFull ? 'no-space' : 'io', `${prefix}. ${remedy}`);
+  } finally {
+    directory?.close();
+  }
+}
+
+class Backup {
+  private readonly daemon: Daemon;
+  private readonly request: BackupRequest;
+  private readonly directory: BackupDirectory;
+  private readonly owner: Owner;
+  private readonly startMs = performance.now();
+  private images: readonly ListedImage[] = [];
+  private addedStoreBytes: number | null = null;
+  private damage: ControlError | null = null;
+
+  constructor(daemon: Daemon, request: BackupRequest, directory: BackupDirectory, owner: Owner) {
+    this.daemon = daemon;
+    this.request = request;
+    this.directory = directory;
+    this.owner = owner;
+  }
+
+  async run(): Promise<BackupOutcome> {
+    const { daemon, request } = this;
+    const { name } = request;
+    this.images = await this.directory.listImages(request.onWarning);
+    const previousIds = this.listCheckpointIds();
+    await this.checkOwner(previousIds);
+    await request.onStart();
+    const snapshot = await this.getSnapshot();
+    let report: Omit<BackupReport, 'warnings' | 'removed' | 'durationMs' | 'addedStoreBytes'>;
+    try {
+      report = await this.writeImage(snapshot);
+    } catch (error) {
+      throw await this.explainFailure(snapshot, error);
+    } finally {
+      // If this fails, the daemon removes the snapshot when the control connection closes.
+      const removal = { name, snapshot: snapshot.id, force: true, onlySnapshot: true };
+      if (request.snapshot === null)
+        await daemon.call('snapshot-remove', removal).catch(() => undefined);
+    }
+    const removed = this.damage === null ? await this.applyRetention() : [];
+    await this.removeBookmarks(previousIds).catch((error: unknown) =>
+      request.onWarning(`cannot delete the bookmarks of older backups: ${describeError(error)}`),
+    );
+    const durationMs = Math.round(performance.now() - this.startMs);
+    const { addedStoreBytes, damage } = this;
+    return { report: { ...report, addedStoreBytes, removed, durationMs }, damage };
+  }
+
+  /**
+   * Refuses a directory of another device. A device that was restored from the directory has a new
+   * UUID, but knows the checkpoint of an image.
+   */
+  private async checkOwner(ids: readonly string[]): Promise<void> {
+    const last = this.images.at(-1)?.manifest ?? this.directory.readWork();
+    if (last === null || last.mirrorUuid === this.owner.mirrorUuid) return;
+    if ((await this.listCheckpoints()).some(({ id }) => ids.includes(id))) return;
+    throw new ControlError(
+      'would-lose-data',
+      `the directory holds the backups of another device (${last.device}, UUID ${last.mirrorUuid}). Use a separate directory for each device`,
+    );
+  }
+
+  private async getSnapshot(): Promise<CheckpointInfo> {
+    const { name, snapshot: ref } = this.request;
+    if (ref !== null) {
+      const found = await this.findCheckpoint(ref);
+      if (found?.kind === 'snapshot') return found;
+      const list = `To list the snapshots, run: dmio snapshot ls ${shellQuote(name)}`;
+      throw new ControlError('no-snapshot', `there is no snapshot named ${ref}. ${list}`);
+    }
+    const created = await this.daemon.call('snapshot-create', { name, forBackup: true });
+    this.addedStoreBytes = created.addedStoreBytes;
+    return created.snapshot;
+  }
+
+  /** Copies the snapshot to the work image, and publishes that as a finished image. */
+  private async writeImage(snapshot: CheckpointInfo) {
+    const { request, directory, owner } = this;
+    const newest = this.images.at(-1)?.manifest;
+    const compareDueMs =
+      (newest?.comparedTimeMs ?? Infinity) + (request.compareEverySeconds ?? Infinity) * 1000;
+    const compare = request.compare === true || Date.now() >= compareDueMs;
+    const source = await openSnapshot(request.name, snapshot);
+    const { result, ...origin } = await this.updateWork(source, compare).finally(() =>
+      source.close(),
+    );
+    const { damagedBytes, ...counts } = result;
+    const sequence = (newest?.sequence ?? 0) + 1;
+    const isSuspect =
+      request.compare === true || result.mismatchedBytes > 0 || this.damage !== null;
+    const time = new Date().toISOString().replaceAll(':', '');
+    const image = await directory.publish(`${request.name}-${time}.img`, {
+      format: 1,
+      ...owner,
+      checkpoint: source.checkpoint,
+      sizeBytes: source.sizeBytes,
+      sequence,
+      trustedSequence: isSuspect ? sequence : (newest?.trustedSequence ?? 0),
+      comparedTimeMs:
+        compare || !origin.incremental ? Date.now() : (newest?.comparedTimeMs ?? Date.now()),
+    });
+    this.images = [...this.images, image];
+    if (result.mismatchedBytes > 0)
+      this.damage = mismatchError(image.path, result.mismatchedBytes, damagedBytes);
+    const { id, name, timeMs, sizeBytes } = snapshot;
+    return {
+      name: request.name,
+      image: image.path,
+      snapshot: { id, name, timeMs },
+      sizeBytes,
+      ...origin,
+      ...counts,
+    };
+  }
+
+  /** Makes the work image equal to the source, starting from the best available earlier state. */
+  private async updateWork(source: NbdSource, compare: boolean) {
+    const { request, directory, owner } = this;
+    const isKnown = (state: TargetState): boolean =>
+      beginState(state, source).ranges.some(({ checkpointId }) => checkpointId !== null);
+    const base = this.selectBase();
+    const found = directory.readWork()?.state;
+    const resumed = found !== undefined && found.copyingId !== null && isKnown(found);
+    const reflinked = base !== undefined && (await directory.canReflink(base));
+    if (reflinked && !resumed) await directory.cloneToWork(base, owner);
+    const work = await directory.openWork(owner);
+    try {
+      const copiedBytes =
+        base === undefined || reflinked ? 0 : await this.copyBase(base, source, work);
+      const incremental = isKnown(work.state);
+      if (!incremental && base !== undefined) {
+        request.onWarning(
+          `reading the whole device, because it has no checkpoint for ${base.path} before this snapshot. ` +
+            'The bookmark may have been removed or dropped, or the mirror was assembled from an older leg',
+        );
+      }
+      await work.resize(source.sizeBytes);
+      const { bytesPerSecond, onProgress } = request;
+      const result = await transfer(source, work, { compare, bytesPerSecond, onProgress });
+      return { incremental, resumed, reflinked, copiedBytes, result };
+    } finally {
+      await work.close();
+    }
+  }
+
+  /** Returns the newest image that can be trusted to hold its checkpoint. */
+  private selectBase(): ListedImage | undefined {
+    const trustedSequence = this.images.at(-1)?.manifest.trustedSequence ?? 0;
+    for (const image of this.images.toReversed()) {
+      if (image.manifest.sequence < trustedSequence) break;
+      if (image.isUnmodified) return image;
+      this.request.onWarning(
+        `${image.path} has been modified since the backup, so the new image is not based on it. To check it, run: dmio verify ${shellQuote(image.path)}`,
+      );
+    }
+    return undefined;
+  }
+
+  /**
+   * Brings the work image up to `base` without reading the device, and returns the number of bytes
+   * written. If `base` turns out to be damaged, the rest is left to the transfer from the device.
+   */
+  private async copyBase(base: ListedImage, source: NbdSource, work: WorkImage): Promise<number> {
+    const position = source.history.indexOf(base.manifest.checkpoint.id);
+    const laterIds = source.history.slice(position + 1);
+    if (position < 0 || listStateIds(work.state).some((id) => laterIds.includes(id))) return 0;
+    const image = await BackupImage.open(base.path);
+    const imageWithHistory: TransferSource = {
+      checkpoint: image.checkpoint,
+      sizeBytes: image.sizeBytes,
+      history: source.history.slice(0, position + 1),
+      // The changes up to the new snapshot include those up to the image.
+      listChanges: (id, range) =>
+        id === image.checkpoint.id ? image.listChanges() : source.listChanges(id, range),
+      listData: (ranges) => image.listData(ranges),
+      read: (buffer, offsetBytes) => image.read(buffer, offsetBytes),
+    };
+    try {
+      await work.resize(image.sizeBytes);
+      const { onProgress } = this.request;
+      return (await transfer(imageWithHistory, work, { onProgress })).writtenBytes;
+    } catch (error) {
+      if (!(error instanceof ControlError) || error.code !== 'bad-image') throw error;
+      this.damage = new ControlError(
+        error.code,
+        `the new backup is complete, but ${error.message}`,
+      );
+      return 0;
+    } finally {
+      await image.close();
+    }
+  }
+
+  /** Removes all but the newest `keep` images, and returns their paths. */
+  private async applyRetention(): Promise<string[]> {
+    const { directory, images } = this;
+    const expired = images.slice(0, -(this.request.keep ?? Infinity));
+    const [last, newest] = [expired.at(-1), images.at(-1)];
+    if (last === undefined || newest === undefined) return [];
+    const isTrusted = last.manifest.sequence >= newest.manifest.trustedSequence;
+    if (!(await directory.canReflink(newest))) await directory.recycle(last, this.owner, isTrusted);
+    for (const image of expired) await directory.removeImage(image);
+    this.images = images.slice(expired.length);
+    return expired.map(({ path }) => path);
+  }
+
+  /** Deletes those of the given bookmarks that a backup has created and nothing needs any longer. */
+  private async removeBookmarks(ids: readonly string[]): Promise<void> {
+    const neededIds = this.listCheckpointIds();
+    for (const { id, kind, label } of await this.listCheckpoints()) {
+      const isObsolete = ids.includes(id) && !neededIds.includes(id);
+      if (isObsolete && kind === 'bookmark' && label === BACKUP_LABEL)
+        await this.daemon.call('snapshot-remove', { name: this.request.name, snapshot: id });
+    }
+  }
+
+  /** Replaces the read error of a snapshot that had to be dropped with the reason. */
+  private async explainFailure(snapshot: CheckpointInfo, error: unknown): Promise<unknown> {
+    if (!(error instanceof ControlError) || error.code !== 'io') return error;
+    const resume = 'The existing backups are intact, and the next run resumes this one';
+    if ((await this.findCheckpoint(snapshot.id))?.dropCause !== 'store-full')
+      return new ControlError('io', `${error.message}. ${resume}`);
+    return new ControlError(
+      'no-space',
+      `the snapshot was dropped because the snapshot store is full. ${resume}. ` +
+        `To enlarge the store, run: dmio resize ${shellQuote(this.request.name)} --snapshot-space SIZE`,
+    );
+  }
+
+  /** Returns the checkpoints to which the finished images and the work image refer. */
+  private listCheckpointIds(): string[] {
+    const work = this.directory.readWork();
+    const ids = this.images.map(({ manifest }) => manifest.checkpoint.id);
+    return work === null ? ids : [...ids, ...listStateIds(work.state)];
+  }
+
+  private async listCheckpoints(): Promise<readonly CheckpointInfo[]> {
+    const { devices } = await this.daemon.call('snapshot-ls', { name: this.request.name });
+    return devices[0]?.checkpoints ?? [];
+  }
+
+  /** Returns undefined if the checkpoint does not exist or the daemon does not answer. */
+  private async findCheckpoint(ref: string): Promise<CheckpointInfo | undefined> {
+    const checkpoints = await this.listCheckpoints().catch(() => []);
+    return checkpoints.findLast(({ id, name }) => id === ref || name === ref);
+  }
+}
+
+function listStateIds({ ranges, copyingId }: TargetState): string[] {
+  return [copyingId, ...ranges.map(({ checkpointId }) => checkpointId)].filter((id) => id !== null);
+}
+
+function openSnapshot(device: string, { id, uri }: CheckpointInfo): Promise<NbdSource> {
+  const parsed = parseNbdUri(uri ?? '');
+  if (typeof parsed !== 'string')
+    return NbdSource.open({ ...parsed, exportName: `${device}@${id}`, timeoutMs: TIMEOUT_MS });
+  const remedy = 'Add a Unix socket to "listen" in the config file';
+  throw new ControlError('unsupported', `the daemon has no NBD address to read from. ${remedy}`);
+}
+
+function mismatchError(image: string, mismatchedBytes: number, damagedBytes: number): ControlError {
+  const repaired = `The new image ${image} has been repaired, and no backup was removed`;
+  if (damagedBytes === mismatchedBytes) {
+    return new ControlError(
+      'bad-image',
+      `${formatBytes(damagedBytes)} of the earlier backup was corrupt. ${repaired}. Check the backup disk, and run dmio verify on the older images`,
+    );
+  }
+  return new ControlError(
+    'untracked-change',
+    `EARLIER BACKUPS MAY BE WRONG: ${formatBytes(mismatchedBytes - damagedBytes)} differed although no change was tracked. ` +
+      `${repaired}. Find out whether another program has written to a leg`,
+  );
+}
