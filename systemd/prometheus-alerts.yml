@@ -88,3 +88,22 @@ groups:
           summary: A snapshot of {{ $labels.device }} on {{ $labels.instance }} was dropped
           description: >-
             The snapshot store was full or damaged. For details, run: dmio snapshot ls {{ $labels.device }}
+
+      - alert: DmiodTransferOverdue
+        expr: dmiod_transfer_age_seconds > dmiod_transfer_max_age_seconds
+        labels:
+          severity: warning
+        annotations:
+          summary: The {{ $labels.kind }} of {{ $labels.device }} on {{ $labels.instance }} is overdue
+          description: >-
+            The newest copy is older than its limit, so the job may have stopped.
+            For details, run: dmio status {{ $labels.device }}
+
+      - alert: DmiodTransferFailed
+        expr: dmiod_transfer_failed == 1
+        labels:
+          severity: warning
+        annotations:
+          summary: The last {{ $labels.kind }} of {{ $labels.device }} on {{ $labels.instance }} failed
+          description: >-
+            For the error message, run: dmio status {{ $labels.device }}

@@ -17,6 +17,8 @@ export const UNITS = [
   'dmiod-scrub.timer',
   'dmiod-snapshot@.service',
   'dmiod-snapshot@.timer',
+  'dmiod-backup@.service',
+  'dmiod-backup@.timer',
 ];
 /** Alert rules and a dashboard, described in docs/monitoring.md. */
 const MONITORING = ['prometheus-alerts.yml', 'grafana-dashboard.json'];

@@ -65,6 +65,11 @@ it('matches the README transcripts, sends mail for a failed leg, scrubs, and run
     systemctl is-active dmiod-scrub.timer
     systemctl start dmiod-scrub
     journalctl -u dmiod-scrub -o cat --no-pager | grep 'scrub done, no mismatches'
+    # Use a mirror of its own, because a backup adds a snapshot store.
+    dmio create small --mirror /srv/small-a.img /srv/small-b.img --size 16M
+    systemctl start dmiod-backup@small; systemctl start dmiod-backup@small
+    for image in /var/backups/dmiod/small/*.img; do dmio verify $image; done
+    dmio remove small
     # Both sandboxed units must be able to unmount in the host's mount namespace.
     systemctl stop dmiod-detach; fails mountpoint /mnt
     echo DEVICE=/dev/nbd0 > /etc/dmiod/attach/data

@@ -28,10 +28,13 @@ it('accepts the metrics page', () => {
   const io = toIoReport(stats);
   const resync = { doneBytes: 1, totalBytes: 4, bytesPerSecond: 1, etaSeconds: 3, paused: false };
   const regions = { sizeBytes: 4096, total: 9, dirty: 1, outOfSync: 1 };
+  const times = { dataTimeMs: 0, ageSeconds: 9, maxAgeSeconds: 5, overdue: true };
+  const backup = { kind: 'backup', peer: '/backup', ...times, error: null } as const;
   const page = renderMetricsPage(
-    [makeDeviceStatus({ resync, regions, scrub: SCRUB_WITH_MISMATCH })],
+    [makeDeviceStatus({ resync, regions, scrub: SCRUB_WITH_MISMATCH, transfers: [backup] })],
     [{ name: 'data', io, legs: [{ index: 0, leg: '/srv/a.img', io }] }],
   );
+  expect(page).toContain('dmiod_transfer_age_seconds{device="data",kind="backup",peer="/backup"} 9');
   writeFileSync(join(dir, 'page'), page);
   expect(promtool('check metrics < page')).toBe('');
 });

@@ -164,3 +164,32 @@ tests:
               summary: A snapshot of data on store was dropped
               description: >-
                 The snapshot store was full or damaged. For details, run: dmio snapshot ls data
+
+  - name: a backup that stops, and then fails
+    interval: 1m
+    input_series:
+      - series: 'dmiod_transfer_age_seconds{instance="store", device="data", kind="backup", peer="/b"}'
+        values: '0+60x10'
+      - series: 'dmiod_transfer_max_age_seconds{instance="store", device="data", kind="backup", peer="/b"}'
+        values: '150x10'
+      - series: 'dmiod_transfer_failed{instance="store", device="data", kind="backup", peer="/b"}'
+        values: '0 0 0 0 1x6'
+    alert_rule_test:
+      - { eval_time: 2m, alertname: DmiodTransferOverdue, exp_alerts: [] }
+      - { eval_time: 3m, alertname: DmiodTransferFailed, exp_alerts: [] }
+      - eval_time: 3m
+        alertname: DmiodTransferOverdue
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: store, device: data, kind: backup, peer: /b }
+            exp_annotations:
+              summary: The backup of data on store is overdue
+              description: >-
+                The newest copy is older than its limit, so the job may have stopped.
+                For details, run: dmio status data
+      - eval_time: 4m
+        alertname: DmiodTransferFailed
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: store, device: data, kind: backup, peer: /b }
+            exp_annotations:
+              summary: The last backup of data on store failed
+              description: 'For the error message, run: dmio status data'
