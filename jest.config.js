@@ -35,6 +35,7 @@ const SLOW = [
   'commands/remote-legs',
   'commands/remove-busy',
   'commands/snapshots',
+  'commands/backup',
   'commands/bit-rot',
   'conformance/remote',
   'fuzz/*',
@@ -46,6 +47,7 @@ const SLOW = [
   'sim/mutants',
   'sim/exhaustive',
   'sim/swarm',
+  'unit/daemon/transfer',
   'unit/mirror/rollback-guard-changes',
 ];
 

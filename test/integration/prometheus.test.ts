@@ -118,6 +118,7 @@ it('returns data for every dashboard query and every alert metric', async () => 
   // "filled" resyncs slowly enough to be scraped during the resync.
   sandbox.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '16M');
   sandbox.ok('snapshot', 'create', 'data@mon');
+  sandbox.ok('backup', 'data', 'backups');
   sandbox.ok('create', 'filled', '--mirror', 'c.img', 'd.img', '--size', '256M');
   sandbox.ok('scrub', 'data');
   sandbox.ok('leg', 'fail', 'data', 'b.img');

@@ -94,3 +94,11 @@ it('wait shows its progress in one line, and erases that line on exit', async ()
   );
   expect(output).toBe('-2 True\n');
 });
+
+it('backup shows the rate and the remaining time, and restores the terminal after Ctrl-C', async () => {
+  await startDaemon(sandbox.dir);
+  sandbox.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '16M');
+  runSync(sandbox.dir, 'qemu-io', '-f', 'raw', '-c', 'write 0 8M', sandbox.exportUri('data'));
+  const script = `until('data  ['); until('/s  about '); until(' left'); press(chr(3))`;
+  expect(runOnPty('backup data backups --bandwidth-limit 64K', script)).toBe('-2 True\n');
+});

@@ -105,6 +105,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     reload: ['commands/reload', 'replaces the table at resume'],
     resize: ['commands/resize', 'log under traffic, and keeps the size after a crash'],
     snapshot: ['integration/snapshots', 'contains every write acknowledged before it'],
+    backup: ['integration/backup-generations', 'every copy is identical to its snapshot'],
     set: ['commands/options', 'takes effect and persists'],
     resume: ['commands/recreate', 'once the legs are available, and keeps its identity'],
     clear: ['commands/reload', 'is discarded by clear and by a restart'],

@@ -121,3 +121,13 @@ export function mountSmallTmpfs(dir: string, sizeMib: number): string {
   cleanups.push(() => spawnSync('umount', ['-l', mount]));
   return mount;
 }
+
+/** Mounts a new filesystem of 512 MiB from a file in `dir`, and returns the mount point. Needs root. */
+export function mountLoopFilesystem(dir: string, type: 'ext4' | 'xfs'): string {
+  const mount = join(dir, type);
+  mkdirSync(mount);
+  const script = `truncate -s 512M ${type}.fs && mkfs.${type} -q ${type}.fs && mount -o loop ${type}.fs ${type}`;
+  expect(runSync(dir, 'sh', '-c', script)).toMatchObject({ code: 0 });
+  cleanups.push(() => spawnSync('umount', ['-l', mount]));
+  return mount;
+}

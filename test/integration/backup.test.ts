@@ -1,0 +1,183 @@
+// Tests `dmio backup` against a real daemon process, where a test needs kills, signals, mounts or a
+// large device. commands/backup.test.ts covers the rest.
+import { copyFileSync, readFileSync, rmSync, statfsSync, statSync, writeFileSync } from 'node:fs';
+import { join } from 'node:path';
+
+import { call } from '../../cli/client/connection.ts';
+import type { CommandArgs, CommandName } from '../../core/control/messages.ts';
+import {
+  backUpHere,
+  listImages,
+  readWorkState,
+  startSlowBackup,
+} from '../support/daemon/backups.ts';
+import { readExport, runQemuIo } from '../support/daemon/generations.ts';
+import { mountLoopFilesystem, mountSmallTmpfs } from '../support/process/faulty-leg.ts';
+import { startDaemon } from '../support/process/programs.ts';
+import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
+import { runOrThrow } from '../support/process/run.ts';
+import { Sandbox } from '../support/process/sandbox.ts';
+import { pauseProcess, type TestProcess } from '../support/process/test-process.ts';
+import { pollUntil } from '../support/util/poll.ts';
+
+const MIB = 2 ** 20;
+const sandbox = new Sandbox();
+let daemon: TestProcess;
+
+const control = <C extends CommandName>(command: C, args: CommandArgs<C>) =>
+  call(sandbox.path('control.sock'), command, args);
+const io = (...commands: readonly string[]): Promise<void> => runQemuIo(sandbox, commands);
+const getLegs = (): string[] => [sandbox.path('a.img'), sandbox.path('b.img')];
+
+/** Creates "data" with the byte 1 in its first 4 MiB, and returns a path for its backups. */
+async function createMirror(sizeMib = 16, storeMib = 16): Promise<string> {
+  daemon = await startDaemon(sandbox.dir);
+  const sizes = { sizeBytes: sizeMib * MIB, snapshotSpaceBytes: storeMib * MIB };
+  await control('create', { name: 'data', mirror: getLegs(), ...sizes });
+  await io('write -q -P 1 0 4M');
+  return sandbox.path('backups');
+}
+
+async function countSnapshots(): Promise<number | undefined> {
+  return (await control('status', {})).devices[0]?.snapshots?.count;
+}
+
+async function expectCurrent(image: string): Promise<void> {
+  expect(readFileSync(image).equals(await readExport(sandbox, 'data'))).toBe(true);
+}
+
+const readError = ({ stderr }: TestProcess): unknown =>
+  (JSON.parse(stderr) as { error: unknown }).error;
+
+it('leaves no snapshot after SIGKILL, refuses a concurrent run, and resumes', async () => {
+  const directory = await createMirror();
+  const running = await startSlowBackup(sandbox, directory);
+  await expect(backUpHere(sandbox, directory)).rejects.toMatchObject({ code: 'busy' });
+  expect(await countSnapshots()).toBe(1);
+  await running.stop('SIGKILL');
+  await pollUntil(async () => (await countSnapshots()) === 0);
+  expect(listImages(directory)).toEqual([]);
+  const doneBytes = readWorkState(directory)?.ranges[0]?.endBytes ?? 0;
+  const report = await backUpHere(sandbox, directory);
+  expect(report).toMatchObject({ resumed: true, readBytes: 4 * MIB - doneBytes });
+  await expectCurrent(report.image);
+});
+
+it('reports a lost connection, and leaves no snapshot after a kill of the daemon', async () => {
+  const running = await startSlowBackup(sandbox, await createMirror());
+  await daemon.stop('SIGKILL');
+  expect(await running.exited).toBe(1);
+  const message = expect.stringMatching(/lost the connection.*next run resumes/) as string;
+  expect(readError(running)).toMatchObject({ code: 'io', message });
+  await startDaemon(sandbox.dir);
+  expect(await countSnapshots()).toBe(0);
+});
+
+it('serves writes while the backup is stopped, and resumes after its snapshot was dropped', async () => {
+  const directory = await createMirror(100, 1);
+  const running = await startSlowBackup(sandbox, directory);
+  pauseProcess(running.pid);
+  await io('write -q -P 2 1M 3M', 'flush');
+  running.signal('SIGCONT');
+  expect(await running.exited).toBe(1);
+  const message = expect.stringMatching(/store is full.*--snapshot-space/) as string;
+  expect(readError(running)).toMatchObject({ code: 'no-space', message });
+  const report = await backUpHere(sandbox, directory);
+  expect(report.readBytes).toBeLessThan(4 * MIB);
+  await expectCurrent(report.image);
+});
+
+it('does not keep fragments of a snapshot that the legs have forgotten', async () => {
+  const directory = await createMirror();
+  await backUpHere(sandbox, directory, { keep: 1 });
+  await control('remove', { name: 'data' });
+  for (const leg of getLegs()) copyFileSync(leg, `${leg}.old`);
+  await control('assemble', { legs: getLegs() });
+  await io('write -q -P 2 1M 1M');
+  await (await startSlowBackup(sandbox, directory)).stop('SIGKILL');
+  // Imitate a kill before the first progress was saved, when only `copyingId` reveals the writes.
+  const file = join(directory, 'next.part.json');
+  const work = JSON.parse(readFileSync(file, 'utf8')) as { state: { ranges: unknown[] } };
+  work.state.ranges.shift();
+  writeFileSync(file, JSON.stringify(work));
+  await control('remove', { name: 'data', force: true });
+  await control('assemble', { legs: getLegs().map((leg) => `${leg}.old`), force: true });
+  await io('read -q -P 1 1M 1M');
+  await expectCurrent((await backUpHere(sandbox, directory)).image);
+});
+
+it('reads at most 2% of a 10 GiB device after 1% has changed', async () => {
+  const directory = await createMirror(10240);
+  // A full backup has to read more than 2%.
+  await io('write -q -P 1 0 128M');
+  await backUpHere(sandbox, directory);
+  await io(...Array.from({ length: 103 }, (_, i) => `write -q -P 2 ${130 + i * 98}M 1M`));
+  const countReadBytes = async (): Promise<number> =>
+    ((await control('stats', { name: 'data' })).devices[0]?.legs ?? []).reduce(
+      (sum, leg) => sum + leg.io.read.bytes,
+      0,
+    );
+  const before = await countReadBytes();
+  const { readBytes, image } = await backUpHere(sandbox, directory);
+  expect(readBytes).toBe(103 * MIB);
+  const legBytes = (await countReadBytes()) - before;
+  expect(legBytes).toBeGreaterThanOrEqual(readBytes);
+  expect(legBytes).toBeLessThanOrEqual(0.02 * 10240 * MIB);
+  expect(statSync(image).blocks * 512).toBeLessThan(240 * MIB);
+  await runOrThrow('qemu-img', [
+    'compare',
+    '-f',
+    'raw',
+    '-F',
+    'raw',
+    image,
+    sandbox.exportUri('data'),
+  ]);
+});
+
+describeAsRoot('on a separate filesystem', () => {
+  it('keeps every image if the target is full or read-only, and resumes afterward', async () => {
+    await createMirror();
+    const mount = mountSmallTmpfs(sandbox.dir, 14);
+    const directory = join(mount, 'data');
+    await backUpHere(sandbox, directory, { keep: 1 });
+    const { image } = await backUpHere(sandbox, directory, { keep: 1 });
+    const content = readFileSync(image);
+    await io('write -q -P 2 2M 6M');
+    writeFileSync(join(mount, 'filler'), Buffer.alloc(4 * MIB));
+    const backUp = () => backUpHere(sandbox, directory, { keep: 1 });
+    const message = expect.stringMatching(/no space left.*intact/) as string;
+    await expect(backUp()).rejects.toMatchObject({ code: 'no-space', message });
+    rmSync(join(mount, 'filler'));
+    runProgram('mount', '-o', 'remount,ro', mount);
+    await expect(backUp()).rejects.toThrow('read-only file system');
+    runProgram('mount', '-o', 'remount,rw', mount);
+    expect(listImages(directory)).toEqual([image]);
+    expect(readFileSync(image).equals(content)).toBe(true);
+    expect(await countSnapshots()).toBe(0);
+    await expectCurrent((await backUp()).image);
+  });
+
+  it('shares unchanged blocks on XFS, and repairs inherited corruption with --compare', async () => {
+    await createMirror();
+    const directory = mountLoopFilesystem(sandbox.dir, 'xfs');
+    const getFreeBytes = (): number => statfsSync(directory).bfree * statfsSync(directory).bsize;
+    await io('write -q -P 1 0 16M');
+    const first = await backUpHere(sandbox, directory);
+    // Corrupt the image without changing its modification time, as a failing disk would.
+    const corrupt =
+      'touch -r "$0" "$0.t" && echo bad | dd of="$0" conv=notrunc && touch -r "$0.t" "$0"';
+    runProgram('sh', '-c', corrupt, first.image);
+    const freeBytes = getFreeBytes();
+    await io('write -q -P 2 1M 64k');
+    await backUpHere(sandbox, directory);
+    const report = await backUpHere(sandbox, directory, { compare: true, keep: 1 });
+    expect(report).toMatchObject({
+      mismatchedBytes: 4096,
+      removed: [],
+      damage: { code: 'bad-image' },
+    });
+    await expectCurrent(report.image);
+    expect(freeBytes - getFreeBytes()).toBeLessThan(8 * MIB);
+  });
+});
