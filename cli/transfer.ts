@@ -63,7 +63,7 @@ export function addTransferOptions(command: Command): Command {
     .option('--forget', 'copy nothing, and remove this transfer from the status and the alerts');
 }
 
-/** Parses a limit in bytes per second. The minimum catches a number that lacks its unit. */
+/** Parses a limit in bytes per second. The minimum catches a number without its unit. */
 export function parseBandwidthOption(text: string): number {
   const bytes = parseSize(text) ?? 0;
   if (bytes >= MIN_BYTES_PER_SECOND) return bytes;

@@ -55,8 +55,9 @@ export function addMonitor(program: Command): void {
       reflow(`
         Watch all devices and send an alert when a leg fails or becomes slow, corruption is found, a
         mirror degrades, fails, vanishes or recovers, a backup or replication fails or is overdue, or
-        the daemon stops. This is the equivalent of mdadm --monitor. Alerts are also printed to standard output. A failed delivery is retried
-        every 30 seconds for about 10 minutes, and does not delay the other destinations.
+        the daemon stops. This is the equivalent of mdadm --monitor. Alerts are also printed to standard
+        output. A failed delivery is retried every 30 seconds for about 10 minutes, and does not delay
+        the other destinations.
 
         The command runs in the foreground until it is stopped. To run it as a service, put a line such
         as OPTIONS="--mail you@example.org" in /etc/dmiod/monitor and run "systemctl enable --now

@@ -3,7 +3,7 @@
  * finished image, transfers the changes since then from the snapshot, and renames the work image.
  *
  * With reflinks, the work image starts as a clone of the newest image. Without them, the work image
- * is the image that expired at the previous backup, and receives the blocks that it lacks from the
+ * is the image that expired at the previous backup, and receives its missing blocks from the
  * newest image. Either way the device supplies only the changes since the newest image, and a
  * failure leaves every finished image intact.
  */

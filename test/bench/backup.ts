@@ -28,7 +28,14 @@ function measure(copy: () => void): number {
   return (sizeMib * 1000) / (performance.now() - startMs);
 }
 
-const daemonArgs = ['--control', 'control.sock', '--state-dir', 'state', '--listen', 'unix:nbd.sock'];
+const daemonArgs = [
+  '--control',
+  'control.sock',
+  '--state-dir',
+  'state',
+  '--listen',
+  'unix:nbd.sock',
+];
 const daemon = new TestProcess(dir, [DMIOD, ...daemonArgs]);
 try {
   await daemon.waitUntil(() => daemon.stderr.includes('"msg":"ready"'));
@@ -41,7 +48,9 @@ try {
     const nbdcopy = measure(() => run('nbdcopy', '--flush', uri('data@bench'), 'target'));
     const backup = measure(() => dmio('backup', 'data', 'target'));
     ratios.push(backup / nbdcopy);
-    console.log(`nbdcopy --flush ${nbdcopy.toFixed(0)} MiB/s, dmio backup ${backup.toFixed(0)} MiB/s`);
+    console.log(
+      `nbdcopy --flush ${nbdcopy.toFixed(0)} MiB/s, dmio backup ${backup.toFixed(0)} MiB/s`,
+    );
   }
   console.log(`median: dmio backup reaches ${(100 * getMedian(ratios)).toFixed(0)}% of nbdcopy`);
 } finally {

@@ -101,6 +101,17 @@ describe('dmio backup', () => {
     expect(await listCheckpoints()).toHaveLength(reports.at(-1)?.reflinked === true ? 2 : 3);
   });
 
+  it('keeps two directories incremental when they are updated at different rates', async () => {
+    await backUp('--keep 1');
+    for (const byte of [2, 3]) {
+      await write(byte, byte, 1);
+      await ok('backup data often --keep 1');
+    }
+    const report = await backUp('--keep 1');
+    expect(report).toMatchObject({ incremental: true, readBytes: 2 * MIB });
+    await expectCurrent(report);
+  });
+
   it('does not reuse an expired image that is still open', async () => {
     const fd = openSync((await backUp()).image, 'r');
     const content = readLegData('a.img');

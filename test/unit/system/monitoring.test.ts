@@ -34,7 +34,9 @@ it('accepts the metrics page', () => {
     [makeDeviceStatus({ resync, regions, scrub: SCRUB_WITH_MISMATCH, transfers: [backup] })],
     [{ name: 'data', io, legs: [{ index: 0, leg: '/srv/a.img', io }] }],
   );
-  expect(page).toContain('dmiod_transfer_age_seconds{device="data",kind="backup",peer="/backup"} 9');
+  expect(page).toContain(
+    'dmiod_transfer_age_seconds{device="data",kind="backup",peer="/backup"} 9',
+  );
   writeFileSync(join(dir, 'page'), page);
   expect(promtool('check metrics < page')).toBe('');
 });
