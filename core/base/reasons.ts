@@ -72,7 +72,12 @@ export type LegReason =
    */
   | { readonly code: 'started-late' };
 
+/** The kinds of I/O by which a leg's speed is judged. `fua-write` is a write of data with FUA. */
+export type SlowOperation = 'read' | 'write' | 'fua-write' | 'metadata-write' | 'flush';
+
 export interface Slowdown {
+  /** The kind of I/O in which the leg lags most. Absent in records of older versions. */
+  readonly operation?: SlowOperation;
   readonly factor: number;
   readonly fasterLeg: string;
 }

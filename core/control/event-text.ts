@@ -12,7 +12,7 @@ import type {
 import { sectorsToBytes } from '../base/units.ts';
 import { describeDeviceReason, describeScrubFailure } from './device-text.ts';
 import { parseStackedDeviceName } from './leg-name.ts';
-import { describeLegReason } from './leg-text.ts';
+import { describeLegReason, describeSlowdown } from './leg-text.ts';
 import type { LegReason } from '../base/reasons.ts';
 import { shellQuote } from './shell-quote.ts';
 import { describeSnapshotEvent, type SnapshotEventData } from './snapshots.ts';
@@ -93,7 +93,7 @@ export function describeEvent(event: EventData, device: string): string {
     case 'leg-removed':
       return `leg ${event.leg} was removed`;
     case 'leg-slow':
-      return `leg ${event.leg} is ${event.factor} times slower than ${event.fasterLeg}`;
+      return `leg ${event.leg} is ${describeSlowdown(event)}`;
     case 'leg-latency-recovered':
       return `leg ${event.leg} is no longer slow`;
     case 'leg-corruption': {

@@ -3,7 +3,7 @@
  * operator: why the leg is in its current state, and how the leg can return to the mirror. Programs
  * decide by the codes and never parse these texts.
  */
-import type { LegReason } from '../base/reasons.ts';
+import type { LegReason, Slowdown, SlowOperation } from '../base/reasons.ts';
 import { shellQuote } from './shell-quote.ts';
 import type { LegRecovery, LegStatus, ReAddAttempts } from './status.ts';
 
@@ -13,6 +13,20 @@ import type { LegRecovery, LegStatus, ReAddAttempts } from './status.ts';
  */
 export function legReasonFields(cause: LegReason | null): Pick<LegStatus, 'reason' | 'cause'> {
   return { reason: cause === null ? null : describeLegReason(cause), cause };
+}
+
+const OPERATION_NAMES: Readonly<Record<SlowOperation, string>> = {
+  read: 'reads',
+  write: 'writes',
+  'fua-write': 'FUA writes',
+  'metadata-write': 'metadata writes',
+  flush: 'flushes',
+};
+
+/** Returns a phrase such as "40 times slower than /srv/a.img on flushes". */
+export function describeSlowdown({ factor, fasterLeg, operation }: Slowdown): string {
+  const scope = operation === undefined ? '' : ` on ${OPERATION_NAMES[operation]}`;
+  return `${factor} times slower than ${fasterLeg}${scope}`;
 }
 
 /** Returns the reason as a phrase that can follow the leg's name and a colon. */
@@ -34,10 +48,10 @@ export function describeLegReason(reason: LegReason): string {
       const seconds = Math.round(reason.durationMs / 1000);
       const duration = seconds < 120 ? `${seconds} s` : `${Math.round(seconds / 60)} min`;
       const reads = reason.readsAvoided ? '; reads are sent to other legs' : '';
-      return `${reason.factor} times slower than ${reason.fasterLeg} for ${duration}${reads}`;
+      return `${describeSlowdown(reason)} for ${duration}${reads}`;
     }
     case 'ejected-as-slow':
-      return `ejected for being ${reason.factor} times slower than ${reason.fasterLeg}`;
+      return `ejected for being ${describeSlowdown(reason)}`;
     case 'failed-manually':
       return 'failed manually';
     case 'kept-out-manually':

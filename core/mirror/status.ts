@@ -135,6 +135,7 @@ function slowReason(mirror: MirrorDevice, leg: Leg): LegReason | null {
   if (slowdown === null) return null;
   return {
     code: 'slow',
+    operation: slowdown.operation,
     factor: slowdown.factor,
     fasterLeg: slowdown.fastestLeg.name,
     durationMs: Math.round(mirror.clock.nowMs() - slowdown.sinceMs),

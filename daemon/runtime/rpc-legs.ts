@@ -352,8 +352,10 @@ export const LEG_HANDLERS: LegHandlers = {
     const mirror = requireMirror(parts);
     const leg = requireLeg(mirror, args.leg);
     const onNotified = (): void => {
-      if (leg.isActive) reply.done(false);
-      else leg.whenIdle(() => reply.done(true));
+      mirror.slowLegs.whenProbesEnd(leg, (hasEnded) => {
+        if (!hasEnded || leg.isActive) reply.done(false);
+        else leg.whenIdle(() => reply.done(true));
+      });
     };
     waitForCommit(mirror, () => {
       if (parts.legSuperblocks === null) onNotified();

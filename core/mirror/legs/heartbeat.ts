@@ -10,10 +10,11 @@
 import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
 import { listLegsIfAllUnreachable } from '../resync/copy-source.ts';
+import { timeOperation } from './latency-probe.ts';
 import type { Leg } from './leg.ts';
 import { readSectors } from '../format/read.ts';
 import type { LegMonitorContext } from '../state.ts';
-import type { LegReason } from '../../base/reasons.ts';
+import type { LegReason, SlowOperation } from '../../base/reasons.ts';
 
 /** How often an idle remote leg is probed. */
 const HEARTBEAT_INTERVAL_MS = 5000;
@@ -146,6 +147,27 @@ export class LegHeartbeat {
       leg.finishIo();
       this.probesInFlight -= 1;
       done(errno);
+      if (this.probesInFlight === 0) this.onDrained();
+    });
+    return true;
+  }
+
+  /**
+   * Measures one operation on an inactive leg (latency-probe.ts). Returns false, without calling
+   * `done`, if probing is paused, or if the leg has no device, is busy or is being removed.
+   */
+  probeInactive(
+    leg: Leg,
+    operation: SlowOperation,
+    done: (errno: number, latencyMs: number) => void,
+  ): boolean {
+    if (this.isPaused || leg.device === null || leg.inFlight > 0 || leg.isRemoving) return false;
+    leg.beginIo();
+    this.probesInFlight += 1;
+    timeOperation(this.mirror, leg, leg.device, operation, (errno, latencyMs) => {
+      leg.finishIo();
+      this.probesInFlight -= 1;
+      done(errno, latencyMs);
       if (this.probesInFlight === 0) this.onDrained();
     });
     return true;

@@ -16,6 +16,7 @@ import type { Completion } from '../../block/loop.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../block/op.ts';
 import type { BioObserver, InFlightBio } from '../../dm-io/client.ts';
 import { LegTimeoutMonitor } from './timeout.ts';
+import { classifySyncOperation } from './slow-legs.ts';
 import { isTruncatedErrno, type Leg } from './leg.ts';
 import type { LegMonitorContext } from '../state.ts';
 
@@ -68,9 +69,19 @@ export class LegIoAccounting implements BioObserver, Completion {
     }
   }
 
-  /** Adds a READ or WRITE to the leg's average latency, and notes the time of a client read. */
-  private recordLatency(leg: Leg, { op, request }: Bio & InFlightBio, latencyMs: number): void {
-    if (op === REQ_OP.READ || op === REQ_OP.WRITE) leg.latency.record(op, latencyMs);
+  /** Adds a bio to the leg's latency measurements, and notes the time of a client read. */
+  private recordLatency(leg: Leg, bio: Bio & InFlightBio, latencyMs: number): void {
+    const { op, request } = bio;
+    const { latency } = leg;
+    const operation = classifySyncOperation(this.mirror, leg, bio);
+    if (operation !== null) {
+      latency.sync.record(operation, bio.sectors, latencyMs, latency.lastResponseMs);
+      if (operation === 'metadata-write')
+        latency.lastMetadataSector = request!.regions[bio.tag]!.sector;
+    } else if (op === REQ_OP.READ || op === REQ_OP.WRITE) {
+      latency.record(op, latencyMs);
+      if (op === REQ_OP.WRITE) latency.sync.addCachedWrite(bio.sectors);
+    }
     // Only client reads carry a buffer reference, which distinguishes them from internal reads.
     if (op === REQ_OP.READ && request !== null && request.bufferRef !== null)
       leg.latency.lastClientReadMs = leg.latency.lastResponseMs;

@@ -16,6 +16,7 @@ import { REQ_OP, type ReqOp } from '../../block/op.ts';
 import { IoStats } from '../../stats/io-stats.ts';
 import { RegionBitset } from '../bitmap/bitset.ts';
 import type { LegReason } from '../../base/reasons.ts';
+import { SyncLatency } from './sync-latency.ts';
 import { applyLegEvent, isActiveState } from './leg-state.ts';
 import type { LegEvent, LegMembership, LegState } from './leg-state.ts';
 
@@ -89,7 +90,7 @@ export function isTruncatedErrno(errno: number): boolean {
 }
 
 /** The lower bound of a latency average, which keeps 0 free to mean "not measured". */
-const MIN_LATENCY_MS = 0.001;
+export const MIN_LATENCY_MS = 0.001;
 
 /** One leg of a mirror, with its device, state, bitmaps and statistics. */
 export class Leg {
@@ -285,6 +286,7 @@ export class Leg {
     this.bytesWrittenAtReAdd = this.bytesWritten;
     const { health, latency } = this;
     latency.readMs = latency.writeMs = health.recentReadErrors = 0;
+    latency.sync = new SyncLatency();
     latency.isSlow = health.isTruncated = health.isUnreachable = false;
     health.reason = null;
   }
@@ -422,12 +424,16 @@ class LegLatency {
    * allocation that V8 may make for each floating-point value stored in a field.
    */
   private readonly avgLatencyMs = new Float64Array(2);
+  /** The latency of flushes and of writes with FUA, which the averages leave out. */
+  sync = new SyncLatency();
+  /** The device sector of the latest metadata write with FUA. */
+  lastMetadataSector = 0;
   /** True if reads should avoid this leg because other legs are much faster (slow-legs.ts). */
   isSlow = false;
   /** The number of client reads in flight, for the read policy. */
   pendingReads = 0;
-  /** The age of the oldest write in flight, as of the last check by the slow-leg monitor. */
-  oldestWriteAgeMs = 0;
+  /** True if the slow-leg monitor found a stalled write or flush at its last check. */
+  hasStalledWrite = false;
   /** The time of the leg's most recent response to any request. */
   lastResponseMs = -Infinity;
   /** The time at which the leg last completed a client read. */

@@ -1,8 +1,9 @@
 /*
  * Detects slow legs of a RAID 1 mirror and limits their effect on clients.
  *
- * A timer compares the average latencies of the legs while I/O is in flight. The monitor reacts in
- * four ways:
+ * A timer compares the legs while I/O is in flight, separately for each kind of operation that
+ * clients wait for. Reads and plain writes are compared by their average latency. Flushes, FUA
+ * writes and metadata writes have their own rule (sync-latency.ts). The monitor reacts in four ways:
  *
  * - Avoidance: a leg whose reads are much slower than those of the fastest leg gets `isSlow`,
  *   and the read policy then prefers other legs. Probe reads detect when the leg has recovered. If
@@ -13,14 +14,17 @@
  * - Reporting: a leg that stays slow causes a `leg-slow` event.
  * - Ejection: writes have to wait for every leg, so the `--slow-leg` option lets the monitor mark a
  *   persistently slow leg as failed. This happens only while all other legs are healthy, so at most
- *   one leg is ejected for being slow.
+ *   one leg is ejected for being slow. The leg counts as recovered once probes of the operations
+ *   that were slow are fast again (latency-probe.ts).
  */
 
 import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
-import { REQ_OP } from '../../block/op.ts';
+import type { SlowOperation } from '../../base/reasons.ts';
+import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import type { InFlightBio } from '../../dm-io/client.ts';
-import type { Leg } from './leg.ts';
+import { MIN_LATENCY_MS, type Leg } from './leg.ts';
+import { SYNC_ALLOWANCE_MS, SYNC_OPERATIONS, type SyncOperation } from './sync-latency.ts';
 import { holdsLastCopy } from './last-copy.ts';
 import { abandonLegBios } from './timeout.ts';
 import type { LegMonitorContext } from '../state.ts';
@@ -57,7 +61,10 @@ const FAST_PROBES_TO_RECOVER = 3;
 /** How long a leg must be slow before it is reported. */
 const REPORT_DELAY_MS = 10_000;
 
-const LATENCY_KEYS = ['readMs', 'writeMs'] as const;
+/** An operation in flight has stalled after this time, plus any allowance for cached writes. */
+const STALL_MS = 1000;
+
+const OPERATIONS: readonly SlowOperation[] = ['read', 'write', ...SYNC_OPERATIONS];
 
 /** The history of a leg that is currently slow. */
 interface SlowLegState {
@@ -67,12 +74,13 @@ interface SlowLegState {
   isReported: boolean;
   /** How long the leg has continuously exceeded the factor of the `--slow-leg` rule. */
   tooSlowMs: number;
-  /** True if the leg was ejected for being slow and has not recovered yet. */
-  readonly isEjected: boolean;
+  /** The operations that were slow when the leg was ejected, or null if it has not been ejected. */
+  readonly ejectedFor: readonly SlowOperation[] | null;
 }
 
 /** A leg's latency as a rounded multiple of the latency of the fastest leg. */
 interface Slowdown {
+  readonly operation: SlowOperation;
   readonly factor: number;
   readonly fastestLeg: Leg;
 }
@@ -94,6 +102,10 @@ export class SlowLegMonitor {
   private readonly slowStates = new WeakMap<Leg, SlowLegState>();
   private readonly lastProbeMs = new WeakMap<Leg, number>();
   private readonly probing = new WeakSet<Leg>();
+  private readonly probeWaiters: {
+    readonly leg: Leg;
+    readonly done: (hasEnded: boolean) => void;
+  }[] = [];
   /** The sector of a recent client read, which probes read as well. */
   private probeSector = 0;
   private hasReads = false;
@@ -119,6 +131,16 @@ export class SlowLegMonitor {
   stop(): void {
     this.timer?.cancel();
     this.timer = null;
+    for (const { done } of this.probeWaiters.splice(0)) done(false);
+  }
+
+  /**
+   * Calls `done`, possibly synchronously, once no further probe will write to the leg as an ejected
+   * leg. `done` receives false if the mirror stops first.
+   */
+  whenProbesEnd(leg: Leg, done: (hasEnded: boolean) => void): void {
+    if (this.isEjected(leg)) this.probeWaiters.push({ leg, done });
+    else done(true);
   }
 
   /**
@@ -142,31 +164,57 @@ export class SlowLegMonitor {
   }
 
   /**
-   * Returns true if the leg was ejected for being slow, and has not since recovered, been re-added
-   * or lost its device.
+   * Returns true if the leg was ejected for being slow, and has not since recovered, been re-added,
+   * been failed manually or lost its device.
    */
   private isEjected(leg: Leg): boolean {
-    return this.slowStates.get(leg)?.isEjected === true && !leg.isActive && leg.device !== null;
+    const ejectedFor = this.slowStates.get(leg)?.ejectedFor ?? null;
+    return (
+      ejectedFor !== null && !leg.isActive && !leg.membership.failedByHand && leg.device !== null
+    );
   }
 
   /**
-   * Returns the larger of the read and write slowdowns of a leg that is being tracked as slow.
-   * Returns null for other legs, for ejected legs, and if the difference is too small to report.
+   * Returns the largest slowdown of a leg that is being tracked as slow. Returns null for other
+   * legs, for ejected legs, and if the difference is too small to report.
    */
   private measureSlowdown(leg: Leg): Slowdown | null {
-    if (this.slowStates.get(leg)?.isEjected !== false) return null;
-    let worst: Slowdown | null = null;
-    for (const latencyKey of LATENCY_KEYS) {
-      const fastestLeg = this.findFastestLeg(latencyKey);
+    if (this.slowStates.get(leg)?.ejectedFor !== null) return null;
+    return this.listSlowdowns(leg)[0] ?? null;
+  }
+
+  /** Returns the leg's slowdowns that are large enough to report, the largest first. */
+  private listSlowdowns(leg: Leg): Slowdown[] {
+    const slowdowns: Slowdown[] = [];
+    for (const operation of OPERATIONS) {
+      if (isSync(operation) && !this.isSyncSlow(leg, operation)) continue;
+      const fastestLeg = this.findFastestLeg(operation);
       if (fastestLeg === null) continue;
-      const [legMs, fastestMs] = [leg.latency[latencyKey], fastestLeg.latency[latencyKey]];
-      if (legMs - fastestMs < MIN_REPORTED_GAP_MS) continue;
+      const legMs = getLatencyMs(leg, operation);
+      const fastestMs = getLatencyMs(fastestLeg, operation);
       const factor = Math.round(legMs / fastestMs);
-      if (worst === null || factor > worst.factor) worst = { factor, fastestLeg };
+      // Report no slowdown if the factor is below 2, because the leg may be fast again although the
+      // probes have not confirmed that yet.
+      if (legMs - fastestMs >= MIN_REPORTED_GAP_MS && factor >= 2)
+        slowdowns.push({ operation, factor, fastestLeg });
     }
-    // Report no slowdown if the factor is below 2, because the leg may be fast again although the
-    // probes have not confirmed that yet.
-    return worst === null || worst.factor < 2 ? null : worst;
+    return slowdowns.sort((a, b) => b.factor - a.factor);
+  }
+
+  /** Returns true if the leg's operations of this kind are long, and much faster on another leg. */
+  private isSyncSlow(leg: Leg, operation: SyncOperation): boolean {
+    if (!leg.latency.sync.samples[operation].isLong) return false;
+    return isSlower(getLatencyMs(leg, operation), this.getFastestMs(operation), 0);
+  }
+
+  /**
+   * Returns true unless the slowdown rests only on flushes or FUA writes that ended some time ago.
+   * A short series of slow flushes must not count as lasting merely because no flush has followed.
+   */
+  private isOngoing(leg: Leg, { operation }: Slowdown): boolean {
+    if (!isSync(operation)) return true;
+    const { stalledMs, lastSampleMs, typicalMs } = leg.latency.sync.samples[operation];
+    return stalledMs > 0 || this.nowMs - lastSampleMs < STALL_MS + typicalMs;
   }
 
   private scheduleCheck(durationMs: number): void {
@@ -187,7 +235,10 @@ export class SlowLegMonitor {
     this.nowMs = nowMs;
     this.hasReads = false;
     this.hasOverdueRead = false;
-    for (const leg of legs) leg.latency.oldestWriteAgeMs = 0;
+    for (const { latency } of legs) {
+      latency.hasStalledWrite = false;
+      for (const operation of SYNC_OPERATIONS) latency.sync.samples[operation].stalledMs = 0;
+    }
     ioClient.forEachInFlight(this.inspectBio);
     if (this.hasOverdueRead) this.hedgeOverdueReads();
     this.compareLatencies();
@@ -196,8 +247,11 @@ export class SlowLegMonitor {
     );
     for (const leg of legs) {
       const isReadCandidate = (this.hasReads || hasRecentRead) && isReadable(leg);
-      if (isReadCandidate || this.isEjected(leg)) this.probeIfDue(leg);
+      if (isReadCandidate) this.probeIfDue(leg);
+      else if (this.isEjected(leg)) this.probeEjectedIfDue(leg);
     }
+    if (this.probeWaiters.length > 0)
+      for (const { leg, done } of this.probeWaiters.splice(0)) this.whenProbesEnd(leg, done);
     if (ioClient.biosInFlight > 0) this.onSubmit(this.hasReads || hasRecentRead);
     else if (legs.some((leg) => this.isEjected(leg))) this.scheduleCheck(PROBE_INTERVAL_MS);
   };
@@ -207,7 +261,7 @@ export class SlowLegMonitor {
    */
   private readonly inspectBio = (bio: InFlightBio): void => {
     const { request } = bio;
-    if (request?.op === REQ_OP.WRITE) this.inspectWrite(bio);
+    if (request?.op === REQ_OP.WRITE || request?.op === REQ_OP.FLUSH) this.inspectWrite(bio);
     if (request === null || request.op !== REQ_OP.READ || request.bufferRef === null) return;
     this.hasReads = true;
     const [region] = request.regions;
@@ -217,16 +271,23 @@ export class SlowLegMonitor {
   };
 
   /**
-   * Records the age of a write in flight. A stalled leg completes nothing and so produces no
-   * latency samples, which is why the age of a long-running write counts as its latency.
+   * Records the age of a write or flush in flight. A stalled leg completes nothing and so produces
+   * no latency samples, which is why the age of a stalled operation counts as its latency.
    */
-  private inspectWrite({ request, tag, submittedMs }: InFlightBio): void {
-    const device = request?.regions[tag]?.device;
+  private inspectWrite(bio: InFlightBio): void {
+    const ageMs = this.nowMs - bio.submittedMs;
+    const device = ageMs < STALL_MS ? undefined : bio.request?.regions[bio.tag]?.device;
     const leg = device === undefined ? null : this.mirror.findLegByDevice(device);
     if (leg === null) return;
-    leg.latency.oldestWriteAgeMs = Math.max(leg.latency.oldestWriteAgeMs, this.nowMs - submittedMs);
-    if (leg.latency.oldestWriteAgeMs >= PROBE_INTERVAL_MS)
-      leg.latency.writeMs = Math.max(leg.latency.writeMs, leg.latency.oldestWriteAgeMs);
+    const { latency } = leg;
+    const operation = classifySyncOperation(this.mirror, leg, bio);
+    if (operation === null) latency.writeMs = Math.max(latency.writeMs, ageMs);
+    else if (ageMs < STALL_MS + latency.sync.allowanceMs) return;
+    else {
+      const samples = latency.sync.samples[operation];
+      samples.stalledMs = Math.max(samples.stalledMs, ageMs);
+    }
+    latency.hasStalledWrite = true;
   }
 
   /**
@@ -286,13 +347,22 @@ export class SlowLegMonitor {
    * Returns the leg with the lowest measured latency among those that `isReadable` accepts, or
    * null.
    */
-  private findFastestLeg(latencyKey: 'readMs' | 'writeMs'): Leg | null {
+  private findFastestLeg(operation: SlowOperation): Leg | null {
     let best: Leg | null = null;
+    let bestMs = Infinity;
     for (const leg of this.mirror.legs) {
-      if (!isReadable(leg) || leg.latency[latencyKey] === 0) continue;
-      if (best === null || leg.latency[latencyKey] < best.latency[latencyKey]) best = leg;
+      const latencyMs = isReadable(leg) ? getLatencyMs(leg, operation) : 0;
+      if (latencyMs === 0 || latencyMs >= bestMs) continue;
+      best = leg;
+      bestMs = latencyMs;
     }
     return best;
+  }
+
+  /** Returns the latency of the fastest leg, or 0 if there is no measurement. */
+  private getFastestMs(operation: SlowOperation): number {
+    const fastestLeg = this.findFastestLeg(operation);
+    return fastestLeg === null ? 0 : getLatencyMs(fastestLeg, operation);
   }
 
   /**
@@ -300,14 +370,16 @@ export class SlowLegMonitor {
    * leg.
    */
   private compareLatencies(): void {
-    const fastestReadMs = this.findFastestLeg('readMs')?.latency.readMs ?? 0;
-    const fastestWriteMs = this.findFastestLeg('writeMs')?.latency.writeMs ?? 0;
+    const fastestReadMs = this.getFastestMs('read');
+    const fastestWriteMs = this.getFastestMs('write');
     for (const leg of this.mirror.legs) {
       if (this.isEjected(leg)) continue;
       if (isReadable(leg) && isSlower(leg.latency.readMs, fastestReadMs, MIN_READ_GAP_MS))
         leg.latency.isSlow = true;
       const isSlow =
-        leg.latency.isSlow || isSlower(leg.latency.writeMs, fastestWriteMs, MIN_REPORTED_GAP_MS);
+        leg.latency.isSlow ||
+        isSlower(leg.latency.writeMs, fastestWriteMs, MIN_REPORTED_GAP_MS) ||
+        SYNC_OPERATIONS.some((operation) => this.isSyncSlow(leg, operation));
       if (isSlow && isReadable(leg)) this.handleSlowLeg(leg);
       else if (this.slowStates.has(leg)) this.clearSlow(leg);
     }
@@ -315,9 +387,9 @@ export class SlowLegMonitor {
 
   /**
    * Tracks how long a leg has been slow. Ejects the leg once it has exceeded the slowdown factor of
-   * `--slow-leg` for the configured time. If a write has then been stalled for PROBE_INTERVAL_MS,
-   * the mirror also stops waiting for the leg's bios. A slow leg that is not ejected causes one
-   * `leg-slow` event, after REPORT_DELAY_MS.
+   * `--slow-leg` for the configured time. If a write or flush has then stalled, the mirror also
+   * stops waiting for the leg's bios. A slow leg that is not ejected causes one `leg-slow` event,
+   * after REPORT_DELAY_MS.
    */
   private handleSlowLeg(leg: Leg): void {
     const slowState = this.slowStates.get(leg);
@@ -328,30 +400,32 @@ export class SlowLegMonitor {
         fastProbes: 0,
         isReported: false,
         tooSlowMs: 0,
-        isEjected: false,
+        ejectedFor: null,
       });
       return;
     }
-    const measured = this.measureSlowdown(leg);
-    if (measured === null) {
-      slowState.tooSlowMs = 0;
-      return;
-    }
-    const { factor, fastestLeg } = measured;
+    const slowdowns = slowState.ejectedFor === null ? this.listSlowdowns(leg) : [];
+    if (slowdowns.length === 0) slowState.tooSlowMs = 0;
+    const measured = slowdowns.find((slowdown) => this.isOngoing(leg, slowdown));
+    if (measured === undefined) return;
+    const { operation, factor, fastestLeg } = measured;
     // Cap the interval, because idle time between checks says nothing about the leg.
     const elapsedMs = Math.min(this.elapsedMs, PROBE_INTERVAL_MS);
     slowState.tooSlowMs =
       factor >= (this.mirror.settings.slowLeg?.times ?? Infinity)
         ? slowState.tooSlowMs + elapsedMs
         : 0;
-    const slowdown = { factor, fasterLeg: fastestLeg.name };
+    const slowdown = { operation, factor, fasterLeg: fastestLeg.name };
     if (
       this.canEject(leg, slowState.tooSlowMs) &&
       this.mirror.ejectLeg(leg, { code: 'ejected-as-slow', ...slowdown })
     ) {
-      this.slowStates.set(leg, { ...slowState, fastProbes: 0, isReported: false, isEjected: true });
-      if (leg.latency.oldestWriteAgeMs >= PROBE_INTERVAL_MS)
-        abandonLegBios(this.mirror, leg, 'the leg is too slow');
+      // A smaller slowdown may be normal for the leg, such as the read latency of a remote leg.
+      const ejectedFor = slowdowns
+        .filter((other) => other.factor * SLOW_FACTOR > factor)
+        .map((other) => other.operation);
+      this.slowStates.set(leg, { ...slowState, fastProbes: 0, isReported: false, ejectedFor });
+      if (leg.latency.hasStalledWrite) abandonLegBios(this.mirror, leg, 'the leg is too slow');
       return;
     }
     if (slowState.isReported || this.nowMs - slowState.sinceMs < REPORT_DELAY_MS) return;
@@ -393,7 +467,7 @@ export class SlowLegMonitor {
    */
   private probeIfDue(leg: Leg): void {
     if (this.probing.has(leg)) return;
-    const isRecovering = (this.slowStates.get(leg)?.fastProbes ?? 0) > 0 && !this.isEjected(leg);
+    const isRecovering = (this.slowStates.get(leg)?.fastProbes ?? 0) > 0;
     const sinceMs = Math.max(
       this.lastProbeMs.get(leg) ?? -Infinity,
       leg.latency.isSlow ? -Infinity : leg.latency.lastClientReadMs,
@@ -402,15 +476,35 @@ export class SlowLegMonitor {
     this.lastProbeMs.set(leg, this.nowMs);
     const sentMs = this.mirror.clock.nowMs();
     const { heartbeat, legErrors, blockSectors, clock } = this.mirror;
-    const sector = this.isEjected(leg) ? 0 : this.probeSector;
+    const sector = this.probeSector;
     const isSent = heartbeat.probeRead(leg, sector, (errno) => {
       this.probing.delete(leg);
       if (errno === ERRNO.OK) this.evaluateProbe(leg, clock.nowMs() - sentMs);
       else if (leg.isActive) legErrors.handleReadError(leg, sector, blockSectors, errno);
-      // An ejected leg that fails the probe is no longer merely slow, so drop its history.
-      else this.slowStates.delete(leg);
     });
     if (isSent) this.probing.add(leg);
+  }
+
+  /**
+   * Probes an ejected leg with each of the operations that were slow, in turn. The leg has recovered
+   * after FAST_PROBES_TO_RECOVER fast rounds in a row. The interval starts when a probe completes,
+   * so that even a very slow leg is idle at times and can be re-added manually.
+   */
+  private probeEjectedIfDue(leg: Leg): void {
+    const slowState = this.slowStates.get(leg);
+    const operations = slowState?.ejectedFor ?? [];
+    const operation = operations[(slowState?.fastProbes ?? 0) % operations.length];
+    if (slowState === undefined || operation === undefined) return;
+    if (this.nowMs - (this.lastProbeMs.get(leg) ?? -Infinity) < PROBE_INTERVAL_MS / 2) return;
+    this.mirror.heartbeat.probeInactive(leg, operation, (errno, latencyMs) => {
+      this.lastProbeMs.set(leg, this.mirror.clock.nowMs());
+      const gapMs = isSync(operation) ? SYNC_ALLOWANCE_MS : MIN_REPORTED_GAP_MS;
+      const isSlow = isSlower(latencyMs, this.getFastestMs(operation), gapMs);
+      slowState.fastProbes = isSlow ? 0 : slowState.fastProbes + 1;
+      const hasRecovered = slowState.fastProbes >= FAST_PROBES_TO_RECOVER * operations.length;
+      // A leg that fails the probe is no longer merely slow, so drop its history too.
+      if (hasRecovered || errno !== ERRNO.OK) this.slowStates.delete(leg);
+    });
   }
 
   /**
@@ -419,17 +513,39 @@ export class SlowLegMonitor {
    */
   private evaluateProbe(leg: Leg, latencyMs: number): void {
     const slowState = this.slowStates.get(leg);
-    if (slowState === undefined || !(leg.latency.isSlow || slowState.isEjected)) return;
-    const best = this.findFastestLeg('readMs');
+    if (slowState === undefined || !leg.latency.isSlow || !leg.isActive) return;
+    const best = this.findFastestLeg('read');
     const isFast =
       best === null || best === leg || !isSlower(latencyMs, best.latency.readMs, MIN_READ_GAP_MS);
     slowState.fastProbes = isFast ? slowState.fastProbes + 1 : 0;
     if (slowState.fastProbes < FAST_PROBES_TO_RECOVER) return;
     slowState.fastProbes = 0;
-    if (slowState.isEjected) this.slowStates.delete(leg);
     leg.latency.isSlow = false;
     leg.latency.readMs = latencyMs;
   }
+}
+
+/** Returns the kind of a flush or of a write with FUA, and null for any other bio. */
+export function classifySyncOperation(
+  mirror: { readonly sectors: number },
+  leg: Leg,
+  { request, tag }: InFlightBio,
+): SyncOperation | null {
+  if (request?.op === REQ_OP.FLUSH) return 'flush';
+  if (request?.op !== REQ_OP.WRITE || (request.flags & REQ_FLAG.FUA) === 0) return null;
+  const sector = request.regions[tag]?.sector ?? 0;
+  return sector >= leg.startSector + mirror.sectors ? 'metadata-write' : 'fua-write';
+}
+
+function isSync(operation: SlowOperation): operation is SyncOperation {
+  return operation !== 'read' && operation !== 'write';
+}
+
+/** Returns the leg's usual latency for the operation, or 0 if there is no measurement. */
+function getLatencyMs({ latency }: Leg, operation: SlowOperation): number {
+  if (!isSync(operation)) return operation === 'read' ? latency.readMs : latency.writeMs;
+  const { typicalMs, lastSampleMs } = latency.sync.samples[operation];
+  return lastSampleMs === -Infinity ? typicalMs : Math.max(MIN_LATENCY_MS, typicalMs);
 }
 
 /**

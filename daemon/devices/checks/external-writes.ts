@@ -22,6 +22,9 @@
  * where they may differ. Comparing the timestamps of the legs would not help, because a resync or
  * repair writes to only one leg, and filesystems persist timestamps much later than data.
  *
+ * A leg that was ejected for being slow is stamped only when it has recovered or the device stops,
+ * because the mirror probes that leg with writes.
+ *
  * A disk's counter is useless after a reboot, and that of a partition covers the whole disk. NBD
  * exports have no counter at all. Every leg without a usable stamp is therefore judged by the
  * content of its first 2 MiB (legs/modified.ts). A leg with a usable stamp is not, because a change
@@ -243,8 +246,9 @@ export function listModifiedLegEvents(legs: readonly LegRecord[]): readonly Even
 }
 
 /**
- * Stamps all active local legs and saves the device record. Call this when the device has stopped
- * and all I/O has completed. Errors are ignored, in which case the next start trusts the legs.
+ * Stamps the open local legs, except inactive legs that have a stamp, and saves the device record.
+ * Call this when the device has stopped and all I/O has completed. Errors are ignored, in which
+ * case the next start trusts the legs.
  */
 export async function saveWriteStamps(
   legs: OpenLegs,
@@ -252,7 +256,8 @@ export async function saveWriteStamps(
 ): Promise<void> {
   for (const { path, state } of recordWriter.current.mirror?.legs ?? []) {
     const device = legs.devices.get(path);
-    if (!isActiveState(state) || device === undefined || device instanceof RemoteLeg) continue;
+    const isStamped = !isActiveState(state) && legs.writeStamps.has(path);
+    if (isStamped || device === undefined || device instanceof RemoteLeg) continue;
     const stamp = await readWriteStamp(device).catch(() => null);
     const content = await readContentDigests(device).catch(() => null);
     if (content !== null) legs.writeStamps.set(path, { key: '', written: '', ...stamp, content });

@@ -6,7 +6,8 @@
 // whose latency has been at least `times` times that of the fastest leg for `ms` milliseconds.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { IoOrigin } from '../../../core/block/buffer-ref.ts';
-import { REQ_OP } from '../../../core/block/op.ts';
+import type { Bio } from '../../../core/block/bio.ts';
+import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { detachDevice, failLeg } from '../../../core/mirror/legs/membership.ts';
 import type { MirrorOptions } from '../../../core/mirror/options.ts';
 import type { MirrorDevice } from '../../../core/mirror/mirror.ts';
@@ -44,7 +45,7 @@ function createFixture(options: Partial<MirrorOptions> = {}, names = ['a', 'b'])
       runUntilIdle(loop);
     }
   };
-  return { mirror, a: at(devices, 0), b: at(devices, 1), read, advanceTime, events };
+  return { mirror, clock, a: at(devices, 0), b: at(devices, 1), read, advanceTime, events };
 }
 
 it('times out a read on a stalled leg early, and sends later reads to the other leg', () => {
@@ -188,5 +189,98 @@ describe('with a policy that ejects slow legs', () => {
     advanceTime(9000);
     expect(mirror.legs[0]?.state).toBe('in-sync');
     expect(pending.errno).toBe(-1);
+  });
+});
+
+describe('a leg that is slow to make data durable', () => {
+  const isFlush = ({ op }: Bio): boolean => op === REQ_OP.FLUSH;
+  const isFua = ({ flags }: Bio): boolean => (flags & REQ_FLAG.FUA) !== 0;
+
+  /** Returns a fixture whose leg b takes `delay.ms` for the bios that `isDelayed` selects. */
+  function createDelayedFixture(isDelayed: (bio: Bio) => boolean, ms: number, ejects = false) {
+    const fixture = createFixture(ejects ? { slowLeg: { times: 10, ms: 3000 } } : {});
+    const { mirror, b, clock, advanceTime } = fixture;
+    const delay = { ms };
+    const submit = b.submit.bind(b);
+    b.submit = (bio) => {
+      if (isDelayed(bio) && delay.ms > 0) clock.after(delay.ms, () => submit(bio));
+      else submit(bio);
+    };
+    const wait = (result: RequestResult): void => {
+      while (result.errno === -1) advanceTime(10);
+    };
+    /** Repeats a write and a flush for the given time, as a database does. */
+    const commitFor = (durationMs: number, flags: number = REQ_FLAG.NONE): void => {
+      for (const endMs = clock.nowMs() + durationMs; clock.nowMs() < endMs; advanceTime(10)) {
+        wait(submitToMirror(mirror, REQ_OP.WRITE, { flags }));
+        wait(submitToMirror(mirror, REQ_OP.FLUSH));
+      }
+    };
+    return { ...fixture, delay, commitFor };
+  }
+
+  const CASES = [
+    ['flush', isFlush, REQ_FLAG.NONE],
+    ['fua-write', isFua, REQ_FLAG.FUA],
+  ] as const;
+
+  it.each(CASES)('is reported for a slow %s, and recovers', (operation, isDelayed, flags) => {
+    const { commitFor, delay, events, mirror } = createDelayedFixture(isDelayed, 200);
+    commitFor(13_000, flags);
+    expect(events).toMatchObject([{ kind: 'leg-slow', leg: 'b', operation }]);
+    expect(getMirrorStatus(mirror).legs[1]?.reason).toMatchObject({
+      operation,
+      readsAvoided: false,
+    });
+    delay.ms = 0;
+    commitFor(1000, flags);
+    expect(events.slice(1)).toMatchObject([{ kind: 'leg-latency-recovered', leg: 'b' }]);
+  });
+
+  it.each(CASES)('stays ejected until a %s is fast again', (operation, isDelayed, flags) => {
+    const { commitFor, delay, mirror, b, advanceTime } = createDelayedFixture(isDelayed, 200, true);
+    commitFor(6000, flags);
+    b.bytes.forEach((_, i) => (b.bytes[i] = i % 251));
+    const before = Buffer.from(b.bytes);
+    advanceTime(20_000);
+    expect(getMirrorStatus(mirror).legs[1]).toMatchObject({
+      slow: true,
+      reason: { code: 'ejected-as-slow', operation },
+    });
+    delay.ms = 0;
+    advanceTime(5000);
+    expect(getMirrorStatus(mirror).legs[1]).toMatchObject({ state: 'failed', slow: false });
+    expect(before.equals(b.bytes)).toBe(true);
+  });
+
+  it('tolerates the flushes and FUA writes of a hard disk next to a tmpfs', () => {
+    const { commitFor, events } = createDelayedFixture(
+      (bio) => isFlush(bio) || isFua(bio),
+      60,
+      true,
+    );
+    commitFor(20_000, REQ_FLAG.FUA);
+    expect(events).toEqual([]);
+  });
+
+  it('tolerates long flushes that follow bursts of writes', () => {
+    const { mirror, advanceTime, events } = createDelayedFixture(isFlush, 8000, true);
+    for (let burst = 0; burst < 7; burst += 1) {
+      for (let i = 0; i < 2000; i += 1) submitToMirror(mirror, REQ_OP.WRITE, { sector: i * 2 });
+      advanceTime(10);
+      const flush = submitToMirror(mirror, REQ_OP.FLUSH);
+      while (flush.errno === -1) advanceTime(10);
+    }
+    expect(events).toEqual([]);
+  });
+
+  it('tolerates a short series of slow flushes that only reads follow', () => {
+    const { commitFor, read, advanceTime, events } = createDelayedFixture(isFlush, 200, true);
+    commitFor(1800);
+    for (let i = 0; i < 2000; i += 1) {
+      read();
+      advanceTime(10);
+    }
+    expect(events).toEqual([]);
   });
 });

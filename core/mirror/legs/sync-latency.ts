@@ -1,0 +1,101 @@
+/*
+ * Measures how long a leg of a RAID 1 mirror takes to make data durable, for slow-legs.ts.
+ *
+ * A moving average would not do for these operations. They can be rare, and their duration depends
+ * on how much data is in the leg's cache: after a burst of writes, a healthy disk needs seconds for
+ * a flush that takes no time on a tmpfs. An operation therefore counts as *long* only if it exceeds
+ * what a healthy hard disk behind a network would need, and a leg is judged by the majority of its
+ * latest operations of one kind.
+ */
+
+import type { SlowOperation } from '../../base/reasons.ts';
+
+export const SYNC_OPERATIONS = ['fua-write', 'metadata-write', 'flush'] as const;
+export type SyncOperation = Exclude<SlowOperation, 'read' | 'write'>;
+
+/** The time allowed for an operation with an empty cache: a few seeks and a network round trip. */
+export const SYNC_ALLOWANCE_MS = 100;
+/** The additional time for each cached write, and for each of its sectors (10 MiB/s). */
+const ALLOWANCE_PER_WRITE_MS = 5;
+const ALLOWANCE_PER_SECTOR_MS = 100 / 2048;
+/** The number of operations that are remembered for each kind. */
+const WINDOW = 9;
+const MAJORITY = 5;
+
+const sortBuffer = new Float64Array(WINDOW);
+
+/** The latest operations of one kind on one leg. */
+class SyncSamples {
+  /** The time at which the latest operation completed. */
+  lastSampleMs = -Infinity;
+  /** The age of the oldest operation in flight if that operation has stalled, and otherwise 0. */
+  stalledMs = 0;
+  private readonly latenciesMs = new Float64Array(WINDOW);
+  private readonly wasLong = new Uint8Array(WINDOW);
+  private longCount = 0;
+  private count = 0;
+
+  add(latencyMs: number, isLong: boolean, nowMs: number): void {
+    const index = this.count % WINDOW;
+    this.count += 1;
+    this.latenciesMs[index] = latencyMs;
+    this.longCount += Number(isLong) - (this.wasLong[index] ?? 0);
+    this.wasLong[index] = Number(isLong);
+    this.lastSampleMs = nowMs;
+  }
+
+  /** True if most of the latest operations were long, or if one has stalled. */
+  get isLong(): boolean {
+    return this.longCount >= MAJORITY || this.stalledMs > 0;
+  }
+
+  /** The median latency, or the age of a stalled operation. 0 if nothing has been measured. */
+  get typicalMs(): number {
+    const count = Math.min(this.count, WINDOW);
+    if (count === 0) return this.stalledMs;
+    sortBuffer.set(this.latenciesMs);
+    sortBuffer.fill(Infinity, count).sort();
+    return Math.max(this.stalledMs, sortBuffer[count >> 1] ?? 0);
+  }
+}
+
+/** The flushes, FUA writes and metadata writes of one leg. */
+export class SyncLatency {
+  readonly samples: Readonly<Record<SyncOperation, SyncSamples>> = {
+    'fua-write': new SyncSamples(),
+    'metadata-write': new SyncSamples(),
+    flush: new SyncSamples(),
+  };
+  /**
+   * The time allowed for the cached writes since the last flush completed, and for those of the
+   * interval before, which that flush may have missed. A typed array avoids a heap allocation for
+   * each stored value.
+   */
+  private readonly backlogMs = new Float64Array(2);
+
+  /** The time that an operation may take now without counting as long. */
+  get allowanceMs(): number {
+    return SYNC_ALLOWANCE_MS + (this.backlogMs[0] ?? 0) + (this.backlogMs[1] ?? 0);
+  }
+
+  /** Records a write without FUA, which a later operation may have to write back. */
+  addCachedWrite(sectors: number): void {
+    this.backlogMs[0] =
+      (this.backlogMs[0] ?? 0) + ALLOWANCE_PER_WRITE_MS + sectors * ALLOWANCE_PER_SECTOR_MS;
+  }
+
+  /** Records a successful operation of `sectors` sectors that completed at `nowMs`. */
+  record(operation: SyncOperation, sectors: number, latencyMs: number, nowMs: number): void {
+    const isLong = latencyMs > this.allowanceMs + sectors * ALLOWANCE_PER_SECTOR_MS;
+    this.samples[operation].add(latencyMs, isLong, nowMs);
+    const { backlogMs } = this;
+    if (operation === 'flush') {
+      backlogMs[1] = backlogMs[0] ?? 0;
+      backlogMs[0] = 0;
+      return;
+    }
+    // A slow write uses up the allowance, which would otherwise last forever without a flush.
+    if (latencyMs <= SYNC_ALLOWANCE_MS) return;
+    for (let i = 0; i < 2; i += 1) backlogMs[i] = Math.max(0, (backlogMs[i] ?? 0) - latencyMs);
+  }
+}
