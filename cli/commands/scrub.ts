@@ -35,8 +35,8 @@ const POLL_INTERVAL_MS = 250;
 
 /**
  * Registers `dmio scrub`. Without a name, the command scrubs, one after another, all mirrors that
- * have at least two in-sync legs. If a completed scrub leaves mismatches on any mirror, the command
- * fails after the last scrub with exit code 13 (error code `legs-differ`).
+ * have checksums or two in-sync legs. If a completed scrub leaves mismatches on any mirror, the
+ * command fails after the last scrub with exit code 13 (error code `legs-differ`).
  */
 export function addScrub(program: Command): void {
   const command = program
@@ -56,11 +56,17 @@ export function addScrub(program: Command): void {
         If the checksums show that the chosen leg is wrong for a block, that block is reported and
         left unchanged, unless you add --force.
 
+        A block for which no leg matches the checksum cannot be repaired. Overwrite the block, or
+        accept its contents with --repair --from LEG --force.
+
         Exit status: 0 if the legs match or were repaired, 13 if mismatches or corruption remain, 1 if
         the scrub failed.
       `),
     )
-    .argument('[NAME]', 'name of the mirror (default: every mirror with at least two in-sync legs)')
+    .argument(
+      '[NAME]',
+      'name of the mirror (default: every mirror with checksums or two in-sync legs)',
+    )
     .option('--repair', 'repair the mismatches that are found')
     .option(
       '--from <LEG>',
@@ -96,10 +102,12 @@ export function addScrub(program: Command): void {
   });
 }
 
-/** Returns the names of the mirrors that have at least two reachable in-sync legs to compare. */
+/** Returns the names of the mirrors that have two reachable in-sync legs, or one with checksums. */
 async function listScrubbableDevices(context: CommandContext): Promise<readonly string[]> {
   const { devices } = await context.call('status', {});
-  return devices.filter((device) => getHealthyLegs(device).length > 1).map(({ name }) => name);
+  return devices
+    .filter((device) => getHealthyLegs(device).length > (device.checksumCoverage === null ? 1 : 0))
+    .map(({ name }) => name);
 }
 
 /**

@@ -23,8 +23,8 @@ const MAX_RANGES_SHOWN = 20;
  * the leg's data is covered by checksums. If the leg is corrupt, the command also prints the
  * corrupt ranges and then fails with exit code 13 (error code `legs-differ`).
  *
- * The command succeeds if it finds no mismatch. It therefore also succeeds when no block has a
- * checksum, and then prints that nothing was verified.
+ * If there is no mismatch but written data lacks checksums, the command fails with exit code 14
+ * (error code `unverified`).
  */
 export function addVerify(program: Command): void {
   const command = program
@@ -37,7 +37,8 @@ export function addVerify(program: Command): void {
 
         This command does not modify the leg. It works without the daemon, except for dm:NAME legs.
 
-        Exit status: 0 if all blocks that have a checksum match it, 13 if any block does not.
+        Exit status: 0 if all written data matches its checksums, 13 if any block does not, 14 if no
+        mismatch was found but some written data has no valid checksum.
       `),
     )
     .argument('<LEG|IMAGE>', 'a file, a block device, an NBD URI or dm:NAME');
@@ -60,7 +61,7 @@ export function addVerify(program: Command): void {
         () => `${formatProgressBar(done / total)}  ${formatBytes(done)} of ${formatBytes(total)}`,
       );
     }).finally(() => line?.close());
-    const { dataBytes, checkedBytes, wrong } = report;
+    const { dataBytes, checkedBytes, uncheckedBytes, wrong } = report;
     const wrongBytes = wrong.reduce((sum, { bytes }) => sum + bytes, 0);
     const where = (byte: number): string =>
       byte >= (report.snapshotStoreByte ?? Infinity) ? ' in the snapshot store' : '';
@@ -77,7 +78,14 @@ export function addVerify(program: Command): void {
       ...shown,
       ...(rest > 0 ? [`  and ${rest} more`] : []),
     ]);
-    if (wrong.length === 0) return;
+    if (wrong.length === 0 && uncheckedBytes === 0) return;
+    if (wrong.length === 0) {
+      throw new ControlError(
+        'unverified',
+        `${formatBytes(uncheckedBytes)} of the data on ${leg} could not be verified, because that data has no valid checksum. ` +
+          'This is normal for recent writes and after a crash. To check a running mirror, run: dmio scrub NAME',
+      );
+    }
     const remedy = 'To repair a leg of a running mirror, run: dmio scrub NAME --repair';
     throw new ControlError(
       'legs-differ',

@@ -15,7 +15,7 @@ import {
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { DeviceStatus, LegStatus } from '../../core/control/status.ts';
 import { formatPeerLossMessage } from '../../core/control/on-peer-loss.ts';
-import { formatMismatchAdvice } from './scrub-resync.ts';
+import { formatCorruptionAdvice, formatLostDataAdvice } from './scrub-resync.ts';
 import type { Color, Line } from './text.ts';
 
 const HEALTH_COLORS: Readonly<Record<Health, Color>> = {
@@ -70,7 +70,9 @@ export function formatHealth(device: DeviceStatus): string {
   const health = classifyHealth(device);
   if (health === 'SUSPENDED' && device.waitsFor.length > 0) return formatPeerLossMessage(device);
   const head = `${name} is ${health}:`;
-  const warning = reason === null ? '' : ` Warning: ${reason}`;
+  const lostData = health === 'INCONSISTENT' ? null : formatLostDataAdvice(name, scrub, legs);
+  const problem = reason ?? lostData;
+  const warning = problem === null ? '' : ` Warning: ${problem}`;
   switch (health) {
     case 'FAILED':
       return `${head} ${reason ?? 'writes fail on every leg'}`;
@@ -81,7 +83,7 @@ export function formatHealth(device: DeviceStatus): string {
     case 'HEALTHY':
       return `${head} ${describeRedundancy(device)}.${warning}`;
     case 'INCONSISTENT':
-      return `${head} ${formatMismatchAdvice(name, scrub, legs) ?? ''}${warning && `.${warning}`}`;
+      return `${head} ${formatCorruptionAdvice(name, scrub, legs) ?? ''}${warning && `.${warning}`}`;
     case 'RESYNCING':
     case 'DEGRADED':
       return `${head} ${describeRedundancy(device)}.${warning && `${warning}.`} ${describeNextStep(device)}`;

@@ -7,6 +7,8 @@
  * out of date.
  */
 import { sectorsToBytes, formatBytes } from '../../core/base/units.ts';
+import { describeCorruptRanges } from '../../core/control/device-text.ts';
+import { listUnscrubbedLegs } from '../../core/control/redundancy.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type {
   EventStatus,
@@ -22,6 +24,7 @@ import { pluralize, formatProgressParts, formatProgress } from './text.ts';
  * 1000.
  */
 const MAX_RANGES_SHOWN = 20;
+const MAX_RANGES_IN_ADVICE = 8;
 
 /**
  * Returns one line with the progress or outcome of a scrub, and its findings (mismatches, repairs
@@ -62,17 +65,58 @@ function formatComparedBytes({ doneBytes, outOfSyncSectors, holeSectors }: Scrub
   return parts.join(', ');
 }
 
+/** Like `formatMismatchAdvice`, but also describes the legs that await a scrub. */
+export function formatCorruptionAdvice(
+  name: string,
+  scrub: ScrubStatus | null,
+  legs: readonly LegStatus[],
+): string | null {
+  const advice = formatMismatchAdvice(name, scrub, legs);
+  const suspects = listUnscrubbedLegs(legs).map(({ leg }) => leg);
+  if (advice !== null || suspects.length === 0) return advice;
+  const summary = `${suspects.join(' and ')} had corrupt data and may have more`;
+  return scrub?.state === 'running'
+    ? `${summary}. A scrub is running. To follow it, run: dmio status ${shellQuote(name)} --watch`
+    : `${summary}. To check and repair the mirror, run: dmio scrub ${shellQuote(name)} --repair`;
+}
+
+/**
+ * Returns the sectors for which the last scrub found no correct copy, and how to recover them.
+ * Returns null if there are none.
+ */
+export function formatLostDataAdvice(
+  name: string,
+  scrub: ScrubStatus | null,
+  legs: readonly LegStatus[],
+): string | null {
+  const lost = scrub?.mismatches.filter((found) => found.noCorrectCopy === true && !found.repaired);
+  if (lost === undefined || lost.length === 0) return null;
+  const corrupt = {
+    ranges: lost
+      .slice(0, MAX_RANGES_IN_ADVICE)
+      .map(({ sector, sectors }) => ({ firstSector: sector, sectors })),
+    hasMoreRanges: lost.length > MAX_RANGES_IN_ADVICE,
+    inactiveLegs: legs
+      .filter(({ state }) => state !== 'in-sync' && state !== 'resyncing')
+      .map(({ leg }) => leg),
+  };
+  const command = `dmio scrub ${shellQuote(name)} --repair`;
+  return `${describeCorruptRanges(corrupt, name)}. Then run: ${command}. To accept the current contents instead, run: ${command} --from LEG --force`;
+}
+
 /**
  * Returns a description of the unrepaired mismatches and the command that repairs them, or null if
  * no mismatch is known. The first case that applies supplies the advice:
  * 1. The mirror's data checksums identify the correct copy: repair from that copy. If the user
  *    asked the last scrub to copy from another leg (`dmio scrub --from LEG`), the advice also shows
  *    how to overrule the checksums with `--force`.
- * 2. More than two legs are in sync: repair by keeping the data on which the majority of the legs
+ * 2. No leg has a correct copy (`formatLostDataAdvice`).
+ * 3. Only the amount is known, as after a restart: scrub again.
+ * 4. More than two legs are in sync: repair by keeping the data on which the majority of the legs
  *    agree. This case requires that the last scrub did not already try such a repair, and that at
  *    least two legs count toward a majority. A leg that was resynced from another leg is not an
  *    independent copy, so it does not count until a scrub has found all legs identical.
- * 3. Otherwise: repair from a leg that the user chooses.
+ * 5. Otherwise: repair from a leg that the user chooses.
  */
 export function formatMismatchAdvice(
   name: string,
@@ -95,6 +139,11 @@ export function formatMismatchAdvice(
   }
   if (hasChecksumVerdict) {
     return `${summary}, and the checksums identify the correct copy. To repair the mirror, run: ${command}`;
+  }
+  const lostData = formatLostDataAdvice(name, scrub, legs);
+  if (lostData !== null) return lostData;
+  if (scrub.mismatches.every(({ repaired }) => repaired)) {
+    return `an earlier scrub left ${formatBytes(scrub.mismatchedBytes)} of mismatched or corrupt data. To list it and repair what is possible, run: ${command}`;
   }
   const inSyncLegs = legs.filter(({ state }) => state === 'in-sync');
   const mayOutvote = inSyncLegs.length > 2 && scrub.voters.length > 1;
@@ -160,6 +209,10 @@ export function formatScrubReport(
  * known), and whether the range was repaired.
  */
 function formatMismatch(found: ScrubMismatch, getLegName: (leg: number) => string): string {
+  if (found.noCorrectCopy === true) {
+    const end = found.repaired ? ', accepted because of --force' : '';
+    return `${formatSectorRange(found.sector, found.sectors)}: no in-sync leg matches the checksums${end}`;
+  }
   const sides = found.groups.map((legs) => legs.map(getLegName).join(' = '));
   const [largestGroup, secondGroup] = found.groups;
   const isTied = largestGroup?.length === secondGroup?.length;

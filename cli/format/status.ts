@@ -8,6 +8,7 @@
  */
 import { sectorsToBytes, formatBytes } from '../../core/base/units.ts';
 import { EXIT } from '../../core/control/error.ts';
+import { mayBeCorrupt } from '../../core/control/redundancy.ts';
 import type {
   AttachedReport,
   DeviceInfo,
@@ -21,13 +22,14 @@ import type {
   RegionsStatus,
   ResyncStatus,
 } from '../../core/control/status.ts';
-import { formatMismatchAdvice, formatScrubSummary } from './scrub-resync.ts';
 import { formatSnapshotSummary } from './snapshots.ts';
 import { formatTransferStatus } from './transfers.ts';
+import { formatCorruptionAdvice, formatScrubSummary } from './scrub-resync.ts';
 import { formatHealthLines } from './health.ts';
 import {
   sortByIndex,
   formatColumns,
+  formatCoverage,
   columnStart,
   markState,
   pluralize,
@@ -83,6 +85,7 @@ export function formatStatus(devices: readonly DeviceStatus[], isVerbose: boolea
  *       leg 2    resyncing  /srv/c.img  320 MiB out of sync, 1 write error
  *       resync   [=============>......]  68.7 %  704 MiB of 1 GiB  120 MiB/s  about 3 s left
  *       scrub    done, no mismatches: 1 GiB compared
+ *       data     checksums cover 100 % of the written data
  *       export   nbd+unix:///data?socket=/run/dmiod/nbd.sock, 1 connection
  *       regions  2048 x 512 KiB: 0 dirty, 640 out of sync
  *       bitmap   24 MiB to resync after a crash, marked in areas of 2 MiB; 57 writes waited
@@ -110,6 +113,9 @@ function formatDeviceStatus(device: DeviceStatus, isVerbose: boolean): Line[] {
       transfer.kind === 'backup' ? 'backup' : 'replica',
       formatTransferStatus(transfer),
     ]);
+  const { checksumCoverage } = device;
+  if (checksumCoverage !== null)
+    fields.push(['data', `checksums ${formatCoverage(checksumCoverage)}`]);
   if (device.uri !== null) fields.push(['export', formatExport(device, device.uri)]);
   else if (device.attached.length > 0) fields.push(['export', formatExport(device, 'no URI')]);
   if (isVerbose) {
@@ -203,6 +209,7 @@ function formatLegRow(leg: LegStatus, legs: readonly LegStatus[]): string[] {
 function formatLegDetails({ outOfSyncBytes, errors, reason, ...leg }: LegStatus): string {
   const parts = formatErrorCounts(errors);
   if (leg.healedBlocks > 0) parts.push(`${pluralize(leg.healedBlocks, 'block')} repaired`);
+  if (leg.needsScrub === true) parts.push('needs a scrub');
   if (leg.replaces !== null) parts.unshift(`replaces ${leg.replaces}`);
   if (leg.writeMostly) parts.unshift('write-mostly');
   if (outOfSyncBytes !== null && outOfSyncBytes > 0) {
@@ -300,7 +307,7 @@ function formatSizeWithSectors(sizeBytes: number | null): string {
  */
 export function formatCheck(devices: readonly DeviceStatus[]): string[] {
   return devices.map(({ name, state, scrub, legs }) => {
-    const mismatchAdvice = formatMismatchAdvice(name, scrub, legs);
+    const mismatchAdvice = formatCorruptionAdvice(name, scrub, legs);
     return `${name}: ${state}${mismatchAdvice === null ? '' : `; ${mismatchAdvice}`}`;
   });
 }
@@ -316,15 +323,16 @@ const CHECK_EXIT_CODES: readonly (readonly [DeviceState, number])[] = [
 
 /**
  * Returns the exit code for the worst state among the devices, or 0 if there are no devices. If all
- * devices are in sync but a scrub found mismatches that remain unrepaired, returns `EXIT.DIFFER`
- * (13).
+ * devices are in sync but one has known or suspected corruption, returns `EXIT.DIFFER` (13).
  */
 export function getCheckExitCode(devices: readonly DeviceStatus[]): number {
   const worst = CHECK_EXIT_CODES.find(([state]) =>
     devices.some((device) => device.state === state),
   );
   const code = worst?.[1] ?? EXIT.DONE;
-  const differs = devices.some(({ scrub }) => scrub !== null && scrub.mismatchedBytes > 0);
+  const differs = devices.some(
+    (device) => mayBeCorrupt(device) || device.cause?.code === 'unrecoverable-corruption',
+  );
   return code === EXIT.DONE && differs ? EXIT.DIFFER : code;
 }
 

@@ -164,3 +164,11 @@ export function formatDuration(seconds: number): string {
 export function pluralize(count: number, noun: string): string {
   return `${count} ${noun}${count === 1 ? '' : 's'}`;
 }
+
+/**
+ * Returns a phrase such as "cover 99.9 % of the written data" for a fraction from 0 to 1. Rounds
+ * down, so that only complete coverage appears as 100 %.
+ */
+export function formatCoverage(fraction: number): string {
+  return `cover ${Math.floor(fraction * 1000) / 10} % of the written data`;
+}

@@ -43,6 +43,7 @@ const EXIT_STATUSES = [
     '13',
     'From scrub, verify and status --check: corruption or mismatches were found and not repaired.',
   ],
+  ['14', 'From verify: no mismatch was found, but some written data has no checksum.'],
 ] as const;
 
 const ENVIRONMENT = [

@@ -14,7 +14,7 @@ import type {
 } from '../../core/control/status.ts';
 import { formatLatency } from '../format/stats.ts';
 import { formatHealth } from '../format/health.ts';
-import { sortByIndex, formatProgressParts } from '../format/text.ts';
+import { sortByIndex, formatCoverage, formatProgressParts } from '../format/text.ts';
 import { Actions, getLegActions } from './actions.tsx';
 import { Details } from './details.tsx';
 
@@ -45,7 +45,7 @@ export const Device = memo(DeviceSection);
  * details.
  */
 function DeviceSection({ device, isOpen, details, isHealthShownAbove }: DeviceProps) {
-  const { name, state, sizeBytes, legs, resync } = device;
+  const { name, state, sizeBytes, legs, resync, checksumCoverage } = device;
   const address = `#/${encodeURIComponent(name)}`;
   return (
     <section data-device={name} data-state={state} aria-label={name}>
@@ -57,6 +57,9 @@ function DeviceSection({ device, isOpen, details, isHealthShownAbove }: DevicePr
         </h2>
         <span class={`state ${state}`}>{state}</span>
         {sizeBytes !== null && <span>{formatBytes(sizeBytes)}</span>}
+        {checksumCoverage !== null && (
+          <span>{`checksums ${formatCoverage(checksumCoverage)}`}</span>
+        )}
         {resync !== null && <Progress of={resync} />}
       </header>
       {isOpen && !isHealthShownAbove && <p>{formatHealth(device)}</p>}

@@ -85,6 +85,8 @@ export interface MismatchFound {
   readonly groups: readonly (readonly string[])[];
   /** The leg whose data matches its checksums, if there is one. */
   readonly correctLeg: string | null;
+  /** Set if no readable leg matches the checksums. The legs may all hold the same data. */
+  readonly noCorrectCopy?: true;
   /**
    * Set if the operator forced a repair from another leg, which overwrote the data that matched the
    * checksums.

@@ -88,8 +88,16 @@ export type MirrorReason =
   | StateFileUnwritable
   /** Recent writes failed because the storage under the legs is full. */
   | { readonly code: 'no-space' }
-  /** Some blocks fail checksum verification on every leg. */
-  | { readonly code: 'unrecoverable-corruption' };
+  | ({ readonly code: 'unrecoverable-corruption' } & CorruptRanges);
+
+/** Blocks that fail checksum verification on every in-sync leg. */
+export interface CorruptRanges {
+  /** The first few ranges. `hasMoreRanges` is true if some were omitted. */
+  readonly ranges: readonly { readonly firstSector: number; readonly sectors: number }[];
+  readonly hasMoreRanges: boolean;
+  /** The failed, stale or missing legs, which may still hold a correct copy. */
+  readonly inactiveLegs: readonly string[];
+}
 
 /** Another host has started the mirror and writes to `leg`. */
 export interface TakenOver {
@@ -118,7 +126,7 @@ export interface StateFileUnwritable {
 }
 
 /**
- * Why a scrub could not continue: fewer than two legs are in sync, or the leg that a repair copies
- * from is no longer in sync.
+ * Why a scrub could not continue: fewer than two legs are in sync in a mirror without checksums, or
+ * the leg that a repair copies from is no longer in sync.
  */
 export type ScrubFailure = 'too-few-legs' | 'source-not-in-sync';

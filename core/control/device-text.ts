@@ -3,7 +3,7 @@
  * operator. Programs decide by the reason's code and never parse these texts. Most devices are RAID
  * 1 mirrors, and a leg is one copy of a mirror's data.
  */
-import type { ScrubFailure } from '../base/reasons.ts';
+import type { CorruptRanges, ScrubFailure } from '../base/reasons.ts';
 import { shellQuote } from './shell-quote.ts';
 import { snapshotError } from './snapshots.ts';
 import type { DeviceReason, DeviceStatus } from './status.ts';
@@ -45,7 +45,7 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
     case 'no-space':
       return 'recent writes failed because the storage under the legs is full';
     case 'unrecoverable-corruption':
-      return `some blocks fail checksum verification on every leg. To repair these blocks, overwrite them. To accept their current contents instead, run: dmio checksums ${device} off`;
+      return `${describeCorruptRanges(reason, name)}. To accept the current contents instead, run: dmio checksums ${device} off`;
     case 'all-legs-failed':
       return (
         'writes fail on every leg. Check that the storage under the legs is reachable and has free space. ' +
@@ -69,6 +69,22 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
     case 'data-plane-died':
       return 'the I/O thread of the device crashed. See the daemon log for the cause, and restart dmiod to recover';
   }
+}
+
+/** Names the sectors that have no correct copy on an in-sync leg, and says how to recover them. */
+export function describeCorruptRanges(corrupt: CorruptRanges, name: string): string {
+  const { ranges, hasMoreRanges, inactiveLegs } = corrupt;
+  const list = ranges.map(
+    ({ firstSector, sectors }) => `${firstSector}-${firstSector + sectors - 1}`,
+  );
+  const summary = `sectors ${list.join(', ')}${hasMoreRanges ? ' and others' : ''} fail checksum verification on every in-sync leg`;
+  const overwrite = 'overwrite them, for example from a backup';
+  const [leg] = inactiveLegs;
+  if (leg === undefined) return `${summary}. To repair these sectors, ${overwrite}`;
+  return (
+    `${summary}, but ${inactiveLegs.join(' or ')} may still hold a correct copy. To try that copy, run: ` +
+    `dmio leg re-add ${shellQuote(name)} ${shellQuote(leg)}. If the sectors stay corrupt, ${overwrite}`
+  );
 }
 
 /** Returns a phrase that explains why a scrub (a comparison of the legs) could not continue. */

@@ -27,6 +27,8 @@ export const EXIT = {
   REFUSED: 5,
   /** The legs of a mirror contain different data, or a leg or backup fails its checksums. */
   DIFFER: 13,
+  /** No mismatch was found, but some written data has no checksum and could not be verified. */
+  UNVERIFIED: 14,
 } as const;
 
 export type ExitCode = (typeof EXIT)[keyof typeof EXIT];
@@ -69,6 +71,7 @@ export const ERROR_EXIT = {
   'bad-image': EXIT.DIFFER,
   /** A comparison found differences where changed-block tracking reported none. */
   'untracked-change': EXIT.DIFFER,
+  unverified: EXIT.UNVERIFIED,
 } as const satisfies Readonly<Record<string, ExitCode>>;
 
 export type ErrorCode = keyof typeof ERROR_EXIT;

@@ -16,36 +16,45 @@ export function getHealthyLegs({ legs }: Pick<DeviceStatus, 'legs'>): readonly L
 
 /**
  * Returns true if any one leg could fail without affecting clients. That requires a device that is
- * neither failed nor suspended, at least two healthy legs, and no unrepaired mismatches from a
- * scrub (a comparison of the legs).
+ * neither failed nor suspended, at least two healthy legs, and no known or suspected corruption.
  */
 export function isRedundant(device: Pick<DeviceStatus, 'state' | 'legs' | 'scrub'>): boolean {
   const isServing = device.state !== 'failed' && device.state !== 'suspended';
-  // Do not count the mirror as redundant if a scrub found that the legs differ, because a leg that
-  // fails could then hold the only correct copy.
-  const hasNoMismatches = device.scrub === null || device.scrub.mismatchedBytes === 0;
-  return isServing && hasNoMismatches && getHealthyLegs(device).length >= 2;
+  return isServing && !mayBeCorrupt(device) && getHealthyLegs(device).length >= 2;
+}
+
+/**
+ * Returns true if a scrub (a comparison of the legs) left mismatches, or if an in-sync leg awaits a
+ * scrub. A leg that fails could then hold the only correct copy of some block.
+ */
+export function mayBeCorrupt({ legs, scrub }: Pick<DeviceStatus, 'legs' | 'scrub'>): boolean {
+  return (scrub?.mismatchedBytes ?? 0) > 0 || listUnscrubbedLegs(legs).length > 0;
+}
+
+/** Returns the in-sync legs that may hold corruption which only a scrub can find. */
+export function listUnscrubbedLegs(legs: readonly LegStatus[]): readonly LegStatus[] {
+  return legs.filter(({ state, needsScrub }) => state === 'in-sync' && needsScrub === true);
 }
 
 /**
  * The health of a device in one word. `ONLINE` is a working device that is not a mirror. `INCONSISTENT` is a mirror
- * whose in-sync legs differ according to the last scrub.
+ * with known or suspected corruption.
  */
 export type Health =
   'HEALTHY' | 'ONLINE' | 'RESYNCING' | 'DEGRADED' | 'INCONSISTENT' | 'SUSPENDED' | 'FAILED';
 
 /**
  * Returns the first of these that applies: `FAILED`, `SUSPENDED`, `ONLINE` (no legs),
- * `INCONSISTENT` (two or more healthy legs, and unrepaired scrub mismatches), `RESYNCING`,
+ * `INCONSISTENT` (two or more healthy legs, and `mayBeCorrupt`), `RESYNCING`,
  * `HEALTHY` (two or more legs, all in sync and reachable), and otherwise `DEGRADED`.
  */
 export function classifyHealth(device: DeviceStatus): Health {
-  const { state, legs, scrub } = device;
+  const { state, legs } = device;
   if (state === 'failed') return 'FAILED';
   if (state === 'suspended') return 'SUSPENDED';
   if (legs.length === 0) return 'ONLINE';
   const inSync = getHealthyLegs(device).length;
-  if (inSync > 1 && scrub !== null && scrub.mismatchedBytes > 0) return 'INCONSISTENT';
+  if (inSync > 1 && mayBeCorrupt(device)) return 'INCONSISTENT';
   if (state === 'resyncing') return 'RESYNCING';
   return inSync > 1 && inSync === legs.length ? 'HEALTHY' : 'DEGRADED';
 }

@@ -134,6 +134,11 @@ export interface LegStatus {
   readonly slow: boolean;
   /** The number of 4 KiB blocks on this leg that failed checksum verification and were repaired. */
   readonly healedBlocks: number;
+  /**
+   * Set if the leg may hold undetected corruption, normally because it has returned corrupt data
+   * repeatedly. A complete scrub removes the key.
+   */
+  readonly needsScrub?: true;
 }
 
 /** What the write-intent bitmap currently costs, and would cost after a crash. */
@@ -188,8 +193,8 @@ export interface ScrubStatus {
    */
   readonly atMs: number | null;
   /**
-   * The number of bytes in which the legs are known to differ: mismatches that were found and not
-   * repaired.
+   * The number of bytes in which the legs are known to differ or are all corrupt: mismatches that
+   * were found and not repaired.
    */
   readonly mismatchedBytes: number;
   /**
@@ -220,7 +225,7 @@ export interface ScrubStatus {
   }[];
 }
 
-/** A range of sectors in which the legs differ. */
+/** A range of sectors in which the legs differ, or in which no leg matches the checksums. */
 export interface ScrubMismatch {
   readonly sector: number;
   readonly sectors: number;
@@ -228,6 +233,8 @@ export interface ScrubMismatch {
   readonly groups: readonly (readonly number[])[];
   /** The index of the leg whose data matches the checksums. Omitted if unknown. */
   readonly right?: number;
+  /** Set if no readable leg matches the checksums. The legs may all hold the same data. */
+  readonly noCorrectCopy?: true;
   /**
    * Set if the operator forced a repair from another leg, which overwrote the data that matched the
    * checksums.

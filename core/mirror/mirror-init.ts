@@ -41,6 +41,7 @@ export function createLeg(
   leg.deviceSectors = options.deviceSectors ?? leg.deviceSectors;
   leg.metadata.canResyncFromBitmap = options.canResyncFromBitmap ?? false;
   leg.hasVote &&= options.hasVote ?? true;
+  leg.needsScrub = options.needsScrub ?? false;
   leg.hasChecksums = options.hasChecksums ?? false;
   leg.replaces = options.replaces ?? -1;
   if (options.errors !== undefined) Object.assign(leg.health.errors, options.errors);
@@ -70,6 +71,7 @@ export function toLegRecord(leg: Leg, replaced: Leg | null): LegRecord {
     writeMostly: leg.writeMostly,
     failedByHand: leg.membership.failedByHand,
     hasVote: leg.hasVote,
+    ...(leg.needsScrub && { needsScrub: true }),
     replaces: replaced?.slot ?? null,
     state: leg.state,
     reason: leg.health.reason,

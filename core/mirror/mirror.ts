@@ -279,6 +279,7 @@ export class MirrorDevice {
     this.dirtyLog.start();
     this.checksums?.start();
     this.heartbeat.arm();
+    this.scrub.required.kick();
     this.resync.kick();
   }
 
@@ -680,6 +681,7 @@ export class MirrorDevice {
     // promoted leg may hold data that the other legs could not read. Those regions can now be
     // repaired from the promoted leg, and the marks protect that leg as the last copy (invariant
     // I10).
+    if (this.badBlocks.count > 0) this.loop.defer({ complete: () => this.resync.retryNow() });
     this.badBlocks.clearAll();
     for (const { outOfSync, unreadableRegions } of this.legs) {
       outOfSync.addAll(unreadableRegions);
@@ -700,6 +702,7 @@ export class MirrorDevice {
     leg.health.reason = null;
     leg.health.worstError = null;
     leg.health.lastErrno = 0;
+    this.scrub.required.kick();
     if (leg.membership.phase !== 'promoting') this.emit({ kind: 'leg-in-sync', leg: leg.name });
     this.finishReplacementsIfRunning();
   }

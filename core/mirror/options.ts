@@ -46,6 +46,8 @@ export interface MirrorLegOptions {
    * legs (`Leg.hasVote`). Defaults to true.
    */
   readonly hasVote?: boolean;
+  /** See `Leg.needsScrub`. Defaults to false. */
+  readonly needsScrub?: boolean | undefined;
   /** The slot of the leg that will be removed once this leg is in sync. */
   readonly replaces?: number | null;
   /** Why the leg is not in sync. */

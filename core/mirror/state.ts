@@ -228,7 +228,7 @@ export type LegErrorContext = MirrorBase &
   RegionState &
   FlushState &
   Metadata &
-  LegChanges;
+  LegChanges & { readonly scrub: { readonly required: { onCorruption(leg: Leg): number } } };
 
 /** For the modules in legs/ that watch the I/O of the legs for timeouts, outages and slowness. */
 export interface LegMonitorContext extends MirrorBase, Geometry, RegionState, LegChanges {
@@ -448,6 +448,8 @@ export interface Arbiter {
    * unknown.
    */
   findCorrectLeg(block: number): number;
+  /** Returns the blocks that have a trusted checksum, which no leg that could be read matches. */
+  listCorruptBlocks(): number[];
   /**
    * Updates the checksums after the legs compared equal, and returns true if any checksum changed.
    * If the legs store conflicting checksums for a block, the one that matches the data is kept. A
@@ -525,6 +527,11 @@ interface ChecksumOps {
     sector: number,
     sectors: number,
   ): number;
+  /**
+   * Returns how many sectors at the start of the range may read as zeros without contradicting a
+   * checksum, or CHECKSUMS_NOT_LOADED if `load` has to be called first.
+   */
+  countEmptySectors(sector: number, sectors: number): number;
   /** The first sector of the first corrupt block that the last `countCorruptBlocks` call found. */
   readonly firstCorruptSector: number;
   /** Attributes the corrupt blocks that the last `countCorruptBlocks` call found to this leg. */

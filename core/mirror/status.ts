@@ -9,6 +9,7 @@
 import { sectorsToBytes } from '../base/units.ts';
 import type { Leg, LegErrorKind, LegState, ErrorCounts } from './legs/leg.ts';
 import type { ResyncProgress } from './resync/resync.ts';
+import { CHECKSUM_BLOCK_SECTORS } from './checksums/block-checksum.ts';
 import { RegionBitset } from './bitmap/bitset.ts';
 import type { ScrubStatus } from './scrub/scrub-report.ts';
 import { getErrorCounts } from './mirror-init.ts';
@@ -64,6 +65,7 @@ interface LegStatus {
   readonly slow: boolean;
   /** The number of blocks that failed checksum verification and were rewritten. */
   readonly healedBlocks: number;
+  readonly needsScrub?: true;
 }
 
 /**
@@ -71,6 +73,8 @@ interface LegStatus {
  * block only occasionally, whereas a failing disk corrupts many.
  */
 const REPAIRED_BLOCKS_WARNING = 10;
+/** The number of corrupt ranges that the reason `unrecoverable-corruption` lists. */
+const MAX_LISTED_RANGES = 8;
 
 /** Returns the current status of the mirror and all its legs. */
 export function getMirrorStatus(mirror: MirrorDevice): MirrorStatus {
@@ -100,6 +104,7 @@ export function getMirrorStatus(mirror: MirrorDevice): MirrorStatus {
       reason: leg.health.reason ?? slowReason(mirror, leg) ?? checksumReason(mirror, leg),
       errors: getReportedErrors(leg),
       healedBlocks: leg.healedBlocks,
+      ...(leg.needsScrub && { needsScrub: true }),
       outOfSyncBytes: countOutOfSyncBytes(mirror, leg),
       writeMostly: leg.writeMostly,
       failedByHand: leg.membership.failedByHand,
@@ -109,14 +114,28 @@ export function getMirrorStatus(mirror: MirrorDevice): MirrorStatus {
 }
 
 /**
- * Reports unrecoverable corruption if the resync skipped blocks that no leg could supply and an
- * active leg has blocks with checksum errors. The data was either damaged on all legs or modified
+ * Reports unrecoverable corruption for the blocks that the resync skipped because no leg could
+ * supply them, if they failed verification. The data was either damaged on all legs or modified
  * behind the mirror's back, for example by running fsck on a leg.
  */
 function corruptionReason({ badBlocks, legs }: MirrorDevice): MirrorReason | null {
-  const isUnrepairable =
-    badBlocks.count > 0 && legs.some((leg) => leg.isActive && leg.corruptBlocks.size > 0);
-  return isUnrepairable ? { code: 'unrecoverable-corruption' } : null;
+  const ranges: { firstSector: number; sectors: number }[] = [];
+  for (const sector of badBlocks.list()) {
+    const firstSector = sector - (sector % CHECKSUM_BLOCK_SECTORS);
+    if (!legs.some((leg) => leg.isActive && leg.corruptBlocks.has(firstSector))) continue;
+    const last = ranges.at(-1);
+    if (last !== undefined && firstSector <= last.firstSector + last.sectors)
+      last.sectors = firstSector + CHECKSUM_BLOCK_SECTORS - last.firstSector;
+    else ranges.push({ firstSector, sectors: CHECKSUM_BLOCK_SECTORS });
+  }
+  if (ranges.length === 0) return null;
+  const inactiveLegs = legs.filter((leg) => !leg.isActive && !leg.metadata.needsFullResync);
+  return {
+    code: 'unrecoverable-corruption',
+    ranges: ranges.slice(0, MAX_LISTED_RANGES),
+    hasMoreRanges: ranges.length > MAX_LISTED_RANGES,
+    inactiveLegs: inactiveLegs.map(({ name }) => name),
+  };
 }
 
 /**

@@ -5,10 +5,12 @@
  * A leg can store a 4-byte checksum for each 4 KiB block of data. A "unit" is 4 KiB of checksums
  * and covers 4 MiB of data. In this file, a stored checksum is "valid" if it can be compared with
  * the data: it is not the placeholder CHECKSUM.UNKNOWN, and the block's region (the range that one
- * entry of the write-intent bitmap covers) is not dirty.
+ * entry of the write-intent bitmap covers) is not dirty. In a dirty region a checksum may be out
+ * of date, so a match verifies the block, but a mismatch proves nothing.
  */
 import { computeBlockChecksum } from '../../core/base/nh.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
+import { Extent, EXTENT_FLAG } from '../../core/block/extent.ts';
 import type { LegMetadataDump } from '../../core/mirror/format/describe.ts';
 import { locateChecksums, type SectorRange } from '../../core/mirror/format/layout.ts';
 import { REGION_STATE } from '../../core/mirror/format/bitmap-format.ts';
@@ -24,8 +26,10 @@ import { readLegDump } from './metadata.ts';
 
 /** The result of verifying a leg. */
 interface VerifyResult {
-  /** The number of blocks that have a valid checksum. */
+  /** The number of blocks that have a valid checksum, or that match one in a dirty region. */
   readonly checked: number;
+  /** The number of other blocks that are not all zeros. */
+  readonly unchecked: number;
   /** The numbers of the blocks whose data does not match the checksum. */
   readonly mismatches: readonly number[];
 }
@@ -61,6 +65,7 @@ export class LegChecksums {
    * Tests whether a block's region is not dirty. Checksums in a dirty region may be out of date.
    */
   private readonly isClean: BlockPredicate;
+  private readonly metadata: LegMetadataDump;
   /** The number of complete 4 KiB blocks of data. */
   private readonly blocks: number;
 
@@ -68,11 +73,12 @@ export class LegChecksums {
     device: BlockDevice,
     { dataSectors }: Superblock,
     area: SectorRange,
-    isClean: BlockPredicate,
+    metadata: LegMetadataDump,
   ) {
     this.device = device;
     this.area = area;
-    this.isClean = isClean;
+    this.metadata = metadata;
+    this.isClean = createCleanPredicate(metadata);
     this.blocks = Math.floor(dataSectors / CHECKSUM_BLOCK_SECTORS);
   }
 
@@ -83,9 +89,7 @@ export class LegChecksums {
     const { superblock } = leg;
     if (superblock?.hasChecksums !== true) return null;
     const area = locateChecksums(superblock.deviceSectors, superblock);
-    return area === null
-      ? null
-      : new LegChecksums(device, superblock, area, createCleanPredicate(leg));
+    return area === null ? null : new LegChecksums(device, superblock, area, leg);
   }
 
   /**
@@ -101,14 +105,17 @@ export class LegChecksums {
 
   /**
    * Compares every block that has a valid checksum with that checksum. A mismatch is reported only
-   * if it persists when the block is read a second time.
+   * if it persists when the block is read a second time. Also counts the data that has no valid
+   * checksum.
    * @param onProgress receives the number of the next block to be checked
    * @throws ControlError with code `io`
    */
   async verify(onProgress: (block: number) => void): Promise<VerifyResult> {
     let checked = 0;
-    const mismatches: number[] = [];
-    for await (const { first, validBlocks, checksums } of this.iterateUnits(onProgress)) {
+    let unchecked = 0;
+    const suspects: number[] = [];
+    const units = this.iterateUnits(onProgress, (first) => this.mayHoldData(first));
+    for await (const { first, checksums } of units) {
       onProgress(first);
       const end = Math.min(this.blocks, first + CHECKSUMS_PER_UNIT);
       const data = await readRange(
@@ -116,17 +123,37 @@ export class LegChecksums {
         first * CHECKSUM_BLOCK_SECTORS,
         end * CHECKSUM_BLOCK_SECTORS,
       );
-      checked += validBlocks.length;
-      mismatches.push(
-        ...validBlocks.filter(
-          (block) => computeChecksum(data, first, block) !== getStoredChecksum(checksums, block),
-        ),
-      );
+      for (let block = first; block < end; block += 1) {
+        const stored = getStoredChecksum(checksums, block);
+        const actual = computeChecksum(data, first, block);
+        const isValid = this.hasValidChecksum(checksums, block);
+        if (isValid || actual === stored) checked += 1;
+        else if (actual !== CHECKSUM.ZEROS || stored !== CHECKSUM.UNKNOWN) unchecked += 1;
+        if (isValid && actual !== stored) suspects.push(block);
+      }
     }
-    return {
-      checked,
-      mismatches: mismatches.length === 0 ? mismatches : await this.recheckMismatches(mismatches),
-    };
+    const mismatches = suspects.length === 0 ? suspects : await this.recheckMismatches(suspects);
+    return { checked, unchecked, mismatches };
+  }
+
+  /**
+   * Returns false if the data of the unit that starts at block `first` is known to be zeros, because
+   * the range was never written or is a hole.
+   */
+  private mayHoldData(first: number): boolean {
+    const { superblock, bitmap } = this.metadata;
+    const sector = first * CHECKSUM_BLOCK_SECTORS;
+    const sectors = Math.min(CHECKSUMS_PER_UNIT, this.blocks - first) * CHECKSUM_BLOCK_SECTORS;
+    if (superblock?.zeroed === true && bitmap !== null) {
+      const { regionSectors } = superblock;
+      const end = Math.ceil((sector + sectors) / regionSectors);
+      const states = bitmap.states.subarray(Math.floor(sector / regionSectors), end);
+      if (states.every((state) => state === REGION_STATE.NEVER_WRITTEN)) return false;
+    }
+    const extent = new Extent();
+    extent.set(sectors, EXTENT_FLAG.DATA);
+    this.device.getAllocation?.(sector, sectors, extent);
+    return (extent.flags & EXTENT_FLAG.ZERO) === 0 || extent.sectors < sectors;
   }
 
   /**
@@ -167,16 +194,19 @@ export class LegChecksums {
     return mismatches.filter(createCleanPredicate(await readLegDump(this.device)));
   }
 
-  /** Yields the units that contain at least one valid checksum. */
-  private async *iterateUnits(onProgress: (block: number) => void): AsyncGenerator<ChecksumUnit> {
+  /** Yields the units that contain a checksum, and the empty units that `isWanted` selects. */
+  private async *iterateUnits(
+    onProgress: (block: number) => void,
+    isWanted: BlockPredicate = () => false,
+  ): AsyncGenerator<ChecksumUnit> {
     const units = Math.ceil(this.blocks / CHECKSUMS_PER_UNIT);
     for (let from = 0; from < units; from += UNITS_PER_READ) {
       onProgress(from * CHECKSUMS_PER_UNIT);
       const bytes = await this.readUnits(from, Math.min(UNITS_PER_READ, units - from));
       for (let offset = 0; offset < bytes.length; offset += EMPTY_UNIT.length) {
         const checksums = bytes.subarray(offset, offset + EMPTY_UNIT.length);
-        if (checksums.equals(EMPTY_UNIT)) continue;
         const first = from * CHECKSUMS_PER_UNIT + offset / 4;
+        if (checksums.equals(EMPTY_UNIT) && !isWanted(first)) continue;
         const validBlocks: number[] = [];
         for (
           let block = first;
@@ -185,7 +215,7 @@ export class LegChecksums {
         ) {
           if (this.hasValidChecksum(checksums, block)) validBlocks.push(block);
         }
-        if (validBlocks.length > 0) yield { first, validBlocks, checksums };
+        yield { first, validBlocks, checksums };
       }
     }
   }

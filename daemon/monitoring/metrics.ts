@@ -208,6 +208,10 @@ function addStatus(page: Page, device: DeviceStatus): void {
         etaSeconds,
       );
   }
+  if (device.checksumCoverage !== null) {
+    const help = 'The fraction of the written data that has a valid checksum.';
+    gauge('checksum_coverage_ratio', help, device.checksumCoverage);
+  }
   if (scrub !== null) {
     gauge(
       'scrub_running',

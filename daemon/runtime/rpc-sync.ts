@@ -63,8 +63,8 @@ export interface DeviceStats {
  * @throws ControlError with code `no-leg` if the mirror has no leg `command.from` to repair from
  * @throws ControlError with code `would-lose-data` if that leg is not in sync
  * @throws ControlError with code `busy` if a scrub cannot start because one is already running,
- *   only one leg is in sync, or I/O is suspended (by `dmio suspend` or after the loss of a remote
- *   leg)
+ *   the only in-sync leg has no checksums, or I/O is suspended (by `dmio suspend` or after the loss
+ *   of a remote leg)
  * @throws ControlError with code `io` if there is no scrub to stop
  */
 export function runScrubCommand(parts: BuiltDevice, command: ScrubCommand): SyncCommandResult {
@@ -152,7 +152,7 @@ function scrubRefusedError(
     case 'no-second-leg':
       return new ControlError(
         'busy',
-        `cannot scrub ${name}: only one leg is in sync, so there is nothing to compare`,
+        `cannot scrub ${name}: only one leg is in sync and there are no checksums, so there is nothing to compare`,
       );
     case 'leg-not-in-sync':
       return new ControlError(

@@ -18,11 +18,10 @@ export interface VerifyReport {
   readonly dataBytes: number;
   /** The offset at which the snapshot store begins, or null if the leg has none. */
   readonly snapshotStoreByte: number | null;
-  /**
-   * The number of bytes that have a valid checksum. The remaining 4 KiB blocks were never written,
-   * were written recently, or were only partly written.
-   */
+  /** The number of bytes that were compared with a valid checksum. */
   readonly checkedBytes: number;
+  /** The number of bytes, in 4 KiB blocks that are not all zeros, that have no valid checksum. */
+  readonly uncheckedBytes: number;
   /**
    * The ranges that do not match their checksums, as offset (`byte`) and length (`bytes`), in
    * ascending order.
@@ -35,8 +34,8 @@ export interface VerifyReport {
  * and are not thrown.
  * @param leg the name to display
  * @param resolvedPath the path or URI to open
- * @throws ControlError with code `no-leg` or `io` if the leg cannot be opened or read, or with code
- *   `bad-leg` if the leg has no superblock or no checksums
+ * @throws ControlError with code `no-leg` or `io` if the leg cannot be opened or read, with code
+ *   `bad-leg` if the leg has no superblock, or with code `unverified` if it stores no checksums
  */
 export async function verifyLeg(
   leg: string,
@@ -51,10 +50,13 @@ export async function verifyLeg(
     if (metadata.superblock === null) throw badLegError(leg, 'no dmiod superblock found');
     const checksums = LegChecksums.open(device, metadata);
     if (checksums === null)
-      throw badLegError(leg, 'no checksums are stored on this leg, so it cannot be verified');
+      throw new ControlError(
+        'unverified',
+        `leg ${leg}: no checksums are stored on this leg, so it cannot be verified`,
+      );
     const { originSectors } = metadata.superblock;
     const dataBytes = sectorsToBytes(metadata.superblock.dataSectors);
-    const { checked, mismatches } = await checksums.verify((block) => {
+    const { checked, unchecked, mismatches } = await checksums.verify((block) => {
       onProgress(block * CHECKSUM_BLOCK_BYTES, dataBytes);
     });
     return {
@@ -62,6 +64,7 @@ export async function verifyLeg(
       dataBytes,
       snapshotStoreByte: originSectors === 0 ? null : sectorsToBytes(originSectors),
       checkedBytes: checked * CHECKSUM_BLOCK_BYTES,
+      uncheckedBytes: unchecked * CHECKSUM_BLOCK_BYTES,
       wrong: toByteRanges(mismatches),
     };
   } finally {

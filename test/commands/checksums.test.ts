@@ -136,6 +136,74 @@ it('returns EIO for a block that is corrupt on both legs, and counts no repair',
   await waitForSync();
 });
 
+it.each([
+  ['holds the same wrong data', (leg: string) => corruptBlock(leg, 3)],
+  [
+    'is a hole',
+    (leg: string) => execFileSync('fallocate', ['-p', '-o', '12288', '-l', '4096', leg]),
+  ],
+])('exits with 13 from a scrub if a block %s on both legs', async (_, corrupt) => {
+  await startWithChecksums('--checksums on');
+  for (const leg of ['a.img', 'b.img']) corrupt(leg);
+  const { code, stdout } = await dmio('scrub data --repair');
+  expect(code).toBe(13);
+  expect(stdout).toContain('sectors 24-31 (byte 12288, 4 KiB): no in-sync leg matches');
+  expect((await dmio('status --check')).code).toBe(13);
+  expect(await ok('status data')).toMatch(/^data is INCONSISTENT: sectors 24-31 fail/);
+  await write(7, 0, 1);
+  await ok('scrub data');
+  expect(await ok('status data')).toContain('checksums cover 100 % of the written data');
+});
+
+it('names the corrupt sectors and the failed leg that still holds them', async () => {
+  await startWithChecksums('--checksums on');
+  await ok('leg fail data b.img');
+  corruptBlock('a.img', 3);
+  await ok('leg replace data b.img c.img --create');
+  await waitUntil(async () => (await status()).cause !== null);
+  const { cause, legs } = await status();
+  expect(cause).toMatchObject({
+    ranges: [{ firstSector: 24, sectors: 8 }],
+    inactiveLegs: [path('b.img')],
+  });
+  expect(legs[2]).toMatchObject({ cause: null, errors: { resync: 0 } });
+  await ok('leg re-add data b.img');
+  await waitForSync();
+  await expectPattern(7, 0, 1);
+});
+
+it('is not safe after repeated corruption until the automatic scrub has repaired the leg', async () => {
+  await start();
+  await ok('create data --mirror a.img b.img --size 16M --verify-reads --read-policy prefer=0');
+  await write(7, 0, 4);
+  await restart();
+  for (const block of [0, 128, 1000]) corruptBlock('a.img', block);
+  // The rate limit keeps the scrub from finishing before the status is read.
+  await ok('resync data --min-rate 64K --max-rate 64K');
+  await waitUntil(async () => {
+    await expectPattern(7, 0, 1);
+    return (await status()).legs[0]?.needsScrub === true;
+  });
+  expect(JSON.parse(await ok('--json status'))).toMatchObject({ safe: false });
+  expect((await dmio('status --check')).code).toBe(13);
+  await restart();
+  await ok('resync data --max-rate 1G');
+  await waitUntil(async () => (await dmio('status --check')).code === 0);
+  expect(readLegData('a.img', 4 * MIB).every((byte) => byte === 7)).toBe(true);
+});
+
+it('exits with 14 from verify if written data has no checksums', async () => {
+  await startWithChecksums('--checksums on');
+  await stop();
+  overwrite('b.img', 4 * MIB - 3, 'new');
+  const { code, stdout } = await dmio('--json verify b.img');
+  expect(code).toBe(14);
+  expect(JSON.parse(stdout)).toMatchObject({ checkedBytes: MIB, uncheckedBytes: 4096, wrong: [] });
+  await start();
+  await ok('checksums data off');
+  await expectRefused(14, 'no checksums are stored', 'verify a.img');
+});
+
 it('recommends replacing a leg with recurring corruption', async () => {
   await startWithChecksums('--checksums on');
   for (let block = 0; block < 10; block += 1) corruptBlock('b.img', 2 * block);

@@ -352,7 +352,7 @@ function buildLegOptions(
   const device = input === null ? null : (devices[input] ?? null);
   assert(input === null || device !== null, 'a leg with metadata has no device');
   const name = input === null ? entry.name : (names[input] ?? entry.name);
-  const flags = { writeMostly, failedByHand, hasVote, replaces };
+  const flags = { writeMostly, failedByHand, hasVote, replaces, needsScrub: entry.needsScrub };
   return { name, startSector: 0, device, state, errors, slot, uuid, ...flags };
 }
 

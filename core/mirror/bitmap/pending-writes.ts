@@ -19,6 +19,7 @@ export class PendingWrites {
    */
   private readonly busyPerGroup: Int32Array;
   private busyRegions = 0;
+  private readonly pinned = new Set<number>();
 
   constructor(regions: number) {
     this.counts = new Int32Array(regions);
@@ -43,14 +44,27 @@ export class PendingWrites {
     for (let region = from; region <= last;) {
       const group = (region - (region % REGIONS_PER_GROUP)) / REGIONS_PER_GROUP;
       if (this.busyPerGroup[group] === 0) region = (group + 1) * REGIONS_PER_GROUP;
-      else if (this.hasWrites(region)) return region;
+      else if (this.counts[region]! > 0) return region;
       else region += 1;
     }
     return -1;
   }
 
+  /** Returns true if the region is busy or pinned, and must therefore stay dirty. */
   hasWrites(region: number): boolean {
-    return this.counts[region]! > 0;
+    return this.counts[region]! > 0 || this.pinned.has(region);
+  }
+
+  /**
+   * Keeps a region dirty until `unpin`, without making it busy. The caller must hold an exclusive
+   * range lock on the region.
+   */
+  pin(region: number): void {
+    this.pinned.add(region);
+  }
+
+  unpin(region: number): void {
+    this.pinned.delete(region);
   }
 
   /** Records the start of a write to the regions `first` to `last`. */

@@ -67,6 +67,21 @@ export class ChecksumArbiter {
     return correctIndex;
   }
 
+  /** Returns the blocks that have a trusted checksum, which no leg that could be read matches. */
+  listCorruptBlocks(): number[] {
+    const { sector, sectors, legs, errors } = this.activeComparison;
+    const readable = [...legs.keys()].filter((legIndex) => errors[legIndex] === ERRNO.OK);
+    const blocks: number[] = [];
+    if (readable.length === 0) return blocks;
+    const end = Math.floor((sector + sectors) / CHECKSUM_BLOCK_SECTORS);
+    for (let block = Math.ceil(sector / CHECKSUM_BLOCK_SECTORS); block < end; block += 1) {
+      if (this.cache.get(block) === CHECKSUM.UNKNOWN) continue;
+      if (!readable.some((i) => this.cache.matches(block, this.computeLegChecksum(i, block))))
+        blocks.push(block);
+    }
+    return blocks;
+  }
+
   /**
    * Fills in checksums for a range in which all legs hold the same data, and returns true if any
    * checksum was recorded.

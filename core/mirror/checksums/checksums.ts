@@ -176,6 +176,18 @@ export class Checksums {
     return corruptCount;
   }
 
+  countEmptySectors(sector: number, sectors: number): number {
+    const { cache } = this;
+    const first = Math.floor(sector / CHECKSUM_BLOCK_SECTORS);
+    const last = Math.floor((sector + sectors - 1) / CHECKSUM_BLOCK_SECTORS);
+    if (!cache.isLoaded(first, last)) return CHECKSUMS_NOT_LOADED;
+    for (let block = first; block <= last; block += 1) {
+      if (cache.get(block) !== CHECKSUM.UNKNOWN && !cache.matches(block, CHECKSUM.ZEROS))
+        return Math.max(0, block * CHECKSUM_BLOCK_SECTORS - sector);
+    }
+    return sectors;
+  }
+
   /**
    * The first corrupt sector from the last `countCorruptBlocks` call that found any, or 0 if no
    * call has.

@@ -62,6 +62,8 @@ export interface LegEntry {
    * vote when a resync copies data to it, because a copy is not independent evidence.
    */
   readonly hasVote: boolean;
+  /** Set if the leg may hold corruption that only a scrub can find. */
+  readonly needsScrub?: true;
   /** The slot of the leg to remove once this leg is in-sync, or null if this leg replaces none. */
   readonly replaces: number | null;
   readonly errors: ErrorCounts;
@@ -326,6 +328,7 @@ const LONG_NAME_OMITTED = 0xffff;
 const ENTRY_WRITE_MOSTLY = 1;
 const ENTRY_FAILED_MANUALLY = 2;
 const ENTRY_HAS_VOTE = 4;
+const ENTRY_NEEDS_SCRUB = 16;
 /**
  * The byte offsets of the 64-bit fields that must be below 2^53. The plain numbers are the offsets
  * of the sequence number, generation, cleared generation, data size, device size, bitmap location
@@ -508,7 +511,8 @@ function encodeLegEntry(leg: LegEntry, block: Uint8Array, view: DataView, offset
   const writeMostly = leg.writeMostly ? ENTRY_WRITE_MOSTLY : 0;
   const failedByHand = leg.failedByHand ? ENTRY_FAILED_MANUALLY : 0;
   const hasVote = leg.hasVote ? ENTRY_HAS_VOTE : 0;
-  view.setUint16(offset + 18, writeMostly | failedByHand | hasVote, true);
+  const needsScrub = leg.needsScrub === true ? ENTRY_NEEDS_SCRUB : 0;
+  view.setUint16(offset + 18, writeMostly | failedByHand | hasVote | needsScrub, true);
   view.setUint8(offset + 36, leg.replaces === null ? 0 : leg.replaces + 1);
   view.setUint32(offset + 20, Math.min(MAX_U32, leg.errors.read), true);
   view.setUint32(offset + 24, Math.min(MAX_U32, leg.errors.write), true);
@@ -788,6 +792,7 @@ function decodeLegEntry(block: Uint8Array, view: DataView, offset: number): LegE
     writeMostly: (flags & ENTRY_WRITE_MOSTLY) !== 0,
     failedByHand: (flags & ENTRY_FAILED_MANUALLY) !== 0,
     hasVote: (flags & ENTRY_HAS_VOTE) !== 0,
+    ...((flags & ENTRY_NEEDS_SCRUB) !== 0 && { needsScrub: true }),
     replaces: replaces === 0 ? null : replaces - 1,
     errors: {
       read: view.getUint32(offset + 20, true),

@@ -22,6 +22,11 @@ export class BadBlocks {
     return this.blocksByRegion.has(region);
   }
 
+  /** Returns the first sector of every bad block, in ascending order. */
+  list(): number[] {
+    return [...this.blocksByRegion.values()].flat().sort((a, b) => a - b);
+  }
+
   /** Replaces the region's bad blocks, each of which is given by its first sector. */
   set(region: number, blocks: readonly number[]): void {
     this.blocksByRegion.set(region, blocks);

@@ -22,6 +22,8 @@ import type { LegReason } from '../../base/reasons.ts';
 
 /** The default of `MirrorSettings.maxReadErrors`, which is also the default of md. */
 const MAX_READ_ERRORS_PER_HOUR = 20;
+/** The number of `leg-corruption` events for one leg until a scrub has checked the whole leg. */
+const MAX_CORRUPTION_EVENTS = 20;
 const HOUR_MS = 3_600_000;
 
 /** Applies the error policy to the legs of one mirror. */
@@ -111,7 +113,8 @@ export class LegErrorHandler {
    * - An error on an inactive leg, or a lost connection (ENOTCONN), has no further effect.
    * - A truncated leg is ejected if the mirror can do without it, and is never rewritten.
    * - If another leg has the data, the regions are scheduled for rewriting. With too many errors,
-   *   the leg is ejected instead, provided that another in-sync leg has all the data.
+   *   the leg is ejected instead, provided that another in-sync leg has all the data. Checksum
+   *   mismatches stop counting once the leg needs a scrub, which can repair only an in-sync leg.
    * - If no other leg has the data, the regions are only noted as unreadable. They are not marked
    *   as out of sync, because that would allow the last copy to be overwritten (invariant I10).
    */
@@ -134,6 +137,7 @@ export class LegErrorHandler {
     // as one error.
     const isNew =
       !leg.outOfSync.anyInRange(first, last) && !leg.unreadableRegions.anyInRange(first, last);
+    const isLeftToScrub = errno === ERRNO.EILSEQ && leg.needsScrub;
     if (isNew) {
       const logFields = {
         device: mirror.name,
@@ -148,7 +152,10 @@ export class LegErrorHandler {
           ? 'read error; retrying on another leg'
           : 'read error, and no other in-sync leg has the data',
       );
-      if (errno === ERRNO.EILSEQ) {
+      if (
+        errno === ERRNO.EILSEQ &&
+        mirror.scrub.required.onCorruption(leg) <= MAX_CORRUPTION_EVENTS
+      ) {
         mirror.emit({ kind: 'leg-corruption', leg: leg.name, sector, isRepairable: hasOtherCopy });
       }
     }
@@ -164,7 +171,7 @@ export class LegErrorHandler {
     }
     if (errno === ERRNO.EILSEQ) leg.corruptRegions.setRange(first, last);
     const { maxReadErrors = MAX_READ_ERRORS_PER_HOUR } = mirror.settings;
-    const exceedsLimit = isNew && this.countRecentReadError(leg) > maxReadErrors;
+    const exceedsLimit = isNew && !isLeftToScrub && this.countRecentReadError(leg) > maxReadErrors;
     if (exceedsLimit && this.hasOtherCompleteLeg(leg))
       mirror.ejectLeg(leg, { code: 'too-many-read-errors' });
     else this.scheduleRewrite(leg, first, last);

@@ -167,6 +167,8 @@ export class Leg {
    * copy is not independent evidence.
    */
   hasVote: boolean;
+  /** True if the leg may hold corruption that only a scrub can find (../scrub/required-scrub.ts). */
+  needsScrub = false;
   /**
    * True if the checksums on this leg are valid and are being kept up to date
    * (../checksums/README.md).

@@ -551,13 +551,11 @@ export class RegionCopy
   }
 
   /**
-   * Reports the current block, which no leg can read, and continues after it. The first such block
-   * in a region counts as a resync error on every target. The copy fails if the source selector
-   * gives up on the region.
+   * Reports the current block, which no leg can read, and continues after it. The error has been
+   * counted on the sources, and is not the fault of the targets. The copy fails if the source
+   * selector gives up on the region.
    */
   private skipBadBlock(): void {
-    if (this.sourceSelector.badBlocks.length === 0)
-      for (const leg of this.targets) leg.health.recordError('resync', ERRNO.EIO);
     this.isDurableOnAll = false;
     this.resync.unreadable.add(this.sector, this.sectors);
     if (this.sourceSelector.skipBadBlock(this.sector)) this.finishChunk();

@@ -10,8 +10,10 @@
  *
  * 1. Take a shared range lock, which excludes writes. If the region is inconsistent, have it
  *    resynced first. Any remaining difference means that some leg is corrupt.
- * 2. Skip ranges that are holes on all legs, and read each other chunk from all in-sync legs.
- * 3. If the legs are equal, fill in missing checksums and continue with the next chunk.
+ * 2. Skip ranges that are holes on all legs, unless a checksum shows that data belongs there. Read
+ *    each other chunk from all in-sync legs.
+ * 3. If the legs are equal and contradict no checksum, fill in missing checksums and continue with
+ *    the next chunk.
  * 4. If a read failed, or the legs differ and a repair was requested, exchange the lock for an
  *    exclusive one. Mark the region as dirty in the write-intent bitmap. Read the chunk again,
  *    because a client may have written while the lock was released.
@@ -20,7 +22,8 @@
  *
  * A block that one leg cannot read is rewritten there if the readable legs agree, even when no
  * repair was requested. If they disagree and no source can be chosen, the block is left alone,
- * because copying one version would give that version a false majority.
+ * because copying one version would give that version a false majority. A block for which no leg
+ * matches the checksum is only reported, unless the administrator overrides the checksums.
  */
 
 import { assert } from '../../base/assert.ts';
@@ -30,12 +33,12 @@ import type { Completion } from '../../block/loop.ts';
 import { RangeLockRequest, type RangeLockOwner } from '../../block/range-lock.ts';
 import { isEqual } from '../resync/compare-bytes.ts';
 import type { CommitWaiter } from '../superblock/update-queue.ts';
-import type { Leg } from '../legs/leg.ts';
+import { isTruncatedErrno, type Leg } from '../legs/leg.ts';
 import { LegComparison, type LegComparisonOwner } from '../resync/compare.ts';
 import { RepairWriter, type RepairWriterOwner } from './repair.ts';
 import type { Arbiter, ResyncWaiter, DirtyBitWaiter, RepairContext } from '../state.ts';
-import { findMajorityLeg, type Mismatch, type ScrubFindings } from './scrub-report.ts';
-import { CHECKSUM_BLOCK_SECTORS } from '../checksums/block-checksum.ts';
+import { canMerge, findMajorityLeg, type Mismatch, type ScrubFindings } from './scrub-report.ts';
+import { CHECKSUM_BLOCK_SECTORS, CHECKSUMS_NOT_LOADED } from '../checksums/block-checksum.ts';
 import { ZeroMap, type ZeroMapOwner } from '../resync/zero-map.ts';
 
 /**
@@ -44,8 +47,8 @@ import { ZeroMap, type ZeroMapOwner } from '../resync/zero-map.ts';
  * - `checked`: the whole region was compared.
  * - `unreadable`: no comparison was possible, because the region is inconsistent and its resync
  *   failed, or because all legs are unreachable.
- * - `interrupted`: the region was not finished, because the mirror is stopping or fewer than two
- *   legs have a current copy.
+ * - `interrupted`: the region was not finished, because the mirror is stopping or too few legs have
+ *   a current copy.
  */
 export type ScrubOutcome = 'checked' | 'unreadable' | 'interrupted';
 
@@ -66,6 +69,8 @@ interface RegionScrubberOwner {
   readonly findings: ScrubFindings;
   /** The slots of the legs that count toward a majority. */
   readonly voters: readonly number[];
+  readonly isAutomatic: boolean;
+  readonly minLegs: number;
   /** True if the mirror is stopping, so that regions in progress should end as soon as possible. */
   readonly isShuttingDown: boolean;
   onMismatch(mismatch: Mismatch, findings: ScrubFindings): void;
@@ -115,6 +120,7 @@ export class RegionScrubber
   private findings: ScrubFindings;
   private repair: RepairSource = 'none';
   private overridesChecksums = false;
+  private usesVotes = true;
   private chunkBytes = 0;
   /**
    * The limit on the chunk size, which is halved after a read error and doubles again after each
@@ -122,7 +128,7 @@ export class RegionScrubber
    */
   private maxChunkSectors = Infinity;
   private sector = 0;
-  private hasPendingWrite = false;
+  private isPinned = false;
   /** False if the region could not be marked as dirty, which rules out a repair. */
   private canWrite = true;
   private mismatches: Mismatch[] = [];
@@ -164,6 +170,7 @@ export class RegionScrubber
     this.findings = this.scrub.findings;
     this.repair = this.scrub.repair;
     this.overridesChecksums = this.scrub.overridesChecksums;
+    this.usesVotes = !this.scrub.isAutomatic;
     this.sector = region * this.mirror.regionSectors;
     this.maxChunkSectors = Infinity;
     this.canWrite = true;
@@ -206,10 +213,15 @@ export class RegionScrubber
     this.readChunk();
   }
 
-  /** Returns the in-sync legs that have a current copy of the region. */
+  /**
+   * Returns the in-sync legs that have a current copy of the region. With checksums, the list also
+   * has the in-sync legs that await a rewrite after a read error, because a block that is corrupt on
+   * all legs keeps them waiting forever.
+   */
   private listComparableLegs(): readonly Leg[] {
     return this.mirror.legs.filter(
-      (leg) => leg.state === 'in-sync' && !leg.outOfSync.test(this.region),
+      (leg) =>
+        leg.state === 'in-sync' && (this.arbiter !== null || !leg.outOfSync.test(this.region)),
     );
   }
 
@@ -227,10 +239,9 @@ export class RegionScrubber
    * dirty. Otherwise requests the missing mark, whose callback calls this method again. As for a
    * client write, the marks ensure that absent legs get the region resynced even after a crash.
    *
-   * The repair counts as a write in progress only once both marks are durable. The reason is that,
-   * if writing a mark fails on all legs, the mirror takes the first leg as the source and resyncs
-   * every region that has a write in progress. That leg may be the corrupt one, and would then
-   * overwrite the good data.
+   * Unlike a client write, the repair never counts as in progress or unflushed, and only keeps the
+   * region dirty. If a flush fails on all legs, the mirror rewrites all such regions from the first
+   * leg, which may be the corrupt one. A repair uses FUA, so a failed flush cannot lose it.
    */
   private prepareRepair(): void {
     const { mirror, region } = this;
@@ -238,8 +249,8 @@ export class RegionScrubber
     else if (!mirror.dirtyLog.dirtyState.tryBeginWrite(region, region))
       mirror.dirtyLog.markDirty(this);
     else {
-      mirror.pendingWrites.increment(region, region);
-      this.hasPendingWrite = true;
+      mirror.pendingWrites.pin(region);
+      this.isPinned = true;
       this.readChunk();
     }
   }
@@ -270,7 +281,7 @@ export class RegionScrubber
   /**
    * Reads the chunk at `sector` from all comparable legs, after skipping their common holes, and
    * counts the read toward the rate limit. Finishes the region as `checked` if no data is left.
-   * Finishes the region as `interrupted` if the mirror is stopping or fewer than two legs are
+   * Finishes the region as `interrupted` if the mirror is stopping or too few legs are
    * comparable. In the latter case, the findings count the rest of the region as out of sync.
    */
   private readChunk(): void {
@@ -280,12 +291,12 @@ export class RegionScrubber
       return;
     }
     const legs = this.listComparableLegs();
-    if (legs.length < 2) {
+    if (legs.length < this.scrub.minLegs) {
       this.findings.addOutOfSync(this.lockRequest.end - this.sector);
       this.finish('interrupted');
       return;
     }
-    if (!this.lockRequest.exclusive) this.skipHoles(legs);
+    if (!this.lockRequest.exclusive && !this.skipHoles(legs)) return;
     const remainingSectors = this.lockRequest.end - this.sector;
     if (remainingSectors === 0) {
       this.finish('checked');
@@ -300,17 +311,26 @@ export class RegionScrubber
 
   /**
    * Advances past the sectors that are holes on all legs. The hole information is valid only under
-   * the shared lock with which it was queried, so nothing is skipped under the exclusive lock.
+   * the shared lock with which it was queried, so nothing is skipped under the exclusive lock. A
+   * hole whose checksum describes data is not skipped, because all legs have lost that data.
+   * Returns false if the checksums have to be loaded first, after which `readChunk` runs again.
    */
-  private skipHoles(legs: readonly Leg[]): void {
-    const sectors = this.zeroMap.countCommonZeroes(
-      legs,
-      this.sector,
-      this.lockRequest.end - this.sector,
-    );
+  private skipHoles(legs: readonly Leg[]): boolean {
+    const { checksums, dirtyLog } = this.mirror;
+    const remainingSectors = this.lockRequest.end - this.sector;
+    let sectors = this.zeroMap.countCommonZeroes(legs, this.sector, remainingSectors);
+    if (sectors > 0 && checksums !== null && !dirtyLog.readsZeros(this.region)) {
+      const emptySectors = checksums.countEmptySectors(this.sector, sectors);
+      if (emptySectors === CHECKSUMS_NOT_LOADED) {
+        checksums.load(this.sector, sectors, { onChecksumsLoaded: () => this.readChunk() });
+        return false;
+      }
+      sectors = emptySectors;
+    }
     this.sector += sectors;
     this.findings.checkedSectors += sectors;
     this.findings.holeSectors += sectors;
+    return true;
   }
 
   /**
@@ -333,7 +353,7 @@ export class RegionScrubber
     }
     const { allSucceeded, areEqual } = this.comparison;
     if (allSucceeded && areEqual) {
-      this.learnChecksums();
+      this.verifyEqualLegs();
       return;
     }
     if (this.comparison.allUnreachable) {
@@ -356,7 +376,7 @@ export class RegionScrubber
     }
     this.handleReadErrors();
     this.mismatches = areEqual ? [] : findMismatches(this.comparison, this.mirror.blockSectors);
-    if (areEqual || this.arbiter === null) this.planAndRepair();
+    if (this.arbiter === null) this.planAndRepair();
     else this.arbiter.start(this.comparison, () => this.onArbiterReady());
   }
 
@@ -367,16 +387,15 @@ export class RegionScrubber
   private onArbiterReady(): void {
     const { arbiter, comparison } = this;
     if (this.restartIfOutdated() || arbiter === null) return;
-    this.mismatches = this.mismatches.flatMap((mismatch) =>
-      splitByCorrectLeg(mismatch, arbiter, comparison.legs),
-    );
+    this.mismatches = applyChecksums(this.mismatches, arbiter, comparison);
     this.planAndRepair();
   }
 
   /**
-   * Fills in missing checksums for a chunk on which all legs agree, and then finishes the chunk.
+   * Checks a chunk on which all legs agree against the checksums, and fills in the missing ones.
+   * Blocks that contradict their checksums become mismatches.
    */
-  private learnChecksums(): void {
+  private verifyEqualLegs(): void {
     const { arbiter, comparison, mirror } = this;
     if (arbiter === null) {
       this.finishChunk();
@@ -384,8 +403,14 @@ export class RegionScrubber
     }
     arbiter.start(comparison, () => {
       if (this.restartIfOutdated()) return;
+      this.mismatches = applyChecksums([], arbiter, comparison);
+      if (this.mismatches.length > 0 && this.overridesChecksums && !this.lockRequest.exclusive) {
+        this.unlock();
+        this.acquire(true);
+        return;
+      }
       mirror.checksums?.learn(arbiter, comparison);
-      this.finishChunk();
+      this.planAndRepair();
     });
   }
 
@@ -409,7 +434,7 @@ export class RegionScrubber
 
   /**
    * Adds the failed reads of the chunk to the findings and to the legs' error counts. A leg that is
-   * truncated (ENXIO) or disconnected (ENOTCONN) goes to the mirror's error handler, which may mark
+   * truncated, replaced (ESTALE) or disconnected goes to the mirror's error handler, which may mark
    * the leg as failed. If some read succeeded, unreachable legs are marked as failed too, unless
    * they may hold data that no other leg has.
    */
@@ -421,7 +446,7 @@ export class RegionScrubber
       this.findings.addUnreadable({ sector, sectors, leg: leg.slot });
       // The mirror's error handler deals with a truncated or disconnected leg. For other errors,
       // the repair rewrites the block.
-      if (errno === ERRNO.ENXIO || errno === ERRNO.ENOTCONN)
+      if (isTruncatedErrno(errno) || errno === ERRNO.ENOTCONN)
         this.mirror.legErrors.handleReadError(leg, sector, sectors, errno);
       else leg.health.recordError('read', errno);
     }
@@ -451,7 +476,8 @@ export class RegionScrubber
       return;
     }
     if (!this.canWrite) return;
-    const unreadable = legs.filter((_, legIndex) => errors[legIndex] !== ERRNO.OK);
+    // Rewriting a truncated leg would hide that the rest of its data is gone too.
+    const unreadable = legs.filter((leg, i) => errors[i] !== ERRNO.OK && !leg.health.isTruncated);
     let position = sector;
     for (const [i, mismatch] of this.mismatches.entries()) {
       this.addRepairExtent(first, position, mismatch.sector - position, unreadable);
@@ -487,8 +513,10 @@ export class RegionScrubber
   private chooseRepairSource(mismatch: Mismatch): number | null {
     const { repair } = this;
     if (repair === 'none') return null;
-    if (repair === 'majority')
-      return mismatch.right ?? findMajorityLeg(mismatch, this.scrub.voters);
+    if (repair === 'majority') {
+      const mayVote = this.usesVotes && mismatch.noCorrectCopy !== true;
+      return mismatch.right ?? (mayVote ? findMajorityLeg(mismatch, this.scrub.voters) : null);
+    }
     if (contradictsChecksums(mismatch, repair.slot) && !this.overridesChecksums) return null;
     const { legs, errors } = this.comparison;
     return errors[legs.indexOf(repair)] === ERRNO.OK ? repair.slot : null;
@@ -542,15 +570,13 @@ export class RegionScrubber
   }
 
   /**
-   * Continues after the writes for one source leg. Marks the region as unflushed, and as out of
-   * sync on the legs that are not in sync, and wakes the resync. If any write has failed, all
-   * mismatches of the chunk are reported as not repaired.
+   * Continues after the writes for one source leg. Marks the region as out of sync on the legs that
+   * are not in sync, and wakes the resync. If any write has failed, all mismatches of the chunk are
+   * reported as not repaired.
    */
   onRepairDone(): void {
-    const { mirror, region } = this;
-    mirror.markUnflushed(region, region);
     this.markOtherLegsOutOfSync();
-    mirror.resync.kick();
+    this.mirror.resync.kick();
     if (this.failedWrites > 0)
       this.mismatches = this.mismatches.map((mismatch) => ({ ...mismatch, repaired: false }));
     this.startNextRepair();
@@ -573,17 +599,23 @@ export class RegionScrubber
   private finishChunk(): void {
     this.sector += this.comparison.sectors;
     this.maxChunkSectors = this.comparison.sectors * 2;
+    if (this.arbiter !== null) {
+      // Return to whole checksum blocks after a read error, because only those can be verified.
+      const offset = this.sector % CHECKSUM_BLOCK_SECTORS;
+      const blocks = offset > 0 ? 1 : Math.ceil(this.maxChunkSectors / CHECKSUM_BLOCK_SECTORS);
+      this.maxChunkSectors = blocks * CHECKSUM_BLOCK_SECTORS - offset;
+    }
     this.findings.checkedSectors += this.comparison.sectors;
     if (this.sector < this.lockRequest.end) this.readChunk();
     else this.finish('checked');
   }
 
   /**
-   * Releases the range lock if it is held, and stops counting the repair as a write in progress.
+   * Releases the range lock if it is held, and allows the region to become clean again.
    */
   private unlock(): void {
-    if (this.hasPendingWrite) this.mirror.pendingWrites.decrement(this.region, this.region);
-    this.hasPendingWrite = false;
+    if (this.isPinned) this.mirror.pendingWrites.unpin(this.region);
+    this.isPinned = false;
     if (this.lockRequest.isEnqueued) this.mirror.rangeLock.release(this.lockRequest);
   }
 
@@ -601,35 +633,64 @@ export class RegionScrubber
   }
 }
 
-/** Returns true if the checksums identify a correct copy, and the leg in `slot` holds different data. */
-function contradictsChecksums({ groups, right }: Mismatch, slot: number): boolean {
-  return (
-    right !== undefined && !groups.some((group) => group.includes(right) && group.includes(slot))
-  );
+/** Returns true if the checksums show that the leg in `slot` does not hold the correct data. */
+function contradictsChecksums({ groups, right, noCorrectCopy }: Mismatch, slot: number): boolean {
+  if (right === undefined) return noCorrectCopy === true;
+  return !groups.some((group) => group.includes(right) && group.includes(slot));
 }
 
 /**
- * Splits a mismatch into consecutive parts in which the checksums identify the same correct leg,
- * and sets `right` to that leg's slot. Parts without such a leg have no `right`.
+ * Returns the mismatches of a comparison in ascending order, given the ranges in which the legs
+ * differ. Each block for which no leg matches the checksum becomes one mismatch as a whole, even if
+ * the legs agree there.
  */
-function splitByCorrectLeg(mismatch: Mismatch, arbiter: Arbiter, legs: readonly Leg[]): Mismatch[] {
+function applyChecksums(
+  differences: readonly Mismatch[],
+  arbiter: Arbiter,
+  comparison: LegComparison,
+): Mismatch[] {
+  const corruptBlocks = new Set(arbiter.listCorruptBlocks());
+  const corrupt = [...corruptBlocks].map((block): Mismatch => {
+    const sector = block * CHECKSUM_BLOCK_SECTORS;
+    const sectors = CHECKSUM_BLOCK_SECTORS;
+    const from = sectorsToBytes(sector - comparison.sector);
+    const groups = groupLegsByContent(comparison, from, from + sectorsToBytes(sectors));
+    return { sector, sectors, groups, noCorrectCopy: true, repaired: false };
+  });
+  const others = differences.flatMap((mismatch) =>
+    splitByCorrectLeg(mismatch, arbiter, comparison.legs, corruptBlocks),
+  );
+  const merged: Mismatch[] = [];
+  for (const mismatch of [...corrupt, ...others].sort((a, b) => a.sector - b.sector))
+    appendMismatch(merged, mismatch);
+  return merged;
+}
+
+/** Appends a mismatch, or extends the last one if the two form one range. */
+function appendMismatch(mismatches: Mismatch[], next: Mismatch): void {
+  const last = mismatches.at(-1);
+  if (last === undefined || !canMerge(last, next)) mismatches.push(next);
+  else mismatches[mismatches.length - 1] = { ...last, sectors: last.sectors + next.sectors };
+}
+
+/**
+ * Splits a mismatch at the boundaries of checksum blocks, and sets `right` in each part to the slot
+ * of the leg that the checksums identify as correct, if any. Leaves out the `skippedBlocks`.
+ */
+function splitByCorrectLeg(
+  mismatch: Mismatch,
+  arbiter: Arbiter,
+  legs: readonly Leg[],
+  skippedBlocks: ReadonlySet<number>,
+): Mismatch[] {
   const parts: Mismatch[] = [];
   const end = mismatch.sector + mismatch.sectors;
   for (let sector = mismatch.sector; sector < end;) {
     const block = Math.floor(sector / CHECKSUM_BLOCK_SECTORS);
     const sectors = Math.min(end, (block + 1) * CHECKSUM_BLOCK_SECTORS) - sector;
-    const correctSlot = legs[arbiter.findCorrectLeg(block)]?.slot;
-    const last = parts.at(-1);
-    if (last !== undefined && last.right === correctSlot) {
-      parts[parts.length - 1] = { ...last, sectors: last.sectors + sectors };
-    } else {
-      parts.push({
-        ...mismatch,
-        sector,
-        sectors,
-        ...(correctSlot !== undefined && { right: correctSlot }),
-      });
-    }
+    const right = legs[arbiter.findCorrectLeg(block)]?.slot;
+    if (!skippedBlocks.has(block))
+      parts.push({ ...mismatch, sector, sectors, ...(right !== undefined && { right }) });
     sector += sectors;
   }
   return parts;

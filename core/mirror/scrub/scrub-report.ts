@@ -22,7 +22,7 @@ export type ScrubRepair =
       readonly overridesChecksums?: boolean;
     };
 
-/** A range of the mirror in which the legs differ. */
+/** A range of the mirror in which the legs differ, or in which no leg matches the checksums. */
 export interface Mismatch {
   readonly sector: number;
   readonly sectors: number;
@@ -33,6 +33,8 @@ export interface Mismatch {
    * leg.
    */
   readonly right?: number;
+  /** True if the blocks have trusted checksums, and no readable leg matches them. */
+  readonly noCorrectCopy?: true;
   /**
    * True if the repair replaced the copy that matched the checksums, because the administrator
    * forced another source.
@@ -68,8 +70,7 @@ export class ScrubFindings {
   holeSectors = 0;
   outOfSyncSectors = 0;
   /**
-   * True if some range could not be compared on at least two legs, or could not be marked as dirty
-   * for a repair.
+   * True if some range could not be checked, or could not be marked as dirty for a repair.
    */
   isPartial = false;
   mismatchedSectors = 0;
@@ -150,11 +151,12 @@ export class ScrubFindings {
  * Returns true if `next` starts where `last` ends, and both have the same groups of legs, correct
  * leg and repair result.
  */
-function canMerge(last: Mismatch, next: Mismatch): boolean {
+export function canMerge(last: Mismatch, next: Mismatch): boolean {
   return (
     last.sector + last.sectors === next.sector &&
     last.repaired === next.repaired &&
     last.right === next.right &&
+    last.noCorrectCopy === next.noCorrectCopy &&
     last.overridden === next.overridden &&
     JSON.stringify(last.groups) === JSON.stringify(next.groups)
   );

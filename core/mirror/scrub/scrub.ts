@@ -5,7 +5,8 @@
  *
  * A scrub never guesses which leg is correct. A mismatch is repaired only on request, and only from
  * a leg that the checksums, a majority of votes or the administrator has identified. Other
- * mismatches are only reported.
+ * mismatches are only reported. The exception is the automatic scrub after repeated corruption
+ * (required-scrub.ts), which repairs what the checksums decide.
  *
  * In a repair by majority, each leg normally has one vote. However, data that a resync has copied
  * is not independent evidence. If leg A is corrupt and a new leg C is resynced from A, then A and C
@@ -23,6 +24,7 @@ import { sectorsToBytes } from '../../base/units.ts';
 import type { Leg } from '../legs/leg.ts';
 import { IDLE_QUEUE_DEPTH, type ResyncThrottle } from '../resync/throttle.ts';
 import { ThroughputMeter } from '../resync/throughput.ts';
+import { RequiredScrub } from './required-scrub.ts';
 import { ScrubFindings } from './scrub-report.ts';
 import type {
   Mismatch,
@@ -44,7 +46,7 @@ const MAX_MISMATCH_EVENTS = 16;
 const CHECKPOINT_INTERVAL_MS = 60_000;
 
 /**
- * Why a scrub cannot start: one is already running, fewer than two legs are in sync, neither
+ * Why a scrub cannot start: one is already running, the only in-sync leg has no checksums, neither
  * checksums nor votes could decide a repair by majority, or the specified source leg is not in
  * sync.
  */
@@ -59,6 +61,9 @@ export class Scrub {
    */
   overridesChecksums = false;
   findings = new ScrubFindings();
+  /** True if the mirror started the scrub by itself. Such a scrub never repairs by vote. */
+  isAutomatic = false;
+  readonly required: RequiredScrub;
   private readonly mirror: RepairContext;
   private readonly throttle: ResyncThrottle;
   private readonly wallClockMs: () => number;
@@ -95,6 +100,7 @@ export class Scrub {
     this.mirror = mirror;
     this.throttle = throttle;
     this.wallClockMs = wallClockMs;
+    this.required = new RequiredScrub(mirror, () => this.startAutomatically());
     if (checkpoint !== null) this.restore(checkpoint);
   }
 
@@ -126,8 +132,13 @@ export class Scrub {
    */
   getCheckpoint(): ScrubCheckpoint | null {
     if (this.state === null) return null;
-    const { repair, findings } = this;
-    let region = this.cursor;
+    const { repair } = this;
+    // A checkpoint cannot say that regions were skipped, so a scrub that continued from there would
+    // discard the earlier mismatches. Such a scrub has to start again.
+    const mustRestart =
+      this.state !== 'done' && this.findings.isPartial && this.priorMismatchSectors > 0;
+    const findings = mustRestart ? new ScrubFindings() : this.findings;
+    let region = mustRestart ? 0 : this.cursor;
     for (const scrubber of this.scrubbers)
       if (scrubber.isBusy && scrubber.region < region) region = scrubber.region;
     const { mismatchedSectors, repairedSectors, unreadableSectors, holeSectors, ranges } = findings;
@@ -141,7 +152,7 @@ export class Scrub {
       holeSectors,
       ranges,
       doneAtMs: this.doneAtMs,
-      differedBefore: this.priorMismatchSectors,
+      differedBefore: mustRestart ? this.differingSectors : this.priorMismatchSectors,
     };
   }
 
@@ -195,25 +206,29 @@ export class Scrub {
   /**
    * Starts a scrub, emits `scrub-started` and returns null, or returns the reason why the scrub
    * cannot start. A stopped scrub with the same repair options continues from its position, unless
-   * `fromStart` is true. Any other scrub starts at region 0 with empty findings.
+   * `fromStart` is true. Any other scrub starts at region 0 with empty findings. A running
+   * automatic scrub is stopped first.
    */
-  start(requested: ScrubRepair, fromStart: boolean): ScrubRefusal | null {
+  start(requested: ScrubRepair, fromStart: boolean, isAutomatic = false): ScrubRefusal | null {
     const repair =
       typeof requested === 'string' ? requested : this.findLegBySlot(requested.fromLeg);
     if (repair === undefined) return 'leg-not-in-sync';
     const refusal = this.checkCanStart(repair);
     if (refusal !== null) return refusal;
+    const replacesAutomatic = this.stop();
     const overridesChecksums =
       typeof requested !== 'string' && requested.overridesChecksums === true;
     const isSameKind = repair === this.repair && overridesChecksums === this.overridesChecksums;
-    if (fromStart || this.state !== 'stopped' || !isSameKind) {
+    if (fromStart || replacesAutomatic || this.state !== 'stopped' || !isSameKind) {
       this.priorMismatchSectors = this.differingSectors;
       this.findings = new ScrubFindings();
       this.cursor = 0;
       this.eventsLeft = MAX_MISMATCH_EVENTS;
       this.voteCandidates.clear();
       for (const leg of this.listInSyncLegs()) this.voteCandidates.add(leg);
+      this.required.onPassStarted();
     }
+    this.isAutomatic = isAutomatic;
     this.repair = repair;
     this.overridesChecksums = overridesChecksums;
     this.reason = null;
@@ -229,6 +244,11 @@ export class Scrub {
     });
     this.startRegions();
     return null;
+  }
+
+  private startAutomatically(): void {
+    if (!this.isRunning)
+      this.start(this.mirror.checksums === null ? 'none' : 'majority', true, true);
   }
 
   /**
@@ -267,6 +287,7 @@ export class Scrub {
   shutdown(done: () => void): void {
     assert(this.onShutdown === null, 'a scrub was stopped twice');
     this.onShutdown = done;
+    this.required.shutdown();
     if (this.state === 'running') this.finish('stopped', null);
     this.notifyIfDrained();
   }
@@ -280,7 +301,7 @@ export class Scrub {
     if (findings !== this.findings || this.eventsLeft === 0) return;
     this.eventsLeft -= 1;
     const nameAt = (slot: number): string => this.findLegBySlot(slot)?.name ?? `leg ${slot}`;
-    const { sector, sectors, groups, right, overridden, repaired } = mismatch;
+    const { sector, sectors, groups, right, overridden, noCorrectCopy, repaired } = mismatch;
     this.mirror.emit({
       kind: 'scrub-mismatch',
       leg: null,
@@ -289,6 +310,7 @@ export class Scrub {
       groups: groups.map((slots) => slots.map(nameAt)),
       correctLeg: right === undefined ? null : nameAt(right),
       ...(overridden === true && { overridden }),
+      ...(noCorrectCopy === true && { noCorrectCopy }),
       repaired,
     });
   }
@@ -354,15 +376,20 @@ export class Scrub {
    * majority needs either checksums, or at least three in-sync legs and two votes.
    */
   private checkCanStart(repair: RepairSource): ScrubRefusal | null {
-    if (this.state === 'running') return 'running';
+    if (this.isRunning && !this.isAutomatic) return 'running';
     const inSyncLegs = this.listInSyncLegs();
-    if (inSyncLegs.length < 2) return 'no-second-leg';
+    if (inSyncLegs.length < this.minLegs) return 'no-second-leg';
     const canOutvote = inSyncLegs.length > 2 && this.voters.length > 1;
     // Allow a repair by majority without enough voters if the mirror has checksums, because
     // checksums identify the correct copy even while they exist only in memory.
     const canDecide = canOutvote || this.mirror.checksums !== null;
     if (repair === 'majority' && !canDecide) return 'no-majority';
     return typeof repair === 'string' || inSyncLegs.includes(repair) ? null : 'leg-not-in-sync';
+  }
+
+  /** The number of legs that a scrub needs. With checksums, a single leg can be checked. */
+  get minLegs(): number {
+    return this.mirror.checksums === null ? 2 : 1;
   }
 
   private listInSyncLegs(): readonly Leg[] {
@@ -380,6 +407,12 @@ export class Scrub {
         this.finish('failed', error);
         return;
       }
+      if (this.isAutomatic && !this.required.isBeingMet) {
+        this.finish('stopped', null);
+        return;
+      }
+      // A leg that is not compared with another one earns no vote.
+      if (this.listInSyncLegs().length < 2) this.voteCandidates.clear();
       if (this.cursor >= this.mirror.regions) {
         if (this.inFlight === 0) this.onPassComplete();
         return;
@@ -410,7 +443,7 @@ export class Scrub {
   private checkCanContinue(): ScrubFailure | null {
     const { repair } = this;
     const inSyncLegs = this.listInSyncLegs();
-    if (inSyncLegs.length < 2) return 'too-few-legs';
+    if (inSyncLegs.length < this.minLegs) return 'too-few-legs';
     const isSourceInSync = typeof repair === 'string' || inSyncLegs.includes(repair);
     return isSourceInSync ? null : 'source-not-in-sync';
   }
@@ -429,22 +462,25 @@ export class Scrub {
   }
 
   /**
-   * Ends a scrub that has reached the last region. Records the end time, and discards the mismatch
-   * count of earlier scrubs. Gives each of the `voteCandidates` a vote if everything was compared
-   * and no difference remains. Saves a checkpoint at once if this scrub or an earlier one left
-   * mismatches.
+   * Ends a scrub that has reached the last region, and records the end time. If everything was
+   * checked, discards the mismatch count of earlier scrubs, and gives each of the `voteCandidates` a
+   * vote if no difference remains. Otherwise the earlier mismatches may lie in the skipped regions,
+   * so their count is only reduced by what was repaired. Saves a checkpoint at once if this scrub or
+   * an earlier one left mismatches, or if `Leg.needsScrub` has changed.
    */
   private onPassComplete(): void {
     const { findings, differingSectors } = this;
     this.doneAtMs = this.wallClockMs();
-    this.priorMismatchSectors = 0;
+    const remainingSectors = Math.max(0, this.priorMismatchSectors - findings.repairedSectors);
+    this.priorMismatchSectors = findings.isPartial ? remainingSectors : 0;
+    const hasNewFlags = !findings.isPartial && this.required.onPassComplete(remainingSectors > 0);
     if (findings.differingSectors === 0 && !findings.isPartial) {
       for (const leg of this.voteCandidates) leg.hasVote = true;
     }
     this.finish('done', null);
     // Save the result now, so that a restart neither forgets mismatches nor reports ones that are
     // gone.
-    if (differingSectors > 0) this.saveCheckpoint();
+    if (differingSectors > 0 || hasNewFlags) this.saveCheckpoint();
   }
 
   /**
@@ -469,6 +505,7 @@ export class Scrub {
       unreadableSectors: findings.unreadableSectors,
       outOfSyncSectors: findings.outOfSyncSectors,
     });
+    this.required.onScrubEnded();
     this.freeBuffersIfIdle();
   }
 

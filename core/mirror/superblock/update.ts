@@ -71,6 +71,8 @@ export interface LegRecord {
    * to false.
    */
   readonly hasVote?: boolean | undefined;
+  /** See `Leg.needsScrub`. Defaults to false. */
+  readonly needsScrub?: boolean | undefined;
   /** The slot of the leg to remove once this leg is in-sync, or null if this leg replaces none. */
   readonly replaces: number | null;
   /** The leg's state. A leg stays `in-sync` while individual regions of it are being repaired. */
@@ -168,6 +170,7 @@ export function toLegEntryFields(
     writeMostly,
     failedByHand,
     hasVote: hasVote === true,
+    ...(leg.needsScrub === true && { needsScrub: true }),
     replaces,
     errors,
     name: path,

@@ -7,6 +7,7 @@ import { Prng } from '../../../core/base/prng.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { Leg } from '../../../core/mirror/legs/leg.ts';
+import { ChecksumArbiter } from '../../../core/mirror/checksums/arbiter.ts';
 import { ChecksumBackfill } from '../../../core/mirror/checksums/backfill.ts';
 import { Checksums } from '../../../core/mirror/checksums/checksums.ts';
 import { ChecksumCache } from '../../../core/mirror/checksums/cache.ts';
@@ -151,6 +152,13 @@ export const CHECKSUM_MUTANTS: readonly Mutant[] = [
   reuseNativeMutant('clear dirty bits before the flush', 1),
   mutantFactory(runCorruption)('accept any data as matching its checksum', 1, () =>
     patchMethod(ChecksumCache.prototype, 'matches', () => true),
+  ),
+  mutantFactory(runCorruption)('skip the checksums in a scrub where all legs agree', 1, () =>
+    patchMethod<{ comparison: { areEqual: boolean } }>(
+      ChecksumArbiter.prototype,
+      'listCorruptBlocks',
+      ({ comparison }, call) => (comparison.areEqual ? [] : call()),
+    ),
   ),
   defineMutant('mark a region clean before its checksums are on the legs', 54, () =>
     patchMethod(ChecksumWriteback.prototype, 'hasUnsaved', () => false),

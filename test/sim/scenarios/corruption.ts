@@ -143,6 +143,10 @@ class CorruptionScenario {
   /** Fills the leg's whole logical block that contains `sector` with a new corrupt tag. */
   private corruptSector(leg: number, sector: number): void {
     this.corruptionCount += 1;
+    this.fillWithCorruptTag(leg, sector);
+  }
+
+  private fillWithCorruptTag(leg: number, sector: number): void {
     const { medium } = at(this.sim.disks, leg);
     const block = Math.floor(sector / medium.blockSectors);
     medium.corruptBlock(
@@ -203,13 +207,23 @@ class CorruptionScenario {
   }
 
   /**
-   * Corrupts one block on all legs, and checks that reading it fails until a client rewrites it.
+   * Corrupts one block on all legs, sometimes identically. Checks that a repairing scrub reports the
+   * block, and that reading it fails until a client rewrites it.
    */
   private corruptAllLegs(): void {
     const { sim, options } = this;
     const sector = this.prng.below(this.blocks) * CHECKSUM_BLOCK_SECTORS;
-    for (const [leg] of sim.disks.entries()) this.corruptSector(leg, sector);
+    const isIdentical = this.prng.ratio(1, 2);
     const range = { sector, sectors: CHECKSUM_BLOCK_SECTORS };
+    for (const [leg] of sim.disks.entries()) {
+      if (!isIdentical) this.corruptionCount += 1;
+      for (let i = 0; i < range.sectors; i += 1) this.fillWithCorruptTag(leg, sector + i);
+    }
+    const found = this.scrub('majority').mismatches.map((mismatch) =>
+      mismatch.noCorrectCopy === true && !mismatch.repaired ? mismatch.sector : -1,
+    );
+    if (found.length !== 1 || found[0] !== sector)
+      fail(`block at ${sector} is corrupt on all legs, but the scrub reported [${found.join()}]`);
     let errno: number = ERRNO.OK;
     sim.onOpDone = (op): void => {
       errno = op.error;

@@ -91,6 +91,6 @@ export const SCRUB_WITH_MISMATCH: ScrubStatus = {
   repairedSectors: 0,
   unreadableSectors: 0,
   mismatchedRanges: 1,
-  mismatches: [],
+  mismatches: [{ sector: 0, sectors: 2048, groups: [[0], [1]], repaired: false }],
   unreadable: [],
 };

@@ -47,6 +47,13 @@ describe('the metrics page', () => {
     expect(lines).toContain(`dmiod_leg_latency_seconds_count{device="data",${label},op="read"} 1`);
   });
 
+  it('reports the checksum coverage, unless checksums are off', () => {
+    const render = (checksumCoverage: number | null): string =>
+      renderMetricsPage([{ ...DEVICE, checksumCoverage }], []);
+    expect(render(0.25)).toContain('dmiod_checksum_coverage_ratio{device="data"} 0.25\n');
+    expect(render(null)).not.toContain('checksum_coverage');
+  });
+
   it('omits the histograms of operations that have never occurred', () => {
     const stats = new IoStats();
     stats.record(REQ_OP.FLUSH, 0, 2, 0);

@@ -13,8 +13,13 @@ const BITMAP_CLEAN_MS = 12_000;
  * Returns a mirror in which regions 5, 6 and 7 are filled with their own numbers and have stored
  * checksums.
  */
-function createFixture(): NativeFixture {
-  const fixture = new NativeFixture(300, { checksums: true });
+function createFixture(legs = 2, verifyReads = false): NativeFixture {
+  const fixture = new NativeFixture(300, { legs, checksums: true });
+  if (verifyReads) {
+    fixture.mirrorOptions = { verifyReads };
+    fixture.stop();
+    fixture.start();
+  }
   for (const region of [5, 6, 7]) fixture.write(region, region);
   fixture.advanceTime(BITMAP_CLEAN_MS);
   return fixture;
@@ -123,4 +128,78 @@ describe('a scrub of two legs with checksums', () => {
     corruptRegion(fixture, 1, 6);
     expect(runScrub(fixture)).toEqual([{ region: 6, right: 0, repaired: false }]);
   });
+});
+
+describe('a block for which no leg matches the checksum', () => {
+  it.each([1, 2, 3])('is reported, and not repaired by vote, with %d legs', (legs) => {
+    const fixture = createFixture(legs);
+    for (let leg = 0; leg < legs; leg += 1) corruptRegion(fixture, leg, 6, leg === 2 ? 98 : 99);
+    expect(runScrub(fixture, 'majority')).toEqual([{ region: 6, right: null, repaired: false }]);
+    expect(runScrub(fixture, { fromLeg: 0 })).toMatchObject([{ repaired: false }]);
+    expect(fixture.mirror.scrub.status()?.mismatchedBytes).toBe(4096);
+    fixture.write(6, 6);
+    expect(runScrub(fixture)).toEqual([]);
+    expect(fixture.mirror.scrub.status()?.mismatchedBytes).toBe(0);
+  });
+
+  it('is accepted by a forced repair, and gets a new checksum', () => {
+    const fixture = createFixture();
+    for (const leg of [0, 1]) corruptRegion(fixture, leg, 6);
+    const forced = { fromLeg: 0, overridesChecksums: true };
+    expect(runScrub(fixture, forced)).toMatchObject([{ region: 6, repaired: true }]);
+    expect(runScrub(fixture)).toEqual([]);
+    corruptRegion(fixture, 1, 6, 6);
+    expect(runScrub(fixture)).toEqual([{ region: 6, right: 0, repaired: false }]);
+  });
+
+  it('is reported after a verified read has failed on it', () => {
+    const fixture = createFixture(2, true);
+    for (const leg of [0, 1]) corruptRegion(fixture, leg, 6);
+    expect(fixture.read(6)).not.toBe(0);
+    expect(runScrub(fixture)).toEqual([{ region: 6, right: null, repaired: false }]);
+  });
+});
+
+describe('repeated corruption on a leg', () => {
+  /** Corrupts regions 5 to 7 of leg 0, and lets client reads find the first two. */
+  function createRottenFixture(): NativeFixture {
+    const fixture = createFixture(2, true);
+    for (const region of [5, 6, 7]) corruptRegion(fixture, 0, region);
+    for (const region of [5, 5, 6, 6]) expect(fixture.read(region)).toBe(0);
+    return fixture;
+  }
+  const getFlags = ({ mirror }: NativeFixture): boolean[] =>
+    mirror.legs.map((leg) => leg.needsScrub);
+
+  it('starts a scrub that repairs the rest, even if the mirror restarts first', () => {
+    const fixture = createRottenFixture();
+    expect(fixture.stop()).toBe(0);
+    fixture.start();
+    expect(getFlags(fixture)).toEqual([true, false]);
+    fixture.advanceTime(3000);
+    expect(readFirstBytes(fixture, 7)).toEqual([7, 7]);
+    fixture.start();
+    expect(getFlags(fixture)).toEqual([false, false]);
+  });
+
+  it('lets a requested scrub replace the automatic one, and does not restart a stopped one', () => {
+    const fixture = createRottenFixture();
+    const { scrub } = fixture.mirror;
+    fixture.clock.advance(1000);
+    expect(scrub.isRunning).toBe(true);
+    expect(scrub.start('none', false)).toBeNull();
+    scrub.stop();
+    fixture.advanceTime(5000);
+    expect(scrub.status()?.state).toBe('stopped');
+    expect(getFlags(fixture)).toEqual([true, false]);
+  });
+});
+
+it('requires a scrub of a leg that was absent when known mismatches seemed to be gone', () => {
+  const fixture = createFixture();
+  corruptRegion(fixture, 1, 6);
+  runScrub(fixture);
+  fixture.mirror.ejectLeg(at(fixture.mirror.legs, 1), { code: 'failed-manually' });
+  expect(runScrub(fixture)).toEqual([]);
+  expect(fixture.mirror.legs.map(({ needsScrub }) => needsScrub)).toEqual([false, true]);
 });
