@@ -58,7 +58,11 @@ async function writeToStalledLeg(): Promise<unknown> {
   await expectIo('data', 'write -P 2 0 64k');
   const { legs } = await status();
   server.signal('SIGCONT');
-  await waitUntil(async () => (await dmio('leg re-add data 1')).code === 0);
+  // The daemon may re-add the leg first, and then refuses the command.
+  await waitUntil(async () => {
+    await dmio('leg re-add data 1');
+    return (await status()).legs[1]?.state !== 'failed';
+  });
   await waitForSync();
   return legs[1]?.cause;
 }

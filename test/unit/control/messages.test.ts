@@ -90,7 +90,7 @@ describe('a reply', () => {
 describe('errors', () => {
   it('have the documented exit codes', () => {
     const codes = Object.values(ERROR_EXIT);
-    expect(new Set(codes)).toEqual(new Set([1, 2, 3, 4, 5, 13]));
+    expect(new Set(codes)).toEqual(new Set([1, 2, 3, 4, 5, 13, 14]));
     expect(ERROR_EXIT).toMatchObject({
       'bad-argument': 2,
       unreachable: 3,

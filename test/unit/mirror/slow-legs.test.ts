@@ -8,6 +8,7 @@ import { ERRNO } from '../../../core/base/errno.ts';
 import { IoOrigin } from '../../../core/block/buffer-ref.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
+import { writeRange } from '../../../core/mirror/format/write.ts';
 import { detachDevice, failLeg } from '../../../core/mirror/legs/membership.ts';
 import type { MirrorOptions } from '../../../core/mirror/options.ts';
 import type { MirrorDevice } from '../../../core/mirror/mirror.ts';
@@ -193,12 +194,17 @@ describe('with a policy that ejects slow legs', () => {
 });
 
 describe('a leg that is slow to make data durable', () => {
+  /** The rest of each 4096-sector leg stands for its metadata. */
+  const DATA_SECTORS = 4000;
   const isFlush = ({ op }: Bio): boolean => op === REQ_OP.FLUSH;
   const isFua = ({ flags }: Bio): boolean => (flags & REQ_FLAG.FUA) !== 0;
 
   /** Returns a fixture whose leg b takes `delay.ms` for the bios that `isDelayed` selects. */
   function createDelayedFixture(isDelayed: (bio: Bio) => boolean, ms: number, ejects = false) {
-    const fixture = createFixture(ejects ? { slowLeg: { times: 10, ms: 3000 } } : {});
+    const fixture = createFixture({
+      sectors: DATA_SECTORS,
+      ...(ejects && { slowLeg: { times: 10, ms: 3000 } }),
+    });
     const { mirror, b, clock, advanceTime } = fixture;
     const delay = { ms };
     const submit = b.submit.bind(b);
@@ -211,7 +217,8 @@ describe('a leg that is slow to make data durable', () => {
     };
     /** Repeats a write and a flush for the given time, as a database does. */
     const commitFor = (durationMs: number, flags: number = REQ_FLAG.NONE): void => {
-      for (const endMs = clock.nowMs() + durationMs; clock.nowMs() < endMs; advanceTime(10)) {
+      for (const endMs = clock.nowMs() + durationMs; clock.nowMs() < endMs;) {
+        advanceTime(10);
         wait(submitToMirror(mirror, REQ_OP.WRITE, { flags }));
         wait(submitToMirror(mirror, REQ_OP.FLUSH));
       }
@@ -251,6 +258,22 @@ describe('a leg that is slow to make data durable', () => {
     advanceTime(5000);
     expect(getMirrorStatus(mirror).legs[1]).toMatchObject({ state: 'failed', slow: false });
     expect(before.equals(b.bytes)).toBe(true);
+  });
+
+  it('stays ejected while its metadata writes are slow', () => {
+    const isMetadata = (bio: Bio): boolean => isFua(bio) && bio.sector >= DATA_SECTORS;
+    const { mirror, a, b, advanceTime } = createDelayedFixture(isMetadata, 200, true);
+    for (let i = 0; i < 100 && at(mirror.legs, 1).isActive; i += 1) {
+      for (const device of [a, b])
+        writeRange(mirror.ioClient, device, DATA_SECTORS, new Uint8Array(512), () => undefined);
+      runUntilIdle(mirror.loop);
+      advanceTime(200);
+    }
+    advanceTime(10_000);
+    expect(getMirrorStatus(mirror).legs[1]).toMatchObject({
+      slow: true,
+      reason: { code: 'ejected-as-slow', operation: 'metadata-write' },
+    });
   });
 
   it('tolerates the flushes and FUA writes of a hard disk next to a tmpfs', () => {
