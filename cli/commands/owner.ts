@@ -29,6 +29,8 @@ export function addOwner(program: Command): void {
         A mirror releases the export when the mirror or the leg is removed. Use --clear only if that did
         not happen, for example because the mirror's host is permanently lost. The former owner can
         then use the export again only after dmio assemble or dmio leg re-add --force.
+        Clearing a connected owner counts as a takeover, which stops that mirror unless it has two local
+        legs. To take one leg out of a running mirror, use dmio leg remove on the mirror's host instead.
       `),
     )
     .argument('[NAME]', 'name of an exported device (default: all that have had an owner)')

@@ -55,6 +55,7 @@ export function addRemove(program: Command): void {
     context.print(report, [
       `removed ${report.name}${report.inConfig ? configNote : ''}`,
       ...(report.notInSync.length === 0 ? [] : [formatNotInSyncWarning(report.notInSync)]),
+      ...(report.warnings ?? []),
       ...(report.inConfig ? [] : restoreHint),
     ]);
   });
@@ -66,6 +67,7 @@ export function addRemove(program: Command): void {
  * For any other device, the command is `dmio create` with the current table.
  *
  * Returns no line if the table is unknown, or if a mirror with the native log has no in-sync leg.
+ * After a takeover, the line is a warning instead, because this host's leg states are outdated.
  */
 async function buildRestoreHint(name: string, context: CommandContext): Promise<readonly string[]> {
   const [{ devices: tables }, { devices }, { devices: infos }, { deps }] = await Promise.all([
@@ -78,7 +80,13 @@ async function buildRestoreHint(name: string, context: CommandContext): Promise<
   const { restart = null } = infos[0] ?? {};
   // Give no hint if the table is unknown, which can happen for a failed device.
   if (restart === null) return [];
-  const { legs: allLegs = [], options = {} } = devices[0] ?? {};
+  const { legs: allLegs = [], options = {}, cause } = devices[0] ?? {};
+  if ((cause?.code === 'start-failed' ? cause.error.code : cause?.code) === 'taken-over') {
+    return [
+      'Another host had taken over this mirror. Start the mirror here only if no other host is ' +
+        'using it, and then specify all of its legs.',
+    ];
+  }
   const legs = allLegs.filter(({ state }) => state === 'in-sync');
   const isAssemble = restart.command === 'assemble';
   if (isAssemble && legs.length === 0) return [];
@@ -91,8 +99,8 @@ async function buildRestoreHint(name: string, context: CommandContext): Promise<
 }
 
 /**
- * Returns the arguments for the options that disappear with the device record. Omits an option that
- * refers to a leg which the new command does not name, because that command would be refused.
+ * Returns the arguments for the options that disappear with the device record. Omits an argument
+ * that refers to a leg which the new command does not name, because that command would be refused.
  * @param legs the mirror legs that the command names
  * @param deps all backing devices, for a device that is not a mirror
  */
@@ -108,9 +116,13 @@ function listLostOptions(
     legs: legs.length > 0 ? legs.map(({ leg }) => leg) : deps,
     slots: legs.map(({ index }) => index),
   };
-  const isValid = (option: Option): boolean =>
-    option.key in options && validateOption(option, options, target) === undefined;
+  const isValid = (option: Option, value: unknown): boolean =>
+    validateOption(option, { ...options, [option.key]: value }, target) === undefined;
   return formatOptionArgs(
-    buildOptions((option) => (isValid(option) ? options[option.key] : undefined)),
+    buildOptions((option) => {
+      const value = options[option.key];
+      if (Array.isArray(value)) return value.filter((arg) => isValid(option, [arg]));
+      return value !== undefined && isValid(option, value) ? value : undefined;
+    }),
   );
 }

@@ -30,7 +30,7 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
   switch (reason.code) {
     case 'taken-over':
       return (
-        `another host has taken over this mirror and is writing to leg ${reason.leg}${reason.detail === null ? '' : ` (${reason.detail})`}, ` +
+        `another host has taken over this mirror through leg ${reason.leg}${reason.detail === null ? '' : ` (${reason.detail})`}, ` +
         `so this host no longer serves it. To remove it from this host, run: dmio remove ${device}`
       );
     case 'state-file-unwritable': {
@@ -64,7 +64,8 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
     case 'start-failed':
       // Do not suggest a retry after another host has taken over the mirror, because a retry would
       // take the legs back from that host.
-      if (reason.error.code === 'taken-over') return reason.error.message;
+      if (reason.error.code === 'taken-over')
+        return `${reason.error.message}. To leave the mirror to the other host, run: dmio remove ${device}`;
       return `${reason.error.message}. To retry, run: dmio resume ${device}`;
     case 'data-plane-died':
       return 'the I/O thread of the device crashed. See the daemon log for the cause, and restart dmiod to recover';

@@ -321,7 +321,7 @@ export function checkOptions(
   if (max === 0 || max >= min) return;
   throw new ControlError(
     'bad-argument',
-    `the maximum resync rate (${max} bytes/s) must not be below the minimum (${min} bytes/s)`,
+    `the maximum resync rate (${max} bytes/s) must not be below the minimum (${min} bytes/s). Change both rates in one command`,
   );
 }
 

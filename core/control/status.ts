@@ -433,6 +433,8 @@ export interface RemoveReport {
   readonly inConfig: boolean;
   /** The legs of the mirror whose data is outdated or incomplete. */
   readonly notInSync: readonly { readonly leg: string; readonly state: LegState }[];
+  /** Present if the server of a remote leg could not be told that the leg is no longer in use. */
+  readonly warnings?: Warnings;
 }
 
 /**

@@ -106,12 +106,18 @@ const COMMANDS: Commands = {
         `cannot remove device ${name}: ${attached.name === name ? 'it' : attached.name} is attached as ${attached.path}. ${hint}`,
       );
     }
-    const lastState = await manager.remove(name, force === true, () =>
+    const { lastState, warnings } = await manager.remove(name, force === true, () =>
       attachments.forceDetach(name),
     );
     await manager.transfers.remove(name);
     onRemoved();
-    return { name, inConfig: isConfigured(name), notInSync: listOutOfSyncLegs(lastState) };
+    const notInSync = listOutOfSyncLegs(lastState);
+    return {
+      name,
+      inConfig: isConfigured(name),
+      notInSync,
+      ...(warnings.length > 0 && { warnings }),
+    };
   },
   /** Returns the name, size, target type, state and URI of every device. */
   ls: async (_, { manager }) => {
@@ -235,7 +241,7 @@ const COMMANDS: Commands = {
   }),
   'leg-remove': async ({ name, leg }, { manager, getWarnings }, signal) => {
     const removed = await manager.getLegManager(name).remove(leg, signal);
-    return { name, ...removed, warnings: getWarnings(name) };
+    return { name, ...removed, warnings: [...removed.warnings, ...getWarnings(name)] };
   },
   /**
    * Reactivates a failed, missing or stale leg. `force` allows overwriting foreign data, and

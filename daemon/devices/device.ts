@@ -8,6 +8,7 @@
  * resume activates.
  */
 import type { Log } from '../../core/base/ports.ts';
+import type { TakenOver } from '../../core/base/reasons.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type {
   DeviceInfo,
@@ -77,6 +78,8 @@ export class Device {
    * not reflected here.
    */
   definition: DeviceDefinition;
+  /** Set once the mirror has stopped because another host has taken it over. */
+  takenOver: TakenOver | null = null;
   /** The table that the next resume activates, if any. */
   inactive: InactiveTable | null = null;
   isSuspended = false;
@@ -304,13 +307,20 @@ export class Device {
 
   /**
    * Forwards a mirror event (a change such as a leg failure) to the leg manager. If the whole
-   * device has failed, stops the automatic re-adding of legs. After any other event, schedules a
-   * check for legs to re-add.
+   * device has failed, which means that another host has taken it over, stops the automatic
+   * re-adding of legs and records the takeover. After any other event, schedules a check for legs
+   * to re-add.
    */
   onMirrorEvent(event: MirrorEvent): void {
     this.legManager.onMirrorEvent(event);
-    if (event.kind === 'device-failed') this.autoReAdd.stop();
-    else this.autoReAdd.schedule();
+    if (event.kind !== 'device-failed') {
+      this.autoReAdd.schedule();
+      return;
+    }
+    this.autoReAdd.stop();
+    this.takenOver = event.cause;
+    // The record writer logs a failed write and reports it in the status.
+    this.recordWriter?.saveTakeover(event.cause).catch(() => undefined);
   }
 
   /**

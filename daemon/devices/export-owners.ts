@@ -29,14 +29,14 @@ export function listOwners(
 
 /**
  * Releases the exports that a recorded mirror claimed when it last ran. Does not contact a leg that
- * is known only from metadata. A failure is only logged.
+ * is known only from metadata. Returns the warnings of `releaseLegs`.
  */
 export async function releaseRecordedLegs(
   record: DeviceRecord | null,
   { stack, environment: { log } }: DeviceContext,
-): Promise<void> {
-  if (record?.writer === undefined) return;
+): Promise<readonly string[]> {
+  if (record?.writer === undefined) return [];
   const paths = record.mirror?.legs.map(({ path }) => path) ?? [];
   const legs = paths.filter((path) => !isUnconfirmedKey(record.keys[path]));
-  await releaseLegs(legs, createWriter(record.writer), { stack, log });
+  return releaseLegs(legs, createWriter(record.writer), { stack, log });
 }

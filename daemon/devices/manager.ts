@@ -369,7 +369,8 @@ export class DeviceManager {
    * Disconnects a device from the kernel and all clients, stops the device, and deletes the record.
    * The recorded leg states are preserved if they are the only evidence of a stale leg, or if a
    * device in the config file will need them (checks/ownership.ts). The data on the legs is not
-   * changed. Returns the final leg states of a mirror, or null.
+   * changed. Returns the final leg states of a mirror (otherwise null), and a warning for each
+   * export that could not be released.
    * @throws ControlError with code `no-device`; with code `busy` if the device has a holder, or has
    *   clients and `force` is false; with code `would-lose-data` if `force` is false and only the
    *   record says where the metadata of a grown leg is; with code `io` if the record cannot be
@@ -379,18 +380,19 @@ export class DeviceManager {
     name: string,
     force: boolean,
     detach: DetachCallback,
-  ): Promise<DeviceRecord['mirror']> {
+  ): Promise<{ readonly lastState: DeviceRecord['mirror']; readonly warnings: readonly string[] }> {
     const entry = this.devices.getOrThrow(name);
+    let warnings: readonly string[] = [];
     if (entry instanceof FailedDevice) {
       await this.withNameLock(name, async () => {
         await detach();
         if (entry.hasRecord) await removeDeviceRecord(this.options, name, null, force);
-        if (!entry.hasDied) await releaseRecordedLegs(entry.record, this.context);
+        if (!entry.hasDied) warnings = await releaseRecordedLegs(entry.record, this.context);
         await this.options.server.owners.onExportRemoved(name);
         this.devices.delete(name);
         this.publish(name, { kind: 'device-removed', leg: null });
       });
-      return entry.record?.mirror ?? null;
+      return { lastState: entry.record?.mirror ?? null, warnings };
     }
     let lastState: DeviceRecord['mirror'] = null;
     await this.withNameLock(name, async () => {
@@ -406,11 +408,11 @@ export class DeviceManager {
         this.devices.set(name, new FailedDevice(name, entry.source, error, record, true));
         throw error;
       }
-      await entry.currentLegs.releaseClaims();
+      warnings = await entry.currentLegs.releaseClaims();
       await this.options.server.owners.onExportRemoved(name);
       this.publish(name, { kind: 'device-removed', leg: null });
     });
-    return lastState ?? this.closing.finalStates.get(name) ?? null;
+    return { lastState: lastState ?? this.closing.finalStates.get(name) ?? null, warnings };
   }
 
   /**
@@ -704,13 +706,20 @@ export class DeviceManager {
   }
 
   /**
-   * Throws if the device's legs are open read-only. Every command that would change the data, legs,
-   * size or table must make this check, because the layers below silently skip writes to such legs.
+   * Throws if this host does not write to the device's legs. Every command that would change the
+   * data, legs, size or table must make this check, because the layers below would report success
+   * without writing.
    * @throws ControlError with code `no-device`; with code `io` if the device has failed; with code
-   *   `unsupported` if the legs are read-only
+   *   `taken-over` if another host has taken it over; with code `unsupported` if the legs are
+   *   read-only
    */
   private checkModifiable(name: string): void {
-    if (!this.devices.getRunning(name).currentLegs.isReadOnly) return;
+    const { takenOver, currentLegs } = this.devices.getRunning(name);
+    if (takenOver !== null) {
+      const reason = describeDeviceReason(takenOver, name);
+      throw new ControlError('taken-over', `cannot modify device ${name}: ${reason}`);
+    }
+    if (!currentLegs.isReadOnly) return;
     throw new ControlError(
       'unsupported',
       `cannot modify device ${name}: it is read-only. To make it writable, remove the device and start it ` +

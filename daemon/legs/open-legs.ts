@@ -329,14 +329,17 @@ export class OpenLegs {
 
   /**
    * Releases closed legs that the mirror will not use again, by default all legs. This includes
-   * missing legs, which an earlier activation may have claimed. A failure is only logged.
+   * missing legs, which an earlier activation may have claimed. Returns the warnings of
+   * `releaseLegs`.
    */
-  async releaseClaims(paths = [...this.claimed, ...this.missing.keys()]): Promise<void> {
+  async releaseClaims(
+    paths = [...this.claimed, ...this.missing.keys()],
+  ): Promise<readonly string[]> {
     const mayOwn = (path: string): boolean =>
       this.claimed.delete(path) ||
       (this.missing.has(path) && !isUnconfirmedKey(this.keys.get(path)));
     const owned = [...new Set(paths)].filter(mayOwn);
-    if (this.openOptions !== undefined) await releaseLegs(owned, this.writer, this.openOptions);
+    return this.openOptions === undefined ? [] : releaseLegs(owned, this.writer, this.openOptions);
   }
 
   /**
@@ -661,8 +664,8 @@ export class OpenLegs {
   }
 
   /** Releases the legs that had no owner before, after a failed start. The legs must be closed. */
-  undoClaims(): Promise<void> {
-    return this.releaseClaims([...this.previouslyUnowned]);
+  async undoClaims(): Promise<void> {
+    await this.releaseClaims([...this.previouslyUnowned]);
   }
 
   private readonly logFailedRollback = (error: unknown): void => {

@@ -27,24 +27,27 @@ export function createWriter(recorded?: Pick<Writer, 'id' | 'number'>): Writer {
 
 /**
  * Releases the exports among `legs` that `writer` owns, so that ordinary clients can write to them
- * again. The legs must be closed. If a server cannot be told, logs a warning with the remedy
- * instead of throwing, because a mirror must be removable while its servers are down.
+ * again. The legs must be closed. For each server that cannot be reached, logs and returns a
+ * warning instead of throwing, because a mirror must be removable while its servers are down.
  */
 export async function releaseLegs(
   legs: readonly string[],
   writer: Writer,
   { stack, log }: { readonly stack: Pick<DeviceStack, 'owners'> | null; readonly log: Log },
-): Promise<void> {
+): Promise<readonly string[]> {
   const release = async (leg: string): Promise<void> => {
     const lower = parseStackedDeviceName(leg);
     if (lower !== undefined) await stack?.owners.request(lower, { ...writer, intent: 'release' });
     else if (isRemoteLeg(leg)) await releaseExport(leg, writer);
   };
-  const warn = (leg: string, error: unknown): void =>
-    log.warn(
-      { leg, why: describeError(error) },
-      'cannot release the leg. If its server is dmiod, the export stays read-only for ordinary ' +
-        'clients. To make it writable, run dmio owner NAME --clear on that server',
-    );
+  const warnings: string[] = [];
+  const warn = (leg: string, error: unknown): void => {
+    const warning =
+      `cannot release leg ${leg}: ${describeError(error)}. If its server is dmiod, the export stays ` +
+      'read-only for ordinary clients. To make it writable, run dmio owner NAME --clear on that server';
+    log.warn({ leg }, warning);
+    warnings.push(warning);
+  };
   await Promise.all(legs.map((leg) => release(leg).catch((error: unknown) => warn(leg, error))));
+  return warnings.sort();
 }

@@ -340,7 +340,7 @@ function describeRefusal(
   }
   const epochs = `writer epoch ${owner.number}, and this mirror has epoch ${candidate.number}`;
   const reason = owner.isReleased
-    ? `it was released at ${epochs}`
+    ? `its last owner released it, or dmio owner --clear was run, at ${epochs}`
     : `host ${owner.host} has taken it over with ${epochs}`;
   return { kind: 'taken-over', reason };
 }

@@ -9,6 +9,7 @@
  */
 import * as z from 'zod';
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
+import type { TakenOver } from '../../core/base/reasons.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { formatZodError } from '../../core/control/messages.ts';
 import { DEVICE_SOURCES, NO_LEG_ERRORS } from '../../core/control/status.ts';
@@ -69,6 +70,7 @@ const deviceRecordSchema = z.strictObject({
   configOptions: optionsSchema.optional(),
   blockBytes: count.optional(),
   writer: z.strictObject({ id: z.string(), number: count }).optional(),
+  takenOver: z.strictObject({ leg: z.string(), detail: z.string().nullable() }).optional(),
   restart: z.literal(false).optional(),
   setUuid: z.string().nullable(),
   legs: z.array(listedLegSchema),
@@ -108,6 +110,12 @@ export interface DeviceDefinition {
    * ran the mirror earlier (core/nbd/writer.ts).
    */
   readonly writer?: Pick<Writer, 'id' | 'number'> | undefined;
+  /**
+   * Set if the mirror has stopped because another host took it over. The daemon then does not start
+   * the mirror from this record. The legs cannot enforce that: if the remote leg was marked as
+   * failed just before the takeover was noticed, a local leg could start alone (split brain).
+   */
+  readonly takenOver?: Pick<TakenOver, 'leg' | 'detail'> | undefined;
   /**
    * False if the daemon must not restart the device, because a cluster manager or the user decides
    * which host runs it. The next daemon start deletes such a record.
@@ -339,6 +347,14 @@ export class DeviceRecordWriter {
   }
 
   /**
+   * Durably stores that another host has taken over the mirror. Later definitions keep this mark.
+   * @throws ControlError with code `io`
+   */
+  saveTakeover({ leg, detail }: TakenOver): Promise<void> {
+    return this.replace({ ...this.definition, takenOver: { leg, detail } });
+  }
+
+  /**
    * Durably writes the current content. A new device must be saved before its creation is reported
    * to the user.
    * @throws ControlError with code `io`
@@ -359,7 +375,8 @@ export class DeviceRecordWriter {
    * @throws ControlError with code `io`
    */
   replace(definition: DeviceDefinition, legs: readonly KnownLeg[] = this.legs): Promise<void> {
-    this.definition = definition;
+    const { takenOver } = this.definition;
+    this.definition = { ...definition, ...(takenOver && { takenOver }) };
     this.legs = legs.map(toListedLeg);
     return this.save();
   }

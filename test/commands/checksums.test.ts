@@ -246,7 +246,11 @@ it('verifies a leg that was removed from its mirror to serve as a backup', async
   await ok('leg remove data b.img');
   expect(await ok('examine b.img')).toMatch(/^State: +removed from its mirror$/m);
   expect(await ok('verify b.img')).toMatch(/no corruption found/);
-  await expectRefused(1, 'no dmiod superblock', 'assemble b.img');
+  await expectRefused(
+    1,
+    /no dmiod superblock.*b\.img was removed from mirror data/,
+    'assemble b.img',
+  );
   corruptBlock('b.img', 5);
   expect((await dmio('verify b.img')).code).toBe(13);
   await ok('leg add data b.img --force');

@@ -326,6 +326,13 @@ describe('the precedence of options', () => {
 });
 
 describe('dmio set', () => {
+  it('keeps the other timeouts in the hint of dmio remove if one names a failed leg', async () => {
+    await startMirror();
+    await ok('set data --leg-timeout 5 --leg-timeout b.img=7');
+    await ok('leg fail data b.img');
+    expect(await ok('remove data')).toContain(`dmio assemble ${path('a.img')} --leg-timeout 5\n`);
+  });
+
   it('changes nothing if an option is invalid or cannot be recorded', async () => {
     await startMirror();
     const before = await getOptions();

@@ -367,3 +367,45 @@ it('continues on two local legs when its remote leg is taken over', async () => 
   ]);
   expect(oracle.findViolations(readLegData(join(a.dir, 'one.img'), MIB))).toEqual([]);
 });
+
+it('does not restart on its local leg after a takeover, until it is assembled again', async () => {
+  const [a, b] = await startTwoHosts();
+  await create(a, 'local.img', b.leg);
+  // Unflushed writes make the remote leg fail as soon as its connection is lost, so the local leg
+  // records that failure before host a learns of the takeover.
+  const writer = await a.startWriter(new WriteOracle(MIB));
+  await b.ok(`assemble ${b.leg}`);
+  await pollUntil(async () => (await a.status()).cause?.code === 'taken-over');
+  await writer.stop();
+  await a.stop();
+  await a.start();
+  expect((await a.status()).state).toBe('failed');
+  expect((await a.dmio('resume data')).code).toBe(5);
+
+  await b.ok('remove data');
+  await a.ok('assemble local.img');
+  await a.stop();
+  await a.start();
+  expect((await a.status()).state).toBe('degraded');
+});
+
+it('refuses leg commands after a takeover, and does not suggest starting the mirror again', async () => {
+  const [a, b] = await startTwoHosts();
+  await create(a, a.leg, b.leg);
+  await b.ok('owner disk --clear --force');
+  await pollUntil(async () => (await a.status()).cause?.code === 'taken-over');
+  const { code, stderr } = await a.dmio(`leg re-add data ${b.leg} --force`);
+  expect(code).toBe(5);
+  expect(stderr).toContain('dmio owner --clear was run');
+  expect(await a.ok('remove data')).not.toContain('dmio assemble');
+});
+
+it.each(['remove data', 'leg remove data 1'])(
+  '%s warns if an export stays read-only because its server is down',
+  async (command) => {
+    const [a, b] = await startTwoHosts();
+    await create(a, 'local.img', `${b.leg}&timeout=2`);
+    await b.kill();
+    expect(await a.ok(command)).toMatch(/cannot release leg .* dmio owner NAME --clear/);
+  },
+);

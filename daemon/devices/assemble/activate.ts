@@ -30,6 +30,8 @@ import { selectMode } from '../metadata/select.ts';
 import { getStateFileDir, openStateFile } from '../metadata/state-file.ts';
 import { applyPlanToLegs } from './plan.ts';
 import { Device } from '../device.ts';
+import { ControlError } from '../../../core/control/error.ts';
+import { takenOverError } from '../../fsio/open-error.ts';
 import { OpenLegs } from '../../legs/open-legs.ts';
 import { restoreMissingLegKeys, transferLegOwnership } from '../checks/ownership.ts';
 import { adaptLegsToBlockSize } from '../checks/block-size.ts';
@@ -80,7 +82,11 @@ export async function startRecordedDevice(
   context: DeviceContext,
   thread: DataThread | null = findUpperThread(record.name, context.stack),
 ): Promise<Device> {
-  const { spec, mirror } = record;
+  const { spec, mirror, takenOver } = record;
+  if (takenOver !== undefined) {
+    const reason = takenOver.detail ?? 'that host has written its superblock to the leg';
+    throw new ControlError('taken-over', `leg ${takenOverError(takenOver.leg, reason).message}`);
+  }
   const isMirror = spec.kind === 'mirror' && mirror !== null;
   const readOnly = hasReadOnlyLegs(record, spec.metadata);
   const paths = listDevicePaths(spec).filter((path) => !isUnconfirmedKey(record.keys[path]));

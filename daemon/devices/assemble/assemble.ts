@@ -208,13 +208,16 @@ export async function assembleDevice(
     const leftOut = listExcludedLegs(legs, plan);
     legs.setHolder(name);
     const spec = planToSpec(plan, legs.isReadOnly ? CORE_METADATA : metadata);
-    // The record must be rewritten if legs have moved, an option is overridden, or a takeover has
-    // raised the writer epoch (the number by which the legs' servers recognize the
-    // current host).
+    // The record must be rewritten if legs have moved, an option is overridden, the record is marked
+    // as taken over, or a takeover has raised the writer epoch (the number by which the legs'
+    // servers recognize the current host).
     const hasSameLegs = isDeepStrictEqual(spec, record?.spec) && !paths.some(isLegUri);
     const overrides = mergeOptions(options.options);
     const isRecordCurrent =
-      hasSameLegs && readOnly === undefined && Object.keys(overrides).length === 0;
+      hasSameLegs &&
+      record?.takenOver === undefined &&
+      readOnly === undefined &&
+      Object.keys(overrides).length === 0;
     const configOptions = record?.configOptions && omitOptions(record.configOptions, overrides);
     const definition: DeviceDefinition = {
       name,

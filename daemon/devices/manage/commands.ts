@@ -50,6 +50,8 @@ export interface LegRemoveResult {
   readonly leg: string;
   /** False if I/O is still in flight on the leg. The leg is then closed when that I/O completes. */
   readonly isReleased: boolean;
+  /** Not empty if the leg is an export whose server could not be told about the removal. */
+  readonly warnings: readonly string[];
 }
 
 /**
@@ -73,7 +75,7 @@ export class LegManager {
    * they do not count as good copies when another leg is removed.
    */
   beforeChange: () => Promise<void> = () => Promise.resolve();
-  private readonly releaseWaiters = new Map<string, () => void>();
+  private readonly releaseWaiters = new Map<string, (warnings: readonly string[]) => void>();
   /**
    * New legs whose addition could not be stored in the metadata. When the mirror releases such a
    * leg, a newly created leg file is deleted.
@@ -228,15 +230,16 @@ export class LegManager {
    */
   private onLegRemoved(leg: string): void {
     this.externalWrites.onLegRemoved(leg);
+    let warnings: readonly string[] = [];
     const closed = this.unpersistedLegs.delete(leg)
       ? this.context.currentLegs.rollBackOne(leg)
-      : this.context.currentLegs
-          .closeOne(leg)
-          .then(() => this.context.currentLegs.releaseClaims([leg]));
+      : this.context.currentLegs.closeOne(leg).then(async () => {
+          warnings = await this.context.currentLegs.releaseClaims([leg]);
+        });
     closed.then(() => this.context.legList?.refresh()).catch(() => undefined);
     const closing = closed.finally(() => {
       this.closing.delete(closing);
-      this.releaseWaiters.get(leg)?.();
+      this.releaseWaiters.get(leg)?.(warnings);
       this.releaseWaiters.delete(leg);
     });
     this.closing.add(closing);
@@ -387,19 +390,20 @@ export class LegManager {
     // Take the leg out of `unpersistedLegs`, so that the removal does not delete its file. A leg in
     // that set can still be in the mirror if it has become the last copy of some data.
     this.unpersistedLegs.delete(leg);
-    const isReleased = await this.waitForRelease(leg, () => runner.call('remove-leg', { leg }));
-    return { leg, isReleased };
+    const warnings = await this.waitForRelease(leg, () => runner.call('remove-leg', { leg }));
+    return { leg, isReleased: warnings !== null, warnings: warnings ?? [] };
   }
 
   /**
-   * Runs `change`, and waits for the mirror to release the leg. Returns false if the leg is not
-   * closed within LEG_DRAIN_TIMEOUT_MS.
+   * Runs `change`, and waits for the mirror to release the leg. Returns the warnings from closing
+   * the leg, or null if the leg is not closed within LEG_DRAIN_TIMEOUT_MS.
    */
-  private async waitForRelease(leg: string, change: () => Promise<unknown>): Promise<boolean> {
-    const released = new Promise<true>((resolve) => {
-      this.releaseWaiters.set(leg, () => {
-        resolve(true);
-      });
+  private async waitForRelease(
+    leg: string,
+    change: () => Promise<unknown>,
+  ): Promise<readonly string[] | null> {
+    const released = new Promise<readonly string[]>((resolve) => {
+      this.releaseWaiters.set(leg, resolve);
     });
     try {
       await change();
@@ -407,7 +411,7 @@ export class LegManager {
       this.releaseWaiters.delete(leg);
       throw error;
     }
-    return Promise.race([released, sleep(LEG_DRAIN_TIMEOUT_MS, false, { ref: false })]);
+    return Promise.race([released, sleep(LEG_DRAIN_TIMEOUT_MS, null, { ref: false })]);
   }
 }
 

@@ -11,7 +11,7 @@ import { sectorsToBytes, sectorsFloor } from '../../../core/base/units.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { isLegUri } from '../../../core/control/leg-name.ts';
-import { eraseLegMetadata, formatLegs } from '../../legs/metadata.ts';
+import { eraseLegMetadata, formatLegs, readRemovedSuperblock } from '../../legs/metadata.ts';
 import { describeError } from '../../os/system-error.ts';
 import { countSpecRegions } from '../../table/geometry.ts';
 import { NATIVE_METADATA } from '../../table/metadata.ts';
@@ -101,15 +101,31 @@ export const NATIVE_MODE: MetadataMode = {
       );
     const { setUuid = null, mirror = null } = record ?? {};
     const known = { setUuid, record: mirror, externallyWritten, limitsMemory: !force };
-    const plan = await planNativeMirror(blocks, known);
+    const plan = await planNativeMirror(blocks, known).catch(async (error: unknown) => {
+      if (!(error instanceof ControlError) || error.code !== 'bad-leg') throw error;
+      const message = error.message + (await describeRemovedLegs(blocks));
+      throw new ControlError(error.code, message, error.refusal);
+    });
     const [foreign] = listExcludedInputs(plan);
     if (foreign === undefined || force) return plan;
-    const message = `cannot use leg ${foreign.path}: ${foreign.reason}`;
+    const message = `cannot use leg ${foreign.path}: ${foreign.reason}${await describeRemovedLegs(blocks)}`;
     throw new ControlError('would-lose-data', `${message}. To assemble without it, use --force`);
   },
 
   grow: growNativeMirror,
 };
+
+/**
+ * Returns a sentence to append to an error for each leg that was removed from its mirror. Such a
+ * leg would otherwise be reported only as having no superblock, as if it were damaged or blank.
+ */
+async function describeRemovedLegs(blocks: ReadonlyMap<string, BlockDevice>): Promise<string> {
+  const sentences = [...blocks].map(async ([path, device]) => {
+    const removed = await readRemovedSuperblock(device);
+    return removed === null ? '' : `. ${path} was removed from mirror ${removed.mirrorName}`;
+  });
+  return (await Promise.all(sentences)).join('');
+}
 
 /**
  * Returns true if all legs of the request's table belong to one mirror with the table's size and
