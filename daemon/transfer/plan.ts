@@ -9,7 +9,8 @@
  * recorded as holding the earlier checkpoint B. The changes from B to a later snapshot S2 include
  * those fragments, but only if S1 lies between B and S2 in the source's history. That is not so
  * after the source has been assembled from a stale leg that knows B but not S1. The target therefore
- * also records the ID of S1, and everything is compared unless the source knows that ID.
+ * also records the ID of S1, and everything is compared unless the source knows that ID. B can also
+ * come after S1, because restoring B on the source moves B to the end of the history.
  */
 
 import { NH_BYTES } from '../../core/base/nh.ts';
@@ -88,12 +89,13 @@ export function holdingState(checkpointId: string, sizeBytes: number): TargetSta
  */
 export function beginState(state: TargetState, source: TransferSource): TargetState {
   const { history, sizeBytes, checkpoint } = source;
-  const isUsable = state.copyingId === null || history.includes(state.copyingId);
+  const usable =
+    state.copyingId === null ? history : history.slice(0, history.indexOf(state.copyingId) + 1);
   const ranges: TargetState['ranges'][number][] = [];
   const rest = { endBytes: sizeBytes, checkpointId: null };
-  for (const { endBytes: end, checkpointId: id } of [...(isUsable ? state.ranges : []), rest]) {
+  for (const { endBytes: end, checkpointId: id } of [...state.ranges, rest]) {
     const endBytes = end >= sizeBytes ? sizeBytes : end - (end % BLOCK_BYTES);
-    const checkpointId = id !== null && history.includes(id) ? id : null;
+    const checkpointId = id !== null && usable.includes(id) ? id : null;
     if (endBytes <= (ranges.at(-1)?.endBytes ?? 0)) continue;
     if (ranges.at(-1)?.checkpointId === checkpointId) ranges.pop();
     ranges.push({ endBytes, checkpointId });
