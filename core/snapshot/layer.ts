@@ -271,7 +271,15 @@ export class SnapshotLayer extends OriginDevice {
     this.enqueue(this.recordProgress(progress), done);
   }
 
-  /** Ends the transfer: one header write adds a snapshot of the result and clears the intent. */
+  /** Lets the transfer continue without a way back, so that its pinned snapshot can be removed. */
+  unpin(done: Done<void>): void {
+    this.enqueue(this.releasePinned(), done);
+  }
+
+  /**
+   * Ends the transfer: one header write adds a snapshot of the result and clears the intent. A
+   * checkpoint with the same ID is replaced, even if it is the pinned snapshot.
+   */
   commitIncoming(request: CreateRequest, done: Done<Checkpoint>): void {
     this.enqueue(this.createCheckpoint(request, 'incoming'), done);
   }
@@ -345,7 +353,8 @@ export class SnapshotLayer extends OriginDevice {
   private *createCheckpoint(request: CreateRequest, intent: 'incoming' | null): Task<Checkpoint> {
     const { store } = this;
     this.requireIntent(intent);
-    throwIfFailed(checkCreate(this.checkpoints, request));
+    const remaining = this.checkpoints.filter(({ id }) => intent === null || id !== request.id);
+    throwIfFailed(checkCreate(remaining, request));
     if (intent !== null) yield* this.closeDevices();
     const checkpoint = yield* store.lock.run(this.beginEra(request));
     try {
@@ -413,6 +422,13 @@ export class SnapshotLayer extends OriginDevice {
       checkFreeSpace(this.store, neededBytes);
       return { intent: { kind: 'incoming', snapshotId: pinned?.id ?? null, progress: [] } };
     });
+  }
+
+  private *releasePinned(): Task {
+    this.requireIntent('incoming');
+    yield* this.changeHeader(({ intent }) => ({
+      intent: intent && { ...intent, snapshotId: null },
+    }));
   }
 
   private *recordProgress(progress: readonly TransferProgress[]): Task {

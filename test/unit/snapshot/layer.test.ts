@@ -326,6 +326,28 @@ describe('an incoming transfer', () => {
     expect(f.read(f.layer, 0, 3)).toEqual([1, 1, 0]);
   });
 
+  it('replaces the pinned snapshot if that has the received ID', () => {
+    const f = begin();
+    f.write(0, 2, 1, f.layer.incoming);
+    f.run<Checkpoint>((done) =>
+      f.layer.commitIncoming(f.makeRequest('base', { id: makeId(2) }), done),
+    );
+    f.reopen();
+    expect(f.names).toEqual(['old', 'base']);
+    expect([f.read('old', 0, 2), f.read('base', 0, 2)]).toEqual([
+      [0, 0],
+      [2, 1],
+    ]);
+  });
+
+  it('can overwrite more than the store holds once it is unpinned', () => {
+    const f = begin(4);
+    f.run((done) => f.layer.unpin(done));
+    expect(f.write(0, 2, 8, f.layer.incoming)).toBe(0);
+    f.reopen();
+    expect([f.names, f.layer.intent?.snapshotId]).toEqual([['#old', '#base'], null]);
+  });
+
   it('refuses what conflicts with it', () => {
     const f = begin();
     const { layer } = f;
