@@ -4,6 +4,9 @@
  * core/snapshot/README.md defines the terms. Sectors are 512 bytes.
  */
 
+/** The export `DEVICE@incoming` receives a transfer, so no snapshot may have this name. */
+export const INCOMING_NAME = 'incoming';
+
 /** Why the layer gave up snapshots without being asked to. */
 export type SnapshotDropCause = 'store-full' | 'store-damaged' | 'store-io-error';
 

@@ -19,6 +19,7 @@ import { ControlError } from './error.ts';
 import type { OwnerReport } from './owner.ts';
 import type { PairReport } from './pair.ts';
 import type {
+  IncomingReport,
   SnapshotCreateReport,
   SnapshotDiffReport,
   SnapshotListReport,
@@ -318,6 +319,39 @@ const COMMAND_ARGS = {
       z.strictObject({ code: z.literal('failed'), error: z.string() }),
     ]),
   }),
+  /**
+   * Reserves the device for a restore or replication, until `incoming-close` or the end of this
+   * connection. The other `incoming-*` commands must use the same connection.
+   */
+  'incoming-open': nameArgs,
+  /** Closes the device to clients, unless an unfinished transfer has already done so. */
+  'incoming-begin': z.strictObject({
+    name: z.string(),
+    /** A smaller device is grown to this size. */
+    sizeBytes: bytes,
+    /** The label of the snapshot to create if none holds the present content. Null discards it. */
+    preserveAs: z.string().nullable(),
+  }),
+  /** Turns all snapshots into bookmarks, including the one that holds the earlier content. */
+  'incoming-drop-snapshots': nameArgs,
+  /** Flushes the device, and then stores `progress`. Must precede the first write. */
+  'incoming-progress': z.strictObject({
+    name: z.string(),
+    progress: z.array(z.strictObject({ endSector: z.int(), checkpointId: z.string() })).min(1),
+  }),
+  /** Records the received content as a checkpoint, and opens the device to clients. */
+  'incoming-commit': z.strictObject({
+    name: z.string(),
+    checkpoint: z.strictObject({
+      id: z.string(),
+      name: z.string(),
+      label: z.string(),
+      timeMs: z.int(),
+    }),
+    kind: z.enum(['snapshot', 'bookmark']),
+    keep: z.int().optional(),
+  }),
+  'incoming-close': nameArgs,
   'leg-fail': z.strictObject({ name: z.string(), leg: z.string() }),
   'leg-remove': z.strictObject({ name: z.string(), leg: z.string() }),
   'leg-re-add': z.strictObject({
@@ -376,6 +410,12 @@ export interface CommandResults {
   'snapshot-abandon': { readonly name: string; readonly wasPending: boolean };
   'snapshot-diff': SnapshotDiffReport;
   'transfer-report': { readonly name: string };
+  'incoming-open': IncomingReport;
+  'incoming-begin': IncomingReport;
+  'incoming-drop-snapshots': IncomingReport;
+  'incoming-progress': { readonly name: string };
+  'incoming-commit': Pick<SnapshotCreateReport, 'name' | 'snapshot' | 'removed'>;
+  'incoming-close': { readonly name: string };
   attach: AttachReport;
   detach: DetachReport;
   attached: AttachedReport;

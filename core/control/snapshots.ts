@@ -91,6 +91,24 @@ export interface SnapshotRemoveReport {
   readonly isBookmarkKept: boolean;
 }
 
+/** The state of a device that a restore or replication has reserved. */
+export interface IncomingReport {
+  /** The Unix socket on which the transfer can open `NAME@incoming` and the other exports. */
+  readonly socket: string;
+  readonly sizeBytes: number;
+  /** Null if the device has no store. */
+  readonly store: StoreUsage | null;
+  /** Oldest first. */
+  readonly checkpoints: readonly CheckpointInfo[];
+  /** The IDs of the checkpoints since which the device has not been written. */
+  readonly currentIds: readonly string[];
+}
+
+/** Returns the default size of a store: a fifth of the device in whole MiB, but at least 4 MiB. */
+export function chooseStoreBytes(sizeBytes: number): number {
+  return Math.max(4, Math.ceil(sizeBytes / 5 / 2 ** 20)) * 2 ** 20;
+}
+
 export interface ByteRange {
   readonly offsetBytes: number;
   readonly lengthBytes: number;

@@ -5,7 +5,7 @@
 
 import type { ExportDirectory } from '../nbd/directory.ts';
 import { ExportError } from './export.ts';
-import type { ServedExport } from './served-export.ts';
+import { findChildExport, type ServedExport } from './served-export.ts';
 
 /** Maps names to exports. Exports can be added and removed while the server is running. */
 export class ExportTable implements ExportDirectory<ServedExport> {
@@ -39,13 +39,14 @@ export class ExportTable implements ExportDirectory<ServedExport> {
   /**
    * Returns the named export, or undefined if there is none. The empty name means the default
    * export, which exists only if the table has exactly one device. `DEVICE@REF` means the snapshot
-   * with the name or ID REF.
+   * with the name or ID REF. `DEVICE@incoming` can be found, but is never listed.
    */
   find(name: string): ServedExport | undefined {
     if (name === '') return this.byName.size === 1 ? [...this.byName.values()][0] : undefined;
     const at = name.indexOf('@');
     if (at < 0) return this.byName.get(name);
-    return this.byName.get(name.slice(0, at))?.snapshots?.find(name.slice(at + 1));
+    const device = this.byName.get(name.slice(0, at));
+    return device && findChildExport(device, name.slice(at + 1));
   }
 
   /** Returns the export of each device, followed by those of its snapshots. */

@@ -36,7 +36,7 @@ export interface ExportOptions {
   readonly metrics?: RequestMetrics;
   /** Returns the device's snapshot layer, or null while the device has none. */
   readonly getHistory?: (() => DeviceHistory | null) | undefined;
-  /** For a snapshot, the export of its device. The two share their suspension and shutdown. */
+  /** For `DEVICE@...`, the export of the device. The two share their suspension and shutdown. */
   readonly parent?: Export;
   readonly snapshot?: Checkpoint;
 }
@@ -44,6 +44,8 @@ export interface ExportOptions {
 /** The part of the snapshot layer (core/snapshot/layer.ts) that exports use. */
 export interface DeviceHistory {
   readonly checkpoints: readonly Checkpoint[];
+  /** The device as an incoming transfer sees it. Its I/O fails at all other times. */
+  readonly incoming: BlockDevice;
   find(ref: string): Checkpoint | undefined;
   openView(ref: string): BlockDevice | undefined;
   getChanges(
@@ -140,6 +142,7 @@ export class Export implements ServedExport {
 
   private readonly forcedReadOnly: boolean;
   private readonly getHistory: ExportOptions['getHistory'];
+  private incomingExport: Export | undefined;
   private shutdown: Promise<void> | undefined;
   private shuttingDown = false;
   private onIdle: (() => void) | undefined;
@@ -189,6 +192,12 @@ export class Export implements ServedExport {
 
   get bitmaps(): readonly DirtyBitmap[] {
     return listDirtyBitmaps(this.history?.checkpoints ?? [], this.snapshot ?? null);
+  }
+
+  get incoming(): Export | undefined {
+    const device = this.parent === undefined ? this.history?.incoming : undefined;
+    this.incomingExport ??= device && new Export({ name: device.name, device, parent: this });
+    return this.incomingExport;
   }
 
   private exportSnapshot(snapshot: Checkpoint): Export {

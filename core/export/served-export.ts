@@ -3,7 +3,7 @@
  * I/O.
  */
 
-import type { Checkpoint } from '../base/snapshots.ts';
+import { INCOMING_NAME, type Checkpoint } from '../base/snapshots.ts';
 import type { NegotiableExport } from '../nbd/directory.ts';
 import type { SnapshotExports } from './snapshot-exports.ts';
 
@@ -15,6 +15,8 @@ export interface ServedExport extends NegotiableExport {
   readonly readOnly: boolean;
   /** The exports of the device's snapshots. They shut down together with this export. */
   readonly snapshots?: Pick<SnapshotExports<ServedExport>, 'find' | 'list' | 'connections'>;
+  /** The export `DEVICE@incoming`, through which a restore or replication writes to the device. */
+  readonly incoming?: ServedExport | undefined;
   /** The snapshot that this export serves, if any. */
   readonly snapshot?: Checkpoint | undefined;
   /** The smallest unit that can be written without a read-modify-write. */
@@ -36,4 +38,15 @@ export interface ServedExport extends NegotiableExport {
    * afterward (core/nbd/writer.ts).
    */
   handOver(activation: string): Promise<boolean>;
+}
+
+/** Returns the export `DEVICE@ref`, where `ref` is the name or ID of a snapshot, or `incoming`. */
+export function findChildExport<E>(
+  device: {
+    readonly incoming?: E | undefined;
+    readonly snapshots?: { find(ref: string): E | undefined };
+  },
+  ref: string,
+): E | undefined {
+  return ref === INCOMING_NAME ? device.incoming : device.snapshots?.find(ref);
 }

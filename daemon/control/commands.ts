@@ -28,6 +28,7 @@ import type { Attachments } from '../attach/attachments.ts';
 import { getCapabilities, NATIVE_METADATA, parseMetadataOptions } from '../table/metadata.ts';
 import { ALL_TARGET_TYPES } from '../table/parse.ts';
 import type { EngineName } from '../uring/select-engine.ts';
+import type { IncomingTransfers } from '../devices/snapshots/incoming.ts';
 import type { Device } from '../devices/device.ts';
 import { listOutOfSyncLegs } from '../devices/close.ts';
 import {
@@ -69,6 +70,7 @@ export interface CommandContext {
   readonly getUri: (name: string) => string | null;
   readonly engine: EngineName;
   readonly attachments: Attachments;
+  readonly incoming: IncomingTransfers;
   /** Called after a device has been removed. */
   readonly onRemoved: () => void;
   /**
@@ -279,6 +281,16 @@ const COMMANDS: Commands = {
       await manager.transfers.record(status, report);
     return { name: report.name };
   },
+  'incoming-open': ({ name }, { incoming }, signal) => incoming.open(name, signal),
+  'incoming-begin': (args, { incoming }, signal) =>
+    incoming.run(args.name, signal, (transfer) => transfer.begin(args)),
+  'incoming-drop-snapshots': ({ name }, { incoming }, signal) =>
+    incoming.run(name, signal, (transfer) => transfer.dropSnapshots()),
+  'incoming-progress': (args, { incoming }, signal) =>
+    incoming.run(args.name, signal, (transfer) => transfer.saveProgress(args)),
+  'incoming-commit': (args, { incoming }, signal) =>
+    incoming.run(args.name, signal, (transfer) => transfer.commit(args)),
+  'incoming-close': ({ name }, { incoming }, signal) => incoming.close(name, signal),
   stats: ({ name, latencies }, { manager }) => manager.stats(name, latencies),
   overview,
   /**

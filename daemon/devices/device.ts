@@ -155,9 +155,10 @@ export class Device {
     return getCapabilities(this.definition.spec.metadata);
   }
 
-  /** The number of NBD connections to the device and to its snapshots. */
+  /** The number of NBD connections to the device, including those to `DEVICE@...`. */
   get connections(): number {
-    return this.exported.connections + (this.exported.snapshots?.connections ?? 0);
+    const { connections, snapshots, incoming } = this.exported;
+    return connections + (snapshots?.connections ?? 0) + (incoming?.connections ?? 0);
   }
 
   /**

@@ -10,6 +10,7 @@
  * write.
  */
 import { BlockList, isIP, isIPv6 } from 'node:net';
+import { INCOMING_NAME } from '../../core/base/snapshots.ts';
 import { ACCESS, TLS_MODE } from '../../core/nbd/directory.ts';
 import type { Access, ClientPolicy, TlsMode } from '../../core/nbd/directory.ts';
 import type { ClientIdentity } from './client.ts';
@@ -195,7 +196,11 @@ export class AccessPolicy {
   rulesFor(client: ClientIdentity): ClientPolicy {
     return {
       tls: this.selectTlsMode(client),
-      getAccess: ({ name, parent }) => this.accessTo(client, parent?.name ?? name),
+      getAccess: ({ name, parent }) =>
+        // A write by any other client would silently become part of the received snapshot.
+        client.kind !== 'stdio' && name.endsWith(`@${INCOMING_NAME}`)
+          ? ACCESS.NONE
+          : this.accessTo(client, parent?.name ?? name),
     };
   }
 

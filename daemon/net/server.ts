@@ -230,19 +230,20 @@ export class NbdServer {
   }
 
   /**
-   * Opens a Unix socket for internal clients, accessible only to the daemon's user. Every
-   * connection is named `peer`, and `onClosed` is called whenever one of them closes, with true
-   * if the client sent NBD_CMD_DISC. The caller must close the listener.
+   * Opens a Unix socket for internal clients, by default accessible only to the daemon's user.
+   * Every connection is named `peer`, and `onClosed` is called whenever one of them closes, with
+   * true if the client sent NBD_CMD_DISC. The caller must close the listener.
    * @throws ControlError with code `address-in-use` or `io` if the socket cannot be opened.
    */
   listenInternal(
     path: string,
     peer: string,
     onClosed: (byRequest: boolean) => void,
+    mode = 0o600,
   ): Promise<Listener> {
     // Access rules do not apply here, because the permissions of the daemon's management socket
     // already decide which users may attach a device.
-    return listen({ kind: 'unix', path, mode: 0o600 }, (socket) => {
+    return listen({ kind: 'unix', path, mode }, (socket) => {
       void this.accept(socket, socket, peer, STDIO_CLIENT)?.closed.then(onClosed);
     });
   }

@@ -3,7 +3,12 @@
  * the device's I/O. A `ref` is the name or the ID of a checkpoint, which is a snapshot or a bookmark.
  */
 import { ERRNO } from '../../core/base/errno.ts';
-import type { Checkpoint, SnapshotResult, SnapshotStatus } from '../../core/base/snapshots.ts';
+import type {
+  Checkpoint,
+  SnapshotResult,
+  SnapshotStatus,
+  TransferProgress,
+} from '../../core/base/snapshots.ts';
 import { sectorsFloor, sectorsToBytes } from '../../core/base/units.ts';
 import { Extent } from '../../core/block/extent.ts';
 import { ControlError } from '../../core/control/error.ts';
@@ -62,6 +67,13 @@ export interface SnapshotCalls {
   'snapshot-rollback': Call<{ readonly ref: string }, Checkpoint>;
   /** Gives up an unfinished rollback or transfer. */
   'snapshot-abandon': Call<null, void>;
+  /** Returns the IDs of the checkpoints since which the device has not been written. */
+  'snapshot-list-current': Call<null, readonly string[]>;
+  /** Closes the device to clients and opens `DEVICE@incoming`. Refuses a device that has clients. */
+  'incoming-begin': Call<{ readonly pinnedRef: string | null }, void>;
+  'incoming-unpin': Call<null, void>;
+  'incoming-progress': Call<readonly TransferProgress[], void>;
+  'incoming-commit': SnapshotCalls['snapshot-create'];
   'snapshot-diff': Call<
     { readonly from: string; readonly to: string | null; readonly offsetBytes: number },
     SnapshotDiffReport
@@ -104,23 +116,7 @@ export const SNAPSHOT_HANDLERS: Handlers = {
   ),
   'snapshot-create': operation(
     (name, request) => `create snapshot ${name}@${request.name}`,
-    (layer, request, done, parts) => {
-      const before = layer.checkpoints.filter(isSnapshot);
-      layer.create(request, (result) => {
-        if (!result.ok) {
-          done(result);
-          return;
-        }
-        const expired = before.filter(({ id, label }) => {
-          const now = layer.find(id);
-          return label === request.label && now?.kind === 'bookmark' && now.dropCause === null;
-        });
-        report(parts, 'snapshot-created', result.value);
-        for (const snapshot of expired) report(parts, 'snapshot-removed', snapshot);
-        const removed = expired.map(({ name }) => name);
-        done({ ok: true, value: { created: result.value, removed } });
-      });
-    },
+    (layer, request, done, parts) => layer.create(request, reportCreation(parts, done)),
   ),
   'snapshot-remove': operation(
     (name, { ref }) => `remove ${name}@${ref}`,
@@ -157,6 +153,32 @@ export const SNAPSHOT_HANDLERS: Handlers = {
     (name) => `reopen ${name}`,
     (layer, _, done) => layer.clearIntent(done),
   ),
+  'snapshot-list-current': ({ top: { layer } }, _, reply) => {
+    const current = layer?.checkpoints.filter((checkpoint) => !layer.isWrittenSince(checkpoint));
+    reply.done(current?.map(({ id }) => id) ?? []);
+  },
+  'incoming-begin': operation(
+    (name) => `overwrite ${name}`,
+    (layer, request, done, { exported }) => {
+      if (exported.connections > 0) {
+        const reason = 'clients are connected. Disconnect them first';
+        throw new ControlError('busy', `cannot overwrite ${layer.name}: ${reason}`);
+      }
+      layer.beginIncoming(request, done);
+    },
+  ),
+  'incoming-unpin': operation(
+    (name) => `release the earlier state of ${name}`,
+    (layer, _, done) => layer.unpin(done),
+  ),
+  'incoming-progress': operation(
+    (name) => `record the progress of the transfer into ${name}`,
+    (layer, progress, done) => layer.saveProgress(progress, done),
+  ),
+  'incoming-commit': operation(
+    (name) => `finish the transfer into ${name}`,
+    (layer, request, done, parts) => layer.commitIncoming(request, reportCreation(parts, done)),
+  ),
   'snapshot-diff': (parts, request, reply) => {
     const from = requireCheckpoint(parts, request.from, 'compare');
     const to = request.to === null ? null : requireCheckpoint(parts, request.to, 'compare');
@@ -177,6 +199,29 @@ function operation<A, V>(
     const { name } = parts.top;
     checkIoNotSuspended(parts.mirror);
     run(requireLayer(parts), args, toReply(describe(name, args), name, reply), parts);
+  };
+}
+
+/** Returns the callback for a new checkpoint, which also reports the snapshots that expired. */
+function reportCreation(
+  parts: BuiltDevice,
+  done: Done<SnapshotCalls['snapshot-create']['value']>,
+): Done<Checkpoint> {
+  const layer = requireLayer(parts);
+  const before = layer.checkpoints.filter(isSnapshot);
+  return (result) => {
+    if (!result.ok) {
+      done(result);
+      return;
+    }
+    const created = result.value;
+    const expired = before.filter(({ id, label }) => {
+      const now = layer.find(id);
+      return label === created.label && now?.kind === 'bookmark' && now.dropCause === null;
+    });
+    report(parts, 'snapshot-created', created);
+    for (const snapshot of expired) report(parts, 'snapshot-removed', snapshot);
+    done({ ok: true, value: { created, removed: expired.map(({ name }) => name) } });
   };
 }
 

@@ -31,6 +31,7 @@ import { ControlServer } from '../control/server.ts';
 import { allowOnlyStatusCommands } from '../control/status-socket.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { LateLegWatcher } from '../devices/assemble/late-legs.ts';
+import { IncomingTransfers } from '../devices/snapshots/incoming.ts';
 import { DeviceManager } from '../devices/manager.ts';
 import type { ReAddPolicy } from '../devices/manage/auto-re-add.ts';
 import { isTombstoneName } from '../state/tombstones.ts';
@@ -619,6 +620,7 @@ export class Daemon {
       getUri: (name) => this.findClientUri(name),
       engine: this.engine,
       attachments: this.attachments,
+      incoming: new IncomingTransfers(this.manager.snapshots, this.server, dirname(path)),
       onRemoved: () => this.pruneDeviceRules(),
       retryStart: (name) => this.restartDevice(name),
     });

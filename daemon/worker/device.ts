@@ -13,6 +13,7 @@ import { fstatSync } from 'node:fs';
 import { assert } from '../../core/base/assert.ts';
 import type { Log, LogFields } from '../../core/base/ports.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
+import { findChildExport } from '../../core/export/served-export.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { TargetEnvironment } from '../../core/dm/target.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
@@ -321,7 +322,7 @@ export class WorkerDevice {
     snapshotId,
   }: ConnectMessage): void {
     const { exported } = this.assembled;
-    const target = snapshotId === null ? exported : exported.snapshots.find(snapshotId);
+    const target = snapshotId === null ? exported : findChildExport(exported, snapshotId);
     const isSocket = [input, output].every((fd) => fstatSync(fd).isSocket());
     const fds = { input, output, isSocket };
     // The stream can close before `plane.connect` returns, and must not be added to `streams` then.

@@ -3,7 +3,11 @@
  * runs in an I/O thread. The control thread performs the NBD handshake, and then hands the client's
  * descriptors to the I/O thread through this module.
  */
-import { formatSnapshotDescription, type Checkpoint } from '../../core/base/snapshots.ts';
+import {
+  formatSnapshotDescription,
+  INCOMING_NAME,
+  type Checkpoint,
+} from '../../core/base/snapshots.ts';
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { listDirtyBitmaps, SnapshotExports } from '../../core/export/snapshot-exports.ts';
 import type { DirtyBitmap } from '../../core/nbd/directory.ts';
@@ -20,9 +24,11 @@ interface WorkerClient {
   /** The duplicated descriptors. The I/O thread closes them, unless that thread dies first. */
   readonly fds: ClientFds;
   readonly onClosed: (reason: string, byRequest: boolean) => void;
-  /** The snapshot that the client reads, or null for the device itself. */
-  readonly snapshot: Checkpoint | null;
+  readonly view: View;
 }
+
+/** What a client has opened: a snapshot, `DEVICE@incoming`, or the device itself (null). */
+type View = Checkpoint | typeof INCOMING_NAME | null;
 
 const WORKER_DIED_MESSAGE = 'the I/O thread of the device has failed';
 
@@ -33,9 +39,9 @@ const WORKER_DIED_MESSAGE = 'the I/O thread of the device has failed';
 export class WorkerExport implements HandoffTarget {
   readonly name: string;
   readonly description = '';
-  readonly snapshots = new SnapshotExports<WorkerSnapshotExport>(
+  readonly snapshots = new SnapshotExports<WorkerChildExport>(
     () => this.checkpoints,
-    (snapshot) => new WorkerSnapshotExport(this, snapshot),
+    (snapshot) => new WorkerChildExport(this, snapshot),
   );
   private readonly runner: WorkerRunner;
   private readonly clients = new Map<number, WorkerClient>();
@@ -95,9 +101,13 @@ export class WorkerExport implements HandoffTarget {
     return listDirtyBitmaps(this.checkpoints, null);
   }
 
-  /** Returns the number of clients of a snapshot, or of the device itself (null). */
-  countClients(snapshot: Checkpoint | null): number {
-    return [...this.clients.values()].filter((client) => client.snapshot?.era === snapshot?.era)
+  get incoming(): HandoffTarget {
+    return new WorkerChildExport(this, undefined);
+  }
+
+  countClients(view: View): number {
+    const getKey = (entry: View) => (entry === INCOMING_NAME ? entry : entry?.era);
+    return [...this.clients.values()].filter((client) => getKey(client.view) === getKey(view))
       .length;
   }
 
@@ -142,14 +152,15 @@ export class WorkerExport implements HandoffTarget {
     earlyData: Uint8Array,
     agreement: NegotiatedOptions,
     onClosed: (reason: string, byRequest: boolean) => void,
-    snapshot: Checkpoint | null = null,
+    view: View = null,
   ): HandedOffClient | undefined {
     const copies = duplicateFds(fds);
     if (copies === undefined) return undefined;
     this.lastClientId += 1;
     const id = this.lastClientId;
-    this.clients.set(id, { fds: copies, onClosed, snapshot });
-    this.runner.connect(id, copies, earlyData, agreement, snapshot?.id ?? null);
+    this.clients.set(id, { fds: copies, onClosed, view });
+    const ref = view === INCOMING_NAME ? view : (view?.id ?? null);
+    this.runner.connect(id, copies, earlyData, agreement, ref);
     // If the I/O thread is dead, report the client as closed from here, because the thread cannot
     // do so. The runner has already closed the descriptors.
     if (this.isDead) setImmediate(() => this.onClientClosed(id, WORKER_DIED_MESSAGE));
@@ -184,37 +195,42 @@ export class WorkerExport implements HandoffTarget {
   }
 }
 
-/** The export of a snapshot. Its clients and its shutdown are managed by the device's export. */
-class WorkerSnapshotExport implements HandoffTarget {
+/**
+ * The export of a snapshot, or `DEVICE@incoming` if `snapshot` is undefined. Its clients and its
+ * shutdown are managed by the device's export.
+ */
+class WorkerChildExport implements HandoffTarget {
   readonly name: string;
   readonly description: string;
   readonly sizeBytes: number;
   readonly transmissionFlags: number;
   readonly logicalBlockBytes: number;
   readonly preferredBlockBytes: number;
-  readonly readOnly = true;
+  readonly readOnly: boolean;
   readonly contexts = [CONTEXT.ALLOCATION];
   readonly parent: WorkerExport;
-  readonly snapshot: Checkpoint;
+  readonly snapshot: Checkpoint | undefined;
 
-  constructor(parent: WorkerExport, snapshot: Checkpoint) {
+  constructor(parent: WorkerExport, snapshot: Checkpoint | undefined) {
     this.parent = parent;
     this.snapshot = snapshot;
-    this.name = `${parent.name}@${snapshot.name}`;
-    this.description = formatSnapshotDescription(snapshot);
-    this.transmissionFlags = parent.transmissionFlags | TRANSMISSION_FLAG.READ_ONLY;
+    this.name = `${parent.name}@${snapshot?.name ?? INCOMING_NAME}`;
+    this.description = snapshot ? formatSnapshotDescription(snapshot) : '';
+    this.readOnly = snapshot !== undefined;
+    this.transmissionFlags =
+      parent.transmissionFlags | (snapshot ? TRANSMISSION_FLAG.READ_ONLY : 0);
     this.logicalBlockBytes = parent.logicalBlockBytes;
     this.preferredBlockBytes = parent.preferredBlockBytes;
-    const bytes = sectorsToBytes(snapshot.sectors);
+    const bytes = snapshot ? sectorsToBytes(snapshot.sectors) : parent.sizeBytes;
     this.sizeBytes = bytes - (bytes % this.logicalBlockBytes);
   }
 
   get bitmaps(): readonly DirtyBitmap[] {
-    return listDirtyBitmaps(this.parent.checkpoints, this.snapshot);
+    return this.snapshot ? listDirtyBitmaps(this.parent.checkpoints, this.snapshot) : [];
   }
 
   get connections(): number {
-    return this.parent.countClients(this.snapshot);
+    return this.parent.countClients(this.snapshot ?? INCOMING_NAME);
   }
 
   get requestsInFlight(): number {
@@ -235,7 +251,7 @@ class WorkerSnapshotExport implements HandoffTarget {
   }
 
   take(...args: Parameters<HandoffTarget['take']>): HandedOffClient | undefined {
-    return this.parent.take(...args, this.snapshot);
+    return this.parent.take(...args, this.snapshot ?? INCOMING_NAME);
   }
 }
 

@@ -72,7 +72,7 @@ export type ToWorker =
       readonly fds: ClientFds;
       readonly earlyData: Uint8Array;
       readonly agreement: NegotiatedOptions;
-      /** The ID of the snapshot that the client has opened, or null for the device itself. */
+      /** The ID of the snapshot that the client has opened, `incoming`, or null for the device itself. */
       readonly snapshotId: string | null;
     }
   | { readonly kind: 'hang-up'; readonly id: number }

@@ -71,7 +71,12 @@ type Scenarios = Readonly<Record<string, () => Promise<void>>>;
  */
 const COMMANDS: Record<
   CommandName,
-  Scenarios | 'changes no running device' | 'see test/vm' | 'see snapshots.test.ts'
+  | Scenarios
+  | 'changes no running device'
+  | 'see test/vm'
+  | 'see snapshots.test.ts'
+  | 'see replicate.test.ts'
+  | 'see restore.test.ts'
 > = {
   // options.test.ts checks the effect of every option.
   set: {
@@ -129,6 +134,12 @@ const COMMANDS: Record<
   },
   'snapshot-abandon': 'see snapshots.test.ts',
   'transfer-report': 'changes no running device',
+  'incoming-open': 'see replicate.test.ts',
+  'incoming-begin': 'see replicate.test.ts',
+  'incoming-progress': 'see replicate.test.ts',
+  'incoming-commit': 'see replicate.test.ts',
+  'incoming-close': 'see replicate.test.ts',
+  'incoming-drop-snapshots': 'see restore.test.ts',
   'snapshot-ls': 'changes no running device',
   'snapshot-diff': 'changes no running device',
   suspend: {

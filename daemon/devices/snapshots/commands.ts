@@ -5,7 +5,7 @@
  */
 import { randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
-import type { Checkpoint } from '../../../core/base/snapshots.ts';
+import { INCOMING_NAME, type Checkpoint } from '../../../core/base/snapshots.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import type { CommandArgs } from '../../../core/control/messages.ts';
@@ -54,8 +54,6 @@ export interface SnapshotHost {
   getAttachedPath(name: string): string | undefined;
 }
 
-/** The export `DEVICE@incoming` is reserved for transfers into the device. */
-const RESERVED_NAME = 'incoming';
 /** How long the start of a device waits for its store. A long rollback continues afterward. */
 const LOAD_WAIT_MS = 10_000;
 const SYNC_WAIT_MS = 5000;
@@ -87,7 +85,7 @@ async function releaseBackupSnapshot({ runner }: Device, id: string): Promise<vo
 
 /** The snapshot commands of all devices. Each method throws a ControlError if it is refused. */
 export class SnapshotCommands {
-  private readonly host: SnapshotHost;
+  readonly host: SnapshotHost;
   /** The additions of a store that are in progress. */
   private readonly additions = new Map<Device, Promise<void>>();
 
@@ -284,7 +282,7 @@ export class SnapshotCommands {
   }
 
   /** Returns a device whose store can do I/O now. `verb` completes "cannot ... NAME". */
-  private async getActive(name: string, verb: string): Promise<Device> {
+  async getActive(name: string, verb: string): Promise<Device> {
     const device = this.host.getRunning(name);
     if (device.currentLegs.isReadOnly)
       throw snapshotError(`${verb} ${name}`, name, { code: 'read-only' });
@@ -295,7 +293,8 @@ export class SnapshotCommands {
     return device;
   }
 
-  private describe(
+  /** Converts a checkpoint of `device` to the form that commands report. */
+  describe(
     device: string,
     checkpoint: Checkpoint & { readonly usedBytes?: number },
   ): CheckpointInfo {
@@ -321,7 +320,7 @@ function checkRequest(device: string, request: CreateRequest): void {
     new ControlError('bad-argument', `cannot ${action}: ${reason}`);
   const failure = checkCreate([], request);
   if (failure !== null) throw snapshotError(action, device, failure);
-  if (request.name === RESERVED_NAME) throw refuse('that name is reserved. Choose another name');
+  if (request.name === INCOMING_NAME) throw refuse('that name is reserved. Choose another name');
   // Without a label, retention would remove snapshots that were taken manually.
   if (request.keep !== undefined && request.label === '')
     throw refuse('--keep applies to the snapshots with one label. Add --label LABEL');

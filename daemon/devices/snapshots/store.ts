@@ -18,7 +18,7 @@ import type { SnapshotStatus } from '../../../core/base/snapshots.ts';
 import { formatBytes, MAX_SECTORS, sectorsCeil, sectorsToBytes } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
-import { snapshotError } from '../../../core/control/snapshots.ts';
+import { chooseStoreBytes, snapshotError } from '../../../core/control/snapshots.ts';
 import { computeMinLegSectors, locateTrailer } from '../../../core/mirror/format/layout.ts';
 import { BLOCK_SECTORS, roundUp } from '../../../core/snapshot/layout.ts';
 import { countSpecRegions } from '../../table/geometry.ts';
@@ -41,10 +41,6 @@ import {
   type StoreRequest,
 } from './new-store.ts';
 
-/** A store that is added automatically has a fifth of the device's size, but at least 4 MiB. */
-const DEFAULT_STORE_SHARE = 0.2;
-const MIN_DEFAULT_STORE_BYTES = 4 * 2 ** 20;
-
 /** The arguments of `dmio resize`. */
 export interface ResizeRequest extends StoreRequest {
   readonly sizeBytes?: number | undefined;
@@ -63,11 +59,6 @@ export async function getStoreStatus({ runner }: Device): Promise<SnapshotStatus
 /** Returns true if the mirror is larger than the origin, whether or not the store is formatted. */
 export function hasStoreSpace({ definition, runner }: Device): boolean {
   return definition.spec.sectors > runner.getLowerInfo().sectors;
-}
-
-/** Returns the size of the store that the first snapshot adds to a device of `sizeBytes`. */
-function chooseStoreBytes(sizeBytes: number): number {
-  return Math.max(MIN_DEFAULT_STORE_BYTES, roundUp(sizeBytes * DEFAULT_STORE_SHARE, 2 ** 20));
 }
 
 /**

@@ -5,6 +5,7 @@ import { EXIT } from '../../../core/control/error.ts';
 import type { CommandName, ControlRequest } from '../../../core/control/messages.ts';
 import type { OverviewReport } from '../../../core/control/status.ts';
 import type { Attachments } from '../../../daemon/attach/attachments.ts';
+import type { IncomingTransfers } from '../../../daemon/devices/snapshots/incoming.ts';
 import { StatsHistory } from '../../../daemon/monitoring/stats-history.ts';
 import { createCommandHandler } from '../../../daemon/control/commands.ts';
 import { createDeviceManager } from '../../support/daemon/device-manager.ts';
@@ -26,6 +27,7 @@ const handler = createCommandHandler({
   manager,
   history: new StatsHistory((name) => manager.stats(name)),
   attachments: attachments as Attachments,
+  incoming: {} as IncomingTransfers,
   isConfigured: () => false,
   getWarnings: () => [],
   getOptionWarnings: () => [],
