@@ -34,6 +34,8 @@ const SLOW = [
   'commands/options',
   'commands/remote-legs',
   'commands/remove-busy',
+  'commands/replicate',
+  'commands/restore',
   'commands/snapshots',
   'commands/backup',
   'commands/bit-rot',

@@ -35,6 +35,7 @@ import {
   addTable,
   addTargets,
 } from './commands/simple-commands.ts';
+import { addReplicate, addRestore } from './commands/receive.ts';
 import { addReload } from './commands/reload.ts';
 import { addRemove } from './commands/remove.ts';
 import { addResync } from './commands/resync.ts';
@@ -63,6 +64,8 @@ const COMMAND_GROUPS = {
     addLeg,
     addSnapshot,
     addBackup,
+    addRestore,
+    addReplicate,
     addScrub,
     addResize,
     addSet,

@@ -12,7 +12,7 @@ import {
   type TransferKey,
   type TransferProgressReport,
 } from '../core/control/transfers.ts';
-import type { CommandContext } from './context.ts';
+import { parseCountOption, type CommandContext } from './context.ts';
 import { formatProgress } from './format/text.ts';
 import { shouldShowProgress } from './terminal/progress.ts';
 import { ProgressLine } from './terminal/screen.ts';
@@ -61,6 +61,13 @@ export function addTransferOptions(command: Command): Command {
       ),
     )
     .option('--forget', 'copy nothing, and remove this transfer from the status and the alerts');
+}
+
+/** Parses the number of copies to keep. */
+export function parseKeepOption(text: string): number {
+  const count = parseCountOption(text);
+  if (count === 0) throw new InvalidArgumentError('Expected at least 1.');
+  return count;
 }
 
 /** Parses a limit in bytes per second. The minimum catches a number without its unit. */

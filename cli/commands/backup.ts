@@ -1,16 +1,17 @@
 // `dmio backup` writes a snapshot of a device to a directory as a raw image (daemon/transfer).
 
 import { resolve } from 'node:path';
-import { InvalidArgumentError, type Command } from 'commander';
+import type { Command } from 'commander';
 import { escapeControlChars } from '../../core/base/control-chars.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { CommandContext, parseCountOption, parseSocketOption, withExample } from '../context.ts';
+import { CommandContext, parseSocketOption, withExample } from '../context.ts';
 import { formatBackup } from '../format/transfers.ts';
 import {
   addTransferOptions,
   forgetTransfer,
   parseDurationOption,
+  parseKeepOption,
   trackTransfer,
   withTransferProgress,
   type TransferCliOptions,
@@ -44,7 +45,11 @@ export function addBackup(program: Command): void {
     )
     .argument('<NAME|NAME@SNAPSHOT>', 'the device, or an existing snapshot of it')
     .argument('<DIR>', 'a directory for this device alone, created if necessary', parseSocketOption)
-    .option('--keep <COUNT>', 'after a success, remove all but the newest COUNT images', parseKeep);
+    .option(
+      '--keep <COUNT>',
+      'after a success, remove all but the newest COUNT images',
+      parseKeepOption,
+    );
   addTransferOptions(command)
     .option(
       '--compare-every <TIME>',
@@ -63,12 +68,6 @@ export function addBackup(program: Command): void {
   command.action((target: string, directory: string, options: BackupOptions) =>
     runBackup(new CommandContext(command), target, resolve(directory), options),
   );
-}
-
-function parseKeep(text: string): number {
-  const count = parseCountOption(text);
-  if (count === 0) throw new InvalidArgumentError('Expected at least 1.');
-  return count;
 }
 
 async function runBackup(

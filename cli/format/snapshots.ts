@@ -49,8 +49,10 @@ function formatUsage({ usedBytes, capacityBytes }: StoreUsage): string {
 
 function formatPending({ pending }: StoreUsage): string {
   if (pending === null) return '';
-  const what = pending.kind === 'rollback' ? 'a rollback' : 'an incoming transfer';
-  return `; ${what} has not finished, so clients cannot use the device`;
+  if (pending.kind === 'rollback')
+    return '; a rollback has not finished, so clients cannot use the device';
+  const remedy = 'If it was interrupted, repeat it, or roll back to the newest snapshot';
+  return `; a restore or replication has not finished, so clients cannot use the device. ${remedy}`;
 }
 
 /** Returns the `snapshots` line of `dmio status`. */

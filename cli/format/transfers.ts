@@ -1,10 +1,12 @@
-// Formats the result of a backup, and the state of recurring backups and replications.
+// Formats the result of a transfer, and the state of recurring backups and replications.
 
 import { formatBytes } from '../../core/base/units.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import {
   describeTransfer,
   type BackupReport,
+  type ReplicationReport,
+  type RestoreReport,
   type TransferStatus,
 } from '../../core/control/transfers.ts';
 import { formatAddedStore } from './snapshots.ts';
@@ -24,6 +26,46 @@ export function formatBackup(report: BackupReport): string[] {
     `${kind} backup: read ${formatBytes(readBytes)} of ${formatBytes(report.sizeBytes)}, ` +
       `wrote ${formatBytes(writtenBytes)}${copied}, in ${formatDuration(report.durationMs / 1000)}`,
     ...report.removed.map((path) => `removed ${path}`),
+  ];
+}
+
+/** Returns the output of `dmio restore`. */
+export function formatRestore(report: RestoreReport): string[] {
+  const { name, snapshot, writtenBytes, zeroedBytes, sizeBytes } = report;
+  const time = new Date(snapshot.timeMs).toISOString().replace(/\.\d+/, '');
+  const amount = `${formatBytes(writtenBytes + zeroedBytes)} of ${formatBytes(sizeBytes)}`;
+  const duration = formatDuration(report.durationMs / 1000);
+  return formatReceived(
+    report,
+    `restored ${name} to its state of ${time}: wrote ${amount}, in ${duration}`,
+  );
+}
+
+/** Returns the output of `dmio replicate`. */
+export function formatReplication(report: ReplicationReport): string[] {
+  const { name, snapshot, readBytes, sizeBytes, comparedBytes } = report;
+  if (report.upToDate) return [`${name} is up to date: it holds ${snapshot.name}`];
+  const kind = report.resumed ? 'resumed' : report.incremental ? 'incremental' : 'full';
+  const amount = `${formatBytes(readBytes)} of ${formatBytes(sizeBytes)}`;
+  const duration = formatDuration(report.durationMs / 1000);
+  const summary = `received ${name}@${snapshot.name}, ${kind}: read ${amount}, in ${duration}`;
+  const reason = `all data was compared, because the source knows no state that ${name} held`;
+  return [
+    ...formatReceived(report, summary),
+    ...(comparedBytes > 0 && !report.incremental ? [reason] : []),
+    ...report.removed.map((old) => `removed snapshot ${name}@${old}`),
+  ];
+}
+
+function formatReceived(report: Omit<RestoreReport, 'image'>, summary: string): string[] {
+  const { name, created, previous, sizeBytes } = report;
+  const rollback = `dmio snapshot rollback ${shellQuote(`${name}@${previous}`)}`;
+  return [
+    ...(created ? [`created device ${name} of ${formatBytes(sizeBytes)}`] : []),
+    summary,
+    ...(previous === null
+      ? []
+      : [`the earlier content is kept as a snapshot. To return to it, run: ${rollback}`]),
   ];
 }
 

@@ -9,6 +9,8 @@
  * control connection that created it closes, or at the next start of the device.
  */
 export const BACKUP_LABEL = 'dmio-backup';
+/** The label of the snapshots that `dmio replicate` has received, to which `--keep` applies. */
+export const REPLICA_LABEL = 'replica';
 /** Allows one nightly run to be late, or to take most of a day. */
 export const DEFAULT_MAX_AGE_SECONDS = 2 * 86400;
 export const TRANSFER_KINDS = ['backup', 'replication'] as const;
@@ -81,6 +83,41 @@ export interface BackupReport {
   /** The images that `--keep` has removed. */
   readonly removed: readonly string[];
   readonly warnings: readonly string[];
+}
+
+/** The result of `dmio restore`. */
+export interface RestoreReport extends Pick<
+  BackupReport,
+  'name' | 'snapshot' | 'sizeBytes' | 'durationMs' | 'warnings'
+> {
+  readonly image: string;
+  /** True if the command has created the device. */
+  readonly created: boolean;
+  /** True if an interrupted transfer had left the device half written. */
+  readonly resumed: boolean;
+  /** The snapshot that holds the overwritten content, or null if there is none. */
+  readonly previous: string | null;
+  /** Read from the source. */
+  readonly readBytes: number;
+  /** Written to the device. */
+  readonly writtenBytes: number;
+  /** Zeroed in the device without being read. */
+  readonly zeroedBytes: number;
+}
+
+/** The result of `dmio replicate`. `previous` is set only if `--force` has overwritten data. */
+export interface ReplicationReport extends Omit<RestoreReport, 'image'> {
+  /** The export of the source's snapshot, as DEVICE@NAME. */
+  readonly source: string;
+  /** True if there was nothing to transfer. */
+  readonly upToDate: boolean;
+  /** False if the source knows no state that any part of the device holds. */
+  readonly incremental: boolean;
+  readonly comparedBytes: number;
+  /** Found to differ although no change was tracked, and repaired. */
+  readonly mismatchedBytes: number;
+  /** The snapshots that `--keep` has turned into bookmarks. */
+  readonly removed: readonly string[];
 }
 
 /** Returns a phrase such as "backup to /backup/data". */

@@ -13,13 +13,24 @@ import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { ByteRange } from '../../core/control/snapshots.ts';
 import { BACKUP_LABEL } from '../../core/control/transfers.ts';
 import { CHECKPOINTS_QUERY, DIRTY_BITMAP_PREFIX } from '../../core/nbd/proto.ts';
-import type { NbdUri } from '../../core/nbd/uri.ts';
+import { parseNbdUri, type NbdUri } from '../../core/nbd/uri.ts';
 import { checkIdentity } from '../../core/snapshot/checkpoints.ts';
 import { describeExport, NbdClient } from './nbd-client.ts';
 import type { TransferSource } from './plan.ts';
 
 /** The flag of a changed range in a dirty bitmap (qemu's NBD_STATE_DIRTY). */
 const STATE_DIRTY = 1;
+
+/**
+ * Parses the URI of a device or snapshot that the user has given.
+ * @throws ControlError with code `bad-argument`
+ */
+export function parseSourceUri(text: string): NbdUri {
+  const uri = parseNbdUri(text);
+  if (typeof uri !== 'string' && splitSnapshotName(uri.exportName).device !== '') return uri;
+  const reason = typeof uri === 'string' ? uri : 'expected a device name, as in nbds://HOST/data';
+  throw new ControlError('bad-argument', `invalid source ${JSON.stringify(text)}: ${reason}`);
+}
 
 /** An open snapshot export. The caller must close it. */
 export class NbdSource implements TransferSource {
@@ -30,6 +41,8 @@ export class NbdSource implements TransferSource {
   readonly history: readonly string[];
   /** The export as DEVICE@NAME. */
   readonly exportName: string;
+  /** True if the URI named only the device, and thereby its newest snapshot. */
+  readonly isNewest: boolean;
   /** Names the snapshot by its ID. */
   private readonly uri: NbdUri;
   private readonly client: NbdClient;
@@ -77,7 +90,8 @@ export class NbdSource implements TransferSource {
     checkpoint: CheckpointIdentity,
     checkpointIds: readonly string[],
   ) {
-    const { device } = splitSnapshotName(uri.exportName);
+    const { device, snapshot } = splitSnapshotName(uri.exportName);
+    this.isNewest = snapshot === null;
     const earlierCount = Math.max(0, checkpointIds.indexOf(checkpoint.id));
     this.checkpoint = checkpoint;
     this.sizeBytes = client.sizeBytes;

@@ -1,14 +1,21 @@
 // Checks that every backup is identical to its snapshot over many generations with kills, on ext4
-// and on XFS, which has reflinks. For a longer run, set GENERATIONS, and SEED to repeat a run.
+// and on XFS, which has reflinks, and that the same holds for the snapshots of a replica.
+// For a longer run, set GENERATIONS, and SEED to repeat a run.
 import { readFileSync } from 'node:fs';
 
+import { call, ControlConnection } from '../../cli/client/connection.ts';
 import { Prng } from '../../core/base/prng.ts';
 import { BackupImage } from '../../daemon/transfer/image.ts';
+import { NbdSource, parseSourceUri } from '../../daemon/transfer/nbd-source.ts';
+import { replicate } from '../../daemon/transfer/replicate.ts';
 import { backUpHere, listImages, startSlowBackup } from '../support/daemon/backups.ts';
-import { runGenerations, type Follower } from '../support/daemon/generations.ts';
+import { readExport, runGenerations, type Follower } from '../support/daemon/generations.ts';
 import { mountLoopFilesystem } from '../support/process/faulty-leg.ts';
+import { startProgram } from '../support/process/programs.ts';
 import { describeAsRoot } from '../support/process/root-only.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
+import { DMIO } from '../support/process/test-process.ts';
+import { pollUntil } from '../support/util/poll.ts';
 
 const GENERATIONS = Number(process.env['GENERATIONS'] ?? 30);
 const KEEP = 3;
@@ -54,11 +61,67 @@ function followWithBackups(directory: string, hasReflinks: boolean): Follower {
   };
 }
 
+function followWithReplica(name: string): Follower {
+  const expected = new Map<string, Buffer>();
+  const socket = sandbox.path('control.sock');
+  let wasInterrupted = false;
+  const check = async (entries: readonly [string, Buffer][]): Promise<void> => {
+    for (const [snapshot, content] of entries) {
+      const isEqual = (await readExport(sandbox, `${name}@${snapshot}`)).equals(content);
+      expect({ snapshot, isEqual }).toEqual({ snapshot, isEqual: true });
+    }
+  };
+  return {
+    checkIntact: () => check([...expected].slice(-KEEP)),
+    startSlowly: async () => {
+      wasInterrupted = true;
+      const flags = '--mirror c.img d.img --snapshot-space 24M --bandwidth-limit 16K'.split(' ');
+      const args = ['--control', socket, 'replicate', sandbox.exportUri('data'), name, ...flags];
+      const run = startProgram(sandbox.dir, DMIO, ...args);
+      await pollUntil(async () => {
+        expect(run.stderr).toBe('');
+        const { devices } = await call(socket, 'snapshot-ls', {});
+        const [copying, , done] =
+          devices.find((entry) => entry.name === name)?.pending?.progress ?? [];
+        return done !== undefined && done.checkpointId === copying?.checkpointId;
+      });
+      return run;
+    },
+    update: async ({ number, snapshot, content }) => {
+      const source = await NbdSource.open(parseSourceUri(sandbox.exportUri('data')));
+      const daemon = new ControlConnection(socket);
+      const report = await replicate(daemon, source, {
+        name,
+        keep: KEEP,
+        compare: number % 12 === 0,
+        force: false,
+        isNew: false,
+        onAccepted: () => Promise.resolve(),
+      }).finally(() => {
+        daemon.close();
+        source.close();
+      });
+      expect({ number, ...report }).toMatchObject({
+        number,
+        snapshot: { name: snapshot },
+        incremental: true,
+        resumed: wasInterrupted,
+        mismatchedBytes: 0,
+        warnings: [],
+      });
+      wasInterrupted = false;
+      expected.set(snapshot, content);
+      await check([...expected].slice(-KEEP).filter((_, index) => index !== 1));
+    },
+  };
+}
+
 describeAsRoot('on loop devices', () => {
   it(`every copy is identical to its snapshot over ${GENERATIONS} generations (seed ${seed})`, async () => {
     await runGenerations(sandbox, new Prng(seed), GENERATIONS, [
       followWithBackups(`${mountLoopFilesystem(sandbox.dir, 'ext4')}/data`, false),
       followWithBackups(`${mountLoopFilesystem(sandbox.dir, 'xfs')}/data`, true),
+      followWithReplica('copy'),
     ]);
     expect(sandbox.getStatus('data').snapshots).toMatchObject({ count: 4, dropped: [] });
   }, 600_000);

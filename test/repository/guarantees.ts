@@ -157,6 +157,8 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     checksums: ['commands/checksums', 'enables checksums on a running mirror'],
     verify: ['commands/checksums', 'verifies a backup of a leg, and lists its corrupt ranges'],
+    restore: ['commands/restore', 'writes only the differences, and can be rolled back'],
+    replicate: ['commands/replicate', 'transfers only the changes, and keeps earlier snapshots'],
     complete: [
       'commands/cli',
       'completes commands, options and device names, and generates a working bash script',

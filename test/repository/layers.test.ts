@@ -60,6 +60,10 @@ const DYNAMIC_IMPORT_EXCEPTIONS = [
   { from: 'cli/commands/zero-superblock.ts', to: 'daemon/tools/zero-superblock.ts' },
   { from: 'cli/commands/verify.ts', to: 'daemon/transfer/image.ts' },
   { from: 'cli/commands/backup.ts', to: 'daemon/transfer/backup.ts' },
+  { from: 'cli/commands/receive.ts', to: 'daemon/transfer/image.ts' },
+  { from: 'cli/commands/receive.ts', to: 'daemon/transfer/nbd-source.ts' },
+  { from: 'cli/commands/receive.ts', to: 'daemon/transfer/replicate.ts' },
+  { from: 'cli/commands/receive.ts', to: 'daemon/transfer/restore.ts' },
 ];
 
 /**

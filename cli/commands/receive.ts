@@ -1,0 +1,260 @@
+/*
+ * `dmio restore` and `dmio replicate`, the two commands that overwrite a device: one from a backup
+ * image, the other from a snapshot of another dmiod. The work is done in daemon/transfer.
+ */
+
+import { resolve } from 'node:path';
+import type { Command } from 'commander';
+import { escapeControlChars } from '../../core/base/control-chars.ts';
+import { formatBytes } from '../../core/base/units.ts';
+import { ControlError } from '../../core/control/error.ts';
+import { reflow } from '../../core/control/reflow.ts';
+import { chooseStoreBytes } from '../../core/control/snapshots.ts';
+import type { ReplicationReport } from '../../core/control/transfers.ts';
+import {
+  collectLegsOption,
+  CommandContext,
+  parseSocketOption,
+  resolveLegPath,
+  withExample,
+} from '../context.ts';
+import { formatReplication, formatRestore } from '../format/transfers.ts';
+import { addStoreFlags, toStoreArgs, type StoreFlags } from '../store-options.ts';
+import {
+  addTransferOptions,
+  forgetTransfer,
+  parseBandwidthOption,
+  parseKeepOption,
+  trackTransfer,
+  withTransferProgress,
+  type TransferCliOptions,
+} from '../transfer.ts';
+import { isServedHere } from './snapshot.ts';
+
+interface ReceiveOptions extends StoreFlags, TransferCliOptions {
+  mirror?: string[];
+  force?: boolean;
+  keep?: number;
+  ifActive?: boolean;
+}
+
+/** Registers `dmio restore`. */
+export function addRestore(program: Command): void {
+  const command = program
+    .command('restore')
+    .summary('replace the content of a device with a backup, or create the device from it')
+    .description(
+      reflow(`
+        Verify a backup image, and write the blocks that differ to the mirror NAME. The device must be
+        detached and have no clients. Its present content is kept as a snapshot, so that "dmio snapshot
+        rollback" can undo the restore. A device that is smaller than the image is grown.
+
+        Clients never see a partial restore. After an interruption, the device stays closed until you
+        repeat the command or roll back.
+
+        Exit status: 0 on success. 13 means that the image is damaged.
+      `),
+    )
+    .argument('<IMAGE>', 'an image that "dmio backup" has written', parseSocketOption)
+    .argument('<NAME>', 'the device to overwrite or create');
+  addCreationFlags(command)
+    .option(
+      '--force',
+      'drop snapshots if the store is too small; with --mirror, overwrite used legs',
+    )
+    .option('--bandwidth-limit <SIZE>', 'read at most SIZE per second', parseBandwidthOption);
+  withExample(
+    command,
+    'dmio restore /backup/data/data-2026-05-04T020000.000Z.img data',
+    'dmio restore /backup/data/data-2026-05-04T020000.000Z.img data --mirror /dev/sdb /dev/sdc',
+  );
+  command.action((image: string, name: string, options: ReceiveOptions) => {
+    checkCreationFlags(command, options);
+    return runRestore(new CommandContext(command), resolve(image), name, options);
+  });
+}
+
+/** Registers `dmio replicate`. */
+export function addReplicate(program: Command): void {
+  const command = program
+    .command('replicate')
+    .summary('update a local replica from the snapshots of another dmiod')
+    .description(
+      reflow(`
+        Copy the newest snapshot of the device at URI to the local mirror NAME, where it also becomes a
+        snapshot. After the first run, only the changed blocks are transferred. The command needs only
+        read access, so the source must take its own snapshots. The replica grows with the source.
+
+        The replica is closed to clients during a transfer, but its earlier snapshots remain readable.
+        An interrupted transfer resumes at the next run. To fail over, just use the replica. To fail
+        back, run this command on the original host with --force.
+
+        Exit status: 0 on success. 5 means that the device is in use or holds other data. 13 means that
+        --compare found and repaired differences.
+      `),
+    )
+    .argument('<URI>', 'the source, such as nbds://HOST/DEVICE or nbds://HOST/DEVICE@SNAPSHOT')
+    .argument('<NAME>', 'the device to update or create')
+    .option('--keep <COUNT>', 'keep only the newest COUNT received snapshots', parseKeepOption)
+    .option(
+      '--force',
+      'overwrite data that did not come from the source, after taking a snapshot of it; ' +
+        'with --mirror, overwrite used legs',
+    );
+  addTransferOptions(addCreationFlags(command)).option(
+    '--if-active',
+    'do nothing if this host does not serve the device, as on a standby node',
+  );
+  withExample(
+    command,
+    'dmio replicate nbds://primary.example.org/data copy --mirror /srv/a.img /srv/b.img',
+    'dmio replicate nbds://primary.example.org/data copy --keep 48 --bandwidth-limit 10M',
+  );
+  command.action((uri: string, name: string, options: ReceiveOptions) => {
+    checkCreationFlags(command, options);
+    return runReplicate(new CommandContext(command), uri, name, options);
+  });
+}
+
+function addCreationFlags(command: Command): Command {
+  const help = 'if the device does not exist, create it with these legs and the size of the source';
+  command.option('--mirror <LEG...>', help, collectLegsOption);
+  addStoreFlags(
+    command,
+    'with --mirror, the size of the snapshot store (default: 20% of the size)',
+  );
+  return command;
+}
+
+function checkCreationFlags(command: Command, options: ReceiveOptions): void {
+  if (options.mirror === undefined && (options.snapshotSpace ?? options.chunkSize) !== undefined)
+    command.error('error: --snapshot-space and --chunk-size require --mirror');
+}
+
+async function runRestore(
+  context: CommandContext,
+  path: string,
+  name: string,
+  options: ReceiveOptions,
+): Promise<void> {
+  const startMs = Date.now();
+  const { BackupImage } = await import('../../daemon/transfer/image.ts');
+  const { restore } = await import('../../daemon/transfer/restore.ts');
+  const image = await BackupImage.open(path);
+  const daemon = context.connect();
+  try {
+    const created = await ensureDevice(context, name, image.sizeBytes, options);
+    const result = await restore(daemon, image, {
+      name,
+      force: options.force === true,
+      isNew: created,
+      bytesPerSecond: options.bandwidthLimit,
+      runPass: (pass, action) => withTransferProgress(context, `${name}: ${pass}`, action),
+    });
+    const report = { ...result, created, durationMs: Date.now() - startMs };
+    context.print(report, formatRestore(report));
+    printWarnings(report.warnings);
+  } finally {
+    daemon.close();
+    await image.close();
+  }
+}
+
+async function runReplicate(
+  context: CommandContext,
+  uriText: string,
+  name: string,
+  options: ReceiveOptions,
+): Promise<void> {
+  const peer = toPeer(uriText);
+  const tracked = { name, kind: 'replication', peer, maxAgeSeconds: options.maxAge } as const;
+  if (options.ifActive === true && !(await isServedHere(context, name))) {
+    const skipped = `this host does not serve ${name}, so nothing was replicated`;
+    context.print({ name, snapshot: null }, [skipped]);
+    return;
+  }
+  if (options.forget === true) return forgetTransfer(context, tracked);
+  const startMs = Date.now();
+  const { NbdSource, parseSourceUri } = await import('../../daemon/transfer/nbd-source.ts');
+  const { replicate } = await import('../../daemon/transfer/replicate.ts');
+  const uri = parseSourceUri(uriText);
+  await trackTransfer(context, tracked, async (tracker) => {
+    const source = await NbdSource.open(uri);
+    const daemon = context.connect();
+    try {
+      const created = await ensureDevice(context, name, source.sizeBytes, options);
+      const result = await withTransferProgress(context, name, (onProgress) =>
+        replicate(daemon, source, {
+          name,
+          force: options.force === true,
+          isNew: created,
+          keep: options.keep,
+          compare: options.compare,
+          bytesPerSecond: options.bandwidthLimit,
+          onAccepted: () => tracker.started(),
+          onProgress,
+        }),
+      );
+      const report = { ...result, created, durationMs: Date.now() - startMs };
+      context.print(report, formatReplication(report));
+      printWarnings(report.warnings);
+      await tracker.succeeded(report.snapshot.timeMs);
+      if (report.mismatchedBytes > 0) throw mismatchError(report);
+    } finally {
+      daemon.close();
+      source.close();
+    }
+  });
+}
+
+/**
+ * Returns the URI without its snapshot and its connection options, so that the status shows one
+ * transfer for each source device.
+ */
+function toPeer(uri: string): string {
+  const [location = '', query = ''] = uri.split('?');
+  const socket = query.split('&').find((parameter) => parameter.startsWith('socket='));
+  const device = location.replace(/(\/\/[^/]*\/.*?)(@|%40).*/, '$1');
+  return socket === undefined ? device : `${device}?${socket}`;
+}
+
+/**
+ * Creates the device if `--mirror` was given and the device does not exist, and returns true if it
+ * did. An existing device must have those legs, so that the same command can resume a transfer but
+ * cannot overwrite another device that happens to have the name.
+ */
+async function ensureDevice(
+  context: CommandContext,
+  name: string,
+  sizeBytes: number,
+  options: ReceiveOptions,
+): Promise<boolean> {
+  const mirror = options.mirror?.map(resolveLegPath);
+  const existing = (await context.call('status', {})).devices.find((entry) => entry.name === name);
+  if (existing !== undefined) {
+    if ((mirror ?? []).every((path) => existing.legs.some(({ leg }) => leg === path))) return false;
+    const remedy = 'Choose another name, or omit --mirror to overwrite that device';
+    throw new ControlError('exists', `device ${name} already exists with other legs. ${remedy}`);
+  }
+  if (mirror === undefined) {
+    const remedy = 'To create it, repeat the command with --mirror LEG LEG';
+    throw new ControlError('no-device', `device ${name} does not exist. ${remedy}`);
+  }
+  const store = toStoreArgs({ snapshotSpace: chooseStoreBytes(sizeBytes), ...options });
+  await context.call('create', { name, mirror, sizeBytes, force: options.force, ...store });
+  return true;
+}
+
+function printWarnings(warnings: readonly string[]): void {
+  for (const warning of warnings)
+    process.stderr.write(`dmio: warning: ${escapeControlChars(warning)}\n`);
+}
+
+function mismatchError({ name, mismatchedBytes }: ReplicationReport): ControlError {
+  return new ControlError(
+    'untracked-change',
+    `${formatBytes(mismatchedBytes)} of ${name} differed from the source although no change was tracked. ` +
+      'The newest snapshot has been repaired, but older ones may be wrong. Check the disks of both hosts, ' +
+      'and whether another program writes to their legs',
+  );
+}

@@ -1,0 +1,294 @@
+/*
+ * A device of the local daemon as the target of a restore or a replication. The daemon's side, and
+ * the steps that make such a transfer atomic, are in daemon/devices/snapshots/incoming.ts.
+ */
+
+import { INCOMING_NAME, type CheckpointIdentity } from '../../core/base/snapshots.ts';
+import type { TransferProgress } from '../../core/base/snapshots.ts';
+import { formatBytes, sectorsCeil, sectorsToBytes } from '../../core/base/units.ts';
+import { ControlError } from '../../core/control/error.ts';
+import type { CommandArgs, CommandName, CommandResults } from '../../core/control/messages.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
+import type {
+  ByteRange,
+  CheckpointInfo,
+  IncomingReport,
+  StoreUsage,
+} from '../../core/control/snapshots.ts';
+import { NbdClient } from './nbd-client.ts';
+import {
+  WINDOW_BYTES,
+  type TargetState,
+  type TransferSource,
+  type TransferTarget,
+} from './plan.ts';
+import { addRange, getEnd, intersect, splitRange, toRange } from './ranges.ts';
+
+/** One connection to the control socket. */
+export interface Control {
+  call<C extends CommandName>(command: C, args: CommandArgs<C>): Promise<CommandResults[C]>;
+}
+
+/** What an unfinished transfer has recorded in the device. */
+export interface SavedProgress extends TargetState {
+  /** The checkpoint of this device from which the first of the interrupted runs started. */
+  readonly baseId: string | null;
+}
+
+const NO_ID = '00000000-0000-0000-0000-000000000000';
+const READ_BYTES = 2 ** 20;
+/** The daemon's own timeouts deal with a hung leg, and a mirror may wait long for a lost peer. */
+const LOCAL_TIMEOUT_MS = 24 * 3600_000;
+
+/** A device that is reserved for one transfer. Every method can throw a ControlError. */
+export class Receiver {
+  readonly name: string;
+  /** The device as of the last step. */
+  device: IncomingReport;
+  /** True if the device holds a mixture of two states. */
+  private isTouched: boolean;
+  private readonly control: Control;
+  private client: NbdClient | null = null;
+
+  /**
+   * Reserves the device while `action` runs. If the action fails after the device has been written,
+   * the error also explains how to continue.
+   */
+  static async run<T>(
+    control: Control,
+    name: string,
+    action: (receiver: Receiver) => Promise<T>,
+  ): Promise<T> {
+    const receiver = new Receiver(control, name, await control.call('incoming-open', { name }));
+    try {
+      return await action(receiver);
+    } catch (error) {
+      if (!(error instanceof ControlError) || !receiver.isTouched) throw error;
+      const message = `${error.message}. ${receiver.explainUnfinished(error)}`;
+      throw new ControlError(error.code, message, error.refusal);
+    } finally {
+      receiver.client?.close();
+      // The daemon also ends the reservation when the control connection is lost.
+      await control.call('incoming-close', { name }).catch(() => undefined);
+    }
+  }
+
+  private constructor(control: Control, name: string, device: IncomingReport) {
+    this.control = control;
+    this.name = name;
+    this.device = device;
+    this.isTouched = this.savedProgress !== null;
+  }
+
+  /** The snapshot that holds the content from before the transfer, if there is one. */
+  get pinned(): CheckpointInfo | undefined {
+    return this.find(this.device.store?.pending?.snapshotId);
+  }
+
+  /** The snapshot store, which exists after `begin`. */
+  get store(): StoreUsage {
+    if (this.device.store !== null) return this.device.store;
+    throw new ControlError('internal', `device ${this.name} has no snapshot store`);
+  }
+
+  /** The progress of an earlier run, or null if no run has left the device half written. */
+  get savedProgress(): SavedProgress | null {
+    const [copying, base, ...ranges] = this.device.store?.pending?.progress ?? [];
+    if (copying === undefined || base === undefined) return null;
+    const toId = ({ checkpointId }: TransferProgress) =>
+      checkpointId === NO_ID ? null : checkpointId;
+    return {
+      copyingId: toId(copying),
+      baseId: toId(base),
+      ranges: ranges.map((entry) => ({
+        endBytes: sectorsToBytes(entry.endSector),
+        checkpointId: toId(entry),
+      })),
+    };
+  }
+
+  find(id: string | null | undefined): CheckpointInfo | undefined {
+    return this.device.checkpoints.find((checkpoint) => checkpoint.id === id);
+  }
+
+  /** Returns true if the device has no checkpoints and contains only zeros. */
+  async isBlank(): Promise<boolean> {
+    const { checkpoints, store, sizeBytes } = this.device;
+    if (checkpoints.length > 0) return false;
+    const client = await this.connect(store?.pending?.kind === 'incoming');
+    try {
+      const [buffer, zeros] = [Buffer.alloc(READ_BYTES), Buffer.alloc(READ_BYTES)];
+      for (const window of splitRange(toRange(0, sizeBytes), WINDOW_BYTES)) {
+        for (const extent of await client.listData([window])) {
+          for (const { offsetBytes, lengthBytes } of splitRange(extent, READ_BYTES)) {
+            // Unreadable data is data that the user may still want to rescue.
+            const reading = client.read(buffer.subarray(0, lengthBytes), offsetBytes);
+            if (!(await reading.then(() => buffer.equals(zeros)).catch(() => false))) return false;
+          }
+        }
+      }
+      return true;
+    } finally {
+      client.close();
+    }
+  }
+
+  /**
+   * Closes the device to clients, after growing it to the size of the source if necessary. Returns
+   * the source, extended with zeros to the size of the device.
+   * @param preserveAs the label for a snapshot of the present content, or null to discard it
+   */
+  async begin(source: TransferSource, preserveAs: string | null): Promise<TransferSource> {
+    const args = { name: this.name, sizeBytes: source.sizeBytes, preserveAs };
+    this.device = await this.control.call('incoming-begin', args);
+    return extendWithZeros(source, this.device.sizeBytes);
+  }
+
+  /** Gives up all snapshots, so that the transfer needs no space in the store. */
+  async dropSnapshots(): Promise<void> {
+    this.device = await this.control.call('incoming-drop-snapshots', { name: this.name });
+  }
+
+  /**
+   * Opens the device for the copy engine. Call this after `begin`.
+   * @param toSaved converts the engine's state to what a later run will find in `savedProgress`
+   */
+  async openTarget(
+    state: TargetState,
+    toSaved: (state: TargetState) => SavedProgress,
+  ): Promise<TransferTarget> {
+    const client = (this.client ??= await this.connect(true));
+    return {
+      state,
+      listData: (ranges) => client.listData(ranges),
+      // Unreadable blocks are rewritten. If the connection is at fault, that write reports it.
+      read: (buffer, offsetBytes) =>
+        client.read(buffer, offsetBytes).then(
+          () => [],
+          () => [{ offsetBytes, lengthBytes: buffer.length }],
+        ),
+      write: (buffer, offsetBytes) => client.write(buffer, offsetBytes),
+      zero: (range) => client.zero(range),
+      saveState: async (next) => {
+        // Only a FLUSH on the connection reports that earlier writes were lost in writeback.
+        await client.flush();
+        const progress = encodeProgress(toSaved(next));
+        await this.control.call('incoming-progress', { name: this.name, progress });
+        this.isTouched = true;
+      },
+    };
+  }
+
+  /**
+   * Returns the parts of `range` that were written between the checkpoint `from` and the beginning
+   * of the transfer. Without a pinned snapshot, the transfer's own writes are included.
+   */
+  async listOwnChanges(from: string, range: ByteRange): Promise<ByteRange[]> {
+    const [name, to] = [this.name, this.pinned?.id];
+    const changes: ByteRange[] = [];
+    let offsetBytes = from === to ? null : range.offsetBytes;
+    while (offsetBytes !== null && offsetBytes < getEnd(range)) {
+      const page = await this.control.call('snapshot-diff', { name, from, to, offsetBytes });
+      for (const entry of page.ranges) addRange(changes, entry.offsetBytes, getEnd(entry));
+      offsetBytes = page.nextOffsetBytes;
+    }
+    return intersect(changes, [range]);
+  }
+
+  /** Ends the transfer, and opens the device to clients. */
+  async commit(
+    { id, name, timeMs }: CheckpointIdentity,
+    {
+      label,
+      ...options
+    }: { label: string; kind: CheckpointInfo['kind']; keep?: number | undefined },
+  ): Promise<CommandResults['incoming-commit']> {
+    const args = { name: this.name, checkpoint: { id, name, label, timeMs }, ...options };
+    const report = await this.control.call('incoming-commit', args);
+    this.isTouched = false;
+    return report;
+  }
+
+  /** Returns the refusal of a transfer for whose overwritten data the store has no space. */
+  noSpaceError(action: string, neededBytes: number, freeBytes: number, alternative: string) {
+    const spaceMib = Math.ceil(
+      (this.store.storeBytes + (neededBytes - freeBytes) * 1.05) / 2 ** 20,
+    );
+    return new ControlError(
+      'no-space',
+      `cannot ${action}: keeping the present content takes ${formatBytes(neededBytes)} in the snapshot ` +
+        `store, but only ${formatBytes(freeBytes)} is available. ${alternative}. To enlarge the store ` +
+        `instead, run: dmio resize ${shellQuote(this.name)} --snapshot-space ${spaceMib + 1}M`,
+      { code: 'snapshot', failure: { code: 'no-space', neededBytes, freeBytes } },
+    );
+  }
+
+  /** Returns a warning if the device is larger than the source. */
+  warnIfLarger({ sizeBytes }: TransferSource): string[] {
+    if (this.device.sizeBytes === sizeBytes) return [];
+    const excess = formatBytes(this.device.sizeBytes - sizeBytes);
+    return [`${this.name} is ${excess} larger than the source, and the rest now contains zeros`];
+  }
+
+  private connect(isIncoming: boolean): Promise<NbdClient> {
+    return NbdClient.connect({
+      address: { kind: 'unix', path: this.device.socket },
+      exportName: isIncoming ? `${this.name}@${INCOMING_NAME}` : this.name,
+      tls: null,
+      timeoutMs: LOCAL_TIMEOUT_MS,
+      connections: 1,
+    });
+  }
+
+  private explainUnfinished({ code, refusal }: ControlError): string {
+    const { name, pinned } = this;
+    const enlarge = `dmio resize ${shellQuote(name)} --snapshot-space SIZE`;
+    const rollback = `dmio snapshot rollback ${shellQuote(`${name}@${pinned?.name}`)}`;
+    // A refusal has already named its remedy, whereas a failed write has only an errno.
+    const isFull = code === 'no-space' && refusal === undefined;
+    return [
+      ...(isFull ? [`The snapshot store or a leg is full (to enlarge the store: ${enlarge})`] : []),
+      `Clients cannot use ${name} until the transfer is complete`,
+      'To resume it, repeat the command',
+      ...(pinned === undefined ? [] : [`To return to the earlier content, run: ${rollback}`]),
+    ].join('. ');
+  }
+}
+
+/**
+ * Encodes the progress for the store's header. The first two entries carry only an ID. They cannot
+ * be confused with ranges, which end at multiples of 4 KiB.
+ */
+function encodeProgress({ copyingId, baseId, ranges }: SavedProgress): TransferProgress[] {
+  return [
+    { endSector: 1, checkpointId: copyingId ?? NO_ID },
+    { endSector: 2, checkpointId: baseId ?? NO_ID },
+    ...ranges.map(({ endBytes, checkpointId }) => ({
+      endSector: sectorsCeil(endBytes),
+      checkpointId: checkpointId ?? NO_ID,
+    })),
+  ];
+}
+
+/**
+ * Returns `source` followed by zeros. Checkpoints with the same ID must have the same content on
+ * all devices, so a larger target cannot keep its old data at the end.
+ */
+function extendWithZeros(source: TransferSource, sizeBytes: number): TransferSource {
+  const whole = [toRange(0, source.sizeBytes)];
+  return {
+    checkpoint: source.checkpoint,
+    history: source.history,
+    sizeBytes,
+    listChanges: async (sinceId, range) => {
+      const [part] = intersect([range], whole);
+      return part === undefined ? [] : source.listChanges(sinceId, part);
+    },
+    listData: (ranges) => source.listData(intersect(ranges, whole)),
+    read: async (buffer, offsetBytes) => {
+      const lengthBytes = Math.max(0, Math.min(buffer.length, source.sizeBytes - offsetBytes));
+      buffer.fill(0, lengthBytes);
+      if (lengthBytes > 0) await source.read(buffer.subarray(0, lengthBytes), offsetBytes);
+    },
+  };
+}

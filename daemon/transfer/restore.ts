@@ -1,0 +1,145 @@
+/*
+ * Restores a backup image into a device, in two passes.
+ *
+ * The first pass reads the whole image, which checks it against its checksums, and compares it with
+ * the device. The second pass writes the chunks that differ. A damaged image and a store that is too
+ * small are therefore found before anything is written. The comparison does not rely on changed-block
+ * tracking, because a restore must also undo damage that was never tracked. It also makes a repeated
+ * restore continue where an interrupted one stopped.
+ */
+
+import { formatBytes } from '../../core/base/units.ts';
+import type { ByteRange } from '../../core/control/snapshots.ts';
+import type { RestoreReport, TransferProgressReport } from '../../core/control/transfers.ts';
+import type { BackupImage } from './image.ts';
+import { holdingState, UNKNOWN_STATE } from './plan.ts';
+import { addRange, getEnd, intersect } from './ranges.ts';
+import { Receiver, type Control } from './receiver.ts';
+import { transfer } from './transfer.ts';
+
+interface RestoreOptions {
+  /** The device to overwrite. */
+  readonly name: string;
+  /** Drops snapshots if the store cannot hold the overwritten data. */
+  readonly force: boolean;
+  /** True if the device has just been created, so that its content is of no value. */
+  readonly isNew: boolean;
+  readonly bytesPerSecond?: number | undefined;
+  /** Runs one pass, and may show its progress. */
+  runPass<T>(
+    pass: 'checking' | 'restoring',
+    action: (onProgress?: (progress: TransferProgressReport) => void) => Promise<T>,
+  ): Promise<T>;
+}
+
+type Report = Omit<RestoreReport, 'created' | 'durationMs'>;
+
+/**
+ * Replaces the content of the device with the image.
+ * @throws ControlError with code `bad-image`, `no-space` or `busy` if the restore is refused
+ */
+export function restore(
+  control: Control,
+  image: BackupImage,
+  options: RestoreOptions,
+): Promise<Report> {
+  return Receiver.run(control, options.name, (receiver) => receiveImage(receiver, image, options));
+}
+
+async function receiveImage(
+  receiver: Receiver,
+  image: BackupImage,
+  options: RestoreOptions,
+): Promise<Report> {
+  const { bytesPerSecond } = options;
+  const resumed = receiver.savedProgress !== null;
+  const isWorthless = options.isNew || (await receiver.isBlank());
+  const source = await receiver.begin(image, isWorthless ? null : 'before-restore');
+  // Both passes treat the device as a copy of the image that has deviated. The saved progress must
+  // not claim that, because a replication could rely on the claim.
+  const state = holdingState(source.checkpoint.id, source.sizeBytes);
+  const target = await receiver.openTarget(state, () => ({ ...UNKNOWN_STATE, baseId: null }));
+  const differences = new ChunkSet(receiver.store.chunkBytes, source.sizeBytes);
+  const dryRun = {
+    ...target,
+    write: async ({ length }: Uint8Array, offsetBytes: number) =>
+      Promise.resolve(differences.add({ offsetBytes, lengthBytes: length })),
+    saveState: () => Promise.resolve(),
+  };
+  const checked = await options.runPass('checking', (onProgress) =>
+    transfer(source, dryRun, { compare: true, bytesPerSecond, onProgress }),
+  );
+  const neededBytes = differences.countBytesBelow(receiver.pinned?.sizeBytes ?? 0);
+  const warnings = await makeSpace(receiver, neededBytes, options.force);
+  const listTargetChanges = (range: ByteRange) => Promise.resolve(differences.list(range));
+  const copied = await options.runPass('restoring', (onProgress) =>
+    transfer(source, target, { listTargetChanges, bytesPerSecond, onProgress }),
+  );
+  // A bookmark is enough to keep the next backup incremental, and does not slow down writes.
+  const { label, id, name, timeMs } = image.checkpoint;
+  await receiver.commit(image.checkpoint, { label, kind: 'bookmark' });
+  return {
+    name: receiver.name,
+    image: image.path,
+    snapshot: { id, name, timeMs },
+    sizeBytes: source.sizeBytes,
+    resumed,
+    previous: receiver.pinned?.name ?? null,
+    readBytes: checked.readBytes + copied.readBytes,
+    writtenBytes: copied.writtenBytes,
+    zeroedBytes: copied.zeroedBytes,
+    warnings: [...warnings, ...receiver.warnIfLarger(image)],
+  };
+}
+
+/** Ensures that the store can take `neededBytes` of overwritten data. Returns warnings. */
+async function makeSpace(receiver: Receiver, neededBytes: number, force: boolean) {
+  const { name, store } = receiver;
+  const freeBytes = store.capacityBytes - store.usedBytes;
+  if (neededBytes <= freeBytes) return [];
+  if (!force) {
+    const alternative = 'With --force, snapshots are dropped and the restore may not be reversible';
+    throw receiver.noSpaceError(`restore ${name}`, neededBytes, freeBytes, alternative);
+  }
+  // The store drops the oldest snapshots by itself, and never the pinned one.
+  if (neededBytes <= store.capacityBytes)
+    return [`older snapshots of ${name} may have been dropped to make space`];
+  await receiver.dropSnapshots();
+  const capacity = formatBytes(store.capacityBytes);
+  return [
+    `all snapshots of ${name} were removed, because the restore overwrote more than ${capacity}`,
+  ];
+}
+
+/** A set of chunks, whose memory use does not depend on how scattered they are. */
+class ChunkSet {
+  private readonly chunkBytes: number;
+  private readonly isMember: Uint8Array;
+
+  constructor(chunkBytes: number, sizeBytes: number) {
+    this.chunkBytes = chunkBytes;
+    this.isMember = new Uint8Array(Math.ceil(sizeBytes / chunkBytes));
+  }
+
+  add(range: ByteRange): void {
+    this.isMember.fill(1, ...this.toChunks(range));
+  }
+
+  list(range: ByteRange): ByteRange[] {
+    const { chunkBytes, isMember } = this;
+    const ranges: ByteRange[] = [];
+    for (let [chunk, end] = this.toChunks(range); chunk < end; chunk += 1)
+      if (isMember[chunk] === 1) addRange(ranges, chunk * chunkBytes, (chunk + 1) * chunkBytes);
+    return intersect(ranges, [range]);
+  }
+
+  countBytesBelow(endBytes: number): number {
+    const chunks = this.isMember.subarray(0, Math.ceil(endBytes / this.chunkBytes));
+    return chunks.reduce((sum, member) => sum + member, 0) * this.chunkBytes;
+  }
+
+  private toChunks(range: ByteRange): [first: number, end: number] {
+    const { chunkBytes } = this;
+    return [Math.floor(range.offsetBytes / chunkBytes), Math.ceil(getEnd(range) / chunkBytes)];
+  }
+}

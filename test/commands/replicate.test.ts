@@ -1,0 +1,346 @@
+// Tests `dmio replicate` between devices of one daemon. test/integration/replication.test.ts uses
+// two hosts, TLS and SIGKILL.
+import { copyFileSync } from 'node:fs';
+
+import { call, ControlConnection } from '../../cli/client/connection.ts';
+import type { ReplicationReport } from '../../core/control/transfers.ts';
+import {
+  create,
+  dmio,
+  expectIo,
+  expectRefused,
+  MIB,
+  ok,
+  overwrite,
+  path,
+  restart,
+  runIo,
+  start,
+  status,
+  waitForSync,
+  write,
+} from '../support/daemon/in-process.ts';
+import {
+  hashExport,
+  listCheckpoints,
+  listSnapshotNames,
+  uri,
+  waitForProgress,
+} from '../support/daemon/receive.ts';
+import { RawClient } from '../support/nbd/raw-client.ts';
+import { effectiveEngine } from '../support/process/programs.ts';
+import { runAsync, runOrThrow } from '../support/process/run.ts';
+
+const CONFIG = `engine = "${effectiveEngine()}"\n`;
+const NEW_COPY = 'copy --mirror c.img d.img';
+/** Two entries for IDs, one for the part that is done, and one for the rest. */
+const PARTLY_DONE = 4;
+
+async function replicate(args = 'copy', source = 'data'): Promise<ReplicationReport> {
+  return JSON.parse(await ok(`replicate ${uri(source)} ${args} --json`)) as ReplicationReport;
+}
+
+async function expectSame(copy: string, source: string): Promise<void> {
+  expect(await hashExport(copy)).toBe(await hashExport(source));
+}
+
+/** Starts a slow run, and makes it fail after some progress by removing the source's snapshot. */
+async function interrupt(source: string, target: string, flags = '') {
+  const running = dmio(`replicate ${uri(source)} ${target} --bandwidth-limit 512K ${flags}`);
+  await waitForProgress(target, PARTLY_DONE);
+  await ok('snapshot remove --force', source);
+  return running;
+}
+
+beforeEach(async () => {
+  await start(CONFIG);
+  await create('--snapshot-space', '24M');
+  await write(1, 0, 2);
+  await ok('snapshot create data@mon');
+});
+
+describe('the first run', () => {
+  it('creates the replica, and gives its snapshot the ID of the source', async () => {
+    await expectRefused(4, '--mirror', 'replicate', uri('data'), 'copy');
+    expect(await replicate(NEW_COPY)).toMatchObject({ created: true, readBytes: 2 * MIB });
+    await expectSame('copy@mon', 'data@mon');
+    expect((await listCheckpoints('copy'))[0]?.id).toBe((await listCheckpoints('data'))[0]?.id);
+    expect(await replicate(NEW_COPY)).toMatchObject({ created: false, upToDate: true });
+    await expectRefused(5, 'other legs', `replicate ${uri('data')} copy --mirror e.img f.img`);
+  });
+
+  it('accepts an empty mirror that is too small and has no store', async () => {
+    await ok('create copy --mirror c.img d.img --size 4M');
+    await replicate();
+    await expectSame('copy', 'data@mon');
+  });
+
+  it('leaves a device with other data untouched, unless forced', async () => {
+    await ok('create copy --mirror c.img d.img --size 20M');
+    await expectIo('copy', 'write -P 9 1M 1M', 'write -P 9 19M 1M');
+    await expectRefused(5, /another device.*--force/, 'replicate', uri('data'), 'copy');
+    expect(await status('copy')).toMatchObject({ snapshots: null, transfers: [] });
+    const { stdout, stderr } = await dmio(`replicate ${uri('data')} copy --force --json`);
+    expect(stderr).toContain('4 MiB larger');
+    await expectIo('copy@mon', 'read -P 1 0 2M', 'read -P 0 2M 18M');
+    const { previous } = JSON.parse(stdout) as ReplicationReport;
+    await expectIo(`copy@${previous}`, 'read -P 9 1M 1M', 'read -P 9 19M 1M');
+  });
+
+  it('explains a source without snapshots, and an invalid URI', async () => {
+    await ok('snapshot remove data@mon');
+    await expectRefused(4, 'dmio snapshot create data', 'replicate', uri('data'), 'copy');
+    await expectRefused(2, 'invalid source', 'replicate host:data copy');
+  });
+});
+
+describe('a later run', () => {
+  beforeEach(() => replicate(`${NEW_COPY} --snapshot-space 12M`));
+
+  it('transfers only the changes, and keeps earlier snapshots', async () => {
+    await ok('snapshot create copy@manual');
+    for (const [index, day] of ['tue', 'wed'].entries()) {
+      await write(2 + index, 1, 1);
+      await ok(`snapshot create data@${day}`);
+      expect(await replicate('copy --keep 2')).toMatchObject({ incremental: true, readBytes: MIB });
+    }
+    expect(await listSnapshotNames('copy')).toEqual(['manual', 'tue', 'wed']);
+    for (const day of ['tue', 'wed']) await expectSame(`copy@${day}`, `data@${day}`);
+  });
+
+  it('transfers zeroed and trimmed ranges without reading them', async () => {
+    await ok('snapshot remove data@mon');
+    const commands = ['-c', 'write -z -u 0 1M', '-c', 'discard 1M 512k'];
+    await runOrThrow('qemu-io', ['-f', 'raw', ...commands, uri('data')]);
+    await ok('snapshot create data@tue');
+    expect(await replicate()).toMatchObject({ readBytes: 0, zeroedBytes: 1.5 * MIB });
+    await expectSame('copy@tue', 'data@tue');
+  });
+
+  it('grows the replica with the source', async () => {
+    await ok('resize data 32M');
+    await write(2, 31, 1);
+    await ok('snapshot create data@tue');
+    expect(await replicate()).toMatchObject({ incremental: true, sizeBytes: 32 * MIB });
+    for (const day of ['mon', 'tue']) await expectSame(`copy@${day}`, `data@${day}`);
+  });
+
+  it('follows a rollback, and keeps its own snapshot when the source reuses a name', async () => {
+    await write(2, 1, 2);
+    await ok('snapshot create data@tue');
+    await replicate();
+    await ok('snapshot rollback data@mon');
+    await ok('snapshot remove data@tue');
+    await ok('snapshot create data@tue');
+    expect(await replicate()).toMatchObject({ incremental: true, snapshot: { name: 'tue.2' } });
+    await expectSame('copy@tue.2', 'data@mon');
+    await expectIo('copy@tue', 'read -P 2 1M 2M');
+  });
+
+  it('updates two replicas at different rates after the source has removed its snapshots', async () => {
+    await replicate('slow --mirror e.img f.img');
+    let previous = 'mon';
+    for (const index of [2, 3, 4]) {
+      await ok(`snapshot remove data@${previous}`);
+      await write(index, index, 1);
+      previous = `s${index}`;
+      await ok(`snapshot create data@${previous}`);
+      expect((await replicate()).readBytes).toBe(MIB);
+    }
+    expect((await replicate('slow')).readBytes).toBe(3 * MIB);
+    for (const name of ['copy', 'slow']) await expectSame(name, 'data@s4');
+  });
+
+  it('does not go back to an older snapshot unless forced', async () => {
+    await write(2, 1, 1);
+    await ok('snapshot create data@tue');
+    await replicate();
+    await ok('snapshot remove data@tue');
+    expect(await replicate()).toMatchObject({ upToDate: true, snapshot: { name: 'tue' } });
+    await expectRefused(5, '--force', 'replicate', uri('data@mon'), 'copy');
+    await replicate('copy --force', 'data@mon');
+    await expectSame('copy', 'data@mon');
+  });
+
+  it('needs --force after the source was assembled from stale legs', async () => {
+    await ok('remove data');
+    for (const leg of ['a', 'b']) copyFileSync(`${leg}.img`, `${leg}.old`);
+    await ok('assemble a.img b.img');
+    await write(2, 4, 1);
+    await ok('snapshot create data@tue');
+    await replicate();
+    await ok('remove data --force');
+    await ok('assemble a.old b.old --force');
+    await write(3, 6, 1);
+    await ok('snapshot create data@tue');
+    await expectRefused(5, 'changed since mon', 'replicate', uri('data'), 'copy');
+    expect(await replicate('copy --force')).toMatchObject({ incremental: true, previous: 'tue' });
+    await expectSame('copy', 'data@tue');
+  });
+
+  it('refuses another source, and a replica that has clients', async () => {
+    await ok('create other --mirror e.img f.img --size 16M --snapshot-space 4M');
+    await ok('snapshot create other@mon');
+    await expectRefused(5, 'another device', 'replicate', uri('other'), 'copy');
+    await ok('snapshot create data@tue');
+    const client = await RawClient.open({ kind: 'unix', path: path('nbd.sock') }, 'copy');
+    await expectRefused(5, 'clients are connected', 'replicate', uri('data'), 'copy');
+    client.socket.destroy();
+  });
+
+  it('refuses changes that do not fit in the store, and names a size that is enough', async () => {
+    await write(2, 0, 14);
+    await ok('snapshot create data@tue');
+    const { code, stderr } = await dmio('replicate', uri('data'), 'copy', '--force');
+    expect([code, (await status('copy')).snapshots?.pending]).toEqual([1, null]);
+    await expectSame('copy', 'data@mon');
+    await ok(/run: dmio (resize .*)/.exec(stderr)?.[1] ?? '');
+    await replicate();
+    for (const day of ['mon', 'tue']) await expectSame(`copy@${day}`, `data@${day}`);
+  });
+
+  it('does without an earlier state if forced after its snapshots were removed', async () => {
+    await write(2, 0, 14);
+    await ok('snapshot create data@tue');
+    await ok('snapshot remove copy@mon');
+    await expectRefused(1, '--force', 'replicate', uri('data'), 'copy');
+    expect(await listSnapshotNames('copy')).toEqual([]);
+    await replicate('copy --force');
+    await expectSame('copy@tue', 'data@tue');
+  });
+
+  it('keeps the earlier snapshot if compared data fills the store, and resumes after a resize', async () => {
+    await write(2, 0, 14);
+    await ok('create other --mirror e.img f.img --size 16M --snapshot-space 4M');
+    await expectIo('other', 'write -P 9 0 14M');
+    await ok('snapshot create data@tue');
+    await expectRefused(
+      1,
+      /ENOSPC.*dmio resize.*rollback/,
+      'replicate --force',
+      uri('data'),
+      'other',
+    );
+    const [previous] = await listSnapshotNames('other');
+    await expectIo(`other@${previous}`, 'read -P 9 0 14M');
+    await waitForSync('other');
+    await ok('resize other --snapshot-space 16M');
+    expect(await replicate('other')).toMatchObject({ resumed: true, previous });
+    await expectSame('other', 'data@tue');
+  });
+
+  it('finds and repairs an untracked change with --compare', async () => {
+    await waitForSync('copy');
+    for (const leg of ['c.img', 'd.img']) overwrite(leg, 8192, 'corrupt');
+    const { code, stdout } = await dmio(`replicate ${uri('data')} copy --compare --json`);
+    expect(code).toBe(13);
+    expect(
+      (JSON.parse(stdout.split('\n')[0] ?? '') as ReplicationReport).mismatchedBytes,
+    ).toBeGreaterThan(0);
+    await expectSame('copy@mon', 'data@mon');
+    expect(await replicate('copy --compare')).toMatchObject({
+      mismatchedBytes: 0,
+      comparedBytes: 2 * MIB,
+    });
+  });
+
+  it('reports the age of the received snapshot as the lag, once per source device', async () => {
+    await replicate('copy --max-age 1h', 'data@mon');
+    const dataTimeMs = (await listCheckpoints('data'))[0]?.timeMs;
+    expect((await status('copy')).transfers).toMatchObject([
+      { kind: 'replication', peer: uri('data'), dataTimeMs, maxAgeSeconds: 3600, error: null },
+    ]);
+    await ok('replicate', uri('data'), 'copy', '--forget');
+    expect((await status('copy')).transfers).toEqual([]);
+  });
+
+  it('fails back by copying only what either side has changed', async () => {
+    await write(2, 4, 1);
+    await expectIo('copy', 'write -P 3 6M 1M');
+    await ok('snapshot create copy@back');
+    await expectRefused(5, /changed since mon.*--force/, 'replicate', uri('copy'), 'data');
+    const report = await replicate('data --force', 'copy');
+    expect(report).toMatchObject({ incremental: true, readBytes: MIB, zeroedBytes: MIB });
+    await expectSame('data', 'copy@back');
+    await expectIo(`data@${report.previous}`, 'read -P 2 4M 1M');
+    await write(4, 8, 1);
+    await ok('snapshot create data@tue');
+    expect(await replicate()).toMatchObject({ readBytes: MIB, previous: null });
+    await expectSame('copy', 'data@tue');
+  });
+
+  describe('that is interrupted', () => {
+    beforeEach(async () => {
+      await write(2, 0, 8);
+      await ok('snapshot create data@tue');
+    });
+
+    it('keeps the earlier snapshot, and resumes even from a later snapshot', async () => {
+      const { code, stderr } = await interrupt('data@tue', 'copy');
+      expect([code, stderr]).toEqual([1, expect.stringContaining('rollback copy@mon')]);
+      expect((await status('copy')).transfers[0]?.error).toContain('EIO');
+      await restart();
+      expect(await runIo('copy', 'read -P 2 0 4k')).toHaveLength(1);
+      await expectSame('copy@mon', 'data@mon');
+      await write(3, 15, 1);
+      await ok('snapshot create data@wed');
+      const report = await replicate();
+      expect(report.resumed).toBe(true);
+      expect(report.readBytes).toBeLessThan(9 * MIB);
+      await expectSame('copy', 'data@wed');
+    });
+
+    it('can be rolled back for a failover', async () => {
+      await interrupt('data@tue', 'copy');
+      await ok('snapshot rollback copy@mon');
+      await expectSame('copy', 'data@mon');
+    });
+
+    it("still overwrites the target's own changes when it resumes", async () => {
+      await expectIo('copy', 'write -P 9 12M 1M');
+      await interrupt('data@tue', 'copy', '--force');
+      await ok('snapshot create data@wed');
+      expect((await replicate()).previous).toMatch(/^before-replicate-/);
+      await expectSame('copy', 'data@wed');
+    });
+
+    it('removes its fragments after the source has restored the common state', async () => {
+      const { image } = JSON.parse(await ok('backup data@mon backups --json')) as { image: string };
+      await interrupt('data@tue', 'copy');
+      // A transfer can have written beyond its saved progress.
+      const control = new ControlConnection(path('control.sock'));
+      const { socket } = await control.call('incoming-open', { name: 'copy' });
+      const incoming = `nbd+unix:///copy@incoming?socket=${socket}`;
+      await runOrThrow('qemu-io', ['-f', 'raw', '-c', 'write -P 2 7M 1M', incoming]);
+      await control.call('incoming-close', { name: 'copy' });
+      control.close();
+      await ok('restore', image, 'data');
+      await ok('snapshot create data@wed');
+      await replicate();
+      await expectSame('copy', 'data@wed');
+    });
+
+    it('excludes a second run, other control connections and NBD clients', async () => {
+      const running = dmio(`replicate ${uri('data')} copy --bandwidth-limit 64K`);
+      await waitForProgress('copy', 1);
+      await expectRefused(5, 'is running', 'replicate', uri('data'), 'copy');
+      await expectRefused(5, /client|connect/, 'remove copy');
+      await expect(
+        call(path('control.sock'), 'incoming-drop-snapshots', { name: 'copy' }),
+      ).rejects.toMatchObject({ code: 'busy' });
+      const opened = await runAsync(
+        '.',
+        'qemu-io',
+        '-f',
+        'raw',
+        '-c',
+        'flush',
+        uri('copy@incoming'),
+      );
+      expect([opened.code, opened.stderr]).toEqual([1, expect.stringContaining('denied')]);
+      await ok('snapshot rollback copy@mon');
+      expect((await running).code).not.toBe(0);
+      await expectSame('copy', 'data@mon');
+    });
+  });
+});
