@@ -118,5 +118,5 @@ function listEnabledUnits() {
   const wants = readdirSync(join(root, paths.units)).filter((name) => name.endsWith('.wants'));
   return wants
     .flatMap((dir) => readdirSync(join(root, paths.units, dir)))
-    .filter((name) => /^dmiod-(?:attach@|snapshot@|backup@|monitor)/.test(name));
+    .filter((name) => /^dmiod-(?:attach@|snapshot@|backup@|replicate@|monitor)/.test(name));
 }

@@ -15,6 +15,8 @@ export const UNITS = [
   'dmiod-monitor.service',
   'dmiod-scrub.service',
   'dmiod-scrub.timer',
+  'dmiod-replicate@.service',
+  'dmiod-replicate@.timer',
   'dmiod-snapshot@.service',
   'dmiod-snapshot@.timer',
   'dmiod-backup@.service',
