@@ -69,6 +69,15 @@ describe('the first run', () => {
     await expectRefused(5, 'other legs', `replicate ${uri('data')} copy --mirror e.img f.img`);
   });
 
+  it('can create a replica with one leg, which later grows with the source', async () => {
+    await replicate('copy --mirror c.img');
+    await ok('resize data 20M');
+    await write(2, 19, 1);
+    await ok('snapshot create data@tue');
+    await replicate('copy --mirror c.img');
+    await expectSame('copy@tue', 'data@tue');
+  });
+
   it('accepts an empty mirror that is too small and has no store', async () => {
     await ok('create copy --mirror c.img d.img --size 4M');
     await replicate();
