@@ -47,7 +47,13 @@ import {
   parseRequestedIndex,
   type AttachRequest,
 } from './request.ts';
-import { publishAttachment, settleUdev, withdrawAttachment } from './udev.ts';
+import {
+  markConnecting,
+  publishAttachment,
+  settleUdev,
+  unmarkConnecting,
+  withdrawAttachment,
+} from './udev.ts';
 
 /**
  * The kernel accepts no block size above the page size. An export with larger blocks still works,
@@ -286,6 +292,7 @@ export class Attachments {
   ): Promise<AttachReport> {
     const { name } = exported;
     try {
+      markConnecting(index, name);
       const attached = await this.connect(index, exported, request);
       const timeoutWarning = this.applyTimeouts(attached);
       this.track(attached);
@@ -299,6 +306,7 @@ export class Attachments {
       return { device: nbdPath(index), name, warning: timeoutWarning ?? linkWarning };
     } finally {
       this.reserved.delete(index);
+      unmarkConnecting(index);
     }
   }
 

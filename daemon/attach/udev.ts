@@ -4,6 +4,7 @@
  * work without udev's links.
  */
 import { existsSync, fstatSync, mkdirSync, rmSync, writeFileSync } from 'node:fs';
+import { splitSnapshotName } from '../../core/control/name.ts';
 import { formatDeviceNumber } from '../fsio/block-device-info.ts';
 import { FileDevice } from '../fsio/file-device.ts';
 import { findProgram, runProgram } from './nbd-client.ts';
@@ -40,6 +41,25 @@ export async function reprobeLegs(legs: Iterable<object | undefined>): Promise<v
 }
 
 /**
+ * Tells the udev rules that the nbd device `index` is about to be connected to the export `name`, if
+ * that is a snapshot. Otherwise, the kernel's first events would give the snapshot the links of its
+ * device, and would activate the volume groups in its partitions. Call `unmarkConnecting` after
+ * `publishAttachment`, or when the connection has failed.
+ * @throws Node's system error if the mark cannot be written to /run
+ */
+export function markConnecting(index: number, name: string): void {
+  const property = formatSnapshotProperty(name);
+  if (property === '' || !isUdevRunning()) return;
+  mkdirSync(NAMES_DIR, { recursive: true });
+  writeFileSync(getConnectingFile(index), property);
+}
+
+/** Removes the mark that `markConnecting` has written, if there is one. */
+export function unmarkConnecting(index: number): void {
+  if (existsSync(getConnectingFile(index))) rmSync(getConnectingFile(index));
+}
+
+/**
  * Has udev create /dev/dmiod/NAME and the links for the partitions of a newly connected nbd device,
  * and waits for the links.
  * @throws Node's system error if the name cannot be written to /run
@@ -47,7 +67,9 @@ export async function reprobeLegs(legs: Iterable<object | undefined>): Promise<v
 export async function publishAttachment(attached: AttachedDevice): Promise<void> {
   if (!isUdevRunning()) return;
   mkdirSync(NAMES_DIR, { recursive: true });
-  writeFileSync(getNameFile(attached), `DMIOD_NAME=${encodeLinkName(attached.name)}\n`);
+  const { name } = attached;
+  const properties = `DMIOD_NAME=${encodeLinkName(name)}\n${formatSnapshotProperty(name)}`;
+  writeFileSync(getNameFile(attached), properties);
   // Announce the device as new, because LVM activates volume groups only on `add` events. The
   // kernel sent that event before the device was connected.
   await trigger('add', [`/sys/block/nbd${attached.index}`]);
@@ -65,6 +87,14 @@ export async function withdrawAttachment(attached: AttachedDevice): Promise<void
 
 function getNameFile({ index, pid }: AttachedDevice): string {
   return `${NAMES_DIR}/nbd${index}-${pid}`;
+}
+
+function getConnectingFile(index: number): string {
+  return `${NAMES_DIR}/nbd${index}-connecting`;
+}
+
+function formatSnapshotProperty(name: string): string {
+  return splitSnapshotName(name).snapshot === null ? '' : 'DMIOD_SNAPSHOT=1\n';
 }
 
 /** Writes the ASCII characters that udev forbids in a link as `\xNN`, as in /dev/disk/by-label. */
