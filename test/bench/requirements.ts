@@ -15,6 +15,11 @@ export const BENCH_REQUIREMENTS = {
     debianPackage: 'qemu-system-common',
     reason: 'provides a mirror to compare with',
   },
+  qemuImg: {
+    command: 'qemu-img',
+    debianPackage: 'qemu-utils',
+    reason: "creates the images for qemu's copy-before-write filter",
+  },
   nbdcopy: {
     command: 'nbdcopy',
     debianPackage: 'libnbd-bin',

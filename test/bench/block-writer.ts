@@ -1,0 +1,70 @@
+// The load generator of the snapshot benchmark. Unlike fio, it writes exactly the given blocks and
+// reports when each write was in flight.
+import { randomFillSync } from 'node:crypto';
+
+import { COMMAND } from '../../core/nbd/proto.ts';
+import { encodeRequest } from '../support/nbd/messages.ts';
+import { RawClient } from '../support/nbd/raw-client.ts';
+
+export const BLOCK_BYTES = 4096;
+/** The number of writes in flight. */
+export const DEPTH = 32;
+
+const PAYLOAD = randomFillSync(Buffer.alloc(BLOCK_BYTES));
+
+/** The times of one write, from `performance.now()`. */
+interface TimedWrite {
+  readonly sentMs: number;
+  readonly completedMs: number;
+}
+
+/** Returns the first `count` multiples of `strideBytes`, starting with 0, in random order. */
+export function shuffleOffsets(count: number, strideBytes: number): number[] {
+  return Array.from({ length: count }, (_, i) => ({ offset: i * strideBytes, key: Math.random() }))
+    .sort((a, b) => a.key - b.key)
+    .map(({ offset }) => offset);
+}
+
+/**
+ * Writes one block at each of the byte offsets, over a new connection to the Unix socket `path`.
+ * Returns the writes in the order of their completion.
+ * @throws Error if a write fails.
+ */
+export async function writeBlocks(
+  path: string,
+  exportName: string,
+  offsets: Iterator<number>,
+): Promise<TimedWrite[]> {
+  const client = await RawClient.open({ kind: 'unix', path }, exportName);
+  /** The send time of each write, indexed by its cookie. */
+  const sentTimesMs: number[] = [];
+  const writes: TimedWrite[] = [];
+  const sendNext = (): void => {
+    const next = offsets.next();
+    if (next.done === true) return;
+    const cookie = sentTimesMs.push(performance.now()) - 1;
+    const request = { type: COMMAND.WRITE, cookie, offset: next.value, length: BLOCK_BYTES };
+    client.send(Buffer.concat([encodeRequest(request), PAYLOAD]));
+  };
+  for (let i = 0; i < DEPTH; i += 1) sendNext();
+  while (writes.length < sentTimesMs.length) {
+    const { error, cookieLow } = await client.readReply();
+    if (error !== 0) throw new Error(`a write to ${path} failed with error ${error}`);
+    writes.push({ sentMs: sentTimesMs[cookieLow] ?? NaN, completedMs: performance.now() });
+    sendNext();
+  }
+  client.socket.end(encodeRequest({ type: COMMAND.DISC }));
+  return writes;
+}
+
+/**
+ * Flushes the export, so that its writeback does not slow down the next trial.
+ * @throws Error if the flush fails.
+ */
+export async function flush(path: string, exportName: string): Promise<void> {
+  const client = await RawClient.open({ kind: 'unix', path }, exportName);
+  client.send(encodeRequest({ type: COMMAND.FLUSH }));
+  const { error } = await client.readReply();
+  if (error !== 0) throw new Error(`a flush of ${path} failed with error ${error}`);
+  client.socket.end(encodeRequest({ type: COMMAND.DISC }));
+}
