@@ -91,7 +91,7 @@ export const addTable = defineSimpleCommand('table', {
   summary: 'print the device-mapper table of a device',
   description: reflow(`
     Print the active table of a device, like dmsetup table. The output for a single device is valid
-    input for the --table option of "dmio create" and "dmio reload".
+    input for the --table option of "dmio create", and of "dmio reload" unless it contains a mirror.
   `),
   examples: ['dmio table data'],
   name: '[NAME]',
