@@ -76,6 +76,7 @@ describe('a mirror', () => {
       resync: null,
       scrub: null,
       snapshots: null,
+      transfers: [],
       regionMap: null,
       legs: [
         { index: 0, leg: a, ...healthyLeg },

@@ -4,6 +4,7 @@
 import { EXIT } from '../../../core/control/error.ts';
 import type { CommandName, ControlRequest } from '../../../core/control/messages.ts';
 import type { OverviewReport } from '../../../core/control/status.ts';
+import type { AttachedDevice } from '../../../daemon/attach/attach-state.ts';
 import type { Attachments } from '../../../daemon/attach/attachments.ts';
 import type { IncomingTransfers } from '../../../daemon/devices/snapshots/incoming.ts';
 import { StatsHistory } from '../../../daemon/monitoring/stats-history.ts';
@@ -17,6 +18,8 @@ const dropped: string[] = [];
 const sizeUpdates: unknown[] = [];
 const attachments: Partial<Attachments> = {
   listNbdPaths: (name) => (name === 'low' ? ['/dev/nbd0'] : []),
+  listUsers: (name) =>
+    name === 'low' ? [{ ...({ name } as AttachedDevice), path: '/dev/nbd0' }] : [],
   forceDetach: (name) => Promise.resolve(void dropped.push(name)),
   propagateSize: (...args) => {
     sizeUpdates.push(args);
