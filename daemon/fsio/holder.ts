@@ -8,6 +8,7 @@
  */
 import { readlinkSync, realpathSync, statSync, type BigIntStats } from 'node:fs';
 import { basename } from 'node:path';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import { listDiskUsers, tryReadDir, tryReadFile } from '../os/disk-users.ts';
 import { getErrorCode } from '../os/system-error.ts';
 import { formatDeviceNumber } from './block-device-info.ts';
@@ -30,7 +31,7 @@ export function createInUseError(path: string, stats: BigIntStats): OpenError {
     return program === '' ? [] : [{ pid, program }];
   });
   if (holders.length === 0) {
-    const remedy = `To find that process, run: fuser -v ${path}`;
+    const remedy = `To find that process, run: fuser -v ${shellQuote(path)}`;
     return new OpenError('busy', `${path} is in use by another process. ${remedy}`);
   }
   const names = holders.map(({ pid, program }) => `process ${pid} (${program})`).join(' or ');
