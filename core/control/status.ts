@@ -142,7 +142,7 @@ export interface LegStatus {
 }
 
 /** What the write-intent bitmap currently costs, and would cost after a crash. */
-export interface BitmapStatus {
+interface BitmapStatus {
   /** The amount of data that would be resynced if the daemon crashed now. */
   readonly dirtyBytes: number;
   /** The size of the area that a write to a clean region marks as dirty. */

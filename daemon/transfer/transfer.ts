@@ -77,7 +77,7 @@ export async function transfer(
  * Returns how much a transfer would read from the source, and how much of the target it would
  * overwrite without comparing. Reads no data.
  */
-export async function measureTransfer(
+async function measureTransfer(
   source: TransferSource,
   target: Pick<TransferTarget, 'state' | 'listData'>,
   options: PlanOptions = {},

@@ -14,7 +14,7 @@ import type { TestProcess } from '../process/test-process.ts';
 const KIB = 1024;
 const MIB = 2 ** 20;
 
-export interface Generation {
+interface Generation {
   /** Counts from 1. */
   readonly number: number;
   /** The snapshot of this generation, which is the newest one and equals the idle device. */
