@@ -121,7 +121,8 @@ function listLostOptions(
   return formatOptionArgs(
     buildOptions((option) => {
       const value = options[option.key];
-      if (Array.isArray(value)) return value.filter((arg) => isValid(option, [arg]));
+      if (Array.isArray(value))
+        return (value as readonly unknown[]).filter((arg) => isValid(option, [arg]));
       return value !== undefined && isValid(option, value) ? value : undefined;
     }),
   );

@@ -137,13 +137,3 @@ export function formatSnapshotDescription({ id, timeMs, label }: CheckpointIdent
   // eslint-disable-next-line no-restricted-globals -- formats a given time, and reads no clock
   return `snapshot id=${id} time=${new Date(timeMs).toISOString()}${labelField}`;
 }
-
-/** Reverses `formatSnapshotDescription`, without validating the fields. Ignores further fields. */
-export function parseSnapshotDescription(
-  name: string,
-  description: string,
-): CheckpointIdentity | undefined {
-  const [, id, time = '', label = ''] =
-    /^snapshot id=(\S+) time=(\S+)(?: label=(\S+))?/.exec(description) ?? [];
-  return id === undefined ? undefined : { id, name, label, timeMs: Date.parse(time) };
-}

@@ -75,15 +75,8 @@ export function describeEvent(event: EventData, device: string): string {
       return `I/O is suspended to prevent split brain: leg ${event.leg} was lost, and another host could take over from that leg`;
     case 'device-io-resumed':
       return 'I/O has resumed';
-    case 'leg-failed': {
-      const reason = event.cause === null ? '' : `: ${describeLegReason(event.cause)}`;
-      if ('stateAtStart' in event)
-        return `started without leg ${event.leg}, which is ${event.stateAtStart}${reason}`;
-      if (event.cause.code === 'failed-manually') return `leg ${event.leg} was failed manually`;
-      if (!event.isKept) return `leg ${event.leg} failed${reason}`;
-      if (event.cause.code === 'last-copy-deleted') return `leg ${event.leg} is failing${reason}`;
-      return `leg ${event.leg} is failing${reason}. It stays in the mirror because no other leg responds`;
-    }
+    case 'leg-failed':
+      return describeLegFailure(event);
     case 'leg-in-sync':
       return `leg ${event.leg} is in sync`;
     case 'leg-added':
@@ -96,14 +89,8 @@ export function describeEvent(event: EventData, device: string): string {
       return `leg ${event.leg} is ${describeSlowdown(event)}`;
     case 'leg-latency-recovered':
       return `leg ${event.leg} is no longer slow`;
-    case 'leg-corruption': {
-      const repair = event.isRepairable
-        ? 'repairing from another leg'
-        : 'no other leg has a good copy';
-      const cause =
-        event.mayBeInterruptedWrite === true ? ', from corruption or an interrupted write' : '';
-      return `leg ${event.leg} has a checksum mismatch at sector ${event.sector}${cause}; ${repair}`;
-    }
+    case 'leg-corruption':
+      return describeCorruption(event);
     case 'log-failed':
       return `cannot ${event.operation} the dirty log ${event.logDevice}: ${event.errno}. Client writes fail with this error`;
     case 'resync-started':
@@ -130,6 +117,23 @@ export function describeEvent(event: EventData, device: string): string {
     case 'transfer-failed':
       return `the ${event.transfer} failed: ${event.error}`;
   }
+}
+
+function describeLegFailure(event: Extract<EventData, { kind: 'leg-failed' }>): string {
+  const reason = event.cause === null ? '' : `: ${describeLegReason(event.cause)}`;
+  if ('stateAtStart' in event)
+    return `started without leg ${event.leg}, which is ${event.stateAtStart}${reason}`;
+  if (event.cause.code === 'failed-manually') return `leg ${event.leg} was failed manually`;
+  if (!event.isKept) return `leg ${event.leg} failed${reason}`;
+  if (event.cause.code === 'last-copy-deleted') return `leg ${event.leg} is failing${reason}`;
+  return `leg ${event.leg} is failing${reason}. It stays in the mirror because no other leg responds`;
+}
+
+function describeCorruption(event: Extract<EventData, { kind: 'leg-corruption' }>): string {
+  const repair = event.isRepairable ? 'repairing from another leg' : 'no other leg has a good copy';
+  const cause =
+    event.mayBeInterruptedWrite === true ? ', from corruption or an interrupted write' : '';
+  return `leg ${event.leg} has a checksum mismatch at sector ${event.sector}${cause}; ${repair}`;
 }
 
 /**

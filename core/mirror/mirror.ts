@@ -201,24 +201,7 @@ export class MirrorDevice {
     this.unflushed = new RegionBitset(this.regions);
     this.flushingRegions = new RegionBitset(this.regions);
     this.readCursor = new RoundRobinCursor();
-    this.updateQueue = new SuperblockUpdateQueue(
-      options.loop,
-      options.superblockStore,
-      () => {
-        const update = this.buildUpdate();
-        // An update with the clean flag may reach the disk even if it fails, so the next write must
-        // mark the mirror as dirty again.
-        if (update.clean) this.isDirtyOnDisk = false;
-        return update;
-      },
-      (update) => {
-        this.isDirtyOnDisk = !update.clean;
-        this.lastCommitted = update;
-        finishAbortedAdds(this, update);
-        finishPromotions(this, update);
-        this.finishReplacementsIfRunning();
-      },
-    );
+    this.updateQueue = this.createUpdateQueue();
     this.dirtyLog = new DirtyLog(this, options.dirtyLog ?? null);
     this.peerLossGate = new PeerLossGate(this, options);
     this.checksums = this.createChecksums();
@@ -239,6 +222,27 @@ export class MirrorDevice {
     this.markInitialRegions();
     options.superblockStore.attach?.(this);
     options.dirtyLog?.store.attach?.(this);
+  }
+
+  private createUpdateQueue(): SuperblockUpdateQueue {
+    return new SuperblockUpdateQueue(
+      this.options.loop,
+      this.options.superblockStore,
+      () => {
+        const update = this.buildUpdate();
+        // An update with the clean flag may reach the disk even if it fails, so the next write must
+        // mark the mirror as dirty again.
+        if (update.clean) this.isDirtyOnDisk = false;
+        return update;
+      },
+      (update) => {
+        this.isDirtyOnDisk = !update.clean;
+        this.lastCommitted = update;
+        finishAbortedAdds(this, update);
+        finishPromotions(this, update);
+        this.finishReplacementsIfRunning();
+      },
+    );
   }
 
   /**

@@ -212,30 +212,36 @@ function addStatus(page: Page, device: DeviceStatus): void {
     const help = 'The fraction of the written data that has a valid checksum.';
     gauge('checksum_coverage_ratio', help, device.checksumCoverage);
   }
-  if (scrub !== null) {
-    gauge(
-      'scrub_running',
-      '1 if a scrub is running, otherwise 0.',
-      scrub.state === 'running' ? 1 : 0,
-    );
-    gauge(
-      'scrub_mismatched_sectors',
-      'Mismatched sectors found by the latest scrub.',
-      scrub.mismatchedSectors,
-    );
-    gauge('scrub_repaired_sectors', 'Sectors repaired by the latest scrub.', scrub.repairedSectors);
-    gauge(
-      'scrub_unreadable_sectors',
-      'Unreadable sectors found by the latest scrub.',
-      scrub.unreadableSectors,
-    );
-    gauge(
-      'legs_differ_bytes',
-      'Mismatched bytes that a scrub found and that have not been repaired.',
-      scrub.mismatchedBytes,
-    );
-  }
+  if (scrub !== null) addScrub(gauge, scrub);
   for (const legStatus of legs) addLeg(page, name, legStatus);
+}
+
+/** Adds the metrics of the latest scrub. `gauge` adds one gauge with the labels of the device. */
+function addScrub(
+  gauge: (metric: string, help: string, value: number) => void,
+  scrub: NonNullable<DeviceStatus['scrub']>,
+): void {
+  gauge(
+    'scrub_running',
+    '1 if a scrub is running, otherwise 0.',
+    scrub.state === 'running' ? 1 : 0,
+  );
+  gauge(
+    'scrub_mismatched_sectors',
+    'Mismatched sectors found by the latest scrub.',
+    scrub.mismatchedSectors,
+  );
+  gauge('scrub_repaired_sectors', 'Sectors repaired by the latest scrub.', scrub.repairedSectors);
+  gauge(
+    'scrub_unreadable_sectors',
+    'Unreadable sectors found by the latest scrub.',
+    scrub.unreadableSectors,
+  );
+  gauge(
+    'legs_differ_bytes',
+    'Mismatched bytes that a scrub found and that have not been repaired.',
+    scrub.mismatchedBytes,
+  );
 }
 
 /** Adds the metrics for the recurring backups and replications of a device. */

@@ -6,7 +6,7 @@
  * bitmap are then named by ID, because names can be reused.
  */
 
-import { parseSnapshotDescription, type CheckpointIdentity } from '../../core/base/snapshots.ts';
+import type { CheckpointIdentity } from '../../core/base/snapshots.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
@@ -135,4 +135,14 @@ function listSnapshots(exports: ReadonlyMap<string, string>, device: string): Ch
     const checkpoint = parseSnapshotDescription(name, description);
     return checkpoint !== undefined && checkIdentity(checkpoint) === null ? [checkpoint] : [];
   });
+}
+
+/** Reverses `formatSnapshotDescription`, without validating the fields. Ignores further fields. */
+function parseSnapshotDescription(
+  name: string,
+  description: string,
+): CheckpointIdentity | undefined {
+  const [, id, time = '', label = ''] =
+    /^snapshot id=(\S+) time=(\S+)(?: label=(\S+))?/.exec(description) ?? [];
+  return id === undefined ? undefined : { id, name, label, timeMs: Date.parse(time) };
 }

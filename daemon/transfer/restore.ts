@@ -62,8 +62,10 @@ async function receiveImage(
   const differences = new ChunkSet(receiver.store.chunkBytes, source.sizeBytes);
   const dryRun = {
     ...target,
-    write: async ({ length }: Uint8Array, offsetBytes: number) =>
-      Promise.resolve(differences.add({ offsetBytes, lengthBytes: length })),
+    write: ({ length }: Uint8Array, offsetBytes: number) => {
+      differences.add({ offsetBytes, lengthBytes: length });
+      return Promise.resolve();
+    },
     saveState: () => Promise.resolve(),
   };
   const checked = await options.runPass('checking', (onProgress) =>

@@ -133,8 +133,10 @@ describe('reload', () => {
     await ok('create m --mirror a b --size 8M --log', log);
     await ok('create z --table', '0 8 zero');
     const table = (await ok('table m')).trim();
-    const hint =
-      /contains a mirror .* dmio resize, dmio leg add, dmio leg replace or dmio set\. .* dmio remove and then dmio create/;
+    const hint = new RegExp(
+      'contains a mirror .* dmio resize, dmio leg add, dmio leg replace or dmio set\\. ' +
+        '.* dmio remove and then dmio create',
+    );
     await expectRefused(1, hint, 'reload m --table', table);
     await expectRefused(1, hint, 'reload m --force --table', linearTable('a'));
     await expectRefused(1, hint, 'reload z --table', mirrorTable('x', 'y'));

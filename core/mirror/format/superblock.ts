@@ -666,6 +666,22 @@ type DecodedFields =
   | { readonly kind: 'valid'; readonly superblock: Omit<Superblock, 'originSectors'> }
   | DecodedSuperblock;
 
+/** Decodes the valid entries of the leg table. Returns null if the long names are invalid. */
+function decodeLegTable(
+  block: Uint8Array,
+  view: DataView,
+  legCount: number,
+): ReturnType<typeof decodeLongNames> {
+  const legs = Array.from({ length: legCount }, (_, i) =>
+    decodeLegEntry(block, view, HEADER_BYTES + i * ENTRY_BYTES),
+  );
+  return decodeLongNames(
+    legs.filter((leg) => leg !== null),
+    block,
+    view,
+  );
+}
+
 /**
  * Decodes and validates the fields. The checksum has already matched, so an invalid value here is
  * not the result of a torn write.
@@ -696,14 +712,7 @@ function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number):
       `superblock fields are out of range (slot ${slot}, ${legCount} legs, ${historyLength} history entries)`,
     );
   }
-  const legs = Array.from({ length: legCount }, (_, i) =>
-    decodeLegEntry(block, view, HEADER_BYTES + i * ENTRY_BYTES),
-  );
-  const namedLegs = decodeLongNames(
-    legs.filter((leg) => leg !== null),
-    block,
-    view,
-  );
+  const namedLegs = decodeLegTable(block, view, legCount);
   const history = Array.from({ length: historyLength }, (_, i) =>
     decodeUpdateId(block, view, HISTORY_OFFSET + i * 16),
   );

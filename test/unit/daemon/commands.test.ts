@@ -26,11 +26,12 @@ const attachments: Partial<Attachments> = {
     return { attached: [], warnings: [] };
   },
 };
+const incoming: Partial<IncomingTransfers> = {};
 const handler = createCommandHandler({
   manager,
   history: new StatsHistory((name) => manager.stats(name)),
   attachments: attachments as Attachments,
-  incoming: {} as IncomingTransfers,
+  incoming: incoming as IncomingTransfers,
   isConfigured: () => false,
   getWarnings: () => [],
   getOptionWarnings: () => [],

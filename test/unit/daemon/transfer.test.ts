@@ -72,7 +72,10 @@ class MemoryTarget implements TransferTarget {
   listData = (ranges: readonly ByteRange[]) => listNonzero(this.content, ranges);
   read = (buffer: Uint8Array, at: number) =>
     Promise.resolve(this.content.copy(buffer, 0, at)).then(() => []);
-  write = (buffer: Uint8Array, at: number) => Promise.resolve(this.content.set(buffer, at));
+  write = (buffer: Uint8Array, at: number) => {
+    this.content.set(buffer, at);
+    return Promise.resolve();
+  };
   zero = (range: ByteRange) =>
     Promise.resolve(void this.content.fill(0, range.offsetBytes, getEnd(range)));
   saveState = (state: TransferTarget['state']) => Promise.resolve(void (this.state = state));
@@ -110,7 +113,7 @@ it('produces an exact copy after interruptions, even if the source loses its lat
         versions.push({ id: `v${i}`, content, written });
         const outcome = await transfer(createSource(versions, maxReads), target).then(
           () => (target.content.equals(content) ? 'equal' : 'different'),
-          (error: Error) => error.message,
+          (error: unknown) => (error as Error).message,
         );
         expect(['equal', 'interrupted']).toContain(outcome);
       }
