@@ -139,19 +139,23 @@ async function runRestore(
 ): Promise<void> {
   const startMs = Date.now();
   const { BackupImage } = await import('../../daemon/transfer/image.ts');
-  const { restore } = await import('../../daemon/transfer/restore.ts');
+  const { checkImage, restore } = await import('../../daemon/transfer/restore.ts');
   const image = await BackupImage.open(path);
   const daemon = context.connect();
   try {
-    const created = await ensureDevice(context, name, image.sizeBytes, options);
-    const result = await restore(daemon, image, {
+    const created = await mustCreateDevice(context, name, options);
+    const request: Parameters<typeof restore>[2] = {
       name,
       force: options.force === true,
       isNew: created,
       bytesPerSecond: options.bandwidthLimit,
       runPass: (pass, action) => withTransferProgress(context, `${name}: ${pass}`, action),
-    });
-    const report = { ...result, created, durationMs: Date.now() - startMs };
+    };
+    const checkedBytes = created ? await checkImage(image, request) : 0;
+    if (created) await createDevice(context, name, image.sizeBytes, options);
+    const result = await restore(daemon, image, request);
+    const readBytes = checkedBytes + result.readBytes;
+    const report = { ...result, readBytes, created, durationMs: Date.now() - startMs };
     context.print(report, formatRestore(report));
     printWarnings(report.warnings);
   } finally {
@@ -182,7 +186,8 @@ async function runReplicate(
     const source = await NbdSource.open(uri);
     const daemon = context.connect();
     try {
-      const created = await ensureDevice(context, name, source.sizeBytes, options);
+      const created = await mustCreateDevice(context, name, options);
+      if (created) await createDevice(context, name, source.sizeBytes, options);
       const result = await withTransferProgress(context, name, (onProgress) =>
         replicate(daemon, source, {
           name,
@@ -219,14 +224,13 @@ function toPeer(uri: string): string {
 }
 
 /**
- * Creates the device if `--mirror` was given and the device does not exist, and returns true if it
- * did. An existing device must have those legs, so that the same command can resume a transfer but
- * cannot overwrite another device that happens to have the name.
+ * Returns true if `--mirror` was given and the device does not exist. An existing device must have
+ * those legs, so that the same command can resume a transfer but cannot overwrite another device
+ * that happens to have the name.
  */
-async function ensureDevice(
+async function mustCreateDevice(
   context: CommandContext,
   name: string,
-  sizeBytes: number,
   options: ReceiveOptions,
 ): Promise<boolean> {
   const mirror = options.mirror?.map(resolveLegPath);
@@ -236,13 +240,20 @@ async function ensureDevice(
     const remedy = 'Choose another name, or omit --mirror to overwrite that device';
     throw new ControlError('exists', `device ${name} already exists with other legs. ${remedy}`);
   }
-  if (mirror === undefined) {
-    const remedy = 'To create it, repeat the command with --mirror LEG LEG';
-    throw new ControlError('no-device', `device ${name} does not exist. ${remedy}`);
-  }
+  if (mirror !== undefined) return true;
+  const remedy = 'To create it, repeat the command with --mirror LEG LEG';
+  throw new ControlError('no-device', `device ${name} does not exist. ${remedy}`);
+}
+
+async function createDevice(
+  context: CommandContext,
+  name: string,
+  sizeBytes: number,
+  options: ReceiveOptions,
+): Promise<void> {
+  const mirror = options.mirror?.map(resolveLegPath);
   const store = toStoreArgs({ snapshotSpace: chooseStoreBytes(sizeBytes), ...options });
   await context.call('create', { name, mirror, sizeBytes, force: options.force, ...store });
-  return true;
 }
 
 function printWarnings(warnings: readonly string[]): void {

@@ -6,13 +6,16 @@
  * small are therefore found before anything is written. The comparison does not rely on changed-block
  * tracking, because a restore must also undo damage that was never tracked. It also makes a repeated
  * restore continue where an interrupted one stopped.
+ *
+ * If the command creates the device, the first pass is `checkImage`, which runs before the legs are
+ * touched. The second pass then does the comparison.
  */
 
 import { formatBytes } from '../../core/base/units.ts';
 import type { ByteRange } from '../../core/control/snapshots.ts';
 import type { RestoreReport, TransferProgressReport } from '../../core/control/transfers.ts';
 import type { BackupImage } from './image.ts';
-import { holdingState, UNKNOWN_STATE } from './plan.ts';
+import { holdingState, UNKNOWN_STATE, type TransferTarget } from './plan.ts';
 import { addRange, getEnd, intersect } from './ranges.ts';
 import { Receiver, type Control } from './receiver.ts';
 import { transfer } from './transfer.ts';
@@ -22,7 +25,7 @@ interface RestoreOptions {
   readonly name: string;
   /** Drops snapshots if the store cannot hold the overwritten data. */
   readonly force: boolean;
-  /** True if the device has just been created, so that its content is of no value. */
+  /** True if the device has just been created, after a successful `checkImage`. */
   readonly isNew: boolean;
   readonly bytesPerSecond?: number | undefined;
   /** Runs one pass, and may show its progress. */
@@ -33,6 +36,29 @@ interface RestoreOptions {
 }
 
 type Report = Omit<RestoreReport, 'created' | 'durationMs'>;
+
+/**
+ * Reads the whole image without using a device, and returns the number of bytes read.
+ * @throws ControlError with code `bad-image` if the image is damaged
+ */
+export async function checkImage(
+  image: BackupImage,
+  options: Pick<RestoreOptions, 'bytesPerSecond' | 'runPass'>,
+): Promise<number> {
+  const discard: TransferTarget = {
+    state: UNKNOWN_STATE,
+    listData: () => Promise.resolve([]),
+    read: () => Promise.resolve([]),
+    write: () => Promise.resolve(),
+    zero: () => Promise.resolve(),
+    saveState: () => Promise.resolve(),
+  };
+  const { bytesPerSecond } = options;
+  const { readBytes } = await options.runPass('checking', (onProgress) =>
+    transfer(image, discard, { bytesPerSecond, onProgress }),
+  );
+  return readBytes;
+}
 
 /**
  * Replaces the content of the device with the image.
@@ -51,9 +77,9 @@ async function receiveImage(
   image: BackupImage,
   options: RestoreOptions,
 ): Promise<Report> {
-  const { bytesPerSecond } = options;
+  const { bytesPerSecond, isNew } = options;
   const resumed = receiver.savedProgress !== null;
-  const isWorthless = options.isNew || (await receiver.isBlank());
+  const isWorthless = isNew || (await receiver.isBlank());
   const source = await receiver.begin(image, isWorthless ? null : 'before-restore');
   // Both passes treat the device as a copy of the image that has deviated. The saved progress must
   // not claim that, because a replication could rely on the claim.
@@ -68,14 +94,16 @@ async function receiveImage(
     },
     saveState: () => Promise.resolve(),
   };
-  const checked = await options.runPass('checking', (onProgress) =>
-    transfer(source, dryRun, { compare: true, bytesPerSecond, onProgress }),
-  );
+  const checked = isNew
+    ? { readBytes: 0 }
+    : await options.runPass('checking', (onProgress) =>
+        transfer(source, dryRun, { compare: true, bytesPerSecond, onProgress }),
+      );
   const neededBytes = differences.countBytesBelow(receiver.pinned?.sizeBytes ?? 0);
   const warnings = await makeSpace(receiver, neededBytes, options.force);
   const listTargetChanges = (range: ByteRange) => Promise.resolve(differences.list(range));
   const copied = await options.runPass('restoring', (onProgress) =>
-    transfer(source, target, { listTargetChanges, bytesPerSecond, onProgress }),
+    transfer(source, target, { compare: isNew, listTargetChanges, bytesPerSecond, onProgress }),
   );
   // A bookmark is enough to keep the next backup incremental, and does not slow down writes.
   const { label, id, name, timeMs } = image.checkpoint;

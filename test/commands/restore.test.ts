@@ -1,5 +1,5 @@
 // Tests `dmio restore`. test/integration/replication.test.ts also kills the daemon during a restore.
-import { readdirSync, rmSync } from 'node:fs';
+import { existsSync, readdirSync, rmSync } from 'node:fs';
 
 import type { BackupReport, RestoreReport } from '../../core/control/transfers.ts';
 import {
@@ -128,6 +128,16 @@ it('refuses a damaged image before it changes anything', async () => {
   await expectPattern(2, 0, 1);
   expect(await listCheckpoints('data')).toEqual(checkpoints);
   expect(readdirSync('.').filter((name) => name.startsWith('incoming'))).toEqual([]);
+});
+
+it('does not create a device or overwrite its legs for a damaged image', async () => {
+  await ok('remove data');
+  const before = hashFile('a.img');
+  overwrite(image, 3 * MIB, 'corrupt');
+  await expectRefused(13, 'dmio verify', `restore ${image} new --force --mirror a.img c.img`);
+  expect(hashFile('a.img')).toBe(before);
+  expect(existsSync('c.img')).toBe(false);
+  await expectRefused(4, 'new', 'status new');
 });
 
 it('refuses a device that has clients', async () => {
