@@ -100,8 +100,9 @@ export async function withTransferProgress<T>(
 }
 
 /**
- * Runs a transfer and reports its failure to the daemon. A `busy` error is not reported, because it
- * usually means that the previous run is still working. If that lasts, the transfer becomes overdue.
+ * Runs a transfer and reports its failure to the daemon. A `busy` error before `started` is not
+ * reported, because it means that the previous run is still working. If that lasts, the transfer
+ * becomes overdue.
  */
 export async function trackTransfer<T>(
   context: CommandContext,
@@ -112,14 +113,18 @@ export async function trackTransfer<T>(
   const report = async (outcome: CommandArgs<'transfer-report'>['outcome']): Promise<void> => {
     await context.call('transfer-report', { ...key, maxAgeSeconds, outcome });
   };
+  const progress = { hasStarted: false };
   try {
     return await run({
-      // A full state directory must not prevent the transfer. `succeeded` reports that problem.
-      started: () => report({ code: 'started' }).catch(() => undefined),
+      started: async () => {
+        progress.hasStarted = true;
+        // A full state directory must not prevent the transfer. `succeeded` reports that problem.
+        await report({ code: 'started' }).catch(() => undefined);
+      },
       succeeded: (dataTimeMs) => report({ code: 'succeeded', dataTimeMs }),
     });
   } catch (error) {
-    if (!(error instanceof ControlError && error.code === 'busy'))
+    if (progress.hasStarted || !(error instanceof ControlError && error.code === 'busy'))
       await report({ code: 'failed', error: (error as Error).message }).catch(() => undefined);
     throw error;
   }

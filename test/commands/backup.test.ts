@@ -271,6 +271,12 @@ describe('a recurring transfer', () => {
     },
   );
 
+  it('records the failure if a degraded mirror cannot get a snapshot store', async () => {
+    await ok('leg fail data b.img');
+    await expectError({ code: 'busy' }, 'backup data bk');
+    expect((await status()).transfers[0]?.error).toMatch(/b.img is failed/);
+  });
+
   it('remembers --max-age, records a failure, and can be forgotten', async () => {
     await backUp('--max-age 8d');
     const { snapshot } = await backUp();
