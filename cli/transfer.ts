@@ -39,8 +39,11 @@ interface TrackedTransfer extends TransferKey {
 interface Tracker {
   /** From this call on, the transfer is listed in the status and can become overdue. */
   started(): Promise<void>;
-  /** @param dataTimeMs the time of the snapshot that the target now holds */
-  succeeded(dataTimeMs: number): Promise<void>;
+  /**
+   * @param dataTimeMs the time of the snapshot that the target now holds
+   * @param mountPoint for a backup, where the filesystem of the directory is mounted
+   */
+  succeeded(dataTimeMs: number, mountPoint?: string): Promise<void>;
 }
 
 /** Adds the options of `TransferCliOptions`, and returns the command. */
@@ -121,7 +124,7 @@ export async function trackTransfer<T>(
         // A full state directory must not prevent the transfer. `succeeded` reports that problem.
         await report({ code: 'started' }).catch(() => undefined);
       },
-      succeeded: (dataTimeMs) => report({ code: 'succeeded', dataTimeMs }),
+      succeeded: (dataTimeMs, mountPoint) => report({ code: 'succeeded', dataTimeMs, mountPoint }),
     });
   } catch (error) {
     if (progress.hasStarted || !(error instanceof ControlError && error.code === 'busy'))

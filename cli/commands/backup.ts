@@ -1,10 +1,13 @@
 // `dmio backup` writes a snapshot of a device to a directory as a raw image (daemon/transfer).
 
-import { resolve } from 'node:path';
+import { statSync } from 'node:fs';
+import { dirname, resolve } from 'node:path';
 import type { Command } from 'commander';
 import { escapeControlChars } from '../../core/base/control-chars.ts';
+import { ControlError } from '../../core/control/error.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { reflow } from '../../core/control/reflow.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import { CommandContext, parseSocketOption, withExample } from '../context.ts';
 import { formatBackup } from '../format/transfers.ts';
 import {
@@ -86,9 +89,10 @@ async function runBackup(
   }
   if (options.forget === true) return forgetTransfer(context, tracked);
   const { backUp } = await import('../../daemon/transfer/backup.ts');
-  const daemon = context.connect();
   const warnings: string[] = [];
   await trackTransfer(context, tracked, async (tracker) => {
+    const mountPoint = await checkMounted(context, name, directory);
+    const daemon = context.connect();
     const onStart = async (): Promise<void> => {
       await tracker.started();
       if (snapshot === null) warnings.push(...(await syncFilesystems(context, name)));
@@ -110,7 +114,42 @@ async function runBackup(
     context.print({ ...report, warnings }, formatBackup({ ...report, warnings }));
     for (const warning of warnings)
       process.stderr.write(`dmio: warning: ${escapeControlChars(warning)}\n`);
-    await tracker.succeeded(report.snapshot.timeMs);
+    await tracker.succeeded(report.snapshot.timeMs, mountPoint);
     if (damage !== null) throw damage;
   });
+}
+
+/**
+ * Returns the mount point of the directory, and refuses to go on if the filesystem of the previous
+ * backup has been unmounted. The backup would otherwise fill the filesystem underneath, which may
+ * hold the legs, and would report success. Another disk at the same mount point is accepted.
+ */
+async function checkMounted(
+  context: CommandContext,
+  name: string,
+  directory: string,
+): Promise<string> {
+  const [device] = (await context.call('status', { name })).devices;
+  const expected = device?.transfers?.find(({ peer }) => peer === directory)?.mountPoint ?? '/';
+  const mountPoint = findMountPoint(directory);
+  // Both paths are prefixes of `directory`, so the shorter one is the filesystem underneath.
+  if (mountPoint.length >= expected.length) return mountPoint;
+  throw new ControlError(
+    'io',
+    `cannot back up ${name} to ${directory}: the previous backup went to a filesystem at ${expected}, ` +
+      'which is not mounted. Mount it, and repeat the command. If the directory is no longer on a ' +
+      `separate filesystem, first run: dmio backup ${shellQuote(name)} ${shellQuote(directory)} --forget`,
+  );
+}
+
+/** Returns the longest prefix of an absolute path that is on another filesystem than its parent. */
+function findMountPoint(path: string): string {
+  const parent = dirname(path);
+  if (parent === path) return path;
+  try {
+    if (statSync(path).dev !== statSync(parent).dev) return path;
+  } catch {
+    // A missing directory will be created in its parent. The backup reports any other error.
+  }
+  return findMountPoint(parent);
 }

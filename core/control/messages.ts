@@ -315,7 +315,11 @@ const COMMAND_ARGS = {
     maxAgeSeconds: z.int().positive().nullable().optional(),
     outcome: z.discriminatedUnion('code', [
       z.strictObject({ code: z.enum(['started', 'forgotten']) }),
-      z.strictObject({ code: z.literal('succeeded'), dataTimeMs: z.int().nonnegative() }),
+      z.strictObject({
+        code: z.literal('succeeded'),
+        dataTimeMs: z.int().nonnegative(),
+        mountPoint: z.string().optional(),
+      }),
       z.strictObject({ code: z.literal('failed'), error: z.string() }),
     ]),
   }),

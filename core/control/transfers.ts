@@ -35,6 +35,8 @@ export interface TransferStatus extends Omit<TransferKey, 'peer'> {
   readonly overdue: boolean;
   /** The message of the last run that failed, or null if a run has succeeded since. */
   readonly error: string | null;
+  /** For a backup, the mount point of the filesystem that the last successful run wrote to. */
+  readonly mountPoint?: string | undefined;
 }
 
 export interface TransferEventData extends Pick<TransferKey, 'peer'> {

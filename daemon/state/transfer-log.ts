@@ -37,6 +37,7 @@ const entriesSchema = z.array(
     dataTimeMs: z.number().nullable(),
     maxAgeSeconds: z.number().nullable(),
     error: z.string().nullable(),
+    mountPoint: z.string().optional(),
   }),
 );
 type Entry = Readonly<z.infer<typeof entriesSchema>[number]>;
@@ -91,7 +92,11 @@ export class TransferLog {
     const entry = {
       ...(known ?? createEntry(kind, peer)),
       ...(maxAgeSeconds !== undefined && { maxAgeSeconds }),
-      ...(outcome.code === 'succeeded' && { dataTimeMs: outcome.dataTimeMs, error: null }),
+      ...(outcome.code === 'succeeded' && {
+        dataTimeMs: outcome.dataTimeMs,
+        mountPoint: outcome.mountPoint,
+        error: null,
+      }),
       ...(outcome.code === 'failed' && { error: escapeControlChars(outcome.error) }),
     };
     return this.save(name, [...others, entry].slice(-MAX_ENTRIES));

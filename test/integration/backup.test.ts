@@ -17,7 +17,7 @@ import { startDaemon } from '../support/process/programs.ts';
 import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
 import { runOrThrow } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
-import { pauseProcess, type TestProcess } from '../support/process/test-process.ts';
+import { DMIO, pauseProcess, type TestProcess } from '../support/process/test-process.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
 const MIB = 2 ** 20;
@@ -136,6 +136,25 @@ it('reads at most 2% of a 10 GiB device after 1% has changed', async () => {
 });
 
 describeAsRoot('on a separate filesystem', () => {
+  it('refuses to write underneath an unmounted disk, but accepts another disk', async () => {
+    await createMirror();
+    const mount = mountSmallTmpfs(sandbox.dir, 14);
+    const directory = join(mount, 'data');
+    const args = ['--control', sandbox.path('control.sock'), 'backup', 'data', directory];
+    const backUp = (...flags: string[]) => runOrThrow(process.execPath, [DMIO, ...args, ...flags]);
+    await backUp();
+    runProgram('umount', mount);
+    await expect(backUp()).rejects.toThrow('not mounted');
+    expect(listImages(directory)).toEqual([]);
+    expect((await control('status', {})).devices[0]?.transfers?.[0]?.error).toMatch('not mounted');
+    runProgram('mount', '-t', 'tmpfs', 'tmpfs', mount);
+    await backUp();
+    runProgram('umount', mount);
+    await backUp('--forget');
+    await backUp();
+    expect(listImages(directory)).toHaveLength(1);
+  });
+
   it('keeps every image if the target is full or read-only, and resumes afterward', async () => {
     await createMirror();
     const mount = mountSmallTmpfs(sandbox.dir, 14);
