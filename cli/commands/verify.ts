@@ -52,7 +52,8 @@ export function addVerify(program: Command): void {
     const context = new CommandContext(command);
     const leg = resolveLegPath(legArg);
     const images = await import('../../daemon/transfer/image.ts');
-    if (images.isBackupImage(leg)) return verifyImage(context, await images.BackupImage.open(leg));
+    if (images.isBackupImage(images.resolveImage(leg)))
+      return verifyImage(context, await images.BackupImage.open(leg));
     const location = await resolveLegLocation(context, leg);
     const { verifyLeg } = await import('../../daemon/tools/verify.ts');
     const line = shouldShowProgress(context) ? new ProgressLine() : null;

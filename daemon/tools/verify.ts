@@ -47,7 +47,11 @@ export async function verifyLeg(
   });
   try {
     const metadata = await readLegDump(device);
-    if (metadata.superblock === null) throw badLegError(leg, 'no dmiod superblock found');
+    if (metadata.superblock === null) {
+      const hint =
+        'A backup image can be verified only together with its .json and .checksums files';
+      throw badLegError(leg, `no dmiod superblock found. ${hint}`);
+    }
     const checksums = LegChecksums.open(device, metadata);
     if (checksums === null)
       throw new ControlError(

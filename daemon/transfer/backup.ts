@@ -225,8 +225,11 @@ class Backup {
     for (const image of this.images.toReversed()) {
       if (image.manifest.sequence < trustedSequence) break;
       if (image.isUnmodified) return image;
+      // After a copy of the directory, the same applies to every image, so one warning is enough.
+      if (image !== this.images.at(-1)) continue;
       this.request.onWarning(
-        `${image.path} has been modified since the backup, so the new image is not based on it. To check it, run: dmio verify ${shellQuote(image.path)}`,
+        `${image.path} has been modified since the backup, or was copied without its modification time, ` +
+          `so the new image is not based on it. To check it, run: dmio verify ${shellQuote(image.path)}`,
       );
     }
     return undefined;

@@ -3,8 +3,8 @@
  * the three files.
  */
 
-import { constants, existsSync, writeSync } from 'node:fs';
-import { open, readFile, type FileHandle } from 'node:fs/promises';
+import { constants, existsSync, realpathSync, writeSync } from 'node:fs';
+import { open, readFile, stat, type FileHandle } from 'node:fs/promises';
 import * as z from 'zod';
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
 import { allocateHashableMemory, computeBlockChecksum } from '../../core/base/nh.ts';
@@ -48,8 +48,14 @@ const manifestSchema = z.object({
 /** The content of IMAGE.json. */
 export type Manifest = Readonly<z.infer<typeof manifestSchema>>;
 
+/** Returns true if `path` has a manifest or a checksum file next to it. */
 export function isBackupImage(path: string): boolean {
   return existsSync(path + CHECKSUMS_SUFFIX) || existsSync(path + MANIFEST_SUFFIX);
+}
+
+/** Returns the image that a symbolic link such as `latest.img` points to, and otherwise `path`. */
+export function resolveImage(path: string): string {
+  return isBackupImage(path) || !existsSync(path) ? path : realpathSync(path);
 }
 
 /**
@@ -64,7 +70,7 @@ export async function readManifest(path: string): Promise<Manifest> {
   try {
     return manifestSchema.parse(JSON.parse(text));
   } catch {
-    throw badImageError(path, `${file} is invalid, or was written by a newer version of dmiod`);
+    throw unverifiableError(path, `${file} is invalid, or was written by a newer version of dmiod`);
   }
 }
 
@@ -72,9 +78,18 @@ function badImageError(path: string, reason: string): ControlError {
   return new ControlError('bad-image', `backup image ${path} is damaged: ${reason}`);
 }
 
+/** A fault in the manifest or the checksum file says nothing about the data, which is still usable. */
+function unverifiableError(path: string, reason: string): ControlError {
+  return new ControlError(
+    'bad-image',
+    `cannot verify backup image ${path}: ${reason}. The data may be intact. To restore it without ` +
+      `verification, create a device of at least the image's size, and run: nbdcopy --flush ${shellQuote(path)} URI`,
+  );
+}
+
 function toOpenError(path: string, file: string, error: unknown): ControlError {
   return getErrorCode(error) === 'ENOENT' && existsSync(path)
-    ? badImageError(path, `${file} is missing`)
+    ? unverifiableError(path, `${file} is missing`)
     : new ControlError('io', `cannot open ${file}: ${describeError(error)}`);
 }
 
@@ -198,8 +213,19 @@ export class BackupImage implements TransferSource {
   readonly history: readonly string[];
   private readonly files: ImageFiles;
 
-  /** @throws ControlError with code `bad-image` if a file is missing or has the wrong size, or `io` */
-  static async open(path: string): Promise<BackupImage> {
+  /**
+   * @throws ControlError with code `bad-image` if a file is missing or has the wrong size,
+   *   `bad-argument` if the path is a directory, or `io`
+   */
+  static async open(pathOrLink: string): Promise<BackupImage> {
+    const path = resolveImage(pathOrLink);
+    const stats = await stat(path).catch((error: unknown) => {
+      throw toOpenError(path, path, error);
+    });
+    if (stats.isDirectory()) {
+      const remedy = `To list its images, run: ls ${shellQuote(path)}/*.img`;
+      throw new ControlError('bad-argument', `${path} is a directory, not an image. ${remedy}`);
+    }
     const manifest = await readManifest(path);
     const files = await ImageFiles.open(path, constants.O_RDONLY).catch((error: unknown) => {
       throw toOpenError(path, (error as NodeJS.ErrnoException).path ?? path, error);
@@ -207,8 +233,9 @@ export class BackupImage implements TransferSource {
     if ((await files.getSize()) === manifest.sizeBytes)
       return new BackupImage(path, manifest, files);
     await files.close();
-    const reason = `the image or its checksum file does not have the size of a ${manifest.sizeBytes}-byte device`;
-    throw badImageError(path, reason);
+    if (stats.size === manifest.sizeBytes)
+      throw unverifiableError(path, `${path}${CHECKSUMS_SUFFIX} has the wrong size`);
+    throw badImageError(path, `its size is ${stats.size} bytes instead of ${manifest.sizeBytes}`);
   }
 
   private constructor(path: string, manifest: Manifest, files: ImageFiles) {

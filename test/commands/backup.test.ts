@@ -218,6 +218,15 @@ describe('damage', () => {
     await expectCurrent(report);
   });
 
+  it('is suspected only once in a directory that was copied without its times', async () => {
+    await backUp();
+    await backUp();
+    execFileSync('sh', ['-c', 'mv bk old && cp -r old bk']);
+    const report = await backUp();
+    expect(report.warnings).toEqual([expect.stringContaining('without its modification time')]);
+    await expectCurrent(report);
+  });
+
   it('is repaired and reported by --compare, which then removes no image', async () => {
     corrupt((await backUp()).image, MIB);
     const report = await backUp('--compare --keep 1', 13);

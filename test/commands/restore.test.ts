@@ -1,5 +1,5 @@
 // Tests `dmio restore`. test/integration/replication.test.ts also kills the daemon during a restore.
-import { existsSync, readdirSync, rmSync } from 'node:fs';
+import { existsSync, readdirSync, rmSync, symlinkSync, truncateSync } from 'node:fs';
 
 import type { BackupReport, RestoreReport } from '../../core/control/transfers.ts';
 import {
@@ -138,6 +138,24 @@ it('does not create a device or overwrite its legs for a damaged image', async (
   expect(hashFile('a.img')).toBe(before);
   expect(existsSync('c.img')).toBe(false);
   await expectRefused(4, 'new', 'status new');
+});
+
+it('follows a symbolic link to an image, and explains other paths', async () => {
+  await write(2, 0, 1);
+  symlinkSync(image, 'latest.img');
+  await ok('verify latest.img');
+  await ok('restore latest.img data');
+  await expectRestored();
+  await expectRefused(2, 'is a directory', 'restore backups data');
+  await expectRefused(1, 'none.img: no such file', 'restore none.img data');
+});
+
+it('names a way to restore an image whose other files are damaged or lost', async () => {
+  truncateSync(`${image}.checksums`, 100);
+  await expectRefused(13, /wrong size.*nbdcopy/, 'restore', image, 'data');
+  for (const suffix of ['.json', '.checksums']) rmSync(image + suffix);
+  await expectRefused(13, /json is missing.*nbdcopy/, 'restore', image, 'data');
+  await expectRefused(1, '.checksums files', 'verify', image);
 });
 
 it('refuses a device that has clients', async () => {
