@@ -57,6 +57,11 @@ export const REQ_FLAG = {
    * those operations can succeed again (sync-error-latch.ts).
    */
   CLEAR_ERROR: 64,
+  /**
+   * Asks a mirror to verify this READ against its checksums, even if it does not verify all reads.
+   * The read fails with EILSEQ if no leg has a matching copy. Other devices ignore the flag.
+   */
+  VERIFY: 128,
 } as const;
 
 const OP_NAMES: ReadonlyMap<number, string> = new Map(

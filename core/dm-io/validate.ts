@@ -22,7 +22,8 @@ const ALL_FLAGS =
   REQ_FLAG.NOUNMAP |
   REQ_FLAG.CLEAR_ERROR |
   REQ_FLAG.BACKGROUND |
-  REQ_FLAG.META;
+  REQ_FLAG.META |
+  REQ_FLAG.VERIFY;
 
 /** Returns true for a nonnegative integer. */
 function isCount(value: unknown): value is number {

@@ -110,7 +110,6 @@ export class MirrorDevice {
   /** The write-intent bitmap. Without `options.dirtyLog`, the bitmap exists only in memory. */
   readonly dirtyLog: DirtyLog;
   readonly checksums: Checksums | null;
-  readonly readVerifier: Checksums | null;
   readonly scrub: Scrub;
   readonly reads: RequestPool<MirrorRead>;
   private readonly alignedReader: AlignedReader;
@@ -205,7 +204,6 @@ export class MirrorDevice {
     this.dirtyLog = new DirtyLog(this, options.dirtyLog ?? null);
     this.peerLossGate = new PeerLossGate(this, options);
     this.checksums = this.createChecksums();
-    this.readVerifier = options.verifyReads === true ? this.checksums : null;
     this.flushQueue = new FlushQueue(this, true);
     this.inSyncFlushQueue = new FlushQueue(this, false);
     this.throttle = new ResyncThrottle(
@@ -363,11 +361,17 @@ export class MirrorDevice {
       bio.error = 0;
       this.loop.defer(bio);
     } else if (bio.op === REQ_OP.READ) {
-      if (this.readVerifier !== null && !isBlockAligned(bio)) this.alignedReader.submit(bio);
+      if (this.getReadVerifier(bio) !== null && !isBlockAligned(bio))
+        this.alignedReader.submit(bio);
       else this.reads.submit(bio);
     } else {
       this.writes.submit(bio);
     }
+  }
+
+  getReadVerifier({ flags }: Bio): Checksums | null {
+    const isVerified = this.options.verifyReads === true || (flags & REQ_FLAG.VERIFY) !== 0;
+    return isVerified ? this.checksums : null;
   }
 
   sectorToRegion(sector: number): number {

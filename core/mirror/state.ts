@@ -185,8 +185,8 @@ interface LegChanges {
 /** For the read path (io/read.ts). */
 export interface ReadContext extends MirrorBase, Geometry, RegionState, ReadRouting {
   readonly updateQueue: SuperblockUpdateQueue;
-  /** The same object as `checksums` if client reads are verified, and otherwise null. */
-  readonly readVerifier: ChecksumOps | null;
+  /** Returns the mirror's checksums if this read is to be verified, and otherwise null. */
+  getReadVerifier(bio: Bio): ChecksumOps | null;
   /** The pool to which a finished read request returns itself. */
   readonly reads: { release(read: PooledRequest): void };
 }
@@ -275,6 +275,8 @@ export interface RepairContext extends MirrorBase, Geometry, RegionState, FlushS
 
 /** For the resync (resync/), which is the only component that promotes legs. */
 export interface ResyncContext extends RepairContext, ReadRouting {
+  /** The sector at which the snapshot store begins, or 0 if the mirror has none. */
+  readonly originSectors: number;
   /**
    * A scrub can repair a mismatch from the majority of the legs. After `revokeVote`, the leg no
    * longer counts toward that majority.

@@ -220,7 +220,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     }
     const sector = bio.sector + this.doneSectors;
     const isTrusted = errno === ERRNO.OK && this.getChunkTrust(leg, sector) >= this.trustAtSubmit;
-    const verifier = isTrusted ? this.mirror.readVerifier : null;
+    const verifier = isTrusted ? this.mirror.getReadVerifier(bio) : null;
     const corruptCount =
       verifier?.countCorruptBlocks(
         bio.vecs,
@@ -276,7 +276,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
    */
   private verifyPartialBlocks(bio: Bio): void {
     const verifier =
-      this.hasPartialBlocks && this.error === ERRNO.OK ? this.mirror.readVerifier : null;
+      this.hasPartialBlocks && this.error === ERRNO.OK ? this.mirror.getReadVerifier(bio) : null;
     const corruptCount = verifier?.countCorruptBlocks(bio.vecs, 0, bio.sector, bio.sectors) ?? 0;
     if (corruptCount === CHECKSUMS_NOT_LOADED) {
       verifier?.load(bio.sector, bio.sectors, this);

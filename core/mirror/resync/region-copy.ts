@@ -713,7 +713,10 @@ export class RegionCopy
     const needsFua = this.isInconsistent || this.hasLostWrites || hadCorruption;
     this.request.flags = needsFua ? REQ_FLAG.FUA : REQ_FLAG.BACKGROUND;
     if (this.useWriteZeroes) {
-      if (this.mirror.settings.preallocate === true) this.request.flags |= REQ_FLAG.NOUNMAP;
+      // A snapshot store is always allocated, so that copying a chunk cannot fill a filesystem.
+      const { originSectors, settings } = this.mirror;
+      const isInStore = originSectors > 0 && this.sector + this.sectors > originSectors;
+      if (settings.preallocate === true || isInStore) this.request.flags |= REQ_FLAG.NOUNMAP;
       this.request.memory.setNone();
     } else {
       this.request.memory.setBytes(this.payload, 0);
