@@ -28,7 +28,7 @@ const COMMAND_REWRITES: readonly (readonly [RegExp, string])[] = [
   [/^check\b/, 'scrub'],
   [/^(mount|map|connect)\b/, 'attach'],
   [/^(umount|unmount|unmap|disconnect)\b/, 'detach'],
-  [/^(?!leg )(\S+) (status|scrub|resize|attach|detach|remove)\b/, '$2 $1'],
+  [/^(?!(?:leg|snapshot) )(\S+) (status|scrub|resize|attach|detach|remove)\b/, '$2 $1'],
   [/^leg (\S+) (add|fail|remove|re-add|replace)\b/, 'leg $2 $1'],
   [/^(add|fail|re-add|replace|remove (?=\S+ [^\s-]))/, 'leg $1'],
   // A word with a dot or a slash is probably the path of a leg, and a word without either is
