@@ -49,6 +49,7 @@ const ALERT_EVENT_KINDS = new Set([
   'log-failed',
   'snapshot-dropped',
   'checkpoints-dropped',
+  'checkpoints-suspect',
   'snapshot-store-nearly-full',
   'change-tracking-damaged',
   'snapshot-chunk-unreadable',

@@ -110,6 +110,7 @@ export function describeEvent(event: EventData, device: string): string {
     case 'snapshot-rolled-back':
     case 'snapshot-dropped':
     case 'checkpoints-dropped':
+    case 'checkpoints-suspect':
     case 'snapshot-store-nearly-full':
     case 'change-tracking-damaged':
     case 'snapshot-chunk-unreadable':

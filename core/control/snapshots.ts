@@ -139,6 +139,7 @@ export interface SnapshotDiffReport {
 export type SnapshotEventData = { readonly leg: null } & (
   | SnapshotEvent
   | { readonly kind: 'checkpoints-dropped'; readonly cause: 'external-write' }
+  | { readonly kind: 'checkpoints-suspect' }
   | {
       readonly kind: 'snapshot-created' | 'snapshot-removed' | 'snapshot-rolled-back';
       readonly id: string;
@@ -170,6 +171,11 @@ export function describeSnapshotEvent(event: SnapshotEventData, device: string):
     }
     case 'checkpoints-dropped':
       return `all snapshots and bookmarks were dropped because ${DROP_CAUSES[event.cause]}. The next backup cannot be incremental`;
+    case 'checkpoints-suspect':
+      return (
+        `${DROP_CAUSES['external-write']}, so all blocks count as changed. The snapshots were kept. ` +
+        'If a leg was really written to, and not only touched or enlarged, they include that write: remove them'
+      );
     case 'snapshot-store-nearly-full':
       return (
         `the snapshot store is nearly full (${formatBytes(event.usedBytes)} of ${formatBytes(event.capacityBytes)}). ` +

@@ -223,6 +223,20 @@ export class SnapshotLayer extends OriginDevice {
   }
 
   /**
+   * Counts every chunk as changed since every checkpoint, because a write may have bypassed the
+   * layer. Call this before any client I/O.
+   */
+  markAllChanged(done: Done<void>): void {
+    const { store } = this;
+    const { eraMap } = store.tables;
+    function* mark(): Task {
+      for (let chunk = 0; chunk < eraMap.eras.length; chunk += 1) eraMap.stamp(chunk, store.era);
+      yield* store.saveEraMap(false);
+    }
+    this.enqueue(mark(), done);
+  }
+
+  /**
    * Restores the content of a snapshot, and keeps all checkpoints. If the origin has grown since the
    * snapshot, the added range is unchanged. Client I/O fails meanwhile. A rollback replaces any
    * intent, so a rollback to the pinned snapshot aborts a transfer.

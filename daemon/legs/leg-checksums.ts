@@ -173,6 +173,40 @@ export class LegChecksums {
     );
   }
 
+  /**
+   * Returns true if one of the first `maxBlocks` blocks does not match its valid checksum, or holds
+   * data although the mirror knows it to be zeros that were never written.
+   * @throws ControlError with code `io`
+   */
+  async hasUnexpectedData(maxBlocks: number): Promise<boolean> {
+    for await (const { first, checksums } of this.iterateUnits(
+      () => undefined,
+      () => true,
+    )) {
+      if (first >= maxBlocks) break;
+      const end = Math.min(this.blocks, first + CHECKSUMS_PER_UNIT);
+      const data = await readRange(
+        this.device,
+        first * CHECKSUM_BLOCK_SECTORS,
+        end * CHECKSUM_BLOCK_SECTORS,
+      );
+      for (let block = first; block < end; block += 1) {
+        const expected = this.getExpectedChecksum(checksums, block);
+        if (expected !== null && computeChecksum(data, first, block) !== expected) return true;
+      }
+    }
+    return false;
+  }
+
+  /** Returns the checksum that the block's data must have, or null if that is unknown. */
+  private getExpectedChecksum(checksums: Buffer, block: number): number | null {
+    if (this.hasValidChecksum(checksums, block)) return getStoredChecksum(checksums, block);
+    const { superblock, bitmap } = this.metadata;
+    if (superblock?.zeroed !== true) return null;
+    const region = Math.floor((block * CHECKSUM_BLOCK_SECTORS) / superblock.regionSectors);
+    return bitmap?.states[region] === REGION_STATE.NEVER_WRITTEN ? CHECKSUM.ZEROS : null;
+  }
+
   private hasValidChecksum(checksums: Buffer, block: number): boolean {
     return getStoredChecksum(checksums, block) !== CHECKSUM.UNKNOWN && this.isClean(block);
   }

@@ -12,6 +12,9 @@ import { HEAD_SECTORS, LegChecksums } from './leg-checksums.ts';
 import { readLegDump } from './metadata.ts';
 import { readRange } from './sector-io.ts';
 
+/** Bounds the delay of a start: 256 MiB of data, in blocks of 4 KiB. */
+const MAX_EXAMINED_BLOCKS = 65536;
+
 /**
  * Returns hashes of the first 2 MiB of a leg and of its end, which holds the superblocks.
  * @throws ControlError with code `io`
@@ -51,6 +54,22 @@ export async function hasModifiedHead(
     const entry = superblock?.legs.find(({ uuid }) => uuid === superblock.legUuid);
     if (entry?.state === 'resyncing') return false;
     return (await LegChecksums.open(device, dump)?.hasModifiedHead()) === true;
+  } catch {
+    return false;
+  }
+}
+
+/**
+ * Returns true if the leg has a snapshot store, and its first 256 MiB contradict the checksums or
+ * the bitmap. Other legs are not read, because only the fate of snapshots depends
+ * on the result. A read error is no evidence of a write, and yields false.
+ */
+export async function hasModifiedDataWithStore(device: BlockDevice): Promise<boolean> {
+  try {
+    const dump = await readLegDump(device);
+    if ((dump.superblock?.originSectors ?? 0) === 0) return false;
+    const checksums = LegChecksums.open(device, dump);
+    return (await checksums?.hasUnexpectedData(MAX_EXAMINED_BLOCKS)) === true;
   } catch {
     return false;
   }

@@ -129,9 +129,15 @@ export interface OpenLegsOptions {
 
 /**
  * The legs that were written while their mirror was stopped, by path. `mayBeDmiod` is true if the
- * writer could have been another dmiod that ran the mirror.
+ * writer could have been another dmiod that ran the mirror. `seemsUnchanged` is true if only a
+ * timestamp or a write counter suggests the write, and the examined content is unchanged.
  */
-export type ExternalWrites = ReadonlyMap<string, { readonly mayBeDmiod: boolean }>;
+export type ExternalWrites = ReadonlyMap<string, ExternalWrite>;
+
+export interface ExternalWrite {
+  readonly mayBeDmiod: boolean;
+  readonly seemsUnchanged?: boolean;
+}
 
 /** The open legs of one device, keyed by the paths that the table uses. */
 export class OpenLegs {

@@ -40,6 +40,7 @@ import { TopDevice, type StoreStart } from './top-device.ts';
 import { MirrorTarget } from './mirror-target.ts';
 import {
   getOptionCodes,
+  keepsChangedContent,
   keepsExternalWrites,
   loadMirrorFromPlan,
   type MirrorPlan,
@@ -168,7 +169,9 @@ function chooseStoreStart(plan: MirrorPlan | null): StoreStart {
   if (plan === null || plan.isStoreNew === true) return 'none';
   if (plan.assembly.authoritative.originSectors === 0) return 'none';
   // A write that bypassed the snapshot layer has changed the snapshots, and was not tracked.
-  return keepsExternalWrites(plan) ? 'discard' : 'open';
+  if (keepsChangedContent(plan)) return 'discard';
+  // Touching or enlarging a file looks like a write, and is no reason to destroy the snapshots.
+  return keepsExternalWrites(plan) ? 'distrust' : 'open';
 }
 
 /** Starts a mirror, which stores the leg states and begins any resync, and loads its snapshots. */

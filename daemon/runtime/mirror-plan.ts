@@ -59,11 +59,21 @@ export interface MirrorPlan {
   readonly incarnation: string;
   /** True if the mirror was just created with space for a snapshot store, which is unformatted. */
   readonly isStoreNew?: boolean;
+  /** The paths of the legs that may have been written, but whose examined content is unchanged. */
+  readonly seeminglyUnchanged?: readonly string[];
 }
 
 /** Returns true if another program may have written to the content that the mirror keeps. */
 export function keepsExternalWrites({ legs }: MirrorPlan): boolean {
   return legs.some(({ reason }) => reason?.code === 'possibly-modified-externally');
+}
+
+/** Like `keepsExternalWrites`, but a changed timestamp or write counter alone does not count. */
+export function keepsChangedContent({ legs, seeminglyUnchanged = [] }: MirrorPlan): boolean {
+  return legs.some(
+    ({ path, reason }) =>
+      reason?.code === 'possibly-modified-externally' && !seeminglyUnchanged.includes(path),
+  );
 }
 
 /** Returns the bytes of the safety options on the legs, or no bytes if the legs have no metadata. */

@@ -38,9 +38,9 @@ export interface TopDeviceOptions extends Pick<TargetEnvironment, 'clock' | 'all
 
 /**
  * What to do with the store when the device starts. `discard` opens it and deletes all checkpoints.
- * `none` means that there is no store, or that it has yet to be formatted.
+ * `distrust` keeps them, but counts every block as changed. `none` means that there is no store, or that it has yet to be formatted.
  */
-export type StoreStart = 'none' | 'open' | 'discard';
+export type StoreStart = 'none' | 'open' | 'distrust' | 'discard';
 
 /** Routes the I/O of a device's users, and owns the device's snapshot layer. */
 export class TopDevice implements BlockDevice {
@@ -121,19 +121,29 @@ export class TopDevice implements BlockDevice {
     this.waiters = [];
     SnapshotLayer.open(this.getLayerOptions(), (opened) => {
       if (!opened.ok) this.finishLoading(null, opened.failure);
-      else if (this.storeStart === 'discard' && opened.value.checkpoints.length > 0)
-        this.discardCheckpoints(opened.value);
+      else if (this.storeStart !== 'open' && opened.value.checkpoints.length > 0)
+        this.handleExternalWrite(opened.value);
       else this.finishLoading(opened.value, null);
     });
   }
 
-  private discardCheckpoints(layer: SnapshotLayer): void {
-    layer.dropAll((result) => {
-      if (result.ok) {
-        this.report({ kind: 'checkpoints-dropped', cause: 'external-write', leg: null });
-        this.finishLoading(layer, null);
-      } else layer.close(() => this.finishLoading(null, result.failure));
-    });
+  /**
+   * Drops or distrusts the checkpoints. A store with an unfinished transfer or rollback always loses
+   * them, because the recorded progress would vouch for the content.
+   */
+  private handleExternalWrite(layer: SnapshotLayer): void {
+    const isKept = this.storeStart === 'distrust' && layer.intent === null;
+    const done: Done<void> = (result) => {
+      if (!result.ok) {
+        layer.close(() => this.finishLoading(null, result.failure));
+        return;
+      }
+      if (isKept) this.report({ kind: 'checkpoints-suspect', leg: null });
+      else this.report({ kind: 'checkpoints-dropped', cause: 'external-write', leg: null });
+      this.finishLoading(layer, null);
+    };
+    if (isKept) layer.markAllChanged(done);
+    else layer.dropAll(done);
   }
 
   private finishLoading(layer: SnapshotLayer | null, failure: SnapshotFailure | null): void {

@@ -13,6 +13,7 @@ import {
   readFileSync,
   statSync,
   truncateSync,
+  utimesSync,
   writeSync,
 } from 'node:fs';
 
@@ -344,6 +345,72 @@ describe('with the default engine', () => {
     await kill();
     await start();
     expect(await listKinds()).toEqual(['snapshot tue']);
+  });
+
+  it.each([
+    ['touched', (leg: string) => utimesSync(leg, 1, 1)],
+    ['enlarged', (leg: string) => truncateSync(leg, 40 * MIB)],
+  ])('keeps the snapshots, with all blocks changed, if the leg files were %s', async (_, edit) => {
+    await createWithSnapshot();
+    await stop();
+    for (const leg of ['a.img', 'b.img']) edit(leg);
+    await start();
+    expect(await listKinds()).toEqual(['snapshot mon']);
+    expect((await listEvents()).map(({ kind }) => kind)).toContain('checkpoints-suspect');
+    await waitForSync();
+    await kill();
+    await start();
+    await expectSnapshotIntact([[0, 16]]);
+  });
+
+  it.each([
+    ['data', 8],
+    ['a hole', 12],
+  ])('drops the checkpoints after a write to %s beyond the head of the legs', async (_, mib) => {
+    await create();
+    await write(1, 8, 1);
+    await ok('snapshot create data@mon');
+    await stop();
+    for (const leg of ['a.img', 'b.img']) overwrite(leg, mib * MIB, 'outside');
+    await start();
+    expect(await listKinds()).toEqual([]);
+  });
+
+  it('preserves the correct copy of a chunk that is corrupt on one leg', async () => {
+    await createWithSnapshot('--read-policy', 'prefer=0');
+    overwrite('a.img', 8192, 'corrupt');
+    await write(3, 0, 1);
+    await expectIo('data@mon', 'read -P 1 0 2M');
+  });
+
+  it('rolls back from the correct copy if the store is corrupt on one leg', async () => {
+    await createWithSnapshot('--read-policy', 'prefer=0');
+    overwrite('a.img', DEVICE_BYTES + MIB, 'corrupt');
+    await ok('snapshot rollback data@mon');
+    await expectPattern(1, 0, 2);
+  });
+
+  it('finishes a rollback if a block of the store is corrupt on all legs', async () => {
+    await createWithSnapshot();
+    for (const leg of ['a.img', 'b.img']) overwrite(leg, DEVICE_BYTES + MIB, 'corrupt');
+    await ok('snapshot rollback data@mon');
+    await expectIo('data', 'read -P 1 0 1536k', 'read -P 1 1792k 256k');
+  });
+
+  it('allocates the store on a leg that is added later', async () => {
+    await createWithSnapshot();
+    await ok('leg add data c.img --create');
+    await waitForSync();
+    const dataBytes = 2 * MIB;
+    const storeBytes = 4 * MIB;
+    expect(statSync('c.img').blocks * 512).toBeGreaterThanOrEqual(dataBytes + storeBytes);
+  });
+
+  it('does not mistake a failed "snapshot remove" for a command about a leg', async () => {
+    await createWithSnapshot();
+    const { stderr } = await dmio('snapshot remove data@tue');
+    expect(stderr).toContain('data@tue');
+    expect(stderr).not.toContain('Did you mean');
   });
 
   it('keeps serving the device if the header of the store is lost', async () => {

@@ -232,7 +232,7 @@ function keepEvidenceOfExternalWrites(
   return kept.map(([path]) => path);
 }
 
-/** Removes the stamps once the snapshots have been dropped. After a failure, they simply remain. */
+/** Removes the stamps once the store has dealt with the write. After a failure, they simply remain. */
 async function forgetStampsOnceLoaded(device: Device, paths: readonly string[]): Promise<void> {
   try {
     await device.runner.call('snapshot-wait', null);

@@ -276,6 +276,7 @@ async function buildNativePlan(
     diskLog: null,
     legs: buildLegRecords(assembly, { ...known, externallyWritten }, paths),
     paths,
+    seeminglyUnchanged: listSeeminglyUnchanged(externallyWritten),
     incarnation: newIncarnationId(),
   };
 }
@@ -330,6 +331,7 @@ export function planFromStateFile(
     diskLog: null,
     legs,
     paths,
+    seeminglyUnchanged: listSeeminglyUnchanged(externallyWritten),
     incarnation: newIncarnationId(),
   };
 }
@@ -437,6 +439,12 @@ function demoteWrittenLegs(
   });
   const isClean = found.isClean && !isAllDirty;
   return { trusted: { ...found, legs, isClean }, isAllDirty };
+}
+
+function listSeeminglyUnchanged(written: ExternalWrites): readonly string[] {
+  return [...written].flatMap(([path, { seemsUnchanged }]) =>
+    seemsUnchanged === true ? [path] : [],
+  );
 }
 
 /** Returns a random 64-bit ID, in hexadecimal, for one activation of a mirror. */

@@ -41,9 +41,13 @@ import type { DeviceRecord, DeviceRecordWriter, WriteStamp } from '../../state/d
 import type { FileDevice } from '../../fsio/file-device.ts';
 import { RemoteLeg } from '../../remote/leg.ts';
 import { readLegIdentity, type LegIdentity } from '../../legs/identity.ts';
-import type { ExternalWrites, OpenLegs } from '../../legs/open-legs.ts';
+import type { ExternalWrite, ExternalWrites, OpenLegs } from '../../legs/open-legs.ts';
 import type { LegContext } from '../manage/context.ts';
-import { hasModifiedHead, readContentDigests } from '../../legs/modified.ts';
+import {
+  hasModifiedDataWithStore,
+  hasModifiedHead,
+  readContentDigests,
+} from '../../legs/modified.ts';
 
 const fsync = promisify(fsyncOf);
 
@@ -190,7 +194,9 @@ export async function findExternallyWritten(
   // Treat every `dm:NAME` leg that has a stamp as possibly written, because such a leg gets a stamp
   // only if the mirror did not have it open (see UNTRACKED_STAMP).
   const stamped = [...stacked.keys()].filter((path) => left[path] !== undefined);
-  const written = new Map(stamped.map((path) => [path, { mayBeDmiod: true }]));
+  const written = new Map<string, ExternalWrite>(
+    stamped.map((path) => [path, { mayBeDmiod: true }]),
+  );
   for (const [path, device] of devices) {
     const current = await readLegIdentity(device).catch(() => null);
     // Look up the leg's stamp by key instead of by path, because the legs may have swapped paths.
@@ -200,7 +206,11 @@ export async function findExternallyWritten(
     } else if (stamp.written !== current?.written) {
       // A daemon that runs the mirror always rewrites the superblocks, which are in the tail.
       const now = await readContentDigests(device).catch(() => null);
-      written.set(path, { mayBeDmiod: now === null || now.tail !== stamp.content?.tail });
+      const hasSameHead = now !== null && now.head === stamp.content?.head;
+      written.set(path, {
+        mayBeDmiod: now === null || now.tail !== stamp.content?.tail,
+        seemsUnchanged: hasSameHead && !(await hasModifiedDataWithStore(device)),
+      });
     }
   }
   return written;
