@@ -165,7 +165,9 @@ async function recover(scenario: Scenario, hasFailed: boolean): Promise<void> {
     const hasTwoLegs = ((await findDevice())?.legs.length ?? 0) > 1;
     if (scenario.canRepeatAtOnce !== true) await (hasTwoLegs ? repairAndWait() : repair());
     // The repeated command may be refused because the first attempt has taken effect.
-    await getError(scenario.run());
+    const error = await getError(scenario.run());
+    // As with fsync(2), the next flush reports an earlier sync error once.
+    if (error?.code === 'io') await getError(scenario.run());
   }
   if ((await findDevice()) === undefined) await assemble();
   await repairAndWait();

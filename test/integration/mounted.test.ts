@@ -5,7 +5,7 @@
 //
 // The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
 // runs a `dmio` command that must succeed.
-import { mkdirSync, readFileSync } from 'node:fs';
+import { closeSync, constants, mkdirSync, openSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { spawn } from 'node:child_process';
 import type { ChildProcess } from 'node:child_process';
@@ -15,6 +15,7 @@ import { Sandbox } from '../support/process/sandbox.ts';
 import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
 import { runSync } from '../support/process/run.ts';
 import type { TestProcess } from '../support/process/test-process.ts';
+import { pollUntil } from '../support/util/poll.ts';
 
 const sandbox = new Sandbox();
 
@@ -73,6 +74,17 @@ async function mountWithNbdfuse(daemon: TestProcess, uri: string): Promise<strin
   return join(dir, 'nbd');
 }
 
+/** Returns true if the block device has an exclusive user, such as a mounted filesystem. */
+function isClaimed(device: string): boolean {
+  try {
+    closeSync(openSync(device, constants.O_RDONLY | constants.O_EXCL));
+    return false;
+  } catch (error) {
+    if ((error as NodeJS.ErrnoException).code === 'EBUSY') return true;
+    throw error;
+  }
+}
+
 describeAsRoot('a filesystem mounted on a mirror', () => {
   it.each(FILE_SYSTEMS)(
     '$name passes fio verification and fsck, and leaves identical legs',
@@ -100,6 +112,8 @@ describeAsRoot('a filesystem mounted on a mirror', () => {
         readFileSync(sandbox.path(`state/${record}`)),
       );
       expectSuccess(['umount', mount]);
+      // A mount namespace that another test has created meanwhile keeps the filesystem mounted.
+      await pollUntil(() => !isClaimed(loop), { timeoutMs: 200_000, intervalMs: 100 });
       expectSuccess([check[0] ?? '', ...check.slice(1), loop]);
       expectSuccess(['losetup', '-d', loop]);
       isAttached = false;
