@@ -241,11 +241,11 @@ it('waits for an unreachable host, continues after fencing, and re-adds the leg 
   await a.kill();
   await oldWriter.stop();
   expect(await b.ok('pair')).toContain(`Waiting for ${a.leg}, which may have newer data.`);
-  // By default, `dmio assemble` refuses a leg whose address is unreachable (exit code 4), because
-  // the address may be a typo. It accepts such a leg if --on-peer-loss tells the mirror to suspend
-  // I/O until the other host returns or is fenced.
-  expect((await b.dmio(`assemble ${a.leg} ${b.leg}`)).code).toBe(4);
-  await b.ok(assemble);
+  // With the policy `continue`, `dmio assemble` refuses a leg whose address is unreachable (exit
+  // code 4), because the address may be a typo. It accepts such a leg with the policy that is stored
+  // in the superblock, which suspends I/O until the other host returns or is fenced.
+  expect((await b.dmio(`assemble ${a.leg} ${b.leg} --on-peer-loss continue`)).code).toBe(4);
+  await b.ok(`assemble ${a.leg} ${b.leg} --no-restart`);
   expect(await b.ok('pair')).toContain(`while waiting for ${a.leg}. After fencing the peer`);
   await b.ok('confirm-fenced data');
   await b.write(oracle);
