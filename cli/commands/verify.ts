@@ -8,6 +8,8 @@ import type { Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
 import { formatBytes } from '../../core/base/units.ts';
 import { reflow } from '../../core/control/reflow.ts';
+import { CHECKSUM_BLOCK_BYTES } from '../../core/mirror/checksums/block-checksum.ts';
+import type { VerifyReport } from '../../daemon/tools/verify.ts';
 import { resolveLegPath, CommandContext, withExample } from '../context.ts';
 import { shouldShowProgress } from '../terminal/progress.ts';
 import { ProgressLine } from '../terminal/screen.ts';
@@ -62,30 +64,10 @@ export function addVerify(program: Command): void {
         () => `${formatProgressBar(done / total)}  ${formatBytes(done)} of ${formatBytes(total)}`,
       );
     }).finally(() => line?.close());
-    const { dataBytes, checkedBytes, uncheckedBytes, wrong } = report;
-    const wrongBytes = wrong.reduce((sum, { bytes }) => sum + bytes, 0);
-    const where = (byte: number): string =>
-      byte >= (report.snapshotStoreByte ?? Infinity) ? ' in the snapshot store' : '';
-    const shown = wrong
-      .slice(0, MAX_RANGES_SHOWN)
-      .map(({ byte, bytes }) => `  byte ${byte}: ${formatBytes(bytes)}${where(byte)}`);
-    const rest = wrong.length - shown.length;
-    let result = `${formatBytes(wrongBytes)} corrupt`;
-    if (wrong.length === 0) {
-      result = checkedBytes === 0 ? 'so nothing was verified' : 'no corruption found';
-    }
-    context.print(report, [
-      `${leg}: ${formatBytes(checkedBytes)} of ${formatBytes(dataBytes)} covered by checksums, ${result}`,
-      ...shown,
-      ...(rest > 0 ? [`  and ${rest} more`] : []),
-    ]);
-    if (wrong.length === 0 && uncheckedBytes === 0) return;
-    if (wrong.length === 0) {
-      throw new ControlError(
-        'unverified',
-        `${formatBytes(uncheckedBytes)} of the data on ${leg} could not be verified, because that data has no valid checksum. ` +
-          'This is normal for recent writes and after a crash. To check a running mirror, run: dmio scrub NAME',
-      );
+    context.print(report, formatReport(report));
+    if (report.wrong.length === 0) {
+      if (report.uncheckedBytes === 0) return;
+      throw new ControlError('unverified', describeUnchecked(report));
     }
     const remedy = 'To repair a leg of a running mirror, run: dmio scrub NAME --repair';
     throw new ControlError(
@@ -93,4 +75,36 @@ export function addVerify(program: Command): void {
       `${leg} contains data that does not match its checksums. ${remedy}`,
     );
   });
+}
+
+/** Returns a summary line, and then the corrupt and the suspect ranges. */
+function formatReport(report: VerifyReport): readonly string[] {
+  const { leg, dataBytes, checkedBytes, wrong, suspect } = report;
+  const formatRanges = (ranges: VerifyReport['wrong'], note: string): string[] => {
+    const lines = ranges.slice(0, MAX_RANGES_SHOWN).map(({ byte, bytes }) => {
+      const where = byte >= (report.snapshotStoreByte ?? Infinity) ? ' in the snapshot store' : '';
+      return `  byte ${byte}: ${formatBytes(bytes)}${where}${note}`;
+    });
+    const rest = ranges.length - lines.length;
+    return rest > 0 ? [...lines, `  and ${rest} more`] : lines;
+  };
+  const formatTotal = (ranges: VerifyReport['wrong']): string =>
+    formatBytes(ranges.reduce((sum, { bytes }) => sum + bytes, 0));
+  let result = checkedBytes === 0 ? 'so nothing was verified' : 'no corruption found';
+  if (wrong.length > 0) result = `${formatTotal(wrong)} corrupt`;
+  else if (suspect.length > 0) result = `${formatTotal(suspect)} possibly corrupt`;
+  return [
+    `${leg}: ${formatBytes(checkedBytes)} of ${formatBytes(dataBytes)} covered by checksums, ${result}`,
+    ...formatRanges(wrong, ''),
+    ...formatRanges(suspect, ', either corrupt or recently written (dirty region)'),
+  ];
+}
+
+/** Returns the error message for a leg that has unchecked data but no corruption. */
+function describeUnchecked({ leg, uncheckedBytes }: VerifyReport): string {
+  const reason =
+    uncheckedBytes < CHECKSUM_BLOCK_BYTES
+      ? 'the size of the device is not a multiple of 4 KiB, and the partial block at the end has no checksum'
+      : 'that data has no valid checksum. This is normal for recent writes and after a crash';
+  return `${formatBytes(uncheckedBytes)} of the data on ${leg} could not be verified, because ${reason}. To check a running mirror, run: dmio scrub NAME`;
 }

@@ -9,6 +9,7 @@
  * of date, so a match verifies the block, but a mismatch proves nothing.
  */
 import { computeBlockChecksum } from '../../core/base/nh.ts';
+import { sectorsToBytes } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { Extent, EXTENT_FLAG } from '../../core/block/extent.ts';
 import type { LegMetadataDump } from '../../core/mirror/format/describe.ts';
@@ -21,17 +22,20 @@ import {
   CHECKSUM,
 } from '../../core/mirror/checksums/block-checksum.ts';
 import { SECTORS_PER_UNIT, CHECKSUMS_PER_UNIT } from '../../core/mirror/checksums/table.ts';
+import { isZero } from '../../core/mirror/resync/compare-bytes.ts';
 import { readRange } from './sector-io.ts';
 import { readLegDump } from './metadata.ts';
 
 /** The result of verifying a leg. */
 interface VerifyResult {
-  /** The number of blocks that have a valid checksum, or that match one in a dirty region. */
-  readonly checked: number;
-  /** The number of other blocks that are not all zeros. */
-  readonly unchecked: number;
-  /** The numbers of the blocks whose data does not match the checksum. */
+  /** The number of bytes that match a checksum, or that are known to be corrupt. */
+  readonly checkedBytes: number;
+  /** The number of other bytes, except for blocks of zeros without a checksum. */
+  readonly uncheckedBytes: number;
+  /** The numbers of the blocks whose data does not match a valid checksum, in ascending order. */
   readonly mismatches: readonly number[];
+  /** The same for the blocks in dirty regions. These count as unchecked. */
+  readonly suspects: readonly number[];
 }
 
 /**
@@ -65,7 +69,7 @@ export class LegChecksums {
    * Tests whether a block's region is not dirty. Checksums in a dirty region may be out of date.
    */
   private readonly isClean: BlockPredicate;
-  private readonly metadata: LegMetadataDump;
+  private readonly dataSectors: number;
   /** The number of complete 4 KiB blocks of data. */
   private readonly blocks: number;
 
@@ -77,7 +81,7 @@ export class LegChecksums {
   ) {
     this.device = device;
     this.area = area;
-    this.metadata = metadata;
+    this.dataSectors = dataSectors;
     this.isClean = createCleanPredicate(metadata);
     this.blocks = Math.floor(dataSectors / CHECKSUM_BLOCK_SECTORS);
   }
@@ -104,17 +108,17 @@ export class LegChecksums {
   }
 
   /**
-   * Compares every block that has a valid checksum with that checksum. A mismatch is reported only
-   * if it persists when the block is read a second time. Also counts the data that has no valid
-   * checksum.
+   * Compares every block that has a checksum with that checksum. A mismatch is reported only if it
+   * persists when the block is read a second time. Also counts the data that has no checksum. Only
+   * holes are skipped, because even a region that the mirror has never written can be corrupt.
    * @param onProgress receives the number of the next block to be checked
    * @throws ControlError with code `io`
    */
   async verify(onProgress: (block: number) => void): Promise<VerifyResult> {
-    let checked = 0;
-    let unchecked = 0;
-    const suspects: number[] = [];
-    const units = this.iterateUnits(onProgress, (first) => this.mayHoldData(first));
+    let matched = 0;
+    let unknown = 0;
+    const differing: number[] = [];
+    const units = this.iterateUnits(onProgress, (first, end) => this.mayHoldData(first, end));
     for await (const { first, checksums } of units) {
       onProgress(first);
       const end = Math.min(this.blocks, first + CHECKSUMS_PER_UNIT);
@@ -126,34 +130,42 @@ export class LegChecksums {
       for (let block = first; block < end; block += 1) {
         const stored = getStoredChecksum(checksums, block);
         const actual = computeChecksum(data, first, block);
-        const isValid = this.hasValidChecksum(checksums, block);
-        if (isValid || actual === stored) checked += 1;
-        else if (actual !== CHECKSUM.ZEROS || stored !== CHECKSUM.UNKNOWN) unchecked += 1;
-        if (isValid && actual !== stored) suspects.push(block);
+        if (stored === CHECKSUM.UNKNOWN) unknown += actual === CHECKSUM.ZEROS ? 0 : 1;
+        else if (actual === stored) matched += 1;
+        else differing.push(block);
       }
     }
-    const mismatches = suspects.length === 0 ? suspects : await this.recheckMismatches(suspects);
-    return { checked, unchecked, mismatches };
+    const { mismatches, suspects } = await this.recheckMismatches(differing);
+    const tailBytes = await this.countTailBytes();
+    return {
+      checkedBytes: (matched + differing.length - suspects.length) * CHECKSUM_BLOCK_BYTES,
+      uncheckedBytes: (unknown + suspects.length) * CHECKSUM_BLOCK_BYTES + tailBytes,
+      mismatches,
+      suspects,
+    };
   }
 
   /**
-   * Returns false if the data of the unit that starts at block `first` is known to be zeros, because
-   * the range was never written or is a hole.
+   * Returns the size of the data after the last complete block, which never has a checksum, or 0 if
+   * that data is all zeros.
    */
-  private mayHoldData(first: number): boolean {
-    const { superblock, bitmap } = this.metadata;
-    const sector = first * CHECKSUM_BLOCK_SECTORS;
-    const sectors = Math.min(CHECKSUMS_PER_UNIT, this.blocks - first) * CHECKSUM_BLOCK_SECTORS;
-    if (superblock?.zeroed === true && bitmap !== null) {
-      const { regionSectors } = superblock;
-      const end = Math.ceil((sector + sectors) / regionSectors);
-      const states = bitmap.states.subarray(Math.floor(sector / regionSectors), end);
-      if (states.every((state) => state === REGION_STATE.NEVER_WRITTEN)) return false;
-    }
+  private async countTailBytes(): Promise<number> {
+    const sector = this.blocks * CHECKSUM_BLOCK_SECTORS;
+    const bytes = sectorsToBytes(this.dataSectors - sector);
+    return isZero(await readRange(this.device, sector, this.dataSectors), bytes) ? 0 : bytes;
+  }
+
+  /** Returns false if the blocks from `first` up to `end` (exclusive) are a hole. */
+  private mayHoldData(first: number, end: number): boolean {
+    const blocks = Math.min(end, this.blocks) - first;
+    return !this.isHole(first * CHECKSUM_BLOCK_SECTORS, blocks * CHECKSUM_BLOCK_SECTORS);
+  }
+
+  private isHole(sector: number, sectors: number): boolean {
     const extent = new Extent();
     extent.set(sectors, EXTENT_FLAG.DATA);
     this.device.getAllocation?.(sector, sectors, extent);
-    return (extent.flags & EXTENT_FLAG.ZERO) === 0 || extent.sectors < sectors;
+    return (extent.flags & EXTENT_FLAG.ZERO) !== 0 && extent.sectors === sectors;
   }
 
   /**
@@ -212,35 +224,51 @@ export class LegChecksums {
   }
 
   /**
-   * Reads the given blocks and the bitmap again, and returns the blocks that still mismatch and are
-   * not dirty. This avoids false reports when a running mirror writes to the leg during
-   * verification.
+   * Reads the given blocks and the bitmap again, and returns the blocks that still mismatch. Those
+   * whose region is dirty, or was dirty at the start, are only suspects. This avoids false reports
+   * when a running mirror writes to the leg during verification.
    */
-  private async recheckMismatches(blocks: readonly number[]): Promise<readonly number[]> {
-    const mismatches: number[] = [];
+  private async recheckMismatches(
+    blocks: readonly number[],
+  ): Promise<Pick<VerifyResult, 'mismatches' | 'suspects'>> {
+    const differing: number[] = [];
     for (const block of blocks) {
       const sector = block * CHECKSUM_BLOCK_SECTORS;
       const data = await readRange(this.device, sector, sector + CHECKSUM_BLOCK_SECTORS);
       const checksums = await this.readUnits(Math.floor(block / CHECKSUMS_PER_UNIT), 1);
       if (computeChecksum(data, block, block) !== getStoredChecksum(checksums, block))
-        mismatches.push(block);
+        differing.push(block);
     }
-    return mismatches.filter(createCleanPredicate(await readLegDump(this.device)));
+    if (differing.length === 0) return { mismatches: [], suspects: [] };
+    const isStillClean = createCleanPredicate(await readLegDump(this.device));
+    const isCorrupt: BlockPredicate = (block) => this.isClean(block) && isStillClean(block);
+    return {
+      mismatches: differing.filter(isCorrupt),
+      suspects: differing.filter((block) => !isCorrupt(block)),
+    };
   }
 
-  /** Yields the units that contain a checksum, and the empty units that `isWanted` selects. */
+  /**
+   * Yields the units that contain a checksum, and the empty units that `isWanted` selects.
+   * @param isWanted tests whether any block from `first` up to `end` (exclusive) is of interest
+   */
   private async *iterateUnits(
     onProgress: (block: number) => void,
-    isWanted: BlockPredicate = () => false,
+    isWanted: (first: number, end: number) => boolean = () => false,
   ): AsyncGenerator<ChecksumUnit> {
     const units = Math.ceil(this.blocks / CHECKSUMS_PER_UNIT);
     for (let from = 0; from < units; from += UNITS_PER_READ) {
       onProgress(from * CHECKSUMS_PER_UNIT);
-      const bytes = await this.readUnits(from, Math.min(UNITS_PER_READ, units - from));
+      const count = Math.min(UNITS_PER_READ, units - from);
+      const sector = this.area.firstSector + from * SECTORS_PER_UNIT;
+      const isEmpty = this.isHole(sector, count * SECTORS_PER_UNIT);
+      if (isEmpty && !isWanted(from * CHECKSUMS_PER_UNIT, (from + count) * CHECKSUMS_PER_UNIT))
+        continue;
+      const bytes = await this.readUnits(from, count);
       for (let offset = 0; offset < bytes.length; offset += EMPTY_UNIT.length) {
         const checksums = bytes.subarray(offset, offset + EMPTY_UNIT.length);
         const first = from * CHECKSUMS_PER_UNIT + offset / 4;
-        if (checksums.equals(EMPTY_UNIT) && !isWanted(first)) continue;
+        if (checksums.equals(EMPTY_UNIT) && !isWanted(first, first + CHECKSUMS_PER_UNIT)) continue;
         const validBlocks: number[] = [];
         for (
           let block = first;

@@ -20,13 +20,18 @@ export interface VerifyReport {
   readonly snapshotStoreByte: number | null;
   /** The number of bytes that were compared with a valid checksum. */
   readonly checkedBytes: number;
-  /** The number of bytes, in 4 KiB blocks that are not all zeros, that have no valid checksum. */
+  /** The number of bytes, other than blocks of zeros, that have no valid checksum. */
   readonly uncheckedBytes: number;
   /**
    * The ranges that do not match their checksums, as offset (`byte`) and length (`bytes`), in
    * ascending order.
    */
   readonly wrong: readonly { readonly byte: number; readonly bytes: number }[];
+  /**
+   * The ranges in dirty regions that do not match their checksums. They may just have been written,
+   * so they count as unchecked.
+   */
+  readonly suspect: VerifyReport['wrong'];
 }
 
 /**
@@ -60,16 +65,17 @@ export async function verifyLeg(
       );
     const { originSectors } = metadata.superblock;
     const dataBytes = sectorsToBytes(metadata.superblock.dataSectors);
-    const { checked, unchecked, mismatches } = await checksums.verify((block) => {
+    const result = await checksums.verify((block) => {
       onProgress(block * CHECKSUM_BLOCK_BYTES, dataBytes);
     });
     return {
       leg,
       dataBytes,
       snapshotStoreByte: originSectors === 0 ? null : sectorsToBytes(originSectors),
-      checkedBytes: checked * CHECKSUM_BLOCK_BYTES,
-      uncheckedBytes: unchecked * CHECKSUM_BLOCK_BYTES,
-      wrong: toByteRanges(mismatches),
+      checkedBytes: result.checkedBytes,
+      uncheckedBytes: result.uncheckedBytes,
+      wrong: toByteRanges(result.mismatches),
+      suspect: toByteRanges(result.suspects),
     };
   } finally {
     await device.close();

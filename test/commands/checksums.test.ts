@@ -11,7 +11,7 @@
 // offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
 // code: 1 (failed), 2 (invalid usage), 5 (busy or data would be lost).
 import { execFileSync } from 'node:child_process';
-import { copyFileSync, truncateSync, writeFileSync } from 'node:fs';
+import { copyFileSync, readFileSync, truncateSync, writeFileSync } from 'node:fs';
 
 import type { ScrubReport } from '../../core/control/status.ts';
 import {
@@ -202,6 +202,66 @@ it('exits with 14 from verify if written data has no checksums', async () => {
   await start();
   await ok('checksums data off');
   await expectRefused(14, 'no checksums are stored', 'verify a.img');
+});
+
+it('does not pass a leg that has data in a region that the mirror has never written', async () => {
+  await startWithChecksums('--checksums on');
+  await stop();
+  corruptBlock('b.img', 3500);
+  const { code, stdout } = await dmio('--json verify b.img');
+  expect(code).toBe(14);
+  expect(JSON.parse(stdout)).toMatchObject({ checkedBytes: MIB, uncheckedBytes: 4096 });
+});
+
+it('does not pass a leg whose partial last block holds data', async () => {
+  await start();
+  await ok(`create data --mirror a.img b.img --size ${MIB + 1536}`);
+  await write(7, 0, 1);
+  await restart();
+  await ok('verify a.img');
+  expect(await runIo('data', `write -P 7 ${MIB} 1536`)).toEqual([]);
+  await stop();
+  const { code, stderr } = await dmio('verify a.img');
+  expect(code).toBe(14);
+  expect(stderr).toMatch(/1\.50? KiB of the data .* not a multiple of 4 KiB/);
+});
+
+it('verifies dirty regions after a crash, and lists their mismatches as possibly corrupt', async () => {
+  await startWithChecksums('--checksums on');
+  // Writing the same data again makes the region dirty and leaves its stored checksums correct.
+  await write(7, 0, 1);
+  await kill();
+  expect(await ok('examine a.img')).toMatch(/ [1-9]\d* dirty/);
+  expect(await ok('verify a.img')).toContain('1 MiB of 16 MiB covered by checksums, no corruption');
+  corruptBlock('a.img', 5);
+  const { code, stdout } = await dmio('verify a.img');
+  expect(code).toBe(14);
+  expect(stdout).toContain('4 KiB possibly corrupt\n  byte 20480: 4 KiB, either corrupt or');
+});
+
+it('verifies a huge sparse leg without reading its holes', async () => {
+  await start();
+  await ok('create data --mirror a.img b.img --size 1T');
+  await write(7, 700_000, 1);
+  await stop();
+  const getBytesRead = (): number =>
+    Number(/^rchar: (\d+)/.exec(readFileSync('/proc/self/io', 'utf8'))?.[1]);
+  const before = getBytesRead();
+  expect(await ok('verify a.img')).toContain('1 MiB of 1 TiB covered by checksums, no corruption');
+  // The checksum area alone has 1 GiB.
+  expect(getBytesRead() - before).toBeLessThan(64 * MIB);
+});
+
+it('refuses --verify-reads if the regions are too small for checksums', async () => {
+  await start();
+  const command = 'create data --mirror a.img b.img --size 1M --region-size 2K';
+  const reason = 'verify-reads: requires a region size of at least 4KiB';
+  await expectRefused(2, reason, `${command} --verify-reads`);
+  const table = "'0 2048 mirror native 1 4 2 c.img 0 d.img 0'";
+  for (const leg of ['c.img', 'd.img']) createSparseFile(leg, 2 * MIB);
+  await expectRefused(2, reason, `create data --table ${table} --verify-reads`);
+  await ok(command);
+  await expectRefused(1, reason, 'set data --verify-reads');
 });
 
 it('recommends replacing a leg with recurring corruption', async () => {
