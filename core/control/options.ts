@@ -181,8 +181,7 @@ const OPTIONS = {
     needs: 'superblocks',
     change: 'restart',
     superblockByte: 0,
-    check: (mode, { regionBytes = Infinity }) =>
-      mode === 'on' && regionBytes < 4096 ? 'requires a region size of at least 4KiB' : undefined,
+    check: (mode, target) => (mode === 'on' ? checkChecksumRegionSize(target) : undefined),
   }),
   verifyReads: declare({
     type: FLAG_TYPE,
@@ -193,10 +192,10 @@ const OPTIONS = {
     needs: 'superblocks',
     change: 'restart',
     superblockByte: 1,
-    check: (isOn, _, others) =>
-      isOn && others['checksums'] === 'off'
+    check: (_, target, others) =>
+      others['checksums'] === 'off'
         ? 'requires checksums, but checksums are off. Omit one of the two options'
-        : undefined,
+        : checkChecksumRegionSize(target),
   }),
   onPeerLoss: declare({
     type: choiceType('POLICY', ON_PEER_LOSS),
@@ -323,6 +322,11 @@ export function checkOptions(
     'bad-argument',
     `the maximum resync rate (${max} bytes/s) must not be below the minimum (${min} bytes/s). Change both rates in one command`,
   );
+}
+
+/** Returns an error text if the regions are smaller than the block that one checksum covers. */
+function checkChecksumRegionSize({ regionBytes = Infinity }: OptionTarget): string | undefined {
+  return regionBytes < 4096 ? 'requires a region size of at least 4KiB' : undefined;
 }
 
 function isDefault(option: Option, value: unknown): boolean {

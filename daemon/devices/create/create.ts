@@ -7,6 +7,7 @@
  * legs for existing data and initializes new metadata. assemble/activate.ts starts the device. On
  * failure, created files are deleted and overwritten sectors are restored.
  */
+import { sectorsToBytes } from '../../../core/base/units.ts';
 import type { MetadataSpec } from '../../../core/dm/target-mirror.ts';
 import type { DeviceDefinition } from '../../state/device-record.ts';
 import { getCapabilities, NATIVE_METADATA } from '../../table/metadata.ts';
@@ -102,12 +103,14 @@ export async function createDevice(
  */
 function checkRequestOptions(request: DeviceRequest, metadata: MetadataSpec | null): void {
   const { isOnLegs, logDevice } = getCapabilities(metadata);
+  const { table } = request;
   checkOptions(request.options, {
     isMirror: metadata !== null,
     hasSuperblocks: isOnLegs && !isReadOnlyRequest(request),
     legs: [...listSpecPaths(request), ...(logDevice === null ? [] : [logDevice])],
     slots: [...getRequestedMirror(request).legs.keys()],
-    regionBytes: request.regionSizeBytes,
+    regionBytes:
+      table?.kind === 'mirror' ? sectorsToBytes(table.regionSectors) : request.regionSizeBytes,
   });
 }
 
