@@ -264,6 +264,23 @@ it('refuses --verify-reads if the regions are too small for checksums', async ()
   await expectRefused(1, reason, 'set data --verify-reads');
 });
 
+it.each(['resize data 32M', 'set data --on-peer-loss wait', 'snapshot create data@first'])(
+  'still detects corruption in a dirty region after "%s" has restarted the mirror',
+  async (command) => {
+    await start();
+    await ok('create data --mirror a.img b.img --size 16M --verify-reads');
+    await write(7, 0, 1);
+    for (const leg of ['a.img', 'b.img']) {
+      corruptBlock(leg, 3);
+      if (command.startsWith('resize')) truncateSync(leg, 40 * MIB);
+    }
+    await ok(command);
+    await waitForSync();
+    await waitUntil(async () => (await status()).checksumCoverage === 1);
+    expect(await runIo('data', 'read -P 7 12288 4096')).toEqual(['read -P 7 12288 4096: 5']);
+  },
+);
+
 it('recommends replacing a leg with recurring corruption', async () => {
   await startWithChecksums('--checksums on');
   for (let block = 0; block < 10; block += 1) corruptBlock('b.img', 2 * block);

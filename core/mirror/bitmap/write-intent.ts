@@ -202,8 +202,10 @@ export class DirtyLog {
    * Pauses the cleaner until `resume`, and calls `done` once no bitmap write is outstanding.
    * Clients must have stopped writing.
    *
-   * Enlarged areas are cleaned first, because the mirror may now be assembled again from its legs.
-   * The new mirror would have to assume that every dirty region has been written.
+   * The mirror may now be assembled again from its legs, and the new mirror has to assume that every
+   * dirty region has been written. It would resync enlarged areas, and it would replace the
+   * checksums of corrupt blocks as if they were out of date. A mirror with enlarged areas or with
+   * checksums therefore cleans its bitmap first.
    */
   pause(done: () => void): void {
     const waitUntilIdle = (): void => {
@@ -211,7 +213,9 @@ export class DirtyLog {
       else this.onIdle = done;
     };
     this.idleTimer.pause(() => {
-      if (this.areaPolicy.isEnlarged) this.idleTimer.runFinalPass(waitUntilIdle);
+      const hasDirtyChecksums = this.mirror.checksums !== null && this.dirtyCount > 0;
+      if (this.areaPolicy.isEnlarged || hasDirtyChecksums)
+        this.idleTimer.runFinalPass(waitUntilIdle);
       else waitUntilIdle();
     });
   }
