@@ -7,9 +7,8 @@
 import type { Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
 import { formatBytes } from '../../core/base/units.ts';
+import type { VerifyReport } from '../../core/control/verify.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { CHECKSUM_BLOCK_BYTES } from '../../core/mirror/checksums/block-checksum.ts';
-import type { VerifyReport } from '../../daemon/tools/verify.ts';
 import { resolveLegPath, CommandContext, withExample } from '../context.ts';
 import { shouldShowProgress } from '../terminal/progress.ts';
 import { ProgressLine } from '../terminal/screen.ts';
@@ -19,6 +18,8 @@ import { resolveLegLocation } from './examine.ts';
 
 /** Maximum number of corrupt ranges to list in the human-readable output. */
 const MAX_RANGES_SHOWN = 20;
+/** The amount of data that one checksum covers. */
+const CHECKSUM_BLOCK_BYTES = 4096;
 
 /**
  * Registers `dmio verify`. The command shows a progress bar on a terminal, and prints how much of

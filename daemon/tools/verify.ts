@@ -5,34 +5,13 @@
  */
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
+import type { VerifyReport } from '../../core/control/verify.ts';
 import { CHECKSUM_BLOCK_BYTES } from '../../core/mirror/checksums/block-checksum.ts';
 import { openLegReadOnly } from './examine.ts';
 import { openErrorToControlError } from '../fsio/classify-open-error.ts';
 import { LegChecksums } from '../legs/leg-checksums.ts';
 import { readLegDump } from '../legs/metadata.ts';
 import { createNodeLoop } from '../os/node-loop.ts';
-
-export interface VerifyReport {
-  readonly leg: string;
-  /** The size of the checked area, including a snapshot store. */
-  readonly dataBytes: number;
-  /** The offset at which the snapshot store begins, or null if the leg has none. */
-  readonly snapshotStoreByte: number | null;
-  /** The number of bytes that were compared with a valid checksum. */
-  readonly checkedBytes: number;
-  /** The number of bytes, other than blocks of zeros, that have no valid checksum. */
-  readonly uncheckedBytes: number;
-  /**
-   * The ranges that do not match their checksums, as offset (`byte`) and length (`bytes`), in
-   * ascending order.
-   */
-  readonly wrong: readonly { readonly byte: number; readonly bytes: number }[];
-  /**
-   * The ranges in dirty regions that do not match their checksums. They may just have been written,
-   * so they count as unchecked.
-   */
-  readonly suspect: VerifyReport['wrong'];
-}
 
 /**
  * Verifies every block of the leg that has a valid checksum. Mismatches are returned in the report
