@@ -69,6 +69,7 @@ export class LegChecksums {
    * Tests whether a block's region is not dirty. Checksums in a dirty region may be out of date.
    */
   private readonly isClean: BlockPredicate;
+  private readonly metadata: LegMetadataDump;
   private readonly dataSectors: number;
   /** The number of complete 4 KiB blocks of data. */
   private readonly blocks: number;
@@ -81,6 +82,7 @@ export class LegChecksums {
   ) {
     this.device = device;
     this.area = area;
+    this.metadata = metadata;
     this.dataSectors = dataSectors;
     this.isClean = createCleanPredicate(metadata);
     this.blocks = Math.floor(dataSectors / CHECKSUM_BLOCK_SECTORS);
