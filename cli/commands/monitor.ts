@@ -16,7 +16,7 @@ import {
   SENDMAIL,
 } from '../monitor/channels.ts';
 import type { Channel } from '../monitor/channels.ts';
-import { KnownDevices } from '../monitor/known-devices.ts';
+import { MonitorState } from '../monitor/state.ts';
 import { collectWebhookUrls } from '../monitor/webhook-urls.ts';
 import { CommandContext, withExample } from '../context.ts';
 
@@ -79,7 +79,7 @@ export function addMonitor(program: Command): void {
     )
     .option(
       '--state-file <FILE>',
-      'remember the devices in FILE, to notice a device that vanishes while the monitor is stopped',
+      'remember the devices and the last event in FILE, to report what happens while the monitor is stopped',
     )
     .option('--test', 'send a test alert and exit');
   withExample(
@@ -105,7 +105,7 @@ async function runMonitor(context: CommandContext, options: MonitorOptions): Pro
     if (!(error instanceof ControlError)) throw error;
     process.stderr.write(`${error.message}\nWaiting for the daemon to start.\n`);
   });
-  const known = new KnownDevices(options.stateFile ?? null);
+  const known = new MonitorState(options.stateFile ?? null);
   for await (const alerts of followAlerts(context, { known })) {
     for (const alert of alerts) context.print(alert, [alert.message]);
     for (const channel of channels) channel.enqueue(alerts);

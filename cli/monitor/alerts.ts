@@ -17,7 +17,7 @@ import type { DeviceReason, DeviceStatus, EventStatus } from '../../core/control
 import type { CommandContext } from '../context.ts';
 import { formatHealth } from '../format/health.ts';
 import { formatTransferAlert } from '../format/transfers.ts';
-import { KnownDevices } from './known-devices.ts';
+import { MonitorState } from './state.ts';
 
 /** A notification for the operator. An alert that concerns no device has an empty `device`. */
 export interface Alert {
@@ -98,7 +98,8 @@ const SYSTEM_CLOCK: RetryClock = { nowMs: () => performance.now(), sleep };
 
 /**
  * Yields batches of alerts forever. A batch holds the alerts found in one poll of the daemon. The
- * first poll reports the devices that are already degraded or failed, but no earlier events.
+ * first poll reports the devices that are already degraded or failed, and the events that an
+ * earlier monitor with the same `known` state has not handled.
  *
  * If the daemon is unreachable, the generator keeps retrying and yields an alert after `timeoutMs`.
  * The daemon's event log survives a restart, so the generator then continues after the last event
@@ -108,14 +109,14 @@ const SYSTEM_CLOCK: RetryClock = { nowMs: () => performance.now(), sleep };
  */
 export async function* followAlerts(
   daemon: DaemonClient,
-  { known = new KnownDevices(), timeoutMs = DAEMON_DOWN_TIMEOUT_MS, clock = SYSTEM_CLOCK } = {},
+  { known = new MonitorState(), timeoutMs = DAEMON_DOWN_TIMEOUT_MS, clock = SYSTEM_CLOCK } = {},
 ): AsyncGenerator<readonly Alert[], never> {
   const lastConditions = new Map<string, Condition>();
   const overdue = new Set<string>();
   const retry = <T>(request: (isRetry: boolean) => Promise<T>) =>
     retryUntilReachable(request, timeoutMs, clock);
-  let { lastSeq: after } = yield* retry(() => daemon.call('events', {}));
-  let newEvents: readonly EventStatus[] = [];
+  let report = yield* retry(() => daemon.call('events', {}));
+  let newEvents = known.listUnseen(report.events);
   for (;;) {
     const { devices } = yield* retry(() => daemon.call('status', {}));
     const alerts = newEvents
@@ -148,14 +149,13 @@ export async function* followAlerts(
       }
     }
     if (alerts.length > 0) yield alerts;
-    known.update(expected);
-    const lastSeenSeq = after;
+    known.update(expected, report.events.at(-1));
+    const lastSeenSeq = report.lastSeq;
     // When retrying after an outage, ask the daemon to answer at once instead of waiting for
     // events, because only an answer shows that the outage has ended.
     const next = (isRetry: boolean) =>
       daemon.call('events', { after: lastSeenSeq, waitMs: isRetry ? 0 : WAIT_MS });
-    const report = yield* retry(next);
-    after = report.lastSeq;
+    report = yield* retry(next);
     newEvents = report.events;
   }
 }

@@ -13,11 +13,12 @@ import type { AddressInfo } from 'node:net';
 
 import { followAlerts, formatMail } from '../../cli/monitor/alerts.ts';
 import type { Alert } from '../../cli/monitor/alerts.ts';
-import { KnownDevices } from '../../cli/monitor/known-devices.ts';
+import { MonitorState } from '../../cli/monitor/state.ts';
 import { call } from '../../cli/client/connection.ts';
 import {
   waitForSync,
   ok,
+  overwrite,
   path,
   dmio,
   expectRefused,
@@ -34,7 +35,7 @@ import {
  */
 function watchAlerts(
   timeoutMs = 60_000,
-  known = new KnownDevices(),
+  known = new MonitorState(),
 ): AsyncGenerator<readonly Alert[], never> {
   return followAlerts(
     { call: (command, args) => call(path('control.sock'), command, args) },
@@ -152,14 +153,48 @@ it('reports a mirror that vanishes with the state directory, and its return', as
 it('reports a device that vanished while the monitor was stopped, but no removed device', async () => {
   await start('[device.configured]\ntable = "0 8 zero"\n');
   for (const name of ['lost', 'removed']) await ok(`create ${name} --table '0 8 zero'`);
-  new KnownDevices(path('known')).update(['configured', 'lost', 'removed']);
+  new MonitorState(path('known')).update(['configured', 'lost', 'removed']);
   await ok('remove removed');
   await reload('');
   await stop();
   rmSync('state/devices/lost.json');
   await start();
-  const { value } = await watchAlerts(60_000, new KnownDevices(path('known'))).next();
+  const { value } = await watchAlerts(60_000, new MonitorState(path('known'))).next();
   expect(value).toMatchObject([{ kind: 'device-vanished', device: 'lost' }]);
+});
+
+it.each([
+  ['is intact', false],
+  ['was lost, so that sequence numbers repeat', true],
+])('reports events from before its restart only once, if the event log %s', async (_, isLost) => {
+  /** Starts a monitor, and returns the kinds of the alerts from its first poll. */
+  const runMonitor = async (): Promise<readonly string[]> => {
+    const stopped = new Error('the first poll is complete');
+    const alerts = followAlerts(
+      {
+        call: (command, args) =>
+          'waitMs' in args ? Promise.reject(stopped) : call(path('control.sock'), command, args),
+      },
+      { known: new MonitorState(path('known')) },
+    );
+    const kinds: string[] = [];
+    await expect(async () => {
+      for await (const batch of alerts) kinds.push(...batch.map(({ kind }) => kind));
+    }).rejects.toBe(stopped);
+    return kinds;
+  };
+  await startMirror();
+  await ok('leg fail data b.img');
+  await ok('leg re-add data b.img');
+  await waitForSync();
+  expect(await runMonitor()).toEqual([]);
+  await stop();
+  if (isLost) rmSync('state/events');
+  overwrite('b.img', 0, 'stray');
+  await start();
+  await waitForSync();
+  expect(await runMonitor()).toEqual(['leg-modified', 'leg-in-sync']);
+  expect(await runMonitor()).toEqual([]);
 });
 
 it('does not let the text of an alert add a mail header', () => {

@@ -38,7 +38,9 @@ it('delivers every alert to a working webhook while another webhook and a progra
   );
   try {
     await monitor.waitUntil(() => existsSync(join(dir, 'known')));
-    expect(readFileSync(join(dir, 'known'), 'utf8')).toBe('m\nn\n');
+    expect(JSON.parse(readFileSync(join(dir, 'known'), 'utf8'))).toMatchObject({
+      names: ['m', 'n'],
+    });
     expect(readFileSync(`/proc/${monitor.pid}/cmdline`, 'utf8')).not.toContain('SECRET');
     for (const name of ['m', 'n']) {
       expect(dmio(dir, 'leg', 'fail', name, '1').code).toBe(0);
