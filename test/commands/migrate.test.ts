@@ -96,6 +96,20 @@ describe('create --from', () => {
     expectData(data, 'old.img', 'new.img');
   });
 
+  it('never copies a blank leg over a filesystem', async () => {
+    const data = makeFilesystem();
+    createSparseFile('new.img', BYTES);
+    const swapped = 'create data --mirror old.img new.img --from new.img --force';
+    await expectRefused(5, /--force does not allow that.*--from \S+old\.img/, swapped);
+    expectData(data, 'old.img');
+  });
+
+  it('does not suggest --size for a leg that cannot be created', async () => {
+    makeFilesystem();
+    const create = 'create data --mirror old.img nowhere/new.img --from old.img';
+    await expectRefused(4, /nowhere does not exist$/m, create);
+  });
+
   it.each([
     [2, /Omit --assume-clean/, `${MIGRATE} --assume-clean --force`],
     [2, /not a leg of the mirror/, 'create data --mirror new.img --from old.img'],

@@ -4,6 +4,7 @@
  */
 import { ControlError } from '../../../core/control/error.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
+import { classifyLegContent } from '../../legs/blank-check.ts';
 import {
   DIFFERENT_LEG_REMEDY,
   checkCopiesOrBlank,
@@ -50,7 +51,9 @@ async function checkLegContent(creation: Creation, spec: MirrorSpec): Promise<vo
     const hint = isKept ? 'to create a new mirror from its data, use --force' : content.hint;
     checkNoForeignMetadata(marked, paths, hint);
   }
-  if (source === 'create' && from === undefined) await checkNotReversed(creation, paths);
+  // `--from` vouches for data without a known signature, but not for a leg that has no data at all.
+  if (source === 'create' && (from === undefined || (await classifyLegContent(from)) === 'hole'))
+    await checkNotReversed(creation, paths);
   switch (content.kind) {
     case 'accept':
       if (source === 'serve') await checkCopiesOrBlank(legs, paths, DIFFERENT_LEG_REMEDY);
