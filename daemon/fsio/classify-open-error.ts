@@ -17,6 +17,7 @@ const ERROR_CODES: Readonly<Record<OpenErrorCode, ErrorCode>> = {
   'read-only': 'bad-leg',
   busy: 'busy',
   held: 'busy',
+  contested: 'busy',
   unfenced: 'busy',
   'taken-over': 'taken-over',
   'same-file': 'bad-leg',
@@ -46,8 +47,8 @@ export function openErrorToControlError(
 }
 
 /**
- * The errors that allow a mirror to start without the leg. `busy` is not among them, because
- * another dmiod may be running the same mirror on that leg.
+ * The errors that allow a mirror to start without the leg. `busy` and `contested` are not among
+ * them, because another dmiod may be running the same mirror on that leg.
  */
 const UNAVAILABLE_CODES: readonly OpenErrorCode[] = [
   'missing',

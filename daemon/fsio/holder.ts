@@ -4,7 +4,8 @@
  *
  * If the holder is a filesystem, LVM or an unrelated program, the leg is merely unavailable. If the
  * holder is another dmiod, that daemon may be running the same mirror, and a start from the other
- * legs would cause a split brain. A holder that cannot be identified is treated like another dmiod.
+ * legs would cause a split brain. If the holder cannot be identified, the leg is "contested", and
+ * its superblock decides (devices/checks/contested-legs.ts).
  */
 import { readlinkSync, realpathSync, statSync, type BigIntStats } from 'node:fs';
 import { basename } from 'node:path';
@@ -16,8 +17,8 @@ import { OpenError } from './open-error.ts';
 
 /**
  * Returns the error for a file that is locked or a disk that is claimed. The message names the
- * holder if possible. The code is `held` if the holder is known not to be a dmiod, and otherwise
- * `busy`.
+ * holder if possible. The code is `held` if the holder is known not to be a dmiod, `busy` if it
+ * may be one, and `contested` if the holder is unknown.
  */
 export function createInUseError(path: string, stats: BigIntStats): OpenError {
   const isDisk = stats.isBlockDevice();
@@ -32,7 +33,7 @@ export function createInUseError(path: string, stats: BigIntStats): OpenError {
   });
   if (holders.length === 0) {
     const remedy = `To find that process, run: fuser -v ${shellQuote(path)}`;
-    return new OpenError('busy', `${path} is in use by another process. ${remedy}`);
+    return new OpenError('contested', `${path} is in use by another process. ${remedy}`);
   }
   const names = holders.map(({ pid, program }) => `process ${pid} (${program})`).join(' or ');
   const code = holders.some(({ program }) => mayBeDmiod(program)) ? 'busy' : 'held';

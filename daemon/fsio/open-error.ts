@@ -17,6 +17,8 @@ export type OpenErrorCode =
   | 'busy'
   /** The file is mounted or otherwise in use, by something that is not a dmiod (holder.ts). */
   | 'held'
+  /** The file is in use, and the holder cannot be identified (holder.ts). */
+  | 'contested'
   /** Writes from earlier connections to the export may still be in flight. */
   | 'unfenced'
   /** Another host has taken over the NBD export, whose server now refuses this host's mirror. */

@@ -248,7 +248,7 @@ class FileOpener {
 
   /**
    * Opens an existing file, and claims it if it is a block device and `exclusive` is set.
-   * @throws OpenError with code `busy` or `held` if the disk is still in use after about a second
+   * @throws OpenError from `createInUseError` if the disk is still in use after about a second
    */
   private async openExisting(existing: BigIntStats): Promise<number> {
     const { readOnly, exclusive } = this.options;
@@ -321,8 +321,9 @@ class FileOpener {
    * Takes an exclusive flock(2) on a regular file, retrying for about a second. A block device has
    * already been claimed by `openExisting`. Then records the file in `lockedFiles`, and checks that
    * the path still names the file.
-   * @throws OpenError with code `busy` or `held` if the file is already locked or was replaced, in
-   *   which case `undo` leaves the file alone, or `failed` for any other error from flock(2).
+   * @throws OpenError with code `busy`, `held` or `contested` if the file is already locked or was
+   *   replaced, in which case `undo` leaves the file alone, or `failed` for any other error from
+   *   flock(2).
    */
   private async lock(fd: number, stats: BigIntStats): Promise<void> {
     const { path, syscalls } = this;

@@ -121,6 +121,11 @@ export interface OpenLegsOptions {
   /** If true, a leg that another host has taken over is recorded as missing. */
   readonly mayBeTakenOver?: boolean;
   /**
+   * If true, a leg whose holder cannot be identified is recorded as missing and in
+   * `OpenLegs.contested`. The caller must then use devices/checks/contested-legs.ts.
+   */
+  readonly mayBeContested?: boolean;
+  /**
    * The writer epoch for `takeOver`, from `--epoch`. If omitted, `takeOver` chooses an epoch that
    * displaces any owner.
    */
@@ -157,6 +162,8 @@ export class OpenLegs {
   removeNewStateFile: () => Promise<void> = () => Promise.resolve();
   /** Maps the path of each leg that could not be opened to the reason. */
   readonly missing = new Map<string, string>();
+  /** The error of each leg that is missing only because `mayBeContested` was set, by path. */
+  readonly contested = new Map<string, OpenError>();
   /**
    * The persistent key of each leg, by path. A key identifies the file or disk across reboots, for
    * example by its serial number (identity.ts). An entry remains after the leg is closed.
@@ -744,7 +751,10 @@ export class OpenLegs {
         options.mayBeUnreachable === true && isRemoteLeg(path) && isLegUnreachable(error);
       if (isUnreachable && !(maySkip && isLegUnavailable(error)))
         this.unreachableError ??= openErrorToControlError(error);
-      if (isInactive || isUnreachable || (maySkip && isLegUnavailable(error)))
+      const isContested =
+        options.mayBeContested === true && error instanceof OpenError && error.code === 'contested';
+      if (isContested && !isInactive) this.contested.set(path, error);
+      if (isInactive || isUnreachable || isContested || (maySkip && isLegUnavailable(error)))
         this.missing.set(path, error.message);
       else throw isLegUri(path) ? error : await withHint(path, error, options);
     }
@@ -819,11 +829,11 @@ function toLegHandle(path: string, device: LegDevice): LegHandle {
  * applies.
  */
 async function withHint(path: string, error: unknown, options: OpenLegsOptions): Promise<unknown> {
-  const { createBytes, createHint = '', skipUnusable } = options;
+  const { createBytes, createLike, createHint = '', skipUnusable } = options;
   if (skipUnusable === false && isLegUnusable(error)) {
     return new OpenError(error.code, `${error.message}. To assemble without it, use --force`);
   }
-  const hintApplies = createBytes === undefined && createHint !== '';
+  const hintApplies = createBytes === undefined && createLike === undefined && createHint !== '';
   if (!hintApplies || !(error instanceof OpenError) || error.code !== 'missing') return error;
   const hint = (await validateNewLegPath(path)) ?? createHint;
   return new ControlError('no-leg', `leg ${error.message}; ${hint}`);

@@ -1,7 +1,17 @@
 // Tests how legs are recognized without the daemon, and how writes to a single leg are detected
 // when no timestamp or write counter is available. test/vm/host.test.ts covers the same on a host
 // with udev, and with real reboots.
-import { readFileSync, statSync, writeFileSync } from 'node:fs';
+import { spawn } from 'node:child_process';
+import { once } from 'node:events';
+import {
+  mkdirSync,
+  readFileSync,
+  renameSync,
+  rmSync,
+  statSync,
+  symlinkSync,
+  writeFileSync,
+} from 'node:fs';
 import { join } from 'node:path';
 
 import type { EventStatus } from '../../core/control/status.ts';
@@ -11,6 +21,8 @@ import {
   expectEqualData,
   expectPattern,
   kill,
+  legStates,
+  status,
   ok,
   overwrite,
   path,
@@ -88,6 +100,114 @@ describe('a leg that was written on its own', () => {
     overwrite('b.img', 4 * MIB, 'stray');
     await ok('leg re-add data b.img');
     expect(await listModifiedLegs()).toEqual([path('b.img')]);
+  });
+});
+
+describe('a leg whose holder cannot be identified', () => {
+  const releases: (() => Promise<unknown>)[] = [];
+  const releaseLegs = () => Promise.all(releases.splice(0).map((release) => release()));
+  afterEach(releaseLegs);
+
+  /** Locks a leg. /proc/locks then shows only the PID of flock(1), which has exited. */
+  async function hold(leg: string): Promise<void> {
+    const holder = spawn('sh', ['-c', `exec 3< ${path(leg)}; flock 3; echo locked; exec cat`]);
+    await once(holder.stdout, 'data');
+    releases.push(() => {
+      holder.stdin.end();
+      return once(holder, 'close');
+    });
+  }
+
+  it.each([
+    ['stop', stop],
+    ['crash', kill],
+  ])('is treated as missing after a %s', async (_, end) => {
+    await startFilledMirror();
+    await end();
+    await hold('a.img');
+    await start();
+    expect(await legStates('data')).toEqual(['a.img missing', 'b.img in-sync']);
+    await expectPattern(7, 0, 1);
+    await write(8, 0, 1);
+    await releaseLegs();
+    await ok('leg re-add data a.img');
+    await waitForSync();
+    expectEqualData('a.img', 'b.img');
+  });
+
+  it('prevents the start if another daemon has started the mirror from that leg', async () => {
+    await startFilledMirror();
+    await stop();
+    renameSync(path('state'), path('own-state'));
+    await start();
+    await ok('assemble a.img');
+    await write(8, 0, 1);
+    await kill();
+    rmSync(path('state'), { recursive: true });
+    renameSync(path('own-state'), path('state'));
+    await hold('a.img');
+    await start();
+    const { state, reason } = await status();
+    expect(state).toBe('failed');
+    expect(reason).toContain('a.img is in use by another process');
+  });
+});
+
+describeAsRoot('disks whose kernel names have changed', () => {
+  const images = ['a.img', 'b.img', 'c.img', 'd.img'];
+  const links: string[] = [];
+  let disks: string[] = [];
+  afterEach(async () => {
+    await stop();
+    for (const link of links.splice(0)) rmSync(link);
+    runProgram('losetup', '--detach', ...disks);
+  });
+
+  /**
+   * Creates the mirrors "data" on a.img and b.img, and "other" on c.img and d.img. Then restarts the
+   * daemon with the given images behind the four disks, and with the links that udev would create.
+   * The contents are exchanged, because other tests could take a detached loop device.
+   */
+  async function restartWith(...order: readonly string[]): Promise<void> {
+    for (const image of [...images, 'blank']) createSparseFile(image, 8 * MIB);
+    disks = images.map((image) => runProgram('losetup', '--find', '--show', path(image)));
+    await start();
+    await ok('create data --assume-clean --mirror', ...disks.slice(0, 2));
+    await ok('create other --assume-clean --mirror', ...disks.slice(2));
+    await write(7, 0, 1);
+    await stop();
+    mkdirSync('/dev/disk/by-id', { recursive: true });
+    for (const [i, content] of order.map((image) => readFileSync(path(image))).entries()) {
+      const disk = disks[i] ?? '';
+      // Write to the image, so that the disk's write counter does not change.
+      writeFileSync(path(images[i] ?? ''), content, { flag: 'r+' });
+      runProgram('blockdev', '--flushbufs', disk);
+      const probed = runProgram(join(ROOT, 'systemd/udev/dmiod-probe'), disk, '16384');
+      const [, uuid] = /DMIOD_LEG_UUID=(.*)/.exec(probed) ?? [];
+      if (uuid === undefined) continue;
+      links.push(`/dev/disk/by-id/dmiod-leg-${uuid}`);
+      symlinkSync(disk, `/dev/disk/by-id/dmiod-leg-${uuid}`);
+    }
+    await start();
+  }
+
+  async function listInSyncDisks(name: string): Promise<readonly number[]> {
+    const { legs } = await status(name);
+    return legs.filter(({ state }) => state === 'in-sync').map(({ leg }) => disks.indexOf(leg));
+  }
+
+  it('are found if two mirrors have exchanged their names', async () => {
+    await restartWith('c.img', 'd.img', 'a.img', 'b.img');
+    expect(await listInSyncDisks('data')).toEqual([2, 3]);
+    expect(await listInSyncDisks('other')).toEqual([0, 1]);
+    await expectPattern(7, 0, 1);
+  });
+
+  it('degrade only the mirror that has lost a disk', async () => {
+    await restartWith('a.img', 'c.img', 'd.img', 'blank');
+    expect(await listInSyncDisks('data')).toEqual([0]);
+    expect(await listInSyncDisks('other')).toEqual([1, 2]);
+    await expectPattern(7, 0, 1);
   });
 });
 

@@ -5,7 +5,7 @@
 // an entry to SCENARIOS. Each scenario has two disks of its own, $A and $B, and uses its name,
 // $NAME, for its mirror.
 import { execFileSync } from 'node:child_process';
-import { readFileSync } from 'node:fs';
+import { readFileSync, renameSync } from 'node:fs';
 
 import { Guest } from './support/guest.ts';
 
@@ -133,20 +133,30 @@ const SCENARIOS: Readonly<Record<string, Scenario>> = {
       for path in /dev/dmiod/parts /dev/dmiod/parts-part2 /dev/disk/by-label/files; do [ ! -L $path ]; done`,
   },
   // One leg is mounted when the daemon starts, and the other is modified while the guest is off.
-  // The mirror has no checksums, which could otherwise reveal the writes.
+  // The mirror has no checksums, which could otherwise reveal the writes. During the same start, a
+  // process that the daemon cannot identify holds a leg of the mirror "vm".
   alone: {
     setUp: `
       create --checksums off; dmio attach alone; mkfs.ext4 -q /dev/dmiod/alone; dmio detach alone`,
     beforeReboot: `
-      systemctl stop dmiod.socket dmiod; mount -t ext4 $B /mnt; touch /mnt/stray; systemctl start dmiod
+      systemctl stop dmiod.socket dmiod; mount -t ext4 $B /mnt; touch /mnt/stray
+      udevadm settle --timeout=60
+      coproc perl -e 'use Fcntl; sysopen(F, "/dev/ubdc", O_RDONLY | O_EXCL) or die $!; $| = 1; print "held\\n"; <STDIN>'
+      holder=$COPROC_PID; read -ru \${COPROC[0]}
+      systemctl start dmiod
+      refused 10 dmio status vm --check; kill $holder; wait $holder || true
+      dmio leg re-add vm /dev/ubdc || true; dmio wait vm --in-sync
       refused 10 dmio status alone --check
       dmio status alone | tr -s ' \\n' ' ' | grep -o "$B is in use (mounted on /mnt)"
       umount /mnt; dmio leg re-add alone $B || true; dmio wait alone --in-sync
-      has_event leg-modified`,
+      has_event leg-modified
+      systemctl -q enable --now dmiod-monitor
+      until [ -s /var/lib/dmiod-monitor/devices ]; do sleep 0.2; done`,
     whileOff: `debugfs -w -R 'mkdir stray' $A`,
     check: 'hidden $A; hidden $B',
     finish: `
       dmio events alone | grep "leg $A was modified outside the mirror"
+      until grep "leg $A was modified" <(journalctl -b -u dmiod-monitor -o cat); do sleep 1; done
       dmio scrub alone
       dmio attach alone --read-only; mount -o ro /dev/dmiod/alone /mnt; [ ! -e /mnt/stray ]; umount /mnt`,
   },
@@ -235,6 +245,16 @@ it('keeps the host away from legs and uses the mirrors, across a daemon restart 
       B: guest.disk(`disk${2 * i + 1}`),
     };
     execFileSync('sh', ['-ec', whileOff], { env, stdio: 'pipe' });
+  }
+  // The disks of "lvm" and "luks" exchange their kernel names.
+  for (const [one, other] of [
+    ['disk2', 'disk4'],
+    ['disk3', 'disk5'],
+  ] as const) {
+    const [a, b] = [guest.disk(one), guest.disk(other)];
+    renameSync(a, `${a}.old`);
+    renameSync(b, a);
+    renameSync(`${a}.old`, b);
   }
 
   const second = await guest.boot(

@@ -29,6 +29,9 @@ import { hasReadOnlyLegs } from '../metadata/read-only.ts';
 import { selectMode } from '../metadata/select.ts';
 import { getStateFileDir, openStateFile } from '../metadata/state-file.ts';
 import { applyPlanToLegs } from './plan.ts';
+import { findRenamedDisks } from './renamed-disks.ts';
+import { checkContestedLegs } from '../checks/contested-legs.ts';
+import { getCapabilities } from '../../table/metadata.ts';
 import { Device } from '../device.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { takenOverError } from '../../fsio/open-error.ts';
@@ -82,14 +85,33 @@ export async function startRecordedDevice(
   context: DeviceContext,
   thread: DataThread | null = findUpperThread(record.name, context.stack),
 ): Promise<Device> {
-  const { spec, mirror, takenOver } = record;
+  const { mirror, takenOver } = record;
   if (takenOver !== undefined) {
     const reason = takenOver.detail ?? 'that host has written its superblock to the leg';
     throw new ControlError('taken-over', `leg ${takenOverError(takenOver.leg, reason).message}`);
   }
+  const readOnly = hasReadOnlyLegs(record, record.spec.metadata);
+  const usesSuperblocks = getCapabilities(record.spec.metadata).isOnLegs && !readOnly;
+  const confirmed = (mirror?.legs ?? []).filter(({ path }) => !isUnconfirmedKey(record.keys[path]));
+  const renamed = await findRenamedDisks(
+    usesSuperblocks ? confirmed : [],
+    context.environment.loop,
+  );
+  const locate = (path: string): readonly string[] => {
+    const current = renamed.get(path);
+    return current === null ? [] : [current ?? path];
+  };
+  const spec = withLegs(
+    record.spec,
+    listLegs(record.spec).flatMap((leg) => locate(leg.path).map((path) => ({ ...leg, path }))),
+  );
   const isMirror = spec.kind === 'mirror' && mirror !== null;
-  const readOnly = hasReadOnlyLegs(record, spec.metadata);
-  const paths = listDevicePaths(spec).filter((path) => !isUnconfirmedKey(record.keys[path]));
+  const recordedPaths = listDevicePaths(record.spec);
+  const paths = [
+    ...new Set(
+      recordedPaths.filter((path) => !isUnconfirmedKey(record.keys[path])).flatMap(locate),
+    ),
+  ];
   if (isMirror) await checkNoDuplicateLegs(paths);
   await context.stack.colocate(paths, thread);
   const legs = await OpenLegs.open(paths, {
@@ -98,19 +120,27 @@ export async function startRecordedDevice(
     stack: context.stack,
     readOnly,
     mayBeMissing: isMirror,
+    mayBeContested: isMirror && usesSuperblocks,
     claimOnOpen: isMirror && !readOnly,
     mayBeTakenOver: survivesTakeover(record.options.onPeerLoss ?? 'continue', mirror?.legs ?? []),
     inactiveLegs:
-      mirror?.legs.flatMap(({ path, state }) => (isActiveState(state) ? [] : [path])) ?? [],
+      mirror?.legs.flatMap(({ path, state }) => (isActiveState(state) ? [] : locate(path))) ?? [],
     dirtyLog: describeRecordedLog(spec),
     cache: record.options.cache ?? [],
     blockBytes: record.blockBytes,
     writer: createWriter(record.writer),
   });
+  for (const [path, current] of renamed) {
+    if (current === null && !paths.includes(path))
+      legs.missing.set(path, `${path} is now the name of another disk`);
+  }
   try {
     if (record.mirror !== null) legs.externallyWritten = await findExternallyWritten(legs, record);
     const plan = isMirror
-      ? await selectMode(spec.metadata, readOnly).load({ ...record, spec, mirror }, legs, context)
+      ? await checkContestedLegs(
+          legs,
+          selectMode(spec.metadata, readOnly).load({ ...record, spec, mirror }, legs, context),
+        )
       : null;
     const options = resolveOptions(record.options, getOptionCodes(plan), record.configOptions);
     const definition = { ...recordToDefinition(record), options };
