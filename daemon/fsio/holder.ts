@@ -26,7 +26,7 @@ export function createInUseError(path: string, stats: BigIntStats): OpenError {
     const users = listDiskUsers(realpathSync(`/sys/dev/block/${formatDeviceNumber(stats.rdev)}`));
     if (users.length > 0) return new OpenError('held', `${path} is in use (${users.join(', ')})`);
   }
-  const pids = isDisk ? listPossibleOpeners(stats) : listLockOwners(stats);
+  const pids = isDisk ? listPossibleOpeners(stats) : listLockOwners(stats, ['FLOCK']);
   const holders = pids.flatMap((pid) => {
     const program = readProgramName(pid);
     return program === '' ? [] : [{ pid, program }];
@@ -38,6 +38,20 @@ export function createInUseError(path: string, stats: BigIntStats): OpenError {
   const names = holders.map(({ pid, program }) => `process ${pid} (${program})`).join(' or ');
   const code = holders.some(({ program }) => mayBeDmiod(program)) ? 'busy' : 'held';
   return new OpenError(code, `${path} is in use by ${names}`);
+}
+
+/**
+ * Describes the users of a regular file that the daemon's flock(2) does not exclude: loop devices,
+ * and programs such as QEMU that take fcntl(2) locks.
+ */
+export function listImageUsers(path: string): readonly string[] {
+  const target = realpathSync(path);
+  const users = tryReadDir('/sys/block')
+    .filter((name) => tryReadFile(`/sys/block/${name}/loop/backing_file`) === target)
+    .map((name) => `attached to /dev/${name}`);
+  if (listLockOwners(statSync(path, { bigint: true }), ['OFDLCK', 'POSIX']).length > 0)
+    users.push('locked by a program such as QEMU');
+  return users;
 }
 
 /** Returns true for dmiod, `dmio serve`, and any other Node.js program, which could embed dmiod. */
@@ -52,17 +66,17 @@ function readProgramName(pid: string): string {
 }
 
 /**
- * Returns the PIDs of the processes that took a flock(2) lock on a file, according to /proc/locks.
- * Returns none on a filesystem such as btrfs, whose device number differs between that file and
- * stat(2).
+ * Returns the PIDs of the processes that hold a lock of one of the given `kinds` on a file, according
+ * to /proc/locks. Returns none on a filesystem such as btrfs, whose device number differs between
+ * that file and stat(2).
  */
-function listLockOwners({ dev, ino }: BigIntStats): readonly string[] {
+function listLockOwners({ dev, ino }: BigIntStats, kinds: readonly string[]): readonly string[] {
   const [major, minor] = formatDeviceNumber(dev)
     .split(':')
     .map((number) => Number(number).toString(16).padStart(2, '0'));
   return (tryReadFile('/proc/locks') ?? '').split('\n').flatMap((line) => {
-    const [, kind, , , pid = '', file] = line.split(/\s+/);
-    return kind === 'FLOCK' && file === `${major}:${minor}:${ino}` ? [pid] : [];
+    const [, kind = '', , , pid = '', file] = line.split(/\s+/);
+    return kinds.includes(kind) && file === `${major}:${minor}:${ino}` ? [pid] : [];
   });
 }
 

@@ -4,8 +4,9 @@
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. The first argument of `expectRefused` is the
 // expected exit code: 1 (failed), 2 (usage), 4 (not found), 5 (busy or data would be lost).
-import { execFileSync } from 'node:child_process';
+import { execFileSync, spawn } from 'node:child_process';
 import { randomBytes } from 'node:crypto';
+import { once } from 'node:events';
 import { existsSync, readFileSync, renameSync, statSync, writeFileSync } from 'node:fs';
 
 import {
@@ -102,6 +103,19 @@ describe('create --from', () => {
     const swapped = 'create data --mirror old.img new.img --from new.img --force';
     await expectRefused(5, /--force does not allow that.*--from \S+old\.img/, swapped);
     expectData(data, 'old.img');
+  });
+
+  it('refuses an image that QEMU has open', async () => {
+    makeFilesystem();
+    const qemu = spawn('qemu-io', ['-f', 'raw', path('old.img')]);
+    await once(qemu.stdout, 'data');
+    try {
+      await expectRefused(5, /old\.img is in use \(locked by/, MIGRATE, '--force');
+    } finally {
+      qemu.stdin.end();
+      await once(qemu, 'close');
+    }
+    await ok(MIGRATE);
   });
 
   it('does not suggest --size for a leg that cannot be created', async () => {
@@ -265,6 +279,11 @@ describeAsRoot('migrating a disk', () => {
   function readBlockBytes(leg: string): number {
     return 2 ** Number(shell(`tail -c 8192 ${leg} | od -An -tu1 -j451 -N1`));
   }
+
+  it('refuses an image that is attached to a loop device', async () => {
+    makeFilesystem();
+    await expectRefused(5, new RegExp(`attached to ${createDisk('old.img')}`), MIGRATE, '--force');
+  });
 
   it('shrinks a filesystem that fills the disk only with --shrink', async () => {
     const data = makeFilesystem();

@@ -6,6 +6,7 @@
  * that command would create an empty file and copy it over the surviving data.
  */
 import { ControlError } from '../../../core/control/error.ts';
+import { listImageUsers } from '../../fsio/holder.ts';
 import { describeKeeping, type DeviceRequest } from './spec.ts';
 import { classifyLegContent, statLeg, isMissingOrEmpty } from '../../legs/blank-check.ts';
 
@@ -31,7 +32,8 @@ export function getRequestedMirror({ mirror, table, assumeClean }: DeviceRequest
  *
  * Only requests that can create leg files (`mayCreate` and a size) are checked. Call this before
  * the legs are opened, because opening creates the missing files.
- * @throws ControlError with code `no-leg` if the leg that `--from` names is missing or empty
+ * @throws ControlError with code `no-leg` if the leg that `--from` names is missing or empty; with
+ *   code `busy` if `--from` is given and a leg is an image that is in use
  */
 export async function validateSyncSource(
   request: DeviceRequest,
@@ -42,6 +44,7 @@ export async function validateSyncSource(
     throw new ControlError('no-leg', `--from ${from}: the leg is missing or empty. ${hint}`);
   }
   const { legs, assumeCleanOption } = getRequestedMirror(request);
+  if (from !== undefined) await checkImagesUnused(legs);
   if (legs.length === 0 || !mayCreate || sizeBytes === undefined) return undefined;
   const stats = await Promise.all(legs.map(statLeg));
   const emptyLeg = legs[stats.findIndex(isMissingOrEmpty)];
@@ -65,4 +68,17 @@ export async function validateSyncSource(
   const forceHint = source === 'serve' ? '' : '. To overwrite it, use --force';
   const hint = `the initial resync would overwrite that data. To keep the data, ${describeKeeping(request, dataLeg)}${forceHint}`;
   return new ControlError('would-lose-data', `${message}; ${hint}`);
+}
+
+/**
+ * Refuses image files that are in use, because their user would keep writing to a single leg.
+ * @throws ControlError with code `busy`
+ */
+async function checkImagesUnused(legs: readonly string[]): Promise<void> {
+  for (const leg of legs) {
+    const users = (await statLeg(leg))?.isFile() === true ? listImageUsers(leg) : [];
+    if (users.length === 0) continue;
+    const hint = 'Stop using the image first, because writes to it would bypass the mirror';
+    throw new ControlError('busy', `leg ${leg} is in use (${users.join(', ')}). ${hint}`);
+  }
 }
