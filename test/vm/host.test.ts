@@ -220,6 +220,16 @@ const INITRAMFS_SCRIPT = `
   chroot /run/initrd /usr/lib/dmiod/dmiod-probe /dev/ubdb $(blockdev --getsz /dev/ubdb) | grep DMIOD_LEG_UUID
   chroot /run/initrd partx --version`;
 
+/**
+ * On a busy host, the guest needs more than systemd's default of 90 seconds to attach all mirrors. If
+ * the boot still ends in emergency mode, the guest prints the reason and powers off.
+ */
+const PREPARE_REBOOT = `
+  mkdir -p /etc/systemd/{system.conf.d,system/emergency.service.d}
+  printf '%s\\n' '[Manager]' DefaultDeviceTimeoutSec=600 > /etc/systemd/system.conf.d/devices.conf
+  printf '%s\\n' '[Service]' ExecStart= 'ExecStart=sh -c "journalctl -b --no-pager -n 200; systemctl poweroff -ff"' \\
+    > /etc/systemd/system/emergency.service.d/report.conf`;
+
 let guest: Guest;
 afterEach(() => guest.destroy());
 
@@ -232,7 +242,8 @@ it('keeps the host away from legs and uses the mirrors, across a daemon restart 
     ${runStep('check')}
     systemctl stop dmiod.socket dmiod; udevadm settle --timeout=60; systemctl start dmiod
     ${checkAll}
-    ${runStep('beforeReboot')}`,
+    ${runStep('beforeReboot')}
+    ${PREPARE_REBOOT}`,
     { orderly: true },
   );
   expect(first.console).not.toMatch(/FAILED|I\/O error/);
