@@ -141,7 +141,8 @@ describe('a leg whose holder cannot be identified', () => {
     renameSync(path('state'), path('own-state'));
     await start();
     await ok('assemble a.img');
-    await write(8, 0, 1);
+    // A read waits for the first superblock update. The daemon needs no write to be detected.
+    await expectPattern(7, 0, 1);
     await kill();
     rmSync(path('state'), { recursive: true });
     renameSync(path('own-state'), path('state'));

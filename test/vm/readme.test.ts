@@ -59,7 +59,7 @@ it('matches the README transcripts, sends mail for a failed leg, scrubs, and run
     until grep -s 'degraded data' /var/lib/dmiod-monitor/ran; do sleep 0.2; done
     until journalctl -u dmiod-monitor | grep 'webhook at http://127.0.0.1:8: ECONNREFUSED'; do sleep 0.2; done
     journalctl -u dmiod-monitor > /root/journal; fails grep SECRET /root/journal
-    grep -x data /var/lib/dmiod-monitor/devices
+    jq -e '.names | index("data")' /var/lib/dmiod-monitor/devices
     dmio leg re-add data /srv/a.img
     dmio wait data --in-sync
     systemctl is-active dmiod-scrub.timer

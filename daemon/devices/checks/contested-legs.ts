@@ -4,13 +4,13 @@
  *
  * The danger is that the holder is another dmiod that runs the mirror from that leg, because a
  * start from the other legs would then cause a split brain. Such a daemon does not have the legs
- * that this one has opened, and must record that in its superblocks before it acknowledges a write.
- * The contested leg then has an update that the open legs lack. If it has none, the open legs hold
- * every acknowledged write, and the contested leg is treated as missing.
+ * that this one has opened, and records that in its superblocks when it starts, before it completes
+ * any request. The contested leg then has an update that the open legs lack. If it has none, the
+ * open legs hold every acknowledged write, and the contested leg is treated as missing.
  *
- * A second daemon that starts from the contested leg after this check is not detected. That is
- * equally true of any leg that is missing at the start, and the split brain is found when the leg
- * is re-added.
+ * A second daemon that starts from the contested leg during or after this check is not detected.
+ * That is equally true of any leg that is missing at the start, and the split brain is found when
+ * the leg is re-added.
  */
 import { hasMissedUpdate } from '../../../core/mirror/format/superblock.ts';
 import { openErrorToControlError } from '../../fsio/classify-open-error.ts';
