@@ -23,13 +23,13 @@ import {
   type DeviceDefinition,
   type DeviceRecord,
 } from '../../state/device-record.ts';
-import { listDevicePaths, listLegs, withLegs } from '../../table/spec.ts';
+import { listLegs, withLegs } from '../../table/spec.ts';
 import { describeRecordedLog } from '../metadata/disk.ts';
 import { hasReadOnlyLegs } from '../metadata/read-only.ts';
 import { selectMode } from '../metadata/select.ts';
 import { getStateFileDir, openStateFile } from '../metadata/state-file.ts';
 import { applyPlanToLegs } from './plan.ts';
-import { findRenamedDisks } from './renamed-disks.ts';
+import { locateLegs } from './renamed-disks.ts';
 import { checkContestedLegs } from '../checks/contested-legs.ts';
 import { getCapabilities } from '../../table/metadata.ts';
 import { Device } from '../device.ts';
@@ -46,7 +46,6 @@ import {
   listModifiedLegEvents,
   findExternallyWritten,
 } from '../checks/external-writes.ts';
-import { isUnconfirmedKey } from '../../state/leg-keys.ts';
 import { checkNoDuplicateLegs } from '../../legs/names.ts';
 import { describeError } from '../../os/system-error.ts';
 import { getOptionCodes, keepsExternalWrites, type MirrorPlan } from '../../runtime/mirror-plan.ts';
@@ -92,26 +91,12 @@ export async function startRecordedDevice(
   }
   const readOnly = hasReadOnlyLegs(record, record.spec.metadata);
   const usesSuperblocks = getCapabilities(record.spec.metadata).isOnLegs && !readOnly;
-  const confirmed = (mirror?.legs ?? []).filter(({ path }) => !isUnconfirmedKey(record.keys[path]));
-  const renamed = await findRenamedDisks(
-    usesSuperblocks ? confirmed : [],
+  const { spec, paths, inactiveLegs, displaced } = await locateLegs(
+    record,
+    usesSuperblocks,
     context.environment.loop,
   );
-  const locate = (path: string): readonly string[] => {
-    const current = renamed.get(path);
-    return current === null ? [] : [current ?? path];
-  };
-  const spec = withLegs(
-    record.spec,
-    listLegs(record.spec).flatMap((leg) => locate(leg.path).map((path) => ({ ...leg, path }))),
-  );
   const isMirror = spec.kind === 'mirror' && mirror !== null;
-  const recordedPaths = listDevicePaths(record.spec);
-  const paths = [
-    ...new Set(
-      recordedPaths.filter((path) => !isUnconfirmedKey(record.keys[path])).flatMap(locate),
-    ),
-  ];
   if (isMirror) await checkNoDuplicateLegs(paths);
   await context.stack.colocate(paths, thread);
   const legs = await OpenLegs.open(paths, {
@@ -123,17 +108,13 @@ export async function startRecordedDevice(
     mayBeContested: isMirror && usesSuperblocks,
     claimOnOpen: isMirror && !readOnly,
     mayBeTakenOver: survivesTakeover(record.options.onPeerLoss ?? 'continue', mirror?.legs ?? []),
-    inactiveLegs:
-      mirror?.legs.flatMap(({ path, state }) => (isActiveState(state) ? [] : locate(path))) ?? [],
+    inactiveLegs,
     dirtyLog: describeRecordedLog(spec),
     cache: record.options.cache ?? [],
     blockBytes: record.blockBytes,
     writer: createWriter(record.writer),
   });
-  for (const [path, current] of renamed) {
-    if (current === null && !paths.includes(path))
-      legs.missing.set(path, `${path} is now the name of another disk`);
-  }
+  for (const path of displaced) legs.missing.set(path, `${path} is now the name of another disk`);
   try {
     if (record.mirror !== null) legs.externallyWritten = await findExternallyWritten(legs, record);
     const plan = isMirror

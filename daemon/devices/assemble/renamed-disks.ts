@@ -10,19 +10,67 @@
 import { realpathSync } from 'node:fs';
 import { dirname, join } from 'node:path';
 import type { Loop } from '../../../core/block/loop.ts';
+import { isActiveState } from '../../../core/mirror/legs/leg.ts';
 import type { LegRecord } from '../../../core/mirror/superblock/update.ts';
 import { peekMetadata } from '../../legs/peek-metadata.ts';
 import { tryReadDir } from '../../os/disk-users.ts';
+import type { DeviceRecord } from '../../state/device-record.ts';
+import { isUnconfirmedKey } from '../../state/leg-keys.ts';
+import { listDevicePaths, listLegs, withLegs, type DeviceSpec } from '../../table/spec.ts';
 
 const LINK_DIR = '/dev/disk/by-id';
 const LINK_PREFIX = 'dmiod-leg-';
+
+interface LocatedLegs {
+  /** The recorded spec, with the current paths of the legs. */
+  readonly spec: DeviceSpec;
+  /** The paths to open, including a log device. Legs that the record does not own are omitted. */
+  readonly paths: readonly string[];
+  /** The current paths of the legs that are recorded as failed, missing or stale. */
+  readonly inactiveLegs: readonly string[];
+  /** The recorded paths of the absent legs whose names now belong to other mirrors' legs. */
+  readonly displaced: readonly string[];
+}
+
+/**
+ * Returns where the legs of a recorded device are now. The recorded paths are used unchanged unless
+ * `usesSuperblocks` is true.
+ */
+export async function locateLegs(
+  record: DeviceRecord,
+  usesSuperblocks: boolean,
+  loop: Loop,
+): Promise<LocatedLegs> {
+  const legs = record.mirror?.legs ?? [];
+  const isOwned = (path: string): boolean => !isUnconfirmedKey(record.keys[path]);
+  const renamed = await findRenamedDisks(
+    legs.filter(({ path }) => usesSuperblocks && isOwned(path)),
+    loop,
+  );
+  const locate = (path: string): readonly string[] => {
+    const current = renamed.get(path);
+    return current === null ? [] : [current ?? path];
+  };
+  const located = listLegs(record.spec).flatMap((leg) =>
+    locate(leg.path).map((path) => ({ ...leg, path })),
+  );
+  const paths = [...new Set(listDevicePaths(record.spec).filter(isOwned).flatMap(locate))];
+  return {
+    spec: withLegs(record.spec, located),
+    paths,
+    inactiveLegs: legs.flatMap(({ path, state }) => (isActiveState(state) ? [] : locate(path))),
+    displaced: [...renamed.keys()].filter(
+      (path) => renamed.get(path) === null && !paths.includes(path),
+    ),
+  };
+}
 
 /**
  * Maps the recorded path of each renamed leg to its current path. The value is null if the leg is
  * absent and another leg has taken its name. That path must not be opened, because the lock could
  * make the start of another mirror fail.
  */
-export async function findRenamedDisks(
+async function findRenamedDisks(
   legs: readonly LegRecord[],
   loop: Loop,
 ): Promise<ReadonlyMap<string, string | null>> {
