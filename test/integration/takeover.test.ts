@@ -386,7 +386,8 @@ it('does not restart on its local leg after a takeover, until it is assembled ag
   await a.ok('assemble local.img');
   await a.stop();
   await a.start();
-  expect((await a.status()).state).toBe('degraded');
+  // The released remote leg may already have been re-added.
+  expect(['degraded', 'resyncing', 'in-sync']).toContain((await a.status()).state);
 });
 
 it('refuses leg commands after a takeover, and does not suggest starting the mirror again', async () => {
