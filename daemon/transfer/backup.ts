@@ -8,6 +8,7 @@
  * failure leaves every finished image intact.
  */
 
+import type { CheckpointIdentity } from '../../core/base/snapshots.ts';
 import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/messages.ts';
@@ -100,6 +101,9 @@ class Backup {
     this.images = await this.directory.listImages(request.onWarning);
     const previousIds = this.listCheckpointIds();
     await this.checkOwner(previousIds);
+    const hasRetention = request.keep !== undefined && this.images.length > 0;
+    const order = hasRetention ? (await this.listCheckpoints()).map(({ id }) => id) : [];
+    if (hasRetention) await this.checkNotOlder(order);
     await request.onStart();
     const snapshot = await this.getSnapshot();
     let report: Omit<BackupReport, 'warnings' | 'removed' | 'durationMs' | 'addedStoreBytes'>;
@@ -113,7 +117,7 @@ class Backup {
       if (request.snapshot === null)
         await daemon.call('snapshot-remove', removal).catch(() => undefined);
     }
-    const removed = this.damage === null ? await this.applyRetention() : [];
+    const removed = this.damage === null ? await this.applyRetention(order) : [];
     await this.removeBookmarks(previousIds).catch((error: unknown) =>
       request.onWarning(`cannot delete the bookmarks of older backups: ${describeError(error)}`),
     );
@@ -133,6 +137,20 @@ class Backup {
     throw new ControlError(
       'would-lose-data',
       `the directory holds the backups of another device (${last.device}, UUID ${last.mirrorUuid}). Use a separate directory for each device`,
+    );
+  }
+
+  /** Refuses `keep` for a snapshot whose image would displace an image with newer content. */
+  private async checkNotOlder(order: readonly string[]): Promise<void> {
+    if (this.request.snapshot === null) return;
+    const snapshot = await this.findCheckpoint(this.request.snapshot);
+    if (snapshot?.kind !== 'snapshot') return;
+    const newer = this.images.find(({ manifest }) => isOlder(snapshot, manifest.checkpoint, order));
+    if (newer === undefined) return;
+    throw new ControlError(
+      'would-lose-data',
+      `snapshot ${snapshot.name} is older than the content of ${newer.path}, which --keep could remove. ` +
+        'Omit --keep, or use another directory',
     );
   }
 
@@ -270,16 +288,18 @@ class Backup {
     }
   }
 
-  /** Removes all but the newest `keep` images, and returns their paths. */
-  private async applyRetention(): Promise<string[]> {
+  /** Removes all but the `keep` images with the newest content, and returns their paths. */
+  private async applyRetention(order: readonly string[]): Promise<string[]> {
     const { directory, images } = this;
-    const expired = images.slice(0, -(this.request.keep ?? Infinity));
+    // The new image always stays, because `checkNotOlder` has refused older content.
+    const earlier = sortByContent(images.slice(0, -1), order);
+    const expired = earlier.slice(0, Math.max(0, images.length - (this.request.keep ?? Infinity)));
     const [last, newest] = [expired.at(-1), images.at(-1)];
     if (last === undefined || newest === undefined) return [];
     const isTrusted = last.manifest.sequence >= newest.manifest.trustedSequence;
     if (!(await directory.canReflink(newest))) await directory.recycle(last, this.owner, isTrusted);
     for (const image of expired) await directory.removeImage(image);
-    this.images = images.slice(expired.length);
+    this.images = images.filter((image) => !expired.includes(image));
     return expired.map(({ path }) => path);
   }
 
@@ -323,6 +343,34 @@ class Backup {
     const checkpoints = await this.listCheckpoints().catch(() => []);
     return checkpoints.findLast(({ id, name }) => id === ref || name === ref);
   }
+}
+
+/**
+ * Returns true if checkpoint `a` was taken before `b`. `order` lists the IDs of the device's
+ * checkpoints, oldest first. The clock decides only if the device no longer has one of the two.
+ */
+function isOlder(
+  a: Pick<CheckpointIdentity, 'id' | 'timeMs'>,
+  b: CheckpointIdentity,
+  order: readonly string[],
+): boolean {
+  const [indexA, indexB] = [order.indexOf(a.id), order.indexOf(b.id)];
+  return indexA >= 0 && indexB >= 0 ? indexA < indexB : a.timeMs < b.timeMs;
+}
+
+/** Sorts images from the order of their runs into the order of their content, oldest first. */
+function sortByContent(images: readonly ListedImage[], order: readonly string[]): ListedImage[] {
+  const sorted: ListedImage[] = [];
+  for (const image of images) {
+    const { checkpoint } = image.manifest;
+    // A snapshot that the run itself has taken is newer than the content of all earlier runs.
+    const index =
+      checkpoint.label === BACKUP_LABEL
+        ? -1
+        : sorted.findIndex(({ manifest }) => isOlder(checkpoint, manifest.checkpoint, order));
+    sorted.splice(index < 0 ? sorted.length : index, 0, image);
+  }
+  return sorted;
 }
 
 function listStateIds({ ranges, copyingId }: TargetState): string[] {

@@ -134,6 +134,25 @@ describe('dmio backup', () => {
     await expectError({ code: 'no-snapshot' }, 'backup data@tue bk');
   });
 
+  it('never removes an image in favor of one with older content', async () => {
+    await ok('snapshot create data@old');
+    await write(2, 0, 1);
+    const { image } = await backUp();
+    await expectError(
+      { code: 'would-lose-data', message: /Omit --keep/ },
+      'backup data@old bk --keep 1',
+    );
+    expect(listImages(path('bk'))).toEqual([image]);
+    expect((await dmio('backup data@old bk')).code).toBe(0);
+    await write(3, 1, 1);
+    const newest = await backUp('--keep 2');
+    expect(listImages(path('bk'))).toEqual([image, newest.image]);
+    await ok('snapshot create data@new');
+    await ok('backup data@new bk --keep 1');
+    expect(listImages(path('bk'))).toHaveLength(1);
+    await expectCurrent(await backUp('--keep 1'));
+  });
+
   it('explains why it reads everything if the bookmark is gone, even if its name is reused', async () => {
     const { snapshot } = await backUp();
     await ok(`snapshot remove data@${snapshot.id}`);
