@@ -15,6 +15,7 @@ import { BACKUP_LABEL } from '../../core/control/transfers.ts';
 import { CHECKPOINTS_QUERY, DIRTY_BITMAP_PREFIX } from '../../core/nbd/proto.ts';
 import { parseNbdUri, type NbdUri } from '../../core/nbd/uri.ts';
 import { checkIdentity } from '../../core/snapshot/checkpoints.ts';
+import { tryRealpath } from '../remote/socket.ts';
 import { describeExport, NbdClient } from './nbd-client.ts';
 import type { TransferSource } from './plan.ts';
 
@@ -100,6 +101,17 @@ export class NbdSource implements TransferSource {
     this.exportName = `${device}@${checkpoint.name}`;
     this.uri = { ...uri, exportName: `${device}@${checkpoint.id}` };
     this.client = client;
+  }
+
+  /** Returns true if `uriText` names the same device at the same address. Resolves no host names. */
+  isSameDevice(uriText: string): boolean {
+    const other = parseNbdUri(uriText);
+    const locate = ({ address, exportName }: NbdUri): string => {
+      const server =
+        address.kind === 'unix' ? tryRealpath(address.path) : `${address.host}:${address.port}`;
+      return `${splitSnapshotName(exportName).device} ${server}`;
+    };
+    return typeof other !== 'string' && locate(other) === locate(this.uri);
   }
 
   /** If the checkpoint has been deleted since `open`, the whole range counts as changed. */

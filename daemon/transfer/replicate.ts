@@ -50,7 +50,8 @@ interface Start extends SavedProgress {
 
 /**
  * Makes the device hold the source's snapshot, and adds that snapshot to the device.
- * @throws ControlError with code `would-lose-data`, `no-space` or `busy` if the run is refused
+ * @throws ControlError with code `would-lose-data`, `no-space` or `busy` if the run is refused; with
+ *   code `bad-argument` if the source is the device itself
  */
 export function replicate(
   control: Control,
@@ -67,6 +68,7 @@ async function receiveSnapshot(
   snapshot: NbdSource,
   options: ReplicateOptions,
 ): Promise<Report> {
+  checkNotSameDevice(snapshot, receiver);
   const current = findCurrentCopy(snapshot, receiver, options);
   if (current !== undefined) {
     await options.onAccepted();
@@ -104,6 +106,16 @@ async function receiveSnapshot(
     removed,
     warnings: receiver.warnIfLarger(snapshot),
   };
+}
+
+/** Compares addresses, because a real replica can have the same name and the same checkpoints. */
+function checkNotSameDevice(source: NbdSource, receiver: Receiver): void {
+  if (!source.isSameDevice(receiver.find(source.checkpoint.id)?.uri ?? '')) return;
+  throw new ControlError(
+    'bad-argument',
+    `cannot replicate ${source.exportName} to ${receiver.name}: the source is the device itself. ` +
+      'Name another device as the replica, or run the command on the host of the replica',
+  );
 }
 
 /** Returns the checkpoint that the device holds, if that leaves nothing to do. */

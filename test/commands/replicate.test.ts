@@ -96,6 +96,12 @@ describe('the first run', () => {
     await expectIo(`copy@${previous}`, 'read -P 9 1M 1M', 'read -P 9 19M 1M');
   });
 
+  it('refuses to replicate a device onto itself, even if forced', async () => {
+    await expectRefused(2, 'the device itself', 'replicate', uri('data'), 'data');
+    await expectRefused(2, 'the device itself', 'replicate --force', uri('data@mon'), 'data');
+    expect((await status()).transfers).toEqual([]);
+  });
+
   it('explains a source without snapshots, and an invalid URI', async () => {
     await ok('snapshot remove data@mon');
     await expectRefused(4, 'dmio snapshot create data', 'replicate', uri('data'), 'copy');
