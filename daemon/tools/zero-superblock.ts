@@ -8,6 +8,8 @@ import { isLegUri } from '../../core/control/leg-name.ts';
 import { describeLeg } from '../../core/mirror/format/describe.ts';
 import { locateAtDeviceEnd } from '../../core/mirror/format/layout.ts';
 import { openErrorToControlError } from '../fsio/classify-open-error.ts';
+import { listImageUsers } from '../fsio/holder.ts';
+import { statLeg } from '../legs/blank-check.ts';
 import { eraseLegMetadata, readLegDump } from '../legs/metadata.ts';
 import { openLeg } from '../legs/open-leg.ts';
 import { NODE_CLOCK } from '../os/clock.ts';
@@ -26,6 +28,12 @@ export async function zeroSuperblock(
   location: string,
   force: boolean,
 ): Promise<string | null> {
+  // The lock on a file does not exclude a loop device, which may be a leg of a running mirror.
+  const users = (await statLeg(location))?.isFile() === true ? listImageUsers(location) : [];
+  if (users.length > 0) {
+    const message = `${leg} is in use (${users.join(', ')}), so nothing was erased`;
+    throw new ControlError('busy', `${message}. Stop using the image first`);
+  }
   const environment = { loop: createNodeLoop(), clock: NODE_CLOCK, log: SILENT_LOG };
   const options = { ...environment, readOnly: false, createBytes: null, cache: undefined };
   const device = await openLeg(location, options).catch((error: unknown) => {

@@ -197,6 +197,14 @@ describe('a mirror with one leg', () => {
   });
 });
 
+describeAsRoot('zero-superblock on the backing file of a loop device', () => {
+  it('refuses the file of a running leg, even with --force', async () => {
+    await ok(`create data --mirror ${createDisk('a.img')} ${createDisk('b.img')} --assume-clean`);
+    await expectRefused(5, /attached to \/dev\/loop/, 'zero-superblock a.img --force');
+    expect((await examine('a.img')).superblock).not.toBeNull();
+  });
+});
+
 describe('zero-superblock', () => {
   it('keeps the data and makes the leg an ordinary file', async () => {
     const data = makeFilesystem();
