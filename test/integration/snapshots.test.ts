@@ -243,6 +243,17 @@ describeAsRoot('on a small filesystem', () => {
     await control('snapshot-create', { name: 'data' });
   });
 
+  it('advises a smaller --snapshot-space only if that option was given', async () => {
+    const dir = mountSmallTmpfs(sandbox.dir, 16);
+    await startDaemon(sandbox.dir);
+    await createMirror(MIB, 6 * MIB, dir);
+    await pollUntil(() => sandbox.getStatus('data').state === 'in-sync');
+    const growOrigin = control('resize', { name: 'data', sizeBytes: 64 * MIB });
+    await expect(growOrigin).rejects.toThrow(/ENOSPC.*or grow the device by less$/);
+    const growStore = control('resize', { name: 'data', snapshotSpaceBytes: 64 * MIB });
+    await expect(growStore).rejects.toThrow(/ENOSPC.*or use a smaller --snapshot-space$/);
+  });
+
   it('preserves old data and removes snapshots when the filesystem is full', async () => {
     const dir = mountSmallTmpfs(sandbox.dir, 16);
     await startDaemon(sandbox.dir);

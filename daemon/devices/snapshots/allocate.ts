@@ -23,12 +23,14 @@ export interface FileGrowth {
  * changes its size unless all have the space, because the metadata of a leg that has grown is found
  * only through the device record. A filesystem without fallocate(2) leaves the range sparse.
  * @param action completes "cannot ..."
+ * @param alternative completes "Free some space on that filesystem, or ..."
  * @throws ControlError with code `no-space` or `io`
  */
 export async function allocateStore(
   files: readonly FileGrowth[],
   { startSector, endSector }: { readonly startSector: number; readonly endSector: number },
   action: string,
+  alternative = 'use a smaller --snapshot-space',
 ): Promise<void> {
   const neededBytes = sectorsToBytes(endSector - startSector);
   try {
@@ -41,7 +43,7 @@ export async function allocateStore(
       throw new ControlError(
         errno === ERRNO.ENOSPC ? 'no-space' : 'io',
         `cannot ${action}: allocating ${formatBytes(neededBytes)} for snapshots in ${file.name} failed ` +
-          `with ${errnoName(errno)}. Free some space on that filesystem, or use a smaller --snapshot-space`,
+          `with ${errnoName(errno)}. Free some space on that filesystem, or ${alternative}`,
       );
     }
   } catch (error) {

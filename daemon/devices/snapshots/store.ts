@@ -133,7 +133,11 @@ class StoreGrowth {
     }
     const geometry = { originSectors, sectors, blockBytes: device.exported.logicalBlockBytes };
     checkNewStore(geometry, request, action, device.name);
-    await this.growMirror(sectors, originSectors, originSectors);
+    const alternative =
+      request.snapshotSpaceBytes === undefined
+        ? `add a smaller store with: dmio resize ${shellQuote(device.name)} --snapshot-space SIZE`
+        : undefined;
+    await this.growMirror(sectors, originSectors, originSectors, alternative);
     await formatStore(device, request);
   }
 
@@ -162,7 +166,8 @@ class StoreGrowth {
       storeSectors: roundUp(Math.max(storeSectors, status.storeSectors), BLOCK_SECTORS),
     });
     if (!planned.ok) throw snapshotError(action, device.name, planned.failure);
-    await this.growMirror(planned.value, status.originSectors, originSectors);
+    const alternative = snapshotSpaceBytes === undefined ? 'grow the device by less' : undefined;
+    await this.growMirror(planned.value, status.originSectors, originSectors, alternative);
     await device.runner.call('snapshot-grow', { originSectors, preallocate: areLegsFiles(device) });
   }
 
@@ -185,11 +190,13 @@ class StoreGrowth {
   /**
    * Steps 1 and 2: grows the mirror to `sectors`, with the boundary at `boundarySector`. The store
    * will finally begin at `storeSector`. Does nothing if the mirror is large enough.
+   * @param alternative the advice for a full filesystem if `--snapshot-space` was not given
    */
   private async growMirror(
     sectors: number,
     boundarySector: number,
     storeSector: number,
+    alternative: string | undefined,
   ): Promise<void> {
     const { device, action } = this;
     if (sectors <= device.definition.spec.sectors) return;
@@ -208,7 +215,7 @@ class StoreGrowth {
         return [{ file, sectors: missing > 0 ? needed : file.sectors }];
       });
       const range = { startSector: Math.max(storeSector, spec.sectors), endSector: sectors };
-      await allocateStore(files, range, action);
+      await allocateStore(files, range, action, alternative);
       const grown = { ...spec, sectors, originSectors: boundarySector };
       await growMirrorTo(device, grown, this.context);
     });
