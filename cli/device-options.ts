@@ -49,7 +49,8 @@ export function addLayoutFlags(command: Command, logCondition = ''): void {
       '--region-size <SIZE>',
       reflow(`
         amount of data covered by one bit of the write-intent bitmap; a power of two from 1KiB to 1TiB
-        (default: 512KiB; larger for devices above 512GiB with the native log, or above 32TiB with other logs)
+        (default: 512KiB; larger for devices above 512GiB with the native log, or above 32TiB with other logs);
+        with a very small region size on a large mirror, dmio assemble requires --force
       `),
       parseSizeOption,
     )
