@@ -38,7 +38,8 @@ export interface TopDeviceOptions extends Pick<TargetEnvironment, 'clock' | 'all
 
 /**
  * What to do with the store when the device starts. `discard` opens it and deletes all checkpoints.
- * `distrust` keeps them, but counts every block as changed. `none` means that there is no store, or that it has yet to be formatted.
+ * `distrust` keeps them, but counts every block as changed. `none` means that there is no store,
+ * or that it has yet to be formatted.
  */
 export type StoreStart = 'none' | 'open' | 'distrust' | 'discard';
 
