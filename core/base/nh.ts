@@ -117,12 +117,15 @@ let cachedBufferOffset = -1;
  *
  * An all-zero block has the checksum 1 for every block number, and the result is never 0. Two
  * different blocks have the same checksum with a probability of about 2^-32.
+ *
+ * The result is a signed integer. V8 passes signed 32-bit integers between functions directly, but
+ * allocates a heap number for an unsigned value of 2^31 or more unless it inlines the call.
  */
 export function computeBlockChecksum(bytes: Uint8Array, at: number, block: number): number {
   if (bytes !== cachedBuffer || hasher === null) hasher = selectHasher(bytes);
-  if (cachedBufferOffset >= 0) return hasher.sum(cachedBufferOffset + at, block) >>> 0;
+  if (cachedBufferOffset >= 0) return hasher.sum(cachedBufferOffset + at, block);
   hasher.memory.set(bytes.subarray(at, at + NH_BYTES), SCRATCH_OFFSET);
-  return hasher.sum(SCRATCH_OFFSET, block) >>> 0;
+  return hasher.sum(SCRATCH_OFFSET, block);
 }
 
 /**

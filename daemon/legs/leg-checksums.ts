@@ -296,7 +296,7 @@ export class LegChecksums {
  * block.
  */
 function getStoredChecksum(unit: Buffer, block: number): number {
-  return unit.readUInt32LE((block % CHECKSUMS_PER_UNIT) * 4);
+  return unit.readInt32LE((block % CHECKSUMS_PER_UNIT) * 4);
 }
 
 /**

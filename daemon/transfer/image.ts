@@ -302,7 +302,7 @@ function computeChecksums(data: Uint8Array, offsetBytes: number): Buffer {
       at + BLOCK_BYTES <= data.length
         ? computeBlockChecksum(data, at, block)
         : computeBlockChecksum(Buffer.concat([data.subarray(at)], BLOCK_BYTES), 0, block);
-    checksums.writeUInt32LE(checksum - CHECKSUM.ZEROS, at / CHECKSUM_RATIO);
+    checksums.writeUInt32LE((checksum - CHECKSUM.ZEROS) >>> 0, at / CHECKSUM_RATIO);
   }
   return checksums;
 }

@@ -1,6 +1,7 @@
 /*
  * The block size and the special values of the data checksums of a RAID 1 mirror. Each block of
- * data has a 32-bit checksum, which ../format.md specifies and core/base/nh.ts computes.
+ * data has a 32-bit checksum, which ../format.md specifies and core/base/nh.ts computes. In memory,
+ * a checksum is a signed integer, and every 32-bit value can occur, including -1.
  */
 
 import { NH_BYTES } from '../../base/nh.ts';

@@ -22,11 +22,9 @@ const MAX_CACHED_UNITS = 4096;
  * The distinct contents that the legs store for one unit. There is normally one version, and more
  * only if the legs' checksums disagree.
  */
-type UnitVersions = readonly Uint32Array[];
+type UnitVersions = readonly Int32Array[];
 
 const NO_VERSIONS: UnitVersions = [];
-/** A value that no checksum can have, used to detect that the table has no entry for a block. */
-const NOT_IN_TABLE = -1;
 
 /**
  * Combines the table with the checksums on the legs. The caller must hold a range lock on the data,
@@ -70,8 +68,8 @@ export class ChecksumCache {
    * in a suspect region. Returns CHECKSUM.UNKNOWN if there is none.
    */
   getRecorded(block: number): number {
-    const checksum = this.table.get(block, NOT_IN_TABLE);
-    if (checksum !== NOT_IN_TABLE) return checksum;
+    const checksum = this.table.get(block);
+    if (checksum !== null) return checksum;
     for (const checksums of this.units.get(blockToUnit(block)) ?? NO_VERSIONS) {
       const onLeg = checksums[block % CHECKSUMS_PER_UNIT] ?? CHECKSUM.UNKNOWN;
       if (onLeg !== CHECKSUM.UNKNOWN) return onLeg;
@@ -86,8 +84,7 @@ export class ChecksumCache {
    */
   isUnambiguous(block: number): boolean {
     if (this.isSuspect(block)) return false;
-    if (this.table.get(block, NOT_IN_TABLE) !== NOT_IN_TABLE)
-      return this.get(block) !== CHECKSUM.UNKNOWN;
+    if (this.table.get(block) !== null) return this.get(block) !== CHECKSUM.UNKNOWN;
     const unit = this.units.get(blockToUnit(block)) ?? NO_VERSIONS;
     const index = block % CHECKSUMS_PER_UNIT;
     const first = unit[0]?.[index] ?? CHECKSUM.UNKNOWN;
@@ -99,8 +96,8 @@ export class ChecksumCache {
    * on at least one leg.
    */
   matches(block: number, expected: number): boolean {
-    const checksum = this.table.get(block, NOT_IN_TABLE);
-    if (checksum !== NOT_IN_TABLE) return checksum === expected;
+    const checksum = this.table.get(block);
+    if (checksum !== null) return checksum === expected;
     for (const checksums of this.units.get(blockToUnit(block)) ?? NO_VERSIONS) {
       if (checksums[block % CHECKSUMS_PER_UNIT] === expected) return true;
     }
@@ -176,7 +173,7 @@ export class ChecksumCache {
   private readUnit(unit: number): void {
     const legs = this.mirror.legs.filter(({ hasChecksums }) => hasChecksums);
     this.outdatedLoads.delete(unit);
-    const versions: Uint32Array[] = [];
+    const versions: Int32Array[] = [];
     let remaining = legs.length;
     const onLegRead = (): void => {
       remaining -= 1;
@@ -219,6 +216,6 @@ function blockToUnit(block: number): number {
   return Math.floor(block / CHECKSUMS_PER_UNIT);
 }
 
-function areEqual(a: Uint32Array, b: Uint32Array): boolean {
+function areEqual(a: Int32Array, b: Int32Array): boolean {
   return a.every((checksum, i) => checksum === b[i]);
 }

@@ -74,8 +74,8 @@ export class ChecksumIo implements DmIoOwner {
   }
 
   /** The buffer as checksums. Like the hash function, this requires a little-endian host. */
-  get words(): Uint32Array {
-    return new Uint32Array(this.bytes.buffer, this.bytes.byteOffset, this.bytes.length / 4);
+  get words(): Int32Array {
+    return new Int32Array(this.bytes.buffer, this.bytes.byteOffset, this.bytes.length / 4);
   }
 
   /**

@@ -27,7 +27,7 @@ import {
 } from './settlement.ts';
 
 /** The result for a block that keeps the checksum that it has. */
-const UNCHANGED = -1;
+const UNCHANGED = null;
 
 /** The partial blocks of one write. The object is reused for one write after another. */
 export class PartialWrite implements PartialBlocks, LegComparisonOwner {
@@ -39,7 +39,7 @@ export class PartialWrite implements PartialBlocks, LegComparisonOwner {
   /** The numbers of the partial blocks. The first `count` elements are in use. */
   private readonly blocks = [0, 0];
   /** For each of `blocks`, its checksum after the write, CHECKSUM.UNKNOWN or UNCHANGED. */
-  private readonly checksums = [0, 0];
+  private readonly checksums: (number | typeof UNCHANGED)[] = [UNCHANGED, UNCHANGED];
   private count = 0;
   private index = 0;
 
@@ -124,7 +124,7 @@ export class PartialWrite implements PartialBlocks, LegComparisonOwner {
   }
 
   /** Returns the value for `checksums`, given the result of `findCorrectCopy`. */
-  private computeChecksum(legIndex: number, block: number): number {
+  private computeChecksum(legIndex: number, block: number): number | typeof UNCHANGED {
     const { comparison } = this;
     // A leg that could not be read may hold the correct data, which the old checksum would reject.
     if (legIndex === NO_COPY.CORRUPT && comparison.allSucceeded) return UNCHANGED;
@@ -138,7 +138,7 @@ export class PartialWrite implements PartialBlocks, LegComparisonOwner {
   commit(): void {
     const { table, coverage, mirror } = this.state;
     for (let i = 0; i < this.count; i += 1) {
-      const checksum = this.checksums[i] ?? CHECKSUM.UNKNOWN;
+      const checksum = this.checksums[i] ?? UNCHANGED;
       const block = this.blocks[i] ?? 0;
       const sector = block * CHECKSUM_BLOCK_SECTORS;
       // The copy that was merged may not be the one that survives in an inconsistent region.

@@ -44,7 +44,7 @@ export class ChecksumTable {
   private readonly changed: RegionBitset;
   /** Maps a sector to the number of its entry. */
   private readonly entries = new Map<number, number>();
-  private readonly chunks: Uint32Array[] = [];
+  private readonly chunks: Int32Array[] = [];
   private readonly freeEntries: number[] = [];
   private readonly maxEntries: number;
 
@@ -98,19 +98,19 @@ export class ChecksumTable {
   }
 
   /**
-   * Returns the pending checksum of a block, which may be CHECKSUM.UNKNOWN. Returns `onLeg`, the
-   * value stored on a leg, if the table does not override that value.
+   * Returns the pending checksum of a block, which may be CHECKSUM.UNKNOWN. Returns null if the
+   * table does not override the value that the legs store.
    */
-  get(block: number, onLeg: number): number {
+  get(block: number): number | null {
     const sector = Math.floor(block / CHECKSUMS_PER_SECTOR);
-    if (!this.pending.test(sector)) return onLeg;
+    if (!this.pending.test(sector)) return null;
     const entry = this.entries.get(sector);
     if (entry === undefined) return CHECKSUM.ZEROS;
     const words = this.getChunk(entry);
     const base = (entry % ENTRIES_PER_CHUNK) * ENTRY_WORDS;
     const index = block % CHECKSUMS_PER_SECTOR;
     const isValid = ((words[base + VALID_BITS_OFFSET + (index >>> 5)]! >>> (index & 31)) & 1) === 1;
-    return isValid ? words[base + index]! : onLeg;
+    return isValid ? words[base + index]! : null;
   }
 
   /** Returns true if any sector from `first` to `last` (inclusive) is pending. */
@@ -136,7 +136,7 @@ export class ChecksumTable {
    * Applies the pending changes of a unit to the checksums that a leg stores for that unit, which
    * start at `stored[offset]`. Returns true if the result has to be written to the leg.
    */
-  mergeInto(unit: number, stored: Uint32Array, offset: number): boolean {
+  mergeInto(unit: number, stored: Int32Array, offset: number): boolean {
     let mustWrite = false;
     for (let sector = unit * SECTORS_PER_UNIT; sector < this.getUnitEnd(unit); sector += 1) {
       if (!this.pending.test(sector)) continue;
@@ -150,7 +150,7 @@ export class ChecksumTable {
     return mustWrite;
   }
 
-  private copyEntry(entry: number, stored: Uint32Array, start: number): void {
+  private copyEntry(entry: number, stored: Int32Array, start: number): void {
     const words = this.getChunk(entry);
     const base = (entry % ENTRIES_PER_CHUNK) * ENTRY_WORDS;
     for (let word = 0; word < VALID_WORDS; word += 1) {
@@ -212,16 +212,16 @@ export class ChecksumTable {
   private addChunk(): void {
     const first = this.chunks.length * ENTRIES_PER_CHUNK;
     // eslint-disable-next-line no-restricted-syntax -- allocates only once per 128 MiB of changed data
-    this.chunks.push(new Uint32Array(ENTRIES_PER_CHUNK * ENTRY_WORDS));
+    this.chunks.push(new Int32Array(ENTRIES_PER_CHUNK * ENTRY_WORDS));
     for (let i = ENTRIES_PER_CHUNK - 1; i >= 0; i -= 1) this.freeEntries.push(first + i);
   }
 
-  private getChunk(entry: number): Uint32Array {
+  private getChunk(entry: number): Int32Array {
     return this.chunks[Math.floor(entry / ENTRIES_PER_CHUNK)]!;
   }
 }
 
-function isSectorEmpty(stored: Uint32Array, start: number): boolean {
+function isSectorEmpty(stored: Int32Array, start: number): boolean {
   for (let i = start; i < start + CHECKSUMS_PER_SECTOR; i += 1)
     if (stored[i] !== CHECKSUM.UNKNOWN) return false;
   return true;

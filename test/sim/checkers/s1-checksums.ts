@@ -56,7 +56,7 @@ function check(sim: Simulation): void {
       return native.decodeBitmapSector(leg, at(medium.visible, sector), index)?.[region];
     };
     for (let block = 0; (block + 1) * CHECKSUM_BLOCK_SECTORS <= dataSectors; block += 1) {
-      const stored = view.getUint32(block * 4, true);
+      const stored = view.getInt32(block * 4, true);
       const state = getRegionState(Math.floor((block * CHECKSUM_BLOCK_SECTORS) / regionSectors));
       if (stored === CHECKSUM.UNKNOWN || state === undefined || state === REGION_STATE.DIRTY)
         continue;

@@ -57,5 +57,5 @@ export function readStoredChecksums(
   const bytes = raw.readBytes(medium.visible, area.firstSector, area.sectors);
   const view = new DataView(bytes.buffer, bytes.byteOffset);
   const blocks = Math.floor(dataSectors / CHECKSUM_BLOCK_SECTORS);
-  return Array.from({ length: blocks }, (_, block) => view.getUint32(block * 4, true));
+  return Array.from({ length: blocks }, (_, block) => view.getInt32(block * 4, true));
 }

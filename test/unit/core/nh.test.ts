@@ -21,7 +21,7 @@ const MASK = (1n << 64n) - 1n;
 /**
  * Returns the checksum of a block as core/mirror/format.md defines it. A block with the same NH
  * hash as zeros gives 1. Otherwise, the hash is mixed with the low 32 bits of `blockNumber` and
- * reduced to a 32-bit value of at least 2.
+ * reduced to a 32-bit value of at least 2, which this function returns as a signed integer.
  */
 function referenceChecksum(block: Uint8Array, blockNumber: number): number {
   const view = new DataView(block.buffer, block.byteOffset, NH_BYTES);
@@ -29,7 +29,7 @@ function referenceChecksum(block: Uint8Array, blockNumber: number): number {
   if (sum === computeNh(() => 0)) return 1;
   let mixed = (sum + BigInt(blockNumber >>> 0) * 0x9e3779b97f4a7c15n) & MASK;
   mixed = ((mixed ^ (mixed >> 32n)) * 0xd6e8feb86659fd93n) & MASK;
-  return Math.max(2, Number(mixed >> 32n));
+  return Math.max(2, Number(mixed >> 32n)) | 0;
 }
 
 /** Returns the 64-bit NH hash of a block, whose 32-bit word number i is `readWord(i)`. */

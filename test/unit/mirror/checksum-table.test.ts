@@ -16,14 +16,20 @@ import { CHECKSUM_BLOCK_BYTES } from '../../../core/mirror/checksums/block-check
 import { PayloadChecksummer } from '../../../core/mirror/checksums/payload.ts';
 import { ChecksumTable } from '../../../core/mirror/checksums/table.ts';
 
-/** The value that the tests pass to `get` as the checksum stored on the legs. */
+/** Stands for the checksum stored on the legs, which applies if `get` returns null. */
 const ON_DISK_CHECKSUM = 77;
 
 describe('ChecksumTable', () => {
+  it.each([-(2 ** 31), -1, 2 ** 31 - 1])('returns the checksum %d unchanged', (checksum) => {
+    const table = new ChecksumTable(16);
+    table.put(130, checksum);
+    expect(table.get(130)).toBe(checksum);
+  });
+
   it('overrides the on-disk checksum only for blocks that have changed', () => {
     const table = new ChecksumTable(16);
     table.put(130, 5);
-    expect([129, 130, 131].map((block) => table.get(block, ON_DISK_CHECKSUM))).toEqual([
+    expect([129, 130, 131].map((block) => table.get(block) ?? ON_DISK_CHECKSUM)).toEqual([
       ON_DISK_CHECKSUM,
       5,
       ON_DISK_CHECKSUM,
@@ -43,7 +49,7 @@ describe('ChecksumTable', () => {
     table.put(129, 7);
     table.putHole(256, 384);
     table.finishWriteback(0);
-    expect([0, 128, 129, 256].map((block) => table.get(block, ON_DISK_CHECKSUM))).toEqual([
+    expect([0, 128, 129, 256].map((block) => table.get(block) ?? ON_DISK_CHECKSUM)).toEqual([
       ON_DISK_CHECKSUM,
       6,
       7,
@@ -55,7 +61,7 @@ describe('ChecksumTable', () => {
     const table = new ChecksumTable(16, 1);
     table.putHole(0, 256);
     expect(table.isFull).toBe(false);
-    const stored = new Uint32Array(1024);
+    const stored = new Int32Array(1024);
     expect(table.mergeInto(0, stored, 0)).toBe(false);
     stored[130] = ON_DISK_CHECKSUM;
     expect(table.mergeInto(0, stored, 0)).toBe(true);
@@ -66,7 +72,7 @@ describe('ChecksumTable', () => {
     const table = new ChecksumTable(16);
     table.putHole(0, 128);
     table.put(31, 5);
-    const stored = new Uint32Array(1024).fill(ON_DISK_CHECKSUM);
+    const stored = new Int32Array(1024).fill(ON_DISK_CHECKSUM);
     table.mergeInto(0, stored, 0);
     expect([30, 31, 127, 128].map((block) => stored[block])).toEqual([1, 5, 1, ON_DISK_CHECKSUM]);
   });
@@ -76,7 +82,7 @@ describe('ChecksumTable', () => {
     table.put(0, 5);
     expect(table.isFull).toBe(true);
     table.put(128, 6);
-    expect([0, 128].map((block) => table.get(block, ON_DISK_CHECKSUM))).toEqual([5, 6]);
+    expect([0, 128].map((block) => table.get(block) ?? ON_DISK_CHECKSUM)).toEqual([5, 6]);
   });
 });
 

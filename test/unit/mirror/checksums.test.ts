@@ -48,7 +48,7 @@ function readChecksums(
   const bytes = new Uint8Array((area?.sectors ?? 0) * 512);
   leg.peek(bytes, (area?.firstSector ?? 0) * 512);
   const view = new DataView(bytes.buffer);
-  return blocks.map((block) => view.getUint32(block * 4, true));
+  return blocks.map((block) => view.getInt32(block * 4, true));
 }
 
 /**
