@@ -86,6 +86,8 @@ interface Scenario {
   readonly sizeBytes?: number;
   /** True if the command is repeated without repairing the mirror first. */
   readonly canRepeatAtOnce?: boolean;
+  /** True if repeating the command must eventually succeed, even if it has already taken effect. */
+  readonly isIdempotent?: boolean;
 }
 
 const prepareMirror = (...args: Parameters<typeof migrate>): Promise<unknown> =>
@@ -121,6 +123,7 @@ const SCENARIOS: Readonly<Record<string, Scenario>> = {
     run: () => send('resize', { name, sizeBytes: 4 * DATA.length }),
     legs: 'ab',
     sizeBytes: 4 * DATA.length,
+    isIdempotent: true,
   },
   'set --checksums': {
     prepare: () => prepareMirror('ab', 'off'),
@@ -159,9 +162,27 @@ async function repairAndWait(): Promise<void> {
   await waitForSync();
 }
 
+/**
+ * Repairs the mirror and repeats the command until it succeeds. An attempt may still report an
+ * earlier sync error, or be refused while the mirror recovers from that error.
+ * @throws the last error of the command if it has not succeeded when polling times out
+ */
+async function repeatUntilAccepted(scenario: Scenario): Promise<void> {
+  let lastError: ControlError | undefined;
+  await pollUntil(async () => {
+    await repairAndWait();
+    lastError = await getError(scenario.run());
+    return lastError?.code !== 'io' && lastError?.code !== 'busy';
+  }).catch((timeout: unknown) => {
+    throw lastError ?? timeout;
+  });
+  expect(lastError).toBeUndefined();
+}
+
 /** Does what an operator would do after the fault, and checks the result. */
 async function recover(scenario: Scenario, hasFailed: boolean): Promise<void> {
-  if (hasFailed) {
+  if (hasFailed && scenario.isIdempotent === true) await repeatUntilAccepted(scenario);
+  else if (hasFailed) {
     const hasTwoLegs = ((await findDevice())?.legs.length ?? 0) > 1;
     if (scenario.canRepeatAtOnce !== true) await (hasTwoLegs ? repairAndWait() : repair());
     // The repeated command may be refused because the first attempt has taken effect.
