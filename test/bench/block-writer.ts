@@ -1,5 +1,5 @@
-// The load generator of the snapshot benchmark. Unlike fio, it writes exactly the given blocks and
-// reports when each write was in flight.
+// The load generator for what fio cannot measure. It writes exactly the given blocks and reports
+// when each write was in flight, and it times a write together with the FLUSH that follows.
 import { randomFillSync } from 'node:crypto';
 
 import { COMMAND } from '../../core/nbd/proto.ts';
@@ -55,6 +55,46 @@ export async function writeBlocks(
   }
   client.socket.end(encodeRequest({ type: COMMAND.DISC }));
   return writes;
+}
+
+/** Returns the writes per second of a result of `writeBlocks`. */
+export function computeWriteRate(writes: readonly TimedWrite[]): number {
+  const elapsedMs = (writes.at(-1)?.completedMs ?? NaN) - (writes[0]?.sentMs ?? NaN);
+  return (1000 * writes.length) / elapsedMs;
+}
+
+/** Returns the byte offset of a random block in the first `sizeBytes` of a device. */
+export function pickRandomOffset(sizeBytes: number): number {
+  return Math.floor((Math.random() * sizeBytes) / BLOCK_BYTES) * BLOCK_BYTES;
+}
+
+/**
+ * Repeats a commit for `seconds`: writes a random block in the first `sizeBytes`, waits for the
+ * reply, and then sends a FLUSH and waits again. Returns each commit's duration in microseconds.
+ * @throws Error if a request fails.
+ */
+export async function timeCommits(
+  path: string,
+  exportName: string,
+  sizeBytes: number,
+  seconds: number,
+): Promise<number[]> {
+  const client = await RawClient.open({ kind: 'unix', path }, exportName);
+  const exchange = async (request: Uint8Array): Promise<void> => {
+    client.send(request);
+    const { error } = await client.readReply();
+    if (error !== 0) throw new Error(`a commit to ${path} failed with error ${error}`);
+  };
+  const durationsUs: number[] = [];
+  const endMs = performance.now() + 1000 * seconds;
+  for (let startMs = performance.now(); startMs < endMs; startMs = performance.now()) {
+    const write = { type: COMMAND.WRITE, offset: pickRandomOffset(sizeBytes), length: BLOCK_BYTES };
+    await exchange(Buffer.concat([encodeRequest(write), PAYLOAD]));
+    await exchange(encodeRequest({ type: COMMAND.FLUSH }));
+    durationsUs.push(1000 * (performance.now() - startMs));
+  }
+  client.socket.end(encodeRequest({ type: COMMAND.DISC }));
+  return durationsUs;
 }
 
 /**

@@ -18,7 +18,7 @@ export function buildFioArgs(
   sizeBytes: number,
   seconds: number,
 ): readonly string[] {
-  const { pattern, blockBytes, depth, connections, sync, maxBytes } = load;
+  const { pattern, blockBytes, depth, connections, sync, maxBytes, rampSeconds = 0 } = load;
   // Each sequential job gets its own part of the device. Random jobs share the whole device.
   const isSequential = pattern === 'read' || pattern === 'write';
   const bytesPerJob = isSequential ? roundDown(sizeBytes / connections, blockBytes) : sizeBytes;
@@ -39,6 +39,7 @@ export function buildFioArgs(
     '--norandommap',
     ...(maxBytes === undefined ? ['--time_based'] : [`--io_size=${maxBytes}`, '--randrepeat=0']),
     `--runtime=${Math.round(seconds * 1000)}ms`,
+    `--ramp_time=${Math.round(rampSeconds * 1000)}ms`,
     '--group_reporting',
     '--unified_rw_reporting=mixed',
     '--lat_percentiles=1',

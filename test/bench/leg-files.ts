@@ -13,6 +13,7 @@ import {
 } from 'node:fs';
 import { copyFile } from 'node:fs/promises';
 import { join } from 'node:path';
+import koffi from 'koffi';
 
 import type { ProcessGroup } from './child-processes.ts';
 
@@ -29,6 +30,8 @@ const METADATA_BYTES = 4 * 2 ** 20;
 const PART_ALIGN_BYTES = 4096;
 const TMPFS_MAGIC = 0x01021994;
 const DROP_TIMEOUT_MS = 60_000;
+const POSIX_FADV_RANDOM = 1;
+const posixFadvise = koffi.load('libc.so.6').func('int posix_fadvise(int, long, long, int)');
 
 /** Creates leg files in one directory on first use. The caller deletes the directory. */
 export class LegFiles {
@@ -130,11 +133,23 @@ export function dropCacheArgv(path: string): readonly [string, ...string[]] {
   return ['dd', `of=${path}`, 'oflag=nocache', 'conv=notrunc,fdatasync', 'count=0', 'status=none'];
 }
 
-/** Reads the whole file sequentially and discards the data, to fill the page cache. */
-export function readIntoCache(path: string): void {
+/**
+ * The size of the page cache's units. Sequential I/O creates `large` folios of up to 2 MiB, and
+ * random 4 KiB I/O creates `small` folios of one page.
+ */
+export type FolioSize = 'large' | 'small';
+
+/**
+ * Reads the whole file sequentially and discards the data, to fill the page cache. `folios` applies
+ * only to the parts of the file that are not cached yet.
+ */
+export function readIntoCache(path: string, folios: FolioSize = 'large'): void {
   const chunk = Buffer.alloc(CHUNK_BYTES);
   const fd = openSync(path, 'r');
   try {
+    // Only readahead allocates large folios, and POSIX_FADV_RANDOM disables readahead.
+    if (folios === 'small' && posixFadvise(fd, 0, 0, POSIX_FADV_RANDOM) !== 0)
+      throw new Error(`cannot disable readahead for ${path}`);
     while (readSync(fd, chunk) > 0);
   } finally {
     closeSync(fd);

@@ -33,8 +33,16 @@ export function collectMachineInfo(dataDir: string): MachineInfo {
     node: process.version,
     fileSystem: captureOutput('findmnt', '-n', '-o', 'FSTYPE,SOURCE', '-T', dataDir),
     loadAverage: loadavg(),
-    commit: captureOutput('git', '-C', ROOT, 'describe', '--always', '--dirty', '--abbrev=12'),
+    commit: describeCommit(),
   };
+}
+
+/** Ignores changes to the documentation, because `npm run bench:publish` itself makes those. */
+function describeCommit(): string {
+  const git = (...args: readonly string[]): string => captureOutput('git', '-C', ROOT, ...args);
+  const changes = git('status', '--porcelain', '--untracked-files=no', '--', ':!docs', ':!*.md');
+  const isDirty = changes !== '' && changes !== 'unknown';
+  return git('describe', '--always', '--abbrev=12') + (isDirty ? '-dirty' : '');
 }
 
 /** Runs a command and returns its trimmed stdout, or "unknown" if the command fails. */
@@ -66,7 +74,7 @@ function parseCpuList(text: string): readonly number[] {
  */
 export async function readServerVersion(
   processes: ProcessGroup,
-  server: BenchServer,
+  server: Pick<BenchServer, 'version'>,
 ): Promise<string> {
   const child = processes.start(server.version, ROOT);
   const timer = setTimeout(() => child.kill('SIGTERM'), VERSION_TIMEOUT_MS);

@@ -6,18 +6,14 @@
 // such as memory use. A candidate is a server or configuration that is measured on a row. A trial
 // measures one candidate once, a round is one trial of every candidate, and a cell holds all
 // results of one candidate on one row.
-import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';
-import { tmpdir } from 'node:os';
-import { join, resolve } from 'node:path';
+import { writeFileSync } from 'node:fs';
 
 import type { Requirement } from '../support/requirements.ts';
-import { ROOT } from '../support/root.ts';
-import { ProcessGroup } from './child-processes.ts';
 import { runComparison } from './comparison.ts';
 import { buildCostRows } from './costs.ts';
 import type { CostRow } from './costs.ts';
 import { makeAbCandidates } from './ab-comparison.ts';
-import { isTmpfs, LegFiles } from './leg-files.ts';
+import { LegFiles } from './leg-files.ts';
 import { collectMachineInfo, readServerVersion } from './machine.ts';
 import { filterByName, buildRows } from './matrix.ts';
 import { ensureBenchTools, BENCH_REQUIREMENTS } from './requirements.ts';
@@ -25,6 +21,7 @@ import { parseOptions, USAGE } from './options.ts';
 import type { Options } from './options.ts';
 import { renderReport } from './report.ts';
 import type { MeasuredCost, MeasuredRow, Report } from './report.ts';
+import { EXIT_INTERRUPTED, withRunContext, type RunContext } from './run-context.ts';
 import { startServer } from './running-server.ts';
 import { BASELINE_ID } from './servers.ts';
 import type { BenchServer } from './servers.ts';
@@ -46,7 +43,6 @@ const CLIENT_REQUIREMENTS: readonly Requirement[] = [
  * duration.
  */
 const TRIAL_EXTRA_SECONDS = 4;
-const EXIT_INTERRUPTED = 130;
 
 function logProgress(text: string): void {
   console.error(text);
@@ -67,42 +63,14 @@ async function main(options: Options): Promise<number> {
     .filter((requirement) => requirement !== null);
   if (!ensureBenchTools([...CLIENT_REQUIREMENTS, ...needed])) return 1;
 
-  const parent = resolve(options.dir ?? join(ROOT, 'var'));
-  mkdirSync(parent, { recursive: true });
-  if (isTmpfs(parent))
-    throw new Error(`${parent} is on tmpfs. Use --dir to select a directory on a real disk`);
-  const data = mkdtempSync(join(parent, 'bench-'));
-  const sockets = mkdtempSync(join(tmpdir(), 'dmio-b-'));
-  const processes = new ProcessGroup();
-  const interrupt = new AbortController();
-  const onSignal = (): void => {
-    if (interrupt.signal.aborted) return;
-    logProgress('interrupted: stopping the servers');
-    interrupt.abort();
-    void processes.stopAll();
-  };
-  process.on('SIGINT', onSignal).on('SIGTERM', onSignal);
-  try {
-    const report = await measure(options, { processes, data, sockets, signal: interrupt.signal });
+  return withRunContext(options.dir, async (context) => {
+    const report = await measure(options, context);
     console.log(renderReport(report));
     if (options.json !== undefined) {
       writeFileSync(options.json, `${JSON.stringify(report, null, 1)}\n`);
     }
-    return interrupt.signal.aborted ? EXIT_INTERRUPTED : 0;
-  } finally {
-    await processes.stopAll();
-    rmSync(data, { recursive: true, force: true });
-    rmSync(sockets, { recursive: true, force: true });
-  }
-}
-
-interface RunContext {
-  readonly processes: ProcessGroup;
-  /** The temporary directory for the leg files. */
-  readonly data: string;
-  /** The temporary directory for the servers' sockets. */
-  readonly sockets: string;
-  readonly signal: AbortSignal;
+    return context.signal.aborted ? EXIT_INTERRUPTED : 0;
+  });
 }
 
 /**

@@ -175,6 +175,26 @@ export function dmiodService(engine: Engine, exportName: 'data0' | 'data#' = 'da
 }
 
 /**
+ * Describes the dmiod daemon with default settings and no devices. The caller creates devices
+ * through the control socket. The configuration file is empty, so that /etc/dmiod has no effect.
+ */
+export function dmiodDaemon(...extraArgs: readonly string[]): BenchServer {
+  return {
+    ...dmiodServer('uring'),
+    id: 'dmiod',
+    start: ({ address, dir }) => {
+      const config = join(dir, 'dmiod.toml');
+      const pathArgs = ['--control', controlSocketPath(address), '--state-dir', join(dir, 'state')];
+      const flags = ['--config', config, '--listen', `unix:${address.path}`, ...extraArgs];
+      return {
+        argv: [process.execPath, DMIOD, ...flags, ...pathArgs],
+        file: { path: config, text: '' },
+      };
+    },
+  };
+}
+
+/**
  * The daemon's connection limit. It is twice the largest number of connections in any row, because
  * the connections of the warmup may still be closing when the measurement starts.
  */
@@ -198,7 +218,7 @@ const THIRD_PARTY_DEFAULTS = {
   supports: isLinear,
 } as const;
 
-const NBDKIT: BenchServer = {
+export const NBDKIT: BenchServer = {
   ...THIRD_PARTY_DEFAULTS,
   id: 'nbdkit',
   requirement: BENCH_REQUIREMENTS.nbdkit,
@@ -213,7 +233,7 @@ const NBDKIT: BenchServer = {
 };
 
 /** Describes qemu-nbd with io_uring and the given cache mode. `none` uses O_DIRECT. */
-function qemuNbd(id: string, cache: 'writeback' | 'none'): BenchServer {
+export function qemuNbd(id: string, cache: 'writeback' | 'none'): BenchServer {
   return {
     ...THIRD_PARTY_DEFAULTS,
     id,

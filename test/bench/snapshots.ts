@@ -12,7 +12,15 @@ import { ServerProcess } from '../support/process/nbd-servers.ts';
 import { runOrThrow } from '../support/process/run.ts';
 import { DMIO, DMIOD } from '../support/process/test-process.ts';
 import { ROOT } from '../support/root.ts';
-import { BLOCK_BYTES, DEPTH, flush, shuffleOffsets, writeBlocks } from './block-writer.ts';
+import {
+  BLOCK_BYTES,
+  computeWriteRate,
+  DEPTH,
+  flush,
+  pickRandomOffset,
+  shuffleOffsets,
+  writeBlocks,
+} from './block-writer.ts';
 import { buildFioArgs, parseFioReport } from './fio.ts';
 import { BENCH_REQUIREMENTS, ensureBenchTools } from './requirements.ts';
 import { median } from './stats.ts';
@@ -140,8 +148,7 @@ async function measureFirstWrites(socket: string): Promise<number> {
   const offsets = shuffleOffsets(firstWriteCount, strideBytes);
   const writes = await writeBlocks(socket, name, offsets.values());
   await flush(socket, name);
-  const elapsedMs = (writes.at(-1)?.completedMs ?? NaN) - (writes[0]?.sentMs ?? NaN);
-  return (1000 * writes.length) / elapsedMs;
+  return computeWriteRate(writes);
 }
 
 /** Runs `use` on qemu's export of one raw file, behind a filter with an empty qcow2 target. */
@@ -196,7 +203,7 @@ async function compare(title: string, trials: Trials, pairs: readonly [string, s
 async function measureCreation(mirror: Mirror): Promise<number[]> {
   let isWriting = true;
   function* generateOffsets(): Generator<number> {
-    while (isWriting) yield Math.floor((Math.random() * options.size) / BLOCK_BYTES) * BLOCK_BYTES;
+    while (isWriting) yield pickRandomOffset(options.size);
   }
   const create = async (): Promise<[number, number]> => {
     await sleep(LEAD_MS);

@@ -27,6 +27,8 @@ export interface Load {
    * of earlier runs.
    */
   readonly maxBytes?: number;
+  /** If set, fio applies the load for this long before it starts to measure. */
+  readonly rampSeconds?: number;
   /**
    * The load generator. `own` is the benchmark's built-in client, which exists because fio's NBD
    * engine cannot send FUA or hold 256 connections cheaply.
