@@ -4,6 +4,7 @@
 import { mkdirSync, mkdtempSync, readdirSync, readFileSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
 
+import { PUBLISHED, readResults, writeResults } from '../bench/publish/results.ts';
 import { ROOT } from '../support/root.ts';
 import { runAsync, type RunResult } from '../support/process/run.ts';
 
@@ -75,4 +76,41 @@ it('compares the build with itself as the baseline, and prints a confidence inte
     /\| randread-4k-d32 \| kIOPS \|( +[\d.]+ \|){2} +[\d.]+x \([\d.]+ to [\d.]+\) \|/,
   );
   expect(findLeftoverProcesses()).toEqual([]);
+});
+
+describe('bench:publish', () => {
+  const runPublish = (json: string, section: string): Promise<RunResult> => {
+    const program = [process.execPath, join(ROOT, 'dist/test/bench/publish/main.js')];
+    const shortRunArgs = ['--rounds', '1', '--seconds', '0.1', '--size', '4M'];
+    const args = ['--dir', dir, '--json', json, '--only', section, ...shortRunArgs];
+    return runAsync(ROOT, 'env', `TMPDIR=${dir}`, ...program, ...args);
+  };
+
+  it('adds a section to the stored results, and leaves nothing behind', async () => {
+    const json = join(dir, 'out.json');
+    expect(await runPublish(json, 'resync')).toMatchObject({ code: 0 });
+    const { resync } = readResults(json).sections;
+    expect(resync?.workloads['scrub']?.['dmiod']).toEqual({ mibPerSecond: [expect.any(Number)] });
+
+    expect(await runPublish(json, 'direct')).toMatchObject({ code: 0 });
+    const { sections } = readResults(json);
+    expect(sections.resync).toEqual(resync);
+    expect(Object.keys(sections.direct?.workloads['commit'] ?? {})).toEqual([
+      'dmiod',
+      'qemu quorum',
+    ]);
+    expect(readdirSync(dir)).toEqual(['out.json']);
+    expect(findLeftoverProcesses()).toEqual([]);
+  });
+
+  it('refuses to add a section to the results of another machine', async () => {
+    const json = join(dir, 'out.json');
+    const { environment, sections } = readResults(PUBLISHED.results);
+    const foreign = { environment: { ...environment, cpu: 'another CPU' }, sections };
+    writeResults(json, foreign);
+    const { code, stderr } = await runPublish(json, 'resync');
+    expect(stderr).toContain('comes from another machine');
+    expect(code).toBe(1);
+    expect(readResults(json)).toEqual(foreign);
+  });
 });

@@ -1,0 +1,213 @@
+// Defines the workloads of the published benchmark. docs/performance.md describes them for users,
+// so update that page when a parameter changes.
+import { rmSync } from 'node:fs';
+
+import { pollUntil } from '../../support/util/poll.ts';
+import {
+  BLOCK_BYTES,
+  computeWriteRate,
+  DEPTH,
+  shuffleOffsets,
+  timeCommits,
+  writeBlocks,
+} from '../block-writer.ts';
+import { isReadOnly } from '../matrix.ts';
+import { percentile } from '../stats.ts';
+import type { Load, LoadResult, Metrics } from '../types.ts';
+import { LARGE_CHUNK_BYTES } from './candidates.ts';
+import { DEVICE, TIMEOUT_MS, type Subject } from './subject.ts';
+
+const MIB = 2 ** 20;
+/**
+ * The unmeasured start of a trial, as a fraction of the measured time. A mirror marks its regions
+ * clean while the other subjects are measured, and needs this time to return to its steady state.
+ */
+const RAMP_FRACTION = 0.5;
+/** Bounds the scattered writes to a new device, because writing them back and freeing them is slow. */
+const COLD_MAX_BYTES = 64 * MIB;
+const SNAPSHOT = 'trial';
+
+export interface Workload {
+  /** The workload's key in the results. */
+  readonly id: string;
+  /** Runs one trial. A workload that does a fixed amount of work ignores `seconds`. */
+  readonly run: (subject: Subject, seconds: number) => Promise<Partial<Metrics>>;
+}
+
+type FioLoad = Pick<Load, 'pattern' | 'blockBytes' | 'depth' | 'sync'>;
+const LARGE = { blockBytes: MIB, depth: 4, sync: 'none' } as const;
+const SMALL = { blockBytes: BLOCK_BYTES, depth: DEPTH, sync: 'none' } as const;
+
+/** Returns the metrics that matter for the load: bandwidth, latency or request rate. */
+function selectMetrics(load: FioLoad, result: LoadResult): Partial<Metrics> {
+  const { requests, bytes, seconds, p50Us, p99Us } = result;
+  if (load.blockBytes === LARGE.blockBytes) return { mibPerSecond: bytes / MIB / seconds };
+  return load.depth === 1 ? { p50Us, p99Us } : { requestsPerSecond: requests / seconds };
+}
+
+/**
+ * Defines a steady load on cached legs. The page cache gets the folio size that the load itself
+ * would create. With large folios, small writes would mostly measure a slow path of ext4 that only
+ * dmiod works around (daemon/uring/folio-split.ts).
+ */
+function defineSteadyLoad(id: string, load: FioLoad): Workload {
+  return {
+    id,
+    run: async (subject, seconds) => {
+      await subject.loadCache(load.blockBytes === LARGE.blockBytes ? 'large' : 'small');
+      const result = await subject.runFio(
+        { ...load, rampSeconds: RAMP_FRACTION * seconds },
+        seconds,
+      );
+      if (!isReadOnly(load.pattern)) await subject.flush();
+      return selectMetrics(load, result);
+    },
+  };
+}
+
+export const SEQUENTIAL_READ = defineSteadyLoad('sequential-read', { ...LARGE, pattern: 'read' });
+export const SEQUENTIAL_WRITE = defineSteadyLoad('sequential-write', {
+  ...LARGE,
+  pattern: 'write',
+});
+export const RANDOM_READ = defineSteadyLoad('random-read', { ...SMALL, pattern: 'randread' });
+export const RANDOM_WRITE = defineSteadyLoad('random-write', { ...SMALL, pattern: 'randwrite' });
+export const FLUSHED_WRITE = defineSteadyLoad('flushed-write', {
+  ...SMALL,
+  pattern: 'randwrite',
+  sync: 'flush',
+});
+export const READ_LATENCY = defineSteadyLoad('read-latency', {
+  ...SMALL,
+  pattern: 'randread',
+  depth: 1,
+});
+export const WRITE_LATENCY = defineSteadyLoad('write-latency', {
+  ...SMALL,
+  pattern: 'randwrite',
+  depth: 1,
+});
+
+export const COMMIT: Workload = {
+  id: 'commit',
+  run: async (subject, seconds) => {
+    const { socket, exportName, sizeBytes } = subject;
+    await subject.loadCache('small');
+    await timeCommits(socket, exportName, sizeBytes, RAMP_FRACTION * seconds);
+    const durationsUs = await timeCommits(socket, exportName, sizeBytes, seconds);
+    durationsUs.sort((a, b) => a - b);
+    return { p50Us: percentile(durationsUs, 50), p99Us: percentile(durationsUs, 99) };
+  },
+};
+
+/** Reads the peak memory, which covers all workloads that the subject has run. */
+export const PEAK_MEMORY: Workload = {
+  id: 'peak-memory',
+  run: (subject) => Promise.resolve({ memoryMib: subject.readPeakMemoryMib() }),
+};
+
+/** The first random writes to a new device. The caller provides that device. */
+export const COLD_WRITE: Workload = {
+  id: 'cold-write',
+  run: async (subject, seconds) => {
+    const load = { ...SMALL, pattern: 'randwrite', maxBytes: COLD_MAX_BYTES } as const;
+    await subject.syncFileSystem();
+    return selectMetrics(load, await subject.runFio(load, seconds));
+  },
+};
+
+/** Writes the whole device once, and returns the bandwidth without the final flush. */
+export async function overwrite(subject: Subject): Promise<Partial<Metrics>> {
+  const maxBytes = subject.sizeBytes / (subject.spec.connections ?? 1);
+  const load = { ...LARGE, pattern: 'write', maxBytes } as const;
+  return selectMetrics(load, await subject.runFio(load, TIMEOUT_MS / 1000));
+}
+
+/** Sends mixed reads and writes, so that the JIT compiler has optimized dmiod before its first trial. */
+export async function warmUp(subject: Subject, seconds: number): Promise<void> {
+  await subject.runFio({ ...SMALL, pattern: 'randrw' }, seconds);
+}
+
+/** Replaces the subject's snapshot with a new one. Does nothing if the subject has no store. */
+async function renewSnapshot(subject: Subject): Promise<void> {
+  if (subject.spec.create?.snapshotSpaceBytes === undefined) return;
+  const { devices } = await subject.call('snapshot-ls', { name: DEVICE });
+  for (const { name: snapshot } of devices.flatMap(({ checkpoints }) => checkpoints))
+    await subject.call('snapshot-remove', { name: DEVICE, snapshot, keepBookmark: false });
+  await subject.call('snapshot-create', { name: DEVICE, snapshot: SNAPSHOT });
+}
+
+/**
+ * Overwrites the whole device after a new snapshot. Afterward, the store holds every chunk, so later
+ * writes need no copy.
+ */
+export const FIRST_SEQUENTIAL_WRITE: Workload = {
+  id: 'first-sequential-write',
+  run: async (subject) => {
+    await subject.loadCache('small');
+    await renewSnapshot(subject);
+    const metrics = await overwrite(subject);
+    await subject.flush();
+    return metrics;
+  },
+};
+
+/** Writes one block in each large chunk after a new snapshot, so that every write needs a copy. */
+export const FIRST_RANDOM_WRITE: Workload = {
+  id: 'first-random-write',
+  run: async (subject) => {
+    const { socket, exportName, sizeBytes } = subject;
+    await subject.loadCache('small');
+    await renewSnapshot(subject);
+    const offsets = shuffleOffsets(Math.floor(sizeBytes / LARGE_CHUNK_BYTES), LARGE_CHUNK_BYTES);
+    const writes = await writeBlocks(socket, exportName, offsets.values());
+    await subject.flush();
+    return { requestsPerSecond: computeWriteRate(writes) };
+  },
+};
+
+/** Evicts the legs from the page cache, and returns the device's size divided by the time of `work`. */
+export async function timeUncached(
+  subject: Subject,
+  work: () => Promise<unknown>,
+): Promise<Partial<Metrics>> {
+  await subject.syncFileSystem();
+  await subject.evict();
+  const startMs = performance.now();
+  await work();
+  return { mibPerSecond: subject.sizeBytes / MIB / ((performance.now() - startMs) / 1000) };
+}
+
+/** A full resync to a new, empty leg. */
+export const RESYNC: Workload = {
+  id: 'resync',
+  run: async (subject) => {
+    const [, leg = ''] = subject.legs;
+    await subject.call('leg-remove', { name: DEVICE, leg });
+    rmSync(leg);
+    return timeUncached(subject, async () => {
+      await subject.call('leg-add', { name: DEVICE, leg, create: true });
+      await subject.call('wait', { name: DEVICE, timeoutMs: TIMEOUT_MS });
+    });
+  },
+};
+
+export const SCRUB: Workload = {
+  id: 'scrub',
+  run: (subject) =>
+    timeUncached(subject, async () => {
+      let report = await subject.call('scrub', { name: DEVICE, action: 'start', anew: true });
+      const hasEnded = async (): Promise<boolean> => {
+        report = await subject.call('scrub', { name: DEVICE, action: 'show' });
+        return report.scrub?.state !== 'running';
+      };
+      await pollUntil(hasEnded, {
+        timeoutMs: TIMEOUT_MS,
+        intervalMs: 20,
+        description: 'the scrub ends',
+      });
+      const { scrub } = report;
+      if (scrub?.state !== 'done' || scrub.mismatchedBytes > 0 || scrub.holeSectors > 0)
+        throw new Error(`the scrub did not verify the whole device: ${JSON.stringify(scrub)}`);
+    }),
+};
