@@ -51,6 +51,8 @@ const SLOW = [
   'sim/swarm',
   'unit/daemon/transfer',
   'unit/mirror/rollback-guard-changes',
+  'unit/system/package',
+  'unit/system/purge',
 ];
 
 /** The files among those that `npm test` runs anyway, so that it covers a real daemon process. */

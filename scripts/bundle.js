@@ -3,10 +3,10 @@
 // unbundled code in dist/core, dist/daemon and dist/cli remains in use for tests and for the
 // `dmiod/core` library. The script also creates the links ./dmio and ./dmiod. It does nothing if
 // dist/bin is up to date.
-import { build } from 'esbuild';
 import { chmodSync, copyFileSync, readFileSync, readdirSync, rmSync } from 'node:fs';
 import { statSync, symlinkSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
+import { build, writePackageLists } from './system/packages.js';
 
 const dist = join(import.meta.dirname, '../dist');
 const bin = join(dist, 'bin');
@@ -49,6 +49,7 @@ if (changed > getNewestMtimeMs(['bin'])) {
   await build({ ...NODE_BUILD_OPTIONS, entryPoints: ENTRIES, outdir: bin, splitting: true });
   await bundleDataPlane();
   await bundlePage();
+  writePackageLists(NODE_BUILD_OPTIONS.external);
   for (const program of ['dmiod', 'dmio']) {
     chmodSync(join(bin, `${program}.js`), 0o755);
     // Create ./dmio and ./dmiod in the project root, as used in README.md.

@@ -1,10 +1,12 @@
 // Implements `npm run install:system`, which installs dmiod under /usr/local and the systemd units,
-// udev rules and initramfs hook in /etc.
-// The script does not start any service. Run it as root, or set DESTDIR to
-// install into another directory.
+// udev rules and initramfs hook in /etc. The script does not start any service. Run it as root, or
+// set DESTDIR to install into another directory.
+//
+// debian/rules passes --package, which installs everything except the configuration under /usr.
 import { execFileSync } from 'node:child_process';
-import { existsSync } from 'node:fs';
-import { stage, updateInitramfs } from './system/stage.js';
+import { chmodSync, cpSync, existsSync, mkdirSync, rmSync, writeFileSync } from 'node:fs';
+import { dirname, join, resolve } from 'node:path';
+import { listInstalledFiles, ROOT, updateInitramfs } from './system/files.js';
 
 const root = process.env.DESTDIR ?? '/';
 if (root === '/' && process.getuid?.() !== 0) {
@@ -13,7 +15,18 @@ if (root === '/' && process.getuid?.() !== 0) {
   );
   process.exit(1);
 }
-for (const path of stage(root, '/usr/local')) console.log(path);
+// Root may have a restrictive umask, but every user must be able to run dmio.
+process.umask(0o022);
+const files = listInstalledFiles(process.argv.includes('--package') ? 'usr' : 'usr/local');
+if (!existsSync(join(root, 'etc/dmiod/dmiod.toml'))) {
+  files.push({ path: 'etc/dmiod/dmiod.toml', copy: 'systemd/dmiod.toml' });
+}
+for (const file of files) install(file);
+mkdirSync(join(root, 'etc/dmiod/attach'), { recursive: true });
+// Copies keep their permissions from the checkout, which may allow access only to the owner.
+const targets = files.map(({ path }) => join(root, path));
+execFileSync('chmod', ['-R', 'u=rwX,go=rX', ...targets]);
+
 if (root === '/' && existsSync('/run/systemd/system')) {
   // Create the user of dmiod-monitor.service.
   execFileSync('systemd-sysusers', ['dmiod.conf']);
@@ -21,4 +34,23 @@ if (root === '/' && existsSync('/run/systemd/system')) {
 }
 if (root === '/') updateInitramfs();
 console.log('Installed. To start dmiod now and at every boot, run: systemctl enable --now dmiod');
-console.log('To restart a running dmiod (devices stay attached), run: systemctl restart dmiod');
+console.log(
+  'To restart a running dmiod (devices stay attached), run: dmiod --check-config && systemctl restart dmiod',
+);
+
+/** Installs one entry of `listInstalledFiles` below `root`. */
+function install({ path, isPrivate, copy, generate, mode = 0o644 }) {
+  const target = join(root, path);
+  if (isPrivate) {
+    rmSync(target, { recursive: true, force: true });
+    return;
+  }
+  mkdirSync(dirname(target), { recursive: true });
+  if (copy === undefined) {
+    writeFileSync(target, generate());
+    chmodSync(target, mode);
+  } else {
+    cpSync(resolve(ROOT, copy), target, { recursive: true });
+  }
+  console.log(`/${path}`);
+}

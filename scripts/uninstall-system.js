@@ -7,7 +7,7 @@
 import { execFileSync, spawnSync } from 'node:child_process';
 import { existsSync, readdirSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
-import { layout, UNITS, updateInitramfs } from './system/stage.js';
+import { listInstalledFiles, ROOT, updateInitramfs } from './system/files.js';
 
 const root = process.env.DESTDIR ?? '/';
 if (root === '/' && process.getuid?.() !== 0) {
@@ -16,12 +16,12 @@ if (root === '/' && process.getuid?.() !== 0) {
   );
   process.exit(1);
 }
-const paths = layout('/usr/local');
+const unitDir = join(root, 'etc/systemd/system');
 const isLive = root === '/' && existsSync('/run/systemd/system');
 // The Debian package may be installed as well. Stop the daemon only if the /usr/local installation
 // exists, because the daemon otherwise belongs to the package. If both exist, the units in
 // /etc/systemd/system take precedence, so the running daemon is the one in /usr/local.
-const isInstalled = existsSync(join(root, paths.units, 'dmiod.service'));
+const isInstalled = existsSync(join(unitDir, 'dmiod.service'));
 const hasPackage = ['usr/lib', 'lib'].some((lib) =>
   existsSync(join(root, lib, 'systemd/system/dmiod.service')),
 );
@@ -32,26 +32,12 @@ if (isLive && isInstalled) {
   execFileSync('systemctl', ['stop', 'dmiod-*.service', ...services], { stdio: 'inherit' });
   execFileSync('systemctl', ['disable', ...services, ...attachments], { stdio: 'ignore' });
 }
-const pages = ['man1/dmio.1', 'man5/dmiod.toml.5', 'man8/dmiod.8'].map(
-  (page) => `${paths.man}/${page}`,
-);
-const files = [
-  ...['dmio', 'dmiod'].map((name) => `${paths.bin}/${name}`),
-  ...UNITS.map((unit) => `${paths.units}/${unit}`),
-  ...Object.values(paths.completions),
-  ...Object.values(paths.hooks),
-  ...pages,
-  paths.sysusers,
-  paths.lib,
-  paths.doc,
-  paths.share,
-  paths.cockpit,
-  // The Debian package installs the Pacemaker resource agent at the same path.
-  ...(hasPackage ? [] : [paths.agents]),
-];
-for (const file of files) {
-  rmSync(join(root, file), { recursive: true, force: true });
-  console.log(`removed /${file}`);
+// The Debian package installs the Pacemaker resource agent at the same path.
+const packaged = new Set(hasPackage ? listInstalledFiles('usr').map(({ path }) => path) : []);
+for (const { path } of listInstalledFiles('usr/local')) {
+  if (packaged.has(path) || !existsSync(join(root, path))) continue;
+  rmSync(join(root, path), { recursive: true });
+  console.log(`removed /${path}`);
 }
 if (root === '/' && isInstalled) updateInitramfs();
 if (process.argv.includes('--purge')) purgeState();
@@ -69,7 +55,7 @@ if (isLive) {
 
 /**
  * Removes the configuration and the daemon's state files, unless the Debian package uses them.
- * Other files in /var/lib/dmiod are kept.
+ * Other files in /etc/dmiod and /var/lib/dmiod are kept.
  */
 function purgeState() {
   if (hasPackage) {
@@ -77,7 +63,7 @@ function purgeState() {
     return;
   }
   const env = { ...process.env, DPKG_ROOT: root === '/' ? '' : root };
-  const script = join(import.meta.dirname, 'system/postrm');
+  const script = join(ROOT, 'debian/dmiod.postrm');
   execFileSync('sh', [script, 'forget'], { env, stdio: 'inherit' });
   console.log('removed the configuration and device records');
 }
@@ -88,7 +74,7 @@ function purgeState() {
  * a device attached.
  */
 function detachAll() {
-  const dmio = join(root, paths.bin, 'dmio');
+  const dmio = join(root, 'usr/local/bin/dmio');
   const result = spawnSync(dmio, ['--json', 'attached'], { encoding: 'utf8' });
   // The command fails (with status 3) if no daemon is running. In that case, the left-attached
   // script below finds the attached devices in the daemon's state file.
@@ -115,8 +101,8 @@ function exitStillAttached(device) {
  * boot.
  */
 function listEnabledUnits() {
-  const wants = readdirSync(join(root, paths.units)).filter((name) => name.endsWith('.wants'));
+  const wants = readdirSync(unitDir).filter((name) => name.endsWith('.wants'));
   return wants
-    .flatMap((dir) => readdirSync(join(root, paths.units, dir)))
+    .flatMap((dir) => readdirSync(join(unitDir, dir)))
     .filter((name) => /^dmiod-(?:attach@|snapshot@|backup@|replicate@|monitor)/.test(name));
 }

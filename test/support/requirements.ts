@@ -12,6 +12,11 @@ export interface Requirement {
   readonly reason: string;
 }
 
+/** The programs that `npm run package:deb` requires. */
+export const PACKAGE_REQUIREMENTS: readonly Requirement[] = [
+  { command: 'dh', debianPackage: 'debhelper', reason: 'builds the Debian package' },
+];
+
 /** The programs that `npm test` requires. */
 export const REQUIREMENTS: readonly Requirement[] = [
   {
@@ -120,9 +125,28 @@ export const CLUSTER_REQUIREMENTS: readonly Requirement[] = [
   { command: 'jq', debianPackage: 'jq', reason: 'parses the device status for the resource agent' },
 ];
 
+/** The programs that `npm run test:vm` requires. */
+export const VM_REQUIREMENTS: readonly Requirement[] = [
+  ...PACKAGE_REQUIREMENTS,
+  { command: 'lintian', debianPackage: 'lintian', reason: 'checks the Debian package' },
+  {
+    command: 'mmdebstrap',
+    debianPackage: 'mmdebstrap',
+    reason: "builds the guest's root filesystem",
+  },
+  { command: 'mke2fs', debianPackage: 'e2fsprogs', reason: "creates the guest's disk image" },
+  { command: 'depmod', debianPackage: 'kmod', reason: "indexes the guest's kernel modules" },
+  {
+    command: 'gcc',
+    debianPackage: 'gcc',
+    reason: 'compiles a small preload library for the guest',
+  },
+];
+
 /** The additional programs that `npm run test:integration` requires. */
 const FULL_SUITE_REQUIREMENTS: readonly Requirement[] = [
   ...CLUSTER_REQUIREMENTS,
+  ...PACKAGE_REQUIREMENTS,
   { command: 'cockpit-ws', debianPackage: 'cockpit-ws', reason: 'serves the Cockpit page' },
   {
     command: 'cockpit-bridge',

@@ -1,29 +1,28 @@
 /**
  * A fixture for testing the maintainer scripts of the Debian package in a temporary root directory.
- * dpkg and Debian's helper programs are real. systemctl is a fake that logs its arguments and
- * tracks each running unit with a marker file.
+ * dpkg, debhelper and Debian's helper programs are real. systemctl is a fake that logs its arguments
+ * and tracks each running unit with a marker file.
  */
-import {
-  chmodSync,
-  cpSync,
-  existsSync,
-  mkdirSync,
-  readFileSync,
-  rmSync,
-  writeFileSync,
-} from 'node:fs';
+import { cpSync, existsSync, mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { dirname, join } from 'node:path';
 import { ROOT } from '../root.ts';
 import { runSync } from './run.ts';
 import type { RunResult } from './run.ts';
 
-const UNITS = ['dmiod.service', 'dmiod.socket'];
 const SCRIPTS = ['preinst', 'postinst', 'prerm', 'postrm'];
 
 const WANTS_LINKS = [
   'multi-user.target.wants/dmiod.service',
   'sockets.target.wants/dmiod.socket',
 ].map((link) => `etc/systemd/system/${link}`);
+
+const DAEMON_PID = 7;
+
+/** The package's programs. The daemon's configuration check fails if the file is not empty. */
+const FAKE_PROGRAMS = {
+  dmio: '#!/bin/sh\n',
+  dmiod: '#!/bin/sh\n[ "$1 $2" = "--check-config --config" ] && [ ! -s "$DPKG_ROOT$3" ]\n',
+};
 
 const FAKE_SYSTEMCTL = `#!/bin/sh
 echo "$*" >> "$DPKG_ROOT/systemctl.log"
@@ -34,11 +33,46 @@ for unit in $units; do
   case $verb in
     is-active) [ -e "$running" ] || exit 3 ;;
     is-enabled) if [ -h "$DPKG_ROOT/${WANTS_LINKS[0]}" ]; then echo enabled; fi ;;
-    start|restart) : > "$running" ;;
+    show) if [ -e "$running" ]; then echo ${DAEMON_PID}; else echo 0; fi ;;
+    start) echo "$unit" >> "$DPKG_ROOT/starts.log"; : > "$running" ;;
+    try-restart) if [ -e "$running" ]; then echo "$unit" >> "$DPKG_ROOT/starts.log"; fi ;;
     stop) rm -f "$running" ;;
   esac
 done
 `;
+
+/** The result of `buildPackageTree`, which all sandboxes of a test file share. */
+let packageTree: string | undefined;
+
+/**
+ * Lets debhelper generate the maintainer scripts in the new directory `source`, as debian/rules does,
+ * and returns the root directory of the package's contents.
+ */
+function buildPackageTree(source: string): string {
+  const tree = join(source, 'debian/dmiod');
+  cpSync(join(ROOT, 'debian'), join(source, 'debian'), { recursive: true });
+  cpSync(join(ROOT, 'systemd'), join(tree, 'usr/lib/systemd/system'), {
+    recursive: true,
+    filter: (path) => /\/systemd$|\.(service|socket)$/.test(path),
+  });
+  cpSync(join(ROOT, 'scripts/system/left-attached'), join(tree, 'usr/lib/dmiod/left-attached'));
+  for (const dir of ['etc/dmiod', 'usr/bin']) mkdirSync(join(tree, dir), { recursive: true });
+  writeFileSync(join(tree, 'etc/dmiod/dmiod.toml'), '');
+  for (const [name, script] of Object.entries(FAKE_PROGRAMS)) {
+    writeFileSync(join(tree, 'usr/bin', name), script, { mode: 0o755 });
+  }
+  const commands = 'debian/rules override_dh_installsystemd && dh_installdeb';
+  const { code, stderr } = runSync(source, 'sh', '-c', commands);
+  if (code !== 0) throw new Error(`${commands}: exit ${String(code)}\n${stderr}`);
+  // debhelper's code manages services only on the real root, so redirect that code to the sandbox.
+  for (const path of SCRIPTS.map((name) => join(tree, 'DEBIAN', name))) {
+    const script = readFileSync(path, 'utf8')
+      .replaceAll('[ -z "${DPKG_ROOT:-}" ] && ', '')
+      .replaceAll('-d /run/systemd/system', '-d "$DPKG_ROOT/run/systemd/system"');
+    writeFileSync(path, script);
+  }
+  return tree;
+}
 
 /** A root directory with an empty dpkg database. All commands throw if they fail. */
 export class DpkgSandbox {
@@ -57,6 +91,8 @@ export class DpkgSandbox {
     }
     this.write('var/lib/dpkg/status', '');
     this.write('proc/sys/kernel/random/boot_id', 'this boot\n');
+    const commandLine = ['node', 'dmiod.js', '--config', '/etc/dmiod/dmiod.toml'];
+    this.write(`proc/${DAEMON_PID}/cmdline`, `${commandLine.join('\0')}\0`);
     mkdirSync(this.toolsDir);
     writeFileSync(join(this.toolsDir, 'systemctl'), FAKE_SYSTEMCTL, { mode: 0o755 });
   }
@@ -83,6 +119,14 @@ export class DpkgSandbox {
       : '';
   }
 
+  /** Returns the units that were started or restarted since the previous call, in order. */
+  takeStarts(): string[] {
+    const log = this.path('starts.log');
+    const units = existsSync(log) ? readFileSync(log, 'utf8').trim().split('\n') : [];
+    rmSync(log, { force: true });
+    return units;
+  }
+
   /** Runs the fake systemctl, for example to mark a unit as running. */
   systemctl(...args: readonly string[]): void {
     this.runChecked('systemctl', ...args);
@@ -97,30 +141,15 @@ export class DpkgSandbox {
    * Builds and installs a package that has the real maintainer scripts and units, but no daemon.
    */
   install(version: string): RunResult {
-    const tree = join(this.toolsDir, version);
-    for (const dir of ['DEBIAN', 'etc/dmiod', 'usr/lib/dmiod', 'usr/lib/systemd/system']) {
-      mkdirSync(join(tree, dir), { recursive: true });
-    }
-    const scriptsDir = join(ROOT, 'scripts/system');
-    for (const script of SCRIPTS.filter((name) => existsSync(join(scriptsDir, name)))) {
-      cpSync(join(scriptsDir, script), join(tree, 'DEBIAN', script));
-      chmodSync(join(tree, 'DEBIAN', script), 0o755);
-    }
+    packageTree ??= buildPackageTree(join(this.toolsDir, 'source'));
     const control = { Package: 'dmiod', Version: version, Architecture: 'all' };
     const extraFields = { Maintainer: 'nobody <root@localhost>', Description: 'a test' };
     const lines = Object.entries({ ...control, ...extraFields }).map(
       ([key, value]) => `${key}: ${value}\n`,
     );
-    writeFileSync(join(tree, 'DEBIAN/control'), lines.join(''));
-    writeFileSync(join(tree, 'DEBIAN/conffiles'), '/etc/dmiod/dmiod.toml\n');
-    writeFileSync(join(tree, 'etc/dmiod/dmiod.toml'), '');
-    cpSync(join(scriptsDir, 'left-attached'), join(tree, 'usr/lib/dmiod/left-attached'));
-    chmodSync(join(tree, 'usr/lib/dmiod/left-attached'), 0o755);
-    for (const unit of UNITS) {
-      cpSync(join(ROOT, 'systemd', unit), join(tree, 'usr/lib/systemd/system', unit));
-    }
+    writeFileSync(join(packageTree, 'DEBIAN/control'), lines.join(''));
     const file = join(this.toolsDir, `${version}.deb`);
-    this.runChecked('dpkg-deb', '--root-owner-group', '-Znone', '--build', tree, file);
+    this.runChecked('dpkg-deb', '--root-owner-group', '-Znone', '--build', packageTree, file);
     return this.dpkg('--install', file);
   }
 

@@ -39,13 +39,23 @@ it('install:system makes every file world-readable, even with umask 077', () => 
   expect(installed.filter(isUnreadableByOthers)).toEqual([]);
 });
 
-it.each([
-  'scripts/package-deb.js',
-  'systemd/dmiod.service',
-  'systemd/README.md',
-  'systemd/man/dmiod.8',
-])('%s says that the group of the control socket is as powerful as root', (path) => {
-  expect(readFileSync(join(ROOT, path), 'utf8')).toMatch(
-    /group\b.{0,80} is (as powerful as|equivalent to) root/s,
-  );
+it('installs the npm packages that are loaded on demand, and uninstalls every file', () => {
+  const root = join(dir, 'round-trip');
+  const runScript = (...args: readonly string[]): unknown =>
+    runSync(join(ROOT, 'scripts'), 'env', `DESTDIR=${root}`, process.execPath, ...args);
+  expect(runScript('install-system.js')).toMatchObject({ code: 0, stderr: '' });
+  const load = 'require("koffi").load("libc.so.6"); require("pino-pretty")()';
+  const lib = join(root, 'usr/local/lib/dmiod');
+  expect(runSync(lib, './node', '--input-type=commonjs', '-e', load)).toMatchObject({ code: 0 });
+  expect(runScript('uninstall-system.js', '--purge')).toMatchObject({ code: 0, stderr: '' });
+  expect(runSync(root, 'find', '.', '!', '-type', 'd').stdout).toBe('');
 });
+
+it.each(['debian/control', 'systemd/dmiod.service', 'systemd/README.md', 'systemd/man/dmiod.8'])(
+  '%s says that the group of the control socket is as powerful as root',
+  (path) => {
+    expect(readFileSync(join(ROOT, path), 'utf8')).toMatch(
+      /group\b.{0,80} is (as powerful as|equivalent to) root/s,
+    );
+  },
+);

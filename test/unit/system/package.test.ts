@@ -28,11 +28,31 @@ it('starts the daemon on install, also after a removal or purge', () => {
 it('restarts the daemon on upgrade only if it is running, even after an earlier removal', () => {
   machine.dpkg('--remove', 'dmiod');
   machine.install('2');
+  machine.takeStarts();
   machine.install('3');
-  expect(machine.systemctlLog).toMatch(/restart dmiod.service\n$/);
+  expect(machine.takeStarts()).toEqual(['dmiod.service']);
   machine.systemctl('stop', 'dmiod.service');
   machine.install('4');
   expect(machine.isRunning).toBe(false);
+});
+
+it('restarts the daemon and the monitor on upgrade, and no unit that would detach a device', () => {
+  const others = ['dmiod-monitor.service', 'dmiod-detach.service', 'dmiod-attach@data.service'];
+  machine.systemctl('start', ...others);
+  machine.takeStarts();
+  machine.install('2');
+  expect(machine.takeStarts()).toEqual(['dmiod.service', 'dmiod-monitor.service']);
+  expect(machine.systemctlLog).not.toMatch(/(^| )(stop|restart) /m);
+});
+
+it('keeps the old daemon running until the new version accepts the configuration', () => {
+  machine.write('etc/dmiod/dmiod.toml', '[hooks]');
+  machine.takeStarts();
+  expect(() => machine.install('2')).toThrow(/cannot finish the upgrade.*dpkg --configure dmiod/);
+  expect(machine.takeStarts()).toEqual([]);
+  machine.write('etc/dmiod/dmiod.toml', '');
+  machine.dpkg('--configure', 'dmiod');
+  expect(machine.takeStarts()).toEqual(['dmiod.service']);
 });
 
 it('keeps the service disabled across a removal and reinstall', () => {

@@ -68,6 +68,9 @@ async function machineWithRecords(name: string): Promise<DpkgSandbox> {
     pid: 1,
   };
   writeAttachState(getAttachStatePath(state), 'boot', [attached]);
+  for (const path of ['etc/dmiod/attach/.data', 'var/lib/dmiod/transfers/.data.json']) {
+    machine.write(path, '');
+  }
   mkdirSync(join(state, 'sets'));
   const stateFiles = ['', '.tmp'].map((end) => `sets/${randomUUID()}${end}`);
   for (const leftover of ['devices/x.json.tmp', 'attached.json.new', ...stateFiles]) {
@@ -82,6 +85,14 @@ describe.each(Object.entries(PURGE_METHODS))('%s', (method, purge) => {
     const machine = await machineWithRecords(`${method} bare`);
     purge(machine);
     expect(DAEMON_DIRS.filter((path) => existsSync(machine.path(path)))).toEqual([]);
+  });
+
+  it('keeps legs in the configuration directory and the runtime directory', async () => {
+    const machine = await machineWithRecords(`${method} with legs elsewhere`);
+    const dirs = ['etc/dmiod', 'run/dmiod'];
+    for (const path of dirs) machine.write(`${path}/a.img`, 'data');
+    purge(machine);
+    expect(dirs.map((path) => readdirSync(machine.path(path)))).toEqual([['a.img'], ['a.img']]);
   });
 
   it('keeps legs, metadata and logs in the state directory, also when run twice', async () => {

@@ -9,28 +9,7 @@ import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 
 import { ROOT } from '../../support/root.ts';
-import { ensureRequirements } from '../../support/requirements.ts';
-import type { Requirement } from '../../support/requirements.ts';
-
-const REQUIREMENTS: readonly Requirement[] = [
-  {
-    command: 'mmdebstrap',
-    debianPackage: 'mmdebstrap',
-    reason: "builds the guest's root filesystem",
-  },
-  { command: 'mke2fs', debianPackage: 'e2fsprogs', reason: "creates the guest's disk image" },
-  { command: 'depmod', debianPackage: 'kmod', reason: "indexes the guest's kernel modules" },
-  {
-    command: 'gcc',
-    debianPackage: 'gcc',
-    reason: 'compiles a small preload library for the guest',
-  },
-  {
-    command: 'dpkg-deb',
-    debianPackage: 'dpkg',
-    reason: 'builds the package under test',
-  },
-];
+import { ensureRequirements, VM_REQUIREMENTS } from '../../support/requirements.ts';
 
 mkdirSync(join(ROOT, 'var'), { recursive: true });
 const runDir = mkdtempSync(join(ROOT, 'var/vm-run-'));
@@ -90,7 +69,7 @@ async function prepareBaseDisk(): Promise<void> {
   await guest.destroy();
 }
 
-const isReady = ensureRequirements(REQUIREMENTS, {
+const isReady = ensureRequirements(VM_REQUIREMENTS, {
   subject: 'The tests on a real kernel need',
   retryHint: 'run npm run test:vm again',
 });
