@@ -4,6 +4,7 @@
 // The guest's script stops at the first failed command. `attach` runs `dmio attach data`, `fails
 // COMMAND` requires a failure, and `legs_equal` compares the legs' data.
 import { Guest } from './support/guest.ts';
+import { LOAD_SCRIPT } from './support/load.ts';
 
 let guest: Guest;
 afterEach(() => guest.destroy());
@@ -12,19 +13,6 @@ afterEach(() => guest.destroy());
  * How often the daemon is killed. The default suits CI; set DMIOD_VM_CUTS for a longer manual run.
  */
 const KILLS = Number(process.env['DMIOD_VM_CUTS'] ?? 2);
-
-/**
- * Defines `load FILE`, which runs fio with read-back verification repeatedly until /run/stop
- * exists.
- */
-const LOAD_SCRIPT = `
-  load() {
-    while [ ! -e /run/stop ]; do
-      fio --name=x --filename=$1 --ioengine=libaio --direct=1 --rw=randwrite --iodepth=16 --size=24M \\
-        --bsrange=512-64k --bs_unaligned=0 \\
-        --verify=crc32c --verify_fatal=1 --output-format=terse --output=/run/fio.out || { echo "FIO FAILED: $?"; exit 1; }
-    done
-  }`;
 
 /** Freezes the daemon with SIGSTOP, and checks that the systemd watchdog kills and restarts it. */
 const FREEZE_SCRIPT = `
@@ -38,9 +26,8 @@ const FREEZE_SCRIPT = `
     rm /run/systemd/system/dmiod.service.d/watchdog.conf
     systemctl daemon-reload; systemctl restart dmiod`;
 
-it(`causes no I/O error on ext4 during two restarts, ${KILLS} SIGKILLs, a daemon hang and an upgrade`, async () => {
+it(`causes no I/O error on ext4 during two restarts, ${KILLS} SIGKILLs and a daemon hang`, async () => {
   guest = new Guest('restart');
-  guest.sharePackage();
   const { code, console } = await guest.boot(`${LOAD_SCRIPT}
     systemctl start dmiod
     dmio create data --mirror /dev/ubdb /dev/ubdc --assume-clean >/dev/null
@@ -65,8 +52,6 @@ it(`causes no I/O error on ext4 during two restarts, ${KILLS} SIGKILLs, a daemon
     sleep 1
     ${FREEZE_SCRIPT}
     sleep 1
-    dpkg -i /host/dmiod.deb
-    sleep 3
     touch /run/stop; wait $fio
     umount /mnt
     e2fsck -fn /dev/nbd0

@@ -18,6 +18,8 @@ const SLOWEST_TESTS: readonly string[] = [
   'vm/install',
   'vm/file-systems',
   'vm/package',
+  'vm/old-version',
+  'vm/lintian',
   'vm/power-cut-native',
   'vm/boot',
   'vm/power-cut-core',
