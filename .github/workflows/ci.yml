@@ -1,0 +1,48 @@
+# Runs .ci/run, the same script that contributors run. The script installs the Debian packages that the tests need.
+name: CI
+
+on:
+  push:
+    branches: [main]
+    tags: ['v*']
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container:
+      image: debian:12
+      # The tests use io_uring, ptrace, mounts and namespaces, which an unprivileged container forbids. The host's /dev
+      # makes new loop devices visible. --init reaps the processes that the tests orphan when they kill a daemon.
+      options: --privileged --init --volume /dev:/dev
+    steps:
+      - name: Install the tools that the following actions need
+        run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20
+      - run: .ci/run
+      - name: Keep the package that the guest tests installed
+        uses: actions/upload-artifact@v4
+        with:
+          name: package
+          path: var/dmiod_*.deb
+          if-no-files-found: error
+      - name: Keep the console logs of the guests
+        if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: vm-logs
+          path: var/vm-logs
+          if-no-files-found: ignore
