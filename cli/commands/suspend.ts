@@ -16,7 +16,7 @@ export function addSuspend(program: Command): void {
       `),
     )
     .argument('<NAME>', 'name of the device')
-    .option('--noflush', 'suspend even if the legs cannot be flushed');
+    .option('--noflush', 'wait only for client requests in flight, without a flush');
   withExample(command, 'dmio suspend data');
   command.action(async (name: string, { noflush }: { noflush?: boolean }) => {
     const context = new CommandContext(command);

@@ -182,7 +182,8 @@ const COMMAND_ARGS = {
     timeoutMs: z.int().nonnegative().optional(),
   }),
   /**
-   * If `flush` is false (`--noflush`), requests in flight complete but the legs are not flushed.
+   * If `flush` is false (`--noflush`), requests in flight complete, but the legs are not flushed and
+   * background I/O continues.
    */
   suspend: z.strictObject({ name: z.string(), flush: z.boolean().optional() }),
   resume: nameArgs,

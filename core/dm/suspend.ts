@@ -20,36 +20,36 @@ import type { Target } from './target.ts';
  * 5. Call each target's `postsuspend`, in which a mirror, for example, records on disk that it is
  *    clean.
  *
- * If `flush` is false (`--noflush`), steps 4 and 5 are both skipped. `done` receives 0 or an errno.
- * After an error, the device has been resumed and serves I/O as before.
+ * If `flush` is false (`--noflush`), steps 3 to 5 are skipped, because each of them would wait for
+ * an underlying device that hangs. Background I/O then continues while the device is suspended.
+ *
+ * `done` receives 0 or an errno. After an error, the device has been resumed and serves I/O as before.
  */
 export function suspend(device: MappedDevice, flush: boolean, done: (errno: number) => void): void {
-  const targets = listTargets(device);
   const finish = (errno: number): void => {
     if (errno !== 0) resume(device);
     done(errno);
   };
-  const onQuiesced = (): void => {
-    if (flush) flushSuspended(device, finish);
-    else finish(0);
-  };
   device.suspendIo({
     complete: () => {
-      quiesceAll(targets, onQuiesced);
+      if (flush) flushSuspended(device, finish);
+      else finish(0);
     },
   });
-  for (const target of targets) target.presuspend?.();
+  for (const target of listTargets(device)) target.presuspend?.();
 }
 
 /**
- * Flushes a suspended device. If the flush succeeds, calls each target's `postsuspend`, in which a
- * mirror, for example, records on disk that it is clean. `done` receives 0 or the first errno. The
- * device stays suspended even after an error.
+ * Performs steps 3 to 5 of `suspend` on a suspended device. Step 5 runs only if the flush succeeds.
+ * `done` receives 0 or the first errno. The device stays suspended even after an error.
  */
 export function flushSuspended(device: MappedDevice, done: (errno: number) => void): void {
-  submitFlush(device, (errno) => {
-    if (errno === 0) postsuspendAll(listTargets(device), done);
-    else done(errno);
+  const targets = listTargets(device);
+  quiesceAll(targets, () => {
+    submitFlush(device, (errno) => {
+      if (errno === 0) postsuspendAll(targets, done);
+      else done(errno);
+    });
   });
 }
 

@@ -109,8 +109,9 @@ export interface Target extends ExtentSource {
    */
   presuspend?(): void;
   /**
-   * Called once no bios are in flight. The target stops its background I/O and then calls `done`,
-   * possibly synchronously.
+   * Called before each flush of the suspended device, so possibly several times or, with
+   * `--noflush`, not at all. The target stops its background I/O until `resume` and then calls
+   * `done`, possibly synchronously.
    */
   quiesce?(done: () => void): void;
   /**

@@ -19,10 +19,10 @@ export class MirrorTarget implements Target {
   readonly mirror: MirrorDevice;
   private readonly parts: MirrorTargetConfig;
   /**
-   * Set by `quiesce`, which is called only on a running mirror. If `resume` finds this false, the
-   * table was just swapped in, and the mirror must be started instead of resumed.
+   * The state of the mirror's background work. `presuspend` is called only on a running mirror, so
+   * if `resume` finds the state `new`, the table was just swapped in and the mirror must be started.
    */
-  private hasStarted = false;
+  private state: 'new' | 'running' | 'quiesced' = 'new';
 
   constructor(parts: MirrorTargetConfig, mirror: MirrorDevice) {
     this.type = parts.type;
@@ -54,11 +54,20 @@ export class MirrorTarget implements Target {
     queryMirrorStatus(this.mirror, sector, sectors, run);
   }
 
+  presuspend(): void {
+    this.state = 'running';
+  }
+
   /**
-   * Pauses the mirror's background I/O for a suspend, and calls `done` when that I/O has drained.
+   * Pauses the mirror's background I/O unless it is paused already, and calls `done` when that I/O
+   * has drained.
    */
   quiesce(done: () => void): void {
-    this.hasStarted = true;
+    if (this.state !== 'running') {
+      done();
+      return;
+    }
+    this.state = 'quiesced';
     this.mirror.lifecycle.quiesce(done);
   }
 
@@ -69,8 +78,10 @@ export class MirrorTarget implements Target {
 
   /** Resumes the mirror after a suspend, or starts the mirror if its table was just swapped in. */
   resume(): void {
-    if (this.hasStarted) this.mirror.lifecycle.resume();
-    else this.mirror.start();
+    const { state } = this;
+    this.state = 'running';
+    if (state === 'new') this.mirror.start();
+    else if (state === 'quiesced') this.mirror.lifecycle.resume();
   }
 
   /** Returns a counter that increases while any leg makes writeback progress. */

@@ -149,6 +149,20 @@ describe('a mirror of a file and an export', () => {
     },
   );
 
+  it('suspends with --noflush after a write, without waiting for a stalled server', async () => {
+    await start(MANUAL_READD_CONFIG);
+    const server = await startServer();
+    await ok('create data --size 8M --leg-timeout 600 --mirror a.img', uri('far'));
+    await waitForSync();
+    await expectIo('data', 'write -P 1 0 64k');
+    server.signal('SIGSTOP');
+    await ok('suspend data --noflush');
+    expect((await status()).state).toBe('suspended');
+    server.signal('SIGCONT');
+    await ok('resume data');
+    await expectLegsEqual();
+  });
+
   it('times out a stalled server, and refuses a re-add until the old connections are closed', async () => {
     await start(MANUAL_READD_CONFIG);
     const server = await startServer();
