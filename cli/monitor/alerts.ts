@@ -97,6 +97,15 @@ interface RetryClock {
 const SYSTEM_CLOCK: RetryClock = { nowMs: () => performance.now(), sleep };
 
 /**
+ * Returns true if the event raises an alert. A checksum mismatch that an interrupted write can
+ * explain raises none, because a power cut causes such mismatches on healthy legs, and the resync
+ * repairs them.
+ */
+function needsAlert({ kind, details }: EventStatus): boolean {
+  return ALERT_EVENT_KINDS.has(kind) && details['mayBeInterruptedWrite'] !== true;
+}
+
+/**
  * Yields batches of alerts forever. A batch holds the alerts found in one poll of the daemon. The
  * first poll reports the devices that are already degraded or failed, and the events that an
  * earlier monitor with the same `known` state has not handled.
@@ -119,9 +128,7 @@ export async function* followAlerts(
   let newEvents = known.listUnseen(report.events);
   for (;;) {
     const { devices } = yield* retry(() => daemon.call('status', {}));
-    const alerts = newEvents
-      .filter(({ kind }) => ALERT_EVENT_KINDS.has(kind))
-      .map((event) => eventToAlert(event, devices));
+    const alerts = newEvents.filter(needsAlert).map((event) => eventToAlert(event, devices));
     for (const device of devices) {
       const before = lastConditions.get(device.name) ?? HEALTHY_CONDITION;
       const now = getCondition(device) ?? before;

@@ -1,4 +1,4 @@
-// Tests when `dmio monitor` reports that the daemon is gone, with a simulated daemon and clock.
+// Tests when `dmio monitor` raises an alert, with a simulated daemon and clock.
 import type { CommandContext } from '../../../cli/context.ts';
 import { followAlerts } from '../../../cli/monitor/alerts.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -60,4 +60,19 @@ it('reports an outage after it has lasted 60 seconds, and its end without delay'
     'daemon-gone at 119 s',
     'daemon-back at 200 s',
   ]);
+});
+
+it('alerts on a checksum mismatch only if no interrupted write can explain it', async () => {
+  const mismatch = { kind: 'leg-corruption', device: 'data', message: 'checksum mismatch' };
+  const events = [
+    { ...mismatch, leg: 'a.img', details: { mayBeInterruptedWrite: true } },
+    { ...mismatch, leg: 'b.img', details: {} },
+  ];
+  const call = (): Promise<unknown> => Promise.resolve({ lastSeq: 2, events, devices: [] });
+  const legs: (string | null)[] = [];
+  for await (const batch of followAlerts({ call: call as CommandContext['call'] })) {
+    legs.push(...batch.map(({ leg }) => leg));
+    if (legs.length > 0) break;
+  }
+  expect(legs).toEqual(['b.img']);
 });
