@@ -59,7 +59,10 @@ export const REQ_FLAG = {
   CLEAR_ERROR: 64,
   /**
    * Asks a mirror to verify this READ against its checksums, even if it does not verify all reads.
-   * The read fails with EILSEQ if no leg has a matching copy. Other devices ignore the flag.
+   * Set the flag if the data will be stored again under a new checksum, because corruption on one
+   * leg would otherwise become undetectable. A block that is corrupt on all legs is reported and
+   * returned as it is, so that one lost block does not prevent a whole rollback or backup. Only a
+   * mirror that verifies all reads fails the read instead. Other devices ignore the flag.
    */
   VERIFY: 128,
 } as const;

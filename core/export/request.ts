@@ -726,6 +726,8 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     const bio = this.bio;
     bio.op = op;
     bio.flags = op === REQ_OP.READ || op === REQ_OP.FLUSH ? REQ_FLAG.NONE : this.opFlags;
+    // An edge block is written back with a new checksum, which must not certify corrupt bytes.
+    if (op === REQ_OP.READ && this.step !== STEP.DATA) bio.flags = REQ_FLAG.VERIFY;
     if (op !== REQ_OP.WRITE_ZEROES) bio.flags &= ~REQ_FLAG.NOUNMAP;
     bio.sector = sector;
     bio.sectors = sectors;

@@ -90,6 +90,10 @@ export function queryMirrorStatus(
  * A region is reported as data if no such leg can report allocation, or if the legs may disagree
  * because the region is inconsistent or has a write in flight. Reporting data is always safe,
  * whereas a wrongly reported hole would make the client skip real data.
+ *
+ * In a mirror with checksums, all such legs must agree on a hole. The zeros of a hole are used
+ * without a read, and thus without verification, so data that one leg's filesystem has lost would
+ * otherwise reach snapshots and backups as zeros.
  */
 export function queryMirrorAllocation(
   mirror: MirrorDevice,
@@ -115,6 +119,19 @@ export function queryMirrorAllocation(
     (region) => isStable(mirror, region) && leg.canRead(region, region),
   );
   leg.device?.getAllocation?.(leg.startSector + sector, end - sector, extent);
+  if (mirror.checksums !== null) confirmHole(mirror, leg, sector, extent);
+}
+
+/** Reduces the extent that `source` has reported to the flags on which all current legs agree. */
+function confirmHole(mirror: MirrorDevice, source: Leg, sector: number, extent: Extent): void {
+  for (const leg of mirror.legs) {
+    const { sectors, flags } = extent;
+    if (flags === EXTENT_FLAG.DATA) return;
+    const last = mirror.sectorToRegion(sector + sectors - 1);
+    if (leg === source || !leg.canRead(mirror.sectorToRegion(sector), last)) continue;
+    leg.device?.getAllocation?.(leg.startSector + sector, sectors, extent);
+    extent.flags &= flags;
+  }
 }
 
 /** Returns true if the region is consistent and has no write in flight. */

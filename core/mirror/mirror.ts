@@ -369,8 +369,12 @@ export class MirrorDevice {
     }
   }
 
+  get verifiesAllReads(): boolean {
+    return this.options.verifyReads === true;
+  }
+
   getReadVerifier({ flags }: Bio): Checksums | null {
-    const isVerified = this.options.verifyReads === true || (flags & REQ_FLAG.VERIFY) !== 0;
+    const isVerified = this.verifiesAllReads || (flags & REQ_FLAG.VERIFY) !== 0;
     return isVerified ? this.checksums : null;
   }
 

@@ -1,6 +1,5 @@
 // The snapshot layer's own I/O, as tasks on top of dm-io.
 
-import { ERRNO } from '../base/errno.ts';
 import type { AllocateBytes } from '../base/ports.ts';
 import { Pool } from '../base/pool.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
@@ -83,17 +82,12 @@ export class DeviceIo {
    * read when a leg hangs, even if another leg has the data.
    *
    * The mirror verifies the read, because data that the layer copies gets a new checksum on all legs.
-   * Corruption on one leg would otherwise spread to the others, where no scrub could find it. If no
-   * leg has a matching copy, the read returns what a client would get, because one corrupt block
-   * should not make a whole rollback impossible.
+   * Corruption on one leg would otherwise spread to the others, where no scrub could find it.
    */
   *read(sector: number, sectors: number, buffer: IoBuffer): Task {
-    const read = (flags: number): Task =>
-      this.submit(REQ_OP.READ, flags, [{ sector, sectors }], [buffer]);
-    const first = yield* attempt(read(REQ_FLAG.VERIFY));
-    if (first.ok) return;
-    const isCorrupt = first.failure.code === 'io-error' && first.failure.errno === ERRNO.EILSEQ;
-    yield* read(isCorrupt ? REQ_FLAG.NONE : REQ_FLAG.VERIFY);
+    const read = (): Task =>
+      this.submit(REQ_OP.READ, REQ_FLAG.VERIFY, [{ sector, sectors }], [buffer]);
+    if (!(yield* attempt(read())).ok) yield* read();
   }
 
   /** Writes the concatenation of `buffers` to up to 64 ranges, as one dm-io request. */

@@ -16,7 +16,7 @@ import { bioError, type BlockDevice } from '../block/device.ts';
 import { Extent, EXTENT_FLAG } from '../block/extent.ts';
 import type { QueueLimits } from '../block/limits.ts';
 import type { Completion, Loop } from '../block/loop.ts';
-import { REQ_OP } from '../block/op.ts';
+import { REQ_FLAG, REQ_OP } from '../block/op.ts';
 import { DmIoClient } from '../dm-io/client.ts';
 import { DmIoRequest, type DmIoOwner } from '../dm-io/request.ts';
 import { NO_SLOT, SLOT } from './exceptions.ts';
@@ -106,6 +106,8 @@ class ViewRead implements DmIoOwner, Completion {
   constructor(view: SnapshotView) {
     this.view = view;
     this.request.owner = this;
+    // Backups and replicas are read from snapshots, and get new checksums at their destination.
+    this.request.flags = REQ_FLAG.VERIFY;
   }
 
   start(bio: Bio): void {

@@ -281,6 +281,13 @@ it.each(['resize data 32M', 'set data --on-peer-loss wait', 'snapshot create dat
   },
 );
 
+it('merges a write of a few bytes into the correct copy of its sector', async () => {
+  await startWithChecksums('--read-policy prefer=0');
+  corruptBlock('a.img', 0);
+  expect(await runIo('data', 'write -P 7 1 2', 'flush')).toEqual([]);
+  expect(readLegData('b.img').subarray(0, 512)).toEqual(Buffer.alloc(512, 7));
+});
+
 it('recommends replacing a leg with recurring corruption', async () => {
   await startWithChecksums('--checksums on');
   for (let block = 0; block < 10; block += 1) corruptBlock('b.img', 2 * block);

@@ -383,6 +383,12 @@ describe('with the default engine', () => {
     await expectIo('data@mon', 'read -P 1 0 2M');
   });
 
+  it('serves the correct copy of a block of a snapshot that is corrupt on one leg', async () => {
+    await createWithSnapshot('--read-policy', 'prefer=0');
+    overwrite('a.img', DEVICE_BYTES + MIB, 'corrupt');
+    await expectIo('data@mon', 'read -P 1 0 2M');
+  });
+
   it('rolls back from the correct copy if the store is corrupt on one leg', async () => {
     await createWithSnapshot('--read-policy', 'prefer=0');
     overwrite('a.img', DEVICE_BYTES + MIB, 'corrupt');

@@ -55,6 +55,8 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
   private unverifiedLeg: Leg | null = null;
   /** True if some chunk was shorter than a checksum block, and therefore could not be verified. */
   private hasPartialBlocks = false;
+  /** True if the current chunk is a block that no leg has a correct copy of (`REQ_FLAG.VERIFY`). */
+  private acceptsCorruptChunk = false;
 
   constructor(mirror: ReadContext) {
     this.mirror = mirror;
@@ -84,6 +86,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     this.maxChunkSectors = bio.sectors;
     this.error = 0;
     this.hasPartialBlocks = false;
+    this.acceptsCorruptChunk = false;
     this.resetTried();
   }
 
@@ -165,11 +168,25 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
         mirror.chooseReadLeg(first, last, this.tried) ??
         (first === last ? mirror.chooseFallbackLeg(this.tried) : null);
       if (leg !== null) return leg;
+      if (this.mayAcceptCorruptChunk) {
+        this.acceptsCorruptChunk = true;
+        this.resetTried();
+        continue;
+      }
       if (this.chunkSectors <= mirror.blockSectors) return null;
       this.resetTried();
       if (first !== last) this.maxChunkSectors = mirror.sectorsToRegionEnd(sector);
       else this.maxChunkSectors = mirror.halveLength(this.chunkSectors);
     }
+  }
+
+  /**
+   * True if the chunk, which has failed on all legs, is a single corrupt block that is to be read
+   * once more without verification. The other blocks of the request are still verified.
+   */
+  private get mayAcceptCorruptChunk(): boolean {
+    if (this.acceptsCorruptChunk || this.mirror.verifiesAllReads) return false;
+    return this.error === ERRNO.EILSEQ && this.chunkSectors <= CHECKSUM_BLOCK_SECTORS;
   }
 
   /**
@@ -220,7 +237,8 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     }
     const sector = bio.sector + this.doneSectors;
     const isTrusted = errno === ERRNO.OK && this.getChunkTrust(leg, sector) >= this.trustAtSubmit;
-    const verifier = isTrusted ? this.mirror.getReadVerifier(bio) : null;
+    const verifier =
+      isTrusted && !this.acceptsCorruptChunk ? this.mirror.getReadVerifier(bio) : null;
     const corruptCount =
       verifier?.countCorruptBlocks(
         bio.vecs,
@@ -254,6 +272,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
       if (this.chunkSectors < CHECKSUM_BLOCK_SECTORS) this.hasPartialBlocks = true;
       this.doneSectors += this.chunkSectors;
       this.error = 0;
+      this.acceptsCorruptChunk = false;
       this.maxChunkSectors = bio.sectors;
       this.resetTried();
     }
@@ -271,12 +290,14 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
   }
 
   /**
-   * Completes the read. If a checksum block was assembled from several smaller chunks, the method
-   * first verifies the whole buffer, and a mismatch fails the read with EILSEQ.
+   * Completes the read. If the mirror verifies all reads and a checksum block was assembled from
+   * several smaller chunks, the method first verifies the whole buffer, and a mismatch fails the
+   * read with EILSEQ.
    */
   private verifyPartialBlocks(bio: Bio): void {
-    const verifier =
-      this.hasPartialBlocks && this.error === ERRNO.OK ? this.mirror.getReadVerifier(bio) : null;
+    const isNeeded =
+      this.hasPartialBlocks && this.error === ERRNO.OK && this.mirror.verifiesAllReads;
+    const verifier = isNeeded ? this.mirror.getReadVerifier(bio) : null;
     const corruptCount = verifier?.countCorruptBlocks(bio.vecs, 0, bio.sector, bio.sectors) ?? 0;
     if (corruptCount === CHECKSUMS_NOT_LOADED) {
       verifier?.load(bio.sector, bio.sectors, this);
