@@ -6,7 +6,10 @@
 import { Prng } from '../../../core/base/prng.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
+import type { Completion } from '../../../core/block/loop.ts';
+import { MappedDevice } from '../../../core/dm/mapped-device.ts';
 import type { Leg } from '../../../core/mirror/legs/leg.ts';
+import { IdleTimer } from '../../../core/mirror/bitmap/idle-timer.ts';
 import { ChecksumArbiter } from '../../../core/mirror/checksums/arbiter.ts';
 import { ChecksumBackfill } from '../../../core/mirror/checksums/backfill.ts';
 import { Checksums } from '../../../core/mirror/checksums/checksums.ts';
@@ -143,8 +146,28 @@ const COVERAGE_MUTANTS: readonly Mutant[] = [
   ),
 ];
 
+/** Bugs in the work that a suspend does for a mirror with checksums. */
+const SUSPEND_MUTANTS: readonly Mutant[] = [
+  coverageMutant('leave the regions dirty at a suspend', 1, () =>
+    patchMethod<{ isStopped: boolean }, [() => void]>(
+      IdleTimer.prototype,
+      'runFinalPass',
+      ({ isStopped }, call, [done]) => (isStopped ? call() : done()),
+    ),
+  ),
+  coverageMutant('wait for background I/O in a suspend with --noflush', 1, () =>
+    patchMethod<MappedDevice, [Completion]>(
+      MappedDevice.prototype,
+      'suspendIo',
+      ({ table }, call, [drained]) =>
+        call({ complete: () => table.entries[0]?.target.quiesce?.(() => drained.complete()) }),
+    ),
+  ),
+];
+
 export const CHECKSUM_MUTANTS: readonly Mutant[] = [
   ...COVERAGE_MUTANTS,
+  ...SUSPEND_MUTANTS,
   mutantFactory(runSyncOutage)('do not rewrite checksums that a failed sync dropped', 21, () =>
     patchMethod(ChecksumWriteback.prototype, 'handleFailedSync', () => undefined),
   ),
@@ -172,7 +195,7 @@ export const CHECKSUM_MUTANTS: readonly Mutant[] = [
   defineMutant('keep the checksum of a partially written block', 1, () =>
     patchMethod(PartialWrite.prototype, 'commit', () => undefined),
   ),
-  legChangeMutant('keep trusting the old checksums of a returning leg', 1, () =>
+  legChangeMutant('keep trusting the old checksums of a returning leg', 33, () =>
     patchMethod<MirrorDevice, [Leg]>(MirrorDevice.prototype, 'downgradeLeg', (_, call, [leg]) => {
       const { hasChecksums } = leg;
       call();

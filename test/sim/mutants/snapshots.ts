@@ -1,6 +1,9 @@
 // The injected bugs for the snapshot layer (core/snapshot). Each omits one rule of its README.md.
-// The recorded seeds run on a single disk, so changes to the mirror's I/O do not affect them.
-import { REQ_FLAG } from '../../../core/block/op.ts';
+// Except for those of the corruption scenario, the recorded seeds run on a single disk, so changes
+// to the mirror's I/O do not affect them.
+import type { Extent } from '../../../core/block/extent.ts';
+import { REQ_FLAG, type ReqOp } from '../../../core/block/op.ts';
+import { MirrorRead } from '../../../core/mirror/io/read.ts';
 import { EraMap } from '../../../core/snapshot/era-map.ts';
 import { FirstWrites } from '../../../core/snapshot/first-writes.ts';
 import { Growth } from '../../../core/snapshot/grow.ts';
@@ -14,10 +17,13 @@ import { FLAGS_BLOCK, Tables } from '../../../core/snapshot/tables.ts';
 import type { Task } from '../../../core/snapshot/task.ts';
 import { SnapshotView } from '../../../core/snapshot/view.ts';
 import { WritePath } from '../../../core/snapshot/write-path.ts';
+import { MirrorTarget } from '../../../daemon/runtime/mirror-target.ts';
+import { runSnapshotCorruption } from '../snapshots/corruption.ts';
 import { runSnapshots } from '../snapshots/scenario.ts';
 import { mutantFactory, patchMethod, type Mutant } from './inject.ts';
 
 const mutant = mutantFactory(runSnapshots);
+const corruptionMutant = mutantFactory(runSnapshotCorruption);
 
 /** A task that does nothing. */
 function* skip(): Task {
@@ -206,4 +212,50 @@ const OTHER_MUTANTS: readonly Mutant[] = [
   ),
 ];
 
-export const SNAPSHOT_MUTANTS = [...ORDERING_MUTANTS, ...ERA_MAP_MUTANTS, ...OTHER_MUTANTS];
+/** Removes VERIFY from the reads of one task. */
+function omitVerify(prototype: object, name: string): void {
+  const isInside = watchTask(prototype, name);
+  patchMethod<DeviceIo, [ReqOp, number, Range[], IoBuffer[]]>(
+    DeviceIo.prototype,
+    'submit',
+    (_, call, [op, flags, ...rest]) =>
+      call(op, isInside() ? flags & ~REQ_FLAG.VERIFY : flags, ...rest),
+  );
+}
+
+/** The rule that data is verified before a copy of the data gets a new checksum. */
+const CORRUPTION_MUTANTS: readonly Mutant[] = [
+  corruptionMutant('preserve a chunk without verifying it', 16, () =>
+    omitVerify(FirstWrites.prototype, 'readChunk'),
+  ),
+  corruptionMutant('roll a chunk back without verifying it', 1, () =>
+    omitVerify(Rollback.prototype, 'restoreChunk'),
+  ),
+  corruptionMutant('move a slot without verifying it', 2, () =>
+    omitVerify(Growth.prototype, 'copySlot'),
+  ),
+  corruptionMutant('read a snapshot without verifying it', 7, () =>
+    patchMethod<SnapshotView>(SnapshotView.prototype, 'submit', ({ client }, call) => {
+      const submit = client.submit.bind(client);
+      client.submit = (request): void => submit(Object.assign(request, { flags: REQ_FLAG.NONE }));
+      return call();
+    }),
+  ),
+  corruptionMutant('trust a hole that only one leg reports', 32, () =>
+    patchMethod<MirrorTarget, [number, number, Extent]>(
+      MirrorTarget.prototype,
+      'getAllocation',
+      ({ mirror }, _, args) => mirror.legs[0]?.device?.getAllocation?.(...args),
+    ),
+  ),
+  corruptionMutant('fail a copy because one block is corrupt on all legs', 2, () =>
+    patchMethod(MirrorRead.prototype, 'mayAcceptCorruptChunk', () => false),
+  ),
+];
+
+export const SNAPSHOT_MUTANTS = [
+  ...ORDERING_MUTANTS,
+  ...ERA_MAP_MUTANTS,
+  ...OTHER_MUTANTS,
+  ...CORRUPTION_MUTANTS,
+];

@@ -40,6 +40,7 @@ import { runSlowResync } from '../scenarios/slow-resync.ts';
 import type { SimResult } from '../harness/scenario.ts';
 import { runSyncOutage } from '../scenarios/sync-outage.ts';
 import { runTwoHosts } from '../scenarios/two-hosts.ts';
+import { runSnapshotCorruption } from '../snapshots/corruption.ts';
 import { runSnapshots } from '../snapshots/scenario.ts';
 import type { Trace } from '../harness/simulation.ts';
 
@@ -104,6 +105,7 @@ export const SCENARIO_KINDS = {
   scrub: scriptedKind(2, 1000, runScrub),
   'two-hosts': scriptedKind(1, 300, runTwoHosts),
   snapshots: scriptedKind(2, 60, runSnapshots),
+  'snapshot-rot': scriptedKind(0, 60, runSnapshotCorruption),
   apart: scriptedKind(0, 600, runSplitBrain),
   growth: scriptedKind(0, GROW_CASES, runGrow),
   departures: scriptedKind(0, DOUBLE_EJECTION_CASES, runDoubleEjection),

@@ -9,7 +9,7 @@
  */
 
 import { Prng } from '../../../core/base/prng.ts';
-import { REQ_OP } from '../../../core/block/op.ts';
+import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { CHECKSUM, CHECKSUM_BLOCK_SECTORS } from '../../../core/mirror/checksums/block-checksum.ts';
 import { addLeg, validateLegDevice } from '../../../core/mirror/legs/membership.ts';
 import { fail, getInSyncLegs, readVisible } from '../checkers/checker.ts';
@@ -18,7 +18,9 @@ import {
   checksumCoverageChecker,
   readStoredChecksums,
 } from '../checkers/s3-checksum-coverage.ts';
+import { SimFailure } from '../harness/failure.ts';
 import { genLegChangeOptions, withChecksums, type SimOptions } from '../harness/options.ts';
+import { reload } from '../harness/reload.ts';
 import { runScenario, type SimResult } from '../harness/scenario.ts';
 import type { Simulation, Trace } from '../harness/simulation.ts';
 import { Workload } from '../harness/workload.ts';
@@ -31,6 +33,7 @@ const CORRUPT_TAG = 900_000_000;
 const WRITES_PER_STEP = 8;
 /** Longer than the delay of the checksum writeback, and shorter than that of the bitmap cleaner. */
 const WRITEBACK_MS = 2000;
+const STALL_MS = 10_000;
 
 /** Runs the scenario for one seed. */
 export function runChecksumCoverage(seed: number, trace: Trace = null): SimResult {
@@ -73,6 +76,8 @@ class CoverageScenario {
       () => this.keepNeighborBusy(),
       () => this.crashWithCorruption(),
       () => this.writeIntoCorruptBlock(),
+      () => this.restartWithCorruption(),
+      () => this.suspendWithoutFlush(),
       this.prng.pick(lastSteps),
     ];
     for (const step of steps) {
@@ -135,8 +140,11 @@ class CoverageScenario {
     checkChecksumCoverage(this.sim, 0);
   }
 
-  /** Writes a random block, makes the block and its checksum durable, and corrupts it on one leg. */
-  private corruptWrittenBlock(): number {
+  /**
+   * Writes a random block, makes the block and its checksum durable, and corrupts it on one leg or
+   * on all legs. Returns the first sector of the block, whose region is still dirty.
+   */
+  private corruptWrittenBlock(scope: 'one-leg' | 'all-legs' = 'one-leg'): number {
     const { sim, prng } = this;
     const blocks = Math.floor(sim.options.sectors / CHECKSUM_BLOCK_SECTORS);
     const sector = prng.between(1, blocks - 1) * CHECKSUM_BLOCK_SECTORS;
@@ -145,9 +153,12 @@ class CoverageScenario {
     sim.submit({ op: REQ_OP.FLUSH, flags: 0, sector: 0, sectors: 0 });
     sim.runUntilIdle();
     sim.areCheckersPaused = true;
-    const { medium } = at(sim.disks, prng.pick(getInSyncLegs(sim)));
-    const values = new Array<SectorValue>(medium.blockSectors).fill(CORRUPT_TAG);
-    medium.corruptBlock((sector + CHECKSUM_BLOCK_SECTORS) / medium.blockSectors - 1, values);
+    const inSyncLegs = getInSyncLegs(sim);
+    for (const leg of scope === 'all-legs' ? inSyncLegs : [prng.pick(inSyncLegs)]) {
+      const { medium } = at(sim.disks, leg);
+      const values = new Array<SectorValue>(medium.blockSectors).fill(CORRUPT_TAG);
+      medium.corruptBlock((sector + CHECKSUM_BLOCK_SECTORS) / medium.blockSectors - 1, values);
+    }
     return sector;
   }
 
@@ -191,6 +202,61 @@ class CoverageScenario {
   private writeIntoCorruptBlock(): void {
     this.write(this.corruptWrittenBlock(), this.minSectors);
     this.finishResync();
+  }
+
+  /**
+   * Restarts the mirror from its legs, as a resize does, while a block in a dirty region is corrupt
+   * on all legs. Only the stored checksum reveals such corruption, so the checksum must not change.
+   */
+  private restartWithCorruption(): void {
+    const { sim } = this;
+    const sector = this.corruptWrittenBlock('all-legs');
+    const readChecksums = (): string =>
+      sim.daemon.mirror.legs
+        .map(({ name, deviceSectors }) =>
+          readStoredChecksums(sim, getDiskIndex(name), deviceSectors),
+        )
+        .map((checksums) => at(checksums, sector / CHECKSUM_BLOCK_SECTORS))
+        .join();
+    const before = readChecksums();
+    // The checksum of this write is still in memory when the suspend begins.
+    this.write(0, CHECKSUM_BLOCK_SECTORS);
+    this.expectSuccess('suspend', (done) => sim.daemon.suspend(true, done));
+    this.expectSuccess('reload', (done) => reload(sim, done));
+    sim.daemon.resume();
+    this.finishResync();
+    if (readChecksums() !== before)
+      fail(checksumCoverageChecker, `a restart has certified the corrupt sector ${sector}`);
+    sim.submit({ op: REQ_OP.WRITE, flags: REQ_FLAG.FUA, sector, sectors: CHECKSUM_BLOCK_SECTORS });
+    sim.runUntilIdle();
+  }
+
+  /**
+   * Suspends with `--noflush` while all legs hang, either before or after the checksum writeback has
+   * got stuck on them. The suspend must not wait for the legs, and no checksum may be lost.
+   */
+  private suspendWithoutFlush(): void {
+    const { sim } = this;
+    this.writeRandomly();
+    for (const { faults } of sim.disks) faults.stallUs = 1000 * STALL_MS;
+    if (this.prng.ratio(1, 2)) sim.advanceTime(WRITEBACK_MS);
+    const results: number[] = [];
+    sim.daemon.suspend(false, (errno) => results.push(errno));
+    sim.advanceTime(1);
+    if (results[0] !== 0)
+      throw new SimFailure('liveness', 'a suspend with --noflush waits for a leg');
+    for (const { faults } of sim.disks) faults.stallUs = 0;
+    sim.daemon.resume();
+    sim.waitForStalledIo();
+  }
+
+  private expectSuccess(name: string, start: (done: (errno: number) => void) => void): void {
+    let result = -1;
+    start((errno) => {
+      result = errno;
+    });
+    this.sim.runUntilIdle();
+    if (result !== 0) throw new SimFailure('liveness', `the ${name} has the result ${result}`);
   }
 
   /** Crashes directly after some writes, and restarts with a single leg. */

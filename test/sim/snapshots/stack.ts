@@ -90,8 +90,11 @@ export class SimStack {
   private readonly native: NativeLegs | null;
   private daemon: SimDaemon | null = null;
 
-  /** With 0 legs, the storage is a single disk without a mirror. */
-  constructor(seed: number, legs: number, logicalBlockSize: number) {
+  /**
+   * With 0 legs, the storage is a single disk without a mirror. Unless `needsChecksums` is set, the
+   * seed decides whether the mirror has checksums.
+   */
+  constructor(seed: number, legs: number, logicalBlockSize: number, needsChecksums = false) {
     const prng = new Prng(seed + 2 ** 40);
     this.prng = prng;
     this.options = {
@@ -99,7 +102,7 @@ export class SimStack {
       sectors: MAX_LOWER_SECTORS,
       regionSectors: REGION_SECTORS,
       zeroed: true,
-      keepsChecksums: prng.ratio(1, 2),
+      keepsChecksums: needsChecksums || prng.ratio(1, 2),
       cleanAfterMs: prng.pick([LEG_TIMEOUT_MS, 5000]),
       legTimeoutMs: LEG_TIMEOUT_MS,
     };
@@ -164,10 +167,10 @@ export class SimStack {
       faults.add({ kind, first: 0, last: sectors, errno: ERRNO.EIO, remaining: prng.pick([1, 9]) });
   }
 
-  /** Overwrites a sector with noise on all disks. The daemon must not be running. */
-  corrupt(sector: number): void {
+  /** Overwrites a sector with noise on the given disks. No write to the sector may be in flight. */
+  corrupt(sector: number, disks = this.disks): void {
     const seed = this.prng.u32();
-    for (const { medium, raw } of this.disks) {
+    for (const { medium, raw } of disks) {
       medium.corruptSector(sector, raw.createRandom(new Prng(seed)));
     }
   }
