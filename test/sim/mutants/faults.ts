@@ -101,7 +101,7 @@ export const FAULT_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  mutantFactory(runSyncOutage)('leave an idle mirror failed after its legs work again', 9, () =>
+  mutantFactory(runSyncOutage)('leave an idle mirror failed after its legs work again', 13, () =>
     patchMethod(MirrorDevice.prototype, 'needsProbe', () => false),
   ),
   writeLossMutant('do not record a flush that failed on every in-sync leg', 5, () =>

@@ -182,7 +182,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
       ({ dirtyLog }, _, [region]) => dirtyLog.dirtyState.states[region] === DIRTY_STATE.DIRTY,
     ),
   ),
-  rollbackMutant('do not advance the generation before clearing dirty bits', 97, () =>
+  rollbackMutant('do not advance the generation before clearing dirty bits', 116, () =>
     patchMethod<MirrorDevice, [ErrnoCallback]>(
       MirrorDevice.prototype,
       'advanceClearedGeneration',
