@@ -215,7 +215,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
   ),
   stalledClientMutant(
     'keep a quarantined READ buffer pinned until its replacement is allocated',
-    343,
+    206,
     () =>
       patchSession('onBufferQuarantined', (session, _, [request]) => {
         const { bufferRef } = request;
