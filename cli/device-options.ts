@@ -63,7 +63,13 @@ export function addLayoutFlags(command: Command, logCondition = ''): void {
       '--assume-clean',
       'skip the initial resync; use this only if the legs are already identical',
     )
-    .option('--read-only', 'export the device read-only and never write to the legs');
+    .option(
+      '--read-only',
+      reflow(`
+        export the device read-only and do not write to the legs; a mirror with a disk log or external
+        metadata may still resync and repair its legs
+      `),
+    );
 }
 
 /** Converts the layout flags to the arguments of the control commands `create` and `assemble`. */
@@ -89,11 +95,13 @@ export function addOptionFlags(command: Command, isRunning = false): void {
   for (const { name, type, help, change, ...option } of OPTION_LIST) {
     const value = type.placeholder === null ? '' : ` <${type.placeholder}>`;
     const text = `${help.replace(/\s+/g, ' ')} (default: ${option.defaultHelp ?? String(option.default)})`;
-    const flag = new Option(`--${name}${value}`, text).hideHelp(isRunning && change === 'never');
+    const isHidden = isRunning && change === 'never';
+    const flag = new Option(`--${name}${value}`, text).hideHelp(isHidden);
     if (type.legSetting !== undefined)
       flag.argParser((entry, previous?: string[]) => [...(previous ?? []), entry]);
     command.addOption(flag);
-    if (type.placeholder === null) command.option(`--no-${name}`, `turn off --${name}`);
+    if (type.placeholder === null)
+      command.addOption(new Option(`--no-${name}`, `turn off --${name}`).hideHelp(isHidden));
     // Setting the choices directly provides shell completion, and leaves the validation and its
     // message to the option's type.
     else if (type.choices !== undefined) flag.argChoices = type.choices.map(String);

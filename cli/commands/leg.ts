@@ -60,9 +60,8 @@ function addLegAdd(leg: Command): void {
     .summary('add a new leg to a mirror')
     .description(
       reflow(`
-        Add a leg to a mirror, to increase redundancy or to make a backup copy. A full resync overwrites
-        the new leg in the background, and the leg provides redundancy once it is in sync. To wait for
-        that, run "dmio wait NAME --in-sync".
+        Add a leg to a mirror. A full resync overwrites the new leg in the background, and the leg provides
+        redundancy once it is in sync. To wait for that, run "dmio wait NAME --in-sync".
       `),
     )
     .argument(...NAME_ARGUMENT)

@@ -409,6 +409,14 @@ describe('dmio assemble', () => {
   });
 });
 
+it('lists in the help of dmio set exactly the options that can change at run time', async () => {
+  const { stdout } = await dmio('set --help');
+  const listed = OPTION_LIST.filter(({ name }) =>
+    new RegExp(`^  --(no-)?${name} `, 'm').test(stdout),
+  );
+  expect(listed).toEqual(OPTION_LIST.filter(({ change }) => change !== 'never'));
+});
+
 it.each([
   ['with checksums', ''],
   ['without checksums', 'checksums = "off"\n'],
