@@ -11,7 +11,7 @@
  */
 import type { LegReason, MirrorReason, ScrubFailure } from '../base/reasons.ts';
 import type { SnapshotFailure } from '../base/snapshots.ts';
-import type { SnapshotSummary } from './snapshots.ts';
+import type { CheckpointInfo, SnapshotSummary } from './snapshots.ts';
 import type { TransferStatus } from './transfers.ts';
 import { escapeControlChars, type ErrorCode } from './error.ts';
 import type { Refusal } from './refusal.ts';
@@ -628,7 +628,7 @@ export interface IoHistory {
 
 /**
  * The recent throughput and latency of a device and its legs, for the charts on the Cockpit web
- * page.
+ * page. All series cover the time since the device was started, up to one hour.
  */
 export interface HistoryReport {
   readonly name: string;
@@ -658,6 +658,8 @@ export interface DeviceDetails {
   readonly map: string | null;
   /** The history of the device's recent I/O statistics, or null if the device is not running. */
   readonly history: HistoryReport | null;
+  /** The snapshots and bookmarks, oldest first, or null if the device is not running. */
+  readonly checkpoints: readonly CheckpointInfo[] | null;
   /** The most recent events, oldest first. */
   readonly events: readonly EventStatus[];
 }

@@ -318,8 +318,9 @@ const OVERVIEW_EVENT_COUNT = 20;
 /**
  * Returns the data for the web dashboard: the status of all devices, and details for those named in
  * `open`, the devices whose detail view a browser is showing. The details are the region map, the
- * I/O history (null if it cannot be read) and the last OVERVIEW_EVENT_COUNT events. If fetching a
- * device's details fails, that device is silently omitted from `details`.
+ * I/O history and the checkpoints (each null if it cannot be read), and the last
+ * OVERVIEW_EVENT_COUNT events. If fetching a device's details fails, that device is silently
+ * omitted from `details`.
  */
 async function overview(
   { open }: CommandArgs<'overview'>,
@@ -327,13 +328,21 @@ async function overview(
   signal: AbortSignal,
 ): Promise<CommandResults['overview']> {
   const getDetails = async (name: string): Promise<DeviceDetails> => {
-    const [[status], { events }, lastHour] = await Promise.all([
+    const [[status], { events }, lastHour, stores] = await Promise.all([
       manager.status(name, MAP_CELLS),
       manager.eventsSince(0, name, 0, signal),
       history.getReport(name).catch(() => null),
+      manager.snapshots.list(name).catch(() => null),
     ]);
     const map = status?.regionMap ?? null;
-    return { name, map, history: lastHour, events: events.slice(-OVERVIEW_EVENT_COUNT) };
+    const checkpoints = stores === null ? null : (stores.devices[0]?.checkpoints ?? []);
+    return {
+      name,
+      map,
+      history: lastHour,
+      checkpoints,
+      events: events.slice(-OVERVIEW_EVENT_COUNT),
+    };
   };
   // Ignore errors from fetching a device's details, so that the other devices are still reported.
   // Such an error occurs if a browser still shows the detail view of a removed device.

@@ -23,6 +23,8 @@ class IoSeries {
   private readonly bytesPerSecond = new Float32Array(SAMPLE_COUNT);
   private readonly latencyUs = new Float32Array(SAMPLE_COUNT).fill(NaN);
   private previous: IoCounts;
+  /** The number of recorded samples, up to SAMPLE_COUNT. */
+  length = 0;
 
   /**
    * Creates a series with zero throughput for the past hour. `io` is the baseline for the first
@@ -47,12 +49,17 @@ class IoSeries {
     pushSample(this.bytesPerSecond, delta('bytes') / seconds);
     pushSample(this.latencyUs, delta('totalUs') / delta('requests'));
     this.previous = io;
+    this.length = Math.min(SAMPLE_COUNT, this.length + 1);
   }
 
-  get history(): IoHistory {
+  /** Returns the last `count` samples. Samples from before the series began show no I/O. */
+  getHistory(count: number): IoHistory {
+    const start = SAMPLE_COUNT - count;
     return {
-      bytesPerSecond: Array.from(this.bytesPerSecond, Math.round),
-      latencyUs: Array.from(this.latencyUs, (us) => (Number.isFinite(us) ? Math.round(us) : null)),
+      bytesPerSecond: Array.from(this.bytesPerSecond.subarray(start), Math.round),
+      latencyUs: Array.from(this.latencyUs.subarray(start), (us) =>
+        Number.isFinite(us) ? Math.round(us) : null,
+      ),
     };
   }
 }
@@ -142,8 +149,13 @@ export class StatsHistory {
    */
   async getReport(name: string): Promise<HistoryReport> {
     const device = this.devices.get(name) ?? (await this.startSeries(name));
-    const legs = [...device.legs.values()].map((leg) => ({ ...leg, io: leg.io.history }));
-    return { name, timeMs: this.timeMs, everyMs: SAMPLE_INTERVAL_MS, io: device.io.history, legs };
+    const { length } = device.io;
+    const io = device.io.getHistory(length);
+    const legs = [...device.legs.values()].map((leg) => ({
+      ...leg,
+      io: leg.io.getHistory(length),
+    }));
+    return { name, timeMs: this.timeMs, everyMs: SAMPLE_INTERVAL_MS, io, legs };
   }
 }
 

@@ -39,11 +39,17 @@ it('records throughput and latency per interval for each device and leg, newest 
   history.add(makeReport(20, makeIoCounts(zeroCounts), makeIoCounts(makeOpCounts(1, 40, 7))));
   const { everyMs, io: deviceIo, legs } = await history.getReport('data');
   expect(everyMs).toBe(15_000);
-  expect(deviceIo.bytesPerSecond.length).toBe(240);
-  expect(deviceIo.bytesPerSecond.slice(-2)).toEqual([200, 0]);
-  expect(deviceIo.latencyUs.slice(-3)).toEqual([null, 100, null]);
+  expect(deviceIo.bytesPerSecond).toEqual([200, 0]);
+  expect(deviceIo.latencyUs).toEqual([100, null]);
   expect(legs).toMatchObject([{ index: 0, leg: '/a.img' }]);
   expect(legs[0]?.io.bytesPerSecond.at(-1)).toBe(4);
+});
+
+it('keeps one hour of samples', async () => {
+  const zero = makeIoCounts(zeroCounts);
+  const history = new StatsHistory(() => Promise.resolve(makeReport(0, zero, zero)));
+  for (let i = 0; i < 300; i += 1) history.add(makeReport(i * 15, zero, zero));
+  expect((await history.getReport('data')).io.bytesPerSecond).toHaveLength(240);
 });
 
 it('starts the history of a device on demand, and rejects an unknown device', async () => {
@@ -52,6 +58,6 @@ it('starts the history of a device on demand, and rejects an unknown device', as
       ? Promise.resolve(makeReport(0, makeIoCounts(zeroCounts), makeIoCounts(zeroCounts)))
       : Promise.reject(new Error(`no device ${name ?? ''}`)),
   );
-  expect((await history.getReport('data')).io.bytesPerSecond.at(-1)).toBe(0);
+  expect((await history.getReport('data')).io.bytesPerSecond).toEqual([]);
   await expect(history.getReport('x')).rejects.toThrow('no device x');
 });
