@@ -148,11 +148,11 @@ async function create(
     const add = `dmio leg add ${shellQuote(name)} LEG`;
     lines.push(`${name} is DEGRADED: it has only one leg. To add a leg, run: ${add}`);
   }
-  context.print(report, [
-    ...lines,
+  const warnings = [
     ...formatFreeSpaceWarnings(report),
     ...formatSnapshotHint(mirror ?? [], options),
-  ]);
+  ];
+  context.print({ ...report, ...(warnings.length > 0 && { warnings }) }, [...lines, ...warnings]);
 }
 
 /** Splits a single argument such as `a.img,b.img` at its commas, unless a file has that name. */
