@@ -40,7 +40,8 @@ const NODE_BUILD_OPTIONS = {
 };
 
 const changed = Math.max(
-  getNewestMtimeMs(['core', 'daemon', 'cli']),
+  // The page's style sheet and HTML file are bundled from the source directory.
+  getNewestMtimeMs(['core', 'daemon', 'cli', '../cli/page']),
   statSync(import.meta.filename).mtimeMs,
 );
 
@@ -78,31 +79,67 @@ async function bundleDataPlane() {
 }
 
 /**
- * Replaces dist/cockpit with the script, style sheet, HTML file and manifest of dmiod's page for
- * Cockpit, the web console for Linux servers.
+ * Replaces dist/cockpit with dmiod's page for Cockpit, the web console for Linux servers: the
+ * script, style sheet, fonts, HTML file and manifest, and the licenses of the bundled packages. The
+ * directory has no subdirectories.
  */
 async function bundlePage() {
   const source = join(dist, '../cli/page');
   const cockpit = join(dist, 'cockpit');
   rmSync(cockpit, { recursive: true, force: true });
-  await build({
-    entryPoints: { index: join(dist, 'cli/page/main.js') },
-    outdir: cockpit,
+  // PatternFly's components import their own style sheets, so page.css must come after them.
+  const imports = [
+    '@patternfly/react-core/dist/styles/base.css',
+    'uplot/dist/uPlot.min.css',
+    join(dist, 'cli/page/main.js'),
+    join(source, 'page.css'),
+  ];
+  const { metafile } = await build({
+    absWorkingDir: join(dist, '..'),
+    stdin: {
+      contents: imports.map((path) => `import ${JSON.stringify(path)};`).join(''),
+      resolveDir: source,
+    },
+    outfile: join(cockpit, 'index.js'),
     bundle: true,
     minify: true,
     format: 'esm',
     platform: 'browser',
     target: 'es2022',
+    loader: { '.woff2': 'file' },
+    assetNames: '[name]',
+    // The page uses neither PatternFly's background images nor its icon font. Icons are inline SVG.
+    external: ['*.svg', '*pficon.woff2'],
+    metafile: true,
     logLevel: 'warning',
   });
-  const styles = [join(dist, '../node_modules/uplot/dist/uPlot.min.css'), join(source, 'page.css')];
-  writeFileSync(
-    join(cockpit, 'index.css'),
-    styles.map((file) => readFileSync(file, 'utf8')).join(''),
-  );
+  writeFileSync(join(cockpit, 'LICENSES.txt'), collectLicenses(metafile));
   for (const file of ['index.html', 'manifest.json']) {
     copyFileSync(join(source, file), join(cockpit, file));
   }
+}
+
+/**
+ * Returns the license text of every npm package that contributes to the outputs in esbuild's
+ * `metafile`, followed by the license of the fonts, which PatternFly's package omits.
+ * @throws Error if a package has no license file
+ */
+function collectLicenses(metafile) {
+  const dirs = Object.values(metafile.outputs)
+    .flatMap(({ inputs }) => Object.entries(inputs))
+    .filter(([, { bytesInOutput }]) => bytesInOutput > 0)
+    .flatMap(([path]) => /^.*node_modules\/(?:@[^/]+\/)?[^/]+/.exec(path) ?? []);
+  const sections = [...new Set(dirs)].sort().map((dir) => {
+    const path = join(dist, '..', dir);
+    const { name, version } = JSON.parse(readFileSync(join(path, 'package.json'), 'utf8'));
+    const file = readdirSync(path).find((entry) => /^licen[sc]e/i.test(entry));
+    if (file === undefined) throw new Error(`cannot bundle ${name}: ${path} has no license file`);
+    return [`${name} ${version}`, join(path, file)];
+  });
+  sections.push(['Red Hat fonts', join(dist, '../cli/page/fonts-license.txt')]);
+  return sections
+    .map(([title, file]) => `==== ${title} ====\n\n${readFileSync(file, 'utf8').trim()}\n`)
+    .join('\n');
 }
 
 /**

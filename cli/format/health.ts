@@ -49,7 +49,7 @@ export function formatHealthLines(devices: readonly DeviceStatus[]): Line[] {
  * devices, only those that need attention do, which means that they have a warning or are degraded,
  * resyncing, inconsistent, suspended or failed.
  */
-export function selectSummarizedDevices(devices: readonly DeviceStatus[]): readonly DeviceStatus[] {
+function selectSummarizedDevices(devices: readonly DeviceStatus[]): readonly DeviceStatus[] {
   return devices.length === 1 ? devices : devices.filter(needsAttention);
 }
 

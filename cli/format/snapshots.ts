@@ -34,7 +34,8 @@ export function formatSnapshotList({ devices }: SnapshotListReport, nowMs: numbe
   });
 }
 
-function formatKind({ kind, dropCause }: CheckpointInfo): string {
+/** Returns "snapshot" or "bookmark", and the cause if dmiod had to drop the snapshot. */
+export function formatKind({ kind, dropCause }: CheckpointInfo): string {
   return dropCause === null ? kind : `${kind} (dropped: ${dropCause.replaceAll('-', ' ')})`;
 }
 
@@ -43,7 +44,7 @@ function formatAge(seconds: number): string {
   return `${Math.floor(seconds / DAY_SECONDS)} days`;
 }
 
-function formatUsage({ usedBytes, capacityBytes }: StoreUsage): string {
+export function formatUsage({ usedBytes, capacityBytes }: StoreUsage): string {
   return `${formatBytes(usedBytes)} of ${formatBytes(capacityBytes)} used`;
 }
 

@@ -1,13 +1,16 @@
 /**
  * The throughput and latency charts of dmiod's Cockpit web page, drawn with the uPlot library. Each
- * chart covers the last hour, with one line for the device's clients and one line for each leg (one
- * copy of a RAID 1 mirror's data).
+ * chart covers the recorded history, which is at most an hour, with one line for the device's
+ * clients and one line for each leg (one copy of a RAID 1 mirror's data).
  */
-import { useEffect, useRef } from 'preact/hooks';
+import { useEffect, useRef } from 'react';
 import uPlot from 'uplot';
 import { formatBytes } from '../../core/base/units.ts';
 import type { HistoryReport, IoHistory } from '../../core/control/status.ts';
 import { formatLatency } from '../format/stats.ts';
+import { Section } from './parts.tsx';
+import { CardBody, GridItem } from './patternfly.ts';
+import { useIsDark } from './theme.ts';
 
 /**
  * The CSS variables for the line colors, which are reused if there are more than four lines. The
@@ -15,7 +18,11 @@ import { formatLatency } from '../format/stats.ts';
  * colors.
  */
 const LINE_COLORS = ['--line-0', '--line-1', '--line-2', '--line-3'];
-const HEIGHT = 160;
+const HEIGHT = 150;
+/** The shortest time axis, which applies until the daemon has recorded that much. */
+const MIN_SPAN_SECONDS = 60;
+const MINUTE_FORMAT = new Intl.DateTimeFormat(undefined, { timeStyle: 'short' });
+const SECOND_FORMAT = new Intl.DateTimeFormat(undefined, { timeStyle: 'medium' });
 /**
  * The grid steps of the throughput chart, so that its labels are round numbers of KiB/s or MiB/s.
  */
@@ -37,7 +44,7 @@ interface ChartProps {
 /** Renders the throughput chart and the latency chart of one device. */
 export function Charts({ history }: { readonly history: HistoryReport }) {
   return (
-    <div class="charts">
+    <>
       <Chart
         title="Throughput"
         history={history}
@@ -51,7 +58,7 @@ export function Charts({ history }: { readonly history: HistoryReport }) {
         selectSeries={({ latencyUs }) => latencyUs}
         formatValue={formatLatency}
       />
-    </div>
+    </>
   );
 }
 
@@ -62,8 +69,12 @@ export function Charts({ history }: { readonly history: HistoryReport }) {
 function Chart({ title, history, selectSeries, formatValue, steps }: ChartProps) {
   const container = useRef<HTMLDivElement>(null);
   const plot = useRef<uPlot | null>(null);
+  const isDark = useIsDark();
   const { timeMs, everyMs, io, legs } = history;
-  const lines = [{ label: 'clients', io }, ...legs.map((leg) => ({ ...leg, label: leg.leg }))];
+  const lines = [
+    { label: 'Clients', io },
+    ...legs.map((leg) => ({ ...leg, label: `Leg ${leg.index}` })),
+  ];
   const values = lines.map((line) => selectSeries(line.io));
   const points = values[0]?.length ?? 0;
   const times = Array.from({ length: points }, (_, i) => {
@@ -75,36 +86,59 @@ function Chart({ title, history, selectSeries, formatValue, steps }: ChartProps)
     if (element === null) return undefined;
     const instance = new uPlot(
       buildPlotOptions(labels, { formatValue, steps }, element),
-      [[]],
+      [[], ...labels.map(() => [])],
       element,
     );
     plot.current = instance;
+    // Resize in the next frame, because the legend may wrap. Changing the height inside the
+    // observer raises an error event, which Cockpit reports as an internal error.
+    let frame = 0;
     const resizeObserver = new ResizeObserver(() => {
-      instance.setSize({ width: element.clientWidth, height: HEIGHT });
+      frame = requestAnimationFrame(() =>
+        instance.setSize({ width: element.clientWidth, height: HEIGHT }),
+      );
     });
     resizeObserver.observe(element);
     return () => {
       resizeObserver.disconnect();
+      cancelAnimationFrame(frame);
       instance.destroy();
     };
-    // Recreate the plot when a leg is added or removed, because the list of series changes.
-  }, [labels.join('\n')]);
+    // Recreate the plot when a leg is added or removed, because the list of series changes, and
+    // when the theme changes, because a canvas does not follow the style sheet.
+  }, [labels.join('\n'), isDark]);
   useEffect(() => {
     plot.current?.setData([times, ...values.map((line) => [...line])]);
     // After uPlot has drawn, show the latest values in the legend, unless the user is pointing at
     // another sample.
     requestAnimationFrame(() => {
       const isPointedAt = (plot.current?.cursor.left ?? -1) >= 0;
-      if (!isPointedAt) plot.current?.setLegend({ idx: points - 1 });
+      if (!isPointedAt && points > 0) plot.current?.setLegend({ idx: points - 1 });
     });
-  }, [timeMs, labels.join('\n')]);
+  }, [timeMs, labels.join('\n'), isDark]);
   const last = values.map((line, i) => `${labels[i] ?? ''} ${formatValue(line.at(-1) ?? 0)}`);
   return (
-    <figure>
-      <figcaption>{title}, last hour</figcaption>
-      <div ref={container} role="img" aria-label={`${title} now: ${last.join(', ')}`} />
-    </figure>
+    <GridItem md={6}>
+      <Section
+        title={title}
+        label={points === 0 && <span className="subtle">Waiting for the first sample</span>}
+      >
+        <CardBody>
+          <div
+            ref={container}
+            className="chart"
+            role="img"
+            aria-label={`${title} now: ${last.join(', ')}`}
+          />
+        </CardBody>
+      </Section>
+    </GridItem>
   );
+}
+
+/** Returns the ends of a time axis for samples from `first` to `last`, in seconds since 1970. */
+function fitTimeAxis(first: number | undefined, last = Date.now() / 1000): [number, number] {
+  return [Math.min(first ?? last, last - MIN_SPAN_SECONDS), last];
 }
 
 /**
@@ -123,26 +157,51 @@ function buildPlotOptions(
     element.style.color = '';
     return color;
   };
-  const axis = { stroke: resolveColor('--text'), grid: { stroke: resolveColor('--grid') } };
+  const axis = {
+    stroke: resolveColor('--pf-t--global--text--color--subtle'),
+    font: `12px ${getComputedStyle(element).fontFamily}`,
+    grid: { stroke: resolveColor('--grid'), width: 1 },
+    ticks: { show: false },
+    gap: 10,
+  };
   return {
     width: element.clientWidth,
     height: HEIGHT,
-    scales: { y: { range: (_, __, max) => [0, Math.max(1, max * 1.1)] } },
+    padding: [8, 28, 0, 0],
+    cursor: { y: false, drag: { x: false } },
+    scales: {
+      x: { range: ({ data: [times] }) => fitTimeAxis(times[0], times[times.length - 1]) },
+      // An idle device gets an axis up to 1 KiB/s or about 1 ms, so that the labels differ.
+      y: { range: (_, __, max) => [0, max > 0 ? max * 1.1 : 1024] },
+    },
     axes: [
-      axis,
       {
         ...axis,
-        size: 80,
+        size: 32,
+        space: 90,
+        values: (_, ticks, __, ___, stepSeconds) =>
+          ticks.map((time) =>
+            (stepSeconds < 60 ? SECOND_FORMAT : MINUTE_FORMAT).format(time * 1000),
+          ),
+      },
+      {
+        ...axis,
+        size: 76,
         values: (_, ticks) => ticks.map(formatValue),
         ...(steps !== undefined && { incrs: steps }),
       },
     ],
     series: [
-      {},
+      {
+        value: (_, time: number | null) =>
+          time === null ? '-' : SECOND_FORMAT.format(time * 1000),
+      },
       ...labels.map((label, i) => ({
         label,
         stroke: resolveColor(LINE_COLORS[i % LINE_COLORS.length] ?? ''),
-        width: i === 0 ? 2 : 1,
+        width: i === 0 ? 2.5 : 1.5,
+        // Without a point, a sample between two gaps would be invisible.
+        points: { show: true, size: 3 },
         value: (_: uPlot, value: number | null) => (value === null ? '-' : formatValue(value)),
       })),
     ],

@@ -4,6 +4,7 @@
  * Cockpit session, with administrative access if the user has turned that on.
  */
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/messages.ts';
+import { fromReplyError, type ReplyError } from '../../core/control/reply.ts';
 import { PendingCalls } from '../client/pending-calls.ts';
 
 /** The part of the channel API of Cockpit's base1/cockpit.js that this page uses. */
@@ -29,18 +30,13 @@ declare const cockpit: {
 
 const DEFAULT_CONTROL_SOCKET = '/run/dmiod/control.sock';
 
-const PROBLEM_MESSAGES: Readonly<Record<string, string>> = {
-  'access-denied':
-    'Viewing mirrors requires administrative access. Turn it on at the top of the page.',
-  'not-found': 'dmiod is not running. To start it, run: systemctl start dmiod',
-  disconnected: 'The connection to this host was lost.',
-};
-
 /**
  * A client for the daemon's control protocol over a Cockpit channel. The first call opens the
  * channel, and the first call after a failure opens a new channel.
  */
 export class CockpitClient {
+  /** Cockpit's error code, such as `access-denied`, if the channel is closed. Otherwise null. */
+  closeProblem: string | null = null;
   private readonly calls = new PendingCalls();
   private channel: Channel | null = null;
   /** The path of the control socket, which is looked up once. */
@@ -63,14 +59,16 @@ export class CockpitClient {
    * closed channel rejects all pending calls.
    */
   private openChannel(path: string): Channel {
+    this.closeProblem = null;
     const channel = cockpit.channel({ payload: 'stream', unix: path, superuser: 'try' });
     channel.addEventListener('message', (_, text) => {
       const problem = this.calls.receive(text);
       if (problem !== null) channel.close();
     });
-    channel.addEventListener('close', (_, closeInfo) => {
+    channel.addEventListener('close', (_, { problem = 'disconnected', message }) => {
       this.channel = null;
-      this.calls.rejectAll(formatCloseReason(closeInfo));
+      this.closeProblem = problem;
+      this.calls.rejectAll(message ?? problem);
     });
     return channel;
   }
@@ -78,23 +76,32 @@ export class CockpitClient {
 
 /**
  * Runs `dmio` on the host, with administrative access if the Cockpit session has it, and returns
- * the standard output.
- * @throws Error with the message that `dmio` or Cockpit reported.
+ * the warnings in the command's result. No shell is involved.
+ * @throws ControlError with the error that `dmio` reported, or Error if `dmio` could not run.
  */
-export async function runDmio(args: readonly string[]): Promise<string> {
+export async function runDmio(args: readonly string[]): Promise<readonly string[]> {
+  let output: string;
+  // Cockpit's own promise class never settles if a `catch` callback throws, so use `await`.
   try {
-    return await cockpit.spawn(['dmio', ...args], { superuser: 'try', err: 'message' });
-  } catch (error) {
-    throw new Error(formatCloseReason(error as CloseInfo).replace(/^dmio: /, ''));
+    output = await cockpit.spawn(['dmio', '--json', ...args], { superuser: 'try', err: 'message' });
+  } catch (closeInfo) {
+    throw parseDmioError(closeInfo as CloseInfo);
   }
+  const { warnings = [], warning = null } = JSON.parse(output) as {
+    readonly warnings?: readonly string[];
+    readonly warning?: string | null;
+  };
+  return warning === null ? warnings : [warning];
 }
 
-/**
- * Returns advice for a well-known Cockpit error code, and otherwise the reported message or the
- * code itself.
- */
-function formatCloseReason({ problem = 'disconnected', message }: CloseInfo): string {
-  return PROBLEM_MESSAGES[problem] ?? message ?? problem;
+/** Returns the error of a failed `dmio --json`, which is the last line of its standard error. */
+function parseDmioError({ problem, message = '' }: CloseInfo): Error {
+  try {
+    const lastLine = message.trim().split('\n').at(-1) ?? '';
+    return fromReplyError((JSON.parse(lastLine) as { error: ReplyError }).error);
+  } catch {
+    return new Error(`Cannot run dmio: ${message === '' ? (problem ?? 'unknown error') : message}`);
+  }
 }
 
 /**

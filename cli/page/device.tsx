@@ -1,126 +1,212 @@
 /**
- * The section for one device on dmiod's Cockpit web page. The section always shows the device's
- * state and legs (the copies of a RAID 1 mirror's data). A section that is open (expanded) also
- * shows action buttons and details.
+ * The cards that dmiod's Cockpit page shows for the open device: a summary, the legs (the copies of
+ * a RAID 1 mirror's data), the I/O charts, the snapshots, the options and the recent events.
  */
-import type { ComponentChildren } from 'preact';
-import { memo } from 'preact/compat';
 import { formatBytes } from '../../core/base/units.ts';
 import type {
   DeviceDetails,
   DeviceStatus,
-  LegStatus,
+  EventStatus,
   ResyncStatus,
+  ScrubStatus,
 } from '../../core/control/status.ts';
-import { formatLatency } from '../format/stats.ts';
-import { formatHealth } from '../format/health.ts';
-import { sortByIndex, formatCoverage, formatProgressParts } from '../format/text.ts';
-import { Actions, getLegActions } from './actions.tsx';
-import { Details } from './details.tsx';
+import { formatScrubSummary } from '../format/scrub-resync.ts';
+import { formatCoverage, formatProgressParts } from '../format/text.ts';
+import { getDeviceActions, getOptionsAction } from './actions.ts';
+import { Charts } from './chart.tsx';
+import { Actions } from './dialog.tsx';
+import { Legs } from './legs.tsx';
+import { RegionMap } from './map.tsx';
+import { formatOptionValue, getOptionLabel, listDeviceOptions } from './options.ts';
+import { capitalize, Fact, HealthLabel, Path, Section, Time } from './parts.tsx';
+import {
+  CardBody,
+  DescriptionList,
+  Grid,
+  GridItem,
+  Progress,
+  Stack,
+  Table,
+  Tbody,
+  Td,
+  Tr,
+} from './patternfly.ts';
+import { getDeviceSeverity } from './severity.ts';
+import { Snapshots } from './snapshots.tsx';
+import { Transfers } from './transfers.tsx';
 
 interface DeviceProps {
   readonly device: DeviceStatus;
-  readonly isOpen: boolean;
-  /**
-   * The details to display in the device's section, or null if the section is not open or the
-   * details have not arrived yet.
-   */
+  /** Null until the daemon has sent the details. */
   readonly details: DeviceDetails | null;
-  /**
-   * True if the top of the page already shows this device's health summary, so that the section
-   * omits the summary.
-   */
-  readonly isHealthShownAbove: boolean;
 }
 
-/**
- * Renders a device's section. The component is memoized, so that only sections with changed props
- * are rendered again.
- */
-export const Device = memo(DeviceSection);
-
-/**
- * Renders the device's name, state, size, resync progress and legs. The name is a link that opens
- * or closes the section. An open section also has the health summary, the action buttons and the
- * details.
- */
-function DeviceSection({ device, isOpen, details, isHealthShownAbove }: DeviceProps) {
-  const { name, state, sizeBytes, legs, resync, checksumCoverage } = device;
-  const address = `#/${encodeURIComponent(name)}`;
+/** Renders all cards of a device. A card is omitted if the daemon has no data for it. */
+export function Device({ device, details }: DeviceProps) {
+  const { name, state, legs } = device;
+  const { map = null, history = null, checkpoints = null, events = [] } = details ?? {};
   return (
-    <section data-device={name} data-state={state} aria-label={name}>
-      <header>
-        <h2>
-          <a href={isOpen ? '#/' : address} aria-expanded={isOpen}>
-            {name}
-          </a>
-        </h2>
-        <span class={`state ${state}`}>{state}</span>
-        {sizeBytes !== null && <span>{formatBytes(sizeBytes)}</span>}
-        {checksumCoverage !== null && (
-          <span>{`checksums ${formatCoverage(checksumCoverage)}`}</span>
-        )}
-        {resync !== null && <Progress of={resync} />}
-      </header>
-      {isOpen && !isHealthShownAbove && <p>{formatHealth(device)}</p>}
-      <ul class="legs">
-        {sortByIndex(legs).map((leg) => (
-          <Leg key={leg.index} leg={leg}>
-            {isOpen && <Actions actions={getLegActions(name, leg)} subject={leg.leg} />}
-          </Leg>
-        ))}
-      </ul>
-      {isOpen && <Details device={device} details={details} />}
-    </section>
+    <Grid hasGutter component="section" data-device={name} data-state={state} aria-label={name}>
+      <Summary device={device} map={map} />
+      {legs.length > 0 && <Legs device={device} />}
+      {history !== null && <Charts history={history} />}
+      {legs.length > 0 && checkpoints !== null && (
+        <Snapshots device={device} checkpoints={checkpoints} />
+      )}
+      <GridItem lg={5}>
+        <Options device={device} />
+      </GridItem>
+      <GridItem lg={7}>
+        <Events events={events} />
+      </GridItem>
+    </Grid>
   );
 }
 
-interface LegProps {
-  readonly leg: LegStatus;
-  readonly children: ComponentChildren;
+/** Renders the device's health and main properties, any running resync or scrub, and the region map. */
+function Summary({ device, map }: { readonly device: DeviceStatus; readonly map: string | null }) {
+  const {
+    name,
+    sizeBytes,
+    uri,
+    connections,
+    attached,
+    mounts,
+    checksumCoverage,
+    resync,
+    scrub,
+    transfers,
+  } = device;
+  const places = [...attached, ...mounts.map(({ path }) => path)];
+  const isMirror = device.legs.length > 0;
+  const noCoverage = device.options.checksums === 'on' ? 'On' : 'Off';
+  return (
+    <Section
+      title={name}
+      label={<HealthLabel device={device} />}
+      actions={<Actions actions={getDeviceActions(device)} subject={name} />}
+    >
+      <CardBody>
+        <Stack hasGutter>
+          <DescriptionList isCompact className="facts">
+            <Fact term="Size">{sizeBytes === null ? 'Unknown' : formatBytes(sizeBytes)}</Fact>
+            <Fact term="Attached as">
+              {places.length === 0 ? 'Not attached' : <Path path={places.join(', ')} />}
+            </Fact>
+            <Fact term="NBD connections">{connections}</Fact>
+            {isMirror && (
+              <Fact term="Checksums">
+                {checksumCoverage === null
+                  ? noCoverage
+                  : capitalize(formatCoverage(checksumCoverage))}
+              </Fact>
+            )}
+            {isMirror && (
+              <Fact term="Last scrub">
+                <LastScrub scrub={scrub} />
+              </Fact>
+            )}
+            <Fact term="Last backup">
+              <Transfers transfers={transfers} kind="backup" hasDetails />
+            </Fact>
+            {transfers.some(({ kind }) => kind === 'replication') && (
+              <Fact term="Last replication">
+                <Transfers transfers={transfers} kind="replication" hasDetails />
+              </Fact>
+            )}
+            {uri !== null && (
+              <Fact term="NBD URI" className="wide">
+                <Path path={uri} />
+              </Fact>
+            )}
+          </DescriptionList>
+          {resync !== null && (
+            <TaskProgress title={resync.paused ? 'Resync (paused)' : 'Resync'} progress={resync} />
+          )}
+          {scrub?.state === 'running' && <TaskProgress title="Scrub" progress={scrub} />}
+          {map !== null && <RegionMap map={map} severity={getDeviceSeverity(device)} />}
+        </Stack>
+      </CardBody>
+    </Section>
+  );
 }
 
-/**
- * Renders the row of one leg: its state, path and index, and any read latency, out-of-sync amount
- * and explanation of the state. `children` holds the leg's action buttons.
- */
-function Leg({ leg, children }: LegProps) {
-  const { index, state, readLatencyUs, outOfSyncBytes, reason, note, replaces } = leg;
-  const details = [
-    replaces === null ? null : `replaces ${replaces}`,
-    readLatencyUs === null ? null : `read latency ${formatLatency(readLatencyUs)}`,
-    outOfSyncBytes === null || outOfSyncBytes === 0
-      ? null
-      : `${formatBytes(outOfSyncBytes)} out of sync`,
-    reason,
-    note,
-  ];
+/** Renders the time of the last complete scrub, and the outcome of the last scrub that ran. */
+function LastScrub({ scrub }: { readonly scrub: ScrubStatus | null }) {
+  if (scrub === null) return 'None';
   return (
-    <li data-leg={leg.leg} data-state={state}>
-      <div>
-        <span class={`state ${state}`}>{state}</span> <span class="path">{leg.leg}</span>{' '}
-        <span class="facts">
-          {`leg ${index}`}
-          {details.filter((fact) => fact !== null).map((fact) => `, ${fact}`)}
-        </span>
+    <>
+      {scrub.atMs !== null && <Time at={scrub.atMs} />}
+      <div className="subtle">
+        {scrub.state === 'running' ? 'Running now' : capitalize(formatScrubSummary(scrub))}
       </div>
-      {children}
-    </li>
+    </>
   );
 }
 
-interface ProgressProps {
-  readonly of: ResyncStatus;
+interface TaskProgressProps {
+  readonly title: string;
+  readonly progress: ResyncStatus | ScrubStatus;
 }
 
-/** Renders the progress of a resync. */
-function Progress({ of }: ProgressProps) {
+/** Renders the progress bar of a resync or scrub, with the rate and the remaining time. */
+function TaskProgress({ title, progress }: TaskProgressProps) {
   // Drop the first part, a text progress bar for terminals.
-  const [, ...parts] = formatProgressParts(of);
-  const label = [...parts, ...(of.paused ? ['paused'] : [])].join('  ');
+  const [, percent = '', ...amounts] = formatProgressParts(progress);
   return (
-    <span class="progress">
-      <progress max={of.totalBytes} value={of.doneBytes} aria-label="resync" /> {label}
-    </span>
+    <Progress
+      size="sm"
+      title={`${title}: ${amounts.join(', ')}`}
+      value={progress.doneBytes}
+      max={Math.max(1, progress.totalBytes)}
+      label={percent}
+      valueText={percent}
+    />
+  );
+}
+
+function Options({ device }: { readonly device: DeviceStatus }) {
+  const action = getOptionsAction(device);
+  return (
+    <Section
+      title="Options"
+      actions={action.fields?.length !== 0 && <Actions actions={[action]} subject={device.name} />}
+    >
+      <CardBody>
+        <DescriptionList isCompact isHorizontal termWidth="16ch">
+          {listDeviceOptions(device).map((option) => (
+            <Fact key={option.key} term={getOptionLabel(option)}>
+              {formatOptionValue(option, device.options)}
+            </Fact>
+          ))}
+        </DescriptionList>
+      </CardBody>
+    </Section>
+  );
+}
+
+/** Renders the events, newest first. */
+function Events({ events }: { readonly events: readonly EventStatus[] }) {
+  return (
+    <Section title="Events">
+      {events.length === 0 ? (
+        <CardBody className="subtle">No events since dmiod was started.</CardBody>
+      ) : (
+        <div className="events" tabIndex={0} role="group" aria-label="Events">
+          <Table variant="compact" aria-label="Events">
+            <Tbody>
+              {events.toReversed().map(({ seq, time, message }) => (
+                <Tr key={seq}>
+                  <Td modifier="fitContent">
+                    <Time at={time} />
+                  </Td>
+                  <Td>{message}</Td>
+                </Tr>
+              ))}
+            </Tbody>
+          </Table>
+        </div>
+      )}
+    </Section>
   );
 }

@@ -1,28 +1,39 @@
 /**
  * The entry point of dmiod's page in Cockpit, the web console for Linux servers. The page lists all
- * devices of the RAID 1 daemon, and one device can be open (expanded) to show details.
+ * devices of the RAID 1 daemon, and one device can be open, which shows its details above the list.
  *
  * A `SharedPoll` fetches the data once per second on behalf of all browser tabs. Each tab
  * subscribes to the device that it has open, so that the poll includes the details of that device.
  */
-import { render } from 'preact';
-import { useEffect, useState } from 'preact/hooks';
+import { useEffect, useState } from 'react';
+import { createRoot } from 'react-dom/client';
+import { needsAttention } from '../../core/control/redundancy.ts';
 import type { DeviceDetails, DeviceStatus } from '../../core/control/status.ts';
-import { formatHealthLines, selectSummarizedDevices } from '../format/health.ts';
+import { formatHealth, formatHealthLines } from '../format/health.ts';
+import { plainText, pluralize } from '../format/text.ts';
+import { CREATE_MIRROR } from './actions.ts';
 import { CockpitClient } from './cockpit.ts';
+import { DeviceList } from './device-list.tsx';
 import { Device } from './device.tsx';
+import { Actions, DialogHost } from './dialog.tsx';
+import { Connecting, NoDevices, NotConnected, type ConnectionError } from './empty-states.tsx';
+import { Alert, Breadcrumb, BreadcrumbItem, Card, Flex, Grid, Title } from './patternfly.ts';
+import { getDeviceSeverity, type Severity } from './severity.ts';
 import { SharedPoll } from './shared-poll.ts';
-import { followTheme } from './style.ts';
-import { plainText } from '../format/text.ts';
+import { followTheme } from './theme.ts';
 
 interface Overview {
   /** The status of all devices, or null if the daemon has not answered. */
   readonly devices: readonly DeviceStatus[] | null;
-  /** The region map, I/O history and events of each device that a tab has open. */
+  /** The region map, I/O history, snapshots and events of each device that a tab has open. */
   readonly details: readonly DeviceDetails[];
   /** The reason why the last poll failed, or null if the poll succeeded. */
-  readonly connectionError: string | null;
+  readonly connectionError: ConnectionError | null;
 }
+
+/** Limits the alerts, so that a disk that many mirrors share does not fill the page when it fails. */
+const MAX_ALERTS = 4;
+const WORST_FIRST: readonly Severity[] = ['danger', 'warning', 'info', 'success'];
 
 const daemon = new CockpitClient();
 const poll = new SharedPoll('dmiod', fetchOverview);
@@ -35,24 +46,31 @@ async function fetchOverview(open: string[]): Promise<Overview> {
   try {
     return { ...(await daemon.call('overview', { open })), connectionError: null };
   } catch (error) {
-    const connectionError = error instanceof Error ? error.message : String(error);
-    return { devices: null, details: [], connectionError };
+    const message = error instanceof Error ? error.message : String(error);
+    return {
+      devices: null,
+      details: [],
+      connectionError: { problem: daemon.closeProblem, message },
+    };
   }
 }
 
 /**
- * Returns the device name in the URL fragment (`#/NAME`), or null. The open device is kept in the
- * URL so that users can share a link to the device.
+ * Returns the device name in the URL fragment (`#/NAME`), or null if the fragment is malformed. The
+ * open device is kept in the URL so that users can share a link to the device.
  */
 function getDeviceFromUrl(): string | null {
-  const name = decodeURIComponent(location.hash.replace(/^#\/?/, ''));
-  return name === '' ? null : name;
+  try {
+    return decodeURIComponent(location.hash.replace(/^#\/?/, ''));
+  } catch {
+    return null;
+  }
 }
 
 /**
- * Merges a poll result into the displayed data. The previous device list is kept if the poll
- * failed. The previous details of this tab's open device are kept if the result has none for that
- * device.
+ * Merges a poll result into the displayed data. The previous details of this tab's open device are
+ * kept if the result has none for that device. After a failed poll, no devices are shown, because
+ * an outdated "healthy" would mislead.
  */
 function mergeOverview(
   before: Overview,
@@ -62,15 +80,15 @@ function mergeOverview(
     ({ name }) => !details.some((updated) => updated.name === name),
   );
   return {
-    devices: devices?.map(reuseIfUnchanged) ?? before.devices,
+    devices: devices?.map(reuseIfUnchanged) ?? null,
     details: [...details, ...notUpdated.filter(({ name }) => name === poll.subscription)],
     connectionError,
   };
 }
 
 /**
- * Starts the polling, and renders any connection error, the health summary and a section for each
- * device. The URL selects the open device. If there is only one device, that device is always open.
+ * Starts the polling, and renders the health summary, the open device and the other devices. The
+ * URL selects the open device. If there is only one device, that device is always open.
  */
 function Page() {
   const [overview, setOverview] = useState<Overview>({
@@ -80,37 +98,96 @@ function Page() {
   });
   const [urlDevice, setUrlDevice] = useState(getDeviceFromUrl);
   const { devices, details, connectionError } = overview;
-  const open = devices?.length === 1 ? (devices[0]?.name ?? null) : urlDevice;
-  useEffect(() => poll.subscribe(open), [open]);
+  const open = devices?.find(({ name }) => name === urlDevice || devices.length === 1);
+  const others = devices?.filter((device) => device !== open) ?? [];
+  useEffect(() => poll.subscribe(open?.name ?? null), [open?.name]);
   useEffect(() => {
     poll.start((fresh) => setOverview((before) => mergeOverview(before, fresh)));
-    addEventListener('hashchange', () => setUrlDevice(getDeviceFromUrl()));
+    addEventListener('hashchange', () => {
+      setUrlDevice(getDeviceFromUrl());
+      scrollTo(0, 0);
+    });
   }, []);
-  const healthLines = devices === null ? [] : formatHealthLines(devices).map(plainText);
-  const summarized = new Set(selectSummarizedDevices(devices ?? []));
-  const openDetails = details.find(({ name }) => name === open) ?? null;
+  const hasDevices = devices !== null && devices.length > 0;
+  return (
+    <Grid hasGutter component="div" role="main" className="page">
+      {open !== undefined && others.length > 0 && (
+        <Breadcrumb>
+          <BreadcrumbItem to="#/">All devices</BreadcrumbItem>
+          <BreadcrumbItem isActive>{open.name}</BreadcrumbItem>
+        </Breadcrumb>
+      )}
+      <Flex
+        justifyContent={{ default: 'justifyContentSpaceBetween' }}
+        alignItems={{ default: 'alignItemsCenter' }}
+      >
+        <Title headingLevel="h1">Mirrors</Title>
+        {hasDevices && <Actions actions={[CREATE_MIRROR]} variant="primary" />}
+      </Flex>
+      <Grid role="status" className="alerts">
+        {hasDevices ? (
+          <HealthAlerts devices={devices} open={open} />
+        ) : (
+          <Card>
+            {connectionError !== null && <NotConnected error={connectionError} />}
+            {connectionError === null && (devices === null ? <Connecting /> : <NoDevices />)}
+          </Card>
+        )}
+      </Grid>
+      {open !== undefined && (
+        <Device
+          key={open.name}
+          device={open}
+          details={details.find(({ name }) => name === open.name) ?? null}
+        />
+      )}
+      {others.length > 0 && (
+        <DeviceList title={open === undefined ? 'Devices' : 'Other devices'} devices={others} />
+      )}
+    </Grid>
+  );
+}
+
+interface HealthAlertsProps {
+  readonly devices: readonly DeviceStatus[];
+  readonly open: DeviceStatus | undefined;
+}
+
+/**
+ * Renders the sentences with which `dmio status` begins: one for each device that needs attention,
+ * or else one for all devices. The open device comes first, and then the most severe problems.
+ */
+function HealthAlerts({ devices, open }: HealthAlertsProps) {
+  const rank = (device: DeviceStatus) =>
+    device === open ? -1 : WORST_FIRST.indexOf(getDeviceSeverity(device));
+  const troubled = devices.filter(needsAttention).sort((a, b) => rank(a) - rank(b));
+  if (troubled.length === 0) {
+    return (
+      <Alert
+        isInline
+        variant="success"
+        component="p"
+        title={formatHealthLines(devices).map(plainText).join(' ')}
+      />
+    );
+  }
   return (
     <>
-      <h1>Mirrors</h1>
-      <div role="status">
-        {connectionError !== null && <p class="error">{connectionError}</p>}
-        {healthLines.map((sentence) => (
-          <p key={sentence}>{sentence}</p>
-        ))}
-        {devices?.length === 0 && (
-          <p>There are no devices. To learn how to create one, run: dmio create --help</p>
-        )}
-        {devices === null && connectionError === null && <p>Connecting to dmiod...</p>}
-      </div>
-      {devices?.map((device) => (
-        <Device
+      {troubled.slice(0, MAX_ALERTS).map((device) => (
+        <Alert
           key={device.name}
-          device={device}
-          isOpen={device.name === open}
-          details={device.name === open ? openDetails : null}
-          isHealthShownAbove={summarized.has(device)}
+          isInline
+          variant={getDeviceSeverity(device)}
+          component="p"
+          title={formatHealth(device)}
         />
       ))}
+      {troubled.length > MAX_ALERTS && (
+        <p>
+          The table shows {pluralize(troubled.length - MAX_ALERTS, 'more device')} in need of
+          attention.
+        </p>
+      )}
     </>
   );
 }
@@ -119,7 +196,7 @@ const deviceCache = new Map<string, { readonly text: string; readonly device: De
 
 /**
  * Returns the cached status object of a device if the content is unchanged, and otherwise caches
- * and returns `device`. The memoized `Device` component compares props by identity, so a change to
+ * and returns `device`. The memoized rows of `DeviceList` compare props by identity, so a change to
  * one of 200 devices renders only that device again.
  */
 function reuseIfUnchanged(device: DeviceStatus): DeviceStatus {
@@ -131,5 +208,11 @@ function reuseIfUnchanged(device: DeviceStatus): DeviceStatus {
 }
 
 followTheme();
-const page = document.getElementById('page');
-if (page !== null) render(<Page />, page);
+const root = document.getElementById('page');
+if (root !== null) {
+  createRoot(root).render(
+    <DialogHost>
+      <Page />
+    </DialogHost>,
+  );
+}

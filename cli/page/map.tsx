@@ -3,7 +3,9 @@
  * one bit of the write-intent bitmap covers. The daemon sends the map as a string in which each
  * character gives the state of a group of consecutive regions (see core/mirror/status-map.ts).
  */
-const ROWS = 8;
+import type { Severity } from './severity.ts';
+
+const ROWS = 4;
 
 /** Each character of the map, with its CSS class and its text in the legend. */
 const KINDS: readonly (readonly [letter: string, kind: string, label: string])[] = [
@@ -16,9 +18,16 @@ const KINDS: readonly (readonly [letter: string, kind: string, label: string])[]
 
 /**
  * Renders the map as a grid with one colored cell per character, and a legend with the percentage
- * of each state that occurs.
+ * of each state that occurs. Out-of-sync regions take the color of the device's `severity`, so
+ * that they are red only if the mirror has lost its redundancy.
  */
-export function RegionMap({ map }: { readonly map: string }) {
+export function RegionMap({
+  map,
+  severity,
+}: {
+  readonly map: string;
+  readonly severity: Severity;
+}) {
   const columns = Math.ceil(map.length / ROWS);
   const found = KINDS.map(([letter, kind, label]) => {
     return {
@@ -32,23 +41,23 @@ export function RegionMap({ map }: { readonly map: string }) {
     .map(({ label, count }) => `${formatPercent(count, map.length)} ${label}`)
     .join(', ');
   return (
-    <figure>
+    <figure className="regions" data-severity={severity}>
       <svg
         role="img"
         aria-label={`Regions: ${summary}`}
-        class="map"
         data-map={map}
         viewBox={`0 0 ${columns} ${Math.ceil(map.length / columns)}`}
         preserveAspectRatio="none"
       >
         {found.map(({ kind, path }) => (
-          <path key={kind} class={kind} d={path} />
+          <path key={kind} className={kind} d={path} />
         ))}
       </svg>
-      <figcaption>
+      <figcaption className="subtle">
+        <span>Regions:</span>
         {found.map(({ kind, label, count }) => (
           <span key={kind}>
-            <i class={kind} /> {formatPercent(count, map.length)} {label}
+            <i className={kind} /> {formatPercent(count, map.length)} {label}
           </span>
         ))}
       </figcaption>
@@ -63,7 +72,7 @@ export function RegionMap({ map }: { readonly map: string }) {
 function buildSvgPath(map: string, letter: string, columns: number): string {
   let path = '';
   for (let i = map.indexOf(letter); i >= 0; i = map.indexOf(letter, i + 1)) {
-    path += `M${i % columns} ${Math.floor(i / columns)}h.9v.85h-.9z`;
+    path += `M${i % columns} ${Math.floor(i / columns)}h.85v.85h-.85z`;
   }
   return path;
 }

@@ -15,6 +15,11 @@ import { pollUntil } from '../support/util/poll.ts';
 /** A running cockpit-ws server and a headless browser. */
 export class Cockpit {
   readonly browser: Browser;
+  /**
+   * The uncaught exceptions, console errors and requests to other hosts of all pages. The console
+   * errors include missing files and violations of Cockpit's content security policy.
+   */
+  readonly problems: string[] = [];
   private readonly server: TestProcess;
   private readonly address: string;
 
@@ -46,7 +51,10 @@ export class Cockpit {
       SSH_AUTH_SOCK: join(dir, 'no-agent'),
     };
     const args = ['--local-session=cockpit-bridge', '--address=127.0.0.1', `--port=${port}`];
-    const child = spawn('/usr/lib/cockpit/cockpit-ws', args, { cwd: dir, env });
+    // Root gives up its right to ignore file permissions, so that a test can deny access to the socket.
+    const privileges = process.getuid?.() === 0 ? ['--bounding-set=-dac_override'] : [];
+    const command = [...privileges, '/usr/lib/cockpit/cockpit-ws', ...args];
+    const child = spawn('setpriv', command, { cwd: dir, env });
     const server = new TestProcess(dir, [], [], child);
     const origin = `http://127.0.0.1:${port}`;
     const isServing = (): Promise<boolean> =>
@@ -71,6 +79,19 @@ export class Cockpit {
     const page = await this.browser.newPage({ type: 'window' });
     // Rely on the test's own timeout, because the machine may be busy.
     page.setDefaultTimeout(0);
+    page.on('pageerror', (error) => this.problems.push(String(error)));
+    page.on('console', (message) => {
+      const source = message.location().url ?? '';
+      if (message.type() === 'error') this.problems.push(`${source}: ${message.text()}`);
+    });
+    page.on('request', (request) => {
+      const isLocal = /^(?:data:|http:\/\/127\.0\.0\.1:)/.test(request.url());
+      if (!isLocal) this.problems.push(`request for ${request.url()}`);
+    });
+    // Some errors are not exceptions, but Cockpit's shell shows "Ooops!" for them too.
+    await page.evaluateOnNewDocument(() =>
+      addEventListener('error', ({ message }) => console.error(message)),
+    );
     await page.setViewport({ width: 1280, height: 800 });
     await page.goto(`${this.address}#/${device}`);
     return page;

@@ -4,24 +4,40 @@
 // The page polls the daemon once a second. If it is open in several windows, one of them polls for
 // all. The region map is the page's picture of which parts of a mirror are in sync. `sandbox.ok`
 // runs a `dmio` command that must succeed.
-import { readFileSync, writeFileSync } from 'node:fs';
+import { chmodSync, mkdirSync, readFileSync, writeFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Page } from 'puppeteer-core';
 
+import { OPTION_LIST } from '../../core/control/options.ts';
 import { createFaultyLeg } from '../support/process/faulty-leg.ts';
 import { Cockpit } from './cockpit.ts';
+import {
+  click,
+  fill,
+  openDialog,
+  OVERWRITE,
+  submit,
+  SUBMIT,
+  submitRefused,
+  waitForText,
+} from './dialogs.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { DAEMON_ARGS, isReady, startProgram, startDaemon } from '../support/process/programs.ts';
 import { runSync } from '../support/process/run.ts';
 import { startFioTraffic } from '../support/process/fio-traffic.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
+/** Matches everything that the page shows in PatternFly's color for danger. */
+const RED = ':is(.pf-m-danger, [data-severity=danger])';
+
 const sandbox = new Sandbox();
 let cockpit: Cockpit | null = null;
 afterEach(async () => {
   await cockpit?.stop();
+  const problems = cockpit?.problems ?? [];
   cockpit = null;
+  expect(problems).toEqual([]);
 });
 
 /**
@@ -41,6 +57,9 @@ interface PageGlobals {
   readonly requestTimes: number[];
   /** The region map at each animation frame. An `x` marks a part that is out of sync. */
   readonly maps: string[];
+  readonly axe: {
+    run(): Promise<{ violations: readonly { id: string; nodes: readonly { html: string }[] }[] }>;
+  };
 }
 
 /**
@@ -172,18 +191,12 @@ it('shows a leg failure under load promptly, replaces the leg from a dialog, and
   });
   // Slow the resync down so that its progress is visible.
   sandbox.ok('resync', 'data', '--min-rate', '1M', '--max-rate', '2M');
-  // Click the element instead of its coordinates, because a status update may move the button.
-  // Buttons inside a dialog do not move, so they need no such care.
-  await page.$eval(`button[aria-label='Replace: ${leg.path}']`, (button) => button.click());
-  await page.waitForSelector('dialog[open]');
-  await page.type('dialog input:not([type])', sandbox.path('new.img'));
-  await page.click('dialog button[type=submit]');
+  await openDialog(page, `Replace: ${leg.path}`);
+  await fill(page, 'leg', sandbox.path('new.img'));
   // The file does not exist, so the dialog shows the same error as the command line.
-  await page.waitForFunction(() =>
-    document.querySelector('dialog [role=alert]')?.textContent?.includes('--create'),
-  );
-  await page.click('dialog input[type=checkbox]');
-  await page.click('dialog button[type=submit]');
+  expect(await submitRefused(page)).toContain('--create');
+  await click(page, '#field-create');
+  await submit(page);
   await page.waitForSelector(`[data-leg$='new.img'][data-state=resyncing]`);
   // Wait until the map has shown at least four different amounts of out-of-sync data.
   await page.waitForFunction(() => {
@@ -201,67 +214,216 @@ it('shows a leg failure under load promptly, replaces the leg from a dialog, and
   expect(minInterval(await getRequestTimes(page))).toBeLessThan(1.5);
 });
 
-it('is accessible in narrow and wide windows, in both color schemes, and by keyboard', async () => {
+it('creates a mirror, takes a snapshot, replaces a failed leg and rolls back, by clicking', async () => {
+  // The name and a path contain characters that are special in HTML, URLs and shells.
+  const name = `<b>a&b "$(id)" 100%`;
+  const first = sandbox.path('a, --force.img');
+  const [second, spare] = [sandbox.path('b.img'), sandbox.path('spare.img')];
+  const page = await open();
+  await waitForText(page, '[role=status]', 'dmiod is not running');
   await startDaemon(sandbox.dir);
-  sandbox.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '16M');
+  await waitForText(page, '[role=status]', 'No mirrors');
+
+  await openDialog(page, 'Create mirror');
+  await fill(page, 'name', name);
+  await fill(page, 'legs', first);
+  await fill(page, 'legs-1', '--force');
+  await click(page, SUBMIT);
+  await waitForText(page, '#field-legs-help', 'Enter an absolute path');
+  await fill(page, 'legs-1', second);
+  expect(await submitRefused(page)).toContain(`${first} does not exist`);
+  expect(await page.$(OVERWRITE)).toBeNull();
+  await fill(page, 'size', '16M');
+  await fill(page, 'space', '8M');
+  await submit(page);
+  await page.waitForSelector('[data-device][data-state=in-sync]');
+  expect(await page.$eval('[data-device] h2', ({ textContent }) => textContent)).toBe(name);
+  expect(sandbox.getStatus(name)).toMatchObject({
+    sizeBytes: 16 * 2 ** 20,
+    legs: [{ leg: first }, { leg: second }],
+    options: { checksums: 'on' },
+    snapshots: { storeBytes: 8 * 2 ** 20 },
+  });
+
+  const qemuIo = (command: string) =>
+    runSync(sandbox.dir, 'qemu-io', '-f', 'raw', '-c', command, sandbox.getStatus(name).uri ?? '')
+      .code;
+  expect(qemuIo('write -P 1 0 1M')).toBe(0);
+  await openDialog(page, `Create snapshot: ${name}`);
+  await fill(page, 'name', 'mon');
+  await submit(page);
+  expect(qemuIo('write -P 2 0 1M')).toBe(0);
+  await waitForText(page, '[data-snapshot=mon]', '1 MiB');
+  await waitForText(page, '[data-device]', 'Cover 100 % of the written data');
+
+  // The spare contains a filesystem, which the page overwrites only after a confirmation.
+  expect(runSync(sandbox.dir, 'mke2fs', '-qt', 'ext4', spare, '32M').code).toBe(0);
+  const filesystem = readFileSync(spare);
+  sandbox.ok('leg', 'fail', name, second);
+  await page.waitForSelector(`[data-leg='${second}'][data-state=failed] ${RED}`);
+  await openDialog(page, `Replace: ${second}`);
+  expect(await page.$(OVERWRITE)).toBeNull();
+  await fill(page, 'leg', spare);
+  expect(await submitRefused(page)).toContain('ext4');
+  // A confirmation applies only to the leg that was refused.
+  await click(page, OVERWRITE);
+  await fill(page, 'leg', spare);
+  expect(await submitRefused(page)).toContain('ext4');
+  expect(readFileSync(spare).equals(filesystem)).toBe(true);
+  await click(page, OVERWRITE);
+  await submit(page);
+  await page.waitForSelector(`[data-leg='${second}']`, { hidden: true });
+  expect(sandbox.getStatus(name)).toMatchObject({
+    state: 'in-sync',
+    legs: [{ leg: first }, { leg: spare }],
+  });
+  expect(sandbox.readLegData(spare, 2 ** 20).equals(Buffer.alloc(2 ** 20, 2))).toBe(true);
+
+  await openDialog(page, 'Roll back: mon');
+  expect(qemuIo('read -P 2 0 1M')).toBe(0);
+  await submit(page);
+  expect(qemuIo('read -P 1 0 1M')).toBe(0);
+  await openDialog(page, 'Remove: mon');
+  await submit(page);
+  expect(sandbox.getStatus(name).snapshots).toMatchObject({ count: 0, bookmarks: 1 });
+  await page.waitForSelector('[data-snapshot=mon][data-kind=bookmark]');
+});
+
+it('mirrors existing data, changes options, shows the last backup, and is not red during a planned replacement', async () => {
+  await startDaemon(sandbox.dir);
+  const [source, target] = [sandbox.path('a.img'), sandbox.path('b.img')];
+  for (const leg of [source, target])
+    expect(runSync(sandbox.dir, 'mke2fs', '-qt', 'ext4', leg, '16M').code).toBe(0);
+  const content = readFileSync(source);
+  chmodSync(sandbox.path('control.sock'), 0);
+  const page = await open();
+  await waitForText(page, '[role=status]', 'Administrative access is required');
+  chmodSync(sandbox.path('control.sock'), 0o600);
+
+  await openDialog(page, 'Create mirror');
+  await fill(page, 'name', 'data');
+  await fill(page, 'legs', source);
+  await fill(page, 'legs-1', target);
+  await click(page, '#field-from');
+  await click(page, '#field-checksums');
+  await click(page, '#field-preallocate');
+  expect(await submitRefused(page)).toContain(
+    `Overwrite the existing data on ${target} with the content of ${source}`,
+  );
+  await click(page, OVERWRITE);
+  await submit(page);
+  await page.waitForSelector('[data-device=data][data-state=in-sync]');
+  expect(sandbox.readLegData(target, content.length).equals(content)).toBe(true);
+  const { options } = sandbox.getStatus('data');
+  expect(options).toMatchObject({ checksums: 'off', preallocate: true });
+
+  await openDialog(page, 'Change options: data');
+  const ids = await page.$$eval('[role=dialog] :is(input, select)', (inputs) =>
+    inputs.map(({ id }) => id),
+  );
+  const changeable = OPTION_LIST.filter(({ change }) => change !== 'never');
+  expect(ids).toEqual(changeable.map(({ key }) => `field-${key}`));
+  await fill(page, 'legTimeout', `${target}=7`);
+  await fill(page, 'resyncMaxRate', '1K');
+  await fill(page, 'resyncMinRate', '1K');
+  await click(page, '#field-verifyReads');
+  await page.select('#field-onPeerLoss', 'wait');
+  await submit(page);
+  expect(sandbox.getStatus('data').options).toEqual({
+    ...options,
+    legTimeout: [`${target}=7`],
+    resyncMaxRate: 1024,
+    resyncMinRate: 1024,
+    verifyReads: true,
+    checksums: 'on',
+    onPeerLoss: 'wait',
+  });
+
+  mkdirSync(sandbox.path('backups'));
+  sandbox.ok('backup', 'data', 'backups');
+  await waitForText(page, '[data-transfer=backup]', ` ago  ${sandbox.path('backups')}`);
+
+  // The low resync rate keeps the replacement running.
+  sandbox.ok('leg', 'replace', 'data', target, 'new.img', '--create');
+  await page.waitForSelector(`[data-device=data]:has([data-state=resyncing]) [data-map*=x]`);
+  expect(await page.$(RED)).toBeNull();
+  sandbox.ok('leg', 'fail', 'data', 'new.img');
+  await page.waitForSelector('[data-leg][data-state=failed]');
+  expect(await page.$(RED)).toBeNull();
+  sandbox.ok('leg', 'fail', 'data', target);
+  await page.waitForSelector(`[role=status] ${RED}`);
+});
+
+/** Returns axe-core's findings for the page or its open dialog, and whether the page is too wide. */
+function findAccessibilityProblems(page: Page): Promise<string[]> {
+  return page.evaluate(async () => {
+    // A color in the middle of a transition could have too little contrast.
+    await Promise.allSettled(document.getAnimations().map(({ finished }) => finished));
+    const { violations } = await (globalThis as unknown as PageGlobals).axe.run();
+    const isWide = document.documentElement.scrollWidth > innerWidth;
+    return [
+      ...violations.map(({ id, nodes }) => `${id}: ${nodes.map(({ html }) => html).join()}`),
+      ...(isWide ? ['wider than the window'] : []),
+    ];
+  });
+}
+
+it('is accessible in narrow and wide windows, in both themes, with dialogs, and by keyboard', async () => {
+  await startDaemon(sandbox.dir);
+  sandbox.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '16M', '--assume-clean');
+  sandbox.ok('create', 'x'.repeat(100), '--mirror', 'c.img', 'd.img', '--size', '16M');
+  sandbox.ok('snapshot', 'create', 'data@mon');
   sandbox.ok('leg', 'fail', 'data', 'b.img');
   const page = await open('data');
-  const axe = readFileSync(createRequire(import.meta.url).resolve('axe-core'), 'utf8');
-  for (const width of [400, 1280]) {
-    for (const value of ['light', 'dark']) {
-      await page.setViewport({ width, height: 800 });
-      await page.emulateMediaFeatures([{ name: 'prefers-color-scheme', value }]);
-      await page.reload();
-      await page.waitForSelector('.uplot');
-      await page.evaluate(axe);
-      const problems = await page.evaluate(async () => {
-        const { axe: axeCore } = globalThis as unknown as {
-          axe: {
-            run(): Promise<{
-              violations: readonly { id: string; nodes: readonly { html: string }[] }[];
-            }>;
-          };
-        };
-        const { violations } = await axeCore.run();
-        const isWide = document.documentElement.scrollWidth > innerWidth;
-        return [
-          ...violations.map(({ id, nodes }) => `${id}: ${nodes.map(({ html }) => html).join()}`),
-          ...(isWide ? ['wider than the window'] : []),
-        ];
-      });
-      expect({ width, colorScheme: value, problems }).toEqual({
-        width,
-        colorScheme: value,
-        problems: [],
-      });
-    }
+  await page.waitForSelector('.uplot');
+  await page.evaluate(readFileSync(createRequire(import.meta.url).resolve('axe-core'), 'utf8'));
+  // Cockpit's shell stores the theme from another document, which `shell` stands in for.
+  const shell = await open();
+  const cases = [
+    { width: 400, theme: 'light', scheme: 'dark', dialog: 'Roll back: mon' },
+    { width: 400, theme: 'dark', scheme: 'light', dialog: 'Create mirror' },
+    { width: 1280, theme: 'auto', scheme: 'light', dialog: 'Create mirror' },
+    { width: 1280, theme: 'auto', scheme: 'dark', dialog: 'Change options: data' },
+  ];
+  for (const { width, theme, scheme, dialog } of cases) {
+    await page.setViewport({ width, height: 800 });
+    await page.emulateMediaFeatures([{ name: 'prefers-color-scheme', value: scheme }]);
+    await shell.evaluate((value) => localStorage.setItem('shell:style', value), theme);
+    const isDark = (theme === 'auto' ? scheme : theme) === 'dark';
+    await page.waitForSelector(isDark ? 'html.pf-v6-theme-dark' : 'html:not(.pf-v6-theme-dark)');
+    const problems = await findAccessibilityProblems(page);
+    await openDialog(page, dialog);
+    // Submitting the empty form makes the error messages appear.
+    if (dialog === 'Create mirror') await click(page, SUBMIT);
+    problems.push(...(await findAccessibilityProblems(page)));
+    expect({ width, isDark, problems }).toEqual({ width, isDark, problems: [] });
+    await page.keyboard.press('Escape');
+    await page.waitForSelector('[role=dialog]', { hidden: true });
   }
+  const fonts = await page.evaluate(() =>
+    [...document.fonts].filter(({ status }) => status === 'loaded').map(({ family }) => family),
+  );
+  expect(fonts.sort()).toEqual(['Red Hat Display', 'Red Hat Mono', 'Red Hat Text']);
+
   // The text of a leg changes every second, and that must not move the leg's buttons.
-  const [before, after] = await page.$eval('.legs li', (leg) =>
-    ['', ', 1.5 MiB out of sync'].map((suffix) => {
-      leg.querySelector('.facts')?.append(suffix);
+  const [before, after] = await page.$eval('.legs [data-leg]', (leg) =>
+    ['', ' and 1.5 MiB more'].map((suffix) => {
+      leg.querySelector('[data-label="Out of sync"]')?.append(suffix);
       return leg.querySelector('button')?.getBoundingClientRect().x;
     }),
   );
   expect(after).toBe(before ?? NaN);
   // Re-add the leg using only the Tab and Enter keys.
-  const focused = (): Promise<string | null> =>
-    page.evaluate(() => document.activeElement?.getAttribute('aria-label') ?? null);
-  while ((await focused()) !== `Re-add: ${sandbox.path('b.img')}`) await page.keyboard.press('Tab');
-  await page.keyboard.press('Enter');
-  await page.waitForSelector('dialog[open]');
-  while (
-    !(await page.$eval(
-      'dialog',
-      (dialog) => dialog.querySelector('.go') === document.activeElement,
-    ))
-  ) {
-    await page.keyboard.press('Tab');
-  }
-  await page.keyboard.press('Enter');
+  const pressButton = async (selector: string): Promise<void> => {
+    while ((await page.$(`${selector}:focus`)) === null) await page.keyboard.press('Tab');
+    await page.keyboard.press('Enter');
+  };
+  await pressButton(`[aria-label='Re-add: ${sandbox.path('b.img')}']`);
+  await page.waitForSelector('[role=dialog] :focus');
+  await pressButton(SUBMIT);
   await page.waitForSelector('[data-device=data][data-state=in-sync]');
   // The dialog closes when its command returns, which can be after a poll has shown the new state.
-  await page.waitForFunction(() => document.querySelector('dialog') === null);
+  await page.waitForSelector('[role=dialog]', { hidden: true });
 });
 
 it('renders 200 devices with little CPU, and polls from only one of ten open pages', async () => {

@@ -1,5 +1,6 @@
-// `npm run pictures` regenerates docs/cockpit.png, a screenshot of dmiod's page in the Cockpit web
-// console. It shows a mirror under load while a new leg resyncs. The script runs its own daemon in
+// `npm run pictures` regenerates the screenshots of dmiod's page in the Cockpit web console:
+// docs/cockpit.png shows a mirror under load while a leg is being replaced, and
+// docs/cockpit-create.png shows a dialog in the dark theme. The script runs its own daemon in
 // DEMO_DIR, which must not exist and is deleted afterwards.
 import { execFileSync, spawn } from 'node:child_process';
 import { existsSync, mkdirSync, rmSync } from 'node:fs';
@@ -10,6 +11,7 @@ import { ROOT } from '../support/root.ts';
 import { DMIO, DMIOD } from '../support/process/test-process.ts';
 import { pollUntil } from '../support/util/poll.ts';
 import { Cockpit } from './cockpit.ts';
+import { fill, openDialog } from './dialogs.ts';
 
 /** The screenshot shows this path, so it is not a temporary directory with a random name. */
 const DEMO_DIR = '/srv/mirrors';
@@ -31,6 +33,8 @@ try {
   await pollUntil(() => existsSync(control), { intervalMs: 50 });
   dmio('create data --mirror a.img b.img --size 2G');
   dmio('create mail --mirror c.img d.img --size 1G');
+  dmio('wait data --in-sync');
+  dmio('snapshot create data@before-upgrade');
   const uri = `--uri=nbd+unix:///data?socket=${DEMO_DIR}/nbd.sock`;
   const job = [
     '--thread',
@@ -43,20 +47,37 @@ try {
   ];
   const time = [
     '--time_based',
-    `--runtime=${MINUTES * 60}`,
+    `--runtime=${(MINUTES + 1) * 60}`,
     '--size=1G',
     '--random_distribution=zipf',
   ];
   const load = spawn('fio', [...job, ...time], { cwd: DEMO_DIR, stdio: 'ignore' });
-  await sleep(MINUTES * 60_000 - 5000);
-  dmio('resync data --max-rate 100M');
+  await sleep(MINUTES * 60_000 - 30_000);
+  mkdirSync(join(DEMO_DIR, 'backup'));
+  dmio('backup data backup');
+  dmio('resync data --max-rate 20M');
   dmio('leg replace data b.img new.img --create');
   const cockpit = await Cockpit.start(DEMO_DIR);
   const page = await cockpit.open('data');
-  await page.setViewport({ width: 1000, height: 820 });
+  await page.setViewport({ width: 1120, height: 1560 });
   await page.waitForSelector('.uplot');
-  await sleep(2000);
-  await page.screenshot({ path: join(ROOT, 'docs/cockpit.png') });
+  await sleep(5000);
+  // End the picture below the snapshots.
+  const { bottom } = await page.$eval('table[aria-label=Snapshots]', (table) => ({
+    bottom: table.getBoundingClientRect().bottom,
+  }));
+  const clip = { x: 0, y: 0, width: 1120, height: Math.round(bottom) + 30 };
+  await page.screenshot({ path: join(ROOT, 'docs/cockpit.png'), clip });
+
+  await page.setViewport({ width: 1120, height: 850 });
+  await page.emulateMediaFeatures([{ name: 'prefers-color-scheme', value: 'dark' }]);
+  await openDialog(page, 'Create mirror');
+  await fill(page, 'name', 'vm');
+  await fill(page, 'legs', '/dev/sdb');
+  await fill(page, 'legs-1', 'nbd://backup/vm');
+  await fill(page, 'space', '20G');
+  await sleep(1000);
+  await page.screenshot({ path: join(ROOT, 'docs/cockpit-create.png') });
   await cockpit.stop();
   load.kill();
 } finally {

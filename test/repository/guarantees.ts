@@ -83,6 +83,10 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
       'page/page',
       'shows a leg failure under load promptly',
     ],
+    'the Cockpit page overwrites a leg only after a confirmation': [
+      'page/page',
+      'creates a mirror, takes a snapshot, replaces a failed leg',
+    ],
     'an idle daemon uses no CPU time': [
       'integration/idle',
       'uses almost no CPU while clients are idle',

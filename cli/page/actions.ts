@@ -1,0 +1,328 @@
+/**
+ * Declares what the user can do on the Cockpit page. An action describes a form and the `dmio`
+ * command that the form produces. dialog.tsx shows the form and runs the command.
+ *
+ * Names and paths are untrusted, whether the user types them or the daemon reports them. They reach
+ * `dmio` as separate arguments without a shell, and in positions where `dmio` cannot mistake them
+ * for options: as operands (see `toArguments`), or as `--option=VALUE`.
+ */
+import { formatBytes, parseSize, SIZE_FORMAT } from '../../core/base/units.ts';
+import { isLegUri } from '../../core/control/leg-name.ts';
+import { validateDeviceName } from '../../core/control/name.ts';
+import { OPTION_LIST, withDefaults } from '../../core/control/options.ts';
+import type { CheckpointInfo } from '../../core/control/snapshots.ts';
+import { chooseStoreBytes } from '../../core/control/snapshots.ts';
+import type { DeviceStatus, LegStatus } from '../../core/control/status.ts';
+import { splitList, type Field, type ReadField } from './fields.tsx';
+import { listDeviceOptions, toOptionField, toOptionFlags } from './options.ts';
+
+export interface Action {
+  /** The text of the button that opens the dialog, and of the button that runs the command. */
+  readonly label: string;
+  readonly title: string;
+  /** Explains the effect of the action. */
+  readonly description: string;
+  readonly fields?: readonly Field[];
+  /** True if the action discards data. */
+  readonly isDestructive?: boolean;
+  /** Returns the command for the values in the form, or null if there is nothing to do. */
+  readonly buildCommand: (read: ReadField) => Command | null;
+  /**
+   * Returns the text with which the user confirms `--force`, which the dialog offers only after the
+   * daemon has refused to overwrite data. Omitted if the action never overwrites a leg.
+   */
+  readonly describeOverwrite?: (read: ReadField) => string;
+  /** Returns the name of the device to open after the command has succeeded. */
+  readonly getDeviceToOpen?: (read: ReadField) => string;
+}
+
+interface Command {
+  /** The subcommand, such as `leg add`. */
+  readonly name: string;
+  readonly operands: readonly string[];
+  readonly options?: readonly string[];
+}
+
+/** Returns the arguments of `dmio`. If an operand looks like an option, `--` precedes the operands. */
+export function toArguments(
+  { name, operands, options = [] }: Command,
+  isForced: boolean,
+): string[] {
+  const flags = isForced ? [...options, '--force'] : options;
+  return operands.some((operand) => operand.startsWith('-'))
+    ? [...name.split(' '), ...flags, '--', ...operands]
+    : [...name.split(' '), ...operands, ...flags];
+}
+
+const flagIf = (flag: string, checkbox: string) => (checkbox === 'true' ? [flag] : []);
+const flagWith = (flag: string, value: string) => (value === '' ? [] : [`${flag}=${value}`]);
+
+/** Refuses a relative path, because the page has no working directory that the user could know. */
+function validateLeg(leg: string): string | undefined {
+  if (leg.startsWith('/') || isLegUri(leg)) return undefined;
+  return 'Enter an absolute path, such as /dev/sdc or /srv/a.img, or a URI, such as nbd://HOST/NAME.';
+}
+
+function validateOptionalSize(text: string): string | undefined {
+  return text === '' || parseSize(text) !== undefined ? undefined : `Expected ${SIZE_FORMAT}.`;
+}
+
+const CREATE_FILE: Field = {
+  id: 'create',
+  kind: 'checkbox',
+  label: 'Create the file if it does not exist',
+};
+const NEW_LEG: Field = {
+  id: 'leg',
+  kind: 'text',
+  label: 'File, block device or NBD URI',
+  placeholder: '/dev/sdc',
+  validate: validateLeg,
+};
+const describeLegOverwrite = (leg: string) => `Overwrite the existing data on ${leg}`;
+
+/** The checksums have a field of their own, because their default for a new mirror is "on". */
+const ADVANCED_OPTIONS = OPTION_LIST.filter(({ key }) => key !== 'checksums');
+const DEFAULT_OPTIONS = withDefaults({});
+
+export const CREATE_MIRROR: Action = {
+  label: 'Create mirror',
+  title: 'Create a mirror',
+  description:
+    'Each leg holds a full copy of the data. The mirror is usable immediately, while the first leg is copied to the others.',
+  fields: [
+    { id: 'name', kind: 'text', label: 'Name', placeholder: 'data', validate: validateDeviceName },
+    {
+      id: 'legs',
+      kind: 'list',
+      label: 'Legs',
+      itemLabel: 'Leg',
+      initial: '\n',
+      help: 'A file (/srv/a.img), a disk (/dev/sdb) or a remote leg (nbd://HOST/NAME).',
+      validate: (text) => {
+        const legs = splitList(text);
+        // `dmio create` would split a single argument at its commas.
+        if (legs.length === 1 && text.includes(',')) return 'Enter each leg in its own field.';
+        return (legs.length === 0 ? [''] : legs)
+          .map(validateLeg)
+          .find((error) => error !== undefined);
+      },
+    },
+    { id: 'from', kind: 'checkbox', label: 'Keep the data of the first leg (--from)' },
+    {
+      id: 'size',
+      kind: 'text',
+      label: 'Size',
+      placeholder: 'As large as the smallest leg allows',
+      help: 'For example 100G. Required to create leg files that do not exist.',
+      validate: validateOptionalSize,
+    },
+    {
+      id: 'space',
+      kind: 'text',
+      label: 'Snapshot space',
+      placeholder: 'None',
+      help: 'For example 20G. On disks, reserve it now. Leg files grow with the first snapshot.',
+      validate: validateOptionalSize,
+    },
+    {
+      id: 'checksums',
+      kind: 'checkbox',
+      label: 'Store checksums',
+      initial: 'true',
+      help: 'A scrub can then identify which leg is corrupt.',
+    },
+    ...ADVANCED_OPTIONS.map((option) => ({
+      ...toOptionField(option, DEFAULT_OPTIONS),
+      isAdvanced: true,
+    })),
+  ],
+  buildCommand: (read) => {
+    const legs = splitList(read('legs'));
+    return {
+      name: 'create',
+      operands: [read('name')],
+      options: [
+        ...legs.map((leg) => `--mirror=${leg}`),
+        ...flagIf(`--from=${legs[0] ?? ''}`, read('from')),
+        ...flagWith('--size', read('size')),
+        ...flagWith('--snapshot-space', read('space')),
+        ...(read('checksums') === 'true' ? [] : ['--checksums=off']),
+        ...toOptionFlags(ADVANCED_OPTIONS, DEFAULT_OPTIONS, read),
+      ],
+    };
+  },
+  describeOverwrite: (read) => {
+    const [first = '', ...others] = splitList(read('legs'));
+    if (others.length === 0) return `Create a new mirror from the content of ${first} anyway`;
+    return `${describeLegOverwrite(others.join(', '))} with the content of ${first}`;
+  },
+  getDeviceToOpen: (read) => read('name'),
+};
+
+/** Returns the actions for a device: scrub (mirrors only), grow, and either attach or detach. */
+export function getDeviceActions({ name, attached, legs }: DeviceStatus): readonly Action[] {
+  const scrub: Action = {
+    label: 'Scrub',
+    title: `Scrub ${name}`,
+    description:
+      'Reads and compares all in-sync legs. Client I/O has priority, so a scrub can take hours.',
+    fields: [{ id: 'repair', kind: 'checkbox', label: 'Repair mismatches' }],
+    buildCommand: (read) => ({
+      name: 'scrub',
+      operands: [name],
+      options: ['--background', ...flagIf('--repair', read('repair'))],
+    }),
+  };
+  const grow: Action = {
+    label: 'Grow',
+    title: `Grow ${name}`,
+    description:
+      'Grows the device into unused space on its legs. Then grow the filesystem with resize2fs or xfs_growfs.',
+    fields: [
+      {
+        id: 'size',
+        kind: 'text',
+        label: 'New size',
+        placeholder: 'As large as the legs allow',
+        help: 'A size, such as 200G, or an increment, such as +10G.',
+      },
+    ],
+    buildCommand: (read) => ({
+      name: 'resize',
+      operands: [name],
+      options: flagWith('--size', read('size')),
+    }),
+  };
+  const attach: Action = {
+    label: 'Attach',
+    title: `Attach ${name}`,
+    description:
+      'Makes the device available on this host as /dev/nbdN. It stays attached when dmiod restarts.',
+    buildCommand: () => ({ name: 'attach', operands: [name] }),
+  };
+  const detach: Action = {
+    label: 'Detach',
+    title: `Detach ${name}`,
+    description: `Disconnects ${attached.join(', ')}. Unmount any filesystems first.`,
+    buildCommand: () => ({ name: 'detach', operands: [name] }),
+  };
+  return [...(legs.length > 0 ? [scrub] : []), grow, attached.length === 0 ? attach : detach];
+}
+
+/** Returns the action that gives the named mirror another leg. */
+export function getAddLegAction(device: string): Action {
+  return {
+    label: 'Add a leg',
+    title: `Add a leg to ${device}`,
+    description: 'A full resync copies the data to the new leg. The mirror stays online.',
+    fields: [NEW_LEG, CREATE_FILE],
+    buildCommand: (read) => ({
+      name: 'leg add',
+      operands: [device, read('leg')],
+      options: flagIf('--create', read('create')),
+    }),
+    describeOverwrite: (read) => describeLegOverwrite(read('leg')),
+  };
+}
+
+/**
+ * Returns the actions for a leg of the named device. Every leg can be replaced. A leg that is in
+ * sync or resyncing can also be marked as failed, and any other leg can be re-added.
+ */
+export function getLegActions(device: string, { leg, index, state }: LegStatus): readonly Action[] {
+  const replace: Action = {
+    label: 'Replace',
+    title: `Replace leg ${index} of ${device}`,
+    description: `Resyncs the new leg and then removes ${leg} from the mirror.`,
+    fields: [NEW_LEG, CREATE_FILE],
+    buildCommand: (read) => ({
+      name: 'leg replace',
+      operands: [device, leg, read('leg')],
+      options: flagIf('--create', read('create')),
+    }),
+    describeOverwrite: (read) => describeLegOverwrite(read('leg')),
+  };
+  const fail: Action = {
+    label: 'Mark as failed',
+    title: `Mark leg ${index} of ${device} as failed`,
+    description: `The mirror stops reading from and writing to ${leg} until you re-add the leg.`,
+    buildCommand: () => ({ name: 'leg fail', operands: [device, leg] }),
+  };
+  const reAdd: Action = {
+    label: 'Re-add',
+    title: `Re-add leg ${index} of ${device}`,
+    description: `Returns ${leg} to the mirror and resyncs the regions that are out of sync.`,
+    fields: [CREATE_FILE],
+    buildCommand: (read) => ({
+      name: 'leg re-add',
+      operands: [device, leg],
+      options: flagIf('--create', read('create')),
+    }),
+    describeOverwrite: () => describeLegOverwrite(leg),
+  };
+  return [replace, state === 'in-sync' || state === 'resyncing' ? fail : reAdd];
+}
+
+/** Returns the action that changes a device's options. The command names only the changed options. */
+export function getOptionsAction(device: DeviceStatus): Action {
+  const { name, options: current } = device;
+  const options = listDeviceOptions(device).filter(({ change }) => change !== 'never');
+  return {
+    label: 'Change options',
+    title: `Change the options of ${name}`,
+    description:
+      'The changes apply immediately and survive a restart, unless the configuration file sets the same option.',
+    fields: options.map((option) => toOptionField(option, current)),
+    buildCommand: (read) => {
+      const flags = toOptionFlags(options, current, read);
+      return flags.length === 0 ? null : { name: 'set', operands: [name], options: flags };
+    },
+  };
+}
+
+/** Returns the action that takes a snapshot, and that adds a snapshot store if there is none. */
+export function getSnapshotAction({ name, snapshots, sizeBytes }: DeviceStatus): Action {
+  const storeSize = formatBytes(chooseStoreBytes(sizeBytes ?? 0));
+  const store =
+    snapshots === null ? ` The first snapshot adds a store of ${storeSize} to each leg.` : '';
+  return {
+    label: 'Create snapshot',
+    title: `Create a snapshot of ${name}`,
+    description: `A snapshot is a crash-consistent, read-only view of the device as it is now.${store}`,
+    fields: [{ id: 'name', kind: 'text', label: 'Name', placeholder: 'The current time' }],
+    buildCommand: (read) => ({
+      name: 'snapshot create',
+      operands: [read('name') === '' ? name : `${name}@${read('name')}`],
+    }),
+  };
+}
+
+/**
+ * Returns the actions for a snapshot or bookmark of the named device. The commands use the ID,
+ * because a name refers to the newest checkpoint with that name, which may be another one.
+ */
+export function getCheckpointActions(
+  device: string,
+  { id, name, kind }: CheckpointInfo,
+): readonly Action[] {
+  const operands = [`${device}@${id}`];
+  const remove: Action = {
+    label: 'Remove',
+    title: `Remove the ${kind} ${name}?`,
+    description:
+      kind === 'snapshot'
+        ? `You can then no longer read ${device}@${name} or roll back to it. A bookmark remains, so that incremental backups can continue.`
+        : 'A backup or replication that depends on this bookmark has to read the whole device again.',
+    isDestructive: true,
+    buildCommand: () => ({ name: 'snapshot remove', operands }),
+  };
+  const rollBack: Action = {
+    label: 'Roll back',
+    title: `Roll ${device} back to ${name}?`,
+    description: `Everything written to ${device} since its newest snapshot is lost, so create a snapshot first if you may need that data. All snapshots are kept. The device must be detached and have no clients.`,
+    isDestructive: true,
+    buildCommand: () => ({ name: 'snapshot rollback', operands }),
+  };
+  return kind === 'snapshot' ? [rollBack, remove] : [remove];
+}

@@ -1,0 +1,93 @@
+/* The table of a mirror's legs on the Cockpit page. A leg is one copy of the mirror's data. */
+import { formatBytes } from '../../core/base/units.ts';
+import type { DeviceStatus, LegStatus } from '../../core/control/status.ts';
+import { formatLatency } from '../format/stats.ts';
+import { sortByIndex } from '../format/text.ts';
+import { getAddLegAction, getLegActions } from './actions.ts';
+import { Actions } from './dialog.tsx';
+import { capitalize, LegLabel, Path, Section } from './parts.tsx';
+import { Table, Tbody, Td, Th, Thead, Tr } from './patternfly.ts';
+import { getDeviceSeverity } from './severity.ts';
+
+/** Renders a row for each leg, with the leg's state, counters and actions. */
+export function Legs({ device }: { readonly device: DeviceStatus }) {
+  const { name, legs } = device;
+  return (
+    <Section title="Legs" actions={<Actions actions={[getAddLegAction(name)]} subject={name} />}>
+      <Table variant="compact" gridBreakPoint="grid-lg" aria-label="Legs" className="legs">
+        <Thead>
+          <Tr>
+            <Th>Leg</Th>
+            <Th>Location</Th>
+            <Th>State</Th>
+            <Th>Out of sync</Th>
+            <Th>Read latency</Th>
+            <Th>Errors</Th>
+            <Th screenReaderText="Actions" />
+          </Tr>
+        </Thead>
+        {sortByIndex(legs).map((leg) => (
+          <Leg key={leg.index} device={device} leg={leg} />
+        ))}
+      </Table>
+    </Section>
+  );
+}
+
+/** Renders the row of a leg, followed by a row with any explanations, which needs the full width. */
+function Leg({ device, leg }: { readonly device: DeviceStatus; readonly leg: LegStatus }) {
+  const { index, state, outOfSyncBytes, readLatencyUs } = leg;
+  const notes = listNotes(leg);
+  return (
+    <Tbody data-leg={leg.leg} data-state={state}>
+      <Tr>
+        <Td dataLabel="Leg">{index}</Td>
+        <Td dataLabel="Location">
+          <Path path={leg.leg} />
+        </Td>
+        <Td dataLabel="State">
+          <div>
+            <LegLabel leg={leg} deviceSeverity={getDeviceSeverity(device)} />
+          </div>
+        </Td>
+        <Td dataLabel="Out of sync">
+          {outOfSyncBytes === null ? '-' : formatBytes(outOfSyncBytes)}
+        </Td>
+        <Td dataLabel="Read latency">
+          {readLatencyUs === null ? '-' : formatLatency(readLatencyUs)}
+        </Td>
+        <Td dataLabel="Errors">{formatErrors(leg)}</Td>
+        <Td className="row-actions">
+          <Actions actions={getLegActions(device.name, leg)} subject={leg.leg} size="sm" />
+        </Td>
+      </Tr>
+      {notes.length > 0 && (
+        <Tr className="notes">
+          <Td />
+          <Td colSpan={6} className="subtle">
+            {notes.map(capitalize).join('. ')}
+          </Td>
+        </Tr>
+      )}
+    </Tbody>
+  );
+}
+
+/** Returns the sentences that explain a leg's role and state. */
+function listNotes({ replaces, writeMostly, reason, note }: LegStatus): string[] {
+  const notes = [
+    replaces === null ? null : `replaces ${replaces}`,
+    writeMostly ? 'write-mostly' : null,
+    reason,
+    note,
+  ];
+  return notes.filter((text) => text !== null);
+}
+
+/** Returns the nonzero error counters, such as "2 read, 1 checksum", or "0". */
+function formatErrors({ errors, healedBlocks }: LegStatus): string {
+  const counts = Object.entries({ ...errors, checksum: healedBlocks }).filter(
+    ([, count]) => count > 0,
+  );
+  return counts.length === 0 ? '0' : counts.map(([kind, count]) => `${count} ${kind}`).join(', ');
+}

@@ -1,0 +1,40 @@
+/*
+ * Follows the light or dark theme that the user has chosen in Cockpit, the web console for Linux
+ * servers.
+ */
+import { useSyncExternalStore } from 'react';
+
+const DARK_CLASS = 'pf-v6-theme-dark';
+const prefersDark = matchMedia('(prefers-color-scheme: dark)');
+
+/**
+ * Calls `listener` whenever the theme may have changed, and returns a function that unsubscribes.
+ * Cockpit's shell shows this page in an iframe and stores the theme in localStorage, so the browser
+ * sends a `storage` event for each change.
+ */
+function subscribe(listener: () => void): () => void {
+  addEventListener('storage', listener);
+  prefersDark.addEventListener('change', listener);
+  return () => {
+    removeEventListener('storage', listener);
+    prefersDark.removeEventListener('change', listener);
+  };
+}
+
+/** Returns true if the theme is dark. Cockpit's setting `auto` leaves the choice to the browser. */
+function isDark(): boolean {
+  const theme = localStorage.getItem('shell:style') ?? 'auto';
+  return theme === 'dark' || (theme === 'auto' && prefersDark.matches);
+}
+
+/** Applies Cockpit's theme to the document, now and on every change. */
+export function followTheme(): void {
+  const applyTheme = () => void document.documentElement.classList.toggle(DARK_CLASS, isDark());
+  subscribe(applyTheme);
+  applyTheme();
+}
+
+/** Returns true if the theme is dark, and renders the calling component again when that changes. */
+export function useIsDark(): boolean {
+  return useSyncExternalStore(subscribe, isDark);
+}
