@@ -3,8 +3,8 @@
 // unbundled code in dist/core, dist/daemon and dist/cli remains in use for tests and for the
 // `dmiod/core` library. The script also creates the links ./dmio and ./dmiod. It does nothing if
 // dist/bin is up to date.
-import { chmodSync, copyFileSync, readFileSync, readdirSync, rmSync } from 'node:fs';
-import { statSync, symlinkSync, writeFileSync } from 'node:fs';
+import { chmodSync, copyFileSync, readdirSync, rmSync } from 'node:fs';
+import { statSync, symlinkSync } from 'node:fs';
 import { join } from 'node:path';
 import { build, writePackageLists } from './system/packages.js';
 
@@ -80,8 +80,7 @@ async function bundleDataPlane() {
 
 /**
  * Replaces dist/cockpit with dmiod's page for Cockpit, the web console for Linux servers: the
- * script, style sheet, fonts, HTML file and manifest, and the licenses of the bundled packages. The
- * directory has no subdirectories.
+ * script, style sheet, fonts, HTML file and manifest.
  */
 async function bundlePage() {
   const source = join(dist, '../cli/page');
@@ -94,7 +93,7 @@ async function bundlePage() {
     join(dist, 'cli/page/main.js'),
     join(source, 'page.css'),
   ];
-  const { metafile } = await build({
+  await build({
     absWorkingDir: join(dist, '..'),
     stdin: {
       contents: imports.map((path) => `import ${JSON.stringify(path)};`).join(''),
@@ -110,36 +109,11 @@ async function bundlePage() {
     assetNames: '[name]',
     // The page uses neither PatternFly's background images nor its icon font. Icons are inline SVG.
     external: ['*.svg', '*pficon.woff2'],
-    metafile: true,
     logLevel: 'warning',
   });
-  writeFileSync(join(cockpit, 'LICENSES.txt'), collectLicenses(metafile));
   for (const file of ['index.html', 'manifest.json']) {
     copyFileSync(join(source, file), join(cockpit, file));
   }
-}
-
-/**
- * Returns the license text of every npm package that contributes to the outputs in esbuild's
- * `metafile`, followed by the license of the fonts, which PatternFly's package omits.
- * @throws Error if a package has no license file
- */
-function collectLicenses(metafile) {
-  const dirs = Object.values(metafile.outputs)
-    .flatMap(({ inputs }) => Object.entries(inputs))
-    .filter(([, { bytesInOutput }]) => bytesInOutput > 0)
-    .flatMap(([path]) => /^.*node_modules\/(?:@[^/]+\/)?[^/]+/.exec(path) ?? []);
-  const sections = [...new Set(dirs)].sort().map((dir) => {
-    const path = join(dist, '..', dir);
-    const { name, version } = JSON.parse(readFileSync(join(path, 'package.json'), 'utf8'));
-    const file = readdirSync(path).find((entry) => /^licen[sc]e/i.test(entry));
-    if (file === undefined) throw new Error(`cannot bundle ${name}: ${path} has no license file`);
-    return [`${name} ${version}`, join(path, file)];
-  });
-  sections.push(['Red Hat fonts', join(dist, '../cli/page/fonts-license.txt')]);
-  return sections
-    .map(([title, file]) => `==== ${title} ====\n\n${readFileSync(file, 'utf8').trim()}\n`)
-    .join('\n');
 }
 
 /**
