@@ -53,7 +53,7 @@ const ERRORS_NEEDING_EXAMPLE = new Set([
  * Returns text to append to the error message, starting with ". ", or an empty string if there is
  * no suggestion. The first of these cases that applies supplies the text:
  * 1. After a usage or "not found" error, a corrected command line, if `COMMAND_REWRITES` changes
- *    the line.
+ *    the line and no argument contains a space.
  * 2. If the first leg of a new mirror was refused because it contains data, a wipefs command.
  * 3. After any other `ControlError`, the result of `suggestFromStatus`, which may query the daemon.
  * 4. After a parser error in `ERRORS_NEEDING_EXAMPLE`, an example of the subcommand.
@@ -62,12 +62,14 @@ export async function suggestNextStep(error: unknown, program: Command): Promise
   const isParserError = error instanceof CommanderError;
   if (!isParserError && !(error instanceof ControlError)) return '';
   const exit = isParserError ? EXIT.USAGE : error.exit;
-  const typed = program.args.join(' ').trim();
+  const typed = program.args.map(shellQuote).join(' ');
   const corrected = COMMAND_REWRITES.reduce(
     (line, [from, to]) => line.replace(from, to),
     typed,
   ).trim();
-  if (corrected !== typed && (exit === EXIT.USAGE || exit === EXIT.NOT_FOUND)) {
+  // The rules split the line at spaces, so they would misread an argument that contains one.
+  const isRewritten = corrected !== typed && !program.args.some((word) => /\s/.test(word));
+  if (isRewritten && (exit === EXIT.USAGE || exit === EXIT.NOT_FOUND)) {
     return `. Did you mean: dmio ${corrected}`;
   }
   const refusal = isParserError ? undefined : error.refusal;

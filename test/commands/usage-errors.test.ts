@@ -65,6 +65,7 @@ const USAGE_ERRORS: UsageError[] = [
   // Managing legs.
   ['fail data b.img', 'dmio leg fail data b.img'],
   ['add data c.img', 'dmio leg add data c.img'],
+  ['add data c;d.img', "dmio leg add data 'c;d.img'"],
   ['replace data b.img new.img', 'dmio leg replace data b.img new.img'],
   ['leg data fail b.img', 'dmio leg fail data b.img'],
   ['leg fail b.img data', 'dmio leg fail data b.img'],
