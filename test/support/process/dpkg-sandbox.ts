@@ -18,13 +18,20 @@ const WANTS_LINKS = [
 
 const DAEMON_PID = 7;
 
-/** The package's programs. The daemon's configuration check fails if the file is not empty. */
+/**
+ * The package's programs. dmio prints the file `COMMAND.json`, and logs every other command. The
+ * daemon's configuration check fails if the file is not empty.
+ */
 const FAKE_PROGRAMS = {
-  dmio: '#!/bin/sh\n',
+  dmio: `#!/bin/sh
+if [ "$1" = --json ]; then cat "$DPKG_ROOT/$2.json"; else echo "$*" >> "$DPKG_ROOT/dmio.log"; fi
+`,
   dmiod: '#!/bin/sh\n[ "$1 $2" = "--check-config --config" ] && [ ! -s "$DPKG_ROOT$3" ]\n',
 };
 
+/** If the file `in-chroot` exists, every command succeeds without output, as in a real chroot. */
 const FAKE_SYSTEMCTL = `#!/bin/sh
+[ ! -e "$DPKG_ROOT/in-chroot" ] || exit 0
 echo "$*" >> "$DPKG_ROOT/systemctl.log"
 verb= units=
 for word; do case $word in -*) ;; *) if [ -z "$verb" ]; then verb=$word; else units="$units $word"; fi ;; esac; done
@@ -32,7 +39,7 @@ for unit in $units; do
   running="$DPKG_ROOT/running-$unit"
   case $verb in
     is-active) [ -e "$running" ] || exit 3 ;;
-    is-enabled) if [ -h "$DPKG_ROOT/${WANTS_LINKS[0]}" ]; then echo enabled; fi ;;
+    is-enabled) ls -d "$DPKG_ROOT"/etc/systemd/system/*.wants/"$unit" >/dev/null 2>&1 && echo enabled || exit 1 ;;
     show) if [ -e "$running" ]; then echo ${DAEMON_PID}; else echo 0; fi ;;
     start) echo "$unit" >> "$DPKG_ROOT/starts.log"; : > "$running" ;;
     try-restart) if [ -e "$running" ]; then echo "$unit" >> "$DPKG_ROOT/starts.log"; fi ;;
@@ -90,6 +97,8 @@ export class DpkgSandbox {
       mkdirSync(this.path(path), { recursive: true });
     }
     this.write('var/lib/dpkg/status', '');
+    this.write('status.json', '{"devices":[]}');
+    this.write('attached.json', '{"attached":[]}');
     this.write('proc/sys/kernel/random/boot_id', 'this boot\n');
     const commandLine = ['node', 'dmiod.js', '--config', '/etc/dmiod/dmiod.toml'];
     this.write(`proc/${DAEMON_PID}/cmdline`, `${commandLine.join('\0')}\0`);

@@ -1,6 +1,6 @@
 // Tests whether the daemon runs after sequences of package installs, upgrades and removals.
 // DpkgSandbox runs the real dpkg in a temporary root with a fake systemctl.
-import { existsSync } from 'node:fs';
+import { existsSync, statSync, symlinkSync, truncateSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { DpkgSandbox } from '../../support/process/dpkg-sandbox.ts';
@@ -53,6 +53,48 @@ it('keeps the old daemon running until the new version accepts the configuration
   machine.write('etc/dmiod/dmiod.toml', '');
   machine.dpkg('--configure', 'dmiod');
   expect(machine.takeStarts()).toEqual(['dmiod.service']);
+});
+
+it('does not restart the daemon with a rejected configuration when a failed upgrade is rolled back', () => {
+  const file = `${machine.root}.tools/1.deb`;
+  truncateSync(file, Math.floor(statSync(file).size * 0.75));
+  machine.write('etc/dmiod/dmiod.toml', '[hooks]');
+  machine.takeStarts();
+  expect(() => machine.dpkg('--install', file)).toThrow('unexpected end of file');
+  expect(machine.takeStarts()).toEqual([]);
+});
+
+it('starts the enabled monitor again on a reinstall', () => {
+  const link = 'etc/systemd/system/multi-user.target.wants/dmiod-monitor.service';
+  symlinkSync('/usr/lib/systemd/system/dmiod-monitor.service', machine.path(link));
+  expect(machine.takeStarts()).not.toContain('dmiod-monitor.service');
+  machine.dpkg('--remove', 'dmiod');
+  machine.install('1');
+  expect(machine.takeStarts()).toContain('dmiod-monitor.service');
+});
+
+it('refuses a removal, and detaches nothing, while a device is mounted or has NBD clients', () => {
+  const names = ['idle', 'mounted', 'manual', 'vm'];
+  const devices = names.map((name) => ({ name, connections: 2 }));
+  const attached = [
+    { name: 'idle', connections: 1, mounts: [], byHand: false },
+    { name: 'idle@monday', connections: 1, mounts: [], byHand: false },
+    { name: 'mounted', connections: 2, mounts: ['/mnt'], byHand: false },
+    { name: 'manual', connections: 2, mounts: [], byHand: true },
+  ];
+  machine.write('status.json', JSON.stringify({ devices }));
+  machine.write('attached.json', JSON.stringify({ attached }));
+  expect(() => machine.dpkg('--remove', 'dmiod')).toThrow('NBD clients: mounted, manual, vm.');
+  expect(machine.isRunning).toBe(true);
+  expect(existsSync(machine.path('dmio.log'))).toBe(false);
+});
+
+it("leaves the host's devices and sockets alone when it is purged in a chroot", () => {
+  machine.write('in-chroot', '');
+  machine.write('run/dmiod/control.sock', '');
+  machine.dpkg('--purge', 'dmiod');
+  expect(existsSync(machine.path('dmio.log'))).toBe(false);
+  expect(existsSync(machine.path('run/dmiod/control.sock'))).toBe(true);
 });
 
 it('keeps the service disabled across a removal and reinstall', () => {

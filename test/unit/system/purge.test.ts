@@ -83,8 +83,10 @@ async function machineWithRecords(name: string): Promise<DpkgSandbox> {
 describe.each(Object.entries(PURGE_METHODS))('%s', (method, purge) => {
   it("removes all of the daemon's own files", async () => {
     const machine = await machineWithRecords(`${method} bare`);
+    const stamp = 'var/lib/systemd/timers/stamp-dmiod-scrub.timer';
+    machine.write(stamp, '');
     purge(machine);
-    expect(DAEMON_DIRS.filter((path) => existsSync(machine.path(path)))).toEqual([]);
+    expect([...DAEMON_DIRS, stamp].filter((path) => existsSync(machine.path(path)))).toEqual([]);
   });
 
   it('keeps legs in the configuration directory and the runtime directory', async () => {
