@@ -2,7 +2,7 @@
 // package (see debian/rules) and under /usr/local, and uninstall-system.js removes them.
 import { execFileSync } from 'node:child_process';
 import { existsSync, readdirSync, readFileSync, realpathSync } from 'node:fs';
-import { join } from 'node:path';
+import { dirname, join } from 'node:path';
 
 export const ROOT = join(import.meta.dirname, '../..');
 
@@ -19,14 +19,6 @@ export const ROOT = join(import.meta.dirname, '../..');
 export function listInstalledFiles(prefix) {
   const share = `${prefix}/share`;
   const zsh = prefix === 'usr' ? 'vendor-completions' : 'site-functions';
-  const pages = [
-    'README',
-    'ARCHITECTURE',
-    'CHANGELOG',
-    'CONTRIBUTING',
-    'SECURITY',
-    'systemd/README',
-  ];
   return [
     ...['lib/dmiod', 'share/dmiod', 'share/doc/dmiod', 'share/cockpit/dmiod'].map((dir) => ({
       path: `${prefix}/${dir}`,
@@ -53,12 +45,32 @@ export function listInstalledFiles(prefix) {
     // Pacemaker searches only this location, regardless of the prefix.
     { path: 'usr/lib/ocf/resource.d/dmiod', isPrivate: true },
     { path: 'usr/lib/ocf/resource.d/dmiod/device', copy: 'systemd/pair/device' },
-    // The pages keep their relative paths, so that the links between them work.
-    ...['docs', 'systemd/fstab.example', ...pages.map((page) => `${page}.md`)].map((page) => ({
-      path: `${share}/doc/dmiod/${page}`,
-      copy: page,
-    })),
+    ...listDocumentation(`${share}/doc/dmiod`),
   ];
+}
+
+/**
+ * Lists the documentation in `dir`. The files keep their relative paths, so that the links between
+ * them work. A link to a file that is not installed, such as a test, becomes text with that file's path.
+ */
+function listDocumentation(dir) {
+  const pages = ['README', 'ARCHITECTURE', 'CHANGELOG', 'CONTRIBUTING', 'SECURITY'];
+  const files = [
+    ...pages.map((page) => `${page}.md`),
+    ...['README.md', 'fstab.example'].map((file) => `systemd/${file}`),
+    ...listDir('docs').map((file) => `docs/${file}`),
+  ];
+  const installed = new Set(['docs', ...files]);
+  const replaceSourceLinks = (page) =>
+    readText(page).replace(/\[([^[\]]+)\]\(([^\s:#)]+)(?:#[^)]*)?\)/g, (link, text, target) => {
+      const file = join(dirname(page), target).replace(/\/$/, '');
+      if (installed.has(file)) return link;
+      return text.includes(file) ? text : `${text} (\`${file}\` in the source code)`;
+    });
+  return files.map((file) => ({
+    path: `${dir}/${file}`,
+    ...(file.endsWith('.md') ? { generate: () => replaceSourceLinks(file) } : { copy: file }),
+  }));
 }
 
 /**

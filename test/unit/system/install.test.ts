@@ -1,12 +1,24 @@
 // Tests scripts/install-system.js, and safety-relevant statements in the installed documentation.
-import { readdirSync, readFileSync, statSync } from 'node:fs';
-import { join } from 'node:path';
+import { existsSync, readdirSync, readFileSync, statSync } from 'node:fs';
+import { dirname, join } from 'node:path';
 
 import { ROOT } from '../../support/root.ts';
 import { runSync } from '../../support/process/run.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 
 const dir = createTempDir();
+
+/** Returns the missing files to which the Markdown pages below `docs` link. */
+function listBrokenLinks(docs: string): readonly string[] {
+  return readdirSync(docs, { recursive: true, encoding: 'utf8' })
+    .filter((page) => page.endsWith('.md'))
+    .flatMap((page) =>
+      [...readFileSync(join(docs, page), 'utf8').matchAll(/\]\(([^\s:#)]+)[#)]/g)].map(
+        ([, target = '']) => join(dirname(page), target),
+      ),
+    )
+    .filter((file) => !existsSync(join(docs, file)));
+}
 
 it('install:system makes every file world-readable, even with umask 077', () => {
   const program = join(ROOT, 'scripts/install-system.js');
@@ -39,11 +51,12 @@ it('install:system makes every file world-readable, even with umask 077', () => 
   expect(installed.filter(isUnreadableByOthers)).toEqual([]);
 });
 
-it('installs the npm packages that are loaded on demand, and uninstalls every file', () => {
+it('installs working links and the npm packages that are loaded on demand, and uninstalls every file', () => {
   const root = join(dir, 'round-trip');
   const runScript = (...args: readonly string[]): unknown =>
     runSync(join(ROOT, 'scripts'), 'env', `DESTDIR=${root}`, process.execPath, ...args);
   expect(runScript('install-system.js')).toMatchObject({ code: 0, stderr: '' });
+  expect(listBrokenLinks(join(root, 'usr/local/share/doc/dmiod'))).toEqual([]);
   const load = 'require("koffi").load("libc.so.6"); require("pino-pretty")()';
   const lib = join(root, 'usr/local/lib/dmiod');
   expect(runSync(lib, './node', '--input-type=commonjs', '-e', load)).toMatchObject({ code: 0 });
