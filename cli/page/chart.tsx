@@ -116,7 +116,10 @@ function Chart({ title, history, selectSeries, formatValue, steps }: ChartProps)
       if (!isPointedAt && points > 0) plot.current?.setLegend({ idx: points - 1 });
     });
   }, [timeMs, labels.join('\n'), isDark]);
-  const last = values.map((line, i) => `${labels[i] ?? ''} ${formatValue(line.at(-1) ?? 0)}`);
+  const last = values.map((line, i) => {
+    const value = line.at(-1) ?? null;
+    return `${labels[i] ?? ''} ${value === null ? 'no data' : formatValue(value)}`;
+  });
   return (
     <GridItem md={6}>
       <Section

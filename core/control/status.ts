@@ -620,8 +620,8 @@ export interface StatsReport {
 
 /** Two time series of equal length, with the latest value last. */
 export interface IoHistory {
-  /** The combined read and write throughput. */
-  readonly bytesPerSecond: readonly number[];
+  /** The combined read and write throughput, or null before the first sample of a new leg. */
+  readonly bytesPerSecond: readonly (number | null)[];
   /** The mean latency of reads and writes, or null for an interval without any. */
   readonly latencyUs: readonly (number | null)[];
 }

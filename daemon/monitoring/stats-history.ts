@@ -20,16 +20,13 @@ const SAMPLE_COUNT = 3_600_000 / SAMPLE_INTERVAL_MS;
  * per hour. The mean latency is NaN, reported as null, for an interval without requests.
  */
 class IoSeries {
-  private readonly bytesPerSecond = new Float32Array(SAMPLE_COUNT);
+  private readonly bytesPerSecond = new Float32Array(SAMPLE_COUNT).fill(NaN);
   private readonly latencyUs = new Float32Array(SAMPLE_COUNT).fill(NaN);
   private previous: IoCounts;
   /** The number of recorded samples, up to SAMPLE_COUNT. */
   length = 0;
 
-  /**
-   * Creates a series with zero throughput for the past hour. `io` is the baseline for the first
-   * sample.
-   */
+  /** Creates an empty series. `io` is the baseline for the first sample. */
   constructor(io: IoCounts) {
     this.previous = io;
   }
@@ -52,15 +49,13 @@ class IoSeries {
     this.length = Math.min(SAMPLE_COUNT, this.length + 1);
   }
 
-  /** Returns the last `count` samples. Samples from before the series began show no I/O. */
+  /** Returns the last `count` samples. Samples from before the series began are null. */
   getHistory(count: number): IoHistory {
-    const start = SAMPLE_COUNT - count;
-    return {
-      bytesPerSecond: Array.from(this.bytesPerSecond.subarray(start), Math.round),
-      latencyUs: Array.from(this.latencyUs.subarray(start), (us) =>
-        Number.isFinite(us) ? Math.round(us) : null,
-      ),
-    };
+    const listLast = (values: Float32Array): (number | null)[] =>
+      Array.from(values.subarray(SAMPLE_COUNT - count), (value) =>
+        Number.isFinite(value) ? Math.round(value) : null,
+      );
+    return { bytesPerSecond: listLast(this.bytesPerSecond), latencyUs: listLast(this.latencyUs) };
   }
 }
 

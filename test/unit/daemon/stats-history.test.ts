@@ -45,6 +45,16 @@ it('records throughput and latency per interval for each device and leg, newest 
   expect(legs[0]?.io.bytesPerSecond.at(-1)).toBe(4);
 });
 
+it('reports no throughput, instead of zero, for the time before a leg was added', async () => {
+  const zero = makeIoCounts(zeroCounts);
+  const first = makeReport(0, zero, zero);
+  const history = new StatsHistory(() => Promise.resolve(first));
+  history.add({ ...first, devices: first.devices.map((device) => ({ ...device, legs: [] })) });
+  history.add(makeReport(10, zero, zero));
+  history.add(makeReport(20, zero, makeIoCounts(makeOpCounts(1, 40, 7))));
+  expect((await history.getReport('data')).legs[0]?.io.bytesPerSecond).toEqual([null, 4]);
+});
+
 it('keeps one hour of samples', async () => {
   const zero = makeIoCounts(zeroCounts);
   const history = new StatsHistory(() => Promise.resolve(makeReport(0, zero, zero)));
