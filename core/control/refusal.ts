@@ -30,9 +30,15 @@ export type Refusal =
   /**
    * The leg contains recognizable data, such as a filesystem. `isSource` is true if the initial
    * resync would copy this leg to the others. Repeating the command with `--from` would then keep
-   * the data.
+   * the data. `isSourceBlank` is true if a first leg without recognizable data would overwrite this
+   * leg, which even `--force` does not allow.
    */
-  | { readonly code: 'leg-has-data'; readonly leg: string; readonly isSource: boolean }
+  | {
+      readonly code: 'leg-has-data';
+      readonly leg: string;
+      readonly isSource: boolean;
+      readonly isSourceBlank?: true;
+    }
   /** The leg was removed from its mirror, so its data is outdated. */
   | { readonly code: 'removed-leg'; readonly leg: string }
   /**
@@ -40,6 +46,8 @@ export type Refusal =
    * the filesystem has been shrunk to `sizeBytes`.
    */
   | { readonly code: 'filesystem-too-large'; readonly leg: string; readonly sizeBytes: number }
+  /** The new mirror would cut off data on `leg`, and `--shrink` cannot make that data fit. */
+  | { readonly code: 'data-too-large'; readonly leg: string }
   /** The leg still has I/O in flight or is not responding. The same command may succeed later. */
   | { readonly code: 'leg-not-ready' }
   /** The legs have no space for the size that `dmio resize` requested. */

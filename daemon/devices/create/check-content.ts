@@ -97,7 +97,7 @@ async function checkNotReversed(
       `leg ${leg} contains ${found.description}; it would be overwritten from the first leg, ` +
         `${first}, which has no recognizable data. --force does not allow that. To keep the data, ` +
         `${describeKeeping(request, leg)}. To discard it, run: wipefs -a ${shellQuote(leg)}`,
-      { code: 'leg-has-data', leg, isSource: false },
+      { code: 'leg-has-data', leg, isSource: false, isSourceBlank: true },
     );
   }
 }

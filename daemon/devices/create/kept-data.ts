@@ -90,7 +90,7 @@ async function findTruncation(
     finding: string,
     needed: number,
     alternatives: string,
-    details?: Refusal,
+    details: Refusal = { code: 'data-too-large', leg: path },
   ): ControlError | undefined =>
     needed <= spec.sectors
       ? undefined
