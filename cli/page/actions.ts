@@ -6,15 +6,15 @@
  * `dmio` as separate arguments without a shell, and in positions where `dmio` cannot mistake them
  * for options: as operands (see `toArguments`), or as `--option=VALUE`.
  */
-import { formatBytes, parseSize, SIZE_FORMAT } from '../../core/base/units.ts';
-import { isLegUri } from '../../core/control/leg-name.ts';
+import { formatBytes, parseSize } from '../../core/base/units.ts';
+import type { CommandResults } from '../../core/control/messages.ts';
 import { validateDeviceName } from '../../core/control/name.ts';
 import { OPTION_LIST, withDefaults } from '../../core/control/options.ts';
 import type { CheckpointInfo } from '../../core/control/snapshots.ts';
 import { chooseStoreBytes } from '../../core/control/snapshots.ts';
 import type { DeviceStatus, LegStatus } from '../../core/control/status.ts';
 import { splitList, type Field, type ReadField } from './fields.tsx';
-import { listDeviceOptions, toOptionField, toOptionFlags } from './options.ts';
+import { listDeviceOptions, toOptionField, toOptionFlags, validateLeg } from './options.ts';
 
 export interface Action {
   /** The text of the button that opens the dialog, and of the button that runs the command. */
@@ -32,6 +32,8 @@ export interface Action {
    * daemon has refused to overwrite data. Omitted if the action never overwrites a leg.
    */
   readonly describeOverwrite?: (read: ReadField) => string;
+  /** Throws if the command's JSON result shows that the command succeeded without any effect. */
+  readonly checkResult?: (result: unknown) => void;
   /** Returns the name of the device to open after the command has succeeded. */
   readonly getDeviceToOpen?: (read: ReadField) => string;
 }
@@ -57,14 +59,10 @@ export function toArguments(
 const flagIf = (flag: string, checkbox: string) => (checkbox === 'true' ? [flag] : []);
 const flagWith = (flag: string, value: string) => (value === '' ? [] : [`${flag}=${value}`]);
 
-/** Refuses a relative path, because the page has no working directory that the user could know. */
-function validateLeg(leg: string): string | undefined {
-  if (leg.startsWith('/') || isLegUri(leg)) return undefined;
-  return 'Enter an absolute path, such as /dev/sdc or /srv/a.img, or a URI, such as nbd://HOST/NAME.';
-}
-
+/** Requires a unit, because a user who enters 2048 in a form hardly ever means bytes. */
 function validateOptionalSize(text: string): string | undefined {
-  return text === '' || parseSize(text) !== undefined ? undefined : `Expected ${SIZE_FORMAT}.`;
+  const isValid = text === '' || (parseSize(text) !== undefined && !/\d$/.test(text));
+  return isValid ? undefined : 'Enter a number and a unit (K, M, G or T), such as 500M or 1.5T.';
 }
 
 const CREATE_FILE: Field = {
@@ -186,6 +184,7 @@ export function getDeviceActions({ name, attached, legs }: DeviceStatus): readon
         label: 'New size',
         placeholder: 'As large as the legs allow',
         help: 'A size, such as 200G, or an increment, such as +10G.',
+        validate: (text) => validateOptionalSize(text.replace(/^\+(?=\d)/, '')),
       },
     ],
     buildCommand: (read) => ({
@@ -193,6 +192,13 @@ export function getDeviceActions({ name, attached, legs }: DeviceStatus): readon
       operands: [name],
       options: flagWith('--size', read('size')),
     }),
+    checkResult: (result) => {
+      const { sizeBytes, beforeBytes } = result as CommandResults['resize'];
+      if (sizeBytes > beforeBytes) return;
+      throw new Error(
+        `The size of ${name} is unchanged at ${formatBytes(sizeBytes)}. Enter a larger size, or enlarge the legs first.`,
+      );
+    },
   };
   const attach: Action = {
     label: 'Attach',

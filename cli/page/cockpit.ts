@@ -76,10 +76,12 @@ export class CockpitClient {
 
 /**
  * Runs `dmio` on the host, with administrative access if the Cockpit session has it, and returns
- * the warnings in the command's result. No shell is involved.
+ * the command's JSON result and the warnings in that result. No shell is involved.
  * @throws ControlError with the error that `dmio` reported, or Error if `dmio` could not run.
  */
-export async function runDmio(args: readonly string[]): Promise<readonly string[]> {
+export async function runDmio(
+  args: readonly string[],
+): Promise<{ readonly result: unknown; readonly warnings: readonly string[] }> {
   let output: string;
   // Cockpit's own promise class never settles if a `catch` callback throws, so use `await`.
   try {
@@ -87,11 +89,12 @@ export async function runDmio(args: readonly string[]): Promise<readonly string[
   } catch (closeInfo) {
     throw parseDmioError(closeInfo as CloseInfo);
   }
-  const { warnings = [], warning = null } = JSON.parse(output) as {
+  const result: unknown = JSON.parse(output);
+  const { warnings = [], warning = null } = result as {
     readonly warnings?: readonly string[];
     readonly warning?: string | null;
   };
-  return warning === null ? warnings : [warning];
+  return { result, warnings: warning === null ? warnings : [warning] };
 }
 
 /** Returns the error of a failed `dmio --json`, which is the last line of its standard error. */

@@ -79,6 +79,7 @@ function Summary({ device, map }: { readonly device: DeviceStatus; readonly map:
   } = device;
   const places = [...attached, ...mounts.map(({ path }) => path)];
   const isMirror = device.legs.length > 0;
+  const resyncTitle = resync?.paused === true ? 'Paused resync' : 'Resync';
   const noCoverage = device.options.checksums === 'on' ? 'On' : 'Off';
   return (
     <Section
@@ -121,9 +122,11 @@ function Summary({ device, map }: { readonly device: DeviceStatus; readonly map:
             )}
           </DescriptionList>
           {resync !== null && (
-            <TaskProgress title={resync.paused ? 'Resync (paused)' : 'Resync'} progress={resync} />
+            <TaskProgress title={resyncTitle} progress={resync} device={device} />
           )}
-          {scrub?.state === 'running' && <TaskProgress title="Scrub" progress={scrub} />}
+          {scrub?.state === 'running' && (
+            <TaskProgress title="Scrub" progress={scrub} device={device} />
+          )}
           {map !== null && <RegionMap map={map} severity={getDeviceSeverity(device)} />}
         </Stack>
       </CardBody>
@@ -147,16 +150,19 @@ function LastScrub({ scrub }: { readonly scrub: ScrubStatus | null }) {
 interface TaskProgressProps {
   readonly title: string;
   readonly progress: ResyncStatus | ScrubStatus;
+  readonly device: DeviceStatus;
 }
 
 /** Renders the progress bar of a resync or scrub, with the rate and the remaining time. */
-function TaskProgress({ title, progress }: TaskProgressProps) {
+function TaskProgress({ title, progress, device }: TaskProgressProps) {
   // Drop the first part, a text progress bar for terminals.
   const [, percent = '', ...amounts] = formatProgressParts(progress);
+  const includesStore = device.snapshots !== null && progress.totalBytes > (device.sizeBytes ?? 0);
+  const note = includesStore ? ' of the data and the snapshot space' : '';
   return (
     <Progress
       size="sm"
-      title={`${title}: ${amounts.join(', ')}`}
+      title={`${title}${note}: ${amounts.join(', ')}`}
       value={progress.doneBytes}
       max={Math.max(1, progress.totalBytes)}
       label={percent}

@@ -131,7 +131,9 @@ function useActionForm({ action, close, notify }: DialogProps) {
     if (args === null || isRunning) return;
     setRunning(true);
     try {
-      for (const text of await runDmio(args)) notify({ title, text });
+      const { result, warnings } = await runDmio(args);
+      for (const text of warnings) notify({ title, text });
+      action.checkResult?.(result);
       if (isClosed.current) return;
       close();
       if (action.getDeviceToOpen !== undefined)
@@ -183,12 +185,14 @@ function focusInvalidField(): void {
 }
 
 /**
- * Returns true if the daemon has refused to overwrite data. Data on the leg that a new mirror would
- * copy from does not count, because the remedy is to keep that data.
+ * Returns true if the daemon has refused to overwrite data, and `--force` is the remedy. That is not
+ * the case for data that a new mirror should keep, or for a refusal that `--force` does not override.
  */
 function isOverwriteRefusal(error: Error | null): boolean {
   if (!(error instanceof ControlError) || error.code !== 'would-lose-data') return false;
-  return error.refusal?.code !== 'leg-has-data' || !error.refusal.isSource;
+  const { refusal } = error;
+  if (refusal?.code === 'leg-has-data') return !refusal.isSource && refusal.isSourceBlank !== true;
+  return refusal?.code !== 'filesystem-too-large' && refusal?.code !== 'data-too-large';
 }
 
 /** Renders the dialog of an action, which closes if the command succeeds and otherwise shows the error. */

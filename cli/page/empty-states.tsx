@@ -14,7 +14,7 @@ import {
 
 /** The reason why a poll of the daemon failed. */
 export interface ConnectionError {
-  /** Cockpit's error code, or null if the daemon itself replied with an error. */
+  /** Cockpit's error code, `timeout` if the reply is overdue, or null if the daemon itself replied with an error. */
   readonly problem: string | null;
   readonly message: string;
 }

@@ -35,8 +35,34 @@ interface Overview {
 const MAX_ALERTS = 4;
 const WORST_FIRST: readonly Severity[] = ['danger', 'warning', 'info', 'success'];
 
+/** How long the page shows the previous state while it waits for the daemon's reply. */
+const REPLY_TIMEOUT_SECONDS = 10;
+const NOT_RESPONDING: Overview = {
+  devices: null,
+  details: [],
+  connectionError: {
+    problem: 'timeout',
+    message: `no reply within ${REPLY_TIMEOUT_SECONDS} seconds`,
+  },
+};
+
 const daemon = new CockpitClient();
-const poll = new SharedPoll('dmiod', fetchOverview);
+const poll = new SharedPoll('dmiod', pollDaemon);
+let pendingOverview: Promise<Overview> | null = null;
+
+/**
+ * Returns the result of `fetchOverview`, or NOT_RESPONDING if the reply is overdue. The next poll then
+ * waits for the same reply, so that requests do not pile up in a daemon that hangs.
+ */
+async function pollDaemon(open: string[]): Promise<Overview> {
+  pendingOverview ??= fetchOverview(open);
+  const timeout = new Promise<Overview>((resolve) => {
+    setTimeout(resolve, REPLY_TIMEOUT_SECONDS * 1000, NOT_RESPONDING);
+  });
+  const overview = await Promise.race([pendingOverview, timeout]);
+  if (overview !== NOT_RESPONDING) pendingOverview = null;
+  return overview;
+}
 
 /**
  * Fetches the status of all devices and the details of the devices named in `open`. A failure is

@@ -3,6 +3,8 @@
  * core/control/options.ts, so that a new option appears on the Cockpit page without a change here.
  */
 import { formatBytes } from '../../core/base/units.ts';
+import { isLegUri } from '../../core/control/leg-name.ts';
+import { parseLegSetting } from '../../core/control/leg-settings.ts';
 import { OPTION_LIST, type DeviceOptions, type Option } from '../../core/control/options.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
@@ -36,6 +38,24 @@ function toFieldValue({ key, type }: Option, values: DeviceOptions): string {
   return size !== '' && type.parse(size) === value ? size : String(value);
 }
 
+/** Refuses a relative path, because the page has no working directory that the user could know. */
+export function validateLeg(leg: string): string | undefined {
+  if (leg.startsWith('/') || isLegUri(leg)) return undefined;
+  return 'Enter an absolute path, such as /dev/sdc or /srv/a.img, or a URI, such as nbd://HOST/NAME.';
+}
+
+/** Returns what is wrong with the content of an option's field, or undefined if the content is valid. */
+function validateOptionText({ type }: Option, text: string): string | undefined {
+  const { legSetting } = type;
+  if (type.parse(legSetting === undefined ? text : splitList(text)) === undefined)
+    return `Expected ${type.format}.`;
+  if (legSetting === undefined) return undefined;
+  const legs = splitList(text).flatMap((entry) => parseLegSetting(legSetting, entry)?.leg ?? []);
+  const invalid = legs.find((leg) => validateLeg(leg) !== undefined);
+  if (invalid === undefined) return undefined;
+  return `Instead of "${invalid}", enter the absolute path or the URI of the leg.`;
+}
+
 /** Returns the form field for an option, filled in from `values`. */
 export function toOptionField(option: Option, values: DeviceOptions): Field {
   const { key, type, change, defaultHelp } = option;
@@ -58,12 +78,8 @@ export function toOptionField(option: Option, values: DeviceOptions): Field {
   if (type.placeholder === null) return { ...field, kind: 'checkbox' };
   if (type.choices !== undefined)
     return { ...field, kind: 'select', choices: type.choices.map(String) };
-  const isList = type.legSetting !== undefined;
-  const validate = (text: string) =>
-    type.parse(isList ? splitList(text) : text) === undefined
-      ? `Expected ${type.format}.`
-      : undefined;
-  return isList
+  const validate = (text: string) => validateOptionText(option, text);
+  return type.legSetting !== undefined
     ? { ...field, kind: 'list', itemLabel: `${label} entry`, validate }
     : { ...field, kind: 'text', validate };
 }

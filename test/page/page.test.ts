@@ -4,7 +4,7 @@
 // The page polls the daemon once a second. If it is open in several windows, one of them polls for
 // all. The region map is the page's picture of which parts of a mirror are in sync. `sandbox.ok`
 // runs a `dmio` command that must succeed.
-import { chmodSync, mkdirSync, readFileSync, writeFileSync } from 'node:fs';
+import { chmodSync, mkdirSync, readFileSync, truncateSync, writeFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Page } from 'puppeteer-core';
@@ -233,6 +233,8 @@ it('creates a mirror, takes a snapshot, replaces a failed leg and rolls back, by
   await fill(page, 'legs-1', second);
   expect(await submitRefused(page)).toContain(`${first} does not exist`);
   expect(await page.$(OVERWRITE)).toBeNull();
+  await fill(page, 'size', '16384');
+  await waitForText(page, '#field-size-help', 'Enter a number and a unit');
   await fill(page, 'size', '16M');
   await fill(page, 'space', '8M');
   await submit(page);
@@ -287,10 +289,18 @@ it('creates a mirror, takes a snapshot, replaces a failed leg and rolls back, by
   await submit(page);
   expect(sandbox.getStatus(name).snapshots).toMatchObject({ count: 0, bookmarks: 1 });
   await page.waitForSelector('[data-snapshot=mon][data-kind=bookmark]');
+
+  // `dmio resize` succeeds if the size stays the same, but the dialog must not suggest growth.
+  await openDialog(page, `Grow: ${name}`);
+  await fill(page, 'size', '16M');
+  expect(await submitRefused(page)).toContain('unchanged at 16 MiB');
+  await fill(page, 'size', '+1M');
+  await submit(page);
+  expect(sandbox.getStatus(name).sizeBytes).toBe(17 * 2 ** 20);
 });
 
 it('mirrors existing data, changes options, shows the last backup, and is not red during a planned replacement', async () => {
-  await startDaemon(sandbox.dir);
+  const daemon = await startDaemon(sandbox.dir);
   const [source, target] = [sandbox.path('a.img'), sandbox.path('b.img')];
   for (const leg of [source, target])
     expect(runSync(sandbox.dir, 'mke2fs', '-qt', 'ext4', leg, '16M').code).toBe(0);
@@ -302,9 +312,22 @@ it('mirrors existing data, changes options, shows the last backup, and is not re
 
   await openDialog(page, 'Create mirror');
   await fill(page, 'name', 'data');
+  // The dialog offers no confirmation for a refusal that `--force` does not override.
+  const blank = sandbox.path('blank.img');
+  writeFileSync(blank, '');
+  truncateSync(blank, content.length);
+  await fill(page, 'legs', blank);
+  await fill(page, 'legs-1', source);
+  expect(await submitRefused(page)).toContain('--force does not allow that');
+  expect(await page.$(OVERWRITE)).toBeNull();
   await fill(page, 'legs', source);
-  await fill(page, 'legs-1', target);
+  await fill(page, 'legs-1', blank);
   await click(page, '#field-from');
+  await fill(page, 'size', '8M');
+  expect(await submitRefused(page)).toContain('the device would have only');
+  expect(await page.$(OVERWRITE)).toBeNull();
+  await fill(page, 'size', '');
+  await fill(page, 'legs-1', target);
   await click(page, '#field-checksums');
   await click(page, '#field-preallocate');
   expect(await submitRefused(page)).toContain(
@@ -323,6 +346,9 @@ it('mirrors existing data, changes options, shows the last backup, and is not re
   );
   const changeable = OPTION_LIST.filter(({ change }) => change !== 'never');
   expect(ids).toEqual(changeable.map(({ key }) => `field-${key}`));
+  await fill(page, 'legTimeout', '1=7');
+  await click(page, SUBMIT);
+  await waitForText(page, '#field-legTimeout-help', 'enter the absolute path');
   await fill(page, 'legTimeout', `${target}=7`);
   await fill(page, 'resyncMaxRate', '1K');
   await fill(page, 'resyncMinRate', '1K');
@@ -347,11 +373,28 @@ it('mirrors existing data, changes options, shows the last backup, and is not re
   sandbox.ok('leg', 'replace', 'data', target, 'new.img', '--create');
   await page.waitForSelector(`[data-device=data]:has([data-state=resyncing]) [data-map*=x]`);
   expect(await page.$(RED)).toBeNull();
+  await waitForText(page, '[data-device]', 'Resync of the data and the snapshot space');
   sandbox.ok('leg', 'fail', 'data', 'new.img');
   await page.waitForSelector('[data-leg][data-state=failed]');
   expect(await page.$(RED)).toBeNull();
   sandbox.ok('leg', 'fail', 'data', target);
   await page.waitForSelector(`[role=status] ${RED}`);
+
+  // The page must not keep showing the last state of a daemon that hangs. Faster timers save time.
+  await page.evaluate(() => {
+    const original = setTimeout;
+    Object.assign(globalThis, {
+      setTimeout: (callback: () => void, ms = 0, ...args: []) =>
+        original(callback, ms / 20, ...args),
+    });
+  });
+  await recordRequests(page);
+  await page.waitForFunction(() => (globalThis as unknown as PageGlobals).requestTimes.length > 0);
+  daemon.signal('SIGSTOP');
+  await waitForText(page, '[role=status]', 'no reply within 10 seconds');
+  await page.waitForSelector('[data-device]', { hidden: true });
+  daemon.signal('SIGCONT');
+  await page.waitForSelector('[data-device=data]');
 });
 
 /** Returns axe-core's findings for the page or its open dialog, and whether the page is too wide. */

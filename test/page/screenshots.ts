@@ -52,7 +52,7 @@ try {
     '--random_distribution=zipf',
   ];
   const load = spawn('fio', [...job, ...time], { cwd: DEMO_DIR, stdio: 'ignore' });
-  await sleep(MINUTES * 60_000 - 30_000);
+  await sleep((MINUTES - 1) * 60_000);
   mkdirSync(join(DEMO_DIR, 'backup'));
   dmio('backup data backup');
   dmio('resync data --max-rate 20M');
@@ -61,7 +61,8 @@ try {
   const page = await cockpit.open('data');
   await page.setViewport({ width: 1120, height: 1560 });
   await page.waitForSelector('.uplot');
-  await sleep(5000);
+  // The new leg needs two samples, 15 seconds apart, before the charts show its throughput.
+  await sleep(30_000);
   // End the picture below the snapshots.
   const { bottom } = await page.$eval('table[aria-label=Snapshots]', (table) => ({
     bottom: table.getBoundingClientRect().bottom,
