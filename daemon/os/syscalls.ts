@@ -41,6 +41,8 @@ export interface SystemCalls {
     lengthBytes: number,
     done: (errno: number) => void,
   ): void;
+  /** Evicts the file's clean pages from the page cache with posix_fadvise(2), on the thread pool. */
+  evictFromCache(fd: number): Promise<void>;
   /** Sets the modification time, in nanoseconds since the Unix epoch, with futimens(2). */
   setMtime(fd: number, mtimeNs: bigint): number;
   /** Calls lseek(2) and returns the new offset. `whence` is a `SEEK` value. */
@@ -131,6 +133,7 @@ interface NativeFunction {
 type AsyncDone = (error: Error | null, result: number) => void;
 
 const PAGE_BYTES = 4096n;
+const POSIX_FADV_DONTNEED = 4;
 
 let loaded: SystemCalls | undefined;
 
@@ -243,6 +246,7 @@ function isHungUp(poll: NativeFunction, fd: number): boolean {
 const PROTOTYPES = {
   flock: 'int flock(int fd, int operation)',
   fallocate: 'int fallocate(int fd, int mode, int64_t offset, int64_t length)',
+  fadvise: 'int posix_fadvise(int fd, int64_t offset, int64_t length, int advice)',
   lseek: 'int64_t lseek(int fd, int64_t offset, int whence)',
   futimens: 'int futimens(int fd, int32_t *times)',
   getsockopt: 'int getsockopt(int fd, int level, int name, int32_t *value, int32_t *length)',
@@ -292,6 +296,10 @@ function createSystemCalls(koffi: Koffi): SystemCalls {
       c.fallocate.async(fd, mode, offsetBytes, lengthBytes, (error, value) =>
         done(error === null ? errno(value) : ERRNO.EAGAIN),
       ),
+    evictFromCache: (fd) =>
+      new Promise((resolve) => {
+        c.fadvise.async(fd, 0, 0, POSIX_FADV_DONTNEED, () => resolve());
+      }),
     setMtime: (fd, mtimeNs) => errno(c.futimens(fd, encodeMtime(mtimeNs))),
     lseek: (...args) => result(c.lseek(...args)),
     lseekAsync: (...args) =>

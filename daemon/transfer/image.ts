@@ -101,6 +101,8 @@ export function getChecksumFileBytes(sizeBytes: number): number {
 export class ImageFiles {
   private readonly data: FileHandle;
   private readonly checksums: FileHandle;
+  /** Resolves when all writes that have been queued so far have ended. Never rejects. */
+  private lastWrite: Promise<unknown> = Promise.resolve();
 
   /** @param flags for open(2). New files are readable only by their owner. */
   static async open(path: string, flags: number): Promise<ImageFiles> {
@@ -175,7 +177,7 @@ export class ImageFiles {
     let start = offsetBytes;
     for (const hole of [...holes, toRange(getEnd(whole), getEnd(whole))]) {
       const part = buffer.subarray(start - offsetBytes, hole.offsetBytes - offsetBytes);
-      await writeFully(this.data, part, start);
+      await this.queueWrite(part, start);
       await punchHole(this.data, hole);
       start = getEnd(hole);
     }
@@ -183,6 +185,16 @@ export class ImageFiles {
     const position = offsetBytes / CHECKSUM_RATIO;
     for (let at = 0; at < checksums.length;)
       at += writeSync(this.checksums.fd, checksums, at, checksums.length - at, position + at);
+  }
+
+  /**
+   * Writes to the image after the earlier writes have ended. The kernel serializes buffered writes
+   * to one file anyway, and concurrent ones would waste CPU time by spinning on the inode lock.
+   */
+  private queueWrite(data: Uint8Array, offsetBytes: number): Promise<void> {
+    const write = this.lastWrite.then(() => writeFully(this.data, data, offsetBytes));
+    this.lastWrite = write.catch(() => undefined);
+    return write;
   }
 
   async zero(range: ByteRange): Promise<void> {
@@ -194,8 +206,13 @@ export class ImageFiles {
     await punchHole(this.checksums, entries);
   }
 
+  /**
+   * Makes the completed writes durable. Also evicts the image from the page cache, so that a backup
+   * reuses the same memory instead of displacing the data that clients need.
+   */
   async flush(): Promise<void> {
     await this.data.sync();
+    await systemCalls().evictFromCache(this.data.fd);
     await this.checksums.sync();
   }
 

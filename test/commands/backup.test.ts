@@ -71,6 +71,12 @@ function corrupt(file: string, offset: number): void {
 }
 
 describe('dmio backup', () => {
+  it('does not leave the image in the page cache', async () => {
+    const { image } = await backUp();
+    const args = ['--bytes', '--noheadings', '--output', 'RES', image];
+    expect(Number(execFileSync('fincore', args, { encoding: 'utf8' }))).toBeLessThan(MIB);
+  });
+
   it('needs no preparation, and then reads only the changes', async () => {
     const first = await backUp();
     expect(first).toMatchObject({ incremental: false, readBytes: 4 * MIB, warnings: [] });

@@ -154,6 +154,7 @@ const FULL_SUITE_REQUIREMENTS: readonly Requirement[] = [
     reason: 'runs the commands of the Cockpit page',
   },
   { command: 'setpriv', debianPackage: 'util-linux', reason: 'runs Cockpit with fewer privileges' },
+  { command: 'fincore', debianPackage: 'util-linux-extra', reason: 'inspects the page cache' },
   { command: 'chromium', debianPackage: 'chromium', reason: 'displays the Cockpit page' },
   { command: 'pg_ctlcluster', debianPackage: 'postgresql', reason: 'runs PostgreSQL on a mirror' },
   { command: 'sqlite3', debianPackage: 'sqlite3', reason: 'runs SQLite on a mirror' },
