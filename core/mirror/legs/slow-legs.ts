@@ -76,6 +76,8 @@ interface SlowLegState {
   tooSlowMs: number;
   /** The operations that were slow when the leg was ejected, or null if it has not been ejected. */
   readonly ejectedFor: readonly SlowOperation[] | null;
+  /** True from the ejection until the earlier bios are abandoned, or have ended and probing begins. */
+  hasEarlierBios: boolean;
 }
 
 /** A leg's latency as a rounded multiple of the latency of the fastest leg. */
@@ -246,6 +248,7 @@ export class SlowLegMonitor {
       ({ latency }) => this.nowMs - latency.lastClientReadMs < PROBE_INTERVAL_MS,
     );
     for (const leg of legs) {
+      this.abandonIfStalled(leg);
       const isReadCandidate = (this.hasReads || hasRecentRead) && isReadable(leg);
       if (isReadCandidate) this.probeIfDue(leg);
       else if (this.isEjected(leg)) this.probeEjectedIfDue(leg);
@@ -387,9 +390,8 @@ export class SlowLegMonitor {
 
   /**
    * Tracks how long a leg has been slow. Ejects the leg once it has exceeded the slowdown factor of
-   * `--slow-leg` for the configured time. If a write or flush has then stalled, the mirror also
-   * stops waiting for the leg's bios. A slow leg that is not ejected causes one `leg-slow` event,
-   * after REPORT_DELAY_MS.
+   * `--slow-leg` for the configured time. A slow leg that is not ejected causes one `leg-slow`
+   * event, after REPORT_DELAY_MS.
    */
   private handleSlowLeg(leg: Leg): void {
     const slowState = this.slowStates.get(leg);
@@ -401,6 +403,7 @@ export class SlowLegMonitor {
         isReported: false,
         tooSlowMs: 0,
         ejectedFor: null,
+        hasEarlierBios: false,
       });
       return;
     }
@@ -424,13 +427,30 @@ export class SlowLegMonitor {
       const ejectedFor = slowdowns
         .filter((other) => other.factor * SLOW_FACTOR > factor)
         .map((other) => other.operation);
-      this.slowStates.set(leg, { ...slowState, fastProbes: 0, isReported: false, ejectedFor });
-      if (leg.latency.hasStalledWrite) abandonLegBios(this.mirror, leg, 'the leg is too slow');
+      this.slowStates.set(leg, {
+        ...slowState,
+        fastProbes: 0,
+        isReported: false,
+        ejectedFor,
+        hasEarlierBios: true,
+      });
       return;
     }
     if (slowState.isReported || this.nowMs - slowState.sinceMs < REPORT_DELAY_MS) return;
     slowState.isReported = true;
     this.mirror.emit({ kind: 'leg-slow', leg: leg.name, ...slowdown });
+  }
+
+  /**
+   * Stops waiting for the bios of an ejected leg once a write or flush among them has stalled. That
+   * can happen after the ejection, if the leg was already slow before it stopped responding. Probes
+   * are not abandoned, because their duration shows whether the leg has recovered.
+   */
+  private abandonIfStalled(leg: Leg): void {
+    const slowState = this.slowStates.get(leg);
+    if (slowState?.hasEarlierBios !== true || !leg.latency.hasStalledWrite || leg.isActive) return;
+    slowState.hasEarlierBios = false;
+    abandonLegBios(this.mirror, leg, 'the leg is too slow');
   }
 
   /** Returns true if the `--slow-leg` rule is met and the mirror can safely do without the leg. */
@@ -496,7 +516,7 @@ export class SlowLegMonitor {
     const operation = operations[(slowState?.fastProbes ?? 0) % operations.length];
     if (slowState === undefined || operation === undefined) return;
     if (this.nowMs - (this.lastProbeMs.get(leg) ?? -Infinity) < PROBE_INTERVAL_MS / 2) return;
-    this.mirror.heartbeat.probeInactive(leg, operation, (errno, latencyMs) => {
+    const isSent = this.mirror.heartbeat.probeInactive(leg, operation, (errno, latencyMs) => {
       this.lastProbeMs.set(leg, this.mirror.clock.nowMs());
       const gapMs = isSync(operation) ? SYNC_ALLOWANCE_MS : MIN_REPORTED_GAP_MS;
       const isSlow = isSlower(latencyMs, this.getFastestMs(operation), gapMs);
@@ -505,6 +525,7 @@ export class SlowLegMonitor {
       // A leg that fails the probe is no longer merely slow, so drop its history too.
       if (hasRecovered || errno !== ERRNO.OK) this.slowStates.delete(leg);
     });
+    if (isSent) slowState.hasEarlierBios = false;
   }
 
   /**

@@ -162,6 +162,25 @@ describe('with a policy that ejects slow legs', () => {
     expect(getMirrorStatus(mirror).legs[0]).toMatchObject({ state: 'failed', slow: false });
   });
 
+  it('stops waiting for a write that stalls on a leg just before the leg is ejected', () => {
+    const { mirror, a, read, advanceTime } = createFixture({ slowLeg: { times: 10, ms: 1000 } });
+    write(mirror);
+    a.stall();
+    // The stalled reads cause the ejection, at a time when the write does not count as stalled yet.
+    const readFor = (ms: number): void => {
+      for (let i = 0; i < ms; i += 10) {
+        read();
+        advanceTime(10);
+      }
+    };
+    readFor(700);
+    const pending = write(mirror);
+    readFor(600);
+    expect([mirror.legs[0]?.state, pending.errno]).toEqual(['failed', -1]);
+    advanceTime(1000);
+    expect(pending.errno).toBe(0);
+  });
+
   it('clears the slow flag when the device of an ejected leg is detached, so that it can be re-added', () => {
     const { mirror, a, advanceTime } = createFixture({ slowLeg: { times: 10, ms: 3000 } });
     write(mirror);
