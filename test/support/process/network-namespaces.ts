@@ -60,7 +60,12 @@ export function createRemoteHost(): RemoteHost {
     localExec: ['ip', 'netns', 'exec', localNs],
     remoteExec: ['ip', 'netns', 'exec', remoteNs],
     linkDown: () => ip('-n', remoteNs, 'link', 'set', 'eth0', 'down'),
-    linkUp: () => ip('-n', remoteNs, 'link', 'set', 'eth0', 'up'),
+    linkUp: () => {
+      ip('-n', remoteNs, 'link', 'set', 'eth0', 'up');
+      // An address resolution that began while the link was down may be about to give up, which
+      // would fail the next connection with EHOSTUNREACH.
+      ip('-n', localNs, 'neighbor', 'flush', 'dev', 'eth0');
+    },
     close: () => {
       for (const host of [localNs, remoteNs]) ip('netns', 'del', host);
     },
