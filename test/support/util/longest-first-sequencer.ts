@@ -12,6 +12,7 @@ const SLOWEST_TESTS: readonly string[] = [
   'cluster/cluster',
   // npm run test:vm, where each file boots a virtual machine
   'vm/attach',
+  'vm/host',
   'vm/restart',
   'vm/dm-mirror',
   'vm/memory',
