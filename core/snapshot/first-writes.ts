@@ -24,7 +24,8 @@ import { SLOT } from './exceptions.ts';
 import { appendRange, createChunkBuffers, DURABLE, type IoBuffer, type Range } from './io.ts';
 import type { Store } from './store.ts';
 import { FLAGS_BLOCK } from './tables.ts';
-import { attempt, runAll, runTask, SnapshotError, toErrno, type Task } from './task.ts';
+import type { Task } from '../block/task.ts';
+import { attempt, runAll, runTask, SnapshotError, toErrno } from './task.ts';
 import { WritePath } from './write-path.ts';
 
 /** A batch is tried this often before anything is given up. */

@@ -26,7 +26,8 @@ import {
 } from './layout.ts';
 import type { Store } from './store.ts';
 import { Tables } from './tables.ts';
-import { attempt, runAll, SnapshotError, throwIfFailed, type Task } from './task.ts';
+import type { Task } from '../block/task.ts';
+import { attempt, runAll, SnapshotError, throwIfFailed } from './task.ts';
 import type { WritePath } from './write-path.ts';
 
 export interface GrowRequest {

@@ -10,7 +10,8 @@ import { REQ_FLAG, REQ_OP, type ReqOp } from '../block/op.ts';
 import { DmIoClient } from '../dm-io/client.ts';
 import { MAX_REGIONS } from '../dm-io/region.ts';
 import { DmIoRequest } from '../dm-io/request.ts';
-import { attempt, SnapshotError, type Task } from './task.ts';
+import type { Task } from '../block/task.ts';
+import { attempt, SnapshotError } from './task.ts';
 
 /** META keeps the sync of a store write from also writing back the clients' unflushed data. */
 export const DURABLE = REQ_FLAG.FUA | REQ_FLAG.META;

@@ -34,15 +34,8 @@ import { StoreLoader, type FormatOptions } from './load.ts';
 import { OriginDevice } from './origin.ts';
 import { checkFreeSpace, Rollback } from './rollback.ts';
 import type { SnapshotOptions, Store } from './store.ts';
-import {
-  attempt,
-  Mutex,
-  runTask,
-  SnapshotError,
-  throwIfFailed,
-  type Done,
-  type Task,
-} from './task.ts';
+import { Mutex, type Task } from '../block/task.ts';
+import { attempt, runTask, SnapshotError, throwIfFailed, type Done } from './task.ts';
 import { findChanges, SnapshotView } from './view.ts';
 
 /** The eras of an extent are saved when it has been idle for one whole period of this length. */

@@ -21,7 +21,8 @@ import {
 } from './layout.ts';
 import { Store, type SnapshotOptions } from './store.ts';
 import { TABLE_BUFFER_BYTES, type TableDamage } from './tables.ts';
-import { attempt, SnapshotError, throwIfFailed, type Task } from './task.ts';
+import type { Task } from '../block/task.ts';
+import { attempt, SnapshotError, throwIfFailed } from './task.ts';
 
 export interface FormatOptions {
   /** The default is the result of `chooseChunkBytes`. */

@@ -17,7 +17,8 @@ import { NO_SLOT, SLOT } from './exceptions.ts';
 import { DeviceIo, type IoBuffer } from './io.ts';
 import { OriginDevice } from './origin.ts';
 import type { Store } from './store.ts';
-import { runAll, SnapshotError, type Task } from './task.ts';
+import type { Task } from '../block/task.ts';
+import { runAll, SnapshotError } from './task.ts';
 import type { WritePath } from './write-path.ts';
 
 /** Performs the rollbacks of one store. The origin must be closed to all other writers. */

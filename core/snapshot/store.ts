@@ -21,7 +21,8 @@ import { encodeHeader, type Header } from './header.ts';
 import { DURABLE, IoBuffer, type DeviceIo } from './io.ts';
 import { computeLayout, getHeaderSector } from './layout.ts';
 import { FLAGS_BLOCK, TABLE_BUFFER_BYTES, Tables } from './tables.ts';
-import { Mutex, SnapshotError, type Task } from './task.ts';
+import { Mutex, type Task } from '../block/task.ts';
+import { SnapshotError } from './task.ts';
 
 /**
  * Limits one cleaning period while clients are writing. Scattered writes would otherwise cause about

@@ -22,7 +22,8 @@ import {
   PAYLOAD_BYTES,
   type Layout,
 } from './layout.ts';
-import { attempt, type Task } from './task.ts';
+import type { Task } from '../block/task.ts';
+import { attempt } from './task.ts';
 
 /** The number of blocks in one request, which may need a dm-io region for each. */
 const BLOCKS_PER_REQUEST = 64;

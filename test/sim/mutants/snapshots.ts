@@ -14,7 +14,7 @@ import { StoreLoader } from '../../../core/snapshot/load.ts';
 import { Rollback } from '../../../core/snapshot/rollback.ts';
 import { Store } from '../../../core/snapshot/store.ts';
 import { FLAGS_BLOCK, Tables } from '../../../core/snapshot/tables.ts';
-import type { Task } from '../../../core/snapshot/task.ts';
+import type { Task } from '../../../core/block/task.ts';
 import { SnapshotView } from '../../../core/snapshot/view.ts';
 import { WritePath } from '../../../core/snapshot/write-path.ts';
 import { MirrorTarget } from '../../../daemon/runtime/mirror-target.ts';

@@ -1,0 +1,59 @@
+/*
+ * Sequential control flow without promises.
+ *
+ * Mirrors and snapshots run on I/O threads, which never return to the Node.js event loop, and in
+ * the simulator, which must control every scheduling decision. Neither can use `async` functions.
+ * A task is therefore a generator, and `yield* task` corresponds to `await`. A task only ever
+ * continues from the completion loop. Tasks allocate, so the request paths do not use them.
+ */
+
+import { Ring } from '../base/ring.ts';
+import type { Completion, Loop } from './loop.ts';
+
+/** Starts something, and arranges for the loop to call `resume.complete` when it has finished. */
+type Wait = (resume: Completion) => void;
+
+export type Task<T = void> = Generator<Wait, T, void>;
+
+/**
+ * Starts `task` from the loop, and passes its value to `done`. An exception that the task does not
+ * catch is a bug, and propagates to the loop.
+ */
+export function startTask<T>(loop: Loop, task: Task<T>, done: (value: T) => void): void {
+  const resume: Completion = {
+    complete(): void {
+      const step = task.next();
+      if (step.done === true) done(step.value);
+      else step.value(resume);
+    },
+  };
+  loop.defer(resume);
+}
+
+/** Runs one task at a time, in order of arrival. */
+export class Mutex {
+  private readonly loop: Loop;
+  private readonly waiting = new Ring<Completion>(4);
+  private isHeld = false;
+
+  constructor(loop: Loop) {
+    this.loop = loop;
+  }
+
+  /** Waits for the mutex, runs `task`, and releases the mutex even if the task fails. */
+  *run<T>(task: Task<T>): Task<T> {
+    if (this.isHeld) {
+      yield (resume) => {
+        this.waiting.push(resume);
+      };
+    }
+    this.isHeld = true;
+    try {
+      return yield* task;
+    } finally {
+      const next = this.waiting.shift();
+      if (next === undefined) this.isHeld = false;
+      else this.loop.defer(next);
+    }
+  }
+}
