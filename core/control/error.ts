@@ -65,6 +65,8 @@ export const ERROR_EXIT = {
   busy: EXIT.REFUSED,
   /** The server that exports a remote leg has handed the leg over to another host. */
   'taken-over': EXIT.REFUSED,
+  /** A mirror with a `core` or `disk` log was asked for something that dm-mirror cannot do. */
+  'needs-native-log': EXIT.REFUSED,
   'would-lose-data': EXIT.REFUSED,
   'legs-differ': EXIT.DIFFER,
   /** A backup image does not match its checksums, or the files that accompany it are damaged. */

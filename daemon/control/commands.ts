@@ -4,21 +4,10 @@
  * core/control/messages.ts defines the arguments and results. Most handlers apply defaults and
  * delegate to the device manager (daemon/devices) or to `Attachments`, which connects devices to
  * the kernel's /dev/nbdN.
- *
- * Terms:
- *
- * - A leg is a backing store of a device, and a mirror is a RAID 1 device.
- * - A region is the part of a mirror that one dirty bit covers. The region map is a row of cells,
- *   each of which summarizes the sync state of a range of regions.
- * - A failed device is one that could not start or whose I/O thread died.
- * - An event is a logged change to a device, such as the failure of a leg.
- * - As in device-mapper, a device has a live table, and may have an inactive table that the next
- *   resume activates.
  */
 import { resolve } from 'node:path';
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
-import { splitSnapshotName } from '../../core/control/name.ts';
 import { parseArgs } from '../../core/control/messages.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/messages.ts';
 import { PROTOCOL_VERSION, VERSION } from '../../core/control/version.ts';
@@ -30,6 +19,7 @@ import { ALL_TARGET_TYPES } from '../table/parse.ts';
 import type { EngineName } from '../uring/select-engine.ts';
 import type { IncomingTransfers } from '../devices/snapshots/incoming.ts';
 import type { Device } from '../devices/device.ts';
+import { checkCommand } from '../devices/gate.ts';
 import { listOutOfSyncLegs } from '../devices/close.ts';
 import {
   clearInactiveTable,
@@ -144,10 +134,7 @@ const COMMANDS: Commands = {
     return { safe: devices.every(({ safe }) => safe), devices };
   },
   /** Connects a running device to the kernel's nbd driver as /dev/nbdN. */
-  attach: (args, { manager, attachments }) => {
-    manager.checkRunning(splitSnapshotName(args.name).device);
-    return attachments.attach(args);
-  },
+  attach: (args, { attachments }) => attachments.attach(args),
   detach: ({ target }, { attachments }) => attachments.detach(target),
   /** Lists the /dev/nbdN attachments. */
   attached: (_, { attachments }) => attachments.report(),
@@ -209,7 +196,7 @@ const COMMANDS: Commands = {
   reload: async ({ name, table, cwd, force }, context, signal) => {
     const load = (device: Device, build: DeviceContext): Promise<void> =>
       loadTable(device, parseTableOption(table, cwd ?? '/'), force === true, build);
-    return reportTables(await context.manager.modify(name, load, signal), context);
+    return reportTables(await context.manager.runExclusive(name, load, signal), context);
   },
   /** Discards the inactive table. */
   clear: async ({ name }, context, signal) =>
@@ -301,13 +288,15 @@ const COMMANDS: Commands = {
     manager.eventsSince(after ?? 0, name, waitMs ?? 0, signal),
 };
 
-/** Returns the handler that validates the arguments of a request and runs its command. */
+/** Returns the handler that validates the arguments of a request, passes it through the gate and runs it. */
 export function createCommandHandler(context: CommandContext): CommandHandler {
   return async ({ command, args }, signal) => {
     // TypeScript cannot correlate the command name with its argument and result types, so a cast is
     // needed.
     const run = COMMANDS[command] as (...all: unknown[]) => unknown;
-    return run(parseArgs(command, args), context, signal);
+    const parsed = parseArgs(command, args);
+    checkCommand(context.manager.gate, command, parsed);
+    return run(parsed, context, signal);
   };
 }
 
@@ -359,13 +348,13 @@ async function overview(
  * file.
  */
 function reportTables(
-  { name, isSuspended, inactive }: Device,
+  { name, isSuspended, inactiveTable }: Device,
   { getWarnings }: CommandContext,
 ): TableChangeReport {
   return {
     name,
     state: isSuspended ? 'SUSPENDED' : 'ACTIVE',
-    tables: inactive === null ? ['live'] : ['live', 'inactive'],
+    tables: inactiveTable === null ? ['live'] : ['live', 'inactive'],
     warnings: getWarnings(name),
   };
 }

@@ -8,7 +8,6 @@
  * resume activates.
  */
 import type { Log } from '../../core/base/ports.ts';
-import type { TakenOver } from '../../core/base/reasons.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type {
   DeviceInfo,
@@ -24,7 +23,7 @@ import type { ServedExport } from '../../core/export/served-export.ts';
 import type { DeviceDefinition, DeviceRecordWriter } from '../state/device-record.ts';
 import { RemoteLeg } from '../remote/leg.ts';
 import { type MetadataCapabilities, getCapabilities } from '../table/metadata.ts';
-import { type TargetsSpec, listDevicePaths, listTargetTypes } from '../table/spec.ts';
+import { listDevicePaths, listTargetTypes } from '../table/spec.ts';
 import { transferLegOwnership } from './checks/ownership.ts';
 import { PersistedLegList } from './manage/context.ts';
 import { TruncationWatcher } from './manage/truncation-watch.ts';
@@ -35,23 +34,15 @@ import { formatPrintedTable, describeRestart } from '../table/print.ts';
 import { describeShutdownError, type Runner } from '../runtime/runner.ts';
 import { saveWriteStamps } from './checks/external-writes.ts';
 import type { DeviceContext } from './context.ts';
+import {
+  nextState,
+  type InactiveTable,
+  type ManagementState,
+  type StateChange,
+} from './device-state.ts';
 import { describeDeviceReason, deviceReasonFields } from '../../core/control/device-text.ts';
 import { describeLegRecovery, legReasonFields } from '../../core/control/leg-text.ts';
 import { mergeOptions, withDefaults } from '../../core/control/options.ts';
-
-/** A table that `dmio reload` has validated and that the next resume activates. */
-export interface InactiveTable {
-  readonly spec: TargetsSpec;
-  /** True if the resume may proceed after a failed flush (`--force`). */
-  readonly force: boolean;
-  /** The legs that were opened for this table because the live table does not have them open. */
-  readonly addedLegs: OpenLegs;
-  /**
-   * The context in which the table was loaded. The resume uses the context to check for upper
-   * devices that have appeared since.
-   */
-  readonly context: DeviceContext;
-}
 
 export interface DeviceOptions {
   readonly definition: DeviceDefinition;
@@ -78,22 +69,10 @@ export class Device {
    * not reflected here.
    */
   definition: DeviceDefinition;
-  /** Set once the mirror has stopped because another host has taken it over. */
-  takenOver: TakenOver | null = null;
-  /** The table that the next resume activates, if any. */
-  inactive: InactiveTable | null = null;
-  isSuspended = false;
-  /** True if the most recent suspend skipped the flush (`--noflush`). */
-  isSuspendedNoFlush = false;
   /** The name of the upper device that uses this device as a leg, if any. */
   holder: string | null = null;
-  /**
-   * A step that must succeed before I/O resumes, or null if none is needed. The step either restarts
-   * a frozen mirror that may no longer match the metadata on the legs, or rewrites a device record
-   * that may contain the wrong table after a failed swap.
-   */
-  pendingRestart: (() => Promise<void>) | null = null;
   readonly log: Log;
+  private currentState: ManagementState = { kind: 'active' };
   private readonly autoReAdd: AutoReAdd;
   private readonly truncationWatcher: TruncationWatcher;
 
@@ -148,6 +127,23 @@ export class Device {
     this.autoReAdd.schedule();
     this.truncationWatcher = new TruncationWatcher(name, runner, currentLegs, log);
     this.legManager.beforeChange = () => this.truncationWatcher.poll();
+  }
+
+  get state(): ManagementState {
+    return this.currentState;
+  }
+
+  changeState(change: StateChange): void {
+    this.currentState = nextState(this.currentState, change);
+  }
+
+  get isSuspended(): boolean {
+    return this.state.kind === 'suspended';
+  }
+
+  /** The table that the next resume activates, if any. */
+  get inactiveTable(): InactiveTable | null {
+    return 'table' in this.state ? this.state.table : null;
   }
 
   /** What the metadata mode of the device is capable of. */
@@ -269,7 +265,7 @@ export class Device {
       name: this.name,
       uuid: this.definition.setUuid,
       state: this.isSuspended ? 'SUSPENDED' : 'ACTIVE',
-      tables: this.inactive === null ? ['live'] : ['live', 'inactive'],
+      tables: this.inactiveTable === null ? ['live'] : ['live', 'inactive'],
       readOnly: this.exported.readOnly,
       openCount: this.connections + (this.holder === null ? 0 : 1),
       eventNr,
@@ -319,7 +315,7 @@ export class Device {
       return;
     }
     this.autoReAdd.stop();
-    this.takenOver = event.cause;
+    this.changeState({ kind: 'take-over', cause: event.cause });
     // The record writer logs a failed write and reports it in the status.
     this.recordWriter?.saveTakeover(event.cause).catch(() => undefined);
   }
@@ -365,7 +361,7 @@ export class Device {
     await this.runner.waitUntilIdle();
     onIdle?.();
     if (this.recordWriter !== null) await saveWriteStamps(this.currentLegs, this.recordWriter);
-    await this.inactive?.addedLegs.close();
+    await this.inactiveTable?.addedLegs.close();
     await this.currentLegs.close();
   }
 

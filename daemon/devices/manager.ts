@@ -5,17 +5,6 @@
  * Only one operation at a time may create, remove or reconfigure the device with a given name
  * (name-lock.ts). A second one fails with the error code `busy`. Leg commands are queued by the
  * device's `LegManager` instead.
- *
- * Terms:
- *
- * - A leg is a backing store of a device. A leg named `dm:NAME` is another ("lower") device of this
- *   daemon, and the upper device is that device's holder.
- * - A device record is the JSON file in the state directory from which the daemon restarts a
- *   device.
- * - A failed device is one that could not start or whose I/O thread died. Such a device stays
- *   listed, with the reason.
- * - To assemble a mirror is to start it from the metadata on the legs, as `mdadm --assemble` does.
- * - An event is a change to a device, such as a leg failure, that is logged and stored.
  */
 import { ControlError } from '../../core/control/error.ts';
 import { parseStackedDeviceName } from '../../core/control/leg-name.ts';
@@ -63,6 +52,7 @@ import { listOwners, releaseRecordedLegs } from './export-owners.ts';
 import { listPairs } from './pairs.ts';
 import { SnapshotCommands, waitForStore } from './snapshots/commands.ts';
 import { formatStore, hasStoreSpace } from './snapshots/store.ts';
+import { checkModifiable, type GateHost } from './gate.ts';
 import { NameLock } from './name-lock.ts';
 import { checkNoSuspendedLower, checkRestartable, type DataThread } from '../legs/stack.ts';
 import type { DeviceContext } from './context.ts';
@@ -104,6 +94,11 @@ export class DeviceManager {
   private readonly nameLock = new NameLock();
   private readonly notifier = new ChangeNotifier();
   private readonly events: EventLog;
+  /** The view of the devices that `checkCommand` needs. */
+  readonly gate: GateHost = {
+    getRunning: (name) => this.devices.getRunning(name),
+    isLocked: (name) => this.nameLock.has(name),
+  };
   readonly closing: ClosingDevices;
   readonly snapshots: SnapshotCommands;
   readonly transfers: TransferLog;
@@ -134,9 +129,8 @@ export class DeviceManager {
       getRunning: (name) => this.devices.getRunning(name),
       listRunning: () => this.devices.listRunning(),
       isOwned: (name) => options.server.owners.isReserved(name),
-      isLocked: (name) => this.nameLock.has(name),
       withLock: (name, action) => {
-        this.checkModifiable(name);
+        checkModifiable(this.gate, name);
         return this.withNameLock(name, () => action(this.context)).finally(() =>
           this.notifier.notify(),
         );
@@ -289,14 +283,6 @@ export class DeviceManager {
     } catch (error) {
       this.addFailed(name, source, error, record, true);
     }
-  }
-
-  /**
-   * @throws ControlError with code `no-device` if the device does not exist; with code `io` if the
-   *   device has failed
-   */
-  checkRunning(name: string): void {
-    this.devices.getRunning(name);
   }
 
   isFailed(name: string): boolean {
@@ -644,21 +630,8 @@ export class DeviceManager {
   }
 
   /**
-   * Like `runExclusive`, for an action that changes the table, the size or the metadata of a
-   * device.
-   * @throws ControlError with code `unsupported` if the device's legs are open read-only, and
-   *   everything that `runExclusive` throws
-   */
-  async modify(...args: Parameters<DeviceManager['runExclusive']>): Promise<Device> {
-    const [name] = args;
-    this.checkModifiable(name);
-    return this.runExclusive(...args);
-  }
-
-  /**
    * Runs an action while no other operation changes the device, wakes the commands that wait for a
-   * change, and returns the device. This also works on a read-only device, so use `modify` for an
-   * action that must be refused there. `signal` cancels the action while it is still queued behind
+   * change, and returns the device. `signal` cancels the action while it is still queued behind
    * a leg command.
    * @throws ControlError with code `no-device`; with code `io` if the device has failed; with code
    *   `busy`; any error of the action
@@ -697,44 +670,18 @@ export class DeviceManager {
 
   /**
    * Returns the object that adds, fails and removes the legs of a running device.
-   * @throws ControlError with code `no-device`; with code `io` if the device has failed; with code
-   *   `unsupported` if the device's legs are open read-only
+   * @throws ControlError with code `no-device`; with code `io` if the device has failed
    */
   getLegManager(name: string): LegManager {
-    this.checkModifiable(name);
     return this.devices.getRunning(name).legManager;
   }
 
   /**
-   * Throws if this host does not write to the device's legs. Every command that would change the
-   * data, legs, size or table must make this check, because the layers below would report success
-   * without writing.
-   * @throws ControlError with code `no-device`; with code `io` if the device has failed; with code
-   *   `taken-over` if another host has taken it over; with code `unsupported` if the legs are
-   *   read-only
-   */
-  private checkModifiable(name: string): void {
-    const { takenOver, currentLegs } = this.devices.getRunning(name);
-    if (takenOver !== null) {
-      const reason = describeDeviceReason(takenOver, name);
-      throw new ControlError('taken-over', `cannot modify device ${name}: ${reason}`);
-    }
-    if (!currentLegs.isReadOnly) return;
-    throw new ControlError(
-      'unsupported',
-      `cannot modify device ${name}: it is read-only. To make it writable, remove the device and start it ` +
-        'again without the read-only option',
-    );
-  }
-
-  /**
    * Runs a scrub command (a comparison of the legs), and returns the scrub status.
-   * @throws ControlError with code `no-device`, `no-leg`, `busy` or `would-lose-data`; with code
-   *   `unsupported` for a repair on read-only legs
+   * @throws ControlError with code `no-device`, `no-leg`, `busy` or `would-lose-data`
    */
   async scrub(name: string, command: CallArgs<'scrub'>): Promise<ScrubReport> {
     const { legManager } = this.devices.getRunning(name);
-    if (command.repair !== 'none') this.checkModifiable(name);
     const from = command.from === null ? null : await legManager.resolveLegName(command.from);
     const { scrub } = await this.call(name, 'scrub', { ...command, from });
     return { name, scrub };
@@ -745,7 +692,6 @@ export class DeviceManager {
    * @throws ControlError with code `no-device`, `no-leg` or `bad-argument`
    */
   async resync(name: string, command: CallArgs<'resync'>): Promise<ResyncReport> {
-    this.checkModifiable(name);
     const { scrub: _, ...answer } = await this.call(name, 'resync', command);
     return { name, ...answer };
   }

@@ -78,7 +78,7 @@ export interface StackableDevice {
   /**
    * The inactive table, which `dmio reload` has loaded and `dmio resume` will activate, or null.
    */
-  readonly inactive: { readonly addedLegs: Pick<StackableLegs, 'stacked'> } | null;
+  readonly inactiveTable: { readonly addedLegs: Pick<StackableLegs, 'stacked'> } | null;
   readonly currentLegs: StackableLegs;
   readonly recordWriter: DeviceRecordWriter | null;
   /** Runs operations on the device in the thread that performs its I/O. */
@@ -338,7 +338,7 @@ export function checkRestartable(leg: string, device: StackableDevice): void {
   if (device.isSuspended) {
     throw new ControlError('busy', `leg ${leg}: ${formatSuspendedHint(device.name)}`);
   }
-  if (device.inactive !== null) {
+  if (device.inactiveTable !== null) {
     const hint = `To activate the table, run: dmio resume ${name}. To discard it, run: dmio clear ${name}`;
     throw new ControlError(
       'busy',
@@ -367,10 +367,10 @@ export function findUpperThread(
  * Returns true if the device `name` is anywhere below the given device, through live or inactive
  * tables.
  */
-function dependsOn({ currentLegs, inactive }: StackableDevice, name: string): boolean {
+function dependsOn({ currentLegs, inactiveTable }: StackableDevice, name: string): boolean {
   const stacked = [
     ...currentLegs.stacked.values(),
-    ...(inactive?.addedLegs.stacked.values() ?? []),
+    ...(inactiveTable?.addedLegs.stacked.values() ?? []),
   ];
   return stacked.some(({ lower }) => lower.name === name || dependsOn(lower, name));
 }

@@ -63,24 +63,16 @@ export interface DeviceStats {
  * @throws ControlError with code `no-leg` if the mirror has no leg `command.from` to repair from
  * @throws ControlError with code `would-lose-data` if that leg is not in sync
  * @throws ControlError with code `busy` if a scrub cannot start because one is already running,
- *   the only in-sync leg has no checksums, or I/O is suspended (by `dmio suspend` or after the loss
- *   of a remote leg)
+ *   the only in-sync leg has no checksums, or I/O is suspended after the loss of a remote leg
  * @throws ControlError with code `io` if there is no scrub to stop
  */
 export function runScrubCommand(parts: BuiltDevice, command: ScrubCommand): SyncCommandResult {
   const mirror = requireMirror(parts);
-  const { name, isSuspended } = parts.mapped;
+  const { name } = parts.mapped;
   if (command.action === 'stop') {
     if (!mirror.scrub.stop()) throw new ControlError('io', `no scrub of ${name} is running`);
   } else if (command.action === 'start') {
     checkIoNotSuspended(mirror);
-    // Refuse to scrub a suspended device, because the scrub, and any client that waits for its
-    // result, would block until the device is resumed.
-    if (isSuspended)
-      throw new ControlError(
-        'busy',
-        `cannot scrub ${name}: it is suspended. To resume it, run: dmio resume ${shellQuote(name)}`,
-      );
     let refusal = mirror.scrub.start(toScrubRepair(mirror, command), command.anew);
     // Two legs have no majority, so only compare them and let the user decide about any
     // differences.

@@ -169,7 +169,7 @@ const HANDLERS: Handlers = {
     });
   },
   resume: ({ mapped }, _, reply) => {
-    resume(mapped);
+    if (mapped.isSuspended) resume(mapped);
     reply.done(null);
   },
   freeze: ({ mapped, mirror, exported }, { allowDataLoss }, reply) => {

@@ -499,7 +499,7 @@ describe('with the default engine', () => {
       ['snapshot create data --keep 2', 'bad-argument', /Add --label/],
       ['snapshot create data --label a --keep 0', 'bad-argument', /invalid keep/],
       ['snapshot create dta@mon', 'no-device', /Existing devices/],
-      ['snapshot create core@mon', 'unsupported', /native log/],
+      ['snapshot create core@mon', 'needs-native-log', /native log/],
       ['snapshot remove data@mon', 'no-snapshot', /has no snapshots/],
       ['snapshot rollback data', 'bad-argument', /expected NAME@SNAPSHOT/],
       ['snapshot diff data@a core@b', 'bad-argument', /same device/],

@@ -28,7 +28,12 @@ import {
   listSpecPaths,
 } from '../create/spec.ts';
 import type { Device } from '../device.ts';
-import { legsMayDifferError, switchTable, withFrozenMirror } from '../reconfigure/reload.ts';
+import {
+  hasResumeStep,
+  legsMayDifferError,
+  switchTable,
+  withFrozenMirror,
+} from '../reconfigure/reload.ts';
 import type { MetadataMode, Creation, MirrorRecord, PreparedMirror } from './mode.ts';
 import { getStateFileDir, openStateFile } from './state-file.ts';
 
@@ -157,7 +162,7 @@ export async function growFromLegStates(
       await unused.file?.close();
       // Keep the file while the device record may still refer to it. Ignore a failed deletion,
       // because the daemon removes unreferenced files from its state directory at startup.
-      if (device.pendingRestart === null)
+      if (!hasResumeStep(device))
         await getStateFileDir(spec, context)
           ?.remove(unused.uuid)
           .catch(() => undefined);

@@ -7,19 +7,16 @@
  *
  * Neither table of a reload may contain a mirror, because a table does not say which legs are in
  * sync. A mirror replaces its table only to grow or to change an option, with `withFrozenMirror`.
- *
- * A leg is a backing store. A lower device is another device of this daemon that serves as a leg.
- * The device record is the JSON file from which the daemon restarts a device.
  */
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { errnoName } from '../../../core/base/errno.ts';
 import { ControlError } from '../../../core/control/error.ts';
-import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { FreezeResult } from '../../runtime/rpc.ts';
 import type { SwapPlan } from '../../runtime/runner.ts';
 import type { DeviceDefinition } from '../../state/device-record.ts';
 import { type DeviceSpec, listDevicePaths } from '../../table/spec.ts';
-import type { Device, InactiveTable } from '../device.ts';
+import type { InactiveTable } from '../device-state.ts';
+import type { Device } from '../device.ts';
 import { checkUpperMirrorSafe } from './reload-stacked.ts';
 import { OpenLegs } from '../../legs/open-legs.ts';
 import { dryRunTable } from '../assemble/start-runtime.ts';
@@ -78,7 +75,7 @@ export async function loadTable(
           'bytes, because clients rely on it. Remove the device and create it again',
       );
     }
-    device.inactive = { spec, addedLegs, force, context };
+    device.changeState({ kind: 'load', table: { spec, addedLegs, force, context } });
   } catch (error) {
     await addedLegs.rollBack();
     throw error;
@@ -87,23 +84,9 @@ export async function loadTable(
 
 /** Discards the inactive table, if any, and closes the legs that were opened for that table. */
 export async function clearInactiveTable(device: Device): Promise<void> {
-  const { inactive } = device;
-  device.inactive = null;
+  const inactive = device.inactiveTable;
+  device.changeState({ kind: 'unload' });
   await inactive?.addedLegs.close();
-}
-
-/**
- * Refuses a command that suspends and resumes the device internally, because that would end the
- * operator's suspension.
- * @param action completes "cannot ... NAME", for example "resize"
- * @throws ControlError with code `busy`
- */
-export function checkNotSuspended({ name, isSuspended }: Device, action: string): void {
-  if (!isSuspended) return;
-  throw new ControlError(
-    'busy',
-    `cannot ${action} ${name}: it is suspended. To resume it, run: dmio resume ${shellQuote(name)}`,
-  );
 }
 
 /**
@@ -114,8 +97,7 @@ export async function suspendDevice(device: Device, flush: boolean): Promise<voi
   if (device.isSuspended) return;
   if (flush) await checkNoSuspendedLower(device);
   await device.runner.call('suspend', { flush });
-  device.isSuspended = true;
-  device.isSuspendedNoFlush = !flush;
+  device.changeState({ kind: 'suspend', isFlushed: flush });
 }
 
 /**
@@ -125,7 +107,7 @@ export async function suspendDevice(device: Device, flush: boolean): Promise<voi
  *   the device remains suspended if it was suspended before the call.
  */
 export async function resumeDevice(device: Device): Promise<void> {
-  const { inactive } = device;
+  const inactive = device.inactiveTable;
   if (inactive !== null) {
     const wasSuspended = device.isSuspended;
     // If the table was loaded with `--force`, suspend without a flush, so that a failed flush
@@ -148,10 +130,12 @@ export async function resumeDevice(device: Device): Promise<void> {
  * pending. If that fails, the device stays suspended.
  */
 export async function resumeIo(device: Device): Promise<void> {
-  if (!device.isSuspended) return;
-  await device.pendingRestart?.();
+  const { state } = device;
+  // A mirror can have been taken over while it was suspended.
+  if (state.kind !== 'suspended' && state.kind !== 'taken-over') return;
+  if (state.kind === 'suspended') await state.beforeResume?.();
   await device.runner.call('resume', null);
-  device.isSuspended = false;
+  device.changeState({ kind: 'resume' });
 }
 
 /**
@@ -163,9 +147,9 @@ async function swapInTable(
   device: Device,
   { spec, addedLegs, force, context }: InactiveTable,
 ): Promise<void> {
-  const { name, runner, currentLegs } = device;
+  const { name, runner, currentLegs, state } = device;
   const { errno } = await runner.call('freeze', {
-    allowDataLoss: force || device.isSuspendedNoFlush,
+    allowDataLoss: force || (state.kind === 'suspended' && !state.isFlushed),
   });
   if (errno !== 0) {
     const message = 'the table was replaced after a failed flush; recent writes may be lost';
@@ -182,7 +166,7 @@ async function swapInTable(
   });
   // The I/O thread knows the new remote legs only after the swap, so they are adopted only now.
   currentLegs.adopt(addedLegs);
-  device.inactive = null;
+  device.changeState({ kind: 'unload' });
 }
 
 /**
@@ -190,7 +174,7 @@ async function swapInTable(
  *
  * After a failure, the live table is written back to the record. That write must succeed before I/O
  * resumes, because a crash would otherwise start the abandoned table, which knows nothing of later
- * writes. Until then, the write stays in `device.pendingRestart`.
+ * writes.
  * @throws ControlError if the table cannot be stored or built. The live table then stays in effect.
  */
 export async function switchTable(
@@ -202,23 +186,24 @@ export async function switchTable(
     await recordWriter?.replace(next.definition, next.plan?.legs ?? []);
     await runner.swap(next);
   } catch (error) {
-    device.pendingRestart = async () => {
+    const restoreRecord = async (): Promise<void> => {
       const states = await runner.call('get-leg-states', null);
       await recordWriter?.replace(definition, states?.legs ?? []);
-      device.pendingRestart = null;
+      device.changeState({ kind: 'require-before-resume', step: null });
     };
+    device.changeState({ kind: 'require-before-resume', step: restoreRecord });
     // A mirror must be able to record leg changes even if the device stays suspended.
     await runner.call('thaw', null);
-    await device.pendingRestart();
+    await restoreRecord();
     throw error;
   }
   device.definition = next.definition;
-  device.pendingRestart = null;
+  device.changeState({ kind: 'require-before-resume', step: null });
 }
 
 /**
  * Suspends a mirror, freezes it (stops its superblock updates), runs `change`, and resumes I/O. If
- * `change` fails, the old mirror continues, unless `change` has set `device.pendingRestart`.
+ * `change` fails, the old mirror continues, unless `change` has required a step before the resume.
  * @throws ControlError if the mirror cannot be suspended or resumed, or any error of `change`
  */
 export async function withFrozenMirror(
@@ -229,12 +214,17 @@ export async function withFrozenMirror(
   try {
     const frozen = await device.runner.call('freeze', { allowDataLoss: false });
     await change(frozen).catch(async (error: unknown) => {
-      if (device.pendingRestart === null) await device.runner.call('thaw', null);
+      if (!hasResumeStep(device)) await device.runner.call('thaw', null);
       throw error;
     });
   } finally {
     await resumeIo(device);
   }
+}
+
+/** Returns true if a failed change has left a step that must succeed before I/O resumes. */
+export function hasResumeStep({ state }: Device): boolean {
+  return state.kind === 'suspended' && state.beforeResume !== null;
 }
 
 /** Returns the error for a resize that is refused because the frozen mirror needs a resync. */

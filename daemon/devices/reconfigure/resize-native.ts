@@ -24,7 +24,7 @@ import { reloadMirrorMetadata, restartMirror } from './restart-mirror.ts';
 
 /**
  * Suspends the device, grows the mirror to `sectors`, and resumes the device. From step 3 until the
- * restart has succeeded, `device.pendingRestart` is set, so that I/O cannot resume on the old
+ * restart has succeeded, the step before the resume is set, so that I/O cannot resume on the old
  * mirror.
  * @throws ControlError with code `busy` if the legs may differ; with code `io` if a metadata write
  *   fails, in which case the device may have either size. The device resumes unless the mirror
@@ -38,9 +38,10 @@ export function growNativeMirror(
   return withFrozenMirror(device, async ({ record, eventNr }) => {
     const before = await reloadMirrorMetadata(device, record);
     if (!canGrow(before.plan.assembly)) throw legsMayDifferError(name);
-    device.pendingRestart = () => restartMirror(device, record, eventNr);
+    const step = (): Promise<void> => restartMirror(device, record, eventNr);
+    device.changeState({ kind: 'require-before-resume', step });
     const failure = await growLegs(before.plan, before.blocks, sectors, originSectors);
-    await device.pendingRestart();
+    await step();
     if (failure === '') return;
     const size = `Its size is now ${sectorsToBytes(runner.getLowerInfo().sectors)} bytes`;
     throw new ControlError('io', `I/O error while resizing ${name} (${failure}). ${size}`);

@@ -22,14 +22,7 @@ import {
 } from '../../table/spec.ts';
 import type { Device } from '../device.ts';
 import { selectMode } from '../metadata/select.ts';
-import {
-  checkNotSuspended,
-  clearInactiveTable,
-  resumeIo,
-  loadTable,
-  resumeDevice,
-  suspendDevice,
-} from './reload.ts';
+import { clearInactiveTable, resumeIo, loadTable, resumeDevice, suspendDevice } from './reload.ts';
 import type { DeviceContext } from '../context.ts';
 import { preallocateLegs } from '../../legs/preallocate.ts';
 
@@ -152,11 +145,6 @@ function checkCanGrow(device: Device, spec: DeviceSpec, states: readonly LegReco
     const reason = 'only a device with a single linear or mirror target can be resized';
     throw refuse('unsupported', `${reason}. Use dmio reload to load a larger table`);
   }
-  if (device.inactive !== null) {
-    const hint = 'Activate it with dmio resume, or discard it with dmio clear';
-    throw refuse('busy', `it has an inactive table. ${hint}`);
-  }
-  checkNotSuspended(device, 'resize');
   const leg = states.find(({ state }) => state !== 'in-sync');
   if (leg === undefined) return;
   const hint = 'Bring the leg back in sync or remove it first';

@@ -26,8 +26,9 @@ import { applyPlanToLegs, planNativeMirror, planToSpec } from '../assemble/plan.
  */
 export async function suspendAndRestartMirror(device: Device): Promise<void> {
   await withFrozenMirror(device, async ({ record, eventNr }) => {
-    device.pendingRestart = () => restartMirror(device, record, eventNr);
-    await device.pendingRestart();
+    const step = (): Promise<void> => restartMirror(device, record, eventNr);
+    device.changeState({ kind: 'require-before-resume', step });
+    await step();
   });
 }
 
@@ -43,7 +44,7 @@ export async function reloadMirrorMetadata(device: Device, record: SuperblockUpd
 
 /**
  * Replaces the frozen mirror with one built from the metadata on the legs, and clears
- * `device.pendingRestart`. Also closes legs that
+ * the step before the resume. Also closes legs that
  * no longer belong to the mirror, and updates `device.definition` and the device record. A failure
  * to write the record is ignored.
  */
@@ -61,7 +62,7 @@ export async function restartMirror(
   await recordWriter?.replace(definition, plan.legs).catch(() => undefined);
   await runner.swap({ definition, legs: currentLegs, plan, eventNr });
   device.definition = definition;
-  device.pendingRestart = null;
+  device.changeState({ kind: 'require-before-resume', step: null });
 }
 
 /**

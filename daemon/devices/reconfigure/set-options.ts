@@ -8,7 +8,6 @@ import {
   type GivenOptions,
 } from '../../../core/control/options.ts';
 import type { Device } from '../device.ts';
-import { checkNotSuspended } from './reload.ts';
 import { suspendAndRestartMirror } from './restart-mirror.ts';
 
 /**
@@ -40,7 +39,6 @@ export async function setOptions(device: Device, changes: GivenOptions): Promise
   };
   checkOptions(changes, target, before.options, 'unsupported');
   const mustRestart = isOnLegs && given.some(({ change }) => change === 'restart');
-  if (mustRestart) checkNotSuspended(device, 'change the settings of');
   const options = mergeOptions(before.options, changes);
   const configOptions =
     before.configOptions && omitOptions(before.configOptions, mergeOptions(changes));

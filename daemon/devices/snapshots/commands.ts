@@ -26,7 +26,6 @@ import { checkNoSuspendedLower } from '../../legs/stack.ts';
 import { toStoreUsage } from '../../runtime/rpc-snapshots.ts';
 import type { DeviceContext } from '../context.ts';
 import type { Device } from '../device.ts';
-import { checkNotSuspended } from '../reconfigure/reload.ts';
 import { growDevice } from '../reconfigure/resize.ts';
 import { CHUNK_SIZE_WITHOUT_STORE } from './new-store.ts';
 import {
@@ -44,7 +43,6 @@ export interface SnapshotHost {
   listRunning(): readonly Device[];
   /** Runs `action` while no other command suspends, resizes, removes or stacks on the device. */
   withLock<T>(name: string, action: (context: DeviceContext) => Promise<T>): Promise<T>;
-  isLocked(name: string): boolean;
   /** Resolves when the device is in sync, has failed or is gone, or after `timeoutMs`. */
   waitForSync(name: string, timeoutMs: number): Promise<unknown>;
   /** Returns true if a mirror elsewhere uses the device's export as a leg, even if disconnected. */
@@ -105,7 +103,7 @@ export class SnapshotCommands {
         `the label ${BACKUP_LABEL} is reserved. Choose another`,
       );
     const label = forBackup ? BACKUP_LABEL : (args.label ?? '');
-    const device = await this.getActive(name, 'take a snapshot of');
+    const device = await this.getActive(name);
     const timeMs = Date.now();
     const time = new Date(timeMs).toISOString().replace(/\.\d+/, '');
     const request: CreateRequest = {
@@ -213,7 +211,7 @@ export class SnapshotCommands {
   /** Turns a snapshot into a bookmark, or deletes a checkpoint. */
   async remove(args: CommandArgs<'snapshot-remove'>): Promise<SnapshotRemoveReport> {
     const { name, snapshot: ref, keepBookmark = true, force = false, onlySnapshot } = args;
-    const { runner } = await this.getActive(name, 'remove a snapshot of');
+    const { runner } = await this.getActive(name);
     const removed = await runner.call('snapshot-remove', {
       ref,
       keepBookmark,
@@ -235,7 +233,7 @@ export class SnapshotCommands {
 
   /** Gives up an unfinished rollback or transfer, and leaves the content as it is. */
   async abandon(name: string): Promise<{ name: string; wasPending: boolean }> {
-    const device = await this.getActive(name, 'reopen');
+    const device = await this.getActive(name);
     return this.host.withLock(name, async () => {
       const wasPending = ((await getStoreStatus(device))?.intent ?? null) !== null;
       if (wasPending) await device.runner.call('snapshot-abandon', null);
@@ -264,7 +262,7 @@ export class SnapshotCommands {
     verb: string,
     action: (device: Device) => Promise<T>,
   ): Promise<T> {
-    const device = await this.getActive(name, verb);
+    const device = await this.getActive(name);
     return this.host.withLock(name, () => {
       const attached = this.host.getAttachedPath(name);
       const blocker =
@@ -281,13 +279,9 @@ export class SnapshotCommands {
     });
   }
 
-  /** Returns a device whose store can do I/O now. `verb` completes "cannot ... NAME". */
-  async getActive(name: string, verb: string): Promise<Device> {
+  /** Returns a device whose store can do I/O now. */
+  async getActive(name: string): Promise<Device> {
     const device = this.host.getRunning(name);
-    if (device.currentLegs.isReadOnly)
-      throw snapshotError(`${verb} ${name}`, name, { code: 'read-only' });
-    // A suspension under the name lock belongs to a resize or a similar command, and ends soon.
-    if (!this.host.isLocked(name)) checkNotSuspended(device, verb);
     await checkNoSuspendedLower(device);
     await getStoreStatus(device);
     return device;

@@ -69,7 +69,7 @@ export class IncomingTransfers {
 
   /** Reserves the device for the control connection that `signal` belongs to. */
   async open(name: string, signal: AbortSignal): Promise<IncomingReport> {
-    const device = await this.snapshots.getActive(name, 'overwrite');
+    const device = await this.snapshots.getActive(name);
     const previous = this.reservations.get(device);
     if (previous?.isClosing === true) await previous.idle;
     if (signal.aborted || this.reservations.has(device)) throw runningError(name);

@@ -26,7 +26,7 @@ import type { MirrorSpec } from '../../table/spec.ts';
 import type { DeviceContext } from '../context.ts';
 import { getExtendableFile } from '../create/reserve-metadata.ts';
 import type { Device } from '../device.ts';
-import { checkNotSuspended, legsMayDifferError } from '../reconfigure/reload.ts';
+import { legsMayDifferError } from '../reconfigure/reload.ts';
 import {
   checkRegionLimit,
   chooseSectors,
@@ -75,7 +75,6 @@ export async function resizeWithStore(
 ): Promise<void> {
   if (!device.capabilities.canAssemble)
     throw new ControlError('unsupported', `cannot ${action}: ${UNSUPPORTED_REASON}`);
-  checkNotSuspended(device, 'resize');
   const growth = new StoreGrowth(device, context, action);
   if (hasStoreSpace(device) && (await getStoreStatus(device)) === null)
     await formatStore(device, request);

@@ -32,7 +32,7 @@ describeAsRoot('a disk with 4096-byte blocks in a mirror with 512-byte blocks', 
    */
   async function probeBlockSize(): Promise<number> {
     let blockBytes = 0;
-    await host.manager.modify('m', async ({ exported }) => {
+    await host.manager.runExclusive('m', async ({ exported }) => {
       if (!(exported instanceof Export)) throw new Error('the device runs in a worker thread');
       blockBytes = exported.logicalBlockBytes;
       expect(await submitOneRequest(exported.device, REQ_OP.WRITE, 9, new Uint8Array(512))).toBe(0);

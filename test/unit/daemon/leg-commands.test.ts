@@ -97,7 +97,7 @@ it('cancels a queued change if its client disconnects first', async () => {
   const client = new AbortController();
   const changes = [
     manager.getLegManager('d').fail('1', client.signal),
-    manager.modify('d', (device) => suspendDevice(device, true), client.signal),
+    manager.runExclusive('d', (device) => suspendDevice(device, true), client.signal),
   ];
   client.abort();
   finish();

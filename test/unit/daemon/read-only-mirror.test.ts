@@ -1,6 +1,7 @@
 // Tests mirrors created with `--read-only`, which must never modify their legs. TestHost runs a
 // real device manager on temporary files. A stale leg is present, but has missed writes.
 import { readFileSync, renameSync } from 'node:fs';
+import { checkCommand } from '../../../daemon/devices/gate.ts';
 
 import { REQ_OP } from '../../../core/block/op.ts';
 import { readSectors, submitOneRequest } from '../../../daemon/legs/sector-io.ts';
@@ -17,7 +18,7 @@ const [OLD, NEW] = [Buffer.alloc(4096, 1), Buffer.alloc(4096, 2)];
 
 /** Writes `bytes` to sector 0 of the writable mirror `m`, and asserts that the write succeeds. */
 async function write(bytes: Uint8Array): Promise<void> {
-  await host.manager.modify('m', async (device) => {
+  await host.manager.runExclusive('m', async (device) => {
     expect(await submitOneRequest(getBlockDevice(device), REQ_OP.WRITE, 0, bytes)).toBe(0);
   });
 }
@@ -62,8 +63,8 @@ it('does not read from a leg that the superblocks mark as stale, even after a re
   const states = ['in-sync', 'stale'];
   await host.create('ro', { mirror: [a, b], 'read-only': true }, { source: 'create' });
   await expectRead(host.manager, NEW, states);
-  expect(() => host.manager.getLegManager('ro')).toThrow(
-    'cannot modify device ro: it is read-only',
+  expect(() => checkCommand(host.manager.gate, 'leg-re-add', { name: 'ro', leg: b })).toThrow(
+    'cannot re-add a leg to ro: it is read-only',
   );
   await host.restart('ro');
   await expectRead(host.manager, NEW, states);

@@ -75,7 +75,7 @@ describe('a mirror with a leg that was missing at the last stop', () => {
     await host.stop();
     renameSync(b, `${b}.away`);
     await host.restart('m');
-    await host.manager.modify('m', write);
+    await host.manager.runExclusive('m', write);
     await host.stop();
     renameSync(`${b}.away`, b);
   }

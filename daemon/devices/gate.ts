@@ -1,0 +1,195 @@
+/**
+ * Decides whether a device accepts a control command. Every command passes this gate before its
+ * handler runs, so handlers check neither the state nor the kind of a device. The table is
+ * exhaustive: a new command does not compile until it has a rule.
+ *
+ * The gate does not exclude concurrent commands. A handler that depends on the state takes the name
+ * lock before it first waits, or calls `checkModifiable` when it takes the lock later.
+ */
+import { describeDeviceReason } from '../../core/control/device-text.ts';
+import { ControlError } from '../../core/control/error.ts';
+import type { CommandArgs, CommandName } from '../../core/control/messages.ts';
+import { splitSnapshotName } from '../../core/control/name.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
+import type { ManagementState } from './device-state.ts';
+import type { Device } from './device.ts';
+
+/**
+ * - `native`: a mirror with the native log, on the legs or in an external directory.
+ * - `kernel-log`: a mirror with dm-mirror's `core` or `disk` log.
+ * - `targets`: a table without a mirror.
+ * - `read-only`: any device whose legs are open read-only. The layers below would report a change
+ *   as successful without writing it.
+ */
+type DeviceKind = 'native' | 'kernel-log' | 'targets' | 'read-only';
+
+/** The devices that accept a command. A device that has failed satisfies no rule. */
+interface Rule {
+  /** Completes "cannot ... NAME". */
+  readonly verb: string;
+  readonly states: readonly ManagementState['kind'][];
+  readonly kinds: readonly DeviceKind[];
+}
+
+const ACTIVE = ['active'] as const;
+const OWNED = ['active', 'loaded', 'suspended'] as const;
+const RUNNING = [...OWNED, 'taken-over'] as const;
+
+const NATIVE = ['native'] as const;
+const MIRROR = ['native', 'kernel-log'] as const;
+const WRITABLE = [...MIRROR, 'targets'] as const;
+const ANY_KIND = [...WRITABLE, 'read-only'] as const;
+
+const rule = (verb: string, states: Rule['states'], kinds: Rule['kinds']): Rule => ({
+  verb,
+  states,
+  kinds,
+});
+
+/** The command concerns no existing device, or accepts every device, even one that has failed. */
+const ALWAYS = null;
+
+/** A command whose arguments name a device can have a rule, which may depend on the arguments. */
+type Rules = {
+  readonly [C in CommandName]: CommandArgs<C> extends { name: string }
+    ? typeof ALWAYS | Rule | ((args: CommandArgs<C>) => Rule)
+    : typeof ALWAYS;
+};
+
+const RULES: Rules = {
+  create: ALWAYS,
+  assemble: ALWAYS,
+  remove: ALWAYS,
+  ls: ALWAYS,
+  status: ALWAYS,
+  'status-dm': ALWAYS,
+  pair: ALWAYS,
+  owner: ALWAYS,
+  'clear-owner': ALWAYS,
+  table: ALWAYS,
+  info: ALWAYS,
+  targets: ALWAYS,
+  deps: ALWAYS,
+  version: ALWAYS,
+  wait: ALWAYS,
+  stats: ALWAYS,
+  overview: ALWAYS,
+  events: ALWAYS,
+  attached: ALWAYS,
+  detach: ALWAYS,
+  'snapshot-ls': ALWAYS,
+  'transfer-report': ALWAYS,
+  // A resume also starts a device that has failed.
+  resume: ALWAYS,
+
+  attach: rule('attach', RUNNING, ANY_KIND),
+  message: rule('send a message to', RUNNING, ANY_KIND),
+  suspend: rule('suspend', OWNED, ANY_KIND),
+  reload: rule('reload', OWNED, WRITABLE),
+  clear: rule('clear the inactive table of', RUNNING, ANY_KIND),
+  resize: rule('resize', ACTIVE, WRITABLE),
+  set: ({ options }) =>
+    Object.keys(options).every((key) => key === 'resyncMinRate' || key === 'resyncMaxRate')
+      ? rule('change the resync rates of', OWNED, MIRROR)
+      : rule('change the options of', ['active', 'loaded'], ANY_KIND),
+
+  resync: rule('resync', OWNED, MIRROR),
+  scrub: ({ action, repair = 'none' }) => {
+    if (repair !== 'none') return rule('repair', ACTIVE, MIRROR);
+    return rule('scrub', action === 'start' ? ACTIVE : RUNNING, [...MIRROR, 'read-only']);
+  },
+  'leg-fail': rule('fail a leg of', OWNED, MIRROR),
+  'leg-add': rule('add a leg to', OWNED, MIRROR),
+  'leg-re-add': rule('re-add a leg to', OWNED, MIRROR),
+  'leg-replace': rule('replace a leg of', OWNED, MIRROR),
+  'leg-remove': rule('remove a leg from', OWNED, MIRROR),
+  'confirm-fenced': rule('confirm fencing for', OWNED, MIRROR),
+
+  'snapshot-create': rule('take a snapshot of', ACTIVE, NATIVE),
+  'snapshot-remove': rule('remove a snapshot of', ACTIVE, NATIVE),
+  'snapshot-rollback': rule('roll back', ACTIVE, NATIVE),
+  'snapshot-abandon': rule('reopen', ACTIVE, NATIVE),
+  'snapshot-diff': rule('compare snapshots of', RUNNING, ['native', 'read-only']),
+  'incoming-open': rule('overwrite', ACTIVE, NATIVE),
+  'incoming-begin': rule('overwrite', ACTIVE, NATIVE),
+  // A transfer that has begun waits for the resume, like any other client.
+  'incoming-drop-snapshots': rule('overwrite', OWNED, NATIVE),
+  'incoming-progress': rule('overwrite', OWNED, NATIVE),
+  'incoming-commit': rule('overwrite', OWNED, NATIVE),
+  'incoming-close': rule('overwrite', RUNNING, NATIVE),
+};
+
+/** The members of a running device that the gate examines. */
+type GatedDevice = Pick<Device, 'name' | 'state' | 'capabilities'> & {
+  readonly definition: { readonly spec: { readonly kind: 'mirror' | 'targets' } };
+  readonly currentLegs: { readonly isReadOnly: boolean };
+};
+
+export interface GateHost {
+  /** @throws ControlError if the device does not exist or is not running */
+  getRunning(name: string): GatedDevice;
+  /** Returns true while a command holds the name lock. */
+  isLocked(name: string): boolean;
+}
+
+/**
+ * Refuses a command that the named device does not accept.
+ * @throws ControlError that says why, and what to do instead
+ */
+export function checkCommand<C extends CommandName>(
+  host: GateHost,
+  command: C,
+  args: CommandArgs<C>,
+): void {
+  // TypeScript cannot correlate the command with its arguments. `Rules` guarantees both casts.
+  const entry = RULES[command] as Rule | ((args: unknown) => Rule) | null;
+  if (entry === ALWAYS) return;
+  const { name } = args as { name: string };
+  const device = command === 'attach' ? splitSnapshotName(name).device : name;
+  checkRule(host, device, typeof entry === 'function' ? entry(args) : entry);
+}
+
+/** Refuses a device that cannot change its size or content now. @throws as `checkCommand` */
+export function checkModifiable(host: GateHost, name: string): void {
+  checkRule(host, name, rule('modify', ACTIVE, WRITABLE));
+}
+
+function checkRule(host: GateHost, name: string, { verb, states, kinds }: Rule): void {
+  const device = host.getRunning(name);
+  const { state } = device;
+  const kind = classifyDevice(device);
+  const action = `cannot ${verb} ${name}`;
+  if (!kinds.includes(kind)) throw wrongKindError(action, kind);
+  if (states.includes(state.kind)) return;
+  if (state.kind === 'taken-over')
+    throw new ControlError('taken-over', `${action}: ${describeDeviceReason(state.cause, name)}`);
+  // A suspension or an inactive table under the name lock belongs to a resize, and ends soon.
+  if (host.isLocked(name)) return;
+  const reason =
+    state.kind === 'suspended'
+      ? `it is suspended. To resume it, run: dmio resume ${shellQuote(name)}`
+      : 'it has an inactive table. Activate it with dmio resume, or discard it with dmio clear';
+  throw new ControlError('busy', `${action}: ${reason}`);
+}
+
+function classifyDevice({ currentLegs, definition, capabilities }: GatedDevice): DeviceKind {
+  if (currentLegs.isReadOnly) return 'read-only';
+  if (definition.spec.kind !== 'mirror') return 'targets';
+  return capabilities.canAssemble ? 'native' : 'kernel-log';
+}
+
+function wrongKindError(action: string, kind: DeviceKind): ControlError {
+  if (kind === 'kernel-log') {
+    return new ControlError(
+      'needs-native-log',
+      `${action}: a mirror with a core or disk log does only what the kernel's dm-mirror does. To ` +
+        'convert it to the native log, run dmio remove, and then dmio create --mirror with --from ' +
+        'and an in-sync leg',
+    );
+  }
+  const reason =
+    kind === 'read-only'
+      ? 'it is read-only. To make it writable, remove the device and start it again without the read-only option'
+      : 'it is not a mirror';
+  return new ControlError('unsupported', `${action}: ${reason}`);
+}
