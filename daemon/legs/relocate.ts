@@ -7,6 +7,7 @@
  * (identity.ts). Paths can change between starts: sdb and sdc may swap at boot, or a user may
  * rename files. Trusting the paths alone could then treat a stale leg as in sync.
  */
+import { sectorsToBytes } from '../../core/base/units.ts';
 import { assert } from '../../core/base/assert.ts';
 import type { Log } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
@@ -96,7 +97,12 @@ export async function relocateLegs(
   log: Log,
 ): Promise<SuperblockUpdate> {
   const paths = mirror.legs.map(({ path }) => path);
-  await legs.dropUndersized(mirror.legs, spec.sectors);
+  for (const { path, startSector } of mirror.legs) {
+    const hasBytes = sectorsToBytes(legs.devices.get(path)?.sectors ?? 0);
+    const needsBytes = sectorsToBytes(startSector + spec.sectors);
+    const reason = `${path} is too small: it has ${hasBytes} bytes, but needs ${needsBytes}`;
+    if (legs.devices.has(path) && hasBytes < needsBytes) await legs.markMissing(path, reason);
+  }
   const located = locateLegs(
     mirror.legs.map((leg) => keyWithOffset(leg, keys[leg.path])),
     mirror.legs.map((leg) =>
@@ -110,15 +116,14 @@ export async function relocateLegs(
     assert(path !== undefined && recordedLeg !== undefined, 'the leg is not in the device record');
     const isForeign = !isPresent && !legs.missing.has(path);
     if (isForeign) {
-      await legs.closeOne(path);
-      legs.missing.set(
+      await legs.markMissing(
         path,
         `${path} ${isUnconfirmedKey(keys[path]) ? OTHER_MIRROR_REASON : REPLACED_REASON}`,
       );
     }
     const hasMoved = isPresent && path !== recordedLeg.path;
     isChanged ||= isForeign || hasMoved;
-    if (!isPresent) legs.keys.set(path, keys[recordedLeg.path] ?? '');
+    if (!isPresent) legs.setKey(path, keys[recordedLeg.path] ?? '');
     else if (hasMoved)
       log.warn(
         { device: name, leg: path, was: recordedLeg.path },

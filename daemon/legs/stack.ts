@@ -100,7 +100,7 @@ export interface StackableDevice {
 interface StackableLegs {
   readonly stacked: ReadonlyMap<string, StackedLeg>;
   readonly missing: ReadonlyMap<string, string>;
-  readonly keys: Map<string, LegKey>;
+  setKey(path: string, key: LegKey): void;
   isOpen(path: string): boolean;
 }
 

@@ -60,6 +60,12 @@ const writeStampSchema = z.strictObject({
 });
 export type WriteStamp = Readonly<z.infer<typeof writeStampSchema>>;
 
+/** The current keys and write stamps by path. A `DeviceRecordWriter` reads them for each write. */
+export interface LegIdentities {
+  readonly keys: ReadonlyMap<string, LegKey>;
+  readonly writeStamps: ReadonlyMap<string, WriteStamp>;
+}
+
 const deviceRecordSchema = z.strictObject({
   format: z.literal(2),
   name: z.string(),
@@ -300,8 +306,7 @@ export class DeviceRecordWriter {
   private readonly file: AtomicFile;
   private definition: DeviceDefinition;
   private legs: readonly ListedLeg[];
-  private readonly keys: ReadonlyMap<string, LegKey>;
-  private readonly left: ReadonlyMap<string, WriteStamp>;
+  private readonly identities: LegIdentities;
   private waiters: ((errno: number) => void)[] = [];
   private writing = false;
   private removed = false;
@@ -315,9 +320,6 @@ export class DeviceRecordWriter {
    * Creates a writer without writing anything.
    * @param onFileChange called with the new content whenever the file is replaced, and with null
    *   when it is deleted
-   * @param keys the latest key of each leg by path. The caller keeps this map up to date, and each
-   *   write reads it.
-   * @param left the write stamps of inactive legs, which the caller also keeps up to date
    */
   constructor(
     path: string,
@@ -325,8 +327,7 @@ export class DeviceRecordWriter {
     onFileChange: (file: DeviceFile | null) => void,
     definition: DeviceDefinition,
     legs: readonly KnownLeg[],
-    keys: ReadonlyMap<string, LegKey>,
-    left: ReadonlyMap<string, WriteStamp>,
+    identities: LegIdentities,
   ) {
     this.path = path;
     this.stateFiles = stateFiles;
@@ -334,8 +335,7 @@ export class DeviceRecordWriter {
     this.file = new AtomicFile(path);
     this.definition = definition;
     this.legs = legs.map(toListedLeg);
-    this.keys = keys;
-    this.left = left;
+    this.identities = identities;
   }
 
   /**
@@ -397,10 +397,14 @@ export class DeviceRecordWriter {
     const { definition, legs } = this;
     const spec = withLegs(definition.spec, legs);
     const named = spec.kind === 'mirror' ? listDevicePaths(spec) : [];
-    const keys = [...this.keys].filter(([path, key]) => key !== '' && named.includes(path));
+    const keys = [...this.identities.keys].filter(
+      ([path, key]) => key !== '' && named.includes(path),
+    );
     // Drop the stamps of paths that are no longer listed, such as the old path of a leg that was
     // re-added under a new one.
-    const stamps = [...this.left].filter(([path]) => legs.some((leg) => leg.path === path));
+    const stamps = [...this.identities.writeStamps].filter(([path]) =>
+      legs.some((leg) => leg.path === path),
+    );
     const left = stamps.length === 0 ? undefined : Object.fromEntries(stamps);
     return { format: 2, ...definition, spec, legs, keys: Object.fromEntries(keys), left };
   }

@@ -26,11 +26,10 @@ import {
 import { OwnerFiles } from './owner-files.ts';
 import { TEMPORARY_SUFFIX } from './atomic-file.ts';
 import { StateFileDir } from './mirror-state-files.ts';
-import type { DeviceFile, DeviceDefinition, DeviceRecord, WriteStamp } from './device-record.ts';
+import type { DeviceFile, DeviceDefinition, DeviceRecord, LegIdentities } from './device-record.ts';
 import { makeDirectory } from '../os/mkdir.ts';
 import { LOCK, systemCalls, type SystemCalls } from '../os/syscalls.ts';
 import { describeError } from '../os/system-error.ts';
-import type { LegKey } from './leg-keys.ts';
 
 const SUFFIX = '.json';
 
@@ -125,16 +124,11 @@ export class StateStore {
   /**
    * Creates the writer for a device's record, without writing anything. The caller must use only
    * one writer per device at a time.
-   * @param keys the persistent identifier, such as a serial number, of each leg (backing device) by
-   *   path
-   * @param left the identity and mtime or write counters of each inactive leg by path, which reveal
-   *   writes by other programs
    */
   createWriter(
     definition: DeviceDefinition,
     legs: readonly LegRecord[],
-    keys: ReadonlyMap<string, LegKey> = new Map(),
-    left: ReadonlyMap<string, WriteStamp> = new Map(),
+    identities: LegIdentities = { keys: new Map(), writeStamps: new Map() },
   ): DeviceRecordWriter {
     const { name } = definition;
     const onFileChange = (file: DeviceFile | null): void => this.updateCache(name, file);
@@ -144,16 +138,17 @@ export class StateStore {
       onFileChange,
       definition,
       legs,
-      keys,
-      left,
+      identities,
     );
   }
 
   /** Creates a writer that starts from an existing record, for a device that is not running. */
   createWriterForRecord(record: DeviceRecord): DeviceRecordWriter {
     const { mirror, keys, left = {} } = record;
-    const maps = [new Map(Object.entries(keys)), new Map(Object.entries(left))] as const;
-    return this.createWriter(recordToDefinition(record), mirror?.legs ?? [], ...maps);
+    return this.createWriter(recordToDefinition(record), mirror?.legs ?? [], {
+      keys: new Map(Object.entries(keys)),
+      writeStamps: new Map(Object.entries(left)),
+    });
   }
 
   /**

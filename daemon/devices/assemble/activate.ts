@@ -104,17 +104,21 @@ export async function startRecordedDevice(
     upper: record.name,
     stack: context.stack,
     readOnly,
-    mayBeMissing: isMirror,
-    mayBeContested: isMirror && usesSuperblocks,
-    claimOnOpen: isMirror && !readOnly,
-    mayBeTakenOver: survivesTakeover(record.options.onPeerLoss ?? 'continue', mirror?.legs ?? []),
-    inactiveLegs,
+    purpose: isMirror
+      ? {
+          kind: 'restart',
+          inactiveLegs,
+          usesSuperblocks,
+          survivesTakeover: survivesTakeover(record.options.onPeerLoss ?? 'continue', mirror.legs),
+        }
+      : { kind: 'require-all' },
     dirtyLog: describeRecordedLog(spec),
     cache: record.options.cache ?? [],
     blockBytes: record.blockBytes,
     writer: createWriter(record.writer),
   });
-  for (const path of displaced) legs.missing.set(path, `${path} is now the name of another disk`);
+  for (const path of displaced)
+    await legs.markMissing(path, `${path} is now the name of another disk`);
   try {
     if (record.mirror !== null) legs.externallyWritten = await findExternallyWritten(legs, record);
     const plan = isMirror
@@ -188,8 +192,7 @@ export async function activateDevice(
 
   // 3. Make the device record durable before clients can use the device.
   const pendingStamps = keepEvidenceOfExternalWrites(activation, context);
-  const recordWriter =
-    store?.createWriter(definition, plan?.legs ?? [], legs.keys, legs.writeStamps) ?? null;
+  const recordWriter = store?.createWriter(definition, plan?.legs ?? [], legs) ?? null;
   try {
     await recordWriter?.save().catch((error: unknown) => {
       if (persistMode !== 'optional') throw error;
@@ -239,7 +242,7 @@ function keepEvidenceOfExternalWrites(
   if (!keepsExternalWrites(plan)) return [];
   const stamps = Object.entries(store?.find(definition.name)?.record?.left ?? {});
   const kept = stamps.filter(([path]) => !legs.writeStamps.has(path));
-  for (const [path, stamp] of kept) legs.writeStamps.set(path, stamp);
+  for (const [path, stamp] of kept) legs.setWriteStamp(path, stamp);
   return kept.map(([path]) => path);
 }
 
@@ -247,7 +250,7 @@ function keepEvidenceOfExternalWrites(
 async function forgetStampsOnceLoaded(device: Device, paths: readonly string[]): Promise<void> {
   try {
     await device.runner.call('snapshot-wait', null);
-    for (const path of paths) device.currentLegs.writeStamps.delete(path);
+    for (const path of paths) device.currentLegs.setWriteStamp(path, undefined);
     await device.recordWriter?.save();
   } catch (error) {
     device.log.warn(
@@ -270,7 +273,7 @@ async function prepareMirrorLegs(
   const isNew = persistMode === 'new';
   await applyPlanToLegs(legs, plan);
   restoreMissingLegKeys(legs, plan, record);
-  for (const path of confirmedLegs) legs.keys.delete(path);
+  for (const path of confirmedLegs) legs.setKey(path, undefined);
   if (!isNew) restoreInactiveStamps(legs, plan.legs, context.store?.find(name)?.record?.left);
   for (const event of listModifiedLegEvents(plan.legs)) context.publish(name, event);
   if (legs.stateFile !== null) return;

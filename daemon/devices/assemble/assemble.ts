@@ -20,6 +20,7 @@ import type { MetadataSpec } from '../../../core/dm/target-mirror.ts';
 import type { DeviceDefinition, DeviceRecord } from '../../state/device-record.ts';
 import { CORE_METADATA, getCapabilities } from '../../table/metadata.ts';
 import type { Device } from '../device.ts';
+import { openErrorToControlError } from '../../fsio/classify-open-error.ts';
 import { OpenLegs } from '../../legs/open-legs.ts';
 import { selectMode } from '../metadata/select.ts';
 import { listExcludedInputs, planToSpec } from './plan.ts';
@@ -90,19 +91,19 @@ export async function openMirror(
     stack: context.stack,
     readOnly,
     cache: options.options?.cache ?? [],
-    skipUnusable: options.force,
+    purpose: { kind: 'assemble', force: options.force },
     epoch: options.epoch,
-    mayBeUnreachable: !readOnly,
   });
+  const [unreachable] = legs.suspects.values();
   try {
     const plan = await planFromMetadata({ paths, options, legs }, null).catch((error: unknown) => {
-      throw legs.unreachableError ?? error;
+      throw unreachable === undefined ? error : openErrorToControlError(unreachable);
     });
     // An unreachable leg may be a mistyped address. Tolerate such a leg only if the peer-loss
     // policy suspends writes until the leg is reachable.
     const { onPeerLoss } = withDefaults(resolveOptions({}, getOptionCodes(plan), options.options));
-    if (onPeerLoss === 'continue' && legs.unreachableError !== undefined)
-      throw legs.unreachableError as Error;
+    if (onPeerLoss === 'continue' && unreachable !== undefined)
+      throw openErrorToControlError(unreachable);
     checkOverrides(options, matchUnreachableLegs(plan, listUnreachableLegs(paths, legs)));
     return { legs, plan, paths, options };
   } catch (error) {
@@ -135,10 +136,7 @@ function planFromMetadata(
 async function takeOver(opened: OpenedMirror, record: DeviceRecord | null): Promise<MirrorPlan> {
   const { legs, plan, paths } = opened;
   if (paths.some(isLegUri)) {
-    for (const { path, reason } of listExcludedInputs(plan)) {
-      await legs.closeOne(path);
-      legs.missing.set(path, reason);
-    }
+    for (const { path, reason } of listExcludedInputs(plan)) await legs.markMissing(path, reason);
     await legs.takeOverAndReopen();
   }
   legs.externallyWritten = await findExternallyWritten(legs, record);

@@ -583,6 +583,6 @@ export async function applyPlanToLegs(legs: OpenLegs, plan: MirrorPlan): Promise
     const reason = excluded.get(path);
     const message =
       reason === undefined ? 'not found when the mirror was assembled' : `not used: ${reason}`;
-    legs.missing.set(path, message);
+    await legs.markMissing(path, message);
   }
 }

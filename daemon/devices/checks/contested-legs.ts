@@ -28,11 +28,11 @@ export async function checkContestedLegs(
   planning: Promise<MirrorPlan>,
 ): Promise<MirrorPlan> {
   const plan = await planning.catch((error: unknown) => {
-    const [inUse] = legs.contested.values();
+    const [inUse] = legs.suspects.values();
     throw openErrorToControlError(inUse ?? error);
   });
   const { authoritative } = plan.assembly;
-  for (const [path, error] of legs.contested) {
+  for (const [path, error] of legs.suspects) {
     const knownSectors = plan.legs.find((leg) => leg.path === path)?.deviceSectors;
     const found = await peekMetadata(path, legs.loop, knownSectors);
     // Disk names can change, so the path may now name a disk that is not a leg of this mirror.

@@ -103,7 +103,7 @@ export class ExternalWriteDetector {
   onLegActive(path: string): void {
     this.idleIdentities.delete(path);
     this.pendingStamps.delete(path);
-    this.legs.writeStamps.delete(path);
+    this.legs.setWriteStamp(path, undefined);
     this.stampsAtStart.delete(path);
   }
 
@@ -143,7 +143,7 @@ export class ExternalWriteDetector {
     const before = this.stampsAtStart.get(path);
     this.idleIdentities.set(path, stampToIdentity(before ?? current));
     if (before !== undefined) return;
-    this.legs.writeStamps.set(path, current);
+    this.legs.setWriteStamp(path, current);
     await this.context.saveRecord();
   }
 
@@ -235,11 +235,11 @@ export function restoreInactiveStamps(
       !isActiveState(state) &&
       (isGone || legs.externallyWritten.has(path))
     ) {
-      legs.writeStamps.set(path, stamp);
+      legs.setWriteStamp(path, stamp);
     }
   }
   for (const path of legs.missing.keys()) {
-    if (parseStackedDeviceName(path) !== undefined) legs.writeStamps.set(path, UNTRACKED_STAMP);
+    if (parseStackedDeviceName(path) !== undefined) legs.setWriteStamp(path, UNTRACKED_STAMP);
   }
 }
 
@@ -270,8 +270,8 @@ export async function saveWriteStamps(
     if (isStamped || device === undefined || device instanceof RemoteLeg) continue;
     const stamp = await readWriteStamp(device).catch(() => null);
     const content = await readContentDigests(device).catch(() => null);
-    if (content !== null) legs.writeStamps.set(path, { key: '', written: '', ...stamp, content });
-    else if (stamp !== null) legs.writeStamps.set(path, stamp);
+    if (content !== null) legs.setWriteStamp(path, { key: '', written: '', ...stamp, content });
+    else if (stamp !== null) legs.setWriteStamp(path, stamp);
   }
   await recordWriter.save().catch(() => undefined);
 }

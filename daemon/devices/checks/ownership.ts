@@ -49,14 +49,14 @@ type LegKeys = ReadonlyMap<string, LegKey>;
  * unconfirmed if the record does not know the leg.
  */
 export function restoreMissingLegKeys(
-  { keys }: OpenLegs,
+  legs: OpenLegs,
   plan: MirrorPlan,
   record: Pick<DeviceRecord, 'mirror' | 'keys'> | null,
 ): void {
   for (const { path, uuid, state } of plan.legs) {
     if (state !== 'missing') continue;
     const known = record?.mirror?.legs.find((leg) => leg.uuid === uuid);
-    keys.set(path, known === undefined ? UNCONFIRMED_KEY : (record?.keys[known.path] ?? ''));
+    legs.setKey(path, known === undefined ? UNCONFIRMED_KEY : (record?.keys[known.path] ?? ''));
   }
 }
 
@@ -242,7 +242,7 @@ export async function transferLegOwnership(
       continue;
     }
     const keyUpdates = transferred.map(({ path }) => [path, UNCONFIRMED_KEY] as const);
-    for (const [path, key] of keyUpdates) device?.currentLegs.keys.set(path, key);
+    for (const [path, key] of keyUpdates) device?.currentLegs.setKey(path, key);
     const keys = { ...record.keys, ...Object.fromEntries(keyUpdates) };
     const recordWriter = device?.recordWriter ?? store.createWriterForRecord({ ...record, keys });
     await recordWriter.save();

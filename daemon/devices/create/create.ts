@@ -160,15 +160,14 @@ async function openRequestedLegs(
   const legBytes =
     isOnLegs && sizeBytes !== undefined ? computeLegFileBytes(request, sizeBytes) : sizeBytes;
   const hint = table !== undefined || (readOnly && metadata !== null) ? '' : request.createHint;
+  const createBytes = mayCreate ? legBytes : undefined;
   return OpenLegs.open(paths, {
     ...environment,
     upper: request.name,
     stack,
     readOnly,
     cache: request.options.cache ?? [],
-    createBytes: mayCreate ? legBytes : undefined,
-    createLike: request.from,
-    createHint: hint,
+    purpose: { kind: 'require-all', createBytes, createLike: request.from, createHint: hint },
     epoch: request.epoch,
     dirtyLog:
       logDevice === null

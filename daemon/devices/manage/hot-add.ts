@@ -116,7 +116,7 @@ export class LegHotAdder {
     const { path } = request;
     const blocker = await findLowerBlocker(path, this.context);
     if (blocker !== null) throw new ControlError('busy', blocker);
-    const savedKeys = new Map(currentLegs.keys);
+    const savedKey = currentLegs.keys.get(path);
     const detachedLeg =
       request.mode === 're-add' ? await this.detachedLegs.detachAndClose(path) : null;
     // Open the leg unless it is a returning `dm:NAME` leg (another device of this daemon), which
@@ -131,10 +131,9 @@ export class LegHotAdder {
     } catch (error) {
       if (error instanceof LegNotPersistedError) throw error;
       if (!isStacked) await currentLegs.rollBackOne(path);
-      // If the device is refused, restore the saved keys, so that the record still identifies the
+      // If the device is refused, restore the saved key, so that the record still identifies the
       // original leg and not the refused device.
-      currentLegs.keys.clear();
-      for (const [leg, key] of savedKeys) currentLegs.keys.set(leg, key);
+      currentLegs.setKey(path, savedKey);
       throw error;
     }
   }
@@ -147,22 +146,21 @@ export class LegHotAdder {
     { path, create, mode }: AddLegRequest,
     detached?: DetachedRemoteState,
   ): Promise<void> {
-    const { name, currentLegs, stack, environment } = this.context;
+    const { currentLegs, stack } = this.context;
     if (parseStackedDeviceName(path) !== undefined) {
       currentLegs.addStacked(await StackedLeg.acquireForRunning(path, this.context, stack));
       return;
     }
     const { spec } = await requireMirrorStatus(this.context);
     const tableLeg = spec.legs.find((leg) => leg.path === path);
-    await currentLegs.openAdditional(path, {
-      ...environment,
-      upper: name,
-      stack: null,
-      readOnly: false,
-      createBytes: create ? sectorsToBytes((tableLeg?.startSector ?? 0) + spec.sectors) : undefined,
-      createHint: mode === 'moved' ? '' : 'to create it, use --create',
-      ...detached,
-    });
+    const sectors = (tableLeg?.startSector ?? 0) + spec.sectors;
+    const createBytes = create ? sectorsToBytes(sectors) : undefined;
+    const createHint = mode === 'moved' ? '' : 'to create it, use --create';
+    await currentLegs.openAdditional(
+      path,
+      { kind: 'require-all', createBytes, createHint },
+      detached,
+    );
   }
 
   /**

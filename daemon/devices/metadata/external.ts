@@ -60,8 +60,7 @@ export function createExternalMode(dir: string): MetadataMode {
       for (const path of paths.filter((leg) => filterMirrorLegs(superblock, [leg]).length === 0)) {
         const message = `leg ${path} ${reason}. To assemble without it, use --force`;
         if (!force) throw new ControlError('would-lose-data', message);
-        await legs.closeOne(path);
-        legs.missing.set(path, reason);
+        await legs.markMissing(path, reason);
       }
       return planExternalMirror(superblock, dir, legs);
     },
@@ -125,7 +124,7 @@ async function planExternalMirror(
   dir: string,
   legs: OpenLegs,
 ): Promise<MirrorPlan> {
-  const paths = [...legs.devices.keys(), ...legs.stacked.keys()];
+  const paths = legs.openPaths;
   for (const [path, leg] of legs.getBlockDevices(filterMirrorLegs(superblock, paths)))
     checkLegSize(path, leg, superblock.dataSectors);
   const listed = superblock.legs.map(({ uuid, name }) => {

@@ -55,6 +55,7 @@ export async function loadTable(
   const addedLegs = await OpenLegs.open(unopened, {
     ...context.environment,
     ...options,
+    purpose: { kind: 'require-all' },
     readOnly,
     cache: definition.options.cache ?? [],
     blockBytes,

@@ -6,7 +6,6 @@ import { assert } from '../../../core/base/assert.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { decodeDiskLog } from '../../../core/mirror/bitmap/dm-log-format.ts';
-import type { LegDevice } from '../../../daemon/legs/open-leg.ts';
 import { OpenLegs } from '../../../daemon/legs/open-legs.ts';
 import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
@@ -25,6 +24,7 @@ it('keeps all regions dirty if a crash interrupts the rewrite of a log without a
   // The header is zeroed, but the old bits remain. A set bit means that the region is clean.
   device.bytes.fill(0xff, 1024, 1025);
   const legs = await OpenLegs.open([], {
+    purpose: { kind: 'require-all' },
     upper: 'd',
     stack: null,
     loop,
@@ -33,7 +33,7 @@ it('keeps all regions dirty if a crash interrupts the rewrite of a log without a
     readOnly: false,
     cache: [],
   });
-  legs.devices.set('/log', device as unknown as LegDevice);
+  legs.getDeviceOrAbsent = () => device;
   const found = { bytes: new Uint8Array(device.bytes.length), record: null };
   let writes = 0;
   device.fault = ({ op }) => (op === REQ_OP.WRITE && ++writes === 2 ? ERRNO.EIO : ERRNO.OK);

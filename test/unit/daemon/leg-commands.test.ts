@@ -33,6 +33,7 @@ it.each([
 ])('leg add %s', async (_, reachesMirror, expectedOpen) => {
   const path = join(dir, 'new.img');
   const currentLegs = await OpenLegs.open([], {
+    purpose: { kind: 'require-all' },
     upper: 'd',
     stack: null,
     loop: createNodeLoop(),

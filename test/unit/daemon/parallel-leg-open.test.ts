@@ -29,7 +29,8 @@ it('connects to all servers before the first connection times out', async () => 
   await new Promise<void>((listening) => server.listen(path, listening));
   const legs = await OpenLegs.open(LEGS, {
     ...{ upper: 'data', stack: null, loop: createNodeLoop(), clock: NODE_CLOCK, log: SILENT_LOG },
-    ...{ readOnly: false, createHint: '', mayBeMissing: true, cache: [] },
+    ...{ readOnly: false, cache: [] },
+    purpose: { kind: 'restart', inactiveLegs: [], survivesTakeover: false, usesSuperblocks: true },
   });
   expect(timedOutAtConnect).toEqual([0, 0, 0]);
   expect([...legs.missing.keys()]).toEqual(LEGS);
