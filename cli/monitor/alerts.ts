@@ -3,7 +3,7 @@
  * mirrors. channels.ts delivers the alerts.
  *
  * Alerts have four sources: important entries in the daemon's event log, such as the failure of a
- * leg (one copy of a mirror's data); changes in a device's overall condition or in whether a backup
+ * leg; changes in a device's overall condition or in whether a backup
  * or replication is overdue, found by comparing successive status reports;
  * a device that has vanished without being removed; and the daemon
  * itself becoming unreachable or returning.
@@ -12,6 +12,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { isDeepStrictEqual } from 'node:util';
 import { escapeControlChars } from '../../core/base/control-chars.ts';
 import { ControlError } from '../../core/control/error.ts';
+import { findEventType } from '../../core/control/events.ts';
 import { classifyHealth, isRedundant } from '../../core/control/redundancy.ts';
 import type { DeviceReason, DeviceStatus, EventStatus } from '../../core/control/status.ts';
 import type { CommandContext } from '../context.ts';
@@ -34,27 +35,6 @@ export interface Alert {
   readonly subject?: string;
 }
 
-const ALERT_EVENT_KINDS = new Set([
-  'leg-failed',
-  'leg-in-sync',
-  'leg-slow',
-  'leg-latency-recovered',
-  'leg-corruption',
-  'leg-modified',
-  'device-failed',
-  'device-disconnected',
-  'device-io-suspended',
-  'device-io-resumed',
-  'scrub-mismatch',
-  'log-failed',
-  'snapshot-dropped',
-  'checkpoints-dropped',
-  'checkpoints-suspect',
-  'snapshot-store-nearly-full',
-  'change-tracking-damaged',
-  'snapshot-chunk-unreadable',
-  'transfer-failed',
-]);
 /**
  * Maximum time to wait for an event before checking the status again. Some problems, such as a lack
  * of space for the daemon's state files, appear in the status without raising an event.
@@ -68,12 +48,6 @@ const RETRY_MS = 1000;
 const DAEMON_DOWN_TIMEOUT_MS = 60_000;
 const DAEMON_DOWN_MESSAGE =
   'dmiod is not running, so client I/O hangs or fails. For details, run: systemctl status dmiod';
-
-/**
- * The message of an alert of these kinds ends with the device's health summary, which tells the
- * operator what to do next.
- */
-const WITH_HEALTH = new Set(['leg-failed', 'device-io-suspended']);
 
 /**
  * The condition of a whole device. Every change of the kind or the cause raises an alert. `safe`
@@ -102,7 +76,13 @@ const SYSTEM_CLOCK: RetryClock = { nowMs: () => performance.now(), sleep };
  * repairs them.
  */
 function needsAlert({ kind, details }: EventStatus): boolean {
-  return ALERT_EVENT_KINDS.has(kind) && details['mayBeInterruptedWrite'] !== true;
+  return (
+    (findEventType(kind)?.alert ?? 'quiet') !== 'quiet' && details['mayBeInterruptedWrite'] !== true
+  );
+}
+
+function includesHealth(kind: string): boolean {
+  return findEventType(kind)?.alert === 'alert-with-health';
 }
 
 /**
@@ -214,15 +194,11 @@ function createVanishedAlert(device: string): Alert {
   return { kind: 'device-vanished', device, leg: null, message, subject };
 }
 
-/**
- * Converts an event to an alert. For the kinds in `WITH_HEALTH`, the message ends with the device's
- * health summary, so that the operator learns what to do next.
- */
 function eventToAlert(event: EventStatus, devices: readonly DeviceStatus[]): Alert {
   const { kind, device, leg, message } = event;
   const status = devices.find(({ name }) => name === device);
   const subject = `${device}: ${message}`;
-  const health = WITH_HEALTH.has(kind) && status !== undefined ? `. ${formatHealth(status)}` : '';
+  const health = includesHealth(kind) && status !== undefined ? `. ${formatHealth(status)}` : '';
   return { kind, device, leg, message: subject + health, subject };
 }
 
@@ -245,13 +221,13 @@ function getCondition(device: DeviceStatus): Condition | undefined {
 /**
  * Returns one mail, including headers, for a batch of alerts. The first alert supplies the subject,
  * and the body has one line per distinct message. `prefix` starts the subject and the body. An
- * alert about a device's `Condition` is left out of the body if the batch has an alert of a kind in
- * `WITH_HEALTH` for the same device, because that alert already describes the condition.
+ * alert about a device's `Condition` is left out of the body if the batch has an alert with the
+ * health summary of the same device, because that alert already describes the condition.
  * Control characters are escaped, so that no text can add a header.
  */
 export function formatMail(alerts: readonly Alert[], address: string, prefix: string): string {
   const covered = new Set(
-    alerts.filter(({ kind }) => WITH_HEALTH.has(kind)).map(({ device }) => device),
+    alerts.filter(({ kind }) => includesHealth(kind)).map(({ device }) => device),
   );
   const isRepeated = ({ kind, device }: Alert): boolean =>
     ['safe', 'degraded', 'failed'].includes(kind) && covered.has(device);

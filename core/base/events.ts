@@ -1,11 +1,4 @@
-/**
- * The events of a RAID 1 mirror, with their structured fields. core/control/event-text.ts produces
- * the messages.
- *
- * A leg is one copy of the mirror's data, and a region is the range that one bit of the
- * write-intent bitmap covers. A resync copies data to out-of-date legs, and a scrub compares the
- * in-sync legs. Sectors are 512 bytes.
- */
+/** The events of a mirror, with their fields. core/control/events.ts declares how each is reported. */
 import type { LegReason, ScrubFailure, Slowdown, TakenOver } from './reasons.ts';
 
 /** An event about one leg, which `leg` names. */

@@ -1,5 +1,5 @@
 /*
- * The results of the snapshot commands, and the texts for the snapshot layer's failures and events.
+ * The results of the snapshot commands, and the texts for the snapshot layer's failures.
  * docs/snapshots.md defines the terms. As in status.ts, the keys are a stable interface.
  */
 
@@ -147,46 +147,6 @@ export type SnapshotEventData = { readonly leg: null } & (
       readonly checkpoint: Checkpoint['kind'];
     }
 );
-
-const DROP_CAUSES = {
-  'store-full': 'the snapshot store is full',
-  'store-damaged': 'the snapshot store is damaged',
-  'store-io-error': 'the snapshot store could not be written',
-  'external-write': 'another program may have written to the legs',
-} as const;
-
-/** Returns the message for a snapshot event of `device`. */
-export function describeSnapshotEvent(event: SnapshotEventData, device: string): string {
-  const enlarge = `To enlarge the store, run: dmio resize ${shellQuote(device)} --snapshot-space SIZE`;
-  switch (event.kind) {
-    case 'snapshot-created':
-      return `${event.checkpoint} ${device}@${event.name} was created`;
-    case 'snapshot-removed':
-      return `${event.checkpoint} ${device}@${event.name} was removed`;
-    case 'snapshot-rolled-back':
-      return `device ${device} was rolled back to snapshot ${event.name}`;
-    case 'snapshot-dropped': {
-      const hint = event.cause === 'store-full' ? `. ${enlarge}` : '';
-      return `snapshot ${device}@${event.name} was dropped because ${DROP_CAUSES[event.cause]}${hint}`;
-    }
-    case 'checkpoints-dropped':
-      return `all snapshots and bookmarks were dropped because ${DROP_CAUSES[event.cause]}. The next backup cannot be incremental`;
-    case 'checkpoints-suspect':
-      return (
-        `${DROP_CAUSES['external-write']}, so all blocks count as changed. The snapshots were kept. ` +
-        'If a leg was really written to, and not only touched or enlarged, they include that write: remove them'
-      );
-    case 'snapshot-store-nearly-full':
-      return (
-        `the snapshot store is nearly full (${formatBytes(event.usedBytes)} of ${formatBytes(event.capacityBytes)}). ` +
-        `When it is full, the oldest snapshot is dropped. ${enlarge}`
-      );
-    case 'change-tracking-damaged':
-      return 'part of the changed-block tracking data is damaged, so the affected blocks count as changed';
-    case 'snapshot-chunk-unreadable':
-      return `no leg could read the old data at sector ${event.sector}, so snapshots return an I/O error there`;
-  }
-}
 
 /**
  * Converts a failure of the snapshot layer to the error for a command on `device`.

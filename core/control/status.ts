@@ -3,14 +3,19 @@
  * daemon. `dmio --json` prints these objects, so the keys are a stable interface: keys can be
  * added, but are never renamed. An unknown value is null. Each `*Report` is the result of the
  * command with the corresponding name (see `CommandResults` in messages.ts).
- *
- * A device is a block device that the daemon exports over NBD, usually a mirror. A leg is one copy
- * of a mirror's data, and a region is the range that one bit of the write-intent bitmap covers. A
- * resync copies data to out-of-date legs, and a scrub compares the in-sync legs. Sectors are 512
- * bytes.
  */
 import type { LegReason, MirrorReason, ScrubFailure } from '../base/reasons.ts';
 import type { SnapshotFailure } from '../base/snapshots.ts';
+import type {
+  BitmapStatus,
+  IoCounts,
+  LegErrors,
+  LegState,
+  MirrorLegStatus,
+  MirrorScrubStatus,
+  RegionsStatus,
+  ResyncStatus,
+} from '../base/status.ts';
 import type { CheckpointInfo, SnapshotSummary } from './snapshots.ts';
 import type { TransferStatus } from './transfers.ts';
 import { escapeControlChars, type ErrorCode } from './error.ts';
@@ -18,25 +23,18 @@ import type { Refusal } from './refusal.ts';
 import type { OnPeerLoss } from './on-peer-loss.ts';
 import type { DeviceOptions } from './options.ts';
 
+export type {
+  IoCounts,
+  LegErrors,
+  LegState,
+  OpCounts,
+  RegionsStatus,
+  ResyncStatus,
+  ScrubMismatch,
+} from '../base/status.ts';
+
 /** A `degraded` mirror is serving I/O, but at least one leg is failed, missing or stale. */
 export type DeviceState = 'in-sync' | 'degraded' | 'resyncing' | 'suspended' | 'failed';
-
-/**
- * A `missing` leg cannot be opened or identified. A `stale` leg is present, but has missed writes
- * and is not being resynced yet.
- */
-export type LegState = 'in-sync' | 'resyncing' | 'failed' | 'missing' | 'stale';
-
-/** The number of failed requests on a leg, by kind. */
-export interface LegErrors {
-  readonly read: number;
-  readonly write: number;
-  readonly flush: number;
-  /** Errors that occurred while the leg was being resynced or repaired. */
-  readonly resync: number;
-  /** The number of requests that timed out. Omitted if there were none. */
-  readonly timeout?: number;
-}
 
 export const NO_LEG_ERRORS: LegErrors = { read: 0, write: 0, flush: 0, resync: 0 };
 
@@ -96,20 +94,9 @@ export type DeviceReason =
   /** The thread that performs the device's I/O has crashed. */
   | { readonly code: 'data-plane-died' };
 
-export interface LegStatus {
-  readonly index: number;
-  /** The path or URI of the leg, as the user gave it. */
-  readonly leg: string;
-  readonly state: LegState;
-  readonly errors: LegErrors;
+export interface LegStatus extends Omit<MirrorLegStatus, 'outOfSyncBytes' | 'reason'> {
   /** The amount of data that must be resynced to this leg, or null if the device is not running. */
   readonly outOfSyncBytes: number | null;
-  /** True if the leg is read only when no other leg can serve the read. */
-  readonly writeMostly: boolean;
-  /** True if an operator failed the leg, which prevents an automatic re-add. */
-  readonly failedByHand: boolean;
-  /** The leg that will be removed once this leg is in sync. */
-  readonly replaces: string | null;
   /**
    * A message that says when the daemon will try to re-add the leg, or why it will not. For a
    * remote leg that is still in the mirror, the message says that its server is currently
@@ -125,122 +112,14 @@ export interface LegStatus {
   readonly reason: string | null;
   /** The typed form of `reason`. */
   readonly cause: LegReason | null;
-  /** The recent read latency in microseconds, or null if unknown. */
-  readonly readLatencyUs: number | null;
-  /**
-   * True if other legs are much faster. Reads then go to the other legs, but writes still wait for
-   * this leg.
-   */
-  readonly slow: boolean;
-  /** The number of 4 KiB blocks on this leg that failed checksum verification and were repaired. */
-  readonly healedBlocks: number;
-  /**
-   * Set if the leg may hold undetected corruption, normally because it has returned corrupt data
-   * repeatedly. A complete scrub removes the key.
-   */
-  readonly needsScrub?: true;
-}
-
-/** What the write-intent bitmap currently costs, and would cost after a crash. */
-interface BitmapStatus {
-  /** The amount of data that would be resynced if the daemon crashed now. */
-  readonly dirtyBytes: number;
-  /** The size of the area that a write to a clean region marks as dirty. */
-  readonly areaBytes: number;
-  /** The number of writes that have waited for a bitmap write since the mirror started. */
-  readonly misses: number;
-}
-
-/**
- * The size of one region, and the numbers of all regions, of dirty regions and of out-of-sync
- * regions.
- */
-export interface RegionsStatus {
-  readonly sizeBytes: number;
-  readonly total: number;
-  readonly dirty: number;
-  readonly outOfSync: number;
-}
-
-export interface ResyncStatus {
-  readonly doneBytes: number;
-  readonly totalBytes: number;
-  readonly bytesPerSecond: number | null;
-  readonly etaSeconds: number | null;
-  /**
-   * True after `dmio resync --pause`. Only the regions that client I/O depends on are then copied.
-   */
-  readonly paused: boolean;
 }
 
 /** The running scrub, or the last scrub since the device was started. */
-export interface ScrubStatus {
-  readonly state: 'running' | 'stopped' | 'done' | 'failed';
+export interface ScrubStatus extends Omit<MirrorScrubStatus, 'reason'> {
   /** Explains why the scrub failed. Null in any other state. */
   readonly reason: string | null;
   /** The typed form of `reason`. */
   readonly cause: { readonly code: ScrubFailure } | null;
-  readonly repair: 'none' | 'majority' | 'from-leg';
-  /** The index of the leg that a `from-leg` repair copies from, and otherwise null. */
-  readonly fromLeg: number | null;
-  readonly doneBytes: number;
-  readonly totalBytes: number;
-  readonly bytesPerSecond: number | null;
-  readonly etaSeconds: number | null;
-  /**
-   * When the last complete scrub finished, in milliseconds since the Unix epoch, or null if none
-   * has finished.
-   */
-  readonly atMs: number | null;
-  /**
-   * The number of bytes in which the legs are known to differ or are all corrupt: mismatches that
-   * were found and not repaired.
-   */
-  readonly mismatchedBytes: number;
-  /**
-   * The indexes of the legs that count when a repair keeps the data that most legs have. A leg that
-   * was resynced from another leg is not an independent copy, so it does not count until all legs
-   * are found identical.
-   */
-  readonly voters: readonly number[];
-  /**
-   * The sectors within `doneBytes` that were not read, because they are unallocated on all legs.
-   */
-  readonly holeSectors: number;
-  /**
-   * The sectors within `doneBytes` that were not compared, because only one leg has their current
-   * data.
-   */
-  readonly outOfSyncSectors: number;
-  readonly mismatchedSectors: number;
-  readonly repairedSectors: number;
-  readonly unreadableSectors: number;
-  /** The number of mismatched ranges. `mismatches` lists only the first 1000. */
-  readonly mismatchedRanges: number;
-  readonly mismatches: readonly ScrubMismatch[];
-  readonly unreadable: readonly {
-    readonly sector: number;
-    readonly sectors: number;
-    readonly leg: number;
-  }[];
-}
-
-/** A range of sectors in which the legs differ, or in which no leg matches the checksums. */
-export interface ScrubMismatch {
-  readonly sector: number;
-  readonly sectors: number;
-  /** The leg indexes, grouped by identical content, with the largest group first. */
-  readonly groups: readonly (readonly number[])[];
-  /** The index of the leg whose data matches the checksums. Omitted if unknown. */
-  readonly right?: number;
-  /** Set if no readable leg matches the checksums. The legs may all hold the same data. */
-  readonly noCorrectCopy?: true;
-  /**
-   * Set if the operator forced a repair from another leg, which overwrote the data that matched the
-   * checksums.
-   */
-  readonly overridden?: true;
-  readonly repaired: boolean;
 }
 
 export interface DeviceStatus {
@@ -576,33 +455,6 @@ export interface ResyncReport {
   readonly maxBytesPerSecond: number | null;
 }
 
-/**
- * The counters for one kind of operation. Latencies are in microseconds. The mean, percentiles and
- * maximum are null if no request was counted.
- */
-export interface OpCounts {
-  readonly requests: number;
-  readonly errors: number;
-  readonly bytes: number;
-  /** The sum of the latencies of all requests. */
-  readonly totalUs: number;
-  readonly meanUs: number | null;
-  readonly p50Us: number | null;
-  readonly p99Us: number | null;
-  readonly p999Us: number | null;
-  readonly maxUs: number | null;
-  /**
-   * The latency histogram, included only on request: each bucket's upper bound and request count,
-   * in ascending order. Subtracting the histograms of two reports gives the percentiles for the
-   * time between them.
-   */
-  readonly latencies?: readonly (readonly [us: number, count: number])[];
-}
-
-export type IoCounts = Readonly<
-  Record<'read' | 'write' | 'flush' | 'discard' | 'zeroes', OpCounts>
->;
-
 /** The I/O counters of a device since the device was started. */
 export interface DeviceCounts {
   readonly name: string;
@@ -675,10 +527,7 @@ export interface EventStatus {
   readonly kind: string;
   readonly leg: string | null;
   readonly message: string;
-  /**
-   * The fields that are specific to this `kind` (see event-text.ts). Empty for an event stored by
-   * an older version of dmiod.
-   */
+  /** The fields that are specific to this `kind` (see events.ts). */
   readonly details: Readonly<Record<string, unknown>>;
 }
 

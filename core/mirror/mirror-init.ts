@@ -4,13 +4,13 @@
  * shutdown.
  */
 
+import type { LegErrors } from '../base/status.ts';
 import { stackLimits, type QueueLimits } from '../block/limits.ts';
 import type { SuperblockUpdateQueue } from './superblock/update-queue.ts';
 import { Leg } from './legs/leg.ts';
 import type { MirrorOptions } from './options.ts';
 import type { LegRecord } from './superblock/update.ts';
 import type { SuperblockStore } from './superblock/store.ts';
-import type { ErrorCounts } from './legs/leg.ts';
 import type { RegionBitset } from './bitmap/bitset.ts';
 
 /**
@@ -81,7 +81,7 @@ export function toLegRecord(leg: Leg, replaced: Leg | null): LegRecord {
 }
 
 /** Returns the persistent error counters of a leg, which do not include timeouts. */
-export function getErrorCounts(leg: Leg): ErrorCounts {
+export function getErrorCounts(leg: Leg): LegErrors {
   const { read, write, flush, resync } = leg.health.errors;
   return { read, write, flush, resync };
 }

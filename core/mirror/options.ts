@@ -6,11 +6,12 @@
  * A sector is 512 bytes.
  */
 
+import type { LegErrors } from '../base/status.ts';
 import type { AllocateBytes, Clock, Log } from '../base/ports.ts';
 import type { BlockDevice } from '../block/device.ts';
 import type { Loop } from '../block/loop.ts';
 import type { IoStats } from '../stats/io-stats.ts';
-import type { LegState, ErrorCounts } from './legs/leg.ts';
+import type { LegState } from './legs/leg.ts';
 import type { SuperblockStore } from './superblock/store.ts';
 import type { RegionBitset } from './bitmap/bitset.ts';
 import type { DirtyLogOptions } from './bitmap/store.ts';
@@ -53,7 +54,7 @@ export interface MirrorLegOptions {
   /** Why the leg is not in sync. */
   readonly reason?: LegReason;
   /** The error counts from earlier activations of the mirror, from which counting continues. */
-  readonly errors?: ErrorCounts;
+  readonly errors?: LegErrors;
   readonly uuid?: string;
   /**
    * The size of the device when the metadata was written at its end. Defaults to the current size.

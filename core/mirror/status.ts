@@ -1,19 +1,21 @@
 /*
  * Reports the status of a RAID 1 mirror, both as an object for `dmio status` and as a status line
  * in the format of the kernel's dm-raid1 target.
- *
- * A region is the range that one bitmap entry covers. A region is out of sync on a leg whose copy
- * is not current, and inconsistent if the in-sync legs may differ, as after a crash.
  */
 
 import { sectorsToBytes } from '../base/units.ts';
-import type { Leg, LegErrorKind, LegState, ErrorCounts } from './legs/leg.ts';
-import type { ResyncProgress } from './resync/resync.ts';
+import type {
+  BitmapStatus,
+  LegErrors,
+  MirrorLegStatus,
+  MirrorScrubStatus,
+  RegionsStatus,
+  ResyncStatus,
+} from '../base/status.ts';
+import type { Leg, LegErrorKind } from './legs/leg.ts';
 import { CHECKSUM_BLOCK_SECTORS } from './checksums/block-checksum.ts';
 import { RegionBitset } from './bitmap/bitset.ts';
-import type { ScrubStatus } from './scrub/scrub-report.ts';
 import { getErrorCounts } from './mirror-init.ts';
-import type { BitmapStatus } from './bitmap/write-intent.ts';
 import type { MirrorDevice } from './mirror.ts';
 import type { LegReason, MirrorReason } from '../base/reasons.ts';
 
@@ -27,45 +29,15 @@ export interface MirrorStatus {
   readonly reason: MirrorReason | null;
   /** The sequence number of the most recent event, such as a leg failure. */
   readonly eventNr: number;
-  readonly regions: {
-    readonly sizeBytes: number;
-    readonly total: number;
-    /** The number of regions with a write in flight. */
-    readonly dirty: number;
-    /** The number of regions that are inconsistent, or out of sync on at least one leg. */
-    readonly outOfSync: number;
-  };
+  readonly regions: RegionsStatus;
   /** Null if the mirror has no persistent write-intent bitmap. */
   readonly bitmap: BitmapStatus | null;
-  readonly resync: ResyncProgress | null;
+  readonly resync: ResyncStatus | null;
   /** The running or most recent scrub, or null if none is known. */
-  readonly scrub: ScrubStatus | null;
+  readonly scrub: MirrorScrubStatus | null;
   /** The fraction (0 to 1) of written data that has a valid checksum, or null without checksums. */
   readonly checksumCoverage: number | null;
-  readonly legs: readonly LegStatus[];
-}
-
-interface LegStatus {
-  /** The leg's slot number, which does not change when other legs are removed. */
-  readonly index: number;
-  /** The leg's path or URI. */
-  readonly leg: string;
-  readonly state: LegState;
-  readonly reason: LegReason | null;
-  readonly errors: ErrorCounts;
-  readonly outOfSyncBytes: number;
-  /** If true, the leg is read only when no other leg has the data. */
-  readonly writeMostly: boolean;
-  /** True if only an operator may re-add the leg, for example because an operator failed it. */
-  readonly failedByHand: boolean;
-  /** The name of the leg that will be removed once this leg is in sync. */
-  readonly replaces: string | null;
-  /** The moving average of the read latency, or null if no read has been measured. */
-  readonly readLatencyUs: number | null;
-  readonly slow: boolean;
-  /** The number of blocks that failed checksum verification and were rewritten. */
-  readonly healedBlocks: number;
-  readonly needsScrub?: true;
+  readonly legs: readonly MirrorLegStatus[];
 }
 
 /**
@@ -166,7 +138,7 @@ function slowReason(mirror: MirrorDevice, leg: Leg): LegReason | null {
  * Returns the leg's error counters. The timeout counter is included only if it is nonzero, because
  * scripts expect exactly the counters `read`, `write`, `flush` and `resync`.
  */
-function getReportedErrors(leg: Leg): ErrorCounts {
+function getReportedErrors(leg: Leg): LegErrors {
   const { timeout } = leg.health.errors;
   return timeout === 0 ? getErrorCounts(leg) : { ...getErrorCounts(leg), timeout };
 }

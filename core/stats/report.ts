@@ -3,40 +3,17 @@
  * and other consumers.
  */
 
+import type { IoCounts, OpCounts } from '../base/status.ts';
 import { bucketStartUs, type Histogram } from './histogram.ts';
 import { IO_OPS, type IoOp, type IoStats } from './io-stats.ts';
-
-/**
- * The statistics for one type of operation. Latencies are in microseconds, and the mean, quantiles
- * and maximum are null if there were no requests.
- */
-interface OpReport {
-  readonly requests: number;
-  readonly errors: number;
-  readonly bytes: number;
-  /** The sum of the latencies of all requests. */
-  readonly totalUs: number;
-  readonly meanUs: number | null;
-  readonly p50Us: number | null;
-  readonly p99Us: number | null;
-  readonly p999Us: number | null;
-  readonly maxUs: number | null;
-  /**
-   * The nonempty histogram buckets, if requested. Each entry holds a bucket's upper bound and its
-   * own (not cumulative) count.
-   */
-  readonly latencies?: readonly (readonly [us: number, count: number])[];
-}
-
-export type IoReport = Readonly<Record<IoOp, OpReport>>;
 
 /**
  * Returns the current values of `stats`. With `withLatencies`, the report includes the histogram
  * buckets, so that a caller can subtract two reports and compute quantiles for the interval between
  * them.
  */
-export function toIoReport(stats: IoStats, withLatencies = false): IoReport {
-  const report: Partial<Record<IoOp, OpReport>> = {};
+export function toIoReport(stats: IoStats, withLatencies = false): IoCounts {
+  const report: Partial<Record<IoOp, OpCounts>> = {};
   for (const [i, { errors, bytes, latency }] of stats.ops.entries()) {
     const op = IO_OPS[i];
     if (op === undefined) continue;
@@ -56,7 +33,7 @@ export function toIoReport(stats: IoStats, withLatencies = false): IoReport {
       ...(withLatencies ? { latencies: listNonEmptyBuckets(latency) } : {}),
     };
   }
-  return report as IoReport;
+  return report as IoCounts;
 }
 
 /**

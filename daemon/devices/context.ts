@@ -4,7 +4,7 @@
  */
 
 /** The dependencies and event callbacks that all devices of a daemon share. */
-import type { EventData } from '../../core/control/event-text.ts';
+import type { EventData } from '../../core/control/events.ts';
 import type { LegStatus } from '../../core/control/status.ts';
 import type { TargetEnvironment } from '../../core/dm/target.ts';
 import type { ExportTable } from '../../core/export/export-table.ts';

@@ -27,7 +27,6 @@ import type { Log } from '../../core/base/ports.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
 import { TransferLog } from '../state/transfer-log.ts';
-import { EVENT_LOG_LEVELS } from '../log/message-ids.ts';
 import type { ClearOwnerOptions } from '../net/owners.ts';
 import type { NbdServer } from '../net/server.ts';
 import { EventLog } from '../monitoring/event-log.ts';
@@ -57,7 +56,7 @@ import { NameLock } from './name-lock.ts';
 import { checkNoSuspendedLower, checkRestartable, type DataThread } from '../legs/stack.ts';
 import type { DeviceContext } from './context.ts';
 import { startRecordedDevice } from './assemble/activate.ts';
-import { describeEvent, type EventData } from '../../core/control/event-text.ts';
+import { describeEvent, EVENT_TYPES, type EventData } from '../../core/control/events.ts';
 import { describeDeviceReason } from '../../core/control/device-text.ts';
 import { toErrorInfo } from '../os/system-error.ts';
 
@@ -813,7 +812,7 @@ export class DeviceManager {
     const { kind, leg, ...details } = event;
     const message = describeEvent(event, device);
     const fields = { device, event: kind, eventNr, ...(leg !== null && { leg }) };
-    this.options.log[EVENT_LOG_LEVELS[kind] ?? 'info'](fields, message);
+    this.options.log[EVENT_TYPES[kind].level](fields, message);
     this.events.add({ device, eventNr, kind, leg, message, details });
     this.notifier.notify();
   }

@@ -8,7 +8,7 @@
  */
 import { fstatSync } from 'node:fs';
 import type { LogFields } from '../../core/base/ports.ts';
-import { JOURNAL_MESSAGE_IDS } from './message-ids.ts';
+import { findEventType } from '../../core/control/events.ts';
 import { AF, SOCK, systemCalls, encodeSockaddrUn } from '../os/syscalls.ts';
 import { escapeControlChars } from '../../core/control/error.ts';
 
@@ -66,23 +66,20 @@ export function formatJournalEntry(
   message: string,
 ): string | undefined {
   const event = fields['event'];
-  if (typeof event !== 'string' || !hasMessageId(event)) return undefined;
+  const type = typeof event === 'string' ? findEventType(event) : undefined;
+  if (type === undefined) return undefined;
   const customFields = Object.entries(fields).map(
     ([key, value]) => [`DMIOD_${key.replace(/([A-Z])/g, '_$1').toUpperCase()}`, value] as const,
   );
   const entry = [
     ['MESSAGE', withDevice(fields['device'], message)],
-    ['MESSAGE_ID', JOURNAL_MESSAGE_IDS[event]],
+    ['MESSAGE_ID', type.messageId],
     ['PRIORITY', priority],
     ['SYSLOG_IDENTIFIER', 'dmiod'],
     ...customFields,
   ] as const;
   // Replace newlines, because a newline would start another field.
   return entry.map(([key, value]) => `${key}=${String(value).replace(/\n/g, ' ')}\n`).join('');
-}
-
-function hasMessageId(event: string): event is keyof typeof JOURNAL_MESSAGE_IDS {
-  return Object.hasOwn(JOURNAL_MESSAGE_IDS, event);
 }
 
 /**

@@ -138,16 +138,6 @@ export class EventLog {
   }
 }
 
-/** Event kinds in files written by older versions, and their current names. */
-const RENAMED_KINDS: ReadonlyMap<string, string> = new Map([
-  ['leg-rot', 'leg-corruption'],
-  ['leg-fast-again', 'leg-latency-recovered'],
-  ['device-held', 'device-io-suspended'],
-  ['device-released', 'device-io-resumed'],
-  ['resync-ended', 'resync-finished'],
-  ['scrub-ended', 'scrub-finished'],
-]);
-
 const storedText = z.string().transform(escapeControlChars);
 
 /** One line of the file. The limit on `seq` leaves room for the numbers of later events. */
@@ -159,16 +149,15 @@ const storedEvent = z.object({
   time: storedText,
   device: storedText,
   eventNr: z.number(),
-  kind: storedText.transform((kind) => RENAMED_KINDS.get(kind) ?? kind),
+  kind: storedText,
   leg: storedText.nullable(),
   message: storedText,
   details: z.record(z.string(), z.unknown()).default({}),
 });
 
 /**
- * Returns the last `MAX_EVENTS` events in the file, with old names of event kinds replaced by the
- * current names. Skips lines that are not valid events, such as a line truncated by a crash. Returns
- * an empty list if the file cannot be read.
+ * Returns the last `MAX_EVENTS` events in the file. Skips lines that are not valid events, such as a
+ * line truncated by a crash. Returns an empty list if the file cannot be read.
  */
 function readEventFile(file: string): EventStatus[] {
   let text = '';

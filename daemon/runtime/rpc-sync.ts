@@ -9,13 +9,18 @@
  */
 import { assert } from '../../core/base/assert.ts';
 import { ControlError } from '../../core/control/error.ts';
-import type { DeviceState, ResyncStatus, ScrubStatus } from '../../core/control/status.ts';
+import type {
+  DeviceCounts,
+  DeviceState,
+  ResyncStatus,
+  ScrubStatus,
+} from '../../core/control/status.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { ScrubRepair } from '../../core/mirror/scrub/scrub-report.ts';
 import type { ScrubRefusal } from '../../core/mirror/scrub/scrub.ts';
 import type { MirrorDevice } from '../../core/mirror/mirror.ts';
 import { getMirrorStatus } from '../../core/mirror/status.ts';
-import { toIoReport, type IoReport } from '../../core/stats/report.ts';
+import { toIoReport } from '../../core/stats/report.ts';
 import type { BuiltDevice } from './build-device.ts';
 import { checkIoNotSuspended } from './peer-loss.ts';
 import { requireLeg, requireMirror } from './rpc-legs.ts';
@@ -51,10 +56,7 @@ export interface SyncCommandResult {
   readonly maxBytesPerSecond: number | null;
 }
 
-export interface DeviceStats {
-  readonly io: IoReport;
-  readonly legs: readonly { readonly index: number; readonly leg: string; readonly io: IoReport }[];
-}
+export type DeviceStats = Omit<DeviceCounts, 'name'>;
 
 /**
  * Starts or stops a scrub, or only reports its state (`show`). Does not wait for the scrub to

@@ -1,23 +1,15 @@
 /**
  * Collects the status of a running device, in the thread that performs the device's I/O. The result
- * is the basis of `dmio status`, `dmio table` and `dmio info`. A "leg" is one copy of a mirror's
- * data, and a "region" is the range that one entry of its write-intent bitmap covers.
+ * is the basis of `dmio status`, `dmio table` and `dmio info`.
  */
 import { sectorsToBytes } from '../../core/base/units.ts';
-import type {
-  DeviceReason,
-  DeviceState,
-  LegStatus,
-  ResyncStatus,
-  ScrubStatus,
-} from '../../core/control/status.ts';
+import type { DeviceReason, DeviceStatus, ScrubStatus } from '../../core/control/status.ts';
 import { formatStatusMap } from '../../core/mirror/status-map.ts';
-import { getMirrorStatus, type MirrorStatus } from '../../core/mirror/status.ts';
+import { getMirrorStatus } from '../../core/mirror/status.ts';
 import { type DeviceSpec, withLegs } from '../table/spec.ts';
 import { formatLiveTable } from '../table/print.ts';
 import { listRemoteDevices, type BuiltDevice } from './build-device.ts';
 import { getSnapshotSummary } from './rpc-snapshots.ts';
-import type { SnapshotSummary } from '../../core/control/snapshots.ts';
 import { listAwaitedLegs } from './peer-loss.ts';
 import { legReasonFields } from '../../core/control/leg-text.ts';
 import { describeScrubFailure } from '../../core/control/device-text.ts';
@@ -26,11 +18,23 @@ import type { MirrorDevice } from '../../core/mirror/mirror.ts';
 /**
  * The status of a device at one point in time, as plain data that can be sent to another thread.
  */
-export interface RuntimeStatus {
+export interface RuntimeStatus extends Pick<
+  DeviceStatus,
+  | 'state'
+  | 'waitsFor'
+  | 'eventNr'
+  | 'regions'
+  | 'bitmap'
+  | 'resync'
+  | 'scrub'
+  | 'checksumCoverage'
+  | 'snapshots'
+  | 'regionMap'
+  | 'legs'
+> {
   readonly sizeBytes: number;
   /** The live spec, which lists the current legs of a mirror. */
   readonly spec: DeviceSpec;
-  readonly state: DeviceState;
   /**
    * The reason why the device has failed, or null. Each leg of a mirror has its own reason in
    * `legs`.
@@ -38,18 +42,6 @@ export interface RuntimeStatus {
   readonly reason: DeviceReason | null;
   /** Whether the mirror keeps checksums, which also depends on its legs and its region size. */
   readonly keepsChecksums: boolean;
-  /** The lost legs for which the peer-loss policy has suspended I/O. */
-  readonly waitsFor: readonly string[];
-  /** The mirror's event counter, as in `dmsetup wait`. 0 for other devices. */
-  readonly eventNr: number;
-  readonly regions: MirrorStatus['regions'] | null;
-  readonly bitmap: MirrorStatus['bitmap'];
-  readonly resync: ResyncStatus | null;
-  readonly scrub: ScrubStatus | null;
-  readonly checksumCoverage: number | null;
-  readonly snapshots: SnapshotSummary | null;
-  readonly regionMap: string | null;
-  readonly legs: readonly LegStatus[];
   readonly tableLines: readonly string[];
   /** The status in the format of `dmsetup status`: `START LEN TARGET STATUS...`. */
   readonly statusLines: readonly string[];
@@ -102,26 +94,18 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
       legs: [],
     };
   }
-  const { state, reason, eventNr, regions, bitmap, resync, checksumCoverage, legs } =
-    getMirrorStatus(mirror);
-  const scrub = getScrubStatus(mirror);
-  const regionMap = cells > 0 ? formatStatusMap(mirror, cells) : null;
-  const described = legs.map((leg) => ({
-    ...leg,
-    ...legReasonFields(leg.reason),
-    note: null,
-    recovery: null,
-  }));
+  const { state, reason, legs, ...rest } = getMirrorStatus(mirror);
   const all = {
     ...common,
-    eventNr,
-    regions,
-    bitmap,
-    resync,
-    scrub,
-    regionMap,
-    checksumCoverage,
-    legs: described,
+    ...rest,
+    scrub: getScrubStatus(mirror),
+    regionMap: cells > 0 ? formatStatusMap(mirror, cells) : null,
+    legs: legs.map((leg) => ({
+      ...leg,
+      ...legReasonFields(leg.reason),
+      note: null,
+      recovery: null,
+    })),
   };
   const storeError = state === 'failed' ? null : findStoreError(parts);
   if (storeError !== null) return { ...all, state: suspendedState ?? 'failed', reason: storeError };

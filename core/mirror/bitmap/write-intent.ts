@@ -24,6 +24,7 @@
  * therefore also waits for the superblock update.
  */
 
+import type { BitmapStatus } from '../../base/status.ts';
 import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { Ring } from '../../base/ring.ts';
@@ -48,16 +49,6 @@ interface Barrier {
    */
   readonly afterWriteCount: number;
   readonly done: (errno: number) => void;
-}
-
-/** What the write-intent bitmap currently costs, and would cost after a crash. */
-export interface BitmapStatus {
-  /** The amount of data that would be resynced if the daemon crashed now. */
-  readonly dirtyBytes: number;
-  /** The size of the area that a write to a clean region marks as dirty. */
-  readonly areaBytes: number;
-  /** The number of writes that have waited for a bitmap write since the mirror started. */
-  readonly misses: number;
 }
 
 /** The maximum number of blocks in one bitmap write. */

@@ -17,10 +17,11 @@
  *   whole.
  */
 
+import type { LegErrors } from '../../base/status.ts';
 import { crc32c } from '../../base/crc32c.ts';
 import { assert } from '../../base/assert.ts';
 import { isPowerOfTwo } from '../../base/units.ts';
-import type { LegState, ErrorCounts } from '../legs/leg.ts';
+import type { LegState } from '../legs/leg.ts';
 import {
   copyBytes,
   getHex,
@@ -66,7 +67,7 @@ export interface LegEntry {
   readonly needsScrub?: true;
   /** The slot of the leg to remove once this leg is in-sync, or null if this leg replaces none. */
   readonly replaces: number | null;
-  readonly errors: ErrorCounts;
+  readonly errors: LegErrors;
   /** The generation at which the leg entered its current state. */
   readonly changedGeneration: number;
   /**

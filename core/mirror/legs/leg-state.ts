@@ -13,19 +13,7 @@
  */
 
 import { assert } from '../../base/assert.ts';
-
-/** The state of a leg as the superblock records it, independent of the per-region bitmaps. */
-export type LegState =
-  /** The leg holds every acknowledged write and can be the source of a resync. */
-  | 'in-sync'
-  /** The leg receives every write, but the resync is still copying older data. */
-  | 'resyncing'
-  /** The leg had an error or was failed manually, and receives no writes until it is re-added. */
-  | 'failed'
-  /** The leg's device was absent at assembly. */
-  | 'missing'
-  /** The leg was present at assembly, but the metadata shows that it has missed writes. */
-  | 'stale';
+import type { LegState } from '../../base/status.ts';
 
 export type LegPhase =
   | 'resyncing'

@@ -18,7 +18,8 @@ import { RegionBitset } from '../bitmap/bitset.ts';
 import type { LegReason } from '../../base/reasons.ts';
 import { SyncLatency } from './sync-latency.ts';
 import { applyLegEvent, isActiveState } from './leg-state.ts';
-import type { LegEvent, LegMembership, LegState } from './leg-state.ts';
+import type { LegEvent, LegMembership } from './leg-state.ts';
+import type { LegState } from '../../base/status.ts';
 
 export { isActiveState, type LegState };
 
@@ -39,16 +40,6 @@ type TrustLevel = (typeof TRUST)[keyof typeof TRUST];
  * dm-raid1, in that order.
  */
 export type LegErrorKind = 'read' | 'write' | 'flush' | 'resync' | 'timeout';
-
-/** The number of errors of a leg, by kind. */
-export interface ErrorCounts {
-  readonly read: number;
-  readonly write: number;
-  readonly flush: number;
-  readonly resync: number;
-  /** Counted since the daemon started. Unlike the other counters, this one is not persisted. */
-  readonly timeout?: number;
-}
 
 /**
  * Ranks the error kinds as the kernel's dm-raid1 ranks its status letters: F above D above S above

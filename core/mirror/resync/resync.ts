@@ -17,6 +17,7 @@
  *   a later run.
  */
 
+import type { ResyncStatus } from '../../base/status.ts';
 import { assert } from '../../base/assert.ts';
 import type { Timer } from '../../base/ports.ts';
 import { ERRNO } from '../../base/errno.ts';
@@ -45,22 +46,6 @@ const COMPARE_MEMORY_BYTES = 2 ** 25;
 const MIN_CHUNK_BYTES = 2 ** 16;
 /** The delay before failed regions and failed promotions are retried. */
 const RETRY_MS = 30_000;
-
-export interface ResyncProgress {
-  readonly doneBytes: number;
-  readonly totalBytes: number;
-  /**
-   * The resync speed over the last few seconds, or null if there is no measurement yet or the
-   * resync is paused.
-   */
-  readonly bytesPerSecond: number | null;
-  readonly etaSeconds: number | null;
-  /**
-   * True if the administrator has paused the resync. Regions that a request waits for are still
-   * copied.
-   */
-  readonly paused: boolean;
-}
 
 /**
  * Schedules the region copies of one mirror, with up to IDLE_QUEUE_DEPTH of them in progress at
@@ -278,7 +263,7 @@ export class Resync {
   }
 
   /** Returns the progress of the current run, or null if there is none. */
-  progress(): ResyncProgress | null {
+  progress(): ResyncStatus | null {
     if (!this.running) return null;
     const remainingBytes = sectorsToBytes(this.countRemainingSectors());
     const { isPausedManually } = this;

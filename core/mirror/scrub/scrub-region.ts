@@ -26,6 +26,7 @@
  * matches the checksum is only reported, unless the administrator overrides the checksums.
  */
 
+import type { ScrubMismatch } from '../../base/status.ts';
 import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes, sectorsFloor } from '../../base/units.ts';
@@ -37,7 +38,7 @@ import { isTruncatedErrno, type Leg } from '../legs/leg.ts';
 import { LegComparison, type LegComparisonOwner } from '../resync/compare.ts';
 import { RepairWriter, type RepairWriterOwner } from './repair.ts';
 import type { Arbiter, ResyncWaiter, DirtyBitWaiter, RepairContext } from '../state.ts';
-import { canMerge, findMajorityLeg, type Mismatch, type ScrubFindings } from './scrub-report.ts';
+import { canMerge, findMajorityLeg, type ScrubFindings } from './scrub-report.ts';
 import { CHECKSUM_BLOCK_SECTORS, CHECKSUMS_NOT_LOADED } from '../checksums/block-checksum.ts';
 import { ZeroMap, type ZeroMapOwner } from '../resync/zero-map.ts';
 
@@ -73,7 +74,7 @@ interface RegionScrubberOwner {
   readonly minLegs: number;
   /** True if the mirror is stopping, so that regions in progress should end as soon as possible. */
   readonly isShuttingDown: boolean;
-  onMismatch(mismatch: Mismatch, findings: ScrubFindings): void;
+  onMismatch(mismatch: ScrubMismatch, findings: ScrubFindings): void;
   onRegionDone(scrubber: RegionScrubber, outcome: ScrubOutcome): void;
 }
 
@@ -131,7 +132,7 @@ export class RegionScrubber
   private isPinned = false;
   /** False if the region could not be marked as dirty, which rules out a repair. */
   private canWrite = true;
-  private mismatches: Mismatch[] = [];
+  private mismatches: ScrubMismatch[] = [];
   /**
    * The repair writes that remain for the current chunk, keyed by the `legIndex` of their source.
    */
@@ -510,7 +511,7 @@ export class RegionScrubber
    * precedence over the majority. A leg that the administrator specified must have been readable.
    * If the checksums show that leg to be wrong, the leg is used only with `overridesChecksums`.
    */
-  private chooseRepairSource(mismatch: Mismatch): number | null {
+  private chooseRepairSource(mismatch: ScrubMismatch): number | null {
     const { repair } = this;
     if (repair === 'none') return null;
     if (repair === 'majority') {
@@ -634,7 +635,10 @@ export class RegionScrubber
 }
 
 /** Returns true if the checksums show that the leg in `slot` does not hold the correct data. */
-function contradictsChecksums({ groups, right, noCorrectCopy }: Mismatch, slot: number): boolean {
+function contradictsChecksums(
+  { groups, right, noCorrectCopy }: ScrubMismatch,
+  slot: number,
+): boolean {
   if (right === undefined) return noCorrectCopy === true;
   return !groups.some((group) => group.includes(right) && group.includes(slot));
 }
@@ -645,12 +649,12 @@ function contradictsChecksums({ groups, right, noCorrectCopy }: Mismatch, slot: 
  * the legs agree there.
  */
 function applyChecksums(
-  differences: readonly Mismatch[],
+  differences: readonly ScrubMismatch[],
   arbiter: Arbiter,
   comparison: LegComparison,
-): Mismatch[] {
+): ScrubMismatch[] {
   const corruptBlocks = new Set(arbiter.listCorruptBlocks());
-  const corrupt = [...corruptBlocks].map((block): Mismatch => {
+  const corrupt = [...corruptBlocks].map((block): ScrubMismatch => {
     const sector = block * CHECKSUM_BLOCK_SECTORS;
     const sectors = CHECKSUM_BLOCK_SECTORS;
     const from = sectorsToBytes(sector - comparison.sector);
@@ -660,14 +664,14 @@ function applyChecksums(
   const others = differences.flatMap((mismatch) =>
     splitByCorrectLeg(mismatch, arbiter, comparison.legs, corruptBlocks),
   );
-  const merged: Mismatch[] = [];
+  const merged: ScrubMismatch[] = [];
   for (const mismatch of [...corrupt, ...others].sort((a, b) => a.sector - b.sector))
     appendMismatch(merged, mismatch);
   return merged;
 }
 
 /** Appends a mismatch, or extends the last one if the two form one range. */
-function appendMismatch(mismatches: Mismatch[], next: Mismatch): void {
+function appendMismatch(mismatches: ScrubMismatch[], next: ScrubMismatch): void {
   const last = mismatches.at(-1);
   if (last === undefined || !canMerge(last, next)) mismatches.push(next);
   else mismatches[mismatches.length - 1] = { ...last, sectors: last.sectors + next.sectors };
@@ -678,12 +682,12 @@ function appendMismatch(mismatches: Mismatch[], next: Mismatch): void {
  * of the leg that the checksums identify as correct, if any. Leaves out the `skippedBlocks`.
  */
 function splitByCorrectLeg(
-  mismatch: Mismatch,
+  mismatch: ScrubMismatch,
   arbiter: Arbiter,
   legs: readonly Leg[],
   skippedBlocks: ReadonlySet<number>,
-): Mismatch[] {
-  const parts: Mismatch[] = [];
+): ScrubMismatch[] {
+  const parts: ScrubMismatch[] = [];
   const end = mismatch.sector + mismatch.sectors;
   for (let sector = mismatch.sector; sector < end;) {
     const block = Math.floor(sector / CHECKSUM_BLOCK_SECTORS);
@@ -700,8 +704,8 @@ function splitByCorrectLeg(
  * Returns the ranges in which the readable legs differ, comparing `blockSectors` at a time.
  * Adjacent blocks form one range if the same legs agree with each other.
  */
-function findMismatches(comparison: LegComparison, blockSectors: number): Mismatch[] {
-  const mismatches: Mismatch[] = [];
+function findMismatches(comparison: LegComparison, blockSectors: number): ScrubMismatch[] {
+  const mismatches: ScrubMismatch[] = [];
   let lastKey = '';
   for (let position = 0; position < comparison.sectors; position += blockSectors) {
     const groups = groupLegsByContent(

@@ -1,5 +1,5 @@
 /*
- * The options, findings, checkpoint and status of a scrub, which compares the legs (copies) of a
+ * The options, findings and checkpoint of a scrub, which compares the legs (copies) of a
  * RAID 1 mirror to find corruption.
  *
  * Legs are identified by slot, which is a leg's permanent number. A region is the range that one
@@ -7,7 +7,7 @@
  * repair by majority, because its data is not merely a resync copy of another leg.
  */
 
-import type { ScrubFailure } from '../../base/reasons.ts';
+import type { ScrubMismatch, UnreadableRange } from '../../base/status.ts';
 
 /**
  * How a scrub repairs a mismatch: not at all, by checksums and then by a majority of the voters, or
@@ -21,38 +21,6 @@ export type ScrubRepair =
       /** Copy from that leg even where the checksums show that another leg is correct. */
       readonly overridesChecksums?: boolean;
     };
-
-/** A range of the mirror in which the legs differ, or in which no leg matches the checksums. */
-export interface Mismatch {
-  readonly sector: number;
-  readonly sectors: number;
-  /** The slots of the readable legs, grouped by identical data. The largest group comes first. */
-  readonly groups: readonly (readonly number[])[];
-  /**
-   * The slot of a leg whose data matches the checksums. Absent if the checksums identify no such
-   * leg.
-   */
-  readonly right?: number;
-  /** True if the blocks have trusted checksums, and no readable leg matches them. */
-  readonly noCorrectCopy?: true;
-  /**
-   * True if the repair replaced the copy that matched the checksums, because the administrator
-   * forced another source.
-   */
-  readonly overridden?: true;
-  /** True if the differing legs were overwritten with the data of the chosen source. */
-  readonly repaired: boolean;
-}
-
-/**
- * A range that the leg in slot `leg` could not read. The scrub rewrites the range from another leg
- * if possible.
- */
-export interface UnreadableRange {
-  readonly sector: number;
-  readonly sectors: number;
-  readonly leg: number;
-}
 
 /** The maximum length of each list of ranges. Further ranges are only counted. */
 const MAX_LISTED_RANGES = 1000;
@@ -76,7 +44,7 @@ export class ScrubFindings {
   mismatchedSectors = 0;
   repairedSectors = 0;
   unreadableSectors = 0;
-  readonly mismatches: Mismatch[] = [];
+  readonly mismatches: ScrubMismatch[] = [];
   readonly unreadable: UnreadableRange[] = [];
   /** The number of mismatched ranges, including those that did not fit into `mismatches`. */
   ranges = 0;
@@ -90,7 +58,7 @@ export class ScrubFindings {
    * Counts a mismatch, and merges it with the last listed one if the two are adjacent and have the
    * same `groups`, correct leg and repair result.
    */
-  addMismatch(mismatch: Mismatch): void {
+  addMismatch(mismatch: ScrubMismatch): void {
     this.mismatchedSectors += mismatch.sectors;
     if (mismatch.repaired) this.repairedSectors += mismatch.sectors;
     const last = this.mismatches.at(-1);
@@ -151,7 +119,7 @@ export class ScrubFindings {
  * Returns true if `next` starts where `last` ends, and both have the same groups of legs, correct
  * leg and repair result.
  */
-export function canMerge(last: Mismatch, next: Mismatch): boolean {
+export function canMerge(last: ScrubMismatch, next: ScrubMismatch): boolean {
   return (
     last.sector + last.sectors === next.sector &&
     last.repaired === next.repaired &&
@@ -189,54 +157,15 @@ export interface ScrubCheckpoint {
   readonly differedBefore: number;
 }
 
-export type ScrubState = 'running' | 'stopped' | 'done' | 'failed';
-
-/** The state of the current or latest scrub, as `dmio status` reports it. */
-export interface ScrubStatus {
-  readonly state: ScrubState;
-  /** The reason for the state `failed`, and otherwise null. */
-  readonly reason: ScrubFailure | null;
-  readonly repair: 'none' | 'majority' | 'from-leg';
-  readonly fromLeg: number | null;
-  readonly doneBytes: number;
-  readonly totalBytes: number;
-  readonly bytesPerSecond: number | null;
-  readonly etaSeconds: number | null;
-  /**
-   * The end time of the last complete scrub in milliseconds since 1970, or null if there was none.
-   */
-  readonly atMs: number | null;
-  /**
-   * The amount of data that is known to differ between the legs: found by this scrub or an earlier
-   * one, and not repaired.
-   */
-  readonly mismatchedBytes: number;
-  /** The slots of the legs that count in a repair by majority. */
-  readonly voters: readonly number[];
-  /** The part of `doneBytes`, in sectors, that was not read because it is a hole on all legs. */
-  readonly holeSectors: number;
-  /**
-   * The part of `doneBytes`, in sectors, that was not compared because fewer than two legs have a
-   * current copy.
-   */
-  readonly outOfSyncSectors: number;
-  readonly mismatchedSectors: number;
-  readonly repairedSectors: number;
-  readonly unreadableSectors: number;
-  /**
-   * The total number of mismatched ranges. `mismatches` lists at most MAX_LISTED_RANGES of them.
-   */
-  readonly mismatchedRanges: number;
-  readonly mismatches: readonly Mismatch[];
-  readonly unreadable: readonly UnreadableRange[];
-}
-
 /**
  * Returns the slot of a leg in the majority, or null if there is no majority. A majority is a group
  * of legs with identical data that includes more than half of the readable `voters`. The group must
  * also include at least two voters, because a single leg and its copies prove nothing.
  */
-export function findMajorityLeg({ groups }: Mismatch, voters: readonly number[]): number | null {
+export function findMajorityLeg(
+  { groups }: ScrubMismatch,
+  voters: readonly number[],
+): number | null {
   const votes = groups.map((legs) => legs.filter((leg) => voters.includes(leg)));
   const majority = votes.find(({ length }) => length > 1 && length * 2 > votes.flat().length);
   return majority?.[0] ?? null;

@@ -18,6 +18,7 @@
  * after a restart.
  */
 
+import type { MirrorScrubStatus, ScrubMismatch } from '../../base/status.ts';
 import { assert } from '../../base/assert.ts';
 import type { Timer } from '../../base/ports.ts';
 import { sectorsToBytes } from '../../base/units.ts';
@@ -26,13 +27,7 @@ import { IDLE_QUEUE_DEPTH, type ResyncThrottle } from '../resync/throttle.ts';
 import { ThroughputMeter } from '../resync/throughput.ts';
 import { RequiredScrub } from './required-scrub.ts';
 import { ScrubFindings } from './scrub-report.ts';
-import type {
-  Mismatch,
-  ScrubCheckpoint,
-  ScrubRepair,
-  ScrubState,
-  ScrubStatus,
-} from './scrub-report.ts';
+import type { ScrubCheckpoint, ScrubRepair } from './scrub-report.ts';
 import { RegionScrubber, type ScrubOutcome, type RepairSource } from './scrub-region.ts';
 import type { RepairContext } from '../state.ts';
 import type { ScrubFailure } from '../../base/reasons.ts';
@@ -69,7 +64,7 @@ export class Scrub {
   private readonly wallClockMs: () => number;
   private readonly scrubbers: RegionScrubber[] = [];
   private readonly speed = new ThroughputMeter();
-  private state: ScrubState | null = null;
+  private state: MirrorScrubStatus['state'] | null = null;
   private reason: ScrubFailure | null = null;
   /** The next region to start. All earlier regions are finished or in progress. */
   private cursor = 0;
@@ -296,7 +291,7 @@ export class Scrub {
    * Adds a mismatch to `findings`. Also emits an event, unless the findings belong to an earlier
    * scrub or the limit of events has been reached.
    */
-  onMismatch(mismatch: Mismatch, findings: ScrubFindings): void {
+  onMismatch(mismatch: ScrubMismatch, findings: ScrubFindings): void {
     findings.addMismatch(mismatch);
     if (findings !== this.findings || this.eventsLeft === 0) return;
     this.eventsLeft -= 1;
@@ -337,7 +332,7 @@ export class Scrub {
   }
 
   /** Returns the status of the current or latest scrub, or null if there has been none. */
-  status(): ScrubStatus | null {
+  status(): MirrorScrubStatus | null {
     if (this.state === null) return null;
     const { findings, repair } = this;
     findings.sort();

@@ -7,8 +7,9 @@
  * (`SuperblockUpdate`); and a few fields that describe the leg that stores the superblock.
  */
 
+import type { LegErrors } from '../../base/status.ts';
 import { assert } from '../../base/assert.ts';
-import type { ErrorCounts, Leg, LegState } from '../legs/leg.ts';
+import type { Leg, LegState } from '../legs/leg.ts';
 import type { ScrubCheckpoint } from '../scrub/scrub-report.ts';
 import type { CommonSuperblock, LegEntry, UpdateId, Superblock } from '../format/superblock.ts';
 import type { LegReason } from '../../base/reasons.ts';
@@ -78,7 +79,7 @@ export interface LegRecord {
   /** The leg's state. A leg stays `in-sync` while individual regions of it are being repaired. */
   readonly state: LegState;
   readonly reason: LegReason | null;
-  readonly errors: ErrorCounts;
+  readonly errors: LegErrors;
   /**
    * For a leg with a superblock, the device size when the metadata was placed at the end. 0 or
    * undefined if unknown.

@@ -33,7 +33,7 @@
 import { fsync as fsyncOf } from 'node:fs';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { promisify } from 'node:util';
-import type { EventData } from '../../../core/control/event-text.ts';
+import type { EventData } from '../../../core/control/events.ts';
 import { parseStackedDeviceName } from '../../../core/control/leg-name.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg.ts';
 import type { LegRecord } from '../../../core/mirror/superblock/update.ts';

@@ -12,7 +12,7 @@ import type { Runner } from '../../runtime/runner.ts';
 import type { RuntimeStatus } from '../../runtime/status.ts';
 import type { LegKey } from '../../state/leg-keys.ts';
 import type { LegRecord } from '../../../core/mirror/superblock/update.ts';
-import type { EventData } from '../../../core/control/event-text.ts';
+import type { EventData } from '../../../core/control/events.ts';
 import type { DeviceRecordWriter, ListedLeg } from '../../state/device-record.ts';
 import type { MirrorSpec } from '../../table/spec.ts';
 

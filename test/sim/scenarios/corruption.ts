@@ -10,11 +10,12 @@
  * them.
  */
 
+import type { MirrorScrubStatus } from '../../../core/base/status.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { locateChecksums } from '../../../core/mirror/format/layout.ts';
-import type { ScrubRepair, ScrubStatus } from '../../../core/mirror/scrub/scrub-report.ts';
+import type { ScrubRepair } from '../../../core/mirror/scrub/scrub-report.ts';
 import { CHECKSUM_BLOCK_SECTORS } from '../../../core/mirror/checksums/block-checksum.ts';
 import { at } from '../util/at.ts';
 import { readVisible } from '../checkers/checker.ts';
@@ -242,7 +243,7 @@ class CorruptionScenario {
   }
 
   /** Runs a complete scrub and returns its status. */
-  private scrub(repair: ScrubRepair): ScrubStatus {
+  private scrub(repair: ScrubRepair): MirrorScrubStatus {
     const { sim } = this;
     const { scrub } = sim.daemon.mirror;
     const refusal = scrub.start(repair, true);
@@ -261,7 +262,7 @@ class CorruptionScenario {
    * legs into two groups by content and names a leg other than the corrupt `leg` as correct.
    */
   private checkReport(
-    { mismatches }: ScrubStatus,
+    { mismatches }: MirrorScrubStatus,
     corruptBlocks: ReadonlySet<number>,
     leg: number,
   ): void {

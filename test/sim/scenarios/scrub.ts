@@ -12,10 +12,11 @@
  * may hold.
  */
 
+import type { MirrorScrubStatus } from '../../../core/base/status.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { ejectLegManually, reAddLeg } from '../../../core/mirror/legs/membership.ts';
-import type { ScrubRepair, ScrubStatus } from '../../../core/mirror/scrub/scrub-report.ts';
+import type { ScrubRepair } from '../../../core/mirror/scrub/scrub-report.ts';
 import { at } from '../util/at.ts';
 import { readVisible } from '../checkers/checker.ts';
 import type { SectorValue } from '../model/content.ts';
@@ -246,7 +247,7 @@ class ScrubScenario {
    * Checks that the scrub reported only injected damage, and that it missed no mismatch, except in
    * sectors that a client has overwritten.
    */
-  private checkReport({ mismatches, unreadable }: ScrubStatus): void {
+  private checkReport({ mismatches, unreadable }: MirrorScrubStatus): void {
     for (const range of unreadable) {
       const wasInjected = this.unreadable.some(
         (injected) => injected.leg === range.leg && injected.sector === range.sector,
@@ -314,7 +315,7 @@ class ScrubScenario {
    * mismatched bytes, and that all other legs have a vote. Also checks that the legs are identical
    * if the scrub reports no mismatched bytes.
    */
-  private checkVotes({ mismatchedBytes }: ScrubStatus): void {
+  private checkVotes({ mismatchedBytes }: MirrorScrubStatus): void {
     const { sim } = this;
     const isEqual = [...this.corrupted.keys()].every(
       (sector) => new Set(sim.disks.map((_, leg) => readVisible(sim, leg, sector))).size === 1,

@@ -48,7 +48,7 @@ import { makeUuid } from '../devices/native-legs.ts';
 import { LegClient, LegServer } from '../net/leg-server.ts';
 import { toSimFailure, type SimResult } from '../harness/scenario.ts';
 import type { Trace } from '../harness/simulation.ts';
-import { describeEvent } from '../../../core/control/event-text.ts';
+import { describeEvent } from '../../../core/control/events.ts';
 
 const REGIONS = 8;
 const REGION_SECTORS = 8;

@@ -5,7 +5,7 @@ import { existsSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { formatJournalEntry, toJournalLine } from '../../../daemon/log/journal.ts';
-import { JOURNAL_MESSAGE_IDS } from '../../../daemon/log/message-ids.ts';
+import { EVENT_TYPES } from '../../../core/control/events.ts';
 import { openNotifier } from '../../../daemon/os/sd-notify.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { pollUntil } from '../../support/util/poll.ts';
@@ -82,11 +82,10 @@ it('shows the contents of an object field in a journal line', () => {
 it('creates journal entries only for events, and keeps a leg name from injecting fields', () => {
   const fields = { event: 'leg-failed', device: 'data', eventNr: 3, leg: '/a\nMESSAGE=forged' };
   expect(formatJournalEntry(4, fields, 'leg failed')).toBe(
-    `MESSAGE=data: leg failed\nMESSAGE_ID=${JOURNAL_MESSAGE_IDS['leg-failed']}\nPRIORITY=4\nSYSLOG_IDENTIFIER=dmiod\n` +
+    `MESSAGE=data: leg failed\nMESSAGE_ID=6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a01\nPRIORITY=4\nSYSLOG_IDENTIFIER=dmiod\n` +
       'DMIOD_EVENT=leg-failed\nDMIOD_DEVICE=data\nDMIOD_EVENT_NR=3\nDMIOD_LEG=/a MESSAGE=forged\n',
   );
   expect(formatJournalEntry(4, { device: 'data' }, 'x')).toBeUndefined();
-  expect(new Set(Object.values(JOURNAL_MESSAGE_IDS)).size).toBe(
-    Object.keys(JOURNAL_MESSAGE_IDS).length,
-  );
+  const ids = Object.values(EVENT_TYPES).map(({ messageId }) => messageId);
+  expect(ids).toEqual([...new Set(ids)]);
 });

@@ -5,12 +5,8 @@ import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { Leg } from '../../../core/mirror/legs/leg.ts';
-import {
-  LEG_EVENTS,
-  TRANSITIONS,
-  type LegEvent,
-  type LegState,
-} from '../../../core/mirror/legs/leg-state.ts';
+import type { LegState } from '../../../core/base/status.ts';
+import { LEG_EVENTS, TRANSITIONS, type LegEvent } from '../../../core/mirror/legs/leg-state.ts';
 import { ROOT } from '../../support/root.ts';
 
 const EVENTS = Object.keys(LEG_EVENTS) as LegEvent[];

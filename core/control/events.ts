@@ -1,0 +1,306 @@
+/**
+ * Declares each event once, with its journal message ID, its log level, whether it raises an alert,
+ * and its message. Programs decide by an event's kind and fields, and never parse the message. The
+ * fields of the events that a mirror or the snapshot layer raises are in core/base.
+ */
+import type {
+  MirrorEventData,
+  MismatchFound,
+  ResyncOutcome,
+  ScrubOutcome,
+} from '../base/events.ts';
+import { formatBytes, sectorsToBytes } from '../base/units.ts';
+import { describeDeviceReason, describeScrubFailure } from './device-text.ts';
+import { parseStackedDeviceName } from './leg-name.ts';
+import { describeLegReason, describeSlowdown } from './leg-text.ts';
+import type { LegReason } from '../base/reasons.ts';
+import { shellQuote } from './shell-quote.ts';
+import type { SnapshotEventData } from './snapshots.ts';
+import type { ErrorInfo, LegState } from './status.ts';
+import type { TransferEventData } from './transfers.ts';
+
+/** An event that the daemon itself raises. */
+type DaemonEventData =
+  | {
+      readonly kind: 'device-created';
+      readonly leg: null;
+      readonly how: 'created' | 'assembled' | 'restarted';
+    }
+  | { readonly kind: 'device-removed'; readonly leg: null }
+  /** Another program has disconnected `nbd`, the /dev/nbdN as which the device was attached. */
+  | { readonly kind: 'device-disconnected'; readonly leg: null; readonly nbd: string }
+  /**
+   * Another program has written to the leg, and a resync is about to discard those writes.
+   * `hasIntactLeg` is false if that happened to all in-sync legs, so that the first leg wins.
+   */
+  | { readonly kind: 'leg-modified'; readonly leg: string; readonly hasIntactLeg: boolean }
+  | {
+      readonly kind: 'device-failed';
+      readonly leg: null;
+      readonly cause:
+        | { readonly code: 'start-failed'; readonly error: ErrorInfo }
+        | { readonly code: 'data-plane-died'; readonly detail: string };
+    }
+  /** The device started without this leg. */
+  | {
+      readonly kind: 'leg-failed';
+      readonly leg: string;
+      readonly cause: LegReason | null;
+      readonly stateAtStart: LegState;
+    };
+
+export type EventData = MirrorEventData | DaemonEventData | SnapshotEventData | TransferEventData;
+
+interface EventType<Event> {
+  /** For `journalctl MESSAGE_ID=...`. */
+  readonly messageId: string;
+  readonly level: 'info' | 'warn' | 'error';
+  /** What `dmio monitor` does. The health summary of a device tells the operator what to do next. */
+  readonly alert: 'quiet' | 'alert' | 'alert-with-health';
+  readonly describe: (event: Event, device: string) => string;
+}
+
+/** @param id the last byte of the message ID, which must never change or be reused */
+function define<Event>(
+  id: number,
+  level: EventType<Event>['level'],
+  alert: EventType<Event>['alert'],
+  describe: EventType<Event>['describe'],
+): EventType<Event> {
+  const messageId = `6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a${id.toString(16).padStart(2, '0')}`;
+  return { messageId, level, alert, describe };
+}
+
+export const EVENT_TYPES: {
+  readonly [K in EventData['kind']]: EventType<EventData & { kind: K }>;
+} = {
+  'leg-failed': define(0x01, 'warn', 'alert-with-health', describeLegFailure),
+  'leg-in-sync': define(0x02, 'info', 'alert', ({ leg }) => `leg ${leg} is in sync`),
+  'leg-added': define(0x06, 'info', 'quiet', ({ leg }) => `leg ${leg} was added`),
+  'leg-re-added': define(0x07, 'info', 'quiet', ({ leg }) => `leg ${leg} was re-added`),
+  'leg-removed': define(0x08, 'info', 'quiet', ({ leg }) => `leg ${leg} was removed`),
+  'leg-slow': define(
+    0x0f,
+    'warn',
+    'alert',
+    (slow) => `leg ${slow.leg} is ${describeSlowdown(slow)}`,
+  ),
+  'leg-latency-recovered': define(
+    0x10,
+    'info',
+    'alert',
+    ({ leg }) => `leg ${leg} is no longer slow`,
+  ),
+  'leg-corruption': define(0x11, 'warn', 'alert', describeCorruption),
+  'leg-modified': define(0x49, 'warn', 'alert', ({ leg, hasIntactLeg }) =>
+    hasIntactLeg
+      ? `leg ${leg} ${parseStackedDeviceName(leg) === undefined ? 'was' : 'may have been'} modified outside the mirror. A full resync from the other legs discards those changes`
+      : `leg ${leg} may have been modified outside the mirror, like every in-sync leg. Where the legs differ, a resync overwrites all but one of them`,
+  ),
+  'log-failed': define(
+    0x0e,
+    'error',
+    'alert',
+    ({ operation, logDevice, errno }) =>
+      `cannot ${operation} the dirty log ${logDevice}: ${errno}. Client writes fail with this error`,
+  ),
+  'resync-started': define(0x03, 'info', 'quiet', () => 'resync started'),
+  'resync-finished': define(0x04, 'info', 'quiet', describeResyncOutcome),
+  'scrub-started': define(0x09, 'info', 'quiet', ({ repairs, firstRegion }) => {
+    const from = firstRegion === 0 ? '' : ` at region ${firstRegion}`;
+    return `${repairs ? 'scrub with repair' : 'scrub'} started${from}`;
+  }),
+  'scrub-mismatch': define(0x0a, 'warn', 'alert', describeMismatch),
+  'scrub-finished': define(0x0b, 'info', 'quiet', describeScrubOutcome),
+  'device-created': define(
+    0x0c,
+    'info',
+    'quiet',
+    ({ how }, device) =>
+      `device ${device} was ${how === 'assembled' ? 'assembled from its legs' : how}`,
+  ),
+  'device-removed': define(0x0d, 'info', 'quiet', (_, device) => `device ${device} was removed`),
+  'device-failed': define(0x05, 'error', 'alert', ({ cause }, device) => {
+    if (cause.code === 'start-failed')
+      return `device ${device} failed to start: ${cause.error.message}`;
+    if (cause.code === 'data-plane-died')
+      return `device ${device} failed because its I/O thread crashed: ${cause.detail}. Restart dmiod to recover`;
+    return describeDeviceReason(cause, device);
+  }),
+  'device-disconnected': define(
+    0x4a,
+    'error',
+    'alert',
+    ({ nbd }, device) =>
+      `another program disconnected ${nbd}, so a filesystem on it may have failed. Unmount that filesystem, and then run: dmio attach ${shellQuote(device)}`,
+  ),
+  'device-io-suspended': define(
+    0x20,
+    'warn',
+    'alert-with-health',
+    ({ leg }) =>
+      `I/O is suspended to prevent split brain: leg ${leg} was lost, and another host could take over from that leg`,
+  ),
+  'device-io-resumed': define(0x21, 'info', 'alert', () => 'I/O has resumed'),
+  'snapshot-created': define(
+    0x50,
+    'info',
+    'quiet',
+    ({ checkpoint, name }, device) => `${checkpoint} ${device}@${name} was created`,
+  ),
+  'snapshot-removed': define(
+    0x51,
+    'info',
+    'quiet',
+    ({ checkpoint, name }, device) => `${checkpoint} ${device}@${name} was removed`,
+  ),
+  'snapshot-rolled-back': define(
+    0x52,
+    'info',
+    'quiet',
+    ({ name }, device) => `device ${device} was rolled back to snapshot ${name}`,
+  ),
+  'snapshot-dropped': define(0x53, 'warn', 'alert', ({ name, cause }, device) => {
+    const hint = cause === 'store-full' ? `. ${formatEnlargeHint(device)}` : '';
+    return `snapshot ${device}@${name} was dropped because ${DROP_CAUSES[cause]}${hint}`;
+  }),
+  'checkpoints-dropped': define(
+    0x54,
+    'warn',
+    'alert',
+    ({ cause }) =>
+      `all snapshots and bookmarks were dropped because ${DROP_CAUSES[cause]}. The next backup cannot be incremental`,
+  ),
+  'checkpoints-suspect': define(
+    0x58,
+    'warn',
+    'alert',
+    () =>
+      `${DROP_CAUSES['external-write']}, so all blocks count as changed. The snapshots were kept. ` +
+      'If a leg was really written to, and not only touched or enlarged, they include that write: remove them',
+  ),
+  'snapshot-store-nearly-full': define(
+    0x55,
+    'warn',
+    'alert',
+    ({ usedBytes, capacityBytes }, device) =>
+      `the snapshot store is nearly full (${formatBytes(usedBytes)} of ${formatBytes(capacityBytes)}). ` +
+      `When it is full, the oldest snapshot is dropped. ${formatEnlargeHint(device)}`,
+  ),
+  'change-tracking-damaged': define(
+    0x56,
+    'warn',
+    'alert',
+    () =>
+      'part of the changed-block tracking data is damaged, so the affected blocks count as changed',
+  ),
+  'snapshot-chunk-unreadable': define(
+    0x57,
+    'warn',
+    'alert',
+    ({ sector }) =>
+      `no leg could read the old data at sector ${sector}, so snapshots return an I/O error there`,
+  ),
+  'transfer-failed': define(
+    0x60,
+    'warn',
+    'alert',
+    ({ transfer, error }) => `the ${transfer} failed: ${error}`,
+  ),
+};
+
+/** Returns the declaration of the event `kind`, or undefined if there is no such event. */
+export function findEventType(kind: string): Omit<EventType<never>, 'describe'> | undefined {
+  return Object.hasOwn(EVENT_TYPES, kind) ? EVENT_TYPES[kind as EventData['kind']] : undefined;
+}
+
+/** Returns the message for an event of `device`. */
+export function describeEvent(event: EventData, device: string): string {
+  // The compiler cannot see that the row for `event.kind` accepts `event`.
+  return (EVENT_TYPES[event.kind] as EventType<EventData>).describe(event, device);
+}
+
+const DROP_CAUSES = {
+  'store-full': 'the snapshot store is full',
+  'store-damaged': 'the snapshot store is damaged',
+  'store-io-error': 'the snapshot store could not be written',
+  'external-write': 'another program may have written to the legs',
+} as const;
+
+function formatEnlargeHint(device: string): string {
+  return `To enlarge the store, run: dmio resize ${shellQuote(device)} --snapshot-space SIZE`;
+}
+
+function describeLegFailure(event: Extract<EventData, { kind: 'leg-failed' }>): string {
+  const reason = event.cause === null ? '' : `: ${describeLegReason(event.cause)}`;
+  if ('stateAtStart' in event)
+    return `started without leg ${event.leg}, which is ${event.stateAtStart}${reason}`;
+  if (event.cause.code === 'failed-manually') return `leg ${event.leg} was failed manually`;
+  if (!event.isKept) return `leg ${event.leg} failed${reason}`;
+  if (event.cause.code === 'last-copy-deleted') return `leg ${event.leg} is failing${reason}`;
+  return `leg ${event.leg} is failing${reason}. It stays in the mirror because no other leg responds`;
+}
+
+function describeCorruption(event: Extract<EventData, { kind: 'leg-corruption' }>): string {
+  const repair = event.isRepairable ? 'repairing from another leg' : 'no other leg has a good copy';
+  const cause =
+    event.mayBeInterruptedWrite === true ? ', from corruption or an interrupted write' : '';
+  return `leg ${event.leg} has a checksum mismatch at sector ${event.sector}${cause}; ${repair}`;
+}
+
+/** Describes a finished resync, with the number of skipped regions and, if known, the cause. */
+function describeResyncOutcome(outcome: ResyncOutcome): string {
+  const { skippedRegions, unreadable, hasMoreUnreadable, unreachableLegs } = outcome;
+  if (skippedRegions === 0) return 'resync finished';
+  const summary = `resync finished, ${skippedRegions} region${skippedRegions === 1 ? '' : 's'} skipped`;
+  if (unreachableLegs.length > 0) {
+    return `${summary}: no source leg is reachable (${unreachableLegs.join(', ')})`;
+  }
+  if (unreadable.length === 0) return summary;
+  const ranges = unreadable.map(
+    ({ firstSector, sectors }) => `${firstSector}-${firstSector + sectors - 1}`,
+  );
+  return `${summary}: no leg can read sectors ${ranges.join(', ')}${hasMoreUnreadable ? ' and others' : ''}. Overwriting these sectors repairs them`;
+}
+
+/** Describes a range in which a scrub found that the legs differ, and whether it was repaired. */
+function describeMismatch({
+  sector,
+  sectors,
+  groups,
+  correctLeg,
+  overridden,
+  noCorrectCopy,
+  repaired,
+}: MismatchFound): string {
+  const where = sectors === 1 ? `sector ${sector}` : `sectors ${sector}-${sector + sectors - 1}`;
+  const sides = groups.map((legs) => legs.join(' = ')).join(' differs from ');
+  const summary = `mismatch at ${where} (byte ${sectorsToBytes(sector)}): ${sides}`;
+  if (noCorrectCopy === true) {
+    const end = repaired ? ', and a forced repair accepted the data' : '';
+    return `corruption at ${where} (byte ${sectorsToBytes(sector)}): no in-sync leg matches the checksums${end}`;
+  }
+  if (overridden === true && repaired)
+    return `${summary}; ${correctLeg} matched its checksums, but a forced repair overwrote it`;
+  const correct =
+    correctLeg === null ? '' : `; ${correctLeg} is correct according to its checksums`;
+  return `${summary}${correct}${repaired ? ' (repaired)' : ''}`;
+}
+
+/** Describes how a scrub ended and what the scrub found. */
+function describeScrubOutcome(scrub: ScrubOutcome): string {
+  const { outcome, failure, mismatchedSectors, unreadableSectors, outOfSyncSectors } = scrub;
+  const isClean = mismatchedSectors === 0 && unreadableSectors === 0;
+  const parts = [
+    isClean
+      ? 'no mismatches'
+      : `${scrub.mismatchedRanges} ${scrub.mismatchedRanges === 1 ? 'mismatch' : 'mismatches'} in ${mismatchedSectors} sectors`,
+  ];
+  if (!isClean && scrub.repairs) parts.push(`${scrub.repairedSectors} sectors repaired`);
+  if (unreadableSectors > 0)
+    parts.push(`${unreadableSectors} sectors unreadable on at least one leg`);
+  if (outOfSyncSectors > 0)
+    parts.push(`${outOfSyncSectors} sectors not compared because they are out of sync`);
+  const why = failure === null ? '' : ` (${describeScrubFailure(failure)})`;
+  return `scrub ${outcome === 'done' ? 'finished' : outcome}${why}: ${parts.join(', ')}`;
+}
