@@ -12,7 +12,6 @@ import { addConfirmFenced } from './commands/confirm-fenced.ts';
 import { addAssemble } from './commands/assemble.ts';
 import { addAttach } from './commands/attach.ts';
 import { addBackup } from './commands/backup.ts';
-import { addChecksums } from './commands/checksums.ts';
 import { addComplete, addCompletion, addManual } from './commands/completion.ts';
 import { addCreate } from './commands/create.ts';
 import { addDetach } from './commands/detach.ts';
@@ -84,7 +83,6 @@ const COMMAND_GROUPS = {
     addTop,
     addExamine,
     addVerify,
-    addChecksums,
     addDoctor,
   ],
   'Other commands:': [

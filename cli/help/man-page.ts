@@ -15,6 +15,9 @@ const DESCRIPTION = reflow(`
   If a leg fails, I/O continues on the remaining legs, and "dmio status" shows the failed leg and the
   command to run next. When the leg returns, a bitmap resync copies only the regions that were written
   in the meantime.
+
+  The output of --json and the exit statuses are the stable interface for scripts. The text output and
+  the wording of messages can change in any version.
 `);
 
 const EXAMPLES = [
@@ -34,7 +37,10 @@ const EXIT_STATUSES = [
   ['2', 'Invalid usage.'],
   ['3', 'The daemon is unreachable.'],
   ['4', 'The device or leg does not exist.'],
-  ['5', 'The operation was refused because the device is busy or data would be lost.'],
+  [
+    '5',
+    'The operation was refused because the device is busy, data would be lost, or the mirror needs the native log.',
+  ],
   [
     '10, 11, 12',
     'From status --check: a device is degraded or suspended (10), resyncing (11) or failed (12).',

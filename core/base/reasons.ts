@@ -76,8 +76,8 @@ export type LegReason =
 export type SlowOperation = 'read' | 'write' | 'fua-write' | 'metadata-write' | 'flush';
 
 export interface Slowdown {
-  /** The kind of I/O in which the leg lags most. Absent in records of older versions. */
-  readonly operation?: SlowOperation;
+  /** The kind of I/O in which the leg lags most. */
+  readonly operation: SlowOperation;
   readonly factor: number;
   readonly fasterLeg: string;
 }

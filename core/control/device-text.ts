@@ -45,7 +45,7 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
     case 'no-space':
       return 'recent writes failed because the storage under the legs is full';
     case 'unrecoverable-corruption':
-      return `${describeCorruptRanges(reason, name)}. To accept the current contents instead, run: dmio checksums ${device} off`;
+      return `${describeCorruptRanges(reason, name)}. To accept the current contents instead, run: dmio set ${device} --checksums off`;
     case 'all-legs-failed':
       return (
         'writes fail on every leg. Check that the storage under the legs is reachable and has free space. ' +

@@ -25,8 +25,7 @@ const OPERATION_NAMES: Readonly<Record<SlowOperation, string>> = {
 
 /** Returns a phrase such as "40 times slower than /srv/a.img on flushes". */
 export function describeSlowdown({ factor, fasterLeg, operation }: Slowdown): string {
-  const scope = operation === undefined ? '' : ` on ${OPERATION_NAMES[operation]}`;
-  return `${factor} times slower than ${fasterLeg}${scope}`;
+  return `${factor} times slower than ${fasterLeg} on ${OPERATION_NAMES[operation]}`;
 }
 
 /** Returns the reason as a phrase that can follow the leg's name and a colon. */

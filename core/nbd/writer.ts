@@ -180,20 +180,17 @@ export function encodeWriter({ id, activation, number, host, intent }: WriterReq
 
 /**
  * Decodes the format of `encodeWriter`. Returns undefined if the bytes are not a valid request.
- * Earlier versions of dmiod send nothing after the host name, which means a claim by a writer with
- * a single activation. A request with number 0 always inspects.
+ * A request with number 0 always inspects.
  */
 export function decodeWriter(bytes: Uint8Array): WriterRequest | undefined {
-  const separator = bytes.indexOf(0, FIELD_OFFSET.HOST);
-  const hasTrailer = separator >= 0;
-  const hostEnd = hasTrailer ? separator : bytes.length;
+  const hostEnd = bytes.indexOf(0, FIELD_OFFSET.HOST);
   if (hostEnd < FIELD_OFFSET.HOST || hostEnd > FIELD_OFFSET.HOST + MAX_HOST_BYTES) return undefined;
-  if (hasTrailer && bytes.length !== hostEnd + TRAILER_BYTES) return undefined;
+  if (bytes.length !== hostEnd + TRAILER_BYTES) return undefined;
   const number = readU64(new DataView(bytes.buffer, bytes.byteOffset), FIELD_OFFSET.NUMBER);
   const id = decodeUtf8(bytes, FIELD_OFFSET.ID, FIELD_OFFSET.HOST) ?? '';
   const host = decodeUtf8(bytes, FIELD_OFFSET.HOST, hostEnd);
-  const intent = hasTrailer ? INTENTS[bytes[hostEnd + 1] ?? 0] : 'claim';
-  const activation = hasTrailer ? (decodeUtf8(bytes, hostEnd + 2, bytes.length) ?? '') : id;
+  const intent = INTENTS[bytes[hostEnd + 1] ?? 0];
+  const activation = decodeUtf8(bytes, hostEnd + 2, bytes.length) ?? '';
   if (number === U64_OVERFLOW || intent === undefined) return undefined;
   if (![id, activation].every((text) => /^[0-9a-f]{16}$/.test(text))) return undefined;
   // Reject control characters, because the host name appears in logs and on terminals.

@@ -143,25 +143,13 @@ function formatFirstIssue(file: string, document: TomlDocument, error: z.ZodErro
   return errorAt(file, first.line, `key "${first.path.map(String).join('.')}": ${first.message}`);
 }
 
-/** The messages for keys that earlier versions accepted, because an upgrade stops at such a key. */
-const FORMER_KEYS = new Map([
-  [
-    'hooks',
-    '[hooks] is no longer supported. Delete the section, and run the program with: dmio monitor --run PROGRAM',
-  ],
-  [
-    'when-alone',
-    'this key is now named on-peer-loss, and its values "go-on" and "ask" are now "continue" and "wait-for-fence"',
-  ],
-]);
-
 /** Converts a zod issue into messages, with one message for each unknown key. */
 function toConfigIssues(issue: z.core.$ZodIssue): readonly ConfigIssue[] {
   if (issue.code === 'unrecognized_keys') {
     const message = `unknown key (allowed: ${formatAllowedKeys(issue.path)})`;
     return issue.keys.map((key) => ({
       path: [...issue.path, key],
-      message: FORMER_KEYS.get(key) ?? message,
+      message,
       isUnknownKey: true,
     }));
   }

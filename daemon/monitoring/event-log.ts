@@ -152,7 +152,7 @@ const storedEvent = z.object({
   kind: storedText,
   leg: storedText.nullable(),
   message: storedText,
-  details: z.record(z.string(), z.unknown()).default({}),
+  details: z.record(z.string(), z.unknown()),
 });
 
 /**

@@ -319,7 +319,6 @@ function createMirror(
   environment: TargetEnvironment,
   clientStats: IoStats,
 ): MirrorDevice {
-  const { checksums } = options;
   return new MirrorDevice({
     ...environment,
     ...start,
@@ -327,8 +326,7 @@ function createMirror(
     sectors,
     regionSectors: args.regionSectors,
     ...toMirrorSettings(options),
-    // A mirror from an earlier version may not store this option. Its legs then decide.
-    keepsChecksums: checksums === undefined ? undefined : checksums === 'on',
+    keepsChecksums: options.checksums === 'on',
     optionCodes: encodeSafetyOptions(options, getOptionCodes(plan)),
     blockBytes,
     isShared: isLegUri,

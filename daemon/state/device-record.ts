@@ -13,7 +13,6 @@ import type { TakenOver } from '../../core/base/reasons.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { formatZodError } from '../../core/control/messages.ts';
 import { DEVICE_SOURCES, NO_LEG_ERRORS } from '../../core/control/status.ts';
-import type { OnPeerLoss } from '../../core/control/on-peer-loss.ts';
 import type { DeviceReason, DeviceSource } from '../../core/control/status.ts';
 import { parseDeviceSpec } from '../table/parse.ts';
 import { formatDeviceSpec } from '../table/print.ts';
@@ -26,7 +25,7 @@ import type { Superblock } from '../../core/mirror/format/superblock.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
 import { legKeySchema, type LegKey } from './leg-keys.ts';
 import { optionsSchema } from '../../core/control/option-schema.ts';
-import { buildOptions, omitOptions, type GivenOptions } from '../../core/control/options.ts';
+import type { GivenOptions } from '../../core/control/options.ts';
 
 const count = z.int().nonnegative();
 
@@ -80,7 +79,7 @@ const deviceRecordSchema = z.strictObject({
   restart: z.literal(false).optional(),
   setUuid: z.string().nullable(),
   legs: z.array(listedLegSchema),
-  keys: z.record(z.string(), legKeySchema).default({}),
+  keys: z.record(z.string(), legKeySchema),
   left: z.record(z.string(), writeStampSchema).optional(),
 });
 
@@ -169,40 +168,6 @@ export function recordToDefinition(record: DeviceRecord): DeviceDefinition {
   return definition;
 }
 
-/** The values of the former `whenAlone` field, and the `onPeerLoss` value that each one means. */
-const LEGACY_PEER_LOSS_POLICIES = new Map<unknown, OnPeerLoss>([
-  ['go-on', 'continue'],
-  ['ask', 'wait-for-fence'],
-  ['wait', 'wait'],
-]);
-
-/**
- * Converts the `whenAlone` field of an older device record to `onPeerLoss`. An unknown value is
- * left in place, so that validation rejects the record: falling back to the default policy could
- * cause a split brain.
- */
-function upgradePeerLossPolicy(record: unknown): unknown {
-  if (typeof record !== 'object' || record === null || !('whenAlone' in record)) return record;
-  const { whenAlone, ...rest } = record;
-  const onPeerLoss = LEGACY_PEER_LOSS_POLICIES.get(whenAlone);
-  return onPeerLoss === undefined ? record : { onPeerLoss, ...rest };
-}
-
-/**
- * Converts an older device record, which has each option as a top-level key, and the cache modes as
- * an object with one key per leg.
- */
-function upgradeOptions(record: unknown): unknown {
-  if (typeof record !== 'object' || record === null || 'options' in record) return record;
-  const { cache, ...old } = record as { cache?: Record<string, string>; [key: string]: unknown };
-  old['cache'] = Object.entries(cache ?? {}).map(([leg, mode]) => `${leg}=${mode}`);
-  const options = buildOptions(({ key }) => old[key]);
-  const rest = Object.fromEntries(Object.entries(old).filter(([key]) => !(key in options)));
-  // The config file was the only source of a configured device's options, except for `checksums`.
-  const configOptions = omitOptions(options, { checksums: 'on' });
-  return { ...rest, options, ...(old['source'] === 'config' && { configOptions }) };
-}
-
 /**
  * Parses the record of the device `name`. If the text is invalid, returns a phrase such as "is not
  * valid JSON".
@@ -214,7 +179,7 @@ export function parseDeviceFile(text: string, name: string): DeviceFile | string
   } catch {
     return 'is not valid JSON';
   }
-  const parsed = deviceRecordSchema.safeParse(upgradeOptions(upgradePeerLossPolicy(value)));
+  const parsed = deviceRecordSchema.safeParse(value);
   if (!parsed.success) return `is invalid: ${formatZodError(parsed.error)}`;
   if (parsed.data.name !== name) return `belongs to another device, "${parsed.data.name}"`;
   const { table, ...file } = parsed.data;

@@ -19,21 +19,10 @@ export const UNCONFIRMED_KEY = Object.freeze({ unconfirmed: true } as const);
  */
 export type LegKey = string | typeof UNCONFIRMED_KEY;
 
-/**
- * The string with which older device records (up to commit a24cd482) stored UNCONFIRMED_KEY. This
- * is file format, so it must never be reworded.
- */
-const LEGACY_UNNAMED = 'named by metadata alone';
-
-/**
- * Parses a stored key. Both `{ unconfirmed: true }` and LEGACY_UNNAMED become the one
- * `UNCONFIRMED_KEY` object, so that keys can be compared with `===`.
- */
+/** Parses a stored key. There is one `UNCONFIRMED_KEY` object, so that `===` compares keys. */
 export const legKeySchema = z
   .union([z.string(), z.strictObject({ unconfirmed: z.literal(true) })])
-  .transform((key): LegKey =>
-    typeof key !== 'string' || key === LEGACY_UNNAMED ? UNCONFIRMED_KEY : key,
-  );
+  .transform((key): LegKey => (typeof key === 'string' ? key : UNCONFIRMED_KEY));
 
 export function isUnconfirmedKey(key: LegKey | undefined): key is typeof UNCONFIRMED_KEY {
   return typeof key === 'object';

@@ -17,14 +17,12 @@ import { AtomicFile, syncDir } from './atomic-file.ts';
 
 const ownerSchema = z.strictObject({
   id: z.string(),
-  activation: z.string().optional(),
+  activation: z.string(),
   // An impossibly high epoch means that the file is damaged. Accepting it would block all future
   // takeovers.
   number: z.int().positive().lt(UNREACHABLE_WRITER_NUMBER),
   host: z.string(),
-  // Earlier versions never released an export, so their owners may be long gone. An owner that
-  // still exists claims the export again when it connects.
-  isReleased: z.boolean().default(true),
+  isReleased: z.boolean(),
 });
 
 /** Reads and writes the owner files in one directory, by export name. */
@@ -41,8 +39,7 @@ export class OwnerFiles implements OwnerStore {
    * superblocks on the legs. NBD servers other than dmiod do not track owners at all.
    */
   read(name: string): StoredOwner | null {
-    const owner = readVolatileJson(this.getPath(name), ownerSchema);
-    return owner === null ? null : { ...owner, activation: owner.activation ?? owner.id };
+    return readVolatileJson(this.getPath(name), ownerSchema);
   }
 
   /**

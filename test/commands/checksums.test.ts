@@ -79,9 +79,7 @@ it('enables checksums on a running mirror, so that a scrub finds and repairs the
   await create('--checksums', 'off');
   await write(7, 0, 1);
   expect(await ok('examine a.img')).toMatch(/^Checksums: +none$/m);
-  expect(await ok('checksums data on')).toMatch(
-    /^data: checksums are on\n.*in the background\.\n$/,
-  );
+  await ok('set data --checksums on');
   await waitForChecksums();
   corruptBlock('b.img', 3);
 
@@ -95,7 +93,7 @@ it('enables checksums on a running mirror, so that a scrub finds and repairs the
   expect(await getRepairedCounts()).toEqual([0, 1]);
   expect(await ok('status data')).toMatch(/b\.img +1 block repaired/);
 
-  await ok('checksums data off');
+  await ok('set data --checksums off');
   corruptBlock('b.img', 3);
   const { scrub } = JSON.parse((await dmio('--json scrub data --repair')).stdout) as ScrubReport;
   expect(scrub).toMatchObject({ mismatchedSectors: 1, repairedSectors: 0 });
@@ -108,7 +106,7 @@ it('computes checksums for the existing data of a converted disk during the init
   await waitForSync();
   expect((await status()).checksumCoverage).toBe(1);
   expect(await ok('verify b.img')).toMatch(/4 MiB of 4 MiB covered by checksums, no corruption/);
-  await ok('checksums data off');
+  await ok('set data --checksums off');
   expect((await status()).checksumCoverage).toBeNull();
 });
 
@@ -129,10 +127,10 @@ it('returns EIO for a block that is corrupt on both legs, and counts no repair',
   const reads = ['read -P 7 0 1M', 'read -P 7 12288 4096', 'read -P 7 12288 512'];
   expect(await runIo('data', ...reads)).toEqual(reads.map((read) => `${read}: 5`));
   await waitUntil(async () => (await status()).cause?.code === 'unrecoverable-corruption');
-  expect(await ok('status data')).toContain('dmio checksums data off');
+  expect(await ok('status data')).toContain('dmio set data --checksums off');
   expect(await ok('status data')).not.toContain('nothing to do');
   expect(await getRepairedCounts()).toEqual([0, 0]);
-  await ok('checksums data off');
+  await ok('set data --checksums off');
   await waitForSync();
 });
 
@@ -200,7 +198,7 @@ it('exits with 14 from verify if written data has no checksums', async () => {
   expect(code).toBe(14);
   expect(JSON.parse(stdout)).toMatchObject({ checkedBytes: MIB, uncheckedBytes: 4096, wrong: [] });
   await start();
-  await ok('checksums data off');
+  await ok('set data --checksums off');
   await expectRefused(14, 'no checksums are stored', 'verify a.img');
 });
 
@@ -412,7 +410,11 @@ it('stores checksums from the first write on, even on large new files', async ()
 it('refuses checksum operations where checksums are unavailable', async () => {
   await start();
   await ok('create data --mirror a.img b.img --size 16M --log core');
-  await expectRefused(1, 'mirror with the native log and internal metadata', 'checksums data on');
+  await expectRefused(
+    1,
+    'mirror with the native log and internal metadata',
+    'set data --checksums on',
+  );
   const conflicting = 'create x --mirror c.img d.img --size 16M --checksums off --verify-reads';
   await expectRefused(2, 'verify-reads: requires checksums', conflicting);
   await expectRefused(1, 'no dmiod superblock found', 'verify a.img');

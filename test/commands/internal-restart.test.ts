@@ -1,4 +1,4 @@
-// Tests commands that stop a running mirror and start it again inside the daemon: `dmio checksums`
+// Tests commands that stop a running mirror and start it again inside the daemon: `dmio set`
 // and `resize`. That restart must preserve what the operator has set on the device: a
 // suspend, a paused resync and the resync rates.
 //
@@ -35,7 +35,7 @@ async function growLegsAndResize(): Promise<void> {
 describe.each(['node', 'auto'])('on the engine %s', (engine) => {
   beforeEach(() => start(`engine = "${engine}"\n`));
 
-  it.each(['checksums data off', 'checksums data on', 'resize data'])(
+  it.each(['set data --checksums off', 'set data --checksums on', 'resize data'])(
     '%s is refused on a suspended device, which stays suspended',
     async (command) => {
       await create();
@@ -47,7 +47,7 @@ describe.each(['node', 'auto'])('on the engine %s', (engine) => {
 
   it.each([
     // Each row has the command's name, the log type, and a function that runs the command.
-    ['checksums', 'native', () => ok('checksums data off')],
+    ['checksums', 'native', () => ok('set data --checksums off')],
     ['resize', 'native', growLegsAndResize],
     ['resize', 'core', growLegsAndResize],
   ])('%s keeps the resync rates and the pause with the %s log', async (_, log, restartMirror) => {
@@ -68,7 +68,7 @@ describe.each(['node', 'auto'])('on the engine %s', (engine) => {
     await write(7, 0, 1);
     await ok('resync data --pause');
     await ok('leg add data c.img --create');
-    await ok('checksums data off');
+    await ok('set data --checksums off');
     expect((await status()).resync).toMatchObject({ paused: true, doneBytes: 0 });
     await ok('resync data');
     await waitForSync();

@@ -83,7 +83,7 @@ const COMMANDS: Record<
     'checksums on stores checksums for old and new data': async () => {
       await create('--checksums', 'off');
       await write(7, 0, 1);
-      await ok('checksums data on');
+      await ok('set data --checksums on');
       await ok('scrub data');
       await write(8, 1, 1);
       await stop();
@@ -97,7 +97,7 @@ const COMMANDS: Record<
       for (const leg of ['a.img', 'b.img']) overwrite(leg, 4096, 'corrupt');
       const read = 'read -P 7 4096 4096';
       expect(await runIo('data', read)).toEqual([`${read}: 5`]);
-      await ok('checksums data off');
+      await ok('set data --checksums off');
       expect(await runIo('data', read)).toEqual([`${read}: other bytes`]);
     },
   },
@@ -193,7 +193,7 @@ const COMMANDS: Record<
     },
     'keeps an earlier change of the checksum setting': async () => {
       await create('--checksums', 'off');
-      await ok('checksums data on');
+      await ok('set data --checksums on');
       for (const leg of ['a.img', 'b.img']) truncateSync(leg, 24 * MIB);
       await ok('resize data 20M');
       await waitForSync();

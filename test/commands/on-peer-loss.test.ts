@@ -74,7 +74,7 @@ it('suspends I/O and refuses changes until the peer is confirmed as fenced', asy
     'suspend data',
     'resize data',
     'scrub data',
-    'checksums data off',
+    'set data --checksums off',
   ]) {
     await expectRefused(5, hint, line);
   }

@@ -355,7 +355,11 @@ describe('dmio set', () => {
   it('changes a mirror without superblocks, and refuses what the device cannot do', async () => {
     await startMirror('--log', 'core');
     await ok('set data --read-policy prefer=1 --checksums off');
-    await expectRefused(1, 'requires a writable mirror with the native log', 'checksums data on');
+    await expectRefused(
+      1,
+      'requires a writable mirror with the native log',
+      'set data --checksums on',
+    );
     await ok("create zeros --table '0 8 zero'");
     await expectRefused(1, 'only valid for a mirror', 'set zeros --leg-timeout 5');
     await restart();

@@ -69,7 +69,7 @@ describe('a read-only mirror', () => {
     const before = readLegs();
     await ok('create data --mirror a.img b.img --read-only');
     await expectRefused(1, ' data: it is read-only', ...command);
-    await expectRefused(1, 'requires a writable mirror', 'checksums data on');
+    await expectRefused(1, 'requires a writable mirror', 'set data --checksums on');
     expect(await status()).toMatchObject({ state: 'in-sync', sizeBytes: DEVICE_BYTES });
     expect(readLegs().equals(before)).toBe(true);
   });

@@ -110,7 +110,7 @@ it('zeroes the part of a grown device that the image does not cover', async () =
 });
 
 it('rewrites blocks that are corrupt on every leg', async () => {
-  await ok('checksums data on');
+  await ok('set data --checksums on');
   await ok('set data --verify-reads');
   await write(1, 0, 4);
   await restart();

@@ -48,7 +48,7 @@ it('repairs with checksums that have not been written to the legs yet', async ()
   await start();
   await create('--checksums', 'off');
   await write(7, 0, 1);
-  await ok('checksums data on');
+  await ok('set data --checksums on');
   await ok('scrub data');
   overwrite('a.img', 0, 'x');
   expect(stripDir(await ok('scrub data --repair'))).toContain('b.img is correct, repaired');

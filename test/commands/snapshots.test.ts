@@ -197,7 +197,7 @@ describe.each([...new Set([effectiveEngine(), 'node'])])('on the %s engine', (en
     await expectError({ code: 'busy', message: /dmio resume data/ }, 'snapshot create data@tue');
     await ok('resume data');
     await Promise.all(clients);
-    await ok('checksums data off');
+    await ok('set data --checksums off');
     await expectSnapshotIntact([[0, 2]]);
   });
 
@@ -237,19 +237,13 @@ describe.each([...new Set([effectiveEngine(), 'node'])])('on the %s engine', (en
 describe('with the default engine', () => {
   beforeEach(() => start());
 
-  it('adds an allocated store with the first snapshot, in superblock version 2', async () => {
+  it('adds an allocated store with the first snapshot', async () => {
     await create();
-    const readVersion = async (): Promise<number> => {
-      const { superblockA: a, superblockB: b } = await examine('a.img');
-      return readFileSync('a.img').readUInt32LE((a.state === 'valid' ? a : b).sector * 512 + 12);
-    };
-    expect(await readVersion()).toBe(1);
     const outputs = await Promise.all([1, 2].map(() => ok('snapshot create data --label a')));
     expect(outputs.join('').match(/added a snapshot store of 4 MiB/g)).toHaveLength(1);
     expect(await status()).toMatchObject({ state: 'in-sync', snapshots: { count: 2 } });
     expect(statSync('a.img').blocks * 512).toBeGreaterThanOrEqual(4 * MIB);
     await stop();
-    expect(await readVersion()).toBe(2);
     const { superblock } = await examine('a.img');
     expect(superblock).toMatchObject({ dataBytes: DEVICE_BYTES, snapshotStoreBytes: 4 * MIB });
     expect(JSON.parse(await ok('verify a.img --json'))).toMatchObject({

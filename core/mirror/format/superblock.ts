@@ -241,11 +241,6 @@ export function isSameAttempt(a: Superblock, b: Superblock): boolean {
 
 /** The maximum number of ancestor incarnations that a superblock records. */
 export const MAX_HISTORY = 12;
-/**
- * The limit in earlier versions. The last two entries occupied the bytes that are now the extension
- * fields, so those fields count as zero in a superblock with more than MAX_HISTORY entries.
- */
-const MAX_LEGACY_HISTORY = 14;
 
 /**
  * Returns true if the history is full and `earlier` predates its oldest entry, so that ancestry
@@ -268,14 +263,8 @@ export function hasMissedUpdate(authoritative: Superblock, seen: UpdateId): bool
 }
 
 const NAME_BYTES = 64;
-/** The size of the name field in a leg entry. */
+/** The size of the name field in a leg entry. A longer name also follows the leg table, if it fits. */
 const LEG_NAME_BYTES = 48;
-/**
- * A name of up to this length in the name field cannot be the result of truncation, because
- * truncation at a character boundary leaves fewer than 4 bytes of the field unused. A longer name
- * is also stored in full after the leg table, if there is space.
- */
-const MAX_INLINE_NAME_BYTES = LEG_NAME_BYTES - 4;
 /** Appended to a decoded leg name of which only a prefix may have been stored. */
 export const TRUNCATION_MARK = '…';
 
@@ -294,11 +283,6 @@ const MAGIC = 'DMIODMIR';
  */
 const REMOVED_MAGIC = 'DMIOGONE';
 const VERSION = 1;
-/**
- * The version of a superblock with a snapshot store. Earlier programs refuse it, and thus cannot
- * write to the mirror without preserving the snapshots.
- */
-const VERSION_WITH_STORE = 2;
 const CRC_OFFSET = 8;
 const FLAG_CLEAN = 1;
 const FLAG_ZEROED = 2;
@@ -312,7 +296,6 @@ const NAME_OFFSET = 368;
 const FIRST_SEQUENCE_OFFSET = 432;
 const START_GENERATION_OFFSET = 440;
 const SCRUB_OFFSET = 448;
-/** These three scrub fields were added later, in bytes that had been unused. */
 const SCRUB_DONE_SECONDS_OFFSET = 116;
 const SCRUB_PRIOR_MISMATCH_OFFSET = 140;
 const SCRUB_HOLES_OFFSET = 504;
@@ -343,6 +326,7 @@ const U64_FIELD_OFFSETS = [
   88,
   96,
   120,
+  ORIGIN_OFFSET,
   FIRST_SEQUENCE_OFFSET,
   START_GENERATION_OFFSET,
   OLD_METADATA_OFFSET,
@@ -388,7 +372,7 @@ export function encodeSuperblock(superblock: Superblock, bytes: Uint8Array, offs
   const view = new DataView(block.buffer, block.byteOffset, SUPERBLOCK_BYTES);
   const regions = Math.ceil(superblock.dataSectors / superblock.regionSectors);
   putText(block, 0, MAGIC.length, MAGIC);
-  view.setUint32(12, superblock.originSectors === 0 ? VERSION : VERSION_WITH_STORE, true);
+  view.setUint32(12, VERSION, true);
   view.setUint32(16, SUPERBLOCK_BYTES, true);
   const clean = superblock.clean ? FLAG_CLEAN : 0;
   const lost = superblock.lost ? FLAG_LOST_WRITES : 0;
@@ -411,9 +395,7 @@ export function encodeSuperblock(superblock: Superblock, bytes: Uint8Array, offs
   putHex(block, 128, superblock.run);
   block.set(superblock.optionCodes, OPTIONS_OFFSET);
   putU64(view, CHECKSUM_COVERED_OFFSET, superblock.checksumCoveredSectors ?? 0);
-  // Keep a legacy history, which overwrites the extension fields, because assembly must be able to
-  // rewrite a superblock with identical bytes. Each new incarnation has at most MAX_HISTORY entries.
-  const history = superblock.history.slice(0, MAX_LEGACY_HISTORY);
+  const history = superblock.history.slice(0, MAX_HISTORY);
   view.setUint16(136, history.length, true);
   putU64(view, FIRST_SEQUENCE_OFFSET, superblock.firstSequence);
   putU64(view, START_GENERATION_OFFSET, superblock.startGeneration);
@@ -533,7 +515,7 @@ function encodeLongNames(legs: readonly LegEntry[], block: Uint8Array, view: Dat
   let offset = HEADER_BYTES + legs.length * ENTRY_BYTES;
   for (const [i, { name }] of legs.entries()) {
     const bytes = utf8Length(name);
-    if (bytes <= MAX_INLINE_NAME_BYTES) continue;
+    if (bytes <= LEG_NAME_BYTES) continue;
     const fits = offset + bytes <= SUPERBLOCK_BYTES;
     const lengthOffset = HEADER_BYTES + i * ENTRY_BYTES + ENTRY_LONG_NAME_OFFSET;
     view.setUint16(lengthOffset, fits ? bytes : LONG_NAME_OMITTED, true);
@@ -555,11 +537,8 @@ function decodeLongNames(
   let offset = HEADER_BYTES + legs.length * ENTRY_BYTES;
   const named = legs.map((leg, i) => {
     const bytes = view.getUint16(HEADER_BYTES + i * ENTRY_BYTES + ENTRY_LONG_NAME_OFFSET, true);
-    if (bytes === 0 && utf8Length(leg.name) <= MAX_INLINE_NAME_BYTES) return leg;
-    // If no long name is stored, mark the name in the entry as possibly truncated. Either the long
-    // name did not fit, or an older dmiod without support for long names wrote a length of 0.
-    if (bytes === 0 || bytes === LONG_NAME_OMITTED)
-      return { ...leg, name: leg.name + TRUNCATION_MARK };
+    if (bytes === 0) return leg;
+    if (bytes === LONG_NAME_OMITTED) return { ...leg, name: leg.name + TRUNCATION_MARK };
     offset += bytes;
     return { ...leg, name: getText(block, offset - bytes, bytes) };
   });
@@ -619,10 +598,8 @@ export function decodeSuperblock(
   const view = new DataView(block.buffer);
   if (getText(block, 0, MAGIC.length) !== MAGIC) return { kind: 'none' };
   const version = view.getUint32(12, true);
-  if (version !== VERSION && version !== VERSION_WITH_STORE) {
-    const supported = `${VERSION} and ${VERSION_WITH_STORE}`;
-    return invalid(`unsupported superblock version ${version} (supported: ${supported})`);
-  }
+  if (version !== VERSION)
+    return invalid(`unsupported superblock version ${version} (supported: ${VERSION})`);
   const storedCrc = view.getUint32(CRC_OFFSET, true);
   view.setUint32(CRC_OFFSET, 0, true);
   const computedCrc = crc32c(block);
@@ -633,9 +610,8 @@ export function decodeSuperblock(
     );
   const decoded = decodeFields(block, view, deviceSectors);
   if (decoded.kind !== 'valid') return decoded;
-  const originSectors = version === VERSION ? 0 : (getU64(view, ORIGIN_OFFSET) ?? 0);
-  const superblock = { ...decoded.superblock, originSectors };
-  if (version !== VERSION && (originSectors === 0 || originSectors >= superblock.dataSectors))
+  const { superblock } = decoded;
+  if (superblock.originSectors >= superblock.dataSectors)
     return invalid('the snapshot store does not begin within the data area');
   const error = validateDecoded(superblock);
   return error === null ? { kind: 'valid', superblock } : invalid(error);
@@ -662,11 +638,6 @@ function validateDecoded(superblock: Superblock): string | null {
   return null;
 }
 
-/** The result of decoding the fields that all format versions have. */
-type DecodedFields =
-  | { readonly kind: 'valid'; readonly superblock: Omit<Superblock, 'originSectors'> }
-  | DecodedSuperblock;
-
 /** Decodes the valid entries of the leg table. Returns null if the long names are invalid. */
 function decodeLegTable(
   block: Uint8Array,
@@ -687,7 +658,7 @@ function decodeLegTable(
  * Decodes and validates the fields. The checksum has already matched, so an invalid value here is
  * not the result of a torn write.
  */
-function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number): DecodedFields {
+function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number): DecodedSuperblock {
   const areNumbersSafe = U64_FIELD_OFFSETS.every((offset) => getU64(view, offset) !== null);
   if (!areNumbersSafe) return invalid('a superblock field is out of range (2^53 or more)');
   const readU64 = (offset: number): number => getU64(view, offset) ?? 0;
@@ -708,7 +679,7 @@ function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number):
   const slot = view.getUint16(112, true);
   const legCount = view.getUint16(114, true);
   const historyLength = view.getUint16(136, true);
-  if (slot >= MAX_SLOTS || legCount > MAX_SLOTS || historyLength > MAX_LEGACY_HISTORY) {
+  if (slot >= MAX_SLOTS || legCount > MAX_SLOTS || historyLength > MAX_HISTORY) {
     return invalid(
       `superblock fields are out of range (slot ${slot}, ${legCount} legs, ${historyLength} history entries)`,
     );
@@ -719,8 +690,6 @@ function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number):
   );
   if (namedLegs === null || namedLegs.length < legCount)
     return invalid('the leg table in the superblock has an invalid entry');
-  // Clear a legacy history, so that the extension fields in the same bytes read as zero.
-  if (historyLength > MAX_HISTORY) block.fill(0, HISTORY_OFFSET, NAME_OFFSET);
   const flags = view.getUint32(20, true);
   return {
     kind: 'valid',
@@ -741,6 +710,7 @@ function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number):
       zeroed: (flags & FLAG_ZEROED) !== 0,
       writtenAtMs: readU64(120),
       dataSectors,
+      originSectors: readU64(ORIGIN_OFFSET),
       deviceSectors: recordedSectors,
       regionSectors,
       scrub: decodeScrub(view, regions),

@@ -19,7 +19,6 @@ const SLOWEST_TESTS: readonly string[] = [
   'vm/install',
   'vm/file-systems',
   'vm/package',
-  'vm/old-version',
   'vm/lintian',
   'vm/power-cut-native',
   'vm/boot',

@@ -293,16 +293,3 @@ it('does not confuse device names with properties of Object.prototype', () => {
   }
   expect(parseConfig('x.toml', text).device['toString']).toEqual({ linear: '/x' });
 });
-
-it('names the replacement of the former key when-alone and of its values', () => {
-  const text = '[device.a]\nmirror = ["/a", "/b"]\nwhen-alone = "ask"';
-  expect(() => parseConfig('x.toml', text)).toThrow(
-    /^x.toml:3: key "device.a.when-alone": .* on-peer-loss, .* "wait-for-fence"$/,
-  );
-});
-
-it('names the replacement of the former [hooks] section', () => {
-  expect(() => parseConfig('x.toml', '[hooks]\nrun = ["/bin/notify"]')).toThrow(
-    /^x.toml:1: key "hooks": .* dmio monitor --run PROGRAM$/,
-  );
-});

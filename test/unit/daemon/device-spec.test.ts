@@ -3,11 +3,19 @@ import { parseDeviceFile } from '../../../daemon/state/device-record.ts';
 import { parseDeviceSpec, withAbsolutePaths } from '../../../daemon/table/parse.ts';
 import { formatDeviceSpec } from '../../../daemon/table/print.ts';
 
-/** Parses a device record in the format that the daemon has always written. */
+/** Parses a device record with the given table. */
 function loadRecord(table: readonly string[]): ReturnType<typeof parseDeviceFile> {
-  const options = { readOnly: false, readPolicy: 'least-pending', setUuid: null, legs: [] };
+  const options = { readOnly: false, setUuid: null, legs: [] };
   return parseDeviceFile(
-    JSON.stringify({ format: 2, name: 'd', source: 'create', table, ...options }),
+    JSON.stringify({
+      format: 2,
+      name: 'd',
+      source: 'create',
+      table,
+      options: {},
+      keys: {},
+      ...options,
+    }),
     'd',
   );
 }

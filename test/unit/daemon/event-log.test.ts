@@ -44,6 +44,7 @@ it('skips every stored line that is not an event', () => {
     kind: 'leg-added',
     leg: null,
     message: 'm',
+    details: {},
   };
   const malformed = [null, 5, 'text', [], {}, { ...event, seq: '8' }, { ...event, message: {} }];
   writeFileSync(
@@ -51,7 +52,7 @@ it('skips every stored line that is not an event', () => {
     `${[event, ...malformed].map((line) => JSON.stringify(line)).join('\n')}\n{"se`,
   );
   expect(new EventLog(file).listSince(0, undefined)).toEqual({
-    events: [{ ...event, details: {} }],
+    events: [event],
     lastSeq: 7,
     lost: 0,
   });

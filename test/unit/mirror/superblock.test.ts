@@ -87,17 +87,6 @@ describe('a superblock', () => {
     expect(decode(encode({ legs }))).toEqual({ kind: 'invalid', reason });
   });
 
-  it.each([13, 14])(
-    'has no options and is rewritten identically with a legacy history of %i',
-    (length) => {
-      const history = Array.from({ length }, (_, i) => makeUpdateId(i + 2, 100 - i));
-      expect(decode(encode({ history }))).toEqual({
-        kind: 'valid',
-        superblock: makeSuperblock(1, { history }),
-      });
-    },
-  );
-
   it('is decoded from a slice of a larger Buffer without modifying that Buffer', () => {
     const shared = Buffer.concat([Buffer.alloc(100), encode()]);
     const before = Buffer.from(shared);
@@ -132,8 +121,7 @@ describe('a superblock', () => {
 
   /**
    * Overwrites the field that holds the length of the first leg's full name, recomputes the
-   * checksum, and returns the modified `bytes`. A length of 0 imitates an older version, which
-   * stored only the first 48 bytes of a name. The field is at byte 38 of the leg table, which
+   * checksum, and returns the modified `bytes`. The field is at byte 38 of the leg table, which
    * starts at byte 512 of the superblock. The checksum is at byte 8.
    */
   const withLongNameLength = (bytes: Uint8Array, length: number): Uint8Array => {
@@ -143,17 +131,6 @@ describe('a superblock', () => {
     view.setUint32(512 + 8, crc32c(bytes.subarray(512, 512 + SUPERBLOCK_BYTES)), true);
     return bytes;
   };
-
-  it('marks a name without a length field as truncated if an older version may have cut it', () => {
-    const decodeLegacyName = (name: string): string | undefined => {
-      const legs = [makeLegEntry(0, 'in-sync', { name }), makeLegEntry(1, 'in-sync')];
-      const decoded = decode(withLongNameLength(encode({ legs }), 0));
-      return decoded.kind === 'valid' ? decoded.superblock.legs[0]?.name : decoded.kind;
-    };
-    expect(decodeLegacyName('x'.repeat(44))).toBe('x'.repeat(44));
-    expect(decodeLegacyName('x'.repeat(45))).toBe(`${'x'.repeat(45)}…`);
-    expect(decodeLegacyName('x'.repeat(70))).toBe(`${'x'.repeat(48)}…`);
-  });
 
   it('is invalid if a leg name extends beyond its end', () => {
     expect(decode(withLongNameLength(encode(), 0xfffe))).toEqual({
@@ -217,7 +194,7 @@ describe('a superblock', () => {
     );
     const newerVersion = encode();
     newerVersion[512 + 12] = 3;
-    expect(getReason(newerVersion)).toBe('unsupported superblock version 3 (supported: 1 and 2)');
+    expect(getReason(newerVersion)).toBe('unsupported superblock version 3 (supported: 1)');
     expect(getReason(encode({ originSectors: 1999 }))).toMatch(/snapshot store does not begin/);
     expect(getReason(encode({ regionSectors: 12 }))).toMatch(/power of two/);
     expect(getReason(encode({ dataSectors: 1999 }))).toMatch(/invalid location/);

@@ -345,15 +345,10 @@ describe('the range of writer epochs', () => {
   });
 });
 
-it('decodes the request of an earlier version, which ends after the host name, as a claim', () => {
-  expect(decodeWriter(encodeWriter({ ...A2, intent: 'release' }).subarray(0, 25))).toEqual(
-    claim(A),
-  );
-});
-
 it.each([
   ['no id', encodeWriter(claim(A)).subarray(0, 20)],
   ['an id that is not hexadecimal', encodeWriter(claim(makeWriter('x', 1)))],
+  ['nothing after the host name', encodeWriter(claim(A)).subarray(0, 25)],
   ['a truncated activation', encodeWriter(claim(A)).subarray(0, 40)],
   ['an unknown intent', encodeWriter(claim(A)).fill(9, 26, 27)],
   ['a number beyond 2^53 - 1', encodeWriter(claim(A)).fill(0xff, 0, 8)],
