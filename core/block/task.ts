@@ -20,6 +20,14 @@ export type Task<T = void> = Generator<Wait, T, void>;
  * catch is a bug, and propagates to the loop.
  */
 export function startTask<T>(loop: Loop, task: Task<T>, done: (value: T) => void): void {
+  loop.defer({ complete: () => runTaskNow(task, done) });
+}
+
+/**
+ * Like `startTask`, but runs the task up to its first wait at once, so that the caller's checks
+ * still hold when the first I/O is submitted. If the task never waits, calls `done` synchronously.
+ */
+export function runTaskNow<T>(task: Task<T>, done: (value: T) => void): void {
   const resume: Completion = {
     complete(): void {
       const step = task.next();
@@ -27,7 +35,24 @@ export function startTask<T>(loop: Loop, task: Task<T>, done: (value: T) => void
       else step.value(resume);
     },
   };
-  loop.defer(resume);
+  resume.complete();
+}
+
+/** Runs the tasks concurrently, and returns their values in the same order. They must not throw. */
+export function* runParallel<T>(tasks: readonly Task<T>[]): Task<T[]> {
+  const values: T[] = [];
+  let remaining = tasks.length;
+  if (remaining === 0) return values;
+  yield (resume) => {
+    for (const [i, task] of tasks.entries()) {
+      runTaskNow(task, (value) => {
+        values[i] = value;
+        remaining -= 1;
+        if (remaining === 0) resume.complete();
+      });
+    }
+  };
+  return values;
 }
 
 /** Runs one task at a time, in order of arrival. */

@@ -1,15 +1,11 @@
 /**
- * Promise wrappers for the callback-based functions in core/mirror that read and write mirror
- * metadata.
- *
- * The metadata consists of superblocks and bitmaps, and is stored at the end of each leg (one copy
- * of the mirror's data) or in a separate mirror state file. An "assembly" is the plan for starting
- * a mirror: the authoritative (freshest) superblock and the state of each leg. The assembly's
- * "inputs" are the devices whose superblocks were read to make that plan.
+ * Promise wrappers for the tasks in core/mirror that read and write mirror metadata. The "inputs"
+ * of an assembly are the devices whose superblocks were read to plan it.
  */
 import { assert } from '../../core/base/assert.ts';
 import { errnoName } from '../../core/base/errno.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
+import { runTaskNow, type Task } from '../../core/block/task.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { DmIoClient } from '../../core/dm-io/client.ts';
 import type { NativeAssembly } from '../../core/mirror/assemble/select-superblock.ts';
@@ -37,7 +33,6 @@ import {
   readBitmap,
   readSuperblocks,
   type LegCandidate,
-  type SuperblockCopies,
 } from '../../core/mirror/format/read.ts';
 import {
   planAssemblyWithBitmaps,
@@ -60,35 +55,34 @@ function createIoClient([first]: readonly BlockDevice[]): DmIoClient {
   return new DmIoClient(first.loop, BIO_POOL_SIZE.min, BIO_POOL_SIZE.max);
 }
 
+function toPromise<T>(task: Task<T>): Promise<T> {
+  return new Promise((done) => runTaskNow(task, done));
+}
+
 /**
  * Reads the superblocks and the bitmap of a device. A device without metadata is not an error: the
  * result then has a null superblock.
  */
 export function readLegDump(device: BlockDevice): Promise<LegMetadataDump> {
-  return new Promise((done) => {
-    dumpLegMetadata(createIoClient([device]), device, done);
-  });
+  return toPromise(dumpLegMetadata(createIoClient([device]), device));
 }
 
 /** Returns the last superblock of a leg that was removed from its mirror, or otherwise null. */
-export function readRemovedSuperblock(device: BlockDevice): Promise<Superblock | null> {
-  return new Promise((done) => {
-    const onRead = (copies: SuperblockCopies): void => {
-      const metadata = toLegMetadata(copies);
-      done(metadata.kind === 'superblock' ? metadata.superblock : null);
-    };
-    const client = createIoClient([device]);
-    readSuperblocks(client, locateAtDeviceEnd(device), onRead, decodeRemovedSuperblock);
-  });
+export async function readRemovedSuperblock(device: BlockDevice): Promise<Superblock | null> {
+  const [client, leg] = [createIoClient([device]), locateAtDeviceEnd(device)];
+  const found = toLegMetadata(
+    await toPromise(readSuperblocks(client, leg, decodeRemovedSuperblock)),
+  );
+  return found.kind === 'superblock' ? found.superblock : null;
 }
 
 /** Reads the superblock of each device, and returns the results in the order of `legs`. */
-export function readLegsMetadata(legs: readonly LegCandidate[]): Promise<readonly LegMetadata[]> {
-  if (legs.length === 0) return Promise.resolve([]);
+export async function readLegsMetadata(
+  legs: readonly LegCandidate[],
+): Promise<readonly LegMetadata[]> {
+  if (legs.length === 0) return [];
   const client = createIoClient(legs.map(({ device }) => device));
-  return new Promise((done) => {
-    probeSuperblocks(client, legs, (found) => done(found.map(toLegMetadata)));
-  });
+  return (await toPromise(probeSuperblocks(client, legs))).map(toLegMetadata);
 }
 
 /**
@@ -100,9 +94,7 @@ export function assembleLegs(
   inputs: readonly NativeLegInput[],
   devices: readonly BlockDevice[],
 ): Promise<NativeAssembly> {
-  return new Promise((done) => {
-    planAssemblyWithBitmaps(createIoClient(devices), inputs, devices, done);
-  });
+  return toPromise(planAssemblyWithBitmaps(createIoClient(devices), inputs, devices));
 }
 
 /**
@@ -110,15 +102,12 @@ export function assembleLegs(
  * mirror has left behind. A leg on which that fails can be marked for a resync, so the caller must
  * continue with the returned assembly, not with `found`.
  */
-export function readMirrorBitmap(
+export async function readMirrorBitmap(
   found: MirrorAssembly,
   devices: readonly BlockDevice[],
 ): Promise<{ readonly assembly: MirrorAssembly; readonly map: MergedBitmap }> {
-  return new Promise((done) => {
-    loadMirrorBitmap(createIoClient(devices), found, devices, (assembly, map) =>
-      done({ assembly, map }),
-    );
-  });
+  const loaded = await toPromise(loadMirrorBitmap(createIoClient(devices), found, devices));
+  return { assembly: loaded.assembly, map: loaded.bitmap };
 }
 
 /** Reads the write-intent and out-of-sync bitmaps from a mirror state file that contains them. */
@@ -128,15 +117,8 @@ export function readStateFileBitmap(
 ): Promise<MergedBitmap> {
   const { authoritative } = assembly;
   const geometry = { mirrorUuid: authoritative.mirrorUuid, regions: countRegions(authoritative) };
-  return new Promise((done) => {
-    readBitmap(
-      createIoClient([file]),
-      [locateAtDeviceEnd(file)],
-      geometry,
-      listOutOfSyncSlots(assembly),
-      done,
-    );
-  });
+  const slots = listOutOfSyncSlots(assembly);
+  return toPromise(readBitmap(createIoClient([file]), [locateAtDeviceEnd(file)], geometry, slots));
 }
 
 /** The metadata that was read from the legs of a mirror. */
@@ -175,53 +157,31 @@ export function growLegs(
  * Writes the metadata of a new mirror to its legs.
  * @throws ControlError with code `io`, in which case only some of the legs may have been formatted
  */
-export function formatLegs(spec: FormatSpec): Promise<void> {
-  const names = spec.legs.map(({ name }) => name);
+export async function formatLegs(spec: FormatSpec): Promise<void> {
   const client = createIoClient(spec.legs.map(({ device }) => device));
-  return new Promise((done, reject) => {
-    formatNativeLegs(client, spec, createCompletion(names, 'written', done, reject));
-  });
+  checkWritten(await toPromise(formatNativeLegs(client, spec)), spec.legs, 'written');
 }
 
 /**
  * Erases the superblocks, so that the devices are no longer recognized as legs of a mirror.
  * @throws ControlError with code `io`
  */
-export function eraseLegMetadata(legs: readonly MetadataLocation[]): Promise<void> {
-  if (legs.length === 0) return Promise.resolve();
+export async function eraseLegMetadata(legs: readonly MetadataLocation[]): Promise<void> {
+  if (legs.length === 0) return;
   const devices = legs.map(({ device }) => device);
-  const names = devices.map(({ name }) => name);
-  return new Promise((done, reject) => {
-    eraseSuperblocks(
-      createIoClient(devices),
-      legs,
-      createCompletion(names, 'erased', done, reject),
-    );
-  });
+  checkWritten(await toPromise(eraseSuperblocks(createIoClient(devices), legs)), devices, 'erased');
 }
 
-/**
- * Returns a completion callback that calls `done` on success, or `reject` with an error that names
- * the failed leg. The callback receives an errno and the index of that leg in `names`.
- * @param action "written" or "erased", for the error message
- */
-function createCompletion(
-  names: readonly string[],
-  action: string,
-  done: () => void,
-  reject: (error: ControlError) => void,
-): (errno: number, leg: number) => void {
-  return (errno, leg) => {
-    if (errno === 0) {
-      done();
-      return;
-    }
-    const name = names[leg] ?? names[0] ?? '';
-    reject(
-      new ControlError(
-        'io',
-        `the metadata of leg ${name} cannot be ${action}: ${errnoName(errno)}`,
-      ),
-    );
-  };
+/** Throws an error that names the first of `legs` whose errno is not 0. */
+function checkWritten(
+  errnos: readonly number[],
+  legs: readonly { readonly name: string }[],
+  action: 'written' | 'erased',
+): void {
+  for (const [i, { name }] of legs.entries()) {
+    const errno = errnos[i] ?? 0;
+    if (errno === 0) continue;
+    const message = `the metadata of leg ${name} cannot be ${action}: ${errnoName(errno)}`;
+    throw new ControlError('io', message);
+  }
 }

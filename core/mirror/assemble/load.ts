@@ -10,15 +10,11 @@
  *
  * If the legs have no metadata, the only superblock is in the mirror state file, and the steps are
  * `planAssemblyFromStateFile` and `buildStateFileOptions`.
- *
- * The write-intent bitmap stores one state per region (never written, clean or dirty). For each
- * slot (a leg's permanent number), an out-of-sync bitmap also records the regions that the leg has
- * missed. An incarnation is one activation of the mirror, and the generation is a counter that
- * increases whenever a leg changes state. See ../format.md and select-superblock.ts.
  */
 
 import { assert } from '../../base/assert.ts';
 import type { BlockDevice } from '../../block/device.ts';
+import type { Task } from '../../block/task.ts';
 import type { DmIoClient } from '../../dm-io/client.ts';
 import { planAssembly, type NativeAssembly, type NativeLegPlan } from './select-superblock.ts';
 import type { NativeLegInput } from './no-divergent-writes.ts';
@@ -114,49 +110,28 @@ export function planAssemblyFromStateFile(
  * function reads each leg's own bitmap and plans again, because the bitmaps may prove that one side
  * of the split wrote nothing (no-divergent-writes.ts).
  *
- * `devices` is indexed like `inputs`. If there is no split brain, `done` is called synchronously.
+ * `devices` is indexed like `inputs`.
  */
-export function planAssemblyWithBitmaps(
+export function* planAssemblyWithBitmaps(
   client: DmIoClient,
   inputs: readonly NativeLegInput[],
   devices: readonly BlockDevice[],
-  done: (assembly: NativeAssembly) => void,
-): void {
+): Task<NativeAssembly> {
   const assembly = planAssembly(inputs);
-  if (assembly.kind === 'assembled' || assembly.isSplitBrain !== true) {
-    done(assembly);
-    return;
-  }
+  if (assembly.kind === 'assembled' || assembly.isSplitBrain !== true) return assembly;
   const inputsWithEvidence = [...inputs];
-  const readEvidence = (i: number): void => {
-    const input = inputs[i];
-    if (input === undefined) {
-      done(planAssembly(inputsWithEvidence));
-      return;
-    }
+  for (const [i, input] of inputs.entries()) {
     const device = devices[i];
-    if (input.metadata.kind !== 'superblock' || device === undefined) {
-      readEvidence(i + 1);
-      return;
-    }
+    if (input.metadata.kind !== 'superblock' || device === undefined) continue;
     const { superblock } = input.metadata;
     const { mirrorUuid, deviceSectors } = superblock;
     const geometry = { mirrorUuid, regions: countRegions(superblock) };
-    readBitmap(
-      client,
-      [{ device, deviceSectors }],
-      geometry,
-      listNotInSyncSlots(superblock),
-      (bitmap) => {
-        inputsWithEvidence[i] = {
-          ...input,
-          hasNoMissedWrites: BITMAP_EVIDENCE.showsNoMissedWrites(superblock, bitmap),
-        };
-        readEvidence(i + 1);
-      },
-    );
-  };
-  readEvidence(0);
+    const slots = listNotInSyncSlots(superblock);
+    const bitmap = yield* readBitmap(client, [{ device, deviceSectors }], geometry, slots);
+    const hasNoMissedWrites = BITMAP_EVIDENCE.showsNoMissedWrites(superblock, bitmap);
+    inputsWithEvidence[i] = { ...input, hasNoMissedWrites };
+  }
+  return planAssembly(inputsWithEvidence);
 }
 
 /**
@@ -171,25 +146,22 @@ export function listOutOfSyncSlots(assembly: Assembled): number[] {
  *
  * First, the function zeroes any old metadata that growing the mirror has left behind
  * (`wipeOldMetadata`). A leg on which that fails can be demoted to resyncing, so the caller must
- * continue with the assembly that `done` receives, not with `planned`.
+ * continue with the returned assembly, not with `planned`.
  */
-export function loadMirrorBitmap(
+export function* loadMirrorBitmap(
   client: DmIoClient,
   planned: Assembled,
   devices: readonly BlockDevice[],
-  done: (assembly: Assembled, bitmap: MergedBitmap) => void,
-): void {
-  wipeOldMetadata(client, planned, devices, (assembly) => {
-    const { authoritative, legs } = assembly;
-    const inSyncLegs = legs.flatMap(({ state, input, deviceSectors }) => {
-      const device = state === 'in-sync' ? devices[input ?? -1] : undefined;
-      return device === undefined ? [] : [{ device, deviceSectors }];
-    });
-    const geometry = { mirrorUuid: authoritative.mirrorUuid, regions: countRegions(authoritative) };
-    readBitmap(client, inSyncLegs, geometry, listOutOfSyncSlots(assembly), (bitmap) =>
-      done(assembly, bitmap),
-    );
+): Task<{ readonly assembly: Assembled; readonly bitmap: MergedBitmap }> {
+  const assembly = yield* wipeOldMetadata(client, planned, devices);
+  const { authoritative, legs } = assembly;
+  const inSyncLegs = legs.flatMap(({ state, input, deviceSectors }) => {
+    const device = state === 'in-sync' ? devices[input ?? -1] : undefined;
+    return device === undefined ? [] : [{ device, deviceSectors }];
   });
+  const geometry = { mirrorUuid: authoritative.mirrorUuid, regions: countRegions(authoritative) };
+  const bitmap = yield* readBitmap(client, inSyncLegs, geometry, listOutOfSyncSlots(assembly));
+  return { assembly, bitmap };
 }
 
 /**

@@ -23,7 +23,7 @@ import {
 } from './dm-log-format.ts';
 import { RegionBitset } from './bitset.ts';
 import type { BitmapStore, RegionStateSource } from './store.ts';
-import { getRegionErrnos } from '../format/write.ts';
+import { getRegionErrnos } from '../format/read.ts';
 import { REGION_STATE } from '../format/bitmap-format.ts';
 import type { BitmapStoreContext } from '../state.ts';
 

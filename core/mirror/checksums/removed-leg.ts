@@ -11,6 +11,7 @@
 import { ERRNO } from '../../base/errno.ts';
 import { SECTOR_SIZE } from '../../base/units.ts';
 import { REQ_OP } from '../../block/op.ts';
+import type { Task } from '../../block/task.ts';
 import type { DmIoClient } from '../../dm-io/client.ts';
 import { DmIoRequest } from '../../dm-io/request.ts';
 import type { RegionBitset } from '../bitmap/bitset.ts';
@@ -21,41 +22,31 @@ import {
   sealBitmapSector,
 } from '../format/bitmap-format.ts';
 import { locateBitmap, STATES_PER_SECTOR, type MetadataLocation } from '../format/layout.ts';
-import { readSectors } from '../format/read.ts';
+import { readSectors, submitRequest } from '../format/read.ts';
 import { writeRange } from '../format/write.ts';
 import { SECTORS_PER_UNIT } from './table.ts';
 
 /**
  * Flushes a leg whose superblocks are marked as removed, and then marks its dirty regions as clean,
- * except those in `outdated`. `done` receives 0 or an errno, after which regions may stay dirty.
+ * except those in `outdated`. Returns 0 or an errno, after which regions may stay dirty.
  */
-export function cleanRemovedLeg(
+export function* cleanRemovedLeg(
   client: DmIoClient,
   { device, deviceSectors }: MetadataLocation,
   outdated: RegionBitset,
-  done: (errno: number) => void,
-): void {
-  const sector = locateBitmap(deviceSectors, outdated.total);
-  const units = Math.ceil(outdated.total / STATES_PER_SECTOR / SECTORS_PER_UNIT);
-  const onRead = (errno: number, bytes: Uint8Array): void => {
-    if (errno !== ERRNO.OK) {
-      done(errno);
-      return;
-    }
-    for (let index = 0; index * STATES_PER_SECTOR < outdated.total; index += 1)
-      cleanBitmapSector(bytes, index, outdated);
-    writeRange(client, device, sector, bytes, done);
-  };
+): Task<number> {
   const flush = new DmIoRequest();
   flush.op = REQ_OP.FLUSH;
   flush.addRegion(device, 0, 0);
-  flush.owner = {
-    dmIoDone: ({ errorBits, regions }) => {
-      if (errorBits.isEmpty) readSectors(client, device, sector, units * SECTORS_PER_UNIT, onRead);
-      else done(regions[0]?.error ?? ERRNO.EIO);
-    },
-  };
-  client.submit(flush);
+  const [flushErrno = ERRNO.EIO] = yield* submitRequest(client, flush);
+  if (flushErrno !== ERRNO.OK) return flushErrno;
+  const sector = locateBitmap(deviceSectors, outdated.total);
+  const units = Math.ceil(outdated.total / STATES_PER_SECTOR / SECTORS_PER_UNIT);
+  const { errno, bytes } = yield* readSectors(client, device, sector, units * SECTORS_PER_UNIT);
+  if (errno !== ERRNO.OK) return errno;
+  for (let index = 0; index * STATES_PER_SECTOR < outdated.total; index += 1)
+    cleanBitmapSector(bytes, index, outdated);
+  return yield* writeRange(client, device, sector, bytes);
 }
 
 /** Updates sector `index` of the region states in `bytes`, unless that sector is damaged. */

@@ -17,6 +17,7 @@
 
 import { sectorsToBytes } from '../../base/units.ts';
 import type { BlockDevice } from '../../block/device.ts';
+import type { Task } from '../../block/task.ts';
 import type { DmIoClient } from '../../dm-io/client.ts';
 import { formatIsoTime } from './bytes.ts';
 import {
@@ -116,55 +117,28 @@ export interface LegMetadataDump {
 }
 
 /**
- * Reads the superblock and the bitmap at the end of `device`, and passes them to `done`. Prints
- * nothing. If neither copy has the regular magic number, the function looks for the superblock of a
+ * Reads the superblock and the bitmap at the end of `device`.
+ * If neither copy has the regular magic number, the function looks for the superblock of a
  * removed leg, which has a different magic number. Read errors appear as invalid copies or bad
  * bitmap sectors.
  */
-export function dumpLegMetadata(
-  client: DmIoClient,
-  device: BlockDevice,
-  done: (leg: LegMetadataDump) => void,
-): void {
-  readSuperblocks(client, locateAtDeviceEnd(device), (copies) => {
-    const hasNoSuperblock = copies.a.kind === 'none' && copies.b.kind === 'none';
-    if (!hasNoSuperblock) readLegBitmap(client, device, { copies, isRemoved: false }, done);
-    else {
-      const onRemovedRead = (removed: SuperblockCopies): void =>
-        readLegBitmap(client, device, { copies: removed, isRemoved: true }, done);
-      readSuperblocks(client, locateAtDeviceEnd(device), onRemovedRead, decodeRemovedSuperblock);
-    }
-  });
-}
-
-/**
- * Picks the newer superblock copy and completes the dump with the bitmap that this copy describes.
- */
-function readLegBitmap(
-  client: DmIoClient,
-  device: BlockDevice,
-  partial: Pick<LegMetadataDump, 'copies' | 'isRemoved'>,
-  done: (leg: LegMetadataDump) => void,
-): void {
-  const { copies } = partial;
+export function* dumpLegMetadata(client: DmIoClient, device: BlockDevice): Task<LegMetadataDump> {
+  const leg = locateAtDeviceEnd(device);
+  let copies = yield* readSuperblocks(client, leg);
+  const isRemoved = copies.a.kind === 'none' && copies.b.kind === 'none';
+  if (isRemoved) copies = yield* readSuperblocks(client, leg, decodeRemovedSuperblock);
   const newer = pickNewerCopy(copies.a, copies.b);
-  if (newer.kind !== 'valid') {
-    done({ ...partial, superblock: null, bitmap: null });
-    return;
-  }
+  if (newer.kind !== 'valid') return { copies, isRemoved, superblock: null, bitmap: null };
   const { superblock } = newer;
-  const regions = countRegions(superblock);
-  const fitsInMemory = regions * superblock.legs.length <= MAX_OUT_OF_SYNC_BITS;
+  const geometry = { mirrorUuid: superblock.mirrorUuid, regions: countRegions(superblock) };
+  const fitsInMemory = geometry.regions * superblock.legs.length <= MAX_OUT_OF_SYNC_BITS;
   const slots = fitsInMemory ? superblock.legs.map(({ slot }) => slot) : [];
-  readBitmap(
-    client,
-    [locateAtDeviceEnd(device)],
-    { mirrorUuid: superblock.mirrorUuid, regions },
-    slots,
-    (bitmap) => {
-      done({ ...partial, superblock, bitmap });
-    },
-  );
+  return {
+    copies,
+    isRemoved,
+    superblock,
+    bitmap: yield* readBitmap(client, [leg], geometry, slots),
+  };
 }
 
 /** Returns the number of regions in the mirror, including a partial last region. */

@@ -23,11 +23,11 @@
 import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import type { BlockDevice } from '../../block/device.ts';
+import { runParallel, runTaskNow, type Task } from '../../block/task.ts';
 import type { DmIoClient } from '../../dm-io/client.ts';
 import type { NativeAssembly, NativeLegPlan } from '../assemble/select-superblock.ts';
 import {
   eraseSuperblocks,
-  withFirstErrno,
   wipeRange,
   writeBitmaps,
   writeSuperblocks,
@@ -183,18 +183,26 @@ export function growMirror(
   };
   // First erase the new superblock locations of the legs whose metadata moves, because the space
   // beyond the old end may hold a superblock from an earlier use of the disk.
-  eraseSuperblocks(
-    client,
-    moved,
-    continueOnSuccess(moved, () => {
-      writeBitmaps(
-        client,
-        legs,
-        buildGrownBitmap(options),
-        continueOnSuccess(legs, writeSuperblocksStep),
-      );
-    }),
+  runTaskNow(
+    eraseSuperblocks(client, moved),
+    withFirstErrno(
+      continueOnSuccess(moved, () => {
+        runTaskNow(
+          writeBitmaps(client, legs, buildGrownBitmap(options)),
+          withFirstErrno(continueOnSuccess(legs, writeSuperblocksStep)),
+        );
+      }),
+    ),
   );
+}
+
+function withFirstErrno(
+  done: (errno: number, legIndex: number) => void,
+): (errnos: readonly number[]) => void {
+  return (errnos) => {
+    const legIndex = errnos.findIndex((errno) => errno !== ERRNO.OK);
+    done(errnos[legIndex] ?? ERRNO.OK, legIndex);
+  };
 }
 
 /** Holds two rules in an object, so that tests can replace them with injected bugs. */
@@ -355,7 +363,7 @@ function writeGrownSuperblocks(
     const superblock = { ...common, legUuid, slot, deviceSectors, oldMetadata, hasChecksums };
     return { device, copy: (plan.onDisk?.copy === 'a') === isSecondUpdate ? 'a' : 'b', superblock };
   });
-  writeSuperblocks(client, writes, withFirstErrno(done));
+  runTaskNow(writeSuperblocks(client, writes), withFirstErrno(done));
 }
 
 /**
@@ -367,35 +375,30 @@ function writeGrownSuperblocks(
  * superblock that it writes. Zeroing the range is therefore safe, even on legs that are not in
  * sync.
  *
- * `done` receives the assembly, in which an in-sync leg that failed the write is demoted to
+ * Returns the assembly, in which an in-sync leg that failed the write is demoted to
  * resyncing. An error on any other leg is ignored. If the write fails on all in-sync legs, none is
- * demoted. If there is nothing to wipe, `done` is called synchronously.
+ * demoted.
  */
-export function wipeOldMetadata(
+export function* wipeOldMetadata(
   client: DmIoClient,
   assembly: Assembled,
   devices: readonly BlockDevice[],
-  done: (assembly: Assembled) => void,
-): void {
-  const pending = assembly.legs.filter(
-    ({ onDisk }) => (onDisk?.superblock.oldMetadata ?? null) !== null,
-  );
-  const failed: NativeLegPlan[] = [];
-  let remaining = pending.length;
-  if (remaining === 0) done(assembly);
-  for (const plan of pending) {
-    const device = devices[plan.input ?? -1];
+): Task<Assembled> {
+  const pending = assembly.legs.flatMap((plan) => {
     const range = plan.onDisk?.superblock.oldMetadata ?? null;
-    assert(
-      device !== undefined && range !== null,
-      'no leftover metadata to erase, or the leg is missing',
-    );
-    wipeRange(client, device, range, (errno) => {
-      if (errno !== ERRNO.OK && plan.state === 'in-sync') failed.push(plan);
-      remaining -= 1;
-      if (remaining === 0) done(demoteLegs(assembly, failed));
-    });
-  }
+    if (range === null) return [];
+    const device = devices[plan.input ?? -1];
+    assert(device !== undefined, 'the leg with leftover metadata is missing');
+    return [{ plan, wipe: wipeRange(client, device, range) }];
+  });
+  const errnos = yield* runParallel(pending.map(({ wipe }) => wipe));
+  const failed = pending.filter(
+    ({ plan }, i) => errnos[i] !== ERRNO.OK && plan.state === 'in-sync',
+  );
+  return demoteLegs(
+    assembly,
+    failed.map(({ plan }) => plan),
+  );
 }
 
 /**
@@ -441,16 +444,19 @@ function moveChecksums(
     }
     const offset = (isMovingUp ? chunkCount - 1 - index : index) * CHUNK_SECTORS;
     const sectors = Math.min(CHUNK_SECTORS, from.sectors - offset);
-    readSectors(client, device, from.firstSector + offset, sectors, (readErrno, bytes) => {
-      if (readErrno !== ERRNO.OK) {
-        done(readErrno);
-        return;
-      }
-      writeRange(client, device, to.firstSector + offset, bytes, (errno) => {
-        if (errno === ERRNO.OK) moveChunk(index + 1);
-        else done(errno);
-      });
-    });
+    runTaskNow(
+      readSectors(client, device, from.firstSector + offset, sectors),
+      ({ errno: readErrno, bytes }) => {
+        if (readErrno !== ERRNO.OK) {
+          done(readErrno);
+          return;
+        }
+        runTaskNow(writeRange(client, device, to.firstSector + offset, bytes), (errno) => {
+          if (errno === ERRNO.OK) moveChunk(index + 1);
+          else done(errno);
+        });
+      },
+    );
   };
   moveChunk(0);
 }

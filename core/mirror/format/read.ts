@@ -1,21 +1,16 @@
 /*
- * Reads the superblocks and the write-intent bitmap from the legs (the copies of the data) of a
- * RAID 1 mirror (../format.md).
- *
- * The metadata is at the end of each leg: the bitmap area, then superblock copy B, then copy A. The
- * bitmap area holds the state of each region (a fixed-size range of the data), and for each leg an
- * out-of-sync bitmap of the regions that the leg has missed. An update is one version of the
- * superblock, and a higher sequence number means a newer update.
+ * Reads the superblocks and the bitmaps from the legs of a mirror (../format.md).
  *
  * If a device has grown since the metadata was written, the metadata is at an earlier end, so
  * probing also tries the earlier sizes that the caller knows. Read errors are reported as invalid
- * metadata, so that the other copy or another leg can be used. Sizes are in 512-byte sectors.
+ * metadata, so that the other copy or another leg can be used.
  */
 
 import { ERRNO, errnoName } from '../../base/errno.ts';
 import { sectorsToBytes, SECTOR_SIZE } from '../../base/units.ts';
 import type { BlockDevice } from '../../block/device.ts';
-import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
+import { REQ_OP } from '../../block/op.ts';
+import { runParallel, type Task } from '../../block/task.ts';
 import { DmIoRequest } from '../../dm-io/request.ts';
 import type { DmIoClient } from '../../dm-io/client.ts';
 import type { LegMetadata } from './superblock.ts';
@@ -23,7 +18,6 @@ import {
   locateAtDeviceEnd,
   canHoldSuperblocks,
   locateBitmap,
-  SUPERBLOCK_BYTES,
   SUPERBLOCK_SECTORS,
   locateSuperblocks,
   UNIT_SECTORS,
@@ -46,82 +40,65 @@ export interface SuperblockCopies {
   readonly b: DecodedSuperblock;
 }
 
+/** Submits a request, and returns the errno of each of its sector ranges, with 0 for success. */
+export function* submitRequest(client: DmIoClient, request: DmIoRequest): Task<readonly number[]> {
+  yield (resume) => {
+    request.owner = { dmIoDone: () => resume.complete() };
+    client.submit(request);
+  };
+  return getRegionErrnos(request);
+}
+
+/** Returns the errno of each sector range of a completed request, with 0 for success. */
+export function getRegionErrnos({
+  errorBits,
+  regions,
+  regionCount,
+}: DmIoRequest): readonly number[] {
+  return regions
+    .slice(0, regionCount)
+    .map(({ error }, i) => (errorBits.test(i) ? error : ERRNO.OK));
+}
+
 /** Reads sectors into a new buffer. The contents of `bytes` are valid only if `errno` is 0. */
-export function readSectors(
+export function* readSectors(
   client: DmIoClient,
   device: BlockDevice,
   sector: number,
   sectors: number,
-  done: (errno: number, bytes: Uint8Array) => void,
-): void {
+): Task<{ readonly errno: number; readonly bytes: Uint8Array }> {
   const bytes = new Uint8Array(sectorsToBytes(sectors));
   const request = new DmIoRequest();
-  request.owner = {
-    dmIoDone: ({ errorBits, regions }) => {
-      done(errorBits.isEmpty ? ERRNO.OK : (regions[0]?.error ?? ERRNO.EIO), bytes);
-    },
-  };
   request.op = REQ_OP.READ;
-  request.flags = REQ_FLAG.NONE;
   request.memory.setBytes(bytes, 0);
   request.addRegion(device, sector, sectors);
-  client.submit(request);
+  const [errno = ERRNO.EIO] = yield* submitRequest(client, request);
+  return { errno, bytes };
 }
 
 /**
  * Reads and decodes both superblock copies. If the combined read fails, each copy is read
  * separately, so that one bad sector does not hide the other copy. For a removed leg, pass
  * `decodeRemovedSuperblock` as `decode`.
- *
- * If the device is too small or its logical blocks are too large to hold superblocks, `done` is
- * called synchronously with 'none' for both copies.
  */
-export function readSuperblocks(
+export function* readSuperblocks(
   client: DmIoClient,
   leg: MetadataLocation,
-  done: (copies: SuperblockCopies) => void,
   decode = decodeSuperblock,
-): void {
-  if (!canHoldSuperblocks(leg)) {
-    done({ a: { kind: 'none' }, b: { kind: 'none' } });
-    return;
-  }
+): Task<SuperblockCopies> {
+  if (!canHoldSuperblocks(leg)) return { a: { kind: 'none' }, b: { kind: 'none' } };
   const { device, deviceSectors } = leg;
   const { a, b } = locateSuperblocks(deviceSectors);
-  readSectors(client, device, b, 2 * SUPERBLOCK_SECTORS, (errno, bytes) => {
-    if (errno === 0) {
-      done({
-        a: decode(bytes, SUPERBLOCK_BYTES, deviceSectors),
-        b: decode(bytes, 0, deviceSectors),
-      });
-      return;
-    }
-    readCopy(client, leg, { sector: a, decode }, (copyA) => {
-      readCopy(client, leg, { sector: b, decode }, (copyB) => {
-        done({ a: copyA, b: copyB });
-      });
-    });
-  });
-}
-
-/**
- * Reads and decodes the superblock copy at `sector`. A read error gives an 'invalid' result, with
- * `isUnreachable` set for ENOTCONN and ETIMEDOUT.
- */
-function readCopy(
-  client: DmIoClient,
-  { device, deviceSectors }: MetadataLocation,
-  { sector, decode }: { readonly sector: number; readonly decode: typeof decodeSuperblock },
-  done: (copy: DecodedSuperblock) => void,
-): void {
-  readSectors(client, device, sector, SUPERBLOCK_SECTORS, (errno, bytes) => {
-    if (errno === 0) {
-      done(decode(bytes, 0, deviceSectors));
-      return;
-    }
+  const both = yield* readSectors(client, device, b, 2 * SUPERBLOCK_SECTORS);
+  function* readCopy(sector: number): Task<DecodedSuperblock> {
+    if (both.errno === ERRNO.OK)
+      return decode(both.bytes, sectorsToBytes(sector - b), deviceSectors);
+    const { errno, bytes } = yield* readSectors(client, device, sector, SUPERBLOCK_SECTORS);
+    if (errno === ERRNO.OK) return decode(bytes, 0, deviceSectors);
     const isUnreachable = errno === ERRNO.ENOTCONN || errno === ERRNO.ETIMEDOUT;
-    done({ kind: 'invalid', reason: `cannot be read: ${errnoName(errno)}`, isUnreachable });
-  });
+    return { kind: 'invalid', reason: `cannot be read: ${errnoName(errno)}`, isUnreachable };
+  }
+  return { a: yield* readCopy(a), b: yield* readCopy(b) };
 }
 
 /**
@@ -152,26 +129,12 @@ export interface LegCandidate {
   readonly otherSectors?: readonly number[];
 }
 
-/**
- * Reads the superblocks of all devices in parallel. `done` receives one result per device, in the
- * same order.
- */
+/** Reads the superblocks of all devices in parallel. */
 export function probeSuperblocks(
   client: DmIoClient,
   devices: readonly LegCandidate[],
-  done: (legs: readonly SuperblockCopies[]) => void,
-): void {
-  const none: DecodedSuperblock = { kind: 'none' };
-  const legs: SuperblockCopies[] = devices.map(() => ({ a: none, b: none }));
-  let remaining = devices.length;
-  if (remaining === 0) done(legs);
-  for (const [i, candidate] of devices.entries()) {
-    probeCandidate(client, candidate, (copies) => {
-      legs[i] = copies;
-      remaining -= 1;
-      if (remaining === 0) done(legs);
-    });
-  }
+): Task<SuperblockCopies[]> {
+  return runParallel(devices.map((candidate) => probeCandidate(client, candidate)));
 }
 
 /**
@@ -179,27 +142,20 @@ export function probeSuperblocks(
  * `knownSectors`. If neither place has a valid superblock, tries each of `otherSectors` until one
  * does.
  */
-function probeCandidate(
+function* probeCandidate(
   client: DmIoClient,
   { device, knownSectors = 0, otherSectors = [] }: LegCandidate,
-  done: (copies: SuperblockCopies) => void,
-): void {
+): Task<SuperblockCopies> {
   const isEarlierSize = (sectors: number): boolean => sectors > 0 && sectors < device.sectors;
-  const earlierSizes = otherSectors.filter(isEarlierSize);
-  const probeAt = (deviceSectors: number, best: SuperblockCopies): void => {
-    readSuperblocks(client, { device, deviceSectors }, (atOldEnd) => {
-      probeNextSize(chooseCopies(best, atOldEnd));
-    });
-  };
-  const probeNextSize = (best: SuperblockCopies): void => {
-    const next = toLegMetadata(best).kind === 'superblock' ? undefined : earlierSizes.pop();
-    if (next === undefined) done(best);
-    else probeAt(next, best);
-  };
-  readSuperblocks(client, locateAtDeviceEnd(device), (atCurrentEnd) => {
-    if (isEarlierSize(knownSectors)) probeAt(knownSectors, atCurrentEnd);
-    else probeNextSize(atCurrentEnd);
-  });
+  const readAt = (deviceSectors: number): Task<SuperblockCopies> =>
+    readSuperblocks(client, { device, deviceSectors });
+  let best = yield* readSuperblocks(client, locateAtDeviceEnd(device));
+  if (isEarlierSize(knownSectors)) best = chooseCopies(best, yield* readAt(knownSectors));
+  for (const sectors of otherSectors.filter(isEarlierSize).reverse()) {
+    if (toLegMetadata(best).kind === 'superblock') break;
+    best = chooseCopies(best, yield* readAt(sectors));
+  }
+  return best;
 }
 
 /**
@@ -232,54 +188,40 @@ export function chooseCopies(
  * The function never fails. A sector that is unreadable or invalid on one leg is taken from
  * another. If no leg has a valid copy, all regions of that sector count as dirty or out of sync.
  */
-export function readBitmap(
+export function* readBitmap(
   client: DmIoClient,
   legs: readonly MetadataLocation[],
   geometry: { readonly mirrorUuid: string; readonly regions: number },
   slots: readonly number[],
-  done: (bitmap: MergedBitmap) => void,
-): void {
+): Task<MergedBitmap> {
   const bitmap = new MergedBitmap(geometry.regions, geometry.mirrorUuid, slots);
-  let remaining = legs.length;
-  const onLegRead = (): void => {
-    remaining -= 1;
-    if (remaining > 0) return;
-    bitmap.finish();
-    done(bitmap);
-  };
   // Read only as far as the last requested slot, rounded up to a whole unit of 4 KiB.
   const end = Math.ceil(bitmap.sectorsToRead / UNIT_SECTORS) * UNIT_SECTORS;
-  for (const leg of legs)
-    readBitmapRange(client, leg, bitmap, { first: 0, end, step: BITMAP_CHUNK_SECTORS }, onLegRead);
+  const range = { first: 0, end, step: BITMAP_CHUNK_SECTORS };
+  yield* runParallel(legs.map((leg) => readBitmapRange(client, leg, bitmap, range)));
+  bitmap.finish();
+  return bitmap;
 }
 
 /**
  * Reads bitmap sectors `first` to `end` (exclusive) in chunks of `step` sectors, and merges them
  * into `bitmap`. A chunk that fails is retried in units of 4 KiB, and a unit that fails is skipped.
  */
-function readBitmapRange(
+function* readBitmapRange(
   client: DmIoClient,
   leg: MetadataLocation,
   bitmap: MergedBitmap,
   { first, end, step }: { readonly first: number; readonly end: number; readonly step: number },
-  done: () => void,
-): void {
-  if (first >= end) {
-    done();
-    return;
-  }
-  const next = Math.min(end, first + step);
-  const readRest = (): void =>
-    readBitmapRange(client, leg, bitmap, { first: next, end, step }, done);
+): Task {
   const start = locateBitmap(leg.deviceSectors, bitmap.layout.regions);
-  readSectors(client, leg.device, start + first, next - first, (errno, bytes) => {
-    if (errno !== 0 && next - first > UNIT_SECTORS) {
-      readBitmapRange(client, leg, bitmap, { first, end: next, step: UNIT_SECTORS }, readRest);
-      return;
+  for (let at = first; at < end; at += step) {
+    const count = Math.min(step, end - at);
+    const { errno, bytes } = yield* readSectors(client, leg.device, start + at, count);
+    if (errno === ERRNO.OK) {
+      for (let i = 0; i < count; i += 1) bitmap.mergeSector(bytes, i * SECTOR_SIZE, at + i);
+    } else if (count > UNIT_SECTORS) {
+      const chunk = { first: at, end: at + count, step: UNIT_SECTORS };
+      yield* readBitmapRange(client, leg, bitmap, chunk);
     }
-    for (let index = first; errno === 0 && index < next; index += 1) {
-      bitmap.mergeSector(bytes, (index - first) * SECTOR_SIZE, index);
-    }
-    readRest();
-  });
+  }
 }

@@ -15,6 +15,7 @@ import type { Leg } from './leg.ts';
 import { readSectors } from '../format/read.ts';
 import type { LegMonitorContext } from '../state.ts';
 import type { LegReason, SlowOperation } from '../../base/reasons.ts';
+import { runTaskNow } from '../../block/task.ts';
 
 /** How often an idle remote leg is probed. */
 const HEARTBEAT_INTERVAL_MS = 5000;
@@ -143,12 +144,15 @@ export class LegHeartbeat {
     if (this.isPaused || leg.device === null) return false;
     leg.beginIo();
     this.probesInFlight += 1;
-    readSectors(ioClient, leg.device, leg.startSector + sector, blockSectors, (errno) => {
-      leg.finishIo();
-      this.probesInFlight -= 1;
-      done(errno);
-      if (this.probesInFlight === 0) this.onDrained();
-    });
+    runTaskNow(
+      readSectors(ioClient, leg.device, leg.startSector + sector, blockSectors),
+      ({ errno }) => {
+        leg.finishIo();
+        this.probesInFlight -= 1;
+        done(errno);
+        if (this.probesInFlight === 0) this.onDrained();
+      },
+    );
     return true;
   }
 

@@ -11,6 +11,7 @@ import type { SlowOperation } from '../../base/reasons.ts';
 import { SECTOR_SIZE } from '../../base/units.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../block/op.ts';
+import { runTaskNow } from '../../block/task.ts';
 import { DmIoRequest } from '../../dm-io/request.ts';
 import { readSectors } from '../format/read.ts';
 import type { LegMonitorContext } from '../state.ts';
@@ -53,7 +54,7 @@ export function timeOperation(
   };
   const succeed = (): void => finish(ERRNO.OK);
   const flush = (): void => submit(REQ_OP.FLUSH, null, succeed);
-  readSectors(ioClient, device, sector, sectors, (errno, bytes) => {
+  runTaskNow(readSectors(ioClient, device, sector, sectors), ({ errno, bytes }) => {
     if (errno !== ERRNO.OK || operation === 'read') finish(errno);
     else submit(REQ_OP.WRITE, bytes, operation === 'flush' ? flush : succeed);
   });

@@ -19,6 +19,7 @@ import { assert } from '../../base/assert.ts';
 import { errnoName } from '../../base/errno.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import type { BlockDevice } from '../../block/device.ts';
+import { runTaskNow, type Task } from '../../block/task.ts';
 import { cleanRemovedLeg } from '../checksums/removed-leg.ts';
 import { retireSuperblocks } from '../format/write.ts';
 import { Leg, MAX_LEGS } from './leg.ts';
@@ -286,7 +287,7 @@ function releaseLeg(mirror: MembershipContext, leg: Leg): void {
   for (const other of mirror.legs) if (other.replaces === leg.slot) other.replaces = -1;
   mirror.drainingLegs.push(leg);
   leg.whenIdle(() => {
-    retireMetadata(mirror, leg, () => {
+    runTaskNow(retireMetadata(mirror, leg), () => {
       // Wait for the leg to become idle again, because the write that marks its superblocks as
       // removed may have timed out and still be in flight.
       leg.whenIdle(() => {
@@ -302,26 +303,18 @@ function releaseLeg(mirror: MembershipContext, leg: Leg): void {
  * Marks the superblocks of a removed leg as removed, because they may still list the leg as
  * in-sync, and then prepares the leg's checksums for `dmio verify`. A failure is only logged.
  */
-function retireMetadata(mirror: MembershipContext, leg: Leg, done: () => void): void {
+function* retireMetadata(mirror: MembershipContext, leg: Leg): Task {
   const { device, deviceSectors } = leg;
-  if (!mirror.dirtyLog.isOnLegs || device === null) {
-    done();
-    return;
-  }
+  if (!mirror.dirtyLog.isOnLegs || device === null) return;
   leg.beginIo();
-  const finish = (errno: number): void => {
-    leg.finishIo();
-    if (errno !== 0) {
-      const logFields = { device: mirror.name, leg: leg.name, errno: errnoName(errno) };
-      mirror.log.warn(logFields, 'cannot update the metadata of the removed leg');
-    }
-    done();
-  };
-  retireSuperblocks(mirror.ioClient, { device, deviceSectors }, (errno) => {
-    const outdated = leg.metadata.outdatedChecksums;
-    if (errno !== 0 || outdated === null) finish(errno);
-    else cleanRemovedLeg(mirror.ioClient, { device, deviceSectors }, outdated, finish);
-  });
+  let errno = yield* retireSuperblocks(mirror.ioClient, { device, deviceSectors });
+  const outdated = leg.metadata.outdatedChecksums;
+  if (errno === 0 && outdated !== null)
+    errno = yield* cleanRemovedLeg(mirror.ioClient, { device, deviceSectors }, outdated);
+  leg.finishIo();
+  if (errno === 0) return;
+  const logFields = { device: mirror.name, leg: leg.name, errno: errnoName(errno) };
+  mirror.log.warn(logFields, 'cannot update the metadata of the removed leg');
 }
 
 /**

@@ -5,6 +5,7 @@
  */
 
 import { ERRNO } from '../../base/errno.ts';
+import { runTaskNow } from '../../block/task.ts';
 import { holdsLastCopy } from './last-copy.ts';
 import { DEFAULT_LEG_TIMEOUT_MS, type Leg } from './leg.ts';
 import { readSectors } from '../format/read.ts';
@@ -73,8 +74,11 @@ function isInSyncWithDevice({ state, device }: Leg): boolean {
 function readProbeBlock(mirror: LegMonitorContext, leg: Leg, done: (errno: number) => void): void {
   if (leg.device === null) return;
   leg.beginIo();
-  readSectors(mirror.ioClient, leg.device, leg.startSector, mirror.blockSectors, (errno) => {
-    leg.finishIo();
-    done(errno);
-  });
+  runTaskNow(
+    readSectors(mirror.ioClient, leg.device, leg.startSector, mirror.blockSectors),
+    ({ errno }) => {
+      leg.finishIo();
+      done(errno);
+    },
+  );
 }

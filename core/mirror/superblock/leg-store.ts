@@ -44,6 +44,7 @@ import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
+import { runTaskNow, type Task } from '../../block/task.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
 import { isActiveState, type Leg, type LegState } from '../legs/leg.ts';
 import {
@@ -53,15 +54,9 @@ import {
   locateSuperblocks,
   locateTrailer,
 } from '../format/layout.ts';
-import { toLegMetadata, readSuperblocks } from '../format/read.ts';
+import { getRegionErrnos, toLegMetadata, readSuperblocks } from '../format/read.ts';
 import { FailureNotices } from './mark-faulty.ts';
-import {
-  eraseSuperblocks,
-  getRegionErrnos,
-  NO_UPDATE,
-  wipeRange,
-  writeSuperblocks,
-} from '../format/write.ts';
+import { eraseSuperblocks, NO_UPDATE, wipeRange, writeSuperblocks } from '../format/write.ts';
 import { BitmapBarrier } from './bitmap-barrier.ts';
 import { buildLineage, hasNotDiverged, type LegLineage } from '../assemble/lineage.ts';
 import { handleMetadataWriteFailure } from './write-failed.ts';
@@ -277,22 +272,25 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     const foreignLegs = recipients.flatMap(({ leg }) =>
       leg.metadata.needsFullResync ? [leg] : [],
     );
-    const begin = (): void => {
-      this.rewriteLoadedCopies((errno) => {
+    const begin = (): void =>
+      runTaskNow(this.prepareLegs(foreignLegs), (errno) => {
         if (errno !== 0) this.done(errno);
         else
-          this.wipeForeignLegs(foreignLegs, () => {
-            this.bitmapBarrier.write(mirror, pendingBitmaps, (bitmapErrno) => {
-              if (bitmapErrno === 0) writeUpdate();
-              else this.done(bitmapErrno);
-            });
-          });
+          this.bitmapBarrier.write(mirror, pendingBitmaps, (bitmapErrno) =>
+            bitmapErrno === 0 ? writeUpdate() : this.done(bitmapErrno),
+          );
       });
-    };
     return () => {
       const legs = recipients.flatMap(({ leg }) => (this.hasCurrentSuperblock(leg) ? [leg] : []));
       this.checkTakeover(legs, (errno) => (errno === ERRNO.OK ? begin() : this.done(errno)));
     };
+  }
+
+  /** Performs steps 2 and 3 of a commit, and returns 0 or an errno. */
+  private *prepareLegs(foreignLegs: readonly Leg[]): Task<number> {
+    const errno = yield* this.rewriteLoadedCopies();
+    if (errno === 0) yield* this.wipeForeignLegs(foreignLegs);
+    return errno;
   }
 
   /**
@@ -304,13 +302,10 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
    * earlier or concurrent failed write may have dropped the cached data from writeback while reads
    * still return it (invariant D8: after a failed flush, a second flush proves nothing).
    *
-   * `done` receives 0, or an errno if no in-sync leg accepted the write.
+   * Returns 0, or an errno if no in-sync leg accepted the write.
    */
-  private rewriteLoadedCopies(done: (errno: number) => void): void {
-    if (this.loadedCopies.length === 0) {
-      done(ERRNO.OK);
-      return;
-    }
+  private *rewriteLoadedCopies(): Task<number> {
+    if (this.loadedCopies.length === 0) return ERRNO.OK;
     const mirror = this.attachedMirror;
     const rewrites = mirror.legs.flatMap((leg) => {
       const { device, uuid, deviceSectors, reAddCount } = leg;
@@ -329,19 +324,16 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     const legs = rewrites.map(({ leg }) => leg);
     for (const leg of legs) leg.beginIo();
     const writes = rewrites.map(({ write }) => write);
-    writeSuperblocks(mirror.ioClient, writes, (errnos) => {
-      for (const leg of legs) leg.finishIo();
-      if (!legs.some(({ state }, i) => state === 'in-sync' && errnos[i] === ERRNO.OK)) {
-        done(handleMetadataWriteFailure(mirror, legs, errnos));
-        return;
-      }
-      this.loadedCopies = [];
-      for (const [i, leg] of legs.entries()) {
-        const errno = errnos[i] ?? ERRNO.EIO;
-        if (errno !== ERRNO.OK) this.failLeg(leg, errno);
-      }
-      done(ERRNO.OK);
-    });
+    const errnos = yield* writeSuperblocks(mirror.ioClient, writes);
+    for (const leg of legs) leg.finishIo();
+    if (!legs.some(({ state }, i) => state === 'in-sync' && errnos[i] === ERRNO.OK))
+      return handleMetadataWriteFailure(mirror, legs, errnos);
+    this.loadedCopies = [];
+    for (const [i, leg] of legs.entries()) {
+      const errno = errnos[i] ?? ERRNO.EIO;
+      if (errno !== ERRNO.OK) this.failLeg(leg, errno);
+    }
+    return ERRNO.OK;
   }
 
   /**
@@ -387,7 +379,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
       const { device, deviceSectors } = leg;
       if (device === null) continue;
       leg.beginIo();
-      readSuperblocks(mirror.ioClient, { device, deviceSectors }, (copies) => {
+      runTaskNow(readSuperblocks(mirror.ioClient, { device, deviceSectors }), (copies) => {
         leg.finishIo();
         const metadata = toLegMetadata(copies);
         if (metadata.kind === 'superblock' && this.isFromOtherHost(metadata.superblock)) {
@@ -416,34 +408,19 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
    * higher sequence number and win at assembly. If a leg's device has grown, the metadata at its
    * former end is zeroed too.
    */
-  private wipeForeignLegs(foreignLegs: readonly Leg[], done: () => void): void {
-    const [leg, ...remainingLegs] = foreignLegs;
-    if (leg === undefined) {
-      done();
-      return;
+  private *wipeForeignLegs(foreignLegs: readonly Leg[]): Task {
+    for (const leg of foreignLegs) {
+      const { device, deviceSectors, metadata } = leg;
+      if (!leg.isActive || device === null) continue;
+      leg.beginIo();
+      const { ioClient } = this.attachedMirror;
+      let [errno = ERRNO.EIO] = yield* eraseSuperblocks(ioClient, [{ device, deviceSectors }]);
+      if (errno === 0 && metadata.oldDeviceSectors > 0)
+        errno = yield* this.wipeOldTrailer(leg, device);
+      leg.finishIo();
+      if (errno === 0) metadata.needsFullResync = false;
+      else this.failLeg(leg, errno);
     }
-    if (!leg.isActive || leg.device === null) {
-      this.wipeForeignLegs(remainingLegs, done);
-      return;
-    }
-    const { device, deviceSectors } = leg;
-    leg.beginIo();
-    eraseSuperblocks(this.attachedMirror.ioClient, [{ device, deviceSectors }], (errno) => {
-      if (errno === 0 && leg.metadata.oldDeviceSectors > 0)
-        this.wipeOldTrailer(leg, device, remainingLegs, done);
-      else this.onWiped(leg, errno, remainingLegs, done);
-    });
-  }
-
-  /**
-   * Ends the wipe of one leg, and continues with the remaining legs. An error fails the leg. A
-   * success clears `needsFullResync`, but the leg's regions stay out of sync.
-   */
-  private onWiped(leg: Leg, errno: number, remainingLegs: readonly Leg[], done: () => void): void {
-    leg.finishIo();
-    if (errno !== 0) this.failLeg(leg, errno);
-    else leg.metadata.needsFullResync = false;
-    this.wipeForeignLegs(remainingLegs, done);
   }
 
   /**
@@ -451,12 +428,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
    * inactive, because that range can become data when the mirror grows. The range may overlap the
    * leg's new checksums, which is harmless because a zero checksum means "unknown".
    */
-  private wipeOldTrailer(
-    leg: Leg,
-    device: BlockDevice,
-    remainingLegs: readonly Leg[],
-    done: () => void,
-  ): void {
+  private *wipeOldTrailer(leg: Leg, device: BlockDevice): Task<number> {
     const {
       ioClient,
       checksums,
@@ -474,10 +446,9 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     // Skip the part that already lies in the data area, because the resync overwrites that part.
     const firstSector = Math.max(metadataSector, dataSectors);
     const sectors = Math.max(0, trailer.firstSector + trailer.sectors - firstSector);
-    wipeRange(ioClient, device, { firstSector, sectors }, (errno) => {
-      if (errno === 0) leg.metadata.oldDeviceSectors = 0;
-      this.onWiped(leg, errno, remainingLegs, done);
-    });
+    const errno = yield* wipeRange(ioClient, device, { firstSector, sectors });
+    if (errno === 0) leg.metadata.oldDeviceSectors = 0;
+    return errno;
   }
 
   /**
@@ -622,7 +593,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
       return [{ device, copy, superblock: buildLegSuperblock(common, leg) }];
     });
     for (const leg of legs) leg.beginIo();
-    writeSuperblocks(this.attachedMirror.ioClient, writes, (errnos) => {
+    runTaskNow(writeSuperblocks(this.attachedMirror.ioClient, writes), (errnos) => {
       for (const [i, leg] of legs.entries()) {
         leg.finishIo();
         if (errnos[i] !== ERRNO.OK) this.failLeg(leg, errnos[i] ?? ERRNO.EIO);

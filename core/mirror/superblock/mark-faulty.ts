@@ -23,6 +23,7 @@
 import { assert } from '../../base/assert.ts';
 import { ERRNO, errnoName } from '../../base/errno.ts';
 import type { Completion } from '../../block/loop.ts';
+import { runTaskNow } from '../../block/task.ts';
 import { isActiveState, type Leg } from '../legs/leg.ts';
 import { writeSuperblocks } from '../format/write.ts';
 import type { SuperblockContext } from '../state.ts';
@@ -245,9 +246,8 @@ export class FailureNotices implements Completion {
     const location = this.getLocation(leg);
     const copy = otherCopy(location.copy);
     const superblock = { ...buildLegSuperblock(common, leg), hasChecksums: location.hasChecksums };
-    writeSuperblocks(
-      this.attachedMirror.ioClient,
-      [{ device, copy, superblock }],
+    runTaskNow(
+      writeSuperblocks(this.attachedMirror.ioClient, [{ device, copy, superblock }]),
       ([errno = ERRNO.EIO]) => {
         if (errno === ERRNO.OK) {
           location.copy = copy;

@@ -30,6 +30,7 @@ import {
 } from '../format/superblock.ts';
 import type { MirrorBase } from '../state.ts';
 import type { StateFileUnwritable } from '../../base/reasons.ts';
+import { runTaskNow } from '../../block/task.ts';
 
 /**
  * Completes `common`, the superblock fields that describe the whole mirror, with placeholders for
@@ -154,7 +155,7 @@ export class MirrorStateFile implements DmIoOwner {
       return;
     }
     this.client ??= new DmIoClient(this.device.loop);
-    readSuperblocks(this.client, locateAtDeviceEnd(this.device), (copies) => {
+    runTaskNow(readSuperblocks(this.client, locateAtDeviceEnd(this.device)), (copies) => {
       const metadata = toLegMetadata(copies);
       this.olderCopy = metadata.kind === 'superblock' ? metadata.copy : 'a';
       if (metadata.kind !== 'superblock') {

@@ -18,6 +18,7 @@ import { Prng } from '../../../core/base/prng.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import type { Loop } from '../../../core/block/loop.ts';
+import { runTaskNow } from '../../../core/block/task.ts';
 import {
   planAssembly,
   type NativeAssembly,
@@ -132,9 +133,8 @@ export class NativeLegs {
     const loop = this.openAll(initialDisks.map((_, i) => i));
     let result = -1;
     const incarnation = this.genIncarnationId();
-    formatNativeLegs(
-      new DmIoClient(loop),
-      {
+    runTaskNow(
+      formatNativeLegs(new DmIoClient(loop), {
         uuid: this.mirrorUuid,
         name: 'sim',
         run: incarnation,
@@ -148,9 +148,9 @@ export class NativeLegs {
           device,
           inSync: this.options.initialInSyncLegs.includes(i),
         })),
-      },
-      (errno) => {
-        result = errno;
+      }),
+      (errnos) => {
+        result = errnos.find((errno) => errno !== 0) ?? 0;
       },
     );
     this.runUntilIdle();
@@ -374,12 +374,12 @@ export class NativeLegs {
     const client = new DmIoClient(loop);
     const devices = order.map((i) => at(this.disks, i));
     const candidates = devices.map((device) => ({ device, knownSectors: device.formattedSectors }));
-    probeSuperblocks(client, candidates, (legs) => {
+    runTaskNow(probeSuperblocks(client, candidates), (legs) => {
       const inputs = legs.map((copies, i) => {
         const { name, sectors } = at(devices, i);
         return { name, metadata: toLegMetadata(copies), sectors };
       });
-      planAssemblyWithBitmaps(client, inputs, devices, (planned) => {
+      runTaskNow(planAssemblyWithBitmaps(client, inputs, devices), (planned) => {
         if (planned.kind === 'refused') done(planned);
         else this.loadBitmap(client, planned, devices, done);
       });
@@ -396,7 +396,7 @@ export class NativeLegs {
     devices: readonly SimDisk[],
     done: (result: NativeStartResult) => void,
   ): void {
-    loadMirrorBitmap(client, planned, devices, (assembly, bitmap) => {
+    runTaskNow(loadMirrorBitmap(client, planned, devices), ({ assembly, bitmap }) => {
       const parts = buildNativeOptions({
         assembly,
         bitmap,

@@ -24,6 +24,7 @@ import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { Bio, BioVec } from '../../../core/block/bio.ts';
 import { Loop } from '../../../core/block/loop.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
+import { runTaskNow } from '../../../core/block/task.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import type { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
 import {
@@ -390,7 +391,7 @@ class MirrorInstance {
         nowMs: 0,
         legs,
       };
-      formatNativeLegs(this.client, spec, () => this.start(links));
+      runTaskNow(formatNativeLegs(this.client, spec), () => this.start(links));
     });
   }
 
@@ -433,13 +434,13 @@ class MirrorInstance {
         this.terminate('a leg cannot be read');
       return this.isStopped;
     };
-    probeSuperblocks(client, devices.map(locateAtDeviceEnd), (probed) => {
+    runTaskNow(probeSuperblocks(client, devices.map(locateAtDeviceEnd)), (probed) => {
       const inputs = probed.map((copies, i) => ({
         name: at(names, i),
         metadata: toLegMetadata(copies),
       }));
       if (abortIfDisconnected()) return;
-      planAssemblyWithBitmaps(client, inputs, devices, (planned) => {
+      runTaskNow(planAssemblyWithBitmaps(client, inputs, devices), (planned) => {
         if (abortIfDisconnected()) return;
         if (planned.kind === 'refused') {
           const isUnexpected =
@@ -448,7 +449,7 @@ class MirrorInstance {
           this.terminate(planned.reason);
           return;
         }
-        loadMirrorBitmap(client, planned, devices, (assembly, bitmap) => {
+        runTaskNow(loadMirrorBitmap(client, planned, devices), ({ assembly, bitmap }) => {
           if (abortIfDisconnected()) return;
           const parts = buildNativeOptions({
             assembly,
@@ -540,7 +541,7 @@ class MirrorInstance {
     } else if (!leg.isActive && leg.inFlight === 0) {
       this.busy.add(leg);
       detachDevice(leg);
-      probeSuperblocks(this.client, [locateAtDeviceEnd(link)], (probed) => {
+      runTaskNow(probeSuperblocks(this.client, [locateAtDeviceEnd(link)]), (probed) => {
         this.busy.delete(leg);
         const isReachable = link.connection !== null && mirror.takeoverMessage === null;
         if (isReachable) this.reAdd(mirror, leg, toLegMetadata(at(probed, 0)));

@@ -14,6 +14,7 @@ import { decideResync, type ProbeResult } from '../../../daemon/devices/manage/r
 import { at } from '../../sim/util/at.ts';
 import { makeUuid } from '../mirror/superblock-builders.ts';
 import { NativeFixture } from '../mirror/native-fixture.ts';
+import { runTaskNow } from '../../../core/block/task.ts';
 
 /**
  * Reads the superblock of the leg with the index `leg`.
@@ -25,7 +26,7 @@ function readSuperblock(
 ): Extract<LegMetadata, { kind: 'superblock' }> {
   const results: LegMetadata[] = [];
   const legs = [locateAtDeviceEnd(at(fixture.legs, leg))];
-  probeSuperblocks(new DmIoClient(fixture.loop), legs, (read) =>
+  runTaskNow(probeSuperblocks(new DmIoClient(fixture.loop), legs), (read) =>
     results.push(...read.map(toLegMetadata)),
   );
   fixture.drain();

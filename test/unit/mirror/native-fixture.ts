@@ -8,6 +8,7 @@ import { Bio, BioVec } from '../../../core/block/bio.ts';
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
 import { MemoryDevice } from '../../../core/block/memory-device.ts';
 import { REQ_OP, type ReqOp } from '../../../core/block/op.ts';
+import { runTaskNow } from '../../../core/block/task.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import type { NativeAssembly } from '../../../core/mirror/assemble/select-superblock.ts';
 import { formatNativeLegs } from '../../../core/mirror/format/write.ts';
@@ -167,9 +168,11 @@ export class NativeFixture {
         inSync: true,
       })),
     };
-    formatNativeLegs(new DmIoClient(this.loop), spec, (errno) => errnos.push(errno));
+    runTaskNow(formatNativeLegs(new DmIoClient(this.loop), spec), (result) =>
+      errnos.push(...result),
+    );
     runUntilIdle(this.loop);
-    expect(errnos).toEqual([0]);
+    expect(errnos).toEqual(this.legs.map(() => 0));
     this.mirror = this.start();
   }
 
@@ -184,12 +187,12 @@ export class NativeFixture {
     const client = new DmIoClient(this.loop);
     const devices = this.legs.filter((_, i) => present.includes(i));
     const created: MirrorDevice[] = [];
-    probeSuperblocks(client, devices.map(locateAtDeviceEnd), (probed) => {
+    runTaskNow(probeSuperblocks(client, devices.map(locateAtDeviceEnd)), (probed) => {
       const inputs = probed.map((copies, i) => ({
         name: devices[i]?.name ?? '',
         metadata: toLegMetadata(copies),
       }));
-      planAssemblyWithBitmaps(client, inputs, devices, (assembly) => {
+      runTaskNow(planAssemblyWithBitmaps(client, inputs, devices), (assembly) => {
         if (assembly.kind === 'refused') throw new Error(assembly.reason);
         this.loadMirror(client, assembly, devices, created);
       });
@@ -213,35 +216,38 @@ export class NativeFixture {
     devices: readonly NativeLeg[],
     created: MirrorDevice[],
   ): void {
-    loadMirrorBitmap(client, assembly, devices, (loadedAssembly, bitmap) => {
-      this.incarnationCount += 1;
-      const parts = buildNativeOptions({
-        assembly: loadedAssembly,
-        bitmap,
-        devices,
-        names: devices.map(({ name }) => name),
-        run: makeIncarnationId(this.incarnationCount),
-        wallClockMs: () => 0,
-      });
-      this.store = parts.superblockStore;
-      const legs = parts.legs.map((leg) => {
-        const isReAdded = this.reAddsStaleLegs && leg.state === 'stale';
-        return isReAdded ? { ...leg, state: 'resyncing' as const } : leg;
-      });
-      created.push(
-        new MirrorDevice({
-          name: 'data',
-          loop: this.loop,
-          clock: this.clock,
-          log: SILENT_LOG,
-          readPolicy: { kind: 'round-robin' },
-          keepsChecksums: this.keepsChecksums,
-          ...this.mirrorOptions,
-          ...parts,
-          legs,
-        }),
-      );
-    });
+    runTaskNow(
+      loadMirrorBitmap(client, assembly, devices),
+      ({ assembly: loadedAssembly, bitmap }) => {
+        this.incarnationCount += 1;
+        const parts = buildNativeOptions({
+          assembly: loadedAssembly,
+          bitmap,
+          devices,
+          names: devices.map(({ name }) => name),
+          run: makeIncarnationId(this.incarnationCount),
+          wallClockMs: () => 0,
+        });
+        this.store = parts.superblockStore;
+        const legs = parts.legs.map((leg) => {
+          const isReAdded = this.reAddsStaleLegs && leg.state === 'stale';
+          return isReAdded ? { ...leg, state: 'resyncing' as const } : leg;
+        });
+        created.push(
+          new MirrorDevice({
+            name: 'data',
+            loop: this.loop,
+            clock: this.clock,
+            log: SILENT_LOG,
+            readPolicy: { kind: 'round-robin' },
+            keepsChecksums: this.keepsChecksums,
+            ...this.mirrorOptions,
+            ...parts,
+            legs,
+          }),
+        );
+      },
+    );
   }
 
   /** Runs the event loop until it is idle, without advancing the clock. */

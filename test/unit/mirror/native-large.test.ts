@@ -8,6 +8,7 @@ import type { BlockDevice } from '../../../core/block/device.ts';
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
 import { MemoryDevice } from '../../../core/block/memory-device.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
+import { runTaskNow } from '../../../core/block/task.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import { planAssembly } from '../../../core/mirror/assemble/select-superblock.ts';
 import { countRegions } from '../../../core/mirror/format/describe.ts';
@@ -71,12 +72,14 @@ it.each([
       return { name: `leg${i}`, uuid: makeUuid(i), device, inSync: inSync || i === 0 };
     });
     const specFields = { regionSectors: REGION_SECTORS, zeroed: true, nowMs: 0, legs: legSpecs };
-    formatNativeLegs(client, { ...identity, ...specFields }, (errno) => expect(errno).toBe(0));
+    runTaskNow(formatNativeLegs(client, { ...identity, ...specFields }), (errnos) =>
+      expect(errnos).toEqual(legs.map(() => 0)),
+    );
     runUntilIdle(loop);
     for (const leg of legs) [leg.bytesRead, leg.reads] = [0, 0];
 
     let inputs: Parameters<typeof planAssembly>[0] = [];
-    probeSuperblocks(client, legs.map(locateAtDeviceEnd), (copies) => {
+    runTaskNow(probeSuperblocks(client, legs.map(locateAtDeviceEnd)), (copies) => {
       inputs = copies.map((legCopies, i) => ({
         name: `leg${i}`,
         metadata: toLegMetadata(legCopies),
@@ -89,7 +92,7 @@ it.each([
     expect(regions).toBe(2 ** 20);
     expect(assembly.legs.filter(({ state }) => state === 'in-sync')).toHaveLength(inSync ? 2 : 1);
     let outOfSyncCount = -1;
-    loadMirrorBitmap(client, assembly, legs, (_assembly, bitmap) => {
+    runTaskNow(loadMirrorBitmap(client, assembly, legs), ({ bitmap }) => {
       outOfSyncCount = inSync ? 0 : bitmap.getOutOfSync(1).count;
     });
     runUntilIdle(loop);

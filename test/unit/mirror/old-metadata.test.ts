@@ -5,6 +5,7 @@
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
+import { runTaskNow } from '../../../core/block/task.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import { planAssembly } from '../../../core/mirror/assemble/select-superblock.ts';
 import { REGION_STATE } from '../../../core/mirror/format/bitmap-format.ts';
@@ -29,7 +30,7 @@ function grow(fixture: NativeFixture): void {
   const { legs: devices, loop } = fixture;
   const client = new DmIoClient(loop);
   const errnos = [fixture.stop()];
-  probeSuperblocks(client, devices.map(locateAtDeviceEnd), (probed) => {
+  runTaskNow(probeSuperblocks(client, devices.map(locateAtDeviceEnd)), (probed) => {
     const assembly = planAssembly(
       probed.map((copies, i) => ({ name: at(devices, i).name, metadata: toLegMetadata(copies) })),
     );

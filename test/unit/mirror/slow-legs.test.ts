@@ -8,6 +8,7 @@ import { ERRNO } from '../../../core/base/errno.ts';
 import { IoOrigin } from '../../../core/block/buffer-ref.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
+import { runTaskNow } from '../../../core/block/task.ts';
 import { writeRange } from '../../../core/mirror/format/write.ts';
 import { detachDevice, failLeg } from '../../../core/mirror/legs/membership.ts';
 import type { MirrorOptions } from '../../../core/mirror/options.ts';
@@ -284,7 +285,10 @@ describe('a leg that is slow to make data durable', () => {
     const { mirror, a, b, advanceTime } = createDelayedFixture(isMetadata, 200, true);
     for (let i = 0; i < 100 && at(mirror.legs, 1).isActive; i += 1) {
       for (const device of [a, b])
-        writeRange(mirror.ioClient, device, DATA_SECTORS, new Uint8Array(512), () => undefined);
+        runTaskNow(
+          writeRange(mirror.ioClient, device, DATA_SECTORS, new Uint8Array(512)),
+          () => undefined,
+        );
       runUntilIdle(mirror.loop);
       advanceTime(200);
     }
