@@ -59,6 +59,7 @@ async function runDemo(): Promise<number> {
     },
     log,
   );
+  await daemon.started;
   process.stdout.write(formatBanner(daemon.findClientUri(DEVICE_NAME) ?? NBD_SOCKET));
   return runUntilStopped(daemon, { log, signals });
 }

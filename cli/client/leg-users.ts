@@ -13,7 +13,7 @@ interface LegUser {
  * @throws ControlError with code `unreachable` if the daemon is not running
  */
 export async function listLegUsers(context: CommandContext): Promise<readonly LegUser[]> {
-  const { devices } = await context.call('status', {});
+  const { devices } = await context.call('status', { waitForStart: true });
   const users = devices.map(async (device) => {
     const legs = device.legs.map(({ leg }) => leg);
     // The status lists legs only for a mirror.

@@ -129,7 +129,7 @@ async function checkMounted(
   name: string,
   directory: string,
 ): Promise<string> {
-  const [device] = (await context.call('status', { name })).devices;
+  const [device] = (await context.call('status', { name, waitForStart: true })).devices;
   const expected = device?.transfers?.find(({ peer }) => peer === directory)?.mountPoint ?? '/';
   const mountPoint = findMountPoint(directory);
   // Both paths are prefixes of `directory`, so the shorter one is the filesystem underneath.

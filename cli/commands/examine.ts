@@ -60,7 +60,7 @@ export function addExamine(program: Command): void {
 export async function resolveLegLocation(context: CommandContext, leg: string): Promise<string> {
   const name = parseStackedDeviceName(leg);
   if (name === undefined) return leg;
-  const { devices } = await context.call('status', { name });
+  const { devices } = await context.call('status', { name, waitForStart: true });
   const { uri = null, reason = null } = devices[0] ?? {};
   if (uri !== null) return uri;
   throw new ControlError('io', `cannot read ${leg}: ${reason ?? 'the device has no NBD URI'}`);

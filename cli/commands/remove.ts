@@ -72,7 +72,7 @@ export function addRemove(program: Command): void {
 async function buildRestoreHint(name: string, context: CommandContext): Promise<readonly string[]> {
   const [{ devices: tables }, { devices }, { devices: infos }, { deps }] = await Promise.all([
     context.call('table', { name }),
-    context.call('status', { name }),
+    context.call('status', { name, waitForStart: true }),
     context.call('info', { name }),
     context.call('deps', { name }),
   ]);

@@ -117,7 +117,7 @@ async function resizeTo(
   store: StoreFlags,
   context: CommandContext,
 ): Promise<ResizeReport> {
-  const { devices } = await context.call('status', { name });
+  const { devices } = await context.call('status', { name, waitForStart: true });
   const currentBytes = devices[0]?.sizeBytes ?? 0;
   const sizeBytes = isRelative ? currentBytes + bytes : bytes;
   try {

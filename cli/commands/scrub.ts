@@ -104,7 +104,7 @@ export function addScrub(program: Command): void {
 
 /** Returns the names of the mirrors that have two reachable in-sync legs, or one with checksums. */
 async function listScrubbableDevices(context: CommandContext): Promise<readonly string[]> {
-  const { devices } = await context.call('status', {});
+  const { devices } = await context.call('status', { waitForStart: true });
   return devices
     .filter((device) => getHealthyLegs(device).length > (device.checksumCoverage === null ? 1 : 0))
     .map(({ name }) => name);

@@ -104,8 +104,9 @@ function addSnapshotCreate(parent: Command): void {
 
 /** Returns false if the device does not exist here, or if another host has taken it over. */
 export async function isServedHere(context: CommandContext, name: string): Promise<boolean> {
-  const { devices } = await context.call('status', {});
-  const cause = devices.find((device) => device.name === name)?.cause;
+  const { devices } = await context.call('ls', {});
+  if (!devices.some((device) => device.name === name)) return false;
+  const cause = (await context.call('status', { name, waitForStart: true })).devices[0]?.cause;
   if (cause?.code === 'start-failed') return cause.error.code !== 'taken-over';
   return cause !== undefined && cause?.code !== 'taken-over';
 }
@@ -116,7 +117,7 @@ export async function isServedHere(context: CommandContext, name: string): Promi
  * this process were killed.
  */
 export async function syncFilesystems(context: CommandContext, name: string): Promise<string[]> {
-  const [device] = (await context.call('status', { name })).devices;
+  const [device] = (await context.call('status', { name, waitForStart: true })).devices;
   if (device === undefined || device.attached.length === 0 || device.state === 'suspended')
     return [];
   const sync = (args: readonly string[]): boolean =>

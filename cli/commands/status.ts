@@ -45,7 +45,7 @@ export function addStatus(program: Command): void {
         out of date).
 
         With --check, the exit status reports the worst state of all selected devices: 0 in sync, 10
-        degraded or suspended, 11 resyncing, 12 failed, 13 in sync but corrupt, mismatched or awaiting a
+        degraded or suspended, 11 starting or resyncing, 12 failed, 13 in sync but corrupt, mismatched or awaiting a
         scrub.
       `),
     )

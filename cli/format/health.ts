@@ -24,6 +24,7 @@ const HEALTH_COLORS: Readonly<Record<Health, Color>> = {
   RESYNCING: 'yellow',
   DEGRADED: 'yellow',
   SUSPENDED: 'yellow',
+  STARTING: 'yellow',
   INCONSISTENT: 'red',
   FAILED: 'red',
 };
@@ -76,6 +77,8 @@ export function formatHealth(device: DeviceStatus): string {
   switch (health) {
     case 'FAILED':
       return `${head} ${reason ?? 'writes fail on every leg'}`;
+    case 'STARTING':
+      return `${head} ${reason ?? 'its legs are being opened'}, and clients wait. To wait for the start, run: dmio wait ${shellQuote(name)} --started`;
     case 'SUSPENDED':
       return `${head} client requests are queued. To resume I/O, run: dmio resume ${shellQuote(name)}`;
     case 'ONLINE':

@@ -317,6 +317,7 @@ const CHECK_EXIT_CODES: readonly (readonly [DeviceState, number])[] = [
   ['failed', 12],
   ['suspended', 10],
   ['degraded', 10],
+  ['starting', 11],
   ['resyncing', 11],
   ['in-sync', 0],
 ];

@@ -17,6 +17,7 @@ const STATE_COLORS: Readonly<Record<DeviceState | LegState | 'slow', Color>> = {
   'in-sync': 'green',
   degraded: 'yellow',
   resyncing: 'yellow',
+  starting: 'yellow',
   suspended: 'yellow',
   missing: 'yellow',
   stale: 'yellow',

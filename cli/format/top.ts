@@ -127,6 +127,7 @@ export function handleKey(view: TopView, key: string, model: TopModel): TopView 
 const STATES_BY_SEVERITY: readonly DeviceState[] = [
   'failed',
   'suspended',
+  'starting',
   'degraded',
   'resyncing',
   'in-sync',

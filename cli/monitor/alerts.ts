@@ -153,11 +153,13 @@ export async function* followAlerts(
  */
 function findTransferAlerts(devices: readonly DeviceStatus[], overdue: Set<string>): Alert[] {
   const before = new Set(overdue);
-  overdue.clear();
+  // The status of a starting device may list no transfers.
+  if (devices.every(({ state }) => state !== 'starting')) overdue.clear();
   return devices.flatMap(({ name: device, transfers }) =>
     transfers.flatMap((transfer) => {
       const key = JSON.stringify([device, transfer.kind, transfer.peer]);
       if (transfer.overdue) overdue.add(key);
+      else overdue.delete(key);
       if (transfer.overdue === before.has(key)) return [];
       const kind = transfer.overdue ? 'transfer-overdue' : 'transfer-current';
       const subject = `${device}: the ${transfer.kind} is ${transfer.overdue ? 'OVERDUE' : 'up to date'}`;
@@ -207,12 +209,12 @@ function eventToAlert(event: EventStatus, devices: readonly DeviceStatus[]): Ale
  * - `failed` if the device has failed.
  * - `safe` if the device is in sync and has no warning. A mirror must also be able to lose any one
  *   leg without losing data.
- * - undefined during a resync, because the previous condition lasts until the resync finishes.
+ * - undefined during a start or a resync, because the previous condition lasts until it finishes.
  * - `degraded` in all other cases, including a suspended device.
  */
 function getCondition(device: DeviceStatus): Condition | undefined {
   const { state, cause, legs } = device;
-  if (state === 'resyncing') return undefined;
+  if (state === 'starting' || state === 'resyncing') return undefined;
   if (state === 'failed') return { kind: 'failed', cause };
   const isHealthy = state === 'in-sync' && (legs.length === 0 || isRedundant(device));
   return isHealthy && cause === null ? HEALTHY_CONDITION : { kind: 'degraded', cause };

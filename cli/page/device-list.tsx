@@ -64,7 +64,7 @@ function Row({ device }: { readonly device: DeviceStatus }) {
           </div>
         ))}
       </Cell>
-      <Cell label="Snapshots">{snapshots?.count ?? 0}</Cell>
+      <Cell label="Snapshots">{snapshots?.count ?? (state === 'starting' ? 'Loading' : 0)}</Cell>
       <Cell label="Last backup">
         <Transfers transfers={transfers} kind="backup" />
       </Cell>

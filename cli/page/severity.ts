@@ -25,6 +25,7 @@ export type Severity = 'success' | 'info' | 'warning' | 'danger';
 export function getDeviceSeverity(device: DeviceStatus): Severity {
   const health = classifyHealth(device);
   if (health === 'FAILED' || health === 'INCONSISTENT') return 'danger';
+  if (health === 'STARTING') return 'info';
   const { legs, cause } = device;
   const inSync = getHealthyLegs(device).length;
   const resyncing = legs.filter(({ state }) => state === 'resyncing').length;

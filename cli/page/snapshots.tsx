@@ -37,6 +37,12 @@ export function Snapshots({ device, checkpoints }: SnapshotsProps) {
   const { name, snapshots } = device;
   const [isExpanded, setExpanded] = useState(false);
   const shown = checkpoints.toReversed().slice(0, isExpanded ? Infinity : COLLAPSED_ROWS);
+  if (device.state === 'starting')
+    return (
+      <Section title="Snapshots">
+        <CardBody>Loading</CardBody>
+      </Section>
+    );
   return (
     <Section
       title="Snapshots"

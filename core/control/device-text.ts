@@ -56,6 +56,8 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
       return `${reason.leg}: ${reason.detail}${reason.connectError === null ? '' : `: ${reason.connectError}`}`;
     case 'snapshot-store-unusable':
       return snapshotError('open the snapshot store', name, reason.failure).message;
+    case 'snapshot-store-loading':
+      return 'the snapshot store is loading';
     case 'rollback-unfinished':
       return (
         'a rollback could not finish, so client I/O fails. Check the legs, and repeat the rollback. ' +

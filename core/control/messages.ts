@@ -150,6 +150,8 @@ const COMMAND_ARGS = {
   status: z.strictObject({
     name: z.string().optional(),
     cells: z.int().min(0).max(4096).optional(),
+    /** Waits for devices that are starting. A command that acts on the status needs this. */
+    waitForStart: z.boolean().optional(),
   }),
   /** Returns status lines in the format of dmsetup, for `dmio status --dm`. */
   'status-dm': optionalNameArgs,

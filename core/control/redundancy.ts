@@ -16,10 +16,10 @@ export function getHealthyLegs({ legs }: Pick<DeviceStatus, 'legs'>): readonly L
 
 /**
  * Returns true if any one leg could fail without affecting clients. That requires a device that is
- * neither failed nor suspended, at least two healthy legs, and no known or suspected corruption.
+ * serving I/O, at least two healthy legs, and no known or suspected corruption.
  */
 export function isRedundant(device: Pick<DeviceStatus, 'state' | 'legs' | 'scrub'>): boolean {
-  const isServing = device.state !== 'failed' && device.state !== 'suspended';
+  const isServing = !['failed', 'starting', 'suspended'].includes(device.state);
   return isServing && !mayBeCorrupt(device) && getHealthyLegs(device).length >= 2;
 }
 
@@ -41,16 +41,24 @@ export function listUnscrubbedLegs(legs: readonly LegStatus[]): readonly LegStat
  * with known or suspected corruption.
  */
 export type Health =
-  'HEALTHY' | 'ONLINE' | 'RESYNCING' | 'DEGRADED' | 'INCONSISTENT' | 'SUSPENDED' | 'FAILED';
+  | 'HEALTHY'
+  | 'ONLINE'
+  | 'RESYNCING'
+  | 'DEGRADED'
+  | 'INCONSISTENT'
+  | 'SUSPENDED'
+  | 'STARTING'
+  | 'FAILED';
 
 /**
- * Returns the first of these that applies: `FAILED`, `SUSPENDED`, `ONLINE` (no legs),
+ * Returns the first of these that applies: `FAILED`, `STARTING`, `SUSPENDED`, `ONLINE` (no legs),
  * `INCONSISTENT` (two or more healthy legs, and `mayBeCorrupt`), `RESYNCING`,
  * `HEALTHY` (two or more legs, all in sync and reachable), and otherwise `DEGRADED`.
  */
 export function classifyHealth(device: DeviceStatus): Health {
   const { state, legs } = device;
   if (state === 'failed') return 'FAILED';
+  if (state === 'starting') return 'STARTING';
   if (state === 'suspended') return 'SUSPENDED';
   if (legs.length === 0) return 'ONLINE';
   const inSync = getHealthyLegs(device).length;

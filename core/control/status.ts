@@ -33,8 +33,12 @@ export type {
   ScrubMismatch,
 } from '../base/status.ts';
 
-/** A `degraded` mirror is serving I/O, but at least one leg is failed, missing or stale. */
-export type DeviceState = 'in-sync' | 'degraded' | 'resyncing' | 'suspended' | 'failed';
+/**
+ * A `degraded` mirror is serving I/O, but at least one leg is failed, missing or stale. The clients of
+ * a `starting` device wait until its legs have been opened and its snapshot store has been loaded.
+ */
+export type DeviceState =
+  'starting' | 'in-sync' | 'degraded' | 'resyncing' | 'suspended' | 'failed';
 
 export const NO_LEG_ERRORS: LegErrors = { read: 0, write: 0, flush: 0, resync: 0 };
 
@@ -88,6 +92,8 @@ export type DeviceReason =
     }
   /** The snapshot store cannot be opened, and no write may bypass it. */
   | { readonly code: 'snapshot-store-unusable'; readonly failure: SnapshotFailure }
+  /** The device is starting, and its snapshots are not known yet. */
+  | { readonly code: 'snapshot-store-loading' }
   /** A rollback has failed, so the device holds a mixture of two states. */
   | { readonly code: 'rollback-unfinished' }
   | { readonly code: 'start-failed'; readonly error: ErrorInfo }

@@ -92,6 +92,11 @@ export interface ClientPolicy {
    * clients that did not send WRITER.
    */
   isReserved?(target: NegotiableExport): boolean;
+  /**
+   * Returns true if options that concern the export must wait, because its device is starting. The
+   * empty name stands for both the default export and the list of exports.
+   */
+  isStarting?(exportName: string): boolean;
 }
 
 /**

@@ -116,6 +116,11 @@ export class ServerHandshake<E extends NegotiableExport> {
   selectedExport: E | undefined;
   /** In CLOSED, the reason to log. Empty if the client ended the handshake with ABORT. */
   failure = '';
+  /**
+   * The export for which the current option is waiting (`ClientPolicy.isStarting`). The caller
+   * continues the handshake by calling `consume` again, with or without new bytes.
+   */
+  awaitedExport: string | undefined;
 
   private negotiatedOptions: NegotiatedOptions = DEFAULT_NEGOTIATED;
   private policy: ClientPolicy;
@@ -188,8 +193,9 @@ export class ServerHandshake<E extends NegotiableExport> {
 
   /**
    * Parses the received bytes [start, end), which may be split at any point, and returns the number
-   * of bytes consumed. Bytes remain unconsumed in three cases:
+   * of bytes consumed. Bytes remain unconsumed in four cases:
    *
+   * - An option is waiting for `awaitedExport`.
    * - The state has become TRANSMISSION. The remaining bytes are the client's first requests.
    * - The state has become TLS. The remaining bytes arrived before encryption and must not be
    *   trusted.
@@ -199,9 +205,10 @@ export class ServerHandshake<E extends NegotiableExport> {
    */
   consume(bytes: Uint8Array, start: number, end: number): number {
     let at = start;
+    if (this.awaitedExport !== undefined) this.step();
     while (at < end && this.currentState !== 'TRANSMISSION' && this.currentState !== 'TLS') {
       if (this.currentState === 'CLOSED') return end - start;
-      if (this.sink.isFull === true) break;
+      if (this.sink.isFull === true || this.awaitedExport !== undefined) break;
       const count = Math.min(this.expectedBytes - this.receivedBytes, end - at);
       if (this.currentState !== 'SKIP') {
         this.buffer.set(bytes.subarray(at, at + count), this.receivedBytes);
@@ -227,6 +234,8 @@ export class ServerHandshake<E extends NegotiableExport> {
           this.onOption();
           break;
         case 'DATA':
+          this.awaitedExport = this.findStartingExport();
+          if (this.awaitedExport !== undefined) return;
           this.onData();
           break;
         case 'SKIP':
@@ -238,6 +247,25 @@ export class ServerHandshake<E extends NegotiableExport> {
           return;
       }
     }
+  }
+
+  /** Returns the name of the export that the buffered option concerns, if that export is starting. */
+  private findStartingExport(): string | undefined {
+    if (this.policy.isStarting === undefined) return undefined;
+    const name = this.parseExportName();
+    return name !== undefined && this.policy.isStarting(name) ? name : undefined;
+  }
+
+  /** Returns the export name in the buffered option, '' for LIST, or undefined if there is none. */
+  private parseExportName(): string | undefined {
+    const { option, buffer, expectedBytes } = this;
+    if (option === OPTION.LIST) return '';
+    if (option === OPTION.EXPORT_NAME) return decodeUtf8(buffer, 0, expectedBytes);
+    const isInfo = option === OPTION.INFO || option === OPTION.GO;
+    if (!isInfo && option !== OPTION.LIST_META_CONTEXT && option !== OPTION.SET_META_CONTEXT)
+      return undefined;
+    const request = (isInfo ? parseInfoRequest : parseContextRequest)(buffer, expectedBytes);
+    return typeof request === 'string' ? undefined : request.exportName;
   }
 
   private transition(next: HandshakeState, expectedBytes: number): void {

@@ -120,10 +120,16 @@ export class Attachments {
   }
 
   /**
-   * Schedules the replacement of all dead connections. Call this after the devices have started.
+   * Schedules the replacement of all dead connections, each as soon as its device has started.
+   * @param findDelay returns a promise while the export is starting, and otherwise undefined
    */
-  reconnectAll(): void {
-    for (const reconnector of this.reconnectors.values()) reconnector.scheduleReconnect();
+  reconnectAll(findDelay?: (exportName: string) => Promise<void> | undefined): void {
+    const schedule = (reconnector: Reconnector): void => {
+      const delay = findDelay?.(reconnector.attached.name);
+      if (delay === undefined) reconnector.scheduleReconnect();
+      else void delay.then(() => schedule(reconnector));
+    };
+    for (const reconnector of this.reconnectors.values()) schedule(reconnector);
   }
 
   /**

@@ -34,6 +34,7 @@ import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { DeviceManager } from '../devices/manager.ts';
 import type { DeviceRequest } from '../devices/create/spec.ts';
 import type { StatsHistory } from '../monitoring/stats-history.ts';
+import { selectAwaitedDevices, type DeviceReferences } from './wait-for-start.ts';
 import type { CommandHandler } from './server.ts';
 import type { DeviceContext } from '../devices/context.ts';
 import type { GivenOptions } from '../../core/control/options.ts';
@@ -288,13 +289,18 @@ const COMMANDS: Commands = {
     manager.eventsSince(after ?? 0, name, waitMs ?? 0, signal),
 };
 
-/** Returns the handler that validates the arguments of a request, passes it through the gate and runs it. */
+/**
+ * Returns the handler that validates the arguments of a request, waits for the starting devices that
+ * the command needs, passes the command through the gate and runs it.
+ */
 export function createCommandHandler(context: CommandContext): CommandHandler {
   return async ({ command, args }, signal) => {
     // TypeScript cannot correlate the command name with its argument and result types, so a cast is
     // needed.
     const run = COMMANDS[command] as (...all: unknown[]) => unknown;
     const parsed = parseArgs(command, args);
+    const isAwaited = selectAwaitedDevices(command, parsed as DeviceReferences);
+    await context.manager.starting.waitFor(isAwaited, signal);
     checkCommand(context.manager.gate, command, parsed);
     return run(parsed, context, signal);
   };
@@ -317,11 +323,12 @@ async function overview(
   signal: AbortSignal,
 ): Promise<CommandResults['overview']> {
   const getDetails = async (name: string): Promise<DeviceDetails> => {
-    const [[status], { events }, lastHour, stores] = await Promise.all([
-      manager.status(name, MAP_CELLS),
+    const [status] = await manager.status(name, MAP_CELLS);
+    const [{ events }, lastHour, stores] = await Promise.all([
       manager.eventsSince(0, name, 0, signal),
       history.getReport(name).catch(() => null),
-      manager.snapshots.list(name).catch(() => null),
+      // Listing the snapshots would wait until the store has been loaded.
+      status?.state === 'starting' ? null : manager.snapshots.list(name).catch(() => null),
     ]);
     const map = status?.regionMap ?? null;
     const checkpoints = stores === null ? null : (stores.devices[0]?.checkpoints ?? []);

@@ -8,6 +8,7 @@ import { ControlError } from '../../core/control/error.ts';
 import type { WaitReport } from '../../core/control/status.ts';
 import type { Device } from './device.ts';
 import { FailedDevice } from './failed-device.ts';
+import type { StartingDevice } from './starting.ts';
 import { mayAppearLate } from './assemble/late-legs.ts';
 
 /**
@@ -89,7 +90,7 @@ export interface WaitCondition {
  *   NBD export, and the wait continues.
  */
 export async function waitForDevice(
-  find: () => Device | FailedDevice,
+  find: () => Device | FailedDevice | StartingDevice,
   { isStarted = false, eventNr, timeoutMs }: WaitCondition,
   notifier: ChangeNotifier,
   signal: AbortSignal,
@@ -101,7 +102,8 @@ export async function waitForDevice(
     const { state, eventNr: currentEventNr } = await entry.status(null, 0);
     const isFailed = entry instanceof FailedDevice;
     const isSatisfied = eventNr === undefined ? state === 'in-sync' : currentEventNr > eventNr;
-    if (isStarted ? !isFailed : isSatisfied) return { name, state, eventNr: currentEventNr };
+    if (isStarted ? !isFailed && state !== 'starting' : isSatisfied)
+      return { name, state, eventNr: currentEventNr };
     // End the wait with an error if the device has failed, unless the caller waits only for the
     // start and a leg is an NBD export or another device of this daemon (`dm:NAME`). The daemon
     // keeps retrying such a device, so the start can still succeed.

@@ -98,38 +98,9 @@ export class FailedDevice {
     this.reasonWithHint = describeDeviceReason(this.cause, name);
   }
 
-  private get sizeBytes(): number | null {
-    const { record } = this;
-    return record && sectorsToBytes(getImageSectors(record.spec.sectors, record.mirror));
-  }
-
   status(): DeviceStatus {
-    const options = withDefaults(this.record?.options ?? {});
-    return {
-      name: this.name,
-      sizeBytes: this.sizeBytes,
-      target: this.record && [...new Set(listTargetTypes(this.record.spec))].join('+'),
-      state: 'failed',
-      onPeerLoss: options.onPeerLoss,
-      options,
-      waitsFor: [],
-      uri: null,
-      connections: 0,
-      attached: [],
-      mounts: [],
-      eventNr: this.eventNr,
-      regions: null,
-      bitmap: null,
-      resync: null,
-      scrub: null,
-      checksumCoverage: null,
-      snapshots: null,
-      transfers: [],
-      regionMap: null,
-      legs: this.record?.mirror?.legs.map((leg, i) => toLegStatus(leg, i, this.missingLegs)) ?? [],
-      reason: this.reasonWithHint,
-      cause: this.cause,
-    };
+    const recorded = getRecordedStatus(this.name, this.record, this.missingLegs);
+    return { ...recorded, state: 'failed', reason: this.reasonWithHint, cause: this.cause };
   }
 
   info(): DeviceInfo {
@@ -142,7 +113,7 @@ export class FailedDevice {
       openCount: 0,
       eventNr: this.eventNr,
       targets: this.record === null ? 0 : listTargetTypes(this.record.spec).length,
-      sizeBytes: this.sizeBytes,
+      sizeBytes: this.record && getRecordedSizeBytes(this.record),
       uri: null,
       source: this.source,
       restart: this.record && describeRestart(this.record),
@@ -171,6 +142,41 @@ export class FailedDevice {
   statusLines(): readonly string[] {
     return [];
   }
+}
+
+/** Returns the part of the status that the record alone provides, for a device that is not running. */
+export function getRecordedStatus(
+  name: string,
+  record: DeviceRecord | null,
+  missingLegs: MissingLegs = new Map(),
+): Omit<DeviceStatus, 'state' | 'reason' | 'cause'> {
+  const options = withDefaults(record?.options ?? {});
+  return {
+    name,
+    sizeBytes: record && getRecordedSizeBytes(record),
+    target: record && [...new Set(listTargetTypes(record.spec))].join('+'),
+    onPeerLoss: options.onPeerLoss,
+    options,
+    waitsFor: [],
+    uri: null,
+    connections: 0,
+    attached: [],
+    mounts: [],
+    eventNr: 0,
+    regions: null,
+    bitmap: null,
+    resync: null,
+    scrub: null,
+    checksumCoverage: null,
+    snapshots: null,
+    transfers: [],
+    regionMap: null,
+    legs: record?.mirror?.legs.map((leg, i) => toLegStatus(leg, i, missingLegs)) ?? [],
+  };
+}
+
+function getRecordedSizeBytes({ spec, mirror }: DeviceRecord): number {
+  return sectorsToBytes(getImageSectors(spec.sectors, mirror));
 }
 
 /**

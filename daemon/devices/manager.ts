@@ -52,6 +52,7 @@ import { listPairs } from './pairs.ts';
 import { SnapshotCommands, waitForStore } from './snapshots/commands.ts';
 import { formatStore, hasStoreSpace } from './snapshots/store.ts';
 import { checkModifiable, type GateHost } from './gate.ts';
+import { StartingDevices } from './starting.ts';
 import { NameLock } from './name-lock.ts';
 import { checkNoSuspendedLower, checkRestartable, type DataThread } from '../legs/stack.ts';
 import type { DeviceContext } from './context.ts';
@@ -98,6 +99,7 @@ export class DeviceManager {
     getRunning: (name) => this.devices.getRunning(name),
     isLocked: (name) => this.nameLock.has(name),
   };
+  readonly starting = new StartingDevices(() => this.notifier.notify());
   readonly closing: ClosingDevices;
   readonly snapshots: SnapshotCommands;
   readonly transfers: TransferLog;
@@ -213,7 +215,10 @@ export class DeviceManager {
   /** Lists a device that has just started, and waits until its snapshots are exported. */
   private async addRunning(device: Device): Promise<void> {
     this.devices.set(device.name, device);
-    if (hasStoreSpace(device)) await waitForStore(device);
+    if (!hasStoreSpace(device)) return;
+    const loaded = device.runner.call('snapshot-wait', null).catch(() => null);
+    this.starting.onStoreLoading(device.name, loaded);
+    await waitForStore(device);
   }
 
   /**
@@ -546,12 +551,12 @@ export class DeviceManager {
   }
 
   has(name: string): boolean {
-    return this.devices.has(name);
+    return this.devices.has(name) || this.starting.get(name) !== undefined;
   }
 
   /** Returns true if no device has this name and no operation on the name is in progress. */
   isNameFree(name: string): boolean {
-    return !this.devices.has(name) && !this.nameLock.has(name);
+    return !this.has(name) && !this.nameLock.has(name);
   }
 
   /**
@@ -567,11 +572,19 @@ export class DeviceManager {
    * Returns the status of one device or of all. `cells` is the number of cells in the region map,
    * which summarizes the sync state of each part of a mirror, or 0 for no map.
    */
-  status(name?: string, cells = 0): Promise<readonly DeviceStatus[]> {
-    return this.devices.query(name, async (entry) => {
+  async status(name?: string, cells = 0): Promise<readonly DeviceStatus[]> {
+    const starting =
+      name === undefined ? this.starting.list() : [this.starting.get(name) ?? []].flat();
+    const unlisted = starting
+      .filter((one) => !this.devices.has(one.name))
+      .map((one) => one.status());
+    if (name !== undefined && unlisted.length > 0) return unlisted;
+    const listed = await this.devices.query(name, async (entry) => {
       const status = await entry.status(this.options.getUri(entry.name), cells);
-      return { ...status, transfers: this.transfers.getStatus(status) };
+      const state = this.starting.get(entry.name) === undefined ? status.state : 'starting';
+      return { ...status, state, transfers: this.transfers.getStatus(status) };
     });
+    return [...listed, ...unlisted].sort((a, b) => (a.name < b.name ? -1 : 1));
   }
 
   info(name?: string): Promise<readonly DeviceInfo[]> {
@@ -734,7 +747,8 @@ export class DeviceManager {
    *   code `timeout`; with code `io` if the device has failed
    */
   wait(name: string, condition: WaitCondition, signal: AbortSignal): Promise<WaitReport> {
-    return waitForDevice(() => this.devices.getOrThrow(name), condition, this.notifier, signal);
+    const find = () => this.starting.get(name) ?? this.devices.getOrThrow(name);
+    return waitForDevice(find, condition, this.notifier, signal);
   }
 
   /**

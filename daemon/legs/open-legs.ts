@@ -39,6 +39,7 @@ import { pathMayExist, openLeg } from './open-leg.ts';
 import type { LegDevice, LegHandle, OpenLegOptions } from './open-leg.ts';
 import { addOpenHint, classifyOpenFailure, isDispensable } from './open-purpose.ts';
 import type { OpenPurpose, RequireAll } from './open-purpose.ts';
+import { LegTimeouts } from './timeouts.ts';
 import { createWriter, releaseLegs } from './writer.ts';
 import { isUnconfirmedKey, type LegKey } from '../state/leg-keys.ts';
 
@@ -63,6 +64,8 @@ export interface OpenLegsOptions {
   readonly readOnly: boolean;
   /** The entries of the `cache` option. */
   readonly cache: readonly string[];
+  /** Limits the time to open a local leg. If omitted, the default leg timeout applies. */
+  readonly timeouts?: LegTimeouts;
   readonly blockBytes?: number | undefined;
   /** Marks one of the paths as a dirty log device instead of a leg. */
   readonly dirtyLog?: DirtyLogFile | undefined;
@@ -122,12 +125,16 @@ export class OpenLegs {
   /** The event loop of the control thread, which opened the legs. */
   readonly loop: Loop;
   readonly isReadOnly: boolean;
+  readonly timeouts: LegTimeouts;
   private readonly options: OpenLegsOptions;
+  /** True during `readWithTimeouts`. */
+  private areReadsTimed = false;
   private readonly legs = new Map<string, Leg>();
 
   private constructor(options: OpenLegsOptions) {
     this.options = options;
     this.loop = options.loop;
+    this.timeouts = options.timeouts ?? new LegTimeouts();
     this.isReadOnly = options.readOnly;
     this.blockBytes = options.blockBytes;
     this.writer = options.writer ?? createWriter();
@@ -215,7 +222,9 @@ export class OpenLegs {
    */
   getBlockDevice(path: string): BlockDevice | undefined {
     const open = this.legs.get(path)?.open;
-    if (!(open instanceof StackedLeg)) return open;
+    if (open === undefined || open instanceof RemoteLeg) return open;
+    if (!(open instanceof StackedLeg))
+      return this.areReadsTimed ? this.timeouts.guard(path, open) : open;
     const { runner } = open.lower;
     const below = runner.getLowerInfo();
     const send = (command: BlockCommand): Promise<BlockResult> => runner.call('block', command);
@@ -266,6 +275,33 @@ export class OpenLegs {
     for (const { lower } of this.stacked.values()) lower.holder = upper;
   }
 
+  /**
+   * Returns the result of `read`, which reads metadata through `getBlockDevice`. If a local leg times
+   * out, the leg becomes missing and `read` runs again, so that no result rests on a leg that was read
+   * only in part. The leg stays locked until its abandoned requests have completed.
+   * @throws ControlError with code `io` if the dirty log device times out; any error of `read`
+   */
+  async readWithTimeouts<T>(read: () => Promise<T>): Promise<T> {
+    for (;;) {
+      this.areReadsTimed = true;
+      const result = read();
+      await Promise.allSettled([result]);
+      this.areReadsTimed = false;
+      const hung = [...this.devices].flatMap(([path, device]) => {
+        const error = this.timeouts.findError(path);
+        return error === undefined ? [] : [{ path, device, error }];
+      });
+      if (hung.length === 0) return result;
+      for (const { path, device, error } of hung) {
+        Object.assign(this.getLeg(path), { open: undefined, missing: { reason: error.message } });
+        void this.timeouts.waitForIdle(path).then(() => device.close());
+      }
+      const log = hung.find(({ path }) => path === this.options.dirtyLog?.path);
+      if (log !== undefined) throw openErrorToControlError(log.error, 'log');
+      await this.closeStateFile();
+    }
+  }
+
   /** Reads the size of each device again, because a file or export may have grown. */
   async refreshSizes(): Promise<void> {
     for (const device of this.devices.values()) await device.refreshSize();
@@ -303,6 +339,7 @@ export class OpenLegs {
       const reason = 'still has requests in flight. Try again when they have completed';
       throw new ControlError('busy', `leg ${path} was removed, but ${reason}`);
     }
+    this.timeouts.reset(path);
     await this.openOrSkip(path, purpose, { ...known, readOnly: false });
   }
 
@@ -527,15 +564,17 @@ export class OpenLegs {
   /** Opens a file, block device or remote leg, and fills in its record. */
   private async openDevice(path: string, overrides: Partial<OpenLegOptions>): Promise<void> {
     const leg = this.getLeg(path);
-    const existed = isLegUri(path) || pathMayExist(path);
+    const existed =
+      isLegUri(path) || (await this.timeouts.run(path, async () => pathMayExist(path)));
     const { loop, clock, log, readOnly } = this.options;
     const cache = resolveCacheMode(this.options.cache, path);
     const defaults = { loop, clock, log, readOnly, cache, createBytes: null };
     leg.isCreated = false;
-    const device = await openLeg(path, { ...defaults, ...overrides });
+    const open = (): Promise<LegDevice> => openLeg(path, { ...defaults, ...overrides });
+    const device = await this.timeouts.run(path, open, (late) => late.abandon());
     this.register(path, device);
     // The key is empty if it cannot be read, because fstat can fail on a dead filesystem.
-    leg.key = await readPersistentKey(device).catch(() => '');
+    leg.key = await this.timeouts.run(path, () => readPersistentKey(device)).catch(() => '');
     if (overrides.writer?.intent === 'claim' && this.getOwner(path) !== undefined)
       leg.claim ??= 'held';
     // Another process may have created the file first, so it is new only if it has no blocks.

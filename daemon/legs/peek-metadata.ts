@@ -4,10 +4,12 @@ import type { LegMetadata } from '../../core/mirror/format/superblock.ts';
 import { openFileDevice } from '../fsio/open-file.ts';
 import { describeError } from '../os/system-error.ts';
 import { readLegsMetadata } from './metadata.ts';
+import { LegTimeouts } from './timeouts.ts';
 
 /**
  * Returns the metadata at the end of `path` without taking a lock, so that the leg may be in use by
- * another program. A path that cannot be opened yields `invalid`.
+ * another program. A path that cannot be opened, or exceeds the default leg timeout,
+ * yields `invalid`.
  * @param knownSectors the size of the leg when its metadata was written, in case it has grown since
  */
 export async function peekMetadata(
@@ -15,7 +17,7 @@ export async function peekMetadata(
   loop: Loop,
   knownSectors: number | undefined,
 ): Promise<LegMetadata> {
-  try {
+  const peek = async (): Promise<LegMetadata> => {
     const device = await openFileDevice(path, { loop, readOnly: true, exclusive: false });
     try {
       const [found] = await readLegsMetadata([{ device, knownSectors }]);
@@ -23,6 +25,9 @@ export async function peekMetadata(
     } finally {
       await device.close();
     }
+  };
+  try {
+    return await new LegTimeouts().run(path, peek);
   } catch (error) {
     return { kind: 'invalid', reason: describeError(error) };
   }

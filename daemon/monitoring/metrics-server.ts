@@ -101,10 +101,8 @@ export class MetricsServer {
       return new MetricsServer(servers);
     } catch (error) {
       const code = getErrorCode(error) === 'EADDRINUSE' ? 'address-in-use' : 'io';
-      throw new ControlError(
-        code,
-        `cannot serve metrics on ${formatHost(host)}:${port}: ${describeError(error)}`,
-      );
+      const message = `cannot serve metrics on ${formatHost(host)}:${port}: ${describeError(error)}`;
+      throw Object.assign(new ControlError(code, message), { cause: error });
     }
   }
 

@@ -132,7 +132,8 @@ function toListenError(address: ListenAddress, error: unknown): ControlError {
   const which = address.kind !== 'tcp' || at === undefined || at === address.host ? '' : ` (${at})`;
   const where = formatAddress(address) + which;
   const code = getErrorCode(error) === 'EADDRINUSE' ? 'address-in-use' : 'io';
-  return new ControlError(code, `cannot listen on ${where}: ${describeError(error)}`);
+  const message = `cannot listen on ${where}: ${describeError(error)}`;
+  return Object.assign(new ControlError(code, message), { cause: error });
 }
 
 function formatPeer(socket: Socket): string {

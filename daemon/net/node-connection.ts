@@ -74,6 +74,8 @@ export interface ConnectionContext {
   getLimits(): ServerLimits;
   /** Returns the TLS mode and access checks for the client's handshake. */
   rulesFor(client: ClientIdentity, peer: string): ClientPolicy;
+  /** See `NbdServerOptions.findExportDelay`. */
+  findExportDelay(exportName: string): Promise<void> | undefined;
   /** Performs the server side of TLS. If undefined, the server does not offer TLS. */
   readonly tls: TlsTerminator | undefined;
   /**
@@ -118,7 +120,9 @@ export class NodeConnection implements SessionStream, ByteSink {
    */
   private tlsAttempt: TlsAttempt | undefined;
   private readonly context: ConnectionContext;
-  private readonly handshakeTimer: NodeJS.Timeout;
+  private handshakeTimer: NodeJS.Timeout;
+  /** True while the handshake waits for a device that is starting. */
+  private isAwaitingExport = false;
   private handshake: ServerHandshake<ServedExport> | undefined;
   private session: Session | undefined;
   /** The export to whose thread the socket is being, or has been, handed off. */
@@ -162,12 +166,16 @@ export class NodeConnection implements SessionStream, ByteSink {
     this.closed = new Promise((resolve) => {
       this.resolveClosed = resolve;
     });
-    const { handshakeTimeoutMs } = context.getLimits();
-    this.handshakeTimer = setTimeout(() => {
-      this.drop(`the client did not select an export within ${String(handshakeTimeoutMs)} ms`);
-    }, handshakeTimeoutMs);
+    this.handshakeTimer = this.startHandshakeTimer();
     this.handshake = new ServerHandshake(context.exports, this, context.rulesFor(identity, peer));
     this.attachStreams();
+  }
+
+  private startHandshakeTimer(): NodeJS.Timeout {
+    const { handshakeTimeoutMs } = this.context.getLimits();
+    return setTimeout(() => {
+      this.drop(`the client did not select an export within ${String(handshakeTimeoutMs)} ms`);
+    }, handshakeTimeoutMs);
   }
 
   /**
@@ -406,7 +414,8 @@ export class NodeConnection implements SessionStream, ByteSink {
         this.input.pause();
         // Resume the handshake after its replies have reached the kernel and other connections have
         // had a turn.
-        if (session === undefined) this.output.write('', () => setImmediate(this.resumeIntake));
+        if (session === undefined && !this.isAwaitingExport)
+          this.output.write('', () => setImmediate(this.resumeIntake));
         return;
       }
       offset += consumed;
@@ -461,8 +470,11 @@ export class NodeConnection implements SessionStream, ByteSink {
   private advanceHandshake(chunk: Buffer, offset: number): number {
     const handshake = this.handshake;
     assert(handshake !== undefined, 'a connection with neither handshake nor session');
+    if (this.isAwaitingExport) return 0;
     const consumed = handshake.consume(chunk, offset, chunk.length);
-    if (handshake.state === 'TRANSMISSION') {
+    if (handshake.awaitedExport !== undefined) {
+      void this.awaitExport(handshake.awaitedExport);
+    } else if (handshake.state === 'TRANSMISSION') {
       assert(handshake.selectedExport !== undefined, 'transmission without an export');
       clearTimeout(this.handshakeTimer);
       this.handshake = undefined;
@@ -495,6 +507,23 @@ export class NodeConnection implements SessionStream, ByteSink {
       else this.reject(handshake.failure);
     }
     return consumed;
+  }
+
+  /**
+   * Continues the handshake once the export's device has started. The delay is not the client's
+   * fault, so the handshake timeout begins again afterward.
+   */
+  private async awaitExport(name: string): Promise<void> {
+    this.isAwaitingExport = true;
+    clearTimeout(this.handshakeTimer);
+    await this.context.findExportDelay(name);
+    this.isAwaitingExport = false;
+    if (this.isCloseRequested) return;
+    this.handshakeTimer = this.startHandshakeTimer();
+    const rest = this.unconsumed?.subarray(this.unconsumedOffset) ?? Buffer.alloc(0);
+    this.unconsumed = undefined;
+    this.input.resume();
+    this.consumeChunk(rest, this.negotiate(rest, 0));
   }
 
   /** Returns the negotiated options, extended by the configured per-connection memory limit. */

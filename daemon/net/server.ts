@@ -72,6 +72,11 @@ export interface NbdServerOptions {
    * currently disconnected. No mirror can take over such an export.
    */
   readonly getAttachedPath?: (name: string) => string | undefined;
+  /**
+   * Returns a promise for which clients of the export must wait because its device is starting, or
+   * undefined. The empty name stands for the default export and the list of exports.
+   */
+  readonly findExportDelay?: (exportName: string) => Promise<void> | undefined;
 }
 
 const DEFAULTS = {
@@ -160,6 +165,7 @@ export class NbdServer {
       handshakeLog: new RateLimitedLog(log),
       getLimits: () => this.limits,
       rulesFor: (client, peer) => this.rulesFor(client, peer),
+      findExportDelay: (name) => options.findExportDelay?.(name),
       tls: options.tls,
       onConnectionClosed: (connection) => {
         this.connections.delete(connection);
@@ -204,6 +210,7 @@ export class NbdServer {
       authorizeWriter: ({ name }, writer, mayWrite) =>
         this.owners.admitWriter(name, writer, mayWrite, client),
       isReserved: ({ name }) => this.owners.isReserved(name),
+      isStarting: (name) => this.context.findExportDelay(name) !== undefined,
     };
   }
 
@@ -223,6 +230,8 @@ export class NbdServer {
       this.accept(socket, socket, peer, identifyClient(socket));
     });
     this.listeners.push(listener);
+    // The shutdown may have begun during the lookup of a host name.
+    if (this.isClosed) listener.close();
     const on = formatAddress(listener.address);
     const socket = address.kind === 'fd' ? address.name : undefined;
     this.options.log.info({ address: on, ...(socket !== undefined && { socket }) }, 'listening');
@@ -310,6 +319,10 @@ export class NbdServer {
   async serveStdio(): Promise<void> {
     const { input, output } = openStdioStreams();
     await this.serve(input, output, 'stdio');
+  }
+
+  private get isClosed(): boolean {
+    return this.closed !== undefined;
   }
 
   /** The arena memory in use by all connections of this thread. */

@@ -1,6 +1,6 @@
 /**
  * Reserves file descriptors while the daemon starts its devices. If the devices used up the
- * descriptor limit, the daemon could not open its sockets or accept a command to remove a device.
+ * descriptor limit, the daemon could not accept a command to remove a device.
  */
 import { closeSync, openSync } from 'node:fs';
 
@@ -11,12 +11,11 @@ import { closeSync, openSync } from 'node:fs';
 const CONTROL_FDS = 2;
 
 /**
- * Runs `work` while holding `sockets` + `CONTROL_FDS` descriptors, and frees those descriptors
- * afterward. `sockets` is the number of sockets that the daemon will open later. If fewer
+ * Runs `work` while holding `CONTROL_FDS` descriptors, and frees those descriptors afterward. If fewer
  * descriptors are available, `work` runs anyway.
  */
-export async function withReservedFds(sockets: number, work: () => Promise<void>): Promise<void> {
-  const reserved = reserveFds(sockets + CONTROL_FDS);
+export async function withReservedFds(work: () => Promise<void>): Promise<void> {
+  const reserved = reserveFds(CONTROL_FDS);
   try {
     await work();
   } finally {
@@ -30,8 +29,7 @@ function reserveFds(count: number): readonly number[] {
   try {
     while (fds.length < count) fds.push(openSync('/dev/null', 'r'));
   } catch {
-    // If an open fails, continue with the descriptors reserved so far. Opening the sockets will
-    // report the error if descriptors are still short then.
+    // If an open fails, continue with the descriptors reserved so far.
   }
   return fds;
 }

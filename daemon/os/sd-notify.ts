@@ -4,11 +4,6 @@
  */
 import { AF, SOCK, systemCalls, encodeSockaddrUn } from './syscalls.ts';
 
-/**
- * The time allowed for starting each device. Equals systemd's default timeout for starting a whole
- * service.
- */
-const DEVICE_START_TIMEOUT_US = 90_000_000;
 /** Equals TimeoutStopSec in dmiod.service. */
 const STOP_TIMEOUT_US = 30_000_000;
 
@@ -18,9 +13,7 @@ export interface SystemdNotifier {
    * nothing.
    */
   readonly isConnected: boolean;
-  /** Reports that a device is starting, and extends the startup timeout. */
-  starting(device: string): void;
-  /** Reports that the daemon is ready and its devices are serving I/O. */
+  /** Reports that the daemon accepts commands and NBD clients. */
   ready(): void;
   /** Sets the line that `systemctl status` shows. */
   status(text: string): void;
@@ -35,7 +28,6 @@ export interface SystemdNotifier {
 const NOOP_NOTIFIER: SystemdNotifier = {
   isConnected: false,
   status: () => undefined,
-  starting: () => undefined,
   ready: () => undefined,
   reloading: () => undefined,
   stopping: () => undefined,
@@ -66,8 +58,6 @@ export function openNotifier(environment: NodeJS.ProcessEnv, pid: number): Syste
   if (watchdogUs > 0) setInterval(() => send('WATCHDOG=1'), watchdogUs / 2000).unref();
   return {
     isConnected: true,
-    starting: (device) =>
-      send(`EXTEND_TIMEOUT_USEC=${DEVICE_START_TIMEOUT_US}`, `STATUS=Starting device ${device}`),
     ready: () => send('READY=1'),
     status: (text) => send(`STATUS=${text}`),
     // systemd 253 and later expect MONOTONIC_USEC with RELOADING=1.

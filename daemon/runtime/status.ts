@@ -109,6 +109,8 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
   };
   const storeError = state === 'failed' ? null : findStoreError(parts);
   if (storeError !== null) return { ...all, state: suspendedState ?? 'failed', reason: storeError };
+  if (parts.top.isLoading && suspendedState === null && state !== 'failed')
+    return { ...all, state: 'starting', reason: { code: 'snapshot-store-loading' } };
   return { ...all, state: suspendedState ?? state, reason };
 }
 

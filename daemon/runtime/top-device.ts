@@ -58,6 +58,8 @@ export class TopDevice implements BlockDevice {
   private readonly storeStart: StoreStart;
   /** The bios that wait for `release`, or null while bios pass. */
   private held: Bio[] | null;
+  /** True until the store that the device had at its start has been loaded, or has failed to load. */
+  isLoading: boolean;
   /** The callbacks that wait for the layer to be loaded or formatted, or null if neither runs. */
   private waiters: (() => void)[] | null = null;
 
@@ -67,7 +69,8 @@ export class TopDevice implements BlockDevice {
     this.mapped = mapped;
     this.options = options;
     this.storeStart = storeStart;
-    this.held = storeStart === 'none' ? null : [];
+    this.isLoading = storeStart !== 'none';
+    this.held = this.isLoading ? [] : null;
   }
 
   get sectors(): number {
@@ -150,6 +153,7 @@ export class TopDevice implements BlockDevice {
   private finishLoading(layer: SnapshotLayer | null, failure: SnapshotFailure | null): void {
     this.layer = layer;
     this.failure = failure;
+    this.isLoading = false;
     this.release();
     this.settle();
   }

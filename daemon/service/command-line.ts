@@ -3,6 +3,7 @@
  * a signal stops it. Options override the config file, which overrides the defaults.
  */
 import { resolve } from 'node:path';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { Command, CommanderError, InvalidArgumentError, Option } from 'commander';
 import { ControlError, EXIT, escapeControlChars } from '../../core/control/error.ts';
 import { VERSION } from '../../core/control/version.ts';
@@ -31,6 +32,13 @@ const DEFAULTS = {
   listen: { kind: 'unix', path: '/run/dmiod/nbd.sock' },
   logLevel: 'info',
 } as const;
+
+/**
+ * How long systemd's READY=1 waits for the devices, so that they are normally running when `systemctl
+ * start` returns. The wait is short because it delays the units of all devices, whereas a unit that
+ * needs a slow device waits in its own command or NBD connection.
+ */
+const READY_GRACE_MS = 5000;
 
 const IO_FLUSHER_MESSAGE =
   'PR_SET_IO_FLUSHER is set, so attaching devices on this host is safe under memory pressure';
@@ -220,12 +228,15 @@ async function run(options: Options): Promise<number> {
   exitOnUncaughtException(log);
   const settings = resolveSettings(options, config);
   linkAttachState(process.env['RUNTIME_DIRECTORY'], settings.stateDir, log);
-  const daemon = await Daemon.start(settings, log, (device) => notifier.starting(device));
+  const daemon = await Daemon.start(settings, log);
   log.info({ isFlusher }, isFlusher ? IO_FLUSHER_MESSAGE : NO_IO_FLUSHER_MESSAGE);
   const running = new AbortController();
   if (notifier.isConnected)
     void reportHealth(daemon.manager, (text) => notifier.status(text), log, running.signal);
-  notifier.ready();
+  const grace = sleep(READY_GRACE_MS, undefined, { ref: false });
+  void Promise.race([daemon.started, grace]).then(() => {
+    if (!running.signal.aborted) notifier.ready();
+  });
   const reload = async (): Promise<void> => {
     notifier.reloading();
     try {

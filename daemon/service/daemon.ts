@@ -64,7 +64,8 @@ import { describeError } from '../os/system-error.ts';
 import { isUnconfirmedKey } from '../state/leg-keys.ts';
 import { withChangeTimeout } from '../devices/close.ts';
 import { findOwnClients } from '../devices/assemble/own-exports.ts';
-import { startConcurrently } from '../devices/assemble/start-order.ts';
+import { listenWhenAvailable } from '../net/late-address.ts';
+import { sortByStacking, startConcurrently } from '../devices/assemble/start-order.ts';
 
 /** The time that in-flight NBD requests get to complete at shutdown. */
 const DRAIN_MS = 5000;
@@ -95,6 +96,9 @@ export interface DaemonSettings {
   readonly initialDevice: DeviceRequest | null;
 }
 
+/** The devices to start, each with its record if it has one. */
+type KnownDevices = ReadonlyMap<string, LoadedRecord | undefined>;
+
 /** A running daemon. Create one with `Daemon.start`. */
 export class Daemon {
   readonly manager: DeviceManager;
@@ -114,7 +118,11 @@ export class Daemon {
   readonly addresses: ListenAddress[] = [];
   private readonly controlServers: ControlServer[] = [];
   private metrics: MetricsServer | null = null;
+  /** Resolves when the first attempt to start each device has succeeded or failed. */
+  started: Promise<void> = Promise.resolve();
   private stopping: Promise<void> | undefined;
+  /** Aborted when the shutdown begins. */
+  private readonly running = new AbortController();
 
   private constructor(
     settings: DaemonSettings,
@@ -142,6 +150,7 @@ export class Daemon {
       ...(this.tls !== undefined && { tls: this.tls }),
       limits,
       ownerStore: store?.owners,
+      findExportDelay: (name) => this.manager.starting.findExportDelay(name),
       getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
     });
     this.manager = new DeviceManager({
@@ -178,21 +187,15 @@ export class Daemon {
   }
 
   /**
-   * Locks the state directory, starts the devices, reconnects the /dev/nbdN devices that an earlier
-   * daemon left attached, and opens the listeners. The control socket opens last, so that a
-   * successful connection proves that the daemon is serving.
+   * Locks the state directory, lists the devices as starting, and opens the listeners and then the
+   * control socket. The devices start in the background (see `started`). Each /dev/nbdN that an earlier
+   * daemon left attached is reconnected as soon as its device is running.
    *
-   * A device from the config file or the state directory that cannot start is listed as failed, and
-   * startup continues. Any other error, including a failure to create `initialDevice`, stops
-   * everything that has started and is thrown.
-   * @param onDeviceStarting receives the name of the device that startup is waiting for
+   * A device from the config file or the state directory that cannot start is listed as failed. Any
+   * other error, including a failure to create `initialDevice`, stops the daemon and is thrown.
    * @throws ControlError
    */
-  static async start(
-    settings: DaemonSettings,
-    log: DaemonLog,
-    onDeviceStarting: (device: string) => void = () => undefined,
-  ): Promise<Daemon> {
+  static async start(settings: DaemonSettings, log: DaemonLog): Promise<Daemon> {
     const { control, stateDir } = settings;
     const engine = await selectEngine(settings.engine);
     if (control !== null) await removeStaleSocket(control, 'control socket');
@@ -201,13 +204,14 @@ export class Daemon {
     const daemon = new Daemon(settings, store, engine.name, log);
     try {
       daemon.attachments.loadState();
-      // Reserve descriptors for the control socket and the listeners. A host name may resolve to
-      // two addresses.
-      const sockets = 1 + 2 * (settings.listen.length + (settings.metrics === null ? 0 : 1));
-      await withReservedFds(sockets, () => daemon.startDevices(settings.listen, onDeviceStarting));
-      daemon.attachments.reconnectAll();
+      const devices = await daemon.listKnownDevices();
+      daemon.markStarting(devices);
       await daemon.startServing(settings);
       log.info(engine.fields, engine.message);
+      daemon.attachments.reconnectAll((name) => daemon.manager.starting.findExportDelay(name));
+      daemon.started = withReservedFds(() => daemon.startDevices(devices)).then(() => {
+        if (daemon.stopping === undefined) log.info({}, 'ready');
+      });
       return daemon;
     } catch (error) {
       await daemon.stop();
@@ -230,9 +234,10 @@ export class Daemon {
   /**
    * Applies a changed config file: starts new devices, stops removed ones that are not in use, and
    * updates access rules, certificates and limits. Other changes to an existing device are
-   * not applied and cause a warning. Does nothing once shutdown has begun.
+   * not applied and cause a warning. Waits for `started`, and does nothing once shutdown has begun.
    */
   async reload(config: Config): Promise<void> {
+    await this.started;
     if (this.stopping !== undefined) return;
     const { log } = this;
     const before = this.devices;
@@ -248,17 +253,10 @@ export class Daemon {
         );
     }
     this.reloadNetwork(config);
-    const getLegs = (name: string): readonly string[] => {
-      const device = config.device[name];
-      return device === undefined ? [] : listSpecPaths(device);
-    };
-    await startConcurrently(Object.keys(config.device), getLegs, async (name) => {
-      const device = config.device[name];
-      const isWanted = device !== undefined && this.manager.isNameFree(name);
-      if (this.stopping !== undefined || !isWanted) return;
-      await this.startConfigured(name, device, this.store?.find(name));
-      this.lateLegs.watch(name, getLegs(name));
-    });
+    const added = Object.keys(config.device).filter((name) => this.manager.isNameFree(name));
+    const devices = new Map(added.map((name) => [name, this.store?.find(name)]));
+    this.markStarting(devices);
+    await this.startDevices(devices);
     const restartOnlyKeys =
       'control, state-dir, listen, allow-plain-tcp, socket-mode, metrics, engine, auto-re-add ' +
       'and re-add-delay';
@@ -414,6 +412,7 @@ export class Daemon {
    * complete.
    */
   private async shutDown(drainMs: number): Promise<void> {
+    this.running.abort();
     this.lateLegs.stop();
     this.history.stop();
     const controlClosed = Promise.all(this.controlServers.map((server) => server.drain())).then(
@@ -435,20 +434,11 @@ export class Daemon {
   }
 
   /**
-   * Starts all devices from the state directory and the config file, and then watches for legs that
-   * appear late.
-   *
-   * Deletes the record of any device that was started with `dmio assemble --no-restart`, and skips
-   * tombstones (the records of removed mirrors). A leg that must not be opened until an operator
-   * re-adds it (state/leg-keys.ts) is not watched.
-   *
-   * Devices with a leg that this daemon itself exports start last, after the NBD listeners have
-   * been opened on the addresses `listen`.
+   * Returns the devices of the state directory and the config file. Deletes the record of any device
+   * that was started with `dmio assemble --no-restart`, and skips tombstones (the records of removed
+   * mirrors) and the records of devices that the config file no longer lists.
    */
-  private async startDevices(
-    listen: readonly ListenAddress[],
-    onDeviceStarting: (device: string) => void,
-  ): Promise<void> {
+  private async listKnownDevices(): Promise<KnownDevices> {
     const all = (this.store?.loadAll() ?? []).filter(({ name }) => !isTombstoneName(name));
     const restartable = all.filter(({ record }) => record?.restart !== false);
     for (const { name } of all.filter((entry) => !restartable.includes(entry))) {
@@ -458,65 +448,86 @@ export class Daemon {
       );
       await this.store?.removeRecord(name);
     }
-    const recordsByName = new Map(restartable.map((entry) => [entry.name, entry]));
-    const names = [...new Set([...recordsByName.keys(), ...Object.keys(this.devices)])];
-    const getLegs = (name: string): readonly string[] => {
-      const config = this.devices[name];
-      const record = recordsByName.get(name)?.record ?? null;
-      if (record !== null) return listDevicePaths(record.spec);
-      return config === undefined ? [] : listSpecPaths(config);
-    };
-    const start = (name: string): Promise<void> => this.startDevice(name, recordsByName.get(name));
-    const ownClients = findOwnClients(new Map(names.map((name) => [name, getLegs(name)])), listen);
-    const others = names.filter((name) => !ownClients.has(name));
-    await startConcurrently(others, getLegs, start, onDeviceStarting);
-    if (ownClients.size > 0) {
-      await this.listenOnAll(listen);
-      const getDependencies = (name: string): readonly string[] => ownClients.get(name) ?? [];
-      await startConcurrently([...ownClients.keys()], getDependencies, start, onDeviceStarting);
-    }
-    for (const name of names) {
-      const keys = recordsByName.get(name)?.record?.keys ?? {};
-      const legs = getLegs(name).filter((leg) => !isUnconfirmedKey(keys[leg]));
-      this.lateLegs.watch(name, legs);
-    }
-  }
-
-  /**
-   * Starts one device. A record created with `dmio` takes precedence over a config file entry of
-   * the same name. A record created from the config file is started only while the file still lists
-   * the device. If the record is unreadable, the device is listed as failed.
-   */
-  private async startDevice(name: string, stored: LoadedRecord | undefined): Promise<void> {
-    const config = this.devices[name];
-    if (stored === undefined) {
-      if (config !== undefined) await this.startConfigured(name, config, undefined);
-      return;
-    }
-    const { record, loadError } = stored;
-    if (record === null) {
-      this.manager.addFailed(name, 'create', loadError ?? 'unknown', null, true);
-    } else if (record.source === 'config') {
-      if (config !== undefined) await this.startConfigured(name, config, stored);
+    const devices = new Map<string, LoadedRecord | undefined>();
+    for (const entry of restartable) {
+      const { name, record } = entry;
+      if (record?.source !== 'config' || name in this.devices) devices.set(name, entry);
       else
         this.log.info(
           { device: name },
           'not starting the device, because it is no longer in the config file',
         );
-    } else {
-      if (config !== undefined) {
+    }
+    for (const name of Object.keys(this.devices)) devices.set(name, devices.get(name));
+    return devices;
+  }
+
+  /** Returns the legs of a device according to its record, or else the config file. */
+  private listLegs(name: string, devices: KnownDevices): readonly string[] {
+    const record = devices.get(name)?.record ?? null;
+    return record === null ? listSpecPaths(this.devices[name] ?? {}) : listDevicePaths(record.spec);
+  }
+
+  /** Lists the devices as starting, so that their clients and commands wait for `startDevices`. */
+  private markStarting(devices: KnownDevices): void {
+    const getLegs = (name: string): readonly string[] => this.listLegs(name, devices);
+    for (const name of sortByStacking([...devices.keys()], getLegs))
+      this.manager.starting.add(name, getLegs(name), devices.get(name)?.record ?? null);
+  }
+
+  /**
+   * Makes the first attempt to start each device, and then watches for legs that appear late. A leg
+   * that must not be opened until an operator re-adds it (state/leg-keys.ts) is not watched. A
+   * shutdown cancels the starts that have not begun. Never rejects.
+   */
+  private async startDevices(devices: KnownDevices): Promise<void> {
+    const names = [...devices.keys()];
+    const legs = new Map(names.map((name) => [name, this.listLegs(name, devices)]));
+    const ownClients = findOwnClients(legs, this.addresses);
+    const getDependencies = (name: string) => ownClients.get(name) ?? legs.get(name) ?? [];
+    await startConcurrently(names, getDependencies, async (name) => {
+      if (this.stopping !== undefined) return;
+      const stored = devices.get(name);
+      await this.startDevice(name, stored);
+      this.manager.starting.onAttempted(name);
+      const keys = stored?.record?.keys ?? {};
+      this.lateLegs.watch(
+        name,
+        legs.get(name)?.filter((leg) => !isUnconfirmedKey(keys[leg])) ?? [],
+      );
+    });
+  }
+
+  /**
+   * Starts a device from its record (`stored`), or creates a device of the config file that has no
+   * record. A record created with `dmio` takes precedence over a config file entry of the same name.
+   * On error, lists the device as failed instead of throwing.
+   */
+  private async startDevice(name: string, stored: LoadedRecord | undefined): Promise<void> {
+    const config = this.devices[name];
+    const record = stored?.record ?? null;
+    const source = stored === undefined ? 'config' : (record?.source ?? 'create');
+    try {
+      if (config !== undefined && record !== null && source !== 'config') {
         this.log.error(
           { device: name },
           'ignoring the config file entry, because a device with this name was created with dmio',
         );
       }
-      await this.manager.restore(record);
+      const plan = resolveStartSource(name, config, stored);
+      const difference = describeConfigDrift(config, stored);
+      if (difference !== undefined) this.log.warn({ device: name }, difference);
+      if ('format' in plan) await this.manager.restore(plan);
+      else await this.manager.create(plan);
+    } catch (error) {
+      this.manager.addFailed(name, source, error, record, stored !== undefined);
     }
   }
 
   /**
    * Creates the initial device unless it exists, and opens the NBD listeners, the metrics endpoint
-   * and the control socket, in that order. If one of them cannot be opened, throws. A device that
+   * and the control socket, in that order. An address that the host does not have yet is opened
+   * later, and any other failure is thrown. A device that
    * this call created is first stopped, and its record and new leg files are deleted.
    */
   private async startServing({
@@ -528,38 +539,18 @@ export class Daemon {
   }: DaemonSettings): Promise<void> {
     const isNew = initialDevice !== null && !this.manager.has(initialDevice.name);
     if (isNew) await this.manager.create(initialDevice);
+    // `dmio serve` exists only for its listener, so it must not continue without one.
+    const open = (action: () => Promise<void>): Promise<void> =>
+      isNew ? action() : listenWhenAvailable(action, this.log, this.running.signal);
     try {
-      await this.listenOnAll(listen);
-      if (metrics !== null) {
-        const page = () => collectMetricsPage(this.manager);
-        this.metrics = await MetricsServer.listen(metrics, page, this.log);
+      for (const address of listen) {
+        if (!this.isListeningOn(address)) await open(() => this.listen(address));
       }
+      if (metrics !== null) await open(() => this.listenMetrics(metrics));
       if (control !== null) await this.listenControl(control, statusSocket);
     } catch (error) {
       if (isNew) await this.manager.undoCreate(initialDevice.name);
       throw error;
-    }
-  }
-
-  /**
-   * Starts a device of the config file from its device record (`stored`), or creates the device if
-   * it has no record. Warns if the record and the config file disagree. On error, lists the device
-   * as failed instead of throwing.
-   */
-  private async startConfigured(
-    name: string,
-    config: Config['device'][string],
-    stored: LoadedRecord | undefined,
-  ): Promise<void> {
-    try {
-      const plan = resolveStartSource(name, config, stored);
-      const difference = describeConfigDrift(config, stored);
-      if (difference !== undefined) this.log.warn({ device: name }, difference);
-      if ('format' in plan) await this.manager.restore(plan);
-      else await this.manager.create(plan);
-    } catch (error) {
-      const { record } = stored ?? { record: null };
-      this.manager.addFailed(name, 'config', error, record, stored !== undefined);
     }
   }
 
@@ -568,14 +559,6 @@ export class Daemon {
     return this.manager.retryStart(name, () =>
       resolveStartSource(name, this.devices[name], this.store?.find(name)),
     );
-  }
-
-  /** Opens the NBD listeners, unless they are open already. */
-  private async listenOnAll(listen: readonly ListenAddress[]): Promise<void> {
-    if (this.addresses.length > 0) return;
-    for (const address of listen) {
-      if (!this.isListeningOn(address)) await this.listen(address);
-    }
   }
 
   /**
@@ -603,9 +586,14 @@ export class Daemon {
     this.addresses.push(bound);
   }
 
+  private async listenMetrics(address: MetricsAddress): Promise<void> {
+    const page = () => collectMetricsPage(this.manager);
+    this.metrics = await MetricsServer.listen(address, page, this.log);
+    if (this.stopping !== undefined) this.metrics.close();
+  }
+
   /**
-   * Opens the control sockets for `dmio`, starts collecting the history of I/O statistics, and logs
-   * "ready".
+   * Opens the control sockets for `dmio`, and starts collecting the history of I/O statistics.
    */
   private async listenControl(path: string, statusSocket: string | undefined): Promise<void> {
     const handler = createCommandHandler({
@@ -630,7 +618,7 @@ export class Daemon {
     }
     this.controlServers.push(await ControlServer.listen(path, this.log, handler));
     this.history.start();
-    this.log.info({ control: path }, 'ready');
+    this.log.info({ control: path }, 'accepting commands');
   }
 }
 

@@ -49,6 +49,7 @@ import {
 import { checkNoDuplicateLegs } from '../../legs/names.ts';
 import { describeError } from '../../os/system-error.ts';
 import { getOptionCodes, keepsExternalWrites, type MirrorPlan } from '../../runtime/mirror-plan.ts';
+import { LegTimeouts } from '../../legs/timeouts.ts';
 import { createWriter } from '../../legs/writer.ts';
 import { survivesTakeover } from '../../runtime/peer-loss.ts';
 import { reprobeLegs } from '../../attach/udev.ts';
@@ -71,7 +72,7 @@ type PersistMode = 'new' | 'required' | 'optional';
 
 /**
  * Opens the legs and starts a recorded device. A mirror can start with missing legs if an in-sync
- * leg is present. Legs that another program has modified since the device stopped are resynced. On
+ * leg is present, and a leg that exceeds its timeout counts as missing. Legs that another program has modified since the device stopped are resynced. On
  * failure, the legs are closed again.
  * @param thread the I/O thread to use. A device can itself be a leg of a mirror in this daemon. If
  *   that mirror is already running without this leg, the default is the mirror's thread, because
@@ -97,7 +98,8 @@ export async function startRecordedDevice(
     context.environment.loop,
   );
   const isMirror = spec.kind === 'mirror' && mirror !== null;
-  if (isMirror) await checkNoDuplicateLegs(paths);
+  const timeouts = new LegTimeouts(record.options.legTimeout);
+  if (isMirror) await checkNoDuplicateLegs(await timeouts.filterResponsive(paths));
   await context.stack.colocate(paths, thread);
   const legs = await OpenLegs.open(paths, {
     ...context.environment,
@@ -112,6 +114,7 @@ export async function startRecordedDevice(
           survivesTakeover: survivesTakeover(record.options.onPeerLoss ?? 'continue', mirror.legs),
         }
       : { kind: 'require-all' },
+    timeouts,
     dirtyLog: describeRecordedLog(spec),
     cache: record.options.cache ?? [],
     blockBytes: record.blockBytes,
@@ -120,11 +123,16 @@ export async function startRecordedDevice(
   for (const path of displaced)
     await legs.markMissing(path, `${path} is now the name of another disk`);
   try {
-    if (record.mirror !== null) legs.externallyWritten = await findExternallyWritten(legs, record);
+    if (record.mirror !== null)
+      legs.externallyWritten = await legs.readWithTimeouts(() =>
+        findExternallyWritten(legs, record),
+      );
     const plan = isMirror
       ? await checkContestedLegs(
           legs,
-          selectMode(spec.metadata, readOnly).load({ ...record, spec, mirror }, legs, context),
+          legs.readWithTimeouts(() =>
+            selectMode(spec.metadata, readOnly).load({ ...record, spec, mirror }, legs, context),
+          ),
         )
       : null;
     const options = resolveOptions(record.options, getOptionCodes(plan), record.configOptions);

@@ -1,7 +1,7 @@
 /**
  * Finds the devices that are NBD clients of their own daemon, as the mirror of a two-node pair is
  * when it addresses the local disk through the daemon's socket. Such a device must start after the
- * listeners have opened and stop before the server does. Otherwise that leg would be missing at
+ * device that it uses, and stop before the server does. Otherwise that leg would be missing at
  * every start and fail at every shutdown.
  */
 import { basename, dirname, join, resolve } from 'node:path';

@@ -186,9 +186,10 @@ export class ExternalWriteDetector {
  * stamps (`left`) were taken. `record` is null for a mirror that is new to this host.
  */
 export async function findExternallyWritten(
-  { devices, stacked }: OpenLegs,
+  legs: OpenLegs,
   record: Pick<DeviceRecord, 'left'> | null,
 ): Promise<ExternalWrites> {
+  const { devices, stacked, timeouts } = legs;
   const left = record?.left ?? {};
   const digests = Object.values(left).flatMap(({ content }) => content ?? []);
   // Treat every `dm:NAME` leg that has a stamp as possibly written, because such a leg gets a stamp
@@ -197,8 +198,9 @@ export async function findExternallyWritten(
   const written = new Map<string, ExternalWrite>(
     stamped.map((path) => [path, { mayBeDmiod: true }]),
   );
-  for (const [path, device] of devices) {
-    const current = await readLegIdentity(device).catch(() => null);
+  for (const [path, open] of devices) {
+    const device = legs.getBlockDevice(path) ?? open;
+    const current = await timeouts.run(path, () => readLegIdentity(open)).catch(() => null);
     // Look up the leg's stamp by key instead of by path, because the legs may have swapped paths.
     const stamp = Object.values(left).find(({ key }) => key === current?.key);
     if (stamp === undefined) {

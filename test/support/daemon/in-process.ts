@@ -126,6 +126,7 @@ export async function start(config?: string): Promise<void> {
     engine: loaded.engine ?? ('node' as const),
   };
   daemon = await Daemon.start(resolveSettings(options, loaded), log);
+  await daemon.started;
 }
 
 /**

@@ -30,7 +30,7 @@ function writeFakeFile(path: string, text: string): void {
  * Starts a daemon without NBD listeners. `root` holds its state directory and its fake /sys and
  * /proc. `control` is the path of the control socket, or null for none.
  */
-function startDaemon(
+async function startDaemon(
   root: string,
   devices: DaemonSettings['devices'],
   control: string | null,
@@ -46,7 +46,9 @@ function startDaemon(
     initialDevice: null,
     nbdBlocks: new NbdSysfs(root),
   };
-  return Daemon.start(settings, openLog('silent'));
+  const daemon = await Daemon.start(settings, openLog('silent'));
+  await daemon.started;
+  return daemon;
 }
 
 it.each([

@@ -38,21 +38,19 @@ async function captureDatagrams(count: number, send: (path: string) => void): Pr
   return text.trim().split('\n');
 }
 
-it('notifies systemd of starting, ready, reloading and stopping, and pings the watchdog', async () => {
-  const lines = await captureDatagrams(5, (path) => {
+it('notifies systemd of ready, reloading and stopping, and pings the watchdog', async () => {
+  const lines = await captureDatagrams(4, (path) => {
     const environment: NodeJS.ProcessEnv = { NOTIFY_SOCKET: path, WATCHDOG_USEC: '200000' };
     const notifier = openNotifier(environment, 7);
     expect(environment).toEqual({});
-    notifier.starting('data');
     notifier.ready();
     notifier.reloading();
     notifier.stopping();
   });
-  expect(lines[0]).toBe("'EXTEND_TIMEOUT_USEC=90000000\\nSTATUS=Starting device data'");
-  expect(lines[1]).toBe("'READY=1'");
-  expect(lines[2]).toMatch(/^'RELOADING=1\\nMONOTONIC_USEC=\d+'$/);
-  expect(lines[3]).toMatch(/^'STOPPING=1\\n/);
-  expect(lines[4]).toBe("'WATCHDOG=1'");
+  expect(lines[0]).toBe("'READY=1'");
+  expect(lines[1]).toMatch(/^'RELOADING=1\\nMONOTONIC_USEC=\d+'$/);
+  expect(lines[2]).toMatch(/^'STOPPING=1\\n/);
+  expect(lines[3]).toBe("'WATCHDOG=1'");
 });
 
 it('does nothing without NOTIFY_SOCKET, and ignores a watchdog for another process', () => {

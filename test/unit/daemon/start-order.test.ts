@@ -4,13 +4,12 @@
  */
 
 import { startConcurrently } from '../../../daemon/devices/assemble/start-order.ts';
+import { pollUntil } from '../../support/util/poll.ts';
 
 /** Records device starts, each of which completes only when the test calls `finish`. */
 class FakeStarts {
   /** The devices whose start has begun, in order. */
   readonly started: string[] = [];
-  /** The device names that startConcurrently has reported as the one that it is waiting for. */
-  readonly waitedFor: string[] = [];
   private readonly resolvers = new Map<string, () => void>();
 
   /** Runs startConcurrently. `legs` maps each device name to the device's legs. */
@@ -19,8 +18,7 @@ class FakeStarts {
       this.started.push(name);
       return new Promise((end) => this.resolvers.set(name, end));
     };
-    const waitingFor = (name: string): void => void this.waitedFor.push(name);
-    return startConcurrently(Object.keys(legs), (name) => legs[name] ?? [], start, waitingFor);
+    return startConcurrently(Object.keys(legs), (name) => legs[name] ?? [], start);
   }
 
   /** Completes the start of `name`, if it has begun, and lets startConcurrently react. */
@@ -42,7 +40,6 @@ it('does not let a slow device delay the others', async () => {
   expect(starts.started).toEqual(['slow', 'data', 'more']);
   await starts.finish('more');
   await starts.finish('data');
-  expect(starts.waitedFor).toEqual(['slow', 'slow', 'slow']);
   await starts.finish('slow');
   await allStarted;
 });
@@ -71,6 +68,16 @@ it('starts at most four devices at a time', async () => {
   expect(starts.started).toEqual(names.slice(0, 4));
   await starts.finish('d2');
   expect(starts.started).toEqual(names.slice(0, 5));
+  for (const name of names) await starts.finish(name);
+  await allStarted;
+});
+
+it('starts a device although all devices ahead of it are waiting for a silent server', async () => {
+  const starts = new FakeStarts();
+  const names = [...Array.from({ length: 11 }, (_, i) => `remote${i}`), 'local'];
+  const allStarted = starts.startAll(Object.fromEntries(names.map((name) => [name, [`/${name}`]])));
+  await pollUntil(() => starts.started.includes('local'), { intervalMs: 10 });
+  expect(starts.started).toEqual(names);
   for (const name of names) await starts.finish(name);
   await allStarted;
 });
