@@ -60,7 +60,7 @@ export function addScrub(program: Command): void {
         accept its contents with --repair --from LEG --force.
 
         Exit status: 0 if the legs match or were repaired, 13 if mismatches or corruption remain, 1 if
-        the scrub failed.
+        the scrub failed or was stopped before the end.
       `),
     )
     .argument(
@@ -113,7 +113,8 @@ async function listScrubbableDevices(context: CommandContext): Promise<readonly 
 /**
  * Starts or stops the scrub of one mirror, waits for the result unless `--stop` or `--background`
  * was given, and prints the report. If a completed scrub left mismatches, returns advice on how to
- * repair them, and otherwise returns null. A failed scrub sets the exit code to 1.
+ * repair them, and otherwise returns null. If the scrub that the command waited for did not reach
+ * the end, the exit code becomes 1.
  */
 async function scrubDevice(
   name: string,
@@ -129,17 +130,20 @@ async function scrubDevice(
     force,
     anew: restart === true,
   });
-  if (stop !== true && background !== true) report = await waitForScrub(context, report);
+  const waits = stop !== true && background !== true;
+  if (waits) report = await waitForScrub(context, report);
   const { devices } = await context.call('status', { name });
   const legs = devices[0]?.legs ?? [];
   context.print(report, formatScrubReport(name, report.scrub, legs));
-  if (report.scrub?.state === 'failed') process.exitCode = 1;
+  if (waits ? report.scrub?.state !== 'done' : report.scrub?.state === 'failed')
+    process.exitCode = 1;
   return report.scrub?.state === 'done' ? formatMismatchAdvice(name, report.scrub, legs) : null;
 }
 
 /**
  * Polls until the scrub is no longer running, and returns the last report. Shows a progress line on
  * a terminal.
+ * @throws ControlError if the device was removed or restarted, or the daemon has gone
  */
 async function waitForScrub(context: CommandContext, first: ScrubReport): Promise<ScrubReport> {
   const { name } = first;
@@ -152,6 +156,9 @@ async function waitForScrub(context: CommandContext, first: ScrubReport): Promis
       line?.show((columns) => `${name}: ${formatScrubProgress(scrub, columns - name.length - 2)}`);
       await sleep(POLL_INTERVAL_MS);
       report = await daemon.call('scrub', { name, action: 'show' });
+      // A mirror that has restarted after a crash may report the scrub before this one.
+      if (report.scrub?.state === 'done' && (report.scrub.atMs ?? 0) <= (scrub.atMs ?? 0))
+        throw new ControlError('io', `the scrub of ${name} was interrupted. Run it again`);
     }
     return report;
   } finally {

@@ -19,8 +19,8 @@ export function addSet(program: Command): void {
         status --verbose" shows the current options.
 
         The change survives a restart. The safety options, such as --verify-reads and --on-peer-loss, are
-        stored in the superblocks, so they also apply wherever the mirror is assembled later. Changing a
-        safety option briefly pauses client I/O, and is refused while the device is suspended.
+        stored in the superblocks, so they also apply wherever the mirror is assembled later. Turning
+        checksums on or off briefly pauses client I/O.
 
         An option in the device's section of the configuration file applies again at the next start.
       `),

@@ -58,16 +58,13 @@ function validateOptionText({ type }: Option, text: string): string | undefined 
 
 /** Returns the form field for an option, filled in from `values`. */
 export function toOptionField(option: Option, values: DeviceOptions): Field {
-  const { key, type, change, defaultHelp } = option;
+  const { key, type, defaultHelp } = option;
   const label = getOptionLabel(option);
   const notes = [
     capitalize(reflow(option.help)),
     ...(type.legSetting === undefined || defaultHelp === undefined
       ? []
       : [`Default: ${defaultHelp}`]),
-    ...(change === 'restart'
-      ? ['Changing this option on a running mirror briefly pauses I/O']
-      : []),
   ];
   const field = {
     id: key,

@@ -60,6 +60,12 @@ export class Pool<T> {
     this.createdCount -= 1;
   }
 
+  /** Drops the free objects, so that the factory creates new ones. */
+  clear(): void {
+    this.createdCount -= this.free.length;
+    this.free.length = 0;
+  }
+
   /** Gives an object that was obtained from `get` back to the pool. */
   put(item: T): void {
     assert(this.free.length < this.createdCount, 'pool: more objects released than allocated');

@@ -55,6 +55,21 @@ export function* runParallel<T>(tasks: readonly Task<T>[]): Task<T[]> {
   return values;
 }
 
+/** Calls `start`, and returns the value that it passes to its callback, possibly at once. */
+export function* awaitCallback<T = void>(
+  loop: Loop,
+  start: (done: (value: T) => void) => void,
+): Task<T> {
+  let result: T | undefined;
+  yield (resume) => {
+    start((value) => {
+      result = value;
+      loop.defer(resume);
+    });
+  };
+  return result as T;
+}
+
 /** Runs one task at a time, in order of arrival. */
 export class Mutex {
   private readonly loop: Loop;

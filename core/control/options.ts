@@ -49,19 +49,12 @@ interface OptionDeclaration<T> {
    * mirror with metadata on its legs.
    */
   readonly needs: 'any-device' | 'mirror' | 'superblocks';
-  /**
-   * How `dmio set` applies the option:
-   *
-   * - `live`: through `MirrorDevice.reconfigure`, without pausing I/O.
-   * - `restart`: by constructing the mirror again, which briefly pauses I/O. This requires
-   *   `needs: 'superblocks'`.
-   * - `never`: the option is read only when the device starts.
-   */
-  readonly change: 'live' | 'restart' | 'never';
+  /** Whether `dmio set` can apply the option, or the option is read only when the device starts. */
+  readonly change: 'live' | 'never';
   /**
    * Makes this a safety option, which travels with the legs. The value is the index (0 to 15) of
    * the option's byte in the superblock (core/mirror/format.md). This requires a type with
-   * `choices`, and `change: 'restart'`.
+   * `choices`.
    */
   readonly superblockByte?: number;
   /** Returns why the value does not suit the device or its other options, if it does not. */
@@ -179,7 +172,7 @@ const OPTIONS = {
       corrupt; "off" also turns off --verify-reads`,
     defaultHelp: 'on for a new mirror with the native log and internal metadata',
     needs: 'superblocks',
-    change: 'restart',
+    change: 'live',
     superblockByte: 0,
     check: (mode, target) => (mode === 'on' ? checkChecksumRegionSize(target) : undefined),
   }),
@@ -190,7 +183,7 @@ const OPTIONS = {
       and is not returned to the client. Turns on --checksums`,
     defaultHelp: 'off',
     needs: 'superblocks',
-    change: 'restart',
+    change: 'live',
     superblockByte: 1,
     check: (_, target, others) =>
       others['checksums'] === 'off'
@@ -205,7 +198,7 @@ const OPTIONS = {
       "wait-for-fence" prevents split brain by suspending I/O until the leg returns or "dmio
       confirm-fenced" is run. "wait" does the same, but confirm-fenced then requires --force`,
     needs: 'superblocks',
-    change: 'restart',
+    change: 'live',
     superblockByte: 2,
   }),
 };

@@ -1,62 +1,52 @@
 /*
- * Suspends, resumes and stops a RAID 1 mirror. When the device is reloaded with a new device-mapper
- * table, this module also hands the legs over to the successor, the mirror object built from that
- * table.
+ * Suspends, resumes and stops a mirror, and runs the changes that need a pause of its I/O.
  *
- * The mirror's persistent state (the leg states and a clean flag) is written through a queue of
- * superblock updates. After a stop that is recorded as clean, the next start need not compare the
- * in-sync legs. `dirtyLog` is the write-intent bitmap, and its cleaner is the background task that
- * clears bits. If the mirror loses a leg from which another host could assemble the mirror,
- * `peerLossGate` can make requests wait until that leg returns.
+ * A running mirror is never replaced, because much of what it knows exists only in memory: bad
+ * blocks, unreported writeback errors, a running scrub. To turn checksums on or off and to grow
+ * (grow.ts), the mirror instead waits until it is idle and changes in place, as md's
+ * `raid1_resize` does.
+ *
+ * Each transition is a task, and they run one at a time.
  */
 
 import { assert } from '../base/assert.ts';
-import type { Checksums } from './checksums/checksums.ts';
-import type { PeerLossGate } from './legs/fencing.ts';
-import type { LegHeartbeat } from './legs/heartbeat.ts';
+import { ERRNO } from '../base/errno.ts';
+import { awaitCallback, Mutex, startTask, type Task } from '../block/task.ts';
+import {
+  ChangeError,
+  type ChangeableMirror,
+  type ChangeFailure,
+  type ClientQueue,
+} from './change.ts';
 import type { LegIoAccounting } from './legs/io-accounting.ts';
 import type { SuperblockUpdate } from './superblock/update.ts';
 import type { SuperblockStore } from './superblock/store.ts';
-import type { Resync } from './resync/resync.ts';
-import type { DirtyLog } from './bitmap/write-intent.ts';
-import type { Scrub } from './scrub/scrub.ts';
-import { drainUpdates } from './mirror-init.ts';
-import type { RepairContext } from './state.ts';
 
-/** A mirror, together with the background tasks that have to be paused or stopped. */
-interface LifecycleTarget extends RepairContext {
-  readonly dirtyLog: DirtyLog;
-  readonly checksums: Checksums | null;
-  readonly resync: Resync;
-  readonly scrub: Scrub;
-  readonly heartbeat: LegHeartbeat;
-  readonly peerLossGate: PeerLossGate;
-  markClean(): void;
-  buildUpdate(): SuperblockUpdate;
-}
+type ChangeCallback = (failure: ChangeFailure | null) => void;
 
 /**
- * Sequences the lifecycle transitions of a mirror. The caller must ensure that no client request is
- * in flight and that no new request arrives.
+ * Sequences the transitions of a mirror. For these two, the caller must ensure that no client
+ * request is in flight and that none arrives:
  *
  *     suspend:  quiesce -> commitClean -> resume
- *     reload:   quiesce -> commitClean -> freeze -> retire (or thaw, if the reload fails)
  *     stop:     stop
  */
 export class MirrorLifecycle {
-  private readonly mirror: LifecycleTarget;
+  private readonly mirror: ChangeableMirror;
   private readonly superblockStore: SuperblockStore;
   private readonly accounting: LegIoAccounting;
+  private readonly mutex: Mutex;
   private stopping = false;
 
   constructor(
-    mirror: LifecycleTarget,
+    mirror: ChangeableMirror,
     superblockStore: SuperblockStore,
     accounting: LegIoAccounting,
   ) {
     this.mirror = mirror;
     this.superblockStore = superblockStore;
     this.accounting = accounting;
+    this.mutex = new Mutex(mirror.loop);
   }
 
   get isStopping(): boolean {
@@ -71,61 +61,41 @@ export class MirrorLifecycle {
    * error.
    */
   stop(done: (errno: number) => void): void {
-    const { mirror } = this;
     this.stopping = true;
-    mirror.peerLossGate.shutdown();
-    mirror.scrub.shutdown(() => {
-      this.pauseResyncAndChecksums(() => {
-        assert(mirror.rangeLock.length === 0, 'a mirror was stopped with requests in flight');
-        mirror.dirtyLog.stop(() => {
-          mirror.flush((errno) => {
-            this.commitStop(errno, (result) => {
-              this.accounting.stop();
-              done(result);
-            });
-          });
-        });
-      });
-    });
+    this.mirror.peerLossGate.shutdown();
+    this.mirror.scrub.shutdown(() => this.run(this.finishStop(), done));
   }
 
-  /** Pauses the resync, and then writes the pending checksums, to which the resync may add. */
-  private pauseResyncAndChecksums(done: () => void): void {
-    const { resync, checksums } = this.mirror;
-    resync.pause(() => {
-      if (checksums === null) done();
-      else checksums.pause(done);
-    });
+  private *finishStop(): Task<number> {
+    const { mirror } = this;
+    yield* this.pauseResyncAndChecksums();
+    assert(mirror.rangeLock.length === 0, 'a mirror was stopped with requests in flight');
+    yield* this.wait((done) => mirror.dirtyLog.stop(done));
+    const errno = yield* this.commitAndDrain(yield* this.flush());
+    this.accounting.stop();
+    return errno;
   }
 
   /**
-   * Pauses the scrub, the resync, the checksum tasks, the bitmap cleaner and the heartbeat until `resume`. Calls `done`
-   * when their I/O has completed. Until `resume`, a superblock update fails instead of waiting for
-   * a lost leg.
+   * Pauses the background tasks and the heartbeat until `resume`. Calls `done` when their I/O has
+   * completed. Until `resume`, a superblock update fails instead of waiting for a lost leg.
    */
   quiesce(done: () => void): void {
-    const { scrub, dirtyLog, heartbeat } = this.mirror;
-    this.mirror.peerLossGate.setDeviceSuspended(true);
-    scrub.pause(() => {
-      this.pauseResyncAndChecksums(() => {
-        dirtyLog.pause(() => heartbeat.pause(done));
-      });
-    });
+    this.run(this.pauseBackgroundTasks(), () => this.mirror.heartbeat.pause(done));
   }
 
   /**
-   * Writes a superblock update, which marks the mirror as clean if its in-sync legs are identical
-   * and all data that an earlier failed flush may have dropped has been rewritten. The mirror must
-   * be quiesced and flushed. `done` receives 0 or an errno, as described for `commitStop`.
+   * Writes a superblock update, which marks the mirror as clean if possible. The mirror must be
+   * quiesced and flushed. `done` receives 0 or an errno, as described for `commitAndDrain`.
    */
   commitClean(done: (errno: number) => void): void {
-    this.commitStop(0, done);
+    this.run(this.commitAndDrain(ERRNO.OK), done);
   }
 
   /** Undoes `quiesce`. Does nothing once `stop` has been called. */
   resume(): void {
-    // Do not resume a mirror that is stopping. The daemon may shut down without waiting for a slow
-    // suspend or reload to finish, so this call can arrive after the legs were closed.
+    // The daemon may shut down without waiting for a slow suspend to finish, so this call can
+    // arrive after the legs were closed.
     if (this.stopping) return;
     this.mirror.peerLossGate.setDeviceSuspended(false);
     this.mirror.dirtyLog.resume();
@@ -133,6 +103,76 @@ export class MirrorLifecycle {
     this.mirror.resync.resume();
     this.mirror.scrub.resume();
     this.mirror.heartbeat.resume();
+  }
+
+  /**
+   * Turns the data checksums on or off during a short pause of `clients`, and requests a superblock
+   * update. After a failure, nothing has changed.
+   */
+  setChecksums(isEnabled: boolean, clients: ClientQueue, done: ChangeCallback): void {
+    this.runChange(this.whilePaused(clients, this.switchChecksums(isEnabled)), done);
+  }
+
+  private *switchChecksums(isEnabled: boolean): Task {
+    // The outcome does not matter, because the flush path handles its own errors.
+    yield* this.flush();
+    this.mirror.switchChecksums(isEnabled);
+  }
+
+  /**
+   * Runs `task` while neither clients nor background tasks have I/O in flight. Nothing here waits
+   * for an inactive leg, which is why the heartbeat and its probes keep running.
+   * @throws ChangeError
+   */
+  *whilePaused(clients: ClientQueue, task: Task): Task {
+    const { mirror } = this;
+    if (this.stopping) throw new ChangeError({ code: 'stopping' });
+    // A promotion or a first flush can take minutes, so both happen while clients still run.
+    try {
+      yield* this.waitUnlessPeerLost((done) => mirror.resync.pause(done));
+      yield* this.waitUnlessPeerLost((done) => mirror.flush(() => done()));
+      yield* this.drainClients(clients);
+    } catch (error) {
+      if (!this.isStopping) mirror.resync.resume();
+      throw error;
+    }
+    try {
+      yield* this.pauseBackgroundTasks();
+      yield* task;
+    } finally {
+      this.resume();
+      clients.resumeIo();
+    }
+  }
+
+  private *drainClients(clients: ClientQueue): Task {
+    try {
+      yield* this.waitUnlessPeerLost((complete) => clients.suspendIo({ complete }));
+    } catch (error) {
+      if (clients.isSuspended && !clients.cancelSuspend()) clients.resumeIo();
+      throw error;
+    }
+  }
+
+  /**
+   * Waits for the callback of `start`, unless the peer-loss policy suspends I/O first. The wait
+   * could then never end, because the leg cannot be re-added while the command is running.
+   * @throws ChangeError
+   */
+  *waitUnlessPeerLost(start: (done: () => void) => void): Task {
+    const { peerLossGate, updateQueue } = this.mirror;
+    let isWaiting = !updateQueue.isSuspended;
+    const isComplete =
+      isWaiting &&
+      (yield* this.wait<boolean>((done) => {
+        const finish = (result: boolean): void => {
+          if (isWaiting) done(result);
+          isWaiting = false;
+        };
+        peerLossGate.onSuspend = () => finish(false);
+        start(() => finish(true));
+      }));
+    if (!isComplete) throw new ChangeError({ code: 'peer-lost' });
   }
 
   /**
@@ -160,23 +200,83 @@ export class MirrorLifecycle {
     this.accounting.stop();
   }
 
+  /** Flushes all active legs, and returns 0 or an errno. */
+  *flush(): Task<number> {
+    return yield* this.wait<number>((done) => this.mirror.flush(done));
+  }
+
   /**
-   * Writes a superblock update and waits for all metadata writes. The update marks the mirror as
-   * clean only if the preceding flush succeeded (`flushErrno` is 0), all data that an earlier
-   * failed flush may have dropped has been rewritten, and the in-sync legs cannot differ anywhere.
-   * `done` receives the first of these that applies: the errno of the update, `flushErrno`, the
-   * errno of that earlier flush, or 0.
+   * Commits a superblock update. The update marks the mirror as clean only if the preceding flush
+   * succeeded (`flushErrno` is 0), all data that an earlier failed flush may have dropped has been
+   * rewritten, and the in-sync legs cannot differ anywhere. Returns the first of these that
+   * applies: the errno of the update, `flushErrno`, the errno of that earlier flush, or 0.
    */
-  private commitStop(flushErrno: number, done: (errno: number) => void): void {
-    const { updateQueue, writebackErrors, inconsistent } = this.mirror;
-    if (flushErrno === 0 && this.mirror.hasLostWrites()) flushErrno = writebackErrors.errno;
-    if (flushErrno === 0 && inconsistent.count === 0) this.mirror.markClean();
-    updateQueue.requestUpdate();
-    updateQueue.wait({
-      requiredVersion: 0,
-      onCommitted: (errno) => {
-        drainUpdates(updateQueue, this.superblockStore, errno === 0 ? flushErrno : errno, done);
-      },
+  *commitIdle(flushErrno: number): Task<number> {
+    const { mirror } = this;
+    if (flushErrno === ERRNO.OK && mirror.hasLostWrites())
+      flushErrno = mirror.writebackErrors.errno;
+    if (flushErrno === ERRNO.OK && mirror.inconsistent.count === 0) mirror.markClean();
+    mirror.updateQueue.requestUpdate();
+    const errno = yield* this.waitForCommit();
+    return errno === ERRNO.OK ? flushErrno : errno;
+  }
+
+  /** Waits until all changes so far are durable, and returns 0 or an errno. */
+  *waitForCommit(): Task<number> {
+    const { updateQueue } = this.mirror;
+    if (!updateQueue.blocksWrites) return ERRNO.OK;
+    return yield* this.wait<number>((onCommitted) => {
+      updateQueue.wait({ requiredVersion: 0, onCommitted });
     });
+  }
+
+  /**
+   * Like `commitIdle`, but also waits for the background writes of the superblock store and for the
+   * updates that their failures cause, so that the caller can close the legs.
+   */
+  private *commitAndDrain(flushErrno: number): Task<number> {
+    const { superblockStore: store } = this;
+    let errno = yield* this.commitIdle(flushErrno);
+    for (;;) {
+      yield* this.wait((done) => (store.drain === undefined ? done() : store.drain(done)));
+      if (errno !== ERRNO.OK || !this.mirror.updateQueue.blocksWrites) return errno;
+      errno = yield* this.waitForCommit();
+    }
+  }
+
+  private *pauseBackgroundTasks(): Task {
+    const { peerLossGate, scrub, dirtyLog } = this.mirror;
+    peerLossGate.setDeviceSuspended(true);
+    yield* this.wait((done) => scrub.pause(done));
+    yield* this.pauseResyncAndChecksums();
+    yield* this.wait((done) => dirtyLog.pause(done));
+  }
+
+  /** Pauses the resync, and then writes the pending checksums, to which the resync may add. */
+  private *pauseResyncAndChecksums(): Task {
+    const { resync, checksums } = this.mirror;
+    yield* this.wait((done) => resync.pause(done));
+    if (checksums !== null) yield* this.wait((done) => checksums.pause(done));
+  }
+
+  private wait<T = void>(start: (done: (value: T) => void) => void): Task<T> {
+    return awaitCallback(this.mirror.loop, start);
+  }
+
+  private run<T>(task: Task<T>, done: (value: T) => void): void {
+    startTask(this.mirror.loop, this.mutex.run(task), done);
+  }
+
+  private runChange(change: Task, done: ChangeCallback): void {
+    function* attempt(): Task<ChangeFailure | null> {
+      try {
+        yield* change;
+        return null;
+      } catch (error) {
+        if (error instanceof ChangeError) return error.failure;
+        throw error;
+      }
+    }
+    this.run(attempt(), done);
   }
 }

@@ -1,16 +1,13 @@
 /*
  * Helpers for `MirrorDevice` (mirror.ts), the RAID 1 device. They build the legs and queue limits
- * from the mirror's options, convert legs to their persistent form, and drain superblock updates at
- * shutdown.
+ * from the mirror's options, and convert legs to their persistent form.
  */
 
 import type { LegErrors } from '../base/status.ts';
 import { stackLimits, type QueueLimits } from '../block/limits.ts';
-import type { SuperblockUpdateQueue } from './superblock/update-queue.ts';
 import { Leg } from './legs/leg.ts';
 import type { MirrorOptions } from './options.ts';
 import type { LegRecord } from './superblock/update.ts';
-import type { SuperblockStore } from './superblock/store.ts';
 import type { RegionBitset } from './bitmap/bitset.ts';
 
 /**
@@ -84,30 +81,4 @@ export function toLegRecord(leg: Leg, replaced: Leg | null): LegRecord {
 export function getErrorCounts(leg: Leg): LegErrors {
   const { read, write, flush, resync } = leg.health.errors;
   return { read, write, flush, resync };
-}
-
-/**
- * Waits until the store has no metadata write in flight and every pending change of the leg states
- * is durable in the superblock, so that the caller can close the legs. `errno` is the result so
- * far. After an error, the function waits only for the writes in flight. `done` receives the first
- * error, or 0.
- */
-export function drainUpdates(
-  updateQueue: SuperblockUpdateQueue,
-  store: SuperblockStore,
-  errno: number,
-  done: (errno: number) => void,
-): void {
-  const onDrained = (): void => {
-    if (errno !== 0 || !updateQueue.blocksWrites) {
-      done(errno);
-      return;
-    }
-    const onCommitted = (commitErrno: number): void => {
-      drainUpdates(updateQueue, store, commitErrno, done);
-    };
-    updateQueue.wait({ requiredVersion: 0, onCommitted });
-  };
-  if (store.drain === undefined) onDrained();
-  else store.drain(onDrained);
 }

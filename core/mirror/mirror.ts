@@ -63,7 +63,7 @@ import { Scrub } from './scrub/scrub.ts';
 import { SlowLegMonitor } from './legs/slow-legs.ts';
 import { createLeg, initOutOfSync, computeMirrorLimits, toLegRecord } from './mirror-init.ts';
 import { CHECKSUM_BLOCK_SECTORS } from './checksums/block-checksum.ts';
-import { Checksums } from './checksums/checksums.ts';
+import { Checksums, type ChecksumTrust } from './checksums/checksums.ts';
 import { isBlockAligned, AlignedReader } from './checksums/aligned-read.ts';
 import type { LegMetadata } from './format/superblock.ts';
 import { MirrorWrite } from './io/write.ts';
@@ -109,7 +109,7 @@ export class MirrorDevice {
   readonly resync: Resync;
   /** The write-intent bitmap. Without `options.dirtyLog`, the bitmap exists only in memory. */
   readonly dirtyLog: DirtyLog;
-  readonly checksums: Checksums | null;
+  checksums: Checksums | null;
   readonly scrub: Scrub;
   readonly reads: RequestPool<MirrorRead>;
   private readonly alignedReader: AlignedReader;
@@ -203,7 +203,12 @@ export class MirrorDevice {
     this.updateQueue = this.createUpdateQueue();
     this.dirtyLog = new DirtyLog(this, options.dirtyLog ?? null);
     this.peerLossGate = new PeerLossGate(this, options);
-    this.checksums = this.createChecksums();
+    const suspect = new RegionBitset(this.regions);
+    this.dirtyLog.addInitialDirtyTo(suspect);
+    this.checksums = this.createChecksums(
+      options.keepsChecksums ?? this.legs.some(({ hasChecksums }) => hasChecksums),
+      { dirtyRegions: suspect, coveredSectors: options.checksumCoveredSectors ?? 0 },
+    );
     this.flushQueue = new FlushQueue(this, true);
     this.inSyncFlushQueue = new FlushQueue(this, false);
     this.throttle = new ResyncThrottle(
@@ -243,24 +248,40 @@ export class MirrorDevice {
     );
   }
 
-  /**
-   * Returns the checksum subsystem, or null if checksums are disabled or impossible. They require
-   * metadata on the legs, and regions at least as large as a checksum block. When it returns null,
-   * the method also marks the stored checksums of all legs as invalid.
-   */
-  private createChecksums(): Checksums | null {
-    const isEnabled =
-      this.options.keepsChecksums ?? this.legs.some(({ hasChecksums }) => hasChecksums);
+  /** Checksums require metadata on the legs, and regions at least as large as a checksum block. */
+  get canKeepChecksums(): boolean {
+    return this.dirtyLog.isOnLegs && this.regionSectors >= CHECKSUM_BLOCK_SECTORS;
+  }
+
+  /** Returns the checksum subsystem, or null if checksums are disabled or impossible. */
+  private createChecksums(isEnabled: boolean, trust: ChecksumTrust): Checksums | null {
     // If the mirror cannot or should not keep checksums, clear `hasChecksums` on every leg, so that
     // the next superblock update marks any stored checksums as invalid.
-    if (!isEnabled || !this.dirtyLog.isOnLegs || this.regionSectors < CHECKSUM_BLOCK_SECTORS) {
+    if (!isEnabled || !this.canKeepChecksums) {
       for (const leg of this.legs) leg.hasChecksums = false;
       return null;
     }
+    return new Checksums(this, { ...trust, ...this.options.checksumLimits });
+  }
+
+  /**
+   * Turns the checksums on or off. All I/O must be paused (`MirrorLifecycle.setChecksums`). No leg
+   * has valid checksums while they are off, so new checksums start from a zeroed area.
+   */
+  switchChecksums(isEnabled: boolean): void {
+    if (isEnabled === (this.checksums !== null)) return;
     const dirtyRegions = new RegionBitset(this.regions);
-    this.dirtyLog.addInitialDirtyTo(dirtyRegions);
-    const { checksumCoveredSectors: coveredSectors = 0, checksumLimits } = this.options;
-    return new Checksums(this, { dirtyRegions, coveredSectors, ...checksumLimits });
+    this.replaceChecksums(isEnabled, { dirtyRegions, coveredSectors: 0 });
+    this.updateQueue.requestUpdate();
+  }
+
+  /** Replaces the paused checksum subsystem, and the idle workers that refer to it. */
+  private replaceChecksums(isEnabled: boolean, trust: ChecksumTrust): void {
+    this.checksums = this.createChecksums(isEnabled, trust);
+    this.checksums?.start();
+    this.resync.resetWorkers();
+    this.scrub.resetWorkers();
+    this.writes.clear();
   }
 
   /**
@@ -287,10 +308,15 @@ export class MirrorDevice {
 
   /**
    * Replaces the settings of the running mirror. A new leg timeout also applies to the requests in
-   * flight. A component that reads `settings` at each use needs no code here.
+   * flight, and a new safety option requests a superblock update. A component that reads `settings`
+   * at each use needs no code here.
    */
   reconfigure(settings: MirrorSettings): void {
+    const previous = this.settings;
     this.settings = settings;
+    if (settings.onPeerLoss !== previous.onPeerLoss) this.peerLossGate.onPolicyChanged();
+    if (settings.optionCodes?.join() !== previous.optionCodes?.join())
+      this.updateQueue.requestUpdate();
     for (const leg of this.legs) leg.timeoutMs = this.getLegTimeoutMs(leg.name);
     this.accounting.timeoutMonitor.rearm();
     if (settings.resyncRate !== undefined) this.throttle.setLimits(settings.resyncRate);
@@ -370,7 +396,7 @@ export class MirrorDevice {
   }
 
   get verifiesAllReads(): boolean {
-    return this.options.verifyReads === true;
+    return this.settings.verifyReads === true;
   }
 
   getReadVerifier({ flags }: Bio): Checksums | null {
@@ -871,7 +897,7 @@ export class MirrorDevice {
       originSectors: this.originSectors,
       legs: this.legs.map((leg) => toLegRecord(leg, this.findReplacedLeg(leg))),
       scrub: this.scrub.getCheckpoint(),
-      optionCodes: this.options.optionCodes,
+      optionCodes: this.settings.optionCodes,
       ...(this.checksums !== null && { checksumCoveredSectors: this.checksums.coveredSectors }),
       blockBytes: this.options.blockBytes,
     };

@@ -106,8 +106,6 @@ export interface MirrorOptions extends MirrorSettings {
    * If true (the default), reads avoid slow legs, and an overdue read is retried on a faster leg.
    */
   readonly avoidsSlowLegs?: boolean;
-  /** What to do when a leg that another host can use is lost. Defaults to `continue`. */
-  readonly onPeerLoss?: OnPeerLoss | undefined;
   /**
    * Returns true if another host could assemble the mirror from the named leg. By default, that is
    * assumed for no leg.
@@ -125,10 +123,6 @@ export interface MirrorOptions extends MirrorSettings {
     readonly writebackDelayMs?: number | undefined;
     readonly maxTableEntries?: number | undefined;
   };
-  /** If true, client reads are verified against the checksums. Has no effect without checksums. */
-  readonly verifyReads?: boolean | undefined;
-  /** The bytes that each superblock update stores as `Superblock.optionCodes`. */
-  readonly optionCodes?: readonly number[] | undefined;
   /** The logical block size, if it must not follow the legs. No leg may have larger blocks. */
   readonly blockBytes?: number | undefined;
   /** The persistent write-intent bitmap. Without one, all regions need a resync after a crash. */
@@ -159,14 +153,6 @@ export interface MirrorOptions extends MirrorSettings {
   readonly eventNr?: number;
   readonly onEvent?: (event: MirrorEvent) => void;
 }
-
-/**
- * What the mirror does when it loses a leg from which another host could assemble the mirror.
- * `continue` keeps serving I/O. `wait-for-fence` suspends client I/O until the leg returns or `dmio
- * confirm-fenced` states that the other host can no longer write. `wait` does the same, except that
- * `dmio confirm-fenced` is accepted only with its `--force` option (legs/fencing.ts).
- */
-export type OnPeerLoss = 'continue' | 'wait-for-fence' | 'wait';
 
 /** An event for the operator, such as a leg failure, with its sequence number. */
 export type MirrorEvent = MirrorEventData & { readonly eventNr: number };

@@ -20,7 +20,21 @@ export interface MirrorSettings {
   readonly maxDirty?: number;
   /** If true, the resync keeps the space of the ranges that it zeroes allocated. */
   readonly preallocate?: boolean;
+  /** If true, client reads are verified against the checksums. Has no effect without checksums. */
+  readonly verifyReads?: boolean | undefined;
+  /** What to do when a leg that another host can use is lost. Defaults to `continue`. */
+  readonly onPeerLoss?: OnPeerLoss | undefined;
+  /** The bytes that each superblock update stores as `Superblock.optionCodes`. */
+  readonly optionCodes?: readonly number[] | undefined;
 }
+
+/**
+ * What the mirror does when it loses a leg from which another host could assemble the mirror.
+ * `continue` keeps serving I/O. `wait-for-fence` suspends client I/O until the leg returns or `dmio
+ * confirm-fenced` states that the other host can no longer write. `wait` does the same, except that
+ * `dmio confirm-fenced` is accepted only with its `--force` option (legs/fencing.ts).
+ */
+export type OnPeerLoss = 'continue' | 'wait-for-fence' | 'wait';
 
 /**
  * Selects the leg for a read when several legs have the data: the leg with the fewest reads in

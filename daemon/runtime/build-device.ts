@@ -296,14 +296,19 @@ function checkRegionSize(regionSectors: number, devices: readonly BlockDevice[])
 /**
  * Converts device options to the form that a running mirror uses. An option whose name and type are
  * the same in `MirrorSettings` needs no code here.
+ * @param storedCodes the option bytes that the superblock has now
  */
-export function toMirrorSettings(given: GivenOptions): MirrorSettings {
+export function toMirrorSettings(
+  given: GivenOptions,
+  storedCodes: readonly number[],
+): MirrorSettings {
   const options = withDefaults(given);
   const { legTimeout, resyncMinRate: min, resyncMaxRate: max } = options;
   const readPolicy = parseReadPolicy(options.readPolicy);
   assert(readPolicy !== undefined, 'the read policy was not validated');
   return {
     ...options,
+    optionCodes: encodeSafetyOptions(given, storedCodes),
     readPolicy,
     legTimeoutMs: (leg) => resolveLegTimeoutMs(legTimeout, leg),
     slowLeg: parseSlowLeg(options.slowLeg),
@@ -325,9 +330,8 @@ function createMirror(
     name,
     sectors,
     regionSectors: args.regionSectors,
-    ...toMirrorSettings(options),
+    ...toMirrorSettings(options, getOptionCodes(plan)),
     keepsChecksums: options.checksums === 'on',
-    optionCodes: encodeSafetyOptions(options, getOptionCodes(plan)),
     blockBytes,
     isShared: isLegUri,
     clientStats,

@@ -19,16 +19,16 @@ import type { MappedDevice } from '../../core/dm/mapped-device.ts';
 import { flushSuspended, resume, suspend } from '../../core/dm/suspend.ts';
 import { TableError } from '../../core/dm/target.ts';
 import type { SuperblockUpdate } from '../../core/mirror/superblock/update.ts';
-import { toMirrorSettings, type BuiltDevice } from './build-device.ts';
+import type { BuiltDevice } from './build-device.ts';
 import { submitBlockCommand, type BlockResult, type BlockCommand } from '../legs/proxy-device.ts';
 import { ioSuspendedError, checkIoNotSuspended } from './peer-loss.ts';
+import { CHANGE_HANDLERS, type ChangeCalls } from './rpc-change.ts';
 import { LEG_HANDLERS, type LegCalls, type RpcReply } from './rpc-legs.ts';
 import { SNAPSHOT_HANDLERS, type SnapshotCalls } from './rpc-snapshots.ts';
 import { runResyncCommand, runScrubCommand, getDeviceStats } from './rpc-sync.ts';
 import type { DeviceStats, ResyncCommand, ScrubCommand, SyncCommandResult } from './rpc-sync.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 import { getRuntimeStatus, type RuntimeStatus } from './status.ts';
-import type { GivenOptions } from '../../core/control/options.ts';
 
 /** The properties of an export that the control thread needs for the NBD handshake. */
 export interface ExportInfo {
@@ -49,7 +49,7 @@ export interface ExportInfo {
 }
 
 /** The argument and result types of every call. */
-interface DeviceCalls extends LegCalls, SnapshotCalls {
+interface DeviceCalls extends ChangeCalls, LegCalls, SnapshotCalls {
   /**
    * Returns the current status. `cells` is the width in characters of a text map of the mirror's
    * regions, and 0 or null omits the map.
@@ -57,8 +57,6 @@ interface DeviceCalls extends LegCalls, SnapshotCalls {
   status: { readonly args: { readonly cells: number } | null; readonly value: RuntimeStatus };
   /** Starts or stops a comparison of the mirror's legs, or reports its state. */
   scrub: { readonly args: ScrubCommand; readonly value: SyncCommandResult };
-  /** Applies the options that can change without a restart of the mirror. */
-  'set-options': { readonly args: GivenOptions; readonly value: null };
   /** Pauses or resumes the resync. */
   resync: { readonly args: ResyncCommand; readonly value: SyncCommandResult };
   stats: { readonly args: { readonly withLatencies: boolean }; readonly value: DeviceStats };
@@ -227,10 +225,7 @@ const HANDLERS: Handlers = {
   message: ({ mapped }, { sector, words }, reply) => {
     reply.done(message(mapped, sector, words));
   },
-  'set-options': ({ mirror }, options, reply) => {
-    mirror?.reconfigure(toMirrorSettings(options));
-    reply.done(null);
-  },
+  ...CHANGE_HANDLERS,
   ...LEG_HANDLERS,
   ...SNAPSHOT_HANDLERS,
   scrub: (parts, command, reply) => {

@@ -39,12 +39,16 @@ import { ChecksumWriteback } from './writeback.ts';
 
 const DEFAULT_WRITEBACK_DELAY_MS = 1000;
 
-/** The state at assembly, and the limits that tests change. */
-interface ChecksumOptions {
-  /** The regions that were dirty at assembly, whose checksums a crash may have left outdated. */
+/** Says where the checksums on the legs are current and complete (coverage.ts). */
+export interface ChecksumTrust {
+  /** The suspect regions, such as those that were dirty at assembly. */
   readonly dirtyRegions: RegionBitset;
-  /** The covered prefix from the superblock (coverage.ts), in sectors. */
+  /** The covered prefix, in sectors. */
   readonly coveredSectors: number;
+}
+
+/** The initial state, and the limits that tests change. */
+interface ChecksumOptions extends ChecksumTrust {
   readonly writebackDelayMs?: number | undefined;
   readonly maxTableEntries?: number | undefined;
 }
@@ -81,7 +85,7 @@ export class Checksums {
     this.scanner = new ChecksumScanner(this.state, this.writeback);
   }
 
-  /** Starts the background tasks. Called once, when the mirror starts. */
+  /** Starts the background tasks. Called once. */
   start(): void {
     this.writeback.start();
     this.scanner.kick();

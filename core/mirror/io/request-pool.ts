@@ -38,6 +38,11 @@ export class RequestPool<T extends PooledRequest> {
     else request.start(bio);
   }
 
+  /** Drops the idle request objects, together with whatever they have cached. */
+  clear(): void {
+    this.pool.clear();
+  }
+
   /** Returns a finished request object to the pool, and starts queued bios. */
   release(request: T): void {
     this.pool.put(request);

@@ -14,7 +14,8 @@
  */
 
 import type { Leg } from './leg.ts';
-import type { MirrorOptions, OnPeerLoss } from '../options.ts';
+import type { MirrorOptions } from '../options.ts';
+import type { OnPeerLoss } from '../settings.ts';
 import type { SuperblockContext } from '../state.ts';
 
 /**
@@ -22,7 +23,6 @@ import type { SuperblockContext } from '../state.ts';
  * use is lost.
  */
 export class PeerLossGate {
-  readonly policy: OnPeerLoss;
   /** Called from the event loop after each change that leaves I/O suspended. */
   onSuspend: (() => void) | null = null;
   private readonly mirror: SuperblockContext;
@@ -31,19 +31,27 @@ export class PeerLossGate {
   private reportedLegs: readonly Leg[] = [];
   private isShuttingDown = false;
 
-  constructor(
-    mirror: SuperblockContext,
-    { onPeerLoss = 'continue', isShared, legs }: MirrorOptions,
-  ) {
+  constructor(mirror: SuperblockContext, { isShared, legs }: MirrorOptions) {
     this.mirror = mirror;
-    this.policy = onPeerLoss;
     // Apply the peer-loss policy only if the metadata is on the legs, because another host can
     // assemble the mirror only from a leg that carries the metadata.
-    const applies = onPeerLoss !== 'continue' && mirror.dirtyLog.isOnLegs;
-    this.isShared = (leg) => applies && isShared?.(leg) === true;
+    this.isShared = (leg) =>
+      this.policy !== 'continue' && mirror.dirtyLog.isOnLegs && isShared?.(leg) === true;
     for (const [i, leg] of mirror.legs.entries()) {
       if (leg.state === 'in-sync' || legs[i]?.wasActive === true) this.onLegInSync(leg);
     }
+  }
+
+  get policy(): OnPeerLoss {
+    return this.mirror.settings.onPeerLoss ?? 'continue';
+  }
+
+  /** Applies a new policy. A leg that was lost under `continue` is not waited for afterward. */
+  onPolicyChanged(): void {
+    for (const leg of this.mirror.legs) {
+      if (leg.isActive || leg.metadata.mayStartAlone) this.onLegInSync(leg);
+    }
+    this.update();
   }
 
   /** The legs for which client I/O is waiting. Empty if I/O is not suspended. */

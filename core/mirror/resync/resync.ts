@@ -111,7 +111,15 @@ export class Resync {
     this.flusher = new ResyncFlusher(mirror);
     this.failedRegions = new RegionBitset(mirror.regions);
     this.needsRewrite = new RegionBitset(mirror.regions);
-    for (let i = 0; i < IDLE_QUEUE_DEPTH; i += 1) this.copies.push(new RegionCopy(mirror, this));
+    this.resetWorkers();
+  }
+
+  /** Creates the copy objects, which refer to the mirror's checksums. None may be in progress. */
+  resetWorkers(): void {
+    assert(this.inFlight === 0, 'the resync was reset while it was busy');
+    for (const copy of this.copies.splice(0)) copy.freeBuffers();
+    for (let i = 0; i < IDLE_QUEUE_DEPTH; i += 1)
+      this.copies.push(new RegionCopy(this.mirror, this));
   }
 
   /** True if some work has failed and the retry timer is running. */
@@ -181,6 +189,10 @@ export class Resync {
    */
   resyncOnDemand(waiter: ResyncWaiter): void {
     this.waiters.push(waiter);
+    this.copyDemandedRegions();
+  }
+
+  private copyDemandedRegions(): void {
     if (!this.ensureInitialFlush()) return;
     if (!this.running) this.begin();
     this.startCopies();
@@ -238,9 +250,8 @@ export class Resync {
   }
 
   /**
-   * Starts no new work until `resume`, and calls `done` once the work in progress has finished. A
-   * mirror that stops never calls `resume`. The caller must first let all client reads finish,
-   * because a read that needs a copy would wait for as long as the pause lasts.
+   * Starts no background work until `resume`, and calls `done` once nothing is in progress. Regions
+   * that a waiter needs are still copied. A mirror that stops never calls `resume`.
    */
   pause(done: () => void): void {
     this.paused = true;
@@ -252,12 +263,9 @@ export class Resync {
     this.continueOrPause();
   }
 
-  /** Continues after `pause` has completed, and retries all failed work. */
+  /** Ends a pause, even one that has not completed, and retries all failed work. */
   resume(): void {
-    assert(
-      this.paused && this.pauseCallbacks.length === 0,
-      'resync was resumed before it had paused',
-    );
+    this.pauseCallbacks.length = 0;
     this.paused = false;
     this.retryNow();
   }
@@ -413,7 +421,7 @@ export class Resync {
 
   /** Gives each idle copy a region, until no region is left or the throttle intervenes. */
   private startCopies(): void {
-    if (!this.running || this.paused) return;
+    if (!this.running) return;
     for (const copy of this.copies) {
       if (copy.isBusy) continue;
       // Pick a region that a request waits for first, and bypass the throttle for it, because such
@@ -437,6 +445,7 @@ export class Resync {
    */
   private pickThrottledRegion(): number | null {
     if (
+      this.paused ||
       this.isPausedManually ||
       this.throttleTimer !== null ||
       this.inFlight >= this.throttle.queueDepth
@@ -690,8 +699,12 @@ export class Resync {
    * nothing is in progress.
    */
   private continueOrPause(): void {
-    if (!this.paused) this.kick();
-    else if (this.inFlight === 0) for (const done of this.pauseCallbacks.splice(0)) done();
+    if (!this.paused) {
+      this.kick();
+      return;
+    }
+    if (this.waiters.length > 0) this.copyDemandedRegions();
+    if (this.inFlight === 0) for (const done of this.pauseCallbacks.splice(0)) done();
   }
 
   private countRemainingSectors(): number {

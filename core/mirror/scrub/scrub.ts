@@ -275,6 +275,11 @@ export class Scrub {
     this.startRegions();
   }
 
+  /** Drops the scrubbers of a paused scrub, because they refer to the mirror's checksums. */
+  resetWorkers(): void {
+    for (const scrubber of this.scrubbers.splice(0)) scrubber.freeBuffers();
+  }
+
   /**
    * Stops the scrub because the mirror is stopping, and calls `done` once the regions in progress
    * have ended.

@@ -15,22 +15,7 @@ import { createLegProxy } from '../../runtime/leg-proxy.ts';
 import { RemoteLeg } from '../../remote/leg.ts';
 import { NATIVE_METADATA } from '../../table/metadata.ts';
 import type { Device } from '../device.ts';
-import { withFrozenMirror } from './reload.ts';
 import { applyPlanToLegs, planNativeMirror, planToSpec } from '../assemble/plan.ts';
-
-/**
- * Applies the options in `device.definition` by suspending the device, restarting the mirror, and resuming the device.
- * Clients see only a pause. If the mirror cannot be restarted, the device stays suspended, and the
- * next resume tries again.
- * @throws ControlError if the device cannot be suspended, or any error of the restart
- */
-export async function suspendAndRestartMirror(device: Device): Promise<void> {
-  await withFrozenMirror(device, async ({ record, eventNr }) => {
-    const step = (): Promise<void> => restartMirror(device, record, eventNr);
-    device.changeState({ kind: 'require-before-resume', step });
-    await step();
-  });
-}
 
 /**
  * Reads the metadata of a frozen mirror, and returns the block devices of the legs and the plan for

@@ -5,18 +5,19 @@ import {
   listGivenOptions,
   mergeOptions,
   omitOptions,
+  withDefaults,
   type GivenOptions,
 } from '../../../core/control/options.ts';
+import { checkNoSuspendedLower } from '../../legs/stack.ts';
 import type { Device } from '../device.ts';
-import { suspendAndRestartMirror } from './restart-mirror.ts';
 
 /**
  * Applies `changes` to the device, and resolves when they are durable in the device record and, for
  * safety options, in the superblocks. If the changes cannot be recorded or applied, the device
  * keeps all its previous options.
  * @throws ControlError with code `unsupported` if an option does not suit the device or cannot
- *   change at run time; with code `busy` if the mirror must restart while I/O is suspended; with
- *   code `io`
+ *   change at run time; with code `busy` if a safety option is changed while a lower device is
+ *   suspended or the mirror waits for a lost leg; with code `io`
  */
 export async function setOptions(device: Device, changes: GivenOptions): Promise<void> {
   const { name, runner, recordWriter, definition: before } = device;
@@ -29,7 +30,7 @@ export async function setOptions(device: Device, changes: GivenOptions): Promise
       `${fixed.name} cannot be changed while ${name} is running. Remove the device, and start it again with --${fixed.name}`,
     );
   }
-  const { legs, regions } = await runner.call('status', null);
+  const { legs, regions, keepsChecksums } = await runner.call('status', null);
   const target = {
     isMirror: regions !== null,
     hasSuperblocks: isOnLegs,
@@ -38,22 +39,26 @@ export async function setOptions(device: Device, changes: GivenOptions): Promise
     regionBytes: regions?.sizeBytes,
   };
   checkOptions(changes, target, before.options, 'unsupported');
-  const mustRestart = isOnLegs && given.some(({ change }) => change === 'restart');
+  const needsCommit = isOnLegs && given.some(({ superblockByte }) => superblockByte !== undefined);
+  if (needsCommit) {
+    await checkNoSuspendedLower(device);
+    await runner.call('check-not-awaiting-peer', null);
+  }
   const options = mergeOptions(before.options, changes);
   const configOptions =
     before.configOptions && omitOptions(before.configOptions, mergeOptions(changes));
   const next = { ...before, options, configOptions };
+  // An option that is not given would keep its new value in the superblock.
+  const restored = withDefaults({ checksums: keepsChecksums ? 'on' : 'off', ...before.options });
   device.definition = next;
   try {
     await recordWriter?.replace(next);
-    if (mustRestart) await suspendAndRestartMirror(device);
-    else await runner.call('set-options', options);
+    await runner.call('set-options', options);
+    if (needsCommit) await runner.call('wait-for-commit', null);
   } catch (error) {
-    // A completed restart replaces the definition. The new options are then in effect.
-    if (device.definition !== next) throw error;
     device.definition = before;
+    await runner.call('set-options', restored).catch(() => undefined);
     await recordWriter?.replace(before).catch(() => undefined);
     throw error;
   }
-  if (mustRestart) await runner.call('wait-for-commit', null);
 }

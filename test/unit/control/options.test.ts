@@ -5,9 +5,8 @@ import { NO_OPTION_CODES } from '../../../core/mirror/format/superblock.ts';
 it.each(OPTION_LIST)('$name has a consistent declaration', (option) => {
   const { type, change, needs, superblockByte } = option;
   expect(type.parse(option.default)).toEqual(option.default);
-  expect(change !== 'restart' || needs === 'superblocks').toBe(true);
   if (superblockByte === undefined) return;
-  expect(change).toBe('restart');
+  expect({ change, needs }).toEqual({ change: 'live', needs: 'superblocks' });
   expect(type.choices).toBeDefined();
   expect(superblockByte).toBeLessThan(NO_OPTION_CODES.length);
   expect(OPTION_LIST.filter((other) => other.superblockByte === superblockByte)).toEqual([option]);
