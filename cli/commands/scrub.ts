@@ -65,7 +65,7 @@ export function addScrub(program: Command): void {
     )
     .argument(
       '[NAME]',
-      'name of the mirror (default: every mirror with checksums or two in-sync legs)',
+      'name of the mirror (default: every mirror with the native log that has checksums or two in-sync legs)',
     )
     .option('--repair', 'repair the mismatches that are found')
     .option(
@@ -95,7 +95,11 @@ export function addScrub(program: Command): void {
     const context = new CommandContext(command);
     const differing: string[] = [];
     for (const deviceName of name === undefined ? await listScrubbableDevices(context) : [name]) {
-      const advice = await scrubDevice(deviceName, options, context);
+      const advice = await scrubDevice(deviceName, options, context).catch((error: unknown) => {
+        const isUnsupported = error instanceof ControlError && error.code === 'needs-native-log';
+        if (name === undefined && isUnsupported) return null;
+        throw error;
+      });
       if (advice !== null) differing.push(`${deviceName}: ${advice}`);
     }
     if (differing.length > 0) throw new ControlError('legs-differ', differing.join(' '));

@@ -48,7 +48,7 @@ export function addServe(program: Command): void {
         fails if another leg contains a filesystem that differs from the one on the first leg
       `),
     );
-  addLayoutFlags(command, ' if the legs have a superblock, otherwise core');
+  addLayoutFlags(command, ' with --create or if the legs have a superblock, otherwise core');
   addOptionFlags(command);
   addServerOptions(command);
   withExample(

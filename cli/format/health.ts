@@ -12,6 +12,7 @@ import {
   getHealthyLegs,
   type Health,
 } from '../../core/control/redundancy.ts';
+import { formatConversion } from '../../core/control/device-text.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { DeviceStatus, LegStatus } from '../../core/control/status.ts';
 import { formatPeerLossMessage } from '../../core/control/on-peer-loss.ts';
@@ -123,6 +124,10 @@ function describeNextStep(device: DeviceStatus): string {
   const replaced = legs.map(({ replaces }) => replaces);
   const unhealthy = legs.filter((leg) => !inSync.includes(leg) && !replaced.includes(leg.leg));
   const lost = unhealthy.find((leg) => leg.state !== 'resyncing');
+  if (lost?.recovery?.code === 'needs-native-log') {
+    const conversion = formatConversion(device.name, inSync[0]?.leg ?? 'IN_SYNC_LEG');
+    return `A mirror with a core or disk log cannot re-add ${lost.leg}. To restore redundancy, run ${conversion}`;
+  }
   if (lost !== undefined) return describeRemedy(name, lost);
   if (resync?.paused === true)
     return `The resync is paused. To resume it, run: dmio resync ${name}`;

@@ -74,6 +74,15 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
   }
 }
 
+/**
+ * Returns the commands that turn a mirror with a `core` or `disk` log into one with the native log,
+ * and copy `source` to the other legs. The text follows the word "run".
+ */
+export function formatConversion(name: string, source: string): string {
+  const [device, leg] = [shellQuote(name), shellQuote(source)];
+  return `dmio remove ${device}, and then: dmio create ${device} --mirror ${leg} LEG... --from ${leg} --force`;
+}
+
 /** Names the sectors that have no correct copy on an in-sync leg, and says how to recover them. */
 export function describeCorruptRanges(corrupt: CorruptRanges, name: string): string {
   const { ranges, hasMoreRanges, inactiveLegs } = corrupt;

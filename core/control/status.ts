@@ -61,6 +61,8 @@ export type LegRecovery =
   | { readonly code: 'needs-re-add' }
   /** The leg cannot be re-added, because the legs of the device are open read-only. */
   | { readonly code: 'read-only' }
+  /** The leg cannot be re-added, because the mirror has a `core` or `disk` log. */
+  | { readonly code: 'needs-native-log' }
   /** The leg's path is unknown. */
   | { readonly code: 'needs-path' }
   /**

@@ -44,6 +44,16 @@ import { describeDeviceReason, deviceReasonFields } from '../../core/control/dev
 import { describeLegRecovery, legReasonFields } from '../../core/control/leg-text.ts';
 import { mergeOptions, withDefaults } from '../../core/control/options.ts';
 
+/**
+ * - `native`: a mirror with the native log, on the legs or in an external directory.
+ * - `kernel-log`: a mirror with dm-mirror's `core` or `disk` log. It does only what dm-mirror does:
+ *   serve, fail a leg and resync.
+ * - `targets`: a table without a mirror.
+ * - `read-only`: any device whose legs are open read-only. The layers below would report a change
+ *   as successful without writing it.
+ */
+export type DeviceKind = 'native' | 'kernel-log' | 'targets' | 'read-only';
+
 export interface DeviceOptions {
   readonly definition: DeviceDefinition;
   readonly exported: ServedExport;
@@ -114,7 +124,7 @@ export class Device {
       saveRecord: async () => recordWriter?.save(),
       transferOwnership: (taken) => transferLegOwnership(context, name, taken),
     });
-    const isAutomatic = reAddPolicy.isAutomatic && !currentLegs.isReadOnly;
+    const isAutomatic = reAddPolicy.isAutomatic && this.kind === 'native';
     this.autoReAdd = new AutoReAdd(
       name,
       runner,
@@ -127,6 +137,12 @@ export class Device {
     this.autoReAdd.schedule();
     this.truncationWatcher = new TruncationWatcher(name, runner, currentLegs, log);
     this.legManager.beforeChange = () => this.truncationWatcher.poll();
+  }
+
+  get kind(): DeviceKind {
+    if (this.currentLegs.isReadOnly) return 'read-only';
+    if (this.definition.spec.kind !== 'mirror') return 'targets';
+    return this.capabilities.canAssemble ? 'native' : 'kernel-log';
   }
 
   get state(): ManagementState {
@@ -241,7 +257,8 @@ export class Device {
    * here.
    */
   private findRecovery(leg: LegStatus): LegRecovery | null {
-    if (this.currentLegs.isReadOnly && !isActiveState(leg.state)) return { code: 'read-only' };
+    if (this.kind !== 'native' && !isActiveState(leg.state) && this.state.kind !== 'taken-over')
+      return { code: this.kind === 'read-only' ? 'read-only' : 'needs-native-log' };
     const device = this.currentLegs.devices.get(leg.leg);
     const recovery = this.autoReAdd.recoveryOf(leg);
     if (recovery !== null || !(device instanceof RemoteLeg) || device.isConnected) return recovery;

@@ -6,22 +6,13 @@
  * The gate does not exclude concurrent commands. A handler that depends on the state takes the name
  * lock before it first waits, or calls `checkModifiable` when it takes the lock later.
  */
-import { describeDeviceReason } from '../../core/control/device-text.ts';
+import { describeDeviceReason, formatConversion } from '../../core/control/device-text.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { CommandArgs, CommandName } from '../../core/control/messages.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { ManagementState } from './device-state.ts';
-import type { Device } from './device.ts';
-
-/**
- * - `native`: a mirror with the native log, on the legs or in an external directory.
- * - `kernel-log`: a mirror with dm-mirror's `core` or `disk` log.
- * - `targets`: a table without a mirror.
- * - `read-only`: any device whose legs are open read-only. The layers below would report a change
- *   as successful without writing it.
- */
-type DeviceKind = 'native' | 'kernel-log' | 'targets' | 'read-only';
+import type { Device, DeviceKind } from './device.ts';
 
 /** The devices that accept a command. A device that has failed satisfies no rule. */
 interface Rule {
@@ -87,23 +78,23 @@ const RULES: Rules = {
   suspend: rule('suspend', OWNED, ANY_KIND),
   reload: rule('reload', OWNED, WRITABLE),
   clear: rule('clear the inactive table of', RUNNING, ANY_KIND),
-  resize: rule('resize', ACTIVE, WRITABLE),
+  resize: rule('resize', ACTIVE, ['native', 'targets']),
   set: ({ options }) =>
     Object.keys(options).every((key) => key === 'resyncMinRate' || key === 'resyncMaxRate')
       ? rule('change the resync rates of', OWNED, MIRROR)
-      : rule('change the options of', ['active', 'loaded'], ANY_KIND),
+      : rule('change the options of', ['active', 'loaded'], ['native', 'targets', 'read-only']),
 
   resync: rule('resync', OWNED, MIRROR),
   scrub: ({ action, repair = 'none' }) => {
-    if (repair !== 'none') return rule('repair', ACTIVE, MIRROR);
-    return rule('scrub', action === 'start' ? ACTIVE : RUNNING, [...MIRROR, 'read-only']);
+    if (repair !== 'none') return rule('repair', ACTIVE, NATIVE);
+    return rule('scrub', action === 'start' ? ACTIVE : RUNNING, ['native', 'read-only']);
   },
   'leg-fail': rule('fail a leg of', OWNED, MIRROR),
-  'leg-add': rule('add a leg to', OWNED, MIRROR),
-  'leg-re-add': rule('re-add a leg to', OWNED, MIRROR),
-  'leg-replace': rule('replace a leg of', OWNED, MIRROR),
-  'leg-remove': rule('remove a leg from', OWNED, MIRROR),
-  'confirm-fenced': rule('confirm fencing for', OWNED, MIRROR),
+  'leg-add': rule('add a leg to', OWNED, NATIVE),
+  'leg-re-add': rule('re-add a leg to', OWNED, NATIVE),
+  'leg-replace': rule('replace a leg of', OWNED, NATIVE),
+  'leg-remove': rule('remove a leg from', OWNED, NATIVE),
+  'confirm-fenced': rule('confirm fencing for', OWNED, NATIVE),
 
   'snapshot-create': rule('take a snapshot of', ACTIVE, NATIVE),
   'snapshot-remove': rule('remove a snapshot of', ACTIVE, NATIVE),
@@ -119,15 +110,9 @@ const RULES: Rules = {
   'incoming-close': rule('overwrite', RUNNING, NATIVE),
 };
 
-/** The members of a running device that the gate examines. */
-type GatedDevice = Pick<Device, 'name' | 'state' | 'capabilities'> & {
-  readonly definition: { readonly spec: { readonly kind: 'mirror' | 'targets' } };
-  readonly currentLegs: { readonly isReadOnly: boolean };
-};
-
 export interface GateHost {
   /** @throws ControlError if the device does not exist or is not running */
-  getRunning(name: string): GatedDevice;
+  getRunning(name: string): Pick<Device, 'state' | 'kind'>;
   /** Returns true while a command holds the name lock. */
   isLocked(name: string): boolean;
 }
@@ -155,11 +140,9 @@ export function checkModifiable(host: GateHost, name: string): void {
 }
 
 function checkRule(host: GateHost, name: string, { verb, states, kinds }: Rule): void {
-  const device = host.getRunning(name);
-  const { state } = device;
-  const kind = classifyDevice(device);
+  const { state, kind } = host.getRunning(name);
   const action = `cannot ${verb} ${name}`;
-  if (!kinds.includes(kind)) throw wrongKindError(action, kind);
+  if (!kinds.includes(kind)) throw wrongKindError(action, name, kind);
   if (states.includes(state.kind)) return;
   if (state.kind === 'taken-over')
     throw new ControlError('taken-over', `${action}: ${describeDeviceReason(state.cause, name)}`);
@@ -172,20 +155,11 @@ function checkRule(host: GateHost, name: string, { verb, states, kinds }: Rule):
   throw new ControlError('busy', `${action}: ${reason}`);
 }
 
-function classifyDevice({ currentLegs, definition, capabilities }: GatedDevice): DeviceKind {
-  if (currentLegs.isReadOnly) return 'read-only';
-  if (definition.spec.kind !== 'mirror') return 'targets';
-  return capabilities.canAssemble ? 'native' : 'kernel-log';
-}
-
-function wrongKindError(action: string, kind: DeviceKind): ControlError {
+function wrongKindError(action: string, name: string, kind: DeviceKind): ControlError {
   if (kind === 'kernel-log') {
-    return new ControlError(
-      'needs-native-log',
-      `${action}: a mirror with a core or disk log does only what the kernel's dm-mirror does. To ` +
-        'convert it to the native log, run dmio remove, and then dmio create --mirror with --from ' +
-        'and an in-sync leg',
-    );
+    const reason = "a mirror with a core or disk log does only what the kernel's dm-mirror does";
+    const remedy = `To convert it to the native log, run ${formatConversion(name, 'IN_SYNC_LEG')}`;
+    return new ControlError('needs-native-log', `${action}: ${reason}. ${remedy}`);
   }
   const reason =
     kind === 'read-only'

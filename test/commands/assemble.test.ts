@@ -294,7 +294,7 @@ describe('dmio create', () => {
     expect(existsSync('new.img')).toBe(false);
     await expectError({ code: 'no-device' }, 'status x');
 
-    await ok('create core --log core --mirror free.img c.img --size 1M');
+    await ok('create core --metadata external:. --mirror free.img c.img --size 1M');
     await expectRefused(5, /a\.img belongs to mirror .*use --force/, 'leg add core a.img');
     await ok('leg add core a.img --force');
     await expectRefused(5, /c\.img is already in use by this daemon/, 'assemble c.img');

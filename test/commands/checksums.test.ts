@@ -409,7 +409,7 @@ it('stores checksums from the first write on, even on large new files', async ()
 
 it('refuses checksum operations where checksums are unavailable', async () => {
   await start();
-  await ok('create data --mirror a.img b.img --size 16M --log core');
+  await ok('create data --mirror a.img b.img --size 16M --metadata external:.');
   await expectRefused(
     1,
     'mirror with the native log and internal metadata',

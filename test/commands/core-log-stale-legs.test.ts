@@ -44,9 +44,9 @@ const deviceConfig = (name: string, legs: string, extraConfig = ''): string =>
  * Starts a daemon with the 4 MiB mirror "data" in its config file, and leaves legs a and b in sync
  * and filled with 0x11. Also creates the spare files x and y.
  */
-async function startInSync(): Promise<void> {
+async function startInSync(config = deviceConfig('data', '["a", "b"]')): Promise<void> {
   for (const leg of ['a', 'b', 'x', 'y']) createSparseFile(leg, 4 * MIB);
-  await start(deviceConfig('data', '["a", "b"]'));
+  await start(config);
   await write(0x11, 0, 4);
   await waitForSync();
 }
@@ -135,7 +135,8 @@ describe('a configured device whose first leg is stale', () => {
       const { state, reason, legs } = await status('vol');
       if (name === 'vol') {
         expect(legs.map((leg) => leg.state)).toEqual(['stale', 'in-sync']);
-        await ok('leg re-add vol b');
+        await ok('remove vol');
+        await ok('create vol --log core --mirror a b --from a --force');
         await waitForSync('vol');
         await ok('remove vol');
       } else {
@@ -147,6 +148,8 @@ describe('a configured device whose first leg is stale', () => {
 });
 
 describe('a configured device whose first configured leg was removed or replaced', () => {
+  // Only the native log allows these commands. External metadata leaves the legs without superblocks.
+  const external = '[device.data]\nmirror = ["a", "b"]\nmetadata = "external:."\n';
   const legCommands = [
     ['remove', 'data', 'a'],
     ['replace', 'data', 'a', 'x'],
@@ -163,7 +166,7 @@ describe('a configured device whose first configured leg was removed or replaced
   it.each(legCommands)(
     'is not recreated from the former leg after "dmio remove": leg %s',
     async (...legCommand) => {
-      await startInSync();
+      await startInSync(external);
       await dropLeg(legCommand);
       await write(0x22, 0, 4);
       await ok('remove data');
@@ -178,7 +181,7 @@ describe('a configured device whose first configured leg was removed or replaced
   );
 
   it('does not start under another name if the former leg would overwrite the only up-to-date leg', async () => {
-    await startInSync();
+    await startInSync(external);
     await dropLeg(['remove', 'data', 'a']);
     await write(0x22, 0, 4);
     for (const extraConfig of ['', 'assume-clean = true\n']) {
@@ -193,9 +196,9 @@ describe('a configured device whose first configured leg was removed or replaced
   });
 
   it('does not copy the former leg over the only leg of a removed device', async () => {
-    await startInSync();
+    await startInSync(external);
     await reload('');
-    await ok('create vol --log core --mirror b a');
+    await ok('create vol --metadata external:. --mirror b a --force');
     await waitForSync('vol');
     await ok('leg remove vol a');
     await expectIo('vol', 'write -P 34 0 4M', 'flush');
@@ -207,7 +210,7 @@ describe('a configured device whose first configured leg was removed or replaced
   });
 
   it('does not serve the data of its original legs after all of them were replaced', async () => {
-    await startInSync();
+    await startInSync(external);
     await dropLeg(['replace', 'data', 'a', 'x']);
     await dropLeg(['replace', 'data', 'b', 'y']);
     await write(0x22, 0, 4);
@@ -220,7 +223,7 @@ describe('a configured device whose first configured leg was removed or replaced
   });
 
   it('starts normally after the former leg was added back', async () => {
-    await startInSync();
+    await startInSync(external);
     await dropLeg(['remove', 'data', 'a']);
     await ok('leg add data a');
     await waitForSync();

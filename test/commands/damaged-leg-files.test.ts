@@ -19,7 +19,6 @@ import {
   rmSync,
   statSync,
   truncateSync,
-  writeFileSync,
 } from 'node:fs';
 
 import { runSync } from '../support/process/run.ts';
@@ -46,10 +45,10 @@ import {
 } from '../support/daemon/in-process.ts';
 
 describe('a leg file that is deleted while its mirror runs', () => {
-  it.each(['native', 'core'])(
-    'makes the daemon refuse to remove the other leg, and can be recreated (%s log)',
-    async (logType) => {
-      await startMirror('--log', logType);
+  it.each(['internal', 'external:.'])(
+    'makes the daemon refuse to remove the other leg, and can be recreated (%s metadata)',
+    async (metadata) => {
+      await startMirror('--metadata', metadata);
       await write(1, 0, 3);
       rmSync('b.img');
       // The command must detect the deletion itself, because the daemon's periodic check of the leg
@@ -147,10 +146,10 @@ describe('at startup', () => {
     make();
   };
 
-  it.each(['core', 'native', 'disk=log'])(
-    'reports an unusable leg as missing, and serves from the other leg: log %s',
-    async (logType) => {
-      await startMirror('--log', logType);
+  it.each(['internal', 'external:.'])(
+    'reports an unusable leg as missing, and serves from the other leg: metadata %s',
+    async (metadata) => {
+      await startMirror('--metadata', metadata);
       await write(7, 0, 1);
       for (const [label, damage, reason] of DAMAGE_CASES) {
         await stop();
@@ -173,7 +172,7 @@ describe('at startup', () => {
     },
   );
 
-  it.each(['--log native', '--log core', '--metadata external:meta'])(
+  it.each(['--log native', '--metadata external:meta'])(
     'recreates a deleted leg with re-add --create: %s',
     async (options) => {
       await start();
@@ -192,18 +191,4 @@ describe('at startup', () => {
       expect(statSync('a.img').size).toBe(statSync('b.img').size);
     },
   );
-
-  it('recreates a leg that has a nonzero offset with the original file size', async () => {
-    const bytes = (8192 + 2048) * 512;
-    for (const leg of ['a.img', 'b.img']) writeFileSync(leg, Buffer.alloc(bytes));
-    await start();
-    const legs = ['a.img', 'b.img'].map((leg) => `${path(leg)} 2048`).join(' ');
-    await ok('create data --table', `0 8192 mirror core 1 1024 2 ${legs}`);
-    await stop();
-    rmSync('b.img');
-    await start();
-    await ok('leg re-add data 1 --create');
-    await waitForSync();
-    expect(statSync('b.img').size).toBe(bytes);
-  });
 });

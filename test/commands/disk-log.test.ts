@@ -163,7 +163,8 @@ describe('a mirror with a disk log', () => {
     await start();
     expect(await legStates()).toEqual(['a.img stale', 'b.img in-sync']);
     await expectIo('data', 'read -P 2 0 64k');
-    await ok('leg re-add data 0 --force');
+    await ok('remove data');
+    await ok('create data --mirror b.img a.img --from b.img --log disk=log --force');
     await waitForSync();
     await stop();
     expectEqualData('a.img', 'b.img');

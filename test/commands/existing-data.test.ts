@@ -159,7 +159,7 @@ describe('an md member whose superblock is at its end', () => {
 
   it('is not overwritten by leg add, leg replace or leg re-add', async () => {
     await start();
-    await ok('create m --mirror a.img b.img --log core --assume-clean');
+    await ok('create m --mirror a.img b.img --metadata external:. --assume-clean');
     await expectError(MEMBER_ERROR, 'leg add m md.img');
     await expectError(MEMBER_ERROR, 'leg replace m b.img md.img');
     expect(hashFile('md.img')).toBe(before);

@@ -28,11 +28,11 @@ import {
   readLegData,
 } from '../support/daemon/in-process.ts';
 
-it.each(['core', 'native'])(
-  'overwrites a file that appears at the path of a missing leg only on a manual re-add (log %s)',
-  async (logType) => {
+it.each(['external:.', 'internal'])(
+  'overwrites a file that appears at the path of a missing leg only on a manual re-add (metadata %s)',
+  async (metadata) => {
     await start('re-add-delay = 0.1\n');
-    await ok('create data --size 8M --log', logType, '--mirror', 'a.img', 'b.img');
+    await ok('create data --size 8M --metadata', metadata, '--mirror', 'a.img', 'b.img');
     await stop();
     renameSync('b.img', 'away.img');
 
@@ -94,11 +94,11 @@ describe('a leg whose filesystem has no UUID and has changed since the leg left 
     await client.closed;
   }
 
-  it.each(['core', 'native'])(
-    'is re-added, while another file with the same filesystem type is refused (log %s)',
-    async (logType) => {
+  it.each(['external:.', 'internal'])(
+    'is re-added, while another file with the same filesystem type is refused (metadata %s)',
+    async (metadata) => {
       await start('re-add-delay = 0.1\n');
-      await ok('create data --size 8M --log', logType, '--mirror', 'a.img', 'b.img');
+      await ok('create data --size 8M --metadata', metadata, '--mirror', 'a.img', 'b.img');
       await simulateDeviceMount(1);
       await stop();
       renameSync('b.img', 'away.img');

@@ -162,10 +162,14 @@ describe('create --force when the device record cannot be written', () => {
 });
 
 describe('a running mirror', () => {
+  /** Like `coreTable`, with external metadata, so that the mirror can re-add a leg. */
+  const externalTable = (...args: Parameters<typeof coreTable>): string =>
+    coreTable(...args).replace('core 1 128', 'native 2 128 external:.');
+
   it('re-adds a leg of another mirror at the path of a failed leg only with --force', async () => {
     await createAndRemoveMirror();
     for (const leg of ['x', 'y']) createSparseFile(leg, DEVICE_BYTES);
-    await ok('create c --table', coreTable(['x', 'y']));
+    await ok('create c --table', externalTable(['x', 'y']));
     await ok('leg fail c y');
     renameSync('y', 'old');
     renameSync('a.img', 'y');
@@ -183,7 +187,7 @@ describe('a running mirror', () => {
     createSparseFile('below', size);
     const linear = (leg: string): string => `0 ${size / 512} linear ${path(leg)} 0`;
     await ok('create low --table', linear('below'));
-    await ok('create c --table', coreTable(['x', 'y']).replace(path('y'), 'dm:low'));
+    await ok('create c --table', externalTable(['x', 'y']).replace(path('y'), 'dm:low'));
     await ok('leg fail c dm:low');
     await ok('reload low --table', linear('a.img'));
     await ok('resume low');
@@ -196,7 +200,7 @@ describe('a running mirror', () => {
   it('treats the metadata of a mirror stacked on top of it as its own data', async () => {
     await start();
     for (const leg of ['x', 'y', 'z']) createSparseFile(leg, DEVICE_BYTES + MIB);
-    await ok('create c --table', coreTable(['x', 'y'], (DEVICE_BYTES + MIB) / 512));
+    await ok('create c --table', externalTable(['x', 'y'], (DEVICE_BYTES + MIB) / 512));
     const sizes = ['--size', '16M', '--region-size', '64K', '--log', 'native'];
     await ok('create data --mirror dm:c z', ...sizes, '--assume-clean');
     await write(1, 0, 1);
@@ -216,9 +220,17 @@ describe('a running mirror', () => {
 describe('a command that fails despite --force keeps the metadata of another mirror', () => {
   it('if the leg is too small for the mirror that it should join', async () => {
     await createAndRemoveMirror();
-    for (const log of ['core', 'native']) {
+    for (const log of ['external', 'internal']) {
       const legs = ['--mirror', `${log}-1`, `${log}-2`];
-      await ok('create', log, ...legs, '--size', '64M', '--log', log);
+      await ok(
+        'create',
+        log,
+        ...legs,
+        '--size',
+        '64M',
+        '--metadata',
+        log.replace('external', 'external:.'),
+      );
       const tooSmall = /cannot add leg .*too small/;
       await expectRefused(1, tooSmall, 'leg add', log, 'a.img', '--force');
       await ok('leg fail', log, `${log}-2`);

@@ -2,8 +2,7 @@
 // and `resize`. That restart must preserve what the operator has set on the device: a
 // suspend, a paused resync and the resync rates.
 //
-// The log type selects where a mirror tracks dirty regions: "native" (the default) in metadata at
-// the end of each leg, and "core" in memory. The engine is the I/O backend: "node" uses the I/O
+// The engine is the I/O backend: "node" uses the I/O
 // functions of Node.js, and "auto" selects io_uring where available.
 //
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
@@ -46,22 +45,25 @@ describe.each(['node', 'auto'])('on the engine %s', (engine) => {
   );
 
   it.each([
-    // Each row has the command's name, the log type, and a function that runs the command.
-    ['checksums', 'native', () => ok('set data --checksums off')],
-    ['resize', 'native', growLegsAndResize],
-    ['resize', 'core', growLegsAndResize],
-  ])('%s keeps the resync rates and the pause with the %s log', async (_, log, restartMirror) => {
-    await create('--log', log);
-    await write(7, 0, 1);
-    await ok('resync data --pause --min-rate 8MiB --max-rate 64MiB');
-    await restartMirror();
-    await ok('leg add data c.img --create');
-    expect((await status()).resync).toMatchObject({ paused: true, doneBytes: 0 });
-    const report = JSON.parse(await ok('--json resync data')) as ResyncReport;
-    expect(report).toMatchObject({ minBytesPerSecond: 8 * MIB, maxBytesPerSecond: 64 * MIB });
-    await waitForSync();
-    expectEqualData('a.img', 'c.img');
-  });
+    // Each row has the command's name, the metadata placement, and a function that runs the command.
+    ['checksums', 'internal', () => ok('set data --checksums off')],
+    ['resize', 'internal', growLegsAndResize],
+    ['resize', 'external:.', growLegsAndResize],
+  ])(
+    '%s keeps the resync rates and the pause with %s metadata',
+    async (_, metadata, restartMirror) => {
+      await create('--metadata', metadata);
+      await write(7, 0, 1);
+      await ok('resync data --pause --min-rate 8MiB --max-rate 64MiB');
+      await restartMirror();
+      await ok('leg add data c.img --create');
+      expect((await status()).resync).toMatchObject({ paused: true, doneBytes: 0 });
+      const report = JSON.parse(await ok('--json resync data')) as ResyncReport;
+      expect(report).toMatchObject({ minBytesPerSecond: 8 * MIB, maxBytesPerSecond: 64 * MIB });
+      await waitForSync();
+      expectEqualData('a.img', 'c.img');
+    },
+  );
 
   it('disabling checksums does not continue a paused resync', async () => {
     await create();

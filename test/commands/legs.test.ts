@@ -111,10 +111,10 @@ describe('a re-added leg', () => {
     expect(data.toString('latin1', 12 * MIB, 12 * MIB + 4)).toBe('MARK');
   });
 
-  it.each(['core', 'native'])(
-    'gets a full resync if another program has written to it: log %s',
-    async (logType) => {
-      await startMirror('--log', logType);
+  it.each(['external:.', 'internal'])(
+    'gets a full resync if another program has written to it: metadata %s',
+    async (metadata) => {
+      await startMirror('--metadata', metadata);
       await write(1, 0, 1);
       await ok('leg fail data b.img');
       writeExternally();
@@ -150,7 +150,7 @@ describe('a re-added leg', () => {
   );
 
   it('gets a full resync if its file was replaced', async () => {
-    await startMirror('--log', 'core');
+    await startMirror('--metadata', 'external:.');
     await ok('leg fail data b.img');
     rmSync('b.img');
     createSparseFile('b.img', DEVICE_BYTES);
@@ -169,10 +169,10 @@ it('completes a leg replacement that a crash interrupted', async () => {
 });
 
 describe('a leg command is refused with a one-line error and changes nothing', () => {
-  it.each(['core', 'native'])(
-    'while the device record cannot be written, and succeeds afterwards: %s log',
-    async (logType) => {
-      await startMirror('--log', logType);
+  it.each(['external:.', 'internal'])(
+    'while the device record cannot be written, and succeeds afterwards: %s metadata',
+    async (metadata) => {
+      await startMirror('--metadata', metadata);
       await write(5, 0, 1);
       const blockingDir = await blockRecordWrites('data');
       const message = 'dmio: cannot write the device record of data: EISDIR\n';

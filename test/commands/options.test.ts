@@ -353,7 +353,7 @@ describe('dmio set', () => {
   });
 
   it('changes a mirror without superblocks, and refuses what the device cannot do', async () => {
-    await startMirror('--log', 'core');
+    await startMirror('--metadata', 'external:.');
     await ok('set data --read-policy prefer=1 --checksums off');
     await expectRefused(
       1,

@@ -165,25 +165,22 @@ async function createMirror(logType: string): Promise<void> {
   await ok(`create data --mirror a.img b.img ${sizes} --log ${logType}`);
 }
 
-it.each(['core', 'disk=log', 'native'])(
-  'recreates a mirror that was reduced to one leg, which then accepts a new leg: log %s',
-  async (logType) => {
-    await start();
-    await createMirror(logType);
-    await expectIo('data', 'write -P 7 0 1M');
-    await ok('leg remove data a.img');
-    const table = (await ok('table data')).trim();
-    await ok('remove data');
-    await ok('create data --table', table);
-    expect(await legStates()).toEqual(['b.img in-sync']);
-    await ok('leg add data c.img --create');
-    await waitForSync();
-    await ok('leg remove data b.img');
-    await expectIo('data', 'read -P 7 0 1M');
-    await restart();
-    expect(await legStates()).toEqual(['c.img in-sync']);
-  },
-);
+it('recreates a mirror that was reduced to one leg, which then accepts a new leg', async () => {
+  await start();
+  await createMirror('native');
+  await expectIo('data', 'write -P 7 0 1M');
+  await ok('leg remove data a.img');
+  const table = (await ok('table data')).trim();
+  await ok('remove data');
+  await ok('create data --table', table);
+  expect(await legStates()).toEqual(['b.img in-sync']);
+  await ok('leg add data c.img --create');
+  await waitForSync();
+  await ok('leg remove data b.img');
+  await expectIo('data', 'read -P 7 0 1M');
+  await restart();
+  expect(await legStates()).toEqual(['c.img in-sync']);
+});
 
 describe.each(['core', 'disk=log'])('with the log %s', (logType) => {
   it('lists the in-sync leg first in the table, so that a recreated mirror resyncs from that leg', async () => {
@@ -199,10 +196,6 @@ describe.each(['core', 'disk=log'])('with the log %s', (logType) => {
     expect(table).toMatch(/ 2 \S*b\.img 0 \S*a\.img 0 /);
     expect(table).not.toContain('nosync');
     expect(await ok('status data --dm')).toMatch(/a\.img \S*b\.img .* DA /);
-    await ok('leg re-add data a.img');
-    await waitForSync();
-    expect(await legStates()).toEqual(['a.img in-sync', 'b.img in-sync']);
-    await ok('leg fail data a.img');
     await expectIo('data', 'write -P 9 1M 1M');
 
     const { notInSync } = JSON.parse(await ok('remove data --json')) as RemoveReport;

@@ -177,16 +177,21 @@ describe('a mirror of a file and an export', () => {
   });
 
   it.each<[string, string, string, () => void]>([
-    // Each row has a label, the log type, URI parameters, and a function that replaces the image.
-    ['an empty image', 'native', '&connections=1', () => createSparseFile('far.img', SIZE + MIB)],
-    ['an empty image', 'core', '&connections=1', () => createSparseFile('far.img', SIZE + MIB)],
-    ['an older image', 'native', '&connections=4', () => copyFileSync('old.img', 'far.img')],
+    // Each row has a label, the metadata placement, URI parameters, and a function that replaces the image.
+    ['an empty image', 'internal', '&connections=1', () => createSparseFile('far.img', SIZE + MIB)],
+    [
+      'an empty image',
+      'external:.',
+      '&connections=1',
+      () => createSparseFile('far.img', SIZE + MIB),
+    ],
+    ['an older image', 'internal', '&connections=4', () => copyFileSync('old.img', 'far.img')],
   ])(
-    'never reads from a server that returns with %s, and fully resyncs the leg: --log %s',
+    'never reads from a server that returns with %s, and fully resyncs the leg: --metadata %s',
     async (_, type, connections, change) => {
       await start(MANUAL_READD_CONFIG);
       const server = await startServer();
-      await ok('create data --size 8M --mirror a.img', uri('far', connections), '--log', type);
+      await ok('create data --size 8M --mirror a.img', uri('far', connections), '--metadata', type);
       await waitForSync();
       copyFileSync('far.img', 'old.img');
       await write(1, 0, 8);
@@ -220,7 +225,7 @@ describe('a mirror of a file and an export', () => {
   it('fully resyncs an export that was temporarily smaller, and grows with a larger export', async () => {
     await start(MANUAL_READD_CONFIG);
     const server = await startServer();
-    await create('--log', 'core');
+    await create('--metadata', 'external:.');
     await write(1, 0, 8);
     await server.kill();
     truncateSync('far.img', 4 * MIB);

@@ -58,7 +58,7 @@ function computeDataBytes(mib: number, logType: string): number {
   return logType === 'native' ? sectorsToBytes(computeDataSectors(sectors, 1024)) : mib * MIB;
 }
 
-it.each(['core', 'native', 'native --metadata external:.', 'disk=log'])(
+it.each(['native', 'native --metadata external:.'])(
   'grows a mirror with the %s log under traffic, and keeps the size after a crash',
   async (logType) => {
     setFileSizes(4, 'a', 'b');
@@ -71,8 +71,6 @@ it.each(['core', 'native', 'native --metadata external:.', 'disk=log'])(
       setFileSizes(mib, 'a', 'b');
       const sizeBytes = computeDataBytes(mib, logType);
       expect(await resize()).toMatchObject({ sizeBytes, attached: [], warnings: [] });
-      // The new space is a hole in both leg files, so the resync has nothing to copy.
-      if (logType === 'core') expect((await status('d')).state).toBe('in-sync');
       await waitForSync('d');
       expect((await status('d')).sizeBytes).toBe(sizeBytes);
     }
@@ -94,17 +92,12 @@ it.each(['core', 'native', 'native --metadata external:.', 'disk=log'])(
   },
 );
 
-it.each(['core', 'native'])(
+it.each(['native', 'native --metadata external:.'])(
   'grows a mirror with the %s log that has only one leg left',
   async (logType) => {
     setFileSizes(8, 'a', 'b');
     await start();
-    await ok(
-      'create d --mirror a b --size',
-      String(computeDataBytes(8, logType)),
-      '--log',
-      logType,
-    );
+    await ok(`create d --mirror a b --size ${computeDataBytes(8, logType)} --log ${logType}`);
     await waitForSync('d');
     await ok('leg remove d a');
     setFileSizes(16, 'b');
@@ -116,7 +109,7 @@ it.each(['core', 'native'])(
 it('copies the first leg over new space that is not a hole, and refuses invalid resizes', async () => {
   setFileSizes(8, 'a', 'b');
   await start();
-  await ok('create d --mirror a b --log core --assume-clean');
+  await ok('create d --mirror a b --metadata external:. --assume-clean');
   setFileSizes(16, 'a');
   writeFileSync('b', Buffer.alloc(8 * MIB, 0x77), { flag: 'a' });
   expect(await resize('--size', '12M')).toMatchObject({ sizeBytes: 12 * MIB });
@@ -170,7 +163,9 @@ it('warns at the resize and at the next start if the size differs from the confi
 
 it('refuses a size that would need too many regions', async () => {
   await start();
-  await ok('create d --mirror a b --size 3T --region-size 64K --log core --assume-clean');
+  await ok(
+    'create d --mirror a b --size 3T --region-size 64K --metadata external:. --assume-clean',
+  );
   setFileSizes(5 * 2 ** 20, 'a', 'b');
   await expectRefused(1, /its region size is too small .* create it again/, 'resize d');
   expect((await status('d')).sizeBytes).toBe(3 * 2 ** 40);
@@ -179,7 +174,7 @@ it('refuses a size that would need too many regions', async () => {
 it('keeps the old mirror, even across a crash, if the device record cannot be written', async () => {
   setFileSizes(4, 'a', 'b');
   await start();
-  await ok('create d --mirror a b --log core --assume-clean');
+  await ok('create d --mirror a b --metadata external:. --assume-clean');
   setFileSizes(8, 'a', 'b');
   const blockingDir = await blockRecordWrites('d');
   await expectRefused(1, 'cannot write the device record of d: EISDIR', 'resize d');
@@ -199,7 +194,7 @@ it('does not resync the other legs from a first leg that cannot read a block', a
   setFileSizes(8, 'a', 'b');
   await start();
   await ok('create bad --table', `0 16384 dust ${path('a')} 0 512`);
-  await ok('create d --mirror dm:bad b --size 4M --log core --assume-clean');
+  await ok('create d --mirror dm:bad b --size 4M --metadata external:. --assume-clean');
   await expectIo('d', 'write -P 1 0 4M');
   await ok('resync d --pause');
   await ok('message bad addbadblock 9');

@@ -115,11 +115,6 @@ describe('when leg files are renamed while the daemon is stopped', () => {
       await expectPattern(2, 0, 1);
       expect(log.lines).toContain('the path of the leg has changed');
       expect(await legStates()).toEqual(['b.img in-sync', 'a.img stale']);
-      await reAddLeg('a.img');
-      await waitForSync();
-      await restart();
-      expect((await status()).state).toBe('in-sync');
-      expectEqualData('a.img', 'b.img');
     },
   );
 
@@ -129,7 +124,7 @@ describe('when leg files are renamed while the daemon is stopped', () => {
       copyFileSync(leg, 'copy');
       renameSync('copy', leg);
     };
-    await startMirror('--log', 'core');
+    await startMirror('--metadata', 'external:.');
     await write(1, 0, 1);
     await stop();
     replaceWithCopy('b.img');
@@ -148,7 +143,7 @@ describe('when leg files are renamed while the daemon is stopped', () => {
     ) as string;
     expect(await status()).toMatchObject({ state: 'failed', reason: message });
     await ok('remove data');
-    await ok('create data --force --log core --mirror a.img b.img');
+    await ok('create data --force --metadata external:. --mirror a.img b.img');
     await expectPattern(1, 0, 1);
   });
 });
@@ -198,7 +193,7 @@ describe('a device that cannot start', () => {
 
   /** Stops the daemon, and starts it again while `program` holds the lock of a.img. */
   async function restartWhileLocked(...program: readonly string[]) {
-    await startMirror('--log', 'core');
+    await startMirror('--metadata', 'external:.');
     await stop();
     const holder = spawn('flock', ['--no-fork', 'a.img', ...program]);
     await once(holder.stdout, 'data');

@@ -120,7 +120,7 @@ describe('a stacked device', () => {
     await start(THREADED_CONFIG);
     for (const leg of ['a', 'b', 'c', 'd']) writeFileSync(leg, Buffer.alloc(4 * MIB));
     await ok('create low --table', linearTable(path('c')));
-    await ok('create m --mirror a b --log core');
+    await ok('create m --mirror a b --metadata external:.');
     await ok('create n --mirror d e --size 2M');
     await waitForSync('m');
     const noDeviceError = 'dmio: leg dm:none: device none does not exist';
@@ -145,15 +145,15 @@ describe('a stacked device', () => {
   });
 
   it.each([
-    // Each row has the log type and the reason for which the daemon refuses the foreign data.
-    ['core', /contains a filesystem \(ext\d\) that does not match/],
-    ['native', /may not be the file or disk/],
+    // Each row has the metadata placement and the reason for which the daemon refuses the foreign data.
+    ['external:.', /contains a filesystem \(ext\d\) that does not match/],
+    ['internal', /may not be the file or disk/],
   ])(
-    'is re-added automatically with its original table, but not with foreign data: %s log',
-    async (log, expectedError) => {
+    'is re-added automatically with its original table, but not with foreign data: %s metadata',
+    async (metadata, expectedError) => {
       await start(`${THREADED_CONFIG}re-add-delay = 0.1\n`);
       for (const leg of ['a', 'z']) writeFileSync(leg, Buffer.alloc(4 * MIB, 5));
-      if (log === 'core') runSync(path('.'), 'mkfs.ext4', '-q', 'z');
+      if (metadata === 'external:.') runSync(path('.'), 'mkfs.ext4', '-q', 'z');
       const foreignBytes = readFileSync('z');
       const swapTable = async (table: string): Promise<void> => {
         await ok('reload low --table', table);
@@ -161,7 +161,7 @@ describe('a stacked device', () => {
       };
       const getNote = async (): Promise<string> => (await status('m')).legs[1]?.note ?? '';
       await ok('create low --table', linearTable(path('a')));
-      await ok('create m --mirror b dm:low --size 2M --log', log);
+      await ok('create m --mirror b dm:low --size 2M --metadata', metadata);
       await waitForSync('m');
 
       await swapTable(`0 ${SECTORS} error`);
@@ -181,7 +181,7 @@ describe('a stacked device', () => {
     for (const leg of ['b', 'z']) writeFileSync(leg, Buffer.alloc(4 * MIB));
     await ok('create low --table', linearTable(path('a')));
     await ok('create mid --table', linearTable('dm:low'));
-    await ok('create m --mirror b dm:mid --log core');
+    await ok('create m --mirror b dm:mid --metadata external:.');
     await waitForSync('m');
     await expectIo('m', 'write -P 7 0 4M');
 
@@ -215,7 +215,7 @@ it('restarts a mirror whose lower device used to belong to a mirror that was cre
   await start();
   for (const leg of ['a', 'b', 'x', 'y']) writeFileSync(leg, Buffer.alloc(4 * MIB));
   for (const name of ['x', 'y']) await ok('create', name, '--table', linearTable(path(name)));
-  await ok('create old --mirror a b --log core --assume-clean');
+  await ok('create old --mirror a b --metadata external:. --assume-clean');
   await ok('create young --mirror dm:x dm:y --log core --assume-clean');
   await ok('remove young');
   await ok('leg add old dm:x');

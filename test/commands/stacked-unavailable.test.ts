@@ -55,11 +55,14 @@ describe('a lower device that starts after the mirror above it', () => {
    * Finally writes 64 KiB to the degraded mirror. By default, `config` disables the automatic
    * re-add.
    */
-  async function startWithoutLow(logType: string, config = 'auto-re-add = false\n'): Promise<void> {
+  async function startWithoutLow(
+    metadata: string,
+    config = 'auto-re-add = false\n',
+  ): Promise<void> {
     await start(`${THREADED_CONFIG}${config}`);
     createLegFiles('a');
     await createLow();
-    await ok('create top --mirror near dm:low --size 2M --log', logType);
+    await ok('create top --mirror near dm:low --size 2M --metadata', metadata);
     await waitForSync('top');
     await expectIo('top', 'write -P 7 0 2M');
     await stop();
@@ -80,24 +83,27 @@ describe('a lower device that starts after the mirror above it', () => {
     expect(readLegData(leg, 2 * MIB).equals(readLegData('near', 2 * MIB))).toBe(true);
   }
 
-  it.each(['native', 'core'])('is fully resynced by leg re-add: %s log', async (logType) => {
-    await startWithoutLow(logType);
-    const getReason = async () => (await status('top')).legs[1]?.reason;
-    const failed = /leg dm:low: device low has failed: .* does not exist/;
-    await expectRefused(4, failed, 'leg re-add top dm:low');
-    expect(await getReason()).toMatch(failed);
-    await restoreLow();
-    expect((await status('top')).legs[1]?.cause).toEqual({ code: 'started-late' });
-    const output = '(dm:low) is resyncing, 2 MiB to copy';
-    expect(await ok('leg re-add top dm:low')).toContain(output);
-    await expectCopied();
-    await expectRefused(5, 'device low is in use as a leg of top', 'remove low');
-    await restart();
-    expect((await status('top')).state).toBe('in-sync');
-  });
+  it.each(['internal', 'external:.'])(
+    'is fully resynced by leg re-add: %s metadata',
+    async (metadata) => {
+      await startWithoutLow(metadata);
+      const getReason = async () => (await status('top')).legs[1]?.reason;
+      const failed = /leg dm:low: device low has failed: .* does not exist/;
+      await expectRefused(4, failed, 'leg re-add top dm:low');
+      expect(await getReason()).toMatch(failed);
+      await restoreLow();
+      expect((await status('top')).legs[1]?.cause).toEqual({ code: 'started-late' });
+      const output = '(dm:low) is resyncing, 2 MiB to copy';
+      expect(await ok('leg re-add top dm:low')).toContain(output);
+      await expectCopied();
+      await expectRefused(5, 'device low is in use as a leg of top', 'remove low');
+      await restart();
+      expect((await status('top')).state).toBe('in-sync');
+    },
+  );
 
   it('is re-added automatically', async () => {
-    await startWithoutLow('native', 're-add-delay = 0.1\n');
+    await startWithoutLow('internal', 're-add-delay = 0.1\n');
     await restoreLow();
     await waitUntil(async () => (await status('top')).state === 'in-sync', 'top');
     await expectCopied();
@@ -110,7 +116,7 @@ describe('a lower device that starts after the mirror above it', () => {
       async () => [await ok('remove low'), await createLow()],
     ],
   ])('is resynced over data that a client wrote directly to it, even if %s', async (_, action) => {
-    await startWithoutLow('native');
+    await startWithoutLow('internal');
     await restoreLow();
     // "top" still owns "low", so a client can write only to a recreated device.
     expect(await runIo('low', 'write -P 9 0 64k')).not.toEqual([]);
@@ -123,7 +129,7 @@ describe('a lower device that starts after the mirror above it', () => {
   });
 
   it('is released again if it carries the metadata of another mirror', async () => {
-    await startWithoutLow('native');
+    await startWithoutLow('internal');
     createLegFiles('z');
     await ok('create x --mirror z y --size 2M');
     await ok('remove x');
@@ -153,7 +159,7 @@ describe('a leg on a stalled lower device', () => {
       await ok('create x --table', linearTable(path('a')));
       // Only dm:x has a timeout, so that a busy machine cannot fail the other legs.
       const timeouts = '--leg-timeout 0 --leg-timeout dm:x=0.1';
-      await ok(`create u --mirror dm:x b --log core --assume-clean ${timeouts}`);
+      await ok(`create u --mirror dm:x b --metadata external:. --assume-clean ${timeouts}`);
       if (expectedError === timeoutError) {
         await ok('reload x --table', `0 ${SECTORS} delay ${path('a')} 0 0 ${path('a')} 0 30000`);
         await ok('resume x');
@@ -228,7 +234,7 @@ describe('a device above a suspended device', () => {
     await start(THREADED_CONFIG);
     createLegFiles('a', 'b', 'c');
     await ok('create low --table', linearTable(path('a')));
-    await ok('create top --mirror dm:low b --log core --assume-clean');
+    await ok('create top --mirror dm:low b --metadata external:. --assume-clean');
     await ok('suspend low');
     await expectRefused(5, suspendedError, 'leg add top c');
     await expectRefused(5, suspendedError, 'leg remove top b');

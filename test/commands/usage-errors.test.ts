@@ -103,7 +103,7 @@ beforeEach(async () => {
   createSparseFile('c.img', 4 * MIB);
   mkdirSync('disks');
   await start();
-  await ok('create data --mirror a.img b.img --size 4M --log core --assume-clean');
+  await ok('create data --mirror a.img b.img --size 4M --metadata external:. --assume-clean');
 });
 
 it.each(USAGE_ERRORS)('dmio %s', async (commandLine, hint, setup = '') => {

@@ -51,12 +51,11 @@ describeAsRoot('a re-added disk', () => {
 
   /**
    * Starts a daemon, creates the mirror "data" from a regular file and `disk`, fills the mirror
-   * with the byte 7, and waits until it is in sync. The mirror tracks dirty regions in memory (the
-   * core log).
+   * with the byte 7, and waits until it is in sync. The legs have no superblocks.
    */
   async function createMirrorWith(disk: string): Promise<void> {
     await startDaemon(dir);
-    const args = ['--size', '16M', '--log', 'core', '--region-size', '64K'];
+    const args = ['--size', '16M', '--metadata', `external:${dir}`, '--region-size', '64K'];
     expectDmio(0, 'create', 'data', '--mirror', file, disk, ...args);
     write('write -P 7 0 16M');
     expectDmio(0, 'wait', 'data', '--in-sync', '--timeout', '50');

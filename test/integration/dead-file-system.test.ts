@@ -35,12 +35,22 @@ describeAsRoot('a leg whose filesystem has shut down', () => {
     runSync(sandbox.dir, 'umount', '-l', mount);
   });
 
-  it.each(['native', 'core'])(
-    'does not crash the daemon or prevent a restart, and can be replaced: log %s',
-    async (log) => {
+  it.each(['internal', 'external:.'])(
+    'does not crash the daemon or prevent a restart, and can be replaced: metadata %s',
+    async (metadata) => {
       const deadLeg = join(mount, 'a');
       const daemon = await startDaemon(sandbox.dir);
-      sandbox.ok('create', 'data', '--mirror', deadLeg, 'b', '--size', '16M', '--log', log);
+      sandbox.ok(
+        'create',
+        'data',
+        '--mirror',
+        deadLeg,
+        'b',
+        '--size',
+        '16M',
+        '--metadata',
+        metadata,
+      );
       sandbox.ok('wait', 'data', '--in-sync', '--timeout', '60');
 
       expectSuccess('xfs_io', '-x', '-c', 'shutdown', mount);

@@ -32,7 +32,7 @@ describeAsRoot('a mirror under injected faults', () => {
       dir,
       seed: SEED,
       engine: TEST_ENGINE,
-      log: 'core',
+      log: 'external',
       seconds: 1,
       only: [],
     });

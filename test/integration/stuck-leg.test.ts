@@ -71,7 +71,12 @@ it('fails a stuck leg after its timeout, and resyncs it when its requests have c
 });
 
 it('serves many concurrent reads and accepts leg commands while the filesystem of a leg is frozen', async () => {
-  const leg = await startMirrorWithFaultyLeg('--read-policy', 'prefer=1', '--log', 'core');
+  const leg = await startMirrorWithFaultyLeg(
+    '--read-policy',
+    'prefer=1',
+    '--metadata',
+    'external:.',
+  );
   leg.freeze();
   // For large reads the daemon also looks for holes in the leg file, and that lookup must not hang
   // either.
@@ -89,7 +94,7 @@ it('serves many concurrent reads and accepts leg commands while the filesystem o
 });
 
 it('removes a stuck leg, and reserves its path until its requests have completed', async () => {
-  const leg = await startMirrorWithFaultyLeg('--log', 'core');
+  const leg = await startMirrorWithFaultyLeg('--metadata', 'external:.');
   leg.pauseServer();
   const write = ['-f', 'raw', '-c', 'write -P 7 0 1M', sandbox.exportUri('data')];
   expect(runSync(sandbox.dir, 'qemu-io', ...write).code).toBe(0);

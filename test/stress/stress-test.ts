@@ -29,8 +29,6 @@ export interface StressOptions {
    * Where the mirror keeps its write-intent bitmap:
    * - `native`: in dmiod's own metadata at the end of each leg.
    * - `external`: in the same format, but in a separate directory.
-   * - `disk`: in a separate log file, like dm-mirror's disk log.
-   * - `core`: in memory only.
    */
   readonly log: string;
   /** The minimum duration of the traffic in each round. */
@@ -102,7 +100,6 @@ export class StressTest {
    */
   private prepareMetadataArgs(): readonly string[] {
     const { log, dir } = this.options;
-    if (log === 'disk') return ['--log', `disk=${join(dir, 'log')}`];
     if (log !== 'external') return ['--log', log];
     mkdirSync(join(dir, 'metadata'));
     return ['--metadata', `external:${join(dir, 'metadata')}`];

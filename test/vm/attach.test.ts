@@ -165,7 +165,8 @@ it('grows a mounted device, and keeps the new size across a daemon restart', asy
   const { code } = await guest.boot(`
     systemctl start dmiod
     truncate -s 32M /srv/a.img /srv/b.img
-    dmio create data --mirror /srv/a.img /srv/b.img --log core --assume-clean >/dev/null
+    mkdir /srv/metadata
+    dmio create data --mirror /srv/a.img /srv/b.img --metadata external:/srv/metadata --assume-clean >/dev/null
     [ "$(dmio attach data)" = /dev/nbd100 ]
     mkfs.ext4 -q /dev/nbd100
     mount /dev/nbd100 /mnt

@@ -162,7 +162,8 @@ it('moves a mirror to dm-mirror and back, and each side resyncs only the dirty r
     # The mirror state file lists leg 1 as failed, so the daemon does not trust it although the log is clean.
     dmio status data --dm | tee /run/status
     fails grep ' ${ALL_IN_SYNC} ' /run/status
-    dmio leg re-add data 1
+    dmio remove data
+    dmio create data --mirror /dev/ubdb /dev/mapper/leg --from /dev/ubdb --log disk=/dev/ubdd --force >/dev/null
     dmio wait data --in-sync --timeout 600
     dmio remove data
     expect_dirty

@@ -15,12 +15,14 @@ import { isLegUri, parseStackedDeviceName } from '../../../core/control/leg-name
 import { isExportAvailable, wasExportInUse } from '../../remote/leg.ts';
 import { describeError } from '../../os/system-error.ts';
 import type { DeviceStatus } from '../../../core/control/status.ts';
+import { checkCommand, type GateHost } from '../gate.ts';
 
 const MIN_BACKOFF_MS = 250;
 const MAX_BACKOFF_MS = 10_000;
 
 /** The methods of `DeviceManager` that the watcher uses. */
 interface LateLegManager {
+  readonly gate: GateHost;
   has(name: string): boolean;
   isFailed(name: string): boolean;
   /** Returns true if the device has failed and no other host has taken over its legs. */
@@ -132,6 +134,7 @@ export class LateLegWatcher {
         const found = status?.legs.find((item) => item.leg === leg);
         if (found?.state !== 'missing' || found.failedByHand) return;
         if (await isExportAvailable(leg)) {
+          checkCommand(manager.gate, 'leg-re-add', { name, leg });
           await manager.getLegManager(name).reAdd(leg, 'automatic');
           return;
         }

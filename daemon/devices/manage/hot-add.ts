@@ -152,8 +152,7 @@ export class LegHotAdder {
       return;
     }
     const { spec } = await requireMirrorStatus(this.context);
-    const tableLeg = spec.legs.find((leg) => leg.path === path);
-    const sectors = (tableLeg?.startSector ?? 0) + spec.sectors;
+    const sectors = spec.sectors;
     const createBytes = create ? sectorsToBytes(sectors) : undefined;
     const createHint = mode === 'moved' ? '' : 'to create it, use --create';
     await currentLegs.openAdditional(

@@ -18,9 +18,6 @@ export interface StoreRequest {
   readonly chunkSizeBytes?: number | undefined;
 }
 
-export const UNSUPPORTED_REASON =
-  'snapshots require a mirror with the native log. Create one with dmio create --mirror, and copy the data to it';
-
 export const CHUNK_SIZE_WITHOUT_STORE = '--chunk-size requires --snapshot-space';
 
 /** Returns the size of the requested store in whole 4 KiB blocks, or 0 if none is requested. */

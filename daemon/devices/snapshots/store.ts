@@ -34,12 +34,7 @@ import {
   measureLegs,
 } from '../reconfigure/resize.ts';
 import { allocateStore } from './allocate.ts';
-import {
-  checkNewStore,
-  getStoreSectors,
-  UNSUPPORTED_REASON,
-  type StoreRequest,
-} from './new-store.ts';
+import { checkNewStore, getStoreSectors, type StoreRequest } from './new-store.ts';
 
 /** The arguments of `dmio resize`. */
 export interface ResizeRequest extends StoreRequest {
@@ -73,8 +68,8 @@ export async function resizeWithStore(
   context: DeviceContext,
   action = `resize ${device.name}`,
 ): Promise<void> {
-  if (!device.capabilities.canAssemble)
-    throw new ControlError('unsupported', `cannot ${action}: ${UNSUPPORTED_REASON}`);
+  if (device.kind !== 'native')
+    throw new ControlError('unsupported', `cannot ${action}: snapshots require a mirror`);
   const growth = new StoreGrowth(device, context, action);
   if (hasStoreSpace(device) && (await getStoreStatus(device)) === null)
     await formatStore(device, request);

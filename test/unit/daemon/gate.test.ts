@@ -8,7 +8,6 @@ import {
   type StateChange,
 } from '../../../daemon/devices/device-state.ts';
 import { checkCommand } from '../../../daemon/devices/gate.ts';
-import { getCapabilities, NATIVE_METADATA } from '../../../daemon/table/metadata.ts';
 
 const ACTIVE: ManagementState = { kind: 'active' };
 const SUSPEND: StateChange = { kind: 'suspend', isFlushed: true };
@@ -28,13 +27,7 @@ function findRefusal<C extends CommandName>(
   args: CommandArgs<C>,
   isLocked = false,
 ): string | null {
-  const device = {
-    name,
-    state,
-    capabilities: getCapabilities(NATIVE_METADATA),
-    definition: { spec: { kind: 'mirror' } },
-    currentLegs: { isReadOnly: false },
-  } as const;
+  const device = { state, kind: 'native' } as const;
   try {
     checkCommand({ getRunning: () => device, isLocked: () => isLocked }, command, args);
     return null;
