@@ -27,7 +27,7 @@ import type {
   SnapshotReport,
 } from './snapshots.ts';
 import { TRANSFER_KINDS } from './transfers.ts';
-import { parseJson } from './reply.ts';
+import { formatZodError, parseJson } from './reply.ts';
 import type {
   ConfirmFencedReport,
   AssembleReport,
@@ -492,13 +492,4 @@ export function parseArgs<C extends CommandName>(
 
 function isCommand(command: string): command is CommandName {
   return Object.hasOwn(COMMAND_ARGS, command);
-}
-
-/** Returns the first validation error as one line, for example `size: expected number`. */
-export function formatZodError(error: z.ZodError): string {
-  const issue = error.issues[0];
-  if (issue === undefined) return 'invalid';
-  const where = issue.path.map(String).join('.');
-  const what = issue.message.replace(/^Invalid input: /, '');
-  return where === '' ? what : `${where}: ${what}`;
 }

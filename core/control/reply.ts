@@ -5,6 +5,7 @@
  * command.
  */
 
+import type * as z from 'zod';
 import { ControlError, ERROR_EXIT, isErrorCode } from './error.ts';
 import type { Refusal } from './refusal.ts';
 
@@ -83,4 +84,13 @@ export function parseJson(text: string): unknown {
 /** Returns true for any non-null object, including an array. */
 function isRecord(value: unknown): value is Record<string, unknown> {
   return typeof value === 'object' && value !== null;
+}
+
+/** Returns the first validation error as one line, for example `size: expected number`. */
+export function formatZodError(error: z.ZodError): string {
+  const issue = error.issues[0];
+  if (issue === undefined) return 'invalid';
+  const where = issue.path.map(String).join('.');
+  const what = issue.message.replace(/^Invalid input: /, '');
+  return where === '' ? what : `${where}: ${what}`;
 }

@@ -82,10 +82,15 @@ export function writeAttachState(
 }
 
 /**
- * Returns the recorded attachments. The list is empty if the file is missing, invalid, or from a
- * boot other than `bootId`.
+ * Returns the recorded attachments. The list is empty if the file is missing or from a boot other
+ * than `bootId`.
+ * @throws ControlError with code `io` if the file cannot be read
  */
 export function readAttachState(path: string, bootId: string): readonly AttachedDevice[] {
-  const state = readVolatileJson(path, attachStateSchema);
+  const remedy = 'Disconnect each /dev/nbdN of dmiod with nbd-client -d, and then delete the file';
+  const state = readVolatileJson(
+    { path, kind: 'list of attached devices', remedy },
+    attachStateSchema,
+  );
   return state?.bootId === bootId ? state.attached : [];
 }

@@ -14,6 +14,8 @@
  * 4. Only then is the new owner admitted. Until then the answer is `not-yet`, and the writer
  *    retries.
  *
+ * While the stored owner cannot be read, the export is read-only and no mirror is admitted.
+ *
  * Each export has at most one change in progress. A request that arrives meanwhile is answered with
  * `not-yet` and forgotten, so that a flood of requests leaves no backlog.
  */
@@ -51,7 +53,10 @@ const NOT_YET = {
 
 /** Persistent storage for the owner of each export, by export name. */
 export interface OwnerStore {
-  /** Returns the stored owner, or null if the export has never had one. */
+  /**
+   * Returns the stored owner, or null if the export has never had one.
+   * @throws ControlError if the owner cannot be determined
+   */
   read(name: string): StoredOwner | null;
   /** Stores the owner, and resolves when the record is durable. */
   write(name: string, owner: StoredOwner): Promise<void>;
@@ -106,6 +111,7 @@ export class ExportOwners {
   /**
    * Returns the writer that claimed the export last, or null if no mirror has ever owned the
    * export.
+   * @throws ControlError with code `io` if the stored owner cannot be read
    */
   getOwner(name: string): Owner | null {
     const { owner } = this.load(name);
@@ -113,8 +119,9 @@ export class ExportOwners {
     return { ...owner, isConnected: this.listOwnerConnections(name).length > 0 };
   }
 
-  /** Returns true if the export has an owner or may be about to get one. */
+  /** Returns true if the export has an owner, may have one, or may be about to get one. */
   isReserved(name: string): boolean {
+    if (this.findLoadError(name) !== null) return true;
     const { owner, change } = this.load(name);
     return isOwned(owner) || change !== null;
   }
@@ -130,6 +137,8 @@ export class ExportOwners {
     mayWrite: boolean,
     client: ClientIdentity,
   ): WriterDecision {
+    const loadError = this.findLoadError(name);
+    if (loadError !== null) return { kind: 'failed', reason: loadError };
     const ownership = this.load(name);
     const owner = this.getOwner(name);
     const isConnected = this.isOwnerAlive(name, client);
@@ -207,11 +216,23 @@ export class ExportOwners {
    * error is only logged.
    */
   async onExportRemoved(name: string): Promise<void> {
-    const owner = this.getOwner(name);
+    const owner = this.findLoadError(name) === null ? this.getOwner(name) : null;
     if (isOwned(owner)) await this.request(name, { ...owner, intent: 'release' });
   }
 
-  /** Returns the export's ownership, which is read from the store on first use. */
+  /** Logs and returns the reason why the stored owner cannot be read, or returns null. */
+  private findLoadError(name: string): string | null {
+    try {
+      this.load(name);
+      return null;
+    } catch (error) {
+      const why = describeError(error);
+      this.log.error({ export: name, why }, 'the owner is unknown, so the export is read-only');
+      return why;
+    }
+  }
+
+  /** Returns the export's ownership, which is read from the store until a read has succeeded. */
   private load(name: string): Ownership {
     let ownership = this.byExport.get(name);
     if (ownership === undefined) {

@@ -58,6 +58,7 @@ let ledger: ConnectionLedger | null = null;
  * Opens the ledger in the state directory `dir` and starts waiting for the connections that the
  * previous daemon left behind. If this function is never called, as in `dmio serve`,
  * `recordConnection` does nothing.
+ * @throws ControlError with code `io` if the ledger cannot be read
  */
 export function openConnectionLedger(dir: string, log: Log): void {
   ledger = new ConnectionLedger(join(dir, 'connections.json'), log);
@@ -109,13 +110,16 @@ class ConnectionLedger {
   /**
    * Reads the previous daemon's ledger, rewrites the file, and starts watching the listed
    * connections. They stay in the file until they are fenced, in case this daemon is killed as
-   * well. A missing, unreadable or invalid file is silently ignored.
+   * well.
    *
    * If the machine has rebooted, connections over Unix sockets are forgotten. For TCP connections,
    * the wait for the request timeout then counts from the boot.
    */
   load(): void {
-    const stored = readVolatileJson(this.path, createLedgerSchema());
+    const remedy =
+      'Wait until the servers of all remote legs have closed their old connections, and then delete the file';
+    const file = { path: this.path, kind: 'connection ledger', remedy };
+    const stored = readVolatileJson(file, createLedgerSchema());
     if (stored === null) return;
     const isThisBoot = stored.bootId === this.bootId;
     const isObservable = isThisBoot && stored.network === this.network;

@@ -11,7 +11,6 @@ import * as z from 'zod';
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
 import type { TakenOver } from '../../core/base/reasons.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { formatZodError } from '../../core/control/messages.ts';
 import { DEVICE_SOURCES, NO_LEG_ERRORS } from '../../core/control/status.ts';
 import type { DeviceReason, DeviceSource } from '../../core/control/status.ts';
 import { parseDeviceSpec } from '../table/parse.ts';
@@ -19,6 +18,7 @@ import { formatDeviceSpec } from '../table/print.ts';
 import { type DeviceSpec, listDevicePaths, withLegs } from '../table/spec.ts';
 import { removeFileDurably, AtomicFile } from './atomic-file.ts';
 import type { StateFileDir } from './mirror-state-files.ts';
+import { parseStateJson } from '../os/state-reader.ts';
 import { getErrorCode, toErrno, describeError } from '../os/system-error.ts';
 import type { LegRecord, SuperblockUpdate } from '../../core/mirror/superblock/update.ts';
 import type { Superblock } from '../../core/mirror/format/superblock.ts';
@@ -160,34 +160,31 @@ export interface DeviceRecord extends Omit<DeviceFile, 'legs'> {
    * that were rolled back to an older state.
    */
   readonly mirror: SuperblockUpdate | null;
+  /**
+   * Why the mirror state file cannot be read. `mirror` then lists no leg as in sync. The record is
+   * still good enough to report and remove the device.
+   */
+  readonly stateError?: string;
 }
 
 /** Returns the configuration part of a record, without leg states, keys and write stamps. */
 export function recordToDefinition(record: DeviceRecord): DeviceDefinition {
-  const { format: _, mirror: _mirror, keys: _keys, left: _left, ...definition } = record;
+  const {
+    format: _,
+    mirror: _mirror,
+    keys: _keys,
+    left: _left,
+    stateError: _error,
+    ...definition
+  } = record;
   return definition;
 }
 
-/**
- * Parses the record of the device `name`. If the text is invalid, returns a phrase such as "is not
- * valid JSON".
- */
-export function parseDeviceFile(text: string, name: string): DeviceFile | string {
-  let value: unknown;
-  try {
-    value = JSON.parse(text);
-  } catch {
-    return 'is not valid JSON';
-  }
-  const parsed = deviceRecordSchema.safeParse(value);
-  if (!parsed.success) return `is invalid: ${formatZodError(parsed.error)}`;
-  if (parsed.data.name !== name) return `belongs to another device, "${parsed.data.name}"`;
-  const { table, ...file } = parsed.data;
-  try {
-    return { ...file, spec: parseDeviceSpec(table.join('\n')) };
-  } catch (error) {
-    return `is invalid: ${describeError(error)}`;
-  }
+/** Parses the record of the device `name`. @throws an error that says what is invalid */
+export function parseDeviceFile(text: string, name: string): DeviceFile {
+  const { table, ...file } = parseStateJson(text, deviceRecordSchema);
+  if (file.name !== name) throw new Error(`it belongs to another device, "${file.name}"`);
+  return { ...file, spec: parseDeviceSpec(table.join('\n')) };
 }
 
 /** Combines a parsed device file with the current content of its mirror state file. */
@@ -196,9 +193,20 @@ export function loadDeviceRecord(
   stateFiles: StateFileDir,
 ): DeviceRecord {
   const { setUuid, spec } = file;
-  const mirror =
-    setUuid === null ? null : buildMirrorState(legs, stateFiles.forSpec(spec).read(setUuid));
-  return { ...file, mirror };
+  if (setUuid === null) return { ...file, mirror: null };
+  try {
+    return { ...file, mirror: buildMirrorState(legs, stateFiles.forSpec(spec).read(setUuid)) };
+  } catch (error) {
+    return { ...file, mirror: buildMirrorState(legs, null), stateError: describeError(error) };
+  }
+}
+
+/**
+ * Refuses a record whose leg states are unknown. Call this before a decision that depends on them.
+ * @throws ControlError with code `io` that names the mirror state file
+ */
+export function checkLegStatesKnown(record: DeviceRecord | null): void {
+  if (record?.stateError !== undefined) throw new ControlError('io', record.stateError);
 }
 
 /**

@@ -1,14 +1,14 @@
 /**
  * Creates, reads and removes mirror state files.
  *
- * A mirror state file holds two copies of a superblock that records which legs (copies of the data)
- * of a mirror are in sync, optionally preceded by the bitmaps. The file is named after the mirror's
+ * A mirror state file holds two copies of a superblock that records which legs of a mirror
+ * are in sync, optionally preceded by the bitmaps. The file is named after the mirror's
  * UUID and is stored in sets/ in the state directory, or in DIR if the mirror uses `external:DIR`
  * metadata. While the mirror runs, its I/O thread updates the file in place
  * (core/mirror/superblock/state-file.ts). `read` and `readAll` take no lock, so the file may change
  * right after they have read it.
  */
-import { closeSync, existsSync, fstatSync, openSync, readdirSync, readSync, rmSync } from 'node:fs';
+import { closeSync, fstatSync, openSync, readdirSync, readSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
 import type { Loop } from '../../core/block/loop.ts';
@@ -26,10 +26,14 @@ import { openFileDevice } from '../fsio/open-file.ts';
 import type { FileDevice } from '../fsio/file-device.ts';
 import { openErrorToControlError } from '../fsio/classify-open-error.ts';
 import { makeDirectory } from '../os/mkdir.ts';
+import { readState } from '../os/state-reader.ts';
 import { getErrorCode, describeError } from '../os/system-error.ts';
 import { getCapabilities } from '../table/metadata.ts';
 import type { DeviceSpec } from '../table/spec.ts';
 import { removeFileDurably, writeFileAtomic } from './atomic-file.ts';
+
+/** An external metadata directory can also contain other files. */
+const STATE_FILE_NAME = /^[0-9a-f-]{36}$/;
 
 /** A directory that contains mirror state files. */
 export class StateFileDir {
@@ -46,35 +50,28 @@ export class StateFileDir {
   }
 
   /**
-   * Returns the newer valid copy of the mirror's superblock, or null if the file is missing,
-   * unreadable or invalid.
+   * Returns the newer valid copy of the mirror's superblock, or null if there is no such file.
+   * @throws ControlError with code `io` if the file cannot be read or has no valid copy
    */
   read(mirrorUuid: string): Superblock | null {
-    try {
-      const bytes = readFileTail(this.getPath(mirrorUuid));
-      const [b, a] = [0, SUPERBLOCK_BYTES].map((at) =>
-        decodeSuperblock(bytes, at, STATE_FILE_BYTES / SECTOR_SIZE),
-      );
-      const found = a === undefined || b === undefined ? a : pickNewerCopy(a, b);
-      return found?.kind === 'valid' ? found.superblock : null;
-    } catch {
-      return null;
-    }
+    const remedy = 'Restore the file, or delete it to give up its record of which legs are in sync';
+    const file = { path: this.getPath(mirrorUuid), kind: 'mirror state file', remedy };
+    return readState(file, (path) => {
+      const bytes = readFileTail(path);
+      const decode = (at: number) => decodeSuperblock(bytes, at, STATE_FILE_BYTES / SECTOR_SIZE);
+      const found = pickNewerCopy(decode(SUPERBLOCK_BYTES), decode(0));
+      if (found.kind === 'valid') return found.superblock;
+      throw new Error(found.kind === 'invalid' ? found.reason : 'no superblock');
+    });
   }
 
   /**
-   * Returns the superblocks of all valid state files in the directory.
-   * @throws ControlError with code `bad-argument` if the directory cannot be read
+   * Returns the superblocks of all state files in the directory.
+   * @throws ControlError with code `io` if the directory or a state file cannot be read
    */
   readAll(): readonly Superblock[] {
-    try {
-      return readdirSync(this.dir).flatMap((name) => this.read(name) ?? []);
-    } catch (error) {
-      throw new ControlError(
-        'bad-argument',
-        `cannot read metadata directory ${this.dir}: ${describeError(error)}`,
-      );
-    }
+    const names = this.list().filter((name) => STATE_FILE_NAME.test(name));
+    return names.flatMap((name) => this.read(name) ?? []);
   }
 
   /**
@@ -133,10 +130,14 @@ export class StateFileDir {
 
   /** Deletes every file in the directory except the state files of the given mirrors. */
   keepOnly(mirrorUuids: readonly string[]): void {
-    if (!existsSync(this.dir)) return;
-    for (const name of readdirSync(this.dir)) {
+    for (const name of this.list()) {
       if (!mirrorUuids.includes(name)) rmSync(join(this.dir, name), { force: true });
     }
+  }
+
+  private list(): readonly string[] {
+    const dir = { path: this.dir, kind: 'metadata directory', remedy: 'Check its permissions' };
+    return readState(dir, (path) => readdirSync(path)) ?? [];
   }
 
   private getPath(mirrorUuid: string): string {

@@ -12,7 +12,7 @@ import * as z from 'zod';
 
 import { UNREACHABLE_WRITER_NUMBER, type StoredOwner } from '../../core/nbd/writer.ts';
 import type { OwnerStore } from '../net/owners.ts';
-import { readVolatileJson } from '../os/volatile-json.ts';
+import { readStateJson } from '../os/state-reader.ts';
 import { AtomicFile, syncDir } from './atomic-file.ts';
 
 const ownerSchema = z.strictObject({
@@ -33,13 +33,9 @@ export class OwnerFiles implements OwnerStore {
     this.dir = dir;
   }
 
-  /**
-   * Returns the owner of an export, or null if the file is missing or invalid. Ignoring a damaged
-   * file is acceptable, because the previous host also stops when it finds the new host's
-   * superblocks on the legs. NBD servers other than dmiod do not track owners at all.
-   */
   read(name: string): StoredOwner | null {
-    return readVolatileJson(this.getPath(name), ownerSchema);
+    const remedy = 'Restore the file, or delete it if no mirror uses this export as a leg';
+    return readStateJson({ path: this.getPath(name), kind: 'owner file', remedy }, ownerSchema);
   }
 
   /**

@@ -11,13 +11,14 @@
  *     STATE/transfers/NAME.json   the last backups and replications (transfer-log.ts)
  *     STATE/events                recent events (daemon/monitoring/event-log.ts)
  */
-import { closeSync, existsSync, openSync, readdirSync, readFileSync, unlinkSync } from 'node:fs';
+import { closeSync, openSync, readdirSync, readFileSync, unlinkSync } from 'node:fs';
 import { dirname, join } from 'node:path';
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { LegRecord } from '../../core/mirror/superblock/update.ts';
 import {
   DeviceRecordWriter,
+  checkLegStatesKnown,
   recordToDefinition,
   parseDeviceFile,
   loadDeviceRecord,
@@ -29,6 +30,7 @@ import { StateFileDir } from './mirror-state-files.ts';
 import type { DeviceFile, DeviceDefinition, DeviceRecord, LegIdentities } from './device-record.ts';
 import { makeDirectory } from '../os/mkdir.ts';
 import { LOCK, systemCalls, type SystemCalls } from '../os/syscalls.ts';
+import { readState } from '../os/state-reader.ts';
 import { describeError } from '../os/system-error.ts';
 
 const SUFFIX = '.json';
@@ -55,6 +57,8 @@ export class StateStore {
    * record.
    */
   private readonly files = new Map<string, DeviceFile>();
+  /** The names of the records whose last read failed. */
+  private readonly unreadable = new Set<string>();
 
   private constructor(dir: string, stateFiles: StateFileDir, lockFd: number) {
     this.stateFiles = stateFiles;
@@ -106,7 +110,7 @@ export class StateStore {
     return readdirSync(this.dir)
       .sort()
       .filter((file) => file.endsWith(SUFFIX))
-      .map((file) => this.read(file.slice(0, -SUFFIX.length)));
+      .flatMap((file) => this.find(file.slice(0, -SUFFIX.length)) ?? []);
   }
 
   /**
@@ -116,9 +120,42 @@ export class StateStore {
     return [...this.files.values()];
   }
 
-  /** Reads the record of a device, or returns undefined if there is no such file. */
+  /**
+   * Refuses while any record is unreadable, because `listDeviceFiles` is then incomplete.
+   * @throws ControlError with code `io` that names the file
+   */
+  checkAllReadable(): void {
+    for (const name of [...this.unreadable]) this.get(name);
+  }
+
+  /**
+   * Reads a device record and its mirror state file, and updates the cache. Returns undefined if
+   * there is no such record, and any error in `loadError`.
+   */
   find(name: string): LoadedRecord | undefined {
-    return existsSync(this.getPath(name)) ? this.read(name) : undefined;
+    const remedy = 'Restore the file, or delete it to forget the device';
+    try {
+      const file = readState({ path: this.getPath(name), kind: 'device record', remedy }, (path) =>
+        parseDeviceFile(readFileSync(path, 'utf8'), name),
+      );
+      this.updateCache(name, file);
+      if (file === null) return undefined;
+      return { name, record: loadDeviceRecord(file, this.stateFiles), loadError: null };
+    } catch (error) {
+      this.unreadable.add(name);
+      return { name, record: null, loadError: describeError(error) };
+    }
+  }
+
+  /**
+   * Like `find`, for a decision that depends on the record. Returns null if there is no record.
+   * @throws ControlError with code `io` if the record or its mirror state file cannot be read
+   */
+  get(name: string): DeviceRecord | null {
+    const { record = null, loadError = null } = this.find(name) ?? {};
+    if (loadError !== null) throw new ControlError('io', loadError);
+    checkLegStatesKnown(record);
+    return record;
   }
 
   /**
@@ -169,30 +206,9 @@ export class StateStore {
     closeSync(this.lockFd);
   }
 
-  /**
-   * Reads one device record and its mirror state file, and updates the cache. Returns any error in
-   * `loadError`.
-   */
-  private read(name: string): LoadedRecord {
-    const path = this.getPath(name);
-    try {
-      const file = parseDeviceFile(readFileSync(path, 'utf8'), name);
-      this.updateCache(name, typeof file === 'string' ? null : file);
-      if (typeof file === 'string') {
-        return { name, record: null, loadError: `device record ${path} ${file}` };
-      }
-      return { name, record: loadDeviceRecord(file, this.stateFiles), loadError: null };
-    } catch (error) {
-      return {
-        name,
-        record: null,
-        loadError: `cannot read device record ${path}: ${describeError(error)}`,
-      };
-    }
-  }
-
   /** Stores the content of a record in the cache. Null removes the entry. */
   private updateCache(name: string, file: DeviceFile | null): void {
+    this.unreadable.delete(name);
     if (file === null) this.files.delete(name);
     else this.files.set(name, file);
   }

@@ -2,7 +2,7 @@
  * Keeps tombstones, which are the device records (JSON files in the state directory) of mirrors
  * that `dmio remove` has removed.
  *
- * If the legs (copies of the data) of a mirror have no superblocks, only the mirror state file in
+ * If the legs of a mirror have no superblocks, only the mirror state file in
  * the daemon's state directory records which legs are stale. A tombstone preserves that information
  * after the removal, so that a stale leg is not later mistaken for a current one. Its name is not a
  * valid device name: `-7 data` is tombstone number 7 and belongs to a device that was named `data`.
@@ -34,7 +34,7 @@ export function stripTombstonePrefix(name: string): string {
  * this before deleting the device's own record.
  *
  * The tombstone gets a new mirror UUID and its own mirror state file, which holds the leg states
- * but no bitmap. Does nothing if the mirror has no valid state file.
+ * but no bitmap. Does nothing if the mirror has no state file.
  * @throws ControlError with code `io`
  */
 export async function saveTombstone(store: StateStore, record: DeviceRecord): Promise<void> {

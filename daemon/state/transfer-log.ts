@@ -22,8 +22,8 @@ import {
   type TransferStatus,
 } from '../../core/control/transfers.ts';
 import { makeDirectory } from '../os/mkdir.ts';
+import { readStateJson } from '../os/state-reader.ts';
 import { describeError } from '../os/system-error.ts';
-import { readVolatileJson } from '../os/volatile-json.ts';
 import { writeFileAtomic } from './atomic-file.ts';
 
 /** Beyond this many transfers of one device, the one that ran least recently is forgotten. */
@@ -56,11 +56,18 @@ export class TransferLog {
     this.onFailure = onFailure;
   }
 
+  /** Returns the transfers of a device. An unreadable file appears as one failed backup. */
   getStatus({ name, snapshots }: DeviceStatus): TransferStatus[] {
     const timeMs = snapshots?.newestBackupTimeMs ?? null;
     const inherited =
       timeMs === null ? [] : [{ ...createEntry('backup', null), dataTimeMs: timeMs }];
-    return (this.load(name) ?? inherited).map(({ firstAttemptMs, ...entry }) => {
+    let entries: readonly Entry[];
+    try {
+      entries = this.load(name) ?? inherited;
+    } catch (error) {
+      entries = [{ ...createEntry('backup', null), error: describeError(error) }];
+    }
+    return entries.map(({ firstAttemptMs, ...entry }) => {
       const ageMs = Math.max(0, Date.now() - (entry.dataTimeMs ?? firstAttemptMs));
       const overdue = ageMs > (entry.maxAgeSeconds ?? Infinity) * 1000;
       return { ...entry, ageSeconds: Math.floor(ageMs / 1000), overdue };
@@ -110,8 +117,11 @@ export class TransferLog {
   }
 
   private load(name: string): readonly Entry[] | null {
-    if (this.dir !== null && !this.entries.has(name))
-      this.entries.set(name, readVolatileJson(join(this.dir, `${name}.json`), entriesSchema));
+    if (this.dir !== null && !this.entries.has(name)) {
+      const remedy = 'Restore the file, or delete it to forget the earlier transfers';
+      const file = { path: join(this.dir, `${name}.json`), kind: 'transfer log', remedy };
+      this.entries.set(name, readStateJson(file, entriesSchema));
+    }
     return this.entries.get(name) ?? null;
   }
 

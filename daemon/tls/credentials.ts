@@ -4,10 +4,11 @@
  * TLS thread. client-config.ts shares the helpers for reading and validating files.
  */
 import { createPrivateKey, X509Certificate } from 'node:crypto';
-import { existsSync, readFileSync } from 'node:fs';
+import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { createSecureContext } from 'node:tls';
 import { ControlError } from '../../core/control/error.ts';
+import { readState } from '../os/state-reader.ts';
 import { getErrorCode, describeError } from '../os/system-error.ts';
 
 /** The locations of the server's credentials, from the `[tls]` section or the command line. */
@@ -200,9 +201,10 @@ export function readCredentialFile(file: string): string {
   }
 }
 
-/** Like `readCredentialFile`, but returns null if the file does not exist. */
+/** Returns the text of a file such as a revocation list, or null if the file does not exist. */
 export function readOptionalPem(file: string): string | null {
-  return existsSync(file) ? readCredentialFile(file) : null;
+  const remedy = 'Correct the permissions of the file and its directory';
+  return readState({ path: file, kind: 'TLS file', remedy }, (path) => readFileSync(path, 'utf8'));
 }
 
 export function tlsConfigError(message: string): ControlError {

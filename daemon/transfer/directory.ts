@@ -16,7 +16,7 @@ import type { ByteRange } from '../../core/control/snapshots.ts';
 import { makeDirectory } from '../os/mkdir.ts';
 import { LOCK, systemCalls } from '../os/syscalls.ts';
 import { describeError } from '../os/system-error.ts';
-import { readVolatileJson } from '../os/volatile-json.ts';
+import { readStateJson } from '../os/state-reader.ts';
 import { syncDir, writeFileAtomic } from '../state/atomic-file.ts';
 import {
   CHECKSUMS_SUFFIX,
@@ -97,9 +97,11 @@ export class BackupDirectory {
     return images.sort((a, b) => a.manifest.sequence - b.manifest.sequence);
   }
 
-  /** Returns the content of the work image's state file, or null if there is no valid one. */
+  /** Returns the content of the work image's state file, or null if there is none. */
   readWork(): (Owner & { readonly state: TargetState }) | null {
-    return readVolatileJson(this.workPath + MANIFEST_SUFFIX, workSchema);
+    const path = this.workPath + MANIFEST_SUFFIX;
+    const remedy = 'To discard the unfinished image, delete the file';
+    return readStateJson({ path, kind: 'the state of the unfinished image', remedy }, workSchema);
   }
 
   /** Opens the work image, or creates an empty one if there is none or its files do not match. */

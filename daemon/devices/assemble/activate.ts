@@ -19,6 +19,7 @@ import { stackLimits } from '../../../core/block/limits.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg.ts';
 import type { SwapPlan } from '../../runtime/runner.ts';
 import {
+  checkLegStatesKnown,
   recordToDefinition,
   type DeviceDefinition,
   type DeviceRecord,
@@ -90,6 +91,7 @@ export async function startRecordedDevice(
     const reason = takenOver.detail ?? 'that host has written its superblock to the leg';
     throw new ControlError('taken-over', `leg ${takenOverError(takenOver.leg, reason).message}`);
   }
+  checkLegStatesKnown(record);
   const readOnly = hasReadOnlyLegs(record, record.spec.metadata);
   const usesSuperblocks = getCapabilities(record.spec.metadata).isOnLegs && !readOnly;
   const { spec, paths, inactiveLegs, displaced } = await locateLegs(
@@ -248,7 +250,7 @@ function keepEvidenceOfExternalWrites(
 ): readonly string[] {
   if (plan === null || plan.assembly.authoritative.originSectors === 0) return [];
   if (!keepsExternalWrites(plan)) return [];
-  const stamps = Object.entries(store?.find(definition.name)?.record?.left ?? {});
+  const stamps = Object.entries(store?.get(definition.name)?.left ?? {});
   const kept = stamps.filter(([path]) => !legs.writeStamps.has(path));
   for (const [path, stamp] of kept) legs.setWriteStamp(path, stamp);
   return kept.map(([path]) => path);
@@ -282,7 +284,7 @@ async function prepareMirrorLegs(
   await applyPlanToLegs(legs, plan);
   restoreMissingLegKeys(legs, plan, record);
   for (const path of confirmedLegs) legs.setKey(path, undefined);
-  if (!isNew) restoreInactiveStamps(legs, plan.legs, context.store?.find(name)?.record?.left);
+  if (!isNew) restoreInactiveStamps(legs, plan.legs, context.store?.get(name)?.left);
   for (const event of listModifiedLegEvents(plan.legs)) context.publish(name, event);
   if (legs.stateFile !== null) return;
   legs.stateFile = await openStateFile(spec, plan, isNew, context);

@@ -17,7 +17,11 @@ import { assert } from '../../../core/base/assert.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { isRemoteLeg, isLegUri } from '../../../core/control/leg-name.ts';
 import type { MetadataSpec } from '../../../core/dm/target-mirror.ts';
-import type { DeviceDefinition, DeviceRecord } from '../../state/device-record.ts';
+import {
+  checkLegStatesKnown,
+  type DeviceDefinition,
+  type DeviceRecord,
+} from '../../state/device-record.ts';
 import { CORE_METADATA, getCapabilities } from '../../table/metadata.ts';
 import type { Device } from '../device.ts';
 import { openErrorToControlError } from '../../fsio/classify-open-error.ts';
@@ -193,6 +197,7 @@ export async function assembleDevice(
   const { legs, paths, options } = opened;
   const { metadata, restart, readOnly, writeMostly } = options;
   try {
+    checkLegStatesKnown(record);
     if (legs.isReadOnly && record !== null) {
       const hint = `To assemble it read-only, first run: dmio remove ${shellQuote(name)}`;
       throw new ControlError('exists', `the mirror is the failed device ${name}. ${hint}`);

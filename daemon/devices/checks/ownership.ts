@@ -90,7 +90,8 @@ const isInSync = ({ state }: LegRecord): boolean => state === 'in-sync';
  *   mirror automatically, without an operator checking the legs.
  * @param recordWriter the writer that holds the device's current record, or null for a failed
  *   device, whose record is read from the state directory instead
- * @param force ignore the config file, so that the device is later created from scratch
+ * @param force ignore the config file, so that the device is later created from scratch, and
+ *   ignore an unreadable mirror state file
  * @throws ControlError with code `io`
  */
 export async function removeDeviceRecord(
@@ -124,7 +125,9 @@ export async function removeDeviceRecord(
   const configuredLegs = inConfig.flatMap((item) => getRequestedMirror(item).legs);
   const isConfigured = ({ path }: LegRecord): boolean =>
     configuredLegs.some((leg) => isSameLeg(record, path, leg, new Map()));
-  if (!legs.every(isInSync) || legs.some(isConfigured)) await saveTombstone(store, record);
+  const isAbandoned = force && record.stateError !== undefined;
+  if (!isAbandoned && (!legs.every(isInSync) || legs.some(isConfigured)))
+    await saveTombstone(store, record);
   await activeWriter.remove();
 }
 
@@ -139,10 +142,10 @@ export function checkRecordDisposable(
   name: string,
   force: boolean,
 ): void {
-  const record = store?.find(name)?.record ?? null;
+  const record = store === null || force ? null : store.get(name);
   const legs = record === null ? [] : getOwnedLegs(record);
   const staleLeg = legs.find((leg) => !isInSync(leg));
-  if (staleLeg === undefined || force) return;
+  if (staleLeg === undefined) return;
   const { path, state } = staleLeg;
   const inSync = legs.find(isInSync);
   const inSyncText = inSync === undefined ? '' : ` and ${inSync.path} was in sync`;
@@ -172,6 +175,7 @@ export function checkRequestNotStale(
   // keys, they would be mistaken for earlier files at the same paths.
   const areNew = legs.every((leg) => created.includes(leg));
   if (store === null || isForced || areNew) return;
+  store.checkAllReadable();
   const force =
     source === 'config'
       ? `dmio remove ${shellQuote(name)} and then dmio create ${shellQuote(name)} --force`
@@ -180,8 +184,7 @@ export function checkRequestNotStale(
   for (const file of store.listDeviceFiles()) {
     const isLeg = (path: string): boolean => legs.some((leg) => isSameLeg(file, path, leg, keys));
     // Read the mirror state file only for records that share a leg with the proposed mirror.
-    const record =
-      getListedLegs(file).some(({ path }) => isLeg(path)) && store.find(file.name)?.record;
+    const record = getListedLegs(file).some(({ path }) => isLeg(path)) && store.get(file.name);
     if (!record) continue;
     const known = getOwnedLegs(record);
     const find = (path: string): LegRecord | undefined =>
@@ -235,7 +238,7 @@ export async function transferLegOwnership(
       taken.some((leg) => isSameLeg(file, path, leg, legs));
     const listed = getListedLegs(file);
     const transferred = listed.filter(isTaken);
-    const record = transferred.length > 0 && store.find(file.name)?.record;
+    const record = transferred.length > 0 && store.get(file.name);
     if (!record) continue;
     if (record.source === 'config' && transferred.length === listed.length) {
       await store.removeRecord(record.name);

@@ -102,7 +102,7 @@ export async function planFromRecord(
   if (superblock === null) {
     throw new ControlError(
       'io',
-      'cannot read the mirror state file, which records which legs are in sync. To recreate the ' +
+      `the mirror state file ${record.setUuid}, which records which legs are in sync, is missing. To recreate the ` +
         `mirror, run dmio remove ${shellQuote(record.name)} and then dmio create --force with the most up-to-date leg first`,
     );
   }

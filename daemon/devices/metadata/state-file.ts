@@ -28,9 +28,10 @@ export function getStateFileDir(
 }
 
 /**
- * Opens the mirror state file, which is created first if the mirror is new or the file is
- * unreadable. Returns null if there is no directory for the file. If the mirror is not new and has
- * superblocks on the legs, an error is only logged, and the result is null too.
+ * Opens the mirror state file, which is created first if the mirror is new or the file does
+ * not exist. Returns null if there is no directory for the file. If the mirror is not new and has
+ * superblocks on the legs, a file that can be read but not written is only logged, and the result
+ * is null too.
  * @throws ControlError with code `io`
  */
 export async function openStateFile(
@@ -45,8 +46,8 @@ export async function openStateFile(
   const bitmapBytes = hasBitmap
     ? sectorsToBytes(computeBitmapLayout(countRegions(authoritative)).totalSectors)
     : 0;
+  const isKnown = !isNew && stateFiles?.read(authoritative.mirrorUuid) !== null;
   try {
-    const isKnown = !isNew && stateFiles?.read(authoritative.mirrorUuid) !== null;
     if (!isKnown) await stateFiles?.create(authoritative, bitmapBytes);
     return (await stateFiles?.open(authoritative.mirrorUuid, loop)) ?? null;
   } catch (error) {

@@ -3,7 +3,7 @@
  * left-attached script that reads this file.
  */
 
-import { existsSync, mkdirSync, writeFileSync } from 'node:fs';
+import { existsSync, mkdirSync, utimesSync, writeFileSync } from 'node:fs';
 import { dirname, join } from 'node:path';
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
@@ -43,9 +43,11 @@ it('removes the file when nothing is attached, even if it is already gone', () =
 });
 
 it.each(['', '{', '[]', '{"format":2,"bootId":"boot-1","attached":[]}', '{"format":1}'])(
-  'treats an unreadable file as empty: %s',
+  'refuses an invalid file, unless a power cut may have damaged it: %s',
   (text) => {
     writeFileSync(path, text);
+    expect(() => readAttachState(path, 'boot-1')).toThrow(path);
+    utimesSync(path, 0, 0);
     expect(readAttachState(path, 'boot-1')).toEqual([]);
   },
 );

@@ -27,12 +27,11 @@ it.each([
   ['0 2048 mirror core 2 64 sync 1 dm:low 0'],
   ['0 8 zero', '8 16 linear /my\\ file 8', '24 16 striped 2 8 /a 0 /b 0'],
 ])('loads a stored table and prints it unchanged: %s', (...table) => {
-  const file = loadRecord(table);
-  expect(typeof file === 'string' ? file : formatDeviceSpec(file.spec)).toEqual(table);
+  expect(formatDeviceSpec(loadRecord(table).spec)).toEqual(table);
 });
 
 it('reports a stored table that cannot be parsed', () => {
-  expect(loadRecord(['0 8 raid5'])).toMatch(/^is invalid: table line 1: unknown target "raid5"/);
+  expect(() => loadRecord(['0 8 raid5'])).toThrow(/^table line 1: unknown target "raid5"/);
 });
 
 it.each([

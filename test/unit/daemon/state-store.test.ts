@@ -93,8 +93,8 @@ describe('the state directory', () => {
   };
 
   it.each<[string, () => void, RegExp]>([
-    ['empty', () => truncateSync(file, 0), /^device record .*data\.json is not valid JSON$/],
-    ['in a newer format', () => replace('"format": 2', '"format": 3'), /is invalid: format: /],
+    ['empty', () => truncateSync(file, 0), /device record .*data\.json: not valid JSON/],
+    ['in a newer format', () => replace('"format": 2', '"format": 3'), /json: format: /],
     ['for another device', () => replace('"data"', '"atad"'), /belongs to another device, "atad"/],
     [
       'not a file',
@@ -102,7 +102,7 @@ describe('the state directory', () => {
         unlinkSync(file);
         mkdirSync(file);
       },
-      /: is a directory$/,
+      /: is a directory/,
     ],
   ])('reports a record that is %s, and loads the others', async (_, damage, message) => {
     await writeRecordVersion(store.createWriter(DEFINITION, []), 5);

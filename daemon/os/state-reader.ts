@@ -1,0 +1,50 @@
+/**
+ * Reads the files and directories that safety depends on, such as owner files and device records.
+ * Only ENOENT means that a file is absent. Treating any other failure as absence would silently turn
+ * off the protection that the file provides, such as the fencing of an export.
+ */
+import { readFileSync } from 'node:fs';
+import type * as z from 'zod';
+
+import { ControlError } from '../../core/control/error.ts';
+import { formatZodError, parseJson } from '../../core/control/reply.ts';
+import { describeError, getErrorCode } from './system-error.ts';
+
+/** A file or directory, and the words for the error message. */
+export interface StatePath {
+  readonly path: string;
+  /** What the file is, such as "owner file". */
+  readonly kind: string;
+  /** One sentence that tells the operator what to do if the file cannot be read. */
+  readonly remedy: string;
+}
+
+/**
+ * Returns the result of `read`, or null if the path does not exist.
+ * @param read reads and validates the content, and throws if the content is invalid
+ * @throws ControlError with code `io` that names the path
+ */
+export function readState<T>(
+  { path, kind, remedy }: StatePath,
+  read: (path: string) => T,
+): T | null {
+  try {
+    return read(path);
+  } catch (error) {
+    if (getErrorCode(error) === 'ENOENT') return null;
+    throw new ControlError('io', `cannot read ${kind} ${path}: ${describeError(error)}. ${remedy}`);
+  }
+}
+
+/** Returns the content of a JSON file, or null if there is no such file. @throws as `readState` */
+export function readStateJson<T>(file: StatePath, schema: z.ZodType<T>): T | null {
+  return readState(file, (path) => parseStateJson(readFileSync(path, 'utf8'), schema));
+}
+
+/** Returns the validated content of `text`. @throws an error that says what is invalid */
+export function parseStateJson<T>(text: string, schema: z.ZodType<T>): T {
+  const value = parseJson(text);
+  const parsed = schema.safeParse(value);
+  if (parsed.success) return parsed.data;
+  throw new Error(value === undefined ? 'not valid JSON' : formatZodError(parsed.error));
+}

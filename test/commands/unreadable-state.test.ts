@@ -1,0 +1,108 @@
+// Tests that a state file which cannot be read never counts as absent: the operation that depends on
+// the file is refused, and the error names the file.
+import { mkdirSync, readdirSync, renameSync, rmSync, symlinkSync, writeFileSync } from 'node:fs';
+
+import { NBD_ERROR } from '../../core/nbd/proto.ts';
+import { openConnectionLedger } from '../../daemon/remote/ledger.ts';
+import { readOptionalPem } from '../../daemon/tls/credentials.ts';
+import {
+  MIB,
+  create,
+  createSparseFile,
+  expectIo,
+  expectRefused,
+  log,
+  ok,
+  path,
+  runIo,
+  start,
+  startMirror,
+  status,
+  stop,
+  write,
+} from '../support/daemon/in-process.ts';
+
+/** Returns the path of the only entry of a directory. */
+const findFile = (dir: string): string => path(`${dir}/${readdirSync(dir).join()}`);
+
+describe.each<[string, (file: string) => void]>([
+  ['empty', (file) => writeFileSync(file, '')],
+  // Opening this link fails with ELOOP, even for root, and `existsSync` returns false.
+  ['inaccessible', (file) => symlinkSync(file, file)],
+])('a file that is %s', (_, createDamaged) => {
+  /** Replaces a file with a damaged one. Returns a function that restores the original. */
+  function damage(file: string): () => void {
+    renameSync(file, 'original');
+    createDamaged(file);
+    return () => renameSync('original', file);
+  }
+
+  it('keeps an export read-only if it is the owner file', async () => {
+    mkdirSync('state/owners', { recursive: true });
+    const file = path('state/owners/disk.json');
+    createDamaged(file);
+    await start();
+    createSparseFile('disk.img', 4 * MIB);
+    await ok('create disk --table', '0 8192 linear disk.img 0');
+    expect(await runIo('disk', 'write -P 1 0 4k')).toEqual([`write -P 1 0 4k: ${NBD_ERROR.EPERM}`]);
+    await expectRefused(1, file, 'owner disk');
+    const leg = `nbd+unix:///disk?socket=${path('nbd.sock')}`;
+    await expectRefused(1, file, 'create m --size 1M --mirror a.img', leg);
+    rmSync(file);
+    await expectIo('disk', 'write -P 1 0 4k');
+  });
+
+  it.each(['native', 'core'])('stops a %s mirror if it is the state file', async (logType) => {
+    await startMirror('--log', logType);
+    await stop();
+    const file = findFile('state/sets');
+    const restore = damage(file);
+    await start();
+    expect((await status()).reason).toContain(file);
+    if (logType === 'native') await expectRefused(1, file, 'assemble a.img b.img');
+    restore();
+    await ok('resume data');
+  });
+
+  it('does not hide a mirror in an external metadata directory', async () => {
+    await start();
+    mkdirSync('meta');
+    await create('--metadata', 'external:meta');
+    await ok('remove data');
+    const file = findFile('meta');
+    damage(file);
+    await expectRefused(1, file, 'create new --mirror b.img a.img --metadata external:meta');
+  });
+
+  it('does not let a stale leg become a source if it is a tombstone', async () => {
+    await startMirror('--log', 'core');
+    await ok('leg fail data a.img');
+    await write(7, 0, 1);
+    await ok('remove data');
+    await stop();
+    const file = findFile('state/devices');
+    damage(file);
+    await start();
+    await expectRefused(1, file, 'create new --mirror a.img b.img');
+    await ok('create new --mirror b.img a.img --force');
+  });
+
+  it('is reported in the status if it is the transfer log', async () => {
+    mkdirSync('state/transfers', { recursive: true });
+    const file = path('state/transfers/data.json');
+    createDamaged(file);
+    await startMirror();
+    expect((await status()).transfers[0]?.error).toContain(file);
+    await expectRefused(1, file, 'backup data backups');
+  });
+
+  it('is refused as the connection ledger', () => {
+    createDamaged(path('connections.json'));
+    expect(() => openConnectionLedger(path('.'), log)).toThrow(path('connections.json'));
+  });
+});
+
+it('does not ignore a certificate revocation list that is inaccessible', () => {
+  symlinkSync('ca-crl.pem', 'ca-crl.pem');
+  expect(() => readOptionalPem(path('ca-crl.pem'))).toThrow(path('ca-crl.pem'));
+});
