@@ -205,10 +205,10 @@ export class MirrorDevice {
     this.peerLossGate = new PeerLossGate(this, options);
     const suspect = new RegionBitset(this.regions);
     this.dirtyLog.addInitialDirtyTo(suspect);
-    this.checksums = this.createChecksums(
-      options.keepsChecksums ?? this.legs.some(({ hasChecksums }) => hasChecksums),
-      { dirtyRegions: suspect, coveredSectors: options.checksumCoveredSectors ?? 0 },
-    );
+    this.checksums = this.createChecksums(options.keepsChecksums === true, {
+      dirtyRegions: suspect,
+      coveredSectors: options.checksumCoveredSectors ?? 0,
+    });
     this.flushQueue = new FlushQueue(this, true);
     this.inSyncFlushQueue = new FlushQueue(this, false);
     this.throttle = new ResyncThrottle(

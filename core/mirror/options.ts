@@ -113,7 +113,7 @@ export interface MirrorOptions extends MirrorSettings {
   readonly isShared?: (legName: string) => boolean;
   /**
    * Whether to store data checksums. They are stored only if the metadata is on the legs, and only
-   * on legs with space for them. Defaults to true if any leg has valid checksums.
+   * on legs with space for them. The default is false.
    */
   readonly keepsChecksums?: boolean | undefined;
   /** The superblock's `checksumCoveredSectors`. The default is 0. */

@@ -324,7 +324,7 @@ export const LEG_HANDLERS: LegHandlers = {
     const leg = name === null ? null : requireLeg(mirror, name);
     if (leg === null) checkCanAddLeg(mirror, device.name, replaces);
     else checkLegIdle(leg);
-    checkLegFits(mirror, device, leg?.startSector ?? 0);
+    checkLegFits(mirror, device);
     reply.done(null);
   },
 
@@ -342,7 +342,7 @@ export const LEG_HANDLERS: LegHandlers = {
   'add-leg': (parts, { device, writeMostly, replaces, uuid }, reply) => {
     const mirror = requireMirror(parts);
     const replaced = checkCanAddLeg(mirror, device.path, replaces);
-    const attached = attach(parts, mirror, device, 0);
+    const attached = attach(parts, mirror, device);
     const options = { name: device.path, startSector: 0, writeMostly, replaces: replaced, uuid };
     const leg = addLeg(mirror, { ...options, device: attached }, (errno) => respond(errno));
     const respond = createLegReplier(mirror, leg, reply);
@@ -386,7 +386,7 @@ export const LEG_HANDLERS: LegHandlers = {
     const mirror = requireMirror(parts);
     const leg = requireLeg(mirror, name);
     checkLegIdle(leg);
-    const attached = attach(parts, mirror, device, leg.startSector);
+    const attached = attach(parts, mirror, device);
     const fullResyncReason = found === null ? null : mirror.checkReturningLeg(leg, found);
     if (fullResyncReason !== null) {
       mirror.log.info(
@@ -486,10 +486,9 @@ function attach(
   parts: BuiltDevice,
   mirror: MirrorDevice,
   device: LegHandle | StackedLegHandle,
-  startSector: number,
 ): BlockDevice {
   const attached = parts.attach(device);
-  checkLegFits(mirror, attached, startSector);
+  checkLegFits(mirror, attached);
   return attached;
 }
 
@@ -497,9 +496,8 @@ function attach(
 function checkLegFits(
   mirror: MirrorDevice,
   device: Pick<BlockDevice, 'name' | 'sectors' | 'limits'>,
-  startSector: number,
 ): void {
-  const errorText = validateLegDevice(mirror, device, startSector);
+  const errorText = validateLegDevice(mirror, device, 0);
   if (errorText === null) return;
   const block = device.limits.logicalBlockSize;
   const hasLargerBlocks = isLegUri(device.name) && block > mirror.limits.logicalBlockSize;

@@ -149,7 +149,8 @@ describe('a configured device whose first leg is stale', () => {
 
 describe('a configured device whose first configured leg was removed or replaced', () => {
   // Only the native log allows these commands. External metadata leaves the legs without superblocks.
-  const external = '[device.data]\nmirror = ["a", "b"]\nmetadata = "external:."\n';
+  const external = (): string =>
+    `[device.data]\nmirror = ["a", "b"]\nmetadata = "external:${path('.')}"\n`;
   const legCommands = [
     ['remove', 'data', 'a'],
     ['replace', 'data', 'a', 'x'],
@@ -166,7 +167,7 @@ describe('a configured device whose first configured leg was removed or replaced
   it.each(legCommands)(
     'is not recreated from the former leg after "dmio remove": leg %s',
     async (...legCommand) => {
-      await startInSync(external);
+      await startInSync(external());
       await dropLeg(legCommand);
       await write(0x22, 0, 4);
       await ok('remove data');
@@ -181,7 +182,7 @@ describe('a configured device whose first configured leg was removed or replaced
   );
 
   it('does not start under another name if the former leg would overwrite the only up-to-date leg', async () => {
-    await startInSync(external);
+    await startInSync(external());
     await dropLeg(['remove', 'data', 'a']);
     await write(0x22, 0, 4);
     for (const extraConfig of ['', 'assume-clean = true\n']) {
@@ -196,7 +197,7 @@ describe('a configured device whose first configured leg was removed or replaced
   });
 
   it('does not copy the former leg over the only leg of a removed device', async () => {
-    await startInSync(external);
+    await startInSync(external());
     await reload('');
     await ok('create vol --metadata external:. --mirror b a --force');
     await waitForSync('vol');
@@ -210,7 +211,7 @@ describe('a configured device whose first configured leg was removed or replaced
   });
 
   it('does not serve the data of its original legs after all of them were replaced', async () => {
-    await startInSync(external);
+    await startInSync(external());
     await dropLeg(['replace', 'data', 'a', 'x']);
     await dropLeg(['replace', 'data', 'b', 'y']);
     await write(0x22, 0, 4);
@@ -223,7 +224,7 @@ describe('a configured device whose first configured leg was removed or replaced
   });
 
   it('starts normally after the former leg was added back', async () => {
-    await startInSync(external);
+    await startInSync(external());
     await dropLeg(['remove', 'data', 'a']);
     await ok('leg add data a');
     await waitForSync();

@@ -93,7 +93,7 @@ describe.each<[string, (file: string) => void]>([
     createDamaged(file);
     await startMirror();
     expect((await status()).transfers[0]?.error).toContain(file);
-    await expectRefused(1, file, 'backup data backups');
+    await expectRefused(1, file, 'backup data backups --forget');
   });
 
   it('is refused as the connection ledger', () => {
