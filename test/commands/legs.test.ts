@@ -210,7 +210,7 @@ describe('a leg command is refused with a one-line error and changes nothing', (
     }
     const refusals: readonly (readonly [number, RegExp, string])[] = [
       [1, /not a mirror/, 'add plain x.img'],
-      [1, /not a running mirror/, 'fail plain 0'],
+      [1, /not a mirror/, 'fail plain 0'],
       [4, /does not exist; .*--create/, 'add data x.img'],
       [5, /already part of data \(in-sync\)/, 'add data a.img'],
       [1, /same file/, 'add data link.img'],

@@ -162,7 +162,7 @@ describe('a device that cannot start', () => {
     await start();
     expect(await status('one')).toMatchObject({
       state: 'failed',
-      reason: `device record ${path('state/devices/one.json')} is not valid JSON. To retry, run: dmio resume one`,
+      reason: `cannot read device record ${path('state/devices/one.json')}: not valid JSON. Restore the file, or delete it to forget the device. To retry, run: dmio resume one`,
       sizeBytes: null,
       target: null,
     });
