@@ -1,6 +1,7 @@
-// The ESLint configuration. Besides the general rules and the rules for tests, it enforces two
-// architectural constraints: core/ must not depend on Node.js, and hot files (the code that runs
-// for every I/O request) must not allocate. The rules for both are in scripts/eslint-rules.js.
+// The ESLint configuration. Besides the general rules and the rules for tests, it enforces three
+// architectural constraints: core/ must not depend on Node.js, hot files (the code that runs for
+// every I/O request) must not allocate, and the code for legs must not block. The rules for these
+// are in scripts/eslint-rules.js.
 import eslintComments from '@eslint-community/eslint-plugin-eslint-comments';
 import stylistic from '@stylistic/eslint-plugin';
 import jest from 'eslint-plugin-jest';
@@ -8,7 +9,13 @@ import jsdoc from 'eslint-plugin-jsdoc';
 import { defineConfig, globalIgnores } from 'eslint/config';
 import tseslint from 'typescript-eslint';
 
-import { coreRules, HOT_FILES, hotSyntax } from './scripts/eslint-rules.js';
+import {
+  blockingSyntax,
+  coreRules,
+  HOT_FILES,
+  hotSyntax,
+  LEG_FILES,
+} from './scripts/eslint-rules.js';
 
 export default defineConfig(
   globalIgnores(['dist/', 'node_modules/', 'var/', 'coverage/']),
@@ -112,10 +119,11 @@ export default defineConfig(
     },
   },
   { files: ['core/**/*.ts'], rules: coreRules },
+  { files: LEG_FILES, rules: { 'no-restricted-syntax': ['error', blockingSyntax] } },
   {
     files: HOT_FILES,
     rules: {
-      'no-restricted-syntax': ['error', ...hotSyntax()],
+      'no-restricted-syntax': ['error', blockingSyntax, ...hotSyntax()],
       // With noUncheckedIndexedAccess, every typed-array read needs `!` or a run-time check. Only
       // hot files may use `!`.
       '@typescript-eslint/no-non-null-assertion': 'off',

@@ -69,6 +69,7 @@ const ON_BOTH_ENGINES = [
   'integration/block-device',
   'integration/engine',
   'integration/few-descriptors',
+  'integration/frozen-filesystem',
   'integration/full-store',
   'integration/stuck-leg',
   'integration/takeover',

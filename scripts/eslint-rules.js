@@ -2,6 +2,7 @@
 // code runs for every I/O request) must not allocate memory per request. The rules are separate
 // from eslint.config.js so that test/repository/eslint-rules.test.ts can load them without the
 // ESLint plugins, which do not work inside Jest's module sandbox.
+import fs from 'node:fs';
 import { builtinModules } from 'node:module';
 
 /** The files on the per-request I/O path, to which the `hotSyntax` rules apply. */
@@ -65,8 +66,23 @@ export const HOT_FILES = [
   'daemon/uring/remote-link.ts',
   'daemon/uring/message-buffers.ts',
   'daemon/uring/stopwatch.ts',
-  'daemon/uring/inline-write-gate.ts',
+  'daemon/uring/write-turns.ts',
 ];
+
+/** The files that handle legs. No thread that runs them may wait for a leg (ARCHITECTURE.md). */
+export const LEG_FILES = ['daemon/{devices,fsio,legs,runtime,uring,worker}/**/*.ts'];
+
+const syncFsCalls = `/^(${Object.keys(fs)
+  .filter((name) => name.endsWith('Sync'))
+  .join('|')})$/`;
+
+/** The `no-restricted-syntax` entry for `LEG_FILES`, which bans synchronous filesystem calls. */
+export const blockingSyntax = {
+  selector:
+    `CallExpression:matches([callee.name=${syncFsCalls}], [callee.property.name=${syncFsCalls}], ` +
+    '[callee.property.name=/^(flock|lseek)$/])',
+  message: 'A leg can hang: use an asynchronous call, or explain why this call cannot block.',
+};
 
 // Selects every function except constructors. A constructor may allocate, because it runs only once
 // per pooled object or engine. A closure created in a constructor is still selected.

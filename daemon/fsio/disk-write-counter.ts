@@ -3,6 +3,7 @@
  * daemon watches the statistics of the underlying disk to tell a slow sync from a hung one.
  */
 
+/* eslint-disable no-restricted-syntax -- reads only /sys, /proc, /dev and the inode of a local file */
 import { existsSync, fstatSync, readFileSync, statSync } from 'node:fs';
 
 import { parseMounts } from '../os/mounts.ts';

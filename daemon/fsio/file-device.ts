@@ -34,7 +34,8 @@ import { nextOpenId } from './open-id.ts';
 import { HoleMap } from '../os/hole-map.ts';
 import { isMetadataWritePastEof } from './truncation.ts';
 import { DiskWriteCounter } from './disk-write-counter.ts';
-import { getFilesystemMagic, isRemoteFilesystem } from '../os/filesystem.ts';
+import { POOL_LIMITS, type CallLimit, type LimitedCall } from './call-limit.ts';
+import { isRemoteFilesystem, type Storage } from '../os/filesystem.ts';
 import { SEEK, type SystemCalls } from '../os/syscalls.ts';
 import { Transfer } from './transfer.ts';
 import { ZERO_CONTINUE, ZeroPlan } from './zero-plan.ts';
@@ -53,9 +54,8 @@ const THREADPOOL_SIZE = Math.max(1, Number(process.env['UV_THREADPOOL_SIZE'] ?? 
  * hung device therefore cannot occupy all of them, which leaves a thread for other devices and for
  * the superblock writes that mark the hung device as failed.
  *
- * This is not a guarantee for the whole pool: several hung devices, or calls that the limit does
- * not count (such as `isHole`), can still occupy every thread. The cap of six lets a larger pool
- * tolerate several hung devices.
+ * The files of one filesystem also share a limit (call-limit.ts). The cap of six keeps one file
+ * from using up that limit.
  */
 const MAX_OPS = Math.max(1, Math.min(6, THREADPOOL_SIZE - 2));
 const PREALLOCATED_OPS = 1;
@@ -82,6 +82,9 @@ export interface OpenedFile {
   readonly identity: string;
   readonly readOnly: boolean;
   readonly isBlockDevice: boolean;
+  readonly storage: Storage;
+  /** False if the file has no directory entry, as a file opened through /proc/self/fd may not. */
+  readonly isLinked: boolean;
   readonly logicalBlockSize: number;
   readonly unsupportedModes: UnsupportedFallocModes;
   readonly syscalls: SystemCalls;
@@ -146,17 +149,14 @@ export class FileDevice implements BlockDevice {
   private readonly nextSyncBios = new Ring<Bio>(64);
   private readonly syncDone: (error: NodeJS.ErrnoException | null) => void;
   private readonly holeMap = new HoleMap();
-  /**
-   * True for a network or FUSE filesystem. Cached because statfs(2) would block this thread if the
-   * server hung.
-   */
+  private readonly startFdatasync: LimitedCall;
+  readonly storage: Storage;
+  private readonly storageLimit: CallLimit;
+  /** True for a network or FUSE filesystem, where even fstat(2) waits for a server. */
   private readonly isRemoteFs: boolean;
-  /** True for a regular file on a local filesystem, where lseek(2) and fstat(2) return promptly. */
+  /** True for a regular file on a local filesystem, where fstat(2) needs no I/O. */
   private readonly isLocalFile: boolean;
-  /**
-   * True if the file is local and had a directory entry when it was opened. A file opened through
-   * /proc/self/fd may have none.
-   */
+  /** True if the file is local and had a directory entry when it was opened. */
   private readonly wasLinked: boolean;
 
   constructor(file: OpenedFile) {
@@ -166,12 +166,16 @@ export class FileDevice implements BlockDevice {
     this.identity = file.identity;
     this.file = file;
     this.currentLimits = computeQueueLimits(file);
-    this.isRemoteFs = isRemoteFilesystem(getFilesystemMagic(file.fd));
+    this.storage = file.storage;
+    this.storageLimit = POOL_LIMITS.get(file.storage.id);
+    this.isRemoteFs = isRemoteFilesystem(file.storage.fsMagic);
     this.isLocalFile = !file.isBlockDevice && !this.isRemoteFs;
-    this.wasLinked = this.isLocalFile && fs.fstatSync(file.fd).nlink > 0;
+    this.wasLinked = this.isLocalFile && file.isLinked;
     this.diskWrites = new DiskWriteCounter(file.fd);
     this.ops = new Pool(PREALLOCATED_OPS, MAX_OPS, () => new FileOp(this, file));
+    this.startFdatasync = { onTurn: () => fs.fdatasync(file.fd, this.syncDone) };
     this.syncDone = (error) => {
+      this.storageLimit.release();
       this.onSyncComplete(error === null ? ERRNO.OK : toErrno(error));
     };
   }
@@ -219,6 +223,7 @@ export class FileDevice implements BlockDevice {
   private tryFstat(): fs.Stats | undefined {
     if (this.isClosed) return undefined;
     try {
+      // eslint-disable-next-line no-restricted-syntax -- reads the cached inode of a local file
       return fs.fstatSync(this.file.fd);
     } catch {
       // Ignore a failure of fstat(2), because it means that the filesystem has failed, and reads
@@ -308,7 +313,6 @@ export class FileDevice implements BlockDevice {
   submit(bio: Bio): void {
     assert(!this.isClosed, 'a bio for a closed file');
     this.inFlightCount += 1;
-    this.holeMap.invalidateFor(bio.op);
     const error = bioError(this, bio);
     const isEmpty = bio.sectors === 0 && bio.op !== REQ_OP.FLUSH;
     if (!this.syncError.admit(bio) || error !== 0 || isEmpty) this.endBio(bio, error);
@@ -372,6 +376,8 @@ export class FileDevice implements BlockDevice {
    */
   onOpComplete(op: FileOp, bio: Bio, errno: number): void {
     this.ops.put(op);
+    this.holeMap.endOp(bio.op);
+    this.storageLimit.release();
     const next = this.waiting.shift();
     if (next !== undefined) this.startOp(next);
     if (errno === ERRNO.EOPNOTSUPP) this.currentLimits = computeQueueLimits(this.file);
@@ -419,7 +425,9 @@ export class FileDevice implements BlockDevice {
   private startOp(bio: Bio): void {
     const op = this.ops.get();
     assert(op !== undefined, 'no file operation object is available');
-    op.begin(bio, this.isBufferedMetaWrite(bio) ? this.file.metaFd : this.file.fd);
+    op.init(bio, this.isBufferedMetaWrite(bio) ? this.file.metaFd : this.file.fd);
+    this.holeMap.beginOp(bio.op);
+    this.storageLimit.acquire(op);
   }
 
   /**
@@ -440,14 +448,12 @@ export class FileDevice implements BlockDevice {
   }
 
   /**
-   * Stores the final result in the bio and queues its callback on `loop`. A DISCARD or WRITE_ZEROES
-   * also clears the extent that `holeMap` has cached for `getAllocation`. Only the sync error latch
+   * Stores the final result in the bio and queues its callback on `loop`. Only the sync error latch
    * calls this method.
    */
   completeBio(bio: Bio, errno: number): void {
     assert(this.inFlightCount > 0, 'a bio completed twice');
     this.inFlightCount -= 1;
-    this.holeMap.invalidateFor(bio.op);
     bio.error = errno;
     this.loop.defer(bio);
   }
@@ -468,7 +474,7 @@ export class FileDevice implements BlockDevice {
     for (let bio = this.nextSyncBios.shift(); bio !== undefined; bio = this.nextSyncBios.shift()) {
       this.currentSyncBios.push(bio);
     }
-    fs.fdatasync(this.file.fd, this.syncDone);
+    this.storageLimit.acquire(this.startFdatasync);
   }
 
   /**
@@ -501,7 +507,7 @@ export class FileDevice implements BlockDevice {
  * Executes one READ, WRITE, DISCARD or WRITE_ZEROES at a time. Instances and their callbacks are
  * reused.
  */
-class FileOp {
+class FileOp implements LimitedCall {
   private bio: Bio | null = null;
   private fd = -1;
   private readonly device: FileDevice;
@@ -523,10 +529,15 @@ class FileOp {
     };
   }
 
-  begin(bio: Bio, fd: number): void {
+  init(bio: Bio, fd: number): void {
     assert(this.bio === null, 'a file op is in use');
     this.bio = bio;
     this.fd = fd;
+  }
+
+  onTurn(): void {
+    const { bio, fd } = this;
+    assert(bio !== null, 'a file operation has no bio');
     if (hasData(bio.op)) {
       this.transfer.begin(bio);
       this.transfer.start(fd, bio, this.transferDone);

@@ -8,6 +8,7 @@
  * its superblock decides (devices/checks/contested-legs.ts).
  */
 import { readlinkSync, realpathSync, statSync, type BigIntStats } from 'node:fs';
+import { realpath, stat } from 'node:fs/promises';
 import { basename } from 'node:path';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { listDiskUsers, tryReadDir, tryReadFile } from '../os/disk-users.ts';
@@ -23,6 +24,7 @@ import { OpenError } from './open-error.ts';
 export function createInUseError(path: string, stats: BigIntStats): OpenError {
   const isDisk = stats.isBlockDevice();
   if (isDisk) {
+    // eslint-disable-next-line no-restricted-syntax -- a path in sysfs
     const users = listDiskUsers(realpathSync(`/sys/dev/block/${formatDeviceNumber(stats.rdev)}`));
     if (users.length > 0) return new OpenError('held', `${path} is in use (${users.join(', ')})`);
   }
@@ -44,12 +46,12 @@ export function createInUseError(path: string, stats: BigIntStats): OpenError {
  * Describes the users of a regular file that the daemon's flock(2) does not exclude: loop devices,
  * and programs such as QEMU that take fcntl(2) locks.
  */
-export function listImageUsers(path: string): readonly string[] {
-  const target = realpathSync(path);
+export async function listImageUsers(path: string): Promise<readonly string[]> {
+  const target = await realpath(path);
   const users = tryReadDir('/sys/block')
     .filter((name) => tryReadFile(`/sys/block/${name}/loop/backing_file`) === target)
     .map((name) => `attached to /dev/${name}`);
-  if (listLockOwners(statSync(path, { bigint: true }), ['OFDLCK', 'POSIX']).length > 0)
+  if (listLockOwners(await stat(path, { bigint: true }), ['OFDLCK', 'POSIX']).length > 0)
     users.push('locked by a program such as QEMU');
   return users;
 }
@@ -105,6 +107,7 @@ function hasDiskOpen(pid: string, rdev: bigint): boolean | undefined {
       const link = `/proc/${pid}/fd/${fd}`;
       // Examine only device nodes, because stat(2) blocks on a file of a hung filesystem.
       if (!tryReadLink(link).startsWith('/dev/')) return false;
+      // eslint-disable-next-line no-restricted-syntax -- a node in /dev
       const stats = statSync(link, { bigint: true, throwIfNoEntry: false });
       return stats?.isBlockDevice() === true && stats.rdev === rdev;
     });
@@ -119,6 +122,7 @@ function hasDiskOpen(pid: string, rdev: bigint): boolean | undefined {
  */
 function tryReadLink(path: string): string {
   try {
+    // eslint-disable-next-line no-restricted-syntax -- a link in /proc
     return readlinkSync(path);
   } catch (error) {
     if (getErrorCode(error) === 'ENOENT') return '';

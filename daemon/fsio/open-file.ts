@@ -6,7 +6,7 @@
 
 import { constants, type BigIntStats } from 'node:fs';
 import fs from 'node:fs';
-import { dirname } from 'node:path';
+import { dirname, resolve } from 'node:path';
 import { promisify } from 'node:util';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { assert } from '../../core/base/assert.ts';
@@ -17,6 +17,10 @@ import type { CacheMode } from '../../core/control/cache.ts';
 import { getErrorCode } from '../os/system-error.ts';
 import { LOCK, systemCalls, type SystemCalls } from '../os/syscalls.ts';
 import { readBlockDeviceInfo, type BlockDeviceInfo } from './block-device-info.ts';
+import { tryReadFile } from '../os/disk-users.ts';
+import { readStorage } from '../os/filesystem.ts';
+import { findMountPoint, parseMounts } from '../os/mounts.ts';
+import { POOL_LIMITS } from './call-limit.ts';
 import { FileDevice } from './file-device.ts';
 import { createInUseError } from './holder.ts';
 import { validateNewLegPath } from './new-file.ts';
@@ -84,12 +88,21 @@ const fsync = promisify(fs.fsync);
 export async function openFileDevice(path: string, options: OpenFileOptions): Promise<FileDevice> {
   const opener = new FileOpener(path, options);
   try {
-    return await opener.run();
+    return await POOL_LIMITS.get(getOpenLimitId(path)).run(() => opener.run());
   } catch (error) {
     // Ignore cleanup errors, because the user needs to see the original error.
     await opener.undo().catch(() => undefined);
     throw toOpenError(path, error);
   }
+}
+
+/**
+ * Returns the key under which opening `path` is limited. The key comes from the text of the path,
+ * because even stat(2) can hang. The nodes in /dev belong to different disks.
+ */
+function getOpenLimitId(path: string): string {
+  const mounts = parseMounts(tryReadFile('/proc/self/mountinfo') ?? '');
+  return `open ${path.startsWith('/dev/') ? path : findMountPoint(mounts, resolve(path))}`;
 }
 
 /**
@@ -167,7 +180,7 @@ class FileOpener {
     // larger blocks.
     if (emulatesSmallBlocks) unsupportedModes.addAll();
     else if (!options.readOnly && !isBlockDevice) {
-      probeFallocateModes(unsupportedModes, syscalls, fd, info.sizeBytes);
+      await probeFallocateModes(unsupportedModes, syscalls, fd, info.sizeBytes);
     }
     return new FileDevice({
       name: path,
@@ -179,6 +192,8 @@ class FileOpener {
       identity,
       readOnly: options.readOnly,
       isBlockDevice,
+      storage: await readStorage(fd, opened),
+      isLinked: opened.nlink > 0n,
       logicalBlockSize: direct ? await probeDirectBlockSize(fd, block, info.sizeBytes) : block,
       direct,
       unsupportedModes,
@@ -331,7 +346,9 @@ class FileOpener {
     this.rejectIfLocked(identity);
     let triesLeft = LOCK_TRIES;
     while (stats.isFile()) {
-      const errno = syscalls.flock(fd, LOCK.EX | LOCK.NB);
+      // Another open in this process may have taken the lock during an earlier attempt.
+      this.rejectIfLocked(identity);
+      const errno = await syscalls.flockAsync(fd, LOCK.EX | LOCK.NB);
       triesLeft -= 1;
       if (errno === ERRNO.OK) break;
       if (errno !== ERRNO.EAGAIN) {
@@ -400,16 +417,18 @@ async function readFileInfo(fd: number): Promise<BlockDeviceInfo> {
  * process may not set the time, the probe is skipped and the first real request discovers the
  * answer.
  */
-function probeFallocateModes(
+async function probeFallocateModes(
   unsupported: UnsupportedFallocModes,
   syscalls: SystemCalls,
   fd: number,
   sizeBytes: number,
-): void {
-  const { mtimeNs } = fs.fstatSync(fd, { bigint: true });
-  if (syscalls.setMtime(fd, mtimeNs) !== ERRNO.OK) return;
-  const errno = syscalls.fallocate(fd, PROBE_MODE, sizeBytes, SECTOR_SIZE);
-  syscalls.setMtime(fd, mtimeNs);
+): Promise<void> {
+  const { mtimeNs } = await fstat(fd, { bigint: true });
+  if ((await syscalls.setMtime(fd, mtimeNs)) !== ERRNO.OK) return;
+  const errno = await new Promise<number>((done) => {
+    syscalls.fallocateAsync(fd, PROBE_MODE, sizeBytes, SECTOR_SIZE, done);
+  });
+  await syscalls.setMtime(fd, mtimeNs);
   if (errno === ERRNO.EOPNOTSUPP || errno === ERRNO.ENOSYS) unsupported.add(PROBE_MODE);
 }
 

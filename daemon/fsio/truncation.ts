@@ -16,6 +16,7 @@ import { REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
  */
 export function isMetadataWritePastEof(fd: number, { op, flags, sector, sectors }: Bio): boolean {
   if ((flags & REQ_FLAG.META) === 0 || op === REQ_OP.READ || op === REQ_OP.FLUSH) return false;
+  // eslint-disable-next-line no-restricted-syntax -- reads the cached inode of a local file
   const stats = fstatSync(fd);
   return stats.isFile() && stats.size < sectorsToBytes(sector + sectors);
 }

@@ -12,7 +12,6 @@ import { promisify } from 'node:util';
 import { RemoteLeg } from '../remote/leg.ts';
 import type { LegDevice } from './open-leg.ts';
 import { formatDeviceNumber } from '../fsio/block-device-info.ts';
-import { getFilesystemMagic } from '../os/filesystem.ts';
 
 const fstat = promisify(fstatCallback);
 
@@ -128,7 +127,7 @@ export async function readPersistentKey(device: LegDevice): Promise<string> {
   const stats = await fstat(device.fd, { bigint: true });
   if (stats.isBlockDevice()) return readDiskKey(formatDeviceNumber(stats.rdev));
   const isStable =
-    stats.birthtimeNs > 0n && !UNSTABLE_INODE_FS_TYPES.includes(getFilesystemMagic(device.fd));
+    stats.birthtimeNs > 0n && !UNSTABLE_INODE_FS_TYPES.includes(device.storage.fsMagic);
   return isStable && supportsBirthTime() ? `file ${stats.ino} of ${stats.birthtimeNs}` : '';
 }
 
@@ -137,6 +136,7 @@ export async function readPersistentKey(device: LegDevice): Promise<string> {
  * ctime as the birth time. /proc has no birth time, so a nonzero value there reveals this fallback.
  */
 function supportsBirthTime(): boolean {
+  // eslint-disable-next-line no-restricted-syntax -- /proc does not block
   return statSync('/proc', { bigint: true, throwIfNoEntry: false })?.birthtimeNs === 0n;
 }
 
@@ -162,6 +162,7 @@ function readDiskKey(number: string): string {
  */
 function readSysfsValue(path: string): string {
   try {
+    // eslint-disable-next-line no-restricted-syntax -- a file in /sys or /proc
     return readFileSync(path, 'ascii').trim();
   } catch {
     return '';

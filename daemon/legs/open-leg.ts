@@ -6,7 +6,7 @@
  * io_uring engine, a worker thread performs the I/O and receives a `LegHandle`. A leg of the form
  * `dm:NAME` is another device of this daemon, and is handled in stack.ts.
  */
-import { lstatSync } from 'node:fs';
+import { lstat } from 'node:fs/promises';
 import type { Clock, Log } from '../../core/base/ports.ts';
 import type { CacheMode } from '../../core/control/cache.ts';
 import { isRemoteLeg } from '../../core/control/leg-name.ts';
@@ -17,6 +17,8 @@ import type { WriterRequest } from '../../core/nbd/writer.ts';
 import { openFileDevice } from '../fsio/open-file.ts';
 import type { FileDevice } from '../fsio/file-device.ts';
 import { openRemoteLeg, type RemoteLeg, type RemoteLegSpec } from '../remote/leg.ts';
+import type { Storage } from '../os/filesystem.ts';
+import { getErrorCode } from '../os/system-error.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 
 /** An open leg, which is a block device with methods for closing it. */
@@ -42,6 +44,8 @@ export interface LegHandle {
   readonly syncFds: readonly number[];
   /** True if the file was opened with O_DIRECT. */
   readonly direct: boolean;
+  /** The filesystem or disk of a local leg, or null for a remote leg. */
+  readonly storage: Storage | null;
   readonly sectors: number;
   readonly limits: QueueLimits;
   /**
@@ -106,10 +110,9 @@ function openFile(leg: string, options: OpenLegOptions): Promise<FileDevice> {
 }
 
 /** Returns false only if `path` certainly does not exist. An error such as EACCES yields true. */
-export function pathMayExist(path: string): boolean {
-  try {
-    return lstatSync(path, { throwIfNoEntry: false }) !== undefined;
-  } catch {
-    return true;
-  }
+export function pathMayExist(path: string): Promise<boolean> {
+  return lstat(path).then(
+    () => true,
+    (error: unknown) => !['ENOENT', 'ENOTDIR'].includes(getErrorCode(error) ?? ''),
+  );
 }

@@ -7,7 +7,7 @@
  * others, which fences a host that served the mirror earlier (core/nbd/writer.ts). To "release" a
  * leg is to give up the claim, so that ordinary clients can write to the export again.
  */
-import { lstatSync } from 'node:fs';
+import { lstat } from 'node:fs/promises';
 import { sectorsToBytes } from '../../core/base/units.ts';
 import type { Clock, Log } from '../../core/base/ports.ts';
 import { assert } from '../../core/base/assert.ts';
@@ -578,7 +578,7 @@ export class OpenLegs {
     if (overrides.writer?.intent === 'claim' && this.getOwner(path) !== undefined)
       leg.claim ??= 'held';
     // Another process may have created the file first, so it is new only if it has no blocks.
-    leg.isCreated = !existed && lstatSync(path).blocks === 0;
+    leg.isCreated = !existed && (await lstat(path)).blocks === 0;
   }
 
   /** Acquires a `dm:NAME` leg. A restarting mirror can do without one that is absent or held. */
@@ -676,9 +676,9 @@ function toLegHandle(path: string, device: LegDevice): LegHandle {
   const { sectors, limits } = device;
   if (device instanceof RemoteLeg) {
     const { spec } = device;
-    const none = { fd: -1, syncFds: [], direct: false };
+    const none = { fd: -1, syncFds: [], direct: false, storage: null };
     return { path, openId: spec.id, ...none, sectors, limits, remote: spec };
   }
-  const { openId, fd, syncFds, isDirect: direct } = device;
-  return { path, openId, fd, syncFds, direct, sectors, limits, remote: null };
+  const { openId, fd, syncFds, isDirect: direct, storage } = device;
+  return { path, openId, fd, syncFds, direct, storage, sectors, limits, remote: null };
 }

@@ -1,7 +1,6 @@
 // Implements the device option `preallocate`, which reserves the space of a mirror's leg files in
 // advance, so that later writes do not fail because the filesystem is full.
-import { fstatSync } from 'node:fs';
-import { statfs } from 'node:fs/promises';
+import { stat, statfs } from 'node:fs/promises';
 
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
 import { sectorsToBytes } from '../../core/base/units.ts';
@@ -40,7 +39,7 @@ export async function preallocateLegs(legs: OpenLegs, paths: Iterable<string>): 
 async function allocate(fd: number, bytes: number): Promise<number> {
   // Check the free space first, because fallocate(2) can fill the filesystem before it fails.
   const { bavail, bsize, blocks } = await statfs(`/proc/self/fd/${fd}`);
-  const neededBytes = bytes - fstatSync(fd).blocks * STAT_BLOCK_BYTES;
+  const neededBytes = bytes - (await stat(`/proc/self/fd/${fd}`)).blocks * STAT_BLOCK_BYTES;
   // A filesystem without a size limit reports 0 blocks.
   if (blocks > 0 && neededBytes > bavail * bsize) return ERRNO.ENOSPC;
   return new Promise((resolve) => {

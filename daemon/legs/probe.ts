@@ -11,6 +11,7 @@
  * A probe that fails throws, and conflicting signatures count as content. The device is not
  * reported as empty in either case.
  */
+/* eslint-disable no-restricted-syntax -- the synchronous calls concern a memfd */
 import { closeSync, ftruncateSync, writeSync } from 'node:fs';
 import { errnoName } from '../../core/base/errno.ts';
 import { sectorsToBytes, sectorsFloor } from '../../core/base/units.ts';

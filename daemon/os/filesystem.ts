@@ -1,10 +1,24 @@
-// Identifies the type of filesystem on which an open file is stored.
+// Identifies the filesystem or disk on which an open file is stored.
 
-import { statfsSync } from 'node:fs';
+import type { BigIntStats } from 'node:fs';
+import { statfs } from 'node:fs/promises';
 
-/** The statfs(2) magic numbers of FUSE, NFS, CIFS, SMB2, 9p and Ceph. */
+/** The filesystem that holds a regular file, or the disk that a device node refers to. */
+export interface Storage {
+  /** A key that is equal for the files of one filesystem, which hang together. */
+  readonly id: string;
+  /** The statfs(2) `f_type`, or 0 if it is unavailable, for example without /proc. */
+  readonly fsMagic: number;
+  readonly isDisk: boolean;
+}
+
+export const EXT4_SUPER_MAGIC = 0xef53;
+export const XFS_SUPER_MAGIC = 0x58465342;
+
+/** The statfs(2) magic numbers of FUSE, NFS, CIFS, SMB2, 9p, Ceph, GFS2, OCFS2 and Lustre. */
 const REMOTE_FS_MAGICS = new Set([
-  0x65735546, 0x6969, 0xff534d42, 0xfe534d42, 0x01021997, 0x00c36400,
+  0x65735546, 0x6969, 0xff534d42, 0xfe534d42, 0x01021997, 0x00c36400, 0x01161970, 0x7461636f,
+  0x0bd00bd0,
 ]);
 
 /**
@@ -15,14 +29,9 @@ export function isRemoteFilesystem(fsMagic: number): boolean {
   return REMOTE_FS_MAGICS.has(fsMagic);
 }
 
-/**
- * Returns the statfs(2) `f_type` of an open file, or 0 if it is unavailable, for example without
- * /proc.
- */
-export function getFilesystemMagic(fd: number): number {
-  try {
-    return statfsSync(`/proc/self/fd/${fd}`).type;
-  } catch {
-    return 0;
-  }
+/** Returns the storage of the open file `fd`, whose status is `stats`. */
+export async function readStorage(fd: number, stats: BigIntStats): Promise<Storage> {
+  const isDisk = stats.isBlockDevice();
+  const fsMagic = (await statfs(`/proc/self/fd/${fd}`).catch(() => undefined))?.type ?? 0;
+  return { id: isDisk ? `disk ${stats.rdev}` : `filesystem ${stats.dev}`, fsMagic, isDisk };
 }

@@ -19,18 +19,25 @@ import { SEEK, type SystemCalls } from './syscalls.ts';
  * would scan to the end of the file, so the last data extent is cached. A stale cache can only
  * report a new hole as data, which is safe. To keep the answers precise, operations that can create
  * holes clear the cache.
+ *
+ * lseek(2) takes the inode's lock, which a write or fallocate holds for as long as it waits for the
+ * disk. While such an operation is in flight, the file is therefore reported as data.
  */
 export class HoleMap {
   /** The cached data extent is the byte range [start, end). */
   private start = 0;
   private end = 0;
+  private changesInFlight = 0;
 
-  /**
-   * Clears the cache if `op` can create a hole. Call this when an operation starts and when it
-   * completes.
-   */
-  invalidateFor(op: ReqOp): void {
-    if (op === REQ_OP.DISCARD || op === REQ_OP.WRITE_ZEROES) this.end = 0;
+  /** Records that a transfer or fallocate is about to start. */
+  beginOp(op: ReqOp): void {
+    if (op === REQ_OP.READ) return;
+    this.changesInFlight += 1;
+    if (op !== REQ_OP.WRITE) this.end = 0;
+  }
+
+  endOp(op: ReqOp): void {
+    if (op !== REQ_OP.READ) this.changesInFlight -= 1;
   }
 
   /**
@@ -47,6 +54,10 @@ export class HoleMap {
     const start = sector * SECTOR_SIZE;
     if (start >= this.start && start < this.end) {
       run.set(Math.min(sectors, Math.ceil((this.end - start) / SECTOR_SIZE)), EXTENT_FLAG.DATA);
+      return;
+    }
+    if (this.changesInFlight > 0) {
+      run.set(sectors, EXTENT_FLAG.DATA);
       return;
     }
     const hole = queryAllocation(calls, fd, sector, sectors, run);

@@ -18,11 +18,10 @@ import { PR_SET_IO_FLUSHER, systemCalls } from './syscalls.ts';
 const REEXEC_ENV = 'DMIOD_IO_FLUSHER';
 
 /**
- * The size of libuv's pool after the exec. When the daemon does its I/O on this pool instead of
- * io_uring, a file on hung storage occupies up to seven threads (fsio/file-device.ts). A pool of 64
- * keeps working with nine such files, whereas two exhaust the default pool of 4.
+ * The size of libuv's pool after the exec. The I/O of a hung filesystem occupies up to 32 threads
+ * (fsio/call-limit.ts), and that of a hung disk up to seven (fsio/file-device.ts).
  */
-const POOL_THREADS = '64';
+const POOL_THREADS = '128';
 
 /**
  * Sets the flag and re-executes the program. Without CAP_SYS_RESOURCE, the exec only enlarges the

@@ -27,6 +27,14 @@ export function parseMounts(text: string): readonly Mount[] {
   });
 }
 
+/** Returns the innermost mount point above an absolute path, without resolving symbolic links. */
+export function findMountPoint(mounts: readonly Mount[], path: string): string {
+  return mounts
+    .map(({ mountPoint }) => mountPoint)
+    .filter((mountPoint) => `${path}/`.startsWith(`${mountPoint}/`))
+    .reduce((longest, next) => (next.length > longest.length ? next : longest), '/');
+}
+
 /** Decodes the octal escapes that /proc uses in names, such as `\040` for a space. */
 export function unescapeOctal(text: string): string {
   return text.replace(/\\([0-7]{3})/g, (_, code: string) => String.fromCharCode(parseInt(code, 8)));

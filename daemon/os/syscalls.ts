@@ -9,13 +9,15 @@ import { ERRNO } from '../../core/base/errno.ts';
 import { ControlError } from '../../core/control/error.ts';
 
 /**
- * The available system calls. `flock`, `setDirect`, `fallocate` and `setMtime` return 0 or a
+ * The available system calls. `flock`, `flockAsync`, `setDirect` and `setMtime` return 0 or a
  * positive errno, and `fallocateAsync` passes the same to its callback. The other calls that return
  * a number return their result or a negative errno. The remaining calls ignore errors.
  */
 export interface SystemCalls {
   /** Calls flock(2). `operation` combines `LOCK` values. */
   flock(fd: number, operation: number): number;
+  /** Calls flock(2) on the thread pool, because a network filesystem asks its server. */
+  flockAsync(fd: number, operation: number): Promise<number>;
   /**
    * Returns true if the file is open through another descriptor on this host, for example as a loop
    * device. Returns false if that cannot be determined. `fd` must be this process's only one.
@@ -28,11 +30,9 @@ export interface SystemCalls {
   setDirect(fd: number): number;
   /** Returns the address of the buffer modulo 4096. */
   readonly offsetInPage: (bytes: Uint8Array) => number;
-  /** Calls fallocate(2), blocking the thread. `mode` combines `FALLOC_FL` values. */
-  fallocate(fd: number, mode: number, offsetBytes: number, lengthBytes: number): number;
   /**
    * Calls fallocate(2) on the thread pool. `done` is called once, asynchronously, with 0 or an
-   * errno.
+   * errno. `mode` combines `FALLOC_FL` values.
    */
   fallocateAsync(
     fd: number,
@@ -43,8 +43,8 @@ export interface SystemCalls {
   ): void;
   /** Evicts the file's clean pages from the page cache with posix_fadvise(2), on the thread pool. */
   evictFromCache(fd: number): Promise<void>;
-  /** Sets the modification time, in nanoseconds since the Unix epoch, with futimens(2). */
-  setMtime(fd: number, mtimeNs: bigint): number;
+  /** Sets the modification time, in nanoseconds since the Unix epoch, on the thread pool. */
+  setMtime(fd: number, mtimeNs: bigint): Promise<number>;
   /** Calls lseek(2) and returns the new offset. `whence` is a `SEEK` value. */
   lseek(fd: number, offsetBytes: number, whence: number): number;
   /** Calls lseek(2) on the thread pool, for filesystems that may be slow to respond. */
@@ -123,7 +123,7 @@ type Argument = number | string | Int32Array | Uint8Array | null | readonly (str
 
 interface NativeFunction {
   (...args: readonly Argument[]): number;
-  async(...args: readonly (number | AsyncDone)[]): void;
+  async(...args: readonly (Argument | AsyncDone)[]): void;
 }
 
 /**
@@ -276,8 +276,13 @@ function createSystemCalls(koffi: Koffi): SystemCalls {
   /** Converts a libc return value, where -1 means failure, to the result or a negative errno. */
   const result = (value: number): number => (value === -1 ? -koffi.errno() : value);
   const errno = (value: number): number => (value === -1 ? koffi.errno() : ERRNO.OK);
+  const callAsync = (call: NativeFunction, ...args: readonly Argument[]): Promise<number> =>
+    new Promise((resolve) => {
+      call.async(...args, (error, value) => resolve(error === null ? errno(value) : ERRNO.EAGAIN));
+    });
   return {
     flock: (fd, operation) => errno(c.flock(fd, operation)),
+    flockAsync: (fd, operation) => callAsync(c.flock, fd, operation),
     isOpenElsewhere: (fd) => {
       // The kernel grants a write lease only to a file's sole user. If another process opens the
       // file during the lease, the default signal SIGIO would be fatal, whereas SIGURG is ignored.
@@ -291,16 +296,14 @@ function createSystemCalls(koffi: Koffi): SystemCalls {
       return errno(flags < 0 ? flags : c.fcntl(fd, F_SETFL, flags | constants.O_DIRECT));
     },
     offsetInPage: (bytes) => Number(koffi.address(bytes) % PAGE_BYTES),
-    fallocate: (...args) => errno(c.fallocate(...args)),
     fallocateAsync: (fd, mode, offsetBytes, lengthBytes, done) =>
       c.fallocate.async(fd, mode, offsetBytes, lengthBytes, (error, value) =>
         done(error === null ? errno(value) : ERRNO.EAGAIN),
       ),
-    evictFromCache: (fd) =>
-      new Promise((resolve) => {
-        c.fadvise.async(fd, 0, 0, POSIX_FADV_DONTNEED, () => resolve());
-      }),
-    setMtime: (fd, mtimeNs) => errno(c.futimens(fd, encodeMtime(mtimeNs))),
+    evictFromCache: async (fd) => {
+      await callAsync(c.fadvise, fd, 0, 0, POSIX_FADV_DONTNEED);
+    },
+    setMtime: (fd, mtimeNs) => callAsync(c.futimens, fd, encodeMtime(mtimeNs)),
     lseek: (...args) => result(c.lseek(...args)),
     lseekAsync: (...args) =>
       new Promise((resolve) => {

@@ -29,7 +29,7 @@ export async function zeroSuperblock(
   force: boolean,
 ): Promise<string | null> {
   // The lock on a file does not exclude a loop device, which may be a leg of a running mirror.
-  const users = (await statLeg(location))?.isFile() === true ? listImageUsers(location) : [];
+  const users = (await statLeg(location))?.isFile() === true ? await listImageUsers(location) : [];
   if (users.length > 0) {
     const message = `${leg} is in use (${users.join(', ')}), so nothing was erased`;
     throw new ControlError('busy', `${message}. Stop using the image first`);

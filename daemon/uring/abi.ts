@@ -5,7 +5,12 @@
  * in the mapped rings. The layouts assume a little-endian 64-bit machine.
  */
 
-export const SYS = { io_uring_setup: 425, io_uring_enter: 426, io_uring_register: 427 } as const;
+export const SYS = {
+  io_uring_setup: 425,
+  io_uring_enter: 426,
+  io_uring_register: 427,
+  cachestat: 451,
+} as const;
 
 export const IORING_OP = {
   NOP: 0,

@@ -1,7 +1,11 @@
 /*
- * Executes one bio (a block I/O request) on a file or block device through io_uring. UringDevice
- * (engine.ts) uses a DiskOp for each READ, WRITE, DISCARD or WRITE_ZEROES that it cannot complete
- * with a direct system call. Flushes are handled by sync-batcher.ts.
+ * Executes one bio on a file or block device through io_uring. UringDevice (engine.ts) uses a DiskOp
+ * for each READ, WRITE, DISCARD or WRITE_ZEROES, except for reads of cached data. Flushes are
+ * handled by sync-batcher.ts.
+ *
+ * io_uring normally makes a first attempt at an operation inside io_uring_enter(2), where a
+ * filesystem can still block, for example to read an extent block. IOSQE_ASYNC skips that attempt.
+ * It is set on every operation, except O_DIRECT transfers on a block device.
  */
 
 import { assert } from '../../core/base/assert.ts';
@@ -9,9 +13,12 @@ import { ERRNO, toSyncError } from '../../core/base/errno.ts';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
 import type { Bio } from '../../core/block/bio.ts';
 import { hasData, REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
+import type { CallLimit, LimitedCall } from '../fsio/call-limit.ts';
 import { copyBounceBuffer } from '../fsio/transfer.ts';
 import { IORING_OP, RWF_DSYNC } from './abi.ts';
 import { IOVEC_BYTES, type MappedBytes, type RingMemory } from './memory.ts';
+import type { PoolCall, SendPoolCall } from './pool-call.ts';
+import type { SerializedOp, WriteTurns } from './write-turns.ts';
 import { RingOp, type IoUring } from './ring.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 
@@ -26,6 +33,8 @@ const EINTR = 4;
 interface Engine {
   readonly ring: IoUring;
   readonly memory: RingMemory;
+  readonly writeTurns: WriteTurns;
+  readonly sendPoolCall: SendPoolCall | null;
   releaseOp(op: DiskOp): void;
 }
 
@@ -33,18 +42,27 @@ interface Engine {
 interface Device {
   readonly fd: number;
   readonly direct: boolean;
-  readonly isRemoteFs: boolean;
+  readonly isRawDisk: boolean;
+  readonly isSerialized: boolean;
+  readonly storageId: string;
+  readonly storageLimit: CallLimit;
   readonly limits: QueueLimits;
   readonly syncError: { set(errno: number): void };
   usesDsync(bio: Bio): boolean;
   onTransferred(bio: Bio, errno: number): void;
 }
 
+/** Returns the mode that punches a hole, or ZERO_RANGE for a WRITE_ZEROES with NOUNMAP. */
+function getFallocateMode(bio: Bio): number {
+  const keepAllocated = bio.op === REQ_OP.WRITE_ZEROES && (bio.flags & REQ_FLAG.NOUNMAP) !== 0;
+  return FALLOC_FL_KEEP_SIZE | (keepAllocated ? FALLOC_FL_ZERO_RANGE : FALLOC_FL_PUNCH_HOLE);
+}
+
 /**
  * A pooled io_uring operation that carries one bio at a time and resubmits the rest after a short
  * transfer.
  */
-export class DiskOp extends RingOp {
+export class DiskOp extends RingOp implements LimitedCall, SerializedOp {
   private readonly engine: Engine;
   /** The address of this operation's iovec array. `iovecs` is a view of the same memory. */
   private readonly iovecAddress: number;
@@ -56,6 +74,9 @@ export class DiskOp extends RingOp {
   private isRetryWithoutDsync = false;
   /** The error of the RWF_DSYNC write that is being repeated. */
   private dsyncErrno = 0;
+  /** Where the bio runs: in the ring, in the ring during a turn, or on the pool (write-turns.ts). */
+  private route: 'ring' | 'turn' | 'pool' = 'ring';
+  private readonly onPoolResult = this.onComplete.bind(this);
 
   constructor(engine: Engine) {
     super();
@@ -75,9 +96,9 @@ export class DiskOp extends RingOp {
   private isBounced = false;
 
   /**
-   * Starts the bio. `doneBytes` is the number of bytes that the caller has already transferred. An
-   * O_DIRECT transfer with unaligned memory goes through the bounce buffer. The result is reported
-   * through `device.onTransferred`.
+   * Starts the bio as soon as the limit of its storage allows. `doneBytes` is the number of
+   * bytes that the caller has already transferred. The result is reported through
+   * `device.onTransferred`.
    */
   start(device: Device, bio: Bio, doneBytes: number): void {
     assert(this.bio === null, 'started a disk operation that is already in use');
@@ -85,8 +106,31 @@ export class DiskOp extends RingOp {
     this.bio = bio;
     this.doneBytes = doneBytes;
     this.isRetryWithoutDsync = false;
+    device.storageLimit.acquire(this);
+  }
+
+  get storageId(): string {
+    return this.device!.storageId;
+  }
+
+  /** Continues `start`. An O_DIRECT transfer with unaligned memory goes through the bounce buffer. */
+  onTurn(): void {
+    const bio = this.bio!;
+    const device = this.device!;
     this.isBounced = device.direct && hasData(bio.op) && !this.isAligned(bio);
     if (this.isBounced) this.fillBounce(bio);
+    this.route = 'ring';
+    if (device.isSerialized && bio.op !== REQ_OP.READ) this.engine.writeTurns.submit(this);
+    else this.issue();
+  }
+
+  startInRing(): void {
+    this.route = 'turn';
+    this.issue();
+  }
+
+  startOnPool(): void {
+    this.route = 'pool';
     this.issue();
   }
 
@@ -114,27 +158,29 @@ export class DiskOp extends RingOp {
   }
 
   /**
-   * Queues a submission queue entry (SQE) for the remaining part of the bio. DISCARD and
-   * WRITE_ZEROES punch a hole with fallocate, except that WRITE_ZEROES with NOUNMAP uses
-   * ZERO_RANGE. Reads and writes on a network or FUSE filesystem are forced onto a kernel worker
-   * thread, so that a hung server cannot block the submission.
+   * Queues a submission queue entry (SQE) for the remaining part of the bio, or sends that
+   * part to the thread pool.
    */
   private issue(): void {
     const bio = this.bio!;
     const { fd } = this.device!;
     const offset = bio.sector * SECTOR_SIZE + this.doneBytes;
+    if (this.route === 'pool') {
+      assert(this.engine.sendPoolCall !== null, 'the thread has no access to the thread pool');
+      this.engine.sendPoolCall(this.toPoolCall(bio, fd, offset), this.onPoolResult);
+      return;
+    }
     if (bio.op === REQ_OP.READ || bio.op === REQ_OP.WRITE) {
       this.issueData(bio, fd, offset);
-      if (this.device!.isRemoteFs) this.engine.ring.setAsync();
+      if (!this.device!.isRawDisk) this.engine.ring.setAsync();
       return;
     }
     assert(bio.op !== REQ_OP.FLUSH, 'a flush is shared, and has no operation of its own');
     // IORING_OP_FALLOCATE takes the length in the SQE's `addr` field and the mode in `len`.
-    const keepAllocated = bio.op === REQ_OP.WRITE_ZEROES && (bio.flags & REQ_FLAG.NOUNMAP) !== 0;
-    const mode =
-      FALLOC_FL_KEEP_SIZE | (keepAllocated ? FALLOC_FL_ZERO_RANGE : FALLOC_FL_PUNCH_HOLE);
+    const mode = getFallocateMode(bio);
     const bytes = bio.sectors * SECTOR_SIZE;
     this.engine.ring.prepare(this, IORING_OP.FALLOCATE, fd, bytes, mode, offset, 0);
+    this.engine.ring.setAsync();
   }
 
   /**
@@ -146,7 +192,7 @@ export class DiskOp extends RingOp {
     const ring = this.engine.ring;
     const bytes = bio.sectors * SECTOR_SIZE - this.doneBytes;
     const write = bio.op === REQ_OP.WRITE;
-    const flags = this.device!.usesDsync(bio) && !this.isRetryWithoutDsync ? RWF_DSYNC : 0;
+    const flags = this.getWriteFlags(bio);
     if (this.isBounced) {
       const address = this.bounce!.address + this.doneBytes;
       ring.prepare(
@@ -178,6 +224,25 @@ export class DiskOp extends RingOp {
     const opcode = write ? IORING_OP.WRITEV : IORING_OP.READV;
     ring.prepare(this, opcode, fd, this.iovecAddress, count, offset, flags);
   }
+
+  private getWriteFlags(bio: Bio): number {
+    return this.device!.usesDsync(bio) && !this.isRetryWithoutDsync ? RWF_DSYNC : 0;
+  }
+
+  /* eslint-disable no-restricted-syntax -- allocates only while another filesystem stalls */
+  /** Describes the system call for the remaining part of a bio that is not a READ. */
+  private toPoolCall(bio: Bio, fd: number, offset: number): PoolCall {
+    const { storageId, iovecAddress } = this;
+    const bytes = bio.sectors * SECTOR_SIZE - this.doneBytes;
+    if (bio.op !== REQ_OP.WRITE)
+      return { name: 'fallocate', storageId, fd, offset, flags: getFallocateMode(bio), bytes };
+    if (this.isBounced)
+      this.engine.memory.setIovec(this.iovecs, this.bounce!.bytes, this.doneBytes, bytes);
+    const count = this.isBounced ? 1 : this.fillIovecs(bio, bytes);
+    const flags = this.getWriteFlags(bio);
+    return { name: 'pwritev2', storageId, fd, offset, flags, iovecAddress, count };
+  }
+  /* eslint-enable no-restricted-syntax -- the rest is the normal path */
 
   /** Builds iovecs for the `bytes` that follow `doneBytes`, and returns the number of iovecs. */
   private fillIovecs(bio: Bio, bytes: number): number {
@@ -266,7 +331,9 @@ export class DiskOp extends RingOp {
     const device = this.device!;
     this.bio = null;
     this.device = null;
+    if (this.route === 'turn') this.engine.writeTurns.finish();
     this.engine.releaseOp(this);
+    device.storageLimit.release();
     device.onTransferred(bio, errno);
   }
 }

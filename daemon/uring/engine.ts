@@ -1,16 +1,22 @@
 /*
  * Implements block devices on files and disks for the io_uring event loop of an I/O thread
- * (event-loop.ts). A bio is one block I/O request.
+ * (event-loop.ts).
  *
- * A device transfers data in one of two ways. An inline transfer is a plain preadv2 or pwritev call
- * on the event loop's thread, and is used for the page cache. All other I/O is submitted to the
- * ring. Inline transfers occupy the thread, so each iteration of the event loop has a byte budget
- * for them, and bios that exceed the budget are deferred to a later iteration.
+ * The thread serves many devices, so it must never wait for one of them. Only reads of cached data
+ * are done inline, with a plain system call (page-cache.ts). They occupy the thread, so each
+ * iteration of the event loop has a byte budget for them, and reads that exceed the budget are
+ * deferred to a later iteration. All other I/O is submitted to the ring (disk-op.ts).
+ *
+ * No write can be done inline, not even with RWF_NOWAIT: ext4 rejects that flag for buffered writes,
+ * and on a frozen filesystem pwritev2(2) blocks before the filesystem sees the flag.
  */
+
+import { release } from 'node:os';
 
 import { assert } from '../../core/base/assert.ts';
 import { ERRNO } from '../../core/base/errno.ts';
 import { Pool } from '../../core/base/pool.ts';
+import type { Clock } from '../../core/base/ports.ts';
 import { Ring as Queue } from '../../core/base/ring.ts';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
 import type { Bio } from '../../core/block/bio.ts';
@@ -21,28 +27,40 @@ import { REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
 import { EXTENT_FLAG, type Extent } from '../../core/block/extent.ts';
 import { needsSync, SyncErrorLatch } from '../../core/block/sync-error-latch.ts';
 import { HoleMap } from '../os/hole-map.ts';
-import { getFilesystemMagic, isRemoteFilesystem } from '../os/filesystem.ts';
+import {
+  EXT4_SUPER_MAGIC,
+  isRemoteFilesystem,
+  XFS_SUPER_MAGIC,
+  type Storage,
+} from '../os/filesystem.ts';
 import { systemCalls } from '../os/syscalls.ts';
 import { DiskOp, MAX_SEGMENTS } from './disk-op.ts';
 import { SMALL_WRITE_BYTES, type FolioSplitter } from './folio-split.ts';
-import { createFolioSplitter } from './folios.ts';
+import { isKernelAtLeast, PageCache } from './page-cache.ts';
+import type { SendPoolCall } from './pool-call.ts';
+import { WriteTurns } from './write-turns.ts';
+import { CallLimits, type CallLimit } from '../fsio/call-limit.ts';
 import { IOVEC_BYTES, type RingMemory } from './memory.ts';
 import type { IoUring } from './ring.ts';
 import { isMetadataWritePastEof } from '../fsio/truncation.ts';
 import { DiskWriteCounter } from '../fsio/disk-write-counter.ts';
 import { SyncBatcher } from './sync-batcher.ts';
-import { InlineWriteGate } from './inline-write-gate.ts';
-import { preadNowait, pwriteOne } from './syscall.ts';
 import { WritebackRange, WritebackOp } from './writeback.ts';
 
-/** The size of the largest bio that is transferred inline. */
+/** The size of the largest bio that is read inline. */
 const MAX_INLINE_BYTES = 1024 * 1024;
 /**
- * The number of bytes that one iteration transfers inline before the loop sends the finished
+ * The number of bytes that one iteration reads inline before the loop sends the finished
  * replies. The limit ensures that read data is sent while it is still in the CPU cache, and that
  * its buffer is reused for the next request.
  */
 const INLINE_BUDGET_BYTES = 256 * 1024;
+/** The number of transfers that one thread has in the kernel for one filesystem or disk. */
+const MAX_OPS_PER_STORAGE = 256;
+/** The filesystems whose O_DIRECT writes io_uring does not serialize (FOP_DIO_PARALLEL_WRITE). */
+const PARALLEL_DIO_FS_MAGICS = isKernelAtLeast(release(), 6, 4)
+  ? [EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC]
+  : [];
 
 /**
  * Holds what the devices of one thread share: the ring, the pools of operations and the inline
@@ -53,23 +71,23 @@ export class UringEngine {
   readonly ring: IoUring;
   readonly memory: RingMemory;
   /**
-   * The number of bytes that may still be transferred inline in this iteration. May become
+   * The number of bytes that may still be read inline in this iteration. May become
    * negative.
    */
   inlineBudgetBytes = INLINE_BUDGET_BYTES;
-  /**
-   * Disables inline writes for a while when the kernel throttles writers because of too many dirty
-   * pages.
-   */
-  readonly inlineWriteGate = new InlineWriteGate();
-  /** A single struct iovec, which every inline transfer reuses. */
+  readonly storageLimits = new CallLimits(MAX_OPS_PER_STORAGE);
+  readonly writeTurns: WriteTurns;
+  /** Set by the owner of the thread. Only needed with files on several filesystems. */
+  sendPoolCall: SendPoolCall | null = null;
+  /** A single struct iovec, which every inline read reuses. */
   readonly iovec: Uint32Array;
   private readonly ops: Pool<DiskOp>;
   private readonly writebacks: Pool<WritebackOp>;
   /** Devices that have bios waiting for the inline budget of a later iteration. */
   private readonly deferredDevices = new Queue<UringDevice>(16);
 
-  constructor(ring: IoUring, loop: Loop, memory: RingMemory) {
+  constructor(ring: IoUring, loop: Loop, memory: RingMemory, clock: Clock) {
+    this.writeTurns = new WriteTurns(clock);
     this.ring = ring;
     this.loop = loop;
     this.memory = memory;
@@ -141,16 +159,10 @@ export interface UringDeviceOptions {
   readonly limits: QueueLimits;
   /** True if the file was opened with O_DIRECT, for which io_uring submits I/O asynchronously. */
   readonly direct: boolean;
+  readonly storage: Storage;
 }
 
-/**
- * A file or block device that is driven by io_uring.
- *
- * I/O that the page cache can serve immediately is done inline. io_uring would hand a buffered
- * write to a kernel worker thread, which costs two wakeups, and a cached read is also cheaper as a
- * plain system call. The ring handles reads that miss the cache, writes while the kernel is
- * throttling writers, and all O_DIRECT I/O.
- */
+/** A file or block device that is driven by io_uring. */
 export class UringDevice implements BlockDevice {
   readonly name: string;
   sectors: number;
@@ -171,17 +183,17 @@ export class UringDevice implements BlockDevice {
    * need this.
    */
   private folioSplitter: FolioSplitter | null;
+  /** Null with O_DIRECT. */
+  private readonly pageCache: PageCache | null;
   private readonly deferredBios = new Queue<Bio>(64);
-  /**
-   * True for a network or FUSE filesystem, whose server may hang. Such a device does no inline I/O.
-   * Kernel worker threads do the I/O instead, so that a hung request can time out without blocking
-   * the event loop.
-   */
-  readonly isRemoteFs: boolean;
-  /**
-   * True if reads may be tried inline with RWF_NOWAIT. Cleared if the filesystem rejects the flag.
-   */
-  private supportsNowait: boolean;
+  /** True for a network or FUSE filesystem, where even fstat(2) waits for a server. */
+  private readonly isRemoteFs: boolean;
+  /** True for a block device with O_DIRECT, the only case in which no filesystem takes part. */
+  readonly isRawDisk: boolean;
+  readonly storageLimit: CallLimit;
+  readonly storageId: string;
+  /** True if the kernel serializes the writes and fallocates of the file (write-turns.ts). */
+  readonly isSerialized: boolean;
   /**
    * True if the device uses the page cache and sync_file_range(2) can write that cache to a disk.
    */
@@ -201,12 +213,15 @@ export class UringDevice implements BlockDevice {
     const { maxSegments } = options.limits;
     this.limits = { ...options.limits, maxSegments: Math.min(maxSegments, MAX_SEGMENTS) };
     this.direct = options.direct;
-    const fsMagic = getFilesystemMagic(options.fd);
+    const { fsMagic, isDisk, id } = options.storage;
     this.isRemoteFs = isRemoteFilesystem(fsMagic);
-    this.supportsNowait = !this.isRemoteFs;
+    this.isRawDisk = isDisk && this.direct;
+    this.isSerialized = !isDisk && !(this.direct && PARALLEL_DIO_FS_MAGICS.includes(fsMagic));
+    this.storageId = id;
+    this.storageLimit = engine.storageLimits.get(id);
     this.supportsWriteback = !this.direct && !IN_MEMORY_FS_MAGICS.has(fsMagic);
-    const fileBytes = options.sectors * SECTOR_SIZE;
-    this.folioSplitter = options.direct ? null : createFolioSplitter(options.fd, fileBytes);
+    this.pageCache = this.direct ? null : new PageCache(options.fd, fsMagic);
+    this.folioSplitter = this.pageCache?.createSplitter(options.sectors * SECTOR_SIZE) ?? null;
     this.sync = new SyncBatcher(this, [options.fd, ...(options.syncFds ?? [])]);
     this.diskWrites = new DiskWriteCounter(options.fd);
   }
@@ -214,8 +229,7 @@ export class UringDevice implements BlockDevice {
   /** Updates the size after the file has grown. No bio may be in flight. */
   grow(sectors: number): void {
     this.sectors = sectors;
-    if (this.folioSplitter !== null)
-      this.folioSplitter = createFolioSplitter(this.fd, sectors * SECTOR_SIZE);
+    this.folioSplitter = this.pageCache?.createSplitter(sectors * SECTOR_SIZE) ?? null;
   }
 
   /** Returns the number of bios that have been submitted and have not completed. */
@@ -233,7 +247,6 @@ export class UringDevice implements BlockDevice {
    */
   submit(bio: Bio): void {
     this.pending += 1;
-    this.holeMap.invalidateFor(bio.op);
     const error = bioError(this, bio);
     const isEmpty = bio.sectors === 0 && bio.op !== REQ_OP.FLUSH;
     if (!this.syncError.admit(bio) || error !== 0 || isEmpty) this.endBio(bio, error);
@@ -261,10 +274,10 @@ export class UringDevice implements BlockDevice {
     else this.holeMap.getAllocation(systemCalls(), this.fd, sector, sectors, run);
   }
 
-  /** Transfers the oldest deferred bio inline. Returns true if more deferred bios remain. */
+  /** Reads the oldest deferred bio inline. Returns true if more deferred bios remain. */
   runNextDeferred(): boolean {
     const bio = this.deferredBios.shift();
-    if (bio !== undefined) this.transferInline(bio);
+    if (bio !== undefined) this.readInline(bio);
     return this.deferredBios.length > 0;
   }
 
@@ -281,6 +294,7 @@ export class UringDevice implements BlockDevice {
    * for a background write, or completes the bio.
    */
   onTransferred(bio: Bio, errno: number): void {
+    this.holeMap.endOp(bio.op);
     if (errno === ERRNO.OK && needsSync(bio) && !this.usesDsync(bio)) this.sync.enqueue(bio);
     else if (errno !== ERRNO.OK || !this.tryStartWriteback(bio)) this.endBio(bio, errno);
   }
@@ -332,75 +346,47 @@ export class UringDevice implements BlockDevice {
   }
 
   /**
-   * Stores the final result in the bio and queues its callback on `loop`. A DISCARD or WRITE_ZEROES
-   * also clears the extent that `holeMap` has cached for `getAllocation`. Only the sync error latch
+   * Stores the final result in the bio and queues its callback on `loop`. Only the sync error latch
    * calls this method.
    */
   completeBio(bio: Bio, errno: number): void {
     this.pending -= 1;
-    this.holeMap.invalidateFor(bio.op);
     bio.error = errno;
     this.loop.defer(bio);
   }
 
-  /**
-   * Transfers a bio inline, defers it if the inline budget is spent, or submits it to the ring.
-   * Before a small write, lets `folioSplitter` split the page cache folio that the write will
-   * touch.
-   */
+  /** Reads a bio inline, defers it if the inline budget is spent, or submits it to the ring. */
   private transfer(bio: Bio): void {
-    // Split the folio before every small write, whether it runs inline or through the ring, because
-    // the kernel cannot split a folio once it is dirty.
+    this.holeMap.beginOp(bio.op);
+    // Split the folio before the write, because the kernel cannot split a folio once it is dirty.
     const isSmallWrite = bio.op === REQ_OP.WRITE && bio.sectors * SECTOR_SIZE <= SMALL_WRITE_BYTES;
     if (isSmallWrite) this.folioSplitter?.beforeWrite(bio.sector * SECTOR_SIZE);
-    if (!this.canTransferInline(bio)) this.engine.acquireOp().start(this, bio, 0);
-    else if (this.engine.inlineBudgetBytes > 0) this.transferInline(bio);
+    if (!this.canReadInline(bio)) this.engine.acquireOp().start(this, bio, 0);
+    else if (this.engine.inlineBudgetBytes > 0) this.readInline(bio);
     else {
       this.deferredBios.push(bio);
       if (this.deferredBios.length === 1) this.engine.deferDevice(this);
     }
   }
 
-  /**
-   * Returns true for a single-segment buffered read or write of at most `MAX_INLINE_BYTES` that is
-   * not expected to block. A write that qualifies is also reported to `inlineWriteGate`, which
-   * times inline writes.
-   */
-  private canTransferInline(bio: Bio): boolean {
-    if (this.direct || bio.vecCount !== 1 || bio.sectors * SECTOR_SIZE > MAX_INLINE_BYTES) {
-      return false;
-    }
-    if (bio.op === REQ_OP.READ) return this.supportsNowait;
-    return bio.op === REQ_OP.WRITE && !this.isRemoteFs && this.engine.inlineWriteGate.mayWrite();
+  private canReadInline(bio: Bio): boolean {
+    const isSmall = bio.vecCount === 1 && bio.sectors * SECTOR_SIZE <= MAX_INLINE_BYTES;
+    return bio.op === REQ_OP.READ && isSmall && this.pageCache?.isReadable === true;
   }
 
   /**
-   * Reads or writes the bio with one system call, and charges its size to the inline budget. After
-   * a short transfer or an error, the ring takes over the rest of the bio.
+   * Reads the bio from the page cache, and charges its size to the inline budget. The ring reads
+   * whatever is not cached, and reports any error.
    */
-  private transferInline(bio: Bio): void {
+  private readInline(bio: Bio): void {
     const bytes = bio.sectors * SECTOR_SIZE;
     const vec = bio.vecs[0]!;
-    const offset = bio.sector * SECTOR_SIZE;
     this.engine.inlineBudgetBytes -= bytes;
     const { iovec, memory } = this.engine;
     memory.setIovec(iovec, vec.page, vec.offset, bytes);
-    const isRead = bio.op === REQ_OP.READ;
-    const result = isRead ? this.readNowait(offset) : pwriteOne(this.fd, iovec, offset);
-    if (result === bytes) this.onTransferred(bio, ERRNO.OK);
-    // After a short or failed inline call, pass the bio to the ring, which transfers the remainder,
-    // or repeats the failed call and reports the error.
-    else this.engine.acquireOp().start(this, bio, result > 0 ? result : 0);
-  }
-
-  /**
-   * Reads from the page cache into the engine's iovec. Returns the byte count or a negative errno.
-   * EOPNOTSUPP disables further inline reads on this device.
-   */
-  private readNowait(offset: number): number {
-    const result = preadNowait(this.fd, this.engine.iovec, offset);
-    if (result === -ERRNO.EOPNOTSUPP) this.supportsNowait = false;
-    return result;
+    const doneBytes = this.pageCache!.read(iovec, bio.sector * SECTOR_SIZE, bytes);
+    if (doneBytes === bytes) this.onTransferred(bio, ERRNO.OK);
+    else this.engine.acquireOp().start(this, bio, doneBytes);
   }
 }
 

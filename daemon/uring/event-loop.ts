@@ -11,7 +11,7 @@
  * - The arena is the memory that holds the payloads of client requests. When the arena is full, a
  *   request may use one of a few small spare slots.
  * - Inline I/O is done with a plain system call instead of the ring. Each iteration has a byte
- *   budget for inline disk I/O (engine.ts).
+ *   budget for inline reads (engine.ts).
  * - The control thread is the daemon's main thread. It writes to an eventfd after posting a message
  *   to this thread.
  */
@@ -152,7 +152,7 @@ export class DataPlane implements StreamHost<UringStream> {
     this.recvBuffersOffset = arenaBytes + maxConnections * SPARE_SLOT_BYTES;
     this.memory = new RingMemory(this.recvBuffersOffset + maxConnections * RECV_BUFFER_BYTES);
     this.arena = new Arena(this.memory.bytes, this.loop, arenaBytes, maxConnections);
-    this.engine = new UringEngine(this.ring, this.loop, this.memory);
+    this.engine = new UringEngine(this.ring, this.loop, this.memory, this.clock);
     for (let i = maxConnections - 1; i >= 0; i -= 1) this.freeRecvSlots.push(i);
     this.wakeFd = wakeFd;
     this.stallWatch = new StallWatch(this, options.stallTimeoutMs ?? STALL_TIMEOUT_MS);
@@ -200,7 +200,7 @@ export class DataPlane implements StreamHost<UringStream> {
     this.flushQueue.push(stream);
   }
 
-  /** True if this iteration has used up its byte budget for inline disk I/O. */
+  /** True if this iteration has used up its byte budget for inline reads. */
   get isBudgetExhausted(): boolean {
     return this.engine.inlineBudgetBytes <= 0;
   }
@@ -328,7 +328,6 @@ export class DataPlane implements StreamHost<UringStream> {
     this.runQueuedStreams();
     this.clock.tick();
     this.loop.run();
-    this.engine.inlineWriteGate.endBatch();
     const hasReplies = this.flushQueue.length > 0;
     this.sendReplies();
     this.armDeferredReceives();
@@ -344,7 +343,6 @@ export class DataPlane implements StreamHost<UringStream> {
     this.clock.tick();
     this.reap();
     if (!this.clock.isEmpty) this.clock.fireDue();
-    this.engine.inlineWriteGate.endBatch();
     this.stallWatch.armIfNeeded();
   }
 

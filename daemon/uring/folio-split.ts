@@ -1,6 +1,6 @@
 /*
  * Works around slow small buffered writes on ext4 by splitting large folios in the page cache.
- * folios.ts decides which files need the workaround. Split attempts are rationed: the small writes
+ * page-cache.ts decides which files need the workaround. Split attempts are rationed: the small writes
  * to a file are counted in rounds of a fixed length, and each part of the file gets at most one
  * attempt per round.
  */

@@ -33,6 +33,7 @@ function describeLikelyCause(errno: number): string {
 /** Returns the trimmed content of a /proc/sys file, or undefined if the file cannot be read. */
 function readSysctl(path: string): string | undefined {
   try {
+    // eslint-disable-next-line no-restricted-syntax -- a file in /proc
     return readFileSync(path, 'utf8').trim();
   } catch {
     return undefined;

@@ -36,9 +36,10 @@ const SETUP_CHOICES: Readonly<Record<RingProfile, readonly number[]>> = {
 /**
  * The limit on kernel worker threads for file I/O. The kernel creates workers on demand and ends
  * idle ones. Its default limit of four per CPU is too low, because each request to a hung
- * filesystem occupies a worker, and syncs of healthy files need workers too.
+ * filesystem occupies a worker. The limit is meant to be out of reach: engine.ts bounds the
+ * transfers of each filesystem, and each file has at most three syncs.
  */
-const MAX_IOWQ_WORKERS = 1024;
+const MAX_IOWQ_WORKERS = 16384;
 
 const EINVAL = 22;
 

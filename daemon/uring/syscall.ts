@@ -1,5 +1,7 @@
+import { constants } from 'node:fs';
 import koffi from 'koffi';
 import { assert } from '../../core/base/assert.ts';
+import { ERRNO } from '../../core/base/errno.ts';
 import { SYS } from './abi.ts';
 
 /**
@@ -25,12 +27,16 @@ const rawMmap = libc.func(
   'void *mmap(void *address, size_t length, int protection, int flags, int fd, int64_t offset)',
 );
 const rawMunmap = libc.func('int munmap(int64_t address, size_t length)');
-const rawPwritev = libc.func(
-  'int64_t pwritev(int fd, const void *iovecs, int count, int64_t offset)',
+const rawCachestat = libc.func(
+  'long syscall(long number, int fd, const void *range, void *result, uint32_t flags)',
 );
 const rawPreadv2 = libc.func(
   'int64_t preadv2(int fd, const void *iovecs, int count, int64_t offset, int flags)',
 );
+const rawPwritev2 = libc.func(
+  'int64_t pwritev2(int fd, int64_t iovecs, int count, int64_t offset, int flags)',
+);
+const rawFallocate = libc.func('int fallocate(int fd, int mode, int64_t offset, int64_t length)');
 const rawSendmsg = libc.func('int64_t sendmsg(int fd, const void *message, int flags)');
 const rawRecvmsg = libc.func('int64_t recvmsg(int fd, void *message, int flags)');
 const rawClockGettime = libc.func('int clock_gettime(int clock, void *time)');
@@ -50,7 +56,6 @@ const rawShutdown = libc.func('int shutdown(int fd, int how)');
 const rawMmapFixed = libc.func(
   'int64_t mmap(int64_t address, size_t length, int protection, int flags, int fd, int64_t offset)',
 );
-const rawMincore = libc.func('int mincore(int64_t address, size_t length, void *pages)');
 const rawMadvise = libc.func('int madvise(int64_t address, size_t length, int advice)');
 
 const PROT_NONE = 0;
@@ -60,6 +65,7 @@ const MAP_SHARED_POPULATE = 0x8001;
 const MAP_PRIVATE_ANONYMOUS_NORESERVE = 0x4022;
 const MAP_SHARED_FIXED = 0x11;
 const MAP_PRIVATE_ANONYMOUS_FIXED = 0x32;
+const MADV_RANDOM = 1;
 const MADV_DONTFORK = 10;
 const MADV_COLD = 20;
 const MADV_POPULATE_READ = 22;
@@ -145,30 +151,28 @@ export function unmap({ address, buffer }: Mapping): void {
  * reserved.
  */
 let pageWindow = -1;
-const mincoreVector = new Uint8Array(128);
 
 /**
  * Makes the kernel split the page cache folio that contains byte `offset`, if that folio is cached,
  * large and clean. The split is a side effect of MADV_COLD on part of a mapped folio. The function
- * skips uncached pages to avoid disk reads, and never dereferences the mapping, so a missing page
- * cannot raise SIGBUS.
+ * skips a page that is uncached, dirty or under writeback, because mapping such a page can wait for
+ * the disk. It never dereferences the mapping, so a missing page cannot raise SIGBUS.
  */
 export function splitCachedFolio(fd: number, offset: number): void {
-  if (pageWindow < 0) pageWindow = mapAnonymous(PAGE_BYTES).address;
   const page = offset - (offset % PAGE_BYTES);
+  if (!isCached(fd, page, PAGE_BYTES)) return;
+  if (cachestatResult[NR_DIRTY] !== 0 || cachestatResult[NR_WRITEBACK] !== 0) return;
+  if (pageWindow < 0) pageWindow = mapAnonymous(PAGE_BYTES).address;
   const at = rawMmapFixed(pageWindow, PAGE_BYTES, PROT_READ, MAP_SHARED_FIXED, fd, page) as number;
   // A failed MAP_FIXED leaves the reservation in an unknown state, so reserve a new page next time.
   if (at !== pageWindow) {
     pageWindow = -1;
     return;
   }
-  rawMincore(pageWindow, PAGE_BYTES, mincoreVector);
-  if (
-    ((mincoreVector[0] ?? 0) & 1) !== 0 &&
-    rawMadvise(pageWindow, PAGE_BYTES, MADV_POPULATE_READ) === 0
-  ) {
+  // Keep the page fault from starting readahead.
+  rawMadvise(pageWindow, PAGE_BYTES, MADV_RANDOM);
+  if (rawMadvise(pageWindow, PAGE_BYTES, MADV_POPULATE_READ) === 0)
     rawMadvise(pageWindow, PAGE_BYTES, MADV_COLD);
-  }
   // Replace the file mapping, because it would prevent unmounting the filesystem.
   rawMmapFixed(pageWindow, PAGE_BYTES, PROT_NONE, MAP_PRIVATE_ANONYMOUS_FIXED, -1, 0);
 }
@@ -181,21 +185,51 @@ export function getBufferAddress(bytes: Uint8Array): number {
   return Number(koffi.address(bytes));
 }
 
-/** Writes the buffer that a single iovec describes at byte `offset`. May block. */
-export function pwriteOne(fd: number, iovec: Uint32Array, offset: number): number {
-  const value = rawPwritev(fd, iovec, 1, offset) as number;
-  return value === -1 ? -koffi.errno() : value;
+/** A struct cachestat_range and a struct cachestat, both large enough to be outside the V8 heap. */
+const cachestatRange = new Uint32Array(32);
+const cachestatResult = new Uint32Array(32);
+/** The indexes of the low words of the fields of struct cachestat. */
+const NR_CACHE = 0;
+const NR_DIRTY = 2;
+const NR_WRITEBACK = 4;
+
+/** Returns true if cachestat(2) succeeds and finds all pages of the byte range in the page cache. */
+export function isCached(fd: number, offset: number, bytes: number): boolean {
+  const high = Math.floor(offset / 4294967296);
+  cachestatRange[0] = offset - high * 4294967296;
+  cachestatRange[1] = high;
+  cachestatRange[2] = bytes;
+  if (rawCachestat(SYS.cachestat, fd, cachestatRange, cachestatResult, 0) !== 0) return false;
+  return cachestatResult[NR_CACHE] === Math.ceil(((offset % PAGE_BYTES) + bytes) / PAGE_BYTES);
 }
 
 const RWF_NOWAIT = 8;
 
-/**
- * Reads into a single iovec with RWF_NOWAIT, which returns only cached data and never waits for the
- * disk.
- */
+/** Reads into a single iovec with RWF_NOWAIT, which returns only cached data. */
 export function preadNowait(fd: number, iovec: Uint32Array, offset: number): number {
   const value = rawPreadv2(fd, iovec, 1, offset, RWF_NOWAIT) as number;
   return value === -1 ? -koffi.errno() : value;
+}
+
+/** Makes a call on libuv's thread pool. The calling thread must run Node's event loop. */
+function callAsync(call: typeof rawFallocate, args: readonly number[]): Promise<number> {
+  return new Promise((resolve) => {
+    call.async(...args, (error: unknown, value: number) =>
+      resolve(error === null ? toResult(value) : -ERRNO.EAGAIN),
+    );
+  });
+}
+
+export function pwritevAsync(
+  ...args: [fd: number, iovecAddress: number, count: number, offset: number, flags: number]
+): Promise<number> {
+  return callAsync(rawPwritev2, args);
+}
+
+export function fallocateAsync(
+  ...args: [fd: number, mode: number, offset: number, bytes: number]
+): Promise<number> {
+  return callAsync(rawFallocate, args);
 }
 
 /** Calls sendmsg(2). `message` starts with a struct msghdr. */
@@ -236,6 +270,12 @@ const O_NONBLOCK = 0x800;
 export function setBlocking(fd: number): void {
   const flags = rawFcntl(fd, F_GETFL, 0) as number;
   rawFcntl(fd, F_SETFL, flags & ~O_NONBLOCK);
+}
+
+/** Sets O_NOATIME. Returns false if the process neither owns the file nor has CAP_FOWNER. */
+export function setNoatime(fd: number): boolean {
+  const flags = rawFcntl(fd, F_GETFL, 0) as number;
+  return flags >= 0 && rawFcntl(fd, F_SETFL, flags | constants.O_NOATIME) === 0;
 }
 
 /**

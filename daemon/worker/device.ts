@@ -104,9 +104,10 @@ export class WorkerDevice {
     return device;
   }
 
-  private createLegDevice({ path, remote, ...leg }: LegHandle): BlockDevice {
+  private createLegDevice({ path, remote, storage, ...leg }: LegHandle): BlockDevice {
     if (remote !== null) return this.createRemoteDevice(path, remote);
-    return new UringDevice(this.plane.engine, { name: path, ...leg });
+    assert(storage !== null, 'a local leg has no storage');
+    return new UringDevice(this.plane.engine, { name: path, storage, ...leg });
   }
 
   /**
@@ -323,6 +324,7 @@ export class WorkerDevice {
   }: ConnectMessage): void {
     const { exported } = this.assembled;
     const target = snapshotId === null ? exported : findChildExport(exported, snapshotId);
+    // eslint-disable-next-line no-restricted-syntax -- the descriptors of a client
     const isSocket = [input, output].every((fd) => fstatSync(fd).isSocket());
     const fds = { input, output, isSocket };
     // The stream can close before `plane.connect` returns, and must not be added to `streams` then.

@@ -12,6 +12,7 @@ import type { NegotiatedOptions } from '../../core/nbd/negotiated.ts';
 import type { ClientFds } from '../net/socket-handoff.ts';
 import type { ObservedClose } from '../remote/fence.ts';
 import type { CallArgs, CallName, CallValue, ExportInfo } from '../runtime/rpc.ts';
+import type { PoolCall } from '../uring/pool-call.ts';
 import type { RingProfile } from '../uring/setup.ts';
 import type { LegHandle } from '../legs/open-leg.ts';
 import type { StackedLegHandle } from '../legs/stack.ts';
@@ -48,11 +49,14 @@ export type ToThread =
   | { readonly kind: 'add'; readonly device: number; readonly spec: WorkerTable }
   | { readonly kind: 'device'; readonly device: number; readonly message: ToWorker }
   | { readonly kind: 'stall-timeout'; readonly stallTimeoutMs: number }
+  | { readonly kind: 'pool-result'; readonly id: number; readonly result: number }
   /** Ends the thread, which must have no devices left. */
   | { readonly kind: 'end' };
 
 export type FromThread =
   | { readonly device: number; readonly message: FromWorker }
+  /** Asks for a system call on libuv's thread pool. The answer is `pool-result`. */
+  | { readonly poolCall: PoolCall; readonly id: number }
   /**
    * The thread's last message before it exits because of an internal error or a failed ring setup.
    */

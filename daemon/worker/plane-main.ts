@@ -20,11 +20,18 @@ class DataPlaneWorker {
   private readonly port: MessagePort;
   private readonly plane: DataPlane;
   private readonly devices = new Map<number, WorkerDevice>();
+  private readonly poolCalls = new Map<number, (result: number) => void>();
+  private lastPoolCallId = 0;
 
   constructor({ wakeFd, ...options }: ThreadOptions, port: MessagePort) {
     this.port = port;
     this.plane = new DataPlane(options, wakeFd);
     this.plane.onMessage = () => this.readMessages();
+    this.plane.engine.sendPoolCall = (poolCall, done) => {
+      this.lastPoolCallId += 1;
+      this.poolCalls.set(this.lastPoolCallId, done);
+      port.postMessage({ poolCall, id: this.lastPoolCallId } satisfies FromThread);
+    };
   }
 
   /**
@@ -79,6 +86,10 @@ class DataPlaneWorker {
       }
       case 'stall-timeout':
         this.plane.setStallTimeout(message.stallTimeoutMs);
+        return;
+      case 'pool-result':
+        this.poolCalls.get(message.id)?.(message.result);
+        this.poolCalls.delete(message.id);
         return;
       case 'end':
         this.plane.stop();

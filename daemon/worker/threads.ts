@@ -10,6 +10,7 @@ import { Worker } from 'node:worker_threads';
 import { assert } from '../../core/base/assert.ts';
 import { DEFAULT_SERVER_LIMITS, INTERNAL_CONNECTIONS, type ServerLimits } from '../net/limits.ts';
 import { getErrorCode } from '../os/system-error.ts';
+import { runPoolCall, type PoolCall } from '../uring/pool-call.ts';
 import type { RingProfile } from '../uring/setup.ts';
 import { close, eventfd, exitImmediately } from '../uring/syscall.ts';
 import type { FromThread, FromWorker, ThreadOptions, ToThread, ToWorker } from './messages.ts';
@@ -81,6 +82,7 @@ export class DataPlaneThread {
     this.worker = new Worker(new URL('./plane-main.js', import.meta.url), { workerData });
     this.worker.on('message', (message: FromThread) => {
       if ('fatalError' in message) this.onDied(message.fatalError);
+      else if ('poolCall' in message) void this.answerPoolCall(message.id, message.poolCall);
       else this.listeners.get(message.device)?.onMessage(message.message);
     });
     let reason: string | undefined;
@@ -143,6 +145,10 @@ export class DataPlaneThread {
     this.post({ kind: 'stall-timeout', stallTimeoutMs });
   }
 
+  private async answerPoolCall(id: number, call: PoolCall): Promise<void> {
+    this.post({ kind: 'pool-result', id, result: await runPoolCall(call) });
+  }
+
   /**
    * Posts a message, and wakes the thread through its eventfd because the thread sleeps in
    * io_uring_enter(2). The message is discarded if the thread has died.
@@ -150,6 +156,7 @@ export class DataPlaneThread {
   private post(message: ToThread): void {
     if (this.isDead) return;
     this.worker.postMessage(message);
+    // eslint-disable-next-line no-restricted-syntax -- a nonblocking eventfd
     writeSync(this.wakeFd, EVENTFD_INCREMENT);
   }
 

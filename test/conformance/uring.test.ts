@@ -14,7 +14,7 @@ import type { DataPlane } from '../../daemon/uring/event-loop.ts';
 import { createMappedDevice } from '../support/fakes/mapped-device.ts';
 import { createMirrorBlockDevice } from '../support/fakes/mirror.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
-import { startPollingPlane } from '../support/uring/data-plane.ts';
+import { LOCAL_STORAGE, startPollingPlane } from '../support/uring/data-plane.ts';
 import { suite } from './block-device.ts';
 import type { DeviceFactory } from './block-device.ts';
 import type { DeviceTraits } from './checks.ts';
@@ -37,7 +37,12 @@ function openFile(plane: DataPlane, name: string, direct = false): UringDevice {
   truncateSync(path, sectorsToBytes(SECTORS));
   const flags = constants.O_RDWR | (direct ? constants.O_DIRECT : 0);
   const options = { sectors: SECTORS, limits: DEFAULT_LIMITS, direct };
-  return new UringDevice(plane.engine, { ...options, name, fd: openSync(path, flags) });
+  return new UringDevice(plane.engine, {
+    ...options,
+    storage: LOCAL_STORAGE,
+    name,
+    fd: openSync(path, flags),
+  });
 }
 
 /**

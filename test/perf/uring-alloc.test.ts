@@ -14,7 +14,7 @@ import { createMirrorBlockDevice } from '../support/fakes/mirror.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 import { SocketMessage } from '../support/uring/socket-message.ts';
-import { connectClient, createDataPlane } from '../support/uring/data-plane.ts';
+import { connectClient, createDataPlane, LOCAL_STORAGE } from '../support/uring/data-plane.ts';
 
 const DEPTH = 4;
 /**
@@ -65,7 +65,12 @@ function bytesPerRequest(kind: RequestKind, legs: number, storage: LegStorage): 
   });
   const info = { name: 'leg', sectors: FILE_BYTES / 512, limits: DEFAULT_LIMITS };
   const devices = fds.map((fd) => {
-    return new UringDevice(plane.engine, { fd, ...info, direct: storage.direct });
+    return new UringDevice(plane.engine, {
+      fd,
+      ...info,
+      direct: storage.direct,
+      storage: LOCAL_STORAGE,
+    });
   });
   const device = legs === 1 ? devices[0] : createMirrorBlockDevice(devices);
   const clientFd = connectClient(plane, new Export({ name: 'x', device: device as BlockDevice }));

@@ -93,6 +93,7 @@ function listDisksByLegUuid(): ReadonlyMap<string, string> {
   const disks = new Map<string, string>();
   for (const name of tryReadDir(LINK_DIR).filter((link) => link.startsWith(LINK_PREFIX))) {
     try {
+      // eslint-disable-next-line no-restricted-syntax -- a link in /dev
       disks.set(name.slice(LINK_PREFIX.length), realpathSync(join(LINK_DIR, name)));
     } catch {
       // The disk has just been removed.

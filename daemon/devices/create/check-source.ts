@@ -76,7 +76,7 @@ export async function validateSyncSource(
  */
 async function checkImagesUnused(legs: readonly string[]): Promise<void> {
   for (const leg of legs) {
-    const users = (await statLeg(leg))?.isFile() === true ? listImageUsers(leg) : [];
+    const users = (await statLeg(leg))?.isFile() === true ? await listImageUsers(leg) : [];
     if (users.length === 0) continue;
     const hint = 'Stop using the image first, because writes to it would bypass the mirror';
     throw new ControlError('busy', `leg ${leg} is in use (${users.join(', ')}). ${hint}`);

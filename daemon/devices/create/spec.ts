@@ -133,6 +133,7 @@ export function checkDeviceRequest(request: DeviceRequest): void {
     throw badArgument('--size cannot be used with this table, which defines its own size');
   checkStoreRequest(request);
   const { stateDir } = getCapabilities(getRequestedMetadata(request));
+  // eslint-disable-next-line no-restricted-syntax -- the state directory is not a leg
   if (stateDir !== null && statSync(stateDir, { throwIfNoEntry: false })?.isDirectory() !== true)
     throw badArgument(`metadata ${EXTERNAL_PREFIX}${stateDir}: not an existing directory`);
 }

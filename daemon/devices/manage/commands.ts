@@ -430,7 +430,8 @@ async function checkNotAlreadyLeg(
 ): Promise<void> {
   const known = legs.find(({ leg }) => leg === path);
   if (known === undefined) return;
-  const isFileMissing = known.state === 'missing' && path.startsWith('/') && !pathMayExist(path);
+  const isFileMissing =
+    known.state === 'missing' && path.startsWith('/') && !(await pathMayExist(path));
   const create = isFileMissing && (await validateNewLegPath(path)) === undefined ? ' --create' : '';
   const hint = isActiveState(known.state)
     ? ''

@@ -14,6 +14,9 @@ import type { RingProfile } from '../../../daemon/uring/setup.ts';
 import { eventfd } from '../../../daemon/uring/syscall.ts';
 import { socketPair } from './socket-pair.ts';
 
+/** Describes a file on a local filesystem of no particular type. */
+export const LOCAL_STORAGE = { id: 'test', fsMagic: 0, isDisk: false };
+
 /**
  * Creates a data plane, with 64 MiB of memory for request payloads, that makes progress only when
  * the test calls `poll`.
@@ -60,7 +63,7 @@ export function createUringFile(
   overrides: { readonly syncFds?: readonly number[] } = {},
 ): UringDevice {
   const info = { name: 'leg', sectors: bytes / 512, limits: DEFAULT_LIMITS, direct: false };
-  return new UringDevice(plane.engine, { fd, ...info, ...overrides });
+  return new UringDevice(plane.engine, { fd, storage: LOCAL_STORAGE, ...info, ...overrides });
 }
 
 /**

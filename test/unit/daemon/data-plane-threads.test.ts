@@ -26,6 +26,7 @@ import { WorkerRunner } from '../../../daemon/worker/runner.ts';
 import { WorkerExport } from '../../../daemon/worker/export.ts';
 import { asDataPlaneThread, setThreadLimits } from '../../../daemon/worker/threads.ts';
 import { encodeRequest } from '../../support/nbd/messages.ts';
+import { LOCAL_STORAGE } from '../../support/uring/data-plane.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { socketPair } from '../../support/uring/socket-pair.ts';
 import { pollUntil } from '../../support/util/poll.ts';
@@ -74,7 +75,7 @@ class Harness {
     const fd = openSync(path, 'r+');
     const sectors = LEG_BYTES / 512;
     const leg = { path, fd, syncFds: [], direct: false, sectors, limits: DEFAULT_LIMITS };
-    const legs = [{ ...leg, openId: nextOpenId(), remote: null }];
+    const legs = [{ ...leg, openId: nextOpenId(), storage: LOCAL_STORAGE, remote: null }];
     const linearTable = (lengthSectors: number) => ({
       ...{ legs, lower: [], missing: [], stateFile: null },
       definition: {

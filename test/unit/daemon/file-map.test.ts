@@ -61,8 +61,18 @@ it('does not cache holes, because any write may fill them', () => {
   const [map, kernel] = [new HoleMap(), new FakeKernel()];
   expect(queryAllocation(map, kernel, 600, 8)).toEqual([8, HOLE]);
   kernel.hole = { from: 608 * 512, to: 700 * 512 };
-  map.invalidateFor(REQ_OP.WRITE);
+  map.beginOp(REQ_OP.WRITE);
+  map.endOp(REQ_OP.WRITE);
   expect(queryAllocation(map, kernel, 600, 8)).toEqual([8, EXTENT_FLAG.DATA]);
+});
+
+it('reports data without calling lseek while a write may hold the lock of the inode', () => {
+  const [map, kernel] = [new HoleMap(), new FakeKernel()];
+  map.beginOp(REQ_OP.WRITE);
+  expect(queryAllocation(map, kernel, 600, 8)).toEqual([8, EXTENT_FLAG.DATA]);
+  expect(kernel.lseekCalls).toBe(0);
+  map.endOp(REQ_OP.WRITE);
+  expect(queryAllocation(map, kernel, 600, 8)).toEqual([8, HOLE]);
 });
 
 it.each([REQ_OP.DISCARD, REQ_OP.WRITE_ZEROES])(
@@ -71,7 +81,8 @@ it.each([REQ_OP.DISCARD, REQ_OP.WRITE_ZEROES])(
     const [map, kernel] = [new HoleMap(), new FakeKernel()];
     expect(queryAllocation(map, kernel, 0, 8)).toEqual([8, EXTENT_FLAG.DATA]);
     kernel.hole = { from: 0, to: 8 * 512 };
-    map.invalidateFor(op);
+    map.beginOp(op);
+    map.endOp(op);
     expect(queryAllocation(map, kernel, 0, 8)).toEqual([8, HOLE]);
   },
 );

@@ -8,12 +8,13 @@ import { randomBytes } from 'node:crypto';
 import { join } from 'node:path';
 
 import { FolioSplitter } from '../../../daemon/uring/folio-split.ts';
-import { createFolioSplitter, hasExt4LargeFolios } from '../../../daemon/uring/folios.ts';
+import { isKernelAtLeast, PageCache } from '../../../daemon/uring/page-cache.ts';
 import { splitCachedFolio } from '../../../daemon/uring/syscall.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 
 const KIB = 1024;
 const MIB = 1024 * KIB;
+const TMPFS_MAGIC = 0x01021994;
 const directory = createTempDir();
 
 it('splits once for each 256 KiB range that receives small writes', () => {
@@ -65,11 +66,11 @@ it.each([
   ['5.19.0', false],
   ['', false],
 ])('knows whether kernel %s uses large folios for ext4: %s', (kernel, expected) => {
-  expect(hasExt4LargeFolios(kernel)).toBe(expected);
+  expect(isKernelAtLeast(kernel, 6, 16)).toBe(expected);
 });
 
 it('creates no splitter for a file on tmpfs', () => {
-  const fd = openSync('/dev/shm', 'r');
-  expect(createFolioSplitter(fd, MIB)).toBeNull();
+  const fd = openSync(directory, 'r');
+  expect(new PageCache(fd, TMPFS_MAGIC).createSplitter(MIB)).toBeNull();
   closeSync(fd);
 });

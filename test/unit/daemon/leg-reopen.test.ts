@@ -14,7 +14,7 @@ import type { DataPlane } from '../../../daemon/uring/event-loop.ts';
 import { WorkerDevice } from '../../../daemon/worker/device.ts';
 import type { FromWorker, WorkerCall, WorkerTable } from '../../../daemon/worker/messages.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
-import { startPollingPlane, interceptRing } from '../../support/uring/data-plane.ts';
+import { startPollingPlane, interceptRing, LOCAL_STORAGE } from '../../support/uring/data-plane.ts';
 import { submitBio } from '../../support/util/submit-bio.ts';
 import { parseDeviceSpec } from '../../../daemon/table/parse.ts';
 import { createLinearSpec } from '../../../daemon/table/spec.ts';
@@ -54,7 +54,7 @@ it('syncs a reopened leg through its new descriptors, not its old ones', async (
    */
   const makeTable = (openId: number, syncFds: readonly number[]): WorkerTable => {
     const info = { direct: false, sectors: SECTORS, limits: DEFAULT_LIMITS, remote: null };
-    const legs = [{ path, openId, fd, syncFds, ...info }];
+    const legs = [{ path, openId, fd, syncFds, storage: LOCAL_STORAGE, ...info }];
     const definition = { ...ZERO_TABLE.definition, spec: createLinearSpec(path, 0, SECTORS) };
     return { ...ZERO_TABLE, definition, legs };
   };

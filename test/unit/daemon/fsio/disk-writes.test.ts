@@ -13,7 +13,7 @@ import { DiskWriteCounter } from '../../../../daemon/fsio/disk-write-counter.ts'
 import { UringDevice } from '../../../../daemon/uring/engine.ts';
 import { createDeviceManager } from '../../../support/daemon/device-manager.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';
-import { startPollingPlane } from '../../../support/uring/data-plane.ts';
+import { LOCAL_STORAGE, startPollingPlane } from '../../../support/uring/data-plane.ts';
 
 it('sums the completed writes, discards and flushes of the disk under a file', () => {
   const dir = createTempDir();
@@ -56,7 +56,7 @@ it('is reported as the progress of a mirror and its legs, on both engines', asyn
 
   const { plane, stop } = startPollingPlane();
   const info = { sectors: 2048, limits: DEFAULT_LIMITS, direct: false };
-  const device = new UringDevice(plane.engine, { name: 'a', fd, ...info });
+  const device = new UringDevice(plane.engine, { name: 'a', fd, storage: LOCAL_STORAGE, ...info });
   expect(device.progress() > 0).toBe(isCounted);
   await stop();
   closeSync(fd);

@@ -51,12 +51,6 @@ function syscallsWithout(unsupported: readonly number[], modes: number[] = []): 
   const real = systemCalls();
   return {
     ...real,
-    fallocate: (fd, mode, offset, length) => {
-      modes.push(mode);
-      return unsupported.includes(mode)
-        ? ERRNO.EOPNOTSUPP
-        : real.fallocate(fd, mode, offset, length);
-    },
     fallocateAsync: (fd, mode, offset, length, done) => {
       modes.push(mode);
       if (unsupported.includes(mode)) setImmediate(done, ERRNO.EOPNOTSUPP);

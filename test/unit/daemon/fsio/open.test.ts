@@ -135,13 +135,13 @@ describe('openFileDevice', () => {
     const fd = fs.openSync(path, 'r+');
     expect(calls.flock(fd, LOCK.EX | LOCK.NB)).toBe(0);
     let lockFailures = 0;
-    const flock = (lockFd: number, operation: number): number => {
-      const errno = calls.flock(lockFd, operation);
+    const flockAsync = async (lockFd: number, operation: number): Promise<number> => {
+      const errno = await calls.flockAsync(lockFd, operation);
       if (errno !== 0 && lockFailures === 0) fs.closeSync(fd);
       if (errno !== 0) lockFailures += 1;
       return errno;
     };
-    await (await openFileDevice(path, { ...WRITE, syscalls: { ...calls, flock } })).close();
+    await (await openFileDevice(path, { ...WRITE, syscalls: { ...calls, flockAsync } })).close();
     expect(lockFailures).toBe(1);
   });
 

@@ -165,14 +165,10 @@ it('busy-polls for a client only if it is the only client and no I/O is in fligh
   expect(harness.plane.mayPollForClient).toBe(false);
 });
 
-it.each([
-  ['inline', true],
-  ['by a kernel worker thread', false],
-])('splits the folio before a small write that is issued %s', (_, mayWrite) => {
+it('splits the folio before a small write', () => {
   const split: number[] = [];
   const folios = new FolioSplitter(harness.leg, BYTES, (_fd, offset) => split.push(offset));
   overrideMember(harness.device, 'folioSplitter', folios);
-  harness.plane.engine.inlineWriteGate.mayWrite = () => mayWrite;
   const header = encodeRequest({
     type: COMMAND.WRITE,
     cookie: 1,

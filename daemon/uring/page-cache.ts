@@ -1,0 +1,62 @@
+/*
+ * The only calls that an I/O thread makes directly on the data of a leg: reading cached data, and
+ * splitting cached folios (folio-split.ts). Both are restricted so that they do not reach the
+ * filesystem or the disk, either of which may hang:
+ *
+ * - The file has O_NOATIME, because an update of the access time waits for the journal.
+ * - cachestat(2) must show that the range is cached. Since Linux 6.12, a read with RWF_NOWAIT that
+ *   misses the cache starts readahead, which waits for extent blocks and for space in the disk's
+ *   request queue. Kernels without cachestat(2) are older than that.
+ */
+
+import { release } from 'node:os';
+
+import { ERRNO } from '../../core/base/errno.ts';
+import { EXT4_SUPER_MAGIC, isRemoteFilesystem } from '../os/filesystem.ts';
+import { FolioSplitter } from './folio-split.ts';
+import { isCached, preadNowait, setNoatime } from './syscall.ts';
+
+const HAS_CACHESTAT = isKernelAtLeast(release(), 6, 5);
+const HAS_EXT4_LARGE_FOLIOS = isKernelAtLeast(release(), 6, 16);
+
+/** Gives nonblocking access to the page cache of one file. */
+export class PageCache {
+  private readonly fd: number;
+  private readonly needsSplitter: boolean;
+  /** False if every read must go to a kernel worker. */
+  isReadable: boolean;
+  /** The end of the last read that was left to a kernel worker, in bytes. */
+  private readonly missEnd = Float64Array.of(-1);
+
+  constructor(fd: number, fsMagic: number) {
+    this.fd = fd;
+    this.isReadable = !isRemoteFilesystem(fsMagic) && setNoatime(fd);
+    this.needsSplitter = this.isReadable && HAS_EXT4_LARGE_FOLIOS && fsMagic === EXT4_SUPER_MAGIC;
+  }
+
+  /** Returns a splitter for a file of `fileBytes`, or null if the file needs none. */
+  createSplitter(fileBytes: number): FolioSplitter | null {
+    return this.needsSplitter ? new FolioSplitter(this.fd, fileBytes) : null;
+  }
+
+  /**
+   * Reads `bytes` at `offset` into `iovec` if they are cached, and returns the number of bytes read.
+   * A sequential reader that has missed once gets nothing, because even a cached read of data that
+   * was read ahead starts the next readahead.
+   */
+  read(iovec: Uint32Array, offset: number, bytes: number): number {
+    const isSafe =
+      !HAS_CACHESTAT || (offset !== this.missEnd[0] && isCached(this.fd, offset, bytes));
+    const result = isSafe ? preadNowait(this.fd, iovec, offset) : 0;
+    if (result === -ERRNO.EOPNOTSUPP) this.isReadable = false;
+    if (result !== bytes) this.missEnd[0] = offset + bytes;
+    return Math.max(0, result);
+  }
+}
+
+/** Returns true if a kernel release (the output of `uname -r`) is `major`.`minor` or later. */
+export function isKernelAtLeast(kernel: string, major: number, minor: number): boolean {
+  const match = /^(\d+)\.(\d+)/.exec(kernel);
+  const found = Number(match?.[1] ?? 0);
+  return found > major || (found === major && Number(match?.[2] ?? 0) >= minor);
+}
