@@ -60,6 +60,8 @@ export interface SnapshotStatus {
   readonly originSectors: number;
   /** The size of the store, including its metadata. */
   readonly storeSectors: number;
+  /** The size up to which the store may grow automatically. */
+  readonly limitSectors: number;
   readonly chunkBytes: number;
   /** The space for copied chunks. */
   readonly capacityBytes: number;
@@ -119,6 +121,8 @@ export type SnapshotFailure =
   | { readonly code: 'growth-too-small'; readonly minSectors: number }
   /** The origin or the store would have more than `limit` chunks. */
   | { readonly code: 'too-many-chunks'; readonly limit: number }
+  /** Only a store without snapshots can change its chunk size. */
+  | { readonly code: 'has-snapshots' }
   | { readonly code: 'unsupported-block-size'; readonly maxBytes: number }
   /** The store was written by a newer program. */
   | { readonly code: 'unsupported-version'; readonly version: number }

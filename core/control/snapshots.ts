@@ -204,7 +204,13 @@ function explainFailure(failure: SnapshotFailure, device: string): readonly [Err
         `the device has a snapshot store, so its new size must be at least ${sectorsToBytes(failure.minSectors)} bytes`,
       ];
     case 'too-many-chunks':
-      return ['unsupported', `the chunk size is too small: the limit is ${failure.limit} chunks`];
+      return [
+        'unsupported',
+        `the chunk size is too small: the limit is ${failure.limit} chunks. Use a larger --chunk-size, ` +
+          'which requires that the device has no snapshots',
+      ];
+    case 'has-snapshots':
+      return ['busy', `the chunk size can only change while there are no snapshots. ${list}`];
     case 'unsupported-block-size':
       return ['unsupported', `snapshots need a block size of at most ${failure.maxBytes} bytes`];
     case 'unsupported-version':

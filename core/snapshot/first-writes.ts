@@ -2,26 +2,27 @@
  * Prepares the store for the writes that have to wait, one batch at a time. This is the layer's
  * equivalent of the kernel's kcopyd.
  *
- * 1. Read the old content of the chunks, and write it to free slots with FUA.
- * 2. Write the exceptions and the extent flags with FUA.
+ * 1. Read the old content of the chunks, and write it to free slots with FUA. Zeros need no slot.
+ * 2. Write the exceptions, the zero eras and the extent flags with FUA.
  * 3. Admit the writes.
  *
  * A batch therefore costs two syncs, or one if there is no data to copy. The writes that arrive
  * meanwhile form the next batch.
  *
- * The origin takes priority over its snapshots. If the store is full, the oldest snapshot is
- * dropped. If the tables or slots cannot be written although the header can, all snapshots are
- * dropped, and then all bookmarks. If not even the header can be written, the whole lower device is
- * failing: the clients get the error, and the checkpoints survive the outage.
+ * The origin takes priority over its snapshots. If the store is full and cannot grow, or the lower
+ * device has no space for a slot, the oldest snapshot is dropped. If the tables or slots cannot be
+ * written for another reason although the header can, all snapshots are dropped, and then all
+ * bookmarks. If not even the header can be written, the whole lower device is failing: the clients
+ * get the error, and the checkpoints survive the outage.
  */
 
+import { assert } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
 import type { SnapshotFailure } from '../base/snapshots.ts';
-import { SECTOR_SIZE } from '../base/units.ts';
-import { Extent, EXTENT_FLAG } from '../block/extent.ts';
 import { isSnapshot } from './checkpoints.ts';
-import { SLOT } from './exceptions.ts';
-import { appendRange, createChunkBuffers, DURABLE, type IoBuffer, type Range } from './io.ts';
+import { NO_SLOT, SLOT, type EraRange } from './exceptions.ts';
+import { appendRange, ChunkBuffers, DURABLE, type IoBuffer, type Range } from './io.ts';
+import type { StoreSpace } from './space.ts';
 import type { Store } from './store.ts';
 import { FLAGS_BLOCK } from './tables.ts';
 import type { Task } from '../block/task.ts';
@@ -30,34 +31,36 @@ import { WritePath } from './write-path.ts';
 
 /** A batch is tried this often before anything is given up. */
 const MAX_ATTEMPTS = 3;
-const NEARLY_FULL = 0.8;
-/** The store must fall below this level before it is reported as nearly full again. */
-const NO_LONGER_FULL = 0.7;
 
-/** One chunk of a batch. */
-interface Copy {
+/** One chunk of a batch, and the snapshots for which it is preserved. */
+interface Copy extends EraRange {
   readonly chunk: number;
-  readonly slot: number;
+  readonly sectors: number;
   readonly buffer: IoBuffer;
+  /** `SLOT.FREE` for a chunk of zeros, which needs no slot. */
   kind: number;
+  slot: number;
 }
 
 /** Owns the write path, and works off its waiting writes. */
 export class FirstWrites {
   readonly path: WritePath;
   private readonly store: Store;
-  private readonly onFlagsSet: () => void;
-  private readonly buffers: IoBuffer[];
-  private readonly extent = new Extent();
+  private readonly space: StoreSpace;
+  private readonly onCleaningNeeded: () => void;
+  private readonly buffers: ChunkBuffers;
   private isRunning = false;
+  /** True if the last batch has found the store full, and the store may still grow. */
+  private needsGrowth = false;
   /** The number of consecutive batches that failed while the header was writable. */
   private failures = 0;
-  private isNearlyFull = false;
 
-  constructor(store: Store, onFlagsSet: () => void) {
+  /** `onCleaningNeeded` is called when extent flags have been set or slots have been freed. */
+  constructor(store: Store, space: StoreSpace, onCleaningNeeded: () => void) {
     this.store = store;
-    this.onFlagsSet = onFlagsSet;
-    this.buffers = createChunkBuffers(store.options.allocateBytes, store.chunkSectors);
+    this.space = space;
+    this.onCleaningNeeded = onCleaningNeeded;
+    this.buffers = new ChunkBuffers(store);
     this.path = new WritePath(store, () => {
       if (this.isRunning) return;
       this.isRunning = true;
@@ -66,7 +69,11 @@ export class FirstWrites {
   }
 
   private *run(): Task {
-    while (this.path.waiting.length > 0) yield* this.store.lock.run(this.runBatch());
+    while (this.path.waiting.length > 0) {
+      this.needsGrowth = false;
+      yield* this.store.lock.run(this.runBatch());
+      if (this.needsGrowth) yield* this.space.waitForGrowth();
+    }
     this.isRunning = false;
   }
 
@@ -90,24 +97,26 @@ export class FirstWrites {
     }
     path.admitWaiting();
     if (path.waiting.length === 0) return;
-    const chunks = this.selectChunks();
-    if (chunks.length > 0 && store.tables.exceptions.freeSlots === 0) {
-      yield* this.makeSpace();
-      return;
-    }
-    const copies = this.assignSlots(chunks);
+    const wanted = this.planCopies(this.selectChunks());
     yield* runAll(
       store.options.lower.loop,
-      copies.map((copy) => this.readChunk(copy)),
+      wanted.map((copy) => this.readChunk(copy)),
     );
+    const copies = this.assignSlots(wanted);
+    if (wanted.length > 0 && copies.length === 0) {
+      this.needsGrowth = this.space.requestGrowth();
+      if (!this.needsGrowth) yield* this.makeSpace();
+      return;
+    }
     yield* this.writeSlots(copies);
     yield* this.writeTables(copies);
-    this.reportUsage();
+    this.space.checkUsage();
   }
 
   /** Returns chunks that need a copy, in ascending order. Every waiting write gets its share. */
   private selectChunks(): number[] {
-    const { path, store, buffers } = this;
+    const { path, store } = this;
+    const buffers = this.buffers.list;
     const share = Math.ceil(buffers.length / path.waiting.length);
     const chunks = new Set<number>();
     for (const write of path.waiting) {
@@ -120,34 +129,34 @@ export class FirstWrites {
     return [...chunks].sort((a, b) => a - b);
   }
 
-  private assignSlots(chunks: readonly number[]): Copy[] {
-    const { exceptions } = this.store.tables;
-    return this.buffers.slice(0, exceptions.freeSlots).flatMap((buffer, index) => {
-      const chunk = chunks[index];
-      if (chunk === undefined) return [];
-      return [{ chunk, slot: exceptions.pickFreeSlot(), buffer, kind: SLOT.DATA }];
+  /** Plans one copy per chunk. A chunk with several runs of readers needs further batches. */
+  private planCopies(chunks: readonly number[]): Copy[] {
+    const { store } = this;
+    const newestEra = store.readers.findSnapshot(Infinity)?.era;
+    return chunks.map((chunk, index) => {
+      const [run] = store.readers.listRuns(chunk);
+      const buffer = this.buffers.list[index];
+      assert(run !== undefined && buffer !== undefined, 'a chunk has no reader or no buffer');
+      // The later bookmarks have this content too, and can use its write era.
+      const lastEra = run.lastEra === newestEra ? store.era : run.lastEra;
+      return { ...run, lastEra, chunk, buffer, kind: SLOT.DATA, slot: NO_SLOT };
     });
   }
 
   /** Reads the old content into the copy's buffer, and determines the kind of the exception. */
   private *readChunk(copy: Copy): Task {
-    const { store, extent } = this;
-    const sector = copy.chunk * store.chunkSectors;
-    const sectors = Math.min(store.chunkSectors, store.header.originSectors - sector);
-    extent.set(0, EXTENT_FLAG.DATA);
-    store.options.lower.getAllocation?.(sector, sectors, extent);
-    if (extent.sectors === sectors && (extent.flags & EXTENT_FLAG.ZERO) !== 0) {
-      copy.kind = SLOT.ZERO;
-      return;
-    }
-    const result = yield* attempt(store.io.read(sector, sectors, copy.buffer));
-    if (result.ok) {
-      if (isZero(copy.buffer.bytes.fill(0, sectors * SECTOR_SIZE))) copy.kind = SLOT.ZERO;
-    } else if (this.failures < MAX_ATTEMPTS - 1) {
-      throw new SnapshotError(result.failure);
-    } else {
-      copy.kind = SLOT.UNREADABLE;
-    }
+    const hasData = yield* attempt(this.store.readChunk(copy.chunk, copy.sectors, copy.buffer));
+    if (hasData.ok) copy.kind = hasData.value ? SLOT.DATA : SLOT.FREE;
+    else if (this.failures < MAX_ATTEMPTS - 1) throw new SnapshotError(hasData.failure);
+    else copy.kind = SLOT.UNREADABLE;
+  }
+
+  /** Returns the copies that need no slot or have got one. */
+  private assignSlots(copies: readonly Copy[]): Copy[] {
+    const { exceptions } = this.store.tables;
+    const fitting = copies.filter(({ kind }) => kind !== SLOT.FREE).slice(0, exceptions.freeSlots);
+    for (const copy of fitting) copy.slot = exceptions.pickFreeSlot();
+    return copies.filter(({ kind, slot }) => kind === SLOT.FREE || slot !== NO_SLOT);
   }
 
   private *writeSlots(copies: readonly Copy[]): Task {
@@ -163,24 +172,31 @@ export class FirstWrites {
     );
   }
 
-  /** Writes the exceptions for the copies, and the flags that the waiting writes need. */
+  /** Writes the exceptions and zero eras for the copies, and the flags that the waiting writes need. */
   private *writeTables(copies: readonly Copy[]): Task {
     const { store } = this;
     const { tables } = store;
-    const { eraMap, exceptions } = tables;
-    for (const { slot, kind, chunk } of copies) {
-      exceptions.set(slot, kind, chunk, store.era, eraMap.eras[chunk] ?? 0);
+    const { eraMap, exceptions, zeroMap } = tables;
+    const getBlock = ({ chunk, slot }: Copy): number =>
+      slot === NO_SLOT ? tables.getZeroBlock(chunk) : tables.getExceptionBlock(slot);
+    for (const copy of copies) {
+      const writeEra = eraMap.eras[copy.chunk] ?? 0;
+      if (copy.slot !== NO_SLOT) exceptions.set(copy.slot, { ...copy, writeEra });
+      else zeroMap.set(copy.chunk, copy.lastEra, writeEra < store.trackedSinceEra);
     }
-    const blocks = new Set(copies.map(({ slot }) => tables.getExceptionBlock(slot)));
+    const blocks = new Set(copies.map(getBlock));
     for (const { firstChunk, lastChunk } of this.path.waiting) {
       if (eraMap.wantFlags(firstChunk, lastChunk)) blocks.add(FLAGS_BLOCK);
     }
+    // A zero era takes effect at once, but writes to its chunk must wait until it is durable.
+    for (const { chunk } of copies) store.copying.add(chunk);
     const result = yield* attempt(tables.write(blocks, store.buffer));
-    // Keep the exceptions even if the write failed. They may be on disk, so their slots must not be
-    // reused for other chunks.
-    store.linkExceptions(copies.map(({ slot }) => slot));
-    for (const { chunk, slot, kind } of copies) {
-      if (!result.ok) tables.unsavedBlocks.add(tables.getExceptionBlock(slot));
+    store.copying.clear();
+    for (const copy of copies) {
+      const { chunk, slot, kind } = copy;
+      if (!result.ok) tables.unsavedBlocks.add(getBlock(copy));
+      // Keep an exception even if the write failed. It may be on disk, so its slot must not be reused.
+      if (slot !== NO_SLOT) store.linkException(slot);
       if (kind !== SLOT.UNREADABLE) continue;
       const sector = chunk * store.chunkSectors;
       store.options.onEvent({ kind: 'snapshot-chunk-unreadable', sector });
@@ -188,7 +204,7 @@ export class FirstWrites {
     if (!result.ok) throw new SnapshotError(result.failure);
     if (!blocks.has(FLAGS_BLOCK)) return;
     eraMap.onFlagsDurable();
-    this.onFlagsSet();
+    this.onCleaningNeeded();
   }
 
   /**
@@ -204,6 +220,8 @@ export class FirstWrites {
     if (oldest !== undefined) yield* store.dropSnapshots([oldest], 'store-full');
     else if (store.pending !== null) store.setPending(null);
     else this.path.failWaiting(ERRNO.ENOSPC);
+    // The freed slots are likely to be reused at once, so they are discarded only later.
+    this.onCleaningNeeded();
   }
 
   /** Handles a failed batch, as the top of this file describes. Throws if the writes must fail. */
@@ -215,30 +233,14 @@ export class FirstWrites {
     this.failures = 0;
     const { checkpoints, intent, formerOriginSectors } = store.header;
     if (intent !== null || formerOriginSectors !== 0) throw new SnapshotError(failure);
-    const snapshots = checkpoints.filter(isSnapshot);
+    const isFull = toErrno(failure) === ERRNO.ENOSPC;
+    const snapshots = checkpoints.filter(isSnapshot).slice(0, isFull ? 1 : Infinity);
     if (store.pending !== null) store.setPending(null);
     else if (snapshots.length > 0) yield* store.dropSnapshots(snapshots, 'store-io-error');
     else if (checkpoints.length > 0) {
       yield* store.commit({ checkpoints: [] });
       store.options.onEvent({ kind: 'checkpoints-dropped', cause: 'store-io-error' });
     } else throw new SnapshotError(failure);
+    this.onCleaningNeeded();
   }
-
-  private reportUsage(): void {
-    const { tables, chunkSectors, options } = this.store;
-    const usedBytes = tables.exceptions.usedSlots * chunkSectors * SECTOR_SIZE;
-    const capacityBytes = tables.layout.slots * chunkSectors * SECTOR_SIZE;
-    if (usedBytes < capacityBytes * NO_LONGER_FULL) this.isNearlyFull = false;
-    if (usedBytes < capacityBytes * NEARLY_FULL || this.isNearlyFull) return;
-    this.isNearlyFull = true;
-    options.onEvent({ kind: 'snapshot-store-nearly-full', usedBytes, capacityBytes });
-  }
-}
-
-function isZero(bytes: Uint8Array): boolean {
-  const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.length);
-  for (let offset = 0; offset < bytes.length; offset += 4) {
-    if (view.getInt32(offset, true) !== 0) return false;
-  }
-  return true;
 }

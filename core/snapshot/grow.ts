@@ -11,14 +11,20 @@
  * tables at the new end, and commits the header (H). Phase 2 zeroes the vacated range, writes the
  * header at the new boundary, and has the caller commit that boundary. Clients keep running, except
  * while the new tables are written.
+ *
+ * A store without snapshots has no slots to keep, so phase 1 can also give it another chunk size.
  */
 
+import { SECTOR_SIZE } from '../base/units.ts';
 import { REQ_FLAG } from '../block/op.ts';
 import { SLOT } from './exceptions.ts';
-import { DURABLE, ZERO_STEP_SECTORS, type IoBuffer } from './io.ts';
+import { DURABLE, ZERO_STEP_SECTORS, type ChunkBuffers, type IoBuffer } from './io.ts';
 import {
+  checkChunkSize,
   checkGeometry,
+  chooseChunkBytes,
   computeLayout,
+  DEFAULT_MAX_CHUNKS,
   findEndSector,
   getHeaderSector,
   type Geometry,
@@ -30,9 +36,15 @@ import type { Task } from '../block/task.ts';
 import { attempt, runAll, SnapshotError, throwIfFailed } from './task.ts';
 import type { WritePath } from './write-path.ts';
 
-export interface GrowRequest {
+/** What a growth is to achieve, apart from the size of the store. */
+export interface GrowTarget {
   /** The new size of the origin, or its current size if only the store grows. */
   readonly originSectors: number;
+  /** A new chunk size, which requires a store without snapshots. */
+  readonly chunkBytes?: number | undefined;
+}
+
+export interface GrowRequest extends GrowTarget {
   /** Allocates the added slots on the lower device. */
   readonly preallocate?: boolean;
   /** Durably records `originSectors` as the boundary, and then calls `done` with 0 or an errno. */
@@ -48,20 +60,38 @@ interface SlotMove {
 }
 
 function planMove(old: Layout, next: Layout): SlotMove {
-  const { chunkSectors } = old;
+  const { chunkSectors } = next;
+  const inTheWay = Math.min(old.slots, (next.slotsSector - old.slotsSector) / chunkSectors);
   return {
-    count: Math.min(old.slots, (next.slotsSector - old.slotsSector) / chunkSectors),
+    count: chunkSectors === old.chunkSectors ? inTheWay : 0,
     target: Math.max(0, Math.ceil((old.endSector - next.slotsSector) / chunkSectors)),
   };
 }
 
 /**
- * Returns the geometry for an origin of `originSectors`, with the smallest possible end that is not
+ * Returns the chunk size in sectors for a growth. A store without snapshots gets larger chunks if the
+ * origin outgrows the number of chunks that a new store would have.
+ */
+function chooseChunkSectors(store: Store, { originSectors, chunkBytes }: GrowTarget): number {
+  const { chunkSectors, header, slotCounts } = store;
+  if (chunkBytes !== undefined && chunkBytes !== chunkSectors * SECTOR_SIZE) {
+    if (slotCounts.size > 0) throw new SnapshotError({ code: 'has-snapshots' });
+    return chunkBytes / SECTOR_SIZE;
+  }
+  const isOutgrown =
+    originSectors > header.maxOriginSectors && originSectors / chunkSectors > DEFAULT_MAX_CHUNKS;
+  if (chunkBytes !== undefined || slotCounts.size > 0 || !isOutgrown) return chunkSectors;
+  return chooseChunkBytes(originSectors, 0) / SECTOR_SIZE;
+}
+
+/**
+ * Returns the geometry for `goal`, with the smallest possible end that is not
  * below `endSector`. That is the current geometry if it is sufficient.
  *
  * @throws SnapshotError if the origin cannot have that size.
  */
-export function planGeometry(store: Store, originSectors: number, endSector: number): Geometry {
+export function planGeometry(store: Store, goal: GrowTarget, endSector: number): Geometry {
+  const { originSectors } = goal;
   const old = store.tables.layout;
   const current = store.header.originSectors;
   // The new headers must not overwrite the old ones before the boundary is committed.
@@ -69,22 +99,38 @@ export function planGeometry(store: Store, originSectors: number, endSector: num
   if (originSectors !== current && originSectors < minSectors) {
     throw new SnapshotError({ code: 'growth-too-small', minSectors });
   }
-  if (originSectors <= old.maxOriginSectors && endSector <= old.endSector) return old;
+  const chunkSectors = chooseChunkSectors(store, goal);
+  const isSameChunkSize = chunkSectors === old.chunkSectors;
+  if (isSameChunkSize && originSectors <= old.maxOriginSectors && endSector <= old.endSector) {
+    return old;
+  }
+  throwIfFailed(checkChunkSize(chunkSectors * SECTOR_SIZE));
   const maxOriginSectors = Math.max(originSectors, old.maxOriginSectors);
-  const wanted = { chunkSectors: old.chunkSectors, maxOriginSectors, endSector };
+  const wanted = { chunkSectors, maxOriginSectors, endSector };
   const { count, target } = planMove(old, computeLayout(wanted));
-  const geometry = { ...wanted, endSector: findEndSector(wanted, target + count) };
+  const slots = Math.max(target + count, Math.ceil((old.slots * old.chunkSectors) / chunkSectors));
+  const geometry = { ...wanted, endSector: findEndSector(wanted, slots) };
   throwIfFailed(checkGeometry(geometry));
   return geometry;
+}
+
+/** Gives each chunk of `next` the highest era of the old chunks that overlap it. */
+function convertEras(old: Tables, next: Tables): void {
+  const ratio = old.layout.chunkSectors / next.layout.chunkSectors;
+  const { eras } = next.eraMap;
+  old.eraMap.eras.forEach((era, chunk) => {
+    const first = Math.floor(chunk * ratio);
+    if (era > (eras[first] ?? era)) eras.fill(era, first, first + Math.ceil(ratio));
+  });
 }
 
 /** One growth of a store. */
 export class Growth {
   private readonly store: Store;
   private readonly path: WritePath;
-  private readonly buffers: readonly IoBuffer[];
+  private readonly buffers: ChunkBuffers;
 
-  constructor(store: Store, path: WritePath, buffers: readonly IoBuffer[]) {
+  constructor(store: Store, path: WritePath, buffers: ChunkBuffers) {
     this.store = store;
     this.path = path;
     this.buffers = buffers;
@@ -94,7 +140,7 @@ export class Growth {
   *run(request: GrowRequest): Task {
     const { store } = this;
     const lowerSectors = store.options.lower.sectors;
-    const geometry = planGeometry(store, request.originSectors, lowerSectors);
+    const geometry = planGeometry(store, request, lowerSectors);
     if (geometry.endSector > lowerSectors) {
       throw new SnapshotError({ code: 'store-too-small', minSectors: geometry.endSector });
     }
@@ -105,7 +151,11 @@ export class Growth {
     }
     const former = store.header.originSectors;
     if (request.originSectors === former) return;
-    yield* this.zero(getHeaderSector(former, 2), request.originSectors, REQ_FLAG.FUA);
+    yield* this.zero(
+      getHeaderSector(former, 2),
+      request.originSectors,
+      REQ_FLAG.FUA | store.zeroFlags,
+    );
     yield* store.lock.run(this.moveBoundary(request));
   }
 
@@ -138,30 +188,20 @@ export class Growth {
     for (let slot = 0; slot < count;) {
       if (store.isClosing) throw new SnapshotError({ code: 'closed' });
       const batch: Task[] = [];
-      for (let buffer = this.buffers[0]; buffer !== undefined && slot < count; slot += 1) {
+      for (let buffer = this.buffers.list[0]; buffer !== undefined && slot < count; slot += 1) {
         const to = target + slot;
         const isCopied =
-          exceptions.copyEras[to] === old.copyEras[slot] &&
+          exceptions.firstEras[to] === old.firstEras[slot] &&
+          exceptions.lastEras[to] === old.lastEras[slot] &&
           exceptions.chunks[to] === old.chunks[slot];
         if (isCopied) continue;
-        this.copyException(next, slot, to);
+        exceptions.set(to, old.get(slot));
         if (old.kinds[slot] !== SLOT.DATA) continue;
         batch.push(this.copySlot(next, slot, to, buffer));
-        buffer = this.buffers[batch.length];
+        buffer = this.buffers.list[batch.length];
       }
       yield* runAll(store.options.lower.loop, batch);
     }
-  }
-
-  private copyException({ exceptions }: Tables, from: number, to: number): void {
-    const { kinds, chunks, copyEras, writeEras } = this.store.tables.exceptions;
-    exceptions.set(
-      to,
-      kinds[from] ?? 0,
-      chunks[from] ?? 0,
-      copyEras[from] ?? 0,
-      writeEras[from] ?? 0,
-    );
   }
 
   private *copySlot(next: Tables, from: number, to: number, buffer: IoBuffer): Task {
@@ -174,18 +214,28 @@ export class Growth {
     const { store, path } = this;
     const old = store.tables;
     yield* this.copySlots(next, move);
-    for (let slot = move.count; slot < old.layout.slots; slot += 1) {
-      this.copyException(next, slot, slot - move.count);
+    const { tableBlocks, chunkSectors, maxOriginSectors, endSector } = next.layout;
+    const isSameChunkSize = chunkSectors === old.layout.chunkSectors;
+    for (let slot = move.count; isSameChunkSize && slot < old.layout.slots; slot += 1) {
+      next.exceptions.set(slot - move.count, old.exceptions.get(slot));
     }
     path.isFrozen = true;
     try {
-      next.eraMap.eras.set(old.eraMap.eras);
+      if (isSameChunkSize) {
+        next.eraMap.eras.set(old.eraMap.eras);
+        next.zeroMap.adopt(old.zeroMap);
+      } else {
+        yield (resume) => {
+          path.drain(resume);
+        };
+        convertEras(old, next);
+      }
       next.eraMap.lastWriteEra = old.eraMap.lastWriteEra;
-      const { tableBlocks, maxOriginSectors, endSector } = next.layout;
       yield* next.write(new Array<number>(tableBlocks).keys(), store.buffer);
-      store.header = yield* store.writeHeader({ owner, maxOriginSectors, endSector });
+      store.header = yield* store.writeHeader({ owner, chunkSectors, maxOriginSectors, endSector });
       store.tables = next;
       store.indexExceptions();
+      if (!isSameChunkSize) path.onChunkSizeChanged();
     } finally {
       path.isFrozen = false;
       path.admitWaiting();

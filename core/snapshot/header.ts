@@ -7,6 +7,7 @@ import { crc32c } from '../base/crc32c.ts';
 import type { Checkpoint, SnapshotIntent, TransferProgress } from '../base/snapshots.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import { checkIdentity, checkProgress, isSnapshot, MAX_CHECKPOINTS } from './checkpoints.ts';
+import { toView } from './io.ts';
 import {
   BLOCK_BYTES,
   checkGeometry,
@@ -36,6 +37,8 @@ export interface Header extends Geometry {
   readonly originSectors: number;
   /** The size of the origin before a growth whose old headers are not zeroed yet, or 0. */
   readonly formerOriginSectors: number;
+  /** The size up to which the store grows automatically. 0 stands for the size of the origin. */
+  readonly limitSectors: number;
   readonly checkpoints: readonly Checkpoint[];
   readonly intent: SnapshotIntent | null;
 }
@@ -97,10 +100,6 @@ class Cursor {
   }
 }
 
-function toView(bytes: Uint8Array): DataView {
-  return new DataView(bytes.buffer, bytes.byteOffset, bytes.length);
-}
-
 /** Writes the header to the start of `bytes`. Returns its length, padded to whole blocks. */
 export function encodeHeader(header: Header, bytes: Uint8Array): number {
   const cursor = new Cursor(bytes);
@@ -111,6 +110,7 @@ export function encodeHeader(header: Header, bytes: Uint8Array): number {
   cursor.putNumber(8, header.endSector);
   cursor.putNumber(8, header.originSectors);
   cursor.putNumber(8, header.formerOriginSectors);
+  cursor.putNumber(8, header.limitSectors);
   cursor.putNumber(2, header.checkpoints.length);
   for (const checkpoint of header.checkpoints) {
     cursor.putNumber(4, checkpoint.era);
@@ -169,6 +169,7 @@ export function decodeHeader(bytes: Uint8Array, place: HeaderPlace): Header | nu
     endSector: cursor.getNumber(8),
     originSectors: cursor.getNumber(8),
     formerOriginSectors: cursor.getNumber(8),
+    limitSectors: cursor.getNumber(8),
     checkpoints: cursor.getList(() => decodeCheckpoint(cursor)),
     intent: decodeIntent(cursor),
   };

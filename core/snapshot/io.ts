@@ -46,13 +46,56 @@ export class IoBuffer {
     this.memory = null;
     this.bytes.set(old);
   }
+
+  /** Returns true if the first `lengthBytes`, a multiple of 4, equal those of `other`. */
+  equals(other: IoBuffer, lengthBytes: number): boolean {
+    const [mine, theirs] = [toView(this.bytes), toView(other.bytes)];
+    for (let offset = 0; offset < lengthBytes; offset += 4) {
+      if (mine.getInt32(offset, true) !== theirs.getInt32(offset, true)) return false;
+    }
+    return true;
+  }
+
+  isZero(): boolean {
+    const view = toView(this.bytes);
+    for (let offset = 0; offset < view.byteLength; offset += 4) {
+      if (view.getInt32(offset, true) !== 0) return false;
+    }
+    return true;
+  }
 }
 
-/** Returns the buffers for one batch of chunks. One dm-io request can write all of them. */
-export function createChunkBuffers(allocateBytes: AllocateBytes, chunkSectors: number): IoBuffer[] {
-  const chunkBytes = chunkSectors * SECTOR_SIZE;
-  const length = Math.max(1, Math.min(MAX_REGIONS, BATCH_BYTES / chunkBytes));
-  return Array.from({ length }, () => new IoBuffer(allocateBytes, chunkBytes));
+export function toView(bytes: Uint8Array): DataView {
+  return new DataView(bytes.buffer, bytes.byteOffset, bytes.length);
+}
+
+/** The part of a store that determines its chunk buffers. */
+interface BufferOwner {
+  readonly chunkSectors: number;
+  readonly options: { readonly allocateBytes: AllocateBytes };
+}
+
+/** The buffers for one batch of chunks. One dm-io request can write all of them. */
+export class ChunkBuffers {
+  private readonly store: BufferOwner;
+  private chunkBytes = 0;
+  private buffers: readonly IoBuffer[] = [];
+
+  constructor(store: BufferOwner) {
+    this.store = store;
+  }
+
+  /** At least one buffer, of the store's current chunk size. */
+  get list(): readonly IoBuffer[] {
+    const { allocateBytes } = this.store.options;
+    const chunkBytes = this.store.chunkSectors * SECTOR_SIZE;
+    if (chunkBytes !== this.chunkBytes) {
+      const length = Math.max(1, Math.min(MAX_REGIONS, BATCH_BYTES / chunkBytes));
+      this.chunkBytes = chunkBytes;
+      this.buffers = Array.from({ length }, () => new IoBuffer(allocateBytes, chunkBytes));
+    }
+    return this.buffers;
+  }
 }
 
 /** Appends a range to `ranges`, or extends the last range if the two are adjacent. */
@@ -96,6 +139,11 @@ export class DeviceIo {
     yield* this.submit(REQ_OP.WRITE, flags, ranges, buffers);
   }
 
+  /** Discards up to 64 ranges, as one dm-io request. */
+  *discard(ranges: readonly Range[]): Task {
+    yield* this.submit(REQ_OP.DISCARD, REQ_FLAG.NONE, ranges, []);
+  }
+
   *flush(): Task {
     yield* this.submit(REQ_OP.FLUSH, REQ_FLAG.NONE, [{ sector: 0, sectors: 0 }], []);
   }
@@ -128,7 +176,7 @@ export class DeviceIo {
     let memorySector = 0;
     for (const { sector, sectors } of ranges) {
       request.addRegion(this.device, sector, sectors, memorySector);
-      memorySector += sectors;
+      if (buffers.length > 0) memorySector += sectors;
     }
     yield (resume) => {
       request.owner = {

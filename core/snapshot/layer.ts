@@ -27,12 +27,13 @@ import {
   type CreateRequest,
 } from './checkpoints.ts';
 import { FirstWrites } from './first-writes.ts';
-import { Growth, planGeometry, type GrowRequest } from './grow.ts';
+import { Growth, planGeometry, type GrowRequest, type GrowTarget } from './grow.ts';
 import type { Header } from './header.ts';
-import { createChunkBuffers, type IoBuffer } from './io.ts';
+import { ChunkBuffers } from './io.ts';
 import { StoreLoader, type FormatOptions } from './load.ts';
 import { OriginDevice } from './origin.ts';
 import { checkFreeSpace, Rollback } from './rollback.ts';
+import { StoreSpace } from './space.ts';
 import type { SnapshotOptions, Store } from './store.ts';
 import { Mutex, type Task } from '../block/task.ts';
 import { attempt, runTask, SnapshotError, throwIfFailed, type Done } from './task.ts';
@@ -56,19 +57,22 @@ export class SnapshotLayer extends OriginDevice {
   private readonly transferDevice: OriginDevice;
   private readonly operations: Mutex;
   /** The chunk buffers for rollback and growth. */
-  private readonly buffers: IoBuffer[];
+  private readonly buffers: ChunkBuffers;
+  private readonly space: StoreSpace;
   private readonly rollbacks: Rollback;
   private timer: Timer | null = null;
 
   private constructor(store: Store) {
-    const { lower, allocateBytes } = store.options;
-    const { path } = new FirstWrites(store, () => {
+    const { lower } = store.options;
+    const space = new StoreSpace(store);
+    const { path } = new FirstWrites(store, space, () => {
       this.scheduleCleaning();
     });
     super(lower.name, store, path);
     this.transferDevice = new OriginDevice(`${lower.name}@incoming`, store, path);
     this.operations = new Mutex(lower.loop);
-    this.buffers = createChunkBuffers(allocateBytes, store.chunkSectors);
+    this.buffers = new ChunkBuffers(store);
+    this.space = space;
     this.rollbacks = new Rollback(store, path, this.buffers);
   }
 
@@ -105,6 +109,7 @@ export class SnapshotLayer extends OriginDevice {
   close(done: Done<void>): void {
     this.store.isClosing = true;
     this.timer?.cancel();
+    this.space.stopWaiting();
     runTask(this.loop, this.operations.run(this.shutDown()), done);
   }
 
@@ -128,11 +133,12 @@ export class SnapshotLayer extends OriginDevice {
   }
 
   getStatus(): SnapshotStatus {
-    const { header, tables, slotCounts, copiedChunks } = this.store;
+    const { header, tables, slotCounts, copiedChunks, limitSectors } = this.store;
     const chunkBytes = header.chunkSectors * SECTOR_SIZE;
     return {
       originSectors: header.originSectors,
       storeSectors: header.endSector - header.originSectors,
+      limitSectors,
       chunkBytes,
       capacityBytes: tables.layout.slots * chunkBytes,
       usedBytes: tables.exceptions.usedSlots * chunkBytes,
@@ -247,10 +253,15 @@ export class SnapshotLayer extends OriginDevice {
    * Returns the size that the lower device needs for this origin and a store of at least
    * `storeSectors`. That can be more than their sum, because the tables move to the added space.
    */
-  planGrowth(originSectors: number, storeSectors: number): SnapshotResult<number> {
+  planGrowth(
+    originSectors: number,
+    storeSectors: number,
+    chunkBytes?: number,
+  ): SnapshotResult<number> {
+    const goal: GrowTarget = { originSectors, chunkBytes };
     const endSector = Math.max(originSectors + storeSectors, this.store.options.lower.sectors);
     try {
-      return { ok: true, value: planGeometry(this.store, originSectors, endSector).endSector };
+      return { ok: true, value: planGeometry(this.store, goal, endSector).endSector };
     } catch (error) {
       if (error instanceof SnapshotError) return { ok: false, failure: error.failure };
       throw error;
@@ -263,6 +274,14 @@ export class SnapshotLayer extends OriginDevice {
    */
   grow(request: GrowRequest, done: Done<void>): void {
     this.enqueue(new Growth(this.store, this.path, this.buffers).run(request), done);
+  }
+
+  /** Sets the size up to which the store asks for more space (`SnapshotOptions.requestSpace`). */
+  setLimit(limitSectors: number, done: Done<void>): void {
+    this.enqueue(
+      this.changeHeader(() => ({ limitSectors })),
+      done,
+    );
   }
 
   /**
@@ -295,7 +314,7 @@ export class SnapshotLayer extends OriginDevice {
     runTask(this.loop, this.operations.run(this.perform(operation)), done);
   }
 
-  /** Runs an operation, and then opens the device that the resulting intent calls for. */
+  /** Runs an operation, opens the device that the resulting intent calls for, and discards freed slots. */
   private *perform<T>(operation: Task<T>): Task<T> {
     if (this.store.isClosing) throw new SnapshotError({ code: 'closed' });
     if (this.limits.readOnly) throw new SnapshotError({ code: 'read-only' });
@@ -303,6 +322,7 @@ export class SnapshotLayer extends OriginDevice {
       return yield* operation;
     } finally {
       this.openDevices();
+      yield* this.space.discardReleased();
     }
   }
 
@@ -448,7 +468,7 @@ export class SnapshotLayer extends OriginDevice {
   private scheduleCleaning(): void {
     const { store } = this;
     if (this.timer !== null || store.isClosing || this.limits.readOnly) return;
-    if (store.tables.eraMap.isClean) return;
+    if (store.tables.eraMap.isClean && !this.space.hasReleasedSlots) return;
     this.timer = store.options.clock.after(CLEANING_PERIOD_MS, () => {
       // A failure needs no handling, because the flags stay set and the next period tries again.
       this.enqueue(store.saveEraMap(true), () => {

@@ -2,7 +2,7 @@
  * The positions of the parts of a snapshot store (format.md). The whole layout follows from three
  * numbers, so a damaged or hostile header cannot describe parts that overlap.
  *
- *   | origin | header | header | slots ... | flags | era map | exception table |
+ *   | origin | header | header | slots ... | flags | era map | exception table | zero map |
  */
 
 import type { SnapshotFailure } from '../base/snapshots.ts';
@@ -16,8 +16,8 @@ export const HEADER_SECTORS = 384;
 /** The bytes of a table sector that remain beside its checksum, owner and index. */
 export const PAYLOAD_BYTES = 496;
 export const ERAS_PER_SECTOR = PAYLOAD_BYTES / 4;
-export const EXCEPTION_BYTES = 16;
-export const EXCEPTIONS_PER_SECTOR = PAYLOAD_BYTES / EXCEPTION_BYTES;
+export const EXCEPTION_BYTES = 20;
+export const EXCEPTIONS_PER_SECTOR = Math.floor(PAYLOAD_BYTES / EXCEPTION_BYTES);
 /** A stored era above this value counts as damage, which keeps eras far from overflowing. */
 export const MAX_ERA = 2 ** 31 - 1;
 
@@ -25,7 +25,7 @@ const MIN_CHUNK_BYTES = 4096;
 const MAX_CHUNK_BYTES = 16 * 2 ** 20;
 const DEFAULT_CHUNK_BYTES = 16 * 1024;
 /** The default chunk size keeps the era map within 64 MiB of memory. */
-const DEFAULT_MAX_CHUNKS = 2 ** 24;
+export const DEFAULT_MAX_CHUNKS = 2 ** 24;
 /** Bounds the memory that a header can make the layer allocate. */
 const MAX_CHUNKS = 2 ** 26;
 
@@ -47,6 +47,7 @@ export interface Layout extends Geometry {
   /** The first sector of the tables. Their block 0 holds the flags, and the era map follows. */
   readonly tablesSector: number;
   readonly firstExceptionBlock: number;
+  readonly firstZeroBlock: number;
   readonly tableBlocks: number;
 }
 
@@ -65,9 +66,11 @@ export function computeLayout({ chunkSectors, maxOriginSectors, endSector }: Geo
   const slotsSector = roundUp(getHeaderSector(maxOriginSectors, 2), chunkSectors);
   // The table is sized as if the tables themselves took no space, which wastes a few entries.
   const maxSlots = Math.max(1, Math.floor((endSector - slotsSector) / chunkSectors));
-  const firstExceptionBlock = 1 + Math.ceil(chunks / (ERAS_PER_SECTOR * BLOCK_SECTORS));
-  const tableBlocks =
+  const mapBlocks = Math.ceil(chunks / (ERAS_PER_SECTOR * BLOCK_SECTORS));
+  const firstExceptionBlock = 1 + mapBlocks;
+  const firstZeroBlock =
     firstExceptionBlock + Math.ceil(maxSlots / (EXCEPTIONS_PER_SECTOR * BLOCK_SECTORS));
+  const tableBlocks = firstZeroBlock + mapBlocks;
   const tablesSector = (Math.floor(endSector / BLOCK_SECTORS) - tableBlocks) * BLOCK_SECTORS;
   const slots = Math.floor((tablesSector - slotsSector) / chunkSectors);
   return {
@@ -79,6 +82,7 @@ export function computeLayout({ chunkSectors, maxOriginSectors, endSector }: Geo
     slots,
     tablesSector,
     firstExceptionBlock,
+    firstZeroBlock,
     tableBlocks,
   };
 }
@@ -94,13 +98,19 @@ export function findEndSector(geometry: Geometry, slots: number): number {
   }
 }
 
+/** Returns the reason why no store can have this chunk size, or null. */
+export function checkChunkSize(chunkBytes: number): SnapshotFailure | null {
+  if (isPowerOfTwo(chunkBytes) && chunkBytes >= MIN_CHUNK_BYTES && chunkBytes <= MAX_CHUNK_BYTES) {
+    return null;
+  }
+  const rule = 'a power of two from 4 KiB to 16 MiB';
+  return { code: 'invalid-argument', argument: 'chunk-size', rule };
+}
+
 /** Returns the reason why no store can have this geometry, or null if the geometry is valid. */
 export function checkGeometry(geometry: Geometry): SnapshotFailure | null {
-  const chunkBytes = geometry.chunkSectors * SECTOR_SIZE;
-  if (!isPowerOfTwo(chunkBytes) || chunkBytes < MIN_CHUNK_BYTES || chunkBytes > MAX_CHUNK_BYTES) {
-    const rule = 'a power of two from 4 KiB to 16 MiB';
-    return { code: 'invalid-argument', argument: 'chunk-size', rule };
-  }
+  const invalid = checkChunkSize(geometry.chunkSectors * SECTOR_SIZE);
+  if (invalid !== null) return invalid;
   const { chunks, slots } = computeLayout(geometry);
   if (Math.max(chunks, slots) > MAX_CHUNKS) return { code: 'too-many-chunks', limit: MAX_CHUNKS };
   return slots < 1 ? { code: 'store-too-small', minSectors: findEndSector(geometry, 1) } : null;

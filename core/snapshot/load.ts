@@ -29,6 +29,8 @@ export interface FormatOptions {
   readonly chunkBytes?: number;
   /** Allocates the slots on the lower device, so that a full filesystem cannot fail a copy. */
   readonly preallocate?: boolean;
+  /** The size up to which the store grows automatically. The default is the size of the origin. */
+  readonly limitSectors?: number | undefined;
 }
 
 /** Opens or creates the store on one lower device. */
@@ -44,13 +46,14 @@ export class StoreLoader {
   }
 
   /** Writes an empty store behind the origin. */
-  *format({ chunkBytes, preallocate }: FormatOptions): Task<Store> {
+  *format({ chunkBytes, preallocate, limitSectors = 0 }: FormatOptions): Task<Store> {
     const { lower, originSectors } = this.options;
     this.checkBlockSize();
     if (lower.limits.readOnly) throw new SnapshotError({ code: 'read-only' });
     const store = this.createEmpty(
       chunkBytes ?? chooseChunkBytes(originSectors, lower.sectors - originSectors),
     );
+    store.header = { ...store.header, limitSectors };
     if (preallocate === true) {
       const start = getHeaderSector(originSectors, 0);
       yield* this.io.zero(start, store.tables.layout.tablesSector, REQ_FLAG.NOUNMAP);
@@ -104,6 +107,7 @@ export class StoreLoader {
       endSector: lower.sectors,
       originSectors,
       formerOriginSectors: 0,
+      limitSectors: 0,
       checkpoints: [],
       intent: null,
     });
@@ -165,14 +169,15 @@ export class StoreLoader {
    */
   private findCurrentEra({ header, tables }: Store): number {
     const known = Math.max(header.checkpoints.at(-1)?.era ?? 0, tables.eraMap.lastWriteEra);
-    return tables.exceptions.copyEras.reduce((a, b) => Math.max(a, b), known);
+    const preserved = tables.exceptions.lastEras.reduce((a, b) => Math.max(a, b), 0);
+    return Math.max(known, preserved, tables.zeroMap.lastEra);
   }
 
   /**
    * Counts every chunk whose stored era may be too low as written in the current era.
    *
    * Creating a checkpoint saves the era map, so only writes since the newest checkpoint can be
-   * missing. If that checkpoint is a snapshot, each of those writes has left an exception, and the
+   * missing. If that checkpoint is a snapshot, each of those writes has preserved its chunk, and the
    * other chunks of a flagged extent are known to be unchanged.
    */
   private recoverEras(store: Store, damage: TableDamage): void {

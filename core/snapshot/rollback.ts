@@ -5,7 +5,8 @@
  * 2. Write the old chunks back through the normal write path, so that later snapshots survive and
  *    the changed-block maps stay complete.
  * 3. Flush.
- * 4. Clear the intent.
+ * 4. Free the copies that now equal the origin. Their snapshots read the origin again.
+ * 5. Clear the intent.
  *
  * The snapshot is pinned and does not change meanwhile, so after a crash the steps simply run again.
  */
@@ -13,63 +14,130 @@
 import type { Checkpoint } from '../base/snapshots.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import { REQ_FLAG } from '../block/op.ts';
-import { NO_SLOT, SLOT } from './exceptions.ts';
-import { DeviceIo, type IoBuffer } from './io.ts';
+import { NO_SLOT, SLOT, type Exceptions } from './exceptions.ts';
+import { ChunkBuffers, DeviceIo, type IoBuffer } from './io.ts';
 import { OriginDevice } from './origin.ts';
 import type { Store } from './store.ts';
 import type { Task } from '../block/task.ts';
-import { runAll, SnapshotError } from './task.ts';
+import { attempt, runAll, SnapshotError } from './task.ts';
 import type { WritePath } from './write-path.ts';
+
+/** Step 4 frees the copies of about this many chunks at a time, which bounds its memory. */
+const CHUNKS_PER_RELEASE = 65_536;
+
+/** What step 4 has found to be equal to the origin. */
+interface Duplicates {
+  readonly slots: number[];
+  /** The chunks whose zeros have been restored. */
+  readonly zeroChunks: number[];
+}
 
 /** Performs the rollbacks of one store. The origin must be closed to all other writers. */
 export class Rollback {
   private readonly store: Store;
   private readonly origin: DeviceIo;
-  private readonly buffers: readonly IoBuffer[];
+  private readonly buffers: ChunkBuffers;
+  /** For the second operand of a comparison. */
+  private readonly otherBuffers: ChunkBuffers;
 
-  constructor(store: Store, path: WritePath, buffers: readonly IoBuffer[]) {
+  constructor(store: Store, path: WritePath, buffers: ChunkBuffers) {
     const device = new OriginDevice(store.options.lower.name, store, path);
     device.isOpen = true;
     this.store = store;
     this.origin = new DeviceIo(device, store.options.allocateBytes);
     this.buffers = buffers;
+    this.otherBuffers = new ChunkBuffers(store);
   }
 
-  /** Performs the four steps. A failure after the first one leaves the intent in the header. */
+  /** Performs the five steps. A failure after the first one leaves the intent in the header. */
   *run(snapshot: Checkpoint): Task {
     const { store } = this;
-    this.checkFeasible(snapshot);
+    const isEqual = yield* this.plan(snapshot);
     yield* this.recordIntent(snapshot);
-    const chunks = Math.ceil(snapshot.sectors / store.chunkSectors);
-    for (let chunk = 0; chunk < chunks;) {
-      if (store.isClosing) throw new SnapshotError({ code: 'closed' });
-      const batch: Task[] = [];
-      for (let buffer = this.buffers[0]; buffer !== undefined && chunk < chunks; chunk += 1) {
-        const slot = store.tables.exceptions.find(chunk, snapshot.era);
-        if (slot === NO_SLOT) continue;
-        batch.push(this.restoreChunk(snapshot, chunk, slot, buffer));
-        buffer = this.buffers[batch.length];
-      }
-      yield* runAll(store.options.lower.loop, batch);
-    }
+    yield* this.forEachPreserved(snapshot, (chunk, buffer) =>
+      this.restoreChunk(snapshot, chunk, buffer, isEqual[chunk] === 1),
+    );
     yield* this.origin.flush();
+    // The content is restored, so a failure to free space must not keep the origin closed.
+    yield* attempt(this.freeDuplicates(snapshot));
+    if (store.isClosing) throw new SnapshotError({ code: 'closed' });
     yield* store.lock.run(store.commit({ intent: null }));
   }
 
-  /** Fails unless every chunk can be restored without dropping a snapshot. */
-  private checkFeasible(snapshot: Checkpoint): void {
+  /**
+   * Fails unless every chunk can be restored without dropping a snapshot. Writing a chunk costs slots
+   * only if another snapshot reads it from the origin, so only such chunks are compared first. Returns
+   * an array with a 1 for each chunk that was found to have the right content already.
+   */
+  private *plan(snapshot: Checkpoint): Task<Uint8Array> {
     const { store } = this;
-    const { exceptions } = store.tables;
+    const { exceptions, layout } = store.tables;
+    const isEqual = new Uint8Array(layout.chunks);
     let copies = 0;
-    for (let chunk = 0; chunk * store.chunkSectors < snapshot.sectors; chunk += 1) {
+    const equalsOrigin = this.equalsOrigin.bind(this);
+    yield* this.forEachPreserved(snapshot, function* (chunk, buffer, other) {
       const slot = exceptions.find(chunk, snapshot.era);
-      if (slot === NO_SLOT) continue;
       if (exceptions.kinds[slot] === SLOT.UNREADABLE) {
         throw new SnapshotError({ code: 'unreadable', checkpoint: snapshot.name });
       }
-      if (store.needsCopy(chunk)) copies += 1;
-    }
+      const runs = store.readers.listRuns(chunk);
+      if (runs[0] === undefined) return;
+      const sectors = getChunkSectors(store, snapshot, chunk);
+      if (yield* equalsOrigin(chunk, slot, sectors, [buffer, other])) isEqual[chunk] = 1;
+      else {
+        const hasData = yield* attempt(store.readChunk(chunk, runs[0].sectors, buffer));
+        if (!hasData.ok || hasData.value) copies += runs.length;
+      }
+    });
     checkFreeSpace(store, copies * store.chunkSectors * SECTOR_SIZE);
+    return isEqual;
+  }
+
+  /**
+   * Visits the chunks from `first` to before `end` that the snapshot does not read from the origin.
+   * The visits of a batch run concurrently, each with two buffers of its own.
+   */
+  private *forEachPreserved(
+    snapshot: Checkpoint,
+    visit: (chunk: number, buffer: IoBuffer, other: IoBuffer) => Task,
+    first = 0,
+    end = Infinity,
+  ): Task {
+    const { store } = this;
+    const { exceptions, zeroMap } = store.tables;
+    const [buffers, others] = [this.buffers.list, this.otherBuffers.list];
+    const chunks = Math.min(end, Math.ceil(snapshot.sectors / store.chunkSectors));
+    for (let chunk = first; chunk < chunks;) {
+      if (store.isClosing) throw new SnapshotError({ code: 'closed' });
+      const batch: Task[] = [];
+      for (; chunk < chunks; chunk += 1) {
+        const buffer = buffers[batch.length];
+        const other = others[batch.length];
+        if (buffer === undefined || other === undefined) break;
+        const isPreserved =
+          exceptions.find(chunk, snapshot.era) !== NO_SLOT || zeroMap.getEra(chunk) >= snapshot.era;
+        if (isPreserved) batch.push(visit(chunk, buffer, other));
+      }
+      yield* runAll(store.options.lower.loop, batch);
+    }
+  }
+
+  /**
+   * Returns true if the first `sectors` of the chunk are known to equal those of `slot`, or to be
+   * zeros if `slot` is NO_SLOT.
+   */
+  private *equalsOrigin(
+    chunk: number,
+    slot: number,
+    sectors: number,
+    [buffer, other]: readonly [IoBuffer, IoBuffer],
+  ): Task<boolean> {
+    const { store } = this;
+    const hasData = yield* attempt(store.readChunk(chunk, sectors, buffer));
+    if (!hasData.ok) return false;
+    if (slot === NO_SLOT) return !hasData.value;
+    const read = yield* attempt(store.io.read(store.tables.getSlotSector(slot), sectors, other));
+    return read.ok && buffer.equals(other, sectors * SECTOR_SIZE);
   }
 
   private *recordIntent({ id }: Checkpoint): Task {
@@ -79,17 +147,101 @@ export class Rollback {
     );
   }
 
-  private *restoreChunk(snapshot: Checkpoint, chunk: number, slot: number, buffer: IoBuffer): Task {
-    const { io, tables, chunkSectors } = this.store;
+  private *restoreChunk(
+    snapshot: Checkpoint,
+    chunk: number,
+    buffer: IoBuffer,
+    isEqual: boolean,
+  ): Task {
+    if (isEqual) return;
+    const { io, tables, chunkSectors, zeroFlags } = this.store;
     const sector = chunk * chunkSectors;
-    const sectors = Math.min(chunkSectors, snapshot.sectors - sector);
-    if (tables.exceptions.kinds[slot] === SLOT.ZERO) {
-      yield* this.origin.zero(sector, sector + sectors, REQ_FLAG.NONE);
+    const sectors = getChunkSectors(this.store, snapshot, chunk);
+    const slot = tables.exceptions.find(chunk, snapshot.era);
+    if (slot === NO_SLOT) {
+      yield* this.origin.zero(sector, sector + sectors, zeroFlags);
       return;
     }
     yield* io.read(tables.getSlotSector(slot), sectors, buffer);
     yield* this.origin.write([{ sector, sectors }], [buffer], REQ_FLAG.NONE);
   }
+
+  /** Step 4. */
+  private *freeDuplicates(snapshot: Checkpoint): Task {
+    const { store } = this;
+    // After a crash, a chunk that a snapshot reads from the origin is taken to have its stored era.
+    yield* store.saveEraMap(false);
+    const chunks = Math.ceil(snapshot.sectors / store.chunkSectors);
+    for (let first = 0; first < chunks; first += CHUNKS_PER_RELEASE) {
+      const found: Duplicates = { slots: [], zeroChunks: [] };
+      yield* this.forEachPreserved(
+        snapshot,
+        (chunk, ...buffers) => this.findDuplicates(snapshot, chunk, buffers, found),
+        first,
+        first + CHUNKS_PER_RELEASE,
+      );
+      yield* store.lock.run(this.release(found));
+    }
+  }
+
+  /**
+   * Adds to `found` what is preserved of a restored chunk and equals the origin. Besides the restored
+   * copy, that can be a copy of the same content for another run of snapshots, which has the same
+   * write era.
+   */
+  private *findDuplicates(
+    snapshot: Checkpoint,
+    chunk: number,
+    buffers: readonly [IoBuffer, IoBuffer],
+    found: Duplicates,
+  ): Task {
+    const { store } = this;
+    const { exceptions } = store.tables;
+    const restored = exceptions.find(chunk, snapshot.era);
+    const zeroReader = store.readers.findZeroReader(chunk);
+    const candidates = restored === NO_SLOT ? [NO_SLOT] : listTwins(exceptions, restored);
+    for (const slot of candidates) {
+      const reader =
+        slot === NO_SLOT ? zeroReader : store.readers.findSnapshot(exceptions.get(slot).lastEra);
+      // Without its exception, a snapshot would read the zeros of a later snapshot.
+      if (reader === undefined || reader.era < (zeroReader?.era ?? 0)) continue;
+      // A later snapshot can have more of the chunk than was restored, if the origin has grown.
+      const sectors = getChunkSectors(store, reader, chunk);
+      const isRestored = slot === restored && sectors <= getChunkSectors(store, snapshot, chunk);
+      if (!isRestored && !(yield* this.equalsOrigin(chunk, slot, sectors, buffers))) continue;
+      if (slot === NO_SLOT) found.zeroChunks.push(chunk);
+      else found.slots.push(slot);
+    }
+  }
+
+  /** Makes the snapshots read the origin instead of the duplicates. Needs the store's lock. */
+  private *release({ slots, zeroChunks }: Duplicates): Task {
+    const { store } = this;
+    for (const chunk of zeroChunks) store.lowerZeroEra(chunk, 0);
+    for (const slot of slots) {
+      const { chunk, firstEra } = store.tables.exceptions.get(slot);
+      store.lowerZeroEra(chunk, firstEra - 1);
+    }
+    // The zero eras come first, because a snapshot that loses its exception must not read zeros.
+    yield* store.repair();
+    for (const slot of slots) store.freeException(slot);
+    yield* store.repair();
+  }
+}
+
+/** Returns the slots with data whose chunk and write era are those of `slot`, including `slot`. */
+function listTwins(exceptions: Exceptions, slot: number): number[] {
+  const { chunk, writeEra } = exceptions.get(slot);
+  const twins: number[] = [];
+  for (let at = exceptions.findOlder(chunk); at !== NO_SLOT; at = exceptions.findOlder(chunk, at)) {
+    if (exceptions.kinds[at] === SLOT.DATA && exceptions.writeEras[at] === writeEra) twins.push(at);
+  }
+  return twins;
+}
+
+/** Returns the number of sectors of the chunk that lie within the snapshot. */
+function getChunkSectors({ chunkSectors }: Store, snapshot: Checkpoint, chunk: number): number {
+  return Math.min(chunkSectors, snapshot.sectors - chunk * chunkSectors);
 }
 
 /** Fails with `no-space` unless the free slots can hold `neededBytes`. */

@@ -10,16 +10,18 @@
  * `lock` serializes header commits, batches of first writes, and changes of the era and the flags.
  */
 
+import { assert } from '../base/assert.ts';
 import type { AllocateBytes, Clock } from '../base/ports.ts';
 import type { Checkpoint, SnapshotDropCause, SnapshotEvent } from '../base/snapshots.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import type { BlockDevice } from '../block/device.ts';
+import { Extent, EXTENT_FLAG } from '../block/extent.ts';
 import { REQ_FLAG } from '../block/op.ts';
 import { convertToBookmarks, isSnapshot } from './checkpoints.ts';
-import { NO_SLOT } from './exceptions.ts';
 import { encodeHeader, type Header } from './header.ts';
 import { DURABLE, IoBuffer, type DeviceIo } from './io.ts';
 import { computeLayout, getHeaderSector } from './layout.ts';
+import { Readers } from './readers.ts';
 import { FLAGS_BLOCK, TABLE_BUFFER_BYTES, Tables } from './tables.ts';
 import { Mutex, type Task } from '../block/task.ts';
 import { SnapshotError } from './task.ts';
@@ -37,6 +39,13 @@ export interface SnapshotOptions {
   readonly clock: Clock;
   readonly allocateBytes: AllocateBytes;
   readonly randomU32: () => number;
+  /** Keeps the lower device allocated: zeroing leaves no hole, and freed slots are not discarded. */
+  readonly isPreallocated?: boolean;
+  /**
+   * Asks the owner to enlarge the lower device and to call `SnapshotLayer.grow`. The owner calls
+   * `done` later, whether or not the store has grown.
+   */
+  readonly requestSpace?: (done: () => void) => void;
   readonly onEvent: (event: SnapshotEvent) => void;
   /** Called after each change of the checkpoints, the intent or the size, once the layer is open. */
   readonly onChange?: () => void;
@@ -49,14 +58,16 @@ export class Store {
   readonly lock: Mutex;
   /** For metadata I/O under `lock`. It is large enough for a header too. */
   readonly buffer: IoBuffer;
-  readonly chunkSectors: number;
   header: Header;
   tables: Tables;
+  readers: Readers;
   era = 0;
   /** A checkpoint whose era has begun, but which is not in the header yet. */
   pending: Checkpoint | null = null;
   /** Maps the era of each snapshot, including a pending one, to its number of slots. Oldest first. */
   readonly slotCounts = new Map<number, number>();
+  /** The chunks whose table entries a batch is writing. */
+  readonly copying = new Set<number>();
   /** Every write since the start of this era was tracked. Infinity while no checkpoint exists. */
   trackedSinceEra = Infinity;
   /** True if the disk may hold a header other than `header`. */
@@ -67,9 +78,10 @@ export class Store {
   isBoundaryUncertain = false;
   isClosing = false;
   copiedChunks = 0;
+  /** Changes whenever a snapshot that had its own version of a chunk goes back to the origin. */
+  reversions = 0;
   onChange: (() => void) | undefined = undefined;
-  private newestSnapshotEra = 0;
-  private newestSnapshotChunks = 0;
+  private readonly extent = new Extent();
   /** For saving the era map, which does not hold `lock`. */
   private readonly eraBuffer: IoBuffer;
 
@@ -80,8 +92,22 @@ export class Store {
     this.eraBuffer = new IoBuffer(options.allocateBytes, TABLE_BUFFER_BYTES);
     this.lock = new Mutex(options.lower.loop);
     this.header = header;
-    this.chunkSectors = header.chunkSectors;
     this.tables = new Tables(computeLayout(header), header.owner, io);
+    this.readers = new Readers(this.tables);
+  }
+
+  get chunkSectors(): number {
+    return this.header.chunkSectors;
+  }
+
+  /** The size up to which the store grows automatically. */
+  get limitSectors(): number {
+    return this.header.limitSectors || this.header.originSectors;
+  }
+
+  /** The flags for zeroing a part of the origin. */
+  get zeroFlags(): number {
+    return this.options.isPreallocated === true ? REQ_FLAG.NOUNMAP : REQ_FLAG.NONE;
   }
 
   /** True if client writes must wait for `repair`. */
@@ -90,24 +116,64 @@ export class Store {
       this.isHeaderUncertain ||
       this.isBoundaryUncertain ||
       this.header.formerOriginSectors !== 0 ||
-      (this.newestSnapshotEra > 0 && this.tables.unsavedBlocks.size > 0)
+      (this.slotCounts.size > 0 && this.tables.unsavedBlocks.size > 0)
     );
   }
 
-  /** Returns true if the newest snapshot still reads this chunk from the origin. */
+  /** Returns true if any snapshot still reads this chunk from the origin, or would after a crash. */
   needsCopy(chunk: number): boolean {
-    return (
-      chunk < this.newestSnapshotChunks &&
-      this.tables.exceptions.find(chunk, this.newestSnapshotEra) === NO_SLOT
-    );
+    return this.readers.needsCopy(chunk) || (this.copying.size > 0 && this.copying.has(chunk));
   }
 
-  /** Makes new exceptions visible, and charges them to the newest snapshot. */
-  linkExceptions(slots: readonly number[]): void {
-    for (const slot of slots) this.tables.exceptions.link(slot);
-    const era = this.newestSnapshotEra;
-    if (era > 0) this.slotCounts.set(era, (this.slotCounts.get(era) ?? 0) + slots.length);
-    this.copiedChunks += slots.length;
+  /**
+   * Reads the first `sectors` of a chunk of the origin, and fills the rest of `buffer` with zeros.
+   * Returns false if the buffer then holds only zeros.
+   */
+  *readChunk(chunk: number, sectors: number, buffer: IoBuffer): Task<boolean> {
+    const { extent } = this;
+    const sector = chunk * this.chunkSectors;
+    extent.set(0, EXTENT_FLAG.DATA);
+    this.options.lower.getAllocation?.(sector, sectors, extent);
+    const isHole = extent.sectors === sectors && (extent.flags & EXTENT_FLAG.ZERO) !== 0;
+    if (!isHole) yield* this.io.read(sector, sectors, buffer);
+    buffer.bytes.fill(0, isHole ? 0 : sectors * SECTOR_SIZE);
+    return !isHole && !buffer.isZero();
+  }
+
+  /** Makes a new exception visible. */
+  linkException(slot: number): void {
+    this.tables.exceptions.link(slot);
+    this.charge(slot, 1);
+    this.copiedChunks += 1;
+  }
+
+  /** Frees an exception that equals the origin. No write is admitted until `repair` has saved that. */
+  freeException(slot: number): void {
+    const { tables } = this;
+    this.onReverted(tables.exceptions.get(slot).chunk, tables.getExceptionBlock(slot));
+    this.charge(slot, -1);
+    tables.exceptions.unlink(slot);
+  }
+
+  /** Lowers a chunk's zero era to at most `era`. No write is admitted until `repair` has saved that. */
+  lowerZeroEra(chunk: number, era: number): void {
+    const { tables } = this;
+    if (tables.zeroMap.getEra(chunk) <= era) return;
+    this.onReverted(chunk, tables.getZeroBlock(chunk));
+    tables.zeroMap.set(chunk, era, false);
+  }
+
+  private onReverted(chunk: number, block: number): void {
+    this.readers.invalidate(chunk);
+    this.tables.unsavedBlocks.add(block);
+    this.reversions += 1;
+  }
+
+  /** Adds `count` to the slots of the newest snapshot that reads `slot`. */
+  private charge(slot: number, count: number): void {
+    const reader = this.readers.findSnapshot(this.tables.exceptions.get(slot).lastEra);
+    assert(reader !== undefined, 'an exception has no snapshot');
+    this.slotCounts.set(reader.era, (this.slotCounts.get(reader.era) ?? 0) + count);
   }
 
   /** Indexes freshly loaded or moved exceptions for the snapshots in the header. */
@@ -115,6 +181,8 @@ export class Store {
     const eras = this.header.checkpoints.filter(isSnapshot).map(({ era }) => era);
     const counts = new Int32Array(eras.length);
     this.tables.exceptions.buildIndex(eras, counts);
+    this.tables.zeroMap.forgetBefore(eras[0] ?? Infinity);
+    this.readers = new Readers(this.tables);
     eras.forEach((era, index) => this.slotCounts.set(era, counts[index] ?? 0));
     this.applyCheckpoints();
   }
@@ -165,7 +233,7 @@ export class Store {
       yield* this.io.zero(
         formerOriginSectors,
         getHeaderSector(formerOriginSectors, 2),
-        REQ_FLAG.FUA,
+        REQ_FLAG.FUA | this.zeroFlags,
       );
       yield* this.commit({ formerOriginSectors: 0 });
     } else if (this.isHeaderUncertain || this.isBoundaryUncertain) {
@@ -242,9 +310,9 @@ export class Store {
       }
     });
     for (const era of kept) if (!slotCounts.has(era)) slotCounts.set(era, 0);
-    const newest = snapshots.at(-1);
-    this.newestSnapshotEra = newest?.era ?? 0;
-    this.newestSnapshotChunks = Math.ceil((newest?.sectors ?? 0) / this.chunkSectors);
+    const oldestEra = snapshots[0]?.era ?? Infinity;
+    if (oldestEra > (before[0] ?? Infinity)) this.tables.zeroMap.forgetBefore(oldestEra);
+    this.readers.setSnapshots(snapshots);
     const oldest = checkpoints[0];
     this.trackedSinceEra = oldest ? Math.min(this.trackedSinceEra, oldest.era) : Infinity;
   }

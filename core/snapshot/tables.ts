@@ -1,7 +1,7 @@
 /*
- * Reads and writes the tables at the end of a snapshot store: the extent flags, the era map and the
- * exception table (format.md). Memory holds the complete tables, so a block is always written from
- * memory and never read first.
+ * Reads and writes the tables at the end of a snapshot store: the extent flags, the era map, the
+ * exception table and the zero map (format.md). Memory holds the complete tables, so a block is
+ * always written from memory and never read first.
  *
  * Each sector has its own checksum, because a power cut can tear a block between sectors. Every
  * mixture of old and new sectors is a valid table.
@@ -24,6 +24,7 @@ import {
 } from './layout.ts';
 import type { Task } from '../block/task.ts';
 import { attempt } from './task.ts';
+import { ZERO_PAGE_CHUNKS, ZeroMap } from './zero-map.ts';
 
 /** The number of blocks in one request, which may need a dm-io region for each. */
 const BLOCKS_PER_REQUEST = 64;
@@ -35,6 +36,7 @@ const OFFSET = { OWNER: PAYLOAD_BYTES, INDEX: 500, RESERVED: 504, CHECKSUM: 508 
 /** What `Tables.load` could not use. */
 export interface TableDamage {
   hasBadFlags: boolean;
+  /** True if a sector of the exception table or of the zero map is bad. */
   hasBadExceptions: boolean;
   /** The first chunk of each bad sector of the era map. */
   readonly badEraChunks: number[];
@@ -45,7 +47,8 @@ export class Tables {
   readonly layout: Layout;
   readonly eraMap: EraMap;
   readonly exceptions: Exceptions;
-  /** The blocks of the exception table that are damaged on disk, or that are missing an entry there. */
+  readonly zeroMap: ZeroMap;
+  /** The blocks of the exception table and the zero map that are damaged or outdated on disk. */
   readonly unsavedBlocks = new Set<number>();
   private readonly owner: number;
   private readonly io: DeviceIo;
@@ -56,6 +59,7 @@ export class Tables {
     this.io = io;
     this.eraMap = new EraMap(layout.chunks);
     this.exceptions = new Exceptions(layout.slots);
+    this.zeroMap = new ZeroMap(layout.chunks);
   }
 
   getSlotSector(slot: number): number {
@@ -65,6 +69,10 @@ export class Tables {
   getExceptionBlock(slot: number): number {
     const entriesPerBlock = EXCEPTIONS_PER_SECTOR * BLOCK_SECTORS;
     return this.layout.firstExceptionBlock + Math.floor(slot / entriesPerBlock);
+  }
+
+  getZeroBlock(chunk: number): number {
+    return this.layout.firstZeroBlock + Math.floor(chunk / ZERO_PAGE_CHUNKS);
   }
 
   /** Returns the blocks that hold the eras of the given extents. */
@@ -159,17 +167,29 @@ export class Tables {
     return (index - this.layout.firstExceptionBlock * BLOCK_SECTORS) * EXCEPTIONS_PER_SECTOR;
   }
 
+  /** Returns the first chunk in sector `index` of the zero map, or a negative number before that. */
+  private getFirstZeroChunk(index: number): number {
+    return (index - this.layout.firstZeroBlock * BLOCK_SECTORS) * ERAS_PER_SECTOR;
+  }
+
   /** Fills in the payload of sector `index`, which must be zeroed. */
   private encodePayload(index: number, view: DataView, offset: number): void {
     const firstSlot = this.getFirstSlot(index);
-    if (firstSlot >= 0) {
-      const { chunks, copyEras, writeEras, kinds } = this.exceptions;
+    const firstZero = this.getFirstZeroChunk(index);
+    if (firstZero >= 0) {
+      const count = Math.min(ERAS_PER_SECTOR, this.layout.chunks - firstZero);
+      for (let i = 0; i < count; i += 1) {
+        view.setInt32(offset + i * 4, this.zeroMap.getEntry(firstZero + i), true);
+      }
+    } else if (firstSlot >= 0) {
+      const { chunks, firstEras, lastEras, writeEras, kinds } = this.exceptions;
       const end = Math.min(firstSlot + EXCEPTIONS_PER_SECTOR, kinds.length);
       for (let slot = firstSlot, at = offset; slot < end; slot += 1, at += EXCEPTION_BYTES) {
         view.setUint32(at, chunks[slot] ?? 0, true);
-        view.setUint32(at + 4, copyEras[slot] ?? 0, true);
-        view.setUint32(at + 8, writeEras[slot] ?? 0, true);
-        view.setUint32(at + 12, kinds[slot] ?? 0, true);
+        view.setUint32(at + 4, firstEras[slot] ?? 0, true);
+        view.setUint32(at + 8, lastEras[slot] ?? 0, true);
+        view.setUint32(at + 12, writeEras[slot] ?? 0, true);
+        view.setUint32(at + 16, kinds[slot] ?? 0, true);
       }
     } else if (index >= BLOCK_SECTORS) {
       const { eras } = this.eraMap;
@@ -187,6 +207,14 @@ export class Tables {
   /** Loads the payload of sector `index`. Returns false at the first invalid value. */
   private decodePayload(index: number, view: DataView, offset: number): boolean {
     const firstSlot = this.getFirstSlot(index);
+    const firstZero = this.getFirstZeroChunk(index);
+    if (firstZero >= 0) {
+      const count = Math.min(ERAS_PER_SECTOR, this.layout.chunks - firstZero);
+      for (let i = 0; i < count; i += 1) {
+        this.zeroMap.setEntry(firstZero + i, view.getInt32(offset + i * 4, true));
+      }
+      return true;
+    }
     if (firstSlot >= 0) return this.decodeExceptions(firstSlot, view, offset);
     const { eraMap } = this;
     if (index >= BLOCK_SECTORS) {
@@ -211,13 +239,17 @@ export class Tables {
     const end = Math.min(firstSlot + EXCEPTIONS_PER_SECTOR, this.layout.slots);
     for (let slot = firstSlot, at = offset; slot < end; slot += 1, at += EXCEPTION_BYTES) {
       const chunk = view.getUint32(at, true);
-      const copyEra = view.getUint32(at + 4, true);
-      const writeEra = view.getUint32(at + 8, true);
-      const kind = view.getUint32(at + 12, true);
-      const isInRange = kind <= SLOT.UNREADABLE && chunk < this.layout.chunks && copyEra <= MAX_ERA;
-      if (!isInRange || writeEra > copyEra || (kind === SLOT.FREE) !== (copyEra === 0))
-        return false;
-      this.exceptions.set(slot, kind, chunk, copyEra, writeEra);
+      const firstEra = view.getUint32(at + 4, true);
+      const lastEra = view.getUint32(at + 8, true);
+      const writeEra = view.getUint32(at + 12, true);
+      const kind = view.getUint32(at + 16, true);
+      const isValid =
+        kind <= SLOT.UNREADABLE &&
+        chunk < this.layout.chunks &&
+        Math.max(lastEra, writeEra) <= MAX_ERA &&
+        (kind === SLOT.FREE ? lastEra === 0 : firstEra >= 1 && firstEra <= lastEra);
+      if (!isValid) return false;
+      this.exceptions.set(slot, { kind, chunk, firstEra, lastEra, writeEra });
     }
     return true;
   }
@@ -225,10 +257,11 @@ export class Tables {
   /** Notes a bad sector, unless it is only padding. */
   private recordDamage(index: number, damage: TableDamage): void {
     const firstSlot = this.getFirstSlot(index);
-    if (firstSlot >= this.layout.slots) return;
+    const firstZero = this.getFirstZeroChunk(index);
+    if (firstZero >= 0 ? firstZero >= this.layout.chunks : firstSlot >= this.layout.slots) return;
     if (firstSlot >= 0) {
       damage.hasBadExceptions = true;
-      this.unsavedBlocks.add(this.getExceptionBlock(firstSlot));
+      this.unsavedBlocks.add(Math.floor(index / BLOCK_SECTORS));
     } else if (index === 0) {
       damage.hasBadFlags = true;
     } else if (index >= BLOCK_SECTORS && this.getFirstChunk(index) < this.layout.chunks) {

@@ -1,10 +1,11 @@
 /*
  * Reading the past: the content of a snapshot, and the chunks that differ between two checkpoints.
  *
- * A snapshot reads each chunk from the chunk's earliest exception since the snapshot, or from the
- * origin if there is none. A reader takes no lock, so it cannot delay a client of the origin.
- * Instead it repeats the lookup after the read. If a chunk has moved meanwhile, the data may already
- * have been overwritten, and the reader tries again at the new place.
+ * A snapshot reads each chunk from its exception, or else from the zero map, or else from the origin.
+ * A reader takes no lock, so it cannot delay a client of the origin. Instead it repeats the lookup
+ * after the read. If a chunk has moved meanwhile, the data may already have been overwritten, and the
+ * reader tries again at the new place. It also tries again after a rollback, which can move a chunk
+ * back to where it was.
  */
 
 import { ERRNO } from '../base/errno.ts';
@@ -27,6 +28,16 @@ const MAX_CHUNKS_PER_QUERY = 8192;
 // The places of a chunk that are not sectors of the lower device.
 const ZEROS = -1;
 const UNREADABLE = -2;
+// The versions of a chunk that are not slots.
+const IN_ORIGIN = -1;
+const IN_ZERO_MAP = -2;
+
+/** Returns the slot that a snapshot reads for the chunk, or IN_ZERO_MAP or IN_ORIGIN. */
+function findVersion({ tables }: Store, chunk: number, { era }: Checkpoint): number {
+  const slot = tables.exceptions.find(chunk, era);
+  if (slot !== NO_SLOT) return slot;
+  return era <= tables.zeroMap.getEra(chunk) ? IN_ZERO_MAP : IN_ORIGIN;
+}
 
 /** A snapshot as a read-only block device. Reads fail with EIO once the snapshot is gone. */
 export class SnapshotView implements BlockDevice {
@@ -39,7 +50,7 @@ export class SnapshotView implements BlockDevice {
   readonly client: DmIoClient;
   /** The submitters bound the number of their bios, and thereby this pool. */
   readonly reads: Pool<ViewRead>;
-  private readonly store: Store;
+  readonly store: Store;
 
   constructor(store: Store, checkpoint: Checkpoint) {
     this.store = store;
@@ -87,11 +98,12 @@ export class SnapshotView implements BlockDevice {
   private locate(sector: number): number {
     const { tables, chunkSectors, slotCounts } = this.store;
     if (!slotCounts.has(this.checkpoint.era)) return UNREADABLE;
-    const slot = tables.exceptions.find(Math.floor(sector / chunkSectors), this.checkpoint.era);
-    if (slot === NO_SLOT) return sector;
-    const kind = tables.exceptions.kinds[slot];
-    if (kind === SLOT.DATA) return tables.getSlotSector(slot) + (sector % chunkSectors);
-    return kind === SLOT.ZERO ? ZEROS : UNREADABLE;
+    const chunk = Math.floor(sector / chunkSectors);
+    const slot = findVersion(this.store, chunk, this.checkpoint);
+    if (slot === IN_ORIGIN) return sector;
+    if (slot === IN_ZERO_MAP) return ZEROS;
+    if (tables.exceptions.kinds[slot] !== SLOT.DATA) return UNREADABLE;
+    return tables.getSlotSector(slot) + (sector % chunkSectors);
   }
 }
 
@@ -102,6 +114,8 @@ class ViewRead implements DmIoOwner, Completion {
   private readonly run = new Extent();
   private bio: Bio | null = null;
   private doneSectors = 0;
+  /** The value of `Store.reversions` when the run was located. */
+  private reversions = 0;
 
   constructor(view: SnapshotView) {
     this.view = view;
@@ -129,7 +143,8 @@ class ViewRead implements DmIoOwner, Completion {
       this.complete();
       return;
     }
-    if (place === region.sector) this.doneSectors += this.run.sectors;
+    const isCurrent = place === region.sector && this.reversions === this.view.store.reversions;
+    if (isCurrent) this.doneSectors += this.run.sectors;
     this.readNextRun();
   }
 
@@ -151,6 +166,7 @@ class ViewRead implements DmIoOwner, Completion {
         run,
       );
       if (place >= 0) {
+        this.reversions = view.store.reversions;
         request.clearRegions();
         request.addRegion(view.lower, place, run.sectors, this.doneSectors);
         view.client.submit(request);
@@ -200,18 +216,23 @@ export function findChanges(
     from.sectors,
     (chunk + MAX_CHUNKS_PER_QUERY) * chunkSectors,
   );
-  const isChanged = getWriteEra(store, chunk, to) >= from.era;
+  const isChanged = hasChanged(store, chunk, from, to);
   do chunk += 1;
-  while (chunk * chunkSectors < end && getWriteEra(store, chunk, to) >= from.era === isChanged);
+  while (chunk * chunkSectors < end && hasChanged(store, chunk, from, to) === isChanged);
   extent.set(Math.min(end, chunk * chunkSectors) - sector, isChanged ? 1 : 0);
 }
 
 /**
- * Returns the era in which the chunk's content at `checkpoint` was written. For a bookmark, that
- * content may be gone, and the result then belongs to a later version of the chunk.
+ * Returns true if the chunk's content at `to` may have been written since `from`. If the era of that
+ * write is no longer known, a later version of the chunk stands in, which can only add changes.
  */
-function getWriteEra(store: Store, chunk: number, checkpoint: Checkpoint | null): number {
-  const { exceptions, eraMap } = store.tables;
-  const slot = checkpoint === null ? NO_SLOT : exceptions.find(chunk, checkpoint.era);
-  return slot === NO_SLOT ? eraMap.eras[chunk]! : exceptions.writeEras[slot]!;
+function hasChanged(store: Store, chunk: number, from: Checkpoint, to: Checkpoint | null): boolean {
+  const { exceptions, eraMap, zeroMap } = store.tables;
+  if (eraMap.eras[chunk]! < from.era) return false;
+  if (to === null) return true;
+  if (to.era <= zeroMap.getEra(chunk) && zeroMap.isUnchanged(chunk)) return false;
+  const slot = exceptions.findNext(chunk, to.era);
+  if (slot !== NO_SLOT && exceptions.writeEras[slot]! < from.era) return false;
+  const areSnapshots = store.slotCounts.has(from.era) && store.slotCounts.has(to.era);
+  return !areSnapshots || findVersion(store, chunk, from) !== findVersion(store, chunk, to);
 }

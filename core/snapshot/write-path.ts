@@ -2,7 +2,7 @@
  * The path of every WRITE, WRITE_ZEROES and DISCARD to the origin.
  *
  * A write is admitted to the lower device as soon as no snapshot needs the old content of its
- * chunks and the era map can record it without I/O. That test is a hash lookup and two array reads
+ * chunks and the era map can record it without I/O. That test is three array reads
  * per chunk, and allocates nothing. Any other write waits for a batch (first-writes.ts).
  *
  * A DISCARD never causes a copy, because `fstrim` would otherwise fill the store. It skips the
@@ -63,16 +63,21 @@ export class WritePath {
 
   /** Starts a valid, nonempty write. */
   submit(bio: Bio): void {
-    const { chunkSectors, era } = this.store;
     const write = this.writes.get()!;
     write.parent = bio;
-    write.firstChunk = Math.floor(bio.sector / chunkSectors);
-    write.lastChunk = Math.floor((bio.sector + bio.sectors - 1) / chunkSectors);
-    write.nextChunk = write.firstChunk;
-    write.checkedEra = era;
+    this.locateChunks(write);
     if (this.tryAdmit(write)) return;
     this.waiting.push(write);
     this.onWaiting();
+  }
+
+  /** Adapts the waiting writes to a new chunk size. No write may be in flight. */
+  onChunkSizeChanged(): void {
+    for (let left = this.waiting.length; left > 0; left -= 1) {
+      const write = this.waiting.shift()!;
+      this.locateChunks(write);
+      this.waiting.push(write);
+    }
   }
 
   /** Admits every waiting write that has become ready. */
@@ -124,6 +129,15 @@ export class WritePath {
     this.release(write, write.error);
     if (this.drained !== null) this.checkDrained();
     parent.complete();
+  }
+
+  private locateChunks(write: OriginWrite): void {
+    const { chunkSectors, era } = this.store;
+    const bio = write.parent!;
+    write.firstChunk = Math.floor(bio.sector / chunkSectors);
+    write.lastChunk = Math.floor((bio.sector + bio.sectors - 1) / chunkSectors);
+    write.nextChunk = write.firstChunk;
+    write.checkedEra = era;
   }
 
   /** Records the write in the era map and sends it on. Returns false if it has to wait instead. */

@@ -143,6 +143,7 @@ export function buildDevice(request: BuildRequest, environment: TargetEnvironmen
   const top = new TopDevice(mapped, chooseStoreStart(request.plan), {
     ...environment,
     getOriginSectors: () => built.mirror?.originSectors ?? 0,
+    isPreallocated: request.options.preallocate === true,
     onEvent: request.onSnapshotEvent,
     onChange: request.onExportChange,
   });

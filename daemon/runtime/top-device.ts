@@ -31,6 +31,8 @@ import type { Done } from '../../core/snapshot/task.ts';
 export interface TopDeviceOptions extends Pick<TargetEnvironment, 'clock' | 'allocate'> {
   /** Returns the size of the origin according to the superblock, or 0 if there is no store. */
   readonly getOriginSectors: () => number;
+  /** The device option `preallocate`. */
+  readonly isPreallocated: boolean;
   readonly onEvent: (event: SnapshotEventData) => void;
   /** Called when the size or the checkpoints have changed. */
   readonly onChange: () => void;
@@ -233,6 +235,7 @@ export class TopDevice implements BlockDevice {
       originSectors: this.sectors,
       clock,
       allocateBytes: allocate,
+      isPreallocated: this.options.isPreallocated,
       randomU32: () => randomInt(2 ** 32),
       onEvent: (event) => this.report({ ...event, leg: null }),
       onChange,

@@ -30,7 +30,7 @@ function* writeFullStore(options: SnapshotOptions): Task {
   for (let slot = 0; slot < used; slot += 1) {
     const era = 1 + Math.floor((slot * SNAPSHOTS) / used);
     const chunk = (slot * 7919) % layout.chunks;
-    exceptions.set(slot, SLOT.DATA, chunk, era, 0);
+    exceptions.set(slot, { kind: SLOT.DATA, chunk, firstEra: era, lastEra: era, writeEra: 0 });
     eraMap.eras[chunk] = era;
   }
   yield* store.tables.write(new Array(layout.tableBlocks).keys(), store.buffer);

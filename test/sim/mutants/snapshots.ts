@@ -5,12 +5,14 @@ import type { Extent } from '../../../core/block/extent.ts';
 import { REQ_FLAG, type ReqOp } from '../../../core/block/op.ts';
 import { MirrorRead } from '../../../core/mirror/io/read.ts';
 import { EraMap } from '../../../core/snapshot/era-map.ts';
+import { Exceptions } from '../../../core/snapshot/exceptions.ts';
 import { FirstWrites } from '../../../core/snapshot/first-writes.ts';
 import { Growth } from '../../../core/snapshot/grow.ts';
-import { DeviceIo, type IoBuffer, type Range } from '../../../core/snapshot/io.ts';
+import { DeviceIo, IoBuffer, type Range } from '../../../core/snapshot/io.ts';
 import { SnapshotLayer } from '../../../core/snapshot/layer.ts';
 import { getHeaderSector } from '../../../core/snapshot/layout.ts';
 import { StoreLoader } from '../../../core/snapshot/load.ts';
+import { Readers } from '../../../core/snapshot/readers.ts';
 import { Rollback } from '../../../core/snapshot/rollback.ts';
 import { Store } from '../../../core/snapshot/store.ts';
 import { FLAGS_BLOCK, Tables } from '../../../core/snapshot/tables.ts';
@@ -90,33 +92,33 @@ const ORDERING_MUTANTS: readonly Mutant[] = [
   mutant('write an exception before its slot is durable', 4, () =>
     omitFua(watchTask(FirstWrites.prototype, 'writeSlots')),
   ),
-  mutant('admit a write before its exception is durable', 4, () =>
+  mutant('admit a write before its exception is durable', 17, () =>
     omitFuaOfBlocks((block) => block !== FLAGS_BLOCK),
   ),
-  mutant('admit a write before its extent flag is durable', 6, () =>
+  mutant('admit a write before its extent flag is durable', 4, () =>
     omitFuaOfBlocks((block) => block === FLAGS_BLOCK),
   ),
-  mutant('add a snapshot to the header without a flush', 4, () =>
+  mutant('add a snapshot to the header without a flush', 17, () =>
     omitFlush(SnapshotLayer.prototype, 'createCheckpoint'),
   ),
-  mutant('start without a flush', 340, () => omitFlush(StoreLoader.prototype, 'open')),
+  mutant('start without a flush', 54, () => omitFlush(StoreLoader.prototype, 'open')),
   mutant('reuse the slots of a dropped snapshot before the header is durable', 24, () =>
     omitFua(watchTask(Store.prototype, 'dropSnapshots')),
   ),
-  mutant('take the current era from the header alone', 6, () =>
+  mutant('take the current era from the header alone', 8, () =>
     patchMethod<StoreLoader, [Store]>(
       StoreLoader.prototype,
       'findCurrentEra',
       (_, _call, [{ header }]) => header.checkpoints.at(-1)?.era ?? 0,
     ),
   ),
-  mutant('roll back without recording the intent', 4, () =>
+  mutant('roll back without recording the intent', 24, () =>
     patchMethod(Rollback.prototype, 'recordIntent', skip),
   ),
-  mutant('clear the intent of a rollback without a flush', 4, () =>
+  mutant('clear the intent of a rollback without a flush', 24, () =>
     omitFlush(Rollback.prototype, 'run'),
   ),
-  mutant('bypass the write path in a rollback', 48, () =>
+  mutant('bypass the write path in a rollback', 24, () =>
     patchMethod<{ origin: DeviceIo; store: Store }>(Rollback.prototype, 'run', (self, call) => {
       self.origin = self.store.io;
       return call();
@@ -156,13 +158,13 @@ const ERA_MAP_MUTANTS: readonly Mutant[] = [
 
 /** The rules for concurrent requests, I/O errors, damage, growth and transfers. */
 const OTHER_MUTANTS: readonly Mutant[] = [
-  mutant('change the era while writes are in flight', 24, () => {
+  mutant('change the era while writes are in flight', 21, () => {
     const isCreating = watchTask(SnapshotLayer.prototype, 'beginEra');
     patchMethod(SnapshotLayer.prototype, 'drainWrites', (_, call) =>
       isCreating() ? skip() : call(),
     );
   }),
-  mutant('read a snapshot without repeating the lookup', 17, () =>
+  mutant('read a snapshot without repeating the lookup', 55, () =>
     patchMethod<SnapshotView>(SnapshotView.prototype, 'submit', (view, call) => {
       // Answer the lookup that follows each read of the origin with the result of the one before.
       const locateRun = view.locateRun.bind(view);
@@ -182,10 +184,10 @@ const OTHER_MUTANTS: readonly Mutant[] = [
   mutant('discard a chunk that a snapshot still needs', 4, () =>
     patchMethod(WritePath.prototype, 'mayDiscard', () => true),
   ),
-  mutant('admit writes after a write to the store has failed', 60, () =>
+  mutant('admit writes after a write to the store has failed', 109, () =>
     patchMethod(Store.prototype, 'needsRepair', () => false),
   ),
-  mutant('update only one copy of the header', 74, () => {
+  mutant('update only one copy of the header', 78, () => {
     const isDropping = watchTask(Store.prototype, 'dropSnapshots');
     let skipped = -1;
     patchMethod<Store>(Store.prototype, 'writeHeader', (store, call) => {
@@ -196,19 +198,52 @@ const OTHER_MUTANTS: readonly Mutant[] = [
       isDropping() && ranges[0]?.sector === skipped ? skip() : call(),
     );
   }),
-  mutant('grow without copying the slots that changed during the first pass', 24, () => {
+  mutant('grow without copying the slots that changed during the first pass', 4, () => {
     const isSwitching = watchTask(Growth.prototype, 'switchTables');
     patchMethod(Growth.prototype, 'copySlots', (_, call) => (isSwitching() ? skip() : call()));
   }),
-  mutant('grow without durable tables', 726, () =>
+  mutant('grow without durable tables', 8, () =>
     omitFua(watchTask(Growth.prototype, 'switchTables')),
   ),
-  mutant('leave the old headers in the grown origin', 24, () => {
+  mutant('leave the old headers in the grown origin', 4, () => {
     const isRepairing = watchTask(Store.prototype, 'repairHeader');
     patchMethod(DeviceIo.prototype, 'zero', (_, call) => (isRepairing() ? skip() : call()));
   }),
-  mutant('save the progress of a transfer without a flush', 8, () =>
+  mutant('save the progress of a transfer without a flush', 26, () =>
     omitFlush(SnapshotLayer.prototype, 'recordProgress'),
+  ),
+];
+
+/** The rule that a slot is used only while it is needed, and the rules that make freeing it safe. */
+const SPACE_MUTANTS: readonly Mutant[] = [
+  mutant('copy a chunk of zeros to a slot', 4, () =>
+    patchMethod(IoBuffer.prototype, 'isZero', () => false),
+  ),
+  mutant('keep the slots of a snapshot after a rollback', 21, () =>
+    patchMethod(Rollback.prototype, 'freeDuplicates', skip),
+  ),
+  mutant('pass all slots of a removed snapshot on to its predecessor', 60, () =>
+    patchMethod<Exceptions, [number, number, number]>(
+      Exceptions.prototype,
+      'release',
+      (_, call, [previousEra, era, nextEra]) => call(previousEra > 0 ? era : 0, era, nextEra),
+    ),
+  ),
+  mutant('preserve a chunk only for the newest snapshot after a rollback', 17, () =>
+    patchMethod(Readers.prototype, 'invalidate', () => undefined),
+  ),
+  mutant('free the slots of a rollback only in memory', 17, () =>
+    patchMethod<Store, [number, number]>(Store.prototype, 'onReverted', (store, call, args) => {
+      call();
+      store.tables.unsavedBlocks.delete(args[1]);
+    }),
+  ),
+  mutant('free the slots of a rollback without saving the era map', 24, () => {
+    const isFreeing = watchTask(Rollback.prototype, 'freeDuplicates');
+    patchMethod(Store.prototype, 'saveEraMap', (_, call) => (isFreeing() ? skip() : call()));
+  }),
+  mutant('free an exception that hides a zero era', 101, () =>
+    patchMethod(Store.prototype, 'lowerZeroEra', () => undefined),
   ),
 ];
 
@@ -257,5 +292,6 @@ export const SNAPSHOT_MUTANTS = [
   ...ORDERING_MUTANTS,
   ...ERA_MAP_MUTANTS,
   ...OTHER_MUTANTS,
+  ...SPACE_MUTANTS,
   ...CORRUPTION_MUTANTS,
 ];

@@ -8,6 +8,7 @@
  * - `changes`: Every changed-block map contains all changes.
  * - `origin`, `rollback`: The origin loses no write, and a partial rollback is never visible.
  * - `checkpoints`, `transfer`: Acknowledged operations survive a crash.
+ * - `space` (space.ts): A slot is used only for data that a snapshot needs and the origin lacks.
  * - `errors`: Clients get no errors unless the whole lower device fails.
  */
 
@@ -25,6 +26,7 @@ import { SimFailure } from '../harness/failure.ts';
 import { toSimFailure, type SimResult } from '../harness/scenario.ts';
 import type { Trace } from '../harness/simulation.ts';
 import { SnapshotModel, type CheckpointModel } from './model.ts';
+import { SpaceChecker } from './space.ts';
 import { MAX_LOWER_SECTORS, SimStack, type LowerDevice } from './stack.ts';
 import { getOpenDevice, SPOT_SECTORS, Workload } from './workload.ts';
 
@@ -53,6 +55,8 @@ class SnapshotScenario {
   private readonly workload: Workload;
   private readonly chunkSectors: number;
   private readonly bookmarkPercent: number;
+  /** True if the layer may ask for more space. */
+  private readonly isGrowable: boolean;
   /** The boundary as the mirror's superblock would record it. */
   private originSectors: number;
   private lower: LowerDevice;
@@ -73,6 +77,7 @@ class SnapshotScenario {
     this.workload = new Workload(this.model, prng, (line) => this.log(line));
     this.chunkSectors = prng.pick([8, 8, 16]);
     this.bookmarkPercent = prng.pick([0, 20, 90]);
+    this.isGrowable = prng.ratio(1, 4);
     this.originSectors = 3000 + unit * prng.below(16);
     const spots = [0, 984, 1008, 1976, 2984, 2504, 96].slice(0, prng.pick([2, 5, 7]));
     this.workload.spots.push(...spots);
@@ -102,6 +107,10 @@ class SnapshotScenario {
   private get layer(): SnapshotLayer {
     if (this.opened === null) throw new Error('simulator: the snapshot layer is not open');
     return this.opened;
+  }
+
+  private get space(): SpaceChecker {
+    return new SpaceChecker(this.layer, this.model, this.workload.spots);
   }
 
   private get isIdle(): boolean {
@@ -236,6 +245,7 @@ class SnapshotScenario {
     checkpoint.required = null;
     const done = this.expect<undefined>(`remove ${name}`, ({ ok }) => {
       checkpoint.isRemovalAcknowledged ||= ok;
+      this.space.checkSlots();
     });
     this.layer.remove(id, { keepBookmark: this.prng.ratio(3, 4) }, done as Done<void>);
   }
@@ -248,22 +258,30 @@ class SnapshotScenario {
     this.savedProgress = null;
     model.beginRollback(snapshot);
     const done: Done<void> = this.expect(`roll back to ${snapshot.name}`, (result) => {
-      if (result.ok) model.finishRollback();
-      else if (!['io-error', 'closed'].includes(result.failure.code)) model.rolledBack = null;
+      if (result.ok) {
+        model.finishRollback();
+        this.space.checkRestored(snapshot);
+      } else if (!['io-error', 'closed'].includes(result.failure.code)) {
+        model.rolledBack = null;
+        if (result.failure.code === 'no-space') this.space.checkRefused(snapshot);
+      }
     });
     layer.rollback(snapshot.id, done);
   }
 
   /** Grows the lower device, and then the store and possibly the origin. */
-  private grow(): void {
+  private grow(isOnlyStore = false, done = (): void => undefined): void {
     const { prng, layer, lower, workload } = this;
     const former = layer.sectors;
-    const originSectors = prng.ratio(1, 3)
-      ? former
-      : roundUp(former, 8) + prng.pick([768, 840, 1600]);
+    const originSectors =
+      isOnlyStore || prng.ratio(1, 3) ? former : roundUp(former, 8) + prng.pick([768, 840, 1600]);
     const storeSectors = layer.getStatus().storeSectors + 8 * prng.below(20);
-    const plan = layer.planGrowth(originSectors, storeSectors);
-    if (!plan.ok || plan.value > MAX_LOWER_SECTORS) return;
+    const chunkBytes = layer.checkpoints.some(isSnapshot) ? undefined : prng.pick([4096, 8192]);
+    const plan = layer.planGrowth(originSectors, storeSectors, chunkBytes);
+    if (!plan.ok || plan.value > MAX_LOWER_SECTORS) {
+      done();
+      return;
+    }
     lower.sectors = plan.value;
     // The old headers and the first old slots must read as zeros afterward.
     for (const spot of [getHeaderSector(former, 0), getHeaderSector(former, 2)]) {
@@ -277,11 +295,16 @@ class SnapshotScenario {
         this.stack.clock.schedule(prng.below(200), () => committed(0));
       });
     };
-    const request = { originSectors, commitBoundary, preallocate: prng.ratio(1, 8) };
-    layer.grow(
-      request,
-      this.expect(`grow to ${originSectors}`, () => undefined),
-    );
+    const request = { originSectors, chunkBytes, commitBoundary, preallocate: prng.ratio(1, 8) };
+    layer.grow(request, this.expect(`grow to ${originSectors}`, done));
+  }
+
+  /** Answers the layer's request for space after a while. The store grows if the operator is idle. */
+  private provideSpace(done: () => void): void {
+    this.stack.clock.schedule(this.prng.below(5000), () => {
+      if (this.opened !== null && this.operation === null && !this.isPaused) this.grow(true, done);
+      else done();
+    });
   }
 
   /** Begins a transfer, or saves its progress. `create` commits it, and `rollBack` aborts it. */
@@ -340,8 +363,8 @@ class SnapshotScenario {
     if (layer.intent !== null || this.isPaused || this.model.rolledBack !== null) return;
     const { originSectors, storeSectors } = layer.getStatus();
     const end = originSectors + storeSectors;
-    // The tables consist of three blocks: the flags, the era map and the exceptions.
-    const tables = [24, 16, 15, 8].map((distance) => end - distance);
+    // The tables consist of four blocks: the flags, the era map, the exceptions and the zero map.
+    const tables = [32, 24, 23, 16, 8].map((distance) => end - distance);
     const headers = [0, 1].map((copy) => getHeaderSector(originSectors, copy));
     const sector = prng.pick(prng.pick([tables, headers]));
     this.log(`sector ${sector} is corrupted`);
@@ -405,6 +428,7 @@ class SnapshotScenario {
       model.checkChanges(layer, checkpoint, null);
       model.checkChanges(layer, checkpoint, checkpoints[index + 1] ?? null);
     });
+    this.space.checkSlots();
     const { usedBytes, checkpoints: shares } = layer.getStatus();
     if (shares.reduce((sum, share) => sum + share.usedBytes, 0) !== usedBytes) {
       throw new SimFailure('checkpoints', 'the space of the snapshots does not add up');
@@ -424,6 +448,7 @@ class SnapshotScenario {
       allocateBytes: (lengthBytes) => new Uint8Array(lengthBytes),
       randomU32: () => this.prng.u32(),
       onEvent: (event) => this.log(JSON.stringify(event)),
+      ...(this.isGrowable && { requestSpace: (done) => this.provideSpace(done) }),
     };
   }
 }

@@ -57,12 +57,14 @@ export function makeOptions(lower: BlockDevice, originSectors: number): Snapshot
 /** A layer with 4 KiB chunks. Each chunk is filled with one byte value, which is 0 at first. */
 export class SnapshotFixture {
   readonly loop = createManualLoop();
-  readonly clock = new ManualClock();
+  clock = new ManualClock();
   readonly disk: MemoryDevice;
   readonly events: SnapshotEvent[] = [];
   originSectors: number;
   layer: SnapshotLayer;
   changeCount = 0;
+  /** Takes effect with the next `reopen`. */
+  extraOptions: Partial<SnapshotOptions> = {};
   private lastId = 0;
 
   /** `spareSectors` is space into which the disk can grow. */
@@ -83,6 +85,7 @@ export class SnapshotFixture {
       clock: this.clock,
       onEvent: (event) => this.events.push(event),
       onChange: () => (this.changeCount += 1),
+      ...this.extraOptions,
     };
   }
 

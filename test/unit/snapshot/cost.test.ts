@@ -84,9 +84,9 @@ describe('the I/O of the snapshot layer', () => {
     ]);
   });
 
-  it('is two header writes for removing a snapshot', () => {
+  it('is two header writes, a discard and a table write for removing a snapshot', () => {
     const f = withSnapshots(10);
-    expect(record(f, () => f.remove('s4'))).toEqual(['sync 8', 'sync 8']);
+    expect(record(f, () => f.remove('s4'))).toEqual(['sync 8', 'sync 8', 'write 16', 'sync 8']);
   });
 
   it.each([

@@ -36,7 +36,7 @@ class Populated extends SnapshotFixture {
     return this.getSector(getHeaderSector(this.originSectors, copy));
   }
 
-  /** Block 0 holds the flags, block 1 the era map and block 2 the exceptions. */
+  /** Block 0 holds the flags, block 1 the era map, block 2 the exceptions and block 3 the zero map. */
   getTable(block: number): Buffer {
     return this.getSector(this.layout.tablesSector + block * 8);
   }
@@ -76,9 +76,9 @@ describe('a corrupt snapshot store', () => {
     ['another owner', 496, 1],
     ['another index', 500, 1],
     ['a chunk beyond the end', 0, 200],
-    ['a huge era', 4, 2 ** 31],
-    ['a write after its copy', 8, 3],
-    ['an unknown kind', 12, 4],
+    ['a huge era', 8, 2 ** 31],
+    ['a range that ends before it starts', 4, 3],
+    ['an unknown kind', 16, 3],
   ])('turns snapshots into bookmarks if an exception sector has %s', (_, offset, value) => {
     const f = new Populated();
     f.getTable(2).writeUInt32LE(value, offset);
@@ -89,6 +89,15 @@ describe('a corrupt snapshot store', () => {
     expect(f.events).toMatchObject([
       { kind: 'snapshot-dropped', name: 'mon', cause: 'store-damaged' },
     ]);
+    expect(f.names).toEqual(['#mark', '#mon', 'tue']);
+  });
+
+  it('turns snapshots into bookmarks if a sector of the zero map is bad', () => {
+    const f = new Populated();
+    f.getTable(3).fill(0);
+    f.reopen();
+    f.create('tue');
+    f.reopen();
     expect(f.names).toEqual(['#mark', '#mon', 'tue']);
   });
 
@@ -135,7 +144,7 @@ describe('a corrupt snapshot store', () => {
     for (let round = 0; round < 200; round += 1) {
       f.disk.bytes.set(image);
       const isHeader = prng.ratio(2, 3);
-      const sector = isHeader ? f.getHeader(0) : f.getTable(prng.below(3));
+      const sector = isHeader ? f.getHeader(0) : f.getTable(prng.below(4));
       sector[isHeader ? prng.between(16, 270) : prng.below(48)] = prng.pick([0, 1, 2, 8, 255]);
       (isHeader ? sealHeader : sealTable)(sector);
       f.reopen();
@@ -164,6 +173,7 @@ describe('the header', () => {
     const header: Header = {
       ...{ sequence: 2 ** 40, owner: 2 ** 32 - 1, chunkSectors: 2048, endSector: 2 ** 36 },
       ...{ originSectors: 2 ** 35, maxOriginSectors: 2 ** 35, formerOriginSectors: 8, checkpoints },
+      limitSectors: 2 ** 34,
       intent: { kind: 'incoming', snapshotId: makeId(3), progress },
     };
     const bytes = new Uint8Array(HEADER_BYTES);

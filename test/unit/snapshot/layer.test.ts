@@ -59,6 +59,7 @@ describe('snapshots', () => {
 
   it('are dropped oldest first when the store is full, without an error for the writer', () => {
     const f = new SnapshotFixture({ slots: 5 });
+    f.write(0, 9, 3);
     const mon = f.create('mon');
     const view = f.layer.openView('mon') ?? f.layer;
     f.write(0, 1, 3);
@@ -197,6 +198,7 @@ describe('a rollback', () => {
   it('is refused for a missing snapshot, a bookmark or too little space', () => {
     const f = new SnapshotFixture({ slots: 5 });
     f.create('mark', { kind: 'bookmark' });
+    f.write(0, 9, 3);
     f.create('mon');
     f.write(0, 1, 3);
     f.create('tue');
@@ -290,6 +292,7 @@ describe('growth', () => {
 describe('an incoming transfer', () => {
   function begin(slots = 16): SnapshotFixture {
     const f = new SnapshotFixture({ slots });
+    f.write(0, 9, 8);
     f.create('old');
     f.write(0, 1, 2);
     f.create('base');
@@ -323,7 +326,7 @@ describe('an incoming transfer', () => {
     expect(f.write(4, 2, 1, f.layer.incoming)).toBe(ERRNO.ENOSPC);
     expect(f.names).toEqual(['#old', 'base']);
     f.run((done) => f.layer.rollback('base', done));
-    expect(f.read(f.layer, 0, 3)).toEqual([1, 1, 0]);
+    expect(f.read(f.layer, 0, 3)).toEqual([1, 1, 9]);
   });
 
   it('replaces the pinned snapshot if that has the received ID', () => {
@@ -335,7 +338,7 @@ describe('an incoming transfer', () => {
     f.reopen();
     expect(f.names).toEqual(['old', 'base']);
     expect([f.read('old', 0, 2), f.read('base', 0, 2)]).toEqual([
-      [0, 0],
+      [9, 9],
       [2, 1],
     ]);
   });
@@ -384,8 +387,8 @@ describe('formatting', () => {
   it('refuses impossible sizes, and names the smallest possible store', () => {
     expect(checkStoreSize(800, 9000, 5000)).toMatchObject({ argument: 'chunk-size' });
     expect(checkStoreSize(2 ** 35, 2 ** 36, 4096)).toMatchObject({ code: 'too-many-chunks' });
-    expect(checkStoreSize(800, 900, 4096)).toEqual({ code: 'store-too-small', minSectors: 1600 });
-    expect(checkStoreSize(800, 1600, 4096)).toBeNull();
+    expect(checkStoreSize(800, 900, 4096)).toEqual({ code: 'store-too-small', minSectors: 1608 });
+    expect(checkStoreSize(800, 1608, 4096)).toBeNull();
   });
 
   it('leaves the origin unchanged and forgets an earlier store', () => {
