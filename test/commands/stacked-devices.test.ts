@@ -48,7 +48,7 @@ describe('a stacked device', () => {
       writeFileSync(leg, Buffer.alloc(4 * MIB));
       await ok('create', name, '--table', linearTable(path(leg)));
     }
-    await ok('create m --mirror dm:y dm:x --log core');
+    await ok('create m --mirror dm:y dm:x --metadata external:.');
     // The name "a-top" sorts first, so a daemon that started devices in name order would wrongly
     // start "a-top" before its lower devices.
     await ok('create a-top --table', `0 ${SECTORS} linear dm:m 0\n${SECTORS} 8 linear dm:z 0`);
