@@ -73,8 +73,8 @@ type PersistMode = 'new' | 'required' | 'optional';
 
 /**
  * Opens the legs and starts a recorded device. A mirror can start with missing legs if an in-sync
- * leg is present, and a leg that exceeds its timeout counts as missing. Legs that another program has modified since the device stopped are resynced. On
- * failure, the legs are closed again.
+ * leg is present, and a leg that exceeds its timeout counts as missing. Legs that another program
+ * has modified since the device stopped are resynced. On failure, the legs are closed again.
  * @param thread the I/O thread to use. A device can itself be a leg of a mirror in this daemon. If
  *   that mirror is already running without this leg, the default is the mirror's thread, because
  *   the mirror can re-add the leg only if both run in one thread.
