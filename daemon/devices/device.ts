@@ -45,14 +45,14 @@ import { describeLegRecovery, legReasonFields } from '../../core/control/leg-tex
 import { mergeOptions, withDefaults } from '../../core/control/options.ts';
 
 /**
- * - `native`: a mirror with the native log, on the legs or in an external directory.
+ * - `native-log`: a mirror with the native log, on the legs or in an external directory.
  * - `kernel-log`: a mirror with dm-mirror's `core` or `disk` log. It does only what dm-mirror does:
  *   serve, fail a leg and resync.
  * - `targets`: a table without a mirror.
  * - `read-only`: any device whose legs are open read-only. The layers below would report a change
  *   as successful without writing it.
  */
-export type DeviceKind = 'native' | 'kernel-log' | 'targets' | 'read-only';
+export type DeviceKind = 'native-log' | 'kernel-log' | 'targets' | 'read-only';
 
 export interface DeviceOptions {
   readonly definition: DeviceDefinition;
@@ -124,7 +124,7 @@ export class Device {
       saveRecord: async () => recordWriter?.save(),
       transferOwnership: (taken) => transferLegOwnership(context, name, taken),
     });
-    const isAutomatic = reAddPolicy.isAutomatic && this.kind === 'native';
+    const isAutomatic = reAddPolicy.isAutomatic && this.kind === 'native-log';
     this.autoReAdd = new AutoReAdd(
       name,
       runner,
@@ -142,7 +142,7 @@ export class Device {
   get kind(): DeviceKind {
     if (this.currentLegs.isReadOnly) return 'read-only';
     if (this.definition.spec.kind !== 'mirror') return 'targets';
-    return this.capabilities.canAssemble ? 'native' : 'kernel-log';
+    return this.capabilities.canAssemble ? 'native-log' : 'kernel-log';
   }
 
   get state(): ManagementState {
@@ -257,7 +257,7 @@ export class Device {
    * here.
    */
   private findRecovery(leg: LegStatus): LegRecovery | null {
-    if (this.kind !== 'native' && !isActiveState(leg.state) && this.state.kind !== 'taken-over')
+    if (this.kind !== 'native-log' && !isActiveState(leg.state) && this.state.kind !== 'taken-over')
       return { code: this.kind === 'read-only' ? 'read-only' : 'needs-native-log' };
     const device = this.currentLegs.devices.get(leg.leg);
     const recovery = this.autoReAdd.recoveryOf(leg);

@@ -26,8 +26,8 @@ const ACTIVE = ['active'] as const;
 const OWNED = ['active', 'loaded', 'suspended'] as const;
 const RUNNING = [...OWNED, 'taken-over'] as const;
 
-const NATIVE = ['native'] as const;
-const MIRROR = ['native', 'kernel-log'] as const;
+const NATIVE = ['native-log'] as const;
+const MIRROR = ['native-log', 'kernel-log'] as const;
 const WRITABLE = [...MIRROR, 'targets'] as const;
 const ANY_KIND = [...WRITABLE, 'read-only'] as const;
 
@@ -78,16 +78,16 @@ const RULES: Rules = {
   suspend: rule('suspend', OWNED, ANY_KIND),
   reload: rule('reload', OWNED, WRITABLE),
   clear: rule('clear the inactive table of', RUNNING, ANY_KIND),
-  resize: rule('resize', ACTIVE, ['native', 'targets']),
+  resize: rule('resize', ACTIVE, ['native-log', 'targets']),
   set: ({ options }) =>
     Object.keys(options).every((key) => key === 'resyncMinRate' || key === 'resyncMaxRate')
       ? rule('change the resync rates of', OWNED, MIRROR)
-      : rule('change the options of', ['active', 'loaded'], ['native', 'targets', 'read-only']),
+      : rule('change the options of', ['active', 'loaded'], ['native-log', 'targets', 'read-only']),
 
   resync: rule('resync', OWNED, MIRROR),
   scrub: ({ action, repair = 'none' }) => {
     if (repair !== 'none') return rule('repair', ACTIVE, NATIVE);
-    return rule('scrub', action === 'start' ? ACTIVE : RUNNING, ['native', 'read-only']);
+    return rule('scrub', action === 'start' ? ACTIVE : RUNNING, ['native-log', 'read-only']);
   },
   'leg-fail': rule('fail a leg of', OWNED, MIRROR),
   'leg-add': rule('add a leg to', OWNED, NATIVE),
@@ -100,7 +100,7 @@ const RULES: Rules = {
   'snapshot-remove': rule('remove a snapshot of', ACTIVE, NATIVE),
   'snapshot-rollback': rule('roll back', ACTIVE, NATIVE),
   'snapshot-abandon': rule('reopen', ACTIVE, NATIVE),
-  'snapshot-diff': rule('compare snapshots of', RUNNING, ['native', 'read-only']),
+  'snapshot-diff': rule('compare snapshots of', RUNNING, ['native-log', 'read-only']),
   'incoming-open': rule('overwrite', ACTIVE, NATIVE),
   'incoming-begin': rule('overwrite', ACTIVE, NATIVE),
   // A transfer that has begun waits for the resume, like any other client.

@@ -159,7 +159,6 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
       'commands/on-peer-loss',
       'suspends I/O and refuses changes until the peer is confirmed as fenced',
     ],
-    checksums: ['commands/checksums', 'enables checksums on a running mirror'],
     verify: ['commands/checksums', 'verifies a backup of a leg, and lists its corrupt ranges'],
     restore: ['commands/restore', 'writes only the differences, and can be rolled back'],
     replicate: ['commands/replicate', 'transfers only the changes, and keeps earlier snapshots'],

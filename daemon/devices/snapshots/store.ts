@@ -68,7 +68,7 @@ export async function resizeWithStore(
   context: DeviceContext,
   action = `resize ${device.name}`,
 ): Promise<void> {
-  if (device.kind !== 'native')
+  if (device.kind !== 'native-log')
     throw new ControlError('unsupported', `cannot ${action}: snapshots require a mirror`);
   const growth = new StoreGrowth(device, context, action);
   if (hasStoreSpace(device) && (await getStoreStatus(device)) === null)

@@ -27,7 +27,7 @@ function findRefusal<C extends CommandName>(
   args: CommandArgs<C>,
   isLocked = false,
 ): string | null {
-  const device = { state, kind: 'native' } as const;
+  const device = { state, kind: 'native-log' } as const;
   try {
     checkCommand({ getRunning: () => device, isLocked: () => isLocked }, command, args);
     return null;
