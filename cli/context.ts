@@ -41,8 +41,12 @@ export class CommandContext {
    * @throws ControlError with the daemon's error, or with code `unreachable` if the
    *   connection fails.
    */
-  call<C extends CommandName>(command: C, args: CommandArgs<C>): Promise<CommandResults[C]> {
-    return call(this.control, command, args);
+  call<C extends CommandName>(
+    command: C,
+    args: CommandArgs<C>,
+    timeoutMs?: number,
+  ): Promise<CommandResults[C]> {
+    return call(this.control, command, args, timeoutMs);
   }
 
   /** Returns a connection for sending many commands. The caller must close the connection. */

@@ -56,7 +56,7 @@ export class ControlConnection {
   }
 
   /** Discards the socket and rejects all pending calls with the error code `unreachable`. */
-  private fail(reason: string): void {
+  fail(reason: string): void {
     this.socket?.destroy();
     this.socket = null;
     this.calls.rejectAll(`cannot reach dmiod at ${this.socketPath}: ${reason}`);
@@ -66,17 +66,23 @@ export class ControlConnection {
 /**
  * Opens a connection, sends one command, closes the connection, and returns the result.
  * @throws ControlError with the daemon's error, or with code `unreachable` if the
- *   connection fails.
+ *   connection fails or the daemon does not answer within `timeoutMs`.
  */
 export async function call<C extends CommandName>(
   socketPath: string,
   command: C,
   args: CommandArgs<C>,
+  timeoutMs?: number,
 ): Promise<CommandResults[C]> {
   const connection = new ControlConnection(socketPath);
+  const timer =
+    timeoutMs === undefined
+      ? undefined
+      : setTimeout(() => connection.fail('the daemon does not answer'), timeoutMs);
   try {
     return await connection.call(command, args);
   } finally {
+    clearTimeout(timer);
     connection.close();
   }
 }

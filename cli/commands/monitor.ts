@@ -7,7 +7,7 @@
 import type { Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { followAlerts } from '../monitor/alerts.ts';
+import { ANSWER_TIMEOUT_MS, followAlerts } from '../monitor/alerts.ts';
 import type { Alert } from '../monitor/alerts.ts';
 import {
   createMailChannel,
@@ -101,7 +101,7 @@ async function runMonitor(context: CommandContext, options: MonitorOptions): Pro
   }
   // Setting the title overwrites the arguments in /proc/PID/cmdline, which every user can read.
   if (options.webhook !== undefined) process.title = 'dmio monitor';
-  await context.call('events', {}).catch((error: unknown) => {
+  await context.call('events', {}, ANSWER_TIMEOUT_MS).catch((error: unknown) => {
     if (!(error instanceof ControlError)) throw error;
     process.stderr.write(`${error.message}\nWaiting for the daemon to start.\n`);
   });

@@ -41,13 +41,15 @@ export interface Alert {
  */
 const WAIT_MS = 60_000;
 const RETRY_MS = 1000;
+/** A daemon that needs longer than this for an answer counts as unreachable. */
+export const ANSWER_TIMEOUT_MS = 30_000;
 /**
  * How long a request to the daemon is retried before an alert is raised. The delay gives the daemon
  * time to restart.
  */
 const DAEMON_DOWN_TIMEOUT_MS = 60_000;
 const DAEMON_DOWN_MESSAGE =
-  'dmiod is not running, so client I/O hangs or fails. For details, run: systemctl status dmiod';
+  'dmiod is not running or does not answer, so client I/O hangs or fails. For details, run: systemctl status dmiod';
 
 /**
  * The condition of a whole device. Every change of the kind or the cause raises an alert. `safe`
@@ -104,10 +106,10 @@ export async function* followAlerts(
   const overdue = new Set<string>();
   const retry = <T>(request: (isRetry: boolean) => Promise<T>) =>
     retryUntilReachable(request, timeoutMs, clock);
-  let report = yield* retry(() => daemon.call('events', {}));
+  let report = yield* retry(() => daemon.call('events', {}, ANSWER_TIMEOUT_MS));
   let newEvents = known.listUnseen(report.events);
   for (;;) {
-    const { devices } = yield* retry(() => daemon.call('status', {}));
+    const { devices } = yield* retry(() => daemon.call('status', {}, ANSWER_TIMEOUT_MS));
     const alerts = newEvents.filter(needsAlert).map((event) => eventToAlert(event, devices));
     for (const device of devices) {
       const before = lastConditions.get(device.name) ?? HEALTHY_CONDITION;
@@ -140,8 +142,10 @@ export async function* followAlerts(
     const lastSeenSeq = report.lastSeq;
     // When retrying after an outage, ask the daemon to answer at once instead of waiting for
     // events, because only an answer shows that the outage has ended.
-    const next = (isRetry: boolean) =>
-      daemon.call('events', { after: lastSeenSeq, waitMs: isRetry ? 0 : WAIT_MS });
+    const next = (isRetry: boolean) => {
+      const waitMs = isRetry ? 0 : WAIT_MS;
+      return daemon.call('events', { after: lastSeenSeq, waitMs }, waitMs + ANSWER_TIMEOUT_MS);
+    };
     report = yield* retry(next);
     newEvents = report.events;
   }
@@ -178,7 +182,7 @@ async function classifyAbsence(
   name: string,
 ): Promise<'removed' | 'changing' | 'vanished'> {
   try {
-    const { events, isGone } = await daemon.call('events', { name });
+    const { events, isGone } = await daemon.call('events', { name }, ANSWER_TIMEOUT_MS);
     if (!isGone) return 'changing';
     return events.at(-1)?.kind === 'device-removed' ? 'removed' : 'vanished';
   } catch (error) {
@@ -275,7 +279,7 @@ async function* retryUntilReachable<T>(
             ...noDevice,
             kind: 'daemon-gone',
             message: DAEMON_DOWN_MESSAGE,
-            subject: 'dmiod is not running',
+            subject: 'dmiod is not running or does not answer',
           },
         ];
       }

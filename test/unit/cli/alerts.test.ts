@@ -7,6 +7,8 @@ import { ControlError } from '../../../core/control/error.ts';
 interface Outage {
   readonly from: number;
   readonly to: number;
+  /** True if the daemon accepts requests during the outage, and answers them only afterward. */
+  readonly isHung?: boolean;
 }
 
 const END_MS = 600_000;
@@ -25,10 +27,20 @@ async function collectAlerts(...outages: readonly Outage[]): Promise<readonly st
       return Promise.resolve();
     },
   };
-  const call = (_: string, { waitMs = 0 }: { readonly waitMs?: number }): Promise<unknown> => {
+  const call = (
+    _: string,
+    { waitMs = 0 }: { readonly waitMs?: number },
+    timeoutMs = Infinity,
+  ): Promise<unknown> => {
     if (nowMs >= END_MS) return Promise.reject(END_OF_SIMULATION);
     const answerMs = nowMs + waitMs;
     const outage = outages.find(({ from, to }) => from * 1000 <= answerMs && nowMs < to * 1000);
+    if (outage?.isHung === true) {
+      nowMs = Math.min(nowMs + timeoutMs, outage.to * 1000);
+      if (nowMs < outage.to * 1000)
+        return Promise.reject(new ControlError('unreachable', 'no answer'));
+      return Promise.resolve({ lastSeq: 0, events: [], devices: [] });
+    }
     if (outage !== undefined) {
       nowMs = Math.max(nowMs, outage.from * 1000);
       return Promise.reject(new ControlError('unreachable', 'the daemon is not running'));
@@ -59,6 +71,13 @@ it('reports an outage after it has lasted 60 seconds, and its end without delay'
   expect(await collectAlerts({ from: 59, to: 200 })).toEqual([
     'daemon-gone at 119 s',
     'daemon-back at 200 s',
+  ]);
+});
+
+it('reports a daemon that accepts requests but does not answer', async () => {
+  expect(await collectAlerts({ from: 10, to: 300, isHung: true })).toEqual([
+    'daemon-gone at 152 s',
+    'daemon-back at 300 s',
   ]);
 });
 
