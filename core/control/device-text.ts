@@ -70,7 +70,9 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
         return `${reason.error.message}. To leave the mirror to the other host, run: dmio remove ${device}`;
       return `${reason.error.message}. To retry, run: dmio resume ${device}`;
     case 'data-plane-died':
-      return 'the I/O thread of the device crashed. See the daemon log for the cause, and restart dmiod to recover';
+      return `the I/O thread of the device crashed. See the daemon log for the cause. Unless the device restarts by itself, run: dmio resume ${device}`;
+    case 'not-responding':
+      return 'the I/O thread of the device does not respond. If that lasts, run: systemctl restart dmiod';
   }
 }
 

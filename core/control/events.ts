@@ -124,7 +124,7 @@ export const EVENT_TYPES: {
     if (cause.code === 'start-failed')
       return `device ${device} failed to start: ${cause.error.message}`;
     if (cause.code === 'data-plane-died')
-      return `device ${device} failed because its I/O thread crashed: ${cause.detail}. Restart dmiod to recover`;
+      return `device ${device} failed because its I/O thread crashed: ${cause.detail}`;
     return describeDeviceReason(cause, device);
   }),
   'device-disconnected': define(

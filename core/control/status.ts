@@ -100,7 +100,9 @@ export type DeviceReason =
   | { readonly code: 'rollback-unfinished' }
   | { readonly code: 'start-failed'; readonly error: ErrorInfo }
   /** The thread that performs the device's I/O has crashed. */
-  | { readonly code: 'data-plane-died' };
+  | { readonly code: 'data-plane-died' }
+  /** The thread that performs the device's I/O does not answer queries. */
+  | { readonly code: 'not-responding' };
 
 export interface LegStatus extends Omit<MirrorLegStatus, 'outOfSyncBytes' | 'reason'> {
   /** The amount of data that must be resynced to this leg, or null if the device is not running. */

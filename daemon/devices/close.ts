@@ -106,7 +106,9 @@ export class ClosingDevices {
       this.closing.set(name, device);
       const flushed = this.shutDown(device);
       const legs = { areIdle: false };
-      const released = flushed.then(() => this.release(device, () => (legs.areIdle = true)));
+      const released = flushed.then(() =>
+        this.release(device, () => device.releaseLegs(() => (legs.areIdle = true))),
+      );
       const isFlushed = flushed.then(() => true);
       const isDone = await (isBusy
         ? Promise.race([isFlushed, this.waitUntilStalled(device)])
@@ -120,6 +122,12 @@ export class ClosingDevices {
     // are still in flight, the mirror is not marked as cleanly stopped, so the next start resyncs
     // the dirty regions.
     this.log.warn({ device: name }, 'device stopped with requests in flight');
+  }
+
+  /** Closes the legs of a device whose I/O thread has crashed. An error is only logged. */
+  async closeCrashed(device: Device): Promise<void> {
+    this.closing.set(device.name, device);
+    await this.release(device, () => device.closeAfterCrash());
   }
 
   /**
@@ -154,10 +162,10 @@ export class ClosingDevices {
    * Closes the legs once their I/O has completed, and frees the device's name. An error is only
    * logged.
    */
-  private async release(device: Device, onIdle: () => void): Promise<true> {
+  private async release(device: Device, closeLegs: () => Promise<void>): Promise<true> {
     const { name } = device;
     try {
-      await device.releaseLegs(onIdle);
+      await closeLegs();
     } catch (error) {
       this.log.error({ device: name, why: describeError(error) }, 'cannot close the legs');
     }

@@ -382,6 +382,13 @@ export class Device {
     await this.currentLegs.close();
   }
 
+  /** Closes the legs after the I/O thread has crashed, and leaves them as a crash of the daemon would. */
+  async closeAfterCrash(): Promise<void> {
+    await this.stopLegChanges();
+    await this.inactiveTable?.addedLegs.close();
+    await this.currentLegs.close();
+  }
+
   /**
    * Stops a newly created device, and deletes the record and the leg files that were created for
    * it.

@@ -56,6 +56,12 @@ export function stillFailedError(name: string, error: unknown): ControlError {
   );
 }
 
+interface RunningDevice {
+  readonly name: string;
+  readonly source: DeviceSource;
+  readonly recordWriter: { readonly current: DeviceRecord } | null;
+}
+
 /** A device that cannot serve I/O. This class offers the same reporting methods as `Device`. */
 export class FailedDevice {
   readonly name: string;
@@ -67,8 +73,6 @@ export class FailedDevice {
   readonly hasRecord: boolean;
   /** The content of the device record, or null if none is available. */
   readonly record: DeviceRecord | null;
-  /** True if the device's I/O thread died. The legs then stay locked until the daemon exits. */
-  readonly hasDied: boolean;
   /** True if another host has taken over the legs. Only an operator can take them back. */
   readonly isTakenOver: boolean;
   /** The reason, followed by advice for the operator. */
@@ -82,7 +86,7 @@ export class FailedDevice {
     error: unknown,
     record: DeviceRecord | null,
     hasRecord: boolean,
-    hasDied = false,
+    cause: DeviceReason = { code: 'start-failed', error: toErrorInfo(error) },
   ) {
     this.name = name;
     this.source = source;
@@ -90,17 +94,29 @@ export class FailedDevice {
     this.missingLegs = error instanceof StartError ? error.missingLegs : new Map();
     this.record = record;
     this.hasRecord = hasRecord;
-    this.hasDied = hasDied;
     this.isTakenOver = error instanceof ControlError && error.code === 'taken-over';
-    this.cause = hasDied
-      ? { code: 'data-plane-died' }
-      : { code: 'start-failed', error: toErrorInfo(error) };
+    this.cause = cause;
     this.reasonWithHint = describeDeviceReason(this.cause, name);
+  }
+
+  /** Returns the entry that stands for a running device whose I/O thread has crashed or is stuck. */
+  static fromRunning(
+    { name, source, recordWriter }: RunningDevice,
+    code: 'data-plane-died' | 'not-responding',
+  ): FailedDevice {
+    const record = recordWriter?.current ?? null;
+    const reason = describeDeviceReason({ code }, name);
+    return new FailedDevice(name, source, reason, record, record !== null, { code });
   }
 
   status(): DeviceStatus {
     const recorded = getRecordedStatus(this.name, this.record, this.missingLegs);
     return { ...recorded, state: 'failed', reason: this.reasonWithHint, cause: this.cause };
+  }
+
+  /** Returns the error for a command that needs the device to be running. */
+  toError(): ControlError {
+    return new ControlError('io', `device ${this.name} has failed: ${this.reasonWithHint}`);
   }
 
   info(): DeviceInfo {

@@ -58,7 +58,6 @@ import { checkNoSuspendedLower, checkRestartable, type DataThread } from '../leg
 import type { DeviceContext } from './context.ts';
 import { startRecordedDevice } from './assemble/activate.ts';
 import { describeEvent, EVENT_TYPES, type EventData } from '../../core/control/events.ts';
-import { describeDeviceReason } from '../../core/control/device-text.ts';
 import { toErrorInfo } from '../os/system-error.ts';
 
 /** How long the clients of a removed device get to complete their requests in flight. */
@@ -84,6 +83,8 @@ export interface ManagerOptions extends Omit<
    * disconnected.
    */
   getAttachedPath(name: string): string | undefined;
+  /** Called when the I/O thread of a recorded device has crashed. `closed` awaits its legs. */
+  onCrashed(record: DeviceRecord, closed: Promise<void>): void;
 }
 
 /** Manages the lifecycle of all devices and publishes their events. */
@@ -302,8 +303,7 @@ export class DeviceManager {
   }
 
   /**
-   * Tries again to start a failed device. Does nothing if the device has not failed. A device whose
-   * I/O thread died is never restarted.
+   * Tries again to start a failed device. Does nothing if the device has not failed.
    * @param getRecordOrRequest returns the record or creation request to start from. An error from this
    *   callback becomes the new failure reason.
    * @throws ControlError with code `busy`, or the reason why the device still cannot start
@@ -315,9 +315,6 @@ export class DeviceManager {
     await this.withNameLock(name, async () => {
       const failed = this.devices.getFailed(name);
       if (failed === undefined) return;
-      // Refuse to restart after an I/O thread has died, because that thread's writes may still
-      // reach the legs. `getRunning` throws the failure reason.
-      if (failed.hasDied) this.devices.getRunning(name);
       let { record } = failed;
       try {
         const recordOrRequest = getRecordOrRequest();
@@ -377,7 +374,7 @@ export class DeviceManager {
       await this.withNameLock(name, async () => {
         await detach();
         if (entry.hasRecord) await removeDeviceRecord(this.options, name, null, force);
-        if (!entry.hasDied) warnings = await releaseRecordedLegs(entry.record, this.context);
+        warnings = await releaseRecordedLegs(entry.record, this.context);
         await this.options.server.owners.onExportRemoved(name);
         this.devices.delete(name);
         this.publish(name, { kind: 'device-removed', leg: null });
@@ -536,15 +533,16 @@ export class DeviceManager {
 
   /**
    * Removes the export of a device whose I/O thread ended with an internal error, lists the device
-   * as failed, and publishes an event. Devices in other threads keep running.
+   * as failed, closes its legs, and publishes an event. Devices in other threads keep running.
    */
   private onWorkerDeath(name: string, reason: string): void {
     const entry = this.devices.get(name);
     if (entry instanceof Device) {
       this.options.exports.remove(name);
-      const reason = describeDeviceReason({ code: 'data-plane-died' }, name);
-      const hasRecord = entry.recordWriter !== null;
-      this.devices.set(name, new FailedDevice(name, entry.source, reason, null, hasRecord, true));
+      const failed = FailedDevice.fromRunning(entry, 'data-plane-died');
+      this.devices.set(name, failed);
+      const closed = this.closing.closeCrashed(entry);
+      if (failed.record !== null) this.options.onCrashed(failed.record, closed);
     }
     const cause = { code: 'data-plane-died', detail: reason } as const;
     this.publish(name, { kind: 'device-failed', leg: null, cause });
@@ -714,8 +712,10 @@ export class DeviceManager {
    */
   async stats(name?: string, withLatencies = false): Promise<StatsReport> {
     const found = await this.devices.query(name, async (entry) => {
-      if (entry instanceof FailedDevice && name === undefined) return [];
-      return [{ name: entry.name, ...(await this.call(entry.name, 'stats', { withLatencies })) }];
+      if (entry instanceof Device)
+        return [{ name: entry.name, ...(await entry.runner.call('stats', { withLatencies })) }];
+      if (name === undefined) return [];
+      throw entry.toError();
     });
     return { timeMs: Date.now(), devices: found.flat() };
   }

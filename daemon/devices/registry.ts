@@ -16,8 +16,18 @@ import { FailedDevice } from './failed-device.ts';
 
 type Entry = Device | FailedDevice;
 
+/**
+ * A device gets five seconds to answer a query, which is less than the scrape timeout of Prometheus.
+ * The time is counted in ticks, so that a pause of the whole process counts as only one of them.
+ */
+const TICK_MS = 500;
+const MAX_TICKS = 10;
+
 /** A map from device name to device, with lookups that throw user-facing errors. */
 export class DeviceRegistry extends Map<string, Entry> {
+  /** The devices that have left a query unanswered. They get no further query until they answer. */
+  private readonly silent = new WeakSet<Device>();
+
   /**
    * Returns the running or failed device with this name.
    * @throws ControlError with code `no-device`
@@ -35,7 +45,7 @@ export class DeviceRegistry extends Map<string, Entry> {
   getRunning(name: string): Device {
     const entry = this.getOrThrow(name);
     if (entry instanceof Device) return entry;
-    throw new ControlError('io', `device ${name} has failed: ${entry.reasonWithHint}`);
+    throw entry.toError();
   }
 
   /**
@@ -117,20 +127,44 @@ export class DeviceRegistry extends Map<string, Entry> {
   /**
    * Calls `getResult` for the named device, or for all devices in name order. When all devices are
    * queried, a device that is removed during the query is omitted instead of causing an error.
+   * If a device does not answer in time, `getResult` is called again with a failed device in its place.
    */
   async query<T>(
     name: string | undefined,
     getResult: (entry: Entry) => T | Promise<T>,
   ): Promise<readonly T[]> {
-    const results = this.select(name).map(async (entry) => {
+    const entries = this.select(name);
+    let timer: NodeJS.Timeout | undefined;
+    const timeout = new Promise<null>((resolve) => {
+      let ticks = 0;
+      timer = setInterval(() => {
+        ticks += 1;
+        if (ticks === MAX_TICKS) resolve(null);
+      }, TICK_MS);
+    });
+    const ask = async (entry: Entry): Promise<readonly T[]> => [await getResult(entry)];
+    const askRunning = async (device: Device): Promise<readonly T[]> => {
+      if (!this.silent.has(device)) {
+        const answer = ask(device);
+        const result = await Promise.race([answer, timeout]);
+        if (result !== null) return result;
+        this.silent.add(device);
+        void Promise.allSettled([answer]).then(() => this.silent.delete(device));
+      }
+      return ask(FailedDevice.fromRunning(device, 'not-responding'));
+    };
+    const results = entries.map(async (entry) => {
       try {
-        return [await getResult(entry)];
+        return await (entry instanceof Device ? askRunning(entry) : ask(entry));
       } catch (error) {
-        if (name === undefined && this.get(entry.name) !== entry) return [];
+        const current = this.get(entry.name);
+        // The I/O thread has crashed during the query.
+        if (current instanceof FailedDevice && current !== entry) return ask(current);
+        if (name === undefined && current !== entry) return [];
         throw error;
       }
     });
-    return (await Promise.all(results)).flat();
+    return (await Promise.all(results).finally(() => clearInterval(timer))).flat();
   }
 
   /** Returns the table lines or status lines of the named device, or of all devices. */

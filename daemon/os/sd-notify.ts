@@ -36,11 +36,15 @@ const NOOP_NOTIFIER: SystemdNotifier = {
 /**
  * Returns a notifier for the service manager named in `environment`, and removes the notification
  * variables so that child processes cannot report on the daemon's behalf. If the watchdog is
- * enabled for `pid`, a timer pings it twice per watchdog period, which proves that the event loop
- * is running. The notifier does nothing if NOTIFY_SOCKET is unset or no socket can be created.
+ * enabled for `pid`, a timer runs four times per watchdog period, and pings the watchdog once
+ * `checkAlive` has resolved. The notifier does nothing if NOTIFY_SOCKET is unset or no socket can be created.
  * Errors from sending are ignored.
  */
-export function openNotifier(environment: NodeJS.ProcessEnv, pid: number): SystemdNotifier {
+export function openNotifier(
+  environment: NodeJS.ProcessEnv,
+  pid: number,
+  checkAlive: () => Promise<void>,
+): SystemdNotifier {
   const path = environment['NOTIFY_SOCKET'];
   const watchdogPid = Number(environment['WATCHDOG_PID'] ?? pid);
   const watchdogUs = watchdogPid === pid ? Number(environment['WATCHDOG_USEC'] ?? '0') : 0;
@@ -55,7 +59,8 @@ export function openNotifier(environment: NodeJS.ProcessEnv, pid: number): Syste
   const send = (...lines: readonly string[]): void => {
     calls.sendTo(fd, Buffer.from(lines.join('\n')), address);
   };
-  if (watchdogUs > 0) setInterval(() => send('WATCHDOG=1'), watchdogUs / 2000).unref();
+  if (watchdogUs > 0)
+    setInterval(() => void checkAlive().then(() => send('WATCHDOG=1')), watchdogUs / 4000).unref();
   return {
     isConnected: true,
     ready: () => send('READY=1'),

@@ -629,6 +629,15 @@ export class RemoteLeg implements BlockDevice {
   }
 
   /**
+   * Fences the connections of an I/O thread that has crashed. They cannot be closed with
+   * NBD_CMD_DISC, whose bytes could become the payload of a write that was only partly sent.
+   */
+  onWorkerDied(): void {
+    this.dialer.close();
+    for (const slot of [...this.workerLinks.keys()]) this.fenceWorkerLink(slot, null);
+  }
+
+  /**
    * Waits until no local link has a request in flight. The device sends some requests by itself,
    * such as a FLUSH after connecting or after losing a connection, and the request timeout bounds
    * the wait for them. After a handoff, the device in the I/O thread waits for its own requests.

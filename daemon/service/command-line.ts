@@ -21,6 +21,7 @@ import { consumeIoFlusherEnv } from '../os/io-flusher.ts';
 import { openLog } from '../log/log.ts';
 import { METRICS_FORMAT, parseMetricsAddress, type MetricsAddress } from '../monitoring/metrics.ts';
 import type { ListenAddress } from '../net/address.ts';
+import { pingThreads } from '../worker/threads.ts';
 import { openNotifier } from '../os/sd-notify.ts';
 import { runUntilStopped, SignalHandlers, exitOnUncaughtException } from './process.ts';
 import { ENGINES, type EngineOption } from '../uring/select-engine.ts';
@@ -223,7 +224,7 @@ async function run(options: Options): Promise<number> {
   }
   const log = openLog(resolveLogLevel(options, config));
   const isFlusher = consumeIoFlusherEnv(process.env);
-  const notifier = openNotifier(process.env, process.pid);
+  const notifier = openNotifier(process.env, process.pid, pingThreads);
   const signals = new SignalHandlers();
   exitOnUncaughtException(log);
   const settings = resolveSettings(options, config);

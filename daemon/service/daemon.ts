@@ -30,6 +30,7 @@ import { getAttachStatePath } from '../attach/attach-state.ts';
 import { ControlServer } from '../control/server.ts';
 import { allowOnlyStatusCommands } from '../control/status-socket.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
+import { CrashRecovery } from '../devices/assemble/crash-recovery.ts';
 import { LateLegWatcher } from '../devices/assemble/late-legs.ts';
 import { IncomingTransfers } from '../devices/snapshots/incoming.ts';
 import { DeviceManager } from '../devices/manager.ts';
@@ -165,6 +166,13 @@ export class Daemon {
         Object.entries(this.devices).map(([name, config]) => configToDeviceRequest(name, config)),
       getUri: (name) => this.findClientUri(name),
       getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
+      onCrashed: (record, closed) => recovery.onCrashed(record, closed),
+    });
+    const recovery = new CrashRecovery({
+      starting: this.manager.starting,
+      log,
+      retryStart: (name) => this.restartDevice(name),
+      isWaitingForLegs: (name) => this.manager.isWaitingForLegs(name),
     });
     this.history = new StatsHistory((name) => this.manager.stats(name));
     this.lateLegs = new LateLegWatcher({

@@ -63,6 +63,7 @@ function getFallocateMode(bio: Bio): number {
  * transfer.
  */
 export class DiskOp extends RingOp implements LimitedCall, SerializedOp {
+  override readonly isDiskIo = true;
   private readonly engine: Engine;
   /** The address of this operation's iovec array. `iovecs` is a view of the same memory. */
   private readonly iovecAddress: number;

@@ -288,12 +288,13 @@ export class DataPlane implements StreamHost<UringStream> {
   }
 
   /**
-   * Closes all connections and the ring after an internal error. The buffers stay mapped, because
-   * the kernel may still be using them.
+   * Cancels all operations and closes all clients after an internal error. No further I/O starts, but
+   * disk I/O may still be in flight (`IoUring.waitForDiskIo`).
    */
   abort(): void {
+    this.ring.discardUnsubmitted();
+    this.ring.cancelAll(CANCEL_TIMEOUT_MS);
     for (const stream of this.streams) stream.abort();
-    this.ring.close();
   }
 
   /** Closes the ring. Only the eventfd read and the receives of idle clients may be in flight. */

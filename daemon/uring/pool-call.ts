@@ -3,8 +3,10 @@
  * because it never runs Node's event loop, so it asks the control thread to make the call.
  */
 
+import { close } from 'node:fs';
+
 import { POOL_LIMITS } from '../fsio/call-limit.ts';
-import { fallocateAsync, pwritevAsync } from './syscall.ts';
+import { dup, fallocateAsync, pwritevAsync } from './syscall.ts';
 
 /** The arguments of pwritev2(2) or fallocate(2), as plain data. */
 export type PoolCall = {
@@ -22,11 +24,16 @@ export type PoolCall = {
 export type SendPoolCall = (call: PoolCall, done: (result: number) => void) => void;
 
 /** Makes the call on libuv's thread pool, and returns the result or a negative errno. */
-export function runPoolCall(call: PoolCall): Promise<number> {
-  const { storageId, fd, offset, flags } = call;
-  return POOL_LIMITS.get(storageId).run(() =>
+export async function runPoolCall(call: PoolCall): Promise<number> {
+  const { storageId, offset, flags } = call;
+  // The duplicate keeps the leg open and locked, even if the I/O thread crashes and the leg is closed.
+  const fd = dup(call.fd);
+  if (fd < 0) return fd;
+  const result = await POOL_LIMITS.get(storageId).run(() =>
     call.name === 'pwritev2'
       ? pwritevAsync(fd, call.iovecAddress, call.count, offset, flags)
       : fallocateAsync(fd, flags, offset, call.bytes),
   );
+  await new Promise((done) => close(fd, done));
+  return result;
 }

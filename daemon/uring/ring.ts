@@ -35,6 +35,8 @@ export abstract class RingOp {
   index = -1;
   generation = 0;
   inFlight = false;
+  /** True for I/O on a file or disk, which may be impossible to cancel. */
+  readonly isDiskIo: boolean = false;
   /** True if the operation uses IOSQE_CQE_SKIP_SUCCESS, and so produces a CQE only on failure. */
   skipsCqe = false;
   /** If `skipsCqe` is set, the submission queue tail just after this operation's SQE. */
@@ -432,6 +434,26 @@ export class IoUring {
       if (this.reap() === 0) Atomics.wait(SLEEP_CELL, 0, 0, 1);
     }
     return this.opsInFlight === 0;
+  }
+
+  /** Forgets the SQEs that have not been submitted. Their callbacks are never called. */
+  discardUnsubmitted(): void {
+    for (; this.tail !== this.submitted; this.tail = (this.tail - 1) >>> 0) {
+      const base = ((this.tail - 1) & this.sqMask) * SQE.WORDS;
+      const op = this.ops[this.sqes[base + SQE.userDataLow]!]!;
+      if (op.inFlight) this.retire(op);
+    }
+  }
+
+  /** Blocks until no disk I/O is in flight, however long that takes. Call `cancelAll` first. */
+  waitForDiskIo(): void {
+    for (let i = 0; i < this.ops.length; i += 1) {
+      const op = this.ops[i]!;
+      while (op.isDiskIo && op.inFlight) {
+        this.enter(1);
+        this.reap();
+      }
+    }
   }
 
   /**

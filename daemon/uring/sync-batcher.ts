@@ -139,6 +139,7 @@ export class SyncBatcher implements Completion {
  * while it runs, because a removed device has no teardown step that could unregister it.
  */
 class FsyncOp extends RingOp {
+  override readonly isDiskIo = true;
   private readonly owner: SyncBatcher;
   private readonly device: Device;
   private readonly fd: number;

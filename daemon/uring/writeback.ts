@@ -65,6 +65,7 @@ interface Device {
  * everything that remains.
  */
 export class WritebackOp extends RingOp {
+  override readonly isDiskIo = true;
   private readonly engine: Engine;
   private device: Device | null = null;
   private bio: Bio | null = null;

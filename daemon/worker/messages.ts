@@ -50,11 +50,14 @@ export type ToThread =
   | { readonly kind: 'device'; readonly device: number; readonly message: ToWorker }
   | { readonly kind: 'stall-timeout'; readonly stallTimeoutMs: number }
   | { readonly kind: 'pool-result'; readonly id: number; readonly result: number }
+  /** Asks for `pong`, which shows that the thread's event loop is running. */
+  | { readonly kind: 'ping' }
   /** Ends the thread, which must have no devices left. */
   | { readonly kind: 'end' };
 
 export type FromThread =
   | { readonly device: number; readonly message: FromWorker }
+  | { readonly pong: true }
   /** Asks for a system call on libuv's thread pool. The answer is `pool-result`. */
   | { readonly poolCall: PoolCall; readonly id: number }
   /**

@@ -36,7 +36,8 @@ class DataPlaneWorker {
 
   /**
    * Runs the event loop until the `end` message, and returns the exit code 0. After an internal
-   * error, closes all client connections, posts `fatalError` to the control thread, and returns 1.
+   * error, closes all client connections, posts `fatalError` to the control thread, and returns 1
+   * once its disk I/O has ended.
    */
   run(): number {
     try {
@@ -50,7 +51,22 @@ class DataPlaneWorker {
       // Post the error instead of throwing it, because a worker's `error` event could overtake the
       // messages about closed clients.
       this.port.postMessage({ fatalError } satisfies FromThread);
+      this.waitForDiskIo();
+      this.plane.close();
       return 1;
+    }
+  }
+
+  /**
+   * Blocks until the kernel and libuv's pool no longer use the thread's memory, which is freed when
+   * the thread exits. The control thread would also block while it joins a thread with a hung write.
+   */
+  private waitForDiskIo(): void {
+    this.plane.ring.waitForDiskIo();
+    while (this.poolCalls.size > 0) {
+      const message = receiveMessageOnPort(this.port)?.message as ToThread | undefined;
+      if (message === undefined) Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 100);
+      else if (message.kind === 'pool-result') this.poolCalls.delete(message.id);
     }
   }
 
@@ -90,6 +106,9 @@ class DataPlaneWorker {
       case 'pool-result':
         this.poolCalls.get(message.id)?.(message.result);
         this.poolCalls.delete(message.id);
+        return;
+      case 'ping':
+        this.port.postMessage({ pong: true } satisfies FromThread);
         return;
       case 'end':
         this.plane.stop();

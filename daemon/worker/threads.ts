@@ -59,6 +59,9 @@ export class DataPlaneThread {
   private readonly wakeFd: number;
   private readonly listeners = new Map<number, DeviceListener>();
   private readonly onRetired: () => void;
+  /** The callbacks of the pings that have not been answered, oldest first. */
+  private readonly pings: (() => void)[] = [];
+  private poolCalls = 0;
   private lastDevice = 0;
   private isStopping = false;
   private isDead = false;
@@ -82,12 +85,15 @@ export class DataPlaneThread {
     this.worker = new Worker(new URL('./plane-main.js', import.meta.url), { workerData });
     this.worker.on('message', (message: FromThread) => {
       if ('fatalError' in message) this.onDied(message.fatalError);
+      else if ('pong' in message) this.pings.shift()?.();
       else if ('poolCall' in message) void this.answerPoolCall(message.id, message.poolCall);
       else this.listeners.get(message.device)?.onMessage(message.message);
     });
     let reason: string | undefined;
     this.worker.on('error', (error: Error) => (reason = describeWorkerError(error)));
     this.worker.on('exit', (code) => {
+      // A thread waits for its calls, unless Node has killed it, for example for lack of memory.
+      assert(this.poolCalls === 0, 'an I/O thread has exited while its memory was in use');
       // Report the thread's death on 'exit', because Node has delivered all of the thread's
       // messages by then.
       this.onDied(reason ?? `exit code ${String(code)}`);
@@ -145,8 +151,21 @@ export class DataPlaneThread {
     this.post({ kind: 'stall-timeout', stallTimeoutMs });
   }
 
+  /** Resolves when the thread's event loop has run again, or the thread has died. */
+  ping(): Promise<void> {
+    return new Promise((resolve) => {
+      this.pings.push(resolve);
+      this.post({ kind: 'ping' });
+    });
+  }
+
   private async answerPoolCall(id: number, call: PoolCall): Promise<void> {
-    this.post({ kind: 'pool-result', id, result: await runPoolCall(call) });
+    this.poolCalls += 1;
+    const answer: ToThread = { kind: 'pool-result', id, result: await runPoolCall(call) };
+    this.poolCalls -= 1;
+    // A thread that has crashed still polls for this answer.
+    if (this.isDead) this.worker.postMessage(answer);
+    else this.post(answer);
   }
 
   /**
@@ -168,6 +187,7 @@ export class DataPlaneThread {
     if (this.isDead) return;
     this.isDead = true;
     if (!this.isStopping) this.onRetired();
+    for (const resolve of this.pings.splice(0)) resolve();
     const listeners = [...this.listeners.values()];
     this.listeners.clear();
     for (const listener of listeners) listener.onThreadDied(reason);
@@ -194,6 +214,11 @@ function describeWorkerError(error: Error): string {
 const ERR_WORKER_INIT_FAILED = 'ERR_WORKER_INIT_FAILED';
 
 const threads = new Set<DataPlaneThread>();
+
+/** Resolves when every I/O thread has shown that it is not stuck. */
+export async function pingThreads(): Promise<void> {
+  await Promise.all([...threads].map((thread) => thread.ping()));
+}
 
 /**
  * Sets the limits for new threads, applies the stall timeout to all threads, and stops outdated

@@ -121,6 +121,7 @@ export async function startWorkerRuntime(
     onClosed: (id, reason, byRequest) => workerExport.onClientClosed(id, reason, byRequest),
     onDeath: (reason) => {
       workerExport.onWorkerDied();
+      for (const leg of listRemoteLegs(legs)) leg.onWorkerDied();
       context.onWorkerDeath(name, reason);
     },
   });

@@ -41,6 +41,7 @@ export function createDeviceManager(
   const exports = new ExportTable();
   const loop = createNodeLoop();
   return new DeviceManager({
+    onCrashed: () => undefined,
     environment: { loop, clock: NODE_CLOCK, log: SILENT_LOG, allocate: allocateAligned },
     exports,
     store,

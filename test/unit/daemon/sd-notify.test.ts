@@ -41,7 +41,7 @@ async function captureDatagrams(count: number, send: (path: string) => void): Pr
 it('notifies systemd of ready, reloading and stopping, and pings the watchdog', async () => {
   const lines = await captureDatagrams(4, (path) => {
     const environment: NodeJS.ProcessEnv = { NOTIFY_SOCKET: path, WATCHDOG_USEC: '200000' };
-    const notifier = openNotifier(environment, 7);
+    const notifier = openNotifier(environment, 7, () => Promise.resolve());
     expect(environment).toEqual({});
     notifier.ready();
     notifier.reloading();
@@ -55,7 +55,7 @@ it('notifies systemd of ready, reloading and stopping, and pings the watchdog', 
 
 it('does nothing without NOTIFY_SOCKET, and ignores a watchdog for another process', () => {
   const environment: NodeJS.ProcessEnv = { WATCHDOG_USEC: '1000', WATCHDOG_PID: '8' };
-  openNotifier(environment, 7).ready();
+  openNotifier(environment, 7, () => Promise.resolve()).ready();
   expect(environment).toEqual({});
 });
 
