@@ -21,7 +21,8 @@ import { SEEK, type SystemCalls } from './syscalls.ts';
  * holes clear the cache.
  *
  * lseek(2) takes the inode's lock, which a write or fallocate holds for as long as it waits for the
- * disk. While such an operation is in flight, the file is therefore reported as data.
+ * disk. While such an operation is in flight, the file is therefore reported as data. The call can
+ * still wait for a hung disk if it has to read an extent block, or if another process holds the lock.
  */
 export class HoleMap {
   /** The cached data extent is the byte range [start, end). */
