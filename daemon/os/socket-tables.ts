@@ -3,9 +3,10 @@
  * network namespace. All fields are kept as the strings that the kernel prints.
  */
 
-/** The name of a table file. */
 import { readFileSync } from 'node:fs';
+import { isIPv4 } from 'node:net';
 
+/** The name of a table file. */
 export type SocketTable = 'unix' | 'tcp' | 'tcp6';
 
 /**
@@ -37,6 +38,29 @@ export interface TcpSocket {
   readonly state: string;
   /** The inode number, or `0` if no process has the socket open any longer. */
   readonly inode: string;
+}
+
+/**
+ * Formats an IP address and a port as the TCP tables do, which print each 32-bit word of the address
+ * in the byte order of this machine. On x86, 127.0.0.1 and port 10809 yield `0100007F:2A39`.
+ */
+export function formatTcpAddress(address: string, port: number): string {
+  const bytes = isIPv4(address) ? address.split('.').map(Number) : parseIpv6(address);
+  const toHex = (value: number, digits: number): string =>
+    value.toString(16).toUpperCase().padStart(digits, '0');
+  const words = Array.from(new Uint32Array(Uint8Array.from(bytes).buffer), (word) =>
+    toHex(word, 8),
+  );
+  return `${words.join('')}:${toHex(port, 4)}`;
+}
+
+/** Returns the 16 bytes of an IPv6 address. */
+function parseIpv6(address: string): readonly number[] {
+  // The URL parser converts an embedded IPv4 address to hexadecimal groups.
+  const canonical = new URL(`http://[${address.replace(/%.*/, '')}]`).hostname.slice(1, -1);
+  const [head = [], tail = []] = canonical.split('::').map((part) => part.match(/\w+/g) ?? []);
+  const groups = [...head, ...Array<string>(8 - head.length - tail.length).fill('0'), ...tail];
+  return groups.map((group) => parseInt(group, 16)).flatMap((value) => [value >> 8, value & 0xff]);
 }
 
 /** Returns the sockets in the IPv4 or IPv6 TCP table, or an empty list if it cannot be read. */

@@ -8,9 +8,15 @@
  * The socket tables are those in /proc/net, which show only the network namespace in which this
  * process runs.
  */
-import { fstatSync } from 'node:fs';
+import { isIPv4, type Socket } from 'node:net';
 
-import { listTcpSockets, listUnixSockets, type SocketTable } from '../os/socket-tables.ts';
+import { getSocketFd } from '../net/socket-handoff.ts';
+import {
+  formatTcpAddress,
+  listTcpSockets,
+  listUnixSockets,
+  type SocketTable,
+} from '../os/socket-tables.ts';
 import { systemCalls } from '../os/syscalls.ts';
 
 /** Identifies a connection in one of the socket tables (unix, tcp or tcp6). */
@@ -48,18 +54,18 @@ const SO_ACCEPTCON = '00010000';
 const REFCOUNT_PEER_CLOSED = '00000002';
 
 /**
- * Returns the trace of the connected socket `fd`, or undefined if the socket is no longer
- * connected.
+ * Returns the trace of a connected socket, or undefined if the socket is no longer connected. The
+ * tables are not read, because their length grows with the number of connections on the host.
  */
-export function traceSocket(fd: number): SocketTrace | undefined {
+export function traceSocket(socket: Socket): SocketTrace | undefined {
+  const fd = getSocketFd(socket);
+  if (fd === undefined) return undefined;
   const path = systemCalls().peerPath(fd);
   if (path !== undefined) return { table: 'unix', name: path };
-  const inode = String(fstatSync(fd).ino);
-  for (const table of ['tcp', 'tcp6'] as const) {
-    const found = listTcpSockets(table).find((socket) => socket.inode === inode);
-    if (found !== undefined) return { table, name: found.name };
-  }
-  return undefined;
+  const { localAddress, localPort = 0, remoteAddress, remotePort = 0 } = socket;
+  if (localAddress === undefined || remoteAddress === undefined) return undefined;
+  const name = `${formatTcpAddress(localAddress, localPort)} ${formatTcpAddress(remoteAddress, remotePort)}`;
+  return { table: isIPv4(remoteAddress) ? 'tcp' : 'tcp6', name };
 }
 
 /**

@@ -9,7 +9,6 @@ import { realpathSync } from 'node:fs';
 import { createConnection, Socket, type OnReadOpts, type SocketConstructorOpts } from 'node:net';
 
 import type { NbdUri } from '../../core/nbd/uri.ts';
-import { getSocketFd } from '../net/socket-handoff.ts';
 import type { TlsCloseInfo, Tunnel } from '../tls/tunnel.ts';
 import { traceSocket, type SocketTrace } from './socket-trace.ts';
 
@@ -99,10 +98,7 @@ export class RemoteSocket {
       const { remoteAddress, remotePort } = socket ?? {};
       return remoteAddress === undefined ? undefined : `${remoteAddress}:${remotePort ?? 0}`;
     };
-    const trace = (): SocketTrace | undefined => {
-      const fd = socket && getSocketFd(socket);
-      return fd === undefined ? undefined : traceSocket(fd);
-    };
+    const trace = (): SocketTrace | undefined => socket && traceSocket(socket);
     const open = (onread: OnReadOpts): Socket =>
       (socket = createConnection({ ...target, onread, ...socketOptions }, onConnect));
     return new RemoteSocket(open, null, { peer, trace });

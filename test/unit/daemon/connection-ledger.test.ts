@@ -12,7 +12,7 @@ import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
-import { getSocketFd } from '../../../daemon/net/socket-handoff.ts';
+import { formatTcpAddress } from '../../../daemon/os/socket-tables.ts';
 import { countUnfenced } from '../../../daemon/remote/fence.ts';
 import {
   recordConnection,
@@ -65,7 +65,7 @@ describe("the kernel's socket tables", () => {
     const moved = join(dir, 'moved');
     renameSync(path, moved);
     const [client, server] = await connectPair(moved);
-    const trace = traceSocket(getSocketFd(client) ?? -1) ?? { table: 'unix', name: 'none' };
+    const trace = traceSocket(client) ?? { table: 'unix', name: 'none' };
     expect(trace).toEqual({ table: 'unix', name: path });
     expect(getSocketState(trace)).toBe('closed by the server');
     client.destroy();
@@ -85,7 +85,7 @@ describe("the kernel's socket tables", () => {
         await new Promise<void>((done) => server.listen(0, '127.0.0.1', done));
       }
       const [client, other] = await connectPair((server?.address() as AddressInfo).port);
-      const trace = traceSocket(getSocketFd(client) ?? -1);
+      const trace = traceSocket(client);
       expect(trace?.table).toBe('tcp');
       if (trace === undefined) return;
       // The socket still belongs to a live process, so it is not an orphan.
@@ -164,4 +164,13 @@ describe('the ledger file', () => {
       if (count > 0) expect(wasUsedByPreviousDaemon([name])).toBe(true);
     },
   );
+});
+
+it.each([
+  ['127.0.0.1', '0100007F'],
+  ['::1', '00000000000000000000000001000000'],
+  ['::ffff:127.0.0.1', '0000000000000000FFFF00000100007F'],
+  ['fe80::102:304%eth0', '000080FE000000000000000004030201'],
+])('formats %s as the TCP tables of a little-endian machine do', (address, expected) => {
+  expect(formatTcpAddress(address, 10809)).toBe(`${expected}:2A39`);
 });
