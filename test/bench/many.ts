@@ -1,0 +1,212 @@
+// `npm run bench:many -- [COUNT...]` measures what one mirror costs on a host that has many. Each
+// mirror has a local leg and a leg on one dmiod server, and both daemons use the default settings.
+// The default counts are 20, 100 and 500.
+//
+// The script prints a Markdown table, and fails if a step does not bring all mirrors in sync.
+import { mkdtempSync, readFileSync, rmSync, truncateSync, writeFileSync } from 'node:fs';
+import { tmpdir } from 'node:os';
+import { join } from 'node:path';
+import { setTimeout as sleep } from 'node:timers/promises';
+
+import { ControlConnection } from '../../cli/client/connection.ts';
+import { getHealthyLegs } from '../../core/control/redundancy.ts';
+import type { DeviceStatus } from '../../core/control/status.ts';
+import { COMMAND } from '../../core/nbd/proto.ts';
+import { encodeRequest } from '../support/nbd/messages.ts';
+import { RawClient } from '../support/nbd/raw-client.ts';
+import { findFreePort } from '../support/process/nbd-servers.ts';
+import { DMIOD, TestProcess } from '../support/process/test-process.ts';
+import { pollUntil } from '../support/util/poll.ts';
+import { readCpuSeconds } from './proc.ts';
+
+const MIB = 2 ** 20;
+const MIRROR_BYTES = 16 * MIB;
+const EVENT_ROUNDS = 40;
+const IDLE_SECONDS = 15;
+const TIMEOUT_MS = 300_000;
+
+/** A daemon that can be restarted, with its control connection. */
+class BenchDaemon {
+  readonly control: ControlConnection;
+  private readonly dir: string;
+  private readonly args: readonly string[];
+  private process: TestProcess | undefined;
+
+  constructor(dir: string, name: string, listen: string) {
+    this.dir = dir;
+    this.control = new ControlConnection(join(dir, `${name}.ctl`));
+    this.args = [DMIOD, '--control', `${name}.ctl`, '--state-dir', name, '--listen', listen];
+  }
+
+  /** The CPU time of the current process. */
+  get cpuMs(): number {
+    return 1000 * readCpuSeconds(this.process?.pid ?? 0);
+  }
+
+  get residentMib(): number {
+    const status = readFileSync(`/proc/${this.process?.pid ?? 0}/status`, 'utf8');
+    return Number(/VmRSS:\s*(\d+)/.exec(status)?.[1]) / 1024;
+  }
+
+  async start(): Promise<void> {
+    // With NOTIFY_SOCKET, the daemon maintains its status line as it does under systemd.
+    const started = new TestProcess(this.dir, this.args, ['env', 'NOTIFY_SOCKET=@dmiod-bench']);
+    this.process = started;
+    await started.waitUntil(() => started.stderr.includes('"msg":"ready"'), TIMEOUT_MS);
+  }
+
+  /** Stops the daemon if it is running, and throws if a clean stop fails. */
+  async stop(signal: NodeJS.Signals = 'SIGTERM'): Promise<void> {
+    const stopping = this.process;
+    this.process = undefined;
+    this.control.close();
+    const code = await stopping?.stop(signal);
+    if (signal === 'SIGTERM' && code !== 0)
+      throw new Error(`the daemon exited with ${code}: ${stopping?.stderr.slice(-2000)}`);
+  }
+
+  /** Waits until `isDone` holds for every device. */
+  async waitForAll(isDone: (device: DeviceStatus) => boolean): Promise<void> {
+    let pending: readonly DeviceStatus[] = [];
+    const check = async (): Promise<boolean> => {
+      pending = (await this.control.call('status', {})).devices.filter((one) => !isDone(one));
+      return pending.length === 0;
+    };
+    const description = (): string => `${pending.length} more: ${JSON.stringify(pending[0]?.legs)}`;
+    await pollUntil(check, { description, timeoutMs: TIMEOUT_MS, intervalMs: 500 });
+  }
+}
+
+const isHealthy = (device: DeviceStatus): boolean =>
+  device.state === 'in-sync' && getHealthyLegs(device).length === 2;
+
+async function measureSeconds(action: () => Promise<unknown>): Promise<number> {
+  const startMs = performance.now();
+  await action();
+  return (performance.now() - startMs) / 1000;
+}
+
+/** The two daemons of one run, and the figures that the run has measured. */
+class Run {
+  readonly figures = new Map<string, number>();
+  readonly server: BenchDaemon;
+  readonly host: BenchDaemon;
+  private readonly dir: string;
+  private readonly port: number;
+  private readonly names: readonly string[];
+
+  constructor(dir: string, port: number, count: number) {
+    this.dir = dir;
+    this.port = port;
+    this.names = Array.from({ length: count }, (_, i) => `m${i}`);
+    this.server = new BenchDaemon(dir, 'server', `tcp:127.0.0.1:${port}`);
+    this.host = new BenchDaemon(dir, 'host', 'unix:host.sock');
+  }
+
+  async measureAll(): Promise<void> {
+    const { host, server, figures } = this;
+    const count = this.names.length;
+    await Promise.all([server.start(), host.start()]);
+    const empty = { cpuMs: host.cpuMs, residentMib: host.residentMib };
+    figures.set(
+      'Create: CPU per mirror (ms)',
+      (await this.measureCpuMs(() => this.create())) / count,
+    );
+    figures.set('Stop (s)', await measureSeconds(() => host.stop()));
+    figures.set('Start (s)', await measureSeconds(() => host.start()));
+    figures.set('Start: CPU per mirror (ms)', (host.cpuMs - empty.cpuMs) / count);
+    await host.waitForAll(isHealthy);
+    const idleMs = await this.measureCpuMs(() => sleep(IDLE_SECONDS * 1000));
+    figures.set('Idle: CPU per mirror (ms per minute)', (idleMs * 60) / IDLE_SECONDS / count);
+    figures.set('Memory of the daemon (MiB)', host.residentMib);
+    figures.set('Memory per mirror (MiB)', (host.residentMib - empty.residentMib) / count);
+    figures.set('Memory of the server (MiB)', server.residentMib);
+    const eventsMs = await this.measureCpuMs(() => this.failAndReAdd());
+    figures.set('Fail and re-add a leg: CPU (ms)', eventsMs / EVENT_ROUNDS);
+    figures.set('Recovery after a server restart (s)', await this.restartServer(false));
+    figures.set(
+      'Recovery after an outage that failed the legs (s)',
+      await this.restartServer(true),
+    );
+    await host.stop();
+    await server.stop();
+  }
+
+  private async measureCpuMs(action: () => Promise<unknown>): Promise<number> {
+    const beforeMs = this.host.cpuMs;
+    await action();
+    return this.host.cpuMs - beforeMs;
+  }
+
+  private getRemoteLeg(name: string): string {
+    return `nbd://127.0.0.1:${this.port}/${name}`;
+  }
+
+  private async create(): Promise<void> {
+    for (const name of this.names) {
+      const file = join(this.dir, `${name}.remote`);
+      writeFileSync(file, '');
+      truncateSync(file, 2 * MIRROR_BYTES);
+      const table = `0 ${(2 * MIRROR_BYTES) / 512} linear ${file} 0`;
+      await this.server.control.call('create', { name, table });
+      const mirror = [join(this.dir, `${name}.local`), this.getRemoteLeg(name)];
+      // `force` skips the search for existing data, whose cost depends on the size of the legs.
+      const args = { name, mirror, sizeBytes: MIRROR_BYTES, assumeClean: true, force: true };
+      await this.host.control.call('create', args);
+    }
+  }
+
+  private async write(name: string): Promise<void> {
+    const client = await RawClient.open({ kind: 'unix', path: join(this.dir, 'host.sock') }, name);
+    client.send(encodeRequest({ type: COMMAND.WRITE, length: 4096 }, new Uint8Array(4096).fill(1)));
+    const { error } = await client.readReply();
+    client.socket.destroy();
+    if (error !== 0) throw new Error(`a write to ${name} failed with error ${error}`);
+  }
+
+  private async failAndReAdd(): Promise<void> {
+    for (let round = 0; round < EVENT_ROUNDS; round += 1) {
+      const name = this.names[round % this.names.length] ?? '';
+      const leg = this.getRemoteLeg(name);
+      await this.host.control.call('leg-fail', { name, leg });
+      await this.host.control.call('leg-re-add', { name, leg });
+      await this.host.control.call('wait', { name, timeoutMs: TIMEOUT_MS });
+    }
+  }
+
+  /**
+   * Kills and restarts the server, and returns the seconds from its start until all mirrors are healthy.
+   * @param failsLegs write to each mirror during the outage, so that its leg times out and must be re-added
+   */
+  private async restartServer(failsLegs: boolean): Promise<number> {
+    await this.server.stop('SIGKILL');
+    if (failsLegs) await Promise.all(this.names.map((name) => this.write(name)));
+    await this.host.waitForAll((device) => !isHealthy(device));
+    return measureSeconds(() =>
+      Promise.all([this.server.start(), this.host.waitForAll(isHealthy)]),
+    );
+  }
+}
+
+const given = process.argv.slice(2).map(Number);
+const counts = given.length > 0 ? given : [20, 100, 500];
+const columns: ReadonlyMap<string, number>[] = [];
+for (const count of counts) {
+  const dir = mkdtempSync(join(tmpdir(), 'dmiod-many-'));
+  const run = new Run(dir, await findFreePort(), count);
+  try {
+    await run.measureAll();
+    columns.push(run.figures);
+  } catch (error) {
+    console.error(`the run with ${count} mirrors failed after measuring`, run.figures);
+    throw error;
+  } finally {
+    await Promise.all([run.host.stop('SIGKILL'), run.server.stop('SIGKILL')]);
+    rmSync(dir, { recursive: true, force: true });
+  }
+}
+console.log(`| Mirrors | ${counts.join(' | ')} |\n|---|${'--:|'.repeat(counts.length)}`);
+for (const label of columns[0]?.keys() ?? [])
+  console.log(
+    `| ${label} | ${columns.map((column) => column.get(label)?.toFixed(1)).join(' | ')} |`,
+  );
