@@ -7,7 +7,8 @@
 import type { Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { ANSWER_TIMEOUT_MS, followAlerts } from '../monitor/alerts.ts';
+import { followAlerts } from '../monitor/alerts.ts';
+import { ANSWER_TIMEOUT_MS } from '../monitor/status-cache.ts';
 import type { Alert } from '../monitor/alerts.ts';
 import {
   createMailChannel,

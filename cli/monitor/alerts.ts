@@ -19,6 +19,7 @@ import type { CommandContext } from '../context.ts';
 import { formatHealth } from '../format/health.ts';
 import { formatTransferAlert } from '../format/transfers.ts';
 import { MonitorState } from './state.ts';
+import { ANSWER_TIMEOUT_MS, StatusCache } from './status-cache.ts';
 
 /** A notification for the operator. An alert that concerns no device has an empty `device`. */
 export interface Alert {
@@ -35,14 +36,7 @@ export interface Alert {
   readonly subject?: string;
 }
 
-/**
- * Maximum time to wait for an event before checking the status again. Some problems, such as a lack
- * of space for the daemon's state files, appear in the status without raising an event.
- */
-const WAIT_MS = 60_000;
 const RETRY_MS = 1000;
-/** A daemon that needs longer than this for an answer counts as unreachable. */
-export const ANSWER_TIMEOUT_MS = 30_000;
 /**
  * How long a request to the daemon is retried before an alert is raised. The delay gives the daemon
  * time to restart.
@@ -104,12 +98,21 @@ export async function* followAlerts(
 ): AsyncGenerator<readonly Alert[], never> {
   const lastConditions = new Map<string, Condition>();
   const overdue = new Set<string>();
+  const statuses = new StatusCache(daemon, clock.nowMs);
   const retry = <T>(request: (isRetry: boolean) => Promise<T>) =>
-    retryUntilReachable(request, timeoutMs, clock);
+    retryUntilReachable(
+      (isRetry) => {
+        // The daemon may have restarted with other devices.
+        if (isRetry) statuses.invalidate();
+        return request(isRetry);
+      },
+      timeoutMs,
+      clock,
+    );
   let report = yield* retry(() => daemon.call('events', {}, ANSWER_TIMEOUT_MS));
   let newEvents = known.listUnseen(report.events);
   for (;;) {
-    const { devices } = yield* retry(() => daemon.call('status', {}, ANSWER_TIMEOUT_MS));
+    const devices = yield* retry(() => statuses.refresh(newEvents));
     const alerts = newEvents.filter(needsAlert).map((event) => eventToAlert(event, devices));
     for (const device of devices) {
       const before = lastConditions.get(device.name) ?? HEALTHY_CONDITION;
@@ -127,10 +130,10 @@ export async function* followAlerts(
       }
     }
     alerts.push(...findTransferAlerts(devices, overdue));
-    const expected = devices.map(({ name }) => name);
-    for (const name of known.names.filter((knownName) => !expected.includes(knownName))) {
+    const expected = new Set(devices.map(({ name }) => name));
+    for (const name of known.names.filter((knownName) => !expected.has(knownName))) {
       const absence = yield* retry(() => classifyAbsence(daemon, name));
-      if (absence === 'changing') expected.push(name);
+      if (absence === 'changing') expected.add(name);
       if (absence === 'removed') lastConditions.delete(name);
       if (absence === 'vanished') {
         lastConditions.set(name, { kind: 'vanished', cause: null });
@@ -138,12 +141,12 @@ export async function* followAlerts(
       }
     }
     if (alerts.length > 0) yield alerts;
-    known.update(expected, report.events.at(-1));
+    known.update([...expected], report.events.at(-1));
     const lastSeenSeq = report.lastSeq;
     // When retrying after an outage, ask the daemon to answer at once instead of waiting for
     // events, because only an answer shows that the outage has ended.
     const next = (isRetry: boolean) => {
-      const waitMs = isRetry ? 0 : WAIT_MS;
+      const waitMs = isRetry ? 0 : statuses.waitMs;
       return daemon.call('events', { after: lastSeenSeq, waitMs }, waitMs + ANSWER_TIMEOUT_MS);
     };
     report = yield* retry(next);

@@ -143,9 +143,7 @@ export class Attachments {
 
   /** Returns the /dev/nbdN paths of the device's managed attachments that are still connected. */
   listNbdPaths(name: string): readonly string[] {
-    return this.pruneAndListManaged()
-      .filter((attached) => attached.name === name)
-      .map(({ index }) => nbdPath(index));
+    return this.pruneAndListManaged(name).map(({ index }) => nbdPath(index));
   }
 
   /** Returns the managed attachments of a device and of its snapshots. */
@@ -161,9 +159,7 @@ export class Attachments {
    */
   findWritableNbdPath(name: string): string | undefined {
     const { sysfs } = this.options;
-    const found = this.pruneAndListManaged().find(
-      (entry) => entry.name === name && !sysfs.isReadOnly(entry.index),
-    );
+    const found = this.pruneAndListManaged(name).find(({ index }) => !sysfs.isReadOnly(index));
     return found === undefined ? undefined : nbdPath(found.index);
   }
 
@@ -171,11 +167,9 @@ export class Attachments {
    * Returns the nbd device and the mount point of every mount on the device's managed attachments.
    */
   listMounts(name: string): readonly { readonly device: string; readonly path: string }[] {
-    return this.pruneAndListManaged()
-      .filter((attached) => attached.name === name)
-      .flatMap(({ index }) =>
-        this.options.sysfs.listMounts(index).map((path) => ({ device: nbdPath(index), path })),
-      );
+    return this.pruneAndListManaged(name).flatMap(({ index }) =>
+      this.options.sysfs.listMounts(index).map((path) => ({ device: nbdPath(index), path })),
+    );
   }
 
   /**
@@ -186,7 +180,7 @@ export class Attachments {
   propagateSize(name: string, sizeBytes: number): ResizeResult {
     const attached: string[] = [];
     const warnings: string[] = [];
-    for (const { index } of this.pruneAndListManaged().filter((entry) => entry.name === name)) {
+    for (const { index } of this.pruneAndListManaged(name)) {
       const errno = this.reconnectors.get(index)?.setSize(sizeBytes);
       const device = nbdPath(index);
       if (errno === ERRNO.OK) attached.push(device);
@@ -364,10 +358,16 @@ export class Attachments {
    * Returns the managed attachments that are still connected. As a side effect, forgets each
    * attachment whose nbd device another process has disconnected or reconnected: reports the
    * disconnect, stops its `Reconnector`, and removes it from the state file and from /dev/dmiod.
+   * @param name limits all this to one device, because each attachment costs a read from sysfs
    */
-  private pruneAndListManaged(): readonly AttachedDevice[] {
+  private pruneAndListManaged(name?: string): readonly AttachedDevice[] {
     const { sysfs } = this.options;
-    for (const [index, reconnector] of this.reconnectors) {
+    const select = (): readonly Reconnector[] =>
+      [...this.reconnectors.values()].filter(
+        ({ attached }) => attached.name === (name ?? attached.name),
+      );
+    for (const reconnector of select()) {
+      const { index } = reconnector.attached;
       if (sysfs.readPid(index) === reconnector.attached.pid) continue;
       reconnector.reportDisconnect();
       reconnector.stop();
@@ -375,7 +375,7 @@ export class Attachments {
       this.saveState();
       withdrawAttachment(reconnector.attached).catch(() => undefined);
     }
-    return [...this.reconnectors.values()].map(({ attached }) => attached);
+    return select().map(({ attached }) => attached);
   }
 
   /**

@@ -103,6 +103,7 @@ export const NETWORK_KEYS = {
       {
         connections: intInRange(1, MAX_CONNECTIONS).optional(),
         'connections-per-client': intInRange(1, MAX_CONNECTIONS).optional(),
+        'control-connections': intInRange(1, 65536).optional(),
         'handshake-seconds': intInRange(1, 3600).optional(),
         'stall-seconds': intInRange(1, 86400).optional(),
         memory: arena.optional(),

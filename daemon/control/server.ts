@@ -21,12 +21,11 @@ import { listenWithMode } from '../os/unix-socket.ts';
 
 /** Only the daemon's user, normally root, and its group may connect. */
 const SOCKET_MODE = 0o660;
-const MAX_CONNECTIONS = 64;
-/**
- * When MAX_CONNECTIONS clients are being served, up to MAX_CONNECTIONS more are accepted, but only
- * to send them an error. Such a rejected client is disconnected if it sends no request within this
- * time.
- */
+/** Enough for a backup, a replication and a `dmio wait` on each of 500 devices. */
+export const DEFAULT_CONTROL_CONNECTIONS = 2048;
+/** This many clients beyond the limit are accepted, but only to send them an error. */
+const MAX_REJECTED_CLIENTS = 64;
+/** A rejected client is disconnected if it sends no request within this time. */
 const REJECT_TIMEOUT_MS = 5000;
 /**
  * The interval for checking whether a client that has half-closed its connection is still waiting
@@ -61,7 +60,7 @@ export class ControlServer {
   private isDraining = false;
   private onDrained: () => void = () => undefined;
 
-  private constructor(path: string, log: Log, handle: CommandHandler) {
+  private constructor(path: string, log: Log, handle: CommandHandler, getLimit: () => number) {
     this.path = path;
     this.log = log;
     this.handle = handle;
@@ -70,25 +69,32 @@ export class ControlServer {
       // abruptly.
       socket.on('error', () => undefined);
       socket.setEncoding('utf8');
+      const limit = getLimit();
+      this.server.maxConnections = limit + MAX_REJECTED_CLIENTS;
       if (this.isDraining) {
         const reason = `the daemon on ${path} is shutting down`;
         this.rejectConnection(socket, new ControlError('unreachable', reason));
-      } else if (this.clients.size >= MAX_CONNECTIONS) {
-        const reason = `the daemon is busy: ${MAX_CONNECTIONS} clients are connected to ${path}`;
+      } else if (this.clients.size >= limit) {
+        const reason = `the daemon is busy: ${this.clients.size} clients are connected to ${path}. To allow more, raise control-connections in [limits] of dmiod.toml`;
         this.rejectConnection(socket, new ControlError('busy', reason));
       } else this.serve(socket);
     });
-    this.server.maxConnections = 2 * MAX_CONNECTIONS;
   }
 
   /**
    * Starts listening at `path`, replacing a stale socket that a dead daemon left behind.
+   * @param getLimit returns the current limit on connected clients
    * @throws ControlError with code `address-in-use` if another daemon is listening there, and
    *   otherwise with code `io`
    */
-  static async listen(path: string, log: Log, handle: CommandHandler): Promise<ControlServer> {
+  static async listen(
+    path: string,
+    log: Log,
+    handle: CommandHandler,
+    getLimit = (): number => DEFAULT_CONTROL_CONNECTIONS,
+  ): Promise<ControlServer> {
     await removeStaleSocket(path, 'control socket');
-    const control = new ControlServer(path, log, handle);
+    const control = new ControlServer(path, log, handle, getLimit);
     try {
       await listenWithMode(control.server, path, SOCKET_MODE);
     } catch (error) {

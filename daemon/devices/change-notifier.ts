@@ -11,61 +11,72 @@ import { FailedDevice } from './failed-device.ts';
 import type { StartingDevice } from './starting.ts';
 import { mayAppearLate } from './assemble/late-legs.ts';
 
+type Listener = (name: string) => void;
+
 /**
- * A condition variable for asynchronous code: waiters recheck their condition after each `notify`.
+ * A condition variable for asynchronous code. A change wakes only the waiters for that device and
+ * those for all devices, so that its cost does not grow with the number of devices.
  */
 export class ChangeNotifier {
-  private version = 0;
-  private readonly waiters = new Set<() => void>();
+  /** The listeners by device name. The key undefined stands for all devices. */
+  private readonly listeners = new Map<string | undefined, Set<Listener>>();
 
-  /**
-   * Wakes all waiters. They run in a later event loop iteration, after the caller has finished its
-   * change.
-   */
-  notify(): void {
-    this.version += 1;
-    const waiters = [...this.waiters];
-    this.waiters.clear();
-    for (const wake of waiters) setImmediate(wake);
+  notify(name: string): void {
+    for (const key of [name, undefined])
+      for (const listener of this.listeners.get(key) ?? []) listener(name);
+  }
+
+  /** Calls `listener` from within `notify`, until the returned function is called. */
+  subscribe(name: string | undefined, listener: Listener): () => void {
+    const listeners = this.listeners.get(name) ?? new Set();
+    this.listeners.set(name, listeners.add(listener));
+    return () => {
+      if (listeners.delete(listener) && listeners.size === 0) this.listeners.delete(name);
+    };
   }
 
   /**
-   * Calls `check` now and after every change, and returns the first non-null result. Returns null
-   * if `timeoutMs` (which may be Infinity) passes or `signal` is aborted first. `check` runs at
-   * least once, and an error from `check` ends the wait.
+   * Calls `check` now and after every change to the device `name`, or to any device if that is
+   * undefined, and returns the first non-null result. Returns null if `timeoutMs` (which may be
+   * Infinity) passes or `signal` is aborted first. `check` runs at least once, and an error from
+   * `check` ends the wait.
    */
   async waitUntil<T>(
+    name: string | undefined,
     check: () => T | null | Promise<T | null>,
     timeoutMs: number,
     signal: AbortSignal,
   ): Promise<T | null> {
     const deadlineMs = performance.now() + timeoutMs;
-    for (;;) {
-      const { version } = this;
-      const found = await check();
-      const remainingMs = deadlineMs - performance.now();
-      if (found !== null || remainingMs <= 0 || signal.aborted) return found;
-      // If a change arrived while `check` was running, check again without waiting.
-      if (version === this.version) await this.waitForChange(remainingMs, signal);
-    }
-  }
-
-  /**
-   * Resolves at the next `notify`, after `timeoutMs`, or when `signal` is aborted. Never rejects.
-   */
-  private waitForChange(timeoutMs: number, signal: AbortSignal): Promise<void> {
-    return new Promise((resolve) => {
-      const wake = (): void => {
+    let changes = 0;
+    let wake = (): void => undefined;
+    const onChange = (): void => {
+      changes += 1;
+      // Check in a later iteration of the event loop, when the caller has finished its change.
+      setImmediate(wake);
+    };
+    const unsubscribe = this.subscribe(name, onChange);
+    signal.addEventListener('abort', onChange);
+    try {
+      for (;;) {
+        const changesBefore = changes;
+        const found = await check();
+        const remainingMs = deadlineMs - performance.now();
+        if (found !== null || remainingMs <= 0 || signal.aborted) return found;
+        // If a change arrived while `check` was running, check again without waiting.
+        if (changes !== changesBefore) continue;
+        let timer: NodeJS.Timeout | undefined;
+        await new Promise<void>((resolve) => {
+          wake = resolve;
+          // setTimeout accepts at most 2^31 - 1 ms, so a longer wait rechecks about every 25 days.
+          timer = setTimeout(resolve, Math.min(remainingMs, 2 ** 31 - 1));
+        });
         clearTimeout(timer);
-        signal.removeEventListener('abort', wake);
-        this.waiters.delete(wake);
-        resolve();
-      };
-      // setTimeout accepts at most 2^31 - 1 ms, so a longer wait rechecks about every 25 days.
-      const timer = setTimeout(wake, Math.min(timeoutMs, 2 ** 31 - 1));
-      signal.addEventListener('abort', wake);
-      this.waiters.add(wake);
-    });
+      }
+    } finally {
+      unsubscribe();
+      signal.removeEventListener('abort', onChange);
+    }
   }
 }
 
@@ -90,6 +101,7 @@ export interface WaitCondition {
  *   NBD export, and the wait continues.
  */
 export async function waitForDevice(
+  name: string,
   find: () => Device | FailedDevice | StartingDevice,
   { isStarted = false, eventNr, timeoutMs }: WaitCondition,
   notifier: ChangeNotifier,
@@ -98,7 +110,6 @@ export async function waitForDevice(
   let timeoutMessage = '';
   const check = async (): Promise<WaitReport | null> => {
     const entry = find();
-    const { name } = entry;
     const { state, eventNr: currentEventNr } = await entry.status(null, 0);
     const isFailed = entry instanceof FailedDevice;
     const isSatisfied = eventNr === undefined ? state === 'in-sync' : currentEventNr > eventNr;
@@ -114,7 +125,7 @@ export async function waitForDevice(
     timeoutMessage = `timed out: device ${name} is ${state}${detail}`;
     return null;
   };
-  const found = await notifier.waitUntil(check, timeoutMs ?? Infinity, signal);
+  const found = await notifier.waitUntil(name, check, timeoutMs ?? Infinity, signal);
   if (found === null && signal.aborted) {
     throw new ControlError('unreachable', 'the daemon is shutting down');
   }

@@ -61,6 +61,8 @@ export class ClosingDevices {
   private readonly log: Log;
   private readonly pollMs: number;
   private readonly closing = new Map<string, Device>();
+  /** The number of devices that have been flushed, plus the number whose legs have been closed. */
+  private finishedSteps = 0;
   /**
    * The final leg states of stopped devices by name, kept only by a daemon without a state
    * directory (`dmio serve`). The value is null unless the device was a mirror with the in-memory
@@ -73,9 +75,12 @@ export class ClosingDevices {
     this.pollMs = pollMs;
   }
 
-  /** Returns the sum of the I/O progress counters (`Device.progress`) of all closing devices. */
+  /** Returns the sum of `finishedSteps` and the I/O progress counters of all closing devices. */
   progress(): number {
-    return [...this.closing.values()].reduce((sum, device) => sum + device.progress(), 0);
+    return [...this.closing.values()].reduce(
+      (sum, device) => sum + device.progress(),
+      this.finishedSteps,
+    );
   }
 
   /**
@@ -149,6 +154,7 @@ export class ClosingDevices {
    */
   private async shutDown(device: Device): Promise<void> {
     const errorText = await device.shutDown().catch(describeError);
+    this.finishedSteps += 1;
     if (errorText !== undefined) this.log.error({ device: device.name }, errorText);
     const { capabilities, recordWriter, runner } = device;
     if (recordWriter !== null) return;
@@ -170,6 +176,7 @@ export class ClosingDevices {
       this.log.error({ device: name, why: describeError(error) }, 'cannot close the legs');
     }
     this.closing.delete(name);
+    this.finishedSteps += 1;
     return true;
   }
 }

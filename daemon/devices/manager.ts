@@ -33,6 +33,7 @@ import { EventLog } from '../monitoring/event-log.ts';
 import { createDevice, type CreateResult } from './create/create.ts';
 import type { CallArgs, CallName, CallValue } from '../runtime/rpc.ts';
 import { ChangeNotifier, waitForDevice, type WaitCondition } from './change-notifier.ts';
+import { DeviceQueue } from './device-queue.ts';
 import { Device } from './device.ts';
 import { DeviceRegistry } from './registry.ts';
 import { FailedDevice, stillFailedError } from './failed-device.ts';
@@ -100,7 +101,7 @@ export class DeviceManager {
     getRunning: (name) => this.devices.getRunning(name),
     isLocked: (name) => this.nameLock.has(name),
   };
-  readonly starting = new StartingDevices(() => this.notifier.notify());
+  readonly starting = new StartingDevices((name) => this.notifier.notify(name));
   readonly closing: ClosingDevices;
   readonly snapshots: SnapshotCommands;
   readonly transfers: TransferLog;
@@ -134,7 +135,7 @@ export class DeviceManager {
       withLock: (name, action) => {
         checkModifiable(this.gate, name);
         return this.withNameLock(name, () => action(this.context)).finally(() =>
-          this.notifier.notify(),
+          this.notifier.notify(name),
         );
       },
       waitForSync: (name, timeoutMs) =>
@@ -453,13 +454,14 @@ export class DeviceManager {
       // those anyway.
       const topDevices = running.filter(({ holder }) => holder === null);
       const next = topDevices.length > 0 ? topDevices : running;
-      await Promise.all(next.map((entry) => this.unexportAndClose(entry, drainMs)));
+      const queue = new DeviceQueue();
+      await Promise.all(next.map((one) => queue.run(() => this.unexportAndClose(one, drainMs))));
     }
     await withChangeTimeout(this.events.flush());
   }
 
   /**
-   * Returns the sum of the I/O progress counters of all devices, including those that are closing.
+   * Returns a counter that changes when any leg makes writeback progress, or a device has stopped.
    */
   progress(): number {
     const running = this.devices.listRunning().reduce((sum, device) => sum + device.progress(), 0);
@@ -655,7 +657,7 @@ export class DeviceManager {
     await this.withNameLock(name, () =>
       device.legManager.runExclusive(() => action(device, this.context), signal),
     );
-    this.notifier.notify();
+    this.notifier.notify(name);
     return device;
   }
 
@@ -738,7 +740,7 @@ export class DeviceManager {
     };
     const hasUpdate = ({ events, isGone }: EventsReport): boolean => events.length > 0 || isGone;
     const check = (now = report()): EventsReport | null => (hasUpdate(now) ? now : null);
-    return (await this.notifier.waitUntil(check, waitMs, signal)) ?? report();
+    return (await this.notifier.waitUntil(name, check, waitMs, signal)) ?? report();
   }
 
   /**
@@ -748,15 +750,12 @@ export class DeviceManager {
    */
   wait(name: string, condition: WaitCondition, signal: AbortSignal): Promise<WaitReport> {
     const find = () => this.starting.get(name) ?? this.devices.getOrThrow(name);
-    return waitForDevice(find, condition, this.notifier, signal);
+    return waitForDevice(name, find, condition, this.notifier, signal);
   }
 
-  /**
-   * Calls `check` now and after every change to a device, until `durationMs` has passed or `signal`
-   * is aborted.
-   */
-  async watch(check: () => Promise<void>, durationMs: number, signal: AbortSignal): Promise<void> {
-    await this.notifier.waitUntil(() => check().then(() => null), durationMs, signal);
+  /** Calls `listener` with the name of each device that changes, until `signal` is aborted. */
+  subscribe(listener: (name: string) => void, signal: AbortSignal): void {
+    signal.addEventListener('abort', this.notifier.subscribe(undefined, listener));
   }
 
   private call<C extends CallName>(
@@ -811,7 +810,7 @@ export class DeviceManager {
     const { name } = device;
     await this.options.server.removeExport(name, drainMs);
     this.devices.delete(name);
-    this.notifier.notify();
+    this.notifier.notify(name);
     await this.closing.close(device);
     // A device without a record will not start again, so nothing else would release its legs.
     if (device.recordWriter === null) await device.currentLegs.releaseClaims();
@@ -828,6 +827,6 @@ export class DeviceManager {
     const fields = { device, event: kind, eventNr, ...(leg !== null && { leg }) };
     this.options.log[EVENT_TYPES[kind].level](fields, message);
     this.events.add({ device, eventNr, kind, leg, message, details });
-    this.notifier.notify();
+    this.notifier.notify(device);
   }
 }

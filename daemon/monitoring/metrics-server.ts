@@ -9,7 +9,7 @@ import { hostname } from 'node:os';
 import { ControlError } from '../../core/control/error.ts';
 import type { Log } from '../../core/base/ports.ts';
 import { RateLimitedLog } from '../log/rate-limit.ts';
-import type { MetricsAddress } from './metrics.ts';
+import type { MetricsAddress, MetricsDetail } from './metrics.ts';
 import { listenOnHost, getBoundPort } from '../net/all-addresses.ts';
 import { getErrorCode, describeError } from '../os/system-error.ts';
 
@@ -40,7 +40,7 @@ export class MetricsServer {
    */
   static async listen(
     { host, port }: MetricsAddress,
-    renderPage: () => Promise<string>,
+    renderPage: (detail: MetricsDetail) => Promise<string>,
     log: Log,
   ): Promise<MetricsServer> {
     const rateLimitedLog = new RateLimitedLog(log);
@@ -69,7 +69,8 @@ export class MetricsServer {
         } else if (!isRead || url?.split('?')[0] !== '/metrics') {
           respond(response, 404, 'not found: metrics are served at /metrics\n');
         } else {
-          renderPage().then(
+          const query = new URLSearchParams(url.slice('/metrics'.length));
+          renderPage(query.get('detail') === 'full' ? 'full' : 'basic').then(
             (page) => respond(response, 200, page),
             (error: unknown) => {
               log.error({ reason: describeError(error) }, 'cannot generate the metrics page');

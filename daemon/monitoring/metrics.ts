@@ -46,11 +46,20 @@ interface MetricsSource {
   ): Promise<{ readonly devices: readonly DeviceCounts[] }>;
 }
 
+/**
+ * The amount of detail about requests. The `basic` page is small enough for hundreds of mirrors. The
+ * `full` page adds quantiles, finer histograms, and all counters and histograms for each leg.
+ */
+export type MetricsDetail = 'basic' | 'full';
+
 /** Queries all devices and returns the current metrics page. */
-export async function collectMetricsPage(manager: MetricsSource): Promise<string> {
+export async function collectMetricsPage(
+  manager: MetricsSource,
+  detail: MetricsDetail,
+): Promise<string> {
   const devices = await manager.status();
   const { devices: counts } = await manager.stats(undefined, true);
-  return renderMetricsPage(devices, counts);
+  return renderMetricsPage(devices, counts, detail);
 }
 
 /**
@@ -103,7 +112,7 @@ class Page {
 
 /**
  * Formats labels as `key="value",...`. Callers reuse the result for many samples, because the page
- * for a hundred devices has more than 30,000 lines.
+ * for hundreds of devices has tens of thousands of lines.
  */
 function formatLabels(labels: Readonly<Record<string, string | number>>): string {
   return Object.entries(labels)
@@ -122,6 +131,7 @@ function escapeLabel(text: string): string {
 export function renderMetricsPage(
   devices: readonly DeviceStatus[],
   counts: readonly DeviceCounts[],
+  detail: MetricsDetail = 'basic',
 ): string {
   const page = new Page();
   const info = page.metric(
@@ -136,8 +146,8 @@ export function renderMetricsPage(
     addSnapshots(page, device);
     addTransfers(page, device);
   }
-  const deviceMetrics = new RequestMetrics(page, 'device');
-  const legMetrics = new RequestMetrics(page, 'leg');
+  const deviceMetrics = new RequestMetrics(page, 'device', detail);
+  const legMetrics = new RequestMetrics(page, 'leg', detail);
   for (const { name, io, legs } of counts) {
     deviceMetrics.add({ device: name }, io);
     for (const { leg, io: legIo } of legs) legMetrics.add({ device: name, leg }, legIo);
@@ -343,6 +353,10 @@ const BUCKET_BOUNDS_US = [6, 7, 8, 9, 10, 11, 12, 13, 14, 16, 18, 20, 22].map(
   (exponent) => 2 ** exponent,
 );
 const BUCKETS = BUCKET_BOUNDS_US.map((us) => ({ us, label: `le="${us / 1e6}"` }));
+/** The basic page has the bounds 256 µs, 1 ms, 4 ms, 16 ms, 66 ms and 1 s. */
+const BASIC_BUCKETS = BUCKETS.filter(({ us }) => [8, 10, 12, 14, 16, 20].includes(Math.log2(us)));
+/** The operations whose latency the basic page reports. */
+const BASIC_OPS = ['read', 'write', 'flush'];
 
 /** The request counters and latency metrics for either devices or legs. */
 class RequestMetrics {
@@ -351,8 +365,12 @@ class RequestMetrics {
   private readonly bytes: Metric;
   private readonly quantiles: Metric;
   private readonly latency: Metric;
+  private readonly scope: 'device' | 'leg';
+  private readonly detail: MetricsDetail;
 
-  constructor(page: Page, scope: 'device' | 'leg') {
+  constructor(page: Page, scope: 'device' | 'leg', detail: MetricsDetail) {
+    this.scope = scope;
+    this.detail = detail;
     const metric = (name: string, type: string, help: string): Metric =>
       page.metric(`dmiod_${scope}_${name}`, type, help);
     this.requests = metric('requests_total', 'counter', 'Completed requests, by operation.');
@@ -365,7 +383,7 @@ class RequestMetrics {
     this.quantiles = metric(
       'request_seconds',
       'summary',
-      'Quantiles of request latency in seconds, by operation.',
+      'Request latency in seconds, by operation.',
     );
     this.latency = metric(
       'latency_seconds',
@@ -379,38 +397,57 @@ class RequestMetrics {
    * `baseLabels`.
    */
   add(baseLabels: Readonly<Record<string, string>>, io: IoCounts): void {
-    for (const [op, counts] of Object.entries(io))
-      this.addOp(formatLabels({ ...baseLabels, op }), counts);
+    for (const [op, counts] of Object.entries(io)) {
+      const labels = formatLabels({ ...baseLabels, op });
+      const isBasicOp = BASIC_OPS.includes(op);
+      if (this.detail === 'full') {
+        this.addCounters(labels, counts);
+        this.addQuantiles(labels, counts);
+        this.addTotalLatency(labels, counts);
+        this.addHistogram(labels, counts, BUCKETS);
+      } else if (this.scope === 'leg') {
+        if (isBasicOp) this.addTotalLatency(labels, counts);
+      } else {
+        if (isBasicOp || counts.requests > 0) this.addCounters(labels, counts);
+        if (isBasicOp) this.addHistogram(labels, counts, BASIC_BUCKETS);
+      }
+    }
   }
 
-  /**
-   * Adds the counters, latency quantiles and latency histogram for one type of operation. The
-   * histogram is omitted if there were no requests. `op.latencies` is a sorted list of
-   * [microseconds, count] pairs, which is converted to the cumulative buckets that Prometheus
-   * expects.
-   */
-  private addOp(labels: string, op: OpCounts): void {
-    const { requests, errors, bytes, totalUs, p50Us, p99Us, p999Us, latencies = [] } = op;
-    const seconds = totalUs / 1e6;
+  private addCounters(labels: string, { requests, errors, bytes }: OpCounts): void {
     this.requests.add(labels, requests);
     this.errors.add(labels, errors);
     this.bytes.add(labels, bytes);
+  }
+
+  private addQuantiles(labels: string, { p50Us, p99Us, p999Us }: OpCounts): void {
     if (p50Us !== null) this.quantiles.add(`${labels},quantile="0.5"`, p50Us / 1e6);
     if (p99Us !== null) this.quantiles.add(`${labels},quantile="0.99"`, p99Us / 1e6);
     if (p999Us !== null) this.quantiles.add(`${labels},quantile="0.999"`, p999Us / 1e6);
-    this.quantiles.add(labels, seconds, '_sum');
+  }
+
+  /** Adds the sum and the count of the summary, from which Prometheus computes the mean latency. */
+  private addTotalLatency(labels: string, { requests, totalUs }: OpCounts): void {
+    this.quantiles.add(labels, totalUs / 1e6, '_sum');
     this.quantiles.add(labels, requests, '_count');
-    // Omit the 16 histogram lines for an operation that has never been requested.
+  }
+
+  /**
+   * Adds the latency histogram, unless there were no requests. `latencies` is a sorted list of
+   * [microseconds, count] pairs, which is converted to the cumulative buckets that Prometheus expects.
+   */
+  private addHistogram(labels: string, op: OpCounts, buckets: typeof BUCKETS): void {
+    const { requests, totalUs, latencies = [] } = op;
     if (requests === 0) return;
     let cumulative = 0;
     let next = 0;
-    for (const { us, label } of BUCKETS) {
+    for (const { us, label } of buckets) {
       for (; (latencies[next]?.[0] ?? Infinity) < us; next += 1)
         cumulative += latencies[next]?.[1] ?? 0;
       this.latency.add(`${labels},${label}`, cumulative, '_bucket');
     }
     this.latency.add(`${labels},le="+Inf"`, requests, '_bucket');
-    this.latency.add(labels, seconds, '_sum');
+    this.latency.add(labels, totalUs / 1e6, '_sum');
     this.latency.add(labels, requests, '_count');
   }
 }

@@ -10,6 +10,7 @@ import type { Server } from 'node:net';
 
 import { assert } from '../../core/base/assert.ts';
 import { getErrorCode } from '../os/system-error.ts';
+import { LISTEN_BACKLOG } from '../os/unix-socket.ts';
 
 /**
  * Errors which mean that this machine does not have the address. Such addresses are skipped,
@@ -69,7 +70,11 @@ async function tryListenOnce<S extends Server>(
   try {
     for (const address of addresses) {
       const server = makeServer();
-      server.listen(servers[0] === undefined ? port : getBoundPort(servers[0]), address);
+      server.listen(
+        servers[0] === undefined ? port : getBoundPort(servers[0]),
+        address,
+        LISTEN_BACKLOG,
+      );
       try {
         await once(server, 'listening');
         servers.push(server);

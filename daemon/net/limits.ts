@@ -45,9 +45,10 @@ export const MIN_ARENA_BYTES = 64 * 2 ** 20;
  */
 export const MAX_ARENA_BYTES = 2 ** 30;
 
+/** The connection limits allow 500 mirrors of one host to have a leg here, with two connections each. */
 export const DEFAULT_SERVER_LIMITS: ServerLimits = {
-  maxConnections: 256,
-  maxConnectionsPerClient: 128,
+  maxConnections: 2048,
+  maxConnectionsPerClient: 1536,
   handshakeTimeoutMs: 10_000,
   stallTimeoutMs: 30_000,
   maxHeldBytes: undefined,

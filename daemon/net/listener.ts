@@ -12,7 +12,7 @@ import { removeStaleSocket } from '../os/stale-socket.ts';
 import { listUnixSockets } from '../os/socket-tables.ts';
 import { systemCalls } from '../os/syscalls.ts';
 import { getErrorCode, describeError } from '../os/system-error.ts';
-import { listenWithMode } from '../os/unix-socket.ts';
+import { LISTEN_BACKLOG, listenWithMode } from '../os/unix-socket.ts';
 import { formatAddress, type ListenAddress } from './address.ts';
 import { listenOnHost, getBoundPort } from './all-addresses.ts';
 import { getSocketFd } from './socket-handoff.ts';
@@ -93,7 +93,8 @@ async function bindServers(
   if (address.kind === 'unix' && address.mode !== undefined) {
     await listenWithMode(server, address.path, address.mode);
   } else {
-    server.listen(address.kind === 'unix' ? { path: address.path } : { fd: address.fd });
+    const target = address.kind === 'unix' ? { path: address.path } : { fd: address.fd };
+    server.listen(target, LISTEN_BACKLOG);
     await once(server, 'listening');
   }
   return [server];

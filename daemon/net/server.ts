@@ -442,11 +442,11 @@ export class NbdServer {
     const key = getClientLimitKey(identity);
     const clientConnections = this.connectionsByClient.get(key) ?? 0;
     if (clientConnections >= maxConnectionsPerClient && !this.evictNegotiatingClient(key)) {
-      return `limit of ${String(maxConnectionsPerClient)} connections per client reached`;
+      return `limit of ${String(maxConnectionsPerClient)} connections per client reached. To allow more, raise connections-per-client in [limits] of the server's dmiod.toml`;
     }
     if (this.externalConnections < maxConnections || this.evictNegotiatingClient())
       return undefined;
-    return `limit of ${String(maxConnections)} connections reached`;
+    return `limit of ${String(maxConnections)} connections reached. To allow more, raise connections in [limits] of the server's dmiod.toml`;
   }
 
   /**

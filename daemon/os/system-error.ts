@@ -19,7 +19,7 @@ const ERRNO_MESSAGES: Readonly<Record<string, string>> = {
   EIO: 'input/output error',
   EISDIR: 'is a directory',
   ELOOP: 'too many symbolic links',
-  EMFILE: 'too many open files',
+  EMFILE: 'too many open files (the limit is LimitNOFILE in dmiod.service, or ulimit -n)',
   ENAMETOOLONG: 'name too long',
   ENODEV: 'no such device',
   ENOENT: 'no such file or directory',

@@ -7,6 +7,12 @@ import type { Server } from 'node:net';
 const OWNER_ONLY_UMASK = 0o077;
 
 /**
+ * The backlog of all listening sockets, which equals the default of net.core.somaxconn. Hundreds of
+ * clients can connect at once, and a full backlog makes a connection to a Unix socket fail with EAGAIN.
+ */
+export const LISTEN_BACKLOG = 4096;
+
+/**
  * Makes `server` listen on the Unix socket `path`, whose permissions become `mode`.
  *
  * The socket is created with access for its owner only, and is then changed to `mode`. If it
@@ -18,7 +24,7 @@ const OWNER_ONLY_UMASK = 0o077;
 export async function listenWithMode(server: Server, path: string, mode: number): Promise<void> {
   const umask = process.umask(OWNER_ONLY_UMASK);
   try {
-    server.listen({ path });
+    server.listen({ path, backlog: LISTEN_BACKLOG });
   } finally {
     process.umask(umask);
   }

@@ -27,7 +27,7 @@ import { Attachments } from '../attach/attachments.ts';
 import { reconfigureNbd } from '../attach/kernel-nbd.ts';
 import { NbdSysfs } from '../attach/nbd-sysfs.ts';
 import { getAttachStatePath } from '../attach/attach-state.ts';
-import { ControlServer } from '../control/server.ts';
+import { ControlServer, DEFAULT_CONTROL_CONNECTIONS } from '../control/server.ts';
 import { allowOnlyStatusCommands } from '../control/status-socket.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { CrashRecovery } from '../devices/assemble/crash-recovery.ts';
@@ -47,7 +47,11 @@ import {
 import { getTlsFiles, getTlsModeName, type NetworkSettings } from '../config/network.ts';
 import { formatClientUri } from '../net/listen.ts';
 import type { DaemonLog } from '../log/log.ts';
-import { collectMetricsPage, type MetricsAddress } from '../monitoring/metrics.ts';
+import {
+  collectMetricsPage,
+  type MetricsAddress,
+  type MetricsDetail,
+} from '../monitoring/metrics.ts';
 import { MetricsServer } from '../monitoring/metrics-server.ts';
 import { formatAddress } from '../net/address.ts';
 import type { ListenAddress } from '../net/address.ts';
@@ -399,7 +403,7 @@ export class Daemon {
     this.server.setLimits({ ...limits, maxConnections: connectionSlots });
   }
 
-  /** Returns a counter that increases while any leg makes writeback progress. */
+  /** Returns a counter that changes when any leg makes writeback progress, or a device has stopped. */
   progress(): number {
     return this.manager.progress();
   }
@@ -595,7 +599,7 @@ export class Daemon {
   }
 
   private async listenMetrics(address: MetricsAddress): Promise<void> {
-    const page = () => collectMetricsPage(this.manager);
+    const page = (detail: MetricsDetail) => collectMetricsPage(this.manager, detail);
     this.metrics = await MetricsServer.listen(address, page, this.log);
     if (this.stopping !== undefined) this.metrics.close();
   }
@@ -620,11 +624,15 @@ export class Daemon {
       onRemoved: () => this.pruneDeviceRules(),
       retryStart: (name) => this.restartDevice(name),
     });
+    const getLimit = (): number =>
+      this.network.config.limits?.['control-connections'] ?? DEFAULT_CONTROL_CONNECTIONS;
     if (statusSocket !== undefined) {
       const readOnly = allowOnlyStatusCommands(handler);
-      this.controlServers.push(await ControlServer.listen(statusSocket, this.log, readOnly));
+      this.controlServers.push(
+        await ControlServer.listen(statusSocket, this.log, readOnly, getLimit),
+      );
     }
-    this.controlServers.push(await ControlServer.listen(path, this.log, handler));
+    this.controlServers.push(await ControlServer.listen(path, this.log, handler, getLimit));
     this.history.start();
     this.log.info({ control: path }, 'accepting commands');
   }

@@ -118,7 +118,7 @@ export interface RunOptions {
   readonly ended?: Promise<void>;
   /**
    * Called once just before shutdown begins, and again after each periodic check that finds
-   * writeback progress during shutdown. `dmiod` uses every call to extend systemd's stop timeout,
+   * progress during shutdown. `dmiod` uses every call to extend systemd's stop timeout,
    * so that systemd does not kill the daemon during a slow flush.
    */
   readonly onStopping?: () => void;

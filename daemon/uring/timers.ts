@@ -9,11 +9,10 @@ import { readMonotonicMs } from './stopwatch.ts';
 interface TimerEntry {
   readonly dueMs: number;
   readonly fire: () => void;
-  cancelled: boolean;
 }
 
 /**
- * A cached clock with a sorted list of timers. Timers are few and coarse, and are used only outside
+ * A cached clock with a sorted list of timers. Timers are coarse, and are used only outside
  * the I/O path. The event loop checks them whenever it wakes.
  *
  * `nowMs` returns the time of the last `tick`, on the scale of performance.now(). Caching saves
@@ -24,7 +23,7 @@ interface TimerEntry {
  * array, because an ordinary field would allocate a heap number for each value.
  */
 export class DataPlaneClock implements Clock {
-  private entries: TimerEntry[] = [];
+  private readonly entries: TimerEntry[] = [];
   private readonly time = new Float64Array(1);
   /** The difference between performance.now() and CLOCK_MONOTONIC. */
   private readonly offsetMs = new Float64Array(1);
@@ -47,14 +46,24 @@ export class DataPlaneClock implements Clock {
 
   /** Schedules `fire` to run once, `delayMs` after the cached time. */
   after(delayMs: number, fire: () => void): Timer {
-    const entry: TimerEntry = { dueMs: this.nowMs() + delayMs, fire, cancelled: false };
-    this.entries.push(entry);
-    this.entries.sort((a, b) => a.dueMs - b.dueMs);
+    const entry: TimerEntry = { dueMs: this.nowMs() + delayMs, fire };
+    this.entries.splice(this.countDueBy(entry.dueMs), 0, entry);
     const cancel = (): void => {
-      entry.cancelled = true;
-      this.entries = this.entries.filter((each) => each !== entry);
+      const index = this.entries.lastIndexOf(entry, this.countDueBy(entry.dueMs) - 1);
+      if (index >= 0) this.entries.splice(index, 1);
     };
     return { cancel };
+  }
+
+  /** Returns the number of timers that are due at or before `timeMs`, by binary search. */
+  private countDueBy(timeMs: number): number {
+    let low = 0;
+    for (let high = this.entries.length; low < high;) {
+      const middle = (low + high) >>> 1;
+      if ((this.entries[middle]?.dueMs ?? Infinity) <= timeMs) low = middle + 1;
+      else high = middle;
+    }
+    return low;
   }
 
   /** True if no timer is pending. */
@@ -78,7 +87,7 @@ export class DataPlaneClock implements Clock {
       const next = this.entries[0];
       if (next === undefined || next.dueMs > now) return;
       this.entries.shift();
-      if (!next.cancelled) next.fire();
+      next.fire();
     }
   }
 }

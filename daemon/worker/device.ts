@@ -338,7 +338,7 @@ export class WorkerDevice {
     if (stream === null) {
       closeClient({ input, output });
       const reason = target
-        ? 'the I/O thread has reached its connection limit'
+        ? 'the I/O thread has reached its connection limit. To allow more, raise connections in [limits] of dmiod.toml and restart dmiod'
         : 'the snapshot was removed during the handshake';
       this.post({ kind: 'closed', id, reason });
     } else if (!isClosed) this.streams.set(id, stream);

@@ -57,11 +57,15 @@ describe('[limits]', () => {
     await start(limits(3, 2));
     for (const _ of [1, 2]) await open();
     await expectRejected();
-    await log.waitFor('"why":"limit of 2 connections per client reached"');
+    await log.waitFor(
+      '"why":"limit of 2 connections per client reached. To allow more, raise connections-per-client in [limits]',
+    );
     await reload(limits(3, 4));
     await open();
     await expectRejected();
-    await log.waitFor('"why":"limit of 3 connections reached"');
+    await log.waitFor(
+      '"why":"limit of 3 connections reached. To allow more, raise connections in [limits]',
+    );
     await reload(limits(4, 4));
     await open();
   });

@@ -3,14 +3,7 @@
  * lower device that it uses as a leg (backing store) under the name `dm:NAME`.
  */
 import { toStackedLegName, parseStackedDeviceName } from '../../../core/control/leg-name.ts';
-
-/**
- * Starting more devices than this at once is no faster, and the starts would compete for memory and
- * file descriptors.
- */
-const CONCURRENT_STARTS = 4;
-/** If no start has finished for this long, those in progress are assumed to be waiting for a leg. */
-const STALL_MS = 500;
+import { DeviceQueue } from '../device-queue.ts';
 
 type GetLegs = (name: string) => readonly string[];
 
@@ -24,7 +17,7 @@ export async function startConcurrently(
   getLegs: GetLegs,
   start: (name: string) => Promise<void>,
 ): Promise<void> {
-  const queue = new StartQueue();
+  const queue = new DeviceQueue();
   const lastStartByLeg = new Map<string, Promise<void>>();
   const starts = sortByStacking(names, getLegs).map((name) => {
     const legs = [toStackedLegName(name), ...getLegs(name)];
@@ -34,45 +27,6 @@ export async function startConcurrently(
     return started;
   });
   await Promise.all(starts);
-}
-
-/**
- * Limits the number of starts that are making progress. After each stall, the starts in progress no
- * longer count, and the limit doubles. Even 500 mirrors whose server is silent therefore delay the
- * next device by only six stalls. Each finished start lowers the limit again.
- */
-class StartQueue {
-  private readonly waiting: (() => void)[] = [];
-  private readonly counted = new Set<() => void>();
-  private limit = CONCURRENT_STARTS;
-  private stallTimer: NodeJS.Timeout | undefined;
-
-  async run(start: () => Promise<void>): Promise<void> {
-    let admit = (): void => undefined;
-    await new Promise<void>((resolve) => {
-      admit = resolve;
-      this.waiting.push(admit);
-      this.admitNext();
-    });
-    await start();
-    this.counted.delete(admit);
-    this.limit = Math.max(CONCURRENT_STARTS, this.limit - 1);
-    this.admitNext();
-  }
-
-  private admitNext(): void {
-    for (const admit of this.waiting.splice(0, Math.max(0, this.limit - this.counted.size))) {
-      this.counted.add(admit);
-      admit();
-    }
-    clearTimeout(this.stallTimer);
-    if (this.waiting.length === 0) return;
-    this.stallTimer = setTimeout(() => {
-      this.counted.clear();
-      this.limit *= 2;
-      this.admitNext();
-    }, STALL_MS);
-  }
 }
 
 /**

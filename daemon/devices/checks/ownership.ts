@@ -232,12 +232,13 @@ export async function transferLegOwnership(
   const taken = [...legs.keys()].filter((path) => !isUnconfirmedKey(legs.get(path)));
   for (const file of store?.listDeviceFiles() ?? []) {
     if (store === null || file.name === name) continue;
-    const device = stack.listRunning().find((item) => item.name === file.name);
-    const isTaken = ({ path }: ListedLeg): boolean =>
-      device?.currentLegs.isOpen(path) !== true &&
-      taken.some((leg) => isSameLeg(file, path, leg, legs));
     const listed = getListedLegs(file);
-    const transferred = listed.filter(isTaken);
+    const shared = listed.filter(({ path }) =>
+      taken.some((leg) => isSameLeg(file, path, leg, legs)),
+    );
+    if (shared.length === 0) continue;
+    const device = stack.listRunning().find((item) => item.name === file.name);
+    const transferred = shared.filter(({ path }) => device?.currentLegs.isOpen(path) !== true);
     const record = transferred.length > 0 && store.get(file.name);
     if (!record) continue;
     if (record.source === 'config' && transferred.length === listed.length) {

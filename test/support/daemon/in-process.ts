@@ -129,6 +129,12 @@ export async function start(config?: string): Promise<void> {
   await daemon.started;
 }
 
+/** Returns the daemon that `start` has started. */
+export function getDaemon(): Daemon {
+  if (daemon === null) throw new Error('no daemon is running');
+  return daemon;
+}
+
 /**
  * Starts `dmio serve`, a daemon without a state directory, and resolves once it is ready. Fails the
  * test if the command exits instead. The server runs until `stop` is called. For example:

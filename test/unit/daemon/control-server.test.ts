@@ -158,10 +158,10 @@ describe('the control socket', () => {
     await pollUntil(() => aborted !== before.aborted);
   });
 
-  it('refuses the 65th client as busy', async () => {
-    const others = Array.from({ length: 64 }, () => connect(path));
+  it('serves 2048 clients, and names the limit when it refuses another', async () => {
+    const others = Array.from({ length: 2048 }, () => connect(path));
     await Promise.all(others.map((socket) => once(socket, 'connect')));
-    const busy = `the daemon is busy: 64 clients are connected to ${path}`;
+    const busy = `the daemon is busy: 2048 clients are connected to ${path}. To allow more, raise control-connections in [limits] of dmiod.toml`;
     await expect(call(path, 'ls', {})).rejects.toEqual(new ControlError('busy', busy));
     others[0]?.destroy();
     await pollUntil(async () => (await call(path, 'ls', {}).catch(() => undefined)) !== undefined);

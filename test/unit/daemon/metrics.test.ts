@@ -27,7 +27,7 @@ describe('the metrics page', () => {
     stats.record(REQ_OP.READ, 8, 2, 0);
     const io = toIoReport(stats, true);
     const counts: DeviceCounts = { name: 'data', io, legs: [{ index: 0, leg: LEG, io }] };
-    const lines = renderMetricsPage([DEVICE], [counts]).split('\n');
+    const lines = renderMetricsPage([DEVICE], [counts], 'full').split('\n');
     const label = 'leg="/srv/a \\"b\\"\\\\c"';
     expect(lines).toContain('dmiod_device_state{device="data",state="degraded"} 1');
     expect(lines).toContain('dmiod_device_event_number{device="data"} 7');
@@ -45,6 +45,22 @@ describe('the metrics page', () => {
     expect(lines).toContain(`${bucket},le="+Inf"} 1`);
     expect(lines).toContain('dmiod_device_latency_seconds_sum{device="data",op="read"} 0.002');
     expect(lines).toContain(`dmiod_leg_latency_seconds_count{device="data",${label},op="read"} 1`);
+  });
+
+  it('has fewer than 90 series for a busy mirror, unless the full page is requested', () => {
+    const stats = new IoStats();
+    for (const op of [REQ_OP.READ, REQ_OP.WRITE, REQ_OP.FLUSH, REQ_OP.DISCARD, REQ_OP.WRITE_ZEROES])
+      stats.record(op, 8, 2, 0);
+    const io = toIoReport(stats, true);
+    const device = makeDeviceStatus({ scrub: SCRUB_WITH_MISMATCH });
+    const counts = {
+      name: 'data',
+      io,
+      legs: device.legs.map(({ index, leg }) => ({ index, leg, io })),
+    };
+    const countSeries = (page: string): number => page.match(/^dmiod_/gm)?.length ?? 0;
+    expect(countSeries(renderMetricsPage([device], [counts]))).toBeLessThan(90);
+    expect(countSeries(renderMetricsPage([device], [counts], 'full'))).toBeGreaterThan(250);
   });
 
   it('reports the checksum coverage, unless checksums are off', () => {

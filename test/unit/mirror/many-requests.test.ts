@@ -11,7 +11,7 @@ import { sendBio } from '../../support/util/submit-bio.ts';
 
 const SECTORS = 2 ** 17;
 /**
- * More than the default limit of 256 connections with 256 requests each, which may all go to one
+ * More than 256 connections with 256 requests each, which may all go to one
  * region.
  */
 const READS = 70_000;

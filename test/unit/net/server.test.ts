@@ -170,7 +170,8 @@ describe('a client', () => {
     const { server } = serve({ limits: { maxConnections: 2 } });
     const address = await server.listen(unixAddress());
     const [first] = [await RawClient.open(address, ''), await RawClient.open(address, '')];
-    const text = 'cannot accept the connection: limit of 2 connections reached';
+    const text =
+      "cannot accept the connection: limit of 2 connections reached. To allow more, raise connections in [limits] of the server's dmiod.toml";
     expect(await readRefusal(address)).toEqual([REPLY.ERR_POLICY, text]);
     first.send(encodeRequest({ type: DISC }));
     await first.closed;

@@ -1,0 +1,115 @@
+// Tests the limits and costs that matter on a host with hundreds of devices. `npm run bench:many`
+// measures the real thing.
+import { readFileSync } from 'node:fs';
+import { join } from 'node:path';
+
+import { ControlConnection } from '../../cli/client/connection.ts';
+import { StatusCache } from '../../cli/monitor/status-cache.ts';
+import { SILENT_LOG } from '../../core/base/ports.ts';
+import type { DeviceStatus, EventStatus } from '../../core/control/status.ts';
+import { ChangeNotifier } from '../../daemon/devices/change-notifier.ts';
+import { reportHealth } from '../../daemon/service/systemd-status.ts';
+import { getDaemon, ok, path, start, stop } from '../support/daemon/in-process.ts';
+import { makeDeviceStatus } from '../support/daemon/status-builders.ts';
+import { RawClient } from '../support/nbd/raw-client.ts';
+import { ROOT } from '../support/root.ts';
+import { pollUntil } from '../support/util/poll.ts';
+
+/** The status of 500 devices, with a record of which ones were queried. `*` stands for all. */
+class FakeDevices {
+  readonly queried: string[] = [];
+  readonly devices = Array.from({ length: 500 }, (_, i) => makeDeviceStatus({ name: `m${i}` }));
+
+  fail(index: number): void {
+    this.devices[index] = makeDeviceStatus({ name: `m${index}`, state: 'failed' });
+  }
+
+  status(name?: string): Promise<readonly DeviceStatus[]> {
+    this.queried.push(name ?? '*');
+    return Promise.resolve(this.devices.filter((one) => one.name === (name ?? one.name)));
+  }
+}
+
+it('accepts the two connections of each of 500 remote legs from one client', async () => {
+  await start('[device.data]\ntable = "0 2048 zero"\n');
+  const address = { kind: 'unix', path: path('nbd.sock') } as const;
+  const clients = await Promise.all(
+    Array.from({ length: 1000 }, () => RawClient.open(address, 'data')),
+  );
+  expect(JSON.parse(await ok('status --json'))).toMatchObject({ devices: [{ connections: 1000 }] });
+  for (const { socket } of clients) socket.destroy();
+});
+
+it('applies the configured limit on control connections', async () => {
+  await start('[limits]\ncontrol-connections = 1\n');
+  const [first, second] = [1, 2].map(() => new ControlConnection(path('control.sock')));
+  await first?.call('ls', {});
+  await expect(second?.call('ls', {})).rejects.toThrow('raise control-connections in [limits]');
+  first?.close();
+});
+
+it('counts a stopped device as progress of the shutdown', async () => {
+  await start('[device.data]\ntable = "0 2048 zero"\n');
+  const daemon = getDaemon();
+  const before = daemon.progress();
+  await stop();
+  expect(daemon.progress()).toBeGreaterThan(before);
+});
+
+it('wakes only the waiters of the device that has changed', async () => {
+  const notifier = new ChangeNotifier();
+  const waiting = new AbortController();
+  const checked: string[] = [];
+  const waits = ['a', 'b', undefined].map((name) => {
+    const check = (): null => (checked.push(name ?? '*'), null);
+    return notifier.waitUntil(name, check, Infinity, waiting.signal);
+  });
+  await new Promise(setImmediate);
+  checked.length = 0;
+  notifier.notify('b');
+  await pollUntil(() => checked.includes('*'), { intervalMs: 1 });
+  expect(checked).toEqual(['b', '*']);
+  waiting.abort();
+  await Promise.all(waits);
+});
+
+it('queries only the changed device for the status line of systemd', async () => {
+  const fake = new FakeDevices();
+  let notify: (name: string) => void = () => undefined;
+  const manager = {
+    status: (name?: string) => fake.status(name),
+    subscribe: (listener: typeof notify) => void (notify = listener),
+    has: () => true,
+  };
+  const lines: string[] = [];
+  const running = new AbortController();
+  void reportHealth(manager, (line) => lines.push(line), SILENT_LOG, running.signal);
+  await pollUntil(() => lines.length === 1, { intervalMs: 1 });
+  fake.fail(7);
+  notify('m7');
+  await pollUntil(() => lines.length === 2, { intervalMs: 1 });
+  running.abort();
+  expect(lines).toEqual(['HEALTHY: 500 mirrors in sync', expect.stringMatching(/^m7 is FAILED/)]);
+  expect(fake.queried).toEqual(['*', 'm7']);
+});
+
+it('queries only the changed device in the monitor, and all devices once a minute', async () => {
+  const fake = new FakeDevices();
+  const call = async (_: string, { name }: { name?: string }) => ({
+    devices: await fake.status(name),
+  });
+  let nowMs = 0;
+  const cache = new StatusCache({ call: call as never }, () => nowMs);
+  await cache.refresh([]);
+  fake.fail(7);
+  const events = [{ device: 'm7' } as EventStatus];
+  expect(await cache.refresh(events)).toEqual(fake.devices);
+  nowMs = 60_000;
+  await cache.refresh(events);
+  expect(fake.queried).toEqual(['*', 'm7', '*']);
+});
+
+it.each(['backup', 'replicate', 'snapshot'])('spreads the instances of the %s timer', (name) => {
+  const unit = readFileSync(join(ROOT, `systemd/dmiod-${name}@.timer`), 'utf8');
+  expect(unit).toMatch(/^RandomizedDelaySec=\w+\nFixedRandomDelay=yes\nAccuracySec=1s$/m);
+});
