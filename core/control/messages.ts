@@ -378,6 +378,7 @@ const COMMAND_ARGS = {
 } as const;
 
 export type CommandName = keyof typeof COMMAND_ARGS;
+export const COMMAND_NAMES: readonly string[] = Object.keys(COMMAND_ARGS);
 export type CommandArgs<C extends CommandName> = z.infer<(typeof COMMAND_ARGS)[C]>;
 
 /** The type of each command's result. */
@@ -458,7 +459,7 @@ export function parseRequest(line: string): ControlRequest {
   }
   const { id, command, args } = parsed.data;
   if (!isCommand(command)) {
-    const known = Object.keys(COMMAND_ARGS).join(', ');
+    const known = COMMAND_NAMES.join(', ');
     throw new ControlError('bad-request', `unknown command "${command}" (known: ${known})`);
   }
   return { id, command, args };

@@ -27,7 +27,8 @@ export class RawClient {
   private unreadBytes = 0;
   private wake: () => void = () => undefined;
 
-  private constructor(socket: Socket) {
+  /** Wraps a connected socket, which may also be the server's end. */
+  constructor(socket: Socket) {
     this.socket = socket;
     this.closed = new Promise((resolve) => socket.once('close', resolve));
     socket.on('error', () => undefined);

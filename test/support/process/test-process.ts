@@ -65,11 +65,11 @@ export class TestProcess {
    * Polls until `isReady` returns true.
    * @throws Error with the program's output if the program exits first or the wait times out.
    */
-  async waitUntil(isReady: () => boolean, timeoutMs = START_TIMEOUT_MS): Promise<this> {
+  async waitUntil(isReady: () => boolean | Promise<boolean>, timeoutMs = START_TIMEOUT_MS): Promise<this> {
     let code: number | string | undefined;
     void this.exited.then((value) => (code = value));
-    const check = (): boolean => {
-      if (isReady()) return true;
+    const check = async (): Promise<boolean> => {
+      if (await isReady()) return true;
       if (code !== undefined) throw new Error(`the process exited with ${code}: ${this.stderr}`);
       return false;
     };

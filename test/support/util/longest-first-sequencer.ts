@@ -5,6 +5,7 @@ const SLOWEST_TESTS: readonly string[] = [
   // npm test
   'sim/sim',
   // npm run test:integration
+  'integration/model',
   'repository/static-checks',
   'sim/mutants',
   'sim/swarm',

@@ -1,0 +1,16 @@
+// Three minutes of the model-based test of the whole daemon (test/model), with new seeds each time.
+import { join } from 'node:path';
+
+import { describeAsRoot } from '../support/process/root-only.ts';
+import { runAsync } from '../support/process/run.ts';
+import { ROOT } from '../support/root.ts';
+
+describeAsRoot('real daemons under random commands and faults', () => {
+  it('behave as the reference model requires', async () => {
+    const main = join(ROOT, 'dist/test/model/main.js');
+    const { code, stdout, stderr } = await runAsync(ROOT, process.execPath, main, '--minutes', '3');
+    // The output of a failure names the seed and lists the steps.
+    expect(code === 0 ? '' : `exit code ${code}: ${stdout}${stderr}`).toBe('');
+    expect(stdout).toMatch(/^seed \d+: [1-9]\d* steps passed$/m);
+  }, 960_000);
+});

@@ -1,0 +1,58 @@
+// The interface through which a command or a fault takes part in the test.
+import type { Prng } from '../../core/base/prng.ts';
+import type { ErrorCode } from '../../core/control/error.ts';
+import type { CommandName } from '../../core/control/messages.ts';
+import type { ChangeRule, Device, Facts } from './device.ts';
+import type { World } from './world.ts';
+
+export interface Context {
+  readonly world: World;
+  readonly device: Device;
+  readonly prng: Prng;
+  /** A name that no other action of this run has. */
+  readonly uniqueName: string;
+}
+
+export interface Action {
+  /** The commands of the control protocol that the action sends. */
+  readonly commands: readonly CommandName[];
+  /** How often the action is tried, relative to the others. */
+  readonly weight: number;
+  /** The state that the device must have. The default is `running`. */
+  readonly needs?: 'running' | 'mirror' | 'absent';
+  /** Chooses the arguments, or returns null if the action is not possible now. Changes nothing. */
+  plan(context: Context): Plan | null | Promise<Plan | null>;
+}
+
+export interface Plan {
+  /** The entry in the list of steps, without the names of the action and the device. */
+  readonly text?: string;
+  /** The facts after a success. A refusal must leave them unchanged. */
+  readonly effects?: Facts;
+  /** Allows further changes, whatever the outcome. */
+  readonly mayChange?: ChangeRule;
+  /** The refusals that are correct even on a healthy device with no other command running. */
+  readonly refusals?: readonly ErrorCode[];
+  /** Two actions of one step never have the same claim on a device. See `Claim`. */
+  readonly claims?: readonly Claim[];
+  /** Keeps all other actions out of the step. */
+  readonly isAlone?: boolean;
+  /** Runs before any client or other action of the step has started. */
+  prepare?(): Promise<unknown>;
+  /** Runs concurrently with the clients and the other actions. A ControlError is an outcome. */
+  run(): Promise<unknown>;
+  /** Checks the effect after the step, once the facts have been observed. */
+  verify?(): Promise<unknown>;
+}
+
+/**
+ * `content` replaces the data, and keeps the clients away. `clients` disconnects the clients.
+ * `daemon` stops daemons, and `storage` changes the faults; each is claimed for all devices at once.
+ */
+export type Claim =
+  'content' | 'clients' | 'suspension' | 'backups' | 'legs' | 'daemon' | 'storage';
+
+/** Returns a random element, or undefined if there is none. */
+export function pickAny<T>(prng: Prng, items: readonly T[]): T | undefined {
+  return items.length === 0 ? undefined : prng.pick(items);
+}

@@ -1,0 +1,253 @@
+// The faults. Apart from crashes and corruption, they spare the anchor of every mirror.
+import { NBD_ERROR } from '../../../core/nbd/proto.ts';
+import { runOrThrow } from '../../support/process/run.ts';
+import { pickAny, type Action, type Context, type Plan } from '../action.ts';
+import { Client } from '../client.ts';
+import { FLIPPED_BYTE, SECTOR_BYTES } from '../content.ts';
+import type { Device } from '../device.ts';
+import type { Host } from '../host.ts';
+import type { Undo } from '../storage/filesystem.ts';
+import { flipBit, type Leg } from '../storage/legs.ts';
+import { check } from '../violation.ts';
+import type { World } from '../world.ts';
+import { isActive, isInSync } from './legs.ts';
+
+/** The leg timeout of a leg that is about to hang. All other legs have none. */
+const HUNG_LEG_TIMEOUT = '0.3';
+
+interface LegFault {
+  readonly weight: number;
+  readonly isBlocking?: boolean;
+  /** True if the fault affects every leg on the filesystem. */
+  readonly isShared?: boolean;
+  /** Returns the function that starts the fault, or undefined if the fault does not suit the leg. */
+  select(leg: Leg, context: Context): (() => Promise<Undo> | Undo) | undefined;
+}
+
+/** Declares a fault of one leg, which lasts until the action `end fault` or the end of the round. */
+function declareLegFault(fault: LegFault): Action {
+  const { weight, isBlocking = false } = fault;
+  const plan = (context: Context): Plan | null => {
+    const { world, device, prng } = context;
+    const getVictims = (leg: Leg): readonly Leg[] =>
+      fault.isShared === true && leg.filesystem ? world.getLegsOn(leg.filesystem) : [leg];
+    const isSpared = (leg: Leg): boolean =>
+      world.isFaulty(leg) || world.devices.some((other) => other.dependsOn(leg));
+    const suitable = device.legs.filter(
+      (leg) => fault.select(leg, context) !== undefined && !getVictims(leg).some(isSpared),
+    );
+    const leg = pickAny(prng, suitable);
+    const start = leg && fault.select(leg, context);
+    if (leg === undefined || start === undefined) return null;
+    const legs = getVictims(leg);
+    return {
+      text: legs.map(({ label }) => label).join(' '),
+      claims: ['storage'],
+      prepare: async () => {
+        if (isBlocking) for (const other of world.devices) await setTimeouts(world, other, legs);
+      },
+      run: async () => world.faults.add({ legs, isBlocking, end: await start() }),
+    };
+  };
+  return { commands: [], weight, needs: 'mirror', plan };
+}
+
+/** Gives the legs that hang, or are about to, a short timeout. A busy machine then fails no other. */
+export async function setTimeouts(
+  world: World,
+  device: Device,
+  legs: readonly Leg[],
+): Promise<void> {
+  if (device.status === null || !device.isMirror) return;
+  const hung = device.legs.filter((leg) => legs.includes(leg) || world.isBlocked(leg));
+  const legTimeout = ['0', ...hung.map(({ name }) => `${name}=${HUNG_LEG_TIMEOUT}`)];
+  const { options } = await device.host.call('set', { name: device.name, options: { legTimeout } });
+  device.setValues('option legTimeout', [String(options.legTimeout)]);
+}
+
+/** Stops daemons with `signal`, runs `meanwhile`, and starts them again. */
+function planRestart(
+  world: World,
+  hosts: readonly Host[],
+  signal: 'SIGKILL' | 'SIGTERM',
+  meanwhile?: () => Promise<void>,
+): Plan {
+  const devices = world.devices.filter(({ host }) => hosts.includes(host));
+  return {
+    claims: ['daemon', 'storage'],
+    run: async () => {
+      const exits = hosts.map((host) => host.stop(signal));
+      // A process cannot exit while one of its threads is blocked in a filesystem.
+      await world.endFaults(({ isBlocking }) => isBlocking);
+      for (const exit of await Promise.all(exits))
+        check(exit === (signal === 'SIGKILL' ? signal : 0), `the daemon has exited with ${exit}`);
+      // In a dirty region, a block that matches its checksum on no leg is accepted after a crash.
+      for (const damage of devices.flatMap(({ content }) => [...content.damage]))
+        damage.isDetectable &&= damage.isRepairable;
+      await meanwhile?.();
+      await Promise.all(hosts.map((host) => host.start()));
+    },
+  };
+}
+
+/** Writes a block, makes its checksum durable, and then damages the block on `legs`. */
+function planDamage(
+  { world, device, prng }: Context,
+  legs: readonly Leg[],
+  damageLeg: (leg: Leg, sector: number) => Promise<unknown>,
+): Plan | null {
+  const { name, host, content, anchor } = device;
+  const sector = prng.below(Math.floor(device.sectors / 8)) * 8;
+  const isTaken = [...content.damage].some((damage) => damage.sector === sector);
+  if (isTaken || !device.isOpen || device.status?.checksumCoverage !== 1) return null;
+  const isRepairable = !legs.some((leg) => leg === anchor) && !device.mayHaveLostData;
+  const needed = isRepairable ? legs : device.legs.filter((leg) => isActive(device, leg));
+  if (legs.length === 0 || needed.some((leg) => world.isFaulty(leg))) return null;
+  const damage = { sector, isRepairable, isDetectable: true };
+  return {
+    text: `sector ${sector} on ${legs.map(({ label }) => label).join(' ')}`,
+    isAlone: true,
+    prepare: async () => {
+      await Client.use(device, (client) => client.write(sector, 8));
+      const onFlushed = content.beginFlush();
+      await host.call('suspend', { name });
+      onFlushed();
+      content.addDamage(damage);
+      // The mirror repairs whole regions, so a lost block can keep it from repairing another.
+      for (const other of content.damage) other.isRepairable &&= isRepairable;
+      for (const leg of legs) await damageLeg(leg, sector);
+      await host.call('resume', { name });
+      if (legs.length === device.legs.length) device.lostBlock = damage;
+    },
+    run: () =>
+      prng.ratio(1, 4)
+        ? Promise.resolve()
+        : Client.use(device, (client) => client.read(content, sector, 8)),
+  };
+}
+
+const flip = (leg: Leg, sector: number): Promise<void> =>
+  flipBit(leg, sector * SECTOR_BYTES + FLIPPED_BYTE);
+
+const listInSync = (device: Device): readonly Leg[] =>
+  device.legs.filter((leg) => isInSync(device, leg));
+
+export const FAULT_ACTIONS = {
+  'kill -9': {
+    commands: [],
+    weight: 3,
+    plan: ({ world, device }) => planRestart(world, [device.host], 'SIGKILL'),
+  },
+  restart: {
+    commands: [],
+    weight: 1,
+    plan: ({ world, device }) => planRestart(world, [device.host], 'SIGTERM'),
+  },
+  'power cut': {
+    commands: [],
+    weight: 2,
+    plan: ({ world, prng }) =>
+      planRestart(world, world.hosts, 'SIGKILL', async () => {
+        await world.storage.cutPower(prng);
+        for (const { content } of world.devices) content.cutPower();
+      }),
+  },
+  'fail disk': declareLegFault({
+    weight: 3,
+    select: ({ disk }) =>
+      disk &&
+      (() => {
+        disk.error = NBD_ERROR.EIO;
+        return () => void (disk.error = 0);
+      }),
+  }),
+  'fill disk': declareLegFault({
+    weight: 2,
+    select: ({ disk }) =>
+      disk &&
+      (() => {
+        disk.writeError = NBD_ERROR.ENOSPC;
+        return () => void (disk.writeError = 0);
+      }),
+  }),
+  'hang disk': declareLegFault({
+    weight: 6,
+    isBlocking: true,
+    select: ({ disk }) =>
+      disk &&
+      (() => {
+        let release = (): void => undefined;
+        disk.ready = new Promise<void>((resolve) => (release = resolve));
+        return () => void release();
+      }),
+  }),
+  'crash server': declareLegFault({
+    weight: 2,
+    select: ({ kind, disk }, { prng }) =>
+      kind === 'remote'
+        ? () => {
+            disk?.cutPower(prng);
+            return () => undefined;
+          }
+        : undefined,
+  }),
+  'fail file': declareLegFault({
+    weight: 3,
+    // Writes to an immutable file fail even on descriptors that are already open.
+    select: ({ kind, name }) =>
+      kind === 'file'
+        ? async () => {
+            await runOrThrow('chattr', ['+i', name]);
+            return () => runOrThrow('chattr', ['-i', name]).then(() => runOrThrow('sync', [name]));
+          }
+        : undefined,
+  }),
+  'fill filesystem': declareLegFault({
+    weight: 3,
+    isShared: true,
+    select: ({ filesystem }) => filesystem && (() => filesystem.fill()),
+  }),
+  'freeze filesystem': declareLegFault({
+    weight: 4,
+    isBlocking: true,
+    isShared: true,
+    select: ({ filesystem }) => filesystem && (() => filesystem.freeze()),
+  }),
+  'end fault': {
+    commands: [],
+    weight: 4,
+    plan: ({ world, prng }) => {
+      const fault = pickAny(prng, [...world.faults]);
+      if (fault === undefined) return null;
+      return {
+        text: fault.legs.map(({ label }) => label).join(' '),
+        claims: ['storage'],
+        run: () => world.endFaults((other) => other === fault),
+      };
+    },
+  },
+  'flip bit': {
+    commands: [],
+    weight: 4,
+    needs: 'mirror',
+    plan: (context) => planDamage(context, [context.prng.pick(listInSync(context.device))], flip),
+  },
+  'flip bit everywhere': {
+    commands: [],
+    weight: 3,
+    needs: 'mirror',
+    plan: (context) => planDamage(context, listInSync(context.device), flip),
+  },
+  'bad sector': {
+    commands: [],
+    weight: 2,
+    needs: 'mirror',
+    plan: (context) => {
+      const { device } = context;
+      const legs = listInSync(device).filter((leg) => leg.disk && leg !== device.anchor);
+      return planDamage(context, legs, ({ disk }, sector) =>
+        Promise.resolve(disk?.badSectors.add(sector)),
+      );
+    },
+  },
+} satisfies Record<string, Action>;

@@ -1,0 +1,106 @@
+// The commands that change the legs of a mirror. They never fail or remove the anchor.
+import { pickAny, type Action, type Context, type Plan } from '../action.ts';
+import { ABSENT, type Device } from '../device.ts';
+import type { Leg } from '../storage/legs.ts';
+
+const MAX_LEGS = 4;
+
+function pickLeg({ device, prng }: Context, isWanted = (_: Leg) => true): Leg | undefined {
+  const legs = device.legs.filter((leg) => leg !== device.anchor && isWanted(leg));
+  return pickAny(prng, legs);
+}
+
+const getState = (device: Device, { name }: Leg): string | undefined =>
+  device.status?.legs.find(({ leg }) => leg === name)?.state;
+
+export const isInSync = (device: Device, leg: Leg): boolean => getState(device, leg) === 'in-sync';
+
+export const isActive = (device: Device, leg: Leg): boolean =>
+  isInSync(device, leg) || getState(device, leg) === 'resyncing';
+
+/** Returns the plan that adds a new leg, in place of `old` if that is given. */
+export async function planAddLeg({ world, device, prng }: Context, old?: Leg): Promise<Plan> {
+  const others = device.legs.filter((other) => other !== old);
+  const leg = await world.createLeg(prng, device.isDirect, others);
+  const args = { name: device.name, leg: leg.name, create: leg.kind === 'file' };
+  return {
+    text: `${old?.label ?? ''} ${leg.label}`.trim(),
+    effects: {
+      [`leg ${leg.label}`]: 'member',
+      ...(old !== undefined && { [`replaced ${old.label}`]: 'true' }),
+    },
+    claims: ['legs', 'storage'],
+    run: () =>
+      old === undefined
+        ? device.host.call('leg-add', args)
+        : device.host.call('leg-replace', { ...args, old: old.name }),
+  };
+}
+
+/** Returns the plan that re-adds a leg. */
+export function planReAdd(device: Device, leg: Leg, force = false): Plan {
+  return {
+    text: `${leg.label}${force ? ' --force' : ''}`,
+    effects: { [`leg ${leg.label}`]: 'member' },
+    run: () => device.host.call('leg-re-add', { name: device.name, leg: leg.name, force }),
+  };
+}
+
+export const LEG_ACTIONS = {
+  'leg add': {
+    commands: ['leg-add'],
+    weight: 3,
+    needs: 'mirror',
+    plan: (context) => (context.device.legs.length < MAX_LEGS ? planAddLeg(context) : null),
+  },
+  'leg replace': {
+    commands: ['leg-replace'],
+    weight: 3,
+    needs: 'mirror',
+    plan: (context) => {
+      const old = pickLeg(context);
+      return old && context.device.legs.length < MAX_LEGS ? planAddLeg(context, old) : null;
+    },
+  },
+  'leg fail': {
+    commands: ['leg-fail'],
+    weight: 5,
+    needs: 'mirror',
+    plan: (context) => {
+      const [{ device }, leg] = [context, pickLeg(context)];
+      if (leg === undefined) return null;
+      return {
+        text: leg.label,
+        effects: { [`leg ${leg.label}`]: 'failed-manually' },
+        run: () => device.host.call('leg-fail', { name: device.name, leg: leg.name }),
+      };
+    },
+  },
+  'leg remove': {
+    commands: ['leg-remove'],
+    weight: 2,
+    needs: 'mirror',
+    plan: (context) => {
+      const [{ device }, leg] = [context, pickLeg(context)];
+      if (leg === undefined) return null;
+      return {
+        text: leg.label,
+        effects: { [`leg ${leg.label}`]: ABSENT },
+        // Removing the new leg cancels a replacement.
+        mayChange: (fact, _, to) => fact.startsWith('replaced ') && to === ABSENT,
+        claims: ['legs'],
+        run: () => device.host.call('leg-remove', { name: device.name, leg: leg.name }),
+      };
+    },
+  },
+  'leg re-add': {
+    commands: ['leg-re-add'],
+    weight: 6,
+    needs: 'mirror',
+    plan: (context) => {
+      const { world, device } = context;
+      const leg = pickLeg(context, (other) => !isActive(device, other) && !world.isBlocked(other));
+      return leg === undefined ? null : { ...planReAdd(device, leg), claims: ['storage'] };
+    },
+  },
+} satisfies Record<string, Action>;

@@ -1,0 +1,218 @@
+// The reference model of one device, apart from its data (content.ts).
+//
+// The state that commands change is a flat set of *facts*, such as `size` or `option verifyReads`.
+// For each fact, the model holds the values that it may have. Commands add and remove values
+// (step.ts), and `observe` requires the status to show one of them. A fact that no command has changed
+// has only its last observed value, so nothing can change or disappear unnoticed.
+import { mayBeCorrupt } from '../../core/control/redundancy.ts';
+import type { CheckpointInfo } from '../../core/control/snapshots.ts';
+import type { DeviceStatus, EventStatus } from '../../core/control/status.ts';
+import { LiveContent, SECTOR_BYTES, type Content, type Damage } from './content.ts';
+import type { Host } from './host.ts';
+import type { Leg } from './storage/legs.ts';
+import { check, Violation } from './violation.ts';
+
+/** The value of a fact about something that does not exist. */
+export const ABSENT = 'absent';
+
+export type Facts = Readonly<Record<string, string>>;
+/** The values that each fact may have. */
+export type FactValues = Map<string, ReadonlySet<string>>;
+/** Returns true for a change of a fact that cannot be predicted, but is allowed. */
+export type ChangeRule = (fact: string, from: string, to: string) => boolean;
+
+/** Returns the facts for a set of options. */
+export function toOptionFacts(options: object): Facts {
+  const entries = Object.entries(options);
+  return Object.fromEntries(entries.map(([key, value]) => [`option ${key}`, String(value)]));
+}
+
+export class Device {
+  readonly name: string;
+  readonly host: Host;
+  readonly isMirror: boolean;
+  content = new LiveContent(0);
+  /** The last observed status, or null if the device did not exist. */
+  status: DeviceStatus | null = null;
+  /** The legs and checkpoints when the device was last seen running. */
+  legs: readonly Leg[] = [];
+  checkpoints: readonly CheckpointInfo[] = [];
+  /** The leg that stays in sync and free of faults in this round, so that I/O must never fail. */
+  anchor: Leg | undefined;
+  /** True if the legs are opened with O_DIRECT. */
+  isDirect = false;
+  /** A block that is bad on every leg, and that nothing has overwritten since. */
+  lostBlock: Damage | undefined;
+  /** The changes that are allowed until the next observation. */
+  changeRules: ChangeRule[] = [];
+  /** True if a scrub has been started or seen since the last event that ended one. */
+  isScrubbing = false;
+  readonly facts: FactValues = new Map();
+  private isLossReported = false;
+  /** Everything that the device has held since the last observation. */
+  private recording: Content = this.content.startRecording();
+  private events: EventStatus[] = [];
+  private stops = 0;
+  private creations = 0;
+
+  constructor(name: string, host: Host, isMirror: boolean) {
+    this.name = name;
+    this.host = host;
+    this.isMirror = isMirror;
+  }
+
+  get sectors(): number {
+    return (this.status?.sizeBytes ?? 0) / SECTOR_BYTES;
+  }
+
+  /** True if clients can use the device. An unfinished rollback or transfer closes it. */
+  get isOpen(): boolean {
+    return this.status !== null && (this.status.snapshots?.pending ?? null) === null;
+  }
+
+  /** Differs for each device that has had this name, because each needs its own backup directory. */
+  get backupName(): string {
+    return `${this.name}.${this.creations}`;
+  }
+
+  get snapshots(): readonly CheckpointInfo[] {
+    return this.checkpoints.filter(({ kind }) => kind === 'snapshot');
+  }
+
+  get mayHaveLostData(): boolean {
+    return this.content.mayFailRead(0, Infinity);
+  }
+
+  /** Returns true if no fault may affect the leg. After a lost block, any leg can be the last one. */
+  dependsOn(leg: Leg): boolean {
+    return leg === this.anchor || (this.mayHaveLostData && this.legs.includes(leg));
+  }
+
+  getValues(fact: string): ReadonlySet<string> {
+    return this.facts.get(fact) ?? new Set([ABSENT]);
+  }
+
+  /** Returns true if the fact certainly has this value. */
+  is(fact: string, value: string): boolean {
+    return this.getValues(fact).size === 1 && this.getValues(fact).has(value);
+  }
+
+  setValues(fact: string, values: Iterable<string>): void {
+    this.facts.set(fact, new Set(values));
+  }
+
+  /** Starts over with an empty device. The first observation supplies the facts that are not set. */
+  reset(sectors: number): void {
+    this.content = new LiveContent(sectors);
+    this.recording = this.content.startRecording();
+    this.creations += 1;
+    this.facts.clear();
+    this.changeRules = [(fact) => !this.facts.has(fact)];
+    this.checkpoints = [];
+    this.lostBlock = undefined;
+  }
+
+  onEvent(event: EventStatus): void {
+    this.events.push(event);
+    const isLost = event.kind === 'checkpoints-dropped' || event.kind === 'device-failed';
+    // A lost block can make a rollback fail. Nothing else may harm a mirror that has its anchor.
+    check(!isLost || this.mayHaveLostData, `${this.name}: ${event.message}`);
+  }
+
+  /** Checks that the device exists or does not exist, as the commands require. */
+  observeExistence(status: DeviceStatus | null): void {
+    this.status = status;
+    this.checkFact('device', status === null ? ABSENT : 'present');
+    if (status === null || this.stops !== this.host.stops) {
+      // A scrub and the list of lost blocks end with the incarnation, which an event reports.
+      [this.isScrubbing, this.isLossReported] = [false, false];
+      this.stops = this.host.stops;
+    }
+    const isExplained = status?.cause?.code === 'rollback-unfinished';
+    check(status?.state !== 'failed' || isExplained, `${this.name} has failed: ${status?.reason}`);
+  }
+
+  /**
+   * Checks a running device against the model, while no command is running.
+   * @param contents the content of each checkpoint by ID, to which new checkpoints are added
+   */
+  observe(
+    status: DeviceStatus,
+    checkpoints: readonly CheckpointInfo[],
+    extraFacts: Facts,
+    contents: Map<string, Content>,
+  ): void {
+    this.checkpoints = checkpoints;
+    const found: Facts = {
+      ...extraFacts,
+      ...toOptionFacts(status.options),
+      ...Object.fromEntries(checkpoints.map(({ name, kind }) => [`checkpoint ${name}`, kind])),
+      device: 'present',
+      size: String(status.sizeBytes),
+      suspended: String(status.state === 'suspended' && status.waitsFor.length === 0),
+    };
+    // The order matters to `isExplained`: a `leg` fact comes before its `replaced` fact.
+    for (const fact of [...new Set([...this.facts.keys(), ...Object.keys(found)])].sort())
+      this.checkFact(fact, found[fact] ?? ABSENT);
+    this.checkScrub(status);
+    this.checkKnownCorruption(status);
+    this.content.grow(this.sectors);
+    for (const { id } of checkpoints) if (!contents.has(id)) contents.set(id, this.recording);
+    this.content.stopRecording(this.recording);
+    this.recording = this.content.startRecording();
+    this.changeRules = [];
+    this.events = [];
+  }
+
+  private checkFact(fact: string, value: string): void {
+    const allowed = [...this.getValues(fact)];
+    const isAllowed = (from: string): boolean =>
+      from === value ||
+      this.changeRules.some((rule) => rule(fact, from, value)) ||
+      this.isExplained(fact, from, value);
+    if (!allowed.some(isAllowed))
+      throw new Violation(`${this.name}: "${fact}" is ${value}, expected ${allowed.join(' or ')}`);
+    if (value === ABSENT) this.facts.delete(fact);
+    else this.setValues(fact, [value]);
+  }
+
+  /** Returns true if the daemon has made the change by itself, and has said so. */
+  private isExplained(fact: string, from: string, to: string): boolean {
+    const [type, name = ''] = fact.split(' ');
+    // A leg that is being replaced leaves the mirror when its successor is in sync.
+    if (type === 'leg') return to === ABSENT && this.getValues(`replaced ${name}`).has('true');
+    if (type === 'replaced') return this.is(`leg ${name}`, ABSENT);
+    if (type !== 'checkpoint' || from !== 'snapshot') return false;
+    const bookmark = this.checkpoints.find((checkpoint) => checkpoint.name === name);
+    // A crash can lose the event, but not the cause in the bookmark.
+    return (to === 'bookmark' && bookmark?.dropCause === 'store-full') || this.wasDropped(name);
+  }
+
+  /** Returns true if an event since the last observation says that the store had no space left. */
+  wasDropped(snapshot: string): boolean {
+    return this.events.some(
+      ({ kind, details: { name, cause } }) =>
+        kind === 'snapshot-dropped' && name === snapshot && cause === 'store-full',
+    );
+  }
+
+  private checkScrub({ scrub }: DeviceStatus): void {
+    const isRunning = scrub?.state === 'running';
+    const hasEnded = this.events.some(({ kind }) => kind === 'scrub-finished');
+    check(
+      isRunning || hasEnded || !this.isScrubbing,
+      `${this.name}: a running scrub has disappeared without a scrub-finished event`,
+    );
+    this.isScrubbing = isRunning && !hasEnded;
+  }
+
+  private checkKnownCorruption(status: DeviceStatus): void {
+    const isReported = status.cause?.code === 'unrecoverable-corruption' || mayBeCorrupt(status);
+    const isLost = this.lostBlock?.isDetectable === true;
+    check(
+      isReported || !isLost || !this.isLossReported,
+      `${this.name}: the status no longer reports the lost block at sector ${this.lostBlock?.sector}`,
+    );
+    this.isLossReported = isLost && isReported;
+  }
+}

@@ -1,0 +1,118 @@
+// The end of a round: the faults end, an operator follows the advice of `dmio status` until every
+// mirror is healthy, and all data is compared with the model.
+import { setTimeout as sleep } from 'node:timers/promises';
+
+import { formatHealth } from '../../cli/format/health.ts';
+import { classifyHealth } from '../../core/control/redundancy.ts';
+import type { DeviceStatus } from '../../core/control/status.ts';
+import type { Context, Plan } from './action.ts';
+import { DEVICE_ACTIONS, FAST_RATES, planSet } from './actions/devices.ts';
+import { setTimeouts } from './actions/faults.ts';
+import { planAddLeg, planReAdd } from './actions/legs.ts';
+import { verifyBackup, verifyDevice, verifySnapshot } from './audit.ts';
+import { Client } from './client.ts';
+import { check } from './violation.ts';
+import type { World } from './world.ts';
+
+/** Runs a plan as a step without clients. */
+export type Perform = (action: string, plan: Plan) => Promise<void>;
+
+/** Returns what an operator does after reading the first line of `dmio status`, or null to wait. */
+async function followAdvice(
+  context: Context,
+  status: DeviceStatus,
+): Promise<[string, Plan] | null> {
+  const { device } = context;
+  const { name, host } = device;
+  const [, command = ''] = /run: dmio (.*)/.exec(formatHealth(status).replaceAll("'", '')) ?? [];
+  const leg = device.legs.find((other) => new RegExp(`${other.label}\\b`).test(command));
+  const send = (run: () => Promise<unknown>): [string, Plan] => [command, { run }];
+  if (command.startsWith('leg re-add') && leg !== undefined)
+    return ['leg re-add', planReAdd(device, leg, command.endsWith('--force'))];
+  if (command.startsWith('leg replace') && leg !== undefined) {
+    const { recovery } = status.legs.find((other) => other.leg === leg.name) ?? {};
+    if (recovery?.code === 'retrying' && recovery.inSeconds <= 1 && recovery.lastError === null)
+      return null;
+    return ['leg replace', await planAddLeg(context, leg)];
+  }
+  if (command.startsWith('leg add')) return ['leg add', await planAddLeg(context)];
+  if (command.startsWith('resync'))
+    return send(() => host.call('resync', { name, action: 'start' }));
+  if (command.startsWith('confirm-fenced'))
+    return send(() => host.call('confirm-fenced', { name, force: true }));
+  if (command.startsWith('scrub')) return send(() => scrub(context));
+  return null;
+}
+
+/** Runs a complete scrub that repairs what the checksums or the majority allow. */
+async function scrub({ device: { name, host } }: Context): Promise<void> {
+  const isRunning = async (): Promise<boolean> =>
+    (await host.call('scrub', { name, action: 'show' })).scrub?.state === 'running';
+  while (await isRunning()) await sleep(20);
+  await host.call('scrub', { name, action: 'start', repair: 'majority', anew: true });
+  while (await isRunning()) await sleep(20);
+}
+
+async function waitUntilHealthy(context: Context, perform: Perform): Promise<void> {
+  const { world, device } = context;
+  const follow = async (): Promise<void> => {
+    for (let pauseMs = 10; ; pauseMs = Math.min(2 * pauseMs, 500)) {
+      await world.observe();
+      const { status } = device;
+      check(status !== null, `${device.name} has disappeared`);
+      const isReplacing = status.legs.some(({ replaces }) => replaces !== null);
+      if (classifyHealth(status) === 'HEALTHY' && !isReplacing) return;
+      const remedy = await followAdvice(context, status);
+      if (remedy !== null) await perform(...remedy);
+      await sleep(pauseMs);
+    }
+  };
+  const describe = (): string => `recovery: ${device.status && formatHealth(device.status)}`;
+  await world.waitFor(describe, follow());
+}
+
+/** Makes the device exist, and opens it to clients. */
+export async function reopen(context: Context, perform: Perform): Promise<void> {
+  const { device } = context;
+  if (device.status === null) {
+    const plan = device.legs.length > 0 ? DEVICE_ACTIONS.assemble.plan(context) : null;
+    if (plan === null) await perform('create', await DEVICE_ACTIONS.create.plan(context));
+    else await perform('assemble', plan);
+  }
+  check(device.status !== null, `${device.name} cannot be started`);
+  const run = (): Promise<unknown> => device.host.call('snapshot-abandon', { name: device.name });
+  if (!device.isOpen) await perform('snapshot abandon', { run });
+}
+
+/** Brings a mirror back to health after the faults have ended. */
+export async function recover(context: Context, perform: Perform): Promise<void> {
+  const { world, device } = context;
+  const { damage } = device.content;
+  await setTimeouts(world, device, []);
+  if (!device.is('option resyncMaxRate', '0')) await perform('set', planSet(device, FAST_RATES));
+  // The remedy for a block without a good copy is to overwrite it.
+  device.lostBlock = undefined;
+  for (const { sector, isRepairable } of damage) {
+    if (isRepairable || sector >= device.sectors) continue;
+    const run = async (): Promise<void> => {
+      await Client.use(device, (client) => client.write(sector, 8).then(() => client.flush()));
+      // This only saves the 30 seconds after which the resync would retry the block anyway.
+      await device.host.call('resync', { name: device.name, action: 'start' });
+    };
+    await perform('overwrite', { text: `sector ${sector}`, run });
+  }
+  await waitUntilHealthy(context, perform);
+  // Only a scrub finds the damage that no client has read.
+  if (damage.size > 0) await perform('scrub', { text: '--repair', run: () => scrub(context) });
+  await waitUntilHealthy(context, perform);
+  damage.clear();
+}
+
+/** Compares all data with the model. */
+export async function audit(world: World): Promise<void> {
+  for (const device of world.devices) {
+    await verifyDevice(device);
+    for (const snapshot of device.snapshots) await verifySnapshot(world, device, snapshot);
+  }
+  for (const backup of [...world.backups.values()].flat()) await verifyBackup(world, backup);
+}
