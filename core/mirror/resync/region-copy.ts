@@ -713,10 +713,12 @@ export class RegionCopy
     const needsFua = this.isInconsistent || this.hasLostWrites || hadCorruption;
     this.request.flags = needsFua ? REQ_FLAG.FUA : REQ_FLAG.BACKGROUND;
     if (this.useWriteZeroes) {
-      // A snapshot store is always allocated, so that copying a chunk cannot fill a filesystem.
+      // A leg that gets the snapshot store also gets its space, so that copying a chunk is unlikely to
+      // fill a filesystem. A repair must not allocate, because a full filesystem may have caused it.
       const { originSectors, settings } = this.mirror;
       const isInStore = originSectors > 0 && this.sector + this.sectors > originSectors;
-      if (settings.preallocate === true || isInStore) this.request.flags |= REQ_FLAG.NOUNMAP;
+      if (settings.preallocate === true || (isInStore && !this.isInconsistent))
+        this.request.flags |= REQ_FLAG.NOUNMAP;
       this.request.memory.setNone();
     } else {
       this.request.memory.setBytes(this.payload, 0);

@@ -1,7 +1,7 @@
 /**
  * Obtains the space for a snapshot store from the filesystems that hold a mirror's leg files. The
- * space is allocated in advance, so that preserving old data can never fill a filesystem and thereby
- * fail a client's write.
+ * space is allocated in advance, so that a full filesystem does not cost a snapshot. Only slots that
+ * have been freed and discarded need space again.
  */
 import { fstat, ftruncate } from 'node:fs';
 import { statfs } from 'node:fs/promises';
