@@ -29,6 +29,7 @@ const SLOW = [
   'repository/static-checks',
   'cluster/*',
   'commands/stacked-unavailable',
+  'commands/change-in-place',
   'commands/damaged-leg-files',
   'commands/missing-first-leg',
   'commands/options',

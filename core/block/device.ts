@@ -51,6 +51,9 @@ export interface BlockDevice extends ExtentSource {
    */
   progress?(): number;
 
+  /** Accepts I/O up to `sectors` from now on. Absent if the device follows its size by itself. */
+  extendTo?(sectors: number): void;
+
   /** Controls for a remote device. Absent for a local device. */
   readonly remote?: RemoteControl | undefined;
 }

@@ -27,7 +27,7 @@ import type { QueueLimits } from '../block/limits.ts';
 import type { Completion, Loop } from '../block/loop.ts';
 import { hasData, REQ_OP } from '../block/op.ts';
 import { EXTENT_FLAG, type Extent } from '../block/extent.ts';
-import type { Table, TableEntry } from './table.ts';
+import { Table, type TableEntry } from './table.ts';
 import type { Target } from './target.ts';
 
 /**
@@ -132,6 +132,14 @@ export class MappedDevice implements BlockDevice, BioCounter {
   swapTable(table: Table): void {
     assert(this.suspended && this.bioCount === 0, 'a table was swapped with bios in flight');
     this.liveTable = table;
+  }
+
+  /** Extends the only target of a suspended, idle device, after the target itself has grown. */
+  growTarget(sectors: number): void {
+    const { target } = this.liveTable.find(0);
+    assert(this.liveTable.entries.length === 1, 'only a single target can grow');
+    // eslint-disable-next-line no-restricted-syntax -- runs only while a device grows
+    this.swapTable(new Table([{ startSector: 0, endSector: sectors, target }]));
   }
 
   /**

@@ -1,17 +1,19 @@
-// The types for changing a running mirror in place (lifecycle.ts).
+// The types for changing a running mirror in place (lifecycle.ts and grow.ts).
 
 import type { Completion } from '../block/loop.ts';
+import type { Task } from '../block/task.ts';
 import type { DirtyLog } from './bitmap/write-intent.ts';
 import type { Checksums } from './checksums/checksums.ts';
 import type { PeerLossGate } from './legs/fencing.ts';
 import type { LegHeartbeat } from './legs/heartbeat.ts';
+import type { Leg } from './legs/leg.ts';
 import type { Resync } from './resync/resync.ts';
 import type { Scrub } from './scrub/scrub.ts';
 import type { RepairContext } from './state.ts';
-import type { SuperblockUpdate } from './superblock/update.ts';
 
 /** A mirror, together with the background tasks that have to be paused or stopped. */
 export interface ChangeableMirror extends RepairContext {
+  readonly removingLegs: readonly Leg[];
   readonly dirtyLog: DirtyLog;
   readonly checksums: Checksums | null;
   readonly resync: Resync;
@@ -19,8 +21,18 @@ export interface ChangeableMirror extends RepairContext {
   readonly heartbeat: LegHeartbeat;
   readonly peerLossGate: PeerLossGate;
   markClean(): void;
-  buildUpdate(): SuperblockUpdate;
   switchChecksums(isEnabled: boolean): void;
+  switchSize(sectors: number, originSectors: number | undefined): void;
+  onLayoutChanged(): void;
+}
+
+/** The steps of `MirrorLifecycle` from which a change is made. */
+export interface ChangeSteps {
+  readonly isStopping: boolean;
+  whilePaused(clients: ClientQueue, task: Task): Task;
+  waitUnlessPeerLost<T = void>(start: (done: (value: T) => void) => void): Task<T>;
+  flushAndCommit(): Task<number>;
+  waitForCommit(): Task<number>;
 }
 
 /** The device above the mirror, which holds back client requests (core/dm/mapped-device.ts). */
@@ -32,7 +44,10 @@ export interface ClientQueue {
 }
 
 /** Why a change has failed. With `peer-lost`, the peer-loss policy has suspended I/O. */
-export type ChangeFailure = { readonly code: 'stopping' | 'peer-lost' };
+export type ChangeFailure =
+  | { readonly code: 'stopping' | 'peer-lost' }
+  | { readonly code: 'not-in-sync' | 'leg-too-small'; readonly leg: string }
+  | { readonly code: 'io'; readonly errno: number; readonly leg: string | null };
 
 /** Ends the task of a change. */
 export class ChangeError extends Error {

@@ -18,8 +18,8 @@ import {
   type ChangeFailure,
   type ClientQueue,
 } from './change.ts';
+import { Growth, type GrowRequest } from './grow.ts';
 import type { LegIoAccounting } from './legs/io-accounting.ts';
-import type { SuperblockUpdate } from './superblock/update.ts';
 import type { SuperblockStore } from './superblock/store.ts';
 
 type ChangeCallback = (failure: ChangeFailure | null) => void;
@@ -113,6 +113,14 @@ export class MirrorLifecycle {
     this.runChange(this.whilePaused(clients, this.switchChecksums(isEnabled)), done);
   }
 
+  /**
+   * Grows the mirror, with a few short pauses of `clients`. After a failure the mirror has the old
+   * size, unless `request.onGrown` was called.
+   */
+  grow(request: GrowRequest, clients: ClientQueue, done: ChangeCallback): void {
+    this.runChange(new Growth(this.mirror, this, clients, request).run(), done);
+  }
+
   private *switchChecksums(isEnabled: boolean): Task {
     // The outcome does not matter, because the flush path handles its own errors.
     yield* this.flush();
@@ -130,7 +138,7 @@ export class MirrorLifecycle {
     // A promotion or a first flush can take minutes, so both happen while clients still run.
     try {
       yield* this.waitUnlessPeerLost((done) => mirror.resync.pause(done));
-      yield* this.waitUnlessPeerLost((done) => mirror.flush(() => done()));
+      yield* this.waitUnlessPeerLost<number>((done) => mirror.flush(done));
       yield* this.drainClients(clients);
     } catch (error) {
       if (!this.isStopping) mirror.resync.resume();
@@ -159,50 +167,30 @@ export class MirrorLifecycle {
    * could then never end, because the leg cannot be re-added while the command is running.
    * @throws ChangeError
    */
-  *waitUnlessPeerLost(start: (done: () => void) => void): Task {
+  *waitUnlessPeerLost<T = void>(start: (done: (value: T) => void) => void): Task<T> {
     const { peerLossGate, updateQueue } = this.mirror;
-    let isWaiting = !updateQueue.isSuspended;
-    const isComplete =
-      isWaiting &&
-      (yield* this.wait<boolean>((done) => {
-        const finish = (result: boolean): void => {
-          if (isWaiting) done(result);
-          isWaiting = false;
-        };
-        peerLossGate.onSuspend = () => finish(false);
-        start(() => finish(true));
-      }));
-    if (!isComplete) throw new ChangeError({ code: 'peer-lost' });
-  }
-
-  /**
-   * Stops all superblock updates of a quiesced mirror, so that a successor can take over the legs.
-   * Once no metadata write is in flight, `done` receives the state that the next update would have
-   * recorded.
-   */
-  freeze(done: (update: SuperblockUpdate) => void): void {
-    const onDrained = (): void => {
-      done(this.mirror.buildUpdate());
-    };
-    this.mirror.updateQueue.freeze(() => {
-      if (this.superblockStore.drain === undefined) onDrained();
-      else this.superblockStore.drain(onDrained);
+    if (updateQueue.isSuspended) throw new ChangeError({ code: 'peer-lost' });
+    let isWaiting = true;
+    const result = yield* this.wait<{ value: T } | null>((done) => {
+      const finish = (first: { value: T } | null): void => {
+        if (isWaiting) done(first);
+        isWaiting = false;
+      };
+      peerLossGate.onSuspend = () => finish(null);
+      start((value) => finish({ value }));
     });
-  }
-
-  /** Undoes `freeze` when the successor could not take over. */
-  thaw(): void {
-    this.mirror.updateQueue.thaw();
-  }
-
-  /** Stops the remaining timers of a frozen mirror after its successor has taken over. */
-  retire(): void {
-    this.accounting.stop();
+    if (result === null) throw new ChangeError({ code: 'peer-lost' });
+    return result.value;
   }
 
   /** Flushes all active legs, and returns 0 or an errno. */
-  *flush(): Task<number> {
+  private *flush(): Task<number> {
     return yield* this.wait<number>((done) => this.mirror.flush(done));
+  }
+
+  /** Flushes a paused mirror and records it as clean if possible. Returns 0 or an errno. */
+  *flushAndCommit(): Task<number> {
+    return yield* this.commitIdle(yield* this.flush());
   }
 
   /**
@@ -211,7 +199,7 @@ export class MirrorLifecycle {
    * rewritten, and the in-sync legs cannot differ anywhere. Returns the first of these that
    * applies: the errno of the update, `flushErrno`, the errno of that earlier flush, or 0.
    */
-  *commitIdle(flushErrno: number): Task<number> {
+  private *commitIdle(flushErrno: number): Task<number> {
     const { mirror } = this;
     if (flushErrno === ERRNO.OK && mirror.hasLostWrites())
       flushErrno = mirror.writebackErrors.errno;

@@ -37,6 +37,7 @@ export function createLeg(
   leg.uuid = options.uuid ?? null;
   leg.deviceSectors = options.deviceSectors ?? leg.deviceSectors;
   leg.metadata.canResyncFromBitmap = options.canResyncFromBitmap ?? false;
+  leg.metadata.oldMetadata = options.oldMetadata ?? null;
   leg.hasVote &&= options.hasVote ?? true;
   leg.needsScrub = options.needsScrub ?? false;
   leg.hasChecksums = options.hasChecksums ?? false;

@@ -94,15 +94,15 @@ export class MirrorDevice {
   readonly clock: Clock;
   readonly allocate: AllocateBytes;
   readonly log: Log;
-  readonly sectors: number;
+  sectors: number;
   readonly regionSectors: number;
-  readonly regions: number;
+  regions: number;
   readonly legs: Leg[];
   readonly removingLegs: Leg[] = [];
   readonly drainingLegs: Leg[] = [];
   readonly ioClient: DmIoClient;
   readonly rangeLock = new RangeLock();
-  readonly pendingWrites: PendingWrites;
+  pendingWrites: PendingWrites;
   readonly updateQueue: SuperblockUpdateQueue;
   readonly peerLossGate: PeerLossGate;
   readonly throttle: ResyncThrottle;
@@ -120,7 +120,7 @@ export class MirrorDevice {
   unflushed: RegionBitset;
   unflushedWrites = 0;
   flushingRegions: RegionBitset;
-  writebackErrors = new WritebackErrors();
+  readonly writebackErrors = new WritebackErrors();
   readonly pendingFlushErrors: PendingFlushErrors;
   readonly legErrors: LegErrorHandler = new LegErrorHandler(this);
   readonly heartbeat: LegHeartbeat = new LegHeartbeat(this);
@@ -143,7 +143,8 @@ export class MirrorDevice {
   private readonly readCursor: RoundRobinCursor;
   clearedGeneration: number;
   private generation: number;
-  private movedOriginSectors: number | null = null;
+  /** The sector at which the snapshot store begins, or 0 if the mirror has none. */
+  originSectors: number;
   private lastEventNr = 0;
   /**
    * The clean flag for the next superblock update. False from the first write until the mirror is
@@ -177,12 +178,12 @@ export class MirrorDevice {
     this.allocate = options.allocate ?? ((bytes) => new Uint8Array(bytes));
     this.log = options.log;
     this.sectors = options.sectors;
+    this.originSectors = options.originSectors ?? 0;
     this.regionSectors = options.regionSectors;
     this.regions = Math.ceil(options.sectors / options.regionSectors);
     this.generation = options.generation;
     this.clearedGeneration = options.clearedGeneration ?? options.generation;
     this.clean = options.isClean;
-    this.lastEventNr = options.eventNr ?? 0;
     this.legs = options.legs.map((leg, index) => createLeg(leg, index, this.regions));
     for (const leg of this.legs) leg.timeoutMs = this.getLegTimeoutMs(leg.name);
     const limits = computeMirrorLimits(this.legs);
@@ -275,6 +276,45 @@ export class MirrorDevice {
     this.updateQueue.requestUpdate();
   }
 
+  /**
+   * Gives the mirror a larger size, and requests the update that records it. All I/O must be paused
+   * and durable, and the new bitmap must be in place (grow.ts). The added regions are treated like
+   * regions that were dirty during a crash, because the legs can differ there.
+   */
+  switchSize(sectors: number, originSectors = this.originSectors): void {
+    const { checksums, inconsistent } = this;
+    const trust = checksums?.trust;
+    const firstAdded = this.sectorToRegion(this.sectors);
+    const regions = Math.ceil(sectors / this.regionSectors);
+    this.sectors = sectors;
+    this.originSectors = originSectors;
+    this.regions = regions;
+    this.pendingWrites = new PendingWrites(regions);
+    for (const part of [inconsistent, this.unflushed, this.flushingRegions, ...this.legs])
+      part.grow(regions);
+    this.resync.grow(regions);
+    this.dirtyLog.grow(firstAdded);
+    inconsistent.setRange(firstAdded, regions - 1);
+    this.clearInconsistentIfSingleLeg();
+    if (trust !== undefined) {
+      trust.dirtyRegions.grow(regions);
+      trust.dirtyRegions.setRange(firstAdded, regions - 1);
+      this.replaceChecksums(true, trust);
+    }
+    this.clean = false;
+    this.onLayoutChanged();
+  }
+
+  /**
+   * Requests an update after metadata has moved. It is a barrier, because marks in the new bitmap
+   * count only once the superblocks lead to that bitmap. The new generation makes a leg that misses
+   * the update resync.
+   */
+  onLayoutChanged(): void {
+    this.generation += 1;
+    this.updateQueue.requestBarrierUpdate();
+  }
+
   /** Replaces the paused checksum subsystem, and the idle workers that refer to it. */
   private replaceChecksums(isEnabled: boolean, trust: ChecksumTrust): void {
     this.checksums = this.createChecksums(isEnabled, trust);
@@ -330,17 +370,12 @@ export class MirrorDevice {
     return this.currentLimits;
   }
 
-  /** The sector at which the snapshot store begins, or 0 if the mirror has none. */
-  get originSectors(): number {
-    return this.movedOriginSectors ?? this.options.originSectors ?? 0;
-  }
-
   /**
    * Records a new start of the snapshot store in the superblock. `done` receives 0 when the update
    * is committed, or an errno, after which the superblock may hold either value.
    */
   commitOriginSectors(originSectors: number, done: (errno: number) => void): void {
-    this.movedOriginSectors = originSectors;
+    this.originSectors = originSectors;
     this.updateQueue.requestUpdate();
     this.updateQueue.wait({ requiredVersion: 0, onCommitted: done });
   }

@@ -14,6 +14,7 @@ import type { IoStats } from '../stats/io-stats.ts';
 import type { LegState } from './legs/leg.ts';
 import type { SuperblockStore } from './superblock/store.ts';
 import type { RegionBitset } from './bitmap/bitset.ts';
+import type { SectorRange } from './format/layout.ts';
 import type { DirtyLogOptions } from './bitmap/store.ts';
 import type { MirrorSettings } from './settings.ts';
 import type { ScrubCheckpoint } from './scrub/scrub-report.ts';
@@ -62,6 +63,8 @@ export interface MirrorLegOptions {
   readonly deviceSectors?: number;
   /** True if the leg is in sync and its stored checksums are valid. Defaults to false. */
   readonly hasChecksums?: boolean;
+  /** See `Superblock.oldMetadata`. */
+  readonly oldMetadata?: SectorRange | null;
   /** The regions that need a resync, if the leg is not in sync. Defaults to all regions. */
   readonly outOfSync?: RegionBitset;
   /**
@@ -146,11 +149,6 @@ export interface MirrorOptions extends MirrorSettings {
    * client I/O.
    */
   readonly clientStats?: IoStats;
-  /**
-   * The number of the last event of the mirror instance that this one replaces, so that numbering
-   * continues.
-   */
-  readonly eventNr?: number;
   readonly onEvent?: (event: MirrorEvent) => void;
 }
 

@@ -65,7 +65,7 @@ export interface MirrorBase {
   emit(event: MirrorEventData): void;
 }
 
-/** The size of the mirror and its division into regions and blocks, which are fixed while it runs. */
+/** The size of the mirror and its division into regions and blocks. The size can grow. */
 interface Geometry {
   readonly sectors: number;
   readonly regionSectors: number;
@@ -116,10 +116,7 @@ interface FlushState {
   unflushedWrites: number;
   /** Regions that the flush in flight covers. They stay set if that flush fails. */
   readonly flushingRegions: RegionBitset;
-  /**
-   * Tracks which clients still have to be notified of lost writes. After a table reload, the new
-   * mirror object inherits this tracker.
-   */
+  /** Tracks which clients still have to be notified of lost writes. */
   readonly writebackErrors: WritebackErrors;
   /** Returns true while some leg has lost writes that the resync has not rewritten yet. */
   hasLostWrites(): boolean;

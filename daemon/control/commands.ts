@@ -27,6 +27,7 @@ import {
   resumeDevice,
   suspendDevice,
 } from '../devices/reconfigure/reload.ts';
+import { resizeDevice } from '../devices/reconfigure/resize.ts';
 import { setOptions } from '../devices/reconfigure/set-options.ts';
 import { isRedundant } from '../../core/control/redundancy.ts';
 import type { DeviceDetails, TableChangeReport } from '../../core/control/status.ts';
@@ -202,7 +203,7 @@ const COMMANDS: Commands = {
   /** Discards the inactive table. */
   clear: async ({ name }, context, signal) =>
     reportTables(await context.manager.runExclusive(name, clearInactiveTable, signal), context),
-  resize: resizeDevice,
+  resize,
   /** Changes options of a running device, and returns the effective value of every option. */
   set: async ({ name, options }, { manager, getOptionWarnings }, signal) => {
     const device = await manager.runExclusive(name, (found) => setOptions(found, options), signal);
@@ -371,12 +372,14 @@ function reportTables(
  * size of the attached /dev/nbdN devices. Returns the old and new sizes. The command is refused
  * while the mirror has suspended I/O because it lost a remote leg.
  */
-async function resizeDevice(
+async function resize(
   { name, ...request }: CommandArgs<'resize'>,
   { manager, attachments, getWarnings }: CommandContext,
   signal: AbortSignal,
 ): Promise<CommandResults['resize']> {
-  const sizes = await manager.snapshots.resize(name, request, signal);
+  const sizes = await manager.withDeviceLock(name, (device, context) =>
+    resizeDevice(device, request, context, signal),
+  );
   const notified = attachments.propagateSize(name, sizes.sizeBytes);
   const warnings = [...notified.warnings, ...getWarnings(name)];
   return { name, ...sizes, ...notified, warnings };

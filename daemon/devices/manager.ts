@@ -132,12 +132,7 @@ export class DeviceManager {
       getRunning: (name) => this.devices.getRunning(name),
       listRunning: () => this.devices.listRunning(),
       isOwned: (name) => options.server.owners.isReserved(name),
-      withLock: (name, action) => {
-        checkModifiable(this.gate, name);
-        return this.withNameLock(name, () => action(this.context)).finally(() =>
-          this.notifier.notify(name),
-        );
-      },
+      withLock: (name, action) => this.withDeviceLock(name, action),
       waitForSync: (name, timeoutMs) =>
         this.wait(name, { timeoutMs }, new AbortController().signal).catch(() => undefined),
       getUri: (name) => options.getUri(name),
@@ -659,6 +654,18 @@ export class DeviceManager {
     );
     this.notifier.notify(name);
     return device;
+  }
+
+  /** Runs `action` while no other command suspends, resizes, removes or stacks on the device. */
+  withDeviceLock<T>(
+    name: string,
+    action: (device: Device, context: DeviceContext) => Promise<T>,
+  ): Promise<T> {
+    checkModifiable(this.gate, name);
+    const device = this.devices.getRunning(name);
+    return this.withNameLock(name, () => action(device, this.context)).finally(() =>
+      this.notifier.notify(name),
+    );
   }
 
   /**

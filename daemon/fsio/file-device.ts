@@ -36,7 +36,7 @@ import { isMetadataWritePastEof } from './truncation.ts';
 import { DiskWriteCounter } from './disk-write-counter.ts';
 import { POOL_LIMITS, type CallLimit, type LimitedCall } from './call-limit.ts';
 import { isRemoteFilesystem, type Storage } from '../os/filesystem.ts';
-import { SEEK, type SystemCalls } from '../os/syscalls.ts';
+import type { SystemCalls } from '../os/syscalls.ts';
 import { Transfer } from './transfer.ts';
 import { ZERO_CONTINUE, ZeroPlan } from './zero-plan.ts';
 import type { UnsupportedFallocModes } from './zero-plan.ts';
@@ -331,18 +331,6 @@ export class FileDevice implements BlockDevice {
     const { fd, syscalls } = this.file;
     if (!this.isLocalFile) run.set(sectors, EXTENT_FLAG.DATA);
     else this.holeMap.getAllocation(syscalls, fd, sector, sectors, run);
-  }
-
-  /**
-   * Returns true if the sectors [from, to) are a hole, as they are after the file has been
-   * extended. The query runs on the thread pool, so that a slow filesystem does not block this
-   * thread.
-   */
-  async isHole(from: number, to: number): Promise<boolean> {
-    const { fd, syscalls } = this.file;
-    const data = await syscalls.lseekAsync(fd, from * SECTOR_SIZE, SEEK.DATA);
-    // ENXIO means that the file has no data at or after `from`.
-    return data === -ERRNO.ENXIO || data >= to * SECTOR_SIZE;
   }
 
   /**

@@ -25,8 +25,11 @@ import {
   formatNativeLegs,
   type FormatSpec,
 } from '../../core/mirror/format/write.ts';
-import { growMirror } from '../../core/mirror/format/grow.ts';
-import { locateAtDeviceEnd, type MetadataLocation } from '../../core/mirror/format/layout.ts';
+import {
+  locateAtDeviceEnd,
+  locateExternalBitmap,
+  type MetadataLocation,
+} from '../../core/mirror/format/layout.ts';
 import {
   toLegMetadata,
   probeSuperblocks,
@@ -97,17 +100,12 @@ export function assembleLegs(
   return toPromise(planAssemblyWithBitmaps(createIoClient(devices), inputs, devices));
 }
 
-/**
- * Reads and merges the bitmaps of the in-sync legs. First erases any old metadata that growing the
- * mirror has left behind. A leg on which that fails can be marked for a resync, so the caller must
- * continue with the returned assembly, not with `found`.
- */
-export async function readMirrorBitmap(
-  found: MirrorAssembly,
+/** Reads and merges the bitmaps of the in-sync legs. */
+export function readMirrorBitmap(
+  assembly: MirrorAssembly,
   devices: readonly BlockDevice[],
-): Promise<{ readonly assembly: MirrorAssembly; readonly map: MergedBitmap }> {
-  const loaded = await toPromise(loadMirrorBitmap(createIoClient(devices), found, devices));
-  return { assembly: loaded.assembly, map: loaded.bitmap };
+): Promise<MergedBitmap> {
+  return toPromise(loadMirrorBitmap(createIoClient(devices), assembly, devices));
 }
 
 /** Reads the write-intent and out-of-sync bitmaps from a mirror state file that contains them. */
@@ -118,39 +116,8 @@ export function readStateFileBitmap(
   const { authoritative } = assembly;
   const geometry = { mirrorUuid: authoritative.mirrorUuid, regions: countRegions(authoritative) };
   const slots = listOutOfSyncSlots(assembly);
-  return toPromise(readBitmap(createIoClient([file]), [locateAtDeviceEnd(file)], geometry, slots));
-}
-
-/** The metadata that was read from the legs of a mirror. */
-interface LoadedMetadata {
-  readonly assembly: MirrorAssembly;
-  readonly bitmap: { readonly states: Uint8Array } | null;
-  /** The paths of the legs, in the order of the assembly's inputs. */
-  readonly paths: readonly string[];
-}
-
-/**
- * Grows a mirror that is not in use to `dataSectors`, by rewriting the metadata on its legs.
- * Returns the empty string on success, and otherwise an error message. After a failure, the mirror
- * may have the old or the new size, so the caller must read the metadata again to find out.
- * @param blocks the open devices by leg path
- * @param originSectors the start of the snapshot store, if it is to be recorded with the new size
- */
-export function growLegs(
-  { assembly, bitmap, paths }: LoadedMetadata,
-  blocks: ReadonlyMap<string, BlockDevice>,
-  dataSectors: number,
-  originSectors?: number,
-): Promise<string> {
-  assert(bitmap !== null, 'cannot grow the metadata of legs that have none');
-  const { states } = bitmap;
-  const devices = paths.flatMap((path) => blocks.get(path) ?? []);
-  const growth = { assembly, states, devices, dataSectors, originSectors, nowMs: Date.now() };
-  return new Promise((done) => {
-    growMirror(createIoClient(devices), growth, (errno, device) => {
-      done(errno === 0 ? '' : `leg ${device?.name ?? ''}: ${errnoName(errno)}`);
-    });
-  });
+  const location = locateExternalBitmap(file, geometry.regions);
+  return toPromise(readBitmap(createIoClient([file]), [location], geometry, slots));
 }
 
 /**

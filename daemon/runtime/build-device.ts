@@ -74,11 +74,6 @@ export interface TableDefinition {
    * The metadata and leg states with which the mirror starts, or null if the table has no mirror.
    */
   readonly plan: MirrorPlan | null;
-  /**
-   * The event counter (as in `dmsetup wait`) of the mirror that this one replaces, from which the
-   * new mirror continues.
-   */
-  readonly eventNr: number;
 }
 
 /** Supplies the open block devices for the paths in a table. */
@@ -95,7 +90,7 @@ export interface BuildRequest extends TableDefinition {
   readonly legs: LegSource;
   readonly onEvent: (event: MirrorEvent) => void;
   readonly onSnapshotEvent: (event: SnapshotEventData) => void;
-  /** Called when the snapshot layer has changed the device's size or checkpoints. */
+  /** Called when the device's size or checkpoints have changed. */
   readonly onExportChange: () => void;
 }
 
@@ -126,6 +121,9 @@ export interface BuiltDevice extends BuiltTable {
   readonly exported: Export;
   /** See `LegSource.attach`. */
   attach(leg: LegHandle | StackedLegHandle): BlockDevice;
+  /** The mirror state file, or null. */
+  readonly stateFile: BlockDevice | null;
+  readonly onExportChange: () => void;
   /** Request counts and latencies of the NBD clients. */
   readonly clientStats: IoStats;
 }
@@ -136,7 +134,7 @@ export interface BuiltDevice extends BuiltTable {
  * @throws ControlError
  */
 export function buildDevice(request: BuildRequest, environment: TargetEnvironment): BuiltDevice {
-  const { name, readOnly, legs } = request;
+  const { name, readOnly, legs, onExportChange } = request;
   const clientStats = new IoStats();
   const { table, ...built } = buildDeviceTable(request, environment, clientStats);
   const mapped = new MappedDevice(name, table, environment.loop);
@@ -145,7 +143,7 @@ export function buildDevice(request: BuildRequest, environment: TargetEnvironmen
     getOriginSectors: () => built.mirror?.originSectors ?? 0,
     isPreallocated: request.options.preallocate === true,
     onEvent: request.onSnapshotEvent,
-    onChange: request.onExportChange,
+    onChange: onExportChange,
   });
   const metrics = { clock: environment.clock, stats: clientStats };
   const exported = new Export({
@@ -156,7 +154,9 @@ export function buildDevice(request: BuildRequest, environment: TargetEnvironmen
     getHistory: () => top.layer,
   });
   const attach: LegSource['attach'] = (leg) => legs.attach(leg);
-  const parts: BuiltDevice = Object.assign(built, { mapped, top, exported, clientStats, attach });
+  const { stateFile } = legs;
+  const fixed = { mapped, top, exported, clientStats, attach, stateFile, onExportChange };
+  const parts: BuiltDevice = Object.assign(built, fixed);
   exported.onWritersGone = () => {
     for (const remote of listRemoteDevices(parts)) remote.onWritersGone();
   };
@@ -182,10 +182,8 @@ export function startDevice({ mirror, top }: BuiltDevice): void {
 }
 
 /**
- * Replaces the table of a suspended device, and updates `parts` in place. If the old table is a
- * mirror, its superblock updates must have been stopped with the `freeze` call (rpc.ts). A mirror
- * in the new table inherits the writeback errors not yet reported to clients, and a manual
- * pause of the resync, and starts when the device is resumed.
+ * Replaces the table of a suspended device, and updates `parts` in place. Neither table may contain
+ * a mirror.
  * @throws ControlError with code `busy` if the device would shrink while clients are connected, or
  *   any error from building the table. The device then keeps its old table.
  */
@@ -200,14 +198,7 @@ export function swapTable(
     throw new ControlError('busy', `cannot shrink ${request.name}: ${reason}`);
   }
   const { table, ...built } = buildDeviceTable(request, environment, parts.clientStats);
-  const { mirror } = built;
-  if (mirror !== null && parts.mirror !== null) {
-    // The unreported writeback errors and the pause of the resync exist only in memory, so the new
-    // mirror inherits them.
-    mirror.writebackErrors = parts.mirror.writebackErrors;
-    mirror.resync.inheritSettings(parts.mirror.resync);
-  }
-  parts.mirror?.lifecycle.retire();
+  assert(built.mirror === null && parts.mirror === null, 'a mirror cannot be swapped');
   parts.mapped.swapTable(table);
   Object.assign(parts, built);
 }
@@ -319,7 +310,7 @@ export function toMirrorSettings(
 
 /** Constructs the mirror from its loaded metadata and its options, without starting it. */
 function createMirror(
-  { name, options, blockBytes, plan, onEvent, eventNr }: BuildRequest,
+  { name, options, blockBytes, plan, onEvent }: BuildRequest,
   { legSuperblocks: _, ...start }: LoadedMirror,
   { sectors, args }: MirrorTargetConfig,
   environment: TargetEnvironment,
@@ -336,7 +327,6 @@ function createMirror(
     blockBytes,
     isShared: isLegUri,
     clientStats,
-    eventNr,
     onEvent,
     wallClockMs: () => Date.now(),
   });

@@ -18,11 +18,7 @@ export class MirrorTarget implements Target {
   readonly type: TargetType;
   readonly mirror: MirrorDevice;
   private readonly parts: MirrorTargetConfig;
-  /**
-   * The state of the mirror's background work. `presuspend` is called only on a running mirror, so
-   * if `resume` finds the state `new`, the table was just swapped in and the mirror must be started.
-   */
-  private state: 'new' | 'running' | 'quiesced' = 'new';
+  private isQuiesced = false;
 
   constructor(parts: MirrorTargetConfig, mirror: MirrorDevice) {
     this.type = parts.type;
@@ -54,20 +50,9 @@ export class MirrorTarget implements Target {
     queryMirrorStatus(this.mirror, sector, sectors, run);
   }
 
-  presuspend(): void {
-    this.state = 'running';
-  }
-
-  /**
-   * Pauses the mirror's background I/O unless it is paused already, and calls `done` when that I/O
-   * has drained.
-   */
+  /** Pauses the mirror's background I/O, and calls `done` when that I/O has drained. */
   quiesce(done: () => void): void {
-    if (this.state !== 'running') {
-      done();
-      return;
-    }
-    this.state = 'quiesced';
+    this.isQuiesced = true;
     this.mirror.lifecycle.quiesce(done);
   }
 
@@ -76,12 +61,9 @@ export class MirrorTarget implements Target {
     this.mirror.lifecycle.commitClean(done);
   }
 
-  /** Resumes the mirror after a suspend, or starts the mirror if its table was just swapped in. */
   resume(): void {
-    const { state } = this;
-    this.state = 'running';
-    if (state === 'new') this.mirror.start();
-    else if (state === 'quiesced') this.mirror.lifecycle.resume();
+    if (this.isQuiesced) this.mirror.lifecycle.resume();
+    this.isQuiesced = false;
   }
 
   /** Returns a counter that increases while any leg makes writeback progress. */

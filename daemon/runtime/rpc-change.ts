@@ -1,16 +1,27 @@
 // The calls (rpc.ts) that change a running mirror in place (core/mirror/lifecycle.ts).
+import { errnoName } from '../../core/base/errno.ts';
+import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { GivenOptions } from '../../core/control/options.ts';
 import type { ChangeFailure } from '../../core/mirror/change.ts';
-import type { MirrorDevice } from '../../core/mirror/mirror.ts';
 import { toMirrorSettings, type BuiltDevice } from './build-device.ts';
 import { ioSuspendedError } from './peer-loss.ts';
-import type { RpcReply } from './rpc-legs.ts';
+import { requireMirror, type RpcReply } from './rpc-legs.ts';
 
 /** The argument and result types of the calls. The device must not be suspended. */
 export interface ChangeCalls {
   /** Applies all options of the device, or none. Does not wait for the superblock update. */
   'set-options': { readonly args: GivenOptions; readonly value: null };
+  /** Grows the mirror. After an error, the status shows which size the mirror has. */
+  grow: {
+    readonly args: {
+      readonly sectors: number;
+      readonly originSectors: number | undefined;
+      /** The current size of each leg and of the mirror state file, by path. */
+      readonly deviceSectors: ReadonlyMap<string, number>;
+    };
+    readonly value: null;
+  };
 }
 
 type Handlers = {
@@ -22,7 +33,8 @@ type Handlers = {
 };
 
 export const CHANGE_HANDLERS: Handlers = {
-  'set-options': ({ mirror, mapped }, options, reply) => {
+  'set-options': (parts, options, reply) => {
+    const { mirror, mapped } = parts;
     const apply = (): void => {
       mirror?.reconfigure(toMirrorSettings(options, mirror.settings.optionCodes ?? []));
       reply.done(null);
@@ -38,14 +50,33 @@ export const CHANGE_HANDLERS: Handlers = {
     }
     mirror.lifecycle.setChecksums(isEnabled, mapped, (failure) => {
       if (failure === null) apply();
-      else reply.reject(toControlError(mirror, 'change the checksums of', failure));
+      else reply.reject(toControlError(parts, 'change the checksums of', failure));
+    });
+  },
+
+  grow: (parts, { sectors, originSectors, deviceSectors }, reply) => {
+    const mirror = requireMirror(parts);
+    for (const device of [parts.stateFile, ...mirror.legs.map((leg) => leg.device)])
+      device?.extendTo?.(deviceSectors.get(device.name) ?? 0);
+    const onGrown = (): void => {
+      parts.spec = { ...parts.spec, sectors };
+      parts.mapped.growTarget(sectors);
+      parts.onExportChange();
+    };
+    mirror.lifecycle.grow({ sectors, originSectors, onGrown }, parts.mapped, (failure) => {
+      if (failure === null) reply.done(null);
+      else reply.reject(toControlError(parts, 'resize', failure));
     });
   },
 };
 
 /** @param verb completes "cannot ... NAME" */
-function toControlError(mirror: MirrorDevice, verb: string, failure: ChangeFailure): ControlError {
-  const action = `cannot ${verb} ${mirror.name}`;
+function toControlError(
+  { mirror, top }: BuiltDevice,
+  verb: string,
+  failure: ChangeFailure,
+): ControlError {
+  const action = `cannot ${verb} ${top.name}`;
   switch (failure.code) {
     case 'stopping':
       return new ControlError('busy', `${action}: the device is stopping`);
@@ -54,5 +85,19 @@ function toControlError(mirror: MirrorDevice, verb: string, failure: ChangeFailu
         ioSuspendedError(mirror) ??
         new ControlError('busy', `${action}: a remote leg was lost meanwhile. Try again`)
       );
+    case 'not-in-sync':
+      return new ControlError(
+        'busy',
+        `${action}: leg ${failure.leg} did not stay in sync. Try again when the mirror is in sync`,
+      );
+    case 'leg-too-small':
+      return new ControlError('bad-leg', `${action}: leg ${failure.leg} is too small`, {
+        code: 'legs-too-small',
+      });
+    case 'io': {
+      const cause = `${failure.leg === null ? '' : `leg ${failure.leg}: `}${errnoName(failure.errno)}`;
+      const size = `Its size is now ${sectorsToBytes(top.sectors)} bytes`;
+      return new ControlError('io', `${action}: I/O error (${cause}). ${size}`);
+    }
   }
 }

@@ -82,10 +82,7 @@ export interface LegCalls {
     readonly args: { readonly legs: readonly string[]; readonly force: boolean };
     readonly value: ConfirmFencedReport;
   };
-  /**
-   * Submits one bio directly to a leg. Used to access the metadata while the mirror's own
-   * superblock updates are stopped because its table is being replaced.
-   */
+  /** Submits one bio directly to a leg (leg-proxy.ts). */
   'submit-leg-bio': {
     readonly args: { readonly leg: string; readonly order: BlockCommand };
     readonly value: BlockResult;

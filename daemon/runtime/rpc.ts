@@ -7,8 +7,8 @@
  * immediately or from a callback. Handlers must not use promises, because a worker thread never
  * returns to the Node.js event loop and would never run their continuations.
  *
- * A device-mapper table is replaced with the sequence `suspend`, `freeze`, `Runner.swap`, `resume`.
- * Independently of `suspend`, a mirror's "peer-loss policy" can suspend I/O after the loss of a leg
+ * A device-mapper table is replaced with the sequence `suspend`, `flush-suspended`, `Runner.swap`,
+ * `resume`. Independently of `suspend`, a mirror's "peer-loss policy" can suspend I/O after the loss of a leg
  * on another host, to prevent a split brain (peer-loss.ts). A "leg" is a backing store of a device,
  * and an "upper device" is one that uses this device as a leg.
  */
@@ -73,16 +73,11 @@ interface DeviceCalls extends ChangeCalls, LegCalls, SnapshotCalls {
   suspend: { readonly args: { readonly flush: boolean }; readonly value: null };
   resume: { readonly args: null; readonly value: null };
   /**
-   * Prepares a suspended device for a table swap: flushes the device, unless `isFlushedByUpper` is
-   * true, and stops the superblock updates of its mirror.
-   *
-   * Rejects with code `busy` if a leg is being removed or has timed-out requests in flight. Also
-   * rejects if the flush fails. With `allowDataLoss`, a device without a mirror proceeds despite a
-   * failed flush, so that a dead backing device can be replaced.
+   * Flushes a suspended device without a mirror before a table swap, unless `isFlushedByUpper` is
+   * true. Rejects if the flush fails. With `allowDataLoss`, returns the errno instead, so that a dead
+   * backing device can be replaced.
    */
-  freeze: { readonly args: { readonly allowDataLoss: boolean }; readonly value: FreezeResult };
-  /** Undoes `freeze` when the table is not replaced after all. */
-  thaw: { readonly args: null; readonly value: null };
+  'flush-suspended': { readonly args: { readonly allowDataLoss: boolean }; readonly value: number };
   /**
    * Returns the leg states that the next superblock update would store, or null if the device is
    * not a mirror.
@@ -108,14 +103,6 @@ interface DeviceCalls extends ChangeCalls, LegCalls, SnapshotCalls {
     readonly args: { readonly sector: number; readonly words: readonly string[] };
     readonly value: string;
   };
-}
-
-/** The final leg states and event number of the old mirror, or null and 0 if there is no mirror. */
-export interface FreezeResult {
-  readonly record: SuperblockUpdate | null;
-  readonly eventNr: number;
-  /** The result of the flush, which can be nonzero only with `allowDataLoss`. */
-  readonly errno: number;
 }
 
 export type CallName = keyof DeviceCalls;
@@ -170,44 +157,13 @@ const HANDLERS: Handlers = {
     if (mapped.isSuspended) resume(mapped);
     reply.done(null);
   },
-  freeze: ({ mapped, mirror, exported }, { allowDataLoss }, reply) => {
-    if (isFlushedByUpper({ mirror, exported })) {
-      reply.done({ record: null, eventNr: 0, errno: 0 });
-      return;
-    }
-    flushSuspended(mapped, (errno) => {
-      // Look for a leg that is still being removed, which prevents the table swap. Do so after the
-      // flush, because a removal that was only waiting for a superblock update has completed by
-      // then.
-      const [removingLeg] = mirror?.removingLegs ?? [];
-      if (mirror === null && (errno === 0 || allowDataLoss)) {
-        reply.done({ record: null, eventNr: 0, errno });
-      } else if (mirror === null || errno !== 0) {
-        reply.reject(
-          ioSuspendedError(mirror) ?? flushFailedError(mapped.name, 'replace the table of', errno),
-        );
-      } else if (removingLeg !== undefined) {
-        const reason = `leg ${removingLeg.name} of ${mapped.name} is being removed`;
-        reply.reject(new ControlError('busy', reason));
-      } else {
-        mirror.lifecycle.freeze((record) => {
-          if (!mirror.hasAbandonedIo()) {
-            reply.done({ record, eventNr: mirror.eventNr, errno });
-            return;
-          }
-          // Refuse the table swap if a leg still has timed-out I/O, because the new table would use
-          // the leg while writes of the old table could still reach it.
-          mirror.lifecycle.thaw();
-          const busyLegName =
-            mirror.legs.find(({ inFlight }) => inFlight > 0)?.name ?? '(being removed)';
-          reply.reject(busyLegError(mapped.name, busyLegName));
-        });
-      }
-    });
-  },
-  thaw: ({ mirror }, _, reply) => {
-    mirror?.lifecycle.thaw();
-    reply.done(null);
+  'flush-suspended': (parts, { allowDataLoss }, reply) => {
+    const onFlushed = (errno: number): void => {
+      if (errno === 0 || allowDataLoss) reply.done(errno);
+      else reply.reject(flushFailedError(parts.mapped.name, 'replace the table of', errno));
+    };
+    if (isFlushedByUpper(parts)) onFlushed(0);
+    else flushSuspended(parts.mapped, onFlushed);
   },
   'get-leg-states': ({ mirror }, _, reply) => {
     reply.done(mirror === null ? null : mirror.buildUpdate());
@@ -255,15 +211,6 @@ export function getExportInfo({ exported, top }: BuiltDevice): ExportInfo {
     sectors,
     limits,
   };
-}
-
-/**
- * Returns the error for a table swap that is refused because `leg` still has timed-out requests in
- * flight.
- */
-function busyLegError(name: string, leg: string): ControlError {
-  const reason = 'has timed-out requests that are still in flight';
-  return new ControlError('busy', `cannot replace the table of ${name}: leg ${leg} ${reason}`);
 }
 
 /**

@@ -22,7 +22,7 @@ export interface Runner {
    */
   call<C extends CallName>(name: C, args: CallArgs<C>): Promise<CallValue<C>>;
   /**
-   * Replaces the table of a device after the `suspend` and `freeze` calls.
+   * Replaces the table of a device after the `suspend` and `flush-suspended` calls.
    * @throws ControlError, in which case the device keeps its old table
    */
   swap(plan: SwapPlan): Promise<void>;
@@ -57,11 +57,6 @@ export interface SwapPlan {
    * mirror.
    */
   readonly plan: MirrorPlan | null;
-  /**
-   * The event counter (as in `dmsetup wait`) of the old mirror, from which the new mirror
-   * continues.
-   */
-  readonly eventNr: number;
 }
 
 /** The runner of a device whose I/O runs in the current thread. */

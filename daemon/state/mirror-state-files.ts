@@ -2,13 +2,13 @@
  * Creates, reads and removes mirror state files.
  *
  * A mirror state file holds two copies of a superblock that records which legs of a mirror
- * are in sync, optionally preceded by the bitmaps. The file is named after the mirror's
+ * are in sync, optionally followed by the bitmaps. The file is named after the mirror's
  * UUID and is stored in sets/ in the state directory, or in DIR if the mirror uses `external:DIR`
  * metadata. While the mirror runs, its I/O thread updates the file in place
  * (core/mirror/superblock/state-file.ts). `read` and `readAll` take no lock, so the file may change
  * right after they have read it.
  */
-import { closeSync, fstatSync, openSync, readdirSync, readSync, rmSync } from 'node:fs';
+import { closeSync, openSync, readdirSync, readSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
 import type { Loop } from '../../core/block/loop.ts';
@@ -57,7 +57,7 @@ export class StateFileDir {
     const remedy = 'Restore the file, or delete it to give up its record of which legs are in sync';
     const file = { path: this.getPath(mirrorUuid), kind: 'mirror state file', remedy };
     return readState(file, (path) => {
-      const bytes = readFileTail(path);
+      const bytes = readFileHead(path);
       const decode = (at: number) => decodeSuperblock(bytes, at, STATE_FILE_BYTES / SECTOR_SIZE);
       const found = pickNewerCopy(decode(SUPERBLOCK_BYTES), decode(0));
       if (found.kind === 'valid') return found.superblock;
@@ -78,14 +78,14 @@ export class StateFileDir {
    * Durably creates a state file that holds the superblock `common`, replacing any existing file
    * and creating the directory if necessary. The whole file is written, so that later updates need
    * no new blocks.
-   * @param bitmapBytes the space for bitmaps before the superblocks. It is filled with zeros, which
+   * @param bitmapBytes the space for bitmaps after the superblocks. It is filled with zeros, which
    *   are not a valid bitmap.
    * @throws ControlError with code `io`
    */
   async create(common: CommonSuperblock, bitmapBytes = 0): Promise<void> {
     const bytes = Buffer.alloc(bitmapBytes + STATE_FILE_BYTES);
     const superblock = toStateFileSuperblock(common);
-    for (const at of [0, SUPERBLOCK_BYTES]) encodeSuperblock(superblock, bytes, bitmapBytes + at);
+    for (const at of [0, SUPERBLOCK_BYTES]) encodeSuperblock(superblock, bytes, at);
     const path = this.getPath(common.mirrorUuid);
     try {
       makeDirectory(this.dir, 0o700);
@@ -146,14 +146,14 @@ export class StateFileDir {
 }
 
 /**
- * Reads the end of the file, which holds both superblock copies. The result is a plain Uint8Array,
+ * Reads the start of the file, which holds both superblock copies. The result is a plain Uint8Array,
  * because `Buffer.slice` would share memory instead of copying.
  */
-function readFileTail(path: string): Uint8Array {
+function readFileHead(path: string): Uint8Array {
   const bytes = new Uint8Array(STATE_FILE_BYTES);
   const fd = openSync(path, 'r');
   try {
-    readSync(fd, bytes, 0, STATE_FILE_BYTES, Math.max(0, fstatSync(fd).size - STATE_FILE_BYTES));
+    readSync(fd, bytes, 0, STATE_FILE_BYTES, 0);
     return bytes;
   } finally {
     closeSync(fd);

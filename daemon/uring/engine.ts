@@ -226,8 +226,9 @@ export class UringDevice implements BlockDevice {
     this.diskWrites = new DiskWriteCounter(options.fd);
   }
 
-  /** Updates the size after the file has grown. No bio may be in flight. */
-  grow(sectors: number): void {
+  /** Updates the size after the file has grown. */
+  extendTo(sectors: number): void {
+    if (sectors <= this.sectors) return;
     this.sectors = sectors;
     this.folioSplitter = this.pageCache?.createSplitter(sectors * SECTOR_SIZE) ?? null;
   }

@@ -87,7 +87,7 @@ export class WorkerDevice {
     const existing = this.legs.get(leg.path);
     if (existing?.openId !== leg.openId) return this.attachLeg(leg);
     const { device } = existing;
-    if (device instanceof UringDevice && device.sectors < leg.sectors) device.grow(leg.sectors);
+    device.extendTo?.(leg.sectors);
     return device;
   }
 

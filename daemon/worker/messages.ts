@@ -143,7 +143,7 @@ export type WorkerCall =
   /** Runs one of the calls in daemon/runtime/rpc.ts. */
   | { readonly name: 'device'; readonly call: CallName; readonly args: CallArgs<CallName> }
   /**
-   * Replaces the table of a suspended device. The `device` call named `freeze`, which flushes the
+   * Replaces the table of a suspended device. The `device` call `flush-suspended`, which flushes the
    * device and stops a mirror's superblock updates, must have run first. The answer is the new
    * ExportInfo.
    */

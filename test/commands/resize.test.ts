@@ -161,6 +161,23 @@ it('warns at the resize and at the next start if the size differs from the confi
   expect(log.lines).toContain(message);
 });
 
+it('grows an external metadata file together with its bitmap', async () => {
+  await start();
+  await ok(
+    'create d --mirror a b --size 4M --region-size 64K --metadata external:. --assume-clean',
+  );
+  setFileSizes(300, 'a', 'b');
+  expect(await resize()).toMatchObject({ sizeBytes: 300 * MIB });
+  await waitForSync('d');
+  await restart();
+  await ok('leg fail d b');
+  await expectIo('d', 'write -P 5 299M 64k');
+  await restart();
+  const { sizeBytes, legs } = await status('d');
+  expect(sizeBytes).toBe(300 * MIB);
+  expect(legs.map(({ outOfSyncBytes }) => outOfSyncBytes)).toEqual([0, 64 * 1024]);
+});
+
 it('refuses a size that would need too many regions', async () => {
   await start();
   await ok(
@@ -178,9 +195,8 @@ it('keeps the old mirror, even across a crash, if the device record cannot be wr
   setFileSizes(8, 'a', 'b');
   const blockingDir = await blockRecordWrites('d');
   await expectRefused(1, 'cannot write the device record of d: EISDIR', 'resize d');
-  expect(await status('d')).toMatchObject({ state: 'suspended', sizeBytes: 4 * MIB });
+  expect(await status('d')).toMatchObject({ state: 'in-sync', sizeBytes: 4 * MIB });
   rmdirSync(blockingDir);
-  await ok('resume d');
   await ok('leg fail d a');
   await expectIo('d', 'write -P 5 0 1M');
   await kill();
@@ -201,10 +217,9 @@ it('does not resync the other legs from a first leg that cannot read a block', a
   await ok('message bad enable');
   // Read until the read policy picks the leg with the bad block.
   while ((await status('d')).legs[0]?.errors.read === 0) await expectIo('d', 'read -P 1 0 64k');
-  await expectRefused(5, 'cannot resize d: its legs may differ', 'resize d');
-  await ok('resync d');
-  await waitForSync('d');
   expect(await resize()).toMatchObject({ sizeBytes: 8 * MIB });
+  expect((await status('d')).legs[0]?.outOfSyncBytes).toBeGreaterThan(0);
+  await ok('resync d');
   await waitForSync('d');
   await expectIo('d', 'read -P 1 0 4M');
 });

@@ -93,6 +93,20 @@ it('serves many concurrent reads and accepts leg commands while the filesystem o
   sandbox.ok('wait', 'data', '--in-sync', '--timeout', '60');
 });
 
+it('changes the safety options and serves clients while a failed leg does not respond', async () => {
+  const leg = await startMirrorWithFaultyLeg();
+  sandbox.ok('leg', 'fail', 'data', leg.path);
+  leg.freeze();
+  sandbox.ok('set', 'data', '--checksums', 'off');
+  sandbox.ok('set', 'data', '--verify-reads');
+  await expectServed(...VERIFY);
+  expect(sandbox.getStatus('data')).toMatchObject({
+    state: 'degraded',
+    options: { verifyReads: true },
+  });
+  leg.thaw();
+});
+
 it('removes a stuck leg, and reserves its path until its requests have completed', async () => {
   const leg = await startMirrorWithFaultyLeg('--metadata', 'external:.');
   leg.pauseServer();

@@ -19,7 +19,7 @@ import type { DmIoClient } from '../../dm-io/client.ts';
 import { planAssembly, type NativeAssembly, type NativeLegPlan } from './select-superblock.ts';
 import type { NativeLegInput } from './no-divergent-writes.ts';
 import { countRegions } from '../format/describe.ts';
-import { wipeOldMetadata } from '../format/grow.ts';
+import { STATE_FILE_SECTORS } from '../format/layout.ts';
 import { readBitmap } from '../format/read.ts';
 import { FileSuperblockStore } from '../superblock/file-store.ts';
 import { MirrorStateFile, toStateFileSuperblock } from '../superblock/state-file.ts';
@@ -141,27 +141,19 @@ export function listOutOfSyncSlots(assembly: Assembled): number[] {
   return assembly.legs.filter(({ state }) => state !== 'in-sync').map(({ entry }) => entry.slot);
 }
 
-/**
- * Reads and merges the bitmaps of all in-sync legs.
- *
- * First, the function zeroes any old metadata that growing the mirror has left behind
- * (`wipeOldMetadata`). A leg on which that fails can be demoted to resyncing, so the caller must
- * continue with the returned assembly, not with `planned`.
- */
-export function* loadMirrorBitmap(
+/** Reads and merges the bitmaps of all in-sync legs. */
+export function loadMirrorBitmap(
   client: DmIoClient,
-  planned: Assembled,
+  assembly: Assembled,
   devices: readonly BlockDevice[],
-): Task<{ readonly assembly: Assembled; readonly bitmap: MergedBitmap }> {
-  const assembly = yield* wipeOldMetadata(client, planned, devices);
+): Task<MergedBitmap> {
   const { authoritative, legs } = assembly;
   const inSyncLegs = legs.flatMap(({ state, input, deviceSectors }) => {
     const device = state === 'in-sync' ? devices[input ?? -1] : undefined;
     return device === undefined ? [] : [{ device, deviceSectors }];
   });
   const geometry = { mirrorUuid: authoritative.mirrorUuid, regions: countRegions(authoritative) };
-  const bitmap = yield* readBitmap(client, inSyncLegs, geometry, listOutOfSyncSlots(assembly));
-  return { assembly, bitmap };
+  return readBitmap(client, inSyncLegs, geometry, listOutOfSyncSlots(assembly));
 }
 
 /**
@@ -187,6 +179,7 @@ export function buildNativeOptions(options: NativeLoadOptions): NativeMirrorOpti
       deviceSectors,
       wasActive: isActiveState(plan.entry.state),
       hasChecksums: hasValidChecksums(plan),
+      oldMetadata: plan.onDisk?.superblock.oldMetadata ?? null,
     };
   });
   return {
@@ -234,7 +227,9 @@ export function buildStateFileOptions(
   }));
   const baseOptions = buildBaseOptions(options, legs);
   if (file === null) return { ...baseOptions, superblockStore: new NullSuperblockStore() };
-  const stateFile = new MirrorStateFile(file, 'writes-fail');
+  // An external metadata file starts with the superblocks, so that its bitmap can grow.
+  const endSector = bitmap === null ? file.sectors : STATE_FILE_SECTORS;
+  const stateFile = new MirrorStateFile(file, 'writes-fail', endSector);
   const superblockStore = new FileSuperblockStore(buildIdentity(options), stateFile);
   if (bitmap === null) return { ...baseOptions, superblockStore };
   const store = new NativeBitmapStore(countRegions(authoritative), authoritative.mirrorUuid, {

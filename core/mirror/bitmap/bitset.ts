@@ -23,8 +23,8 @@ function toWordIndex(region: number): number {
  * serves for other small integers, such as the block numbers of the on-disk bitmap.
  */
 export class RegionBitset {
-  readonly total: number;
-  private readonly words: Uint32Array;
+  total: number;
+  private words: Uint32Array;
   private bitCount = 0;
 
   constructor(total: number) {
@@ -40,6 +40,15 @@ export class RegionBitset {
     bits.words.set(words);
     for (let i = 0; i < words.length; i += 1) bits.bitCount += popcount(words[i]!);
     return bits;
+  }
+
+  /** Enlarges the set to `total` numbers. The added bits are clear. */
+  grow(total: number): void {
+    // eslint-disable-next-line no-restricted-syntax -- runs only while a mirror grows
+    const words = new Uint32Array(Math.ceil(total / 32));
+    words.set(this.words);
+    this.words = words;
+    this.total = total;
   }
 
   /** Returns a copy of the bits, 32 per word, which can be sent to another thread. */

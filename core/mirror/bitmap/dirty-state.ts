@@ -56,11 +56,11 @@ const COUNTDOWN = 0x3f;
 export class RegionDirtyState {
   readonly isEnabled: boolean;
   /** The DIRTY_STATE of each region. */
-  readonly states: Uint8Array;
+  states: Uint8Array;
   /** The number of regions that may be dirty on disk, and would need a resync after a crash. */
   dirtyCount = 0;
   /** For each region, EVER_WRITTEN, WRITTEN_THIS_TICK and the countdown. */
-  private readonly activity: Uint8Array;
+  private activity: Uint8Array;
 
   /** `storedStates` has the REGION_STATE of each region, as read at startup. */
   constructor(storedStates: Uint8Array) {
@@ -73,6 +73,19 @@ export class RegionDirtyState {
       // of all legs, so the region may be marked on only some of the legs.
       if (storedStates[region] === REGION_STATE.DIRTY) this.requestMark(region);
     }
+  }
+
+  /** Enlarges the bitmap. The regions from `firstAdded` on start like those stored as dirty. */
+  grow(regions: number, firstAdded: number): void {
+    const { states, activity } = this;
+    // eslint-disable-next-line no-restricted-syntax -- runs only while a mirror grows
+    this.states = new Uint8Array(regions);
+    this.states.set(states);
+    // eslint-disable-next-line no-restricted-syntax -- runs only while a mirror grows
+    this.activity = new Uint8Array(regions);
+    this.activity.set(activity);
+    this.activity.fill(EVER_WRITTEN, firstAdded);
+    for (let region = firstAdded; region < regions; region += 1) this.requestMark(region);
   }
 
   /** Puts the region into state SET_PENDING. */

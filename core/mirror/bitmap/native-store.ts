@@ -25,11 +25,12 @@ import { MAX_REGIONS } from '../../base/error-bits.ts';
 import { sectorsToBytes, SECTOR_SIZE } from '../../base/units.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
+import type { Task } from '../../block/task.ts';
 import { DmIoClient } from '../../dm-io/client.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
 import type { Leg } from '../legs/leg.ts';
 import {
-  locateAtDeviceEnd,
+  locateExternalBitmap,
   locateOutOfSyncBitmap,
   OUT_OF_SYNC_BITS_PER_SECTOR,
   locateBitmap,
@@ -40,6 +41,7 @@ import {
   UNIT_SECTORS,
   type BitmapLayout,
 } from '../format/layout.ts';
+import { writeBitmaps } from '../format/write.ts';
 import { RegionBitset } from './bitset.ts';
 import type { BitmapStore, RegionStateSource } from './store.ts';
 import type { MirrorStateFile } from '../superblock/state-file.ts';
@@ -65,11 +67,11 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
   readonly storesOutOfSync = true;
   readonly kernelStatusArgs = '1 native';
   readonly isOnLegs: boolean;
-  readonly blockCount: number;
   private readonly file: MirrorStateFile | null;
   private readonly beforeWrite: Required<NativeStoreOptions>['beforeWrite'];
   private client: DmIoClient | null = null;
-  private readonly layout: BitmapLayout;
+  private layout: BitmapLayout;
+  private readonly mirrorUuid: string;
   private readonly mirrorTag: number;
   private readonly request = new DmIoRequest();
   /**
@@ -107,11 +109,52 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     this.beforeWrite = beforeWrite ?? ((proceed) => proceed(ERRNO.OK));
     this.isOnLegs = file === undefined;
     this.layout = computeBitmapLayout(regions);
-    this.blockCount = this.layout.totalSectors / UNIT_SECTORS;
+    this.mirrorUuid = mirrorUuid;
     this.mirrorTag = computeMirrorTag(mirrorUuid);
     this.request.owner = this;
     this.request.op = REQ_OP.WRITE;
     this.request.flags = REQ_FLAG.FUA | REQ_FLAG.META | REQ_FLAG.CLEAR_ERROR;
+  }
+
+  get blockCount(): number {
+    return this.layout.totalSectors / UNIT_SECTORS;
+  }
+
+  *writeCopy(
+    regions: number,
+    source: RegionStateSource,
+    ends: ReadonlyMap<Leg, number>,
+  ): Task<{ readonly errno: number; readonly leg: Leg | null }> {
+    const { client, file, mirrorUuid } = this;
+    assert(client !== null, 'the bitmap store is not attached to a mirror');
+    const legs = [...ends.keys()];
+    const locations = [...ends].flatMap(([{ device }, deviceSectors]) =>
+      device === null ? [] : [{ device, deviceSectors }],
+    );
+    if (file !== null) locations.push(locateExternalBitmap(file.device, regions));
+    // Leave out the unused slots, whose bitmaps are written when a leg is added.
+    const layout = computeBitmapLayout(regions);
+    const lastSlot = Math.max(...this.listRecordedLegs().map(({ slot }) => slot));
+    const usedSectors = locateOutOfSyncBitmap(layout, lastSlot) + layout.outOfSyncSectors;
+    const totalSectors = Math.ceil(usedSectors / UNIT_SECTORS) * UNIT_SECTORS;
+    const fill = (sector: Uint8Array, index: number): void => {
+      sector.fill(0);
+      const first = index * STATES_PER_SECTOR;
+      for (let i = 0; i < STATES_PER_SECTOR && first + i < regions; i += 1)
+        sector[getPayloadOffset(0) + i] = source.getRegionState(first + i);
+    };
+    const image = { layout: { ...layout, totalSectors }, mirrorUuid, fill };
+    for (const leg of legs) leg.beginIo();
+    const errnos = yield* writeBitmaps(client, locations, image);
+    for (const leg of legs) leg.finishIo();
+    const failed = errnos.findIndex((errno) => errno !== ERRNO.OK);
+    return { errno: errnos[failed] ?? ERRNO.OK, leg: legs[failed] ?? null };
+  }
+
+  grow(regions: number): void {
+    this.layout = computeBitmapLayout(regions);
+    this.lastWrittenBits.clear();
+    this.possiblyOnDiskBits.clear();
   }
 
   attach(mirror: BitmapStoreContext): void {
@@ -226,7 +269,8 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     const { request, file } = this;
     const isTarget = (leg: Leg): boolean => leg.isActive && leg.device !== null;
     this.targets = file === null ? this.attachedMirror.legs.filter(isTarget) : [];
-    const locations = file === null ? this.targets : [locateAtDeviceEnd(file.device)];
+    const locations =
+      file === null ? this.targets : [locateExternalBitmap(file.device, this.layout.regions)];
     const maxExtents = Math.max(1, Math.floor(MAX_REGIONS / Math.max(1, locations.length)));
     const extents = coalesceBlocks(this.remainingBlocks, maxExtents);
     const blockCount = extents.reduce((sum, extent) => sum + extent.count, 0);

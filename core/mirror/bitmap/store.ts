@@ -10,6 +10,8 @@
  */
 
 import type { BlockDevice } from '../../block/device.ts';
+import type { Task } from '../../block/task.ts';
+import type { Leg } from '../legs/leg.ts';
 import type { RegionBitset } from './bitset.ts';
 import type { BitmapStoreContext } from '../state.ts';
 
@@ -76,6 +78,18 @@ export interface BitmapStore {
     device: Pick<BlockDevice, 'sectors' | 'limits'>,
     dataSectors: number,
   ): string | null;
+  /**
+   * Durably writes the bitmaps for `regions` regions and legs that are all in sync, without using
+   * them yet. `ends` has the legs to write to, and the device size that locates the bitmap on each.
+   * Returns the first error and its leg. A store that cannot grow omits this method and `grow`.
+   */
+  writeCopy?(
+    regions: number,
+    source: RegionStateSource,
+    ends: ReadonlyMap<Leg, number>,
+  ): Task<{ readonly errno: number; readonly leg: Leg | null }>;
+  /** Switches to the bitmaps for `regions` regions that `writeCopy` has written. */
+  grow?(regions: number): void;
   /** Called once, before the first write, with the mirror that the store belongs to. */
   attach?(mirror: BitmapStoreContext): void;
 }

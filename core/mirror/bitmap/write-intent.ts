@@ -193,8 +193,8 @@ export class DirtyLog {
    * Pauses the cleaner until `resume`, and calls `done` once no bitmap write is outstanding.
    * Clients must have stopped writing.
    *
-   * The mirror may now be assembled again from its legs, and the new mirror has to assume that every
-   * dirty region has been written. It would resync enlarged areas, and it would replace the
+   * The legs may now be copied or the daemon may be killed, and the next assembly has to assume that
+   * every dirty region has been written. It would resync enlarged areas, and it would replace the
    * checksums of corrupt blocks as if they were out of date. A mirror with enlarged areas or with
    * checksums therefore cleans its bitmap first.
    */
@@ -213,6 +213,20 @@ export class DirtyLog {
 
   resume(): void {
     this.idleTimer.resume();
+  }
+
+  /**
+   * Switches the paused bitmap to the mirror's new size. The store must already hold the new bitmap,
+   * in which the regions from `firstAdded` on are dirty.
+   */
+  grow(firstAdded: number): void {
+    const { store } = this;
+    const { regions } = this.mirror;
+    assert(this.isIdle && store?.grow !== undefined, 'the bitmap cannot grow now');
+    store.grow(regions);
+    this.dirtyState.grow(regions, firstAdded);
+    this.awaitingCommit.grow(regions);
+    this.pendingBlocks.grow(store.blockCount);
   }
 
   /**

@@ -231,13 +231,18 @@ export class ChecksumBackfill {
     this.failedLegs.clear();
   }
 
+  /** Gives up the checksums that a leg has received so far, so that it is backfilled again. */
+  discard(leg: Leg): void {
+    leg.hasChecksums = false;
+    this.state.cache.evictAll();
+    this.dropBackfill(leg);
+  }
+
   /** Stops storing checksums on an active leg after an I/O error in its checksum area. */
   disable(leg: Leg, errno: number): void {
     if (!leg.isActive) return;
-    leg.hasChecksums = false;
-    this.state.cache.evictAll();
+    this.discard(leg);
     this.failedLegs.set(leg, leg.reAddCount);
-    this.dropBackfill(leg);
     this.mirror.log.warn(
       { device: this.mirror.name, leg: leg.name, error: errnoName(errno) },
       'cannot write checksums to this leg; checksums are now disabled on it',

@@ -117,6 +117,34 @@ export class Checksums {
     return this.coverage.durableSectors;
   }
 
+  /** What a successor with another size needs to know, once `hasPending` is false. */
+  get trust(): ChecksumTrust {
+    return { dirtyRegions: this.coverage.suspect, coveredSectors: this.coveredSectors };
+  }
+
+  /** True if some checksums exist only in memory. */
+  get hasPending(): boolean {
+    return !this.table.isEmpty;
+  }
+
+  /** See `ChecksumWriteback.takeTurn`. */
+  takeTurn(onGranted: (release: () => void) => void): void {
+    this.writeback.takeTurn(onGranted);
+  }
+
+  /** Repeats the reads in flight after a `ChecksumMove` has advanced, which frees the old place. */
+  onMoved(): void {
+    this.cache.evictAll();
+  }
+
+  /** Gives up the checksums of a leg that has an unfinished `ChecksumMove`. */
+  abortMove(leg: Leg): void {
+    if (leg.metadata.checksumMove === null) return;
+    leg.metadata.checksumMove = null;
+    this.writeback.backfill.discard(leg);
+    this.writeback.scheduleIfNeeded();
+  }
+
   waitForSpace(waiter: ChecksumSpaceWaiter): boolean {
     return this.writeback.waitForSpace(waiter);
   }
@@ -348,6 +376,7 @@ export class Checksums {
       for (let region = lostWrites.next(0); region >= 0; region = lostWrites.next(region + 1))
         this.coverage.distrust(region);
     }
+    for (const leg of this.mirror.legs) this.abortMove(leg);
     this.writeback.handleFailedSync();
     this.scanner.kick();
   }

@@ -12,10 +12,12 @@ import { REQ_FLAG, REQ_OP, type ReqOp } from '../../block/op.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
 import type { Leg } from '../legs/leg.ts';
 import { locateChecksums, type SectorRange } from '../format/layout.ts';
+import { getRegionErrnos } from '../format/read.ts';
 import type { ChecksumContext } from '../state.ts';
 import { SECTORS_PER_UNIT } from './table.ts';
 
 const NO_BYTES = new Uint8Array(0);
+const NO_MOVE = { firstSector: 0, sectors: 0 };
 
 /**
  * Returns the location of the checksum area on the leg's device, or null if the leg has no device
@@ -66,7 +68,16 @@ export class ChecksumIo implements DmIoOwner {
     if (op === REQ_OP.WRITE_ZEROES) request.memory.setNone();
     else request.memory.setBytes(this.reserve(sectorsToBytes(sectors)), 0);
     request.clearRegions();
-    request.addRegion(leg.device, area.firstSector + sector, sectors);
+    const move = leg.metadata.checksumMove ?? NO_MOVE;
+    const unmoved = Math.max(0, Math.min(sectors, move.sectors - sector));
+    if (unmoved > 0) request.addRegion(leg.device, move.firstSector + sector, unmoved);
+    if (unmoved < sectors)
+      request.addRegion(
+        leg.device,
+        area.firstSector + sector + unmoved,
+        sectors - unmoved,
+        unmoved,
+      );
     this.leg = leg;
     this.done = done;
     leg.beginIo();
@@ -81,10 +92,10 @@ export class ChecksumIo implements DmIoOwner {
   /**
    * Returns the hole or the data at the start of `range`, in whole units and without I/O. A leg
    * that cannot report holes counts as all data, and so does a leg with an unhandled flush error,
-   * whose holes may be lost writes.
+   * whose holes may be lost writes, and a leg whose checksums are being moved.
    */
   findExtent(leg: Leg, range: SectorRange): { readonly isHole: boolean; readonly sectors: number } {
-    const area = getChecksumArea(this.mirror, leg);
+    const area = leg.metadata.checksumMove === null ? getChecksumArea(this.mirror, leg) : null;
     const { device, health } = leg;
     if (area === null || device?.getAllocation === undefined || health.pendingFlushErrors > 0)
       return { isHole: false, sectors: range.sectors };
@@ -123,6 +134,6 @@ export class ChecksumIo implements DmIoOwner {
     // reused.
     if (request.hasAbandonedIo) this.bytes = NO_BYTES;
     request.hasAbandonedIo = false;
-    this.done(request.errorBits.isEmpty ? ERRNO.OK : (request.regions[0]?.error ?? ERRNO.EIO));
+    this.done(getRegionErrnos(request).find((errno) => errno !== ERRNO.OK) ?? ERRNO.OK);
   }
 }

@@ -70,6 +70,8 @@ export class ChecksumWriteback {
   private spaceWaiters: ChecksumSpaceWaiter[] = [];
   /** The callers that wait for a pass which has not started yet. */
   private passWaiters: Callback[] = [];
+  /** The callers that want to use the checksum areas alone, at the start of the next pass. */
+  private readonly turns: ((release: () => void) => void)[] = [];
   private timer: Timer | null = null;
   private isBusy = false;
   private isPaused = false;
@@ -131,6 +133,12 @@ export class ChecksumWriteback {
     else this.runPassSoon(() => done());
   }
 
+  /** Calls `onGranted` between two passes, and writes no checksums until it has called `release`. */
+  takeTurn(onGranted: (release: () => void) => void): void {
+    this.turns.push(onGranted);
+    this.runPassSoon(() => undefined);
+  }
+
   resume(): void {
     this.isPaused = false;
     this.scheduleIfNeeded();
@@ -184,7 +192,13 @@ export class ChecksumWriteback {
         });
       });
     };
-    this.mirror.loop.defer({ complete: () => this.continueBackfill(0, onBackfilled) });
+    const turns = this.turns.splice(0);
+    const complete = (): void => {
+      const onGranted = turns.shift();
+      if (onGranted === undefined) this.continueBackfill(0, onBackfilled);
+      else onGranted(complete);
+    };
+    this.mirror.loop.defer({ complete });
   };
 
   /**

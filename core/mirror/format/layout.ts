@@ -2,8 +2,8 @@
  * Computes where data and metadata are located on a leg, which is one copy of a RAID 1 mirror
  * (../format.md). All sizes and positions are in 512-byte sectors unless the name says bytes.
  *
- *     0      dataSectors                          end - 32       end - 16       end
- *     | data | unused | checksums | bitmap area   | superblock B | superblock A | 0..7 unused |
+ *     0      dataSectors capacity                        end - 32       end - 16       end
+ *     | data | unused | checksums | unused | bitmap area | superblock B | superblock A | 0..7 unused |
  *
  * `end` is the device size rounded down to a unit (4 KiB), so the superblocks can be found from the
  * device size alone. The bitmap area and the two superblock copies together are the trailer.
@@ -12,8 +12,8 @@
  * write-intent bitmap), followed by one out-of-sync bitmap per slot. A slot is a leg's permanent
  * number, and its bitmap has one bit per region that the leg has missed.
  *
- * A mirror can also keep its metadata in a mirror state file, apart from the legs. That file ends
- * with the same two superblock copies but has no data.
+ * A mirror can also keep its metadata in a mirror state file, apart from the legs. That file has
+ * the same two superblock copies but no data.
  */
 
 import { assert } from '../../base/assert.ts';
@@ -27,6 +27,7 @@ export const SUPERBLOCK_BYTES = 8192;
 /** The size of a mirror state file that holds only the two superblock copies. */
 export const STATE_FILE_BYTES = 2 * SUPERBLOCK_BYTES;
 export const SUPERBLOCK_SECTORS = 16;
+export const STATE_FILE_SECTORS = 2 * SUPERBLOCK_SECTORS;
 /** The maximum number of legs, and thus the number of out-of-sync bitmaps. */
 export const MAX_SLOTS = 64;
 /** The size of the header that precedes the payload in every bitmap sector. */
@@ -133,16 +134,24 @@ export function locateTrailer(deviceSectors: number, regions: number): SectorRan
 }
 
 /**
- * Returns the range of the data checksums, or null if the leg has no space for them between data
- * and bitmap.
+ * Returns a location for which `locateBitmap` finds the bitmap area of an external metadata file.
+ * That area follows the superblocks, so that it can grow together with the file.
+ */
+export function locateExternalBitmap(device: BlockDevice, regions: number): MetadataLocation {
+  const { totalSectors } = computeBitmapLayout(regions);
+  return { device, deviceSectors: 2 * STATE_FILE_SECTORS + totalSectors };
+}
+
+/**
+ * Returns the range of the data checksums, or null if the leg has no space for them. They start at
+ * the leg's capacity, so that they stay in place when the mirror grows within that capacity.
  */
 export function locateChecksums(
   deviceSectors: number,
   { dataSectors, regionSectors }: { readonly dataSectors: number; readonly regionSectors: number },
 ): SectorRange | null {
+  const firstSector = computeDataSectors(deviceSectors, regionSectors);
   const sectors = roundUpToUnit(dataSectors / DATA_PER_CHECKSUM_SECTOR);
-  const bitmapSector = locateBitmap(deviceSectors, Math.ceil(dataSectors / regionSectors));
-  const firstSector = bitmapSector - sectors;
   return firstSector < dataSectors ? null : { firstSector, sectors };
 }
 
@@ -169,6 +178,41 @@ export function computeDataSectors(deviceSectors: number, regionSectors: number)
   // small.
   const availableSectors = end - computeBitmapLayout(Math.ceil(end / regionSectors)).totalSectors;
   return Math.max(0, availableSectors - roundUpToUnit(availableSectors / DATA_PER_CHECKSUM_SECTOR));
+}
+
+/** The sizes of a leg whose device may have grown. */
+export interface GrownLeg {
+  /** The device size when the metadata was placed at the end of the device. */
+  readonly recordedSectors: number;
+  /** The current device size. */
+  readonly sectors: number;
+}
+
+interface MirrorGeometry {
+  readonly sectors: number;
+  readonly regionSectors: number;
+}
+
+/**
+ * Returns the device size from which the leg's metadata is located after a growth of `mirror`. The
+ * metadata stays at the recorded size if the new trailer would overlap the old one, because the old
+ * trailer must stay valid until the new one is complete.
+ */
+export function chooseMetadataEnd(
+  { recordedSectors, sectors }: GrownLeg,
+  mirror: MirrorGeometry,
+): number {
+  const { regionSectors } = mirror;
+  const { firstSector } = locateTrailer(sectors, Math.ceil(mirror.sectors / regionSectors));
+  const gainsSpace =
+    computeDataSectors(sectors, regionSectors) > computeDataSectors(recordedSectors, regionSectors);
+  return gainsSpace && firstSector >= getTrailerEnd(recordedSectors) ? sectors : recordedSectors;
+}
+
+/** Returns the size to which `mirror` can grow on the leg, which is never below its current size. */
+export function computeGrownCapacity(leg: GrownLeg, mirror: MirrorGeometry): number {
+  const capacity = computeDataSectors(chooseMetadataEnd(leg, mirror), mirror.regionSectors);
+  return Math.max(mirror.sectors, Math.min(capacity, MAX_BITMAP_REGIONS * mirror.regionSectors));
 }
 
 /** Returns the smallest device size for which `computeDataSectors` is at least `dataSectors`. */

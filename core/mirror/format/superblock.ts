@@ -140,8 +140,8 @@ export interface Superblock {
   /** The progress or result of the last scrub, or null if there has been no scrub. */
   readonly scrub: ScrubCheckpoint | null;
   /**
-   * The range on this leg that held metadata before the mirror grew and must still be zeroed, or
-   * null.
+   * The range on this leg that held metadata before it moved, or null. The mirror zeroes the
+   * range before it grows.
    */
   readonly oldMetadata: SectorRange | null;
   /** True if this leg's data checksums are valid for all regions that are not dirty. */

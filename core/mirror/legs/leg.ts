@@ -15,6 +15,7 @@ import type { BlockDevice } from '../../block/device.ts';
 import { REQ_OP, type ReqOp } from '../../block/op.ts';
 import { IoStats } from '../../stats/io-stats.ts';
 import { RegionBitset } from '../bitmap/bitset.ts';
+import type { SectorRange } from '../format/layout.ts';
 import type { LegReason } from '../../base/reasons.ts';
 import { SyncLatency } from './sync-latency.ts';
 import { applyLegEvent, isActiveState } from './leg-state.ts';
@@ -207,6 +208,18 @@ export class Leg {
     this.lostWrites = new RegionBitset(regions);
     this.corruptRegions = new RegionBitset(regions);
     this.unreadableRegions = new RegionBitset(regions);
+  }
+
+  /** Enlarges the leg's bitmaps to `regions` regions. */
+  grow(regions: number): void {
+    const { outOfSync, lostWrites, corruptRegions, unreadableRegions } = this;
+    for (const bits of [outOfSync, lostWrites, corruptRegions, unreadableRegions])
+      bits.grow(regions);
+  }
+
+  /** True if the leg's superblock may declare its checksums valid. */
+  get declaresChecksums(): boolean {
+    return this.hasChecksums && this.metadata.checksumMove === null;
   }
 
   /**
@@ -469,6 +482,12 @@ class LegLatency {
   }
 }
 
+/** The first `sectors` of a leg's checksums, which are still at their old place, `firstSector`. */
+export interface ChecksumMove {
+  readonly firstSector: number;
+  sectors: number;
+}
+
 /** What the mirror knows about the superblock and bitmaps that are stored on a leg. */
 class LegMetadataState {
   /**
@@ -490,6 +509,10 @@ class LegMetadataState {
   clearedWhenLeft = 0;
   /** An earlier value of `Leg.deviceSectors`, at which old metadata still has to be wiped, or 0. */
   oldDeviceSectors = 0;
+  /** See `Superblock.oldMetadata`. */
+  oldMetadata: SectorRange | null = null;
+  /** Set while the checksums follow the trailer to the new end of the device (../grow.ts). */
+  checksumMove: ChecksumMove | null = null;
   /**
    * True if another host could assemble the mirror from this leg, because the leg's own superblock
    * may list the leg as in-sync. The loss of such a leg suspends I/O (fencing.ts). Cleared when the

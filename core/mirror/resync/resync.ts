@@ -175,12 +175,10 @@ export class Resync {
     this.isPausedManually = true;
   }
 
-  /**
-   * Copies the administrator's manual pause from `previous`. Used when a new mirror
-   * object replaces the one to which `previous` belongs.
-   */
-  inheritSettings(previous: Resync): void {
-    this.isPausedManually = previous.isPausedManually;
+  /** Enlarges the bitmaps of the paused resync to `regions` regions. */
+  grow(regions: number): void {
+    this.failedRegions.grow(regions);
+    this.needsRewrite.grow(regions);
   }
 
   /**

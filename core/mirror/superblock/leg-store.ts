@@ -164,6 +164,8 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   private bytes = new Uint8Array(0);
   /** The legs that `request` writes to, in the order of its destinations. */
   private targets: Leg[] = [];
+  /** The device size in each superblock in `bytes`. A leg's own value can change meanwhile. */
+  private targetEnds: readonly number[] = [];
   /** The legs that the current update lists as active. */
   private recipients: readonly LegAttachment[] = [];
   private done: (errno: number) => void = () => undefined;
@@ -261,10 +263,15 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     const returning = recipients.filter(
       ({ leg }) => leg.metadata.mayStartAlone && leg.state === 'resyncing',
     );
-    const { clearedGeneration } = mirror;
+    const { clearedGeneration, sectors, regionSectors } = mirror;
     const writeUpdate = (): void => {
       const updateFields = { sequence: this.sequence + 1, clearedGeneration, legs: entries };
-      const common = buildCommonSuperblock(this.identity, mirror, update, updateFields);
+      const common = buildCommonSuperblock(
+        this.identity,
+        { sectors, regionSectors },
+        update,
+        updateFields,
+      );
       this.writeReturningLegsFirst(returning, common, () =>
         this.writeFirstCopy(recipients, common),
       );
@@ -612,16 +619,17 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     this.common = common;
     this.recipients = recipients;
     this.targets = filterStillAttached(this.recipients);
+    this.targetEnds = this.targets.map(({ deviceSectors }) => deviceSectors);
     const length = this.targets.length * SUPERBLOCK_BYTES;
     if (this.bytes.length < length || request.hasAbandonedIo) this.bytes = new Uint8Array(length);
     request.hasAbandonedIo = false;
     request.clearRegions();
     request.memory.setBytes(this.bytes, 0);
     for (const [i, leg] of this.targets.entries()) {
-      const { device, uuid, hasChecksums } = leg;
+      const { device, uuid, declaresChecksums } = leg;
       if (device === null || uuid === null) continue;
       const tracked = this.trackedLegs.get(uuid);
-      if (tracked !== undefined) tracked.hasChecksums = hasChecksums;
+      if (tracked !== undefined) tracked.hasChecksums = declaresChecksums;
       encodeSuperblock(buildLegSuperblock(common, leg), this.bytes, i * SUPERBLOCK_BYTES);
       this.addTarget(leg, i);
       leg.beginIo();
@@ -632,9 +640,9 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   /**
    * Adds the leg's older copy to `request`, as the destination of the i-th superblock in `bytes`.
    */
-  private addTarget({ device, uuid, deviceSectors }: Leg, i: number): void {
+  private addTarget({ device, uuid }: Leg, i: number): void {
     if (device === null || uuid === null) return;
-    const { a, b } = locateSuperblocks(deviceSectors);
+    const { a, b } = locateSuperblocks(this.targetEnds[i] ?? 0);
     const sector = this.trackedLegs.get(uuid)?.copy === 'a' ? b : a;
     this.request.addRegion(device, sector, SUPERBLOCK_SECTORS, i * SUPERBLOCK_SECTORS);
   }

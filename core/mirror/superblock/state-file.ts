@@ -4,7 +4,7 @@
  *
  * If the legs have no metadata, this file is the only record of which legs are in sync
  * (file-store.ts). Otherwise the file is an extra copy that detects rolled-back legs
- * (rollback-guard.ts). Like a leg, the file ends with two copies of the superblock, A and B.
+ * (rollback-guard.ts). Like a leg, the file has two copies of the superblock, A and B.
  */
 
 import { ERRNO, errnoName } from '../../base/errno.ts';
@@ -13,7 +13,6 @@ import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import { DmIoClient } from '../../dm-io/client.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
 import {
-  locateAtDeviceEnd,
   computeMinLegSectors,
   SUPERBLOCK_BYTES,
   SUPERBLOCK_SECTORS,
@@ -55,6 +54,7 @@ export class MirrorStateFile implements DmIoOwner {
   /** The error of the last write and its effect on the mirror, or null if that write succeeded. */
   errorMessage: StateFileUnwritable | null = null;
   readonly device: BlockDevice;
+  private readonly endSector: number;
   private readonly effect: StateFileUnwritable['effect'];
   private mirror: Pick<MirrorBase, 'name' | 'log'> | null = null;
   private client: DmIoClient | null = null;
@@ -67,8 +67,16 @@ export class MirrorStateFile implements DmIoOwner {
   private queuedWrite: (() => void) | null = null;
   private onDrained: (() => void) | null = null;
 
-  /** `effect` is the consequence for the mirror while the file cannot be written. */
-  constructor(device: BlockDevice, effect: StateFileUnwritable['effect']) {
+  /**
+   * `effect` is the consequence for the mirror while the file cannot be written. The superblocks
+   * end at `endSector`.
+   */
+  constructor(
+    device: BlockDevice,
+    effect: StateFileUnwritable['effect'],
+    endSector = device.sectors,
+  ) {
+    this.endSector = endSector;
     this.device = device;
     this.effect = effect;
     this.request.owner = this;
@@ -155,7 +163,8 @@ export class MirrorStateFile implements DmIoOwner {
       return;
     }
     this.client ??= new DmIoClient(this.device.loop);
-    runTaskNow(readSuperblocks(this.client, locateAtDeviceEnd(this.device)), (copies) => {
+    const location = { device: this.device, deviceSectors: this.endSector };
+    runTaskNow(readSuperblocks(this.client, location), (copies) => {
       const metadata = toLegMetadata(copies);
       this.olderCopy = metadata.kind === 'superblock' ? metadata.copy : 'a';
       if (metadata.kind !== 'superblock') {
@@ -178,7 +187,7 @@ export class MirrorStateFile implements DmIoOwner {
 
   /** Writes `bytes` to `olderCopy`. After a success, `olderCopy` names the other copy. */
   private writeOlderCopy(onCopyWritten: (errno: number) => void): void {
-    const { a, b } = locateSuperblocks(this.device.sectors);
+    const { a, b } = locateSuperblocks(this.endSector);
     this.onCopyWritten = onCopyWritten;
     this.request.clearRegions();
     this.request.memory.setBytes(this.bytes, 0);

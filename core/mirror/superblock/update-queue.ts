@@ -19,9 +19,8 @@
  * The I/O paths test `blocksReads`, `blocksWrites` or `blocksFlushes`, and call `wait` if
  * necessary.
  *
- * Commits can be stopped in two ways. The queue is frozen while a reload hands the legs over to a
- * new mirror object (../lifecycle.ts). It is suspended while the `--on-peer-loss` policy waits for
- * an unreachable leg from which another host could start the mirror (../legs/fencing.ts).
+ * The queue is suspended while the `--on-peer-loss` policy waits for an unreachable leg from which
+ * another host could start the mirror (../legs/fencing.ts).
  */
 
 import { assert } from '../../base/assert.ts';
@@ -69,8 +68,6 @@ export class SuperblockUpdateQueue implements Completion {
   /** The version of the last change that reads depend on. */
   private readBarrierVersion = 0;
   private isCommitting = false;
-  private frozen = false;
-  private onFrozen: (() => void) | null = null;
   /** True while the peer-loss policy waits for a leg. No commit starts during that time. */
   private suspended = false;
   private failsWhileSuspended = false;
@@ -161,25 +158,6 @@ export class SuperblockUpdateQueue implements Completion {
     this.startCommit();
   }
 
-  /**
-   * Starts no more commits until `thaw`. Calls `done` when the commit in flight has completed, or
-   * synchronously if there is none.
-   */
-  freeze(done: () => void): void {
-    assert(!this.frozen, 'the update queue is already frozen');
-    this.frozen = true;
-    if (this.isCommitting) this.onFrozen = done;
-    else done();
-  }
-
-  /** Ends a freeze, and starts a commit if write acknowledgments are blocked. */
-  thaw(): void {
-    if (!this.frozen) return;
-    assert(this.onFrozen === null, 'the update queue was thawed before the freeze completed');
-    this.frozen = false;
-    if (this.blocksWrites) this.startCommit();
-  }
-
   get isSuspended(): boolean {
     return this.suspended;
   }
@@ -220,7 +198,7 @@ export class SuperblockUpdateQueue implements Completion {
   }
 
   /**
-   * Commits the current state, unless a commit is in flight or the queue is frozen or suspended.
+   * Commits the current state, unless a commit is in flight or the queue is suspended.
    * While the queue is suspended, the method schedules `complete` instead.
    */
   private startCommit(): void {
@@ -228,7 +206,7 @@ export class SuperblockUpdateQueue implements Completion {
       this.isDeferred = true;
       this.loop.defer(this);
     }
-    if (this.isCommitting || this.frozen || this.suspended) return;
+    if (this.isCommitting || this.suspended) return;
     this.isCommitting = true;
     const version = this.version;
     const update = this.buildUpdate();
@@ -258,8 +236,8 @@ export class SuperblockUpdateQueue implements Completion {
 
   /**
    * Handles the end of a commit. A success releases the waiters whose version it covers, an errno
-   * fails all waiters, and `UPDATE_SUPERSEDED` keeps all of them waiting. The method then completes
-   * a pending `freeze`, and starts the next commit if one is needed.
+   * fails all waiters, and `UPDATE_SUPERSEDED` keeps all of them waiting. The method then starts
+   * the next commit if one is needed.
    */
   private onCommitDone(version: number, update: SuperblockUpdate, errno: number): void {
     assert(this.isCommitting, 'completed a metadata update that was not in flight');
@@ -283,9 +261,6 @@ export class SuperblockUpdateQueue implements Completion {
       if (mustWait) this.waiters.push(waiter);
       else waiter.onCommitted(errno);
     }
-    const { onFrozen } = this;
-    this.onFrozen = null;
-    onFrozen?.();
     const hasUncommitted = this.durableVersion < this.version;
     const canContinue = errno === 0 || errno === UPDATE_SUPERSEDED;
     if (this.waiters.length > 0 || (canContinue && hasUncommitted)) this.startCommit();

@@ -178,13 +178,10 @@ export function toLegEntryFields(
   };
 }
 
-/**
- * Returns the superblock for one leg: `common` plus the leg's own fields. `oldMetadata`, the
- * location of metadata left over from growing the mirror, is always null, because assembly wipes
- * that metadata before the first update.
- */
+/** Returns the superblock for one leg: `common` plus the leg's own fields. */
 export function buildLegSuperblock(common: CommonSuperblock, leg: Leg): Superblock {
-  const { uuid: legUuid, slot, deviceSectors, hasChecksums } = leg;
+  const { uuid: legUuid, slot, deviceSectors, declaresChecksums: hasChecksums } = leg;
+  const { oldMetadata } = leg.metadata;
   assert(legUuid !== null, 'a superblock for a leg without a uuid');
-  return { ...common, legUuid, slot, deviceSectors, oldMetadata: null, hasChecksums };
+  return { ...common, legUuid, slot, deviceSectors, oldMetadata, hasChecksums };
 }

@@ -150,7 +150,7 @@ export async function startRecordedDevice(
 }
 
 /** A device whose legs are open and, for a mirror, whose leg states have been decided. */
-interface Activation extends Omit<SwapPlan, 'eventNr'> {
+interface Activation extends SwapPlan {
   readonly definition: DeviceDefinition;
   readonly persistMode: PersistMode;
   /** The existing record of the device, if there is one. */
@@ -197,7 +197,7 @@ export async function activateDevice(
 
   // 2. Build the table in the thread that will perform the I/O. Nothing runs yet.
   const startRuntime = context.engine === 'uring' ? startWorkerRuntime : startLocalRuntime;
-  const runtime = await startRuntime({ definition, legs, plan, thread, eventNr: 0 }, context);
+  const runtime = await startRuntime({ definition, legs, plan, thread }, context);
   const { exported, runner } = runtime;
 
   // 3. Make the device record durable before clients can use the device.

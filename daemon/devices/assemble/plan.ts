@@ -10,7 +10,7 @@
  * - The mirror state file, a superblock that is stored on this host, if the legs have no metadata
  *   (`planFromStateFile`). With "external metadata", that file is in a directory that the user
  *   chose, and also holds the bitmaps.
- * - The caller, for a new or resized mirror (`planNewMirror`, `planFromLegStates`).
+ * - The caller, for a new mirror (`planNewMirror`, `planFromLegStates`).
  *
  * Legs are matched by UUID, and paths only say where to look. An outdated leg can claim to be in
  * sync, so the superblocks are also compared with the state file. A mirror is refused if its legs
@@ -262,8 +262,8 @@ async function buildNativePlan(
   checkMirrorUuid(found, known, paths);
   checkNotRolledBack(found, known, paths);
   const externallyWritten = getUntrackedWrites(found, known);
-  const { trusted, isAllDirty } = demoteWrittenLegs(found, externallyWritten, paths);
-  const { assembly, map } = await readMirrorBitmap(trusted, blocks);
+  const { trusted: assembly, isAllDirty } = demoteWrittenLegs(found, externallyWritten, paths);
+  const map = await readMirrorBitmap(assembly, blocks);
   if (isAllDirty) map.states.fill(REGION_STATE.DIRTY);
   // Set `lost` if either the superblock or the state file has that flag, because the legs may have
   // been unable to store it. `lost` means that a failed flush may have lost unflushed writes (rule

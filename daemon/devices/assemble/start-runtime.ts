@@ -5,8 +5,8 @@
  * runner, the RPC interface through which the control thread calls the device.
  *
  * A remote leg is an export of an NBD server, and a `dm:NAME` leg is another ("lower") device of
- * this daemon. A `SwapPlan` describes one table to build: the device definition, the open legs, the
- * initial mirror state, and the value at which the device's event counter starts.
+ * this daemon. A `SwapPlan` describes one table to build: the device definition, the open legs
+ * and the initial mirror state.
  */
 import type { Table } from '../../../core/dm/table.ts';
 import type { ServedExport } from '../../../core/export/served-export.ts';
@@ -47,21 +47,15 @@ interface DeviceRuntime {
  * Builds a table without starting it, so that errors are reported before anything is changed.
  * @throws ControlError if the table cannot be built from these legs
  */
-export function dryRunTable(
-  next: Omit<SwapPlan, 'eventNr'>,
-  { environment }: DeviceContext,
-): Table {
-  const request = toBuildRequest(
-    { ...next, eventNr: 0 },
-    { onEvent: ignore, onSnapshotEvent: ignore },
-  );
+export function dryRunTable(next: SwapPlan, { environment }: DeviceContext): Table {
+  const request = toBuildRequest(next, { onEvent: ignore, onSnapshotEvent: ignore });
   return buildDeviceTable(request, environment).table;
 }
 
 /** Returns the definition from which either engine builds a table. */
-function defineTable({ definition, plan, eventNr }: SwapPlan): TableDefinition {
+function defineTable({ definition, plan }: SwapPlan): TableDefinition {
   const { name, readOnly, spec, options, blockBytes } = definition;
-  return { name, spec, readOnly, options, blockBytes, plan, eventNr };
+  return { name, spec, readOnly, options, blockBytes, plan };
 }
 
 type EventHandlers = Pick<BuildRequest, 'onEvent' | 'onSnapshotEvent'>;

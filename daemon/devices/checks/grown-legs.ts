@@ -16,7 +16,7 @@ import {
   chooseMetadataEnd,
   computeGrownCapacity,
   type GrownLeg,
-} from '../../../core/mirror/format/grow.ts';
+} from '../../../core/mirror/format/layout.ts';
 import type { StateStore } from '../../state/store.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
 import type { DeviceRecordWriter } from '../../state/device-record.ts';
@@ -92,13 +92,10 @@ export async function checkNoGrownLegs({
  * end of every leg.
  */
 function resizeMovesMetadata(legs: readonly GrownLeg[], spec: MirrorSpec): boolean {
-  const { sectors: dataSectors, regionSectors } = spec;
-  const geometry = { dataSectors, regionSectors };
-  const capacity = Math.min(...legs.map((leg) => computeGrownCapacity(leg, geometry)));
-  const next = { dataSectors: capacity, regionSectors };
-  return (
-    capacity > dataSectors &&
-    legs.every((leg) => chooseMetadataEnd(leg, dataSectors, next) === leg.sectors)
+  return legs.every(
+    (leg) =>
+      computeGrownCapacity(leg, spec) > spec.sectors &&
+      chooseMetadataEnd(leg, spec) === leg.sectors,
   );
 }
 

@@ -13,7 +13,7 @@ import type { DeviceSpec } from '../../table/spec.ts';
 import { planFromLegStates } from '../assemble/plan.ts';
 import { refuseTruncation } from '../create/kept-data.ts';
 import { type DeviceRequest, chooseDeviceSectors, chooseRegionSectors } from '../create/spec.ts';
-import { chooseSpec, createOnDataLegs, growFromLegStates, planFromRecord } from './core.ts';
+import { chooseSpec, createOnDataLegs, planFromRecord } from './core.ts';
 import {
   type DiskLog,
   checkLogFitsState,
@@ -35,11 +35,6 @@ export function createDiskMode(path: string): MetadataMode {
       const isReplaced = recordedKey !== '' && currentKey !== '' && recordedKey !== currentKey;
       return withRecordedLog(plan, { ...record.spec, path }, legs, isReplaced);
     },
-
-    grow: (device, spec, context) =>
-      growFromLegStates(device, spec, context, (plan) =>
-        withRecordedLog(plan, { ...spec, path }, device.currentLegs, false),
-      ),
   };
 }
 

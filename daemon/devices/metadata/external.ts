@@ -22,7 +22,7 @@ import { listDevicePaths } from '../../table/spec.ts';
 import { planFromStateFile, serializeBitmap, planToSpec } from '../assemble/plan.ts';
 import { checkLegSize, type DeviceRequest, listSpecPaths } from '../create/spec.ts';
 import type { Device } from '../device.ts';
-import { chooseSpec, createOnDataLegs, growFromLegStates, planFromRecord } from './core.ts';
+import { chooseSpec, createOnDataLegs, planFromRecord } from './core.ts';
 import type { MetadataMode } from './mode.ts';
 
 /** Returns the mode for the metadata directory `dir`. */
@@ -40,7 +40,7 @@ export function createExternalMode(dir: string): MetadataMode {
 
     async create(creation) {
       const { spec, plan } = await createOnDataLegs(creation, chooseSpec(creation));
-      return { spec, plan: withInitialBitmap(plan, true), onStarted };
+      return { spec, plan: withInitialBitmap(plan), onStarted };
     },
 
     async load(record, legs, context) {
@@ -64,9 +64,6 @@ export function createExternalMode(dir: string): MetadataMode {
       }
       return planExternalMirror(superblock, dir, legs);
     },
-
-    grow: (device, spec, context) =>
-      growFromLegStates(device, spec, context, (plan) => withInitialBitmap(plan, false)),
   };
 }
 
@@ -174,17 +171,11 @@ async function removeReplacedStateFiles(
   }
 }
 
-/**
- * Adds the initial bitmap for a mirror with external metadata. Legs that are not in sync need a
- * full resync, because no bitmap records what they have missed. All regions start dirty unless the
- * mirror is new or clean.
- */
-function withInitialBitmap(plan: MirrorPlan, isNew: boolean): MirrorPlan {
-  const { authoritative, legs: found, isClean } = plan.assembly;
-  const areEqual = isNew || isClean;
+/** Adds the bitmap of a new mirror, in which the legs that are not in sync need a full resync. */
+function withInitialBitmap(plan: MirrorPlan): MirrorPlan {
+  const { authoritative, legs: found } = plan.assembly;
   const legs = found.map((leg) => ({ ...leg, canResyncFromBitmap: leg.state === 'in-sync' }));
   const states = new Uint8Array(countRegions(authoritative));
-  if (!areEqual) states.fill(REGION_STATE.DIRTY);
-  const assembly = { ...plan.assembly, legs, isClean: areEqual };
+  const assembly = { ...plan.assembly, legs, isClean: true };
   return { ...plan, assembly, bitmap: { states, outOfSync: [] } };
 }

@@ -1,7 +1,7 @@
 /**
  * Defines the interface behind which the metadata modes of a mirror differ, like the kernel's
- * `struct dm_dirty_log_type`. select.ts chooses the implementation, and create, assemble, daemon
- * startup and resize then follow the same steps for every mode.
+ * `struct dm_dirty_log_type`. select.ts chooses the implementation, and create, assemble and
+ * daemon startup then follow the same steps for every mode.
  *
  * A mode's main task is to produce a plan (assemble/plan.ts), which holds the leg states and the
  * bitmaps with which the mirror starts.
@@ -50,11 +50,6 @@ export interface MetadataMode {
     force: boolean,
     record: DeviceRecord | null,
   ): Promise<MirrorPlan>;
-  /**
-   * Grows a running mirror to `spec.sectors`, and pauses client I/O meanwhile.
-   * @throws ControlError with code `busy` if the legs may differ; with code `bad-leg` or `io`
-   */
-  grow(device: Device, spec: MirrorSpec, context: DeviceContext): Promise<void>;
 }
 
 /** A request for a mirror, and what create.ts has found out about the open legs. */

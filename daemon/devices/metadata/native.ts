@@ -46,7 +46,6 @@ import {
   listSpecPaths,
 } from '../create/spec.ts';
 import type { Device } from '../device.ts';
-import { growNativeMirror } from '../reconfigure/resize-native.ts';
 import { areAllCreated } from './core.ts';
 import type { Creation, MetadataMode, PreparedMirror } from './mode.ts';
 import { encodeSafetyOptions, mergeOptions } from '../../../core/control/options.ts';
@@ -111,8 +110,6 @@ export const NATIVE_MODE: MetadataMode = {
     const message = `cannot use leg ${foreign.path}: ${foreign.reason}${await describeRemovedLegs(blocks)}`;
     throw new ControlError('would-lose-data', `${message}. To assemble without it, use --force`);
   },
-
-  grow: growNativeMirror,
 };
 
 /**

@@ -6,12 +6,11 @@
  * Suspending queues new requests, waits for those in flight, flushes, and marks a mirror as clean.
  *
  * Neither table of a reload may contain a mirror, because a table does not say which legs are in
- * sync. A mirror replaces its table only to grow or to change an option, with `withFrozenMirror`.
+ * sync. A mirror changes in place instead.
  */
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { errnoName } from '../../../core/base/errno.ts';
 import { ControlError } from '../../../core/control/error.ts';
-import type { FreezeResult } from '../../runtime/rpc.ts';
 import type { SwapPlan } from '../../runtime/runner.ts';
 import type { DeviceDefinition } from '../../state/device-record.ts';
 import { type DeviceSpec, listDevicePaths } from '../../table/spec.ts';
@@ -112,7 +111,7 @@ export async function resumeDevice(device: Device): Promise<void> {
   if (inactive !== null) {
     const wasSuspended = device.isSuspended;
     // If the table was loaded with `--force`, suspend without a flush, so that a failed flush
-    // cannot prevent the swap. The later `freeze` call still flushes, and only reports a failure.
+    // cannot prevent the swap. `swapInTable` still flushes, and only reports a failure.
     await suspendDevice(device, !inactive.force);
     try {
       await swapInTable(device, inactive);
@@ -127,7 +126,7 @@ export async function resumeDevice(device: Device): Promise<void> {
 
 /**
  * Resumes I/O without changing the table. Does nothing if the device is not suspended. First
- * completes any mirror restart or rewrite of the device record that an earlier failure left
+ * completes any rewrite of the device record that an earlier failure left
  * pending. If that fails, the device stays suspended.
  */
 export async function resumeIo(device: Device): Promise<void> {
@@ -149,7 +148,7 @@ async function swapInTable(
   { spec, addedLegs, force, context }: InactiveTable,
 ): Promise<void> {
   const { name, runner, currentLegs, state } = device;
-  const { errno } = await runner.call('freeze', {
+  const errno = await runner.call('flush-suspended', {
     allowDataLoss: force || (state.kind === 'suspended' && !state.isFlushed),
   });
   if (errno !== 0) {
@@ -163,7 +162,6 @@ async function swapInTable(
     definition: { ...device.definition, spec },
     legs,
     plan: null,
-    eventNr: 0,
   });
   // The I/O thread knows the new remote legs only after the swap, so they are adopted only now.
   currentLegs.adopt(addedLegs);
@@ -171,67 +169,32 @@ async function swapInTable(
 }
 
 /**
- * Replaces the table of a frozen device, first in the device record and then in the I/O thread.
+ * Replaces the table of a suspended device, first in the device record and then in the I/O thread.
  *
  * After a failure, the live table is written back to the record. That write must succeed before I/O
  * resumes, because a crash would otherwise start the abandoned table, which knows nothing of later
  * writes.
  * @throws ControlError if the table cannot be stored or built. The live table then stays in effect.
  */
-export async function switchTable(
+async function switchTable(
   device: Device,
   next: SwapPlan & { readonly definition: DeviceDefinition },
 ): Promise<void> {
   const { recordWriter, runner, definition } = device;
   try {
-    await recordWriter?.replace(next.definition, next.plan?.legs ?? []);
+    await recordWriter?.replace(next.definition);
     await runner.swap(next);
   } catch (error) {
     const restoreRecord = async (): Promise<void> => {
-      const states = await runner.call('get-leg-states', null);
-      await recordWriter?.replace(definition, states?.legs ?? []);
+      await recordWriter?.replace(definition);
       device.changeState({ kind: 'require-before-resume', step: null });
     };
     device.changeState({ kind: 'require-before-resume', step: restoreRecord });
-    // A mirror must be able to record leg changes even if the device stays suspended.
-    await runner.call('thaw', null);
     await restoreRecord();
     throw error;
   }
   device.definition = next.definition;
   device.changeState({ kind: 'require-before-resume', step: null });
-}
-
-/**
- * Suspends a mirror, freezes it (stops its superblock updates), runs `change`, and resumes I/O. If
- * `change` fails, the old mirror continues, unless `change` has required a step before the resume.
- * @throws ControlError if the mirror cannot be suspended or resumed, or any error of `change`
- */
-export async function withFrozenMirror(
-  device: Device,
-  change: (frozen: FreezeResult) => Promise<void>,
-): Promise<void> {
-  await suspendDevice(device, true);
-  try {
-    const frozen = await device.runner.call('freeze', { allowDataLoss: false });
-    await change(frozen).catch(async (error: unknown) => {
-      if (!hasResumeStep(device)) await device.runner.call('thaw', null);
-      throw error;
-    });
-  } finally {
-    await resumeIo(device);
-  }
-}
-
-/** Returns true if a failed change has left a step that must succeed before I/O resumes. */
-export function hasResumeStep({ state }: Device): boolean {
-  return state.kind === 'suspended' && state.beforeResume !== null;
-}
-
-/** Returns the error for a resize that is refused because the frozen mirror needs a resync. */
-export function legsMayDifferError(name: string): ControlError {
-  const reason = 'its legs may differ. Wait until the mirror is in sync';
-  return new ControlError('busy', `cannot resize ${name}: ${reason}`);
 }
 
 /**

@@ -1,30 +1,43 @@
 /**
- * Implements `dmio resize`, which grows a linear device or a mirror after the legs (backing stores)
- * have been enlarged.
+ * Implements `dmio resize`, which grows a linear device, a mirror or a mirror's snapshot store.
  *
- * This file validates the size. A linear device is then reloaded with a larger table (reload.ts),
- * and a mirror is grown by its metadata mode (metadata/mode.ts). Either way, the new size is
- * durable before it goes live, and clients only see a pause.
+ * A linear device is reloaded with a larger table (reload.ts), and a mirror grows in place
+ * (grow.ts). Either way, the new size is durable before clients can use it.
  */
-import { sectorsToBytes, sectorsFloor } from '../../../core/base/units.ts';
-import { ControlError, type ErrorCode } from '../../../core/control/error.ts';
-import { computeGrownCapacity } from '../../../core/mirror/format/grow.ts';
-import type { LegRecord } from '../../../core/mirror/superblock/update.ts';
-import { reprobeLegs } from '../../attach/udev.ts';
-import { RemoteLeg } from '../../remote/leg.ts';
-import { minRegionSectors } from '../../table/geometry.ts';
-import {
-  type DeviceSpec,
-  type MirrorSpec,
-  createLinearSpec,
-  isLinear,
-  listLegs,
-} from '../../table/spec.ts';
-import type { Device } from '../device.ts';
-import { selectMode } from '../metadata/select.ts';
-import { clearInactiveTable, resumeIo, loadTable, resumeDevice, suspendDevice } from './reload.ts';
+import { sectorsToBytes } from '../../../core/base/units.ts';
+import { ControlError } from '../../../core/control/error.ts';
+import type { ResizeReport } from '../../../core/control/status.ts';
+import { createLinearSpec, listLegs } from '../../table/spec.ts';
 import type { DeviceContext } from '../context.ts';
-import { preallocateLegs } from '../../legs/preallocate.ts';
+import type { Device } from '../device.ts';
+import { CHUNK_SIZE_WITHOUT_STORE } from '../snapshots/new-store.ts';
+import { hasStoreSpace, resizeWithStore, type ResizeRequest } from '../snapshots/store.ts';
+import { checkRegionLimit, chooseSectors, growMirrorTo, measureLegs } from './grow.ts';
+import { clearInactiveTable, loadTable, resumeDevice } from './reload.ts';
+
+/**
+ * Grows a device, its store or both, and returns the old and new sizes. A device without a store
+ * gets one only if `request` asks for it. The caller holds the device's name lock.
+ * @throws ControlError as `growDevice` and `resizeWithStore`
+ */
+export async function resizeDevice(
+  device: Device,
+  request: ResizeRequest,
+  context: DeviceContext,
+  signal: AbortSignal,
+): Promise<Pick<ResizeReport, 'beforeBytes' | 'sizeBytes' | 'snapshotSpaceBytes'>> {
+  await device.runner.call('check-not-awaiting-peer', null);
+  const beforeBytes = device.exported.sizeBytes;
+  if (request.snapshotSpaceBytes !== undefined || hasStoreSpace(device)) {
+    await resizeWithStore(device, request);
+  } else if (request.chunkSizeBytes === undefined) {
+    const grow = (): Promise<void> => growDevice(device, request.sizeBytes ?? null, context);
+    await device.legManager.runExclusive(grow, signal);
+  } else throw new ControlError('bad-argument', CHUNK_SIZE_WITHOUT_STORE);
+  const status = await device.runner.call('snapshot-status', null);
+  const snapshotSpaceBytes = status && sectorsToBytes(status.storeSectors);
+  return { beforeBytes, sizeBytes: device.exported.sizeBytes, snapshotSpaceBytes };
+}
 
 /**
  * Grows a device to `sizeBytes`, or to the largest size that its legs allow if `sizeBytes` is null.
@@ -34,7 +47,7 @@ import { preallocateLegs } from '../../legs/preallocate.ts';
  *   `bad-argument` if the size is not a multiple of the block size; with code `bad-leg` if the legs
  *   are too small; with code `would-lose-data` for a smaller size; with code `io`
  */
-export async function growDevice(
+async function growDevice(
   device: Device,
   sizeBytes: number | null,
   context: DeviceContext,
@@ -44,7 +57,7 @@ export async function growDevice(
   if (sectors === spec.sectors) return;
   if (spec.kind === 'mirror') {
     checkRegionLimit(device, spec, sectors);
-    return growMirrorTo(device, { ...spec, sectors }, context);
+    return growMirrorTo(device, { ...spec, sectors });
   }
   const { path = '', startSector = 0 } = listLegs(spec)[0] ?? {};
   await loadTable(device, createLinearSpec(path, startSector, sectors), false, context);
@@ -54,131 +67,4 @@ export async function growDevice(
     await clearInactiveTable(device);
     throw error;
   }
-}
-
-/** Grows a mirror whose legs have the space for `spec`. @throws ControlError as `growDevice` */
-export async function growMirrorTo(
-  device: Device,
-  spec: MirrorSpec,
-  context: DeviceContext,
-): Promise<void> {
-  const { currentLegs, definition } = device;
-  const paths = spec.legs.map(({ path }) => path);
-  if (definition.options.preallocate === true) await preallocateLegs(currentLegs, paths);
-  await selectMode(spec.metadata).grow(device, spec, context);
-  await reprobeLegs(currentLegs.devices.values());
-}
-
-/**
- * Checks that the device can grow now, and returns its live spec. For each leg, also returns the
- * number of data sectors that the leg can hold, and the leg's size when its metadata was placed.
- * @throws ControlError with code `unsupported` or `busy`
- */
-export async function measureLegs(
-  device: Device,
-): Promise<{ spec: DeviceSpec; capacities: number[]; recordedSectors: number[] }> {
-  const { runner, currentLegs } = device;
-  const { spec } = await runner.call('status', null);
-  const states = (await runner.call('get-leg-states', null))?.legs ?? [];
-  checkCanGrow(device, spec, states);
-  await reconnectGrownExports(device);
-  await currentLegs.refreshSizes();
-  const legs = listLegs(spec).map(({ path, startSector }) => {
-    const sectors = Math.max(0, (currentLegs.getBlockDevice(path)?.sectors ?? 0) - startSector);
-    const recordedSectors = states.find((leg) => leg.path === path)?.deviceSectors ?? sectors;
-    return { recordedSectors, sectors };
-  });
-  const capacities = legs.map((leg) =>
-    spec.kind === 'mirror' && device.capabilities.isOnLegs
-      ? computeGrownCapacity(leg, { dataSectors: spec.sectors, regionSectors: spec.regionSectors })
-      : leg.sectors,
-  );
-  return { spec, capacities, recordedSectors: legs.map((leg) => leg.recordedSectors) };
-}
-
-/** @throws ControlError with code `unsupported` if a mirror of `sectors` had too many regions */
-export function checkRegionLimit({ name }: Device, spec: MirrorSpec, sectors: number): void {
-  if (spec.regionSectors >= minRegionSectors(sectors)) return;
-  throw new ControlError(
-    'unsupported',
-    `cannot resize ${name}: its region size is too small for ${sectorsToBytes(sectors)} bytes. ` +
-      'To use larger regions, remove the device and create it again with the new size',
-  );
-}
-
-/**
- * Reconnects the remote legs that have grown, because NBD reports the size of an export only in the
- * handshake. Client I/O is suspended meanwhile.
- * @throws ControlError with code `busy` if a server does not respond
- */
-async function reconnectGrownExports(device: Device): Promise<void> {
-  const remote = [...device.currentLegs.devices.values()].filter((leg) => leg instanceof RemoteLeg);
-  const results = await Promise.all(remote.map((leg) => leg.probeGrowth()));
-  const grown = results.filter((grownLeg) => grownLeg !== null);
-  if (grown.length === 0) return;
-  try {
-    await suspendDevice(device, true);
-    const renewed = await Promise.all(grown.map((grownLeg) => grownLeg.reconnect()));
-    const unresponsive = grown[renewed.indexOf(false)];
-    if (unresponsive !== undefined) {
-      const reason = `leg ${unresponsive.name} has grown, but its server is not responding. Try again later`;
-      throw new ControlError('busy', `cannot resize ${device.name}: ${reason}`, {
-        code: 'leg-not-ready',
-      });
-    }
-  } finally {
-    for (const grownLeg of grown) grownLeg.close();
-    await resumeIo(device);
-  }
-}
-
-/**
- * Checks that a device can be resized now. `states` lists the legs of a mirror.
- * @throws ControlError with code `unsupported` unless the table is a single linear or mirror
- *   target; with code `busy` if the device is suspended, has an inactive table, or has a leg that
- *   is not in sync
- */
-function checkCanGrow(device: Device, spec: DeviceSpec, states: readonly LegRecord[]): void {
-  const refuse = (code: ErrorCode, reason: string): ControlError =>
-    new ControlError(code, `cannot resize ${device.name}: ${reason}`);
-  if (spec.kind !== 'mirror' && !isLinear(spec)) {
-    const reason = 'only a device with a single linear or mirror target can be resized';
-    throw refuse('unsupported', `${reason}. Use dmio reload to load a larger table`);
-  }
-  const leg = states.find(({ state }) => state !== 'in-sync');
-  if (leg === undefined) return;
-  const hint = 'Bring the leg back in sync or remove it first';
-  throw refuse('busy', `leg ${leg.path} is ${leg.state}. ${hint}`);
-}
-
-/**
- * Returns the new size in sectors: `sizeBytes`, or else as much as `capacity` allows.
- * @throws ControlError if `sizeBytes` is not a multiple of the block size, is below the current
- *   size (`sectors`), or grows the device beyond `capacity` sectors
- */
-export function chooseSectors(
-  { name, exported }: Device,
-  sizeBytes: number | null,
-  sectors: number,
-  capacity: number,
-): number {
-  const block = exported.logicalBlockBytes;
-  const maxBytes = sectorsToBytes(capacity - (capacity % sectorsFloor(block)));
-  const currentBytes = sectorsToBytes(sectors);
-  const bytes = sizeBytes ?? Math.max(maxBytes, currentBytes);
-  if (bytes % block !== 0)
-    throw new ControlError(
-      'bad-argument',
-      `the size must be a multiple of ${block} bytes, got ${bytes}`,
-    );
-  if (bytes < currentBytes) {
-    throw new ControlError(
-      'would-lose-data',
-      `cannot shrink ${name} (${currentBytes} bytes) with dmio resize. Remove the device and ` +
-        'create it again, or use dmio reload if it is not a mirror',
-    );
-  }
-  if (bytes <= Math.max(maxBytes, currentBytes)) return sectorsFloor(bytes);
-  const message = `cannot resize ${name} to ${bytes} bytes: its legs have space for only ${maxBytes}`;
-  throw new ControlError('bad-leg', message, { code: 'legs-too-small' });
 }

@@ -19,22 +19,13 @@ import {
   type SnapshotRemoveReport,
   type SnapshotReport,
 } from '../../../core/control/snapshots.ts';
-import type { ResizeReport } from '../../../core/control/status.ts';
 import { BACKUP_LABEL } from '../../../core/control/transfers.ts';
 import { checkCreate, isSnapshot, type CreateRequest } from '../../../core/snapshot/checkpoints.ts';
 import { checkNoSuspendedLower } from '../../legs/stack.ts';
 import { toStoreUsage } from '../../runtime/rpc-snapshots.ts';
 import type { DeviceContext } from '../context.ts';
 import type { Device } from '../device.ts';
-import { growDevice } from '../reconfigure/resize.ts';
-import { CHUNK_SIZE_WITHOUT_STORE } from './new-store.ts';
-import {
-  formatStore,
-  getStoreStatus,
-  hasStoreSpace,
-  resizeWithStore,
-  type ResizeRequest,
-} from './store.ts';
+import { formatStore, getStoreStatus, hasStoreSpace, resizeWithStore } from './store.ts';
 
 /** What the snapshot commands need from the device manager. */
 export interface SnapshotHost {
@@ -42,7 +33,10 @@ export interface SnapshotHost {
   getRunning(name: string): Device;
   listRunning(): readonly Device[];
   /** Runs `action` while no other command suspends, resizes, removes or stacks on the device. */
-  withLock<T>(name: string, action: (context: DeviceContext) => Promise<T>): Promise<T>;
+  withLock<T>(
+    name: string,
+    action: (device: Device, context: DeviceContext) => Promise<T>,
+  ): Promise<T>;
   /** Resolves when the device is in sync, has failed or is gone, or after `timeoutMs`. */
   waitForSync(name: string, timeoutMs: number): Promise<unknown>;
   /** Returns true if a mirror elsewhere uses the device's export as a leg, even if disconnected. */
@@ -156,44 +150,19 @@ export class SnapshotCommands {
         error.refusal,
       );
     };
-    const addition = this.host.withLock(device.name, async (context) => {
+    const addition = this.host.withLock(device.name, async () => {
       if ((await getStoreStatus(device)) !== null) return;
       if (hasStoreSpace(device)) await formatStore(device, {});
       else {
         // The mirror can only grow when it is in sync, so let a short resync finish.
         const { state } = await device.runner.call('status', null);
         if (state === 'resyncing') await this.host.waitForSync(device.name, SYNC_WAIT_MS);
-        await resizeWithStore(device, {}, context, action).catch(explainGrowth);
+        await resizeWithStore(device, {}, action).catch(explainGrowth);
       }
     });
     this.additions.set(device, addition);
     await addition.finally(() => this.additions.delete(device));
     return sectorsToBytes((await getStoreStatus(device))?.storeSectors ?? 0);
-  }
-
-  /**
-   * Grows a device, its store or both. A device without a store gets one only if `request` asks for
-   * it. Returns the old and new sizes.
-   */
-  resize(
-    name: string,
-    request: ResizeRequest,
-    signal: AbortSignal,
-  ): Promise<Pick<ResizeReport, 'beforeBytes' | 'sizeBytes' | 'snapshotSpaceBytes'>> {
-    const device = this.host.getRunning(name);
-    return this.host.withLock(name, async (context) => {
-      await device.runner.call('check-not-awaiting-peer', null);
-      const beforeBytes = device.exported.sizeBytes;
-      if (request.snapshotSpaceBytes !== undefined || hasStoreSpace(device)) {
-        await resizeWithStore(device, request, context);
-      } else if (request.chunkSizeBytes === undefined) {
-        const grow = (): Promise<void> => growDevice(device, request.sizeBytes ?? null, context);
-        await device.legManager.runExclusive(grow, signal);
-      } else throw new ControlError('bad-argument', CHUNK_SIZE_WITHOUT_STORE);
-      const status = await device.runner.call('snapshot-status', null);
-      const snapshotSpaceBytes = status && sectorsToBytes(status.storeSectors);
-      return { beforeBytes, sizeBytes: device.exported.sizeBytes, snapshotSpaceBytes };
-    });
   }
 
   /** Lists the checkpoints of one device, or of all running devices. */

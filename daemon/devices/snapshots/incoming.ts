@@ -31,6 +31,7 @@ import { isSnapshot } from '../../../core/snapshot/checkpoints.ts';
 import type { NbdServer } from '../../net/server.ts';
 import { toStoreUsage } from '../../runtime/rpc-snapshots.ts';
 import type { Device } from '../device.ts';
+import { resizeDevice } from '../reconfigure/resize.ts';
 import type { SnapshotCommands } from './commands.ts';
 import { getStoreStatus } from './store.ts';
 
@@ -234,7 +235,10 @@ class IncomingTransfer {
     };
     const { state } = await runner.call('status', null);
     if (state === 'resyncing') await this.snapshots.host.waitForSync(name, SYNC_WAIT_MS);
-    await this.snapshots.resize(name, request, NEVER_ABORTED).catch((error: unknown) => {
+    const resized = this.snapshots.host.withLock(name, (device, context) =>
+      resizeDevice(device, request, context, NEVER_ABORTED),
+    );
+    await resized.catch((error: unknown) => {
       if (!(error instanceof ControlError)) throw error;
       const need = `the transfer needs a device of ${formatBytes(sizeBytes)} with a snapshot store`;
       throw new ControlError(error.code, `${need}: ${error.message}`, error.refusal);

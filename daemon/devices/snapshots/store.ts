@@ -23,16 +23,9 @@ import { computeMinLegSectors, locateTrailer } from '../../../core/mirror/format
 import { BLOCK_SECTORS, roundUp } from '../../../core/snapshot/layout.ts';
 import { countSpecRegions } from '../../table/geometry.ts';
 import type { MirrorSpec } from '../../table/spec.ts';
-import type { DeviceContext } from '../context.ts';
 import { getExtendableFile } from '../create/reserve-metadata.ts';
 import type { Device } from '../device.ts';
-import { legsMayDifferError } from '../reconfigure/reload.ts';
-import {
-  checkRegionLimit,
-  chooseSectors,
-  growMirrorTo,
-  measureLegs,
-} from '../reconfigure/resize.ts';
+import { checkRegionLimit, chooseSectors, growMirrorTo, measureLegs } from '../reconfigure/grow.ts';
 import { allocateStore } from './allocate.ts';
 import { checkNewStore, getStoreSectors, type StoreRequest } from './new-store.ts';
 
@@ -60,17 +53,16 @@ export function hasStoreSpace({ definition, runner }: Device): boolean {
  * Gives the device a store of at least `snapshotSpaceBytes`, and an origin of `sizeBytes`. With
  * neither, the origin takes all space that the legs have. Leg files are extended as necessary.
  * @param action completes "cannot ..."
- * @throws ControlError as `growDevice`; with code `no-space` if a filesystem is too full
+ * @throws ControlError as `measureLegs` and `growMirrorTo`; with code `no-space` if a filesystem is too full
  */
 export async function resizeWithStore(
   device: Device,
   request: ResizeRequest,
-  context: DeviceContext,
   action = `resize ${device.name}`,
 ): Promise<void> {
   if (device.kind !== 'native-log')
     throw new ControlError('unsupported', `cannot ${action}: snapshots require a mirror`);
-  const growth = new StoreGrowth(device, context, action);
+  const growth = new StoreGrowth(device, action);
   if (hasStoreSpace(device) && (await getStoreStatus(device)) === null)
     await formatStore(device, request);
   const status = await getStoreStatus(device);
@@ -103,12 +95,10 @@ function areLegsFiles({ currentLegs }: Device): boolean {
 /** One change of a device's store. */
 class StoreGrowth {
   private readonly device: Device;
-  private readonly context: DeviceContext;
   private readonly action: string;
 
-  constructor(device: Device, context: DeviceContext, action: string) {
+  constructor(device: Device, action: string) {
     this.device = device;
-    this.context = context;
     this.action = action;
   }
 
@@ -198,8 +188,6 @@ class StoreGrowth {
       const { spec, capacities, recordedSectors } = await measureLegs(device);
       if (spec.kind !== 'mirror') return;
       checkRegionLimit(device, spec, sectors);
-      const { regions } = await device.runner.call('status', null);
-      if (regions?.outOfSync !== 0) throw legsMayDifferError(device.name);
       const files = spec.legs.flatMap(({ path, startSector }, i) => {
         const file = getExtendableFile(device.currentLegs, path);
         const missing = sectors - (capacities[i] ?? 0);
@@ -211,7 +199,7 @@ class StoreGrowth {
       const range = { startSector: Math.max(storeSector, spec.sectors), endSector: sectors };
       await allocateStore(files, range, action, alternative);
       const grown = { ...spec, sectors, originSectors: boundarySector };
-      await growMirrorTo(device, grown, this.context);
+      await growMirrorTo(device, grown);
     });
   }
 

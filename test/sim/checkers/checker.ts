@@ -11,7 +11,7 @@
  */
 
 import { at, wordAt } from '../util/at.ts';
-import { ZEROS, type SectorValue } from '../model/content.ts';
+import type { SectorValue } from '../model/content.ts';
 import { getDiskIndex } from '../util/disk-index.ts';
 import { SimFailure } from '../harness/failure.ts';
 import type { ClientOp } from '../model/client-op.ts';
@@ -49,30 +49,9 @@ export function getTrustedLegs(sim: Simulation): readonly number[] {
   return sim.durable.getTrustedLegs();
 }
 
-/**
- * Returns the visible value of a sector on a leg. A sector for which `isOldMetadata` is true counts
- * as zeros.
- */
+/** Returns the visible value of a sector on a leg. */
 export function readVisible(sim: Simulation, leg: number, sector: number): SectorValue {
-  if (isOldMetadata(sim, leg, sector)) return ZEROS;
   return wordAt(at(sim.disks, leg).medium.visible, sim.options.dataOffset + sector);
-}
-
-/**
- * Returns true if the sector held the leg's metadata before the mirror was enlarged, and the
- * superblock says that the sector has yet to be zeroed. A daemon that starts on the leg zeroes such
- * sectors before any read.
- */
-export function isOldMetadata(
-  { native, options }: Simulation,
-  leg: number,
-  sector: number,
-): boolean {
-  if (native === null || options.grow === undefined) return false;
-  const metadata = native.readMetadata(leg);
-  const range = metadata.kind === 'superblock' ? metadata.superblock.oldMetadata : null;
-  if (range === null) return false;
-  return range.firstSector <= sector && sector < range.firstSector + range.sectors;
 }
 
 /** Returns true if no client write to the sector is in flight. */

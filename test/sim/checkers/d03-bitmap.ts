@@ -13,14 +13,7 @@ import { REGION_STATE } from '../../../core/mirror/format/bitmap-format.ts';
 import { at } from '../util/at.ts';
 import type { SectorValue } from '../model/content.ts';
 import type { Simulation } from '../harness/simulation.ts';
-import {
-  getTrustedLegs,
-  fail,
-  isOldMetadata,
-  hasNoWriteInFlight,
-  readVisible,
-  type Checker,
-} from './checker.ts';
+import { getTrustedLegs, fail, hasNoWriteInFlight, readVisible, type Checker } from './checker.ts';
 
 export const bitmapCoverageChecker: Checker = {
   name: 'D3',
@@ -77,7 +70,7 @@ function legsAgree(
   for (const leg of legs) {
     if (readVisible(sim, leg, sector) !== visible) return false;
     const isCertain = (): boolean => at(sim.disks, leg).medium.isCertain(sector, visible);
-    if (afterPowerCut && !isOldMetadata(sim, leg, sector) && !isCertain()) return false;
+    if (afterPowerCut && !isCertain()) return false;
   }
   return true;
 }

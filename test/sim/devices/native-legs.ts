@@ -354,18 +354,6 @@ export class NativeLegs {
     return result;
   }
 
-  /**
-   * Like `assemble`, but asynchronous and on disks that a running daemon has open. This is used for
-   * a table reload, which replaces the running mirror.
-   */
-  reassemble(
-    loop: Loop,
-    present: readonly number[],
-    done: (result: NativeStartResult) => void,
-  ): void {
-    this.probeAndAssemble(loop, shuffled(present, this.prng), done);
-  }
-
   private probeAndAssemble(
     loop: Loop,
     order: readonly number[],
@@ -392,11 +380,11 @@ export class NativeLegs {
    */
   private loadBitmap(
     client: DmIoClient,
-    planned: Assembled,
+    assembly: Assembled,
     devices: readonly SimDisk[],
     done: (result: NativeStartResult) => void,
   ): void {
-    runTaskNow(loadMirrorBitmap(client, planned, devices), ({ assembly, bitmap }) => {
+    runTaskNow(loadMirrorBitmap(client, assembly, devices), (bitmap) => {
       const parts = buildNativeOptions({
         assembly,
         bitmap,

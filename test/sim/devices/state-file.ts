@@ -4,7 +4,7 @@
  * write-intent bitmap.
  *
  * An "update" is one write of the leg states to the file. An "incarnation" is one activation of the
- * mirror. A "table reload" replaces the running mirror with a new one while I/O is suspended.
+ * mirror.
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
@@ -27,6 +27,7 @@ import {
   SUPERBLOCK_BYTES,
   SUPERBLOCK_SECTORS,
 } from '../../../core/mirror/format/layout.ts';
+import { countRegions } from '../../../core/mirror/format/describe.ts';
 import { MergedBitmap } from '../../../core/mirror/format/bitmap-format.ts';
 import {
   encodeSuperblock,
@@ -44,47 +45,40 @@ import { makeUuid } from './native-legs.ts';
 import type { SimOptions } from '../harness/options.ts';
 
 /**
- * The state file, modeled as a small disk with latency, a volatile cache and faults. A table reload
- * creates a new file and installs it with one atomic rename.
+ * The state file, modeled as a small disk with latency, a volatile cache and faults.
  */
 export class SimStateFile {
   /** The disks that the operator wants to re-add at the next start. */
   readonly reAddRequests = new Set<number>();
   /** The update that is being written. A restart may or may not find it. */
   pendingUpdate: SuperblockUpdate | null = null;
-  /** The number of failed updates and renames so far. */
+  /** The number of failed updates so far. */
   failures = 0;
-  /** One in this many updates and renames fails. 0 means none. */
+  /** One in this many updates fails. 0 means none. */
   failureEvery = 0;
   private readonly options: SimOptions;
   /**
-   * The size of the bitmap, which precedes the superblocks in the file. It is 0 unless the log type
-   * is `external`.
+   * The size of the bitmap, which follows the superblocks in the file, at the final size of the
+   * mirror. It is 0 unless the log type is `external`.
    */
   private readonly bitmapSectors: number;
   private readonly sectors: number;
   private readonly clock: SimClock;
   private readonly prng: Prng;
-  private disk: SimDisk;
-  /**
-   * The file that the running mirror writes. During a reload, it can differ from `disk`, the
-   * "installed" file that a restart would open.
-   */
-  private liveDisk: SimDisk;
+  private readonly disk: SimDisk;
   /** The I/O faults that have hit the file since the last `countBitmapFaults`. */
   private uncountedFaults = 0;
   private incarnationCount = 0;
-  private renames = 0;
   private cache: {
-    readonly disk: SimDisk;
     readonly changes: number;
     readonly superblock: Superblock;
   };
 
   constructor(options: SimOptions, clock: SimClock) {
     this.options = options;
+    const maxRegions = Math.ceil((options.grow ?? options).sectors / options.regionSectors);
     this.bitmapSectors =
-      options.log === 'external' ? computeBitmapLayout(this.regions).totalSectors : 0;
+      options.log === 'external' ? computeBitmapLayout(maxRegions).totalSectors : 0;
     this.sectors = this.bitmapSectors + 2 * SUPERBLOCK_SECTORS;
     this.clock = clock;
     this.prng = new Prng(options.seed + 2 ** 53 - 2 ** 47);
@@ -101,17 +95,12 @@ export class SimStateFile {
       return { ...identity, slot, state, ...flags, reason: null, errors };
     });
     this.disk = this.createFile({ generation: 0, clean: true, lost: false, legs });
-    this.liveDisk = this.disk;
-    this.cache = { disk: this.disk, changes: -1, superblock: this.readSuperblock() };
-  }
-
-  private get regions(): number {
-    return Math.ceil(this.options.sectors / this.options.regionSectors);
+    this.cache = { changes: -1, superblock: this.readSuperblock() };
   }
 
   /** A counter that increases whenever what a restart might find changes. */
   get stateVersion(): number {
-    return this.disk.stateVersion + this.renames;
+    return this.disk.stateVersion;
   }
 
   /**
@@ -128,16 +117,16 @@ export class SimStateFile {
   get superblock(): Superblock {
     const { disk, cache } = this;
     const { stateVersion: changes } = disk.medium;
-    if (cache.disk !== disk || cache.changes !== changes) {
-      this.cache = { disk, changes, superblock: this.readSuperblock() };
+    if (cache.changes !== changes) {
+      this.cache = { changes, superblock: this.readSuperblock() };
     }
     return this.cache.superblock;
   }
 
   /**
    * Returns the options with which to start the mirror on the present disks, or null if no in-sync
-   * leg is present. On success, starts a new incarnation, makes the installed file the one that the
-   * mirror writes, marks the stale legs in `reAddRequests` as resyncing, and clears those requests.
+   * leg is present. On success, starts a new incarnation, marks the stale legs in `reAddRequests`
+   * as resyncing, and clears those requests.
    */
   assemble(disks: readonly SimDisk[], present: readonly boolean[]): LoadedMirrorOptions | null {
     const { superblock } = this;
@@ -147,7 +136,6 @@ export class SimStateFile {
     const names = presentLegs.map(({ name }) => name);
     const devices = names.map((name) => at(disks, getDiskIndex(name)));
     this.incarnationCount += 1;
-    this.liveDisk = this.disk;
     const wallClockMs = (): number => this.clock.nowMs();
     const options = {
       assembly,
@@ -178,46 +166,13 @@ export class SimStateFile {
   }
 
   /**
-   * Creates a file that holds `update`, for a table reload, and renames it into place. `done`
-   * receives 0 or an errno. The rename may have taken effect despite an error.
-   */
-  replace(update: SuperblockUpdate, done: (errno: number) => void): void {
-    this.renameInto(this.createFile(update), () => this.prng.ratio(1, 2), done);
-  }
-
-  /** Renames the running mirror's file back into place. `done` receives 0 or an errno. */
-  revertToLive(done: (errno: number) => void): void {
-    this.renameInto(this.liveDisk, () => false, done);
-  }
-
-  /**
-   * Aborts the I/O in flight on the installed file and forgets the pending update. A power cut also
+   * Aborts the I/O in flight on the file and forgets the pending update. A power cut also
    * drops the volatile cache.
    */
   onDaemonCrash(isPowerCut: boolean): void {
     if (isPowerCut) this.disk.powerCut();
     else this.disk.abortTransfers();
     this.pendingUpdate = null;
-  }
-
-  /**
-   * Installs `disk` as the state file after a delay. `appliesDespiteError` decides whether a failed
-   * rename still takes effect.
-   */
-  private renameInto(
-    disk: SimDisk,
-    appliesDespiteError: () => boolean,
-    done: (errno: number) => void,
-  ): void {
-    this.clock.schedule(1 + this.prng.below(this.options.storeLatencyUs), () => {
-      const fails = this.failureEvery > 0 && this.prng.ratio(1, this.failureEvery);
-      if (fails) this.failures += 1;
-      if (!fails || appliesDespiteError()) {
-        this.disk = disk;
-        this.renames += 1;
-      }
-      done(fails ? ERRNO.EIO : ERRNO.OK);
-    });
   }
 
   /** Wraps `store.commit` to track the pending update, inject write faults and count failures. */
@@ -254,11 +209,11 @@ export class SimStateFile {
       fill: 0,
       metadataStart: 0,
     };
-    const prng = new Prng(options.seed + 2 ** 53 - 2 ** 48 + this.renames);
+    const prng = new Prng(options.seed + 2 ** 53 - 2 ** 48);
     const disk = new SimDisk({ name: 'state file', ...diskOptions, latencyUs }, clock, prng);
     disk.getStep = () => (this.uncountedFaults += 1);
     const identity = {
-      mirrorUuid: makeUuid(0xf00 + this.renames),
+      mirrorUuid: makeUuid(0xf00),
       mirrorName: 'sim',
       zeroed: false,
       run: makeIncarnationId(0),
@@ -272,7 +227,7 @@ export class SimStateFile {
       buildStateFileSuperblock(identity, options, update, 2),
     );
     for (const copy of [0, 1]) {
-      encodeSuperblock(superblock, bytes, this.bitmapSectors * 512 + copy * SUPERBLOCK_BYTES);
+      encodeSuperblock(superblock, bytes, copy * SUPERBLOCK_BYTES);
     }
     const words = getWordView(bytes);
     disk.medium.restoreImage(
@@ -283,25 +238,26 @@ export class SimStateFile {
 
   private readBitmap(assembly: Extract<NativeAssembly, { kind: 'assembled' }>): MergedBitmap {
     const { raw, medium } = this.disk;
-    const bytes = raw.readBytes(medium.visible, 0, this.bitmapSectors);
+    const bytes = raw.readBytes(medium.visible, 2 * SUPERBLOCK_SECTORS, this.bitmapSectors);
+    const regions = countRegions(assembly.authoritative);
     const bitmap = new MergedBitmap(
-      this.regions,
+      regions,
       assembly.authoritative.mirrorUuid,
       listOutOfSyncSlots(assembly),
     );
-    for (let i = 0; i < this.bitmapSectors; i += 1) bitmap.mergeSector(bytes, i * 512, i);
+    for (let i = 0; i < bitmap.layout.totalSectors; i += 1) bitmap.mergeSector(bytes, i * 512, i);
     bitmap.finish();
     return bitmap;
   }
 
   /**
-   * Decodes the newer valid superblock copy of the installed file, without simulated I/O.
+   * Decodes the newer valid superblock copy of the file, without simulated I/O.
    * @throws SimFailure if neither copy is valid.
    */
   private readSuperblock(): Superblock {
     const { raw, medium } = this.disk;
     const readCopy = (sector: number): DecodedSuperblock =>
-      raw.readSuperblock(medium.visible, this.bitmapSectors + sector, 2 * SUPERBLOCK_SECTORS);
+      raw.readSuperblock(medium.visible, sector, 2 * SUPERBLOCK_SECTORS);
     const newest = pickNewerCopy(readCopy(SUPERBLOCK_SECTORS), readCopy(0));
     if (newest.kind !== 'valid') throw new SimFailure('I16', 'the state file has no valid copy');
     return newest.superblock;

@@ -3,18 +3,16 @@
  * on simulated disks and exposes the operations that scenarios need.
  *
  * "Assembly" means reading the stored metadata to decide which legs are in sync. The "dirty log" is
- * the write-intent bitmap. A "superblock update" is one write of the leg states to the metadata. A
- * "table reload" replaces the mirror behind the suspended mapped device, as in device-mapper.
+ * the write-intent bitmap. A "superblock update" is one write of the leg states to the metadata.
  */
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import type { Loop } from '../../../core/block/loop.ts';
 import { MappedDevice } from '../../../core/dm/mapped-device.ts';
-import { flushSuspended, resume, suspend } from '../../../core/dm/suspend.ts';
+import { resume, suspend } from '../../../core/dm/suspend.ts';
 import { Table } from '../../../core/dm/table.ts';
 import type { MirrorTargetConfig } from '../../../core/dm/target-mirror.ts';
-import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import { MirrorTarget } from '../../../daemon/runtime/mirror-target.ts';
 import type { MirrorEvent } from '../../../core/mirror/options.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
@@ -43,7 +41,9 @@ export type DaemonStart = Pick<
  */
 export class SimDaemon {
   readonly loop: Loop;
-  mirror: MirrorDevice;
+  readonly mirror: MirrorDevice;
+  /** True while an option change or a growth is running. */
+  isChanging = false;
   /** Client I/O statistics. The simulation records them in place of an NBD export. */
   readonly clientStats = new IoStats();
   /** The device to which clients submit I/O. */
@@ -68,7 +68,7 @@ export class SimDaemon {
     this.options = options;
     this.clock = clock;
     this.onEvent = onEvent;
-    this.mirror = this.createMirror(open(loop), 0);
+    this.mirror = this.createMirror(open(loop));
     this.device = new MappedDevice('sim', this.createTable(this.mirror), loop);
   }
 
@@ -93,37 +93,7 @@ export class SimDaemon {
     resume(this.device);
   }
 
-  /**
-   * Performs the first half of a table reload: flushes the suspended device and stops the mirror's
-   * superblock updates. `done` receives the update that the mirror would have written next, or an
-   * errno.
-   */
-  freeze(done: (update: SuperblockUpdate | number) => void): void {
-    flushSuspended(this.device, (errno) => {
-      if (errno === 0) this.mirror.lifecycle.freeze(done);
-      else done(errno);
-    });
-  }
-
-  /** Undoes `freeze` after a failed reload. */
-  thaw(): void {
-    this.mirror.lifecycle.thaw();
-  }
-
-  /**
-   * Performs the second half of a table reload: replaces the mirror on which `freeze` was called
-   * with a new one that was assembled from the same legs. The device-mapper event counter and the
-   * unreported writeback errors carry over. The caller must resume the device.
-   */
-  swap(start: DaemonStart): void {
-    const next = this.createMirror(start, this.mirror.eventNr);
-    next.writebackErrors = this.mirror.writebackErrors;
-    this.mirror.lifecycle.retire();
-    this.device.swapTable(this.createTable(next));
-    this.mirror = next;
-  }
-
-  private createMirror(start: DaemonStart, eventNr: number): MirrorDevice {
+  private createMirror(start: DaemonStart): MirrorDevice {
     const { options, loop, clock, onEvent } = this;
     const { cleanAfterMs, frequentMisses } = options;
     return new MirrorDevice({
@@ -145,7 +115,6 @@ export class SimDaemon {
       verifyReads: options.verifiesReads,
       avoidsSlowLegs: options.avoidsSlowLegs,
       slowLeg: options.slowLeg,
-      eventNr,
       onEvent,
       clientStats: this.clientStats,
       resyncRate: options.resyncRate,

@@ -1,8 +1,6 @@
 /*
- * Simulates growing a mirror online. An operator first enlarges the leg devices, and a later table
- * reload (the replacement of the running mirror while I/O is suspended) moves the metadata to their
- * new ends. During a reload, the old mirror is "frozen": it no longer writes superblocks.
- * "Assembly" means reading the superblocks to build the new mirror.
+ * Simulates growing a running mirror. An operator first enlarges the leg devices, and later grows
+ * the mirror as `dmio resize` does.
  *
  * The "trailer" is the metadata at the end of a leg. The "tail" is the space that a device gains
  * beyond its old end. Simulated sectors hold a numeric tag that identifies their content instead of
@@ -10,18 +8,14 @@
  */
 
 import { Prng } from '../../../core/base/prng.ts';
-import type { BlockDevice } from '../../../core/block/device.ts';
-import { DmIoClient } from '../../../core/dm-io/client.ts';
-import { growMirror, canGrow, computeGrownCapacity } from '../../../core/mirror/format/grow.ts';
+import type { LoadedMirrorOptions } from '../../../core/mirror/assemble/load.ts';
 import { computeMinLegSectors } from '../../../core/mirror/format/layout.ts';
-import { at } from '../util/at.ts';
+import { getDiskIndex } from '../util/disk-index.ts';
 import { FIRST_TAG, isRaw, type SectorValue, ZEROS } from '../model/content.ts';
 import type { SimDisk } from '../devices/disk.ts';
-import type { NativeStartResult } from '../devices/native-legs.ts';
+import { SimFailure } from './failure.ts';
 import { genOptions, type SimOptions } from './options.ts';
 import type { Simulation } from './simulation.ts';
-
-type AssembledResult = Extract<NativeStartResult, { kind: 'assembled' }>;
 
 /**
  * The final size of the mirror. `startsLarge` marks the legs that have their final size from the
@@ -38,8 +32,7 @@ export interface GrowConfig {
  * Returns a copy of the options `base` in which the legs and the mirror grow during the run. By
  * default, `base` is generated from the seed, with metadata on the legs (`native`). The mirror
  * grows beyond the initial size of the legs, so that the new data area covers the old trailers.
- * Also overrides the rates of suspends, crashes and restores of a leg from an old image. Suspends
- * are frequent, because the mirror grows only during one.
+ * Also overrides the rates of changes, crashes and restores of a leg from an old image.
  */
 export function genGrowOptions(
   seed: number,
@@ -56,7 +49,7 @@ export function genGrowOptions(
   return {
     ...base,
     grow,
-    suspendEvery: prng.pick([10, 30]),
+    changeEvery: prng.pick([10, 30]),
     crashEvery: prng.pick([0, 60, 200]),
     rollbackPercent: prng.pick([0, 20]),
   };
@@ -75,10 +68,13 @@ export function computeGrownSectors(
 
 /**
  * Returns the values that a new sector may hold until a client writes it: zeros, or the tail tag of
- * any leg.
+ * any leg. A leg without metadata also has its initial tag there.
  */
-export function listTailValues({ grow, latencyUs }: SimOptions): readonly SectorValue[] {
-  return grow?.hasDirtyTail === true ? [0, ...latencyUs.map((_, i) => getTailTag(i))] : [0];
+export function listTailValues({ grow, latencyUs, log }: SimOptions): readonly SectorValue[] {
+  const tails = grow?.hasDirtyTail === true ? latencyUs.map((_, i) => getTailTag(i)) : [];
+  const initial =
+    log === 'native' ? [] : [FIRST_TAG, ...latencyUs.map((_, i) => FIRST_TAG + 1 + i)];
+  return [0, ...tails, ...initial];
 }
 
 /**
@@ -114,35 +110,36 @@ function fillTail({ medium, sectors }: SimDisk, end: number, value: SectorValue)
 }
 
 /**
- * Grows the frozen mirror as `dmio resize` does, if the mirror is clean and not yet grown, and all
- * legs are in sync and large enough. Calls `next` in every case, even if growing fails, so that the
- * caller can assemble whatever is then on the legs.
+ * Starts to grow the mirror to its final size, whatever the state of its legs. `done` is not called
+ * if the daemon crashes.
  */
-export function growFrozenMirror(
-  sim: Simulation,
-  result: NativeStartResult,
-  next: () => void,
-): void {
-  const { daemon, options } = sim;
-  const sectors = options.grow?.sectors ?? 0;
-  if (result.kind === 'refused' || sectors <= options.sectors || !hasCapacity(result, sectors)) {
-    next();
-    return;
-  }
-  const { assembly, parts } = result;
-  const devices: BlockDevice[] = [];
-  for (const [i, { input }] of assembly.legs.entries()) {
-    const device = at(parts.legs, i).device;
-    if (input !== null && device !== null) devices[input] = device;
-  }
-  const states = parts.dirtyLog?.states ?? new Uint8Array(0);
-  const growOptions = { assembly, states, devices, dataSectors: sectors, nowMs: 0 };
+export function growMirror(sim: Simulation, sectors: number, done = (): void => undefined): void {
+  const { daemon } = sim;
+  const { mirror, device } = daemon;
   eraseOldTrailers(sim, sectors);
   sim.log(() => `GROWS to ${sectors}`);
-  growMirror(new DmIoClient(daemon.loop), growOptions, (errno) => {
-    sim.log(() => `grown, errno ${errno}`);
-    next();
+  const onGrown = (): void => {
+    device.growTarget(sectors);
+    adoptMirrorSize(sim, { sectors, legs: [] });
+  };
+  daemon.isChanging = true;
+  mirror.lifecycle.grow({ sectors, onGrown }, device, (failure) => {
+    sim.log(() => `grown: ${JSON.stringify(failure)}`);
+    daemon.isChanging = false;
+    if (failure === null && mirror.sectors !== sectors)
+      throw new SimFailure('endings', 'the growth succeeded, but the size is unchanged');
+    // Like the daemon, record where the metadata is only when the command ends.
+    for (const { name, deviceSectors } of mirror.legs)
+      recordLegSize(sim.disks[getDiskIndex(name)], deviceSectors);
+    done();
   });
+}
+
+/** Notes that the metadata of a disk is at `deviceSectors`, unless that is 0. */
+export function recordLegSize(disk: SimDisk | undefined, deviceSectors: number): void {
+  if (disk === undefined || deviceSectors === 0 || deviceSectors === disk.formattedSectors) return;
+  disk.formattedSectors = deviceSectors;
+  disk.hasOldTrailer = true;
 }
 
 /**
@@ -152,9 +149,10 @@ export function growFrozenMirror(
  * valid for a sector that no client has written, but the simulator's read checks accept only zeros
  * or a tail tag there, and would report the trailer as wrong data.
  */
-function eraseOldTrailers({ disks, options }: Simulation, end: number): void {
+function eraseOldTrailers({ daemon, disks, options }: Simulation, end: number): void {
   for (const [i, { hasOldTrailer, medium }] of disks.entries()) {
-    if (!hasOldTrailer) continue;
+    const leg = daemon.mirror.legs.find(({ name }) => getDiskIndex(name) === i);
+    if (!hasOldTrailer || leg?.metadata.oldMetadata !== null) continue;
     const value = options.grow?.hasDirtyTail === true ? getTailTag(i) : ZEROS;
     for (let sector = options.sectors; sector < end; sector += 1) {
       let isMetadata = false;
@@ -167,33 +165,20 @@ function eraseOldTrailers({ disks, options }: Simulation, end: number): void {
 }
 
 /**
- * Returns whether the mirror is clean, and every leg is present, is in sync and has space for
- * `requiredSectors` of data.
- */
-function hasCapacity({ assembly, parts }: AssembledResult, requiredSectors: number): boolean {
-  return (
-    canGrow(assembly) &&
-    parts.legs.every(({ device, deviceSectors: recordedSectors = 0 }) => {
-      const sectors = device?.sectors ?? 0;
-      return (
-        computeGrownCapacity({ recordedSectors, sectors }, assembly.authoritative) >=
-        requiredSectors
-      );
-    })
-  );
-}
-
-/**
  * Updates the simulation to the mirror size and metadata locations that assembly found. Does
  * nothing in runs without growth.
  */
-export function adoptMirrorSize(sim: Simulation, { assembly, parts }: AssembledResult): void {
+export function adoptMirrorSize(
+  sim: Simulation,
+  { sectors, legs }: Pick<LoadedMirrorOptions, 'sectors' | 'legs'>,
+): void {
   const { disks, options } = sim;
   if (options.grow === undefined) return;
-  options.sectors = assembly.authoritative.dataSectors;
-  sim.metadataStart = options.sectors;
-  for (const disk of disks) disk.metadataStart = options.sectors;
-  for (const { device, deviceSectors } of parts.legs) {
+  options.sectors = sectors;
+  if (options.log !== 'native') return;
+  sim.metadataStart = sectors;
+  for (const disk of disks) disk.metadataStart = sectors;
+  for (const { device, deviceSectors } of legs) {
     const disk = disks.find((candidate) => candidate === device);
     if (disk !== undefined && deviceSectors !== undefined) disk.formattedSectors = deviceSectors;
   }

@@ -103,8 +103,10 @@ export interface SimOptions {
   readonly crashEvery: number;
   /** How often an operator fails a leg manually or restarts the daemon cleanly. */
   readonly operatorEvery: number;
-  /** How often the device is suspended and resumed, sometimes with a table reload in between. */
+  /** How often the device is suspended and resumed. */
   readonly suspendEvery: number;
+  /** How often the running mirror grows or its safety options change. The default is never. */
+  readonly changeEvery?: number;
   /** How often the scenario waits until all I/O has completed. */
   readonly drainEvery: number;
   /** The percentage of crashes that are power cuts. The others only kill the daemon. */
@@ -142,7 +144,7 @@ export interface SimOptions {
   /** Native log: whether the mirror keeps data checksums. */
   keepsChecksums?: boolean;
   /** Whether client reads are verified against the checksums. */
-  readonly verifiesReads?: boolean;
+  verifiesReads?: boolean;
   /** The I/O timeout of each local leg. 0 means no timeout. */
   readonly legTimeoutMs: number;
   /**
@@ -489,4 +491,9 @@ export function genTruncationOptions(seed: number): SimOptions {
 function genReadPolicy(prng: Prng, legs: number): ReadPolicy {
   const kind = prng.pick(['least-pending', 'round-robin', 'prefer'] as const);
   return kind === 'prefer' ? { kind, leg: prng.below(legs) } : { kind };
+}
+
+/** Returns options with which checksums and read verification are turned on and off under load. */
+export function genLiveChangeOptions(seed: number): SimOptions {
+  return { ...genChecksumOptions(seed), changeEvery: seed % 3 === 0 ? 20 : 80 };
 }

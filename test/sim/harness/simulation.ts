@@ -361,7 +361,9 @@ export class Simulation {
     const hasMore = this.clock.step(untilMs);
     this.frontend?.tick();
     this.trackWritebackError();
-    if (isAnchorOutOfSync(this) || isAnchorStalled(this)) this.lastBlockedStep = this.step;
+    const isPaused = this.daemon.isChanging && this.daemon.isSuspended;
+    if (isPaused || isAnchorOutOfSync(this) || isAnchorStalled(this))
+      this.lastBlockedStep = this.step;
     return hasMore;
   }
 
@@ -560,9 +562,9 @@ export class Simulation {
   }
 
   /**
-   * Records which legs the mirror has opened and which are in sync after a start or a table reload.
+   * Records which legs the mirror has opened and which are in sync after a start.
    */
-  trackInitialLegs({ legs }: Pick<DaemonStart, 'legs'>): void {
+  private trackInitialLegs({ legs }: Pick<DaemonStart, 'legs'>): void {
     this.attached = new Set(legs.flatMap(({ name, device }) => (device === null ? [] : [name])));
     this.wasInSync = this.disks.map((disk) =>
       legs.some(({ device, state }) => device === disk && state === 'in-sync'),

@@ -17,7 +17,7 @@ import type { DaemonStart } from './daemon.ts';
 import { getDiskIndex } from '../util/disk-index.ts';
 import type { SimDisk } from '../devices/disk.ts';
 import { SimFailure } from './failure.ts';
-import { adoptMirrorSize } from './grow.ts';
+import { adoptMirrorSize, recordLegSize } from './grow.ts';
 import { listInSyncDisks, type NativeLegs } from '../devices/native-legs.ts';
 import { RemoteSite } from '../net/remote-leg.ts';
 import type { Simulation } from './simulation.ts';
@@ -87,7 +87,7 @@ export function assembleNativeLog(sim: Simulation, native: NativeLegs): StartupR
     (leg) => leg.state + (leg.outOfSync === undefined ? '' : `-${leg.outOfSync.count}`),
   );
   const summary = `${legStates.join(' ')} gen ${assembly.authoritative.generation}${assembly.isClean ? ' clean' : ''}`;
-  adoptMirrorSize(sim, result);
+  adoptMirrorSize(sim, parts);
   observeCommits(sim, parts.superblockStore);
   return { start: parts, trustedLegs, summary };
 }
@@ -100,7 +100,7 @@ export function assembleNativeLog(sim: Simulation, native: NativeLegs): StartupR
  * A real daemon would refuse such an assembly by comparing it with the last update noted in its
  * state directory. The simulator does not include that check.
  */
-export function trustsStaleLeg(
+function trustsStaleLeg(
   sim: Simulation,
   legs: DaemonStart['legs'],
   trustedWithAll: readonly number[],
@@ -127,18 +127,14 @@ function clearMetadataFaults(sim: Simulation): void {
  * predecessor. The first update has no predecessor and is not reported. Also notes when a leg's
  * metadata has moved to the new end of an enlarged disk.
  */
-export function observeCommits(sim: Simulation, store: SuperblockStore): void {
+function observeCommits(sim: Simulation, store: SuperblockStore): void {
   let previous: SuperblockUpdate | null = null;
   const commit = store.commit.bind(store);
   store.commit = (update, done) => {
     commit(update, (errno) => {
       if (errno === 0) {
-        for (const { path, deviceSectors = 0 } of update.legs) {
-          const disk = at(sim.disks, getDiskIndex(path));
-          if (deviceSectors === 0 || deviceSectors === disk.formattedSectors) continue;
-          disk.formattedSectors = deviceSectors;
-          disk.hasOldTrailer = true;
-        }
+        for (const { path, deviceSectors = 0 } of sim.daemon.isChanging ? [] : update.legs)
+          recordLegSize(sim.disks[getDiskIndex(path)], deviceSectors);
         if (previous !== null) sim.onCommit?.(previous, update);
         previous = update;
       }
@@ -162,6 +158,7 @@ export function assembleFromStateFile(sim: Simulation): StartupResult {
   }
   if (parts === null) throw new SimFailure('I10', 'no in-sync leg is available');
   const summary = parts.legs.map(({ state }) => state).join(' ') + (parts.isClean ? ' clean' : '');
+  adoptMirrorSize(sim, parts);
   return { start: withDirtyLog(sim, parts), trustedLegs, summary };
 }
 
@@ -169,7 +166,7 @@ export function assembleFromStateFile(sim: Simulation): StartupResult {
  * Completes the options of a mirror that uses a state file: reports its updates to `sim.onCommit`,
  * and loads the write-intent bitmap from the separate log device, if the run has one.
  */
-export function withDirtyLog(sim: Simulation, parts: LoadedMirrorOptions): DaemonStart {
+function withDirtyLog(sim: Simulation, parts: LoadedMirrorOptions): DaemonStart {
   observeCommits(sim, parts.superblockStore);
   return sim.diskLog?.load(parts) ?? parts;
 }

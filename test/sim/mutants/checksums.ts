@@ -18,10 +18,14 @@ import { ChecksumCoverage } from '../../../core/mirror/checksums/coverage.ts';
 import { PartialWrite } from '../../../core/mirror/checksums/partial-write.ts';
 import { ChecksumScanner } from '../../../core/mirror/checksums/scanner.ts';
 import { RegionSettlement } from '../../../core/mirror/checksums/settlement.ts';
+import { Growth } from '../../../core/mirror/grow.ts';
+import { RequestPool } from '../../../core/mirror/io/request-pool.ts';
+import { genGrowOptions } from '../harness/grow.ts';
 import { ChecksumWriteback } from '../../../core/mirror/checksums/writeback.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { reuseNativeMutant } from './native.ts';
 import {
+  genLiveChangeOptions,
   genSingleLegOptions,
   genChecksumOptions,
   genLegChangeOptions,
@@ -78,6 +82,31 @@ const legChangeMutant = mutantFactory((seed) =>
   }),
 );
 const coverageMutant = mutantFactory(runChecksumCoverage);
+
+const liveMutant = mutantFactory((seed) => runSwarm(genLiveChangeOptions(seed)));
+const growMutant = mutantFactory((seed) =>
+  runSwarm(genGrowOptions(seed, genChecksumOptions(seed))),
+);
+
+/** Bugs in changing the checksums of a running mirror. */
+const LIVE_MUTANTS: readonly Mutant[] = [
+  liveMutant('keep the checksums of the legs valid while checksums are off', 3, () =>
+    patchMethod<MirrorDevice>(MirrorDevice.prototype, 'switchChecksums', ({ legs }, call) => {
+      const valid = legs.filter(({ hasChecksums }) => hasChecksums);
+      call();
+      for (const leg of valid) leg.hasChecksums = true;
+    }),
+  ),
+  liveMutant('let partial writes use the checksums from before an option change', 1, () =>
+    patchMethod(RequestPool.prototype, 'clear', () => undefined),
+  ),
+  growMutant('declare the checksums valid at the new end without moving them', 20, () =>
+    patchMethod<Growth, [Leg]>(Growth.prototype, 'moveChecksums', (_, __, [leg]) => {
+      leg.metadata.checksumMove = null;
+      return [];
+    }),
+  ),
+];
 
 /** Bugs that lose checksums or certify corrupt data, in violation of invariant S3. */
 const COVERAGE_MUTANTS: readonly Mutant[] = [
@@ -167,12 +196,13 @@ const SUSPEND_MUTANTS: readonly Mutant[] = [
 
 export const CHECKSUM_MUTANTS: readonly Mutant[] = [
   ...COVERAGE_MUTANTS,
+  ...LIVE_MUTANTS,
   ...SUSPEND_MUTANTS,
   mutantFactory(runSyncOutage)('do not rewrite checksums that a failed sync dropped', 21, () =>
     patchMethod(ChecksumWriteback.prototype, 'handleFailedSync', () => undefined),
   ),
   // With checksums, this bug makes the mirror trust a checksum before the data is durable.
-  reuseNativeMutant('clear dirty bits before the flush', 1),
+  reuseNativeMutant('clear dirty bits before the flush', 2),
   mutantFactory(runCorruption)('accept any data as matching its checksum', 1, () =>
     patchMethod(ChecksumCache.prototype, 'matches', () => true),
   ),

@@ -11,7 +11,7 @@
 import { SELECTION_RULES } from '../../../core/mirror/assemble/select-superblock.ts';
 import type { Leg } from '../../../core/mirror/legs/leg.ts';
 import { FailureNotices } from '../../../core/mirror/superblock/mark-faulty.ts';
-import { GROW_RULES } from '../../../core/mirror/format/grow.ts';
+import { Growth } from '../../../core/mirror/grow.ts';
 import { BitmapBarrier } from '../../../core/mirror/superblock/bitmap-barrier.ts';
 import { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
 import { NativeBitmapStore } from '../../../core/mirror/bitmap/native-store.ts';
@@ -19,11 +19,7 @@ import { RegionBitset } from '../../../core/mirror/bitmap/bitset.ts';
 import { BitmapCleaner } from '../../../core/mirror/bitmap/lazy-clear.ts';
 import { SuperblockUpdateQueue } from '../../../core/mirror/superblock/update-queue.ts';
 import { DirtyLog } from '../../../core/mirror/bitmap/write-intent.ts';
-import {
-  BITMAP_CHECKSUM,
-  REGION_STATE,
-  MergedBitmap,
-} from '../../../core/mirror/format/bitmap-format.ts';
+import { BITMAP_CHECKSUM, MergedBitmap } from '../../../core/mirror/format/bitmap-format.ts';
 import { DIRTY_STATE, RegionDirtyState } from '../../../core/mirror/bitmap/dirty-state.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { SUPERBLOCK_CHECKSUM } from '../../../core/mirror/format/superblock.ts';
@@ -182,7 +178,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
       ({ dirtyLog }, _, [region]) => dirtyLog.dirtyState.states[region] === DIRTY_STATE.DIRTY,
     ),
   ),
-  rollbackMutant('do not advance the generation before clearing dirty bits', 116, () =>
+  rollbackMutant('do not advance the generation before clearing dirty bits', 99, () =>
     patchMethod<MirrorDevice, [ErrnoCallback]>(
       MirrorDevice.prototype,
       'advanceClearedGeneration',
@@ -210,7 +206,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
         call(legs.filter(({ isActive }) => isActive).slice(0, 1), common),
     ),
   ),
-  defineMutant('overwrite the newest copy of the superblock', 14, () =>
+  defineMutant('overwrite the newest copy of the superblock', 21, () =>
     patchMethod<{ trackedLegs: Map<string, { copy: string }> }, [Leg]>(
       LegSuperblockStore.prototype,
       'addTarget',
@@ -226,14 +222,16 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
     patchMethod(LegSuperblockStore.prototype, 'writeSecondCopy', () => undefined),
   ),
   growMutant('assume that the legs are identical in the space added by a grow', 1, () =>
-    patchMethod<unknown, [number, Uint8Array]>(
-      GROW_RULES,
-      'getRegionState',
-      (_, __, [region, states]) => states[region] ?? REGION_STATE.CLEAN,
-    ),
+    patchMethod<MirrorDevice>(MirrorDevice.prototype, 'switchSize', (mirror, call) => {
+      call();
+      mirror.inconsistent.clearAll();
+    }),
   ),
   growMutant('expose the old metadata as data after a grow', 1, () =>
-    patchMethod(GROW_RULES, 'getOldMetadataRange', () => null),
+    patchMethod(Growth.prototype, 'zero', () => []),
+  ),
+  growMutant('switch to the new size before the new bitmap is written', 1, () =>
+    patchMethod(Growth.prototype, 'writeBitmap', () => []),
   ),
   mutantFactory(runLiveCopy)('never refresh the superblock under continuous writes', 1, () =>
     patchMethod(BitmapCleaner.prototype, 'refreshSuperblock', () => undefined),

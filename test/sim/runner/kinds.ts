@@ -28,6 +28,7 @@ import {
   genRemoteOptions,
   genSlowLegOptions,
   genChecksumOptions,
+  genLiveChangeOptions,
   withChecksums,
   withMetadataFaults,
   type SimOptions,
@@ -92,6 +93,8 @@ export const SCENARIO_KINDS = {
   'grow-sums': swarmKind(1, 10, (seed) =>
     genGrowOptions(seed, withChecksums(genOptions(seed, 'native'), new Prng(seed + 2 ** 46))),
   ),
+  'external-grow': swarmKind(0, 20, (seed) => genGrowOptions(seed, genOptions(seed, 'external'))),
+  'live-options': swarmKind(0, 20, genLiveChangeOptions),
   remote: swarmKind(3, 250, (seed) => genRemoteOptions(seed)),
   'remote-swaps': swarmKind(1, 150, (seed) => genRemoteOptions(seed, 'swaps')),
   'remote-renewals': swarmKind(1, 150, (seed) => genRemoteOptions(seed, 'renewals')),

@@ -31,6 +31,7 @@ export const STEP_KINDS = [
   'rest',
   'scrub',
   'suspend',
+  'change',
   'network',
   'stall',
   'wire',

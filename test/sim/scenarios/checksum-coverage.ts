@@ -20,7 +20,6 @@ import {
 } from '../checkers/s3-checksum-coverage.ts';
 import { SimFailure } from '../harness/failure.ts';
 import { genLegChangeOptions, withChecksums, type SimOptions } from '../harness/options.ts';
-import { reload } from '../harness/reload.ts';
 import { runScenario, type SimResult } from '../harness/scenario.ts';
 import type { Simulation, Trace } from '../harness/simulation.ts';
 import { Workload } from '../harness/workload.ts';
@@ -205,7 +204,7 @@ class CoverageScenario {
   }
 
   /**
-   * Restarts the mirror from its legs, as a resize does, while a block in a dirty region is corrupt
+   * Suspends the mirror and then kills the daemon, while a block in a dirty region is corrupt
    * on all legs. Only the stored checksum reveals such corruption, so the checksum must not change.
    */
   private restartWithCorruption(): void {
@@ -222,8 +221,8 @@ class CoverageScenario {
     // The checksum of this write is still in memory when the suspend begins.
     this.write(0, CHECKSUM_BLOCK_SECTORS);
     this.expectSuccess('suspend', (done) => sim.daemon.suspend(true, done));
-    this.expectSuccess('reload', (done) => reload(sim, done));
-    sim.daemon.resume();
+    sim.crash(false);
+    sim.restart(sim.present);
     this.finishResync();
     if (readChecksums() !== before)
       fail(checksumCoverageChecker, `a restart has certified the corrupt sector ${sector}`);

@@ -2,14 +2,12 @@
 // power cut after each possible number of events. The mirror then restarts with both legs, or first
 // with one leg and later with both. The simulation's checkers verify every read.
 //
-// An "event" is one callback of the simulated clock, such as an I/O completion. The mirror grows
-// during a table reload, which replaces the running mirror while I/O is suspended.
+// An "event" is one callback of the simulated clock, such as an I/O completion.
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import { at } from '../util/at.ts';
-import { enlargeLegs } from '../harness/grow.ts';
+import { enlargeLegs, growMirror } from '../harness/grow.ts';
 import { smallMirrorOptions } from '../harness/options.ts';
-import { reload } from '../harness/reload.ts';
 import { runScenario, type SimResult } from '../harness/scenario.ts';
 import type { Trace, Simulation } from '../harness/simulation.ts';
 
@@ -25,17 +23,17 @@ const PRESENCE_CASES = [
  * The crash happens after fewer than this many events. That is enough for the client to have
  * written to the new space in the last cases.
  */
-const CRASH_POINTS = 140;
+const CRASH_POINTS = 640;
 /**
  * The number of distinct cases. The factor 4 stands for two choices: a kill or a power cut, and
- * whether leg 1 has its final size from the start.
+ * whether leg 1 has its final size from the start. The cases take turns in which legs are present.
  */
-export const GROW_CASES = 4 * PRESENCE_CASES.length * CRASH_POINTS;
+export const GROW_CASES = 4 * CRASH_POINTS;
 
 /** Runs case number `seed % GROW_CASES`. */
 export function runGrow(seed: number, trace: Trace = null): SimResult {
-  const present = at(PRESENCE_CASES, Math.floor(seed / 4) % PRESENCE_CASES.length);
-  const events = Math.floor(seed / 4 / PRESENCE_CASES.length) % CRASH_POINTS;
+  const present = at(PRESENCE_CASES, seed % PRESENCE_CASES.length);
+  const events = Math.floor(seed / 4) % CRASH_POINTS;
   const startsLarge = [false, seed % 4 < 2];
   const options = {
     ...smallMirrorOptions({ seed, legs: 2 }),
@@ -43,6 +41,7 @@ export function runGrow(seed: number, trace: Trace = null): SimResult {
     sectors: SECTORS,
     legTimeoutMs: 0,
     stallEvery: 0,
+    keepsChecksums: true,
     grow: { sectors: GROWN_SECTORS, startsLarge, hasDirtyTail: events % 2 === 0 },
   };
   return runScenario(options, trace, (sim) => {
@@ -63,20 +62,18 @@ export function runGrow(seed: number, trace: Trace = null): SimResult {
 }
 
 /**
- * Starts a suspend, reload and resume, which grows the mirror, and returns without waiting. One
- * write is submitted before the suspend, one during the reload, and one after the resume. The last
- * write crosses the mirror's old end.
+ * Starts the growth, and returns without waiting. One write is submitted before the growth, one in
+ * each of its pauses, and one afterward. The last write crosses the mirror's old end.
  */
 function growUnderLoad(sim: Simulation): void {
-  write(sim, 4, 8, REQ_FLAG.NONE);
-  sim.daemon.suspend(true, () => {
-    reload(sim, () => {
-      sim.daemon.resume();
-      write(sim, SECTORS - 4, 40, REQ_FLAG.FUA);
-    });
-    // This write waits for the resume, whether or not the mirror grows.
+  const { device } = sim.daemon;
+  const suspendIo = device.suspendIo.bind(device);
+  device.suspendIo = (onDrained) => {
+    suspendIo(onDrained);
     write(sim, 0, 2, REQ_FLAG.FUA);
-  });
+  };
+  write(sim, 4, 8, REQ_FLAG.NONE);
+  growMirror(sim, GROWN_SECTORS, () => write(sim, SECTORS - 4, 40, REQ_FLAG.FUA));
 }
 
 /**

@@ -26,13 +26,12 @@ import { injectClientFault } from '../clients/faults.ts';
 import { TruncationFaults } from '../faults/truncation.ts';
 import { getDiskIndex } from '../util/disk-index.ts';
 import { SimFailure } from '../harness/failure.ts';
-import { enlargeLegs } from '../harness/grow.ts';
+import { enlargeLegs, growMirror } from '../harness/grow.ts';
 import { LegOperator } from '../faults/leg-operator.ts';
 import { NetworkFaults } from '../net/faults.ts';
 import { MetadataFaults } from '../faults/metadata-faults.ts';
 import type { NativeLegs } from '../devices/native-legs.ts';
 import type { SimOptions } from '../harness/options.ts';
-import { reload } from '../harness/reload.ts';
 import { STEP_KINDS, restorePrngs, type StepKind, type ActionScript } from '../runner/script.ts';
 import { runScenario, type SimResult } from '../harness/scenario.ts';
 import { Workload } from '../harness/workload.ts';
@@ -106,6 +105,7 @@ const PRNG_OFFSETS = {
   spareRollbacks: 2 ** 52 + 2 ** 21,
   wires: 2 ** 52 + 2 ** 23,
   truncations: 2 ** 52 + 2 ** 25,
+  changes: 2 ** 52 + 2 ** 27,
 } as const;
 type PrngStreams = Readonly<Record<keyof typeof PRNG_OFFSETS, Prng>>;
 
@@ -185,6 +185,7 @@ class SwarmScenario {
       rest: { isDue: oneIn(options.drainEvery), run: () => sim.runUntilIdle() },
       scrub: { isDue: oneIn(options.scrubEvery), run: () => this.scrub() },
       suspend: { isDue: oneIn(options.suspendEvery, prngs.suspends), run: () => this.suspend() },
+      change: { isDue: oneIn(options.changeEvery, prngs.changes), run: () => this.changeMirror() },
       network: { isDue: oneIn(options.remote?.faultEvery), run: () => this.network.injectFault() },
       stall: { isDue: oneIn(options.stallEvery, prngs.stalls), run: () => this.injectStall() },
       wire: {
@@ -318,8 +319,35 @@ class SwarmScenario {
   }
 
   /**
-   * Suspends the device, sometimes reloads its table, and resumes it. Clients keep submitting, and
-   * the daemon may crash. In runs in which the mirror grows, first enlarges some legs. Returns
+   * Starts to grow the mirror or to change its safety options, and does not wait, so that all other
+   * steps can interfere. In runs in which the mirror grows, first enlarges some legs.
+   */
+  private changeMirror(): void {
+    const { sim, options } = this;
+    const { daemon } = sim;
+    const { mirror } = daemon;
+    const { changes } = this.prngs;
+    if (daemon.isChanging) return;
+    if (options.grow !== undefined && options.grow.sectors > mirror.sectors) {
+      enlargeLegs(sim, changes);
+      if (changes.ratio(1, 2)) sim.runUntilIdle();
+      growMirror(sim, options.grow.sectors);
+    } else if (options.keepsChecksums !== undefined && changes.ratio(1, 3)) {
+      options.verifiesReads = options.verifiesReads !== true;
+      mirror.reconfigure({ ...mirror.settings, verifyReads: options.verifiesReads });
+    } else if (options.keepsChecksums !== undefined) {
+      const isEnabled = mirror.checksums === null;
+      sim.log(() => `CHECKSUMS ${isEnabled ? 'on' : 'off'}`);
+      daemon.isChanging = true;
+      mirror.lifecycle.setChecksums(isEnabled, daemon.device, (failure) => {
+        daemon.isChanging = false;
+        if (failure === null) options.keepsChecksums = isEnabled;
+      });
+    }
+  }
+
+  /**
+   * Suspends the device and resumes it. Clients keep submitting, and the daemon may crash. Returns
    * without resuming if the suspend fails or the daemon crashes.
    */
   private suspend(): void {
@@ -327,10 +355,8 @@ class SwarmScenario {
     const { daemon } = sim;
     const { suspends } = this.prngs;
     const flush = suspends.ratio(3, 4);
-    if (this.options.grow !== undefined) {
-      enlargeLegs(sim, suspends);
-      if (suspends.ratio(1, 2)) sim.runUntilIdle();
-    }
+    // The daemon runs one command at a time.
+    if (daemon.isChanging) return;
     sim.log(() => `SUSPEND${flush ? '' : ' --noflush'}`);
     const suspended = this.runUntilDone((done) => daemon.suspend(flush, done));
     if (suspended !== 0) {
@@ -339,13 +365,6 @@ class SwarmScenario {
     }
     if (!daemon.isSuspended)
       throw new SimFailure('endings', 'the suspend succeeded, but I/O is not suspended');
-    // Skip the reload in runs with leg changes, because the real daemon never overlaps the two
-    // operations.
-    if (this.options.legChangeEvery === 0 && suspends.ratio(1, 2)) {
-      const reloaded = this.runUntilDone((done) => reload(sim, done));
-      if (reloaded < 0) return;
-      sim.log(() => `reloaded, errno ${reloaded}`);
-    }
     sim.log(() => 'RESUME');
     daemon.resume();
     sim.lastBlockedStep = sim.step;
@@ -364,7 +383,7 @@ class SwarmScenario {
     });
     const isLivelocked = sim.createLivelockDetector();
     while (result < 0) {
-      if (isLivelocked()) throw new SimFailure('liveness', 'a suspend or reload never completes');
+      if (isLivelocked()) throw new SimFailure('liveness', 'a suspend never completes');
       if (options.crashEvery > 0 && suspends.ratio(1, 200)) {
         this.crash();
         return -1;
@@ -531,6 +550,7 @@ class SwarmScenario {
     // timeout check.
     const secondDeadlineMs = sim.clock.nowMs() + RECOVERY_MS;
     if (this.options.stallEvery > 0) while (sim.advance(secondDeadlineMs));
+    if (sim.daemon.isChanging) throw new SimFailure('liveness', 'a change never completes');
     checkScrub(sim);
     for (const checker of CHECKERS) checker.onConverged?.(sim);
     sim.stopCleanly();

@@ -449,10 +449,10 @@ class MirrorInstance {
           this.terminate(planned.reason);
           return;
         }
-        runTaskNow(loadMirrorBitmap(client, planned, devices), ({ assembly, bitmap }) => {
+        runTaskNow(loadMirrorBitmap(client, planned, devices), (bitmap) => {
           if (abortIfDisconnected()) return;
           const parts = buildNativeOptions({
-            assembly,
+            assembly: planned,
             bitmap,
             devices,
             names,

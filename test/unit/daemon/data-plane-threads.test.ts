@@ -80,7 +80,7 @@ class Harness {
       ...{ legs, lower: [], missing: [], stateFile: null },
       definition: {
         ...{ name: 'x', spec: createLinearSpec(path, 0, lengthSectors), readOnly: false },
-        ...{ options: { readPolicy: 'round-robin' }, plan: null, eventNr: 0 },
+        ...{ options: { readPolicy: 'round-robin' }, plan: null },
       },
     });
     const failures: string[] = [];

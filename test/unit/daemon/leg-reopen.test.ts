@@ -24,7 +24,7 @@ const ZERO_TABLE: WorkerTable = {
   ...{ legs: [], lower: [], missing: [], stateFile: null },
   definition: {
     ...{ name: 'd', spec: parseDeviceSpec('0 8 zero'), readOnly: false, options: {} },
-    ...{ plan: null, eventNr: 0 },
+    ...{ plan: null },
   },
 };
 
@@ -67,7 +67,7 @@ it('syncs a reopened leg through its new descriptors, not its old ones', async (
     while (!messages.some((item) => item.kind === 'answer' && item.id === id)) await turn();
   };
   await call(1, { name: 'device', call: 'suspend', args: { flush: true } });
-  await call(2, { name: 'device', call: 'freeze', args: { allowDataLoss: false } });
+  await call(2, { name: 'device', call: 'flush-suspended', args: { allowDataLoss: false } });
   await call(3, { name: 'swap', next: makeTable(2, others.slice(2)) });
   await call(4, { name: 'device', call: 'resume', args: null });
 

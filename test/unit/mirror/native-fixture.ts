@@ -66,7 +66,7 @@ export class NativeLeg extends MemoryDevice {
   constructor(fixture: NativeFixture, leg: number) {
     super(
       fixture.loop,
-      computeMinLegSectors(fixture.dataSectors, REGION_SECTORS),
+      computeMinLegSectors(fixture.dataSectors, fixture.regionSectors),
       DEFAULT_LIMITS,
       `leg${leg}`,
     );
@@ -126,6 +126,8 @@ export class NativeFixture {
   readonly loop = createManualLoop();
   readonly clock = new ManualClock();
   readonly regions: number;
+  /** With a size other than REGION_SECTORS, `read`, `write` and `submit` address 4 KiB blocks. */
+  readonly regionSectors: number;
   readonly dataSectors: number;
   readonly legs: readonly NativeLeg[];
   /** The bios that the legs have received. Tests reset this log before the step they measure. */
@@ -147,10 +149,14 @@ export class NativeFixture {
   readonly completedErrnos: number[] = [];
   private incarnationCount = 1;
 
-  constructor(regions: number, { legs = 2, zeroed = false, checksums = false } = {}) {
+  constructor(
+    regions: number,
+    { legs = 2, zeroed = false, checksums = false, regionSectors = REGION_SECTORS } = {},
+  ) {
+    this.regionSectors = regionSectors;
     this.keepsChecksums = checksums;
     this.regions = regions;
-    this.dataSectors = regions * REGION_SECTORS;
+    this.dataSectors = regions * regionSectors;
     this.legs = Array.from({ length: legs }, (_, i) => new NativeLeg(this, i));
     const errnos: number[] = [];
     const spec = {
@@ -158,7 +164,7 @@ export class NativeFixture {
       name: 'data',
       run: makeIncarnationId(1),
       dataSectors: this.dataSectors,
-      regionSectors: REGION_SECTORS,
+      regionSectors,
       zeroed,
       nowMs: 0,
       legs: this.legs.map((device, i) => ({
@@ -216,38 +222,35 @@ export class NativeFixture {
     devices: readonly NativeLeg[],
     created: MirrorDevice[],
   ): void {
-    runTaskNow(
-      loadMirrorBitmap(client, assembly, devices),
-      ({ assembly: loadedAssembly, bitmap }) => {
-        this.incarnationCount += 1;
-        const parts = buildNativeOptions({
-          assembly: loadedAssembly,
-          bitmap,
-          devices,
-          names: devices.map(({ name }) => name),
-          run: makeIncarnationId(this.incarnationCount),
-          wallClockMs: () => 0,
-        });
-        this.store = parts.superblockStore;
-        const legs = parts.legs.map((leg) => {
-          const isReAdded = this.reAddsStaleLegs && leg.state === 'stale';
-          return isReAdded ? { ...leg, state: 'resyncing' as const } : leg;
-        });
-        created.push(
-          new MirrorDevice({
-            name: 'data',
-            loop: this.loop,
-            clock: this.clock,
-            log: SILENT_LOG,
-            readPolicy: { kind: 'round-robin' },
-            keepsChecksums: this.keepsChecksums,
-            ...this.mirrorOptions,
-            ...parts,
-            legs,
-          }),
-        );
-      },
-    );
+    runTaskNow(loadMirrorBitmap(client, assembly, devices), (bitmap) => {
+      this.incarnationCount += 1;
+      const parts = buildNativeOptions({
+        assembly,
+        bitmap,
+        devices,
+        names: devices.map(({ name }) => name),
+        run: makeIncarnationId(this.incarnationCount),
+        wallClockMs: () => 0,
+      });
+      this.store = parts.superblockStore;
+      const legs = parts.legs.map((leg) => {
+        const isReAdded = this.reAddsStaleLegs && leg.state === 'stale';
+        return isReAdded ? { ...leg, state: 'resyncing' as const } : leg;
+      });
+      created.push(
+        new MirrorDevice({
+          name: 'data',
+          loop: this.loop,
+          clock: this.clock,
+          log: SILENT_LOG,
+          readPolicy: { kind: 'round-robin' },
+          keepsChecksums: this.keepsChecksums,
+          ...this.mirrorOptions,
+          ...parts,
+          legs,
+        }),
+      );
+    });
   }
 
   /** Runs the event loop until it is idle, without advancing the clock. */
@@ -286,6 +289,14 @@ export class NativeFixture {
     const bio = createWriteBio(region * REGION_SECTORS, BLOCK_SECTORS, 0);
     bio.op = REQ_OP.READ;
     return this.submitAndDrain(bio);
+  }
+
+  /** Starts a read or a write of a region without running the loop. See `completedErrnos`. */
+  submit(op: ReqOp, region: number, fill = 0): void {
+    const bio = createWriteBio(region * REGION_SECTORS, BLOCK_SECTORS, fill);
+    bio.op = op;
+    bio.owner = { endIo: ({ error }) => this.completedErrnos.push(error) };
+    this.mirror.map(bio);
   }
 
   /**

@@ -92,7 +92,7 @@ it.each([
     expect(regions).toBe(2 ** 20);
     expect(assembly.legs.filter(({ state }) => state === 'in-sync')).toHaveLength(inSync ? 2 : 1);
     let outOfSyncCount = -1;
-    runTaskNow(loadMirrorBitmap(client, assembly, legs), ({ bitmap }) => {
+    runTaskNow(loadMirrorBitmap(client, assembly, legs), (bitmap) => {
       outOfSyncCount = inSync ? 0 : bitmap.getOutOfSync(1).count;
     });
     runUntilIdle(loop);

@@ -1,0 +1,337 @@
+/*
+ * Grows a running mirror in place. growing.md explains why a crash at any step is safe.
+ *
+ * 1. For each leg whose device has grown, move the metadata to the new end, at the old mirror size.
+ * 2. Zero the old metadata, which may become data, and the checksums of the added space.
+ * 3. Switch to the new size.
+ *
+ * Steps 1 and 3 each pause client I/O for a flush, a bitmap write and a few superblock updates. All
+ * work that is proportional to the size of the device happens while clients run.
+ */
+
+import { assert } from '../base/assert.ts';
+import { ERRNO } from '../base/errno.ts';
+import { sectorsToBytes } from '../base/units.ts';
+import { Extent, EXTENT_FLAG } from '../block/extent.ts';
+import { REQ_FLAG, REQ_OP, type ReqOp } from '../block/op.ts';
+import { awaitCallback, type Task } from '../block/task.ts';
+import { DmIoRequest } from '../dm-io/request.ts';
+import {
+  ChangeError,
+  type ChangeableMirror,
+  type ChangeSteps,
+  type ClientQueue,
+} from './change.ts';
+import type { Checksums } from './checksums/checksums.ts';
+import { getChecksumArea } from './checksums/io.ts';
+import { REGION_STATE } from './format/bitmap-format.ts';
+import {
+  chooseMetadataEnd,
+  computeDataSectors,
+  computeGrownCapacity,
+  locateChecksums,
+  locateTrailer,
+  type SectorRange,
+} from './format/layout.ts';
+import { submitRequest } from './format/read.ts';
+import type { ChecksumMove, Leg } from './legs/leg.ts';
+
+/** The size of one copy or one write of zeros: 1 MiB, which holds the checksums of 1 GiB. */
+const CHUNK_SECTORS = 2048;
+/** The number of chunks after which the checksum writeback gets its turn. */
+const CHUNKS_PER_TURN = 16;
+
+export interface GrowRequest {
+  /** The new size, which must exceed the current size. */
+  readonly sectors: number;
+  /** The start of a snapshot store, which takes effect together with the new size. */
+  readonly originSectors?: number | undefined;
+  /** Called when the mirror has the new size, while the clients are still held back. */
+  readonly onGrown: () => void;
+}
+
+/** One growth of a mirror. It fails with a `ChangeError` unless all legs stay in sync. */
+export class Growth {
+  private readonly mirror: ChangeableMirror;
+  private readonly steps: ChangeSteps;
+  private readonly clients: ClientQueue;
+  private readonly request: GrowRequest;
+  /** The legs at the start, and how often each had been re-added by then. */
+  private readonly reAddCounts: ReadonlyMap<Leg, number>;
+  private readonly errorSerial: number;
+
+  constructor(
+    mirror: ChangeableMirror,
+    steps: ChangeSteps,
+    clients: ClientQueue,
+    request: GrowRequest,
+  ) {
+    assert(request.sectors > mirror.sectors, 'the new size must exceed the current size');
+    this.mirror = mirror;
+    this.steps = steps;
+    this.clients = clients;
+    this.request = request;
+    this.reAddCounts = new Map(mirror.legs.map((leg) => [leg, leg.reAddCount]));
+    this.errorSerial = mirror.writebackErrors.serial;
+  }
+
+  *run(): Task {
+    const { mirror } = this;
+    this.checkLegs();
+    const small = mirror.legs.find((leg) => this.getCapacity(leg) < this.request.sectors);
+    if (small !== undefined) throw new ChangeError({ code: 'leg-too-small', leg: small.name });
+    for (const leg of mirror.dirtyLog.isOnLegs ? this.reAddCounts.keys() : []) {
+      // A crash may have interrupted an earlier move.
+      yield* this.wipeOldMetadata(leg);
+      const deviceSectors = chooseMetadataEnd(measureLeg(leg), mirror);
+      if (deviceSectors !== leg.deviceSectors) {
+        yield* this.moveMetadata(leg, deviceSectors);
+        yield* this.wipeOldMetadata(leg);
+      }
+      yield* this.zeroAddedChecksums(leg);
+    }
+    yield* this.steps.whilePaused(this.clients, this.switchSize());
+  }
+
+  private getCapacity(leg: Leg): number {
+    const sizes = measureLeg(leg);
+    return this.mirror.dirtyLog.isOnLegs
+      ? computeGrownCapacity(sizes, this.mirror)
+      : sizes.sectors - leg.startSector;
+  }
+
+  /**
+   * Throws unless every leg has been in sync since the start. A leg that has failed, or a flush that
+   * has failed on all legs, may have lost what the growth has written.
+   */
+  private checkLegs(): void {
+    const { legs, removingLegs, writebackErrors } = this.mirror;
+    if (this.steps.isStopping) throw new ChangeError({ code: 'stopping' });
+    const changed = [...this.reAddCounts.keys(), ...legs, ...removingLegs].find(
+      (leg) => leg.membership.phase !== 'in-sync' || leg.reAddCount !== this.reAddCounts.get(leg),
+    );
+    if (changed !== undefined) throw new ChangeError({ code: 'not-in-sync', leg: changed.name });
+    if (writebackErrors.serial !== this.errorSerial) throwIfFailed(ERRNO.EIO, null);
+  }
+
+  /** Step 1. The trailer moves first, and the checksums follow it. */
+  private *moveMetadata(leg: Leg, deviceSectors: number): Task {
+    const { regions, checksums } = this.mirror;
+    const oldTrailer = locateTrailer(leg.deviceSectors, regions);
+    // The added space may hold a superblock from an earlier use of the disk.
+    yield* this.zero(leg, locateTrailer(deviceSectors, regions));
+    yield* this.steps.whilePaused(this.clients, this.switchTrailer(leg, deviceSectors));
+    const move = leg.metadata.checksumMove;
+    try {
+      yield* this.zero(leg, oldTrailer);
+      if (move !== null && checksums !== null) yield* this.moveChecksums(leg, move, checksums);
+    } finally {
+      checksums?.abortMove(leg);
+    }
+  }
+
+  private *switchTrailer(leg: Leg, deviceSectors: number): Task {
+    const { mirror } = this;
+    const { metadata, deviceSectors: oldSectors } = leg;
+    yield* this.commitIdle();
+    yield* this.writeBitmap(new Map([[leg, deviceSectors]]), mirror.sectors);
+    this.checkLegs();
+    const area = mirror.checksums === null ? null : getChecksumArea(mirror, leg);
+    const oldTrailer = locateTrailer(oldSectors, mirror.regions);
+    const firstSector = computeDataSectors(oldSectors, mirror.regionSectors);
+    leg.deviceSectors = deviceSectors;
+    metadata.oldMetadata = {
+      firstSector,
+      sectors: oldTrailer.firstSector + oldTrailer.sectors - firstSector,
+    };
+    metadata.checksumMove = area && { firstSector: area.firstSector, sectors: area.sectors };
+    mirror.onLayoutChanged();
+    const errno = yield* this.steps.waitForCommit();
+    if (errno === ERRNO.OK && leg.isActive) return;
+    // The new trailer may have no superblock, whereas the old metadata is still complete.
+    leg.deviceSectors = oldSectors;
+    metadata.oldMetadata = metadata.checksumMove = null;
+    mirror.onLayoutChanged();
+    throwIfFailed(errno === ERRNO.OK ? leg.health.lastErrno || ERRNO.EIO : errno, leg);
+  }
+
+  /**
+   * Moves the checksums up from the last to the first, as memmove does, because the two areas can
+   * overlap. The checksums stay in use, but the superblock declares them valid only afterward.
+   */
+  private *moveChecksums(leg: Leg, move: ChecksumMove, checksums: Checksums): Task {
+    const target = getChecksumArea(this.mirror, leg)?.firstSector ?? 0;
+    assert(target > move.firstSector, 'checksums can only move up');
+    // A chunk must not overwrite its own source, which stays in use until the copy is complete.
+    const chunkSectors = Math.min(CHUNK_SECTORS, target - move.firstSector);
+    const buffer = this.mirror.allocate(sectorsToBytes(chunkSectors));
+    while (move.sectors > 0) {
+      // If the wait is cut short, the turn ends as soon as it is granted.
+      const turn = { isOver: false, release: (): void => undefined };
+      try {
+        yield* this.steps.waitUnlessPeerLost((done) => {
+          checksums.takeTurn((release) => {
+            turn.release = release;
+            if (turn.isOver) release();
+            done();
+          });
+        });
+        for (let i = 0; i < CHUNKS_PER_TURN && move.sectors > 0; i += 1) {
+          if (leg.metadata.checksumMove !== move) throwIfFailed(ERRNO.EIO, null);
+          const sectors = Math.min(chunkSectors, move.sectors);
+          const offset = move.sectors - sectors;
+          const from = { firstSector: move.firstSector + offset, sectors };
+          yield* this.copy(leg, from, target + offset, buffer);
+          move.sectors = offset;
+          checksums.onMoved();
+        }
+      } finally {
+        turn.isOver = true;
+        turn.release();
+      }
+    }
+    const { mirror, steps } = this;
+    throwIfFailed(yield* steps.waitUnlessPeerLost<number>((done) => mirror.flush(done)), null);
+    this.checkLegs();
+    leg.metadata.checksumMove = null;
+    mirror.updateQueue.requestUpdate();
+  }
+
+  /** Zeroes the part of the leg's old metadata that a growth can turn into data. */
+  private *wipeOldMetadata(leg: Leg): Task {
+    const { oldMetadata } = leg.metadata;
+    if (oldMetadata === null) return;
+    const capacity = computeDataSectors(leg.deviceSectors, this.mirror.regionSectors);
+    const firstSector = Math.max(oldMetadata.firstSector, this.mirror.sectors);
+    const end = Math.min(oldMetadata.firstSector + oldMetadata.sectors, capacity);
+    yield* this.zero(leg, { firstSector, sectors: end - firstSector });
+  }
+
+  private *zeroAddedChecksums(leg: Leg): Task {
+    const { regionSectors, checksums } = this.mirror;
+    const dataSectors = this.request.sectors;
+    const area = locateChecksums(leg.deviceSectors, { dataSectors, regionSectors });
+    if (checksums === null || area === null) return;
+    const usedSectors = getChecksumArea(this.mirror, leg)?.sectors ?? 0;
+    const firstSector = area.firstSector + usedSectors;
+    yield* this.zero(leg, { firstSector, sectors: area.sectors - usedSectors });
+  }
+
+  /**
+   * Step 3. Once the mirror has the new size in memory, there is no way back. If the update fails,
+   * client I/O depends on its retry, as after any other change.
+   */
+  private *switchSize(): Task {
+    const { mirror, request } = this;
+    yield* this.commitIdle();
+    if (mirror.checksums?.hasPending === true) throwIfFailed(ERRNO.EIO, null);
+    try {
+      const legs = mirror.dirtyLog.isOnLegs ? mirror.legs : [];
+      yield* this.writeBitmap(
+        new Map(legs.map((leg) => [leg, leg.deviceSectors])),
+        request.sectors,
+      );
+      this.checkLegs();
+    } catch (error) {
+      // Restore the old bitmap. Until then, its overwritten sectors count as dirty.
+      yield* awaitCallback<number>(mirror.loop, (done) => mirror.dirtyLog.rewriteAll(done));
+      throw error;
+    }
+    for (const { metadata } of mirror.legs) metadata.oldMetadata = null;
+    mirror.switchSize(request.sectors, request.originSectors);
+    request.onGrown();
+    throwIfFailed(yield* this.steps.waitForCommit(), null);
+  }
+
+  /** Makes everything durable that clients and the growth have written. */
+  private *commitIdle(): Task {
+    this.checkLegs();
+    throwIfFailed(yield* this.steps.flushAndCommit(), null);
+    this.checkLegs();
+  }
+
+  /**
+   * Writes the bitmap for a mirror of `sectors` to the given device sizes of the legs, or to the
+   * external metadata file. Added space is dirty, because it can differ between the legs.
+   */
+  private *writeBitmap(ends: ReadonlyMap<Leg, number>, sectors: number): Task {
+    const { mirror } = this;
+    const { dirtyLog, regionSectors } = mirror;
+    const firstAdded = sectors > mirror.sectors ? mirror.sectorToRegion(mirror.sectors) : Infinity;
+    const source = {
+      getRegionState: (region: number): number =>
+        region < firstAdded ? dirtyLog.getRegionState(region) : REGION_STATE.DIRTY,
+    };
+    assert(dirtyLog.store?.writeCopy !== undefined, 'the bitmap of this mirror cannot grow');
+    const regions = Math.ceil(sectors / regionSectors);
+    const { errno, leg } = yield* dirtyLog.store.writeCopy(regions, source, ends);
+    throwIfFailed(errno, leg);
+  }
+
+  /** Copies at most one chunk within a leg. A hole stays a hole. */
+  private *copy(leg: Leg, from: SectorRange, firstSector: number, buffer: Uint8Array): Task {
+    const to = { firstSector, sectors: from.sectors };
+    if (isHole(leg, from)) {
+      yield* this.zero(leg, to);
+      return;
+    }
+    throwIfFailed(yield* this.transfer(leg, REQ_OP.READ, from, buffer), leg);
+    throwIfFailed(yield* this.transfer(leg, REQ_OP.WRITE, to, buffer), leg);
+  }
+
+  /** Makes a range of a leg read as zeros, without touching its holes. */
+  private *zero(leg: Leg, range: SectorRange): Task {
+    const end = range.firstSector + range.sectors;
+    let zeros: Uint8Array | null = null;
+    for (let firstSector = range.firstSector; firstSector < end; firstSector += CHUNK_SECTORS) {
+      const chunk = { firstSector, sectors: Math.min(CHUNK_SECTORS, end - firstSector) };
+      if (isHole(leg, chunk)) continue;
+      let errno = yield* this.transfer(leg, REQ_OP.WRITE_ZEROES, chunk, null);
+      if (errno === ERRNO.EOPNOTSUPP) {
+        zeros ??= this.mirror.allocate(sectorsToBytes(chunk.sectors)).fill(0);
+        errno = yield* this.transfer(leg, REQ_OP.WRITE, chunk, zeros);
+      }
+      throwIfFailed(errno, leg);
+    }
+  }
+
+  /**
+   * Runs one request under the leg's timeout, and returns 0 or an errno. A write has no FUA, because
+   * its failure could then mean that client writes were lost as well.
+   */
+  private *transfer(
+    leg: Leg,
+    op: ReqOp,
+    { firstSector, sectors }: SectorRange,
+    bytes: Uint8Array | null,
+  ): Task<number> {
+    const { ioClient, settings } = this.mirror;
+    this.checkLegs();
+    assert(leg.device !== null, 'an in-sync leg has no device');
+    const request = new DmIoRequest();
+    request.op = op;
+    const keepsSpace = op === REQ_OP.WRITE_ZEROES && settings.preallocate === true;
+    request.flags = REQ_FLAG.META | (keepsSpace ? REQ_FLAG.NOUNMAP : 0);
+    if (bytes === null) request.memory.setNone();
+    else request.memory.setBytes(bytes, 0);
+    request.addRegion(leg.device, firstSector, sectors);
+    leg.beginIo();
+    const [errno = ERRNO.EIO] = yield* submitRequest(ioClient, request);
+    leg.finishIo();
+    return errno;
+  }
+}
+
+function measureLeg(leg: Leg): { recordedSectors: number; sectors: number } {
+  return { recordedSectors: leg.deviceSectors, sectors: leg.device?.sectors ?? 0 };
+}
+
+function isHole({ device }: Leg, { firstSector, sectors }: SectorRange): boolean {
+  const extent = new Extent();
+  device?.getAllocation?.(firstSector, sectors, extent);
+  return extent.sectors === sectors && (extent.flags & EXTENT_FLAG.ZERO) !== 0;
+}
+
+function throwIfFailed(errno: number, leg: Leg | null): void {
+  if (errno !== ERRNO.OK) throw new ChangeError({ code: 'io', errno, leg: leg?.name ?? null });
+}

@@ -1,0 +1,177 @@
+/**
+ * Measures the legs of a device that is to grow, validates the new size, and grows a mirror in place
+ * (core/mirror/grow.ts). Both resize.ts and the code that adds a snapshot store use these steps.
+ */
+import { sectorsToBytes, sectorsFloor } from '../../../core/base/units.ts';
+import { ControlError, type ErrorCode } from '../../../core/control/error.ts';
+import {
+  computeBitmapLayout,
+  computeGrownCapacity,
+  STATE_FILE_SECTORS,
+} from '../../../core/mirror/format/layout.ts';
+import type { LegRecord } from '../../../core/mirror/superblock/update.ts';
+import { reprobeLegs } from '../../attach/udev.ts';
+import { RemoteLeg } from '../../remote/leg.ts';
+import { countSpecRegions, minRegionSectors } from '../../table/geometry.ts';
+import { type DeviceSpec, type MirrorSpec, isLinear, listLegs } from '../../table/spec.ts';
+import type { Device } from '../device.ts';
+import { resumeIo, suspendDevice } from './reload.ts';
+import { openErrorToControlError } from '../../fsio/classify-open-error.ts';
+import type { FileDevice } from '../../fsio/file-device.ts';
+import { checkNoSuspendedLower } from '../../legs/stack.ts';
+import { preallocateLegs } from '../../legs/preallocate.ts';
+
+/**
+ * Grows a mirror whose legs have the space for `spec`.
+ * @throws ControlError with code `busy` if a leg does not stay in sync; with code `io`, in which
+ *   case the mirror may have either size
+ */
+export async function growMirrorTo(device: Device, spec: MirrorSpec): Promise<void> {
+  const { currentLegs, runner } = device;
+  const paths = spec.legs.map(({ path }) => path);
+  await checkNoSuspendedLower(device);
+  // The record has to store where the metadata of the legs will be, so try it first.
+  await device.recordWriter?.save();
+  if (device.definition.options.preallocate === true) await preallocateLegs(currentLegs, paths);
+  const { stateFile } = currentLegs;
+  if (stateFile !== null && !device.capabilities.isOnLegs) await extendBitmapFile(stateFile, spec);
+  const deviceSectors = new Map([...currentLegs.devices].map(([path, leg]) => [path, leg.sectors]));
+  if (stateFile !== null) deviceSectors.set(stateFile.name, stateFile.sectors);
+  const { sectors, originSectors } = spec;
+  try {
+    await runner.call('grow', { sectors, originSectors, deviceSectors });
+  } finally {
+    // Even a failed growth may have moved the metadata of some legs.
+    const live = await runner.call('status', null);
+    const states = await runner.call('get-leg-states', null);
+    device.definition = { ...device.definition, spec: live.spec };
+    // The superblocks are authoritative, and the next write of the record includes this change.
+    await device.recordWriter?.replace(device.definition, states?.legs).catch(() => undefined);
+  }
+  await reprobeLegs(currentLegs.devices.values());
+}
+
+/** Makes space for the bitmap of `spec` in an external metadata file. */
+async function extendBitmapFile(file: FileDevice, spec: MirrorSpec): Promise<void> {
+  const sectors = STATE_FILE_SECTORS + computeBitmapLayout(countSpecRegions(spec)).totalSectors;
+  if (sectors <= file.sectors) return;
+  // If the allocation fails, the write of the new bitmap reports a full filesystem.
+  await file.allocate(file.sectors, sectors);
+  await file.extend(sectors).catch((error: unknown) => {
+    throw openErrorToControlError(error, 'mirror state file');
+  });
+}
+
+/**
+ * Checks that the device can grow now, and returns its live spec. For each leg, also returns the
+ * number of data sectors that the leg can hold, and the leg's size when its metadata was placed.
+ * @throws ControlError with code `unsupported` or `busy`
+ */
+export async function measureLegs(
+  device: Device,
+): Promise<{ spec: DeviceSpec; capacities: number[]; recordedSectors: number[] }> {
+  const { runner, currentLegs } = device;
+  const { spec } = await runner.call('status', null);
+  const states = (await runner.call('get-leg-states', null))?.legs ?? [];
+  checkCanGrow(device, spec, states);
+  await reconnectGrownExports(device);
+  await currentLegs.refreshSizes();
+  const legs = listLegs(spec).map(({ path, startSector }) => {
+    const sectors = Math.max(0, (currentLegs.getBlockDevice(path)?.sectors ?? 0) - startSector);
+    const recordedSectors = states.find((leg) => leg.path === path)?.deviceSectors ?? sectors;
+    return { recordedSectors, sectors };
+  });
+  const capacities = legs.map((leg) =>
+    spec.kind === 'mirror' && device.capabilities.isOnLegs
+      ? computeGrownCapacity(leg, spec)
+      : leg.sectors,
+  );
+  return { spec, capacities, recordedSectors: legs.map((leg) => leg.recordedSectors) };
+}
+
+/** @throws ControlError with code `unsupported` if a mirror of `sectors` had too many regions */
+export function checkRegionLimit({ name }: Device, spec: MirrorSpec, sectors: number): void {
+  if (spec.regionSectors >= minRegionSectors(sectors)) return;
+  throw new ControlError(
+    'unsupported',
+    `cannot resize ${name}: its region size is too small for ${sectorsToBytes(sectors)} bytes. ` +
+      'To use larger regions, remove the device and create it again with the new size',
+  );
+}
+
+/**
+ * Reconnects the remote legs that have grown, because NBD reports the size of an export only in the
+ * handshake. Client I/O is suspended meanwhile.
+ * @throws ControlError with code `busy` if a server does not respond
+ */
+async function reconnectGrownExports(device: Device): Promise<void> {
+  const remote = [...device.currentLegs.devices.values()].filter((leg) => leg instanceof RemoteLeg);
+  const results = await Promise.all(remote.map((leg) => leg.probeGrowth()));
+  const grown = results.filter((grownLeg) => grownLeg !== null);
+  if (grown.length === 0) return;
+  try {
+    await suspendDevice(device, true);
+    const renewed = await Promise.all(grown.map((grownLeg) => grownLeg.reconnect()));
+    const unresponsive = grown[renewed.indexOf(false)];
+    if (unresponsive !== undefined) {
+      const reason = `leg ${unresponsive.name} has grown, but its server is not responding. Try again later`;
+      throw new ControlError('busy', `cannot resize ${device.name}: ${reason}`, {
+        code: 'leg-not-ready',
+      });
+    }
+  } finally {
+    for (const grownLeg of grown) grownLeg.close();
+    await resumeIo(device);
+  }
+}
+
+/**
+ * Checks that a device can be resized now. `states` lists the legs of a mirror.
+ * @throws ControlError with code `unsupported` unless the table is a single linear or mirror
+ *   target; with code `busy` if the device is suspended, has an inactive table, or has a leg that
+ *   is not in sync
+ */
+function checkCanGrow(device: Device, spec: DeviceSpec, states: readonly LegRecord[]): void {
+  const refuse = (code: ErrorCode, reason: string): ControlError =>
+    new ControlError(code, `cannot resize ${device.name}: ${reason}`);
+  if (spec.kind !== 'mirror' && !isLinear(spec)) {
+    const reason = 'only a device with a single linear or mirror target can be resized';
+    throw refuse('unsupported', `${reason}. Use dmio reload to load a larger table`);
+  }
+  const leg = states.find(({ state }) => state !== 'in-sync');
+  if (leg === undefined) return;
+  const hint = 'Bring the leg back in sync or remove it first';
+  throw refuse('busy', `leg ${leg.path} is ${leg.state}. ${hint}`);
+}
+
+/**
+ * Returns the new size in sectors: `sizeBytes`, or else as much as `capacity` allows.
+ * @throws ControlError if `sizeBytes` is not a multiple of the block size, is below the current
+ *   size (`sectors`), or grows the device beyond `capacity` sectors
+ */
+export function chooseSectors(
+  { name, exported }: Device,
+  sizeBytes: number | null,
+  sectors: number,
+  capacity: number,
+): number {
+  const block = exported.logicalBlockBytes;
+  const maxBytes = sectorsToBytes(capacity - (capacity % sectorsFloor(block)));
+  const currentBytes = sectorsToBytes(sectors);
+  const bytes = sizeBytes ?? Math.max(maxBytes, currentBytes);
+  if (bytes % block !== 0)
+    throw new ControlError(
+      'bad-argument',
+      `the size must be a multiple of ${block} bytes, got ${bytes}`,
+    );
+  if (bytes < currentBytes) {
+    throw new ControlError(
+      'would-lose-data',
+      `cannot shrink ${name} (${currentBytes} bytes) with dmio resize. Remove the device and ` +
+        'create it again, or use dmio reload if it is not a mirror',
+    );
+  }
+  if (bytes <= Math.max(maxBytes, currentBytes)) return sectorsFloor(bytes);
+  const message = `cannot resize ${name} to ${bytes} bytes: its legs have space for only ${maxBytes}`;
+  throw new ControlError('bad-leg', message, { code: 'legs-too-small' });
+}
