@@ -71,7 +71,7 @@ export function toLegRecord(leg: Leg, replaced: Leg | null): LegRecord {
     hasVote: leg.hasVote,
     ...(leg.needsScrub && { needsScrub: true }),
     replaces: replaced?.slot ?? null,
-    state: leg.state,
+    state: leg.isEvacuating ? 'failed' : leg.state,
     reason: leg.health.reason,
     errors: getErrorCounts(leg),
     ...(leg.uuid !== null && { uuid: leg.uuid, deviceSectors: leg.deviceSectors }),

@@ -834,17 +834,17 @@ export class MirrorDevice {
   }
 
   /**
-   * Changes an in-sync leg to resyncing, as an alternative to ejection. This is for a leg that has
-   * missed a write but holds the only readable copy of some region (invariant I10). The leg
-   * continues to serve that region, but a restart no longer trusts the leg as in-sync.
+   * Demotes or evacuates a leg, as an alternative to ejection. This is for a leg that has missed a
+   * write but holds the only readable copy of some region (invariant I10). The leg continues to
+   * serve that region, but a restart no longer trusts the leg as in-sync.
    */
-  demoteToResyncing(leg: Leg): void {
+  keepFailingLeg(leg: Leg, event: 'demote' | 'evacuate'): void {
     const logFields = { device: this.name, leg: leg.name, reason: leg.health.reason?.code ?? '' };
     this.log.warn(
       logFields,
       'keeping the failing leg, because some regions are readable only from this leg',
     );
-    this.downgradeLeg(leg, 'demote');
+    this.downgradeLeg(leg, event);
     this.resync.kick();
   }
 
@@ -855,7 +855,7 @@ export class MirrorDevice {
    * regions and lost writes are repaired only on in-sync legs, so they become out-of-sync regions
    * of this leg.
    */
-  private downgradeLeg(leg: Leg, event: 'fail' | 'fail-manually' | 'demote'): void {
+  private downgradeLeg(leg: Leg, event: 'fail' | 'fail-manually' | 'demote' | 'evacuate'): void {
     const wasInSync = leg.state === 'in-sync';
     leg.transition(event);
     leg.hasChecksums = false;

@@ -166,10 +166,10 @@ interface LegChanges {
    */
   ejectLeg(leg: Leg, reason: LegReason): boolean;
   /**
-   * Changes an in-sync leg that has missed a write to resyncing. The leg cannot be ejected, because
+   * Makes a leg that has missed a write resyncing or evacuating. The leg cannot be ejected, because
    * it holds the only readable copy of some region (invariant I10).
    */
-  demoteToResyncing(leg: Leg): void;
+  keepFailingLeg(leg: Leg, event: 'demote' | 'evacuate'): void;
   /**
    * Recomputes the queue limits and requests a superblock update after the leg list or a leg's
    * properties have changed.
@@ -586,14 +586,16 @@ export interface DirtyBitWaiter {
 }
 
 /**
- * Decides whether an error ejects a leg, and which regions need a resync. The three methods with a
+ * Decides whether an error ejects a leg, and which regions need a resync. The methods with a
  * boolean result return true if the leg was ejected. legs/errors.ts has the details.
  */
 interface LegErrorOps {
-  /** Counts the error and ejects the leg, unless it is the last in-sync leg. */
-  failLeg(leg: Leg, kind: LegErrorKind, errno: number): boolean;
-  /** Like `failLeg`, but keeps a leg with the only readable copy of some region as resyncing. */
+  /** Counts the error and ejects the leg, unless it has the only readable copy of some region. */
   handleWriteError(leg: Leg, fault: WriteFault): boolean;
+  /** Like `handleWriteError`, for a metadata write. Does nothing if the leg is inactive. */
+  handleMetadataError(leg: Leg, errno: number): void;
+  /** Ejects the evacuating legs that no longer have the only readable copy of any region. */
+  finishEvacuations(): void;
   handleTimeout(leg: Leg, reason: LegReason): boolean;
   /** Treats all unflushed writes as lost, after a flush has failed on every in-sync leg. */
   handleLostWrites(errno: number): void;
@@ -622,4 +624,6 @@ export interface WriteFault {
   readonly mayBeFlushError: boolean;
   /** The regions whose content is now undefined on the leg. Absent for a flush. */
   readonly regions?: { readonly first: number; readonly last: number };
+  /** True for a write to a superblock or a bitmap. */
+  readonly isMetadata?: boolean;
 }

@@ -94,6 +94,11 @@ export class RegionDirtyState {
     this.states[region] = DIRTY_STATE.SET_PENDING;
   }
 
+  /** Returns true if data may be written to the region now. */
+  isWritable(region: number): boolean {
+    return !this.isEnabled || this.states[region] === DIRTY_STATE.DIRTY;
+  }
+
   isBeingMarked(region: number): boolean {
     const state = this.states[region];
     return state === DIRTY_STATE.SET_PENDING || state === DIRTY_STATE.SETTING;

@@ -267,7 +267,7 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
    */
   private submitBatch(): void {
     const { request, file } = this;
-    const isTarget = (leg: Leg): boolean => leg.isActive && leg.device !== null;
+    const isTarget = (leg: Leg): boolean => leg.storesMetadata && leg.device !== null;
     this.targets = file === null ? this.attachedMirror.legs.filter(isTarget) : [];
     const locations =
       file === null ? this.targets : [locateExternalBitmap(file.device, this.layout.regions)];
@@ -361,7 +361,7 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     }
     for (const [i, leg] of this.targets.entries()) {
       const errno = errnos[i] ?? 0;
-      if (errno !== 0 && leg.isActive) this.attachedMirror.legErrors.failLeg(leg, 'write', errno);
+      if (errno !== 0) this.attachedMirror.legErrors.handleMetadataError(leg, errno);
     }
     return ERRNO.OK;
   }

@@ -5,11 +5,8 @@
  * A write error, a flush error or a timeout normally ejects the leg, whereas a read error is
  * repaired by rewriting the region from another leg. The last in-sync leg is never ejected. A leg
  * with the only readable copy of some region is kept too (invariant I10), unless the leg is
- * truncated or the caller uses `failLeg` directly, as after a failed superblock write.
- *
- * A region is the range that one bitmap entry covers. An active leg is in sync or resyncing. A
- * truncated leg has turned out to be too small, or to be a different NBD export than before, so
- * none of its content can be trusted.
+ * truncated. Such a leg has turned out to be too small, or to be a different NBD export than
+ * before, so none of its content can be trusted.
  */
 
 import { ERRNO, errnoName } from '../../base/errno.ts';
@@ -35,12 +32,11 @@ export class LegErrorHandler {
   }
 
   /**
-   * Counts a write or flush error and ejects the leg, even if the leg has the only readable copy of
-   * some region. Returns false if the leg is the last in-sync leg and therefore stays. In that case
-   * the leg's unflushed writes are treated as lost (io/writeback-errors.ts), unless the error was
-   * only ENOSPC.
+   * Counts a write or flush error and ejects the leg. Returns false if the leg is the last in-sync
+   * leg and therefore stays. In that case the leg's unflushed writes are treated as lost
+   * (io/writeback-errors.ts), unless the error was only ENOSPC.
    */
-  failLeg(leg: Leg, kind: LegErrorKind, errno: number): boolean {
+  private failLeg(leg: Leg, kind: LegErrorKind, errno: number): boolean {
     leg.health.recordError(kind, errno);
     if (this.mirror.ejectLeg(leg, ioErrorReason(kind, errno))) return true;
     if (!isEnospcWithoutLoss(leg.device?.limits, errno)) handleLostWrites(this.mirror, errno);
@@ -56,8 +52,14 @@ export class LegErrorHandler {
    * still receives writes and serves its current regions. The regions that the error may have
    * affected become out of sync. A truncated leg is ejected even then, if the leg is already
    * resyncing or another in-sync leg is not truncated.
+   *
+   * A superblock may list a leg as active only if the leg stores it (invariant D2). A leg that is
+   * kept after a failed metadata write is therefore evacuated: recorded as failed now, and ejected
+   * by `finishEvacuations`. If another host could start from the leg, the mirror must not continue
+   * without its superblock, so the leg is ejected and I/O waits for its return (fencing.ts).
    */
-  handleWriteError(leg: Leg, { kind, errno, mayBeFlushError, regions }: WriteFault): boolean {
+  handleWriteError(leg: Leg, fault: WriteFault): boolean {
+    const { kind, errno, mayBeFlushError, regions, isMetadata = false } = fault;
     const { mirror } = this;
     const hasOtherInSyncLeg = mirror.legs.some(
       (candidate) => candidate !== leg && candidate.state === 'in-sync',
@@ -72,18 +74,37 @@ export class LegErrorHandler {
     if (regions !== undefined) leg.outOfSync.setRange(regions.first, regions.last);
     if (mayBeFlushError) this.addUnflushedToOutOfSync(leg);
     const isTruncatedAndRedundant = isTruncatedErrno(errno) && this.isRedundant(leg);
-    if (isTruncatedAndRedundant || !holdsLastCopy(mirror, leg))
+    const mustSuspendIo = isMetadata && leg.metadata.mayStartAlone;
+    if (isTruncatedAndRedundant || mustSuspendIo || !holdsLastCopy(mirror, leg))
       return this.failLeg(leg, kind, errno);
     leg.health.recordError(kind, errno);
     // If the error may have come from a flush, mark the writes in progress as out of sync on this
     // leg and invalidate the resync copies in progress, because their data may also have been in
-    // the cache that the leg lost.
+    // the cache that the leg lost. A write that still waits for its dirty bit has sent no data.
     if (mayBeFlushError) {
-      mirror.pendingWrites.addRegionsTo(leg.outOfSync);
+      const { pendingWrites, dirtyLog } = mirror;
+      for (let region = pendingWrites.next(0); region >= 0; region = pendingWrites.next(region + 1))
+        if (dirtyLog.dirtyState.isWritable(region)) leg.outOfSync.setRange(region, region);
       mirror.resync.invalidateAllCopies();
     }
-    if (leg.state === 'in-sync') mirror.demoteToResyncing(leg);
+    if (isMetadata && !leg.isEvacuating) mirror.keepFailingLeg(leg, 'evacuate');
+    else if (leg.state === 'in-sync') mirror.keepFailingLeg(leg, 'demote');
     return false;
+  }
+
+  /** Handles a failed FUA write to a superblock or a bitmap, unless the leg is already inactive. */
+  handleMetadataError(leg: Leg, errno: number): void {
+    if (!leg.isActive) return;
+    const mayBeFlushError = !isEnospcWithoutLoss(leg.device?.limits, errno);
+    this.handleWriteError(leg, { kind: 'write', errno, mayBeFlushError, isMetadata: true });
+  }
+
+  /** Ejects the evacuating legs that no longer have the only readable copy of any region. */
+  finishEvacuations(): void {
+    for (const leg of this.mirror.legs) {
+      if (!leg.isEvacuating || holdsLastCopy(this.mirror, leg)) continue;
+      this.mirror.ejectLeg(leg, leg.health.reason ?? ioErrorReason('write', leg.health.lastErrno));
+    }
   }
 
   /** Treats all unflushed writes as lost, after a flush has failed on every in-sync leg. */

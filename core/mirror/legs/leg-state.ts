@@ -20,6 +20,11 @@ export type LegPhase =
   /** The leg is in sync, but the superblock update that says so has not committed. */
   | 'promoting'
   | 'in-sync'
+  /**
+   * The leg has failed a metadata write, and is recorded as failed. It stays active, without
+   * metadata writes, until the regions that only this leg can read have been copied (invariant I10).
+   */
+  | 'evacuating'
   /** The leg is failed, missing or stale, and may be re-added. */
   | 'inactive'
   /** The leg is being removed. If a superblock update fails, the leg becomes inactive again. */
@@ -36,6 +41,7 @@ export const LEG_EVENTS = {
   promote: { state: 'in-sync' },
   'commit-promotion': {},
   demote: { state: 'resyncing' },
+  evacuate: { state: 'resyncing' },
   fail: {},
   'fail-manually': { failedByHand: true },
   'undo-manual-failure': { failedByHand: false },
@@ -47,7 +53,8 @@ export const LEG_EVENTS = {
 } as const;
 export type LegEvent = keyof typeof LEG_EVENTS;
 
-const FAILURES = { fail: 'inactive', 'fail-manually': 'inactive' } as const;
+const EJECTIONS = { fail: 'inactive', 'fail-manually': 'inactive' } as const;
+const FAILURES = { ...EJECTIONS, evacuate: 'evacuating' } as const;
 
 /** Returns the transitions that only set or clear `failedByHand` on a leg that is not active. */
 function markIn(phase: LegPhase): Partial<Record<LegEvent, LegPhase>> {
@@ -59,6 +66,7 @@ export const TRANSITIONS: Readonly<Record<LegPhase, Partial<Record<LegEvent, Leg
   resyncing: { ...FAILURES, promote: 'promoting' },
   promoting: { ...FAILURES, 'commit-promotion': 'in-sync', demote: 'resyncing' },
   'in-sync': { ...FAILURES, demote: 'resyncing' },
+  evacuating: EJECTIONS,
   inactive: {
     ...markIn('inactive'),
     're-add': 'resyncing',

@@ -245,7 +245,7 @@ export class Leg {
     return this.currentMembership;
   }
 
-  /** The state that the next superblock update records. */
+  /** The state that the next superblock update records, unless the leg is being evacuated. */
   get state(): LegState {
     return this.currentMembership.state;
   }
@@ -260,9 +260,18 @@ export class Leg {
     return isActiveState(this.state);
   }
 
+  get isEvacuating(): boolean {
+    return this.membership.phase === 'evacuating';
+  }
+
+  /** True if the leg receives superblock updates and bitmap writes. */
+  get storesMetadata(): boolean {
+    return this.isActive && !this.isEvacuating;
+  }
+
   /** True if the resync has copied everything, so that the leg can become in-sync after a flush. */
   get isReadyForPromotion(): boolean {
-    return this.state === 'resyncing' && this.outOfSync.count === 0;
+    return this.membership.phase === 'resyncing' && this.outOfSync.count === 0;
   }
 
   /** Returns true if the leg is active and has a current copy of all the regions. */

@@ -162,17 +162,19 @@ export class CopySourceSelector {
    * means that those legs can neither store the chunk nor supply it. Also forgets which legs have
    * been tried as the source of this chunk.
    *
-   * Returns true if a leg was marked as failed, in which case the caller retries the chunk from the
-   * original source.
+   * Returns true if a leg was failed or demoted, in which case the caller retries the chunk from
+   * the original source.
    */
   failNoSpaceLegs(): boolean {
     const legs = new Set(this.noSpaceLegs);
     this.resetAttempts();
-    let anyEjected = false;
+    let hasChanged = false;
     for (const leg of legs) {
-      if (leg.isActive && this.mirror.legErrors.failLeg(leg, 'resync', ERRNO.ENOSPC))
-        anyEjected = true;
+      const { state, isActive } = leg;
+      const fault = { kind: 'resync', errno: ERRNO.ENOSPC, mayBeFlushError: false } as const;
+      if (isActive) this.mirror.legErrors.handleWriteError(leg, fault);
+      hasChanged ||= leg.state !== state;
     }
-    return anyEjected;
+    return hasChanged;
   }
 }

@@ -586,9 +586,9 @@ export class Resync {
   }
 
   /**
-   * Once nothing is in progress, promotes the legs that are ready, or else ends the run. The run
-   * stays open while a manual pause holds back regions, or while a promotion is not yet recorded in
-   * the superblock.
+   * Ejects the legs whose evacuation is complete. Once nothing is in progress, promotes the legs
+   * that are ready, or else ends the run. The run stays open while a manual pause holds back regions,
+   * or while a promotion is not yet recorded in the superblock.
    *
    * Ending the run frees the buffers, emits `resync-finished`, and schedules a retry of any failed
    * regions. The error status of reachable in-sync legs is cleared, unless every region of the run
@@ -596,6 +596,7 @@ export class Resync {
    * cleared too.
    */
   private finishIfDone(): void {
+    this.mirror.legErrors.finishEvacuations();
     if (this.inFlight > 0 || this.throttleTimer !== null) return;
     if (this.canPromote()) {
       this.promoteResyncedLegs();
@@ -645,7 +646,7 @@ export class Resync {
       this.isPromoting = false;
       this.inFlight -= 1;
       for (const { leg, reAddCount } of prepared) {
-        if (leg.reAddCount !== reAddCount || leg.state !== 'resyncing') continue;
+        if (leg.reAddCount !== reAddCount || leg.membership.phase !== 'resyncing') continue;
         if (leg.outOfSync.count > 0) {
           this.deferLegResync(leg);
         } else if (errno === 0 && (this.mirror.checksums?.isReadyForPromotion(leg) ?? true))

@@ -108,6 +108,8 @@ export interface InitialLegInfo {
  */
 interface TrackedLeg {
   state: LegState;
+  /** True if the leg still received data at the last update, although `state` is `failed`. */
+  isEvacuating?: boolean;
   changedGeneration: number;
   clearedWhenLeft: number;
   lastUpdate: UpdateId;
@@ -138,7 +140,7 @@ function toAttachment(leg: Leg): LegAttachment {
  */
 function filterStillAttached(recipients: readonly LegAttachment[]): Leg[] {
   return recipients.flatMap(({ leg, reAddCount }) =>
-    leg.isActive && leg.device !== null && leg.reAddCount === reAddCount ? [leg] : [],
+    leg.storesMetadata && leg.device !== null && leg.reAddCount === reAddCount ? [leg] : [],
   );
 }
 
@@ -325,7 +327,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
       // Skip a leg that has been re-added since assembly, because the superblock copy loaded at
       // assembly no longer applies to that leg.
       const needsRewrite =
-        leg.isActive && reAddCount === 0 && device !== null && found !== undefined;
+        leg.storesMetadata && reAddCount === 0 && device !== null && found !== undefined;
       return needsRewrite ? [{ leg, write: { device, ...found } }] : [];
     });
     const legs = rewrites.map(({ leg }) => leg);
@@ -418,7 +420,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   private *wipeForeignLegs(foreignLegs: readonly Leg[]): Task {
     for (const leg of foreignLegs) {
       const { device, deviceSectors, metadata } = leg;
-      if (!leg.isActive || device === null) continue;
+      if (!leg.storesMetadata || device === null) continue;
       leg.beginIo();
       const { ioClient } = this.attachedMirror;
       let [errno = ERRNO.EIO] = yield* eraseSuperblocks(ioClient, [{ device, deviceSectors }]);
@@ -537,7 +539,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
       'a leg of a native mirror has no state or no UUID',
     );
     const tracked = this.getOrTrackLeg(leg.uuid, record.state, generation);
-    const wasActive = isActiveState(tracked.state);
+    const wasActive = isActiveState(tracked.state) || tracked.isEvacuating === true;
     if (record.state !== tracked.state) {
       tracked.changedGeneration = generation;
     }
@@ -545,6 +547,10 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     // its earlier failure, so the leg keeps the earlier `clearedWhenLeft`.
     const becameInactive = wasActive && !isActiveState(record.state) && !leg.isUnwrittenSinceReAdd;
     if (becameInactive) tracked.clearedWhenLeft = leg.metadata.clearedWhenLeft;
+    // An evacuating leg has not left yet. It receives data but no superblock, so once bits have been
+    // cleared, the leg cannot be told apart from an older image of itself (invariant D1).
+    if (leg.isEvacuating) tracked.clearedWhenLeft = this.attachedMirror.clearedGeneration;
+    tracked.isEvacuating = leg.isEvacuating;
     tracked.state = record.state;
     const { changedGeneration, clearedWhenLeft, lastUpdate } = tracked;
     return {
@@ -782,12 +788,9 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     this.failureNotices.waitForNotice(leg, done);
   }
 
-  /**
-   * Counts a write error and marks the leg as failed, unless it is already inactive. The last
-   * in-sync leg stays, and its unflushed writes are treated as lost (`LegErrorHandler.failLeg`).
-   */
+  /** Ejects or evacuates the leg, so that the next update records it as failed. */
   private failLeg(leg: Leg, errno: number): void {
-    if (leg.isActive) this.attachedMirror.legErrors.failLeg(leg, 'write', errno);
+    this.attachedMirror.legErrors.handleMetadataError(leg, errno);
   }
 
   private get attachedMirror(): SuperblockContext {

@@ -30,6 +30,23 @@ export const lastCopyChecker: Checker = {
 };
 
 /**
+ * Checks a leg that has just been ejected for an I/O error. The leg must not have a current copy of
+ * a region that every in-sync leg has failed to read. A truncated leg has no trustworthy copy, and
+ * the mirror waits for the return of a leg that another host could start from.
+ */
+export function checkEjection({ daemon: { mirror } }: Simulation, name: string): void {
+  const leg = mirror.legs.find((candidate) => candidate.name === name);
+  if (leg === undefined || leg.isActive || leg.health.isTruncated || leg.metadata.mayStartAlone)
+    return;
+  const inSync = mirror.legs.filter(({ state }) => state === 'in-sync');
+  for (let region = 0; region < mirror.regions; region += 1) {
+    if (leg.outOfSync.test(region) || mirror.badBlocks.test(region)) continue;
+    if (inSync.every(({ outOfSync }) => outOfSync.test(region)))
+      fail(lastCopyChecker, `${name} was ejected with the only readable copy of region ${region}`);
+  }
+}
+
+/**
  * Returns true if a leg that should guarantee a good copy of the data is not in sync. Normally that
  * leg is the anchor. With the `latent` atlas, it is any leg that held a copy of a sector when the
  * simulator made another copy unreadable. Even a leg without disk faults can drop out of sync, for

@@ -208,7 +208,7 @@ export class LegOperator {
     this.reAddCount += 1;
     const reAddSerial = this.reAddCount;
     reAddLeg(sim.daemon.mirror, leg, disk, isUnchanged, (errno) => {
-      if (errno !== 0 || !leg.isActive || reAddSerial !== this.reAddCount) return;
+      if (errno !== 0 || !leg.storesMetadata || reAddSerial !== this.reAddCount) return;
       const state = this.findRecordedLeg(leg.name)?.state;
       if (state === 'failed') this.failCheck(`${leg.name} was re-added, but is recorded as failed`);
     });

@@ -43,7 +43,7 @@ import {
 } from './startup.ts';
 import { CHECKERS } from '../checkers/all.ts';
 import { isFlushOrFua } from '../checkers/d8-writeback-error.ts';
-import { isAnchorOutOfSync, isAnchorStalled } from '../checkers/i10-last-copy.ts';
+import { checkEjection, isAnchorOutOfSync, isAnchorStalled } from '../checkers/i10-last-copy.ts';
 import { checkLegRead } from '../checkers/i07-stale-never-served.ts';
 import { NbdFrontend } from '../clients/frontend.ts';
 import { SimClock } from './clock.ts';
@@ -446,6 +446,18 @@ export class Simulation {
     };
   }
 
+  /**
+   * Runs events and timers until `isDone` returns true, and then until the mirror is idle.
+   * @throws SimFailure with the message `problem` if that never happens
+   */
+  runUntil(isDone: () => boolean, problem: string): void {
+    const isLivelocked = this.createLivelockDetector();
+    while (!isDone()) {
+      if (isLivelocked() || !this.advance()) throw new SimFailure('liveness', problem);
+    }
+    this.runUntilIdle();
+  }
+
   /** Runs until all I/O that was submitted to stalled disks has completed. */
   waitForStalledIo(): void {
     for (;;) {
@@ -625,6 +637,8 @@ export class Simulation {
       if (event.kind === 'device-failed') throw new SimFailure('exception', event.cause.code);
       if (event.kind === 'leg-failed' && event.cause.code === 'too-many-read-errors')
         this.hasReadErrorEjection = true;
+      if (event.kind === 'leg-failed' && event.cause.code === 'io-error')
+        checkEjection(this, event.leg);
       this.onEvent?.(event);
     });
   }

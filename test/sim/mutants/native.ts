@@ -10,6 +10,7 @@
 // default scenario.
 import { SELECTION_RULES } from '../../../core/mirror/assemble/select-superblock.ts';
 import type { Leg } from '../../../core/mirror/legs/leg.ts';
+import { LegErrorHandler } from '../../../core/mirror/legs/errors.ts';
 import { FailureNotices } from '../../../core/mirror/superblock/mark-faulty.ts';
 import { Growth } from '../../../core/mirror/grow.ts';
 import { BitmapBarrier } from '../../../core/mirror/superblock/bitmap-barrier.ts';
@@ -28,6 +29,8 @@ import { runSplitBrain } from '../scenarios/split-brain.ts';
 import { runDoubleEjection } from '../scenarios/double-ejection.ts';
 import { genGrowOptions } from '../harness/grow.ts';
 import { AREA_MUTANTS } from './dirty-areas.ts';
+import { runLastCopy } from '../scenarios/last-copy.ts';
+import { runLateLeg } from '../scenarios/late-leg.ts';
 import { runLiveCopy } from '../scenarios/live-copy.ts';
 import { forgottenLossMutant } from './faults.ts';
 import { genLegChangeOptions, genOptions, withMetadataFaults } from '../harness/options.ts';
@@ -42,6 +45,8 @@ interface CleanerInternals {
   readonly mirror: MirrorDevice;
   clearDirtyBits(...args: readonly unknown[]): void;
 }
+
+const lastCopyMutant = mutantFactory(runLastCopy);
 
 /** Defines a mutant whose scenario adds and removes legs while metadata I/O fails. */
 const metadataLegMutant = mutantFactory((seed) =>
@@ -235,6 +240,32 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
   ),
   mutantFactory(runLiveCopy)('never refresh the superblock under continuous writes', 1, () =>
     patchMethod(BitmapCleaner.prototype, 'refreshSuperblock', () => undefined),
+  ),
+  mutantFactory(runLateLeg)('count only the first region of a write as written', 1, () =>
+    patchMethod<RegionDirtyState, [number, number]>(
+      RegionDirtyState.prototype,
+      'tryBeginWrite',
+      ({ states }, call, [first, last]) =>
+        states.subarray(first, last + 1).every((state) => state === DIRTY_STATE.DIRTY) &&
+        call(first, first),
+    ),
+  ),
+  lastCopyMutant('eject the leg with the last copy after a failed metadata write', 1, () =>
+    patchMethod<{ failLeg(leg: Leg, kind: string, errno: number): boolean }, [Leg, number]>(
+      LegErrorHandler.prototype,
+      'handleMetadataError',
+      (handler, _, [leg, errno]) => leg.isActive && handler.failLeg(leg, 'write', errno),
+    ),
+  ),
+  lastCopyMutant('trust an image of a leg that was taken before its evacuation', 2, () =>
+    patchMethod<unknown, [Leg]>(
+      LegSuperblockStore.prototype,
+      'buildLegEntry',
+      (_, call, [leg]) => ({
+        ...(call() as object),
+        ...(leg.isEvacuating && { clearedWhenLeft: 0 }),
+      }),
+    ),
   ),
   defineMutant('do not write a failure notice to an ejected leg', 9, () =>
     patchMethod(FailureNotices.prototype, 'publish', () => undefined),

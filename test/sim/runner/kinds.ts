@@ -19,6 +19,8 @@ import { runDirtyAreas } from '../scenarios/dirty-areas.ts';
 import { runFlapping } from '../scenarios/flapping.ts';
 import { genGrowOptions } from '../harness/grow.ts';
 import { GROW_CASES, runGrow } from '../scenarios/grow.ts';
+import { runLastCopy } from '../scenarios/last-copy.ts';
+import { runLateLeg } from '../scenarios/late-leg.ts';
 import { runLiveCopy } from '../scenarios/live-copy.ts';
 import {
   genTruncationOptions,
@@ -114,6 +116,8 @@ export const SCENARIO_KINDS = {
   departures: scriptedKind(0, DOUBLE_EJECTION_CASES, runDoubleEjection),
   'dirty-areas': scriptedKind(0, 50, runDirtyAreas),
   flapping: scriptedKind(0, 1, runFlapping),
+  'late-leg': scriptedKind(0, 50, runLateLeg),
+  'last-copy': scriptedKind(0, 100, runLastCopy),
   'live-copies': scriptedKind(0, 300, runLiveCopy),
   'slow-copies': scriptedKind(0, 4, runSlowResync),
   'sync-outage': scriptedKind(0, 100, runSyncOutage),

@@ -24,7 +24,7 @@ type Start = (mirror: MirrorDevice) => { readonly errno: number };
 /** Returns a `Start` that fails leg 0 with a write error and then submits a client request. */
 function requestAfterFailure(op: ReqOp, flags: number = REQ_FLAG.NONE): Start {
   return (mirror) => {
-    mirror.legErrors.failLeg(at(mirror.legs, 0), 'write', ERRNO.EIO);
+    mirror.legErrors.handleMetadataError(at(mirror.legs, 0), ERRNO.EIO);
     return submitToMirror(mirror, op, { flags });
   };
 }
@@ -124,7 +124,7 @@ describe('a second leg failure during an update of the mirror state file', () =>
 
     const result = start(mirror);
     runUntilIdle(loop);
-    mirror.legErrors.failLeg(at(mirror.legs, 1), 'write', ERRNO.EIO);
+    mirror.legErrors.handleMetadataError(at(mirror.legs, 1), ERRNO.EIO);
     completeUpdate();
     expect(result.errno).toBe(PENDING);
     completeUpdate();

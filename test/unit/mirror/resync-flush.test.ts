@@ -106,7 +106,7 @@ it('keeps all but the last few seconds of progress if the target leg fails', () 
   const slow = at(mirror.legs, 1);
   const remainingRegions = slow.outOfSync.count;
   expect(remainingRegions).toBeLessThan(REGIONS - 60);
-  mirror.legErrors.failLeg(slow, 'write', ERRNO.ENOTCONN);
+  mirror.legErrors.handleMetadataError(slow, ERRNO.ENOTCONN);
   expect(slow.outOfSync.count - remainingRegions).toBeLessThan(30);
 });
 
