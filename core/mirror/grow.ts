@@ -147,7 +147,7 @@ export class Growth {
     metadata.checksumMove = area && { firstSector: area.firstSector, sectors: area.sectors };
     mirror.onLayoutChanged();
     const errno = yield* this.steps.waitForCommit();
-    if (errno === ERRNO.OK && leg.isActive) return;
+    if (errno === ERRNO.OK && leg.storesMetadata) return;
     // The new trailer may have no superblock, whereas the old metadata is still complete.
     leg.deviceSectors = oldSectors;
     metadata.oldMetadata = metadata.checksumMove = null;
