@@ -7,15 +7,25 @@ import { parseSizeOption } from './context.ts';
 /** The values of the flags, in bytes. */
 export interface StoreFlags {
   snapshotSpace?: number;
+  snapshotLimit?: number;
   chunkSize?: number;
 }
 
-/** Adds `--snapshot-space` with the help text `spaceHelp`, and `--chunk-size`. */
+/** Adds `--snapshot-space` with the help text `spaceHelp`, `--snapshot-limit` and `--chunk-size`. */
 export function addStoreFlags(command: Command, spaceHelp: string): void {
-  command.option('--snapshot-space <SIZE>', reflow(spaceHelp), parseSizeOption).option(
+  command.option('--snapshot-space <SIZE>', reflow(spaceHelp), parseSizeOption);
+  command.option(
+    '--snapshot-limit <SIZE>',
+    reflow(`
+      size up to which a snapshot store on leg files grows automatically (default: the size of the
+      device, but a store that was added with --snapshot-space keeps its size)
+    `),
+    parseSizeOption,
+  );
+  command.option(
     '--chunk-size <SIZE>',
     reflow(`
-      unit in which a new snapshot store copies data and tracks changes; a power of two from 4KiB to
+      unit in which the snapshot store copies data and tracks changes; a power of two from 4KiB to
       16MiB (default: 16KiB; larger for devices above 256GiB)
     `),
     parseSizeOption,
@@ -23,6 +33,10 @@ export function addStoreFlags(command: Command, spaceHelp: string): void {
 }
 
 /** Converts the flags to the arguments of the control commands. */
-export function toStoreArgs({ snapshotSpace, chunkSize }: StoreFlags) {
-  return { snapshotSpaceBytes: snapshotSpace, chunkSizeBytes: chunkSize };
+export function toStoreArgs({ snapshotSpace, snapshotLimit, chunkSize }: StoreFlags) {
+  return {
+    snapshotSpaceBytes: snapshotSpace,
+    snapshotLimitBytes: snapshotLimit,
+    chunkSizeBytes: chunkSize,
+  };
 }

@@ -127,8 +127,11 @@ function addCreationFlags(command: Command): Command {
 }
 
 function checkCreationFlags(command: Command, options: ReceiveOptions): void {
-  if (options.mirror === undefined && (options.snapshotSpace ?? options.chunkSize) !== undefined)
-    command.error('error: --snapshot-space and --chunk-size require --mirror');
+  if (
+    options.mirror === undefined &&
+    (options.snapshotSpace ?? options.snapshotLimit ?? options.chunkSize) !== undefined
+  )
+    command.error('error: --snapshot-space, --snapshot-limit and --chunk-size require --mirror');
 }
 
 async function runRestore(
@@ -252,7 +255,10 @@ async function createDevice(
   options: ReceiveOptions,
 ): Promise<void> {
   const mirror = options.mirror?.map(resolveLegPath);
-  const store = toStoreArgs({ snapshotSpace: chooseStoreBytes(sizeBytes), ...options });
+  const defaults = { snapshotSpace: chooseStoreBytes(sizeBytes), snapshotLimit: sizeBytes };
+  const store = toStoreArgs(
+    options.snapshotSpace === undefined ? { ...defaults, ...options } : options,
+  );
   await context.call('create', { name, mirror, sizeBytes, force: options.force, ...store });
 }
 

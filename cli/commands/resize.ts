@@ -61,7 +61,10 @@ export function addResize(program: Command): void {
       parseRequestedSize,
     )
     .option('--size <SIZE>', 'same as the SIZE argument', parseRequestedSize);
-  addStoreFlags(command, 'add a snapshot store of this size, or enlarge the store to this size');
+  addStoreFlags(
+    command,
+    'add a snapshot store of this size, or enlarge the store to this size; 0 removes an empty store and gives its space to the device',
+  );
   withExample(
     command,
     'truncate -s 2G /srv/a.img /srv/b.img && dmio resize data',
@@ -73,18 +76,17 @@ export function addResize(program: Command): void {
     const report = await (requested === undefined
       ? context.call('resize', { name, ...toStoreArgs(options) })
       : resizeTo(name, requested, options, context));
-    context.print(report, formatResize(report, options.snapshotSpace !== undefined));
+    context.print(report, formatResize(report, options));
     if (report.sizeBytes > report.beforeBytes) await showProgressUntilSynced(context, name);
   });
 }
 
-/** Returns the command's output. `isStoreRequested` is true after `--snapshot-space`. */
-function formatResize(report: ResizeReport, isStoreRequested: boolean): string[] {
-  const { name, sizeBytes, beforeBytes, snapshotSpaceBytes, attached, warnings } = report;
-  const store =
-    snapshotSpaceBytes === null
-      ? []
-      : [`${name}: the snapshot store has ${formatBytes(snapshotSpaceBytes)}`];
+/** Returns the command's output. */
+function formatResize(report: ResizeReport, flags: StoreFlags): string[] {
+  const { name, sizeBytes, beforeBytes, attached, warnings } = report;
+  const store = formatStore(report, flags);
+  const isStoreRequested =
+    (flags.snapshotSpace ?? flags.snapshotLimit ?? flags.chunkSize) !== undefined;
   if (isStoreRequested && sizeBytes === beforeBytes) return [...store, ...warnings];
   return [
     sizeBytes > beforeBytes
@@ -97,6 +99,18 @@ function formatResize(report: ResizeReport, isStoreRequested: boolean): string[]
     ),
     ...warnings,
   ];
+}
+
+/** Returns the line about the snapshot store, unless there is none and the command was not about it. */
+function formatStore(report: ResizeReport, flags: StoreFlags): string[] {
+  const { name, snapshotSpaceBytes, snapshotLimitBytes } = report;
+  if (snapshotSpaceBytes === null)
+    return flags.snapshotSpace === 0 ? [`${name}: no snapshot store`] : [];
+  const limit =
+    flags.snapshotLimit === undefined
+      ? ''
+      : `, and a limit of ${formatBytes(snapshotLimitBytes ?? 0)}`;
+  return [`${name}: the snapshot store has ${formatBytes(snapshotSpaceBytes)}${limit}`];
 }
 
 /** Parses an absolute size, such as `2G`, or an increment, such as `+1G`. */

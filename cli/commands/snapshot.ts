@@ -36,8 +36,8 @@ export function addSnapshot(program: Command): void {
       reflow(`
         Manage the snapshots of a mirror. The snapshot "mon" of the device "data" is the read-only NBD
         export data@mon, which can also be attached and mounted. Before a block is overwritten, its old
-        content is copied to a snapshot store inside the mirror. If the store fills up, the oldest
-        snapshot is dropped and writes continue.
+        content is copied to a snapshot store inside the mirror. If the store fills up and cannot
+        grow, the oldest snapshot is dropped and writes continue.
 
         A removed snapshot leaves a bookmark, which keeps no data but still records which blocks have
         changed since then.

@@ -122,7 +122,9 @@ export type SnapshotFailure =
   /** The origin or the store would have more than `limit` chunks. */
   | { readonly code: 'too-many-chunks'; readonly limit: number }
   /** Only a store without snapshots can change its chunk size. */
-  | { readonly code: 'has-snapshots' }
+  | { readonly code: 'chunk-size-fixed'; readonly chunkBytes: number }
+  /** Only a store without snapshots and bookmarks can be removed. */
+  | { readonly code: 'has-checkpoints' }
   | { readonly code: 'unsupported-block-size'; readonly maxBytes: number }
   /** The store was written by a newer program. */
   | { readonly code: 'unsupported-version'; readonly version: number }

@@ -187,6 +187,13 @@ export const EVENT_TYPES: {
       `the snapshot store is nearly full (${formatBytes(usedBytes)} of ${formatBytes(capacityBytes)}). ` +
       `When it is full, the oldest snapshot is dropped. ${formatEnlargeHint(device)}`,
   ),
+  'snapshot-store-grown': define(
+    0x5f,
+    'info',
+    'quiet',
+    ({ storeBytes }) =>
+      `the snapshot store was enlarged automatically to ${formatBytes(storeBytes)}`,
+  ),
   'change-tracking-damaged': define(
     0x56,
     'warn',

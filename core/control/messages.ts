@@ -72,6 +72,8 @@ const noArgs = z.strictObject({});
 const storeArgs = {
   /** The size of the snapshot store, which follows the device's data on each leg. */
   snapshotSpaceBytes: bytes.optional(),
+  /** The size up to which the store grows automatically. */
+  snapshotLimitBytes: bytes.optional(),
   /** The unit in which a new store preserves data and tracks changes. */
   chunkSizeBytes: bytes.optional(),
 };

@@ -37,6 +37,8 @@ export interface StoreUsage {
   readonly chunkBytes: number;
   /** The size of the store, including its metadata. */
   readonly storeBytes: number;
+  /** The size up to which a store on leg files grows automatically. */
+  readonly limitBytes: number;
   /** The space for old data. */
   readonly capacityBytes: number;
   readonly usedBytes: number;
@@ -140,6 +142,8 @@ export type SnapshotEventData = { readonly leg: null } & (
   | SnapshotEvent
   | { readonly kind: 'checkpoints-dropped'; readonly cause: 'external-write' }
   | { readonly kind: 'checkpoints-suspect' }
+  /** dmiod has enlarged the store automatically. */
+  | { readonly kind: 'snapshot-store-grown'; readonly storeBytes: number }
   | {
       readonly kind: 'snapshot-created' | 'snapshot-removed' | 'snapshot-rolled-back';
       readonly id: string;
@@ -209,8 +213,17 @@ function explainFailure(failure: SnapshotFailure, device: string): readonly [Err
         `the chunk size is too small: the limit is ${failure.limit} chunks. Use a larger --chunk-size, ` +
           'which requires that the device has no snapshots',
       ];
-    case 'has-snapshots':
-      return ['busy', `the chunk size can only change while there are no snapshots. ${list}`];
+    case 'chunk-size-fixed':
+      return [
+        'unsupported',
+        `the chunk size of its store is fixed at ${formatBytes(failure.chunkBytes)} while it has snapshots. ` +
+          'Remove them first, or omit --chunk-size',
+      ];
+    case 'has-checkpoints':
+      return [
+        'would-lose-data',
+        `its store has snapshots or bookmarks. Remove them first. ${list}`,
+      ];
     case 'unsupported-block-size':
       return ['unsupported', `snapshots need a block size of at most ${failure.maxBytes} bytes`];
     case 'unsupported-version':

@@ -365,6 +365,8 @@ export interface ResizeReport {
   readonly beforeBytes: number;
   /** The size of the snapshot store, or null if the device has none. */
   readonly snapshotSpaceBytes: number | null;
+  /** The size up to which a store on leg files grows automatically, or null if there is no store. */
+  readonly snapshotLimitBytes: number | null;
   /** Each /dev/nbdN on this host that has the new size. */
   readonly attached: readonly string[];
   readonly warnings: Warnings;

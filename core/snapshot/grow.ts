@@ -18,7 +18,7 @@
 import { SECTOR_SIZE } from '../base/units.ts';
 import { REQ_FLAG } from '../block/op.ts';
 import { SLOT } from './exceptions.ts';
-import { DURABLE, ZERO_STEP_SECTORS, type ChunkBuffers, type IoBuffer } from './io.ts';
+import { DURABLE, type ChunkBuffers, type IoBuffer } from './io.ts';
 import {
   checkChunkSize,
   checkGeometry,
@@ -75,7 +75,8 @@ function planMove(old: Layout, next: Layout): SlotMove {
 function chooseChunkSectors(store: Store, { originSectors, chunkBytes }: GrowTarget): number {
   const { chunkSectors, header, slotCounts } = store;
   if (chunkBytes !== undefined && chunkBytes !== chunkSectors * SECTOR_SIZE) {
-    if (slotCounts.size > 0) throw new SnapshotError({ code: 'has-snapshots' });
+    if (slotCounts.size > 0)
+      throw new SnapshotError({ code: 'chunk-size-fixed', chunkBytes: chunkSectors * SECTOR_SIZE });
     return chunkBytes / SECTOR_SIZE;
   }
   const isOutgrown =
@@ -151,20 +152,8 @@ export class Growth {
     }
     const former = store.header.originSectors;
     if (request.originSectors === former) return;
-    yield* this.zero(
-      getHeaderSector(former, 2),
-      request.originSectors,
-      REQ_FLAG.FUA | store.zeroFlags,
-    );
+    yield* store.zeroRange(getHeaderSector(former, 2), request.originSectors, store.zeroFlags);
     yield* store.lock.run(this.moveBoundary(request));
-  }
-
-  /** Zeroes the sectors [start, end), which can take hours on a disk, unless the layer is closed. */
-  private *zero(start: number, end: number, flags: number): Task {
-    for (let sector = start; sector < end; sector += ZERO_STEP_SECTORS) {
-      if (this.store.isClosing) throw new SnapshotError({ code: 'closed' });
-      yield* this.store.io.zero(sector, Math.min(end, sector + ZERO_STEP_SECTORS), flags);
-    }
   }
 
   /** Phase 1. A second pass under the lock copies the slots that changed during the first. */
@@ -174,7 +163,11 @@ export class Growth {
     const owner = store.options.randomU32();
     const next = new Tables(layout, owner, store.io);
     if (preallocate) {
-      yield* this.zero(next.getSlotSector(move.target), layout.tablesSector, REQ_FLAG.NOUNMAP);
+      yield* store.zeroRange(
+        next.getSlotSector(move.target),
+        layout.tablesSector,
+        REQ_FLAG.NOUNMAP,
+      );
     }
     yield* this.copySlots(next, move);
     yield* store.lock.run(this.switchTables(next, owner, move));

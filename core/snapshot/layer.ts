@@ -30,6 +30,7 @@ import { FirstWrites } from './first-writes.ts';
 import { Growth, planGeometry, type GrowRequest, type GrowTarget } from './grow.ts';
 import type { Header } from './header.ts';
 import { ChunkBuffers } from './io.ts';
+import { getHeaderSector } from './layout.ts';
 import { StoreLoader, type FormatOptions } from './load.ts';
 import { OriginDevice } from './origin.ts';
 import { checkFreeSpace, Rollback } from './rollback.ts';
@@ -111,6 +112,11 @@ export class SnapshotLayer extends OriginDevice {
     this.timer?.cancel();
     this.space.stopWaiting();
     runTask(this.loop, this.operations.run(this.shutDown()), done);
+  }
+
+  /** True if `erase` has begun to overwrite the store. */
+  get isErased(): boolean {
+    return this.store.isErased;
   }
 
   /** Oldest first. */
@@ -276,6 +282,15 @@ export class SnapshotLayer extends OriginDevice {
     this.enqueue(new Growth(this.store, this.path, this.buffers).run(request), done);
   }
 
+  /**
+   * Zeroes a store without checkpoints, so that its space can become part of the origin. Clients keep
+   * running, but the layer then accepts no operation except `close`, even after a failure. If the
+   * boundary is not removed afterward, the next start formats the store again.
+   */
+  erase(done: Done<void>): void {
+    this.enqueue(this.eraseStore(), done);
+  }
+
   /** Sets the size up to which the store asks for more space (`SnapshotOptions.requestSpace`). */
   setLimit(limitSectors: number, done: Done<void>): void {
     this.enqueue(
@@ -316,7 +331,7 @@ export class SnapshotLayer extends OriginDevice {
 
   /** Runs an operation, opens the device that the resulting intent calls for, and discards freed slots. */
   private *perform<T>(operation: Task<T>): Task<T> {
-    if (this.store.isClosing) throw new SnapshotError({ code: 'closed' });
+    if (this.store.isClosing || this.store.isErased) throw new SnapshotError({ code: 'closed' });
     if (this.limits.readOnly) throw new SnapshotError({ code: 'read-only' });
     try {
       return yield* operation;
@@ -465,9 +480,21 @@ export class SnapshotLayer extends OriginDevice {
     yield* this.changeHeader(({ intent }) => ({ intent: intent && { ...intent, progress } }));
   }
 
+  private *eraseStore(): Task {
+    const { store } = this;
+    this.requireIntent(null);
+    if (this.checkpoints.length > 0) throw new SnapshotError({ code: 'has-checkpoints' });
+    // With the header saved and no checkpoint, no write needs the store any more.
+    yield* store.lock.run(store.repairHeader());
+    store.isErased = true;
+    const slotsSector = getHeaderSector(this.sectors, 2);
+    yield* store.zeroRange(slotsSector, store.options.lower.sectors, store.zeroFlags);
+    yield* store.zeroRange(this.sectors, slotsSector, store.zeroFlags);
+  }
+
   private scheduleCleaning(): void {
     const { store } = this;
-    if (this.timer !== null || store.isClosing || this.limits.readOnly) return;
+    if (this.timer !== null || store.isClosing || store.isErased || this.limits.readOnly) return;
     if (store.tables.eraMap.isClean && !this.space.hasReleasedSlots) return;
     this.timer = store.options.clock.after(CLEANING_PERIOD_MS, () => {
       // A failure needs no handling, because the flags stay set and the next period tries again.
@@ -482,7 +509,7 @@ export class SnapshotLayer extends OriginDevice {
   private *shutDown(): Task {
     const { store } = this;
     yield* this.closeDevices();
-    if (this.limits.readOnly) return;
+    if (this.limits.readOnly || store.isErased) return;
     yield* attempt(store.lock.run(store.repairHeader()));
     yield* attempt(store.saveEraMap(false));
   }

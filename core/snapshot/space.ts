@@ -14,7 +14,7 @@ import { attempt } from './task.ts';
 
 const NEARLY_FULL = 0.8;
 /** The store must fall below this level before it is reported as nearly full again. */
-const NO_LONGER_FULL = 0.7;
+export const NO_LONGER_FULL = 0.7;
 /** The longest time for which writes wait for a full store to grow. */
 const GROWTH_WAIT_MS = 20_000;
 /** After a request that has not enlarged the store, the next one waits this long. */
@@ -24,8 +24,7 @@ const GROWTH_RETRY_MS = 10_000;
 export class StoreSpace {
   private readonly store: Store;
   private isNearlyFull = false;
-  /** `overdue` is a request that writes no longer wait for. */
-  private request: 'none' | 'pending' | 'overdue' = 'none';
+  private isRequestPending = false;
   private nextRequestMs = 0;
   private waiter: { readonly resume: Completion; readonly timer: Timer } | null = null;
 
@@ -57,28 +56,30 @@ export class StoreSpace {
     const { store } = this;
     const { clock, requestSpace } = store.options;
     if (store.isClosing || requestSpace === undefined) return false;
-    if (this.request !== 'none') return this.request === 'pending';
+    if (this.isRequestPending) return true;
     const { endSector, originSectors } = store.header;
     if (endSector - originSectors >= store.limitSectors) return false;
     if (clock.nowMs() < this.nextRequestMs) return false;
-    this.request = 'pending';
+    this.isRequestPending = true;
     requestSpace(() => {
-      this.request = 'none';
-      if (store.header.endSector === endSector)
-        this.nextRequestMs = clock.nowMs() + GROWTH_RETRY_MS;
-      this.stopWaiting();
-      this.checkUsage();
+      this.endRequest(store.header.endSector > endSector);
     });
     return true;
   }
 
+  private endRequest(hasGrown: boolean): void {
+    this.isRequestPending = false;
+    if (!hasGrown) this.nextRequestMs = this.store.options.clock.nowMs() + GROWTH_RETRY_MS;
+    this.stopWaiting();
+    this.checkUsage();
+  }
+
   /** Waits for the pending request. The caller must not hold the lock, because growth needs it. */
   *waitForGrowth(): Task {
-    if (this.request !== 'pending' || this.store.isClosing) return;
+    if (!this.isRequestPending || this.store.isClosing) return;
     yield (resume) => {
       const timer = this.store.options.clock.after(GROWTH_WAIT_MS, () => {
-        this.request = 'overdue';
-        this.stopWaiting();
+        this.endRequest(false);
       });
       this.waiter = { resume, timer };
     };
@@ -99,7 +100,10 @@ export class StoreSpace {
    */
   *discardReleased(): Task {
     const { store } = this;
-    for (let slot = this.hasReleasedSlots ? 0 : -1; slot >= 0 && !store.isClosing;) {
+    for (
+      let slot = this.hasReleasedSlots ? 0 : -1;
+      slot >= 0 && !store.isClosing && !store.isErased;
+    ) {
       const next = yield* attempt(store.lock.run(this.discardFrom(slot)));
       slot = next.ok ? next.value : -1;
     }

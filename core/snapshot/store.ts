@@ -19,7 +19,7 @@ import { Extent, EXTENT_FLAG } from '../block/extent.ts';
 import { REQ_FLAG } from '../block/op.ts';
 import { convertToBookmarks, isSnapshot } from './checkpoints.ts';
 import { encodeHeader, type Header } from './header.ts';
-import { DURABLE, IoBuffer, type DeviceIo } from './io.ts';
+import { DURABLE, IoBuffer, ZERO_STEP_SECTORS, type DeviceIo } from './io.ts';
 import { computeLayout, getHeaderSector } from './layout.ts';
 import { Readers } from './readers.ts';
 import { FLAGS_BLOCK, TABLE_BUFFER_BYTES, Tables } from './tables.ts';
@@ -77,6 +77,8 @@ export class Store {
   /** True if it is unknown which size of the origin, and thus which header, a restart would use. */
   isBoundaryUncertain = false;
   isClosing = false;
+  /** True once the store has begun to erase itself, so that it must not take a checkpoint. */
+  isErased = false;
   copiedChunks = 0;
   /** Changes whenever a snapshot that had its own version of a chunk goes back to the origin. */
   reversions = 0;
@@ -100,9 +102,10 @@ export class Store {
     return this.header.chunkSectors;
   }
 
-  /** The size up to which the store grows automatically. */
+  /** The size up to which the store grows automatically, which is at least its current size. */
   get limitSectors(): number {
-    return this.header.limitSectors || this.header.originSectors;
+    const { limitSectors, originSectors, endSector } = this.header;
+    return Math.max(limitSectors || originSectors, endSector - originSectors);
   }
 
   /** The flags for zeroing a part of the origin. */
@@ -130,14 +133,32 @@ export class Store {
    * Returns false if the buffer then holds only zeros.
    */
   *readChunk(chunk: number, sectors: number, buffer: IoBuffer): Task<boolean> {
-    const { extent } = this;
     const sector = chunk * this.chunkSectors;
-    extent.set(0, EXTENT_FLAG.DATA);
-    this.options.lower.getAllocation?.(sector, sectors, extent);
-    const isHole = extent.sectors === sectors && (extent.flags & EXTENT_FLAG.ZERO) !== 0;
+    const isHole = this.isHole(sector, sectors);
     if (!isHole) yield* this.io.read(sector, sectors, buffer);
     buffer.bytes.fill(0, isHole ? 0 : sectors * SECTOR_SIZE);
     return !isHole && !buffer.isZero();
+  }
+
+  /**
+   * Durably zeroes the sectors [start, end), which can take hours on a disk, unless the layer is closed.
+   * Without NOUNMAP in `flags`, holes are skipped.
+   */
+  *zeroRange(start: number, end: number, flags: number): Task {
+    for (let sector = start; sector < end; sector += ZERO_STEP_SECTORS) {
+      if (this.isClosing) throw new SnapshotError({ code: 'closed' });
+      const sectors = Math.min(ZERO_STEP_SECTORS, end - sector);
+      if ((flags & REQ_FLAG.NOUNMAP) === 0 && this.isHole(sector, sectors)) continue;
+      yield* this.io.zero(sector, sector + sectors, flags);
+    }
+    yield* this.io.flush();
+  }
+
+  private isHole(sector: number, sectors: number): boolean {
+    const { extent } = this;
+    extent.set(0, EXTENT_FLAG.DATA);
+    this.options.lower.getAllocation?.(sector, sectors, extent);
+    return extent.sectors === sectors && (extent.flags & EXTENT_FLAG.ZERO) !== 0;
   }
 
   /** Makes a new exception visible. */

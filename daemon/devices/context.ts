@@ -38,6 +38,8 @@ export interface DeviceContext {
   readonly onLegInactive: (device: string, leg: LegStatus) => void;
   /** Publishes an event that the control thread raises. */
   readonly publish: (device: string, event: EventData) => void;
+  /** Called when the snapshot store of a device is nearly full, and may grow. */
+  readonly onSpaceRequest: (device: string) => void;
   /** Called when the I/O thread of a device exits unexpectedly. */
   readonly onWorkerDeath: (device: string, reason: string) => void;
 }

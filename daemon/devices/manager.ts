@@ -68,7 +68,7 @@ type DetachCallback = () => Promise<void>;
 
 export interface ManagerOptions extends Omit<
   DeviceContext,
-  'onEvent' | 'onLegInactive' | 'onWorkerDeath' | 'publish' | 'stack'
+  'onEvent' | 'onLegInactive' | 'onSpaceRequest' | 'onWorkerDeath' | 'publish' | 'stack'
 > {
   readonly server: NbdServer;
   readonly log: Log;
@@ -123,6 +123,7 @@ export class DeviceManager {
       onEvent: (name, event) => this.onMirrorEvent(name, event),
       onLegInactive: (name, leg) => this.onLegInactive(name, leg),
       publish: (name, event) => this.publish(name, event),
+      onSpaceRequest: (name) => void this.snapshots.provideSpace(name),
       onWorkerDeath: (name, reason) => this.onWorkerDeath(name, reason),
     };
     this.transfers = new TransferLog(options.store?.transfersDir ?? null, (name, event) =>
@@ -135,6 +136,8 @@ export class DeviceManager {
       withLock: (name, action) => this.withDeviceLock(name, action),
       waitForSync: (name, timeoutMs) =>
         this.wait(name, { timeoutMs }, new AbortController().signal).catch(() => undefined),
+      log: options.log,
+      publish: (name, event) => this.publish(name, event),
       getUri: (name) => options.getUri(name),
       getAttachedPath: (name) => options.getAttachedPath(name),
     });

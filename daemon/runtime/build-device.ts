@@ -35,8 +35,7 @@ import { assert } from '../../core/base/assert.ts';
 import { RemoteLeg } from '../remote/leg.ts';
 import { tableErrorToControlError, MIRROR_TARGET_TYPE } from '../table/parse.ts';
 import type { DeviceSpec } from '../table/spec.ts';
-import type { SnapshotEventData } from '../../core/control/snapshots.ts';
-import { TopDevice, type StoreStart } from './top-device.ts';
+import { TopDevice, type SnapshotMessage, type StoreStart } from './top-device.ts';
 import { MirrorTarget } from './mirror-target.ts';
 import {
   getOptionCodes,
@@ -89,7 +88,7 @@ interface LegSource extends MirrorDevices {
 export interface BuildRequest extends TableDefinition {
   readonly legs: LegSource;
   readonly onEvent: (event: MirrorEvent) => void;
-  readonly onSnapshotEvent: (event: SnapshotEventData) => void;
+  readonly onSnapshotEvent: (event: SnapshotMessage) => void;
   /** Called when the device's size or checkpoints have changed. */
   readonly onExportChange: () => void;
 }

@@ -23,6 +23,7 @@ import {
 } from '../../core/control/snapshots.ts';
 import { BACKUP_LABEL } from '../../core/control/transfers.ts';
 import { isSnapshot, type CreateRequest } from '../../core/snapshot/checkpoints.ts';
+import type { GrowTarget } from '../../core/snapshot/grow.ts';
 import type { SnapshotLayer } from '../../core/snapshot/layer.ts';
 import type { FormatOptions } from '../../core/snapshot/load.ts';
 import type { Done } from '../../core/snapshot/task.ts';
@@ -45,11 +46,17 @@ export interface SnapshotCalls {
   'snapshot-format': Call<FormatOptions, void>;
   /** Returns the size in sectors that the mirror needs for this origin and store. */
   'snapshot-plan-growth': Call<
-    { readonly originSectors: number; readonly storeSectors: number },
+    GrowTarget & { readonly storeSectors: number },
     SnapshotResult<number>
   >;
   /** Divides a mirror that has grown between the origin and the store. */
-  'snapshot-grow': Call<{ readonly originSectors: number; readonly preallocate: boolean }, void>;
+  'snapshot-grow': Call<GrowTarget & { readonly preallocate: boolean }, void>;
+  /** Sets the size up to which the store grows automatically. */
+  'snapshot-set-limit': Call<{ readonly limitSectors: number }, void>;
+  /** Answers the layer's request for space, whether or not the store has grown. */
+  'snapshot-answer-space': Call<null, null>;
+  /** Removes a store without checkpoints. Its space becomes part of the origin, and reads as zeros. */
+  'snapshot-remove-store': Call<null, void>;
   /** `removed` names the snapshots that the request's `keep` has turned into bookmarks. */
   'snapshot-create': Call<CreateRequest, { created: Checkpoint; removed: readonly string[] }>;
   /** Returns the checkpoint as it was. Without `force`, refuses a snapshot that has clients. */
@@ -101,18 +108,26 @@ export const SNAPSHOT_HANDLERS: Handlers = {
   'snapshot-format': ({ top }, format, reply) => {
     top.format(format, toReply(`add a snapshot store to ${top.name}`, top.name, reply));
   },
-  'snapshot-plan-growth': (parts, { originSectors, storeSectors }, reply) => {
-    reply.done(requireLayer(parts).planGrowth(originSectors, storeSectors));
+  'snapshot-plan-growth': (parts, { originSectors, storeSectors, chunkBytes }, reply) => {
+    reply.done(requireLayer(parts).planGrowth(originSectors, storeSectors, chunkBytes));
   },
   'snapshot-grow': operation(
     (name) => `resize ${name}`,
     (layer, request, done, parts) => {
-      const commit = (onCommitted: (errno: number) => void): void => {
-        if (parts.mirror === null) onCommitted(ERRNO.EIO);
-        else parts.mirror.commitOriginSectors(request.originSectors, onCommitted);
-      };
-      layer.grow({ ...request, commitBoundary: commit }, done);
+      layer.grow({ ...request, commitBoundary: moveBoundary(parts, request.originSectors) }, done);
     },
+  ),
+  'snapshot-set-limit': operation(
+    (name) => `limit the snapshot store of ${name}`,
+    (layer, { limitSectors }, done) => layer.setLimit(limitSectors, done),
+  ),
+  'snapshot-answer-space': ({ top }, _, reply) => {
+    top.answerSpaceRequests();
+    reply.done(null);
+  },
+  'snapshot-remove-store': operation(
+    (name) => `remove the snapshot store of ${name}`,
+    (layer, _, done, parts) => parts.top.removeStore(layer, moveBoundary(parts, 0), done),
   ),
   'snapshot-create': operation(
     (name, request) => `create snapshot ${name}@${request.name}`,
@@ -202,6 +217,14 @@ function operation<A, V>(
   };
 }
 
+/** Returns a function that records in the superblocks where the store begins, or with 0 that none does. */
+function moveBoundary({ mirror }: BuiltDevice, originSectors: number) {
+  return (onCommitted: (errno: number) => void): void => {
+    if (mirror === null) onCommitted(ERRNO.EIO);
+    else mirror.commitOriginSectors(originSectors, onCommitted);
+  };
+}
+
 /** Returns the callback for a new checkpoint, which also reports the snapshots that expired. */
 function reportCreation(
   parts: BuiltDevice,
@@ -287,6 +310,7 @@ export function toStoreUsage(status: SnapshotStatus): StoreUsage {
   return {
     chunkBytes,
     storeBytes: sectorsToBytes(status.storeSectors),
+    limitBytes: sectorsToBytes(status.limitSectors),
     capacityBytes,
     usedBytes,
     copiedBytes: status.copiedChunks * chunkBytes,

@@ -28,12 +28,15 @@ import type { FormatOptions } from '../../core/snapshot/load.ts';
 import type { SnapshotOptions } from '../../core/snapshot/store.ts';
 import type { Done } from '../../core/snapshot/task.ts';
 
+/** An event, or the layer's request for a larger store, which `answerSpaceRequests` must follow. */
+export type SnapshotMessage = SnapshotEventData | { readonly kind: 'space-request' };
+
 export interface TopDeviceOptions extends Pick<TargetEnvironment, 'clock' | 'allocate'> {
   /** Returns the size of the origin according to the superblock, or 0 if there is no store. */
   readonly getOriginSectors: () => number;
   /** The device option `preallocate`. */
   readonly isPreallocated: boolean;
-  readonly onEvent: (event: SnapshotEventData) => void;
+  readonly onEvent: (message: SnapshotMessage) => void;
   /** Called when the size or the checkpoints have changed. */
   readonly onChange: () => void;
 }
@@ -64,6 +67,7 @@ export class TopDevice implements BlockDevice {
   isLoading: boolean;
   /** The callbacks that wait for the layer to be loaded or formatted, or null if neither runs. */
   private waiters: (() => void)[] | null = null;
+  private readonly spaceRequests: (() => void)[] = [];
 
   constructor(mapped: MappedDevice, storeStart: StoreStart, options: TopDeviceOptions) {
     this.name = mapped.name;
@@ -186,6 +190,39 @@ export class TopDevice implements BlockDevice {
     });
   }
 
+  /**
+   * Erases a store without checkpoints, takes the layer out, and gives the store's space to the origin.
+   * After a failed erasure, the layer is gone too, and the next snapshot formats the store again.
+   * @param commit durably removes the boundary, and then calls its argument with 0 or an errno
+   */
+  removeStore(
+    layer: SnapshotLayer,
+    commit: (done: (errno: number) => void) => void,
+    done: Done<void>,
+  ): void {
+    layer.erase((erased) => {
+      if (!layer.isErased) {
+        done(erased);
+        return;
+      }
+      this.waiters ??= [];
+      this.hold();
+      layer.close(() => {
+        const finish = (failure: SnapshotFailure | null): void => {
+          this.finishLoading(null, failure);
+          done(failure === null ? erased : { ok: false, failure });
+        };
+        if (erased.ok) commit((errno) => finish(errno === 0 ? null : { code: 'restart-required' }));
+        else finish(null);
+      });
+    });
+  }
+
+  /** Tells the layer that the store has grown as far as it is going to. */
+  answerSpaceRequests(): void {
+    for (const done of this.spaceRequests.splice(0)) done();
+  }
+
   /** Makes new bios wait until `release`. */
   hold(): void {
     this.held ??= [];
@@ -238,6 +275,12 @@ export class TopDevice implements BlockDevice {
       isPreallocated: this.options.isPreallocated,
       randomU32: () => randomInt(2 ** 32),
       onEvent: (event) => this.report({ ...event, leg: null }),
+      requestSpace: (done) => {
+        this.spaceRequests.push(done);
+        // The control thread takes no requests for a device that is still loading its store.
+        if (this.isLoading) clock.after(0, () => this.answerSpaceRequests());
+        else this.options.onEvent({ kind: 'space-request' });
+      },
       onChange,
     };
   }

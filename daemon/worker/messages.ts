@@ -17,7 +17,7 @@ import type { RingProfile } from '../uring/setup.ts';
 import type { LegHandle } from '../legs/open-leg.ts';
 import type { StackedLegHandle } from '../legs/stack.ts';
 import type { TableDefinition } from '../runtime/build-device.ts';
-import type { SnapshotEventData } from '../../core/control/snapshots.ts';
+import type { SnapshotMessage } from '../runtime/top-device.ts';
 import type { Refusal } from '../../core/control/refusal.ts';
 
 /** A device-mapper table together with its open legs. */
@@ -187,7 +187,7 @@ export type FromWorker =
     }
   | FromWorkerLeg
   | { readonly kind: 'event'; readonly event: MirrorEvent }
-  | { readonly kind: 'snapshot-event'; readonly event: SnapshotEventData }
+  | { readonly kind: 'snapshot-event'; readonly event: SnapshotMessage }
   /** The snapshot layer has changed the size or the checkpoints. */
   | { readonly kind: 'export-changed'; readonly exportInfo: ExportInfo }
   | {

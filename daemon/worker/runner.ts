@@ -9,7 +9,7 @@ import { ERRNO } from '../../core/base/errno.ts';
 import type { Log } from '../../core/base/ports.ts';
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError, type ErrorCode } from '../../core/control/error.ts';
-import type { SnapshotEventData } from '../../core/control/snapshots.ts';
+import type { SnapshotMessage } from '../runtime/top-device.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
 import type { NegotiatedOptions } from '../../core/nbd/negotiated.ts';
 import type { CallArgs, CallName, CallValue, ExportInfo } from '../runtime/rpc.ts';
@@ -37,7 +37,7 @@ export interface WorkerRunnerOptions {
   readonly log: Log;
   /** Called for each state change that the device's mirror reports. */
   onEvent(event: MirrorEvent): void;
-  onSnapshotEvent(event: SnapshotEventData): void;
+  onSnapshotEvent(event: SnapshotMessage): void;
   /**
    * Called when a leg that is an NBD export needs a new connection, or needs a lost connection
    * fenced, which means making sure that the connection's writes can no longer take effect.

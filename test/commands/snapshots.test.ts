@@ -218,6 +218,41 @@ describe.each([...new Set([effectiveEngine(), 'node'])])('on the %s engine', (en
     expect(await mapChanges('data', 'mon')).toEqual([[0, 4]]);
   });
 
+  it('enlarges a store on leg files instead of dropping a snapshot, up to the limit', async () => {
+    await create();
+    await write(1, 0, 16);
+    await ok('snapshot create data@mon');
+    expect(await ok('resize data --snapshot-limit 12M')).toContain('4 MiB, and a limit of 12 MiB');
+    await restart();
+    await write(2, 0, 9);
+    await expectIo('data@mon', 'read -P 1 0 16M');
+    const grown = (await listEvents()).filter(({ kind }) => kind.startsWith('snapshot-store'));
+    expect(grown.map(({ details }) => details)).toEqual(
+      [8, 12].map((mib) => ({ storeBytes: mib * MIB })),
+    );
+    await write(2, 9, 7);
+    expect((await status()).snapshots).toMatchObject({ storeBytes: 12 * MIB, dropped: ['mon'] });
+  });
+
+  it('removes an empty store, and gives its space to the device', async () => {
+    await createWithSnapshot();
+    await ok('snapshot remove data@mon');
+    await expectError(
+      { code: 'would-lose-data', message: /bookmarks/ },
+      'resize data --snapshot-space 0',
+    );
+    await ok('snapshot remove data@mon');
+    expect(await ok('resize data --snapshot-space 0')).toContain('from 16 MiB to 20 MiB');
+    await expectIo('data', 'read -P 2 1M 1M', 'read -P 0 16M 4M', 'write -P 3 16M 4M');
+    for (const leg of ['a.img', 'b.img']) truncateSync(leg, 32 * MIB);
+    await ok('resize data 24M');
+    await restart();
+    expect(await status()).toMatchObject({ sizeBytes: 24 * MIB, snapshots: null });
+    await ok('snapshot create data@tue');
+    await write(4, 16, 1);
+    await expectIo('data@tue', 'read -P 3 16M 4M');
+  });
+
   it('refuses to disturb clients without --force, and disconnects them with the device', async () => {
     await createWithSnapshot();
     const [client, reader] = [await connect('data'), await connect('data@mon')];
@@ -250,6 +285,46 @@ describe('with the default engine', () => {
       snapshotStoreByte: DEVICE_BYTES,
       wrong: [],
     });
+  });
+
+  it.each([
+    ['gives freed slots back to the filesystem', [], MIB],
+    ['keeps freed slots and added space allocated with --preallocate', ['--preallocate'], 0],
+  ])('%s', async (_, flags, freedBytes) => {
+    const getAllocatedMib = (): number => (statSync('a.img').blocks * 512) / MIB;
+    await ok(`create data --mirror a.img b.img --size 16M ${flags.join(' ')}`.trim());
+    await write(1, 0, 2);
+    await ok('snapshot create data@mon');
+    await write(2, 1, 1);
+    const before = getAllocatedMib();
+    await ok('snapshot rollback data@mon');
+    expect(before - getAllocatedMib()).toBeCloseTo(freedBytes / MIB, 0);
+    await ok('resize data 48M');
+    expect(getAllocatedMib() >= 48).toBe(freedBytes === 0);
+  });
+
+  it('enlarges the store for a rollback that has to preserve a later snapshot', async () => {
+    await create();
+    await write(1, 0, 2);
+    await ok('snapshot create data@mon');
+    await write(2, 0, 2);
+    await ok('snapshot create data@tue');
+    await ok('snapshot rollback data@mon');
+    await expectPattern(1, 0, 2);
+    await expectIo('data@tue', 'read -P 2 0 2M');
+    expect((await status()).snapshots).toMatchObject({ storeBytes: 8 * MIB, usedBytes: 2 * MIB });
+  });
+
+  it('changes the chunk size of a store that has only bookmarks', async () => {
+    await createWithSnapshot();
+    await ok('snapshot remove data@mon');
+    await ok('resize data --chunk-size 64K');
+    await restart();
+    expect(await status()).toMatchObject({
+      sizeBytes: DEVICE_BYTES,
+      snapshots: { chunkBytes: 65_536 },
+    });
+    expect(await mapChanges('data', 'mon')).toEqual([[1, 1]]);
   });
 
   it('applies --keep to one label only, and keeps bookmarks', async () => {
@@ -500,6 +575,8 @@ describe('with the default engine', () => {
       ['resize data --snapshot-space 4K', 'bad-argument', /too small/],
       ['resize data --snapshot-space 4M --chunk-size 5K', 'bad-argument', /power of two/],
       ['resize data --chunk-size 64K', 'bad-argument', /requires --snapshot-space/],
+      ['resize data --snapshot-limit 8M', 'bad-argument', /requires --snapshot-space/],
+      ['resize data 32M --snapshot-space 0', 'bad-argument', /two commands/],
       ['create a@b --mirror e.img f.img --size 1M', 'bad-argument', /reserved for snapshots/],
       [
         'create e --mirror e.img f.img --size 1M --log core --snapshot-space 4M',

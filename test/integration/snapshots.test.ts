@@ -126,6 +126,12 @@ async function mapChangedBlocks(since: string): Promise<Set<number>> {
 const listBlocks = (offset: number, length: number): number[] =>
   Array.from({ length: length / BLOCK }, (_, i) => offset / BLOCK + i);
 
+/** Writes the byte `value` to the first `mib` MiB of "data". The write must succeed. */
+async function fillDevice(value: number, mib: number): Promise<void> {
+  const args = ['-f', 'raw', '-c', `write -q -P ${value} 0 ${mib}M`, sandbox.exportUri('data')];
+  expect(await runAsync(sandbox.dir, 'qemu-io', ...args)).toMatchObject({ stdout: '', stderr: '' });
+}
+
 async function createMirror(sizeBytes: number, storeBytes?: number, dir = sandbox.dir) {
   const mirror = ['a.img', 'b.img'].map((leg) => join(dir, leg));
   const store = storeBytes && { snapshotSpaceBytes: storeBytes, chunkSizeBytes: BLOCK };
@@ -252,6 +258,36 @@ describeAsRoot('on a small filesystem', () => {
     await expect(growOrigin).rejects.toThrow(/ENOSPC.*or grow the device by less$/);
     const growStore = control('resize', { name: 'data', snapshotSpaceBytes: 64 * MIB });
     await expect(growStore).rejects.toThrow(/ENOSPC.*or use a smaller --snapshot-space$/);
+  });
+
+  it('leaves a reserve when the store grows, and reports the snapshot that this costs', async () => {
+    const dir = mountSmallTmpfs(sandbox.dir, 32);
+    await startDaemon(sandbox.dir);
+    await createMirror(8 * MIB, undefined, dir);
+    await fillDevice(1, 8);
+    await control('snapshot-create', { name: 'data', snapshot: 'mon' });
+    await fillDevice(2, 8);
+    const { snapshots, state } = sandbox.getStatus('data');
+    expect(snapshots?.storeBytes).toBeGreaterThan(5 * MIB);
+    expect([state === 'degraded', snapshots?.dropped]).toEqual([false, ['mon']]);
+    expect(statfsSync(dir).bavail * statfsSync(dir).bsize).toBeGreaterThan(3 * MIB);
+  });
+
+  it('fails no write if the filesystem has no space for a discarded slot, and reports the loss', async () => {
+    const dir = mountSmallTmpfs(sandbox.dir, 16);
+    await startDaemon(sandbox.dir);
+    await createMirror(MIB, 1.5 * MIB, dir);
+    await fillDevice(1, 1);
+    await control('snapshot-create', { name: 'data', snapshot: 'mon' });
+    await fillDevice(2, 1);
+    await control('snapshot-remove', { name: 'data', snapshot: 'mon' });
+    await control('snapshot-create', { name: 'data', snapshot: 'tue' });
+    await runAsync(dir, 'dd', 'if=/dev/zero', 'of=filler', 'bs=4k');
+    await fillDevice(3, 1);
+    expect(sandbox.getStatus('data')).toMatchObject({
+      state: 'in-sync',
+      snapshots: { dropped: ['tue'] },
+    });
   });
 
   it('preserves old data and removes snapshots when the filesystem is full', async () => {

@@ -65,7 +65,10 @@ const ignore = (): void => undefined;
 function forwardEvents(name: string, context: DeviceContext): EventHandlers {
   return {
     onEvent: (event) => context.onEvent(name, event),
-    onSnapshotEvent: (event) => context.publish(name, event),
+    onSnapshotEvent: (message) => {
+      if (message.kind === 'space-request') context.onSpaceRequest(name);
+      else context.publish(name, message);
+    },
   };
 }
 

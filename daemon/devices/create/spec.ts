@@ -18,7 +18,7 @@ import {
   type MetadataSpec,
 } from '../../../core/dm/target-mirror.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
-import { CHUNK_SIZE_WITHOUT_STORE, type StoreRequest } from '../snapshots/new-store.ts';
+import { checkNoStoreOptions, type StoreRequest } from '../snapshots/new-store.ts';
 import { minRegionSectors } from '../../table/geometry.ts';
 import { validateLegName } from '../../legs/open-leg.ts';
 import { CORE_METADATA, NATIVE_METADATA, getCapabilities } from '../../table/metadata.ts';
@@ -140,9 +140,9 @@ export function checkDeviceRequest(request: DeviceRequest): void {
 
 /** Throws unless the options for a snapshot store are absent, or suit the requested device. */
 function checkStoreRequest(request: DeviceRequest): void {
-  const { snapshotSpaceBytes, chunkSizeBytes, mirror, readOnly } = request;
+  const { snapshotSpaceBytes, mirror, readOnly } = request;
   if (snapshotSpaceBytes === undefined) {
-    if (chunkSizeBytes !== undefined) throw badArgument(CHUNK_SIZE_WITHOUT_STORE);
+    checkNoStoreOptions(request);
     return;
   }
   const { canAssemble } = getCapabilities(getRequestedMetadata(request));

@@ -5,19 +5,23 @@
  * (grow.ts). Either way, the new size is durable before clients can use it.
  */
 import { sectorsToBytes } from '../../../core/base/units.ts';
-import { ControlError } from '../../../core/control/error.ts';
 import type { ResizeReport } from '../../../core/control/status.ts';
 import { createLinearSpec, listLegs } from '../../table/spec.ts';
 import type { DeviceContext } from '../context.ts';
 import type { Device } from '../device.ts';
-import { CHUNK_SIZE_WITHOUT_STORE } from '../snapshots/new-store.ts';
-import { hasStoreSpace, resizeWithStore, type ResizeRequest } from '../snapshots/store.ts';
+import { checkNoStoreOptions } from '../snapshots/new-store.ts';
+import {
+  hasStoreSpace,
+  removeStore,
+  resizeWithStore,
+  type ResizeRequest,
+} from '../snapshots/store.ts';
 import { checkRegionLimit, chooseSectors, growMirrorTo, measureLegs } from './grow.ts';
 import { clearInactiveTable, loadTable, resumeDevice } from './reload.ts';
 
 /**
  * Grows a device, its store or both, and returns the old and new sizes. A device without a store
- * gets one only if `request` asks for it. The caller holds the device's name lock.
+ * gets one only if `request` asks for it, and a store size of 0 removes the store. The caller holds the device's name lock.
  * @throws ControlError as `growDevice` and `resizeWithStore`
  */
 export async function resizeDevice(
@@ -25,18 +29,28 @@ export async function resizeDevice(
   request: ResizeRequest,
   context: DeviceContext,
   signal: AbortSignal,
-): Promise<Pick<ResizeReport, 'beforeBytes' | 'sizeBytes' | 'snapshotSpaceBytes'>> {
+): Promise<
+  Pick<ResizeReport, 'beforeBytes' | 'sizeBytes' | 'snapshotSpaceBytes' | 'snapshotLimitBytes'>
+> {
   await device.runner.call('check-not-awaiting-peer', null);
   const beforeBytes = device.exported.sizeBytes;
-  if (request.snapshotSpaceBytes !== undefined || hasStoreSpace(device)) {
+  if (request.snapshotSpaceBytes === 0) await removeStore(device, request);
+  else if (request.snapshotSpaceBytes !== undefined || hasStoreSpace(device)) {
     await resizeWithStore(device, request);
-  } else if (request.chunkSizeBytes === undefined) {
+  } else {
+    checkNoStoreOptions(request);
     const grow = (): Promise<void> => growDevice(device, request.sizeBytes ?? null, context);
     await device.legManager.runExclusive(grow, signal);
-  } else throw new ControlError('bad-argument', CHUNK_SIZE_WITHOUT_STORE);
+  }
   const status = await device.runner.call('snapshot-status', null);
   const snapshotSpaceBytes = status && sectorsToBytes(status.storeSectors);
-  return { beforeBytes, sizeBytes: device.exported.sizeBytes, snapshotSpaceBytes };
+  const snapshotLimitBytes = status && sectorsToBytes(status.limitSectors);
+  return {
+    beforeBytes,
+    sizeBytes: device.exported.sizeBytes,
+    snapshotSpaceBytes,
+    snapshotLimitBytes,
+  };
 }
 
 /**
@@ -57,7 +71,7 @@ async function growDevice(
   if (sectors === spec.sectors) return;
   if (spec.kind === 'mirror') {
     checkRegionLimit(device, spec, sectors);
-    return growMirrorTo(device, { ...spec, sectors });
+    return growMirrorTo(device, { ...spec, sectors, originSectors: 0 });
   }
   const { path = '', startSector = 0 } = listLegs(spec)[0] ?? {};
   await loadTable(device, createLinearSpec(path, startSector, sectors), false, context);

@@ -5,6 +5,7 @@
  */
 import { randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
+import type { Log } from '../../../core/base/ports.ts';
 import { INCOMING_NAME, type Checkpoint } from '../../../core/base/snapshots.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -15,6 +16,7 @@ import {
   type CheckpointInfo,
   type SnapshotCreateReport,
   type SnapshotDiffReport,
+  type SnapshotEventData,
   type SnapshotListReport,
   type SnapshotRemoveReport,
   type SnapshotReport,
@@ -25,6 +27,7 @@ import { checkNoSuspendedLower } from '../../legs/stack.ts';
 import { toStoreUsage } from '../../runtime/rpc-snapshots.ts';
 import type { DeviceContext } from '../context.ts';
 import type { Device } from '../device.ts';
+import { growStoreAutomatically } from './auto-grow.ts';
 import { formatStore, getStoreStatus, hasStoreSpace, resizeWithStore } from './store.ts';
 
 /** What the snapshot commands need from the device manager. */
@@ -41,6 +44,8 @@ export interface SnapshotHost {
   waitForSync(name: string, timeoutMs: number): Promise<unknown>;
   /** Returns true if a mirror elsewhere uses the device's export as a leg, even if disconnected. */
   isOwned(name: string): boolean;
+  readonly log: Log;
+  publish(name: string, event: SnapshotEventData): void;
   getUri(exportName: string): string | null;
   /** Returns the writable /dev/nbdN of the device, even if it is currently disconnected. */
   getAttachedPath(name: string): string | undefined;
@@ -165,6 +170,27 @@ export class SnapshotCommands {
     return sectorsToBytes((await getStoreStatus(device))?.storeSectors ?? 0);
   }
 
+  /** Handles the request of a device's snapshot layer for a larger store. Never rejects. */
+  async provideSpace(name: string): Promise<void> {
+    const device = this.host.listRunning().find((running) => running.name === name);
+    if (device === undefined) return;
+    await this.growStore(device);
+    // A device that has stopped needs no answer.
+    await device.runner.call('snapshot-answer-space', null).catch(() => undefined);
+  }
+
+  /** Tries to enlarge the store by at least `neededBytes`. Returns true if the store has grown. */
+  private async growStore(device: Device, neededBytes?: number): Promise<boolean> {
+    const storeBytes = await growStoreAutomatically(device, neededBytes).catch((error: unknown) => {
+      const fields = { device: device.name, error: String(error) };
+      this.host.log.warn(fields, 'cannot enlarge the snapshot store automatically');
+      return null;
+    });
+    if (storeBytes === null) return false;
+    this.host.publish(device.name, { kind: 'snapshot-store-grown', leg: null, storeBytes });
+    return true;
+  }
+
   /** Lists the checkpoints of one device, or of all running devices. */
   async list(name: string | undefined): Promise<SnapshotListReport> {
     const devices = name === undefined ? this.host.listRunning() : [this.host.getRunning(name)];
@@ -192,11 +218,18 @@ export class SnapshotCommands {
     return { name, snapshot: removed.name, id, kind, isBookmarkKept };
   }
 
-  /** Restores the content of a snapshot. */
+  /** Restores the content of a snapshot, after enlarging the store if the later snapshots need that. */
   async rollback(name: string, ref: string): Promise<SnapshotReport> {
-    const checkpoint = await this.withoutClients(name, 'roll back', ({ runner }) =>
-      runner.call('snapshot-rollback', { ref }),
-    );
+    const checkpoint = await this.withoutClients(name, 'roll back', (device) => {
+      const rollBack = (): Promise<Checkpoint> => device.runner.call('snapshot-rollback', { ref });
+      return rollBack().catch(async (error: unknown) => {
+        const refusal = error instanceof ControlError ? error.refusal : undefined;
+        if (refusal?.code !== 'snapshot' || refusal.failure.code !== 'no-space') throw error;
+        const { neededBytes, freeBytes } = refusal.failure;
+        if (!(await this.growStore(device, neededBytes - freeBytes))) throw error;
+        return rollBack();
+      });
+    });
     return { name, snapshot: this.describe(name, checkpoint) };
   }
 

@@ -232,6 +232,7 @@ class IncomingTransfer {
     const request = {
       sizeBytes: sizeBytes > exported.sizeBytes ? sizeBytes : undefined,
       snapshotSpaceBytes: needsStore ? chooseStoreBytes(sizeBytes) : undefined,
+      snapshotLimitBytes: needsStore ? sizeBytes : undefined,
     };
     const { state } = await runner.call('status', null);
     if (state === 'resyncing') await this.snapshots.host.waitForSync(name, SYNC_WAIT_MS);

@@ -3,6 +3,7 @@
  * origin is the part of the mirror that clients see, and the store follows it.
  */
 import { sectorsCeil } from '../../../core/base/units.ts';
+import { ControlError } from '../../../core/control/error.ts';
 import { snapshotError } from '../../../core/control/snapshots.ts';
 import {
   BLOCK_BYTES,
@@ -12,13 +13,27 @@ import {
   roundUp,
 } from '../../../core/snapshot/layout.ts';
 
-/** The options `--snapshot-space` and `--chunk-size`. */
+/** The options `--snapshot-space`, `--snapshot-limit` and `--chunk-size`. */
 export interface StoreRequest {
   readonly snapshotSpaceBytes?: number | undefined;
+  readonly snapshotLimitBytes?: number | undefined;
   readonly chunkSizeBytes?: number | undefined;
 }
 
-export const CHUNK_SIZE_WITHOUT_STORE = '--chunk-size requires --snapshot-space';
+/** Refuses the options that describe a store, for a device that neither has nor gets one. */
+export function checkNoStoreOptions({ chunkSizeBytes, snapshotLimitBytes }: StoreRequest): void {
+  if (chunkSizeBytes === undefined && snapshotLimitBytes === undefined) return;
+  const option = chunkSizeBytes === undefined ? '--snapshot-limit' : '--chunk-size';
+  throw new ControlError(
+    'bad-argument',
+    `${option} requires --snapshot-space, because the device has no snapshot store`,
+  );
+}
+
+/** Converts a limit to the form in the store's header, where 0 would select the default. */
+export function toLimitSectors(limitBytes: number): number {
+  return Math.max(1, sectorsCeil(limitBytes));
+}
 
 /** Returns the size of the requested store in whole 4 KiB blocks, or 0 if none is requested. */
 export function getStoreSectors({ snapshotSpaceBytes = 0 }: StoreRequest): number {

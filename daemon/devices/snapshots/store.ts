@@ -1,5 +1,5 @@
 /**
- * Adds a snapshot store to a running mirror, and grows a mirror that has one.
+ * Adds a snapshot store to a running mirror, grows a mirror that has one, and removes the store.
  *
  * The mirror's data consists of the origin, which clients see, and the store behind it. The
  * superblock records the boundary. Each change takes three steps, and a crash between them leaves a
@@ -11,7 +11,8 @@
  * 3. Let the snapshot layer format or take over the added space, and move the boundary if the origin
  *    grows. If a new store was not formatted, the next start formats it.
  *
- * The caller holds the device's name lock. Only steps 1 and 2 exclude leg commands, because step 3
+ * A command holds the device's name lock. An automatic growth (auto-grow.ts) does not, because commands
+ * would then fail at random, so the changes of one store also wait for each other. Only steps 1 and 2 exclude leg commands, because step 3
  * may have to wait until a lost leg has been re-added.
  */
 import type { SnapshotStatus } from '../../../core/base/snapshots.ts';
@@ -21,17 +22,31 @@ import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { chooseStoreBytes, snapshotError } from '../../../core/control/snapshots.ts';
 import { computeMinLegSectors, locateTrailer } from '../../../core/mirror/format/layout.ts';
 import { BLOCK_SECTORS, roundUp } from '../../../core/snapshot/layout.ts';
+import type { FileDevice } from '../../fsio/file-device.ts';
 import { countSpecRegions } from '../../table/geometry.ts';
 import type { MirrorSpec } from '../../table/spec.ts';
 import { getExtendableFile } from '../create/reserve-metadata.ts';
 import type { Device } from '../device.ts';
 import { checkRegionLimit, chooseSectors, growMirrorTo, measureLegs } from '../reconfigure/grow.ts';
 import { allocateStore } from './allocate.ts';
-import { checkNewStore, getStoreSectors, type StoreRequest } from './new-store.ts';
+import { checkNewStore, getStoreSectors, toLimitSectors, type StoreRequest } from './new-store.ts';
 
 /** The arguments of `dmio resize`. */
 export interface ResizeRequest extends StoreRequest {
   readonly sizeBytes?: number | undefined;
+}
+
+/** The end of the last change that was started or queued for each device's store. */
+const lastChanges = new WeakMap<Device, Promise<unknown>>();
+
+/** Runs `change` after all earlier changes of the device's store have ended. */
+export function withStoreLock<T>(device: Device, change: () => Promise<T>): Promise<T> {
+  const result = (lastChanges.get(device) ?? Promise.resolve()).then(change);
+  lastChanges.set(
+    device,
+    result.catch(() => undefined),
+  );
+  return result;
 }
 
 /**
@@ -51,7 +66,7 @@ export function hasStoreSpace({ definition, runner }: Device): boolean {
 
 /**
  * Gives the device a store of at least `snapshotSpaceBytes`, and an origin of `sizeBytes`. With
- * neither, the origin takes all space that the legs have. Leg files are extended as necessary.
+ * no option, the origin takes all space that the legs have. Leg files are extended as necessary.
  * @param action completes "cannot ..."
  * @throws ControlError as `measureLegs` and `growMirrorTo`; with code `no-space` if a filesystem is too full
  */
@@ -63,18 +78,42 @@ export async function resizeWithStore(
   if (device.kind !== 'native-log')
     throw new ControlError('unsupported', `cannot ${action}: snapshots require a mirror`);
   const growth = new StoreGrowth(device, action);
-  if (hasStoreSpace(device) && (await getStoreStatus(device)) === null)
-    await formatStore(device, request);
-  const status = await getStoreStatus(device);
-  const { sectors } = device.runner.getLowerInfo();
-  const { sizeBytes } = request;
-  const originSectors =
-    sizeBytes === undefined ? undefined : chooseSectors(device, sizeBytes, sectors, MAX_SECTORS);
-  if (status === null) await growth.addStore(originSectors ?? sectors, request);
-  else await growth.growStore(status, originSectors, request);
+  await withStoreLock(device, async () => {
+    if (hasStoreSpace(device) && (await getStoreStatus(device)) === null)
+      await formatStore(device, request);
+    const status = await getStoreStatus(device);
+    const { sectors } = device.runner.getLowerInfo();
+    const { sizeBytes, snapshotLimitBytes } = request;
+    const originSectors =
+      sizeBytes === undefined ? undefined : chooseSectors(device, sizeBytes, sectors, MAX_SECTORS);
+    if (status === null) return growth.addStore(originSectors ?? sectors, request);
+    await growth.growStore(status, originSectors, request);
+    if (snapshotLimitBytes === undefined) return;
+    await device.runner.call('snapshot-set-limit', {
+      limitSectors: toLimitSectors(snapshotLimitBytes),
+    });
+  });
 }
 
-/** Formats the space behind the origin as an empty store. */
+/**
+ * Removes a store without checkpoints, and gives its space to the origin, because a mirror cannot
+ * shrink. Does nothing if the device has no store.
+ * @throws ControlError with code `would-lose-data` if the store has checkpoints
+ */
+export async function removeStore(device: Device, request: ResizeRequest): Promise<void> {
+  if ((request.sizeBytes ?? request.chunkSizeBytes ?? request.snapshotLimitBytes) !== undefined) {
+    const reason =
+      '--snapshot-space 0 removes the snapshot store, and takes no other size. Use two commands';
+    throw new ControlError('bad-argument', `cannot resize ${device.name}: ${reason}`);
+  }
+  await withStoreLock(device, async () => {
+    if (!hasStoreSpace(device)) return;
+    if ((await getStoreStatus(device)) === null) await formatStore(device, {});
+    await device.runner.call('snapshot-remove-store', null);
+  });
+}
+
+/** Formats the space behind the origin as an empty store. A given size is also the default limit. */
 export function formatStore(device: Device, request: StoreRequest): Promise<void> {
   const { name, definition, exported, runner } = device;
   const mirror = {
@@ -83,17 +122,28 @@ export function formatStore(device: Device, request: StoreRequest): Promise<void
     blockBytes: exported.logicalBlockBytes,
   };
   const chunkBytes = checkNewStore(mirror, request, `add a snapshot store to ${name}`, name);
-  return device.runner.call('snapshot-format', { chunkBytes, preallocate: areLegsFiles(device) });
+  const limitBytes = request.snapshotLimitBytes ?? request.snapshotSpaceBytes;
+  return runner.call('snapshot-format', {
+    chunkBytes,
+    limitSectors: limitBytes === undefined ? undefined : toLimitSectors(limitBytes),
+    preallocate: areLegsFiles(device),
+  });
+}
+
+/** Returns the legs if all of them are files that can be extended, and otherwise null. */
+export function getLegFiles({ currentLegs }: Device): FileDevice[] | null {
+  const paths = [...currentLegs.devices.keys(), ...currentLegs.stacked.keys()];
+  const files = paths.map((path) => getExtendableFile(currentLegs, path));
+  return files.every((file) => file !== undefined) ? files : null;
 }
 
 /** Only files are zeroed to allocate the slots, because zeroing a disk can take hours. */
-function areLegsFiles({ currentLegs }: Device): boolean {
-  const paths = [...currentLegs.devices.keys(), ...currentLegs.stacked.keys()];
-  return paths.every((path) => getExtendableFile(currentLegs, path) !== undefined);
+function areLegsFiles(device: Device): boolean {
+  return getLegFiles(device) !== null;
 }
 
-/** One change of a device's store. */
-class StoreGrowth {
+/** One change of a device's store. The caller uses `withStoreLock`. */
+export class StoreGrowth {
   private readonly device: Device;
   private readonly action: string;
 
@@ -125,34 +175,40 @@ class StoreGrowth {
     await formatStore(device, request);
   }
 
-  /** Grows the store, the origin or both. Also completes a growth that was interrupted. */
+  /** Grows the store, the origin or both, or changes the chunk size. Also completes a growth that was interrupted. */
   async growStore(
     status: SnapshotStatus,
     requestedSectors: number | undefined,
-    { snapshotSpaceBytes, chunkSizeBytes = status.chunkBytes }: StoreRequest,
+    { snapshotSpaceBytes, snapshotLimitBytes, chunkSizeBytes: chunkBytes }: StoreRequest,
   ): Promise<void> {
     const { device, action } = this;
-    if (chunkSizeBytes !== status.chunkBytes) {
-      const reason = `the chunk size of its store is fixed at ${formatBytes(status.chunkBytes)}`;
-      throw new ControlError('unsupported', `cannot ${action}: ${reason}. Omit --chunk-size`);
-    }
     const storeSectors = sectorsCeil(snapshotSpaceBytes ?? sectorsToBytes(status.storeSectors));
     if (storeSectors < status.storeSectors && requestedSectors === undefined) {
       const reason = `the store already has ${formatBytes(sectorsToBytes(status.storeSectors))}, and cannot shrink`;
       throw new ControlError('would-lose-data', `cannot ${action}: ${reason}`);
     }
-    const isOnlyStore = requestedSectors === undefined && snapshotSpaceBytes !== undefined;
+    const isOnlyStore =
+      requestedSectors === undefined &&
+      (snapshotSpaceBytes ?? snapshotLimitBytes ?? chunkBytes) !== undefined;
     const originSectors = isOnlyStore
       ? status.originSectors
       : (requestedSectors ?? (await this.findLargestOrigin(status)));
     const planned = await device.runner.call('snapshot-plan-growth', {
       originSectors,
-      storeSectors: roundUp(Math.max(storeSectors, status.storeSectors), BLOCK_SECTORS),
+      chunkBytes,
+      storeSectors:
+        storeSectors > status.storeSectors
+          ? roundUp(storeSectors, BLOCK_SECTORS)
+          : status.storeSectors,
     });
     if (!planned.ok) throw snapshotError(action, device.name, planned.failure);
     const alternative = snapshotSpaceBytes === undefined ? 'grow the device by less' : undefined;
     await this.growMirror(planned.value, status.originSectors, originSectors, alternative);
-    await device.runner.call('snapshot-grow', { originSectors, preallocate: areLegsFiles(device) });
+    await device.runner.call('snapshot-grow', {
+      originSectors,
+      chunkBytes,
+      preallocate: areLegsFiles(device),
+    });
   }
 
   /** Returns the largest origin that fits on the legs as they are, beside the present store. */

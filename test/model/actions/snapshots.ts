@@ -217,6 +217,8 @@ export const SNAPSHOT_ACTIONS = {
       if (snapshotSpaceBytes > MAX_STORE_BYTES) return null;
       return {
         text: String(snapshotSpaceBytes),
+        // The store may have grown automatically since the status was read, and cannot shrink.
+        refusals: ['would-lose-data'],
         run: async () => {
           const args = { name: device.name, snapshotSpaceBytes };
           const found = (await device.host.call('resize', args)).snapshotSpaceBytes ?? 0;

@@ -298,7 +298,7 @@ describe('a store without snapshots', () => {
     f.write(5, 1);
     expect(f.layer.planGrowth(f.originSectors, 0, to)).toEqual({
       ok: false,
-      failure: { code: 'has-snapshots' },
+      failure: { code: 'chunk-size-fixed', chunkBytes: from },
     });
     f.remove('mon');
     f.grow(f.originSectors, 0, to);
@@ -307,6 +307,21 @@ describe('a store without snapshots', () => {
     f.create('tue');
     f.write(5, 2);
     expect(f.read('tue', 4, 3)).toEqual([0, 1, 0]);
+  });
+
+  it('can be erased while clients write, but only if it has no bookmarks either', () => {
+    const f = new Fixture();
+    f.write(0, 1);
+    f.create('mon');
+    f.write(0, 2);
+    f.remove('mon');
+    expect(f.getFailure((done) => f.layer.erase(done))).toEqual({ code: 'has-checkpoints' });
+    f.remove('mon');
+    f.run((done) => f.layer.erase(done));
+    expect(f.write(0, 3)).toBe(0);
+    expect(f.getFailure((done) => f.layer.create(f.makeRequest('tue'), done))?.code).toBe('closed');
+    f.run((done) => f.layer.close(done));
+    expect(f.disk.bytes.subarray(f.originSectors * 512).findIndex((byte) => byte !== 0)).toBe(-1);
   });
 
   it('does not limit the origin to 1 TiB, unlike one with a snapshot', () => {

@@ -1,0 +1,64 @@
+/**
+ * Enlarges the snapshot store of a mirror on leg files, when the snapshot layer asks for space or a
+ * rollback lacks it. The store doubles, as far as its limit and the filesystems allow.
+ */
+import { fstat } from 'node:fs';
+import { statfs } from 'node:fs/promises';
+import { promisify } from 'node:util';
+import { sectorsCeil, sectorsFloor, sectorsToBytes } from '../../../core/base/units.ts';
+import { BLOCK_SECTORS } from '../../../core/snapshot/layout.ts';
+import { NO_LONGER_FULL } from '../../../core/snapshot/space.ts';
+import type { FileDevice } from '../../fsio/file-device.ts';
+import type { Device } from '../device.ts';
+import { getLegFiles, getStoreStatus, StoreGrowth, withStoreLock } from './store.ts';
+
+/** Automatic growth leaves this fraction of a filesystem free, or `RESERVE_BYTES` if that is less. */
+const RESERVE_FRACTION = 0.1;
+const RESERVE_BYTES = 10 * 2 ** 30;
+
+/**
+ * Enlarges the store by at least `neededBytes`. Returns the new size of the store in bytes, or null
+ * if the legs are not files, the limit is reached or a filesystem has too little free space.
+ * @throws ControlError as `resizeWithStore`, for example if a leg is not in sync
+ */
+export function growStoreAutomatically(device: Device, neededBytes = 0): Promise<number | null> {
+  return withStoreLock(device, async () => {
+    const files = getLegFiles(device);
+    if (files === null || device.state.kind !== 'active') return null;
+    const status = await getStoreStatus(device);
+    if (status === null) return null;
+    const { originSectors, storeSectors, limitSectors } = status;
+    // An earlier growth may have answered the request already.
+    if (neededBytes === 0 && status.usedBytes < status.capacityBytes * NO_LONGER_FULL) return null;
+    // The allowance covers the tables for the added slots.
+    const neededSectors = sectorsCeil(Math.ceil(neededBytes * 1.01) + status.chunkBytes);
+    const maxSectors = Math.min(limitSectors, storeSectors + (await measureSpareSectors(files)));
+    let sectors = Math.min(maxSectors, storeSectors + Math.max(storeSectors, neededSectors));
+    sectors -= sectors % BLOCK_SECTORS;
+    if (sectors < storeSectors + neededSectors) return null;
+    const plan = await device.runner.call('snapshot-plan-growth', {
+      originSectors,
+      storeSectors: sectors,
+    });
+    if (!plan.ok || plan.value - originSectors > maxSectors) return null;
+    const growth = new StoreGrowth(device, `enlarge the snapshot store of ${device.name}`);
+    await growth.growStore(status, originSectors, { snapshotSpaceBytes: sectorsToBytes(sectors) });
+    return sectorsToBytes(plan.value - originSectors);
+  });
+}
+
+/** Returns by how many sectors all `files` can grow together without using any reserve. */
+async function measureSpareSectors(files: readonly FileDevice[]): Promise<number> {
+  const found = await Promise.all(
+    files.map(async ({ fd }) => {
+      const { dev } = await promisify(fstat)(fd);
+      const { blocks, bavail, bsize } = await statfs(`/proc/self/fd/${fd}`);
+      const reserveBytes = Math.min(RESERVE_BYTES, blocks * bsize * RESERVE_FRACTION);
+      return { dev, spareBytes: Math.max(0, bavail * bsize - reserveBytes) };
+    }),
+  );
+  const shares = found.map(
+    ({ dev, spareBytes }) => spareBytes / found.filter((other) => other.dev === dev).length,
+  );
+  return sectorsFloor(Math.floor(Math.min(...shares)));
+}
