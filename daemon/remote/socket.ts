@@ -14,6 +14,11 @@ import { traceSocket, type SocketTrace } from './socket-trace.ts';
 
 const READ_BYTES = 256 * 2 ** 10;
 /**
+ * All sockets read into this buffer, which is possible because listeners consume the data at once. A
+ * buffer for each attempt made a host with hundreds of unreachable legs collect garbage continuously.
+ */
+const SHARED_READ_BUFFER = Buffer.allocUnsafeSlow(READ_BYTES);
+/**
  * The idle time before TCP keepalive probes start. A server that has vanished is detected within
  * half a minute, even on a connection that is only waiting for the server to close it.
  */
@@ -69,9 +74,8 @@ export class RemoteSocket {
     this.tlsClose = tlsClose;
     this.peer = peer;
     this.trace = trace;
-    const defaultBuffer = Buffer.allocUnsafeSlow(READ_BYTES);
     this.socket = open({
-      buffer: () => this.listener.getBuffer?.() ?? defaultBuffer,
+      buffer: () => this.listener.getBuffer?.() ?? SHARED_READ_BUFFER,
       callback: (count, buffer) => {
         this.listener.onData(buffer, count);
         return true;

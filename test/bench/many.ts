@@ -86,9 +86,17 @@ async function measureSeconds(action: () => Promise<unknown>): Promise<number> {
   return (performance.now() - startMs) / 1000;
 }
 
+/** Prints each figure on stderr when it is measured, because a run can take many minutes. */
+class Figures extends Map<string, number> {
+  override set(label: string, value: number): this {
+    console.error(`${label}: ${value.toFixed(1)}`);
+    return super.set(label, value);
+  }
+}
+
 /** The two daemons of one run, and the figures that the run has measured. */
 class Run {
-  readonly figures = new Map<string, number>();
+  readonly figures = new Figures();
   readonly server: BenchDaemon;
   readonly host: BenchDaemon;
   private readonly dir: string;
@@ -197,9 +205,6 @@ for (const count of counts) {
   try {
     await run.measureAll();
     columns.push(run.figures);
-  } catch (error) {
-    console.error(`the run with ${count} mirrors failed after measuring`, run.figures);
-    throw error;
   } finally {
     await Promise.all([run.host.stop('SIGKILL'), run.server.stop('SIGKILL')]);
     rmSync(dir, { recursive: true, force: true });

@@ -2,15 +2,17 @@
 // measures the real thing.
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
+import { setTimeout as sleep } from 'node:timers/promises';
 
 import { ControlConnection } from '../../cli/client/connection.ts';
 import { StatusCache } from '../../cli/monitor/status-cache.ts';
 import { SILENT_LOG } from '../../core/base/ports.ts';
 import type { DeviceStatus, EventStatus } from '../../core/control/status.ts';
 import { ChangeNotifier } from '../../daemon/devices/change-notifier.ts';
+import { AutoReAdd } from '../../daemon/devices/manage/auto-re-add.ts';
 import { reportHealth } from '../../daemon/service/systemd-status.ts';
 import { getDaemon, ok, path, start, stop } from '../support/daemon/in-process.ts';
-import { makeDeviceStatus } from '../support/daemon/status-builders.ts';
+import { makeDeviceStatus, makeLegStatus } from '../support/daemon/status-builders.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
 import { ROOT } from '../support/root.ts';
 import { pollUntil } from '../support/util/poll.ts';
@@ -54,6 +56,33 @@ it('counts a stopped device as progress of the shutdown', async () => {
   const before = daemon.progress();
   await stop();
   expect(daemon.progress()).toBeGreaterThan(before);
+});
+
+it('re-adds the legs of many mirrors a few at a time', async () => {
+  const legs = [makeLegStatus(0, { state: 'failed' })];
+  const runner = { call: () => Promise.resolve({ legs, waitsFor: [] }) };
+  const attempts = { running: 0, most: 0, finished: new Set<number>() };
+  const mirrors = Array.from({ length: 50 }, (_, i) => {
+    const reAdd = async (): Promise<void> => {
+      attempts.running += 1;
+      attempts.most = Math.max(attempts.most, attempts.running);
+      await sleep(2);
+      attempts.running -= 1;
+      attempts.finished.add(i);
+    };
+    const manager = {
+      isUnconfirmed: () => false,
+      isOpen: () => true,
+      findBlocker: () => null,
+      reAdd,
+    };
+    const policy = { isAutomatic: true, delayMs: 1 };
+    return new AutoReAdd(`m${i}`, runner as never, manager as never, policy, SILENT_LOG);
+  });
+  for (const mirror of mirrors) mirror.schedule();
+  await pollUntil(() => attempts.finished.size === mirrors.length, { intervalMs: 5 });
+  for (const mirror of mirrors) mirror.stop();
+  expect(attempts.most).toBe(4);
 });
 
 it('wakes only the waiters of the device that has changed', async () => {

@@ -11,6 +11,7 @@ import type { LegRecovery, LegStatus } from '../../../core/control/status.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg.ts';
 import { isExportAvailable } from '../../remote/leg.ts';
 import { describeError, toErrorInfo } from '../../os/system-error.ts';
+import { DeviceQueue } from '../device-queue.ts';
 import type { LegManager } from './commands.ts';
 import { isUnknownPath } from '../assemble/plan.ts';
 import type { Runner } from '../../runtime/runner.ts';
@@ -25,6 +26,12 @@ export interface ReAddPolicy {
 }
 
 export const DEFAULT_RE_ADD_POLICY: ReAddPolicy = { isAutomatic: true, delayMs: 10_000 };
+
+/**
+ * The attempts of all mirrors. When a server returns, hundreds of simultaneous attempts would make each
+ * other's connections time out, and almost no leg would recover.
+ */
+const ATTEMPTS = new DeviceQueue();
 
 /**
  * Polls the legs of one mirror and re-adds the inactive ones. A leg is skipped if an operator
@@ -149,8 +156,12 @@ export class AutoReAdd {
     }
     // Try a leg that is still open even if its path is gone, because the attempt closes the leg. An
     // open file keeps a failed filesystem busy, and a deleted file keeps its space.
-    if (this.legManager.isOpen(leg) || (await this.isAvailable(leg))) await this.tryReAdd(leg);
-    else this.backoff.postpone(leg, performance.now());
+    const attempt = async (): Promise<void> => {
+      if (this.stopped) return;
+      if (this.legManager.isOpen(leg) || (await this.isAvailable(leg))) await this.tryReAdd(leg);
+      else this.backoff.postpone(leg, performance.now());
+    };
+    await (isWaitedFor ? attempt() : ATTEMPTS.run(attempt));
   }
 
   /**
