@@ -19,6 +19,7 @@ const ENTRIES = {
   dmiod: 'daemon/main.js',
   dmio: 'cli/main.js',
   demo: 'daemon/demo.js',
+  'seek-main': 'daemon/os/seek-main.js',
   'terminator-main': 'daemon/tls/terminator-main.js',
   'tunnel-main': 'daemon/tls/tunnel-main.js',
 };

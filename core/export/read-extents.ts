@@ -15,8 +15,8 @@ import { Extent, EXTENT_FLAG } from '../block/extent.ts';
  */
 export const MAX_READ_EXTENTS = 4;
 /**
- * A READ below this size is not checked for holes, because the lookup costs two system calls, which
- * is more than sending a few pages of zeros.
+ * A READ below this size is not checked for holes, because the lookup of a file's holes costs more
+ * than sending a few pages of zeros.
  */
 const MIN_SPARSE_READ_BYTES = 64 * 1024;
 /**

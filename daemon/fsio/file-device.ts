@@ -26,12 +26,12 @@ import { DEFAULT_LIMITS } from '../../core/block/limits.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import { hasData, REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
-import { EXTENT_FLAG, type Extent } from '../../core/block/extent.ts';
+import type { Extent } from '../../core/block/extent.ts';
 import { needsSync, SyncErrorLatch } from '../../core/block/sync-error-latch.ts';
 import { toErrno } from '../os/system-error.ts';
 import { toOpenError } from './open-error.ts';
 import { nextOpenId } from './open-id.ts';
-import { HoleMap } from '../os/hole-map.ts';
+import { createHoleMap, type HoleMap } from '../os/hole-map.ts';
 import { isMetadataWritePastEof } from './truncation.ts';
 import { DiskWriteCounter } from './disk-write-counter.ts';
 import { POOL_LIMITS, type CallLimit, type LimitedCall } from './call-limit.ts';
@@ -148,7 +148,7 @@ export class FileDevice implements BlockDevice {
   private readonly currentSyncBios = new Ring<Bio>(64);
   private readonly nextSyncBios = new Ring<Bio>(64);
   private readonly syncDone: (error: NodeJS.ErrnoException | null) => void;
-  private readonly holeMap = new HoleMap();
+  private readonly holeMap: HoleMap;
   private readonly startFdatasync: LimitedCall;
   readonly storage: Storage;
   private readonly storageLimit: CallLimit;
@@ -171,6 +171,7 @@ export class FileDevice implements BlockDevice {
     this.isRemoteFs = isRemoteFilesystem(file.storage.fsMagic);
     this.isLocalFile = !file.isBlockDevice && !this.isRemoteFs;
     this.wasLinked = this.isLocalFile && file.isLinked;
+    this.holeMap = createHoleMap(file.fd, file.storage);
     this.diskWrites = new DiskWriteCounter(file.fd);
     this.ops = new Pool(PREALLOCATED_OPS, MAX_OPS, () => new FileOp(this, file));
     this.startFdatasync = { onTurn: () => fs.fdatasync(file.fd, this.syncDone) };
@@ -323,14 +324,9 @@ export class FileDevice implements BlockDevice {
     else this.transfer(bio);
   }
 
-  /**
-   * Stores in `run` the length and type (data or hole) of the extent that starts at `sector`.
-   * Reports only data for a block device, and for a remote filesystem, where lseek(2) might block.
-   */
+  /** Stores in `run` the length and type (data or hole) of the extent that starts at `sector`. */
   getAllocation(sector: number, sectors: number, run: Extent): void {
-    const { fd, syscalls } = this.file;
-    if (!this.isLocalFile) run.set(sectors, EXTENT_FLAG.DATA);
-    else this.holeMap.getAllocation(syscalls, fd, sector, sectors, run);
+    this.holeMap.getAllocation(sector, sectors, run);
   }
 
   /**
@@ -414,7 +410,6 @@ export class FileDevice implements BlockDevice {
     const op = this.ops.get();
     assert(op !== undefined, 'no file operation object is available');
     op.init(bio, this.isBufferedMetaWrite(bio) ? this.file.metaFd : this.file.fd);
-    this.holeMap.beginOp(bio.op);
     this.storageLimit.acquire(op);
   }
 

@@ -24,16 +24,15 @@ import { bioError, type BlockDevice } from '../../core/block/device.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import { REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
-import { EXTENT_FLAG, type Extent } from '../../core/block/extent.ts';
+import type { Extent } from '../../core/block/extent.ts';
 import { needsSync, SyncErrorLatch } from '../../core/block/sync-error-latch.ts';
-import { HoleMap } from '../os/hole-map.ts';
+import { createHoleMap, type HoleMap } from '../os/hole-map.ts';
 import {
   EXT4_SUPER_MAGIC,
   isRemoteFilesystem,
   XFS_SUPER_MAGIC,
   type Storage,
 } from '../os/filesystem.ts';
-import { systemCalls } from '../os/syscalls.ts';
 import { DiskOp, MAX_SEGMENTS } from './disk-op.ts';
 import { SMALL_WRITE_BYTES, type FolioSplitter } from './folio-split.ts';
 import { isKernelAtLeast, PageCache } from './page-cache.ts';
@@ -200,7 +199,7 @@ export class UringDevice implements BlockDevice {
   private supportsWriteback: boolean;
   /** The range of recent background writes for which writeback has not been started. */
   private readonly writebackRange = new WritebackRange();
-  private readonly holeMap = new HoleMap();
+  private readonly holeMap: HoleMap;
   private readonly diskWrites: DiskWriteCounter;
   private pending = 0;
 
@@ -223,6 +222,7 @@ export class UringDevice implements BlockDevice {
     this.pageCache = this.direct ? null : new PageCache(options.fd, fsMagic);
     this.folioSplitter = this.pageCache?.createSplitter(options.sectors * SECTOR_SIZE) ?? null;
     this.sync = new SyncBatcher(this, [options.fd, ...(options.syncFds ?? [])]);
+    this.holeMap = createHoleMap(options.fd, options.storage);
     this.diskWrites = new DiskWriteCounter(options.fd);
   }
 
@@ -266,13 +266,9 @@ export class UringDevice implements BlockDevice {
     return this.direct || this.isRemoteFs ? 0 : this.diskWrites.count();
   }
 
-  /**
-   * Stores in `run` the length and type (data or hole) of the extent that starts at `sector`.
-   * Reports only data for a block device, and for a remote filesystem, where lseek(2) might block.
-   */
+  /** Stores in `run` the length and type (data or hole) of the extent that starts at `sector`. */
   getAllocation(sector: number, sectors: number, run: Extent): void {
-    if (this.isRemoteFs) run.set(sectors, EXTENT_FLAG.DATA);
-    else this.holeMap.getAllocation(systemCalls(), this.fd, sector, sectors, run);
+    this.holeMap.getAllocation(sector, sectors, run);
   }
 
   /** Reads the oldest deferred bio inline. Returns true if more deferred bios remain. */
@@ -358,7 +354,6 @@ export class UringDevice implements BlockDevice {
 
   /** Reads a bio inline, defers it if the inline budget is spent, or submits it to the ring. */
   private transfer(bio: Bio): void {
-    this.holeMap.beginOp(bio.op);
     // Split the folio before the write, because the kernel cannot split a folio once it is dirty.
     const isSmallWrite = bio.op === REQ_OP.WRITE && bio.sectors * SECTOR_SIZE <= SMALL_WRITE_BYTES;
     if (isSmallWrite) this.folioSplitter?.beforeWrite(bio.sector * SECTOR_SIZE);
