@@ -4,9 +4,10 @@
 // Whatever the step, the command must end without an internal error, the data must survive, and the
 // operator must be able to reach the intended result with ordinary commands.
 //
-// To bound the run time, only every Nth step is tried. `FAIL_STEP_STRIDE=1` tries all steps, which
-// can take an hour.
-import { randomBytes } from 'node:crypto';
+// To bound the run time, only every Nth step is tried, from a random offset, so that successive runs
+// cover all steps. `FAIL_STEP_OFFSET` repeats the offset in a test's name. `FAIL_STEP_STRIDE=1` tries
+// all steps, which can take an hour.
+import { randomBytes, randomInt } from 'node:crypto';
 import { existsSync, lstatSync, readlinkSync, rmSync, truncateSync, writeFileSync } from 'node:fs';
 import { constants } from 'node:os';
 import { join } from 'node:path';
@@ -26,8 +27,11 @@ const LIBRARY = join(createTempDir(), 'fail-step.so');
 const SOURCE = join(import.meta.dirname, '../../../test/support/process/fail-step.c');
 /** No command has this many steps. The limit only ends a sweep that background I/O keeps alive. */
 const MAX_STEPS = 150;
-const WAIT_MS = 60_000;
+/** Only catches a stuck mirror. After some errors, a mirror retries only every 30 seconds. */
+const WAIT_MS = 180_000;
 const STRIDE = process.env['FAIL_STEP_STRIDE'];
+const TEST_TIMEOUT_MS = STRIDE === undefined ? 600_000 : 7_200_000;
+const OFFSET = Number(process.env['FAIL_STEP_OFFSET'] ?? randomInt(10_000));
 
 /** The faults, with the default distance between steps. A kill costs a restart of the daemon. */
 const FAULTS = [
@@ -38,11 +42,18 @@ const FAULTS = [
 
 const sandbox = new Sandbox();
 let daemon: TestProcess;
-/** The name of the current mirror. Each attempt uses a new one, with legs of its own. */
-let name = '';
 let attempts = 0;
 
-const getLeg = (letter: string): string => sandbox.path(`${name}.${letter}`);
+/** One try of a command with a fault. Each has a mirror of its own. */
+interface Attempt {
+  readonly name: string;
+  /** Lets the next attempts go first, and resolves when no more faults will be injected. */
+  defer(): Promise<void>;
+}
+
+const getLeg = (name: string, letter: string): string => sandbox.path(`${name}.${letter}`);
+const getLegs = (name: string, letters: string): string[] =>
+  letters.split('').map((letter) => getLeg(name, letter));
 
 function send<C extends CommandName>(command: C, args: CommandArgs<C>): Promise<CommandResults[C]> {
   return call(sandbox.path('control.sock'), command, args);
@@ -65,22 +76,25 @@ async function startDaemon(): Promise<void> {
   await daemon.waitUntil(() => isReady(daemon));
 }
 
-async function findDevice(): Promise<CommandResults['status']['devices'][number] | undefined> {
+async function findDevice(
+  name: string,
+): Promise<CommandResults['status']['devices'][number] | undefined> {
   return (await send('status', {})).devices.find((device) => device.name === name);
 }
 
 /** Turns the file `a`, which holds DATA, into a mirror with the given legs. */
-function migrate(letters = 'ab', checksums: 'on' | 'off' = 'on'): Promise<unknown> {
-  const mirror = letters.split('').map(getLeg);
-  return send('create', { name, mirror, from: getLeg('a'), options: { checksums } });
+function migrate(name: string, letters = 'ab', checksums: 'on' | 'off' = 'on'): Promise<unknown> {
+  const mirror = getLegs(name, letters);
+  return send('create', { name, mirror, from: getLeg(name, 'a'), options: { checksums } });
 }
 
-const assemble = (): Promise<unknown> => send('assemble', { legs: ['a', 'b'].map(getLeg) });
-const waitForSync = (): Promise<unknown> => send('wait', { name, timeoutMs: WAIT_MS });
+const assemble = (name: string): Promise<unknown> =>
+  send('assemble', { legs: getLegs(name, 'ab') });
+const waitForSync = (name: string): Promise<unknown> => send('wait', { name, timeoutMs: WAIT_MS });
 
 interface Scenario {
-  readonly prepare: () => Promise<unknown>;
-  readonly run: () => Promise<unknown>;
+  readonly prepare: (name: string) => Promise<unknown>;
+  readonly run: (name: string) => Promise<unknown>;
   /** The legs that the mirror has in the end. */
   readonly legs: string;
   readonly sizeBytes?: number;
@@ -91,58 +105,59 @@ interface Scenario {
 }
 
 const prepareMirror = (...args: Parameters<typeof migrate>): Promise<unknown> =>
-  migrate(...args).then(waitForSync);
+  migrate(...args).then(() => waitForSync(args[0]));
 
 const SCENARIOS: Readonly<Record<string, Scenario>> = {
   'create --from': { prepare: () => Promise.resolve(), run: migrate, legs: 'ab' },
   assemble: {
-    prepare: () => prepareMirror().then(() => send('remove', { name })),
+    prepare: (name) => prepareMirror(name).then(() => send('remove', { name })),
     run: assemble,
     legs: 'ab',
   },
   'leg add': {
-    prepare: () => migrate('a'),
-    run: () => send('leg-add', { name, leg: getLeg('b'), create: true }),
+    prepare: (name) => migrate(name, 'a'),
+    run: (name) => send('leg-add', { name, leg: getLeg(name, 'b'), create: true }),
     legs: 'ab',
   },
   'leg replace': {
     prepare: prepareMirror,
-    run: () => send('leg-replace', { name, old: getLeg('b'), leg: getLeg('c'), create: true }),
+    run: (name) =>
+      send('leg-replace', { name, old: getLeg(name, 'b'), leg: getLeg(name, 'c'), create: true }),
     legs: 'ac',
   },
   'leg remove': {
-    prepare: () => prepareMirror('abc'),
-    run: () => send('leg-remove', { name, leg: getLeg('c') }),
+    prepare: (name) => prepareMirror(name, 'abc'),
+    run: (name) => send('leg-remove', { name, leg: getLeg(name, 'c') }),
     legs: 'ab',
   },
   resize: {
-    prepare: async () => {
-      await prepareMirror();
-      for (const letter of 'ab') truncateSync(getLeg(letter), 8 * DATA.length);
+    prepare: async (name) => {
+      await prepareMirror(name);
+      for (const letter of 'ab') truncateSync(getLeg(name, letter), 8 * DATA.length);
     },
-    run: () => send('resize', { name, sizeBytes: 4 * DATA.length }),
+    run: (name) => send('resize', { name, sizeBytes: 4 * DATA.length }),
     legs: 'ab',
     sizeBytes: 4 * DATA.length,
     isIdempotent: true,
   },
   'set --checksums': {
-    prepare: () => prepareMirror('ab', 'off'),
-    run: () => send('set', { name, options: { checksums: 'on' } }),
+    prepare: (name) => prepareMirror(name, 'ab', 'off'),
+    run: (name) => send('set', { name, options: { checksums: 'on' } }),
     legs: 'ab',
   },
   remove: {
     prepare: prepareMirror,
-    run: () => send('remove', { name }),
+    run: (name) => send('remove', { name }),
     legs: 'ab',
     canRepeatAtOnce: true,
   },
 };
 
 /** Resumes the mirror if it has failed, and re-adds its inactive legs. */
-async function repair(): Promise<void> {
-  const state = (await findDevice())?.state;
+async function repair(name: string): Promise<void> {
+  const state = (await findDevice(name))?.state;
   if (state === 'failed' || state === 'suspended') await send('resume', { name });
-  for (const { leg, state: legState } of (await findDevice())?.legs ?? []) {
+  for (const { leg, state: legState } of (await findDevice(name))?.legs ?? []) {
     if (legState === 'in-sync' || legState === 'resyncing') continue;
     // The leg may have been removed or re-added meanwhile. `waitForSync` detects a real failure.
     await getError(send('leg-re-add', { name, leg, create: !existsSync(leg) }));
@@ -150,16 +165,16 @@ async function repair(): Promise<void> {
 }
 
 /**
- * Brings the mirror in sync. After some errors the mirror retries only every 30 seconds, so the
- * sampled run restarts a daemon that takes long. The full run waits, and thus tests those retries.
+ * Brings the mirror in sync, without a restart. Mirrors that take long are deferred, so that they all
+ * wait for their 30-second retries at the same time.
  */
-async function repairAndWait(): Promise<void> {
-  await repair();
-  const timeoutMs = STRIDE === undefined ? 1000 : WAIT_MS;
-  if ((await getError(send('wait', { name, timeoutMs }))) === undefined) return;
-  if (STRIDE === undefined) await daemon.stop().then(startDaemon);
-  await repair();
-  await waitForSync();
+async function repairAndWait(attempt: Attempt): Promise<void> {
+  const { name } = attempt;
+  await repair(name);
+  if ((await getError(send('wait', { name, timeoutMs: 300 }))) === undefined) return;
+  await attempt.defer();
+  await repair(name);
+  await waitForSync(name);
 }
 
 /**
@@ -167,65 +182,76 @@ async function repairAndWait(): Promise<void> {
  * earlier sync error, or be refused while the mirror recovers from that error.
  * @throws the last error of the command if it has not succeeded when polling times out
  */
-async function repeatUntilAccepted(scenario: Scenario): Promise<void> {
+async function repeatUntilAccepted(attempt: Attempt, scenario: Scenario): Promise<void> {
+  const { name } = attempt;
   let lastError: ControlError | undefined;
-  await pollUntil(async () => {
-    await repairAndWait();
-    lastError = await getError(scenario.run());
-    return lastError?.code !== 'io' && lastError?.code !== 'busy';
-  }).catch((timeout: unknown) => {
+  await pollUntil(
+    async () => {
+      await repairAndWait(attempt);
+      lastError = await getError(scenario.run(name));
+      return lastError?.code !== 'io' && lastError?.code !== 'busy';
+    },
+    { timeoutMs: TEST_TIMEOUT_MS },
+  ).catch((timeout: unknown) => {
     throw lastError ?? timeout;
   });
   expect(lastError).toBeUndefined();
 }
 
 /** Does what an operator would do after the fault, and checks the result. */
-async function recover(scenario: Scenario, hasFailed: boolean): Promise<void> {
-  if (hasFailed && scenario.isIdempotent === true) await repeatUntilAccepted(scenario);
+async function recover(attempt: Attempt, scenario: Scenario, hasFailed: boolean): Promise<void> {
+  const { name } = attempt;
+  if (hasFailed && scenario.isIdempotent === true) await repeatUntilAccepted(attempt, scenario);
   else if (hasFailed) {
-    const hasTwoLegs = ((await findDevice())?.legs.length ?? 0) > 1;
-    if (scenario.canRepeatAtOnce !== true) await (hasTwoLegs ? repairAndWait() : repair());
+    const hasTwoLegs = ((await findDevice(name))?.legs.length ?? 0) > 1;
+    if (scenario.canRepeatAtOnce !== true)
+      await (hasTwoLegs ? repairAndWait(attempt) : repair(name));
     // The repeated command may be refused because the first attempt has taken effect.
-    const error = await getError(scenario.run());
+    const error = await getError(scenario.run(name));
     // As with fsync(2), the next flush reports an earlier sync error once.
-    if (error?.code === 'io') await getError(scenario.run());
+    if (error?.code === 'io') await getError(scenario.run(name));
   }
-  if ((await findDevice()) === undefined) await assemble();
-  await repairAndWait();
-  const legs = scenario.legs.split('').map(getLeg);
-  await pollUntil(async () => (await findDevice())?.legs.length === legs.length);
-  const device = await findDevice();
+  if ((await findDevice(name)) === undefined) await assemble(name);
+  await repairAndWait(attempt);
+  const legs = getLegs(name, scenario.legs);
+  await pollUntil(async () => (await findDevice(name))?.legs.length === legs.length);
+  const device = await findDevice(name);
   expect(device?.legs.map(({ leg }) => leg)).toEqual(legs);
   expect(device?.sizeBytes).toBeGreaterThanOrEqual(scenario.sizeBytes ?? DATA.length);
   for (const leg of legs) expect(sandbox.readLegData(leg, DATA.length).equals(DATA)).toBe(true);
 }
 
-/** Runs the command with a fault at `step`. Returns false if the command has fewer steps. */
-async function attempt(scenario: Scenario, step: number, errno: number): Promise<boolean> {
+/**
+ * Runs the command with a fault at `step`. Returns whether the command has that many steps, and the
+ * function that recovers from the fault and checks the result.
+ */
+async function inject(command: string, scenario: Scenario, step: number, errno: number) {
   attempts += 1;
-  name = `m${attempts}`;
-  writeFileSync(getLeg('a'), DATA);
-  await scenario.prepare();
+  const name = `m${attempts}`;
+  writeFileSync(getLeg(name, 'a'), DATA);
+  await scenario.prepare(name);
   writeFileSync(sandbox.path('step'), `${step} ${errno} ${attempts}`);
-  const error = await getError(scenario.run());
+  const error = await getError(scenario.run(name));
   rmSync(sandbox.path('step'));
   // The reply shows that the daemon has survived all steps that began before the file was removed.
   const isAlive = (await getError(send('version', {}))) === undefined;
   const hit = sandbox.path('step.hit');
   const failedCall = lstatSync(hit, { throwIfNoEntry: false }) && readlinkSync(hit);
   rmSync(hit, { force: true });
-  try {
-    expect(error?.code).not.toBe('internal');
-    expect(isAlive || errno === 0).toBe(true);
-    expect(sandbox.readLegData(getLeg('a'), DATA.length).equals(DATA)).toBe(true);
-    if (!isAlive) await daemon.stop('SIGKILL').then(startDaemon);
-    await recover(scenario, error !== undefined);
-    await send('remove', { name, force: true });
-  } catch (cause) {
-    const context = `step ${step} (${failedCall}), after "${error?.message ?? 'success'}"`;
-    throw new Error(`${context}: ${String(cause)}`, { cause });
-  }
-  return failedCall !== undefined;
+  const finish = async (defer: Attempt['defer']): Promise<void> => {
+    try {
+      expect(error?.code).not.toBe('internal');
+      expect(isAlive || errno === 0).toBe(true);
+      expect(sandbox.readLegData(getLeg(name, 'a'), DATA.length).equals(DATA)).toBe(true);
+      if (!isAlive) await daemon.stop('SIGKILL').then(startDaemon);
+      await recover({ name, defer }, scenario, error !== undefined);
+      await send('remove', { name, force: true });
+    } catch (cause) {
+      const context = `step ${step} (${failedCall}), after "${error?.message ?? 'success'}"`;
+      throw new Error(`${command}: ${context}: ${String(cause)}`, { cause });
+    }
+  };
+  return { isHit: failedCall !== undefined, finish };
 }
 
 beforeAll(() => {
@@ -233,24 +259,36 @@ beforeAll(() => {
 });
 
 it.each(FAULTS)(
-  'recovers from $fault during any command',
+  `recovers from $fault during any command (offset ${OFFSET})`,
   async ({ errno, stride }) => {
     const distance = Number(STRIDE ?? stride);
+    const recoveries: Promise<void>[] = [];
+    let endFaults = (): void => undefined;
+    const faultsEnded = new Promise<void>((resolve) => (endFaults = resolve));
+    let hits = 0;
     await startDaemon();
     for (const [command, scenario] of Object.entries(SCENARIOS)) {
-      const first = Math.min(distance, errno === 0 ? 4 : 2);
-      let step = first;
-      while (step < MAX_STEPS && (await attempt(scenario, step, errno).catch(rethrow(command))))
-        step += distance;
-      // At least one fault must have been injected, or the library does not work.
-      expect([command, step > first]).toEqual([command, true]);
+      for (let step = 1 + (OFFSET % distance); step < MAX_STEPS; step += distance) {
+        const { isHit, finish } = await inject(command, scenario, step, errno);
+        await new Promise<void>((next, fail) => {
+          // With SIGKILL nothing is deferred, because the next restart could free a stuck mirror.
+          const defer = (): Promise<void> => {
+            if (errno === 0) return Promise.resolve();
+            next();
+            return faultsEnded;
+          };
+          const recovery = finish(defer);
+          recoveries.push(recovery);
+          recovery.then(next, fail);
+        });
+        if (!isHit) break;
+        hits += 1;
+      }
     }
+    endFaults();
+    await Promise.all(recoveries);
+    // Without any injected fault, the library does not work.
+    expect(hits).toBeGreaterThan(0);
   },
-  STRIDE === undefined ? 600_000 : 7_200_000,
+  TEST_TIMEOUT_MS,
 );
-
-function rethrow(command: string): (cause: unknown) => never {
-  return (cause) => {
-    throw new Error(`${command}: ${String(cause)}`, { cause });
-  };
-}
