@@ -45,12 +45,20 @@ export interface Plan {
   verify?(): Promise<unknown>;
 }
 
-/**
- * `content` replaces the data, and keeps the clients away. `clients` disconnects the clients.
- * `daemon` stops daemons, and `storage` changes the faults; each is claimed for all devices at once.
- */
 export type Claim =
-  'content' | 'clients' | 'suspension' | 'backups' | 'legs' | 'daemon' | 'storage';
+  /** Keeps the clients of the device away. */
+  | 'content'
+  /** Disconnects the clients of the device. */
+  | 'clients'
+  | 'suspension'
+  | 'backups'
+  | 'legs'
+  /** Stops daemons. This and the following claims apply to all devices at once. */
+  | 'daemon'
+  /** Starts or ends a fault. */
+  | 'storage'
+  /** Starts a fault, or opens a leg that must not be hanging. */
+  | 'faults';
 
 /** Returns a random element, or undefined if there is none. */
 export function pickAny<T>(prng: Prng, items: readonly T[]): T | undefined {

@@ -169,6 +169,13 @@ export class LiveContent extends Content {
     for (const [sector, tags] of this.unflushed) this.allow(sector, tags);
   }
 
+  /** Returns a copy that also allows what a power cut could leave. */
+  copyWithUnflushed(): Content {
+    const copy = new Content(this);
+    for (const [sector, tags] of this.unflushed) copy.allow(sector, tags);
+    return copy;
+  }
+
   grow(sectors: number): void {
     while (this.tags.length < sectors) this.tags.push([UNDEFINED]);
   }

@@ -7,7 +7,7 @@
 import { mayBeCorrupt } from '../../core/control/redundancy.ts';
 import type { CheckpointInfo } from '../../core/control/snapshots.ts';
 import type { DeviceStatus, EventStatus } from '../../core/control/status.ts';
-import { LiveContent, SECTOR_BYTES, type Content, type Damage } from './content.ts';
+import { Content, LiveContent, SECTOR_BYTES, type Damage } from './content.ts';
 import type { Host } from './host.ts';
 import type { Leg } from './storage/legs.ts';
 import { check, Violation } from './violation.ts';
@@ -157,7 +157,8 @@ export class Device {
     this.checkScrub(status);
     this.checkKnownCorruption(status);
     this.content.grow(this.sectors);
-    for (const { id } of checkpoints) if (!contents.has(id)) contents.set(id, this.recording);
+    for (const { id } of checkpoints)
+      if (!contents.has(id)) contents.set(id, new Content(this.recording));
     this.content.stopRecording(this.recording);
     this.recording = this.content.startRecording();
     this.changeRules = [];

@@ -75,7 +75,7 @@ async function waitUntilHealthy(context: Context, perform: Perform): Promise<voi
 export async function reopen(context: Context, perform: Perform): Promise<void> {
   const { device } = context;
   if (device.status === null) {
-    const plan = device.legs.length > 0 ? DEVICE_ACTIONS.assemble.plan(context) : null;
+    const plan = DEVICE_ACTIONS.assemble.plan(context);
     if (plan === null) await perform('create', await DEVICE_ACTIONS.create.plan(context));
     else await perform('assemble', plan);
   }

@@ -9,7 +9,7 @@ import { Violation } from './violation.ts';
 import { World } from './world.ts';
 
 const STEPS_PER_ROUND = 15;
-const GLOBAL_CLAIMS: readonly Claim[] = ['daemon', 'storage'];
+const GLOBAL_CLAIMS: readonly Claim[] = ['daemon', 'storage', 'faults'];
 
 export interface RunOptions {
   readonly seed: number;

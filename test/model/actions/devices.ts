@@ -78,14 +78,16 @@ async function planMirror({ world, device, prng }: Context): Promise<Plan> {
       Object.assign(device, { isDirect, legs, anchor: legs[0] });
       return device.host.call('create', { name: device.name, mirror, ...args, options });
     },
-    prepare: () => Promise.resolve(device.reset(sizeBytes / SECTOR_BYTES)),
+    prepare: () => {
+      device.reset(sizeBytes / SECTOR_BYTES);
+      return Promise.resolve();
+    },
   };
 }
 
 /** Returns the options that the legs do not store. No leg times out unless a fault makes it hang. */
 function getHostOptions(isDirect: boolean): GivenOptions {
-  const legTimeout = ['0'];
-  return { legTimeout, cache: isDirect ? ['none'] : [], ...FAST_RATES };
+  return { legTimeout: ['0'], cache: isDirect ? ['none'] : [], ...FAST_RATES };
 }
 
 /** Returns the plan of a `set` command. */
@@ -113,15 +115,19 @@ export const DEVICE_ACTIONS = {
     weight: 10,
     needs: 'absent',
     plan: ({ world, device }) => {
-      if (!device.isMirror || device.legs.some((leg) => world.isFaulty(leg))) return null;
+      if (device.legs.length === 0 || device.legs.some((leg) => world.isFaulty(leg))) return null;
       const options = getHostOptions(device.isDirect);
       const legs = device.legs.map(({ name }) => name);
+      // A leg that was being replaced may have left the mirror just before the removal.
+      const force = device.legs.some(({ label }) => device.is(`replaced ${label}`, 'true'));
       return {
         effects: { device: 'present', ...toOptionFacts(options) },
+        claims: ['legs', 'faults'],
         // These were in the device record, which `remove` has deleted.
         mayChange: (fact, _, to) =>
-          /^option (readPolicy|max)/.test(fact) || (fact.startsWith('leg ') && to === 'member'),
-        run: () => device.host.call('assemble', { legs, options }),
+          /^(option (readPolicy|max)|replaced )/.test(fact) ||
+          (fact.startsWith('leg ') && to === 'member'),
+        run: () => device.host.call('assemble', { legs, options, force }),
       };
     },
   },
@@ -129,14 +135,16 @@ export const DEVICE_ACTIONS = {
     commands: ['remove'],
     weight: 3,
     plan: ({ world, device, prng }) => {
-      const force = prng.ratio(2, 3);
+      const force = prng.ratio(1, 3);
       if (device.legs.some((leg) => world.isBlocked(leg))) return null;
       return {
         text: force ? '--force' : '',
         effects: { device: ABSENT },
         refusals: force ? [] : ['busy', 'would-lose-data'],
-        claims: ['clients', 'legs', 'suspension'],
+        claims: [force ? 'clients' : 'content', 'legs', 'suspension'],
         run: () => device.host.call('remove', { name: device.name, force }),
+        // After a forced removal, a leg that was enlarged cannot be assembled, so start over.
+        verify: () => Promise.resolve(force && device.status === null && (device.legs = [])),
       };
     },
   },

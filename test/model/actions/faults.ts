@@ -1,4 +1,5 @@
 // The faults. Apart from crashes and corruption, they spare the anchor of every mirror.
+import { ControlError } from '../../../core/control/error.ts';
 import { NBD_ERROR } from '../../../core/nbd/proto.ts';
 import { runOrThrow } from '../../support/process/run.ts';
 import { pickAny, type Action, type Context, type Plan } from '../action.ts';
@@ -40,16 +41,29 @@ function declareLegFault(fault: LegFault): Action {
     const start = leg && fault.select(leg, context);
     if (leg === undefined || start === undefined) return null;
     const legs = getVictims(leg);
+    // A leg that hangs after it has left the mirror has no timed-out request to give it away.
+    const failsFirst = isBlocking && prng.ratio(1, 2);
     return {
-      text: legs.map(({ label }) => label).join(' '),
-      claims: ['storage'],
+      text: `${legs.map(({ label }) => label).join(' ')}${failsFirst ? `, after failing ${leg.label}` : ''}`,
+      claims: ['storage', 'faults'],
       prepare: async () => {
+        if (failsFirst) await failLeg(device, leg);
         if (isBlocking) for (const other of world.devices) await setTimeouts(world, other, legs);
       },
       run: async () => world.faults.add({ legs, isBlocking, end: await start() }),
     };
   };
   return { commands: [], weight, needs: 'mirror', plan };
+}
+
+async function failLeg(device: Device, { name, label }: Leg): Promise<void> {
+  try {
+    await device.host.call('leg-fail', { name: device.name, leg: name });
+    device.setValues(`leg ${label}`, ['failed-manually']);
+  } catch (error) {
+    // A leg that is being replaced can leave the mirror at any time.
+    if (!(error instanceof ControlError) || !device.is(`replaced ${label}`, 'true')) throw error;
+  }
 }
 
 /** Gives the legs that hang, or are about to, a short timeout. A busy machine then fails no other. */
@@ -99,7 +113,7 @@ function planDamage(
   const { name, host, content, anchor } = device;
   const sector = prng.below(Math.floor(device.sectors / 8)) * 8;
   const isTaken = [...content.damage].some((damage) => damage.sector === sector);
-  if (isTaken || !device.isOpen || device.status?.checksumCoverage !== 1) return null;
+  if (isTaken || !device.isOpen || !device.is('option checksums', 'on')) return null;
   const isRepairable = !legs.some((leg) => leg === anchor) && !device.mayHaveLostData;
   const needed = isRepairable ? legs : device.legs.filter((leg) => isActive(device, leg));
   if (legs.length === 0 || needed.some((leg) => world.isFaulty(leg))) return null;
@@ -108,6 +122,7 @@ function planDamage(
     text: `sector ${sector} on ${legs.map(({ label }) => label).join(' ')}`,
     isAlone: true,
     prepare: async () => {
+      await setTimeouts(world, device, []);
       await Client.use(device, (client) => client.write(sector, 8));
       const onFlushed = content.beginFlush();
       await host.call('suspend', { name });
@@ -178,7 +193,7 @@ export const FAULT_ACTIONS = {
       (() => {
         let release = (): void => undefined;
         disk.ready = new Promise<void>((resolve) => (release = resolve));
-        return () => void release();
+        return () => Promise.resolve().then(release);
       }),
   }),
   'crash server': declareLegFault({

@@ -29,7 +29,7 @@ export async function planAddLeg({ world, device, prng }: Context, old?: Leg): P
       [`leg ${leg.label}`]: 'member',
       ...(old !== undefined && { [`replaced ${old.label}`]: 'true' }),
     },
-    claims: ['legs', 'storage'],
+    claims: ['legs', 'faults'],
     run: () =>
       old === undefined
         ? device.host.call('leg-add', args)
@@ -100,7 +100,7 @@ export const LEG_ACTIONS = {
     plan: (context) => {
       const { world, device } = context;
       const leg = pickLeg(context, (other) => !isActive(device, other) && !world.isBlocked(other));
-      return leg === undefined ? null : { ...planReAdd(device, leg), claims: ['storage'] };
+      return leg === undefined ? null : { ...planReAdd(device, leg), claims: ['faults'] };
     },
   },
 } satisfies Record<string, Action>;

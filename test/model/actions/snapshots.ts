@@ -6,7 +6,7 @@ import type { BackupReport, RestoreReport } from '../../../core/control/transfer
 import { pickAny, type Action, type Context, type Plan } from '../action.ts';
 import { verifyBackup, verifySnapshot } from '../audit.ts';
 import { Client } from '../client.ts';
-import { Content, padContent, SECTOR_BYTES } from '../content.ts';
+import { padContent, SECTOR_BYTES, type Content } from '../content.ts';
 import { ABSENT, type ChangeRule, type Device } from '../device.ts';
 import { check } from '../violation.ts';
 import type { World } from '../world.ts';
@@ -36,29 +36,23 @@ function getContent(world: World, id: string): Content {
 const countSectors = ({ sizeBytes }: CheckpointInfo): number => sizeBytes / SECTOR_BYTES;
 
 /**
- * Returns the plan of a command that overwrites the device with `getTarget()`. Unless the device stays
+ * Returns the plan of a command that overwrites the device with `target`. Unless the device stays
  * closed afterward, it must hold either the old or the new content, and never a mixture.
  */
-function planOverwrite(
-  device: Device,
-  getTarget: () => Content,
-  run: () => Promise<unknown>,
-): Plan {
-  const before = new Content(device.content);
+function planOverwrite(device: Device, target: Content, run: () => Promise<unknown>): Plan {
+  const before = device.content.copyWithUnflushed();
   const wasOpen = device.isOpen;
   let hasSucceeded = false;
   return {
     claims: ['content'],
     run: async () => {
       device.lostBlock = undefined;
-      device.content.allowContent(getTarget());
+      device.content.allowContent(target);
       await run();
       hasSucceeded = true;
     },
     verify: async () => {
-      const target = getTarget();
       if (hasSucceeded) device.content.replaceContent(target);
-      else device.content.allowContent(target);
       if (!device.isOpen) return;
       const { content, sectors } = device;
       await Client.use(device, (client) => client.readAll(content, sectors));
@@ -81,8 +75,8 @@ function planReceive(
 ): Plan {
   const source = getContent(world, id);
   const force = args.includes('--force');
-  const getTarget = (): Content => padContent(source, sectors, Math.max(sectors, device.sectors));
-  const plan = planOverwrite(device, getTarget, async () => {
+  const target = padContent(source, sectors, Math.max(sectors, device.sectors));
+  const plan = planOverwrite(device, target, async () => {
     const { snapshot } = (await device.host.dmio(...args)) as RestoreReport;
     check(snapshot.id === id, `${device.name} has received ${snapshot.name} instead`);
   });
@@ -107,6 +101,8 @@ export const SNAPSHOT_ACTIONS = {
       const args = { name: device.name, snapshot: uniqueName, bookmark };
       return {
         text: `${uniqueName}${bookmark ? ' --bookmark' : ''}`,
+        // The clients can fill the store, so that the new snapshot is dropped at once.
+        refusals: ['no-space'],
         effects: { [`checkpoint ${uniqueName}`]: bookmark ? 'bookmark' : 'snapshot' },
         run: async () => {
           const content = device.content.startRecording();
@@ -146,6 +142,7 @@ export const SNAPSHOT_ACTIONS = {
       return {
         text: `${name}${keepBookmark ? ', keeping a bookmark' : ''}`,
         effects: { [`checkpoint ${name}`]: keepBookmark ? 'bookmark' : ABSENT },
+        refusals: ['busy'],
         // The store may just have dropped the snapshot, in which case the bookmark is deleted.
         mayChange: (fact, _, to) =>
           fact === `checkpoint ${name}` && to === ABSENT && device.wasDropped(name),
@@ -192,11 +189,12 @@ export const SNAPSHOT_ACTIONS = {
       const snapshot = pickAny(prng, device.snapshots);
       if (snapshot === undefined) return null;
       const sectors = countSectors(snapshot);
-      const getTarget = (): Content => padContent(getContent(world, snapshot.id), sectors, sectors);
-      const plan = planOverwrite(device, getTarget, () =>
+      const target = padContent(getContent(world, snapshot.id), sectors, sectors);
+      const plan = planOverwrite(device, target, () =>
         device.host.call('snapshot-rollback', { name: device.name, snapshot: snapshot.id }),
       );
-      return { ...plan, text: snapshot.name, refusals: ['no-space'] };
+      // The daemon may not have noticed yet that the clients of the previous step are gone.
+      return { ...plan, text: snapshot.name, refusals: ['no-space', 'busy'] };
     },
   },
   'snapshot abandon': {
@@ -238,7 +236,12 @@ export const SNAPSHOT_ACTIONS = {
         text: flags.join(' '),
         claims: ['backups'],
         mayChange: mayChangeCheckpoints,
-        refusals: ['io'],
+        // The store can drop the snapshot, and a comparison can find a flipped bit.
+        refusals: [
+          'io',
+          'no-space',
+          ...(device.mayHaveLostData ? (['untracked-change'] as const) : []),
+        ],
         run: async () => {
           // Even a run that fails at its end may have replaced the oldest image.
           const kept = world.backups.get(directory)?.slice(1 - KEPT_BACKUPS) ?? [];
