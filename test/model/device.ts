@@ -4,7 +4,6 @@
 // For each fact, the model holds the values that it may have. Commands add and remove values
 // (step.ts), and `observe` requires the status to show one of them. A fact that no command has changed
 // has only its last observed value, so nothing can change or disappear unnoticed.
-import { mayBeCorrupt } from '../../core/control/redundancy.ts';
 import type { CheckpointInfo } from '../../core/control/snapshots.ts';
 import type { DeviceStatus, EventStatus } from '../../core/control/status.ts';
 import { Content, LiveContent, SECTOR_BYTES, type Damage } from './content.ts';
@@ -208,7 +207,8 @@ export class Device {
   }
 
   private checkKnownCorruption(status: DeviceStatus): void {
-    const isReported = status.cause?.code === 'unrecoverable-corruption' || mayBeCorrupt(status);
+    const isReported =
+      status.cause?.code === 'unrecoverable-corruption' || (status.scrub?.mismatchedBytes ?? 0) > 0;
     const isLost = this.lostBlock?.isDetectable === true;
     check(
       isReported || !isLost || !this.isLossReported,
