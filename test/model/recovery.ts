@@ -24,9 +24,13 @@ async function followAdvice(
 ): Promise<[string, Plan] | null> {
   const { device } = context;
   const { name, host } = device;
-  const [, command = ''] = /run: dmio (.*)/.exec(formatHealth(status).replaceAll("'", '')) ?? [];
+  const [, command = ''] =
+    /run: dmio (.*?)(\. |$)/.exec(formatHealth(status).replaceAll("'", '')) ?? [];
   const leg = device.legs.find((other) => new RegExp(`${other.label}\\b`).test(command));
-  const send = (run: () => Promise<unknown>): [string, Plan] => [command, { run }];
+  const send = (run: () => Promise<unknown>): [string, Plan] => [
+    command.replace(` ${name}`, ''),
+    { run },
+  ];
   if (command.startsWith('leg re-add') && leg !== undefined)
     return ['leg re-add', planReAdd(device, leg, command.endsWith('--force'))];
   if (command.startsWith('leg replace') && leg !== undefined) {
