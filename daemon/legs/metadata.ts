@@ -16,6 +16,7 @@ import {
   type Superblock,
 } from '../../core/mirror/format/superblock.ts';
 import {
+  dumpExternalMetadata,
   dumpLegMetadata,
   countRegions,
   type LegMetadataDump,
@@ -68,6 +69,11 @@ function toPromise<T>(task: Task<T>): Promise<T> {
  */
 export function readLegDump(device: BlockDevice): Promise<LegMetadataDump> {
   return toPromise(dumpLegMetadata(createIoClient([device]), device));
+}
+
+/** Like `readLegDump`, for an external metadata file. */
+export function readExternalDump(device: BlockDevice): Promise<LegMetadataDump> {
+  return toPromise(dumpExternalMetadata(createIoClient([device]), device));
 }
 
 /** Returns the last superblock of a leg that was removed from its mirror, or otherwise null. */

@@ -3,8 +3,10 @@
  * data), like `mdadm --examine`. The metadata consists of two copies of the superblock, A and B,
  * and the bitmaps. The command needs no daemon, takes no lock and writes nothing.
  */
+import { basename } from 'node:path';
 import { SILENT_LOG } from '../../core/base/ports.ts';
 import { sectorsToBytes, formatBytes } from '../../core/base/units.ts';
+import type { BlockDevice } from '../../core/block/device.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
 import {
@@ -15,7 +17,7 @@ import {
 import { NODE_CLOCK } from '../os/clock.ts';
 import { CHECKSUM_BLOCK_BYTES } from '../../core/mirror/checksums/block-checksum.ts';
 import { LegChecksums } from '../legs/leg-checksums.ts';
-import { readLegDump } from '../legs/metadata.ts';
+import { readExternalDump, readLegDump } from '../legs/metadata.ts';
 import { openErrorToControlError } from '../fsio/classify-open-error.ts';
 import type { LegDevice } from '../legs/open-leg.ts';
 import { openFileDevice } from '../fsio/open-file.ts';
@@ -56,8 +58,8 @@ export async function examineLeg(
     throw openErrorToControlError(error);
   });
   try {
-    const metadata = await readLegDump(device);
-    const description = describeLeg(device, metadata);
+    const metadata = await readMetadata(device, resolvedPath);
+    const description = describeLeg(metadata);
     const checksumCount = await LegChecksums.open(device, metadata)?.count();
     return {
       description: {
@@ -74,6 +76,17 @@ export async function examineLeg(
   } finally {
     await device.close();
   }
+}
+
+/**
+ * Reads the metadata of a leg, or of an external metadata file. Such a file is recognized by being named
+ * after its mirror's UUID, because the start of a leg is client data, which may imitate a superblock.
+ */
+async function readMetadata(device: BlockDevice, path: string): Promise<LegMetadataDump> {
+  const dump = await readLegDump(device);
+  if (dump.superblock !== null) return dump;
+  const external = await readExternalDump(device);
+  return external.superblock?.mirrorUuid === basename(path) ? external : dump;
 }
 
 /** Opens a file, block device or NBD export for reading, without locking it. */

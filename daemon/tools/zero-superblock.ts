@@ -41,7 +41,6 @@ export async function zeroSuperblock(
   });
   try {
     const { superblock, superblockA, superblockB, removed } = describeLeg(
-      device,
       await readLegDump(device),
     );
     const damage = superblockA.reason ?? superblockB.reason;

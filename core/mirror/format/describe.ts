@@ -24,7 +24,10 @@ import {
   locateAtDeviceEnd,
   locateBitmap,
   computeBitmapLayout,
+  locateExternalBitmap,
   locateSuperblocks,
+  STATE_FILE_SECTORS,
+  type MetadataLocation,
 } from './layout.ts';
 import { readBitmap, readSuperblocks, type SuperblockCopies } from './read.ts';
 import type { MergedBitmap } from './bitmap-format.ts';
@@ -114,6 +117,8 @@ export interface LegMetadataDump {
   readonly superblock: Superblock | null;
   readonly isRemoved: boolean;
   readonly bitmap: MergedBitmap | null;
+  /** The `deviceSectors` from which the superblocks and the bitmap were located. */
+  readonly ends: { readonly superblocks: number; readonly bitmap: number };
 }
 
 /**
@@ -122,23 +127,38 @@ export interface LegMetadataDump {
  * removed leg, which has a different magic number. Read errors appear as invalid copies or bad
  * bitmap sectors.
  */
-export function* dumpLegMetadata(client: DmIoClient, device: BlockDevice): Task<LegMetadataDump> {
+export function dumpLegMetadata(client: DmIoClient, device: BlockDevice): Task<LegMetadataDump> {
   const leg = locateAtDeviceEnd(device);
+  return dumpMetadata(client, leg, () => leg);
+}
+
+/** Like `dumpLegMetadata`, for an external metadata file, which begins with its superblocks. */
+export function dumpExternalMetadata(
+  client: DmIoClient,
+  device: BlockDevice,
+): Task<LegMetadataDump> {
+  const head = { device, deviceSectors: STATE_FILE_SECTORS };
+  return dumpMetadata(client, head, (regions) => locateExternalBitmap(device, regions));
+}
+
+function* dumpMetadata(
+  client: DmIoClient,
+  leg: MetadataLocation,
+  findBitmap: (regions: number) => MetadataLocation,
+): Task<LegMetadataDump> {
   let copies = yield* readSuperblocks(client, leg);
   const isRemoved = copies.a.kind === 'none' && copies.b.kind === 'none';
   if (isRemoved) copies = yield* readSuperblocks(client, leg, decodeRemovedSuperblock);
   const newer = pickNewerCopy(copies.a, copies.b);
-  if (newer.kind !== 'valid') return { copies, isRemoved, superblock: null, bitmap: null };
+  const ends = { superblocks: leg.deviceSectors, bitmap: leg.deviceSectors };
+  if (newer.kind !== 'valid') return { copies, isRemoved, superblock: null, bitmap: null, ends };
   const { superblock } = newer;
   const geometry = { mirrorUuid: superblock.mirrorUuid, regions: countRegions(superblock) };
   const fitsInMemory = geometry.regions * superblock.legs.length <= MAX_OUT_OF_SYNC_BITS;
   const slots = fitsInMemory ? superblock.legs.map(({ slot }) => slot) : [];
-  return {
-    copies,
-    isRemoved,
-    superblock,
-    bitmap: yield* readBitmap(client, [leg], geometry, slots),
-  };
+  const area = findBitmap(geometry.regions);
+  const bitmap = yield* readBitmap(client, [area], geometry, slots);
+  return { copies, isRemoved, superblock, bitmap, ends: { ...ends, bitmap: area.deviceSectors } };
 }
 
 /** Returns the number of regions in the mirror, including a partial last region. */
@@ -146,18 +166,16 @@ export function countRegions({ dataSectors, regionSectors }: Superblock): number
   return Math.ceil(dataSectors / regionSectors);
 }
 
-/** Converts the result of `dumpLegMetadata` for `device` to its printable form. Performs no I/O. */
-export function describeLeg(
-  device: BlockDevice,
-  { copies, superblock, isRemoved, bitmap }: LegMetadataDump,
-): LegDescription {
-  const { a, b } = locateSuperblocks(device.sectors);
+/** Converts the result of `dumpLegMetadata` to its printable form. Performs no I/O. */
+export function describeLeg(dump: LegMetadataDump): LegDescription {
+  const { copies, superblock, isRemoved, bitmap, ends } = dump;
+  const { a, b } = locateSuperblocks(ends.superblocks);
   return {
     superblockA: describeCopy(copies.a, a),
     superblockB: describeCopy(copies.b, b),
     superblock: superblock === null ? null : describeSuperblock(superblock),
     removed: isRemoved && superblock !== null,
-    map: superblock === null || bitmap === null ? null : describeBitmap(superblock, bitmap),
+    map: bitmap === null ? null : describeBitmap(ends.bitmap, bitmap),
   };
 }
 
@@ -192,10 +210,10 @@ function describeSuperblock(superblock: Superblock): SuperblockDescription {
   };
 }
 
-function describeBitmap(superblock: Superblock, bitmap: MergedBitmap): BitmapDescription {
+function describeBitmap(deviceSectors: number, bitmap: MergedBitmap): BitmapDescription {
   const counts = bitmap.countStates();
   return {
-    sector: locateBitmap(superblock.deviceSectors, bitmap.layout.regions),
+    sector: locateBitmap(deviceSectors, bitmap.layout.regions),
     sectors: computeBitmapLayout(bitmap.layout.regions).totalSectors,
     neverWritten: counts.neverWritten,
     clean: counts.clean,
