@@ -152,7 +152,12 @@ export const DEVICE_ACTIONS = {
     commands: ['set'],
     weight: 14,
     needs: 'mirror',
-    plan: ({ device, prng }) => planSet(device, prng.pick(OPTION_CHANGES)),
+    plan: ({ device, prng }) => {
+      const options = prng.pick(OPTION_CHANGES);
+      // A lost block needs verifyReads, for the reason that `planDamage` gives.
+      if (options.verifyReads === false && device.mayHaveLostData) return null;
+      return planSet(device, options);
+    },
   },
   resize: {
     commands: ['resize'],

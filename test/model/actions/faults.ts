@@ -117,6 +117,9 @@ function planDamage(
   const isRepairable = !legs.some((leg) => leg === anchor) && !device.mayHaveLostData;
   const needed = isRepairable ? legs : device.legs.filter((leg) => isActive(device, leg));
   if (legs.length === 0 || needed.some((leg) => world.isFaulty(leg))) return null;
+  // Without verifyReads, snapshots and backups still serve a block that is corrupt on all legs
+  // (docs/snapshots.md, Limits), which the model rejects. The `set` action has the same restriction.
+  if (!isRepairable && !device.is('option verifyReads', 'true')) return null;
   const damage = { sector, isRepairable, isDetectable: true };
   return {
     text: `sector ${sector} on ${legs.map(({ label }) => label).join(' ')}`,
