@@ -8,6 +8,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
 import type { DetachReport } from '../../core/control/status.ts';
+import { splitSnapshotName } from '../../core/control/name.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, parseCountOption, withExample } from '../context.ts';
 import { checkCanPersist, disableAtBoot, isEnabledAtBoot } from './persistent.ts';
@@ -21,6 +22,7 @@ const DEFAULT_TIMEOUT_SECONDS = 60;
 
 interface DetachOptions {
   all?: boolean;
+  force?: boolean;
   persistent?: boolean;
   unmount?: boolean;
   timeout?: number;
@@ -47,6 +49,10 @@ export function addDetach(program: Command): void {
       'a device name, to detach all of its attachments, or a single /dev/nbdN',
     )
     .option('--all', 'detach everything that was attached with "dmio attach"')
+    .option(
+      '--force',
+      'disconnect without a flush even if the device is in use; its I/O then fails',
+    )
     .option('--persistent', 'also stop attaching the device at boot')
     .option(
       '--unmount',
@@ -64,6 +70,9 @@ export function addDetach(program: Command): void {
     }
     if (options.persistent === true && target?.startsWith('/') !== false) {
       command.error('error: --persistent requires a device name');
+    }
+    if (options.force === true && options.unmount === true) {
+      command.error('error: --force cannot be used with --unmount');
     }
     if (options.timeout !== undefined && options.unmount !== true) {
       command.error('error: --timeout requires --unmount');
@@ -93,8 +102,10 @@ async function detachAll(
   const reports = targets.map((target) =>
     options.unmount === true
       ? unmountAndDetach(context, target, options.timeout ?? DEFAULT_TIMEOUT_SECONDS)
-      : context.call('detach', { target }),
+      : context.call('detach', { target, force: options.force }),
   );
+  // Let every target finish before an error ends the process.
+  await Promise.allSettled(reports);
   return (await Promise.all(reports)).flatMap((report) => report.detached);
 }
 
@@ -143,14 +154,25 @@ async function unmountAndDetach(
   const deadlineMs = performance.now() + timeoutSeconds * 1000;
   for (;;) {
     const { attached } = await context.call('attached', {});
-    for (const { device, name, mounts, byHand } of attached) {
+    let forced: DetachReport | undefined;
+    for (const { device, name, mounts, byHand, connections } of attached) {
       // Unmount only the attachments that match the target. Skip manual attachments, because the
       // daemon does not detach them and their filesystems must stay mounted.
       if (byHand || (device !== target && name !== target)) continue;
+      // Without a running device, umount would block for the whole dead-connection timeout.
+      if (connections === 0 && (await hasFailed(context, name)))
+        forced = await context.call('detach', { target: device, force: true });
       // Unmount in reverse order, because a later mount can cover an earlier one. If umount fails,
       // the detach below reports that the device is busy.
       for (const path of [...mounts].reverse()) spawnSync('umount', [path], { stdio: 'ignore' });
       stopStackedDevices(device);
+    }
+    if (forced !== undefined) {
+      const reason = 'its device has failed, so recent writes may be lost';
+      throw new ControlError(
+        'io',
+        `${forced.detached.join(', ')} was detached, but ${reason}. Check the filesystem before you mount it again`,
+      );
     }
     try {
       return await context.call('detach', { target });
@@ -160,6 +182,11 @@ async function unmountAndDetach(
     }
     await sleep(RETRY_MS);
   }
+}
+
+async function hasFailed(context: CommandContext, name: string): Promise<boolean> {
+  const { devices } = await context.call('status', { name: splitSnapshotName(name).device });
+  return devices.some(({ state }) => state === 'failed');
 }
 
 /**

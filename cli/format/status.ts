@@ -63,14 +63,19 @@ export function formatDeviceList(report: ListReport): Line[] {
 }
 
 /**
- * Returns the output of `dmio status`: the health summary, followed by a block for each device.
+ * Returns the output of `dmio status`: the health summary, `warnings`, and a block for each device.
  * `isVerbose` adds the region counts, the region map (a one-line picture of the dirty and
  * out-of-sync regions), the options that are set, and the device's event counter.
  */
-export function formatStatus(devices: readonly DeviceStatus[], isVerbose: boolean): Line[] {
+export function formatStatus(
+  devices: readonly DeviceStatus[],
+  isVerbose: boolean,
+  warnings: readonly string[] = [],
+): Line[] {
   if (devices.length === 0) return ['no devices'];
   return [
     ...formatHealthLines(devices),
+    ...warnings,
     ...devices.flatMap((device) => ['', ...formatDeviceStatus(device, isVerbose)]),
   ];
 }
@@ -169,7 +174,9 @@ function formatLegLetters(legs: readonly LegStatus[]): string {
 function formatExport({ connections, attached, mounts }: DeviceStatus, uri: string): string {
   const clients = connections === 0 ? '' : `, ${pluralize(connections, 'connection')}`;
   const attachments = attached.map((device) => {
-    const points = mounts.filter((mount) => mount.device === device).map(({ path }) => path);
+    const points = mounts
+      .filter((mount) => mount.device === device)
+      .map(({ path, source }) => (source === device ? path : `${path} (${source})`));
     return `, attached as ${device}${points.length === 0 ? '' : ` on ${points.join(', ')}`}`;
   });
   return `${uri}${clients}${attachments.join('')}`;

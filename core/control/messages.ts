@@ -227,7 +227,7 @@ const COMMAND_ARGS = {
     deadSeconds: z.int().optional(),
   }),
   /** `target` is the name of a device or a /dev/nbdN. */
-  detach: z.strictObject({ target: z.string() }),
+  detach: z.strictObject({ target: z.string(), force: z.boolean().optional() }),
   /** Lists each /dev/nbdN that is connected to one of the daemon's devices. */
   attached: noArgs,
   'leg-add': z.strictObject({ name: z.string(), leg: z.string(), ...newLegArgs }),

@@ -189,8 +189,10 @@ export interface DeviceStatus {
 }
 
 interface MountPoint {
-  /** The mounted /dev/nbdN. */
+  /** The /dev/nbdN that holds the filesystem. */
   readonly device: string;
+  /** What is mounted: `device` itself, a partition, or a stacked device such as a logical volume. */
+  readonly source: string;
   readonly path: string;
 }
 

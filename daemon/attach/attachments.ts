@@ -20,7 +20,12 @@ import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { snapshotError } from '../../core/control/snapshots.ts';
-import type { AttachedReport, AttachReport, DetachReport } from '../../core/control/status.ts';
+import type {
+  AttachedReport,
+  AttachReport,
+  DetachReport,
+  DeviceStatus,
+} from '../../core/control/status.ts';
 import type { ExportTable } from '../../core/export/export-table.ts';
 import type { ServedExport } from '../../core/export/served-export.ts';
 import type { NbdServer } from '../net/server.ts';
@@ -94,8 +99,8 @@ export class Attachments {
   private readonly reconnectors = new Map<number, Reconnector>();
   /** The indexes of the nbd devices that an attach in progress has chosen. */
   private readonly reserved = new Set<number>();
-  /** The names of the devices with an attach in progress. */
-  private readonly attaching = new Set<string>();
+  /** The attach that is in progress for each device. */
+  private readonly attaching = new Map<string, Promise<unknown>>();
   private isStopped = false;
 
   constructor(options: AttachmentsOptions) {
@@ -166,9 +171,9 @@ export class Attachments {
   /**
    * Returns the nbd device and the mount point of every mount on the device's managed attachments.
    */
-  listMounts(name: string): readonly { readonly device: string; readonly path: string }[] {
+  listMounts(name: string): DeviceStatus['mounts'] {
     return this.pruneAndListManaged(name).flatMap(({ index }) =>
-      this.options.sysfs.listMounts(index).map((path) => ({ device: nbdPath(index), path })),
+      this.options.sysfs.listMounts(index).map((mount) => ({ device: nbdPath(index), ...mount })),
     );
   }
 
@@ -212,7 +217,7 @@ export class Attachments {
         ...entry,
         device: nbdPath(index),
         sizeBytes: sysfs.readSizeBytes(index),
-        mounts: sysfs.listMounts(index),
+        mounts: sysfs.listMounts(index).map(({ path }) => path),
       })),
     };
   }
@@ -224,7 +229,7 @@ export class Attachments {
    * restart of the daemon.
    * @throws ControlError with code `exists` if the device is attached differently or manually; with
    *   code `no-device` if the device does not exist; with code `busy` if the requested nbd device
-   *   is in use or the device is being attached; with code `bad-argument` for an
+   *   is in use; with code `bad-argument` for an
    *   invalid request; with code `unsupported` if the host cannot attach devices; or `io` if
    *   nbd-client fails.
    */
@@ -239,22 +244,21 @@ export class Attachments {
     }
     const requestedIndex = parseRequestedIndex(request.device);
     validateAttachRequest(request);
-    if (this.attaching.has(name)) {
-      throw new ControlError('busy', `device ${name} is already being attached`);
-    }
+    // dmiod-attach@.service and an operator may both attach a device as soon as it has started.
+    const earlier = this.attaching.get(name);
+    if (earlier !== undefined)
+      return Promise.allSettled([earlier]).then(() => this.attach(request));
     const existing = this.pruneAndListManaged().find((attached) => attached.name === name);
     if (existing !== undefined) {
       const isReadOnly = request.readOnly === true || exported.readOnly;
       return this.confirmAttached(existing, requestedIndex, isReadOnly);
     }
     this.rejectIfManuallyAttached((entry) => entry.name === name);
-    this.attaching.add(name);
-    try {
-      await this.checkHostSupport();
-      return await this.attachAs(this.reserve(requestedIndex), exported, request);
-    } finally {
-      this.attaching.delete(name);
-    }
+    const attached = this.checkHostSupport()
+      .then(() => this.attachAs(this.reserve(requestedIndex), exported, request))
+      .finally(() => this.attaching.delete(name));
+    this.attaching.set(name, attached);
+    return attached;
   }
 
   /**
@@ -312,12 +316,13 @@ export class Attachments {
 
   /**
    * Flushes and detaches `target`, which is either a /dev/nbdN path or a device name. A name
-   * detaches all of that device's managed attachments.
+   * detaches all of that device's managed attachments. With `force`, the nbd device is disconnected
+   * without a flush even if it is in use, which makes its I/O fail.
    * @throws ControlError with code `no-device` if the target is not attached, `exists` if it was
    *   attached manually, `busy` if it is in use, or `io` if opening, flushing or disconnecting
    *   fails.
    */
-  async detach(target: string): Promise<DetachReport> {
+  async detach(target: string, force = false): Promise<DetachReport> {
     const index = target.startsWith('/') ? parseNbdIndex(target) : undefined;
     const found = this.pruneAndListManaged().filter((attached) =>
       target.startsWith('/') ? attached.index === index : attached.name === target,
@@ -326,8 +331,8 @@ export class Attachments {
       this.rejectIfManuallyAttached((entry) => entry.index === index || entry.name === target);
       throw new ControlError('no-device', this.formatNotAttached(target));
     }
-    for (const attached of found) this.rejectIfInUse(attached.index);
-    for (const attached of found) await this.detachOne(attached);
+    if (!force) for (const attached of found) this.rejectIfInUse(attached.index);
+    for (const attached of found) await (force ? this.cutOff(attached) : this.detachOne(attached));
     return { detached: found.map((attached) => nbdPath(attached.index)) };
   }
 
@@ -348,10 +353,12 @@ export class Attachments {
    * which makes their I/O fail. Used when a device is removed by force.
    */
   async forceDetach(name: string): Promise<void> {
-    for (const { path: _, ...attached } of this.listUsers(name)) {
-      await this.disconnect(attached);
-      await withdrawAttachment(attached);
-    }
+    for (const { path: _, ...attached } of this.listUsers(name)) await this.cutOff(attached);
+  }
+
+  private async cutOff(attached: AttachedDevice): Promise<void> {
+    await this.disconnect(attached);
+    await withdrawAttachment(attached);
   }
 
   /**
@@ -567,8 +574,10 @@ export class Attachments {
         `${path} is in use: it is mounted, or held open by another device`,
       );
     }
+    // Disconnect even if the flush fails. Another flush could not recover the data, and an nbd device
+    // that outlives the daemon at shutdown blocks every reader for the dead-connection timeout.
+    const flushError = await file.sync().then(() => null, describeError);
     try {
-      await file.sync();
       await this.disconnect(attached);
     } catch (error) {
       if (error instanceof ControlError) throw error;
@@ -578,6 +587,12 @@ export class Attachments {
     }
     // Remove the links only now, because the kernel keeps the device's content while it is open.
     await withdrawAttachment(attached);
+    if (flushError === null) return;
+    throw new ControlError(
+      'io',
+      `${path} was detached, but its last flush failed (${flushError}), so recent writes may be lost. ` +
+        'Check the filesystem before you mount it again',
+    );
   }
 
   /**

@@ -65,10 +65,8 @@ export class NbdSysfs {
     return tryReadFile(this.path(`sys/block/nbd${index}/ro`)) === '1';
   }
 
-  /**
-   * Returns the mount points of the device and its partitions in this process's mount namespace.
-   */
-  listMounts(index: number): readonly string[] {
+  /** Returns the mounts of the device, its partitions and the devices that are stacked on them. */
+  listMounts(index: number): ReturnType<typeof listDiskMounts> {
     return listDiskMounts(this.path(`sys/block/nbd${index}`), this.root);
   }
 

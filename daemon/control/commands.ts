@@ -137,7 +137,7 @@ const COMMANDS: Commands = {
   },
   /** Connects a running device to the kernel's nbd driver as /dev/nbdN. */
   attach: (args, { attachments }) => attachments.attach(args),
-  detach: ({ target }, { attachments }) => attachments.detach(target),
+  detach: ({ target, force }, { attachments }) => attachments.detach(target, force === true),
   /** Lists the /dev/nbdN attachments. */
   attached: (_, { attachments }) => attachments.report(),
   /** Returns the status lines in the format of `dmsetup status`. */

@@ -10,15 +10,37 @@ import { basename, join } from 'node:path';
 
 import { parseMounts, unescapeOctal } from './mounts.ts';
 
-/** Returns the mount points of a disk and its partitions in this process's mount namespace. */
-export function listDiskMounts(sysfsDir: string, root = '/'): readonly string[] {
-  const dirs = listWithPartitions(sysfsDir);
+/** A mounted filesystem: its mount point, and the device that /proc/self/mountinfo names. */
+interface DiskMount {
+  readonly path: string;
+  readonly source: string;
+}
+
+/**
+ * Returns the mounts, in this process's mount namespace, of a disk, its partitions, and the devices
+ * that are stacked on them, such as logical volumes.
+ */
+export function listDiskMounts(sysfsDir: string, root = '/'): readonly DiskMount[] {
+  return findMounts(listWithHolders(sysfsDir), root);
+}
+
+function findMounts(dirs: readonly string[], root: string): readonly DiskMount[] {
   const numbers = dirs.map((dir) => tryReadFile(join(dir, 'dev')));
   const paths = dirs.map(toDevicePath);
   const matching = parseMounts(tryReadFile(join(root, 'proc/self/mountinfo')) ?? '').filter(
     ({ device, source }) => numbers.includes(device) || paths.includes(source),
   );
-  return [...new Set(matching.map(({ mountPoint }) => mountPoint))];
+  const sources = new Map(matching.map(({ mountPoint, source }) => [mountPoint, source]));
+  return [...sources].map(([path, source]) => ({ path, source }));
+}
+
+function listWithHolders(sysfsDir: string): readonly string[] {
+  return listWithPartitions(sysfsDir).flatMap((dir) => [
+    dir,
+    ...tryReadDir(join(dir, 'holders')).flatMap((name) =>
+      listWithHolders(join(dir, 'holders', name)),
+    ),
+  ]);
 }
 
 /**
@@ -27,7 +49,7 @@ export function listDiskMounts(sysfsDir: string, root = '/'): readonly string[] 
  */
 export function listDiskUsers(sysfsDir: string, root = '/'): readonly string[] {
   const dirs = listWithPartitions(sysfsDir);
-  const users = listDiskMounts(sysfsDir, root).map((point) => `mounted on ${point}`);
+  const users = findMounts(dirs, root).map(({ path }) => `mounted on ${path}`);
   const paths = dirs.map(toDevicePath);
   for (const line of (tryReadFile(join(root, 'proc/swaps')) ?? '').split('\n').slice(1)) {
     const [name = ''] = line.split(/\s/);
@@ -35,8 +57,7 @@ export function listDiskUsers(sysfsDir: string, root = '/'): readonly string[] {
   }
   for (const dir of dirs) {
     for (const holder of tryReadDir(join(dir, 'holders'))) {
-      const mapperName = tryReadFile(join(dir, 'holders', holder, 'dm/name'));
-      users.push(`used by ${mapperName === undefined ? holder : `/dev/mapper/${mapperName}`}`);
+      users.push(`used by ${toMapperPath(join(dir, 'holders', holder)) ?? holder}`);
     }
   }
   return users;
@@ -49,7 +70,12 @@ function listWithPartitions(sysfsDir: string): readonly string[] {
 }
 
 function toDevicePath(sysfsDir: string): string {
-  return `/dev/${basename(sysfsDir)}`;
+  return toMapperPath(sysfsDir) ?? `/dev/${basename(sysfsDir)}`;
+}
+
+function toMapperPath(sysfsDir: string): string | undefined {
+  const name = tryReadFile(join(sysfsDir, 'dm/name'));
+  return name === undefined ? undefined : `/dev/mapper/${name}`;
 }
 
 /** Returns the trimmed contents of a file, or undefined if it cannot be read. */

@@ -40,6 +40,19 @@ it('detach --unmount leaves the filesystems of a manual attachment mounted', asy
   expect(readFileSync('unmounted', 'utf8')).toBe(`${path('managed')}\n`);
 });
 
+it('detach --unmount disconnects a failed device first, so that umount cannot block', async () => {
+  const attached = [
+    { device: '/dev/nbd0', name: 'data', mounts: [], byHand: false, connections: 0 },
+  ];
+  const detaches: unknown[] = [];
+  await listen(({ command, args }) => {
+    if (command === 'detach') detaches.push(args);
+    return Promise.resolve({ attached, devices: [{ state: 'failed' }], detached: ['/dev/nbd0'] });
+  });
+  await expectRefused(1, '/dev/nbd0 was detached, but', 'detach data --unmount');
+  expect(detaches).toEqual([{ target: '/dev/nbd0', force: true }]);
+});
+
 it('resize prints a bad-leg error unchanged if the error is not about the size of the legs', async () => {
   const message = 'leg /srv/a.img has no dmiod superblock';
   await listen(({ command }) =>

@@ -142,17 +142,15 @@ it('accepts a repeated attach, unless it asks for another nbd device or access m
   }
 });
 
-it('refuses a concurrent second attach of a device, even if the first attach fails', async () => {
+it('runs a concurrent second attach of a device after the first one has failed', async () => {
   const attachments = createAttachments([]);
   const request = { name: 'data', connections: 1 };
   const [first, second] = await Promise.allSettled([
     attachments.attach({ ...request, device: '/dev/nbd7' }),
-    attachments.attach(request),
+    attachments.attach({ ...request, device: '/dev/nbd7' }),
   ]);
   expect(first).toMatchObject({ status: 'rejected' });
-  expect(second).toMatchObject({
-    reason: { code: 'busy', message: 'device data is already being attached' },
-  });
+  expect(second).toEqual(first);
   await expect(attachments.attach({ ...request, device: '/dev/nbd7' })).rejects.toEqual(
     (first as PromiseRejectedResult).reason,
   );

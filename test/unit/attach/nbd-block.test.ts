@@ -34,6 +34,8 @@ beforeAll(() => {
       '22 1 254:0 / / rw - ext4 /dev/vda rw',
       '40 22 43:1 / /srv/with\\040blank rw,relatime shared:5 - ext4 /dev/nbd0p1 rw',
       '41 22 0:33 / /srv/btrfs rw shared:6 - btrfs /dev/nbd0 rw',
+      '42 22 253:4 / /srv/lv rw - ext4 /dev/mapper/vg-lv rw',
+      '43 22 0:34 / /srv/secret rw - btrfs /dev/mapper/secret rw',
     ].join('\n'),
   );
   writeFakeFile('proc/swaps', 'Filename Type Size Used Priority\n/dev/nbd1 partition 1024 0 -2\n');
@@ -47,8 +49,18 @@ it('lists nbd devices in numeric order, with the PID that connected each one', (
 });
 
 it('finds mounts of a device and its partitions by device number and by name', () => {
-  expect(sysfs.listMounts(0)).toEqual(['/srv/with blank', '/srv/btrfs']);
+  expect(sysfs.listMounts(0).map(({ path }) => path)).toEqual(['/srv/with blank', '/srv/btrfs']);
   expect(sysfs.listMounts(1)).toEqual([]);
+});
+
+it('finds the mounts of the volumes that are stacked on a partition', () => {
+  const volume = 'sys/block/nbd11/nbd11p1/holders/dm-4';
+  writeFakeFile(`${volume}/dev`, '253:4\n');
+  writeFakeFile(`${volume}/holders/dm-5/dm/name`, 'secret\n');
+  expect(sysfs.listMounts(11)).toEqual([
+    { path: '/srv/lv', source: '/dev/mapper/vg-lv' },
+    { path: '/srv/secret', source: '/dev/mapper/secret' },
+  ]);
 });
 
 it('lists the mounts, swap areas and holders that use a device', () => {
