@@ -31,6 +31,7 @@ const SLOW = [
   'commands/stacked-unavailable',
   'commands/change-in-place',
   'commands/damaged-leg-files',
+  'commands/hot-plug',
   'commands/missing-first-leg',
   'commands/options',
   'commands/remote-legs',

@@ -1,6 +1,7 @@
 // `dmio doctor` checks whether this host meets the requirements of the dmiod daemon.
 
 import type { Command } from 'commander';
+import { listContentCopies } from '../client/content-copies.ts';
 import { CommandContext, withExample } from '../context.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { reflow } from '../../core/control/reflow.ts';
@@ -18,18 +19,27 @@ export function addDoctor(program: Command): void {
     .description(
       reflow(`
         Check the requirements of dmiod on this host, including the nbd kernel module, nbd-client,
-        io_uring, privileges, resource limits, udev and LVM, and whether the daemon is reachable. Each problem is
-        printed with a suggested fix. This command also works when the daemon is not running.
+        io_uring, privileges, resource limits, udev and LVM, disks with the same UUID as a mirror, and
+        whether the daemon is reachable. Each problem is printed with a suggested fix. This command
+        also works when the daemon is not running.
       `),
     )
-    .option('--check', 'exit with status 1 if any verdict is BAD (default: exit with 0)');
+    .option('--check', 'exit with status 1 if any verdict is BAD (default: exit with 0)')
+    .option(
+      '--install-lvm-filter',
+      "first add the patterns that hide legs and snapshots to LVM's global_filter",
+    );
   withExample(command, 'dmio doctor', 'dmio doctor --json');
-  command.action(async (options: { check?: boolean }) => {
+  command.action(async (options: { check?: boolean; installLvmFilter?: boolean }) => {
     const context = new CommandContext(command);
     // Run the daemon's host checks in this process, so that they work when no daemon is running.
     // The import is dynamic to keep the other commands fast to start.
     const { runHostChecks } = await import('../../daemon/tools/doctor.ts');
-    const checks = [...(await runHostChecks()), await checkDaemon(context)];
+    const checks = [
+      ...(await runHostChecks(options.installLvmFilter === true)),
+      await checkDaemon(context),
+      ...(await checkContentCopies(context)),
+    ];
     const rows = checks.map(({ name, verdict, finding, remedy }) => [
       VERDICT_LABELS[verdict],
       name,
@@ -41,6 +51,19 @@ export function addDoctor(program: Command): void {
       throw new ControlError('unsupported', `these checks failed: ${failed.join(', ')}`);
     }
   });
+}
+
+/** Returns a result for each disk that carries the UUID of a mirror's content. */
+async function checkContentCopies(context: CommandContext) {
+  const copies = await listContentCopies(context).catch((error: unknown) => {
+    // `checkDaemon` reports a daemon that does not answer.
+    if (error instanceof ControlError) return [];
+    throw error;
+  });
+  return copies.map(
+    ({ isHidden, finding, remedy }) =>
+      ({ name: 'copy', verdict: isHidden ? 'warn' : 'bad', finding, remedy }) as const,
+  );
 }
 
 const VERDICT_LABELS = { ok: 'ok', warn: 'warn', bad: 'BAD' } as const;

@@ -6,6 +6,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
+import { listContentCopies } from '../client/content-copies.ts';
 import { colorize } from '../terminal/color.ts';
 import { CommandContext, parseIntervalOption, withExample } from '../context.ts';
 import { getCheckExitCode, formatCheck, formatDmLines, formatStatus } from '../format/status.ts';
@@ -99,9 +100,22 @@ export function addStatus(program: Command): void {
       await watch(context, deviceName, isVerbose, typeof watchArg === 'number' ? watchArg : 1);
       return;
     }
-    const report = await context.call('status', { name, cells: getMapWidth(context, isVerbose) });
-    context.print(report, colorize(formatStatus(report.devices, isVerbose)));
+    await printStatus(context, name, isVerbose);
   });
+}
+
+async function printStatus(
+  context: CommandContext,
+  name: string | undefined,
+  isVerbose: boolean,
+): Promise<void> {
+  const report = await context.call('status', { name, cells: getMapWidth(context, isVerbose) });
+  const copies = await listContentCopies(context, report);
+  const warnings = copies.map(({ finding, remedy }) => `Warning: ${finding}. ${remedy}`);
+  context.print(
+    { ...report, ...(copies.length > 0 && { copies }) },
+    colorize(formatStatus(report.devices, isVerbose, warnings)),
+  );
 }
 
 /**

@@ -32,13 +32,13 @@ export function addWait(program: Command): void {
       reflow(`
         Wait until a device meets a condition, for use in scripts. Specify exactly one of --started,
         --in-sync and --event. If the device has failed, the command exits with an error. However,
-        --started keeps waiting as long as a missing leg may still become available.
+        --started keeps waiting, because the device starts when its legs appear.
       `),
     )
     .argument('<NAME>', 'name of the device')
     .option(
       '--started',
-      'wait until the device is running, for example at boot while its remote legs are still unreachable',
+      'wait until the device is running, for example at boot while its legs are still absent',
     )
     .option('--in-sync', 'wait until all legs are in sync')
     .option(

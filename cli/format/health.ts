@@ -170,5 +170,7 @@ function describeRemedy(name: string, { leg, state, cause, recovery }: LegStatus
     return `${leg} contains other data. To overwrite it, run: ${reAdd} --force`;
   }
   if (recovery.code === 'gave-up') return `${leg} could not be re-added. ${orReplace}`;
+  if (cause?.code === 'disk-removed')
+    return `Reconnect ${leg}, and dmiod re-adds it automatically. ${orReplace}`;
   return `dmiod will try to re-add ${leg} automatically. ${orReplace}`;
 }

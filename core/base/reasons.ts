@@ -44,6 +44,7 @@ export type LegReason =
   | { readonly code: 'file-deleted' }
   /** The leg's file was deleted, but the leg stays in the mirror because it is the last copy of some data. */
   | { readonly code: 'last-copy-deleted' }
+  | { readonly code: 'disk-removed' }
   /** The leg was re-added, but the mirror could not write that change to its metadata. */
   | { readonly code: 're-add-not-recorded'; readonly errno: string }
   /** Many blocks of the leg failed checksum verification and had to be repaired. */

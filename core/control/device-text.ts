@@ -52,6 +52,8 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
         'The mirror recovers automatically once the legs work again' +
         (reason.canAssemble ? '. If their paths have changed, run: dmio assemble LEG...' : '')
       );
+    case 'disks-removed':
+      return `every in-sync disk has been disconnected, so client I/O fails. Reconnect ${reason.legs.join(' and ')}, and dmiod restarts the mirror automatically`;
     case 'remote-leg-unavailable':
       return `${reason.leg}: ${reason.detail}${reason.connectError === null ? '' : `: ${reason.connectError}`}`;
     case 'snapshot-store-unusable':

@@ -39,6 +39,7 @@ type DaemonEventData =
       readonly leg: null;
       readonly cause:
         | { readonly code: 'start-failed'; readonly error: ErrorInfo }
+        | { readonly code: 'disks-removed'; readonly legs: readonly string[] }
         | { readonly code: 'data-plane-died'; readonly detail: string };
     }
   /** The device started without this leg. */

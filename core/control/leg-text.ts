@@ -59,6 +59,8 @@ export function describeLegReason(reason: LegReason): string {
         : `${describeLegReason(reason.previous)}, then failed manually`;
     case 'being-removed':
       return 'being removed';
+    case 'disk-removed':
+      return 'the disk was disconnected';
     case 'file-deleted':
       return 'the leg file was deleted or replaced';
     case 'last-copy-deleted':

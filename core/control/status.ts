@@ -85,6 +85,8 @@ export type DeviceReason =
    * assemble` can start the mirror again if their paths have changed.
    */
   | { readonly code: 'all-legs-failed'; readonly canAssemble: boolean }
+  /** The disks of all in-sync legs have been disconnected. */
+  | { readonly code: 'disks-removed'; readonly legs: readonly string[] }
   /** A device without redundancy has lost a remote leg. */
   | {
       readonly code: 'remote-leg-unavailable';

@@ -465,7 +465,7 @@ async function addLeg(
     replaces,
   };
   const added = await legs.add(leg, addOptions, signal);
-  return { name, ...added, warnings: getWarnings(name) };
+  return { name, ...added, warnings: [...added.warnings, ...getWarnings(name)] };
 }
 
 /**

@@ -9,7 +9,6 @@ import type { WaitReport } from '../../core/control/status.ts';
 import type { Device } from './device.ts';
 import { FailedDevice } from './failed-device.ts';
 import type { StartingDevice } from './starting.ts';
-import { mayAppearLate } from './assemble/late-legs.ts';
 
 type Listener = (name: string) => void;
 
@@ -97,8 +96,7 @@ export interface WaitCondition {
  *   replaced or removed.
  * @throws ControlError with code `timeout`; with code `unreachable` if `signal` is aborted; any
  *   error of `find`; with code `io` if the device could not start or its I/O thread died. With
- *   `isStarted`, there is no `io` error for a device with a leg that may still appear, such as an
- *   NBD export, and the wait continues.
+ *   `isStarted`, that is an error only if another host has taken over the device.
  */
 export async function waitForDevice(
   name: string,
@@ -115,10 +113,8 @@ export async function waitForDevice(
     const isSatisfied = eventNr === undefined ? state === 'in-sync' : currentEventNr > eventNr;
     if (isStarted ? !isFailed && state !== 'starting' : isSatisfied)
       return { name, state, eventNr: currentEventNr };
-    // End the wait with an error if the device has failed, unless the caller waits only for the
-    // start and a leg is an NBD export or another device of this daemon (`dm:NAME`). The daemon
-    // keeps retrying such a device, so the start can still succeed.
-    if (isFailed && !(isStarted && entry.deps().some(mayAppearLate))) {
+    // The daemon retries a failed device when its legs appear, so a wait for the start continues.
+    if (isFailed && (!isStarted || entry.isTakenOver)) {
       throw new ControlError('io', `device ${name} has failed: ${entry.reason}`);
     }
     const detail = isFailed ? `: ${entry.reason}` : `, event number ${currentEventNr}`;

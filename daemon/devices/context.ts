@@ -36,6 +36,8 @@ export interface DeviceContext {
   readonly onEvent: (device: string, event: MirrorEvent) => void;
   /** Called for each leg that was already failed, missing or stale when the device started. */
   readonly onLegInactive: (device: string, leg: LegStatus) => void;
+  /** Restarts a running mirror whose disks were all disconnected, now that one has returned. */
+  readonly onDisksReturned: (device: string) => Promise<void>;
   /** Publishes an event that the control thread raises. */
   readonly publish: (device: string, event: EventData) => void;
   /** Called when the snapshot store of a device is nearly full, and may grow. */

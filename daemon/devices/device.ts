@@ -27,6 +27,7 @@ import { listDevicePaths, listTargetTypes } from '../table/spec.ts';
 import { transferLegOwnership } from './checks/ownership.ts';
 import { PersistedLegList } from './manage/context.ts';
 import { TruncationWatcher } from './manage/truncation-watch.ts';
+import { RemovedDiskWatcher } from './manage/removed-disks.ts';
 import { LegManager } from './manage/commands.ts';
 import { AutoReAdd } from './manage/auto-re-add.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
@@ -84,6 +85,7 @@ export class Device {
   readonly log: Log;
   private currentState: ManagementState = { kind: 'active' };
   private readonly autoReAdd: AutoReAdd;
+  private readonly removedDisks: RemovedDiskWatcher;
   private readonly truncationWatcher: TruncationWatcher;
 
   /**
@@ -112,12 +114,14 @@ export class Device {
     // The call fails if the device has already stopped.
     currentLegs.onTakenOver = (leg, why) =>
       void runner.call('report-leg-taken-over', { leg, why }).catch(() => undefined);
+    const hasSuperblocks = this.capabilities.isOnLegs && !currentLegs.isReadOnly;
     this.legManager = new LegManager({
       name,
       runner,
       currentLegs,
       environment,
       stack,
+      hasSuperblocks,
       preallocates: this.definition.options.preallocate === true,
       legList: recordWriter === null ? null : new PersistedLegList(recordWriter, runner),
       publish: (event) => context.publish(name, event),
@@ -135,6 +139,21 @@ export class Device {
     // Schedule a check for legs to re-add now, because a leg that is missing or failed from the start
     // produces no event that would trigger the re-add.
     this.autoReAdd.schedule();
+    this.removedDisks = new RemovedDiskWatcher({
+      name,
+      runner,
+      currentLegs,
+      log,
+      hasSuperblocks,
+      onAllGone: (legs) =>
+        context.publish(name, {
+          kind: 'device-failed',
+          leg: null,
+          cause: { code: 'disks-removed', legs },
+        }),
+      restart: () => context.onDisksReturned(name),
+    });
+    if (definition.spec.kind === 'mirror') this.removedDisks.schedule();
     this.truncationWatcher = new TruncationWatcher(name, runner, currentLegs, log);
     this.legManager.beforeChange = () => this.truncationWatcher.poll();
   }
@@ -190,14 +209,18 @@ export class Device {
     } as const;
     const failure = reason === null ? noLegsMessage : this.withConnectError(reason);
     const warning = regions === null ? null : reason;
-    const cause = this.recordWriter?.writeError ?? (state === 'failed' ? failure : warning);
+    const { awaitedLegs } = this.removedDisks;
+    const removal =
+      awaitedLegs.length === 0 ? null : ({ code: 'disks-removed', legs: awaitedLegs } as const);
+    const cause =
+      removal ?? this.recordWriter?.writeError ?? (state === 'failed' ? failure : warning);
     const checksums = runtimeStatus.keepsChecksums ? 'on' : 'off';
     const options = withDefaults(mergeOptions(this.definition.options, { checksums }));
     return {
       name: this.name,
       sizeBytes,
       target: [...new Set(listTargetTypes(spec))].join('+'),
-      state,
+      state: removal === null ? state : 'failed',
       onPeerLoss: options.onPeerLoss,
       options,
       waitsFor: runtimeStatus.waitsFor,
@@ -243,9 +266,12 @@ export class Device {
     const { leg } = status;
     const appearedLate = this.currentLegs.missing.has(leg) && this.legManager.isServing(leg);
     const recovery = this.findRecovery(status);
+    const cause = this.removedDisks.wasRemoved(leg)
+      ? ({ code: 'disk-removed' } as const)
+      : status.cause;
     return {
       ...status,
-      ...legReasonFields(appearedLate ? { code: 'started-late' } : status.cause),
+      ...legReasonFields(appearedLate ? { code: 'started-late' } : cause),
       note: recovery === null ? null : describeLegRecovery(recovery, this.name, leg),
       recovery,
     };
@@ -329,6 +355,7 @@ export class Device {
     this.legManager.onMirrorEvent(event);
     if (event.kind !== 'device-failed') {
       this.autoReAdd.schedule();
+      this.removedDisks.schedule();
       return;
     }
     this.autoReAdd.stop();
@@ -354,6 +381,7 @@ export class Device {
    */
   async stopLegChanges(): Promise<void> {
     this.autoReAdd.stop();
+    this.removedDisks.stop();
     this.truncationWatcher.stop();
     await this.legManager.stop();
   }

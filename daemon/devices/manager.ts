@@ -54,6 +54,7 @@ import { SnapshotCommands, waitForStore } from './snapshots/commands.ts';
 import { formatStore, hasStoreSpace } from './snapshots/store.ts';
 import { checkModifiable, type GateHost } from './gate.ts';
 import { StartingDevices } from './starting.ts';
+import { isOpenDisk, tagReleasedDisk } from '../legs/content-tag.ts';
 import { NameLock } from './name-lock.ts';
 import { checkNoSuspendedLower, checkRestartable, type DataThread } from '../legs/stack.ts';
 import type { DeviceContext } from './context.ts';
@@ -68,10 +69,18 @@ type DetachCallback = () => Promise<void>;
 
 export interface ManagerOptions extends Omit<
   DeviceContext,
-  'onEvent' | 'onLegInactive' | 'onSpaceRequest' | 'onWorkerDeath' | 'publish' | 'stack'
+  | 'onDisksReturned'
+  | 'onEvent'
+  | 'onLegInactive'
+  | 'onSpaceRequest'
+  | 'onWorkerDeath'
+  | 'publish'
+  | 'stack'
 > {
   readonly server: NbdServer;
   readonly log: Log;
+  /** Has a failed device started again as soon as its disks allow. */
+  awaitDisks(name: string): void;
   /** Returns the creation requests for the devices in the config file. */
   configured(): readonly DeviceRequest[];
   /**
@@ -119,6 +128,10 @@ export class DeviceManager {
         getAttachedPath: (name) => options.getAttachedPath(name),
         checkMirrorUnclaimed: (setUuid, name) => this.devices.checkMirrorUnclaimed(setUuid, name),
         owners: options.server.owners,
+      },
+      onDisksReturned: async (name) => {
+        await this.stopWithoutLegs(this.devices.getRunning(name));
+        options.awaitDisks(name);
       },
       onEvent: (name, event) => this.onMirrorEvent(name, event),
       onLegInactive: (name, leg) => this.onLegInactive(name, leg),
@@ -246,8 +259,16 @@ export class DeviceManager {
     const device = this.devices
       .listRunning()
       .find(({ definition }) => definition.setUuid === setUuid);
-    if (device === undefined || device.recordWriter === null || (await device.canWrite())) return;
+    if (device !== undefined && !(await device.canWrite())) await this.stopWithoutLegs(device);
+  }
+
+  /**
+   * Stops a mirror whose open legs no longer work, and lists it as failed. Clients are disconnected,
+   * but an attached /dev/nbdN waits for the next start. Does nothing without a device record.
+   */
+  private async stopWithoutLegs(device: Device): Promise<void> {
     const { name, source, recordWriter } = device;
+    if (recordWriter === null) return;
     await this.withNameLock(name, async () => {
       await checkNotInUse(device, true);
       await this.stop(device);
@@ -385,6 +406,9 @@ export class DeviceManager {
       await checkNotInUse(entry, force);
       if (!force) await checkNoGrownLegs(entry);
       await detach();
+      const { currentLegs, capabilities } = entry;
+      const isTagged = capabilities.isOnLegs && !currentLegs.isReadOnly;
+      const disks = currentLegs.openPaths.filter((leg) => isTagged && isOpenDisk(currentLegs, leg));
       await this.stop(entry);
       const record = entry.recordWriter?.current ?? null;
       lastState = record?.mirror ?? null;
@@ -394,6 +418,7 @@ export class DeviceManager {
         this.devices.set(name, new FailedDevice(name, entry.source, error, record, true));
         throw error;
       }
+      await Promise.all(disks.map((disk) => tagReleasedDisk(disk, this.context.environment)));
       warnings = await entry.currentLegs.releaseClaims();
       await this.options.server.owners.onExportRemoved(name);
       this.publish(name, { kind: 'device-removed', leg: null });

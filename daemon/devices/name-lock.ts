@@ -5,6 +5,9 @@
 
 import { ControlError } from '../../core/control/error.ts';
 
+/** The operation did not begin, because another one holds the name. */
+export class NameLockedError extends ControlError {}
+
 /**
  * A non-blocking lock per device name: a second operation on a locked name fails instead of
  * waiting.
@@ -27,7 +30,7 @@ export class NameLock {
   async withLock<T>(name: string, action: () => Promise<T>): Promise<T> {
     if (this.isClosed) throw new ControlError('busy', 'the daemon is shutting down');
     if (this.names.has(name))
-      throw new ControlError(
+      throw new NameLockedError(
         'busy',
         `device ${name} is busy with another operation. Try again when that operation has finished`,
       );

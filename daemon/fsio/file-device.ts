@@ -32,6 +32,7 @@ import { toErrno } from '../os/system-error.ts';
 import { toOpenError } from './open-error.ts';
 import { nextOpenId } from './open-id.ts';
 import { createHoleMap, type HoleMap } from '../os/hole-map.ts';
+import { refineDiskErrno } from './removed-disk.ts';
 import { isMetadataWritePastEof } from './truncation.ts';
 import { DiskWriteCounter } from './disk-write-counter.ts';
 import { POOL_LIMITS, type CallLimit, type LimitedCall } from './call-limit.ts';
@@ -575,7 +576,7 @@ class FileOp implements LimitedCall {
     const bio = this.bio;
     assert(bio !== null, 'a file operation completed twice');
     this.bio = null;
-    this.device.onOpComplete(this, bio, errno);
+    this.device.onOpComplete(this, bio, refineDiskErrno(this.device.storage, errno));
   }
 }
 

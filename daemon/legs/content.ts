@@ -130,13 +130,13 @@ export async function probeLeg(legs: OpenLegs, path: string): Promise<Content | 
 /**
  * Returns true if both have the same UUID, or if neither has a UUID and both have the same format.
  */
-function isSameContent(one: Content, other: Content | undefined): boolean {
+export function isSameContent(one: Content, other: Content | undefined): boolean {
   if (one.id !== other?.id) return false;
   return one.id !== undefined || one.description === other?.description;
 }
 
 /** Returns true if the first HEAD_SECTORS sectors of the two devices are identical. */
-async function haveEqualHeads(one: BlockDevice, other: BlockDevice): Promise<boolean> {
+export async function haveEqualHeads(one: BlockDevice, other: BlockDevice): Promise<boolean> {
   const sectors = Math.min(HEAD_SECTORS, one.sectors, other.sectors);
   return (await readRange(one, 0, sectors)).equals(await readRange(other, 0, sectors));
 }

@@ -5,7 +5,7 @@ import { statfs } from 'node:fs/promises';
 
 /** The filesystem that holds a regular file, or the disk that a device node refers to. */
 export interface Storage {
-  /** A key that is equal for the files of one filesystem, which hang together. */
+  /** A key that is equal for the files of one filesystem, which hang together. For a disk, `disk RDEV`. */
   readonly id: string;
   /** The statfs(2) `f_type`, or 0 if it is unavailable, for example without /proc. */
   readonly fsMagic: number;

@@ -15,6 +15,7 @@ import type { Config } from '../config/schema.ts';
 import { linkAttachState } from '../attach/attach-state.ts';
 import { Daemon, toNetworkSettings } from './daemon.ts';
 import type { DaemonSettings } from './daemon.ts';
+import { chooseLegWaitMs } from '../devices/assemble/late-disks.ts';
 import { DEFAULT_RE_ADD_POLICY } from '../devices/manage/auto-re-add.ts';
 import { LISTEN_FORMAT, parseListenAddress, takeListenFds } from '../net/listen.ts';
 import { consumeIoFlusherEnv } from '../os/io-flusher.ts';
@@ -228,8 +229,12 @@ async function run(options: Options): Promise<number> {
   const signals = new SignalHandlers();
   exitOnUncaughtException(log);
   const settings = resolveSettings(options, config);
-  linkAttachState(process.env['RUNTIME_DIRECTORY'], settings.stateDir, log);
-  const daemon = await Daemon.start(settings, log);
+  const runtimeDir = process.env['RUNTIME_DIRECTORY'];
+  linkAttachState(runtimeDir, settings.stateDir, log);
+  const daemon = await Daemon.start(
+    { ...settings, legWaitMs: await chooseLegWaitMs(runtimeDir) },
+    log,
+  );
   log.info({ isFlusher }, isFlusher ? IO_FLUSHER_MESSAGE : NO_IO_FLUSHER_MESSAGE);
   const running = new AbortController();
   if (notifier.isConnected)

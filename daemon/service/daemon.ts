@@ -31,6 +31,7 @@ import { ControlServer, DEFAULT_CONTROL_CONNECTIONS } from '../control/server.ts
 import { allowOnlyStatusCommands } from '../control/status-socket.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { CrashRecovery } from '../devices/assemble/crash-recovery.ts';
+import { LateDiskWatcher } from '../devices/assemble/late-disks.ts';
 import { LateLegWatcher } from '../devices/assemble/late-legs.ts';
 import { IncomingTransfers } from '../devices/snapshots/incoming.ts';
 import { DeviceManager } from '../devices/manager.ts';
@@ -90,6 +91,8 @@ export interface DaemonSettings {
   readonly engine: EngineOption;
   /** Whether, and after what delay, a mirror automatically re-adds a failed leg. */
   readonly autoReAdd: ReAddPolicy;
+  /** How long after startup a device still waits for its absent files and disks. The default is 0. */
+  readonly legWaitMs?: number;
   /** TLS and access rules. The default allows all local clients without TLS. */
   readonly network?: NetworkSettings;
   /** Access to the nbd devices in sysfs. The default is the real sysfs of this host. */
@@ -110,6 +113,7 @@ export class Daemon {
   private readonly history: StatsHistory;
   /** Watches for legs that were missing at startup, and retries the start of their device. */
   private readonly lateLegs: LateLegWatcher;
+  private readonly lateDisks: LateDiskWatcher;
   readonly server: NbdServer;
   private readonly log: DaemonLog;
   private readonly attachments: Attachments;
@@ -166,6 +170,7 @@ export class Daemon {
       reAddPolicy: settings.autoReAdd,
       server: this.server,
       log,
+      awaitDisks: (name) => this.lateDisks.watch(name),
       configured: () =>
         Object.entries(this.devices).map(([name, config]) => configToDeviceRequest(name, config)),
       getUri: (name) => this.findClientUri(name),
@@ -179,6 +184,14 @@ export class Daemon {
       isWaitingForLegs: (name) => this.manager.isWaitingForLegs(name),
     });
     this.history = new StatsHistory((name) => this.manager.stats(name));
+    this.lateDisks = new LateDiskWatcher({
+      log,
+      firstWaitMs: settings.legWaitMs ?? 0,
+      degradedDelayMs: settings.autoReAdd.delayMs,
+      isWaitingForLegs: (name) => this.manager.isWaitingForLegs(name),
+      describe: (name) => this.store?.find(name)?.record ?? listSpecPaths(this.devices[name] ?? {}),
+      retryStart: (name) => this.restartDevice(name),
+    });
     this.lateLegs = new LateLegWatcher({
       manager: this.manager,
       log,
@@ -426,6 +439,7 @@ export class Daemon {
   private async shutDown(drainMs: number): Promise<void> {
     this.running.abort();
     this.lateLegs.stop();
+    this.lateDisks.stop();
     this.history.stop();
     const controlClosed = Promise.all(this.controlServers.map((server) => server.drain())).then(
       () => undefined,
@@ -500,7 +514,8 @@ export class Daemon {
     await startConcurrently(names, getDependencies, async (name) => {
       if (this.stopping !== undefined) return;
       const stored = devices.get(name);
-      await this.startDevice(name, stored);
+      const start = (): Promise<void> => this.startDevice(name, stored);
+      await this.lateDisks.start(name, stored?.record ?? legs.get(name) ?? [], start);
       this.manager.starting.onAttempted(name);
       const keys = stored?.record?.keys ?? {};
       this.lateLegs.watch(

@@ -15,7 +15,7 @@ import { probeUring } from '../uring/select-engine.ts';
 import { PR_GET_IO_FLUSHER, systemCalls } from '../os/syscalls.ts';
 import { describeError } from '../os/system-error.ts';
 import type { HostCheck } from './host-check.ts';
-import { checkLvm } from './lvm-check.ts';
+import { checkLvm, installLvmFilter } from './lvm-check.ts';
 
 /**
  * Enough file descriptors for a mirror of 64 legs with two descriptors each, 256 clients, and some
@@ -29,8 +29,10 @@ const MIN_LOCKED_BYTES = 8 * 2 ** 20;
  * Runs all checks and returns the results in display order. The PR_SET_IO_FLUSHER check is omitted
  * if the FFI library for system calls cannot be loaded, and the udev and LVM checks on a host
  * without those programs.
+ * @param installsLvmFilter first run `installLvmFilter`, and throw its errors
  */
-export async function runHostChecks(): Promise<readonly HostCheck[]> {
+export async function runHostChecks(installsLvmFilter = false): Promise<readonly HostCheck[]> {
+  if (installsLvmFilter) installLvmFilter();
   const native = checkNativeCalls();
   return [
     checkNodeVersion(),

@@ -1,43 +1,114 @@
 /**
- * The LVM check of `dmio doctor`. The udev rules keep LVM from activating a leg by itself, but LVM
- * commands scan all disks without consulting udev. If a mirror contains a physical volume, they
- * find a duplicate of that volume on every disk leg.
+ * The LVM check of `dmio doctor`, and the installation of the filter that fixes what it finds. The
+ * udev rules keep LVM from activating a leg or a snapshot by itself, but LVM commands scan all disks
+ * without consulting udev. If a mirror contains a physical volume, they find a duplicate of that
+ * volume on every disk leg and on every attached snapshot.
  */
 import { spawnSync } from 'node:child_process';
-import { existsSync, realpathSync } from 'node:fs';
+import { existsSync, readFileSync, realpathSync, renameSync, writeFileSync } from 'node:fs';
+import { ControlError } from '../../core/control/error.ts';
 import { findProgram } from '../attach/nbd-client.ts';
 import { tryReadDir } from '../os/disk-users.ts';
+import { describeError } from '../os/system-error.ts';
 import type { HostCheck } from './host-check.ts';
 
-const LINK_DIR = '/dev/disk/by-id';
-const LINK_PREFIX = 'dmiod-leg-';
-/** Rejects every leg, present or future. LVM rejects a device if any of its names matches. */
-const REJECT_LEGS = `"r|^${LINK_DIR}/${LINK_PREFIX}|"`;
+/** The links of all legs and snapshots, present or future. */
+const HIDDEN_LINKS = ['^/dev/disk/by-id/dmiod-leg-', '^/dev/dmiod/.*@'];
+/** LVM rejects a device if one of its names is rejected and none is accepted. */
+const PATTERNS = HIDDEN_LINKS.map((link) => `"r|${link}|"`);
+const FILTER_START = /^[^#\n]*\bglobal_filter\s*=\s*\[/m;
+const INSTALL_COMMAND = 'dmio doctor --install-lvm-filter';
 /** LVM also reads attached devices, which block while the daemon is stopped. */
 const LVM_TIMEOUT_MS = 20_000;
 
 /**
- * Reports `bad` if LVM sees a physical volume on a leg, and `warn` if LVM cannot be queried.
- * Returns no result if LVM is not installed.
+ * Reports `bad` if LVM sees a physical volume on a leg or snapshot. Reports `warn` if LVM cannot be
+ * queried, or if a mirror has a physical volume and the filter is incomplete. Returns no result if
+ * LVM is not installed.
  */
 export function checkLvm(): readonly HostCheck[] {
   const lvm = findProgram('lvm');
   if (lvm === undefined) return [];
   const name = 'LVM';
-  const legs = tryReadDir(LINK_DIR)
-    .filter((link) => link.startsWith(LINK_PREFIX) && existsSync(`${LINK_DIR}/${link}`))
-    .map((link) => realpathSync(`${LINK_DIR}/${link}`));
-  const volumes = legs.length === 0 ? [] : listPhysicalVolumes(lvm);
+  const links = ['/dev/disk/by-id', '/dev/dmiod']
+    .flatMap((dir) => tryReadDir(dir).map((link) => `${dir}/${link}`))
+    .filter((link) => link.includes('/dmiod') && existsSync(link));
+  const volumes = links.length === 0 ? [] : listPhysicalVolumes(lvm);
   if (volumes === null) {
     const remedy = 'run dmio doctor as root, while dmiod is running';
     return [{ name, verdict: 'warn', finding: 'cannot list the physical volumes', remedy }];
   }
-  const visible = legs.filter((leg) => volumes.includes(leg)).sort();
-  if (visible.length === 0) {
-    return [{ name, verdict: 'ok', finding: 'sees no physical volume on a leg', remedy: null }];
+  const seen = links.filter((link) => volumes.includes(realpathSync(link)));
+  const visible = seen.filter((link) => HIDDEN_LINKS.some((text) => new RegExp(text).test(link)));
+  const isComplete = seen.length === 0 || listMissingPatterns(lvm).length === 0;
+  if (visible.length > 0) {
+    const nodes = visible.map((link) => realpathSync(link)).sort();
+    const finding = `LVM commands take these legs or snapshots for physical volumes: ${nodes.join(', ')}`;
+    const remedy = isComplete
+      ? 'remove the accept patterns that match them, such as "a|.*|", from global_filter in /etc/lvm'
+      : `run: ${INSTALL_COMMAND}`;
+    return [{ name, verdict: 'bad', finding, remedy }];
   }
-  const finding = `LVM commands take these legs for physical volumes: ${visible.join(', ')}`;
-  return [{ name, verdict: 'bad', finding, remedy: formatRemedy(lvm) }];
+  if (isComplete) {
+    const finding = 'sees no physical volume on a leg or snapshot';
+    return [{ name, verdict: 'ok', finding, remedy: null }];
+  }
+  const finding = "a mirror contains a physical volume, but LVM's filter is incomplete";
+  return [{ name, verdict: 'warn', finding, remedy: `run: ${INSTALL_COMMAND}` }];
+}
+
+/**
+ * Adds the missing patterns to the start of LVM's `global_filter`, in the file that defines the
+ * filter, or else in lvmlocal.conf. Does nothing if the filter is complete.
+ * @throws ControlError with code `unsupported` if LVM is not installed; with code `io` if the file
+ *   cannot be changed or LVM does not accept the result. The configuration is then unchanged.
+ */
+export function installLvmFilter(): void {
+  const lvm = findProgram('lvm');
+  if (lvm === undefined)
+    throw new ControlError('unsupported', 'LVM is not installed, so no filter is needed');
+  const missing = listMissingPatterns(lvm).join(', ');
+  if (missing === '') return;
+  const dir = process.env['LVM_SYSTEM_DIR'] ?? '/etc/lvm';
+  const read = (file: string): string => (existsSync(file) ? readFileSync(file, 'utf8') : '');
+  const local = `${dir}/lvmlocal.conf`;
+  try {
+    const file = [local, `${dir}/lvm.conf`].find((path) => FILTER_START.test(read(path))) ?? local;
+    const before = read(file);
+    if (!FILTER_START.test(before) && readFilter(lvm) !== null)
+      throw new Error('the existing filter is not a list in lvm.conf or lvmlocal.conf');
+    replaceFile(file, addPatterns(before, missing));
+    if (listMissingPatterns(lvm).length === 0) return;
+    replaceFile(file, before);
+    throw new Error(`LVM does not accept the changed ${file}`);
+  } catch (error) {
+    const remedy = `As root, add ${missing} to devices/global_filter in ${dir}`;
+    const reason = describeError(error);
+    throw new ControlError('io', `cannot install the LVM filter: ${reason}. ${remedy}`);
+  }
+}
+
+function addPatterns(config: string, patterns: string): string {
+  if (FILTER_START.test(config)) return config.replace(FILTER_START, `$& ${patterns},`);
+  const comment = '# Hides the legs and snapshots of dmiod mirrors from LVM commands.';
+  return `${config}\n${comment}\ndevices/global_filter = [ ${patterns} ]\n`;
+}
+
+/** Replaces a file atomically, because a host with a truncated LVM configuration may not boot. */
+function replaceFile(path: string, text: string): void {
+  const target = existsSync(path) ? realpathSync(path) : path;
+  writeFileSync(`${target}.new`, text, { flush: true });
+  renameSync(`${target}.new`, target);
+}
+
+function listMissingPatterns(lvm: string): readonly string[] {
+  const filter = readFilter(lvm) ?? '';
+  return PATTERNS.filter((pattern) => !filter.includes(pattern));
+}
+
+/** Returns the configured filter, or null if there is none. */
+function readFilter(lvm: string): string | null {
+  return runLvm(lvm, 'lvmconfig', 'devices/global_filter');
 }
 
 /** Returns the real paths of all physical volumes, including duplicates, or null if LVM fails. */
@@ -48,17 +119,6 @@ function listPhysicalVolumes(lvm: string): readonly string[] | null {
   // `--all` also lists the devices that are not physical volumes. Those have no format.
   return [...output.matchAll(/^ *(\/\S+) .* lvm2 *$/gm)].flatMap(([, path = '']) =>
     existsSync(path) ? [realpathSync(path)] : [],
-  );
-}
-
-/** Returns a command that sets the filter, or instructions if the host already has its own filter. */
-function formatRemedy(lvm: string): string {
-  if (runLvm(lvm, 'lvmconfig', 'devices/global_filter') === null) {
-    return `run: echo 'devices/global_filter = [ ${REJECT_LEGS} ]' >> /etc/lvm/lvmlocal.conf`;
-  }
-  return (
-    `add ${REJECT_LEGS} to global_filter in /etc/lvm/lvm.conf or lvmlocal.conf, and remove ` +
-    'the accept patterns that match a leg, such as "a|.*|"'
   );
 }
 

@@ -41,6 +41,7 @@ import { WriteTurns } from './write-turns.ts';
 import { CallLimits, type CallLimit } from '../fsio/call-limit.ts';
 import { IOVEC_BYTES, type RingMemory } from './memory.ts';
 import type { IoUring } from './ring.ts';
+import { refineDiskErrno } from '../fsio/removed-disk.ts';
 import { isMetadataWritePastEof } from '../fsio/truncation.ts';
 import { DiskWriteCounter } from '../fsio/disk-write-counter.ts';
 import { SyncBatcher } from './sync-batcher.ts';
@@ -191,6 +192,7 @@ export class UringDevice implements BlockDevice {
   readonly isRawDisk: boolean;
   readonly storageLimit: CallLimit;
   readonly storageId: string;
+  private readonly storage: Storage;
   /** True if the kernel serializes the writes and fallocates of the file (write-turns.ts). */
   readonly isSerialized: boolean;
   /**
@@ -216,6 +218,7 @@ export class UringDevice implements BlockDevice {
     this.isRemoteFs = isRemoteFilesystem(fsMagic);
     this.isRawDisk = isDisk && this.direct;
     this.isSerialized = !isDisk && !(this.direct && PARALLEL_DIO_FS_MAGICS.includes(fsMagic));
+    this.storage = options.storage;
     this.storageId = id;
     this.storageLimit = engine.storageLimits.get(id);
     this.supportsWriteback = !this.direct && !IN_MEMORY_FS_MAGICS.has(fsMagic);
@@ -293,7 +296,8 @@ export class UringDevice implements BlockDevice {
   onTransferred(bio: Bio, errno: number): void {
     this.holeMap.endOp(bio.op);
     if (errno === ERRNO.OK && needsSync(bio) && !this.usesDsync(bio)) this.sync.enqueue(bio);
-    else if (errno !== ERRNO.OK || !this.tryStartWriteback(bio)) this.endBio(bio, errno);
+    else if (errno !== ERRNO.OK || !this.tryStartWriteback(bio))
+      this.endBio(bio, refineDiskErrno(this.storage, errno));
   }
 
   /**

@@ -2,7 +2,7 @@
 // package (see debian/rules) and under /usr/local, and uninstall-system.js removes them.
 import { execFileSync } from 'node:child_process';
 import { existsSync, readdirSync, readFileSync, realpathSync } from 'node:fs';
-import { dirname, join } from 'node:path';
+import { basename, dirname, join } from 'node:path';
 
 export const ROOT = join(import.meta.dirname, '../..');
 
@@ -132,10 +132,14 @@ function listSystemFiles(prefix) {
       .filter((name) => /\.(service|socket|timer)$/.test(name))
       .map((unit) => relocate(unit, `${config}/systemd/system/${unit}`)),
     relocate('dmiod-generator', `${prefix}/lib/systemd/system-generators/dmiod-generator`, 0o755),
-    relocate('wait-for-legs', `${prefix}/lib/dmiod/wait-for-legs`, 0o755),
+    ...[
+      'order-leg-mounts',
+      'attach-when-started',
+      'udev/dmiod-probe',
+      'udev/forget-physical-volume',
+    ].map((script) => relocate(script, `${prefix}/lib/dmiod/${basename(script)}`, 0o755)),
     relocate('dmiod.sysusers', `${prefix}/lib/sysusers.d/dmiod.conf`),
     relocate('udev/64-0-dmiod.rules', `${config}/udev/rules.d/64-0-dmiod.rules`),
-    relocate('udev/dmiod-probe', `${prefix}/lib/dmiod/dmiod-probe`, 0o755),
     relocate('udev/initramfs-hook', `${hooks}/dmiod`, 0o755),
   ];
 }

@@ -70,13 +70,20 @@ describe('the udev probe', () => {
     expect(probe('a.img')).toBeNull();
   });
 
-  it('rejects a removed leg, a tiny disk, and a disk whose last partition is a leg', async () => {
+  it('recognizes a removed leg until its superblock is erased', async () => {
     await startFilledMirror();
     await ok('leg remove data b.img');
+    expect(probe('b.img')).toMatch(/^DMIOD_LEG_REMOVED=1\nDMIOD_MIRROR_UUID=.*\nDMIOD_LEG_UUID=/);
+    await ok('zero-superblock b.img');
+    expect(probe('b.img')).toBeNull();
+  });
+
+  it('rejects a tiny disk, and a disk whose last partition is a leg', async () => {
+    await startFilledMirror();
     await stop();
     createSparseFile('tiny', 4096);
     writeFileSync(path('disk'), Buffer.concat([Buffer.alloc(MIB), readFileSync(path('a.img'))]));
-    expect(['b.img', 'tiny', 'disk'].map(probe)).toEqual([null, null, null]);
+    expect(['tiny', 'disk'].map(probe)).toEqual([null, null]);
   });
 });
 

@@ -78,8 +78,9 @@ const SCENARIOS: Readonly<Record<string, Scenario>> = {
       [ ! -e /dev/guest ]; fails grep -s '^md' /proc/mdstat
       nbdcopy "nbd+unix:///vm?socket=/run/dmiod/nbd.sock" /run/copy; cmp -n 32M /run/copy /root/vm.img; rm /run/copy`,
     finish: `
-      echo A REMOVED LEG IS AN ORDINARY DISK AGAIN
-      dmio leg remove vm $B; udevadm settle
+      echo A REMOVED LEG STAYS HIDDEN UNTIL ITS SUPERBLOCK IS ERASED
+      dmio leg remove vm $B; settle; hidden $B; [ ! -e /dev/guest ]
+      dmio zero-superblock $B; udevadm settle
       [ -z "$(property $B DMIOD_LEG_UUID)" ]
       lsblk --noheadings --raw --output=TYPE $B | grep -x part
       until [ -e /dev/guest/root ]; do sleep 0.2; done; udevadm settle

@@ -60,14 +60,15 @@ const LVM_SCRIPT = `
   printf 'label: gpt\\n,\\n' | sfdisk -q /dev/dmiod/lvm; udevadm settle
   vgcreate -q vg /dev/dmiod/lvm-part1; lvcreate -qy -an -Zn -n lv -L 4M vg; udevadm settle
   dmio snapshot create lvm@mon
-  vgchange -qan vg; dmio detach lvm; rm -f /run/lvm/{pvs,vgs}_online/*
+  vgchange -qan vg; dmio detach lvm
   mv /usr/sbin/nbd-client{,.real}
   printf '#!/bin/sh\\n$0.real "$@" && udevadm settle\\n' | install /dev/stdin /usr/sbin/nbd-client
   dmio attach lvm@mon; udevadm settle; mv /usr/sbin/nbd-client{.real,}
   only_link /dev/dmiod/lvm@mon; only_link /dev/dmiod/lvm@mon-part1
   [ -z "$(find /run/lvm -path '*_online/*')" ]; [ ! -e /dev/vg ]
   dmio attach lvm
-  lvcreate -qy -an -Zn -n second -L 4M vg --config 'devices/global_filter = [ ${quoteManual(/add `(.*?)` to/)} ]'
+  ${quoteManual(/`(dmio doctor .*?)`/)} | grep '^ok *LVM'
+  lvcreate -qy -an -Zn -n second -L 4M vg
   dmio detach lvm@mon`;
 
 /** Ends with both filesystems busy, and with their theses deleted after the snapshots `mon`. */

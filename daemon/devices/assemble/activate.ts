@@ -32,6 +32,7 @@ import { getStateFileDir, openStateFile } from '../metadata/state-file.ts';
 import { applyPlanToLegs } from './plan.ts';
 import { locateLegs } from './renamed-disks.ts';
 import { checkContestedLegs } from '../checks/contested-legs.ts';
+import { planWithoutReusedLegs } from '../checks/reused-legs.ts';
 import { getCapabilities } from '../../table/metadata.ts';
 import { Device } from '../device.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -133,7 +134,9 @@ export async function startRecordedDevice(
       ? await checkContestedLegs(
           legs,
           legs.readWithTimeouts(() =>
-            selectMode(spec.metadata, readOnly).load({ ...record, spec, mirror }, legs, context),
+            planWithoutReusedLegs(legs, record, () =>
+              selectMode(spec.metadata, readOnly).load({ ...record, spec, mirror }, legs, context),
+            ),
           ),
         )
       : null;

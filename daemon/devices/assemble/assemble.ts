@@ -29,6 +29,7 @@ import { OpenLegs } from '../../legs/open-legs.ts';
 import { selectMode } from '../metadata/select.ts';
 import { listExcludedInputs, planToSpec } from './plan.ts';
 import { findExternallyWritten } from '../checks/external-writes.ts';
+import { planWithoutReusedLegs } from '../checks/reused-legs.ts';
 import { checkNoDuplicateLegs } from '../../legs/names.ts';
 import { getOptionCodes, type MirrorPlan } from '../../runtime/mirror-plan.ts';
 import type { DeviceContext } from '../context.ts';
@@ -144,8 +145,13 @@ async function takeOver(opened: OpenedMirror, record: DeviceRecord | null): Prom
     await legs.takeOverAndReopen();
   }
   legs.externallyWritten = await findExternallyWritten(legs, record);
-  if (record === null && legs.externallyWritten.size === 0 && !paths.some(isLegUri)) return plan;
-  return planFromMetadata(opened, record);
+  const isCurrent = record === null && legs.externallyWritten.size === 0 && !paths.some(isLegUri);
+  const unused = isCurrent ? [plan] : [];
+  return planWithoutReusedLegs(
+    legs,
+    record,
+    async () => unused.pop() ?? planFromMetadata(opened, record),
+  );
 }
 
 /**
@@ -238,7 +244,13 @@ export async function assembleDevice(
       setUuid: plan.assembly.authoritative.mirrorUuid,
     };
     const persistMode = record === null ? 'new' : isRecordCurrent ? 'optional' : 'required';
-    const activation = { definition, legs, plan, record, confirmedLegs: unreachable };
+    const activation = {
+      definition,
+      legs,
+      plan,
+      record,
+      confirmedLegs: paths.filter((path) => legs.missing.has(path)),
+    };
     return { device: await activateDevice({ ...activation, persistMode }, context), leftOut };
   } catch (error) {
     await legs.close();

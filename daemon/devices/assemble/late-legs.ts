@@ -42,7 +42,7 @@ export interface LateLegWatcherOptions {
  * Returns true for the kinds of legs that can appear after startup: NBD exports and `dm:NAME`
  * devices.
  */
-export function mayAppearLate(leg: string): boolean {
+function mayAppearLate(leg: string): boolean {
   return isLegUri(leg) || parseStackedDeviceName(leg) !== undefined;
 }
 

@@ -47,6 +47,8 @@ export class AutoReAdd {
   private readonly log: Log;
   /** The retry schedule, on the clock of performance.now(). */
   private readonly backoff: ReAddBackoff;
+  /** The disk that was last seen for each inactive leg (`LegManager.identifyDisk`). */
+  private readonly disks = new Map<string, string | null>();
   private timer: NodeJS.Timeout | null = null;
   private stopped = false;
 
@@ -100,7 +102,7 @@ export class AutoReAdd {
    */
   private findOperatorAction({ leg, failedByHand }: LegStatus): LegRecovery | null {
     if (failedByHand) return { code: 'needs-re-add' };
-    if (isUnknownPath(leg)) return { code: 'needs-path' };
+    if (isUnknownPath(leg) && !this.disks.get(leg)) return { code: 'needs-path' };
     return this.legManager.isUnconfirmed(leg) ? { code: 'needs-confirmation' } : null;
   }
 
@@ -143,6 +145,11 @@ export class AutoReAdd {
    */
   private async pollLeg(status: LegStatus, isWaitedFor: boolean): Promise<void> {
     const { leg, state, slow } = status;
+    const previousDisk = this.disks.get(leg);
+    const disk = isActiveState(state) ? undefined : await this.legManager.identifyDisk(leg);
+    if (disk === undefined) this.disks.delete(leg);
+    else this.disks.set(leg, disk);
+    if (disk && previousDisk !== undefined && disk !== previousDisk) this.backoff.restart(leg);
     const needsOperator = !isActiveState(state) && this.findOperatorAction(status) !== null;
     if (needsOperator) this.backoff.reset(leg);
     if (needsOperator || !this.backoff.isDue(status, performance.now(), isWaitedFor)) return;
@@ -158,7 +165,8 @@ export class AutoReAdd {
     // open file keeps a failed filesystem busy, and a deleted file keeps its space.
     const attempt = async (): Promise<void> => {
       if (this.stopped) return;
-      if (this.legManager.isOpen(leg) || (await this.isAvailable(leg))) await this.tryReAdd(leg);
+      if (disk || this.legManager.isOpen(leg) || (await this.isAvailable(leg)))
+        await this.tryReAdd(leg);
       else this.backoff.postpone(leg, performance.now());
     };
     await (isWaitedFor ? attempt() : ATTEMPTS.run(attempt));

@@ -121,6 +121,13 @@ export class ReAddBackoff {
     retry.nextAttemptMs = nowMs + this.delayMs * 2 ** retry.attempts;
   }
 
+  /** Forgets the attempts, and makes the next one due at once, because the leg's disk is new. */
+  restart(leg: string): void {
+    const retry = this.retries.get(leg);
+    if (retry !== undefined)
+      Object.assign(retry, { attempts: 0, nextAttemptMs: 0, lastError: null });
+  }
+
   reset(leg: string): void {
     this.retries.delete(leg);
   }

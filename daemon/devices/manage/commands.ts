@@ -18,6 +18,8 @@ import { validateNewLegPath } from '../../fsio/new-file.ts';
 import type { LegInfo } from '../../runtime/rpc-legs.ts';
 import { matchLegName, checkNoDuplicateLegs } from '../../legs/names.ts';
 import { pathMayExist } from '../../legs/open-leg.ts';
+import { isOpenDisk, tagReleasedDisk } from '../../legs/content-tag.ts';
+import { findDisk, getLegLink, sightDisk, type SoughtLeg } from '../../legs/find-disk.ts';
 import { LegHotAdder, LegNotPersistedError } from './hot-add.ts';
 import { LEG_DRAIN_TIMEOUT_MS } from './detached-legs.ts';
 import type { AddInitiator } from './resync-decision.ts';
@@ -44,13 +46,14 @@ export interface LegAddOptions {
 export interface LegAddResult extends LegInfo {
   readonly isCreated: boolean;
   readonly replaces: string | null;
+  readonly warnings: readonly string[];
 }
 
 export interface LegRemoveResult {
   readonly leg: string;
   /** False if I/O is still in flight on the leg. The leg is then closed when that I/O completes. */
   readonly isReleased: boolean;
-  /** Not empty if the leg is an export whose server could not be told about the removal. */
+  /** Says what becomes of a disk, or that the server of an export could not be notified. */
   readonly warnings: readonly string[];
 }
 
@@ -230,11 +233,14 @@ export class LegManager {
    */
   private onLegRemoved(leg: string): void {
     this.externalWrites.onLegRemoved(leg);
+    const { currentLegs, hasSuperblocks, environment } = this.context;
+    const needsTag = hasSuperblocks && isOpenDisk(currentLegs, leg);
     let warnings: readonly string[] = [];
     const closed = this.unpersistedLegs.delete(leg)
-      ? this.context.currentLegs.rollBackOne(leg)
-      : this.context.currentLegs.closeOne(leg).then(async () => {
-          warnings = await this.context.currentLegs.releaseClaims([leg]);
+      ? currentLegs.rollBackOne(leg)
+      : currentLegs.closeOne(leg).then(async () => {
+          warnings = await currentLegs.releaseClaims([leg]);
+          if (needsTag) await tagReleasedDisk(leg, environment);
         });
     closed.then(() => this.context.legList?.refresh()).catch(() => undefined);
     const closing = closed.finally(() => {
@@ -305,7 +311,8 @@ export class LegManager {
         create,
         mode: { writeMostly, replaces },
       });
-      return { ...info, isCreated: openLegs.created.includes(path), replaces };
+      const warnings = this.describeRemovedDisk(replaces);
+      return { ...info, isCreated: openLegs.created.includes(path), replaces, warnings };
     } catch (error) {
       if (error instanceof LegNotPersistedError) this.unpersistedLegs.add(path);
       throw error;
@@ -326,12 +333,39 @@ export class LegManager {
     if (isActiveState(info.state)) return info;
     const path = info.leg;
     if (initiator === 'automatic') await this.checkAutoReAddAllowed(path);
+    // Follow the disk even with `--force`, because the old name may now belong to an unrelated disk.
+    const current = (await this.locate(path)) ?? (initiator === 'force' ? path : null);
+    if (current === null)
+      throw new ControlError('no-leg', `leg ${path} is absent, and another disk has its name`);
+    if (current !== path) return this.reAddMovedLeg(current, initiator);
     if (isUnknownPath(path))
       throw new ControlError(
         'no-leg',
         `leg ${path}: ${describeLegRecovery({ code: 'needs-path' }, name, path)}`,
       );
     return this.hotAdder.hotAdd({ path, initiator, create, mode: 're-add' });
+  }
+
+  /** Returns the path at which an inactive leg is now, as `findDisk` does. */
+  private async locate(path: string): Promise<string | null> {
+    const legs = await this.listSoughtLegs();
+    const leg = legs.find((one) => one.path === path) ?? { path };
+    const current = await findDisk(leg, this.context.environment.loop);
+    // Two legs cannot have one name, so use udev's link if another leg is still listed as `current`.
+    const isTaken = current !== path && legs.some((one) => one.path === current);
+    return isTaken ? getLegLink(leg) : current;
+  }
+
+  /** Returns a value that changes whenever the disk of a leg is connected, or null if there is none. */
+  async identifyDisk(path: string): Promise<string | null> {
+    if (!/^\/(dev|missing)\//.test(path)) return null;
+    const leg = (await this.listSoughtLegs()).find((one) => one.path === path);
+    return (await sightDisk(leg ?? { path }))?.id ?? null;
+  }
+
+  private async listSoughtLegs(): Promise<readonly SoughtLeg[]> {
+    const { runner, hasSuperblocks } = this.context;
+    return (hasSuperblocks ? (await runner.call('get-leg-states', null))?.legs : undefined) ?? [];
   }
 
   /**
@@ -391,7 +425,23 @@ export class LegManager {
     // that set can still be in the mirror if it has become the last copy of some data.
     this.unpersistedLegs.delete(leg);
     const warnings = await this.waitForRelease(leg, () => runner.call('remove-leg', { leg }));
-    return { leg, isReleased: warnings !== null, warnings: warnings ?? [] };
+    return {
+      leg,
+      isReleased: warnings !== null,
+      warnings: [...(warnings ?? []), ...this.describeRemovedDisk(leg)],
+    };
+  }
+
+  /** Says what becomes of a disk that leaves the mirror. Says nothing about a file or an export. */
+  private describeRemovedDisk(leg: string | null): readonly string[] {
+    if (leg?.startsWith('/dev/') !== true) return [];
+    const copy = `${leg} keeps a copy of the data, with the same UUIDs`;
+    const wipe = `wipefs -a ${shellQuote(leg)}`;
+    return [
+      this.context.hasSuperblocks
+        ? `${copy}, so udev goes on hiding it. To erase and release it once it has left the mirror, run: ${wipe} && dmio zero-superblock ${shellQuote(leg)}`
+        : `${copy}, so the host can mistake it for the mirror. Once it has left the mirror, disconnect it, or run: ${wipe}`,
+    ];
   }
 
   /**

@@ -24,6 +24,8 @@ export interface LegContext {
   readonly runner: Runner;
   readonly currentLegs: OpenLegs;
   readonly environment: TargetEnvironment;
+  /** True if the mirror keeps its superblocks on the legs. */
+  readonly hasSuperblocks: boolean;
   /** The device option `preallocate`, which cannot change while the device runs. */
   readonly preallocates: boolean;
   /**

@@ -20,11 +20,13 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import { assert } from '../../../core/base/assert.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
+import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { isLegUri, parseStackedDeviceName } from '../../../core/control/leg-name.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { LegMetadata } from '../../../core/mirror/format/superblock.ts';
-import { checkNoSignature, checkContentMatches } from '../../legs/content.ts';
+import { checkNoSignature, checkContentMatches, isSameContent } from '../../legs/content.ts';
+import { probeContent } from '../../legs/probe.ts';
 import { eraseLegMetadata } from '../../legs/metadata.ts';
 import { StackedLeg, findLowerBlocker } from '../../legs/stack.ts';
 import type { DetachedRemoteState, LegInfo } from '../../runtime/rpc-legs.ts';
@@ -44,7 +46,9 @@ import {
 import { requireMirrorStatus, type LegContext } from './context.ts';
 import type { ExternalWriteDetector } from '../checks/external-writes.ts';
 import { reprobeLegs } from '../../attach/udev.ts';
-import type { LegKey } from '../../state/leg-keys.ts';
+import { FileDevice } from '../../fsio/file-device.ts';
+import { readLegIdentity } from '../../legs/identity.ts';
+import { isAsLeft } from '../checks/reused-legs.ts';
 import { preallocateLegs } from '../../legs/preallocate.ts';
 
 export interface AddLegRequest {
@@ -186,16 +190,43 @@ export class LegHotAdder {
     const probe = await probeLeg(context, path, detachedLeg);
     const { leg, key } = detachedLeg;
     const { trusted: metadata } = probe;
-    const decision = decideResync(path, probe, force);
+    const byMetadata = decideResync(path, probe, force);
+    const isReused = byMetadata === 'same' && (await this.hasOtherContent(path, detachedLeg));
+    const decision = isReused ? 'changed' : byMetadata;
     if (decision === 'same') return { leg, canBitmapResync: true, metadata, foreignMetadata: [] };
     const foreignMetadata =
       metadata === null ? await findForeignMetadata(context, path, await this.findInSyncLeg()) : [];
     if (!force) checkNoForeignMetadata(foreignMetadata, [], OVERWRITE_HINT);
-    if (!force) await this.checkContent(path, key);
+    // Treat an NBD export with the same name as the same device, because an administrator chooses
+    // that name. Require a matching key for a local leg, because the kernel renumbers disks.
+    const isSameDevice =
+      isLegUri(path) || (key !== '' && key === context.currentLegs.keys.get(path));
+    if (!force) await this.checkContent(path, isSameDevice);
     if (decision !== 'changed' && initiator === 'automatic')
       throw needsOperatorError(context.name, path, decision);
     const wasModified = probe.wasWrittenExternally;
     return { leg, canBitmapResync: false, metadata, foreignMetadata, wasModified };
+  }
+
+  /**
+   * Returns true if a returning file or disk has been wiped or reused, although its superblock has
+   * survived (checks/reused-legs.ts), or if that cannot be ruled out because a probe fails.
+   */
+  private async hasOtherContent(path: string, { leg, baseline }: DetachedLeg): Promise<boolean> {
+    const { devices, writeStamps } = this.context.currentLegs;
+    const device = devices.get(path);
+    if (!(device instanceof FileDevice)) return false;
+    if (baseline?.isSameAs(await readLegIdentity(device)) === true) return false;
+    if (await isAsLeft(device, [writeStamps.get(leg) ?? []].flat())) return false;
+    try {
+      const [own, wanted] = [
+        await probeContent(device),
+        await probeContent(await this.openReference()),
+      ];
+      return own === undefined ? wanted !== undefined : !isSameContent(own, wanted);
+    } catch {
+      return true;
+    }
   }
 
   /**
@@ -209,25 +240,27 @@ export class LegHotAdder {
   /**
    * Compares a returning leg with an in-sync leg, so that a full resync does not destroy unrelated
    * data.
-   * @param previousKey the leg's key before reopening
    * @throws ControlError with code `would-lose-data`; with code `busy` if no leg is in sync
    */
-  private async checkContent(path: string, previousKey: LegKey): Promise<void> {
+  private async checkContent(path: string, isSameDevice: boolean): Promise<void> {
+    await checkContentMatches(this.context.currentLegs, path, await this.openReference(), {
+      isSameDevice,
+      remedy: OVERWRITE_HINT,
+    });
+  }
+
+  /**
+   * Returns a view through which the control thread can read an in-sync leg.
+   * @throws ControlError with code `busy` if no leg is in sync
+   */
+  private async openReference(): Promise<BlockDevice> {
     const { name, runner, currentLegs } = this.context;
     const inSyncLeg = await this.findInSyncLeg();
     if (inSyncLeg === undefined)
       throw new ControlError('busy', `device ${name} currently has no in-sync leg`);
     const device = currentLegs.getBlockDevice(inSyncLeg);
     assert(device !== undefined, 'an in-sync leg is not open');
-    const reference = createLegProxy(runner, inSyncLeg, device);
-    // Treat an NBD export with the same name as the same device, because an administrator chooses
-    // that name. Require a matching key for a local leg, because the kernel renumbers disks.
-    const isSameDevice =
-      isLegUri(path) || (previousKey !== '' && previousKey === currentLegs.keys.get(path));
-    await checkContentMatches(currentLegs, path, reference, {
-      isSameDevice,
-      remedy: OVERWRITE_HINT,
-    });
+    return createLegProxy(runner, inSyncLeg, device);
   }
 
   /**

@@ -80,7 +80,9 @@ export const NATIVE_MODE: MetadataMode = {
     const blocks = legs.getBlockDevices(listDevicePaths(spec));
     if (blocks.size === 0) {
       const reasons = [...legs.missing.values()].join('; ');
-      const hint = 'If the legs have moved, run dmio assemble with their new paths';
+      const hint =
+        'The mirror starts when its disks are connected or their filesystems are mounted. ' +
+        'If the legs have moved, run dmio assemble with their new paths';
       throw new ControlError('no-leg', `no leg is available: ${reasons}. ${hint}`);
     }
     const known = { setUuid, record: mirror, device, externallyWritten: legs.externallyWritten };

@@ -49,6 +49,7 @@ export function createDeviceManager(
     reAddPolicy: DELAYED_RE_ADD,
     server: new NbdServer({ exports, loop }),
     log,
+    awaitDisks: () => undefined,
     configured: () => [],
     getUri: () => null,
     getAttachedPath: () => undefined,

@@ -72,6 +72,7 @@ it.each([
     legList: null,
     publish: () => undefined,
     saveRecord: () => Promise.resolve(),
+    hasSuperblocks: false,
     preallocates: false,
     transferOwnership: () => Promise.resolve(),
   });

@@ -1,0 +1,190 @@
+/**
+ * Starts devices whose disks or filesystems appear after the daemon has started, as legs on LUKS or
+ * iSCSI always do. late-legs.ts does the same for exports and lower devices.
+ *
+ * The watcher compares what is connected with what was connected at the last attempt, so it cannot
+ * miss an event, and it never repeats an attempt that would fail in the same way. As with `mdadm
+ * --incremental`, a mirror starts at once when all its active legs are there, and otherwise starts
+ * degraded only after a delay, so that disks that appear one after another cause no resync.
+ */
+import { writeFile } from 'node:fs/promises';
+import { join } from 'node:path';
+import { setTimeout as sleep } from 'node:timers/promises';
+
+import type { Log } from '../../../core/base/ports.ts';
+import { isActiveState } from '../../../core/mirror/legs/leg.ts';
+import { isUdevRunning } from '../../attach/udev.ts';
+import { isConnected, sightDisk, type SoughtLeg } from '../../legs/find-disk.ts';
+import { pathMayExist } from '../../legs/open-leg.ts';
+import { tryReadFile } from '../../os/disk-users.ts';
+import { parseMounts } from '../../os/mounts.ts';
+import type { DeviceRecord } from '../../state/device-record.ts';
+import { isUnconfirmedKey } from '../../state/leg-keys.ts';
+import { getCapabilities } from '../../table/metadata.ts';
+import { listDevicePaths } from '../../table/spec.ts';
+import { NameLockedError } from '../name-lock.ts';
+
+const POLL_INTERVAL_MS = 500;
+/** Leaves time to start degraded before systemd gives up on a device in /etc/fstab after 90 s. */
+const BOOT_WAIT_MS = 30_000;
+
+/** A file or disk of a device. The device is not complete without its active legs. */
+type LocalLeg = SoughtLeg & { readonly isActive: boolean };
+
+interface LateDiskOptions {
+  readonly log: Log;
+  /** How long the first start of a device waits for absent legs. */
+  readonly firstWaitMs: number;
+  /** How long a failed device waits for its other legs after one has appeared. */
+  readonly degradedDelayMs: number;
+  /** Returns true if the device has failed and may be retried. */
+  readonly isWaitingForLegs: (name: string) => boolean;
+  /** Returns the record of a device, or else the paths of its legs in the config file. */
+  readonly describe: (name: string) => DeviceRecord | readonly string[];
+  readonly retryStart: (name: string) => Promise<void>;
+}
+
+/**
+ * Returns how long devices wait for their legs: BOOT_WAIT_MS the first time that systemd starts the
+ * daemon in a boot, and otherwise 0, because clients are waiting after a restart.
+ * @param runtimeDirs systemd's RUNTIME_DIRECTORY, which is empty after a boot
+ */
+export async function chooseLegWaitMs(runtimeDirs: string | undefined): Promise<number> {
+  const [dir] = runtimeDirs?.split(':') ?? [];
+  if (dir === undefined) return 0;
+  return writeFile(join(dir, 'started'), '', { flag: 'wx' }).then(
+    () => BOOT_WAIT_MS,
+    () => 0,
+  );
+}
+
+/** Runs one background loop for each failed device that has local legs, until `stop` is called. */
+export class LateDiskWatcher {
+  private readonly options: LateDiskOptions;
+  private readonly firstDeadlineMs: number;
+  /** The current watch of each device. A newer watch ends the older one. */
+  private readonly watches = new Map<string, object>();
+  private isStopped = false;
+
+  constructor(options: LateDiskOptions) {
+    this.options = options;
+    this.firstDeadlineMs = performance.now() + options.firstWaitMs;
+  }
+
+  stop(): void {
+    this.isStopped = true;
+  }
+
+  /**
+   * Waits for the legs of a device during a boot, and calls `attempt`. If the device is failed after
+   * that, retries in the background.
+   */
+  async start(
+    name: string,
+    device: DeviceRecord | readonly string[],
+    attempt: () => Promise<void>,
+  ): Promise<void> {
+    const legs = listLocalLegs(device);
+    for (let polls = 0; performance.now() < this.firstDeadlineMs && !this.isStopped; polls += 1) {
+      // A filesystem that hangs must not extend the wait.
+      const remainingMs = Math.max(0, this.firstDeadlineMs - performance.now());
+      const absent = await Promise.race([listAbsent(legs), sleep(remainingMs, [], { ref: false })]);
+      if (absent.length === 0) break;
+      if (polls === 0) this.options.log.info({ device: name }, `waiting for ${absent.join(', ')}`);
+      await sleep(POLL_INTERVAL_MS);
+    }
+    if (this.isStopped) return;
+    const tried = await describeConnections(legs);
+    await attempt();
+    this.watch(name, tried);
+  }
+
+  /**
+   * Retries a failed device in the background whenever its legs differ from `tried`. By default, any
+   * connected leg causes an attempt.
+   */
+  watch(name: string, tried = ''): void {
+    if (!this.options.isWaitingForLegs(name)) return;
+    const watch = {};
+    this.watches.set(name, watch);
+    this.retryOnChange(name, tried, () => this.watches.get(name) === watch)
+      .catch((error: unknown) => {
+        this.options.log.error({ device: name, why: String(error) }, 'stopped waiting for disks');
+      })
+      .finally(() => this.watches.get(name) === watch && this.watches.delete(name));
+  }
+
+  private async retryOnChange(
+    name: string,
+    first: string,
+    isCurrent: () => boolean,
+  ): Promise<void> {
+    const { isWaitingForLegs, describe, retryStart, degradedDelayMs } = this.options;
+    const isWanted = (): boolean => !this.isStopped && isCurrent() && isWaitingForLegs(name);
+    const legs = listLocalLegs(describe(name));
+    let [tried, seen, changedMs] = [first, first, 0];
+    while (legs.length > 0 && isWanted()) {
+      const now = await describeConnections(legs);
+      if (now !== seen) [seen, changedMs] = [now, performance.now()];
+      // Forget the last attempt while nothing is connected, in case the same disks return.
+      if (now === '') tried = '';
+      const hasWaited = performance.now() - changedMs >= degradedDelayMs;
+      const isDue = now !== tried && (hasWaited || (await listAbsent(legs)).length === 0);
+      if (isDue && isWanted()) {
+        // The manager reports a failed start. An attempt that another command prevented is repeated.
+        const isBlocked = await retryStart(name).then(
+          () => false,
+          (error: unknown) => error instanceof NameLockedError,
+        );
+        if (!isBlocked) tried = now;
+      }
+      await sleep(POLL_INTERVAL_MS, undefined, { ref: false });
+    }
+  }
+}
+
+/** Returns the local legs of a device, except those that only an operator may open. */
+function listLocalLegs(device: DeviceRecord | readonly string[]): readonly LocalLeg[] {
+  if (!('spec' in device))
+    return device.filter((path) => path.startsWith('/')).map((path) => ({ path, isActive: true }));
+  const { spec, mirror, keys } = device;
+  const paths = listDevicePaths(spec).filter((path) => !isUnconfirmedKey(keys[path]));
+  return listLocalLegs(paths).map((leg) => {
+    const recorded = mirror?.legs.find(({ path }) => path === leg.path);
+    if (recorded === undefined) return leg;
+    const isActive = isActiveState(recorded.state);
+    return getCapabilities(spec.metadata).isOnLegs
+      ? { ...recorded, isActive }
+      : { ...leg, isActive };
+  });
+}
+
+/** Returns the paths of the active legs that are absent. */
+async function listAbsent(legs: readonly LocalLeg[]): Promise<readonly string[]> {
+  const absent: string[] = [];
+  for (const leg of legs.filter(({ isActive }) => isActive)) {
+    const isPresent = isDiskPath(leg)
+      ? await isConnected(leg, isUdevRunning())
+      : await pathMayExist(leg.path);
+    if (!isPresent) absent.push(leg.path);
+  }
+  return absent;
+}
+
+/**
+ * Returns a text that changes when a disk of the device is connected, or when a filesystem is mounted
+ * above one of its files. The files themselves are not examined, because their filesystem may hang.
+ */
+async function describeConnections(legs: readonly LocalLeg[]): Promise<string> {
+  const disks = await Promise.all(legs.filter(isDiskPath).map(sightDisk));
+  const files = legs.filter((leg) => !isDiskPath(leg));
+  const mounts = files.length === 0 ? [] : parseMounts(tryReadFile('/proc/self/mountinfo') ?? '');
+  const above = mounts.filter(({ mountPoint }) =>
+    files.some(({ path }) => path.startsWith(`${mountPoint}/`)),
+  );
+  return [...disks, ...above].flatMap((found) => found?.id ?? []).join('\n');
+}
+
+function isDiskPath({ path }: LocalLeg): boolean {
+  return /^\/(dev|missing)\//.test(path);
+}

@@ -1,0 +1,90 @@
+/**
+ * Lets udev tell whether a disk that has left this daemon still holds the mirror's content.
+ *
+ * udev hides every disk that ends with a dmiod superblock, but wipefs does not know that superblock
+ * and leaves it in place. A wiped and repartitioned disk would therefore stay hidden. When the daemon
+ * gives up a disk, it stores a hash of the content's UUIDs in the superblock, the "content tag"
+ * (core/mirror/format.md). systemd/udev/dmiod-probe ignores a superblock whose tag no longer matches.
+ *
+ * A running mirror writes superblocks without a tag, because its clients may change the UUIDs.
+ */
+import { setTimeout as sleep } from 'node:timers/promises';
+import { ERRNO, errnoName } from '../../core/base/errno.ts';
+import type { Log } from '../../core/base/ports.ts';
+import type { BlockDevice } from '../../core/block/device.ts';
+import { REQ_OP } from '../../core/block/op.ts';
+import type { Loop } from '../../core/block/loop.ts';
+import { locateSuperblocks, SUPERBLOCK_SECTORS } from '../../core/mirror/format/layout.ts';
+import { getContentTag, setContentTag } from '../../core/mirror/format/superblock.ts';
+import { FileDevice } from '../fsio/file-device.ts';
+import { openFileDevice } from '../fsio/open-file.ts';
+import { describeError } from '../os/system-error.ts';
+import { runBlkid } from './blkid.ts';
+import type { OpenLegs } from './open-legs.ts';
+import { readSectors, submitOneRequest } from './sector-io.ts';
+
+/** The longest time that a command waits for a tag, because a disk that is given up may be hung. */
+const TAG_TIMEOUT_MS = 4000;
+
+/** Returns true if the leg is an open block device. */
+export function isOpenDisk(legs: OpenLegs, path: string): boolean {
+  const device = legs.devices.get(path);
+  return device instanceof FileDevice && !device.canExtend;
+}
+
+/**
+ * Stores the content tag on a disk that the daemon has just closed permanently. A failure is only
+ * logged, because it leaves the disk hidden until `dmio zero-superblock` is run.
+ */
+export async function tagReleasedDisk(
+  path: string,
+  { loop, log }: { readonly loop: Loop; readonly log: Log },
+): Promise<void> {
+  const tagged = writeTag(path, loop).catch((error: unknown) => {
+    log.info({ leg: path, why: describeError(error) }, 'cannot record the content of the disk');
+  });
+  await Promise.race([tagged, sleep(TAG_TIMEOUT_MS, undefined, { ref: false })]);
+}
+
+async function writeTag(path: string, loop: Loop): Promise<void> {
+  const device = await openFileDevice(path, { loop, readOnly: false, exclusive: true });
+  try {
+    const tag = await computeContentTag(device);
+    // Flush each copy before the next one is written, so that a power failure tears at most one.
+    for (const sector of Object.values(locateSuperblocks(device.sectors))) {
+      const bytes = await readSectors(device, sector, SUPERBLOCK_SECTORS);
+      if (!setContentTag(bytes, device.sectors, tag)) continue;
+      const errno =
+        (await submitOneRequest(device, REQ_OP.WRITE, sector, bytes)) ||
+        (await submitOneRequest(device, REQ_OP.FLUSH, 0, null));
+      if (errno !== ERRNO.OK) throw new Error(`write failed with ${errnoName(errno)}`);
+    }
+  } finally {
+    await device.close();
+  }
+}
+
+/**
+ * Compares the content of a leg with its tag.
+ * @param reader the view of the leg through which to read
+ * @throws Error if the leg cannot be read or blkid fails
+ */
+export async function checkContentTag(
+  device: FileDevice,
+  reader: BlockDevice,
+): Promise<'untagged' | 'same' | 'other'> {
+  const { a } = locateSuperblocks(device.sectors);
+  if (device.canExtend || a < 0) return 'untagged';
+  const tag = getContentTag(await readSectors(reader, a, SUPERBLOCK_SECTORS), device.sectors);
+  if (tag === 0) return 'untagged';
+  return tag === (await computeContentTag(device)) ? 'same' : 'other';
+}
+
+/** Computes the same value, from 1 to 65535, as `content_tag` in systemd/udev/dmiod-probe. */
+async function computeContentTag({ fd }: FileDevice): Promise<number> {
+  const found = await runBlkid(fd);
+  const uuids = typeof found === 'string' ? [] : [found.get('UUID'), found.get('PTUUID')];
+  // `blkid -o export` escapes spaces and quotes with a backslash.
+  const text = uuids.join('').replace(/\\(.)/g, '$1');
+  return Buffer.from(text).reduce((hash, byte) => (hash * 31 + byte) % 65535, 0) + 1;
+}

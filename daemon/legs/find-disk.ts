@@ -1,0 +1,84 @@
+/**
+ * Finds the disk of a leg by the UUID in its superblock, as `mdadm --incremental` does. The kernel
+ * names disks in the order of detection, and a disk that returns while the daemon still has its old
+ * node open always gets a new name.
+ *
+ * udev gives each disk with a superblock a link with the leg's UUID (systemd/udev). The links only
+ * say where to look: the superblock is verified when the leg is used. Everything here except
+ * `findDisk` reads only /dev and /sys, so a hung disk cannot block it.
+ */
+import { readdir, realpath, stat } from 'node:fs/promises';
+import { join } from 'node:path';
+import type { Loop } from '../../core/block/loop.ts';
+import type { LegRecord } from '../../core/mirror/superblock/update.ts';
+import { hasMedium } from '../fsio/removed-disk.ts';
+import { readPathIdentity } from './identity.ts';
+import { peekMetadata } from './peek-metadata.ts';
+
+const LINK_DIR = '/dev/disk/by-id';
+const LINK_PREFIX = 'dmiod-leg-';
+
+/** `deviceSectors` is 0 or absent for a leg that has no superblock. */
+export type SoughtLeg = Pick<LegRecord, 'uuid' | 'path' | 'deviceSectors'>;
+
+/** Returns the path of the link that udev creates for a leg. */
+export function getLegLink({ uuid = '' }: SoughtLeg): string {
+  return join(LINK_DIR, LINK_PREFIX + uuid);
+}
+
+/** Returns true if udev can find the leg. `/missing/UUID` stands for a path that is unknown. */
+function isFoundByUuid({ path, deviceSectors = 0 }: SoughtLeg): boolean {
+  return deviceSectors > 0 && /^\/(dev|missing)\//.test(path);
+}
+
+/**
+ * Returns the path at which to open a leg. That is the recorded path, unless the leg is not there and
+ * udev has found it elsewhere. Returns null if the leg is absent and its path now leads to another
+ * leg, which must not be opened, because the lock could make the start of another mirror fail.
+ */
+export async function findDisk(leg: SoughtLeg, loop: Loop): Promise<string | null> {
+  const { uuid, path, deviceSectors } = leg;
+  if (!isFoundByUuid(leg)) return path;
+  const [current, recorded] = await Promise.all([resolveLink(getLegLink(leg)), resolveLink(path)]);
+  if (recorded === null) return current ?? path;
+  if (current === recorded || (current === null && !(await isLinkedLeg(recorded)))) return path;
+  // A clone of the leg may own the link, so a leg that is still at its recorded path stays there.
+  const found = await peekMetadata(path, loop, deviceSectors);
+  return found.kind === 'superblock' && found.superblock.legUuid === uuid ? path : current;
+}
+
+/**
+ * Returns a value that changes whenever the disk of a leg is connected, or null while no such disk is
+ * connected. `isLinked` is true if udev has recognized the disk as this leg.
+ */
+export async function sightDisk(
+  leg: SoughtLeg,
+): Promise<{ readonly id: string; readonly isLinked: boolean } | null> {
+  const link = getLegLink(leg);
+  for (const path of isFoundByUuid(leg) ? [link, leg.path] : [leg.path]) {
+    if (!path.startsWith('/dev/')) continue;
+    const stats = await stat(path, { bigint: true }).catch(() => null);
+    if (stats === null || (stats.isBlockDevice() && !hasMedium(stats.rdev))) continue;
+    const key = (await readPathIdentity(path))?.key ?? stats.rdev;
+    return { id: `${path} ${key}`, isLinked: path === link };
+  }
+  return null;
+}
+
+/**
+ * Returns true if the disk of a leg is connected. With udev, a leg that has a superblock counts only
+ * when its link exists, because its path may be the name of another disk.
+ */
+export async function isConnected(leg: SoughtLeg, hasUdev: boolean): Promise<boolean> {
+  const disk = await sightDisk(leg);
+  return disk !== null && (disk.isLinked || !hasUdev || !isFoundByUuid(leg));
+}
+
+async function isLinkedLeg(node: string): Promise<boolean> {
+  const links = (await readdir(LINK_DIR).catch(() => [])).filter((n) => n.startsWith(LINK_PREFIX));
+  return (await Promise.all(links.map((n) => resolveLink(join(LINK_DIR, n))))).includes(node);
+}
+
+function resolveLink(path: string): Promise<string | null> {
+  return realpath(path).catch(() => null);
+}

@@ -1,0 +1,293 @@
+// Tests disks that vanish, return, appear late or are reused. The disks are loop devices, and the
+// tests create the links that udev would. test/vm/disks.test.ts does the same with udev and SCSI.
+import { execFile } from 'node:child_process';
+import { copyFileSync, mkdirSync, readFileSync, rmSync, statSync } from 'node:fs';
+import { symlinkSync, truncateSync } from 'node:fs';
+import { join } from 'node:path';
+import { promisify } from 'node:util';
+
+import {
+  MIB,
+  createSparseFile,
+  dmio,
+  expectPattern,
+  expectRefused,
+  kill,
+  ok,
+  path,
+  runIo,
+  start,
+  status,
+  stop,
+  waitForSync,
+  waitUntil,
+  write,
+} from '../support/daemon/in-process.ts';
+import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
+import { ROOT } from '../support/root.ts';
+
+/** The connected disks, by the names of their image files. */
+const disks = new Map<string, { node: string; link: string | null }>();
+/** Loop devices are detached only at the end, because other tests could take their names. */
+const nodes: string[] = [];
+
+/** Returns the leg UUID that udev's probe reports for a disk, or undefined for an ordinary disk. */
+function probe(node: string): string | undefined {
+  const sectors = runProgram('blockdev', '--flushbufs', '--getsz', node);
+  const output = runProgram(join(ROOT, 'systemd/udev/dmiod-probe'), node, sectors);
+  return /DMIOD_LEG_UUID=(.*)/.exec(output)?.[1];
+}
+
+/** Connects an image under a new kernel name, and returns that name. Creates a missing image. */
+function plug(image: string): string {
+  if (statSync(path(image), { throwIfNoEntry: false }) === undefined)
+    createSparseFile(image, 16 * MIB);
+  const node = runProgram('losetup', '--find', '--show', path(image));
+  nodes.push(node);
+  const uuid = probe(node);
+  const link = uuid === undefined ? null : `/dev/disk/by-id/dmiod-leg-${uuid}`;
+  mkdirSync('/dev/disk/by-id', { recursive: true });
+  if (link !== null) symlinkSync(node, link);
+  disks.set(image, { node, link });
+  return node;
+}
+
+/** Makes a disk vanish like a SCSI disk, whose size becomes 0. The image keeps the content. */
+function unplug(image: string): void {
+  const { node, link } = disks.get(image) ?? { node: '', link: null };
+  disks.delete(image);
+  if (link !== null) rmSync(link);
+  copyFileSync(path(image), path('saved'));
+  truncateSync(path(image));
+  runProgram('losetup', '--set-capacity', node);
+  runProgram('mv', path('saved'), path(image));
+}
+
+/** Creates the mirror "data" on the disks a and b, and fills its ninth MiB with 7. */
+async function createOnDisks(
+  options = '--checksums on',
+  config = '',
+): Promise<readonly [string, string]> {
+  const legs = [plug('a'), plug('b')] as const;
+  await start(config);
+  await ok(`create data --assume-clean --region-size 64K ${options} --mirror`, ...legs);
+  await write(7, 8, 1);
+  return legs;
+}
+
+/** Writes an ext4 filesystem with a new UUID to the start of the mirror. */
+async function formatMirror(): Promise<void> {
+  runProgram('mkfs.ext4', '-qF', path('fs.img'), '2M');
+  const uri = `nbd+unix:///data?socket=${path('nbd.sock')}`;
+  await promisify(execFile)('nbdcopy', ['--flush', path('fs.img'), uri]);
+}
+
+function reuse(disk: string): void {
+  runProgram('mkfs.ext4', '-qF', '-E', 'nodiscard', disk, '4M');
+}
+
+const readHead = (image: string): Buffer => readFileSync(path(image)).subarray(0, 10 * MIB);
+const listLegs = async (): Promise<readonly string[]> =>
+  (await status()).legs.map(({ leg, state }) => `${leg} ${state}`);
+const waitForState = (state: string): Promise<void> =>
+  waitUntil(async () => (await status()).state === state);
+
+afterEach(async () => {
+  await stop();
+  for (const { link } of disks.values()) if (link !== null) rmSync(link);
+  disks.clear();
+  if (nodes.length > 0) runProgram('losetup', '--detach', ...nodes.splice(0));
+});
+
+describeAsRoot('a disk that is disconnected', () => {
+  it.each(['node', 'auto'])(
+    'is failed while idle, and re-added under its new name (%s engine)',
+    async (engine) => {
+      const [a] = await createOnDisks(undefined, `engine = "${engine}"\nre-add-delay = 3600`);
+      unplug('b');
+      await waitUntil(async () => (await status()).legs[1]?.recovery?.code === 'retrying');
+      await write(8, 9, 1);
+      const [, gone] = (await status()).legs;
+      expect(gone?.cause).toEqual({ code: 'disk-removed' });
+      expect(gone?.outOfSyncBytes).toBeLessThan(8 * MIB);
+      const b = plug('b');
+      await waitForSync();
+      expect(await listLegs()).toEqual([`${a} in-sync`, `${b} in-sync`]);
+      expect(readHead('b').equals(readHead('a'))).toBe(true);
+    },
+  );
+
+  it('is found by a re-add that gives its old name', async () => {
+    const [a, old] = await createOnDisks();
+    await ok('leg fail data', old);
+    unplug('b');
+    const b = plug('b');
+    await ok('leg re-add data', old);
+    await waitForSync();
+    expect(await listLegs()).toEqual([`${a} in-sync`, `${b} in-sync`]);
+  });
+
+  it('restarts the mirror if all disks had gone', async () => {
+    await createOnDisks(undefined, 'engine = "auto"');
+    unplug('a');
+    unplug('b');
+    expect(await runIo('data', 'write -P 9 0 4k')).toHaveLength(1);
+    await waitUntil(async () => (await status()).cause?.code === 'disks-removed');
+    expect(await ok('status data')).toMatch(/^data is FAILED: .* Reconnect \/dev\/loop/);
+    const [b, a] = [plug('b'), plug('a')];
+    await waitUntil(async () => (await dmio('status data --check')).code === 0);
+    expect(await listLegs()).toEqual([`${a} in-sync`, `${b} in-sync`]);
+    await expectPattern(7, 8, 1);
+  });
+});
+
+describeAsRoot('disks that appear after the daemon has started', () => {
+  async function restartWithoutDisks(config: string): Promise<void> {
+    await stop();
+    unplug('a');
+    unplug('b');
+    await start(config);
+    expect((await status()).state).toBe('failed');
+  }
+
+  it('start the mirror without a resync, even if they appear one after another', async () => {
+    await createOnDisks();
+    await restartWithoutDisks('re-add-delay = 3600');
+    plug('b');
+    await expectRefused(1, /timed out/, 'wait data --started --timeout 1.2');
+    plug('a');
+    await ok('wait data --started --timeout 60');
+    expect(await ok('events --json')).not.toContain('leg-failed');
+    await expectPattern(7, 8, 1);
+  });
+
+  it('start the mirror degraded, but never from a stale disk', async () => {
+    const [, b] = await createOnDisks();
+    await ok('leg fail data', b);
+    await write(8, 8, 1);
+    await restartWithoutDisks('re-add-delay = 0.1');
+    plug('b');
+    await waitUntil(async () => (await status()).reason?.includes('no leg is available') === false);
+    expect((await status()).state).toBe('failed');
+    unplug('b');
+    plug('a');
+    await waitForState('degraded');
+    await expectPattern(8, 8, 1);
+  });
+});
+
+describeAsRoot('a disk that the daemon has given up', () => {
+  it.each([['remove data'], ['leg remove data 1']])(
+    'is hidden after %s until it is wiped',
+    async (command) => {
+      const [, b] = await createOnDisks();
+      await formatMirror();
+      await ok(command);
+      expect(probe(b)).toBeDefined();
+      await ok('examine', b);
+      runProgram('wipefs', '--all', b);
+      expect(probe(b)).toBeUndefined();
+    },
+  );
+
+  it('stays hidden if its mirror has been assembled and formatted since', async () => {
+    const legs = await createOnDisks();
+    await ok('remove data');
+    await ok('assemble', ...legs);
+    await formatMirror();
+    await kill();
+    expect(legs.map(probe)).not.toContain(undefined);
+  });
+
+  it('is not assembled on its own after a reuse', async () => {
+    const [a] = await createOnDisks();
+    await ok('remove data');
+    reuse(a);
+    await expectRefused(5, /no in-sync leg holds the mirror's data/, 'assemble', a);
+  });
+});
+
+describeAsRoot('a reused disk', () => {
+  /** Reuses a disk elsewhere, so that no write counter shows the change. */
+  function reuseElsewhere(image: string): Buffer {
+    unplug(image);
+    reuse(path(image));
+    return readHead(image);
+  }
+
+  async function expectLeftAlone(index: number, image: string, content: Buffer): Promise<void> {
+    await waitUntil(async () => /contains other data/.test(await ok('status data')));
+    await expectPattern(7, 8, 1);
+    expect(readHead(image).equals(content)).toBe(true);
+    await ok(`leg re-add data ${index} --force`);
+    await waitForSync();
+    await ok('scrub data');
+  }
+
+  it.each(['on', 'off'])('is left out of an assembly, with checksums %s', async (checksums) => {
+    const legs = await createOnDisks(`--checksums ${checksums}`, 're-add-delay = 0.2');
+    await formatMirror();
+    await ok('remove data');
+    reuse(legs[0]);
+    const content = readHead('a');
+    await ok('assemble', ...legs);
+    await expectLeftAlone(0, 'a', content);
+  });
+
+  it('is left out of a restart', async () => {
+    await createOnDisks('--checksums off');
+    await formatMirror();
+    await stop();
+    const content = reuseElsewhere('a');
+    plug('a');
+    await start('re-add-delay = 0.2');
+    await expectLeftAlone(0, 'a', content);
+  });
+
+  it('is not re-added automatically', async () => {
+    await createOnDisks('--checksums off', 're-add-delay = 0.2');
+    await formatMirror();
+    const content = reuseElsewhere('b');
+    await waitForState('degraded');
+    plug('b');
+    await expectLeftAlone(1, 'b', content);
+  });
+
+  it('gets a full resync if it was only wiped', async () => {
+    await createOnDisks('--checksums off', 're-add-delay = 0.2');
+    await formatMirror();
+    await stop();
+    await start('re-add-delay = 0.2');
+    unplug('b');
+    runProgram('wipefs', '--all', path('b'));
+    await waitForState('degraded');
+    plug('b');
+    await waitForSync();
+    expect(readHead('b').equals(readHead('a'))).toBe(true);
+  });
+
+  it('makes the operator choose if nothing shows which disk was reused', async () => {
+    const [, b] = await createOnDisks('--checksums off');
+    await formatMirror();
+    await kill();
+    const content = reuseElsewhere('a');
+    plug('a');
+    await start();
+    expect((await status()).reason).toMatch(`, or dmio assemble ${b}.`);
+    await ok('assemble', b);
+    await expectPattern(7, 8, 1);
+    expect(readHead('a').equals(content)).toBe(true);
+  });
+
+  it('is not confused with a stale leg of a mirror that was formatted since', async () => {
+    const [, b] = await createOnDisks();
+    await formatMirror();
+    await ok('leg fail data', b);
+    await formatMirror();
+    await stop();
+    await start();
+    await ok('leg re-add data', b);
+    await waitForSync();
+    expect(readHead('b').equals(readHead('a'))).toBe(true);
+  });
+});
