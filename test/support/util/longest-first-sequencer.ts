@@ -14,6 +14,7 @@ const SLOWEST_TESTS: readonly string[] = [
   // npm run test:vm, where each file boots a virtual machine
   'vm/attach',
   'vm/host',
+  'vm/disks',
   'vm/restart',
   'vm/dm-mirror',
   'vm/memory',
