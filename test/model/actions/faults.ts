@@ -111,10 +111,13 @@ function planDamage(
   damageLeg: (leg: Leg, sector: number) => Promise<unknown>,
 ): Plan | null {
   const { name, host, content, anchor } = device;
-  const sector = prng.below(Math.floor(device.sectors / 8)) * 8;
+  const isRepairable = !legs.some((leg) => leg === anchor) && !device.mayHaveLostData;
+  // After a crash, a block that is bad on all legs within the first 2 MiB is still taken for a write
+  // by another program, which drops all snapshots (docs/failures.md). The model rejects that.
+  const firstBlock = isRepairable ? 0 : 512;
+  const sector = prng.between(firstBlock, Math.floor(device.sectors / 8) - 1) * 8;
   const isTaken = [...content.damage].some((damage) => damage.sector === sector);
   if (isTaken || !device.isOpen || !device.is('option checksums', 'on')) return null;
-  const isRepairable = !legs.some((leg) => leg === anchor) && !device.mayHaveLostData;
   const needed = isRepairable ? legs : device.legs.filter((leg) => isActive(device, leg));
   if (legs.length === 0 || needed.some((leg) => world.isFaulty(leg))) return null;
   // Without verifyReads, snapshots and backups still serve a block that is corrupt on all legs
