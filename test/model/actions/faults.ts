@@ -123,6 +123,8 @@ function planDamage(
   // Without verifyReads, snapshots and backups still serve a block that is corrupt on all legs
   // (docs/snapshots.md, Limits), which the model rejects. The `set` action has the same restriction.
   if (!isRepairable && !device.is('option verifyReads', 'true')) return null;
+  // The resync after a crash accepts a block that matches its checksum on no leg (docs/failures.md).
+  if (!isRepairable && device.status?.state === 'resyncing') return null;
   const damage = { sector, isRepairable, isDetectable: true };
   return {
     text: `sector ${sector} on ${legs.map(({ label }) => label).join(' ')}`,
