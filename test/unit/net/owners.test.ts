@@ -311,7 +311,6 @@ describe('the range of writer epochs', () => {
   it.each([
     ['2^52', 2 ** 52],
     ['above the limit, because the clock was set back', computeWriterLimit(null, 2 * Date.now())],
-    ['the highest that can be encoded', Number.MAX_SAFE_INTEGER],
   ])('still fences takeovers when the number in the owner file is %s', async (_, number) => {
     const { server, connectWriter } = await serveWithOwnerFile(number);
     const first = await connectWriter(withHigherEpoch(A, [server.owners.getOwner('disk')]));
@@ -320,6 +319,12 @@ describe('the range of writer epochs', () => {
     await disconnected;
     expect(second.serverInfo.owner?.host).toBe('b');
     await expect(connectWriter(first.serverInfo.owner ?? A)).rejects.toMatchObject(TAKEN_BY_B);
+  });
+
+  it('treats an owner file with an unreachable number as damaged, and keeps the export reserved', async () => {
+    const { server } = await serveWithOwnerFile(Number.MAX_SAFE_INTEGER);
+    expect(() => server.owners.getOwner('disk')).toThrow(/cannot read owner file .*disk\.json/);
+    expect(server.owners.isReserved('disk')).toBe(true);
   });
 
   it('refuses a number above the limit, and keeps the owner connected', async () => {
