@@ -1,4 +1,5 @@
-// Three minutes of the model-based test of the whole daemon (test/model), with new seeds each time.
+// Three minutes of the model-based test of the whole daemon (test/model). The seeds are fixed, so that a
+// failure points to the change under test. `npm run test:model` explores new seeds.
 import { join } from 'node:path';
 
 import { describeAsRoot } from '../support/process/root-only.ts';
@@ -8,7 +9,15 @@ import { ROOT } from '../support/root.ts';
 describeAsRoot('real daemons under random commands and faults', () => {
   it('behave as the reference model requires', async () => {
     const main = join(ROOT, 'dist/test/model/main.js');
-    const { code, stdout, stderr } = await runAsync(ROOT, process.execPath, main, '--minutes', '3');
+    const { code, stdout, stderr } = await runAsync(
+      ROOT,
+      process.execPath,
+      main,
+      '--seed',
+      '1',
+      '--minutes',
+      '3',
+    );
     // The output of a failure names the seed and lists the steps.
     expect(code === 0 ? '' : `exit code ${code}: ${stdout}${stderr}`).toBe('');
     expect(stdout).toMatch(/^seed \d+: [1-9]\d* steps passed$/m);
