@@ -137,6 +137,7 @@ const PREPARE_BOOT = `
   for x in e f; do
     cryptsetup -q luksFormat --type luks1 --pbkdf-force-iterations 1000 /dev/ubd$x /root/key
     cryptsetup open --key-file /root/key /dev/ubd$x leg$x
+    dd if=/dev/zero of=/dev/mapper/leg$x bs=1M count=22 oflag=direct status=none
     echo "leg$x /dev/ubd$x /root/key luks" >> /etc/crypttab
     mkdir /etc/systemd/system/systemd-cryptsetup@leg$x.service.d
     printf '[Unit]\\nAfter=dmiod.service\\n' > /etc/systemd/system/systemd-cryptsetup@leg$x.service.d/late.conf
