@@ -1,7 +1,7 @@
 // Real filesystems on loop devices, which can be frozen, filled up and cut off from power.
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
-import { mkdir, rm } from 'node:fs/promises';
+import { mkdir, rename, rm } from 'node:fs/promises';
 import { join } from 'node:path';
 
 import { CHILD_ENV, runAsync, runOrThrow } from '../../support/process/run.ts';
@@ -53,6 +53,10 @@ export class Filesystem {
   async cutPower(): Promise<void> {
     await runOrThrow('xfs_io', ['-x', '-c', 'shutdown', this.path]);
     await this.close();
+    // The filesystem outlives the unmount if any process on the machine has copied the mount namespace.
+    // Mounting the same image would then reuse the loop device, and return the filesystem that is shut down.
+    await runOrThrow('cp', ['--sparse=always', this.image, `${this.image}.new`]);
+    await rename(`${this.image}.new`, this.image);
     await this.mount();
   }
 
