@@ -122,16 +122,22 @@ export class DeviceIo {
   }
 
   /**
-   * Reads into the start of `buffer`. A failed read is tried once more, because the mirror fails a
-   * read when a leg hangs, even if another leg has the data.
+   * Reads into the start of `buffer`. The mirror abandons a read on a leg that is slow or hangs, and
+   * leaves the retry to the submitter. That can happen on several legs in turn, so the read is
+   * repeated for as long as it is abandoned.
    *
    * The mirror verifies the read, because data that the layer copies gets a new checksum on all legs.
    * Corruption on one leg would otherwise spread to the others, where no scrub could find it.
    */
   *read(sector: number, sectors: number, buffer: IoBuffer): Task {
-    const read = (): Task =>
-      this.submit(REQ_OP.READ, REQ_FLAG.VERIFY, [{ sector, sectors }], [buffer]);
-    if (!(yield* attempt(read())).ok) yield* read();
+    for (;;) {
+      const bufferRef = new BufferRef(this.ioOrigin);
+      const result = yield* attempt(
+        this.submit(REQ_OP.READ, REQ_FLAG.VERIFY, [{ sector, sectors }], [buffer], bufferRef),
+      );
+      if (result.ok) return;
+      if (!bufferRef.wasPinned) throw new SnapshotError(result.failure);
+    }
   }
 
   /** Writes the concatenation of `buffers` to up to 64 ranges, as one dm-io request. */
@@ -165,11 +171,12 @@ export class DeviceIo {
     flags: number,
     ranges: readonly Range[],
     buffers: readonly IoBuffer[],
+    bufferRef = new BufferRef(this.ioOrigin),
   ): Task {
     const request = this.requests.get() ?? new DmIoRequest();
     request.op = op;
     request.flags = flags;
-    request.bufferRef = new BufferRef(this.ioOrigin);
+    request.bufferRef = bufferRef;
     const vecs = buffers.map(({ bytes }) => new BioVec(bytes, 0, bytes.length));
     request.memory.setVecs(vecs, vecs.length);
     request.clearRegions();

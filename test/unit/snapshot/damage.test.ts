@@ -237,3 +237,29 @@ describe('a failing snapshot store', () => {
     expect(new Set(f.disk.recorded?.map(({ op }) => op))).toEqual(new Set([REQ_OP.READ]));
   });
 });
+
+describe('a mirror that abandons several reads in a row', () => {
+  function abandonReads({ disk }: SnapshotFixture, count: number): void {
+    let remaining = count;
+    disk.fault = ({ op, bufferRef }) => {
+      if (op !== REQ_OP.READ || remaining === 0) return 0;
+      remaining -= 1;
+      bufferRef?.pin();
+      return ERRNO.ETIMEDOUT;
+    };
+  }
+
+  it('fails neither a first write nor the snapshot that needs the old data', () => {
+    const f = new Populated();
+    abandonReads(f, 20);
+    expect(f.write(1, 3)).toBe(0);
+    expect(f.read('mon', 1)).toEqual([1]);
+  });
+
+  it('does not fail a rollback', () => {
+    const f = new Populated();
+    abandonReads(f, 20);
+    expect(f.getFailure((done) => f.layer.rollback('mon', done))).toBeNull();
+    expect(f.read(f.layer, 0)).toEqual([1]);
+  });
+});
