@@ -201,6 +201,47 @@ function explainFailure(failure: SnapshotFailure, device: string): readonly [Err
     case 'no-transfer':
       return ['busy', 'no incoming transfer is in progress'];
     case 'store-too-small':
+    case 'growth-too-small':
+    case 'too-many-chunks':
+    case 'chunk-size-fixed':
+    case 'unsupported-block-size':
+      return explainGeometryFailure(failure);
+    case 'has-checkpoints':
+      return [
+        'would-lose-data',
+        `its store has snapshots or bookmarks. Remove them first. ${list}`,
+      ];
+    case 'unsupported-version':
+      return ['unsupported', `the snapshot store has version ${failure.version}. Upgrade dmiod`];
+    case 'restart-required':
+      return ['io', 'the new size could not be recorded. Check the legs, and then restart dmiod'];
+    case 'read-only':
+      return ['unsupported', 'the device is read-only'];
+    case 'closed':
+      return ['busy', 'the device is being stopped'];
+    case 'io-error':
+      return [
+        failure.errno === ERRNO.ENOSPC ? 'no-space' : 'io',
+        `I/O failed with ${errnoName(failure.errno)}. To check the legs, run: dmio status ${device}`,
+      ];
+  }
+}
+
+type GeometryFailure = Extract<
+  SnapshotFailure,
+  {
+    code:
+      | 'store-too-small'
+      | 'growth-too-small'
+      | 'too-many-chunks'
+      | 'chunk-size-fixed'
+      | 'unsupported-block-size';
+  }
+>;
+
+function explainGeometryFailure(failure: GeometryFailure): readonly [ErrorCode, string] {
+  switch (failure.code) {
+    case 'store-too-small':
       return ['bad-argument', 'the snapshot space is too small for the metadata and one chunk'];
     case 'growth-too-small':
       return [
@@ -219,25 +260,7 @@ function explainFailure(failure: SnapshotFailure, device: string): readonly [Err
         `the chunk size of its store is fixed at ${formatBytes(failure.chunkBytes)} while it has snapshots. ` +
           'Remove them first, or omit --chunk-size',
       ];
-    case 'has-checkpoints':
-      return [
-        'would-lose-data',
-        `its store has snapshots or bookmarks. Remove them first. ${list}`,
-      ];
     case 'unsupported-block-size':
       return ['unsupported', `snapshots need a block size of at most ${failure.maxBytes} bytes`];
-    case 'unsupported-version':
-      return ['unsupported', `the snapshot store has version ${failure.version}. Upgrade dmiod`];
-    case 'restart-required':
-      return ['io', 'the new size could not be recorded. Check the legs, and then restart dmiod'];
-    case 'read-only':
-      return ['unsupported', 'the device is read-only'];
-    case 'closed':
-      return ['busy', 'the device is being stopped'];
-    case 'io-error':
-      return [
-        failure.errno === ERRNO.ENOSPC ? 'no-space' : 'io',
-        `I/O failed with ${errnoName(failure.errno)}. To check the legs, run: dmio status ${device}`,
-      ];
   }
 }

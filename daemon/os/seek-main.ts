@@ -29,7 +29,7 @@ for (;;) {
   // The notification for an earlier query can arrive late, so a wakeup alone proves nothing.
   while (Atomics.load(words, SEEK_WORD.STATE) === SEEK_STATE.IDLE)
     Atomics.wait(words, SEEK_WORD.STATE, SEEK_STATE.IDLE);
-  const fd = words[SEEK_WORD.FD]!;
-  findExtent(fd, offset[0]!);
+  const fd = words[SEEK_WORD.FD] ?? -1;
+  findExtent(fd, offset[0] ?? 0);
   calls.close(fd);
 }

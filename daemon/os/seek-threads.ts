@@ -65,7 +65,7 @@ class Helper implements FileExtent {
   }
 
   get endBytes(): number {
-    return this.memory.offset[0]!;
+    return this.memory.offset[0] ?? 0;
   }
 
   /** Starts the thread and waits for it. Returns false if the thread is not ready in time. */
@@ -101,7 +101,7 @@ class Helper implements FileExtent {
   /** Returns true if the thread runs or waits for a CPU, and false if it sleeps or /proc fails. */
   isRunnable(): boolean {
     try {
-      const id = this.memory.words[SEEK_WORD.THREAD_ID]!;
+      const id = this.memory.words[SEEK_WORD.THREAD_ID] ?? 0;
       const stat = readFileSync(`/proc/self/task/${id}/stat`, 'latin1');
       return stat.startsWith(') R', stat.lastIndexOf(')'));
     } catch {

@@ -144,12 +144,10 @@ export class Daemon {
     this.engine = engine;
     this.store = store;
     this.devices = settings.devices;
-    this.network = settings.network ?? DEFAULT_NETWORK;
-    const { network } = this;
-    this.tls =
-      getTlsModeName(network) === 'off'
-        ? undefined
-        : new TlsTerminator(loadTlsCredentials(getTlsFiles(network)));
+    const network = settings.network ?? DEFAULT_NETWORK;
+    this.network = network;
+    const usesTls = getTlsModeName(network) !== 'off';
+    this.tls = usesTls ? new TlsTerminator(loadTlsCredentials(getTlsFiles(network))) : undefined;
     const limits = toServerLimits(network);
     setThreadLimits(limits);
     this.server = new NbdServer({
@@ -177,26 +175,20 @@ export class Daemon {
       getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
       onCrashed: (record, closed) => recovery.onCrashed(record, closed),
     });
-    const recovery = new CrashRecovery({
-      starting: this.manager.starting,
+    const retrying = {
       log,
-      retryStart: (name) => this.restartDevice(name),
-      isWaitingForLegs: (name) => this.manager.isWaitingForLegs(name),
-    });
+      retryStart: (name: string) => this.restartDevice(name),
+      isWaitingForLegs: (name: string) => this.manager.isWaitingForLegs(name),
+    };
+    const recovery = new CrashRecovery({ ...retrying, starting: this.manager.starting });
     this.history = new StatsHistory((name) => this.manager.stats(name));
     this.lateDisks = new LateDiskWatcher({
-      log,
+      ...retrying,
       firstWaitMs: settings.legWaitMs ?? 0,
       degradedDelayMs: settings.autoReAdd.delayMs,
-      isWaitingForLegs: (name) => this.manager.isWaitingForLegs(name),
       describe: (name) => this.store?.find(name)?.record ?? listSpecPaths(this.devices[name] ?? {}),
-      retryStart: (name) => this.restartDevice(name),
     });
-    this.lateLegs = new LateLegWatcher({
-      manager: this.manager,
-      log,
-      retryStart: (name) => this.restartDevice(name),
-    });
+    this.lateLegs = new LateLegWatcher({ ...retrying, manager: this.manager });
     const { control, stateDir } = settings;
     this.attachments = new Attachments({
       server: this.server,

@@ -9,6 +9,7 @@ import { openErrorToControlError } from '../fsio/classify-open-error.ts';
 import { toOpenError } from '../fsio/open-error.ts';
 import { readLegsMetadata } from '../legs/metadata.ts';
 import { createNodeLoop } from '../os/node-loop.ts';
+import { OpenError } from '../fsio/open-error.ts';
 import { describeError } from '../os/system-error.ts';
 import { openLegReadOnly } from './examine.ts';
 
@@ -42,7 +43,7 @@ export async function scanForMirrors(
   const unreadable: string[] = [];
   for (const path of new Set(candidates)) {
     const superblock = await readSuperblock(path).catch((error: unknown) => {
-      unreadable.push(describeError(error));
+      unreadable.push(error instanceof OpenError ? error.message : describeError(error));
     });
     if (!superblock) continue;
     const { mirrorUuid } = superblock;

@@ -173,7 +173,7 @@ export class WorkerRunner implements Runner {
    * @throws ControlError if the device refuses the call or the thread has died.
    */
   async call<C extends CallName>(name: C, args: CallArgs<C>): Promise<CallValue<C>> {
-    return (await this.request({ name: 'device', call: name, args })) as CallValue<C>;
+    return await this.request({ name: 'device', call: name, args });
   }
 
   /**

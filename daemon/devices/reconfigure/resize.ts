@@ -21,7 +21,8 @@ import { clearInactiveTable, loadTable, resumeDevice } from './reload.ts';
 
 /**
  * Grows a device, its store or both, and returns the old and new sizes. A device without a store
- * gets one only if `request` asks for it, and a store size of 0 removes the store. The caller holds the device's name lock.
+ * gets one only if `request` asks for it, and a store size of 0 removes the store. The caller
+ * holds the device's name lock.
  * @throws ControlError as `growDevice` and `resizeWithStore`
  */
 export async function resizeDevice(

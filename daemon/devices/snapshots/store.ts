@@ -12,8 +12,8 @@
  *    grows. If a new store was not formatted, the next start formats it.
  *
  * A command holds the device's name lock. An automatic growth (auto-grow.ts) does not, because commands
- * would then fail at random, so the changes of one store also wait for each other. Only steps 1 and 2 exclude leg commands, because step 3
- * may have to wait until a lost leg has been re-added.
+ * would then fail at random, so the changes of one store also wait for each other. Only steps 1 and 2
+ * exclude leg commands, because step 3 may have to wait until a lost leg has been re-added.
  */
 import type { SnapshotStatus } from '../../../core/base/snapshots.ts';
 import { formatBytes, MAX_SECTORS, sectorsCeil, sectorsToBytes } from '../../../core/base/units.ts';

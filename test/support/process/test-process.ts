@@ -65,7 +65,10 @@ export class TestProcess {
    * Polls until `isReady` returns true.
    * @throws Error with the program's output if the program exits first or the wait times out.
    */
-  async waitUntil(isReady: () => boolean | Promise<boolean>, timeoutMs = START_TIMEOUT_MS): Promise<this> {
+  async waitUntil(
+    isReady: () => boolean | Promise<boolean>,
+    timeoutMs = START_TIMEOUT_MS,
+  ): Promise<this> {
     let code: number | string | undefined;
     void this.exited.then((value) => (code = value));
     const check = async (): Promise<boolean> => {
