@@ -175,21 +175,23 @@ export class SimStateFile {
     this.pendingUpdate = null;
   }
 
+  /** Makes the next write to the bitmap fail with EIO. Superblock writes are not affected. */
+  failNextBitmapWrite(): void {
+    this.failNextWrite(2 * SUPERBLOCK_SECTORS);
+  }
+
+  /** Makes the next write that reaches sector `first` or a later one fail with EIO. */
+  private failNextWrite(first: number): void {
+    const last = this.sectors - 1;
+    this.disk.faults.add({ kind: 'write', first, last, errno: ERRNO.EIO, remaining: 1 });
+  }
+
   /** Wraps `store.commit` to track the pending update, inject write faults and count failures. */
   private instrument(store: SuperblockStore): void {
     const commit = store.commit.bind(store);
-    const { disk } = this;
     store.commit = (update, done) => {
       this.pendingUpdate = update;
-      if (this.failureEvery > 0 && this.prng.ratio(1, this.failureEvery)) {
-        disk.faults.add({
-          kind: 'write',
-          first: 0,
-          last: this.sectors - 1,
-          errno: ERRNO.EIO,
-          remaining: 1,
-        });
-      }
+      if (this.failureEvery > 0 && this.prng.ratio(1, this.failureEvery)) this.failNextWrite(0);
       commit(update, (errno) => {
         this.pendingUpdate = null;
         if (errno !== ERRNO.OK) this.failures += 1;

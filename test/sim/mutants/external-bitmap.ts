@@ -8,20 +8,37 @@ import { NativeBitmapStore } from '../../../core/mirror/bitmap/native-store.ts';
 import { BitmapBarrier } from '../../../core/mirror/superblock/bitmap-barrier.ts';
 import { reuseNativeMutant } from './native.ts';
 import { ejectLegManually, reAddLeg } from '../../../core/mirror/legs/membership.ts';
+import { convergenceChecker } from '../checkers/i09-convergence.ts';
 import { SimFailure } from '../harness/failure.ts';
-import { genOptions, smallMirrorOptions } from '../harness/options.ts';
+import { smallMirrorOptions } from '../harness/options.ts';
 import { runScenario, type SimResult } from '../harness/scenario.ts';
 import { at } from '../util/at.ts';
 import { patchMethod, mutantFactory, type Mutant } from './inject.ts';
-import { runSwarm } from '../scenarios/swarm.ts';
 
 /**
- * Defines a mutant whose scenario has frequent state file failures and crashes. With the default
- * rates, a failed bitmap write is rarely followed by a crash.
+ * Fails the bitmap write that marks a region as dirty, and cuts the power when the client's write
+ * to that region has completed. If the data was written without its dirty bit, the power cut can
+ * leave the legs different, and no resync repairs them. Random runs almost never get there, because
+ * they inject state file faults only at superblock updates.
  */
-const bitmapFaultMutant = mutantFactory((seed) =>
-  runSwarm({ ...genOptions(seed, 'external'), storeFailureEvery: 2, crashEvery: 8 }),
-);
+function runCrashAfterFailedBitmapWrite(seed: number): SimResult {
+  const options = smallMirrorOptions({ seed, legs: 2 }, 'external');
+  return runScenario({ ...options, cleanAfterMs: 5000 }, null, (sim) => {
+    sim.start();
+    // Wait for the cleaner, because a write to a dirty region needs no bitmap write.
+    sim.advanceTime(10_000);
+    // Write another region first, so that the superblock already records the mirror as dirty.
+    sim.writeRegion(0);
+    sim.runUntilIdle();
+    sim.stateFile.failNextBitmapWrite();
+    sim.writeRegion(2);
+    sim.runUntilIdle();
+    sim.crash(true);
+    sim.restart(sim.present);
+    sim.advanceTime(10_000);
+    convergenceChecker.onConverged?.(sim);
+  });
+}
 
 /**
  * Re-adds a leg that needs a full resync, and cuts the power as soon as that is recorded. The leg
@@ -61,7 +78,9 @@ export const EXTERNAL_BITMAP_MUTANTS: readonly Mutant[] = [
         (_, __, [, , done]) => done(0),
       ),
   ),
-  bitmapFaultMutant('ignore a failed bitmap write to the state file', 309, () =>
-    patchMethod(NativeBitmapStore.prototype, 'getTargetErrno', () => 0),
+  mutantFactory(runCrashAfterFailedBitmapWrite)(
+    'ignore a failed bitmap write to the state file',
+    4,
+    () => patchMethod(NativeBitmapStore.prototype, 'getTargetErrno', () => 0),
   ),
 ];
