@@ -148,7 +148,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
       call(device, offset, bytes, false),
     ),
   ),
-  clientMutant('send data instead of the error chunk of a failed READ', 3, () =>
+  clientMutant('send data instead of the error chunk of a failed READ', 14, () =>
     patchMethod<{ pushRead(request: ExportRequest): void }, [ExportRequest]>(
       ReplyQueue.prototype,
       'pushError',
@@ -174,7 +174,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
   clientMutant('leak the in-flight requests of a reset connection', 2, () =>
     patchSession('queueReply', (session, call) => (session.abandoned ? undefined : call())),
   ),
-  clientMutant('execute a WRITE whose payload is incomplete', 3, () =>
+  clientMutant('execute a WRITE whose payload is incomplete', 11, () =>
     patchSession('closeInput', (session, call) => {
       const { current } = session;
       const hasBuffer = current !== null && current.slot >= 0 && current.error === 0;

@@ -107,7 +107,7 @@ export const CORE_MUTANTS: readonly Mutant[] = [
       (_, call, [request]) => (request.owner instanceof RegionCopy ? 0 : call()),
     ),
   ),
-  defineMutant('do not mark a region inconsistent after a failed or unsupported write', 1, () =>
+  defineMutant('do not mark a region inconsistent after a failed or unsupported write', 9, () =>
     patchMethod(MirrorDevice.prototype, 'markInconsistent', () => undefined),
   ),
   defineMutant('assume that all in-sync legs are identical after a crash', 3, () =>
@@ -153,12 +153,12 @@ export const CORE_MUTANTS: readonly Mutant[] = [
   defineMutant('record the mirror as clean while its legs differ', 1, () =>
     patchSuperblockUpdate({ clean: true }),
   ),
-  defineMutant('submit writes before the mirror is recorded as dirty', 3, () =>
+  defineMutant('submit writes before the mirror is recorded as dirty', 4, () =>
     patchMethod(MirrorDevice.prototype, 'ensureMarkedDirty', () => true),
   ),
   defineMutant(
     'promote a resynced leg without the writes that clients flushed in the meantime',
-    115,
+    692,
     () =>
       patchMethod<MirrorDevice, [(errno: number) => void]>(
         MirrorDevice.prototype,
@@ -166,7 +166,7 @@ export const CORE_MUTANTS: readonly Mutant[] = [
         (mirror, _, [done]) => mirror.flush(done),
       ),
   ),
-  defineMutant('promote a resynced leg without a flush', 177, () =>
+  defineMutant('promote a resynced leg without a flush', 147, () =>
     patchMethod<{ mirror: MirrorDevice; kick(): void }>(
       Resync.prototype,
       'promoteResyncedLegs',
@@ -185,7 +185,7 @@ export const CORE_MUTANTS: readonly Mutant[] = [
       return call();
     }),
   ),
-  defineMutant('use the start of the buffer for every part of a split read', 3, () =>
+  defineMutant('use the start of the buffer for every part of a split read', 17, () =>
     patchMethod<DmIoMemory, [number]>(
       DmIoMemory.prototype,
       'rewind',
@@ -202,7 +202,7 @@ export const CORE_MUTANTS: readonly Mutant[] = [
   defineMutant('never retry a failed resync', 17, () =>
     patchMethod(Resync.prototype, 'retryLater', () => undefined),
   ),
-  defineMutant('trust the first in-sync leg after a failed write', 1, () =>
+  defineMutant('trust the first in-sync leg after a failed write', 222, () =>
     patchMethod<MirrorDevice, [number, number]>(
       MirrorDevice.prototype,
       'markInconsistent',

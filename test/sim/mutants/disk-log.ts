@@ -17,7 +17,7 @@ import { reuseNativeMutant } from './native.ts';
 import { patchMethod, defineMutant, type Mutant } from './inject.ts';
 
 export const DISK_MUTANTS: readonly Mutant[] = [
-  reuseNativeMutant('write data before the dirty bit', 4),
+  reuseNativeMutant('write data before the dirty bit', 3),
   reuseNativeMutant('treat a dirty bit as durable on submission', 144),
   reuseNativeMutant('clear dirty bits before the flush', 11),
   reuseNativeMutant('clear the dirty bit of a region that is being written', 361),

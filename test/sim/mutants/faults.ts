@@ -104,7 +104,7 @@ export const FAULT_MUTANTS: readonly Mutant[] = [
   mutantFactory(runSyncOutage)('leave an idle mirror failed after its legs work again', 13, () =>
     patchMethod(MirrorDevice.prototype, 'needsProbe', () => false),
   ),
-  writeLossMutant('do not record a flush that failed on every in-sync leg', 5, () =>
+  writeLossMutant('do not record a flush that failed on every in-sync leg', 4, () =>
     patchMethod(WritebackErrors.prototype, 'recordError', () => undefined),
   ),
   truncationMutant('skip the full resync of a truncated leg', 35, () =>

@@ -73,7 +73,7 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
   defineMutant('write nothing in a comparing resync', 11, () =>
     patchMethod(RepairWriter.prototype, 'addDifferences', () => undefined),
   ),
-  defineMutant('repair without FUA in a comparing resync', 285, () =>
+  defineMutant('repair without FUA in a comparing resync', 414, () =>
     patchMethod<{ request: DmIoRequest }>(
       RepairWriter.prototype,
       'submitBatch',
@@ -97,7 +97,7 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
   scrubMutant('treat differing legs as identical in a scrub', 1, () =>
     patchMethod(LegComparison.prototype, 'areEqual', () => true),
   ),
-  defineMutant('allow writes during a copy, so that the copy overwrites newer data', 1, () =>
+  defineMutant('allow writes during a copy, so that the copy overwrites newer data', 4, () =>
     patchMethod<{ mirror: MirrorDevice; lockRequest: RangeLockRequest }>(
       RegionCopy.prototype,
       'readChunk',
@@ -138,7 +138,7 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  scrubCrashMutant('scrub an inconsistent region without resyncing it first', 7, () =>
+  scrubCrashMutant('scrub an inconsistent region without resyncing it first', 5, () =>
     patchMethod<ScrubberInternals>(RegionScrubber.prototype, 'onRangeGranted', (scrub) =>
       scrub.readChunk(),
     ),

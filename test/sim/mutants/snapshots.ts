@@ -101,11 +101,11 @@ const ORDERING_MUTANTS: readonly Mutant[] = [
   mutant('add a snapshot to the header without a flush', 17, () =>
     omitFlush(SnapshotLayer.prototype, 'createCheckpoint'),
   ),
-  mutant('start without a flush', 54, () => omitFlush(StoreLoader.prototype, 'open')),
+  mutant('start without a flush', 109, () => omitFlush(StoreLoader.prototype, 'open')),
   mutant('reuse the slots of a dropped snapshot before the header is durable', 24, () =>
     omitFua(watchTask(Store.prototype, 'dropSnapshots')),
   ),
-  mutant('take the current era from the header alone', 8, () =>
+  mutant('take the current era from the header alone', 13, () =>
     patchMethod<StoreLoader, [Store]>(
       StoreLoader.prototype,
       'findCurrentEra',
@@ -131,7 +131,7 @@ const ERA_MAP_MUTANTS: readonly Mutant[] = [
   mutant('change an era without setting the extent flag', 6, () =>
     patchMethod(EraMap.prototype, 'mayWrite', () => true),
   ),
-  mutant('clear an extent flag before the eras are durable', 4, () =>
+  mutant('clear an extent flag before the eras are durable', 10, () =>
     omitFua(watchTask(Store.prototype, 'saveEraMap')),
   ),
   mutant('clear the flag of an extent that was written while it was being saved', 4, () =>
@@ -202,7 +202,7 @@ const OTHER_MUTANTS: readonly Mutant[] = [
     const isSwitching = watchTask(Growth.prototype, 'switchTables');
     patchMethod(Growth.prototype, 'copySlots', (_, call) => (isSwitching() ? skip() : call()));
   }),
-  mutant('grow without durable tables', 8, () =>
+  mutant('grow without durable tables', 33, () =>
     omitFua(watchTask(Growth.prototype, 'switchTables')),
   ),
   mutant('leave the old headers in the grown origin', 4, () => {
