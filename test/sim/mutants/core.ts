@@ -20,6 +20,8 @@ import {
   SuperblockUpdateQueue,
   type CommitWaiter,
 } from '../../../core/mirror/superblock/update-queue.ts';
+import { FileSuperblockStore } from '../../../core/mirror/superblock/file-store.ts';
+import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import { Leg } from '../../../core/mirror/legs/leg.ts';
 import { Resync } from '../../../core/mirror/resync/resync.ts';
 import { RegionBitset } from '../../../core/mirror/bitmap/bitset.ts';
@@ -27,7 +29,6 @@ import { CopySourceSelector } from '../../../core/mirror/resync/copy-source.ts';
 import { RegionCopy } from '../../../core/mirror/resync/region-copy.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { MirrorWrite } from '../../../core/mirror/io/write.ts';
-import { patchSuperblockUpdate } from './faults.ts';
 import { patchMethod, defineMutant, type Mutant } from './inject.ts';
 
 /** The members of `RegionCopy`, mostly private, that the mutants use. */
@@ -150,8 +151,13 @@ export const CORE_MUTANTS: readonly Mutant[] = [
   defineMutant('do not mark unflushed regions as out of sync when a leg fails', 9, () =>
     patchMethod(RegionBitset.prototype, 'addAll', () => undefined),
   ),
-  defineMutant('record the mirror as clean while its legs differ', 1, () =>
-    patchSuperblockUpdate({ clean: true }),
+  defineMutant('record the mirror as clean while its legs differ', 3, () =>
+    // Falsify only the stored flag. If the mirror saw it, it would repeat the update forever.
+    patchMethod<FileSuperblockStore, [SuperblockUpdate, unknown]>(
+      FileSuperblockStore.prototype,
+      'commit',
+      (_, call, [update, done]) => call({ ...update, clean: true }, done),
+    ),
   ),
   defineMutant('submit writes before the mirror is recorded as dirty', 4, () =>
     patchMethod(MirrorDevice.prototype, 'ensureMarkedDirty', () => true),

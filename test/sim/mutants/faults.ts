@@ -71,7 +71,7 @@ const stallMutant = mutantFactory((seed) =>
  * Injects a bug that overrides fields of every later superblock update, regardless of the mirror's
  * real state.
  */
-export function patchSuperblockUpdate(overrides: Partial<SuperblockUpdate>): void {
+function patchSuperblockUpdate(overrides: Partial<SuperblockUpdate>): void {
   patchMethod(MirrorDevice.prototype, 'buildUpdate', (_, call) => ({
     ...(call() as object),
     ...overrides,

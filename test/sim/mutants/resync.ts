@@ -58,7 +58,6 @@ interface ScrubberInternals {
   readonly lockRequest: RangeLockRequest;
   readonly mismatches: readonly { readonly groups: number[][] }[];
   onRangeGranted(): void;
-  readChunk(): void;
 }
 
 /** Bugs in copying, comparing and scrubbing regions. */
@@ -138,11 +137,19 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  scrubCrashMutant('scrub an inconsistent region without resyncing it first', 5, () =>
-    patchMethod<ScrubberInternals>(RegionScrubber.prototype, 'onRangeGranted', (scrub) =>
-      scrub.readChunk(),
-    ),
-  ),
+  scrubCrashMutant('scrub an inconsistent region without resyncing it first', 11, () => {
+    // Both methods start by testing whether the region is inconsistent. Falsify only that test, and
+    // in both methods, because the scrub would otherwise repeat its reads forever.
+    for (const method of ['onRangeGranted', 'onLegsRead']) {
+      patchMethod<ScrubberInternals>(RegionScrubber.prototype, method, ({ mirror }, call) => {
+        mirror.inconsistent.test = (): boolean => {
+          Reflect.deleteProperty(mirror.inconsistent, 'test');
+          return false;
+        };
+        return call();
+      });
+    }
+  }),
   scrubMutant('repair from the minority in a scrub', 1, () =>
     patchMethod<ScrubberInternals>(
       RegionScrubber.prototype,
