@@ -29,6 +29,8 @@ export interface Plan {
   readonly text?: string;
   /** The facts after a success. A refusal must leave them unchanged. */
   readonly effects?: Facts;
+  /** The facts halfway through the command, which only an interruption may leave behind. */
+  readonly partialEffects?: Facts;
   /** Allows further changes, whatever the outcome. */
   readonly mayChange?: ChangeRule;
   /** The refusals that are correct even on a healthy device with no other command running. */

@@ -180,12 +180,20 @@ export class Device {
   private isExplained(fact: string, from: string, to: string): boolean {
     const [type, name = ''] = fact.split(' ');
     // A leg that is being replaced leaves the mirror when its successor is in sync.
+    // The removal takes two superblock updates, and the first one fails the leg.
+    if (type === 'leg' && to === 'failed-manually') return this.hasInSyncSuccessor(name);
     if (type === 'leg') return to === ABSENT && this.getValues(`replaced ${name}`).has('true');
     if (type === 'replaced') return this.is(`leg ${name}`, ABSENT);
     if (type !== 'checkpoint' || from !== 'snapshot') return false;
     const bookmark = this.checkpoints.find((checkpoint) => checkpoint.name === name);
     // A crash can lose the event, but not the cause in the bookmark.
     return (to === 'bookmark' && bookmark?.dropCause === 'store-full') || this.wasDropped(name);
+  }
+
+  private hasInSyncSuccessor(label: string): boolean {
+    const name = this.legs.find((leg) => leg.label === label)?.name;
+    const legs = this.status?.legs ?? [];
+    return legs.some(({ replaces, state }) => replaces === name && state === 'in-sync');
   }
 
   /** Returns true if an event since the last observation says that the store had no space left. */

@@ -175,7 +175,9 @@ function applyEffects(
     const setters = own.filter(({ plan }) => plan.effects?.[fact] !== undefined);
     const getValue = ({ plan }: Task): string => plan.effects?.[fact] ?? '';
     const done = setters.filter(({ error }) => error === null).map(getValue);
-    const interrupted = setters.filter(({ error }) => error && !isRefusal(error)).map(getValue);
+    const interrupted = setters
+      .filter(({ error }) => error && !isRefusal(error))
+      .flatMap((task) => [getValue(task), task.plan.partialEffects?.[fact] ?? getValue(task)]);
     const earlier = before?.get(fact) ?? [ABSENT];
     device.setValues(fact, [...(done.length > 0 ? done : earlier), ...interrupted]);
   }

@@ -86,6 +86,7 @@ export const LEG_ACTIONS = {
       return {
         text: leg.label,
         effects: { [`leg ${leg.label}`]: ABSENT },
+        partialEffects: { [`leg ${leg.label}`]: 'failed-manually' },
         // Removing the new leg cancels a replacement.
         mayChange: (fact, _, to) => fact.startsWith('replaced ') && to === ABSENT,
         claims: ['legs'],
