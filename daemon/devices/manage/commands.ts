@@ -85,6 +85,8 @@ export class LegManager {
    */
   private readonly unpersistedLegs = new Set<string>();
   private readonly closing = new Set<Promise<void>>();
+  /** The re-add in progress, which opens, reads and closes its leg in this thread. */
+  private reAdding: { readonly path: string; readonly ended: Promise<unknown> } | null = null;
 
   constructor(context: LegContext) {
     this.context = context;
@@ -230,18 +232,24 @@ export class LegManager {
    * Closes a leg that the mirror has durably removed and that has no I/O in flight, and updates the
    * device record in the background. If the leg's addition was never stored, a newly created leg
    * file is also deleted.
+   *
+   * A replacement ends outside the change queue, so the mirror can remove a leg while a re-add is
+   * examining that leg. The leg is then closed after the re-add, which the mirror refuses.
    */
   private onLegRemoved(leg: string): void {
     this.externalWrites.onLegRemoved(leg);
     const { currentLegs, hasSuperblocks, environment } = this.context;
     const needsTag = hasSuperblocks && isOpenDisk(currentLegs, leg);
     let warnings: readonly string[] = [];
-    const closed = this.unpersistedLegs.delete(leg)
-      ? currentLegs.rollBackOne(leg)
-      : currentLegs.closeOne(leg).then(async () => {
-          warnings = await currentLegs.releaseClaims([leg]);
-          if (needsTag) await tagReleasedDisk(leg, environment);
-        });
+    const isUnpersisted = this.unpersistedLegs.delete(leg);
+    const close = async (): Promise<void> => {
+      if (this.reAdding?.path === leg) await this.reAdding.ended;
+      if (isUnpersisted) return currentLegs.rollBackOne(leg);
+      await currentLegs.closeOne(leg);
+      warnings = await currentLegs.releaseClaims([leg]);
+      if (needsTag) await tagReleasedDisk(leg, environment);
+    };
+    const closed = close();
     closed.then(() => this.context.legList?.refresh()).catch(() => undefined);
     const closing = closed.finally(() => {
       this.closing.delete(closing);
@@ -343,7 +351,9 @@ export class LegManager {
         'no-leg',
         `leg ${path}: ${describeLegRecovery({ code: 'needs-path' }, name, path)}`,
       );
-    return this.hotAdder.hotAdd({ path, initiator, create, mode: 're-add' });
+    const result = this.hotAdder.hotAdd({ path, initiator, create, mode: 're-add' });
+    this.reAdding = { path, ended: Promise.allSettled([result]) };
+    return result.finally(() => (this.reAdding = null));
   }
 
   /** Returns the path at which an inactive leg is now, as `findDisk` does. */

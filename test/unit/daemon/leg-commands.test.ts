@@ -13,7 +13,7 @@ import { OpenLegs } from '../../../daemon/legs/open-legs.ts';
 import type { Runner } from '../../../daemon/runtime/runner.ts';
 import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
 import { allocateAligned } from '../../../daemon/os/aligned-memory.ts';
-import { createDeviceManager } from '../../support/daemon/device-manager.ts';
+import { createDeviceManager, TestHost } from '../../support/daemon/device-manager.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { parseDeviceSpec } from '../../../daemon/table/parse.ts';
 
@@ -111,4 +111,37 @@ it('cancels a queued change if its client disconnects first', async () => {
   expect(await manager.status('d')).toMatchObject([{ state: 'in-sync' }]);
   expect(await manager.info('d')).toMatchObject([{ state: 'ACTIVE' }]);
   await manager.stopAll(0);
+});
+
+describe('a replacement that ends during a re-add of the old leg', () => {
+  const host = new TestHost();
+
+  it('leaves the leg open until the re-add has been refused', async () => {
+    const [kept, old] = [host.createZeroFile('kept'), host.createZeroFile('old')];
+    const { currentLegs } = await host.create('d', { mirror: [kept, old], 'assume-clean': true });
+    const changes = host.manager.getLegManager('d');
+    await changes.fail(old);
+    await host.manager.resync('d', { action: 'pause' });
+    const options = { writeMostly: false, force: false, create: true, replaces: old };
+    await changes.add(host.path('new'), options);
+
+    let isOpenAfterRemoval = false;
+    const openAdditional = currentLegs.openAdditional.bind(currentLegs);
+    const onMirrorEvent = changes.onMirrorEvent.bind(changes);
+    const removed = new Promise<void>((resolve) => {
+      changes.onMirrorEvent = (event) => {
+        onMirrorEvent(event);
+        if (event.kind === 'leg-removed') resolve();
+      };
+    });
+    currentLegs.openAdditional = async (...args) => {
+      await openAdditional(...args);
+      await host.manager.resync('d', { action: 'start' });
+      await removed;
+      isOpenAfterRemoval = currentLegs.isOpen(old);
+    };
+    await expect(changes.reAdd(old, 'operator')).rejects.toMatchObject({ code: 'no-leg' });
+    expect(isOpenAfterRemoval).toBe(true);
+    expect(currentLegs.openPaths).toEqual([kept, host.path('new')]);
+  });
 });
