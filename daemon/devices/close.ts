@@ -191,6 +191,7 @@ const CHANGE_TIMEOUT_MS = 10_000;
  * CHANGE_TIMEOUT_MS, even if the device has not resumed.
  */
 export async function resumeForShutdown(device: Device, log: Log): Promise<void> {
+  device.currentLegs.timeouts.shortenForStop();
   const resumed = device.legManager.runExclusive(async () => {
     await clearInactiveTable(device);
     await resumeDevice(device);

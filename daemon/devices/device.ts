@@ -111,6 +111,8 @@ export class Device {
         else log.info({ device: name }, 'the device record is writable again');
       };
     }
+    currentLegs.timeouts.getOption = () => this.definition.options.legTimeout;
+    if (currentLegs.stateFile !== null) currentLegs.stateFile.timeouts = currentLegs.timeouts;
     // The call fails if the device has already stopped.
     currentLegs.onTakenOver = (leg, why) =>
       void runner.call('report-leg-taken-over', { leg, why }).catch(() => undefined);

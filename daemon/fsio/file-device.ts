@@ -13,6 +13,7 @@
  */
 
 import fs from 'node:fs';
+import { promisify } from 'node:util';
 import { assert } from '../../core/base/assert.ts';
 import { FALLOC_FL } from '../os/syscalls.ts';
 import { ERRNO } from '../../core/base/errno.ts';
@@ -28,6 +29,7 @@ import type { Loop } from '../../core/block/loop.ts';
 import { hasData, REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
 import type { Extent } from '../../core/block/extent.ts';
 import { needsSync, SyncErrorLatch } from '../../core/block/sync-error-latch.ts';
+import { ControlError } from '../../core/control/error.ts';
 import { toErrno } from '../os/system-error.ts';
 import { toOpenError } from './open-error.ts';
 import { nextOpenId } from './open-id.ts';
@@ -61,6 +63,14 @@ const THREADPOOL_SIZE = Math.max(1, Number(process.env['UV_THREADPOOL_SIZE'] ?? 
 const MAX_OPS = Math.max(1, Math.min(6, THREADPOOL_SIZE - 2));
 const PREALLOCATED_OPS = 1;
 
+/** Limits the time of the management calls on a file (legs/timeouts.ts). */
+export interface CallTimeouts {
+  /** @param progress returns a counter whose changes restart the timeout */
+  runOnOpenLeg<T>(path: string, call: () => Promise<T>, progress?: () => number): Promise<T>;
+}
+
+const NO_TIMEOUTS: CallTimeouts = { runOnOpenLeg: (_, call) => call() };
+
 /** An open file or disk, as `openFileDevice` passes it to FileDevice. */
 export interface OpenedFile {
   readonly name: string;
@@ -89,7 +99,7 @@ export interface OpenedFile {
   readonly logicalBlockSize: number;
   readonly unsupportedModes: UnsupportedFallocModes;
   readonly syscalls: SystemCalls;
-  /** Enlarges a regular file. `undo` restores the original size. */
+  /** Enlarges a regular file without syncing it. `undo` restores the original size. */
   extend(sizeBytes: number): Promise<void>;
   /** Returns the current size, which another process may have changed. */
   readSizeBytes(): Promise<number>;
@@ -127,6 +137,10 @@ export class FileDevice implements BlockDevice {
   readonly identity: string;
   /** Identifies this opening of the file. Reopening the same file yields a different number. */
   readonly openId = nextOpenId();
+  /** The time limit for `runCall`, and therefore for all asynchronous methods. Bios have none. */
+  timeouts = NO_TIMEOUTS;
+  /** The calls of `runCall` that have not returned, including those that have timed out. */
+  private readonly calls = new Set<Promise<unknown>>();
   private readonly file: OpenedFile;
   private currentLimits: QueueLimits;
   private currentSectors: number;
@@ -187,9 +201,32 @@ export class FileDevice implements BlockDevice {
     return this.currentSectors;
   }
 
+  /**
+   * Returns the result of `call`, which may use the descriptor. The descriptor stays open until `call`
+   * has finished, even after a timeout, so that a late step cannot reach another file.
+   * @param options `isSync` keeps waiting while the disk makes writeback progress
+   * @throws ControlError with code `io` if the call times out or the file is closed
+   */
+  async runCall<T>(call: (fd: number) => Promise<T>, { isSync = false } = {}): Promise<T> {
+    if (this.isClosed) throw new ControlError('io', `leg ${this.name} has been closed`);
+    const start = (): Promise<T> => {
+      const result = call(this.file.fd);
+      const forget = (): boolean => this.calls.delete(result);
+      this.calls.add(result);
+      result.then(forget, forget);
+      return result;
+    };
+    return this.timeouts.runOnOpenLeg(this.name, start, isSync ? () => this.progress() : undefined);
+  }
+
+  /** Makes the data, the size and the timestamps of the file durable. */
+  fsync(): Promise<void> {
+    return this.runCall((fd) => promisify(fs.fsync)(fd), { isSync: true });
+  }
+
   /** Returns the present size of the file, without changing the size of the device. */
   async readCurrentSectors(): Promise<number> {
-    return Math.floor((await this.file.readSizeBytes()) / SECTOR_SIZE);
+    return Math.floor((await this.runCall(() => this.file.readSizeBytes())) / SECTOR_SIZE);
   }
 
   /**
@@ -241,28 +278,40 @@ export class FileDevice implements BlockDevice {
 
   /**
    * Enlarges the file to `sectors`. `abandon` restores the original size.
-   * @throws OpenError if the file cannot be enlarged.
+   * @throws OpenError if the file cannot be enlarged; ControlError after a timeout
    */
   async extend(sectors: number): Promise<void> {
     assert(this.canExtend, 'a block device cannot be extended');
     try {
-      await this.file.extend(sectorsToBytes(sectors));
+      await this.runCall(() => this.file.extend(sectorsToBytes(sectors)));
+      await this.fsync();
     } catch (error) {
-      throw toOpenError(this.name, error);
+      throw error instanceof ControlError ? error : toOpenError(this.name, error);
     }
     this.currentSectors = sectors;
   }
 
   /**
-   * Allocates the sectors [startSector, endSector) without changing the file's content or size.
-   * Resolves to 0 or an errno.
+   * Allocates the sectors [startSector, endSector) without changing the file's content, or by default
+   * its size. Resolves to 0 or an errno. The timeout applies to each GiB.
+   * @throws ControlError after a timeout
    */
-  allocate(startSector: number, endSector: number): Promise<number> {
-    const { fd, syscalls } = this.file;
-    const [offset, bytes] = [sectorsToBytes(startSector), sectorsToBytes(endSector - startSector)];
-    return new Promise((done) => {
-      syscalls.fallocateAsync(fd, FALLOC_FL.KEEP_SIZE, offset, bytes, done);
-    });
+  async allocate(
+    startSector: number,
+    endSector: number,
+    mode: number = FALLOC_FL.KEEP_SIZE,
+  ): Promise<number> {
+    const { syscalls } = this.file;
+    for (let sector = startSector; sector < endSector; sector += MAX_ZERO_SECTORS_PER_BIO) {
+      const offset = sectorsToBytes(sector);
+      const bytes = sectorsToBytes(Math.min(endSector - sector, MAX_ZERO_SECTORS_PER_BIO));
+      const errno = await this.runCall(
+        (fd) =>
+          new Promise<number>((done) => syscalls.fallocateAsync(fd, mode, offset, bytes, done)),
+      );
+      if (errno !== ERRNO.OK) return errno;
+    }
+    return ERRNO.OK;
   }
 
   /**
@@ -332,11 +381,11 @@ export class FileDevice implements BlockDevice {
 
   /**
    * Closes the file and releases any flock(2) lock. No bio may be in flight, and the caller must
-   * flush beforehand.
+   * flush beforehand. A file that does not respond is closed in the background.
    */
   async close(): Promise<void> {
-    this.markClosed();
-    await this.file.release();
+    // Only a timeout can fail the wait, because `release` ignores errors.
+    await this.closeWhenIdle(() => this.file.release()).catch(() => undefined);
   }
 
   /**
@@ -344,14 +393,18 @@ export class FileDevice implements BlockDevice {
    * failed, so that the failed command leaves nothing behind.
    */
   async abandon(): Promise<void> {
-    this.markClosed();
-    await this.file.undo();
+    await this.closeWhenIdle(() => this.file.undo());
   }
 
-  private markClosed(): void {
+  /** Runs `close` after the pending calls, and waits for it no longer than the timeout. */
+  private closeWhenIdle(close: () => Promise<void>): Promise<void> {
     assert(!this.isClosed, 'a file closed twice');
-    assert(this.inFlightCount === 0, 'a file closed with I/O in flight');
+    assert(this.inFlightCount <= this.calls.size, 'a file closed with I/O in flight');
     this.isClosed = true;
+    const closed = Promise.allSettled(this.calls).then(close);
+    // After a timeout, nothing else handles an error.
+    closed.catch(() => undefined);
+    return this.timeouts.runOnOpenLeg(this.name, () => closed);
   }
 
   /**

@@ -387,20 +387,17 @@ class FileOpener {
     const { sizeBytes } = options.create;
     checkSize(path, sizeBytes);
     await this.extend(fd, sizeBytes);
+    await fsync(fd);
     const directory = await open(dirname(path), constants.O_RDONLY);
     await fsync(directory).finally(() => close(directory));
   }
 
-  /**
-   * Enlarges the file with a hole, and makes the new size durable. The size before the first
-   * extension is remembered for `undo`.
-   */
+  /** Enlarges the file with a hole. The size before the first extension is remembered for `undo`. */
   private async extend(fd: number, sizeBytes: number): Promise<void> {
     const { size } = await fstat(fd, { bigint: true });
     assert(Number(size) <= sizeBytes, 'a leg file must never be truncated');
     this.originalSizeBytes ??= Number(size);
     await ftruncate(fd, sizeBytes);
-    await fsync(fd);
   }
 }
 

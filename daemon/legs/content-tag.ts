@@ -81,8 +81,8 @@ export async function checkContentTag(
 }
 
 /** Computes the same value, from 1 to 65535, as `content_tag` in systemd/udev/dmiod-probe. */
-async function computeContentTag({ fd }: FileDevice): Promise<number> {
-  const found = await runBlkid(fd);
+async function computeContentTag(device: FileDevice): Promise<number> {
+  const found = await device.runCall(runBlkid);
   const uuids = typeof found === 'string' ? [] : [found.get('UUID'), found.get('PTUUID')];
   // `blkid -o export` escapes spaces and quotes with a backslash.
   const text = uuids.join('').replace(/\\(.)/g, '$1');

@@ -51,7 +51,7 @@ export async function readLegIdentity(device: LegDevice): Promise<LegIdentity> {
   if (device instanceof RemoteLeg) {
     return { key: `nbd:${device.identity}`, written: '', isShared: false, sectors: device.sectors };
   }
-  return statsToIdentity(await fstat(device.fd, { bigint: true }));
+  return statsToIdentity(await device.runCall((fd) => fstat(fd, { bigint: true })));
 }
 
 /**
@@ -124,7 +124,7 @@ const UNSTABLE_INODE_FS_TYPES: readonly number[] = [0x4d44, 0x2011bab0, 0x657355
  */
 export async function readPersistentKey(device: LegDevice): Promise<string> {
   if (device instanceof RemoteLeg) return `export ${device.exportKey}`;
-  const stats = await fstat(device.fd, { bigint: true });
+  const stats = await device.runCall((fd) => fstat(fd, { bigint: true }));
   if (stats.isBlockDevice()) return readDiskKey(formatDeviceNumber(stats.rdev));
   const isStable =
     stats.birthtimeNs > 0n && !UNSTABLE_INODE_FS_TYPES.includes(device.storage.fsMagic);

@@ -25,7 +25,7 @@ import {
   type WriterRequest,
 } from '../../core/nbd/writer.ts';
 import type { WriteStamp } from '../state/device-record.ts';
-import type { FileDevice } from '../fsio/file-device.ts';
+import { FileDevice } from '../fsio/file-device.ts';
 import { validateNewLegPath } from '../fsio/new-file.ts';
 import { OpenError, takenOverError } from '../fsio/open-error.ts';
 import { describeError } from '../os/system-error.ts';
@@ -39,7 +39,7 @@ import { pathMayExist, openLeg } from './open-leg.ts';
 import type { LegDevice, LegHandle, OpenLegOptions } from './open-leg.ts';
 import { addOpenHint, classifyOpenFailure, isDispensable } from './open-purpose.ts';
 import type { OpenPurpose, RequireAll } from './open-purpose.ts';
-import { LegTimeouts } from './timeouts.ts';
+import { LegTimeouts, TimedFile } from './timeouts.ts';
 import { createWriter, releaseLegs } from './writer.ts';
 import { isUnconfirmedKey, type LegKey } from '../state/leg-keys.ts';
 
@@ -64,7 +64,7 @@ export interface OpenLegsOptions {
   readonly readOnly: boolean;
   /** The entries of the `cache` option. */
   readonly cache: readonly string[];
-  /** Limits the time to open a local leg. If omitted, the default leg timeout applies. */
+  /** Limits the time of each call on a local leg. If omitted, the default leg timeout applies. */
   readonly timeouts?: LegTimeouts;
   readonly blockBytes?: number | undefined;
   /** Marks one of the paths as a dirty log device instead of a leg. */
@@ -91,6 +91,8 @@ export interface ExternalWrite {
 interface Leg {
   /** Unset while the leg is closed. */
   open?: LegDevice | StackedLeg | undefined;
+  /** The control thread's view of `open`, if that is a file or disk. */
+  timed?: TimedFile;
   /** Why the device runs without the leg. For `suspicion`, see `classifyOpenFailure`. */
   missing?: { readonly reason: string; readonly suspicion?: OpenError | undefined } | undefined;
   /** Identifies the file or disk across reboots, for example by its serial number (identity.ts). */
@@ -127,8 +129,6 @@ export class OpenLegs {
   readonly isReadOnly: boolean;
   readonly timeouts: LegTimeouts;
   private readonly options: OpenLegsOptions;
-  /** True during `readWithTimeouts`. */
-  private areReadsTimed = false;
   private readonly legs = new Map<string, Leg>();
 
   private constructor(options: OpenLegsOptions) {
@@ -218,17 +218,27 @@ export class OpenLegs {
 
   /**
    * Returns a device through which the control thread can read and write the leg, or undefined if
-   * the leg is not open. A stacked leg in another thread is accessed through a proxy.
+   * the leg is not open. The leg timeout applies to a file or disk. A stacked leg in another thread is
+   * accessed through a proxy.
    */
   getBlockDevice(path: string): BlockDevice | undefined {
-    const open = this.legs.get(path)?.open;
-    if (open === undefined || open instanceof RemoteLeg) return open;
-    if (!(open instanceof StackedLeg))
-      return this.areReadsTimed ? this.timeouts.guard(path, open) : open;
+    const leg = this.legs.get(path);
+    if (leg?.open === undefined) return undefined;
+    const { open } = leg;
+    if (open instanceof RemoteLeg) return open;
+    if (open instanceof FileDevice) {
+      if (leg.timed?.file !== open) leg.timed = new TimedFile(open);
+      return leg.timed;
+    }
     const { runner } = open.lower;
     const below = runner.getLowerInfo();
     const send = (command: BlockCommand): Promise<BlockResult> => runner.call('block', command);
     return below.device ?? new ProxyBlockDevice(path, { ...below, loop: this.loop }, send);
+  }
+
+  /** Like `getBlockDevice`, but returns a placeholder that fails all I/O if the leg is not open. */
+  getBlockDeviceOrAbsent(path: string): BlockDevice {
+    return this.getBlockDevice(path) ?? new AbsentDevice(path, this.loop);
   }
 
   /** Returns the result of `getBlockDevice` for each path, omitting the legs that are not open. */
@@ -283,10 +293,8 @@ export class OpenLegs {
    */
   async readWithTimeouts<T>(read: () => Promise<T>): Promise<T> {
     for (;;) {
-      this.areReadsTimed = true;
       const result = read();
       await Promise.allSettled([result]);
-      this.areReadsTimed = false;
       const hung = [...this.devices].flatMap(([path, device]) => {
         const error = this.timeouts.findError(path);
         return error === undefined ? [] : [{ path, device, error }];
@@ -294,7 +302,7 @@ export class OpenLegs {
       if (hung.length === 0) return result;
       for (const { path, device, error } of hung) {
         Object.assign(this.getLeg(path), { open: undefined, missing: { reason: error.message } });
-        void this.timeouts.waitForIdle(path).then(() => device.close());
+        void device.close();
       }
       const log = hung.find(({ path }) => path === this.options.dirtyLog?.path);
       if (log !== undefined) throw openErrorToControlError(log.error, 'log');
@@ -466,14 +474,20 @@ export class OpenLegs {
 
   /** Closes all legs and the mirror state file. */
   async close(): Promise<void> {
-    for (const path of this.openPaths) await this.closeDevice(path);
-    await this.closeStateFile();
+    await this.closeAllExcept([]);
+  }
+
+  /** Like `close`, but keeps some legs open. All legs close at once, so that none waits for a hung one. */
+  async closeAllExcept(kept: readonly string[]): Promise<void> {
+    const paths = this.openPaths.filter((path) => !kept.includes(path));
+    await Promise.all([...paths.map((path) => this.closeDevice(path)), this.closeStateFile()]);
   }
 
   /** Closes the mirror state file, if it is open, and thereby releases its lock. */
   async closeStateFile(): Promise<void> {
-    await this.stateFile?.close();
+    const { stateFile } = this;
     this.stateFile = null;
+    await stateFile?.close();
   }
 
   /** Closes a leg that was never used, and undoes the creation of its file and a first claim. */
@@ -511,6 +525,7 @@ export class OpenLegs {
 
   private register(path: string, device: LegDevice | StackedLeg): void {
     Object.assign(this.getLeg(path), { open: device, missing: undefined });
+    if (device instanceof FileDevice) device.timeouts = this.timeouts;
     if (device instanceof RemoteLeg) device.onTakenOver((reason) => this.onTakenOver(path, reason));
   }
 
@@ -571,14 +586,14 @@ export class OpenLegs {
     const defaults = { loop, clock, log, readOnly, cache, createBytes: null };
     leg.isCreated = false;
     const open = (): Promise<LegDevice> => openLeg(path, { ...defaults, ...overrides });
-    const device = await this.timeouts.run(path, open, (late) => late.abandon());
+    const device = await this.timeouts.run(path, open, { discard: (late) => late.abandon() });
     this.register(path, device);
     // The key is empty if it cannot be read, because fstat can fail on a dead filesystem.
-    leg.key = await this.timeouts.run(path, () => readPersistentKey(device)).catch(() => '');
+    leg.key = await readPersistentKey(device).catch(() => '');
     if (overrides.writer?.intent === 'claim' && this.getOwner(path) !== undefined)
       leg.claim ??= 'held';
     // Another process may have created the file first, so it is new only if it has no blocks.
-    leg.isCreated = !existed && (await lstat(path)).blocks === 0;
+    leg.isCreated = !existed && (await this.timeouts.run(path, () => lstat(path))).blocks === 0;
   }
 
   /** Acquires a `dm:NAME` leg. A restarting mirror can do without one that is absent or held. */

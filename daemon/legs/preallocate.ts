@@ -6,7 +6,7 @@ import { ERRNO, errnoName } from '../../core/base/errno.ts';
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { FileDevice } from '../fsio/file-device.ts';
-import { FALLOC_FL, systemCalls } from '../os/syscalls.ts';
+import { FALLOC_FL } from '../os/syscalls.ts';
 import type { OpenLegs } from './open-legs.ts';
 
 /** The unit of `st_blocks` (stat(2)). */
@@ -22,7 +22,7 @@ export async function preallocateLegs(legs: OpenLegs, paths: Iterable<string>): 
   for (const path of legs.isReadOnly ? [] : paths) {
     const file = legs.devices.get(path);
     if (!(file instanceof FileDevice) || !file.canExtend) continue;
-    const errno = await allocate(file.fd, sectorsToBytes(file.sectors));
+    const errno = await allocate(file);
     if (errno === ERRNO.OK) continue;
     const problem =
       errno === ERRNO.EOPNOTSUPP
@@ -35,14 +35,13 @@ export async function preallocateLegs(legs: OpenLegs, paths: Iterable<string>): 
   }
 }
 
-/** Allocates the first `bytes` of the file, and returns 0 or an errno. */
-async function allocate(fd: number, bytes: number): Promise<number> {
+/** Allocates the whole file, and returns 0 or an errno. */
+async function allocate(file: FileDevice): Promise<number> {
   // Check the free space first, because fallocate(2) can fill the filesystem before it fails.
-  const { bavail, bsize, blocks } = await statfs(`/proc/self/fd/${fd}`);
-  const neededBytes = bytes - (await stat(`/proc/self/fd/${fd}`)).blocks * STAT_BLOCK_BYTES;
+  const { bavail, bsize, blocks } = await file.runCall((fd) => statfs(`/proc/self/fd/${fd}`));
+  const stats = await file.runCall((fd) => stat(`/proc/self/fd/${fd}`));
+  const neededBytes = sectorsToBytes(file.sectors) - stats.blocks * STAT_BLOCK_BYTES;
   // A filesystem without a size limit reports 0 blocks.
   if (blocks > 0 && neededBytes > bavail * bsize) return ERRNO.ENOSPC;
-  return new Promise((resolve) => {
-    systemCalls().fallocateAsync(fd, FALLOC_FL.ALLOCATE, 0, bytes, resolve);
-  });
+  return file.allocate(0, file.sectors, FALLOC_FL.ALLOCATE);
 }

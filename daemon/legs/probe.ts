@@ -16,11 +16,11 @@ import { closeSync, ftruncateSync, writeSync } from 'node:fs';
 import { errnoName } from '../../core/base/errno.ts';
 import { sectorsToBytes, sectorsFloor } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
-import { FileDevice } from '../fsio/file-device.ts';
 import { systemCalls } from '../os/syscalls.ts';
 import { runBlkid, type BlkidTags } from './blkid.ts';
 import { readExtent, type Extent } from './extent.ts';
 import { readNonZeroChunks, type Chunk } from './sector-io.ts';
+import { findFile } from './timeouts.ts';
 
 export interface Content {
   /** For messages, with an article: "a filesystem (ext4)". */
@@ -88,9 +88,8 @@ export async function probeContent(device: BlockDevice): Promise<Content | undef
   const head = sample.find(({ sector }) => sector === 0)?.bytes ?? Buffer.alloc(0);
   const extra = findExtraSignature(head);
   if (extra !== undefined) return extra;
-  const found = await (device instanceof FileDevice
-    ? runBlkid(device.fd)
-    : runBlkidOnSample(sample, device.sectors));
+  const found = await (findFile(device)?.runCall(runBlkid) ??
+    runBlkidOnSample(sample, device.sectors));
   if (found === 'nothing') return undefined;
   if (found === 'ambivalent') {
     return { description: 'a mix of conflicting signatures', id: undefined, extent: undefined };

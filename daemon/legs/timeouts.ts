@@ -1,15 +1,27 @@
 /**
- * Applies the leg timeout while the control thread opens local legs and reads their metadata. Once
- * the mirror runs, it has timers of its own, and a remote leg always has.
+ * Applies the leg timeout to everything that the control thread does with a local leg: opening it,
+ * reading and writing metadata, measuring, extending and closing it. No command can therefore hold a
+ * device's locks forever. A running mirror has timers of its own, and so does a remote leg.
  *
- * A system call cannot be canceled, so a call that times out is abandoned. All further calls on that
- * leg then fail at once, so that one hung leg costs a start one timeout.
+ * `OpenLegs` gives each open file these timeouts. Code in the control thread then makes system calls
+ * through `FileDevice.runCall`, and submits bios through `OpenLegs.getBlockDevice`.
+ *
+ * A system call cannot be canceled, so a call that times out is abandoned. Until it returns, further
+ * calls on that leg fail at once. One hung leg thus costs a command one timeout, and a late call, such
+ * as an ftruncate(2), cannot undo a newer one.
  */
 import { stat } from 'node:fs/promises';
+import type { Bio } from '../../core/block/bio.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
+import type { Extent } from '../../core/block/extent.ts';
+import type { QueueLimits } from '../../core/block/limits.ts';
+import type { Loop } from '../../core/block/loop.ts';
+import { REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
+import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
 import { resolveLegTimeoutMs } from '../../core/control/leg-timeout.ts';
 import { DEFAULT_LEG_TIMEOUT_MS } from '../../core/mirror/legs/leg.ts';
+import { FileDevice, type CallTimeouts } from '../fsio/file-device.ts';
 import { OpenError } from '../fsio/open-error.ts';
 import { ProxyBlockDevice, submitBlockCommand, type BlockResult } from './proxy-device.ts';
 
@@ -18,21 +30,32 @@ import { ProxyBlockDevice, submitBlockCommand, type BlockResult } from './proxy-
  * lock, and a locked leg must not be mistaken for a hung one, without which the mirror would start.
  */
 const MIN_TIMEOUT_MS = 3000;
+/** The longest timeout of a device that is stopping. It is half of the daemon's limit for a shutdown. */
+const STOPPING_TIMEOUT_MS = 10_000;
+const CHECK_INTERVAL_MS = 250;
+
+interface RunOptions<T> {
+  /** Disposes of a result that arrives after the timeout. */
+  readonly discard?: (late: T) => unknown;
+  /** Returns a counter. Each change of the counter restarts the timeout. */
+  readonly progress?: (() => number) | undefined;
+}
 
 /** The timeouts for the local legs of one device. */
-export class LegTimeouts {
-  private readonly option: readonly string[];
+export class LegTimeouts implements CallTimeouts {
+  /** Returns the entries of the `leg-timeout` option. A change also affects the calls in flight. */
+  getOption: () => readonly string[] | undefined;
+  private isStopping = false;
   /** The error of each leg that has timed out, by path. */
   private readonly errors = new Map<string, OpenError>();
-  /** The calls in flight, including abandoned ones, with the path of their leg. */
-  private readonly calls = new Map<Promise<unknown>, string>();
+  /** The abandoned calls that have not returned, with the error of their leg. */
+  private readonly abandoned = new Map<Promise<unknown>, OpenError>();
 
-  /** @param option the entries of the `leg-timeout` option */
-  constructor(option: readonly string[] = []) {
-    this.option = option;
+  constructor(option?: readonly string[]) {
+    this.getOption = () => option;
   }
 
-  /** Returns the error of a leg that has timed out, and otherwise undefined. */
+  /** Returns the error of a leg that has timed out, even if it has recovered, and otherwise undefined. */
   findError(path: string): OpenError | undefined {
     return this.errors.get(path);
   }
@@ -40,6 +63,11 @@ export class LegTimeouts {
   /** Gives a leg that has timed out another chance, because it is about to be opened again. */
   reset(path: string): void {
     this.errors.delete(path);
+  }
+
+  /** Limits all calls to STOPPING_TIMEOUT_MS, including those in flight and those without a timeout. */
+  shortenForStop(): void {
+    this.isStopping = true;
   }
 
   /** Returns the paths without the legs on which even stat(2) times out. */
@@ -51,51 +79,96 @@ export class LegTimeouts {
 
   /**
    * Returns the result of `call`, which accesses the leg `path`.
-   * @param discard disposes of a result that arrives after the timeout
-   * @throws OpenError with code `broken` if this or an earlier call on the leg has timed out
+   * @throws OpenError with code `broken` if the call times out, or an abandoned call has not returned
    */
-  async run<T>(path: string, call: () => Promise<T>, discard?: (late: T) => unknown): Promise<T> {
+  async run<T>(path: string, call: () => Promise<T>, options: RunOptions<T> = {}): Promise<T> {
+    if (isLegUri(path)) return call();
     const earlier = this.errors.get(path);
-    if (earlier !== undefined) throw earlier;
-    const configuredMs = resolveLegTimeoutMs(this.option, path) ?? DEFAULT_LEG_TIMEOUT_MS;
+    if (earlier !== undefined && [...this.abandoned.values()].includes(earlier)) throw earlier;
     const result = call();
-    if (configuredMs === 0 || isLegUri(path)) return result;
-    const timeoutMs = Math.max(configuredMs, MIN_TIMEOUT_MS);
-    const forget = (): boolean => this.calls.delete(result);
-    this.calls.set(result, path);
-    result.then(forget, forget);
     let timer: NodeJS.Timeout | undefined;
     const expired = new Promise<never>((_, reject) => {
-      timer = setTimeout(() => {
-        const error = new OpenError(
-          'broken',
-          `${path} did not respond within ${timeoutMs / 1000} s`,
-        );
+      let [waitedMs, lastProgress] = [0, 0];
+      timer = setInterval(() => {
+        const progress = options.progress?.() ?? 0;
+        waitedMs = progress === lastProgress ? waitedMs + CHECK_INTERVAL_MS : 0;
+        lastProgress = progress;
+        const timeoutMs = this.getTimeoutMs(path);
+        if (waitedMs < timeoutMs) return;
+        const message = `${path} did not respond within ${timeoutMs / 1000} s`;
+        const error = new OpenError('broken', message);
         this.errors.set(path, error);
-        result.then(discard).catch(() => undefined);
+        this.abandoned.set(result, error);
+        const forget = (): boolean => this.abandoned.delete(result);
+        result.then(options.discard).then(forget, forget);
         reject(error);
-      }, timeoutMs);
+      }, CHECK_INTERVAL_MS);
     });
-    return Promise.race([result, expired]).finally(() => clearTimeout(timer));
+    return Promise.race([result, expired]).finally(() => clearInterval(timer));
   }
 
-  /**
-   * Returns a view of an open leg on which a bio fails with ENXIO when it times out. The view copies
-   * the data, so that an abandoned read cannot overwrite the caller's buffer later.
-   */
-  guard(path: string, device: BlockDevice): BlockDevice {
-    return new ProxyBlockDevice(device.name, device, (command) =>
-      this.run(
-        path,
-        () => new Promise<BlockResult>((done) => submitBlockCommand(device, command, done)),
+  /** Like `run`, but reports a timeout as a ControlError with code `io`. */
+  async runOnOpenLeg<T>(path: string, call: () => Promise<T>, progress?: () => number): Promise<T> {
+    try {
+      return await this.run(path, call, { progress });
+    } catch (error) {
+      if (!(error instanceof OpenError) || error !== this.errors.get(path)) throw error;
+      const remedy = 'Check whether its disk hangs or its filesystem is frozen, and try again';
+      throw new ControlError('io', `leg ${error.message}. ${remedy}`);
+    }
+  }
+
+  private getTimeoutMs(path: string): number {
+    const configuredMs =
+      resolveLegTimeoutMs(this.getOption() ?? [], path) ?? DEFAULT_LEG_TIMEOUT_MS;
+    const timeoutMs = configuredMs === 0 ? Infinity : Math.max(configuredMs, MIN_TIMEOUT_MS);
+    return this.isStopping ? Math.min(timeoutMs, STOPPING_TIMEOUT_MS) : timeoutMs;
+  }
+}
+
+/**
+ * A view of an open file on which a bio fails with ENXIO when it times out. The view copies the data,
+ * so that an abandoned read cannot overwrite the caller's buffer later.
+ */
+export class TimedFile implements BlockDevice {
+  readonly name: string;
+  readonly loop: Loop;
+  readonly file: FileDevice;
+  private readonly proxy: ProxyBlockDevice;
+
+  constructor(file: FileDevice) {
+    this.name = file.name;
+    this.loop = file.loop;
+    this.file = file;
+    this.proxy = new ProxyBlockDevice(file.name, file, (command) =>
+      file.runCall(
+        () => new Promise<BlockResult>((done) => submitBlockCommand(file, command, done)),
+        {
+          isSync: command.op === REQ_OP.FLUSH || (command.flags & REQ_FLAG.FUA) !== 0,
+        },
       ),
     );
   }
 
-  /** Resolves when all calls on the leg have completed, which may be never. */
-  async waitForIdle(path: string): Promise<void> {
-    await Promise.allSettled(
-      [...this.calls].flatMap(([call, leg]) => (leg === path ? [call] : [])),
-    );
+  get sectors(): number {
+    return this.file.sectors;
   }
+
+  get limits(): QueueLimits {
+    return this.file.limits;
+  }
+
+  submit(bio: Bio): void {
+    this.proxy.submit(bio);
+  }
+
+  getAllocation(sector: number, sectors: number, run: Extent): void {
+    this.file.getAllocation(sector, sectors, run);
+  }
+}
+
+/** Returns the file or disk that `device` is or is a view of, or undefined for any other device. */
+export function findFile(device: BlockDevice): FileDevice | undefined {
+  if (device instanceof TimedFile) return device.file;
+  return device instanceof FileDevice ? device : undefined;
 }

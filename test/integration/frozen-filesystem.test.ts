@@ -109,6 +109,22 @@ describeAsRoot('a leg on a frozen filesystem', () => {
     expect(sandbox.readLegData('mnt/victim', SIZE_BYTES).every((byte) => byte === 3)).toBe(true);
   });
 
+  it('fails a resize after the leg timeout, and can then be replaced', async () => {
+    await startDaemon(sandbox.dir);
+    const leg = frozenLeg('victim');
+    const client = await createMirror('victim', leg);
+    await call(control(), 'resize', { name: 'victim', snapshotSpaceBytes: 8 * MIB });
+    sandbox.ok('set', 'victim', '--leg-timeout', '0', '--leg-timeout', `${leg}=1`);
+
+    freeze();
+    const resize = () => call(control(), 'resize', { name: 'victim', sizeBytes: 2 * SIZE_BYTES });
+    await expect(resize()).rejects.toThrow(`leg ${leg} did not respond within 3 s`);
+    await expectServed(client, 1);
+    sandbox.ok('leg', 'remove', 'victim', leg);
+    sandbox.ok('leg', 'add', 'victim', sandbox.path('victim.c'), '--create');
+    await pollUntil(async () => (await getStatus('victim'))?.state === 'in-sync');
+  });
+
   it('can be removed, alone or with its mirror, and does not keep other mirrors from stopping', async () => {
     const daemon = await startDaemon(sandbox.dir);
     const names = ['shrunk', 'removed', 'stopped'];

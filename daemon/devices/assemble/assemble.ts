@@ -26,6 +26,7 @@ import { CORE_METADATA, getCapabilities } from '../../table/metadata.ts';
 import type { Device } from '../device.ts';
 import { openErrorToControlError } from '../../fsio/classify-open-error.ts';
 import { OpenLegs } from '../../legs/open-legs.ts';
+import { LegTimeouts } from '../../legs/timeouts.ts';
 import { selectMode } from '../metadata/select.ts';
 import { listExcludedInputs, planToSpec } from './plan.ts';
 import { findExternallyWritten } from '../checks/external-writes.ts';
@@ -86,7 +87,8 @@ export async function openMirror(
   context: DeviceContext,
 ): Promise<OpenedMirror> {
   const readOnly = options.readOnly === true && getCapabilities(options.metadata).isOnLegs;
-  await checkNoDuplicateLegs(paths);
+  const timeouts = new LegTimeouts(options.options?.legTimeout);
+  await checkNoDuplicateLegs(await timeouts.filterResponsive(paths));
   await context.stack.colocate(paths, null);
   const legs = await OpenLegs.open(paths, {
     ...context.environment,
@@ -96,6 +98,7 @@ export async function openMirror(
     stack: context.stack,
     readOnly,
     cache: options.options?.cache ?? [],
+    timeouts,
     purpose: { kind: 'assemble', force: options.force },
     epoch: options.epoch,
   });

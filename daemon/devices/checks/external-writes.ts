@@ -30,9 +30,7 @@
  * content of its first 2 MiB (legs/modified.ts). A leg with a usable stamp is not, because a change
  * without a write is corruption, which a scrub repairs without discarding the rest of the leg.
  */
-import { fsync as fsyncOf } from 'node:fs';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { promisify } from 'node:util';
 import type { EventData } from '../../../core/control/events.ts';
 import { parseStackedDeviceName } from '../../../core/control/leg-name.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg.ts';
@@ -48,8 +46,6 @@ import {
   hasModifiedHead,
   readContentDigests,
 } from '../../legs/modified.ts';
-
-const fsync = promisify(fsyncOf);
 
 /** The longest time that `dmio leg fail` waits for the leg's remaining I/O and the stamp. */
 const IDLE_TIMEOUT_MS = 2000;
@@ -189,7 +185,7 @@ export async function findExternallyWritten(
   legs: OpenLegs,
   record: Pick<DeviceRecord, 'left'> | null,
 ): Promise<ExternalWrites> {
-  const { devices, stacked, timeouts } = legs;
+  const { devices, stacked } = legs;
   const left = record?.left ?? {};
   const digests = Object.values(left).flatMap(({ content }) => content ?? []);
   // Treat every `dm:NAME` leg that has a stamp as possibly written, because such a leg gets a stamp
@@ -200,7 +196,7 @@ export async function findExternallyWritten(
   );
   for (const [path, open] of devices) {
     const device = legs.getBlockDevice(path) ?? open;
-    const current = await timeouts.run(path, () => readLegIdentity(open)).catch(() => null);
+    const current = await readLegIdentity(open).catch(() => null);
     // Look up the leg's stamp by key instead of by path, because the legs may have swapped paths.
     const stamp = Object.values(left).find(({ key }) => key === current?.key);
     if (stamp === undefined) {
@@ -271,7 +267,7 @@ export async function saveWriteStamps(
     const isStamped = !isActiveState(state) && legs.writeStamps.has(path);
     if (isStamped || device === undefined || device instanceof RemoteLeg) continue;
     const stamp = await readWriteStamp(device).catch(() => null);
-    const content = await readContentDigests(device).catch(() => null);
+    const content = await readContentDigests(legs.getBlockDevice(path) ?? device).catch(() => null);
     if (content !== null) legs.setWriteStamp(path, { key: '', written: '', ...stamp, content });
     else if (stamp !== null) legs.setWriteStamp(path, stamp);
   }
@@ -286,7 +282,7 @@ async function readWriteStamp(device: FileDevice): Promise<WriteStamp | null> {
   // Fsync a regular file (`canExtend`) before reading its timestamp. The timestamp is otherwise
   // persisted long after the data, so a power failure could restore an older one. An fsync error on
   // a failed disk is ignored.
-  if (device.canExtend) await fsync(device.fd).catch(() => undefined);
+  if (device.canExtend) await device.fsync().catch(() => undefined);
   const { key, written, isShared } = await readLegIdentity(device);
   // Use a disk's write counter as a stamp only if the mirror used direct I/O, because a disk counts
   // buffered writes only at writeback, perhaps 30 seconds later.

@@ -16,6 +16,7 @@ import type { Device } from '../device.ts';
 import { getRecordedLegSizes } from '../checks/grown-legs.ts';
 import { SectorUndoLog } from '../../legs/undo-log.ts';
 import { OpenLegs } from '../../legs/open-legs.ts';
+import { LegTimeouts } from '../../legs/timeouts.ts';
 import { getNewLogSizer } from '../metadata/disk.ts';
 import type { Creation, PreparedMirror } from '../metadata/mode.ts';
 import { computeLegFileBytes } from '../metadata/native.ts';
@@ -155,7 +156,8 @@ async function openRequestedLegs(
     ...listSpecPaths(request),
     ...(logDevice === null || table !== undefined ? [] : [logDevice]),
   ];
-  if (metadata !== null) await checkNoDuplicateLegs(paths);
+  const timeouts = new LegTimeouts(request.options.legTimeout);
+  if (metadata !== null) await checkNoDuplicateLegs(await timeouts.filterResponsive(paths));
   await stack.colocate(paths, null);
   const legBytes =
     isOnLegs && sizeBytes !== undefined ? computeLegFileBytes(request, sizeBytes) : sizeBytes;
@@ -167,6 +169,7 @@ async function openRequestedLegs(
     stack,
     readOnly,
     cache: request.options.cache ?? [],
+    timeouts,
     purpose: { kind: 'require-all', createBytes, createLike: request.from, createHint: hint },
     epoch: request.epoch,
     dirtyLog:

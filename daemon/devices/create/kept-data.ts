@@ -19,7 +19,7 @@ import type { Refusal } from '../../../core/control/refusal.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { canHoldMirror, computeMinLegSectors } from '../../../core/mirror/format/layout.ts';
 import { getImageSectors } from '../../../core/mirror/format/superblock.ts';
-import { FileDevice } from '../../fsio/file-device.ts';
+import { findFile } from '../../legs/timeouts.ts';
 import type { Extent } from '../../legs/extent.ts';
 import { probeContent, type Content } from '../../legs/probe.ts';
 import { readNonZeroChunks } from '../../legs/sector-io.ts';
@@ -169,7 +169,7 @@ function describeEnlarging({ request, spec, devices }: NewMirror, sectors: numbe
   // A file always has space, because it can grow.
   const geometry = { dataSectors: sectors, regionSectors: spec.regionSectors };
   const hasNoSpace = (leg: BlockDevice): boolean =>
-    !(leg instanceof FileDevice && leg.canExtend) && !canHoldMirror(leg.sectors, geometry);
+    findFile(leg)?.canExtend !== true && !canHoldMirror(leg.sectors, geometry);
   if (
     steps.length === 0 ||
     (getCapabilities(spec.metadata).isOnLegs && [...devices.values()].some(hasNoSpace))

@@ -30,7 +30,7 @@ import type { MirrorSpec } from '../../table/spec.ts';
  * must check the size of the leg afterward.
  * @param isAllData true to put the metadata after the current end of the file. If false, the
  *   metadata may overwrite whatever the file holds beyond the mirror's size.
- * @throws ControlError if the filesystem is full
+ * @throws ControlError if the filesystem is full or does not respond
  */
 export async function extendForMetadata(
   legs: OpenLegs,
@@ -46,9 +46,9 @@ export async function extendForMetadata(
   try {
     await file.extend(computeMinLegSectors(dataSectors, regionSectors));
   } catch (error) {
-    // Report only a full filesystem. After any other error, as on a FUSE filesystem whose files
-    // cannot grow, the caller's size check reports that the leg is too small.
-    if (error instanceof OpenError && error.code === 'no-space')
+    // Report only a timeout or a full filesystem. After any other error, as on a FUSE filesystem
+    // whose files cannot grow, the caller's size check reports that the leg is too small.
+    if (!(error instanceof OpenError) || error.code === 'no-space')
       throw openErrorToControlError(error);
   }
 }

@@ -217,10 +217,11 @@ export class LegHotAdder {
     const device = devices.get(path);
     if (!(device instanceof FileDevice)) return false;
     if (baseline?.isSameAs(await readLegIdentity(device)) === true) return false;
-    if (await isAsLeft(device, [writeStamps.get(leg) ?? []].flat())) return false;
+    const reader = this.context.currentLegs.getBlockDeviceOrAbsent(path);
+    if (await isAsLeft(device, [writeStamps.get(leg) ?? []].flat(), reader)) return false;
     try {
       const [own, wanted] = [
-        await probeContent(device),
+        await probeContent(reader),
         await probeContent(await this.openReference()),
       ];
       return own === undefined ? wanted !== undefined : !isSameContent(own, wanted);

@@ -26,9 +26,8 @@ import {
   type LegWithMetadata,
 } from '../checks/foreign-metadata.ts';
 import { requireMirrorStatus, type LegContext } from './context.ts';
-import { open } from 'node:fs/promises';
 import { sectorsToBytes } from '../../../core/base/units.ts';
-import { readSectors } from '../../legs/sector-io.ts';
+import { readRange, readSectors } from '../../legs/sector-io.ts';
 import { isZero } from '../../../core/mirror/resync/compare-bytes.ts';
 
 const NO_METADATA: LegMetadata = { kind: 'none' };
@@ -87,7 +86,8 @@ async function isExportIntact(context: LegContext, device: RemoteLeg): Promise<b
   if (!device.isContentUnchanged) return false;
   const { legs } = await requireMirrorStatus(context);
   const inSyncLeg = legs.find(({ leg, state }) => state === 'in-sync' && !isLegUri(leg));
-  return inSyncLeg !== undefined && !(await isExportWiped(device, inSyncLeg.leg));
+  if (inSyncLeg === undefined) return false;
+  return !(await isExportWiped(device, requireBlockDevice(context, inSyncLeg.leg)));
 }
 
 /**
@@ -183,21 +183,16 @@ const SAMPLE_COUNT = 64;
  * Samples evenly spaced blocks. Returns true if at least one sampled block has data on the local
  * in-sync leg, and every such block is all zeros on the export.
  */
-async function isExportWiped(leg: RemoteLeg, inSyncPath: string): Promise<boolean> {
+async function isExportWiped(leg: RemoteLeg, inSyncLeg: BlockDevice): Promise<boolean> {
   const block = Math.max(leg.limits.logicalBlockSize, 4096);
   const blocks = Math.floor(sectorsToBytes(leg.sectors) / block);
   const step = Math.max(1, Math.floor(blocks / SAMPLE_COUNT));
-  const inSyncLeg = await open(inSyncPath, 'r');
+  const sectors = block / 512;
   let hasContent = false;
-  try {
-    for (let at = 0; at < blocks; at += step) {
-      const { buffer } = await inSyncLeg.read(Buffer.alloc(block), 0, block, at * block);
-      if (isZero(buffer, block)) continue;
-      hasContent = true;
-      if (!isZero(await readSectors(leg, (at * block) / 512, block / 512), block)) return false;
-    }
-  } finally {
-    await inSyncLeg.close();
+  for (let at = 0; at < blocks && (at + 1) * sectors <= inSyncLeg.sectors; at += step) {
+    if (isZero(await readRange(inSyncLeg, at * sectors, (at + 1) * sectors), block)) continue;
+    hasContent = true;
+    if (!isZero(await readSectors(leg, at * sectors, sectors), block)) return false;
   }
   return hasContent;
 }

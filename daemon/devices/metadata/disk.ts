@@ -82,7 +82,7 @@ const WIPE_REMEDY =
 
 /** Throws a ControlError with code `would-lose-data` if the log device has recognizable data. */
 async function checkLogHasNoSignature({ path }: DiskLog, legs: OpenLegs): Promise<void> {
-  const found = await probeOrFail(legs.getDeviceOrAbsent(path), `log ${path}`);
+  const found = await probeOrFail(legs.getBlockDeviceOrAbsent(path), `log ${path}`);
   if (found === undefined) return;
   throw new ControlError(
     'would-lose-data',

@@ -94,7 +94,7 @@ export async function loadDiskLog(
 ): Promise<LoadedDiskLog> {
   const { path } = mirror;
   const regions = countSpecRegions(mirror);
-  const device = legs.getDeviceOrAbsent(mirror.path);
+  const device = legs.getBlockDeviceOrAbsent(mirror.path);
   const length = computeDiskLogBytes(regions, device.limits.logicalBlockSize);
   if (sectorsToBytes(device.sectors) < length) {
     const actualBytes = sectorsToBytes(device.sectors);
@@ -155,7 +155,7 @@ export async function initializeDiskLog(
   found: LoadedDiskLog,
   undoLog?: SectorUndoLog,
 ): Promise<void> {
-  const device = legs.getDeviceOrAbsent(mirror.path);
+  const device = legs.getBlockDeviceOrAbsent(mirror.path);
   const regions = countSpecRegions(mirror);
   const length = computeDiskLogBytes(regions, device.limits.logicalBlockSize);
   await undoLog?.save(device, 0, sectorsFloor(length + 511));
@@ -213,7 +213,7 @@ async function readLogLegStates(
  * @throws ControlError with code `bad-leg`
  */
 export function checkLogFitsState(mirror: DiskLog, legs: OpenLegs): void {
-  const { sectors, limits } = legs.getDeviceOrAbsent(mirror.path);
+  const { sectors, limits } = legs.getBlockDeviceOrAbsent(mirror.path);
   const requiredBytes =
     computeDiskLogBytes(countSpecRegions(mirror), limits.logicalBlockSize) + STATE_FILE_BYTES;
   const actualBytes = sectorsToBytes(sectors);
@@ -233,7 +233,7 @@ export async function eraseLogLegStates(
   legs: OpenLegs,
   undoLog?: SectorUndoLog,
 ): Promise<void> {
-  const log = locateAtDeviceEnd(legs.getDeviceOrAbsent(mirror.path));
+  const log = locateAtDeviceEnd(legs.getBlockDeviceOrAbsent(mirror.path));
   const [found] = await readLegsMetadata([log]);
   if (found?.kind === 'none') return;
   await undoLog?.saveSuperblocks([log]);

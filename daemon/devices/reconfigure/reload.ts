@@ -18,6 +18,7 @@ import type { InactiveTable } from '../device-state.ts';
 import type { Device } from '../device.ts';
 import { checkUpperMirrorSafe } from './reload-stacked.ts';
 import { OpenLegs } from '../../legs/open-legs.ts';
+import { LegTimeouts } from '../../legs/timeouts.ts';
 import { dryRunTable } from '../assemble/start-runtime.ts';
 import { checkNoSuspendedLower } from '../../legs/stack.ts';
 import type { DeviceContext } from '../context.ts';
@@ -57,6 +58,7 @@ export async function loadTable(
     purpose: { kind: 'require-all' },
     readOnly,
     cache: definition.options.cache ?? [],
+    timeouts: new LegTimeouts(definition.options.legTimeout),
     blockBytes,
   });
   try {

@@ -47,7 +47,7 @@ export async function allocateStore(
       );
     }
   } catch (error) {
-    for (const { file } of files) await releaseBeyondEnd(file).catch(() => undefined);
+    for (const { file } of files) await file.runCall(releaseBeyondEnd).catch(() => undefined);
     throw error;
   }
   for (const { file, sectors } of files) {
@@ -60,12 +60,12 @@ export async function allocateStore(
 
 /** Returns false if the filesystem is known to have less free space than `bytes`. */
 async function hasFreeSpace(file: FileDevice, bytes: number): Promise<boolean> {
-  const found = await statfs(`/proc/self/fd/${file.fd}`).catch(() => null);
+  const found = await file.runCall((fd) => statfs(`/proc/self/fd/${fd}`)).catch(() => null);
   return found === null || found.blocks === 0 || found.bavail * found.bsize >= bytes;
 }
 
 /** Frees the blocks beyond the end of the file, by truncating the file to its present size. */
-async function releaseBeyondEnd({ fd }: FileDevice): Promise<void> {
+async function releaseBeyondEnd(fd: number): Promise<void> {
   const { size } = await promisify(fstat)(fd);
   await promisify(ftruncate)(fd, size);
 }

@@ -50,9 +50,9 @@ export function growStoreAutomatically(device: Device, neededBytes = 0): Promise
 /** Returns by how many sectors all `files` can grow together without using any reserve. */
 async function measureSpareSectors(files: readonly FileDevice[]): Promise<number> {
   const found = await Promise.all(
-    files.map(async ({ fd }) => {
-      const { dev } = await promisify(fstat)(fd);
-      const { blocks, bavail, bsize } = await statfs(`/proc/self/fd/${fd}`);
+    files.map(async (file) => {
+      const { dev } = await file.runCall((fd) => promisify(fstat)(fd));
+      const { blocks, bavail, bsize } = await file.runCall((fd) => statfs(`/proc/self/fd/${fd}`));
       const reserveBytes = Math.min(RESERVE_BYTES, blocks * bsize * RESERVE_FRACTION);
       return { dev, spareBytes: Math.max(0, bavail * bsize - reserveBytes) };
     }),
