@@ -671,7 +671,13 @@ export class MirrorDevice {
    * mirror, where no other request is in flight.
    */
   hasAbandonedIo(): boolean {
-    return this.legs.some(({ inFlight }) => inFlight > 0) || this.drainingLegs.length > 0;
+    return this.listBusyLegs().length > 0;
+  }
+
+  /** Returns the legs for which `hasAbandonedIo` holds. A stopped mirror never uses its other legs again. */
+  listBusyLegs(): readonly Leg[] {
+    const inFlight = [...this.legs, ...this.removingLegs].filter((leg) => leg.inFlight > 0);
+    return [...inFlight, ...this.drainingLegs];
   }
 
   /**

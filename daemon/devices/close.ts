@@ -2,9 +2,9 @@
  * Stops devices and closes their legs (backing files, disks or NBD exports).
  *
  * The caller first resumes a suspended device, because queued client requests could otherwise never
- * complete. The device then disappears for clients at once, but its legs are closed only when no
- * I/O is in flight on them. A hung leg can delay that indefinitely. Until the legs are closed, they
- * stay locked and the device's name cannot be reused.
+ * complete. The device then disappears for clients at once, but a leg is closed only when no I/O is
+ * in flight on it. A hung leg can delay that indefinitely. It stays locked meanwhile, and the device's
+ * name cannot be reused, but the other legs of a mirror are closed without waiting for it.
  *
  * A device's "holder" is the upper device that uses it as a leg (`dm:NAME`).
  */
@@ -30,6 +30,9 @@ const STAMP_TIMEOUT_MS = 15_000;
  * The interval at which `close` checks that legs with requests in flight are still making progress.
  */
 const PROGRESS_POLL_MS = 10_000;
+
+/** The longest time that the daemon's shutdown waits for a mirror to fail a hung leg. */
+const MAX_FAILOVER_MS = 90_000;
 
 /** Returns the path and state of each leg that is not in sync, for the report of `dmio remove`. */
 export function listOutOfSyncLegs(mirror: SuperblockUpdate | null): RemoveReport['notInSync'] {
@@ -61,8 +64,10 @@ export class ClosingDevices {
   private readonly log: Log;
   private readonly pollMs: number;
   private readonly closing = new Map<string, Device>();
-  /** The number of devices that have been flushed, plus the number whose legs have been closed. */
+  /** Increases when a device has been flushed, and when its legs have been closed. */
   private finishedSteps = 0;
+  /** The `performance.now()` until which each device that is being flushed may still fail a hung leg. */
+  private readonly failoverEndsMs = new Map<Device, number>();
   /**
    * The final leg states of stopped devices by name, kept only by a daemon without a state
    * directory (`dmio serve`). The value is null unless the device was a mirror with the in-memory
@@ -75,8 +80,13 @@ export class ClosingDevices {
     this.pollMs = pollMs;
   }
 
-  /** Returns the sum of `finishedSteps` and the I/O progress counters of all closing devices. */
+  /**
+   * Returns the sum of `finishedSteps` and the I/O progress counters of all closing devices. Waiting
+   * for a leg timeout that will expire counts as progress too.
+   */
   progress(): number {
+    const nowMs = performance.now();
+    if ([...this.failoverEndsMs.values()].some((endMs) => nowMs < endMs)) this.finishedSteps += 1;
     return [...this.closing.values()].reduce(
       (sum, device) => sum + device.progress(),
       this.finishedSteps,
@@ -101,8 +111,10 @@ export class ClosingDevices {
    * durable and the legs are closed, or when a leg stops responding. In the latter case, a warning
    * is logged and closing continues in the background. Errors are logged, not thrown. A device that
    * still has a holder is left open, with the same warning.
+   * @param isExiting true at the daemon's shutdown, when nothing can continue in the background. A
+   *   mirror then gets the time to fail a hung leg, so that it can close the others.
    */
-  async close(device: Device): Promise<void> {
+  async close(device: Device, isExiting = false): Promise<void> {
     const { name, exported, holder } = device;
     const isBusy = exported.requestsInFlight > 0;
     // Close the device only if no upper device (its holder) still uses it as a leg. A holder
@@ -111,13 +123,19 @@ export class ClosingDevices {
       this.closing.set(name, device);
       const flushed = this.shutDown(device);
       const legs = { areIdle: false };
-      const released = flushed.then(() =>
+      const idleReleased = flushed.then(() => this.logCloseError(device, device.releaseIdleLegs()));
+      const released = idleReleased.then(() =>
         this.release(device, () => device.releaseLegs(() => (legs.areIdle = true))),
       );
       const isFlushed = flushed.then(() => true);
+      const failoverMs = isExiting ? device.getFailoverMs(MAX_FAILOVER_MS) : 0;
+      this.failoverEndsMs.set(device, performance.now() + failoverMs);
       const isDone = await (isBusy
-        ? Promise.race([isFlushed, this.waitUntilStalled(device)])
+        ? Promise.race([isFlushed, this.waitUntilStalled(device, failoverMs)])
         : isFlushed);
+      this.failoverEndsMs.delete(device);
+      if (isDone)
+        await Promise.race([idleReleased, sleep(STAMP_TIMEOUT_MS, undefined, { ref: false })]);
       const waitForRelease = (timeoutMs: number): Promise<boolean> =>
         Promise.race([released, sleep(timeoutMs, false, { ref: false })]);
       if (await waitForRelease(isDone ? RELEASE_TIMEOUT_MS : 0)) return;
@@ -137,9 +155,10 @@ export class ClosingDevices {
 
   /**
    * Resolves when the legs have made no progress for one poll interval, or at once if their
-   * progress counter is zero.
+   * progress counter is zero. The check begins after `delayMs`.
    */
-  private async waitUntilStalled(device: Device): Promise<false> {
+  private async waitUntilStalled(device: Device, delayMs: number): Promise<false> {
+    if (delayMs > 0) await sleep(delayMs, undefined, { ref: false });
     let before = 0;
     for (let now = device.progress(); now !== before; now = device.progress()) {
       before = now;
@@ -169,15 +188,16 @@ export class ClosingDevices {
    * logged.
    */
   private async release(device: Device, closeLegs: () => Promise<void>): Promise<true> {
-    const { name } = device;
-    try {
-      await closeLegs();
-    } catch (error) {
-      this.log.error({ device: name, why: describeError(error) }, 'cannot close the legs');
-    }
-    this.closing.delete(name);
+    await this.logCloseError(device, closeLegs());
+    this.closing.delete(device.name);
     this.finishedSteps += 1;
     return true;
+  }
+
+  private logCloseError({ name }: Device, closed: Promise<void>): Promise<void> {
+    return closed.catch((error: unknown) => {
+      this.log.error({ device: name, why: describeError(error) }, 'cannot close the legs');
+    });
   }
 }
 

@@ -9,6 +9,8 @@
  */
 import type { Log } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
+import { isLegUri } from '../../core/control/leg-name.ts';
+import { resolveLegTimeoutMs } from '../../core/control/leg-timeout.ts';
 import type {
   DeviceInfo,
   DeviceReason,
@@ -17,6 +19,7 @@ import type {
   LegRecovery,
   LegStatus,
 } from '../../core/control/status.ts';
+import { DEFAULT_LEG_TIMEOUT_MS } from '../../core/mirror/legs/leg.ts';
 import { isActiveState } from '../../core/mirror/legs/leg-state.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
 import type { ServedExport } from '../../core/export/served-export.ts';
@@ -378,6 +381,24 @@ export class Device {
   }
 
   /**
+   * Returns how long a mirror may need to fail a hung file or disk and continue on another leg, or 0
+   * if it cannot do so within `maxMs`.
+   */
+  getFailoverMs(maxMs: number): number {
+    const { currentLegs, definition } = this;
+    if (definition.spec.kind !== 'mirror' || currentLegs.openPaths.length < 2) return 0;
+    const durations = currentLegs.openPaths
+      .filter((path) => !isLegUri(path))
+      .map(
+        (path) =>
+          resolveLegTimeoutMs(definition.options.legTimeout ?? [], path) ?? DEFAULT_LEG_TIMEOUT_MS,
+      )
+      // The mirror checks its timeouts only periodically.
+      .map((timeoutMs) => timeoutMs * 1.5);
+    return Math.max(0, ...durations.filter((ms) => ms <= maxMs));
+  }
+
+  /**
    * Permanently stops leg commands, automatic re-adds and the polling for truncated leg files, and
    * waits for the change in progress.
    */
@@ -396,6 +417,20 @@ export class Device {
     await this.stopLegChanges();
     await this.exported.beginShutdown();
     return describeShutdownError(await this.runner.drainAndStop());
+  }
+
+  /**
+   * If a leg still has I/O in flight after `shutDown`, stamps and closes the other legs and the state
+   * file. They would otherwise stay locked even after the daemon has exited, because a thread that is
+   * blocked in the kernel keeps all descriptors of its process open.
+   */
+  async releaseIdleLegs(): Promise<void> {
+    // The call fails if the I/O thread has died, and the legs are then idle.
+    const busy = await this.runner.call('list-busy-legs', null).catch(() => []);
+    if (busy.length === 0) return;
+    if (this.recordWriter !== null)
+      await saveWriteStamps(this.currentLegs, this.recordWriter, busy);
+    await this.currentLegs.closeAllExcept(busy);
   }
 
   /**

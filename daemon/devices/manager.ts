@@ -478,7 +478,9 @@ export class DeviceManager {
       const topDevices = running.filter(({ holder }) => holder === null);
       const next = topDevices.length > 0 ? topDevices : running;
       const queue = new DeviceQueue();
-      await Promise.all(next.map((one) => queue.run(() => this.unexportAndClose(one, drainMs))));
+      await Promise.all(
+        next.map((one) => queue.run(() => this.unexportAndClose(one, drainMs, true))),
+      );
     }
     await withChangeTimeout(this.events.flush());
   }
@@ -839,14 +841,18 @@ export class DeviceManager {
 
   /**
    * Removes the NBD export after giving clients `drainMs` to finish, unlists the device, flushes it
-   * and closes the legs.
+   * and closes the legs. For `isExiting`, see `ClosingDevices.close`.
    */
-  private async unexportAndClose(device: Device, drainMs: number): Promise<void> {
+  private async unexportAndClose(
+    device: Device,
+    drainMs: number,
+    isExiting = false,
+  ): Promise<void> {
     const { name } = device;
     await this.options.server.removeExport(name, drainMs);
     this.devices.delete(name);
     this.notifier.notify(name);
-    await this.closing.close(device);
+    await this.closing.close(device, isExiting);
     // A device without a record will not start again, so nothing else would release its legs.
     if (device.recordWriter === null) await device.currentLegs.releaseClaims();
   }

@@ -174,6 +174,8 @@ export interface LegCalls {
    * with false if the leg is active again.
    */
   'wait-for-leg-idle': { readonly args: { readonly leg: string }; readonly value: boolean };
+  /** Returns the legs of a stopped device that may still execute a request that timed out. */
+  'list-busy-legs': { readonly args: null; readonly value: readonly string[] };
   /**
    * Detaches the device of an inactive leg, so that the caller can close and reopen it. Rejects
    * while requests are in flight on the leg. Returns null if the leg had no device.
@@ -343,6 +345,10 @@ export const LEG_HANDLERS: LegHandlers = {
     const options = { name: device.path, startSector: 0, writeMostly, replaces: replaced, uuid };
     const leg = addLeg(mirror, { ...options, device: attached }, (errno) => respond(errno));
     const respond = createLegReplier(mirror, leg, reply);
+  },
+
+  'list-busy-legs': ({ mirror }, _, reply) => {
+    reply.done(mirror?.listBusyLegs().map(({ name }) => name) ?? []);
   },
 
   'wait-for-leg-idle': (parts, args, reply) => {

@@ -261,7 +261,9 @@ async function run(options: Options): Promise<number> {
     running.abort();
     notifier.stopping();
   };
-  return runUntilStopped(daemon, { log, signals, reload, onStopping });
+  const code = await runUntilStopped(daemon, { log, signals, reload, onStopping });
+  daemon.unlock();
+  return code;
 }
 
 /**

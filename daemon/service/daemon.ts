@@ -130,6 +130,7 @@ export class Daemon {
   /** Resolves when the first attempt to start each device has succeeded or failed. */
   started: Promise<void> = Promise.resolve();
   private stopping: Promise<void> | undefined;
+  private isUnlocked = false;
   /** Aborted when the shutdown begins. */
   private readonly running = new AbortController();
 
@@ -447,6 +448,17 @@ export class Daemon {
         await this.manager.stopEarly(name, drainMs);
     });
     await this.manager.stopAll(0);
+    this.unlock();
+  }
+
+  /**
+   * Unlocks the state directory and closes the control sockets. Call this before exiting from an
+   * unfinished `stop`, because the kernel closes no descriptor while a thread is blocked on a hung leg.
+   * The legs of devices that have not stopped stay locked.
+   */
+  unlock(): void {
+    if (this.isUnlocked) return;
+    this.isUnlocked = true;
     this.store?.close();
     for (const server of this.controlServers) server.close();
   }

@@ -125,7 +125,7 @@ describeAsRoot('a leg on a frozen filesystem', () => {
     await pollUntil(async () => (await getStatus('victim'))?.state === 'in-sync');
   });
 
-  it('can be removed, alone or with its mirror, and does not keep other mirrors from stopping', async () => {
+  it('can be removed, alone or with its mirror, and keeps no other leg locked after a stop', async () => {
     const daemon = await startDaemon(sandbox.dir);
     const names = ['shrunk', 'removed', 'stopped'];
     const victims: RawClient[] = [];
@@ -140,10 +140,16 @@ describeAsRoot('a leg on a frozen filesystem', () => {
     daemon.signal('SIGTERM');
     // The kernel keeps the process until the blocked writes have returned.
     await daemon.waitUntil(() => daemon.stderr.includes('"msg":"stopped"'));
+    await startDaemon(sandbox.dir);
+    const restarted = await RawClient.open(
+      { kind: 'unix', path: sandbox.path('nbd.sock') },
+      'stopped',
+    );
+    clients.push(restarted);
+    await expectServed(restarted, 3);
     thaw();
     expect(await daemon.exited).toBe(0);
 
-    await startDaemon(sandbox.dir);
     expect(await getStatus('healthy')).toMatchObject({ state: 'in-sync' });
     expect(await getStatus('removed')).toBeUndefined();
     expect((await getStatus('shrunk'))?.legs).toMatchObject([{ state: 'in-sync' }]);

@@ -27,6 +27,7 @@ export class LegIoAccounting implements BioObserver, Completion {
   private readonly clock: Clock;
   private readonly mirror: LegMonitorContext;
   readonly timeoutMonitor: LegTimeoutMonitor;
+  private isStopped = false;
 
   constructor(mirror: LegMonitorContext) {
     this.mirror = mirror;
@@ -144,7 +145,8 @@ export class LegIoAccounting implements BioObserver, Completion {
   onAbandonedBioCompleted(device: BlockDevice, bio: Bio, latencyMs: number): void {
     const leg = this.mirror.findLegByDevice(device);
     if (leg === null) return;
-    if (isTruncatedErrno(bio.error)) this.mirror.legErrors.markTruncated(leg);
+    // A stopped mirror must not start a superblock update, because its other legs may be closed.
+    if (isTruncatedErrno(bio.error) && !this.isStopped) this.mirror.legErrors.markTruncated(leg);
     // A read that was abandoned only in order to retry it on a faster leg (a hedged read) does not
     // count as a timeout.
     const wasHedged = bio.op === REQ_OP.READ && leg.isActive;
@@ -155,6 +157,7 @@ export class LegIoAccounting implements BioObserver, Completion {
 
   /** Stops the timeout monitor, the slow-leg monitor and the heartbeat when the mirror stops. */
   stop(): void {
+    this.isStopped = true;
     this.timeoutMonitor.stop();
     this.mirror.slowLegs.stop();
     this.mirror.heartbeat.pause();

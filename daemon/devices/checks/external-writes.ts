@@ -257,12 +257,15 @@ export function listModifiedLegEvents(legs: readonly LegRecord[]): readonly Even
  * Stamps the open local legs, except inactive legs that have a stamp, and saves the device record.
  * Call this when the device has stopped and all I/O has completed. Errors are ignored, in which
  * case the next start trusts the legs.
+ * @param busy the legs to skip, because they still have I/O in flight
  */
 export async function saveWriteStamps(
   legs: OpenLegs,
   recordWriter: DeviceRecordWriter,
+  busy: readonly string[] = [],
 ): Promise<void> {
   for (const { path, state } of recordWriter.current.mirror?.legs ?? []) {
+    if (busy.includes(path)) continue;
     const device = legs.devices.get(path);
     const isStamped = !isActiveState(state) && legs.writeStamps.has(path);
     if (isStamped || device === undefined || device instanceof RemoteLeg) continue;

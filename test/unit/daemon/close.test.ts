@@ -1,5 +1,7 @@
 // Tests closing a device while a client request is still in flight on its legs, such as a FLUSH
 // that takes minutes. The device is a fake.
+import { setTimeout as sleep } from 'node:timers/promises';
+
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import type { Device } from '../../../daemon/devices/device.ts';
 import { ClosingDevices } from '../../../daemon/devices/close.ts';
@@ -29,6 +31,7 @@ async function closeBusyDevice(
           done();
         };
       }),
+    releaseIdleLegs: () => Promise.resolve(),
     releaseLegs: () => Promise.resolve(),
     progress: () => {
       polls += 1;
@@ -47,4 +50,23 @@ it('waits for the device as long as its legs make progress', async () => {
 it('abandons the device if its legs stop making progress or report none', async () => {
   expect(await closeBusyDevice(2)).toEqual([3, false]);
   expect(await closeBusyDevice(0)).toEqual([1, false]);
+});
+
+it('reports progress at the shutdown while a mirror may still fail a hung leg, and waits for it', async () => {
+  let areLegsReleased = false;
+  const device = {
+    name: 'data',
+    holder: null,
+    exported: { requestsInFlight: 1 },
+    recordWriter: {},
+    shutDown: () => sleep(50, undefined),
+    getFailoverMs: () => 60_000,
+    releaseIdleLegs: async () => void (areLegsReleased = true),
+    releaseLegs: () => Promise.resolve(),
+    progress: () => 0,
+  } satisfies Partial<Record<keyof Device, unknown>>;
+  const closing = new ClosingDevices(SILENT_LOG, 10);
+  const closed = closing.close(device as unknown as Device, true).then(() => areLegsReleased);
+  expect(closing.progress()).not.toBe(closing.progress());
+  expect(await closed).toBe(true);
 });
