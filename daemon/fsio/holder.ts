@@ -10,11 +10,16 @@
 import { readlinkSync, realpathSync, statSync, type BigIntStats } from 'node:fs';
 import { realpath, stat } from 'node:fs/promises';
 import { basename } from 'node:path';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { listDiskUsers, tryReadDir, tryReadFile } from '../os/disk-users.ts';
 import { getErrorCode } from '../os/system-error.ts';
 import { formatDeviceNumber } from './block-device-info.ts';
 import { OpenError } from './open-error.ts';
+
+/** The time that the threads of a killed process get to exit before they count as blocked. */
+const EXIT_WAIT_MS = 2000;
+const EXIT_POLL_MS = 50;
 
 /**
  * Returns the error for a file that is locked or a disk that is claimed. The message names the
@@ -34,6 +39,12 @@ export function createInUseError(path: string, stats: BigIntStats): OpenError {
     return program === '' ? [] : [{ pid, program }];
   });
   if (holders.length === 0) {
+    const exited = pids.find(isStuckInExit);
+    if (exited !== undefined)
+      return new OpenError(
+        'contested',
+        `${path} is still locked by ${describeStuckProcess(exited)}`,
+      );
     const remedy = `To find that process, run: fuser -v ${shellQuote(path)}`;
     return new OpenError('contested', `${path} is in use by another process. ${remedy}`);
   }
@@ -54,6 +65,37 @@ export async function listImageUsers(path: string): Promise<readonly string[]> {
   if (listLockOwners(await stat(path, { bigint: true }), ['OFDLCK', 'POSIX']).length > 0)
     users.push('locked by a program such as QEMU');
   return users;
+}
+
+/**
+ * Describes the process that holds the flock(2) on `path` although it has exited, and what to do about
+ * it. Returns undefined if there is no such process, or if it disappears within EXIT_WAIT_MS.
+ */
+export async function describeExitedLockOwner(path: string): Promise<string | undefined> {
+  const stats = await stat(path, { bigint: true }).catch(() => undefined);
+  const pid = stats && listLockOwners(stats, ['FLOCK']).find(isStuckInExit);
+  if (pid === undefined) return undefined;
+  for (let waitedMs = 0; waitedMs < EXIT_WAIT_MS; waitedMs += EXIT_POLL_MS) {
+    await sleep(EXIT_POLL_MS);
+    if (!isStuckInExit(pid)) return undefined;
+  }
+  return describeStuckProcess(pid);
+}
+
+function describeStuckProcess(pid: string): string {
+  return (
+    `process ${pid}, which has exited but is waiting for a hung disk or a frozen filesystem. ` +
+    'Thaw the filesystem (fsfreeze --unfreeze), make the disk respond or disconnect it, or reboot'
+  );
+}
+
+/**
+ * Returns true if the main thread of a process has exited and another thread has not. The remaining
+ * thread keeps all descriptors of the process open, and no signal ends an uninterruptible wait.
+ */
+function isStuckInExit(pid: string): boolean {
+  const status = tryReadFile(`/proc/${pid}/status`) ?? '';
+  return /^State:\s+Z/m.test(status) && tryReadDir(`/proc/${pid}/task`).length > 1;
 }
 
 /** Returns true for dmiod, `dmio serve`, and any other Node.js program, which could embed dmiod. */

@@ -216,6 +216,7 @@ export class Daemon {
   static async start(settings: DaemonSettings, log: DaemonLog): Promise<Daemon> {
     const { control, stateDir } = settings;
     const engine = await selectEngine(settings.engine);
+    if (stateDir !== null) await StateStore.checkNoKilledDaemon(stateDir);
     if (control !== null) await removeStaleSocket(control, 'control socket');
     const store = stateDir === null ? null : StateStore.open(stateDir);
     if (stateDir !== null) openConnectionLedger(stateDir, log);

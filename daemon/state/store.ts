@@ -29,6 +29,7 @@ import { TEMPORARY_SUFFIX } from './atomic-file.ts';
 import { StateFileDir } from './mirror-state-files.ts';
 import type { DeviceFile, DeviceDefinition, DeviceRecord, LegIdentities } from './device-record.ts';
 import { makeDirectory } from '../os/mkdir.ts';
+import { describeExitedLockOwner } from '../fsio/holder.ts';
 import { LOCK, systemCalls, type SystemCalls } from '../os/syscalls.ts';
 import { readState } from '../os/state-reader.ts';
 import { describeError } from '../os/system-error.ts';
@@ -67,6 +68,17 @@ export class StateStore {
     this.eventsPath = join(dirname(dir), 'events');
     this.transfersDir = join(dirname(dir), 'transfers');
     this.lockFd = lockFd;
+  }
+
+  /**
+   * Checks that no killed daemon still holds the directory. A new daemon cannot run beside such a
+   * process, which also holds the sockets and the locks of all legs, and whose writes may still land.
+   * @throws ControlError with code `address-in-use`
+   */
+  static async checkNoKilledDaemon(path: string): Promise<void> {
+    const owner = await describeExitedLockOwner(join(path, 'lock'));
+    if (owner === undefined) return;
+    throw new ControlError('address-in-use', `state directory ${path} is still locked by ${owner}`);
   }
 
   /**

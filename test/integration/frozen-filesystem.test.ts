@@ -1,13 +1,13 @@
 // Tests legs on a filesystem that is frozen with fsfreeze(8), where every write blocks in the kernel
 // until the thaw. No other device, timer or command may wait for such a write.
-import { mkdirSync } from 'node:fs';
+import { mkdirSync, readFileSync } from 'node:fs';
 
 import { call } from '../../cli/client/connection.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
-import { startDaemon } from '../support/process/programs.ts';
+import { DAEMON_ARGS, startDaemon, startProgram } from '../support/process/programs.ts';
 import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
 import { runSync } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
@@ -154,5 +154,24 @@ describeAsRoot('a leg on a frozen filesystem', () => {
     expect(await getStatus('removed')).toBeUndefined();
     expect((await getStatus('shrunk'))?.legs).toMatchObject([{ state: 'in-sync' }]);
     expect((await getStatus('stopped'))?.legs[0]).toMatchObject({ state: 'in-sync' });
+  });
+
+  it('is named as the reason why a killed daemon still blocks the start of a new one', async () => {
+    const daemon = await startDaemon(sandbox.dir);
+    const client = await createMirror('victim', frozenLeg('victim'), 1);
+    freeze();
+    await expectServed(client, 1);
+    daemon.signal('SIGKILL');
+    await pollUntil(() => /^State:\s+Z/m.test(readFileSync(`/proc/${daemon.pid}/status`, 'utf8')));
+
+    const refused = startProgram(sandbox.dir, ...DAEMON_ARGS);
+    expect(await refused.exited).not.toBe(0);
+    expect(refused.stderr).toContain(
+      `process ${daemon.pid}, which has exited but is waiting for a hung disk`,
+    );
+    thaw();
+    await daemon.exited;
+    await startDaemon(sandbox.dir);
+    expect((await getStatus('victim'))?.legs[0]).toMatchObject({ state: 'in-sync' });
   });
 });
