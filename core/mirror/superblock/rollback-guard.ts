@@ -1,5 +1,5 @@
 /*
- * Keeps a copy of a recent superblock of a RAID 1 mirror in the mirror state file, a file on this
+ * Keeps a copy of the latest superblock of a RAID 1 mirror in the mirror state file, a file on this
  * host apart from the legs, so that the next assembly can detect outdated legs. An update is one
  * version of the superblock, and to commit an update is to make it durable.
  *
@@ -29,12 +29,6 @@ type GuardedStore = Pick<
 >;
 
 /**
- * While the leg states do not change, only every 12th update is copied to the file. On a busy
- * mirror, that is about every 30 seconds to 2 minutes.
- */
-const GUARD_WRITE_INTERVAL = 12;
-
-/**
  * A superblock store that commits to the legs through `legStore`, and then copies the update to the
  * mirror state file.
  */
@@ -46,8 +40,6 @@ export class RollbackGuardStore implements SuperblockStore {
    * this object.
    */
   private latest: CommonSuperblock;
-  private savedMembership = '';
-  private savedSequence = 0;
 
   /** `latest` is the authoritative superblock that assembly found on the legs. */
   constructor(legStore: GuardedStore, file: MirrorStateFile, latest: CommonSuperblock) {
@@ -77,8 +69,8 @@ export class RollbackGuardStore implements SuperblockStore {
 
   /**
    * Commits `update` to the legs. If at least one in-sync leg stored the update, the method then
-   * copies it to the file, provided that the fields in `serializeMembership` have changed or
-   * GUARD_WRITE_INTERVAL updates have passed. `done` always receives the result from the legs.
+   * copies it to the file. Every update is copied, because the mirror could otherwise start from a
+   * clone that was made since the last copy. `done` always receives the result from the legs.
    *
    * If the commit to the legs fails, the file is normally left alone. The exception is an update
    * with the `lost` flag, which means that a flush failed on all in-sync legs. The previous
@@ -95,31 +87,7 @@ export class RollbackGuardStore implements SuperblockStore {
         done(errno);
         return;
       }
-      const membership = serializeMembership(this.latest);
-      if (
-        membership === this.savedMembership &&
-        this.latest.sequence < this.savedSequence + GUARD_WRITE_INTERVAL
-      ) {
-        done(errno);
-        return;
-      }
-      this.file.write(this.latest, (fileErrno) => {
-        this.savedMembership = fileErrno === ERRNO.OK ? membership : '';
-        this.savedSequence = this.latest.sequence;
-        done(errno);
-      });
+      this.file.write(this.latest, () => done(errno));
     });
   }
-}
-
-/**
- * Returns a string of the fields that the next assembly relies on: the `clean` and `lost` flags,
- * and the identity, state and settings of each leg. A change of this string must reach the file
- * immediately.
- */
-function serializeMembership({ clean, lost, legs }: CommonSuperblock): string {
-  const entries = legs.map(({ uuid, name, state, writeMostly, failedByHand, replaces }) => {
-    return [uuid, name, state, writeMostly, failedByHand, replaces];
-  });
-  return JSON.stringify([clean, lost, entries]);
 }

@@ -404,7 +404,7 @@ function allocateSlot(slots: Set<number>): number {
 /**
  * Returns the externally modified legs, except those whose change the metadata accounts for. A
  * generation that has advanced since a clean stop suggests that another daemon ran the mirror and
- * tracked its own writes. That is not proof, because the state file of an idle mirror can lag.
+ * tracked its own writes. That is not proof, because the state file can lag after a failed write.
  */
 function getUntrackedWrites(
   { authoritative }: MirrorAssembly,

@@ -118,13 +118,11 @@ describe('RollbackGuardStore', () => {
     return { ...fixture, legStore, guard, record, observedSequences };
   }
 
-  it('writes the file after the legs: for every 12th update, and at once when the clean flag changes', () => {
-    const { readSequences, legStore, record, observedSequences } = createGuardedFixture();
-    for (let i = 0; i < 30; i += 1) expect(record()).toBe(0);
-    expect([...new Set(observedSequences)]).toEqual([0, 1, 13, 25]);
-    legStore.next = { clean: true };
-    expect(record()).toBe(0);
-    expect(readSequences()).toEqual([31, 31]);
+  it('writes every update to the file, after the legs', () => {
+    const { readSequences, record, observedSequences } = createGuardedFixture();
+    for (let i = 0; i < 4; i += 1) expect(record()).toBe(0);
+    expect(observedSequences).toEqual([0, 1, 2, 3]);
+    expect(readSequences()).toEqual([4, 4]);
   });
 
   it('commits although the file is unwritable, and reports the error until a write succeeds', () => {
