@@ -20,7 +20,7 @@ export function addZeroSuperblock(program: Command): void {
       reflow(`
         Erase the superblock of a leg, like mdadm --zero-superblock. The leg becomes an ordinary file or
         disk with the data that it had, and can no longer be assembled. To erase that data too, run
-        wipefs -a afterward.
+        wipefs -a first.
 
         The command refuses a leg that is in use or belongs to a device of the daemon, even with
         --force. It also works without the daemon, except for dm:NAME legs.

@@ -167,7 +167,11 @@ function describeRemedy(name: string, { leg, state, cause, recovery }: LegStatus
     return `To re-add ${leg}, run: ${reAdd}. ${orReplace}`;
   }
   if (recovery.lastError?.code === 'would-lose-data') {
-    return `${leg} contains other data. To overwrite it, run: ${reAdd} --force`;
+    const { refusal } = recovery.lastError;
+    const { disk, link } = refusal?.code === 'leg-moved' ? refusal : { disk: leg, link: leg };
+    const overwrite = `dmio leg re-add ${name} ${shellQuote(link)} --force`;
+    const check = 'Check that the mirror has the data that you expect';
+    return `${disk} contains other data. ${check}. To overwrite the leg, run: ${overwrite}`;
   }
   if (recovery.code === 'gave-up') return `${leg} could not be re-added. ${orReplace}`;
   if (cause?.code === 'disk-removed')

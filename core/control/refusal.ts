@@ -39,6 +39,8 @@ export type Refusal =
       readonly isSource: boolean;
       readonly isSourceBlank?: true;
     }
+  /** A leg has returned as `disk`, which must not be overwritten. `link` is the disk's stable name. */
+  | { readonly code: 'leg-moved'; readonly disk: string; readonly link: string }
   /** The leg was removed from its mirror, so its data is outdated. */
   | { readonly code: 'removed-leg'; readonly leg: string }
   /**

@@ -12,6 +12,7 @@ import { describeError } from '../os/system-error.ts';
 import type { OpenLegs } from './open-legs.ts';
 import { probeContent, type Content } from './probe.ts';
 import { readRange } from './sector-io.ts';
+import { findForeignSignature, listPartitionSignatures } from './signatures.ts';
 
 /** Two legs that agree in this many sectors at the start have the same superblock of any common filesystem. */
 const HEAD_SECTORS = sectorsFloor(68 * 1024);
@@ -77,7 +78,7 @@ export async function checkCopiesOrBlank(
  *
  * For a format (filesystem or partition table type) with a UUID, an equal UUID identifies a copy.
  * For other formats, the format must be equal, and either `isSameDevice` must be true or the first
- * 68 KiB must be equal.
+ * 68 KiB must be equal. Each partition of the leg must also exist on `inSync`, with the same content.
  * @param isSameDevice the leg is the same file or disk as before. The first sectors are then not
  *   compared, because they change during use.
  * @throws ControlError with code `would-lose-data` or `io`
@@ -90,13 +91,20 @@ export async function checkContentMatches(
 ): Promise<void> {
   const found = await probeLeg(legs, path);
   if (found === undefined) return;
-  if (isSameContent(found, await probeOrFail(inSync))) {
-    if (found.id !== undefined || isSameDevice) return;
-    if (await haveEqualHeads(getDevice(legs, path), inSync)) return;
-  }
+  const device = getDevice(legs, path);
+  const isCopy =
+    isSameContent(found, await probeOrFail(inSync)) &&
+    (found.id !== undefined || isSameDevice || (await haveEqualHeads(device, inSync)));
+  const foreign = isCopy
+    ? findForeignSignature(
+        await listPartitionSignatures(device, legs.blockBytes),
+        await listPartitionSignatures(inSync, legs.blockBytes),
+      )
+    : found;
+  if (foreign === undefined) return;
   throw new ControlError(
     'would-lose-data',
-    `leg ${path} contains ${found.description} that does not match the mirror's data; ${remedy}`,
+    `leg ${path} contains ${foreign.description} that does not match the mirror's data; ${remedy}`,
   );
 }
 
@@ -130,7 +138,7 @@ export async function probeLeg(legs: OpenLegs, path: string): Promise<Content | 
 /**
  * Returns true if both have the same UUID, or if neither has a UUID and both have the same format.
  */
-export function isSameContent(one: Content, other: Content | undefined): boolean {
+function isSameContent(one: Content, other: Content | undefined): boolean {
   if (one.id !== other?.id) return false;
   return one.id !== undefined || one.description === other?.description;
 }

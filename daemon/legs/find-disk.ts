@@ -10,6 +10,7 @@
 import { readdir, realpath, stat } from 'node:fs/promises';
 import { join } from 'node:path';
 import type { Loop } from '../../core/block/loop.ts';
+import type { LegMetadata } from '../../core/mirror/format/superblock.ts';
 import type { LegRecord } from '../../core/mirror/superblock/update.ts';
 import { hasMedium } from '../fsio/removed-disk.ts';
 import { readPathIdentity } from './identity.ts';
@@ -35,16 +36,27 @@ function isFoundByUuid({ path, deviceSectors = 0 }: SoughtLeg): boolean {
  * Returns the path at which to open a leg. That is the recorded path, unless the leg is not there and
  * udev has found it elsewhere. Returns null if the leg is absent and its path now leads to another
  * leg, which must not be opened, because the lock could make the start of another mirror fail.
+ * @param lastRun the incarnation that this host last ran, which tells a leg from its older clone
  */
-export async function findDisk(leg: SoughtLeg, loop: Loop): Promise<string | null> {
+export async function findDisk(
+  leg: SoughtLeg,
+  loop: Loop,
+  lastRun?: string,
+): Promise<string | null> {
   const { uuid, path, deviceSectors } = leg;
   if (!isFoundByUuid(leg)) return path;
   const [current, recorded] = await Promise.all([resolveLink(getLegLink(leg)), resolveLink(path)]);
   if (recorded === null) return current ?? path;
   if (current === recorded || (current === null && !(await isLinkedLeg(recorded)))) return path;
-  // A clone of the leg may own the link, so a leg that is still at its recorded path stays there.
   const found = await peekMetadata(path, loop, deviceSectors);
-  return found.kind === 'superblock' && found.superblock.legUuid === uuid ? path : current;
+  if (found.kind !== 'superblock' || found.superblock.legUuid !== uuid) return current;
+  if (current === null || lastRun === undefined) return path;
+  // One of the two disks is a clone. The leg is the one that this host has written more recently.
+  const rank = (metadata: LegMetadata): number =>
+    metadata.kind === 'superblock' && metadata.superblock.run === lastRun
+      ? metadata.superblock.sequence
+      : 0;
+  return rank(await peekMetadata(current, loop, deviceSectors)) > rank(found) ? current : path;
 }
 
 /**

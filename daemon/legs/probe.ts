@@ -79,17 +79,27 @@ const KINDS = new Map([
  * Returns the content of the device, or undefined if it has no known signature.
  * @throws Error if the device cannot be read or blkid fails
  */
-export async function probeContent(device: BlockDevice): Promise<Content | undefined> {
-  const sample = await readNonZeroChunks(device, 0, device.sectors, {
+export function probeContent(device: BlockDevice): Promise<Content | undefined> {
+  return probePartition(device, 0, device.sectors);
+}
+
+/** Like `probeContent`, for the sector range [from, to). */
+export async function probePartition(
+  device: BlockDevice,
+  from: number,
+  to: number,
+): Promise<Content | undefined> {
+  const chunks = await readNonZeroChunks(device, from, to, {
     startSectors: SAMPLE_START_SECTORS,
     endSectors: SAMPLE_END_SECTORS,
   });
-  if (sample.length === 0) return undefined;
+  if (chunks.length === 0) return undefined;
+  const sample = chunks.map(({ sector, bytes }) => ({ sector: sector - from, bytes }));
   const head = sample.find(({ sector }) => sector === 0)?.bytes ?? Buffer.alloc(0);
   const extra = findExtraSignature(head);
   if (extra !== undefined) return extra;
-  const found = await (findFile(device)?.runCall(runBlkid) ??
-    runBlkidOnSample(sample, device.sectors));
+  const file = from === 0 ? findFile(device) : undefined;
+  const found = await (file?.runCall(runBlkid) ?? runBlkidOnSample(sample, to - from));
   if (found === 'nothing') return undefined;
   if (found === 'ambivalent') {
     return { description: 'a mix of conflicting signatures', id: undefined, extent: undefined };

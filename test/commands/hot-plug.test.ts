@@ -1,6 +1,6 @@
 // Tests disks that vanish, return, appear late or are reused. The disks are loop devices, and the
 // tests create the links that udev would. test/vm/disks.test.ts does the same with udev and SCSI.
-import { execFile } from 'node:child_process';
+import { execFile, execFileSync } from 'node:child_process';
 import { copyFileSync, mkdirSync, readFileSync, rmSync, statSync } from 'node:fs';
 import { symlinkSync, truncateSync } from 'node:fs';
 import { join } from 'node:path';
@@ -78,6 +78,26 @@ async function createOnDisks(
 /** Writes an ext4 filesystem with a new UUID to the start of the mirror. */
 async function formatMirror(): Promise<void> {
   runProgram('mkfs.ext4', '-qF', path('fs.img'), '2M');
+  await copyToMirror();
+}
+
+/** Gives the mirror a partition at 4 MiB with a filesystem. */
+async function partitionMirror(label = 'dos'): Promise<void> {
+  createSparseFile('fs.img', 7 * MIB);
+  partition('fs.img', `label: ${label}\n8192,2M`);
+  formatAt('fs.img', 4);
+  await copyToMirror();
+}
+
+function partition(image: string, input: string): void {
+  execFileSync('sfdisk', ['-q', '--wipe=never', path(image)], { input, stdio: 'pipe' });
+}
+
+function formatAt(image: string, mib: number): void {
+  runProgram('mkfs.ext4', '-qF', '-E', `nodiscard,offset=${mib * MIB}`, path(image), '2M');
+}
+
+async function copyToMirror(): Promise<void> {
   const uri = `nbd+unix:///data?socket=${path('nbd.sock')}`;
   await promisify(execFile)('nbdcopy', ['--flush', path('fs.img'), uri]);
 }
@@ -253,6 +273,96 @@ describeAsRoot('a reused disk', () => {
     await expectLeftAlone(1, 'b', content);
   });
 
+  it.each([
+    [
+      'a new partition layout',
+      () => partitionMirror(),
+      () =>
+        partition(
+          'b',
+          'label: dos\nlabel-id: 0x' + readHead('a').readUInt32LE(440).toString(16) + '\n2048,2M',
+        ),
+    ],
+    ['a new filesystem in a GPT partition', () => partitionMirror('gpt'), () => formatAt('b', 4)],
+    ['a partition table over the filesystem', formatMirror, () => partition('b', '8192,2M')],
+  ])('is not re-added automatically with %s', async (_, prepare, change) => {
+    await createOnDisks('--checksums off', 're-add-delay = 0.2');
+    await prepare();
+    unplug('b');
+    change();
+    const content = readHead('b');
+    await waitForState('degraded');
+    plug('b');
+    await expectLeftAlone(1, 'b', content);
+  });
+
+  it('is not trusted at a restart if one of its partitions was formatted', async () => {
+    await createOnDisks('--checksums off');
+    await partitionMirror();
+    await stop();
+    unplug('a');
+    formatAt('a', 4);
+    const content = readHead('a');
+    plug('a');
+    await start('re-add-delay = 0.2');
+    await expectLeftAlone(0, 'a', content);
+  });
+
+  it('is overwritten only under its own name, which status gives', async () => {
+    const [, old] = await createOnDisks('--checksums off', 're-add-delay = 0.2');
+    await formatMirror();
+    const content = reuseElsewhere('b');
+    await waitForState('degraded');
+    const b = plug('b');
+    const link = disks.get('b')?.link ?? '';
+    await waitUntil(async () => (await ok('status data')).includes(`${b} contains other data`));
+    expect(await ok('status data')).toContain(`run: dmio leg re-add data ${link} --force`);
+    await expectRefused(5, /name the disk as/, 'leg re-add data --force', old);
+    expect(readHead('b').equals(content)).toBe(true);
+    await ok('leg re-add data --force', link);
+    await waitForSync();
+    expect(readHead('b').equals(readHead('a'))).toBe(true);
+  });
+
+  async function startFromReusedDisk(): Promise<{ a: string; good: Buffer }> {
+    await createOnDisks();
+    await formatMirror();
+    await stop();
+    reuseElsewhere('a');
+    unplug('b');
+    const a = plug('a');
+    await start('re-add-delay = 0.2');
+    expect((await status()).reason).toMatch(`another program has modified ${a}`);
+    return { a, good: readHead('b') };
+  }
+
+  it('does not start the mirror, which waits for the good disk', async () => {
+    const { good } = await startFromReusedDisk();
+    plug('b');
+    await waitForState('degraded');
+    expect(readHead('b').equals(good)).toBe(true);
+    await expectLeftAlone(0, 'a', readHead('a'));
+  });
+
+  it('does not overwrite the good disk even if the operator has started the mirror from it', async () => {
+    const { a, good } = await startFromReusedDisk();
+    await ok('assemble', a);
+    const b = plug('b');
+    await waitUntil(async () => (await ok('status data')).includes(`${b} contains other data`));
+    expect(readHead('b').equals(good)).toBe(true);
+  });
+
+  it('does not become the source if it was wiped after a crash', async () => {
+    const [, b] = await createOnDisks('--checksums off');
+    await formatMirror();
+    await kill();
+    unplug('a');
+    runProgram('wipefs', '--all', path('a'));
+    plug('a');
+    await start();
+    expect((await status()).reason).toMatch(`has a wiped start, ${b} contains a filesystem`);
+  });
+
   it('gets a full resync if it was only wiped', async () => {
     await createOnDisks('--checksums off', 're-add-delay = 0.2');
     await formatMirror();
@@ -289,5 +399,36 @@ describeAsRoot('a reused disk', () => {
     await ok('leg re-add data', b);
     await waitForSync();
     expect(readHead('b').equals(readHead('a'))).toBe(true);
+  });
+});
+
+describeAsRoot('an older clone of a leg', () => {
+  it('is left alone if it has the old name of a leg that is connected too', async () => {
+    const [a, old] = await createOnDisks();
+    copyFileSync(path('b'), path('clone'));
+    await stop();
+    copyFileSync(path('b'), path('moved'));
+    runProgram('dd', `if=${path('clone')}`, `of=${old}`, 'bs=1M', 'conv=fsync', 'status=none');
+    const moved = plug('moved');
+    await start();
+    expect(await listLegs()).toEqual([`${a} in-sync`, `${moved} in-sync`]);
+  });
+
+  it('does not overwrite a leg with writes from after the last superblock update', async () => {
+    await createOnDisks();
+    copyFileSync(path('b'), path('clone'));
+    await write(9, 2, 1);
+    await kill();
+    unplug('a');
+    unplug('b');
+    const newer = readHead('a');
+    plug('clone');
+    await start('re-add-delay = 0.2');
+    plug('a');
+    // If an update did follow the clone, the mirror has refused the clone and starts from the leg.
+    await waitUntil(async () => /contains other data|HEALTHY/.test(await ok('status data')));
+    expect(readHead('a').equals(newer)).toBe(true);
+    const isHealthy = (await ok('status data')).includes('HEALTHY');
+    expect(readHead('clone').equals(newer)).toBe(isHealthy);
   });
 });

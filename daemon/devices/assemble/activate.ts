@@ -32,7 +32,7 @@ import { getStateFileDir, openStateFile } from '../metadata/state-file.ts';
 import { applyPlanToLegs } from './plan.ts';
 import { locateLegs } from './renamed-disks.ts';
 import { checkContestedLegs } from '../checks/contested-legs.ts';
-import { planWithoutReusedLegs } from '../checks/reused-legs.ts';
+import { checkSourceIntact, planWithoutReusedLegs } from '../checks/reused-legs.ts';
 import { getCapabilities } from '../../table/metadata.ts';
 import { Device } from '../device.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -140,6 +140,7 @@ export async function startRecordedDevice(
           ),
         )
       : null;
+    if (plan !== null && !legs.isReadOnly) checkSourceIntact(legs, plan);
     const options = resolveOptions(record.options, getOptionCodes(plan), record.configOptions);
     const definition = { ...recordToDefinition(record), options };
     return await activateDevice(

@@ -30,7 +30,7 @@ export async function locateLegs(
   const isOwned = (path: string): boolean => !isUnconfirmedKey(record.keys[path]);
   const renamed = new Map<string, string | null>();
   for (const leg of legs.filter(({ path }) => usesSuperblocks && isOwned(path)))
-    renamed.set(leg.path, await findDisk(leg, loop));
+    renamed.set(leg.path, await findDisk(leg, loop, record.mirror?.seen?.run));
   const locate = (path: string): readonly string[] => {
     const current = renamed.get(path);
     return current === null ? [] : [current ?? path];

@@ -341,11 +341,15 @@ export class LegManager {
     if (isActiveState(info.state)) return info;
     const path = info.leg;
     if (initiator === 'automatic') await this.checkAutoReAddAllowed(path);
-    // Follow the disk even with `--force`, because the old name may now belong to an unrelated disk.
+    // Look for the disk even with `--force`, because the old name may now belong to an unrelated disk.
     const current = (await this.locate(path)) ?? (initiator === 'force' ? path : null);
     if (current === null)
       throw new ControlError('no-leg', `leg ${path} is absent, and another disk has its name`);
-    if (current !== path) return this.reAddMovedLeg(current, initiator);
+    if (current !== path) {
+      // `--force` applies only to the disk that the operator has named.
+      const namesOtherDisk = initiator === 'force' && legName === path && !isUnknownPath(path);
+      return this.followDisk(path, current, namesOtherDisk ? 'operator' : initiator);
+    }
     if (isUnknownPath(path))
       throw new ControlError(
         'no-leg',
@@ -354,6 +358,23 @@ export class LegManager {
     const result = this.hotAdder.hotAdd({ path, initiator, create, mode: 're-add' });
     this.reAdding = { path, ended: Promise.allSettled([result]) };
     return result.finally(() => (this.reAdding = null));
+  }
+
+  /**
+   * Re-adds the leg `path`, whose disk is now `disk`. A refusal to overwrite the disk names udev's link,
+   * which cannot pass to an unrelated disk before the operator acts.
+   */
+  private async followDisk(path: string, disk: string, initiator: AddInitiator): Promise<LegInfo> {
+    try {
+      return await this.reAddMovedLeg(disk, initiator);
+    } catch (error) {
+      if (!(error instanceof ControlError) || error.code !== 'would-lose-data') throw error;
+      const link = getLegLink(
+        (await this.listSoughtLegs()).find((leg) => leg.path === path) ?? { path },
+      );
+      const message = `${error.message}, and name the disk as ${link}`;
+      throw new ControlError(error.code, message, { code: 'leg-moved', disk, link });
+    }
   }
 
   /** Returns the path at which an inactive leg is now, as `findDisk` does. */

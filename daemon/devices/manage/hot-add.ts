@@ -25,8 +25,10 @@ import { ControlError } from '../../../core/control/error.ts';
 import { isLegUri, parseStackedDeviceName } from '../../../core/control/leg-name.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { LegMetadata } from '../../../core/mirror/format/superblock.ts';
-import { checkNoSignature, checkContentMatches, isSameContent } from '../../legs/content.ts';
-import { probeContent } from '../../legs/probe.ts';
+import { checkNoSignature, checkContentMatches } from '../../legs/content.ts';
+import { HEAD_SECTORS } from '../../legs/leg-checksums.ts';
+import { areSameSignatures, findForeignSignature, listSignatures } from '../../legs/signatures.ts';
+import { hasUntrackedData } from '../../legs/untracked-data.ts';
 import { eraseLegMetadata } from '../../legs/metadata.ts';
 import { StackedLeg, findLowerBlocker } from '../../legs/stack.ts';
 import type { DetachedRemoteState, LegInfo } from '../../runtime/rpc-legs.ts';
@@ -36,7 +38,12 @@ import { getCapabilities } from '../../table/metadata.ts';
 import { extendForMetadata } from '../create/reserve-metadata.ts';
 import { LEG_DRAIN_TIMEOUT_MS, LegDetacher, type DetachedLeg } from './detached-legs.ts';
 import { identifyMovedLeg, checkNotAlias, probeLeg } from './probe.ts';
-import { decideResync, OVERWRITE_HINT, type AddInitiator } from './resync-decision.ts';
+import {
+  decideResync,
+  OVERWRITE_HINT,
+  type AddInitiator,
+  type ProbeResult,
+} from './resync-decision.ts';
 import {
   findLegsWithMetadata,
   checkNoForeignMetadata,
@@ -191,8 +198,12 @@ export class LegHotAdder {
     const { leg, key } = detachedLeg;
     const { trusted: metadata } = probe;
     const byMetadata = decideResync(path, probe, force);
-    const isReused = byMetadata === 'same' && (await this.hasOtherContent(path, detachedLeg));
-    const decision = isReused ? 'changed' : byMetadata;
+    const hasNewerWrites = await this.hasNewerWrites(path, probe);
+    if (hasNewerWrites && !force) throw newerWritesError(path);
+    const isChanged =
+      byMetadata === 'same' &&
+      (hasNewerWrites || (await this.hasOtherContent(path, detachedLeg, initiator)));
+    const decision = isChanged ? 'changed' : byMetadata;
     if (decision === 'same') return { leg, canBitmapResync: true, metadata, foreignMetadata: [] };
     const foreignMetadata =
       metadata === null ? await findForeignMetadata(context, path, await this.findInSyncLeg()) : [];
@@ -209,25 +220,55 @@ export class LegHotAdder {
   }
 
   /**
-   * Returns true if a returning file or disk has been wiped or reused, although its superblock has
-   * survived (checks/reused-legs.ts), or if that cannot be ruled out because a probe fails.
+   * Returns true if a returning file or disk has been wiped, reused or modified, although its superblock
+   * has survived (checks/reused-legs.ts), or if that cannot be ruled out because a probe fails.
+   *
+   * Even a leg that is as the mirror left it loses a signature only at an operator's request, because
+   * the mirror may be the one that runs on a reused disk.
    */
-  private async hasOtherContent(path: string, { leg, baseline }: DetachedLeg): Promise<boolean> {
-    const { devices, writeStamps } = this.context.currentLegs;
+  private async hasOtherContent(
+    path: string,
+    { leg, baseline, history }: DetachedLeg,
+    initiator: AddInitiator,
+  ): Promise<boolean> {
+    const { devices, writeStamps, blockBytes } = this.context.currentLegs;
     const device = devices.get(path);
     if (!(device instanceof FileDevice)) return false;
-    if (baseline?.isSameAs(await readLegIdentity(device)) === true) return false;
     const reader = this.context.currentLegs.getBlockDeviceOrAbsent(path);
-    if (await isAsLeft(device, [writeStamps.get(leg) ?? []].flat(), reader)) return false;
+    const isUntouched =
+      baseline?.isSameAs(await readLegIdentity(device)) === true ||
+      (await isAsLeft(device, [writeStamps.get(leg) ?? []].flat(), reader));
+    if (isUntouched && initiator !== 'automatic') return false;
     try {
-      const [own, wanted] = [
-        await probeContent(reader),
-        await probeContent(await this.openReference()),
-      ];
-      return own === undefined ? wanted !== undefined : !isSameContent(own, wanted);
+      const own = await listSignatures(reader, blockBytes);
+      if (isUntouched && own.length === 0) return false;
+      const reference = await this.openReference();
+      const wanted = await listSignatures(reference, blockBytes);
+      if (isUntouched) return findForeignSignature(own, wanted) !== undefined;
+      if (!areSameSignatures(own, wanted)) return true;
+      return history !== null && (await hasUntrackedData(reader, reference, HEAD_SECTORS));
     } catch {
-      return true;
+      return !isUntouched;
     }
+  }
+
+  /**
+   * Returns true if the mirror was started from a clone of another leg, and the returning leg received
+   * writes after the clone was made but before the next superblock update. The superblocks are then
+   * equal, and only the leg's bitmap shows the writes. A crash cannot cause this, because a region is
+   * marked dirty on all legs before data is written to any leg.
+   */
+  private async hasNewerWrites(path: string, { history, trusted }: ProbeResult): Promise<boolean> {
+    const device = this.context.currentLegs.devices.get(path);
+    if (!(device instanceof FileDevice) || trusted?.kind !== 'superblock') return false;
+    const { run, sequence, clean } = trusted.superblock;
+    const fork = history?.forkPoints.find((update) => update.run === run);
+    if (clean || fork === undefined || sequence < fork.sequence) return false;
+    const reader = this.context.currentLegs.getBlockDeviceOrAbsent(path);
+    // The mirror handles read errors itself.
+    return this.openReference()
+      .then((reference) => hasUntrackedData(reader, reference))
+      .catch(() => false);
   }
 
   /**
@@ -382,6 +423,14 @@ async function withProbeTimeout(
   if (validated !== null) return validated;
   const message = `leg ${path} has not responded for ${LEG_DRAIN_TIMEOUT_MS / 1000} s`;
   throw new ControlError('busy', `${message}. Try again later`, { code: 'leg-not-ready' });
+}
+
+function newerWritesError(path: string): ControlError {
+  return new ControlError(
+    'would-lose-data',
+    `leg ${path} holds writes that the mirror does not have, so the mirror may be running on an ` +
+      `older clone; ${OVERWRITE_HINT}`,
+  );
 }
 
 /**

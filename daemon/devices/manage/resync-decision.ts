@@ -42,6 +42,8 @@ export const OVERWRITE_HINT =
  */
 export type AddInitiator = 'automatic' | 'operator' | 'force';
 
+type FoundSuperblock = Extract<LegMetadata, { kind: 'superblock' }>;
+
 /** The evidence about the device at a leg's path. */
 export interface ProbeResult {
   /**
@@ -91,7 +93,7 @@ export function decideResync(
   force: boolean,
 ): 'same' | 'changed' | 'other' | 'unknown' {
   if (history !== null && onDisk?.kind === 'superblock' && !force) {
-    checkNotDiverged(path, onDisk.superblock, history);
+    checkNotDiverged(path, onDisk, history);
   }
   if (trusted?.kind === 'superblock') return wasWrittenExternally ? 'changed' : 'same';
   if (isProvenUnchanged) return 'same';
@@ -106,8 +108,8 @@ export function decideResync(
  * @throws ControlError with code `would-lose-data` if the superblock belongs to another mirror or
  *   leg, or shows a split brain
  */
-export function checkNotDiverged(path: string, superblock: Superblock, history: LegLineage): void {
-  const divergence = describeDivergence(superblock, history);
+export function checkNotDiverged(path: string, found: FoundSuperblock, history: LegLineage): void {
+  const divergence = describeDivergence(found, history);
   if (divergence !== null)
     throw new ControlError('would-lose-data', `leg ${path} ${divergence}; ${OVERWRITE_HINT}`);
 }
@@ -115,12 +117,18 @@ export function checkNotDiverged(path: string, superblock: Superblock, history: 
 /**
  * Returns the reason for refusing a superblock, or null if the superblock fits the leg's history.
  */
-function describeDivergence(superblock: Superblock, history: LegLineage): string | null {
+function describeDivergence(found: FoundSuperblock, history: LegLineage): string | null {
+  const { superblock } = found;
   const { mirrorUuid, mirrorName, legUuid, run, generation, writtenAtMs } = superblock;
   if (mirrorUuid !== history.mirrorUuid) {
     return `belongs to mirror ${mirrorName} (UUID ${mirrorUuid})`;
   }
   if (legUuid !== history.legUuid) return `is a different leg of this mirror (UUID ${legUuid})`;
+  if (hasCommittedAfterFork(found, history))
+    return (
+      `is newer (generation ${generation}, ${formatIsoTime(writtenAtMs)}) than the leg from which the ` +
+      `mirror was started, and may contain writes that the other legs do not have (split brain)`
+    );
   if (history.incarnations.includes(run) && !isAheadOfMirror(superblock, history)) return null;
   if (hasNotDiverged(superblock, history)) return null;
   return (
@@ -142,4 +150,20 @@ function isAheadOfMirror(superblock: Superblock, { forkPoints, inSyncLegs }: Leg
   const end = forkPoints.find(({ run }) => run === superblock.run);
   if (end === undefined || superblock.sequence <= end.sequence) return false;
   return !inSyncLegs.some(({ uuid }) => findLegEntry(superblock, uuid)?.state === 'in-sync');
+}
+
+/**
+ * Returns true if the leg proves that all active legs stored an update after the fork point, although
+ * it lists a current in-sync leg as one of them. That in-sync leg is then an older clone or image.
+ *
+ * For example, the mirror was started from a leg at R1/10. An interrupted update can leave R1/11 on the
+ * returning leg, but neither R1/12 nor a second copy of R1/11.
+ */
+function hasCommittedAfterFork(
+  { superblock, isConfirmed }: FoundSuperblock,
+  history: LegLineage,
+): boolean {
+  const fork = history.forkPoints.find(({ run }) => run === superblock.run);
+  if (fork === undefined || isAheadOfMirror(superblock, history)) return false;
+  return superblock.sequence > fork.sequence + (isConfirmed === true ? 0 : 1);
 }

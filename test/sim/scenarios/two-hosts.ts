@@ -563,7 +563,8 @@ class MirrorInstance {
     const lineage = this.store?.getLineage(leg.uuid ?? '') ?? null;
     const onLeg = metadata.kind === 'superblock' ? metadata.superblock : null;
     try {
-      if (onLeg !== null && lineage !== null) checkNotDiverged(leg.name, onLeg, lineage);
+      if (metadata.kind === 'superblock' && lineage !== null)
+        checkNotDiverged(leg.name, metadata, lineage);
     } catch (error) {
       if (this.isOutdated) {
         this.terminate('another host has newer data');

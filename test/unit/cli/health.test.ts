@@ -66,7 +66,8 @@ it.each<[string, DeviceStatus, boolean]>([
     false,
   ],
   [
-    `${DEGRADED} /srv/b.img contains other data. To overwrite it, run: ${RE_ADD} --force`,
+    `${DEGRADED} /srv/b.img contains other data. Check that the mirror has the data that you expect. ` +
+      `To overwrite the leg, run: ${RE_ADD} --force`,
     degraded({
       recovery: {
         code: 'gave-up',

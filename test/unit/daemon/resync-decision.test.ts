@@ -116,6 +116,18 @@ it('refuses a leg that continued alone after the state from which the mirror was
   );
 });
 
+it('refuses a leg that is newer than the clone from which the mirror was started', () => {
+  const fixture = new NativeFixture(10);
+  const cloned = at(fixture.legs, 0);
+  expect(fixture.write(1, 1)).toBe(0);
+  const clone = fixture.readImage(cloned);
+  expect(fixture.write(2, 2)).toBe(0);
+  fixture.stop();
+  fixture.restoreImage(cloned, clone);
+  fixture.start([0]);
+  expect(() => decideResync('leg', probeLeg(fixture, 1), false)).toThrow('leg leg is newer');
+});
+
 it('requires a full resync of a leg whose superblock predates a resize', () => {
   const fixture = new NativeFixture(10);
   const metadata = readSuperblock(fixture, 1);

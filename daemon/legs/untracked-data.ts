@@ -1,0 +1,59 @@
+/**
+ * Compares a returning leg with the mirror in the regions that the leg's own bitmap marks as dirty.
+ * The leg's checksums prove nothing there, and a bitmap resync copies only the regions that the
+ * mirror's bitmaps list, so any other difference would remain unnoticed.
+ */
+import { sectorsFloor } from '../../core/base/units.ts';
+import type { BlockDevice } from '../../core/block/device.ts';
+import { REGION_STATE } from '../../core/mirror/format/bitmap-format.ts';
+import { findLegEntry, listsSelfInSync } from '../../core/mirror/format/superblock.ts';
+import { readLegDump } from './metadata.ts';
+import { readRange } from './sector-io.ts';
+
+const CHUNK_SECTORS = sectorsFloor(2 ** 20);
+/** Bounds the delay of a re-add. */
+const MAX_COMPARED_SECTORS = sectorsFloor(256 * 2 ** 20);
+
+/**
+ * Returns true if `leg` differs from `inSync`, a leg of the running mirror, in such a region, and the
+ * mirror's bitmaps do not explain the difference.
+ * @param endSector the end of the range to examine
+ * @throws ControlError with code `io`
+ */
+export async function hasUntrackedData(
+  leg: BlockDevice,
+  inSync: BlockDevice,
+  endSector = Infinity,
+): Promise<boolean> {
+  const { superblock, bitmap } = await readLegDump(leg);
+  if (superblock === null || bitmap === null || !listsSelfInSync(superblock)) return false;
+  const { legUuid, regionSectors, dataSectors } = superblock;
+  if (!bitmap.states.includes(REGION_STATE.DIRTY)) return false;
+  const wasTracked = await readTrackedRegions(inSync, legUuid);
+  const end = Math.min(endSector, dataSectors);
+  const step = Math.min(CHUNK_SECTORS, regionSectors);
+  const differing: number[] = [];
+  for (let from = 0, compared = 0; from < end && compared < MAX_COMPARED_SECTORS; from += step) {
+    const region = Math.floor(from / regionSectors);
+    if (bitmap.states[region] !== REGION_STATE.DIRTY || wasTracked(region)) continue;
+    const to = Math.min(from + step, end);
+    if (!(await readRange(leg, from, to)).equals(await readRange(inSync, from, to)))
+      differing.push(region);
+    compared += step;
+  }
+  if (differing.length === 0) return false;
+  // Read the bitmaps again, because a client may have written to a region during the comparison.
+  return !differing.every(await readTrackedRegions(inSync, legUuid));
+}
+
+/** Returns a test for whether the mirror knows that a region of the leg may be different. */
+async function readTrackedRegions(
+  inSync: BlockDevice,
+  legUuid: string,
+): Promise<(region: number) => boolean> {
+  const { superblock, bitmap } = await readLegDump(inSync);
+  const entry = superblock === null ? undefined : findLegEntry(superblock, legUuid);
+  if (entry === undefined || bitmap === null) return () => true;
+  const outOfSync = bitmap.getOutOfSync(entry.slot);
+  return (region) => bitmap.states[region] === REGION_STATE.DIRTY || outOfSync.test(region);
+}
