@@ -6,6 +6,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import { listContentCopies } from '../client/content-copies.ts';
 import { colorize } from '../terminal/color.ts';
 import { CommandContext, parseIntervalOption, withExample } from '../context.ts';
@@ -112,6 +113,13 @@ async function printStatus(
   const report = await context.call('status', { name, cells: getMapWidth(context, isVerbose) });
   const copies = await listContentCopies(context, report);
   const warnings = copies.map(({ finding, remedy }) => `Warning: ${finding}. ${remedy}`);
+  for (const { name: device, grownLegs = [] } of report.devices) {
+    if (grownLegs.length === 0) continue;
+    warnings.push(
+      `Warning: the metadata of ${grownLegs.join(' and ')} is not at the end of the leg, so dmio assemble cannot find it. ` +
+        `If a resize was interrupted, repeat it. Otherwise, once all legs have grown, run: dmio resize ${shellQuote(device)}`,
+    );
+  }
   context.print(
     { ...report, ...(copies.length > 0 && { copies }) },
     colorize(formatStatus(report.devices, isVerbose, warnings)),

@@ -147,6 +147,11 @@ export interface DeviceStatus {
    * split brain, in which another host starts the same mirror from that leg.
    */
   readonly onPeerLoss: OnPeerLoss;
+  /**
+   * The legs whose metadata is no longer at their end, as after an interrupted `dmio resize`. Absent
+   * if there are none.
+   */
+  readonly grownLegs?: readonly string[];
   /** The effective value of every option. A failed device reports those of its device record. */
   readonly options: DeviceOptions;
   /**

@@ -27,6 +27,7 @@ import type { DeviceDefinition, DeviceRecordWriter } from '../state/device-recor
 import { RemoteLeg } from '../remote/leg.ts';
 import { type MetadataCapabilities, getCapabilities } from '../table/metadata.ts';
 import { listDevicePaths, listTargetTypes } from '../table/spec.ts';
+import { listGrownLegs } from './checks/grown-legs.ts';
 import { transferLegOwnership } from './checks/ownership.ts';
 import { PersistedLegList } from './manage/context.ts';
 import { TruncationWatcher } from './manage/truncation-watch.ts';
@@ -221,6 +222,7 @@ export class Device {
       removal ?? this.recordWriter?.writeError ?? (state === 'failed' ? failure : warning);
     const checksums = runtimeStatus.keepsChecksums ? 'on' : 'off';
     const options = withDefaults(mergeOptions(this.definition.options, { checksums }));
+    const grownLegs = listGrownLegs(this);
     return {
       name: this.name,
       sizeBytes,
@@ -243,6 +245,7 @@ export class Device {
       transfers: [],
       regionMap,
       legs: legs.map((leg) => this.completeLegStatus(leg)),
+      ...(grownLegs.length > 0 && { grownLegs }),
       ...deviceReasonFields(cause, this.name),
     };
   }

@@ -97,6 +97,17 @@ describe('legs that have grown since their metadata was written', () => {
     await ok('remove data --force');
   });
 
+  it('are reported by the status after a restart, until a resize has moved the metadata', async () => {
+    await startMirror();
+    await waitForSync();
+    setLegSizes(2 * DEVICE_BYTES);
+    await stop();
+    await start();
+    expect(await ok('status')).toMatch(/Warning: the metadata of .* run: dmio resize data/);
+    await ok('resize data');
+    expect((await status()).grownLegs).toBeUndefined();
+  });
+
   it.each([
     // Each row has the end of the title, and the number of bytes to add to a.img and to b.img.
     ['only one leg has grown', 0, DEVICE_BYTES],

@@ -88,6 +88,23 @@ export async function checkNoGrownLegs({
 }
 
 /**
+ * Returns the open legs on which `dmio resize` would move the metadata to the end. Performs no I/O,
+ * and therefore sees only the sizes that were read at the start or by a resize.
+ */
+export function listGrownLegs({ currentLegs, recordWriter }: RecordedDevice): readonly string[] {
+  const { spec, mirror } = recordWriter?.current ?? {};
+  if (spec?.kind !== 'mirror' || !getCapabilities(spec.metadata).isOnLegs) return [];
+  const { devices } = currentLegs;
+  return (mirror?.legs ?? []).flatMap(({ path, deviceSectors: recordedSectors = 0 }) => {
+    const sectors = devices.get(path)?.sectors ?? 0;
+    const hasGrown = recordedSectors !== 0 && sectors > recordedSectors;
+    return hasGrown && chooseMetadataEnd({ recordedSectors, sectors }, spec) === sectors
+      ? [path]
+      : [];
+  });
+}
+
+/**
  * Returns true if `dmio resize` could grow the mirror and would move the metadata to the current
  * end of every leg.
  */
