@@ -16,6 +16,7 @@ import { dmio, startDaemon } from '../support/process/programs.ts';
 import { describeAsRoot } from '../support/process/root-only.ts';
 import { runSync } from '../support/process/run.ts';
 import { startFioTraffic } from '../support/process/fio-traffic.ts';
+import { pollUntil } from '../support/util/poll.ts';
 
 const sandbox = new Sandbox();
 const ok = (...args: readonly string[]): string => sandbox.ok(...args);
@@ -120,7 +121,9 @@ it.each(['core', 'native'])(
     // error on disk.
     await startDaemon(sandbox.dir);
     expect(writeAndFlush()).toBe(1);
-    ok('wait', 'data', '--in-sync');
+    // The repair may have failed one leg before the kill, and only the native log re-adds that leg.
+    if (log === 'native') ok('wait', 'data', '--in-sync');
+    else await pollUntil(() => status().resync === null);
     expect(writeAndFlush()).toBe(0);
   },
 );

@@ -19,7 +19,10 @@ it('keeps enough file descriptors for commands when devices exhaust the limit', 
   const ulimitWrapper = ['sh', '-c', 'ulimit -n 72; exec "$@"', 'sh'];
   const daemon = startWithWrapper(ulimitWrapper, dir, ...DAEMON_ARGS, '--config', 'dmiod.toml');
   await daemon.waitUntil(() => isReady(daemon));
-  expect(dmio(dir, 'ls').stdout).toMatch(/^d0 .* in-sync [^]* failed/m);
-  expect(dmio(dir, 'remove', 'd0')).toMatchObject({ code: 0, stderr: '' });
+  const { stdout } = dmio(dir, 'ls');
+  expect(stdout).toMatch(/ failed /);
+  // The devices start concurrently, so any of them may be the ones that get the descriptors.
+  const running = /^(d\d+) .* in-sync /m.exec(stdout)?.[1] ?? 'no running device';
+  expect(dmio(dir, 'remove', running)).toMatchObject({ code: 0, stderr: '' });
   expect(await daemon.stop()).toBe(0);
 });
