@@ -50,6 +50,13 @@ import type { SimOptions } from '../harness/options.ts';
 export class SimStateFile {
   /** The disks that the operator wants to re-add at the next start. */
   readonly reAddRequests = new Set<number>();
+  /**
+   * The disks that another program has overwritten, until a re-add has recorded that they need a
+   * full resync. Legs without a superblock cannot show this themselves. The set stands for the write
+   * stamps in the daemon's device record (daemon/devices/checks/external-writes.ts), and so survives
+   * a crash.
+   */
+  readonly modifiedDisks = new Set<number>();
   /** The update that is being written. A restart may or may not find it. */
   pendingUpdate: SuperblockUpdate | null = null;
   /** The number of failed updates so far. */
@@ -131,8 +138,16 @@ export class SimStateFile {
   assemble(disks: readonly SimDisk[], present: readonly boolean[]): LoadedMirrorOptions | null {
     const { superblock } = this;
     const presentLegs = superblock.legs.filter(({ name }) => present[getDiskIndex(name)] === true);
-    const assembly = planAssemblyFromStateFile(superblock, presentLegs);
-    if (assembly.kind === 'refused') return null;
+    const planned = planAssemblyFromStateFile(superblock, presentLegs);
+    if (planned.kind === 'refused') return null;
+    const assembly = {
+      ...planned,
+      legs: planned.legs.map((leg) =>
+        this.modifiedDisks.has(getDiskIndex(leg.entry.name))
+          ? { ...leg, canResyncFromBitmap: false }
+          : leg,
+      ),
+    };
     const names = presentLegs.map(({ name }) => name);
     const devices = names.map((name) => at(disks, getDiskIndex(name)));
     this.incarnationCount += 1;

@@ -180,26 +180,30 @@ export class LegOperator {
       return;
     detachDevice(leg);
     if (disk.isOpen) disk.close();
+    const index = getDiskIndex(leg.name);
+    const { modifiedDisks } = sim.stateFile;
     let isUnchanged = !prng.ratio(1, 8);
     if (!isUnchanged) {
       disk.overwrite(FOREIGN_TAG, false);
       sim.hasLostLineage = true;
+      if (sim.options.log === 'external') modifiedDisks.add(index);
     }
+    if (modifiedDisks.has(index)) isUnchanged = false;
     disk.open(sim.daemon.loop, false);
     if (sim.native !== null) {
       // With on-leg metadata, let the mirror work out from the superblock whether the disk is
       // unchanged. Sometimes roll an unchanged disk back first.
-      if (isUnchanged && prng.ratio(1, 8)) sim.native.rollBack(getDiskIndex(leg.name), prng);
+      if (isUnchanged && prng.ratio(1, 8)) sim.native.rollBack(index, prng);
       const reason = sim.daemon.mirror.checkReturningLeg(
         leg,
-        sim.native.readMetadata(getDiskIndex(leg.name)),
+        sim.native.readMetadata(index),
       );
       if (reason === null && !isUnchanged)
         this.failCheck(`${leg.name} was overwritten, but is accepted as unchanged`);
       if (reason !== null) sim.log(() => `${leg.name} needs a full resync: ${reason}`);
       isUnchanged = reason === null;
     }
-    sim.present = sim.present.map((isPresent, i) => isPresent || i === getDiskIndex(leg.name));
+    sim.present = sim.present.map((isPresent, i) => isPresent || i === index);
     sim.log(
       () =>
         `re-add ${leg.name}, ${leg.outOfSync.count} out of sync, unchanged ${String(isUnchanged)}`,
@@ -209,6 +213,7 @@ export class LegOperator {
     const reAddSerial = this.reAddCount;
     reAddLeg(sim.daemon.mirror, leg, disk, isUnchanged, (errno) => {
       if (errno !== 0 || !leg.storesMetadata || reAddSerial !== this.reAddCount) return;
+      modifiedDisks.delete(index);
       const state = this.findRecordedLeg(leg.name)?.state;
       if (state === 'failed') this.failCheck(`${leg.name} was re-added, but is recorded as failed`);
     });

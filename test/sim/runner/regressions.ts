@@ -69,6 +69,11 @@ export const REGRESSIONS: Partial<Record<KindName, Readonly<Record<number, strin
     '70414146':
       'I5: an out-of-sync bitmap that was written before a leg was re-added still counts afterward',
   },
+  'external-legs': {
+    '18':
+      'I5: after a kill during its re-add, the simulator itself forgets that a leg was ' +
+      'overwritten, and re-adds the leg as unchanged',
+  },
   'native-meta': {
     '5': 'I10: assembly is refused after only the first of two attempts at an update reached an in-sync leg',
     '305': 'liveness: the bitmap cleaner flushes on every pass while a bitmap write is stalled',
