@@ -25,6 +25,7 @@ import {
   ejectDeletedLeg,
   validateLegDevice,
   reAddLeg,
+  recordFullResync,
   removeLeg,
   waitForCommit,
 } from '../../core/mirror/legs/membership.ts';
@@ -184,6 +185,8 @@ export interface LegCalls {
     readonly args: { readonly leg: string };
     readonly value: DetachedRemoteState | null;
   };
+  /** Stores that an inactive leg needs a full resync (see `recordFullResync`). */
+  'record-full-resync': { readonly args: { readonly leg: string }; readonly value: null };
   /**
    * Reactivates an inactive, idle leg with a reopened device, whose path becomes the name of the
    * leg. If `isSame` is true, the device still has the leg's content, and only the regions that it
@@ -382,6 +385,16 @@ export const LEG_HANDLERS: LegHandlers = {
         detachDevice(leg);
         reply.done(detached);
       });
+    });
+  },
+
+  'record-full-resync': (parts, args, reply) => {
+    const mirror = requireMirror(parts);
+    const leg = requireLeg(mirror, args.leg);
+    checkLegIdle(leg);
+    recordFullResync(mirror, leg, (errno) => {
+      if (errno === 0) reply.done(null);
+      else reply.reject(commitFailedError(mirror, errno));
     });
   },
 

@@ -74,6 +74,7 @@ export const REQUIREMENTS: readonly Requirement[] = [
   },
   { command: 'mke2fs', debianPackage: 'e2fsprogs', reason: 'creates ext4 filesystems' },
   { command: 'e2fsck', debianPackage: 'e2fsprogs', reason: 'checks ext4 filesystems' },
+  { command: 'chattr', debianPackage: 'e2fsprogs', reason: 'makes writes to open files fail' },
   { command: 'mkfs.xfs', debianPackage: 'xfsprogs', reason: 'creates XFS filesystems' },
   { command: 'blkid', debianPackage: 'util-linux', reason: 'recognizes existing data on a leg' },
   { command: 'gcc', debianPackage: 'gcc', reason: 'builds the library that injects I/O errors' },

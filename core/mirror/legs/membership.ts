@@ -232,6 +232,28 @@ export function failLeg(mirror: MembershipContext, leg: Leg, done: LegChangeCall
 }
 
 /**
+ * Durably marks all regions of an inactive leg as out of sync, if the mirror has external metadata.
+ * `done` receives 0 or the errno of the bitmap write.
+ *
+ * Such a leg has no superblock, so only the caller knows that the device was replaced or modified.
+ * The caller must keep its evidence until this function has succeeded. Otherwise a crash would leave
+ * a bitmap that describes the old content, and the next re-add would copy too little.
+ */
+export function recordFullResync(
+  mirror: MembershipContext,
+  leg: Leg,
+  done: LegChangeCallback,
+): void {
+  const { dirtyLog } = mirror;
+  if (dirtyLog.isOnLegs || !dirtyLog.storesOutOfSync) {
+    mirror.loop.defer({ complete: () => done(0) });
+    return;
+  }
+  leg.requireFullResync();
+  dirtyLog.writeOutOfSyncBitmaps([leg.slot], done);
+}
+
+/**
  * Reactivates an inactive leg on the open `device`, clears its failure status and starts its
  * resync. If `isUnchanged` is true, the device has not been modified since the leg became inactive,
  * and only the out-of-sync regions are copied. Otherwise the whole leg is copied.

@@ -323,6 +323,10 @@ export class LegHotAdder {
     const device = { name: block.name, sectors: block.sectors, limits: block.limits };
     const replaces = typeof mode === 'object' ? mode.replaces : null;
     await runner.call('check-leg', { leg, replaces, device });
+    // The following steps replace the leg's key and write stamp in the device record, which may be the
+    // only evidence that the leg needs a full resync.
+    if (leg !== null && !validated.canBitmapResync)
+      await runner.call('record-full-resync', { leg });
     if (this.context.preallocates && !validated.canBitmapResync)
       await preallocateLegs(currentLegs, [path]);
     await this.claim(path, leg === null || initiator === 'force');
