@@ -201,10 +201,10 @@ async function startNbdServer(
     description: 'nbd-server writes its PID file',
     timeoutMs: START_TIMEOUT_MS,
   });
-  // Wait until the port accepts connections, because nbd-server writes its PID file before it
-  // listens.
-  await pollUntil(() => isListening(port), {
-    description: 'nbd-server listens',
+  // Wait for a greeting, because nbd-server writes its PID file, then listens, and then generates
+  // Diffie-Hellman parameters before it accepts a connection. That takes seconds on a busy machine.
+  await pollUntil(() => sendsGreeting(port), {
+    description: 'nbd-server sends its greeting',
     timeoutMs: START_TIMEOUT_MS,
   });
   const id = Number(readFileSync(pid, 'utf8'));
@@ -243,6 +243,23 @@ function isListening(endpoint: string | number): Promise<boolean> {
       done(true);
     });
     socket.on('error', () => done(false));
+  });
+}
+
+/**
+ * Returns whether the server on a loopback TCP port sends data to a new connection. Returns false if
+ * the connection fails, or stays silent for START_TIMEOUT_MS.
+ */
+function sendsGreeting(port: number): Promise<boolean> {
+  return new Promise((done) => {
+    const socket = connect({ port, host: '127.0.0.1', timeout: START_TIMEOUT_MS });
+    socket.on('data', () => {
+      done(true);
+      socket.destroy();
+    });
+    socket.on('timeout', () => socket.destroy());
+    socket.on('error', () => undefined);
+    socket.on('close', () => done(false));
   });
 }
 
