@@ -205,6 +205,38 @@ describe('a mirror of a file and an export', () => {
     },
   );
 
+  it('does not mistake the writes of an interrupted re-add for those of another program', async () => {
+    const server = await startServer();
+    await start(MANUAL_READD_CONFIG);
+    await create();
+    await expectIo('data', 'write -P 1 0 4k');
+    // Restart, so that the region is clean and its checksum is on the export.
+    await restart();
+    await ok('leg fail data 1');
+    await expectIo('data', 'write -P 2 0 4k');
+    await server.kill();
+    // This server fails every write, but data stays visible as it can in a page cache. Metadata writes
+    // wait for the first data, so that they do not fail the leg before the resync has written.
+    const writeData = 'dd of=far.img seek=$4 oflag=seek_bytes conv=notrunc && touch copied';
+    const awaitData = 'cat >/dev/null; until [ -e copied ]; do sleep 0.05; done';
+    const faulty = createNbdkit(
+      path('.'),
+      'far',
+      ...['eval', 'thread_model=echo parallel', `get_size=echo ${SIZE + MIB}`, 'flush=true'],
+      'pread=dd if=far.img skip=$4 count=$3 iflag=skip_bytes,count_bytes',
+      `pwrite=if [ $4 -lt ${SIZE} ]; then ${writeData}; else ${awaitData}; fi; echo EIO >&2; exit 1`,
+    );
+    servers.push(await faulty.start());
+    await retryReadd('1');
+    expect((await status()).legs[1]?.state).toBe('failed');
+    expect(readFileSync('far.img')[0]).toBe(2);
+    await faulty.kill();
+    await server.start();
+    const { outOfSyncBytes } = await readd();
+    expect(log.lines).not.toContain('modified while it was out of the mirror');
+    expect(outOfSyncBytes).toBeLessThan(SIZE);
+  });
+
   it('requires --force to overwrite an export that now holds a leg of another mirror', async () => {
     await start(MANUAL_READD_CONFIG);
     const server = await startServer();

@@ -38,6 +38,8 @@ export interface LegLineage {
   readonly inSyncLegs: readonly Pick<LegEntry, 'uuid' | 'changedGeneration'>[];
   /** The size of the leg's device when its metadata was placed at the end, or 0 if unknown. */
   readonly deviceSectors: number;
+  /** True if the mirror's own writes may contradict the leg's checksums (see `Leg`). */
+  readonly hasUnrecordedReAdd: boolean;
 }
 
 interface IncarnationInfo {
@@ -73,6 +75,7 @@ export function buildLineage(
     lastUpdate,
     inSyncLegs,
     deviceSectors,
+    hasUnrecordedReAdd: leg?.hasUnrecordedReAdd ?? false,
   };
 }
 

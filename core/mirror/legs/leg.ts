@@ -180,6 +180,12 @@ export class Leg {
    * re-add.
    */
   reAddCount = 0;
+  /**
+   * True from a re-add until the leg stores a superblock update. Data and bitmap writes do not wait
+   * for that update, so the leg can fail again with a superblock that declares outdated checksums
+   * valid. Even writes that failed count, because they may have reached the disk or its cache.
+   */
+  hasUnrecordedReAdd = false;
   /** The value of `bytesWritten` at the last re-add, or -1 if there was none. */
   private bytesWrittenAtReAdd = -1;
   private inFlightCount = 0;
@@ -298,6 +304,7 @@ export class Leg {
   reAdd(): void {
     this.transition('re-add');
     this.reAddCount += 1;
+    this.hasUnrecordedReAdd = true;
     this.bytesWrittenAtReAdd = this.bytesWritten;
     const { health, latency } = this;
     latency.readMs = latency.writeMs = health.recentReadErrors = 0;

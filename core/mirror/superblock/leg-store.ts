@@ -692,6 +692,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
         continue;
       }
       tracked.lastUpdate = lastUpdate;
+      leg.hasUnrecordedReAdd = false;
       const isRecordedResyncing = leg.state === 'resyncing' && tracked.state === 'resyncing';
       if (isRecordedResyncing) leg.metadata.mayStartAlone = false;
       tracked.copy = otherCopy(tracked.copy);

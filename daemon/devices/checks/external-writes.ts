@@ -29,6 +29,7 @@
  * exports have no counter at all. Every leg without a usable stamp is therefore judged by the
  * content of its first 2 MiB (legs/modified.ts). A leg with a usable stamp is not, because a change
  * without a write is corruption, which a scrub repairs without discarding the rest of the leg.
+ * The content proves nothing once a re-add has begun to write to the leg, even if that re-add failed.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { EventData } from '../../../core/control/events.ts';

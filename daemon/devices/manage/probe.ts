@@ -58,8 +58,10 @@ export async function probeLeg(
   const hasChangedStamp =
     current === null ? currentLegs.writeStamps.has(path) : baseline?.wasWritten(current) === true;
   const digests = [currentLegs.writeStamps.get(path)?.content ?? []].flat();
+  // After an interrupted re-add, the mirror's own writes may be what has changed the head.
+  const canCheckHead = onDisk?.kind === 'superblock' && history?.hasUnrecordedReAdd === false;
   const wasWrittenExternally =
-    hasChangedStamp || (onDisk?.kind === 'superblock' && (await hasModifiedHead(block, digests)));
+    hasChangedStamp || (canCheckHead && (await hasModifiedHead(block, digests)));
   if (wasWrittenExternally) {
     const message = `the leg ${current === null ? 'may have been' : 'was'} modified while it was out of the mirror`;
     environment.log.warn({ device: name, leg: path }, `${message}, so it needs a full resync`);
