@@ -68,6 +68,6 @@ it('updates the service status when the health changes, and logs readable lines'
   const lines = daemon.stderr.trimEnd().split('\n');
   // For the journal, each line is plain text instead of JSON, with a syslog priority such as <6>
   // (info).
-  expect(lines).toContain(`<6>ready (control: ${join(dir, 'control.sock')})`);
+  expect(lines).toContain(`<6>accepting commands (control: ${join(dir, 'control.sock')})`);
   expect(lines.filter((line) => !/^<[2-7]>[^{]/.test(line))).toEqual([]);
 });
