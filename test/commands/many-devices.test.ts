@@ -72,6 +72,7 @@ it('re-adds the legs of many mirrors a few at a time', async () => {
     };
     const manager = {
       isUnconfirmed: () => false,
+      identifyDisk: () => Promise.resolve(null),
       isOpen: () => true,
       findBlocker: () => null,
       reAdd,
