@@ -18,6 +18,7 @@ import { describeError } from '../os/system-error.ts';
 import type { Device } from './device.ts';
 import { checkNoSuspendedLower } from '../legs/stack.ts';
 import { clearInactiveTable, resumeDevice } from './reconfigure/reload.ts';
+import { NameLockedError } from './name-lock.ts';
 
 /** How long `close` waits after the final flush for timed-out leg requests to complete. */
 const RELEASE_TIMEOUT_MS = 2000;
@@ -94,12 +95,12 @@ export class ClosingDevices {
   }
 
   /**
-   * @throws ControlError with code `busy` if a removed device with this name still has its legs
+   * @throws NameLockedError with code `busy` if a removed device with this name still has its legs
    *   open
    */
   checkNotClosing(name: string): void {
     if (!this.closing.has(name)) return;
-    throw new ControlError(
+    throw new NameLockedError(
       'busy',
       `device ${name} was removed with requests in flight, and its legs ` +
         'have not completed them yet. Try again when they have completed',

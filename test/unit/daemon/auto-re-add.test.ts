@@ -66,6 +66,7 @@ async function runUntil(
   } satisfies Partial<Record<keyof Runner, unknown>> as unknown as Runner;
   let isOpen = isInitiallyOpen;
   const legManager = {
+    identifyDisk: () => Promise.resolve(null),
     isOpen: () => isOpen,
     isUnconfirmed: () => false,
     isServing: () => false,
