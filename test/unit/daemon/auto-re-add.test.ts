@@ -108,7 +108,10 @@ describe('the status of a leg that nothing will retry', () => {
       isBroken
         ? Promise.reject(new Error('the I/O thread has exited'))
         : Promise.resolve({ legs: [leg], waitsFor: [] });
-    const legManager = { isUnconfirmed: () => false } as unknown as LegManager;
+    const legManager = {
+      identifyDisk: () => Promise.resolve(null),
+      isUnconfirmed: () => false,
+    } as unknown as LegManager;
     const policy = { isAutomatic, delayMs: 3_600_000 };
     const runner = { call } as unknown as Runner;
     const autoReAdd = new AutoReAdd('data', runner, legManager, policy, SILENT_LOG);
