@@ -194,36 +194,24 @@ export class DiskOp extends RingOp implements LimitedCall, SerializedOp {
     const bytes = bio.sectors * SECTOR_SIZE - this.doneBytes;
     const write = bio.op === REQ_OP.WRITE;
     const flags = this.getWriteFlags(bio);
-    if (this.isBounced) {
-      const address = this.bounce!.address + this.doneBytes;
-      ring.prepare(
-        this,
-        write ? IORING_OP.WRITE : IORING_OP.READ,
-        fd,
-        address,
-        bytes,
-        offset,
-        flags,
-      );
+    const count = this.fillTransferIovecs(bio, bytes);
+    if (count > 1) {
+      const opcode = write ? IORING_OP.WRITEV : IORING_OP.READV;
+      ring.prepare(this, opcode, fd, this.iovecAddress, count, offset, flags);
       return;
     }
-    if (bio.vecCount === 1) {
-      const vec = bio.vecs[0]!;
-      const address = this.engine.memory.getAddress(vec.page) + vec.offset + this.doneBytes;
-      ring.prepare(
-        this,
-        write ? IORING_OP.WRITE : IORING_OP.READ,
-        fd,
-        address,
-        bytes,
-        offset,
-        flags,
-      );
-      return;
-    }
-    const count = this.fillIovecs(bio, bytes);
-    const opcode = write ? IORING_OP.WRITEV : IORING_OP.READV;
-    ring.prepare(this, opcode, fd, this.iovecAddress, count, offset, flags);
+    ring.prepare(this, write ? IORING_OP.WRITE : IORING_OP.READ, fd, 0, bytes, offset, flags);
+    ring.setBuffer(this.iovecs);
+  }
+
+  /** Builds the iovecs for the remaining `bytes` of the transfer, and returns their number. */
+  private fillTransferIovecs(bio: Bio, bytes: number): number {
+    const { memory } = this.engine;
+    const vec = bio.vecs[0]!;
+    if (this.isBounced) memory.setIovec(this.iovecs, this.bounce!.bytes, this.doneBytes, bytes);
+    else if (bio.vecCount > 1) return this.fillIovecs(bio, bytes);
+    else memory.setIovec(this.iovecs, vec.page, vec.offset + this.doneBytes, bytes);
+    return 1;
   }
 
   private getWriteFlags(bio: Bio): number {
@@ -237,9 +225,7 @@ export class DiskOp extends RingOp implements LimitedCall, SerializedOp {
     const bytes = bio.sectors * SECTOR_SIZE - this.doneBytes;
     if (bio.op !== REQ_OP.WRITE)
       return { name: 'fallocate', storageId, fd, offset, flags: getFallocateMode(bio), bytes };
-    if (this.isBounced)
-      this.engine.memory.setIovec(this.iovecs, this.bounce!.bytes, this.doneBytes, bytes);
-    const count = this.isBounced ? 1 : this.fillIovecs(bio, bytes);
+    const count = this.fillTransferIovecs(bio, bytes);
     const flags = this.getWriteFlags(bio);
     return { name: 'pwritev2', storageId, fd, offset, flags, iovecAddress, count };
   }

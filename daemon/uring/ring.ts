@@ -241,6 +241,16 @@ export class IoUring {
   }
 
   /**
+   * Sets the address of the last SQE to the iov_base of `iovec`. Unlike the `address` argument of
+   * `prepare`, this never makes V8 allocate a heap number for an address above 2^31.
+   */
+  setBuffer(iovec: Uint32Array): void {
+    const base = ((this.tail - 1) & this.sqMask) * SQE.WORDS;
+    this.sqes[base + SQE.addressLow] = iovec[0]!;
+    this.sqes[base + SQE.addressHigh] = iovec[1]!;
+  }
+
+  /**
    * Sets IOSQE_ASYNC on the last SQE, so that a kernel worker runs it and the submission cannot
    * block.
    */

@@ -88,6 +88,9 @@ function bytesPerRequest(kind: RequestKind, legs: number, storage: LegStorage): 
     let remaining = replies.bytes.length;
     while (remaining > 0) {
       plane.poll();
+      // Sleep while kernel workers run disk I/O. Spinning would make the number of iterations per
+      // request depend on how busy the machine is.
+      plane.ring.waitForDiskIo();
       const received = replies.receive(clientFd);
       if (received > 0) remaining -= received;
     }
