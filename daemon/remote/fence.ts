@@ -115,21 +115,20 @@ function adjustUnfenced(keys: readonly string[], delta: number): void {
 /**
  * Shuts down the sending side of the socket and discards input until the socket closes. Resolves to
  * true if the server closed or reset the connection, and so reads no more requests.
- * Resolves to false after any other error, or if the socket was already destroyed, because that
- * says nothing about the server.
+ * Resolves to false after any other error, or if the socket was destroyed without an error, because
+ * that says nothing about the server.
  */
 export function drainUntilClosed(socket: Socket): Promise<boolean> {
   return new Promise((done) => {
     let closedByServer = true;
     socket.removeAllListeners('end');
-    socket.on('error', (error) => {
-      const code = getErrorCode(error);
-      closedByServer = code === 'ECONNRESET' || code === 'EPIPE';
-    });
+    socket.on('error', (error) => (closedByServer = isCloseByPeer(error)));
     socket.on('end', () => socket.destroy());
     socket.on('close', () => done(closedByServer));
+    // Node destroys a failed socket one tick before it emits the error. The loss of another
+    // connection of the same leg can abandon this connection during that tick.
     if (socket.destroyed) {
-      done(false);
+      done(isCloseByPeer(socket.errored));
       return;
     }
     socket.end();
@@ -137,4 +136,9 @@ export function drainUntilClosed(socket: Socket): Promise<boolean> {
     // Unreference the socket, so that draining it does not keep an otherwise finished daemon alive.
     socket.unref();
   });
+}
+
+function isCloseByPeer(error: unknown): boolean {
+  const code = getErrorCode(error);
+  return code === 'ECONNRESET' || code === 'EPIPE';
 }

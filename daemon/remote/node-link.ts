@@ -151,7 +151,7 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
    * referenced. What happens to the socket depends on its state:
    *
    * - If the server has closed the connection, the socket is destroyed.
-   * - Otherwise, if no write is in flight, the open socket becomes `remnant`.
+   * - Otherwise, if no write is in flight or the socket has failed, it becomes `remnant`.
    * - With a write in flight, the socket is destroyed, because only then does Node release the
    *   write's buffers. A duplicate of the descriptor keeps the connection open and becomes
    *   `remnant`.
@@ -159,7 +159,7 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
   abandon(): void {
     const socket = this.socket.detach();
     if (this.link.isClosedByServer) socket.destroy();
-    else if (this.sendingBytes === 0) this.remnant = socket;
+    else if (this.sendingBytes === 0 || socket.destroyed) this.remnant = socket;
     else {
       const fd = getSocketFd(socket);
       this.remnant = fd === undefined ? 'unobservable' : duplicateSocket(fd);
