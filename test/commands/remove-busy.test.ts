@@ -52,7 +52,7 @@ it('releases the legs of a removed mirror when its in-flight write completes', a
   await ok('create g --table', `0 ${SECTORS} zero`);
 });
 
-it('removes a mirror that has a timed-out leg, and releases the legs when that I/O completes', async () => {
+it('removes a mirror that has a timed-out leg, and releases only that leg late', async () => {
   const leg = await createFaultyLeg(path('.'), 'stuck', 'pwrite', 4);
   await start();
   // Only the leg that will be paused has a timeout, and the value 0 disables it for the others. The
@@ -63,11 +63,13 @@ it('removes a mirror that has a timed-out leg, and releases the legs when that I
   await expectIo('data', 'write -P 7 0 4k');
   await ok('remove data');
   expect(await ok('ls')).toBe('no devices\n');
-  const createArgs = ['create', 'x', '--table', linearTable('good.img')];
-  await expectRefused(5, 'in use by this daemon', ...createArgs);
+  await ok('create x --table', linearTable('good.img'));
+  await expectIo('x', 'read -P 7 0 4k');
+  const createArgs = ['create', 'data', '--table', `0 ${SECTORS} zero`];
+  await expectRefused(5, 'was removed with requests in flight', ...createArgs);
   leg.resumeServer();
   while ((await dmio(...createArgs)).code !== 0);
-  expect((await status('x')).state).toBe('in-sync');
+  await ok('create y --table', `0 ${SECTORS} linear ${leg.path} 0`);
 });
 
 it('leaks no file descriptors when devices are created and removed', async () => {
