@@ -5,24 +5,25 @@
 
 import { spawnSync } from 'node:child_process';
 import { Option, type Command } from 'commander';
+import type { RetentionPolicy } from '../../core/base/retention.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { appendRange, type ByteRange } from '../../core/control/snapshots.ts';
-import { CommandContext, parseCountOption, withExample } from '../context.ts';
+import { CommandContext, withExample } from '../context.ts';
 import {
   formatBorgMap,
   formatDiff,
   formatSnapshotCreated,
   formatSnapshotList,
 } from '../format/snapshots.ts';
+import { addRetentionOptions } from '../retention-options.ts';
 
 const SYNC_TIMEOUT_MS = 120_000;
 
-interface CreateOptions {
+interface CreateOptions extends RetentionPolicy {
   label?: string;
-  keep?: number;
   bookmark?: boolean;
   ifActive?: boolean;
 }
@@ -71,20 +72,17 @@ function addSnapshotCreate(parent: Command): void {
     )
     .argument('<NAME|NAME@SNAPSHOT>', 'the device, and a name (default: the label and the time)')
     .option('--label <LABEL>', 'put the snapshot in a group, such as "hourly"')
-    .option(
-      '--keep <COUNT>',
-      'remove all but the newest COUNT snapshots with this label',
-      parseCountOption,
-    )
     .option('--bookmark', 'create only a bookmark, which tracks changes but keeps no data')
     .option(
       '--if-active',
       'do nothing if this host does not serve the device, as on a standby node',
     );
+  addRetentionOptions(command, 'snapshots with this label');
   withExample(
     command,
     'dmio snapshot create data@before-upgrade',
     'dmio snapshot create data --label hourly --keep 24',
+    'dmio snapshot create data --label auto --keep-hourly 24 --keep-daily 7',
   );
   command.action(async (target: string, { ifActive, ...options }: CreateOptions) => {
     const context = new CommandContext(command);

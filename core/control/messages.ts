@@ -66,6 +66,14 @@ import { optionsSchema } from './option-schema.ts';
 export const MAX_REQUEST_BYTES = 512 * 1024;
 
 const bytes = z.int().nonnegative();
+/** The rules of base/retention.ts. They turn the other snapshots with the same label into bookmarks. */
+const retentionArgs = {
+  keep: z.int().optional(),
+  keepHourly: z.int().optional(),
+  keepDaily: z.int().optional(),
+  keepWeekly: z.int().optional(),
+  keepMonthly: z.int().optional(),
+};
 const nameArgs = z.strictObject({ name: z.string() });
 const optionalNameArgs = z.strictObject({ name: z.string().optional() });
 const noArgs = z.strictObject({});
@@ -283,8 +291,7 @@ const COMMAND_ARGS = {
     /** The default consists of the label and the time. */
     snapshot: z.string().optional(),
     label: z.string().optional(),
-    /** Turns all but this many snapshots with the label into bookmarks. */
-    keep: z.int().optional(),
+    ...retentionArgs,
     /** Creates a bookmark instead of a snapshot. */
     bookmark: z.boolean().optional(),
     /** Uses the label BACKUP_LABEL, so that the snapshot lasts only as long as this connection. */
@@ -358,7 +365,7 @@ const COMMAND_ARGS = {
       timeMs: z.int(),
     }),
     kind: z.enum(['snapshot', 'bookmark']),
-    keep: z.int().optional(),
+    ...retentionArgs,
   }),
   'incoming-close': nameArgs,
   'leg-fail': z.strictObject({ name: z.string(), leg: z.string() }),

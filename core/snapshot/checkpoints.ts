@@ -3,6 +3,7 @@
  * always ordered by era, oldest first.
  */
 
+import { RETENTION_RULES, selectExpired, type RetentionPolicy } from '../base/retention.ts';
 import type {
   Checkpoint,
   CheckpointIdentity,
@@ -19,11 +20,10 @@ const NAME = /^\w[\w.:+-]{0,63}$/;
 const LABEL = /^(\w[\w.:+-]{0,31})?$/;
 const CHARACTERS = 'letters, digits and "_.:+-", starting with a letter, a digit or "_"';
 
-export interface CreateRequest extends CheckpointIdentity {
+/** The retention rules apply to the snapshots with the request's label, which become bookmarks. */
+export interface CreateRequest extends CheckpointIdentity, RetentionPolicy {
   /** The default is `snapshot`. */
   readonly kind?: Checkpoint['kind'];
-  /** Turns all but the newest `keep` snapshots with this request's label into bookmarks. */
-  readonly keep?: number;
 }
 
 /**
@@ -76,7 +76,8 @@ export function checkCreate(
 ): SnapshotFailure | null {
   const invalid = checkIdentity(request);
   if (invalid !== null) return invalid;
-  if (request.keep !== undefined && !(Number.isInteger(request.keep) && request.keep >= 1)) {
+  const counts = RETENTION_RULES.map((rule) => request[rule] ?? 1);
+  if (!counts.every((count) => Number.isInteger(count) && count >= 1)) {
     return { code: 'invalid-argument', argument: 'keep', rule: 'a whole number of at least 1' };
   }
   const snapshots = list.filter(isSnapshot);
@@ -98,20 +99,20 @@ export function convertToBookmarks(
 }
 
 /**
- * Returns `list` with `added` appended, and with the retention limit `keep` applied to the label of
+ * Returns `list` with `added` appended, and with the `retention` rules applied to the label of
  * `added`. A bookmark with the same ID is replaced. If the list is full, the oldest bookmark of the
  * most frequent label is deleted, so that hourly bookmarks cannot displace that of a weekly backup.
  */
 export function addCheckpoint(
   list: readonly Checkpoint[],
   added: Checkpoint,
-  keep = MAX_CHECKPOINTS,
+  retention: RetentionPolicy = {},
 ): Checkpoint[] {
   const others = list.filter(({ id }) => id !== added.id);
   if (others.length === MAX_CHECKPOINTS) others.splice(findExpendableBookmark(others), 1);
   const result = [...others, added];
-  const expired = result.filter((entry) => isSnapshot(entry) && entry.label === added.label);
-  return convertToBookmarks(result, expired.slice(0, -keep), null);
+  const labeled = result.filter((entry) => isSnapshot(entry) && entry.label === added.label);
+  return convertToBookmarks(result, selectExpired(labeled, retention), null);
 }
 
 /** Returns the index of the oldest bookmark of the label that has the most bookmarks. */

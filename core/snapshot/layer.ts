@@ -404,7 +404,7 @@ export class SnapshotLayer extends OriginDevice {
       yield* store.saveEraMap(false);
       yield* this.changeHeader(({ checkpoints }) => {
         if (store.pending === null) throw new SnapshotError({ code: 'dropped' });
-        return { checkpoints: addCheckpoint(checkpoints, checkpoint, request.keep), intent: null };
+        return { checkpoints: addCheckpoint(checkpoints, checkpoint, request), intent: null };
       });
     } catch (error) {
       yield* store.lock.run(this.abandonPending());

@@ -566,7 +566,7 @@ describe('with the default engine', () => {
       ['snapshot create data@', 'bad-argument', /invalid name/],
       ['snapshot create data@incoming', 'bad-argument', /reserved/],
       ['snapshot create data --keep 2', 'bad-argument', /Add --label/],
-      ['snapshot create data --label a --keep 0', 'bad-argument', /invalid keep/],
+      ['snapshot create data --keep-daily 2', 'bad-argument', /Add --label/],
       ['snapshot create dta@mon', 'no-device', /Existing devices/],
       ['snapshot create core@mon', 'needs-native-log', /native log/],
       ['snapshot remove data@mon', 'no-snapshot', /has no snapshots/],

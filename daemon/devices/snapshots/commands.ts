@@ -6,6 +6,7 @@
 import { randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Log } from '../../../core/base/ports.ts';
+import { hasRetention, pickRetention } from '../../../core/base/retention.ts';
 import { INCOMING_NAME, type Checkpoint } from '../../../core/base/snapshots.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -95,7 +96,7 @@ export class SnapshotCommands {
     args: CommandArgs<'snapshot-create'>,
     disconnected: AbortSignal,
   ): Promise<SnapshotCreateReport> {
-    const { name, keep, forBackup = false } = args;
+    const { name, forBackup = false } = args;
     if (args.label === BACKUP_LABEL)
       throw new ControlError(
         'bad-argument',
@@ -111,7 +112,7 @@ export class SnapshotCommands {
       label,
       timeMs,
       kind: args.bookmark === true ? 'bookmark' : 'snapshot',
-      ...(keep !== undefined && { keep }),
+      ...pickRetention(args),
     };
     checkRequest(name, request);
     const addedStoreBytes = await this.ensureStore(device);
@@ -318,6 +319,6 @@ function checkRequest(device: string, request: CreateRequest): void {
   if (failure !== null) throw snapshotError(action, device, failure);
   if (request.name === INCOMING_NAME) throw refuse('that name is reserved. Choose another name');
   // Without a label, retention would remove snapshots that were taken manually.
-  if (request.keep !== undefined && request.label === '')
-    throw refuse('--keep applies to the snapshots with one label. Add --label LABEL');
+  if (hasRetention(request) && request.label === '')
+    throw refuse('the --keep options apply to the snapshots with one label. Add --label LABEL');
 }

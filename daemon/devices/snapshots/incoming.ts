@@ -18,6 +18,7 @@
 import { randomBytes } from 'node:crypto';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
+import { pickRetention } from '../../../core/base/retention.ts';
 import { INCOMING_NAME } from '../../../core/base/snapshots.ts';
 import { formatBytes } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -203,7 +204,7 @@ class IncomingTransfer {
    * reuses a name must not be able to delete snapshots here.
    */
   async commit(args: CommandArgs<'incoming-commit'>): Promise<CommandResults['incoming-commit']> {
-    const { name, checkpoint, kind, keep } = args;
+    const { name, checkpoint, kind } = args;
     const existing = (await getStoreStatus(this.device))?.checkpoints.filter(isSnapshot) ?? [];
     const same = existing.find(({ id }) => id === checkpoint.id);
     const taken = new Set([INCOMING_NAME, ...existing.map((entry) => entry.name)]);
@@ -211,7 +212,7 @@ class IncomingTransfer {
     for (let number = 2; taken.has(freeName); number += 1)
       freeName = `${checkpoint.name.slice(0, MAX_NAME_LENGTH - `.${number}`.length)}.${number}`;
     // A snapshot that is received again keeps its name and its retention group.
-    const request = same ?? { ...checkpoint, name: freeName, kind, ...(keep && { keep }) };
+    const request = same ?? { ...checkpoint, name: freeName, kind, ...pickRetention(args) };
     const { created, removed } = await this.device.runner.call('incoming-commit', request);
     this.undo = {};
     return { name, snapshot: this.snapshots.describe(name, created), removed };
