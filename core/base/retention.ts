@@ -69,7 +69,6 @@ export function selectExpired<T extends RetainedItem>(
   }
   return items.filter((item, index) => !kept.has(index) && item.isHeld !== true);
 }
-/* eslint-enable no-restricted-globals */
 
 /** Returns true if the policy has a rule, so that it can remove items. */
 export function hasRetention(policy: RetentionPolicy): boolean {
