@@ -171,7 +171,12 @@ function describeRemedy(name: string, { leg, state, cause, recovery }: LegStatus
     const { disk, link } = refusal?.code === 'leg-moved' ? refusal : { disk: leg, link: leg };
     const overwrite = `dmio leg re-add ${name} ${shellQuote(link)} --force`;
     const check = 'Check that the mirror has the data that you expect';
-    return `${disk} contains other data. ${check}. To overwrite the leg, run: ${overwrite}`;
+    // After a crash, the mirror can start from a reused disk, so the other data may be the real data.
+    const restart = `dmio remove ${name} && dmio assemble --force ${shellQuote(disk)}`;
+    return (
+      `${disk} contains other data. ${check}. If that data is on the leg instead, run: ${restart}. ` +
+      `To overwrite the leg, run: ${overwrite}`
+    );
   }
   if (recovery.code === 'gave-up') return `${leg} could not be re-added. ${orReplace}`;
   if (cause?.code === 'disk-removed')

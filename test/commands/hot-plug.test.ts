@@ -352,6 +352,29 @@ describeAsRoot('a reused disk', () => {
     expect(readHead('b').equals(good)).toBe(true);
   });
 
+  it('gives way to the good disk with the commands that status suggests', async () => {
+    await createOnDisks('--checksums off');
+    await formatMirror();
+    await kill();
+    const reused = reuseElsewhere('a');
+    unplug('b');
+    const good = readHead('b');
+    plug('a');
+    await start('re-add-delay = 0.2');
+    await waitForState('degraded');
+    plug('b');
+    await waitUntil(async () => /contains other data/.test(await ok('status data')));
+    const [, remove = '', assemble = ''] =
+      /instead, run: dmio (.*?) && dmio (.*?)\. /.exec(await ok('status data')) ?? [];
+    await ok(remove);
+    await ok(assemble);
+    await expectPattern(7, 8, 1);
+    const uri = `nbd+unix:///data?socket=${path('nbd.sock')}`;
+    await promisify(execFile)('nbdcopy', [uri, path('served')]);
+    expect(readHead('served').equals(good)).toBe(true);
+    expect(readHead('a').equals(reused)).toBe(true);
+  });
+
   it('does not become the source if it was wiped after a crash', async () => {
     const [, b] = await createOnDisks('--checksums off');
     await formatMirror();

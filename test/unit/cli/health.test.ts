@@ -67,6 +67,7 @@ it.each<[string, DeviceStatus, boolean]>([
   ],
   [
     `${DEGRADED} /srv/b.img contains other data. Check that the mirror has the data that you expect. ` +
+      'If that data is on the leg instead, run: dmio remove data && dmio assemble --force /srv/b.img. ' +
       `To overwrite the leg, run: ${RE_ADD} --force`,
     degraded({
       recovery: {
