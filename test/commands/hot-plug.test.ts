@@ -1,8 +1,7 @@
 // Tests disks that vanish, return, appear late or are reused. The disks are loop devices, and the
 // tests create the links that udev would. test/vm/disks.test.ts does the same with udev and SCSI.
 import { execFile, execFileSync } from 'node:child_process';
-import { copyFileSync, mkdirSync, readFileSync, rmSync, statSync } from 'node:fs';
-import { symlinkSync, truncateSync } from 'node:fs';
+import { copyFileSync, mkdirSync, readFileSync, rmSync, statSync, symlinkSync } from 'node:fs';
 import { join } from 'node:path';
 import { promisify } from 'node:util';
 
@@ -52,15 +51,24 @@ function plug(image: string): string {
   return node;
 }
 
+/**
+ * Moves the offset of a loop device beyond the end of its file, with LOOP_GET_STATUS64 and
+ * LOOP_SET_STATUS64, which losetup does not offer. Truncating the file instead would race with the
+ * daemon's background writes, which extend the file again.
+ */
+const EMPTY_LOOP_DEVICE = `
+import fcntl, os, struct, sys
+fd, info = os.open(sys.argv[1], os.O_RDWR), bytearray(232)
+fcntl.ioctl(fd, 0x4C05, info)
+struct.pack_into('Q', info, 24, 2 ** 40)
+fcntl.ioctl(fd, 0x4C04, info)`;
+
 /** Makes a disk vanish like a SCSI disk, whose size becomes 0. The image keeps the content. */
 function unplug(image: string): void {
   const { node, link } = disks.get(image) ?? { node: '', link: null };
   disks.delete(image);
   if (link !== null) rmSync(link);
-  copyFileSync(path(image), path('saved'));
-  truncateSync(path(image));
-  runProgram('losetup', '--set-capacity', node);
-  runProgram('mv', path('saved'), path(image));
+  runProgram('python3', '-c', EMPTY_LOOP_DEVICE, node);
 }
 
 /** Creates the mirror "data" on the disks a and b, and fills its ninth MiB with 7. */
