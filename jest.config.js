@@ -23,7 +23,8 @@ const toExclusions = (names) => toPatterns(names).map((files) => `!${files}`);
 
 /**
  * The files that `npm run test:integration` runs instead of `npm test`: static checks, tests that start daemons and
- * clients as processes, and tests that take minutes. `npm test` runs every other file, including new ones.
+ * clients as processes, tests that take minutes, and tests whose tools come with a system service. `npm test` runs every
+ * other file, including new ones.
  */
 const SLOW = [
   'repository/static-checks',
@@ -53,8 +54,10 @@ const SLOW = [
   'sim/swarm',
   'unit/daemon/transfer',
   'unit/mirror/rollback-guard-changes',
+  'unit/system/monitoring',
   'unit/system/package',
   'unit/system/purge',
+  'unit/system/sandbox',
 ];
 
 /** The files among those that `npm test` runs anyway, so that it covers a real daemon process. */

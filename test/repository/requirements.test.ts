@@ -5,7 +5,7 @@
  * whether the user is root.
  */
 
-import { chmodSync, writeFileSync } from 'node:fs';
+import { chmodSync, existsSync, mkdirSync, readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import {
@@ -13,8 +13,10 @@ import {
   findExecutable,
   planInstall,
   REQUIREMENTS,
+  withoutServices,
   buildSearchPath,
 } from '../support/requirements.ts';
+import { runSync } from '../support/process/run.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 
 const fio = { command: 'fio', debianPackage: 'fio', reason: 'load' };
@@ -73,5 +75,28 @@ describe('requirements', () => {
       expect(debianPackage).toMatch(/^[a-z0-9][a-z0-9+.-]+$/);
       expect(reason).not.toBe('');
     }
+  });
+});
+
+describe('the installation of packages', () => {
+  it('forbids starting services only for itself, and removes that policy even if it fails', () => {
+    const root = createTempDir();
+    const policy = join(root, 'usr/sbin/policy-rc.d');
+    const install = (): never => {
+      expect(runSync(root, 'env', 'DMIOD_NO_SERVICES=1', policy).code).toBe(101);
+      expect(runSync(root, policy).code).toBe(0);
+      throw new Error('apt-get failed');
+    };
+    expect(() => withoutServices(install, root)).toThrow('apt-get failed');
+    expect(existsSync(policy)).toBe(false);
+  });
+
+  it("keeps the administrator's policy", () => {
+    const root = createTempDir();
+    const policy = join(root, 'usr/sbin/policy-rc.d');
+    mkdirSync(join(root, 'usr/sbin'), { recursive: true });
+    writeFileSync(policy, 'own');
+    expect(withoutServices(() => readFileSync(policy, 'utf8'), root)).toBe('own');
+    expect(readFileSync(policy, 'utf8')).toBe('own');
   });
 });

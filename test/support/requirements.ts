@@ -2,8 +2,9 @@
 // program never causes a silently skipped test. As root, the check installs the Debian package. For
 // other users, the check fails and prints the apt-get command to run.
 import { spawnSync } from 'node:child_process';
-import { accessSync, constants, statSync } from 'node:fs';
-import { join } from 'node:path';
+import { accessSync, constants, existsSync, mkdirSync } from 'node:fs';
+import { rmSync, statSync, writeFileSync } from 'node:fs';
+import { dirname, join } from 'node:path';
 
 export interface Requirement {
   readonly command: string;
@@ -17,7 +18,7 @@ export const PACKAGE_REQUIREMENTS: readonly Requirement[] = [
   { command: 'dh', debianPackage: 'debhelper', reason: 'builds the Debian package' },
 ];
 
-/** The programs that `npm test` requires. */
+/** The programs that `npm test` requires. None of their packages enables a service. */
 export const REQUIREMENTS: readonly Requirement[] = [
   {
     command: 'nbdinfo',
@@ -51,7 +52,6 @@ export const REQUIREMENTS: readonly Requirement[] = [
   },
   { command: 'qemu-io', debianPackage: 'qemu-utils', reason: 'writes and verifies data patterns' },
   { command: 'qemu-nbd', debianPackage: 'qemu-utils', reason: 'serves remote legs' },
-  { command: 'nbd-server', debianPackage: 'nbd-server', reason: 'serves remote legs' },
   {
     command: 'nbd-client',
     debianPackage: 'nbd-client',
@@ -82,21 +82,6 @@ export const REQUIREMENTS: readonly Requirement[] = [
   { command: 'losetup', debianPackage: 'mount', reason: 'creates loop devices' },
   { command: 'ip', debianPackage: 'iproute2', reason: 'creates network namespaces' },
   { command: 'tc', debianPackage: 'iproute2', reason: 'simulates packet loss' },
-  {
-    command: 'promtool',
-    debianPackage: 'prometheus',
-    reason: 'checks our metrics page and alerts',
-  },
-  {
-    command: 'prometheus',
-    debianPackage: 'prometheus',
-    reason: 'answers the queries of our dashboard',
-  },
-  {
-    command: 'systemd-analyze',
-    debianPackage: 'systemd',
-    reason: 'rates the sandboxes of the units',
-  },
   { command: 'fusermount3', debianPackage: 'fuse3', reason: 'mounts and unmounts nbdfuse' },
 ];
 
@@ -148,6 +133,22 @@ export const VM_REQUIREMENTS: readonly Requirement[] = [
 const FULL_SUITE_REQUIREMENTS: readonly Requirement[] = [
   ...CLUSTER_REQUIREMENTS,
   ...PACKAGE_REQUIREMENTS,
+  { command: 'nbd-server', debianPackage: 'nbd-server', reason: 'serves remote legs' },
+  {
+    command: 'promtool',
+    debianPackage: 'prometheus',
+    reason: 'checks our metrics page and alerts',
+  },
+  {
+    command: 'prometheus',
+    debianPackage: 'prometheus',
+    reason: 'answers the queries of our dashboard',
+  },
+  {
+    command: 'systemd-analyze',
+    debianPackage: 'systemd',
+    reason: 'rates the sandboxes of the units',
+  },
   { command: 'cockpit-ws', debianPackage: 'cockpit-ws', reason: 'serves the Cockpit page' },
   {
     command: 'cockpit-bridge',
@@ -269,10 +270,37 @@ export function ensureRequirements(
       return false;
     case 'install':
       console.error(plan.message);
-      for (const args of plan.commands) {
-        if (!aptGet(args)) return false;
-      }
+      if (!withoutServices(() => plan.commands.every(aptGet))) return false;
       return verifyInstalled(requirements, dirs);
+  }
+}
+
+/**
+ * The files that keep Debian packages from starting and from enabling their services. See
+ * invoke-rc.d(8) and systemd.preset(5). The policy applies only to the processes of `aptGet`, so it
+ * is harmless if an interrupted run leaves it behind. The preset disappears at the next boot.
+ */
+const NO_SERVICE_FILES = {
+  'usr/sbin/policy-rc.d': '#!/bin/sh\n[ -z "$DMIOD_NO_SERVICES" ] || exit 101\n',
+  'run/systemd/system-preset/00-dmiod-tests.preset': 'disable *\n',
+};
+
+/**
+ * Calls `install` while packages can neither start nor enable services. An existing policy of the
+ * administrator stays in effect.
+ */
+export function withoutServices<T>(install: () => T, root = '/'): T {
+  const files = Object.entries(NO_SERVICE_FILES)
+    .map(([name, text]) => ({ path: join(root, name), text }))
+    .filter(({ path }) => !existsSync(path));
+  try {
+    for (const { path, text } of files) {
+      mkdirSync(dirname(path), { recursive: true });
+      writeFileSync(path, text, { mode: text.startsWith('#!') ? 0o755 : 0o644 });
+    }
+    return install();
+  } finally {
+    for (const { path } of files) rmSync(path, { force: true });
   }
 }
 
@@ -281,7 +309,7 @@ export function ensureRequirements(
  * false.
  */
 function aptGet(args: readonly string[]): boolean {
-  const env = { ...process.env, DEBIAN_FRONTEND: 'noninteractive' };
+  const env = { ...process.env, DEBIAN_FRONTEND: 'noninteractive', DMIOD_NO_SERVICES: '1' };
   // Send apt-get's stdout to stderr, because stdout is reserved for the test results.
   const { status, error } = spawnSync('apt-get', args, { stdio: ['ignore', 2, 2], env });
   if (status === 0) return true;
