@@ -48,6 +48,12 @@ it.each([
   const [fd = -1, ...syncFds] = fds;
   const device = createUringFile(plane, fd, 9 * GIB * BLOCK, { syncFds });
   const { bytes } = plane.memory.allocatePages(BLOCK);
+  // Kernel workers finish the transfers at different times, and the first would start a sync alone.
+  const transferred: Parameters<typeof device.onTransferred>[] = [];
+  const resume = device.onTransferred.bind(device);
+  device.onTransferred = (...transfer) => {
+    if (transferred.push(transfer) === blocks.length) for (const one of transferred) resume(...one);
+  };
   const metaFlags = REQ_FLAG.FUA | REQ_FLAG.META;
   const writes = blocks.map((block) =>
     submitBio(device, REQ_OP.WRITE, { flags: metaFlags, sector: block * 8, bytes }),
