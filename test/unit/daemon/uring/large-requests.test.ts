@@ -95,9 +95,12 @@ class Harness {
     }
   }
 
-  /** Runs 20 iterations of the event loop. */
+  /** Runs 20 iterations of the event loop, and lets the kernel workers finish after each one. */
   runTurns(): void {
-    for (let i = 0; i < 20; i += 1) this.plane.poll();
+    for (let i = 0; i < 20; i += 1) {
+      this.plane.poll();
+      this.plane.ring.waitForDiskIo();
+    }
   }
 
   /**
