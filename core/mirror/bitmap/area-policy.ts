@@ -25,6 +25,12 @@
  * The operator can limit the dirty regions (`maxDirty`). A miss never marks neighbors beyond that
  * limit. Writes themselves can exceed the limit, because a region must be dirty in order to be
  * written. The cleaner then clears single regions as early as at level 0.
+ *
+ * After a crash, a checksum mismatch in a dirty region may be a write whose checksum was not stored
+ * yet, so only a second in-sync leg can expose corruption there. The copy on an absent leg cannot
+ * decide, because it matches the old checksum in both cases. A mirror with checksums that is down to
+ * one in-sync leg therefore keeps its bitmap exact: a miss marks no neighbors, and the cleaner clears
+ * single regions. The level then only sets how long a written region stays dirty.
  */
 
 import { sectorsToBytes } from '../../base/units.ts';
@@ -43,7 +49,7 @@ const DEFAULT_FREQUENT_MISSES = 16;
  */
 const MIN_CLEANING_REGIONS = 256;
 
-type PolicyContext = Pick<BitmapContext, 'settings' | 'regionSectors'>;
+type PolicyContext = Pick<BitmapContext, 'settings' | 'regionSectors' | 'legs' | 'checksums'>;
 
 /** Decides how many regions a miss marks, and how long they stay dirty. */
 export class AreaPolicy {
@@ -81,7 +87,9 @@ export class AreaPolicy {
 
   /** The length of the aligned runs of regions that the cleaner clears once they are all idle. */
   get cleaningRegions(): number {
-    return this.isOverLimit ? 1 : Math.max(MIN_CLEANING_REGIONS, this.areaRegions);
+    return this.isOverLimit || this.mustBeExact
+      ? 1
+      : Math.max(MIN_CLEANING_REGIONS, this.areaRegions);
   }
 
   /** The number of ticks without a write after which a region is idle. */
@@ -93,6 +101,14 @@ export class AreaPolicy {
     const { maxDirty = 0 } = this.mirror.settings;
     if (maxDirty === 0) return Infinity;
     return Math.floor(maxDirty / sectorsToBytes(this.mirror.regionSectors));
+  }
+
+  /** True if only recently written regions may be dirty, as the top of this file explains. */
+  private get mustBeExact(): boolean {
+    const { checksums, legs } = this.mirror;
+    let inSyncCount = 0;
+    for (const leg of legs) if (leg.state === 'in-sync') inSyncCount += 1;
+    return checksums !== null && legs.length > 1 && inSyncCount === 1;
   }
 
   private get isOverLimit(): boolean {
@@ -119,6 +135,7 @@ export class AreaPolicy {
    * or the largest area of a lower level that is sure to fit within the limit.
    */
   chooseMarkRegions(): number {
+    if (this.mustBeExact) return 1;
     const allowedRegions = this.maxDirtyRegions - this.dirtyState.dirtyCount;
     let regions = this.areaRegions;
     while (regions > 1 && regions > allowedRegions) regions /= AREA_GROWTH;

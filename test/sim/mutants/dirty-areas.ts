@@ -5,6 +5,7 @@ import { DIRTY_STATE, RegionDirtyState } from '../../../core/mirror/bitmap/dirty
 import { BitmapCleaner } from '../../../core/mirror/bitmap/lazy-clear.ts';
 import { DirtyLog } from '../../../core/mirror/bitmap/write-intent.ts';
 import { REGION_STATE } from '../../../core/mirror/format/bitmap-format.ts';
+import { runDegradedCrash } from '../scenarios/degraded-crash.ts';
 import { runDirtyAreas } from '../scenarios/dirty-areas.ts';
 import { defineMutant, mutantFactory, patchMethod, type Mutant } from './inject.ts';
 
@@ -13,6 +14,9 @@ const areaMutant = mutantFactory(runDirtyAreas);
 export const AREA_MUTANTS: readonly Mutant[] = [
   areaMutant('never enlarge the dirty areas', 1, () =>
     patchMethod(AreaPolicy.prototype, 'chooseMarkRegions', () => 1),
+  ),
+  mutantFactory(runDegradedCrash)('mark unwritten regions as dirty on a degraded mirror', 1, () =>
+    patchMethod(AreaPolicy.prototype, 'mustBeExact', () => false),
   ),
   areaMutant('never shrink the dirty areas', 1, () =>
     patchMethod(AreaPolicy.prototype, 'predictMisses', () => Infinity),
