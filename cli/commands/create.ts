@@ -77,7 +77,10 @@ export function addCreate(program: Command): void {
     )
     .argument('<NAME>', 'name of the new device, also used as its NBD export name')
     .option('--mirror <LEG...>', 'create a mirror of 1 to 64 legs', collectLegsOption)
-    .option('--from <LEG>', 'keep the data of this leg, and copy it to the other legs')
+    .option(
+      '--from <LEG>',
+      'keep the data and the snapshots of this leg, and copy them to the other legs',
+    )
     .option(
       '--shrink',
       'with --from, run e2fsck and resize2fs if an ext2/3/4 filesystem does not fit; make a backup first, because resize2fs must not be interrupted',

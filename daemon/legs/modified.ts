@@ -8,7 +8,7 @@ import { createHash } from 'node:crypto';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { locateSuperblocks } from '../../core/mirror/format/layout.ts';
 import type { ContentDigests } from '../state/device-record.ts';
-import { HEAD_SECTORS, LegChecksums } from './leg-checksums.ts';
+import { HEAD_SECTORS, LegChecksums, type HeadState } from './leg-checksums.ts';
 import { readLegDump } from './metadata.ts';
 import { readRange } from './sector-io.ts';
 
@@ -32,8 +32,8 @@ export async function readContentDigests(device: BlockDevice): Promise<ContentDi
 }
 
 /**
- * Returns true if the head of the leg differs from what the mirror left there. A read error is no
- * evidence of a write, and yields false.
+ * Returns true if the head of the leg differs from what the mirror left there. A read error or a
+ * flipped bit is no evidence of a write, and yields false.
  *
  * `recorded` holds the digests of the legs that were active when the mirror last stopped. The tail
  * selects the leg's own entry, because disk names can change at a reboot, and because it shows that
@@ -47,15 +47,25 @@ export async function hasModifiedHead(
   try {
     const current = recorded.length === 0 ? null : await readContentDigests(device);
     const own = recorded.filter(({ tail }) => tail === current?.tail);
-    if (own.length > 0) return own.every(({ head }) => head !== current?.head);
+    if (own.some(({ head }) => head === current?.head)) return false;
+    const state = await examineHead(device);
+    return own.length > 0 ? state !== 'flipped-bits' : state === 'modified';
+  } catch {
+    return false;
+  }
+}
+
+/** Compares the head with the leg's checksums. Returns undefined if the leg has none that can be used. */
+export async function examineHead(device: BlockDevice): Promise<HeadState | undefined> {
+  try {
     const dump = await readLegDump(device);
     const { superblock } = dump;
     // Ignore the checksums of a leg that is being resynced, because they can be ahead of its data.
     const entry = superblock?.legs.find(({ uuid }) => uuid === superblock.legUuid);
-    if (entry?.state === 'resyncing') return false;
-    return (await LegChecksums.open(device, dump)?.hasModifiedHead()) === true;
+    if (entry?.state === 'resyncing') return undefined;
+    return await LegChecksums.open(device, dump)?.examineHead();
   } catch {
-    return false;
+    return undefined;
   }
 }
 

@@ -79,12 +79,14 @@ export interface OpenLegsOptions {
  * The legs that were written while their mirror was stopped, by path. `mayBeDmiod` is true if the
  * writer could have been another dmiod that ran the mirror. `seemsUnchanged` is true if only a
  * timestamp or a write counter suggests the write, and the examined content is unchanged.
+ * `mayBeCorruption` is true if only the content does.
  */
 export type ExternalWrites = ReadonlyMap<string, ExternalWrite>;
 
 export interface ExternalWrite {
   readonly mayBeDmiod: boolean;
   readonly seemsUnchanged?: boolean;
+  readonly mayBeCorruption?: boolean;
 }
 
 /** What is known about one path. The record outlives the open device. */

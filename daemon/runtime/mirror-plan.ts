@@ -61,6 +61,10 @@ export interface MirrorPlan {
   readonly isStoreNew?: boolean;
   /** The paths of the legs that may have been written, but whose examined content is unchanged. */
   readonly seeminglyUnchanged?: readonly string[];
+  /** The paths of the legs whose content has changed without any other sign of a write. */
+  readonly possiblyCorrupt?: readonly string[];
+  /** Set if a new mirror takes over the store of its source leg. Says what becomes of the checkpoints. */
+  readonly inheritedStore?: 'distrust' | 'discard' | undefined;
 }
 
 /** Returns true if another program may have written to the content that the mirror keeps. */
@@ -68,11 +72,12 @@ export function keepsExternalWrites({ legs }: MirrorPlan): boolean {
   return legs.some(({ reason }) => reason?.code === 'possibly-modified-externally');
 }
 
-/** Like `keepsExternalWrites`, but a changed timestamp or write counter alone does not count. */
-export function keepsChangedContent({ legs, seeminglyUnchanged = [] }: MirrorPlan): boolean {
-  return legs.some(
+/** Like `keepsExternalWrites`, but only if both a timestamp or write counter and the content show the write. */
+export function keepsChangedContent(plan: MirrorPlan): boolean {
+  const ambiguous = [...(plan.seeminglyUnchanged ?? []), ...(plan.possiblyCorrupt ?? [])];
+  return plan.legs.some(
     ({ path, reason }) =>
-      reason?.code === 'possibly-modified-externally' && !seeminglyUnchanged.includes(path),
+      reason?.code === 'possibly-modified-externally' && !ambiguous.includes(path),
   );
 }
 

@@ -276,7 +276,7 @@ async function buildNativePlan(
     diskLog: null,
     legs: buildLegRecords(assembly, { ...known, externallyWritten }, paths),
     paths,
-    seeminglyUnchanged: listSeeminglyUnchanged(externallyWritten),
+    ...listAmbiguousWrites(externallyWritten),
     incarnation: newIncarnationId(),
   };
 }
@@ -331,7 +331,7 @@ export function planFromStateFile(
     diskLog: null,
     legs,
     paths,
-    seeminglyUnchanged: listSeeminglyUnchanged(externallyWritten),
+    ...listAmbiguousWrites(externallyWritten),
     incarnation: newIncarnationId(),
   };
 }
@@ -441,10 +441,14 @@ function demoteWrittenLegs(
   return { trusted: { ...found, legs, isClean }, isAllDirty };
 }
 
-function listSeeminglyUnchanged(written: ExternalWrites): readonly string[] {
-  return [...written].flatMap(([path, { seemsUnchanged }]) =>
-    seemsUnchanged === true ? [path] : [],
-  );
+function listAmbiguousWrites(
+  written: ExternalWrites,
+): Pick<MirrorPlan, 'seeminglyUnchanged' | 'possiblyCorrupt'> {
+  const paths = [...written.keys()];
+  return {
+    seeminglyUnchanged: paths.filter((path) => written.get(path)?.seemsUnchanged === true),
+    possiblyCorrupt: paths.filter((path) => written.get(path)?.mayBeCorruption === true),
+  };
 }
 
 /** Returns a random 64-bit ID, in hexadecimal, for one activation of a mirror. */

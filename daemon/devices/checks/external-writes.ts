@@ -44,6 +44,7 @@ import type { ExternalWrite, ExternalWrites, OpenLegs } from '../../legs/open-le
 import type { LegContext } from '../manage/context.ts';
 import {
   hasModifiedDataWithStore,
+  examineHead,
   hasModifiedHead,
   readContentDigests,
 } from '../../legs/modified.ts';
@@ -201,11 +202,14 @@ export async function findExternallyWritten(
     // Look up the leg's stamp by key instead of by path, because the legs may have swapped paths.
     const stamp = Object.values(left).find(({ key }) => key === current?.key);
     if (stamp === undefined) {
-      if (await hasModifiedHead(device, digests)) written.set(path, { mayBeDmiod: false });
+      if (await hasModifiedHead(device, digests))
+        written.set(path, { mayBeDmiod: false, mayBeCorruption: true });
     } else if (stamp.written !== current?.written) {
       // A daemon that runs the mirror always rewrites the superblocks, which are in the tail.
       const now = await readContentDigests(device).catch(() => null);
-      const hasSameHead = now !== null && now.head === stamp.content?.head;
+      const hasSameHead =
+        (now !== null && now.head === stamp.content?.head) ||
+        (await examineHead(device)) === 'flipped-bits';
       written.set(path, {
         mayBeDmiod: now === null || now.tail !== stamp.content?.tail,
         seemsUnchanged: hasSameHead && !(await hasModifiedDataWithStore(device)),

@@ -25,7 +25,11 @@ import {
 } from '../assemble/plan.ts';
 import type { MirrorPlan } from '../../runtime/mirror-plan.ts';
 import { isPartiallyCreated, type LegWithMetadata } from '../checks/foreign-metadata.ts';
-import { matchesLegName, NO_OPTION_CODES } from '../../../core/mirror/format/superblock.ts';
+import {
+  findLegEntry,
+  matchesLegName,
+  NO_OPTION_CODES,
+} from '../../../core/mirror/format/superblock.ts';
 import { computeMirrorSectors } from '../../../core/mirror/format/write.ts';
 import {
   chooseRegionSectors as chooseNativeRegionSectors,
@@ -244,12 +248,18 @@ async function createNativeMirror(creation: Creation): Promise<PreparedMirror> {
   // metadata counts as data.
   const isAllData = (path: string): boolean =>
     getExtendableFile(legs, path) !== undefined && !marked.some((leg) => leg.path === path);
+  const inherited = findInheritedStore(creation);
   const fullDataLegs = new Set(
-    mirror.filter((path) => isAllData(path) && (sizeBytes === undefined || path === request.from)),
+    inherited === null
+      ? mirror.filter(
+          (path) => isAllData(path) && (sizeBytes === undefined || path === request.from),
+        )
+      : [],
   );
-  const origin = getMirrorTable(request) ?? buildNativeSpec(request, blocks, fullDataLegs);
+  const origin =
+    inherited?.origin ?? getMirrorTable(request) ?? buildNativeSpec(request, blocks, fullDataLegs);
   await checkNewMirror(creation, origin);
-  const spec = await reserveStore(creation, origin);
+  const spec = inherited?.spec ?? (await reserveStore(creation, origin));
   for (const path of mirror) await extendForMetadata(legs, path, spec, fullDataLegs.has(path));
   checkLegsFitMetadata(request, spec, blocks);
   await legs.takeOver();
@@ -281,7 +291,45 @@ async function createNativeMirror(creation: Creation): Promise<PreparedMirror> {
     }),
   });
   const plan = await planNativeMirror(blocks, { setUuid: null, record: null });
-  return { spec: planToSpec(plan, NATIVE_METADATA), plan };
+  return {
+    spec: planToSpec(plan, NATIVE_METADATA),
+    plan: { ...plan, inheritedStore: inherited?.start },
+  };
+}
+
+/**
+ * If `--from` names a leg of a mirror with a snapshot store, and no size is given, returns the specs of
+ * the origin and of the whole mirror that keep the store in place. Otherwise returns null.
+ *
+ * A leg that has left its mirror looks like one after a power cut, which the store survives. Nothing
+ * shows whether the leg has been written since, so all blocks count as changed. A leg that was being
+ * resynced holds a mixture of states, and loses its checkpoints.
+ * @throws ControlError with code `bad-argument` if the request asks for a new store
+ */
+function findInheritedStore({
+  request,
+  marked,
+}: Creation): { origin: MirrorSpec; spec: MirrorSpec; start: MirrorPlan['inheritedStore'] } | null {
+  const metadata = marked.find(({ path }) => path === request.from)?.metadata;
+  if (metadata?.kind !== 'superblock' || request.sizeBytes !== undefined) return null;
+  const { superblock } = metadata;
+  const { originSectors, dataSectors: sectors } = superblock;
+  if (originSectors === 0) return null;
+  if (request.snapshotSpaceBytes !== undefined) {
+    const hint = 'To keep its snapshots, omit --snapshot-space. To discard them, add --size';
+    throw new ControlError(
+      'bad-argument',
+      `leg ${request.from} already has a snapshot store. ${hint}`,
+    );
+  }
+  const region = chooseRegionSectors(request.regionSizeBytes, sectors, superblock.regionSectors);
+  const origin = buildMirrorSpec(request, NATIVE_METADATA, originSectors, region);
+  const isComplete = findLegEntry(superblock, superblock.legUuid)?.state !== 'resyncing';
+  return {
+    origin,
+    spec: { ...origin, sectors, originSectors },
+    start: isComplete ? 'distrust' : 'discard',
+  };
 }
 
 /**
