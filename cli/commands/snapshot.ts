@@ -10,7 +10,7 @@ import { ControlError } from '../../core/control/error.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
-import { appendRange, type ByteRange } from '../../core/control/snapshots.ts';
+import { appendRange, describeUnreadable, type ByteRange } from '../../core/control/snapshots.ts';
 import { CommandContext, withExample } from '../context.ts';
 import {
   formatBorgMap,
@@ -179,16 +179,18 @@ function addSnapshotRollback(parent: Command): void {
         Replace the content of a device with that of a snapshot. Changes since the newest snapshot are
         lost, so take another snapshot first if you may need them. All snapshots are kept, including
         later ones. The device must be detached and have no clients. After a crash, the rollback
-        continues when the device starts.
+        continues when the device starts. If part of the snapshot is corrupt or lost, the command
+        fails before it changes anything.
       `),
     )
     .argument('<NAME@SNAPSHOT>', 'the device, and the name or ID of the snapshot')
     .option(
       '--abandon',
       'give up a rollback or transfer that cannot finish, and keep the partial result; takes only NAME',
-    );
+    )
+    .option('--force', 'skip the parts of the snapshot that cannot be read, and list them');
   withExample(command, 'dmio snapshot rollback data@before-upgrade');
-  command.action(async (target: string, options: { abandon?: boolean }) => {
+  command.action(async (target: string, options: { abandon?: boolean; force?: boolean }) => {
     const context = new CommandContext(command);
     if (options.abandon === true) {
       const { device: name } = splitSnapshotName(target);
@@ -199,8 +201,16 @@ function addSnapshotRollback(parent: Command): void {
       context.print(report, [`${name}: ${outcome}`]);
       return;
     }
-    const report = await context.call('snapshot-rollback', parseTarget(target));
-    context.print(report, [`${report.name}: rolled back to ${report.snapshot.name}`]);
+    const report = await context.call('snapshot-rollback', {
+      ...parseTarget(target),
+      force: options.force,
+    });
+    const { name, snapshot, unreadable } = report;
+    const warning = `${describeUnreadable(unreadable)}. The device keeps its newer content there`;
+    context.print(report, [
+      `${name}: rolled back to ${snapshot.name}`,
+      ...(unreadable.totalBytes > 0 ? [warning] : []),
+    ]);
   });
 }
 

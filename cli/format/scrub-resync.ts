@@ -92,9 +92,11 @@ export function formatLostDataAdvice(
   const lost = scrub?.mismatches.filter((found) => found.noCorrectCopy === true && !found.repaired);
   if (lost === undefined || lost.length === 0) return null;
   const corrupt = {
-    ranges: lost
-      .slice(0, MAX_RANGES_IN_ADVICE)
-      .map(({ sector, sectors }) => ({ firstSector: sector, sectors })),
+    ranges: lost.slice(0, MAX_RANGES_IN_ADVICE).map(({ sector, sectors, store }) => ({
+      firstSector: sector,
+      sectors,
+      ...(store && { store }),
+    })),
     hasMoreRanges: lost.length > MAX_RANGES_IN_ADVICE,
     inactiveLegs: legs
       .filter(({ state }) => state !== 'in-sync' && state !== 'resyncing')

@@ -8,6 +8,7 @@
  * `detail` field holds text from a lower layer and is for display only. An `errno` field holds a
  * name such as `EIO`.
  */
+import type { StorePlace } from './snapshots.ts';
 
 /** Why a leg is not in sync, or why an in-sync leg needs attention. */
 export type LegReason =
@@ -94,7 +95,12 @@ export type MirrorReason =
 /** Blocks that fail checksum verification on every in-sync leg. */
 export interface CorruptRanges {
   /** The first few ranges. `hasMoreRanges` is true if some were omitted. */
-  readonly ranges: readonly { readonly firstSector: number; readonly sectors: number }[];
+  readonly ranges: readonly {
+    readonly firstSector: number;
+    readonly sectors: number;
+    /** Set if the range lies in the snapshot store, beyond the end that clients see. */
+    readonly store?: StorePlace;
+  }[];
   readonly hasMoreRanges: boolean;
   /** The failed, stale or missing legs, which may still hold a correct copy. */
   readonly inactiveLegs: readonly string[];

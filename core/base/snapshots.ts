@@ -73,6 +73,20 @@ export interface SnapshotStatus {
   readonly copiedChunks: number;
 }
 
+/** The parts of a snapshot that cannot be read. */
+export interface UnreadableRanges {
+  /** The first ranges, in ascending order. */
+  readonly ranges: readonly { readonly offsetBytes: number; readonly lengthBytes: number }[];
+  /** The size of all ranges, including those that are not listed. */
+  readonly totalBytes: number;
+}
+
+/** What a sector of the store holds. */
+export type StorePlace =
+  | { readonly kind: 'metadata' | 'free' }
+  /** The content that the named snapshots have at `sector`. */
+  | { readonly kind: 'snapshot'; readonly snapshots: readonly string[]; readonly sector: number };
+
 export type SnapshotEvent =
   | {
       /** The snapshot has become a bookmark, and its readers get EIO. */
@@ -89,6 +103,8 @@ export type SnapshotEvent =
       readonly usedBytes: number;
       readonly capacityBytes: number;
     }
+  /** A table was damaged. The snapshot `name`, and possibly older ones, return EIO for some chunks. */
+  | { readonly kind: 'snapshot-store-damaged'; readonly name: string; readonly lostBytes: number }
   /** Part of the era map was damaged. The chunks that it covers count as changed. */
   | { readonly kind: 'change-tracking-damaged' }
   /** No leg could read a chunk that had to be preserved. Snapshots return EIO for that chunk. */
@@ -107,8 +123,8 @@ export type SnapshotFailure =
   | { readonly code: 'exists'; readonly checkpoint: string }
   /** The origin has been written since the snapshot that a transfer wanted to pin. */
   | { readonly code: 'origin-written'; readonly checkpoint: string }
-  /** The snapshot has chunks that could not be preserved, so a rollback cannot restore them. */
-  | { readonly code: 'unreadable'; readonly checkpoint: string }
+  /** The snapshot has chunks that are lost or corrupt, so a rollback cannot restore them. */
+  | ({ readonly code: 'unreadable'; readonly checkpoint: string } & UnreadableRanges)
   | { readonly code: 'too-many-snapshots'; readonly limit: number }
   | { readonly code: 'no-space'; readonly neededBytes: number; readonly freeBytes: number }
   /** The store filled up while the snapshot was being created. */

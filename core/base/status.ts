@@ -3,6 +3,7 @@
  * are a stable interface, like those in core/control/status.ts.
  */
 import type { LegReason, ScrubFailure } from './reasons.ts';
+import type { StorePlace } from './snapshots.ts';
 
 /** The state of a leg as the superblock records it, independent of the per-region bitmaps. */
 export type LegState =
@@ -155,6 +156,8 @@ export interface ScrubMismatch {
   readonly right?: number;
   /** Set if no readable leg matches the checksums. The legs may all hold the same data. */
   readonly noCorrectCopy?: true;
+  /** With `noCorrectCopy`, what the first sector holds if it lies in the snapshot store. */
+  readonly store?: StorePlace;
   /**
    * Set if the operator forced a repair from another leg, which overwrote the data that matched the
    * checksums.

@@ -60,12 +60,28 @@ export const REQ_FLAG = {
   /**
    * Asks a mirror to verify this READ against its checksums, even if it does not verify all reads.
    * Set the flag if the data will be stored again under a new checksum, because corruption on one
-   * leg would otherwise become undetectable. A block that is corrupt on all legs is reported and
-   * returned as it is, so that one lost block does not prevent a whole rollback or backup. Only a
-   * mirror that verifies all reads fails the read instead. Other devices ignore the flag.
+   * leg would otherwise become undetectable. A block that is corrupt on all legs fails the read with
+   * EILSEQ. Other devices ignore the flag.
    */
   VERIFY: 128,
+  /**
+   * A field of 7 bits, which `selectCopy` fills. A mirror serves such a READ from one leg and does not
+   * verify it, so that a sender with checksums of its own can examine each copy. The read fails with
+   * EIO if that leg has no current copy, and with ENODATA if there is no such leg. Other devices
+   * ignore the field.
+   */
+  COPY: 0x7f00,
 } as const;
+
+/** Returns the flags for a READ from a mirror's leg at position `index`, from 0 to 63. */
+export function selectCopy(index: number): number {
+  return (index + 1) << 8;
+}
+
+/** Returns the argument of `selectCopy` that produced the flags, or -1 if any leg may serve the read. */
+export function getSelectedCopy(flags: number): number {
+  return ((flags & REQ_FLAG.COPY) >> 8) - 1;
+}
 
 const OP_NAMES: ReadonlyMap<number, string> = new Map(
   Object.entries(REQ_OP).map(([name, op]) => [op, name]),

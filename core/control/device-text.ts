@@ -4,6 +4,7 @@
  * 1 mirrors, and a leg is one copy of a mirror's data.
  */
 import type { CorruptRanges, ScrubFailure } from '../base/reasons.ts';
+import type { StorePlace } from '../base/snapshots.ts';
 import { shellQuote } from './shell-quote.ts';
 import { snapshotError } from './snapshots.ts';
 import type { DeviceReason, DeviceStatus } from './status.ts';
@@ -87,14 +88,33 @@ export function formatConversion(name: string, source: string): string {
   return `dmio remove ${device}, and then: dmio create ${device} --mirror ${leg} LEG... --from ${leg} --force`;
 }
 
+/** How to get rid of a corrupt block, by what it holds. */
+const REMEDIES = {
+  origin: 'overwrite them, for example from a backup',
+  snapshot: 'remove the snapshots that need them',
+  metadata: 'wait until dmiod has rewritten them',
+  free: 'wait until dmiod has rewritten them',
+} as const;
+
+function describePlace(store: StorePlace | undefined, name: string): string {
+  if (store === undefined) return '';
+  if (store.kind !== 'snapshot')
+    return ` (${store.kind === 'free' ? 'free space' : 'metadata'} of the snapshot store)`;
+  const [oldest, ...later] = store.snapshots.map((snapshot) => `${name}@${snapshot}`);
+  const newest = later.at(-1);
+  return ` (sector ${store.sector} of ${oldest ?? 'a new snapshot'}${newest === undefined ? '' : ` to ${newest}`})`;
+}
+
 /** Names the sectors that have no correct copy on an in-sync leg, and says how to recover them. */
 export function describeCorruptRanges(corrupt: CorruptRanges, name: string): string {
   const { ranges, hasMoreRanges, inactiveLegs } = corrupt;
   const list = ranges.map(
-    ({ firstSector, sectors }) => `${firstSector}-${firstSector + sectors - 1}`,
+    ({ firstSector, sectors, store }) =>
+      `${firstSector}-${firstSector + sectors - 1}${describePlace(store, name)}`,
   );
   const summary = `sectors ${list.join(', ')}${hasMoreRanges ? ' and others' : ''} fail checksum verification on every in-sync leg`;
-  const overwrite = 'overwrite them, for example from a backup';
+  const remedies = ranges.map(({ store }) => REMEDIES[store?.kind ?? 'origin']);
+  const overwrite = [...new Set(remedies)].join(', and ');
   const [leg] = inactiveLegs;
   if (leg === undefined) return `${summary}. To repair these sectors, ${overwrite}`;
   return (

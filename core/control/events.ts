@@ -178,7 +178,7 @@ export const EVENT_TYPES: {
     'alert',
     () =>
       `${DROP_CAUSES['external-write']}, so all blocks count as changed. The snapshots were kept. ` +
-      'If a leg was really written to, and not only touched or enlarged, they include that write: remove them',
+      'If a leg was really written to, and not only touched, enlarged or damaged, they include that write: remove them',
   ),
   'snapshot-store-nearly-full': define(
     0x55,
@@ -201,6 +201,14 @@ export const EVENT_TYPES: {
     'alert',
     () =>
       'part of the changed-block tracking data is damaged, so the affected blocks count as changed',
+  ),
+  'snapshot-store-damaged': define(
+    0x6a,
+    'warn',
+    'alert',
+    ({ name, lostBytes }, device) =>
+      `the snapshot store is damaged on all legs, so up to ${formatBytes(lostBytes)} of ${device}@${name} ` +
+      'and of older snapshots return an I/O error. Everything else in the snapshots is intact',
   ),
   'snapshot-chunk-unreadable': define(
     0x57,

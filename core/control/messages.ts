@@ -24,7 +24,7 @@ import type {
   SnapshotDiffReport,
   SnapshotListReport,
   SnapshotRemoveReport,
-  SnapshotReport,
+  SnapshotRollbackReport,
 } from './snapshots.ts';
 import { TRANSFER_KINDS } from './transfers.ts';
 import { formatZodError, parseJson } from './reply.ts';
@@ -308,7 +308,11 @@ const COMMAND_ARGS = {
     /** Removes a snapshot even if clients are reading it. */
     force: z.boolean().optional(),
   }),
-  'snapshot-rollback': z.strictObject({ name: z.string(), snapshot: z.string() }),
+  'snapshot-rollback': z.strictObject({
+    name: z.string(),
+    snapshot: z.string(),
+    force: z.boolean().optional(),
+  }),
   /** Gives up an unfinished rollback or incoming transfer. */
   'snapshot-abandon': nameArgs,
   /** Returns the page of changed ranges at `offsetBytes`. `to` defaults to the live device. */
@@ -423,7 +427,7 @@ export interface CommandResults {
   'snapshot-create': SnapshotCreateReport;
   'snapshot-ls': SnapshotListReport;
   'snapshot-remove': SnapshotRemoveReport;
-  'snapshot-rollback': SnapshotReport;
+  'snapshot-rollback': SnapshotRollbackReport;
   'snapshot-abandon': { readonly name: string; readonly wasPending: boolean };
   'snapshot-diff': SnapshotDiffReport;
   'transfer-report': { readonly name: string };

@@ -9,6 +9,7 @@ import type {
   SnapshotEvent,
   SnapshotFailure,
   SnapshotIntent,
+  UnreadableRanges,
 } from '../base/snapshots.ts';
 import { errnoName, ERRNO } from '../base/errno.ts';
 import { formatBytes, sectorsToBytes } from '../base/units.ts';
@@ -71,9 +72,14 @@ export interface SnapshotListReport {
   })[];
 }
 
-export interface SnapshotReport {
+interface SnapshotReport {
   readonly name: string;
   readonly snapshot: CheckpointInfo;
+}
+
+export interface SnapshotRollbackReport extends SnapshotReport {
+  /** What `force` has skipped. The device keeps its earlier content there. */
+  readonly unreadable: UnreadableRanges;
 }
 
 export interface SnapshotCreateReport extends SnapshotReport {
@@ -165,6 +171,21 @@ export function snapshotError(
   return new ControlError(code, `cannot ${action}: ${reason}`, { code: 'snapshot', failure });
 }
 
+const RANGES_IN_ERROR = 4;
+
+/** Returns a sentence without a period that names the unreadable bytes, in at most `maxRanges` ranges. */
+export function describeUnreadable(
+  { ranges, totalBytes }: UnreadableRanges,
+  maxRanges = Infinity,
+): string {
+  const listed = ranges.slice(0, maxRanges);
+  const texts = listed.map(
+    ({ offsetBytes, lengthBytes }) => `${offsetBytes}-${offsetBytes + lengthBytes - 1}`,
+  );
+  const isComplete = listed.reduce((sum, { lengthBytes }) => sum + lengthBytes, 0) === totalBytes;
+  return `${formatBytes(totalBytes)} of the snapshot cannot be read (bytes ${texts.join(', ')}${isComplete ? '' : ' and others'})`;
+}
+
 function explainFailure(failure: SnapshotFailure, device: string): readonly [ErrorCode, string] {
   const list = `To list the snapshots, run: dmio snapshot ls ${device}`;
   const enlarge = `dmio resize ${device} --snapshot-space SIZE`;
@@ -185,7 +206,11 @@ function explainFailure(failure: SnapshotFailure, device: string): readonly [Err
     case 'origin-written':
       return ['would-lose-data', `the device has been written since ${failure.checkpoint}`];
     case 'unreadable':
-      return ['io', `part of ${failure.checkpoint} could not be preserved. Use another snapshot`];
+      return [
+        'io',
+        `${describeUnreadable(failure, RANGES_IN_ERROR)}. A failed leg may have a good copy, so re-add it first. ` +
+          `To restore everything else, run: dmio snapshot rollback ${device}@${failure.checkpoint} --force`,
+      ];
     case 'too-many-snapshots':
       return ['no-space', `a device can have ${failure.limit} snapshots. Remove some first`];
     case 'no-space':

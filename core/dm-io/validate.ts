@@ -23,7 +23,8 @@ const ALL_FLAGS =
   REQ_FLAG.CLEAR_ERROR |
   REQ_FLAG.BACKGROUND |
   REQ_FLAG.META |
-  REQ_FLAG.VERIFY;
+  REQ_FLAG.VERIFY |
+  REQ_FLAG.COPY;
 
 /** Returns true for a nonnegative integer. */
 function isCount(value: unknown): value is number {

@@ -430,13 +430,9 @@ export class MirrorDevice {
     }
   }
 
-  get verifiesAllReads(): boolean {
-    return this.settings.verifyReads === true;
-  }
-
   getReadVerifier({ flags }: Bio): Checksums | null {
-    const isVerified = this.verifiesAllReads || (flags & REQ_FLAG.VERIFY) !== 0;
-    return isVerified ? this.checksums : null;
+    const isVerified = this.settings.verifyReads === true || (flags & REQ_FLAG.VERIFY) !== 0;
+    return isVerified && (flags & REQ_FLAG.COPY) === 0 ? this.checksums : null;
   }
 
   sectorToRegion(sector: number): number {

@@ -182,8 +182,6 @@ interface LegChanges {
 /** For the read path (io/read.ts). */
 export interface ReadContext extends MirrorBase, Geometry, RegionState, ReadRouting {
   readonly updateQueue: SuperblockUpdateQueue;
-  /** True with `--verify-reads`. A read of a block that is corrupt on all legs then fails. */
-  readonly verifiesAllReads: boolean;
   /** Returns the mirror's checksums if this read is to be verified, and otherwise null. */
   getReadVerifier(bio: Bio): ChecksumOps | null;
   /** The pool to which a finished read request returns itself. */

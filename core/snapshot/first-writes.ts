@@ -146,7 +146,11 @@ export class FirstWrites {
   /** Reads the old content into the copy's buffer, and determines the kind of the exception. */
   private *readChunk(copy: Copy): Task {
     const hasData = yield* attempt(this.store.readChunk(copy.chunk, copy.sectors, copy.buffer));
-    if (hasData.ok) copy.kind = hasData.value ? SLOT.DATA : SLOT.FREE;
+    // Zeros cannot go to an entry of the zero map that still marks the chunk as lost for a snapshot.
+    const { readers, tables } = this.store;
+    const isEntryTaken =
+      tables.zeroMap.isLost(copy.chunk) && readers.findZeroReader(copy.chunk) !== undefined;
+    if (hasData.ok) copy.kind = hasData.value || isEntryTaken ? SLOT.DATA : SLOT.FREE;
     else if (this.failures < MAX_ATTEMPTS - 1) throw new SnapshotError(hasData.failure);
     else copy.kind = SLOT.UNREADABLE;
   }

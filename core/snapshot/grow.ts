@@ -15,10 +15,11 @@
  * A store without snapshots has no slots to keep, so phase 1 can also give it another chunk size.
  */
 
+import { ERRNO } from '../base/errno.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import { REQ_FLAG } from '../block/op.ts';
 import { SLOT } from './exceptions.ts';
-import { DURABLE, type ChunkBuffers, type IoBuffer } from './io.ts';
+import { DURABLE, hasErrno, type ChunkBuffers, type IoBuffer } from './io.ts';
 import {
   checkChunkSize,
   checkGeometry,
@@ -197,9 +198,17 @@ export class Growth {
     }
   }
 
+  /** Copies one slot. A corrupt slot becomes unreadable, so that it cannot prevent the growth. */
   private *copySlot(next: Tables, from: number, to: number, buffer: IoBuffer): Task {
     const { io, tables, chunkSectors: sectors } = this.store;
-    yield* io.read(tables.getSlotSector(from), sectors, buffer);
+    const read = yield* attempt(io.read(tables.getSlotSector(from), sectors, buffer));
+    if (hasErrno(read, ERRNO.EILSEQ)) {
+      next.exceptions.kinds[to] = SLOT.UNREADABLE;
+      const sector = next.exceptions.get(to).chunk * sectors;
+      this.store.options.onEvent({ kind: 'snapshot-chunk-unreadable', sector });
+      return;
+    }
+    if (!read.ok) throw new SnapshotError(read.failure);
     yield* io.write([{ sector: next.getSlotSector(to), sectors }], [buffer], DURABLE);
   }
 

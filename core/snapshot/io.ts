@@ -1,12 +1,14 @@
 // The snapshot layer's own I/O, as tasks on top of dm-io.
 
+import { ERRNO } from '../base/errno.ts';
 import type { AllocateBytes } from '../base/ports.ts';
 import { Pool } from '../base/pool.ts';
+import type { SnapshotResult } from '../base/snapshots.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import { BioVec } from '../block/bio.ts';
 import { BufferRef, IoOrigin } from '../block/buffer-ref.ts';
 import type { BlockDevice } from '../block/device.ts';
-import { REQ_FLAG, REQ_OP, type ReqOp } from '../block/op.ts';
+import { REQ_FLAG, REQ_OP, selectCopy, type ReqOp } from '../block/op.ts';
 import { DmIoClient } from '../dm-io/client.ts';
 import { MAX_REGIONS } from '../dm-io/region.ts';
 import { DmIoRequest } from '../dm-io/request.ts';
@@ -105,6 +107,11 @@ export function appendRange(ranges: Range[], sector: number, sectors: number): v
   else ranges[ranges.length - 1] = { sector: last.sector, sectors: last.sectors + sectors };
 }
 
+/** Returns true if the result is an I/O error with this errno. */
+export function hasErrno(result: SnapshotResult<unknown>, errno: number): boolean {
+  return !result.ok && result.failure.code === 'io-error' && result.failure.errno === errno;
+}
+
 /** Performs I/O on one device. Every method throws an `io-error` failure if the I/O fails. */
 export class DeviceIo {
   private readonly device: BlockDevice;
@@ -129,14 +136,25 @@ export class DeviceIo {
    * The mirror verifies the read, because data that the layer copies gets a new checksum on all legs.
    * Corruption on one leg would otherwise spread to the others, where no scrub could find it.
    */
-  *read(sector: number, sectors: number, buffer: IoBuffer): Task {
+  *read(sector: number, sectors: number, buffer: IoBuffer, flags: number = REQ_FLAG.VERIFY): Task {
     for (;;) {
       const bufferRef = new BufferRef(this.ioOrigin);
       const result = yield* attempt(
-        this.submit(REQ_OP.READ, REQ_FLAG.VERIFY, [{ sector, sectors }], [buffer], bufferRef),
+        this.submit(REQ_OP.READ, flags, [{ sector, sectors }], [buffer], bufferRef),
       );
       if (result.ok) return;
       if (!bufferRef.wasPinned) throw new SnapshotError(result.failure);
+    }
+  }
+
+  /**
+   * Reads the range from one leg of the mirror after the other, unverified, until `accept` returns true
+   * for the content of `buffer`. This is for metadata, which has checksums of its own. Never fails.
+   */
+  *readCopies(sector: number, sectors: number, buffer: IoBuffer, accept: () => boolean): Task {
+    for (let index = 0; index < MAX_REGIONS; index += 1) {
+      const result = yield* attempt(this.read(sector, sectors, buffer, selectCopy(index)));
+      if (result.ok ? accept() : hasErrno(result, ERRNO.ENODATA)) return;
     }
   }
 

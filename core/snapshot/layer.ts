@@ -12,7 +12,9 @@ import type {
   SnapshotIntent,
   SnapshotResult,
   SnapshotStatus,
+  StorePlace,
   TransferProgress,
+  UnreadableRanges,
 } from '../base/snapshots.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import type { BlockDevice } from '../block/device.ts';
@@ -26,10 +28,11 @@ import {
   isSnapshot,
   type CreateRequest,
 } from './checkpoints.ts';
+import { findPlace, rewriteBadBlocks } from './bad-blocks.ts';
 import { FirstWrites } from './first-writes.ts';
 import { Growth, planGeometry, type GrowRequest, type GrowTarget } from './grow.ts';
 import type { Header } from './header.ts';
-import { ChunkBuffers } from './io.ts';
+import { ChunkBuffers, type Range } from './io.ts';
 import { getHeaderSector } from './layout.ts';
 import { StoreLoader, type FormatOptions } from './load.ts';
 import { OriginDevice } from './origin.ts';
@@ -229,7 +232,7 @@ export class SnapshotLayer extends OriginDevice {
 
   /**
    * Counts every chunk as changed since every checkpoint, because a write may have bypassed the
-   * layer. Call this before any client I/O.
+   * layer. An unfinished transfer forgets what it knew about the content. Call this before any client I/O.
    */
   markAllChanged(done: Done<void>): void {
     const { store } = this;
@@ -237,6 +240,9 @@ export class SnapshotLayer extends OriginDevice {
     function* mark(): Task {
       for (let chunk = 0; chunk < eraMap.eras.length; chunk += 1) eraMap.stamp(chunk, store.era);
       yield* store.saveEraMap(false);
+      if (store.header.intent?.kind !== 'incoming') return;
+      const intent = { kind: 'incoming', snapshotId: null, progress: [] } as const;
+      yield* store.lock.run(store.commit({ intent }));
     }
     this.enqueue(mark(), done);
   }
@@ -244,10 +250,21 @@ export class SnapshotLayer extends OriginDevice {
   /**
    * Restores the content of a snapshot, and keeps all checkpoints. If the origin has grown since the
    * snapshot, the added range is unchanged. Client I/O fails meanwhile. A rollback replaces any
-   * intent, so a rollback to the pinned snapshot aborts a transfer.
+   * intent, so a rollback to the pinned snapshot aborts a transfer. With `force`, the chunks that the
+   * snapshot cannot read stay as they are, and `done` receives their ranges.
    */
-  rollback(ref: string, done: Done<void>): void {
-    this.enqueue(this.rollBack(ref), done);
+  rollback(ref: string, done: Done<UnreadableRanges>, force = false): void {
+    this.enqueue(this.rollBack(ref, force), done);
+  }
+
+  /** Returns what a sector of the lower device holds, or undefined if it belongs to the origin. */
+  findPlace(sector: number): StorePlace | undefined {
+    return findPlace(this.store, sector);
+  }
+
+  /** Rewrites those parts of the ranges that are metadata or free space, because no leg can read them. */
+  rewriteBadBlocks(ranges: readonly Range[], done: Done<void>): void {
+    this.enqueue(this.store.lock.run(rewriteBadBlocks(this.store, ranges)), done);
   }
 
   /** Gives up an unfinished transfer or rollback, and opens the origin with whatever it holds. */
@@ -440,11 +457,11 @@ export class SnapshotLayer extends OriginDevice {
     return checkpoint;
   }
 
-  private *rollBack(ref: string): Task {
+  private *rollBack(ref: string, force = false): Task<UnreadableRanges> {
     this.requireSnapshot(ref);
     yield* this.closeDevices();
     // Look again, because the last writes may have filled the store and dropped the snapshot.
-    yield* this.rollbacks.run(this.requireSnapshot(ref));
+    return yield* this.rollbacks.run(this.requireSnapshot(ref), force);
   }
 
   private *abandonIntent(): Task {

@@ -19,7 +19,7 @@ export const ERAS_PER_SECTOR = PAYLOAD_BYTES / 4;
 export const EXCEPTION_BYTES = 20;
 export const EXCEPTIONS_PER_SECTOR = Math.floor(PAYLOAD_BYTES / EXCEPTION_BYTES);
 /** A stored era above this value counts as damage, which keeps eras far from overflowing. */
-export const MAX_ERA = 2 ** 31 - 1;
+export const MAX_ERA = 2 ** 30 - 1;
 
 const MIN_CHUNK_BYTES = 4096;
 const MAX_CHUNK_BYTES = 16 * 2 ** 20;

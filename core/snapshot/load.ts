@@ -3,10 +3,8 @@
  * origin does not depend on the store. README.md lists what each kind of damage costs.
  */
 
-import type { SnapshotIntent } from '../base/snapshots.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import { REQ_FLAG } from '../block/op.ts';
-import { convertToBookmarks, isSnapshot } from './checkpoints.ts';
 import { FLAG } from './era-map.ts';
 import { decodeHeader, getHeaderLength, type Header } from './header.ts';
 import { DeviceIo, IoBuffer } from './io.ts';
@@ -17,6 +15,7 @@ import {
   chooseChunkBytes,
   ERAS_PER_SECTOR,
   getHeaderSector,
+  HEADER_SECTORS,
   roundUp,
 } from './layout.ts';
 import { Store, type SnapshotOptions } from './store.ts';
@@ -31,6 +30,20 @@ export interface FormatOptions {
   readonly preallocate?: boolean;
   /** The size up to which the store grows automatically. The default is the size of the origin. */
   readonly limitSectors?: number | undefined;
+}
+
+type ChunkTest = (chunk: number) => boolean;
+
+/**
+ * Returns a test for the chunks whose exception or zero era may have been in a bad sector, or null if
+ * there are none. A sector of the exception table can describe any chunk.
+ */
+function createDamageTest({ tables }: Store, { badZeroChunks }: TableDamage): ChunkTest | null {
+  if (tables.lostExceptionBlocks.size > 0) return () => true;
+  const firstChunks = new Set(badZeroChunks);
+  return firstChunks.size === 0
+    ? null
+    : (chunk) => firstChunks.has(chunk - (chunk % ERAS_PER_SECTOR));
 }
 
 /** Opens or creates the store on one lower device. */
@@ -67,8 +80,10 @@ export class StoreLoader {
   *open(): Task<Store> {
     this.checkBlockSize();
     const isWritable = !this.options.lower.limits.readOnly;
-    const first = yield* this.readHeader(0);
-    const second = yield* this.readHeader(1);
+    let [first, second] = [yield* this.readHeader(0), yield* this.readHeader(1)];
+    if (first === null && second === null) {
+      [first, second] = [yield* this.salvageHeader(0), yield* this.salvageHeader(1)];
+    }
     const isSecondNewer = (second?.sequence ?? -1) > (first?.sequence ?? -1);
     const header = isSecondNewer ? second : first;
     const store = header === null ? this.replaceLostStore() : yield* this.loadTables(header);
@@ -132,16 +147,31 @@ export class StoreLoader {
   /** Returns one copy of the header, or null if that copy is unreadable or invalid. */
   private *readHeader(copy: number): Task<Header | null> {
     const { io, buffer } = this;
-    const { lower, originSectors } = this.options;
-    const sector = getHeaderSector(originSectors, copy);
+    const sector = getHeaderSector(this.options.originSectors, copy);
     if (!(yield* attempt(io.read(sector, BLOCK_SECTORS, buffer))).ok) return null;
     const sectors = roundUp(getHeaderLength(buffer.bytes), BLOCK_BYTES) / SECTOR_SIZE;
     if (sectors > BLOCK_SECTORS && !(yield* attempt(io.read(sector, sectors, buffer))).ok) {
       return null;
     }
+    return this.decodeHeader();
+  }
+
+  /** Like `readHeader`, but looks for an intact header on each leg. */
+  private *salvageHeader(copy: number): Task<Header | null> {
+    const found: { header: Header | null } = { header: null };
+    const sector = getHeaderSector(this.options.originSectors, copy);
+    yield* this.io.readCopies(sector, HEADER_SECTORS, this.buffer, () => {
+      found.header = this.decodeHeader();
+      return found.header !== null;
+    });
+    return found.header;
+  }
+
+  private decodeHeader(): Header | null {
+    const { lower, originSectors } = this.options;
     const logicalBlockSectors = lower.limits.logicalBlockSize / SECTOR_SIZE;
     const place = { originSectors, lowerSectors: lower.sectors, logicalBlockSectors };
-    const header = decodeHeader(buffer.bytes, place);
+    const header = decodeHeader(this.buffer.bytes, place);
     if (typeof header !== 'number') return header;
     throw new SnapshotError({ code: 'unsupported-version', version: header });
   }
@@ -150,16 +180,36 @@ export class StoreLoader {
     const store = new Store(this.options, this.io, this.buffer, header);
     const damage = yield* store.tables.load(this.buffer);
     store.era = this.findCurrentEra(store);
-    if (damage.hasBadExceptions) {
-      const snapshots = header.checkpoints.filter(isSnapshot);
-      const checkpoints = convertToBookmarks(header.checkpoints, snapshots, 'store-damaged');
-      const intent: SnapshotIntent | null = header.intent && { ...header.intent, snapshotId: null };
-      store.header = { ...header, checkpoints, intent };
-      store.reportDropped(snapshots, 'store-damaged');
-    }
     store.indexExceptions();
-    this.recoverEras(store, damage);
+    const isDamaged = createDamageTest(store, damage);
+    this.recoverEras(store, damage, isDamaged);
+    if (isDamaged !== null) this.markLostChunks(store, isDamaged);
     return store;
+  }
+
+  /**
+   * Marks as lost what the snapshots may have read through a bad table sector. The era map tells: a
+   * chunk that has not been written since a snapshot is still in the origin, and an exception that has
+   * survived is still right. So are zeros that are older than every checkpoint.
+   */
+  private markLostChunks(store: Store, isDamaged: ChunkTest): void {
+    const { eraMap, zeroMap, unsavedBlocks } = store.tables;
+    let chunks = 0;
+    let newestEra = 0;
+    eraMap.eras.forEach((writeEra, chunk) => {
+      const snapshot = isDamaged(chunk) && store.readers.findWithoutException(chunk, writeEra);
+      if (snapshot === false || snapshot === undefined) return;
+      const zeroEra = zeroMap.getEra(chunk);
+      if (snapshot.era <= zeroEra && (zeroMap.isUnchanged(chunk) || zeroMap.isLost(chunk))) return;
+      zeroMap.setLost(chunk, Math.max(zeroEra, snapshot.era));
+      unsavedBlocks.add(store.tables.getZeroBlock(chunk));
+      chunks += 1;
+      newestEra = Math.max(newestEra, zeroMap.getEra(chunk));
+    });
+    const newest = store.readers.findSnapshot(newestEra);
+    if (newest === undefined) return;
+    const lostBytes = chunks * store.chunkSectors * SECTOR_SIZE;
+    this.options.onEvent({ kind: 'snapshot-store-damaged', name: newest.name, lostBytes });
   }
 
   /**
@@ -178,14 +228,15 @@ export class StoreLoader {
    *
    * Creating a checkpoint saves the era map, so only writes since the newest checkpoint can be
    * missing. If that checkpoint is a snapshot, each of those writes has preserved its chunk, and the
-   * other chunks of a flagged extent are known to be unchanged.
+   * other chunks of a flagged extent are known to be unchanged, unless their entries may be lost.
    */
-  private recoverEras(store: Store, damage: TableDamage): void {
+  private recoverEras(store: Store, damage: TableDamage, isDamaged: ChunkTest | null): void {
     const { eraMap } = store.tables;
     const stamp = (first: number, count: number, isExact: boolean): void => {
       const end = Math.min(first + count, eraMap.eras.length);
       for (let chunk = first; chunk < end; chunk += 1) {
-        if (!isExact || !store.needsCopy(chunk)) eraMap.stamp(chunk, store.era);
+        if (!isExact || isDamaged?.(chunk) === true || !store.needsCopy(chunk))
+          eraMap.stamp(chunk, store.era);
       }
       eraMap.unsaved[eraMap.getExtent(first)] = 1;
     };

@@ -78,13 +78,18 @@ export class Readers {
 
   /** Returns the newest snapshot that reads the chunk through the zero map. */
   findZeroReader(chunk: number): Checkpoint | undefined {
-    const { exceptions, zeroMap } = this.tables;
-    return this.snapshots.findLast(
-      ({ era }, index) =>
-        era <= zeroMap.getEra(chunk) &&
-        this.getSectorsFrom(chunk, index) > 0 &&
-        exceptions.find(chunk, era) === NO_SLOT,
-    );
+    return this.findWithoutException(chunk, this.tables.zeroMap.getEra(chunk));
+  }
+
+  /** Returns the newest snapshot up to `era` that includes the chunk and has no exception for it. */
+  findWithoutException(chunk: number, era: number): Checkpoint | undefined {
+    const { exceptions } = this.tables;
+    for (let index = findLastAtMost(this.eras, era); this.getSectorsFrom(chunk, index) > 0;) {
+      const slot = exceptions.find(chunk, this.eras[index] ?? 0);
+      if (slot === NO_SLOT) return this.snapshots[index];
+      index = findLastAtMost(this.eras, (exceptions.firstEras[slot] ?? 0) - 1);
+    }
+    return undefined;
   }
 
   /** Returns the index of the newest snapshot up to `limit` that reads the origin, or -1. */

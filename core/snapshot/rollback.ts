@@ -1,7 +1,7 @@
 /*
  * Rolls the origin back to a snapshot.
  *
- * 1. Record the intent in the header.
+ * 1. Read everything that is to be restored. If that succeeds, record the intent in the header.
  * 2. Write the old chunks back through the normal write path, so that later snapshots survive and
  *    the changed-block maps stay complete.
  * 3. Flush.
@@ -9,13 +9,16 @@
  * 5. Clear the intent.
  *
  * The snapshot is pinned and does not change meanwhile, so after a crash the steps simply run again.
+ *
+ * A forced rollback skips the chunks that the snapshot cannot read. The intent does not record the
+ * force, so a start never skips anything without an operator who sees the list.
  */
 
-import type { Checkpoint } from '../base/snapshots.ts';
+import type { Checkpoint, UnreadableRanges } from '../base/snapshots.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import { REQ_FLAG } from '../block/op.ts';
 import { NO_SLOT, SLOT, type Exceptions } from './exceptions.ts';
-import { ChunkBuffers, DeviceIo, type IoBuffer } from './io.ts';
+import { appendRange, ChunkBuffers, DeviceIo, type IoBuffer, type Range } from './io.ts';
 import { OriginDevice } from './origin.ts';
 import type { Store } from './store.ts';
 import type { Task } from '../block/task.ts';
@@ -24,6 +27,12 @@ import type { WritePath } from './write-path.ts';
 
 /** Step 4 frees the copies of about this many chunks at a time, which bounds its memory. */
 const CHUNKS_PER_RELEASE = 65_536;
+
+/** The number of unreadable ranges that a result lists. */
+const MAX_LISTED_RANGES = 1000;
+
+/** What the plan says about a chunk that the snapshot does not read from the origin. */
+const STEP = { RESTORE: 0, EQUAL: 1, UNREADABLE: 2 } as const;
 
 /** What step 4 has found to be equal to the origin. */
 interface Duplicates {
@@ -49,48 +58,56 @@ export class Rollback {
     this.otherBuffers = new ChunkBuffers(store);
   }
 
-  /** Performs the five steps. A failure after the first one leaves the intent in the header. */
-  *run(snapshot: Checkpoint): Task {
+  /**
+   * Performs the five steps, and returns what `force` has skipped. A failure after the first step
+   * leaves the intent in the header.
+   */
+  *run(snapshot: Checkpoint, force: boolean): Task<UnreadableRanges> {
     const { store } = this;
-    const isEqual = yield* this.plan(snapshot);
+    const { steps, copies } = yield* this.plan(snapshot);
+    const unreadable = listUnreadable(store, snapshot, steps);
+    if (unreadable.totalBytes > 0 && !force) {
+      throw new SnapshotError({ code: 'unreadable', checkpoint: snapshot.name, ...unreadable });
+    }
+    checkFreeSpace(store, copies * store.chunkSectors * SECTOR_SIZE);
     yield* this.recordIntent(snapshot);
     yield* this.forEachPreserved(snapshot, (chunk, buffer) =>
-      this.restoreChunk(snapshot, chunk, buffer, isEqual[chunk] === 1),
+      this.restoreChunk(snapshot, chunk, buffer, steps[chunk] !== STEP.RESTORE),
     );
     yield* this.origin.flush();
     // The content is restored, so a failure to free space must not keep the origin closed.
-    yield* attempt(this.freeDuplicates(snapshot));
+    yield* attempt(this.freeDuplicates(snapshot, steps));
     if (store.isClosing) throw new SnapshotError({ code: 'closed' });
     yield* store.lock.run(store.commit({ intent: null }));
+    return unreadable;
   }
 
   /**
-   * Fails unless every chunk can be restored without dropping a snapshot. Writing a chunk costs slots
-   * only if another snapshot reads it from the origin, so only such chunks are compared first. Returns
-   * an array with a 1 for each chunk that was found to have the right content already.
+   * Returns the STEP for each chunk, and the number of slots that the rollback takes. Writing a chunk
+   * costs slots only if another snapshot reads it from the origin, so only such chunks are compared.
    */
-  private *plan(snapshot: Checkpoint): Task<Uint8Array> {
+  private *plan(snapshot: Checkpoint): Task<{ steps: Uint8Array; copies: number }> {
     const { store } = this;
     const { exceptions, layout } = store.tables;
-    const isEqual = new Uint8Array(layout.chunks);
+    const steps = new Uint8Array(layout.chunks);
     let copies = 0;
-    const equalsOrigin = this.equalsOrigin.bind(this);
-    yield* this.forEachPreserved(snapshot, function* (chunk, buffer, other) {
+    yield* this.forEachPreserved(snapshot, function* (chunk, buffer, preserved) {
       const slot = exceptions.find(chunk, snapshot.era);
-      if (exceptions.kinds[slot] === SLOT.UNREADABLE) {
-        throw new SnapshotError({ code: 'unreadable', checkpoint: snapshot.name });
+      const sectors = getChunkSectors(store, snapshot, chunk);
+      if (!(yield* readPreserved(store, { chunk, slot, sectors }, preserved))) {
+        steps[chunk] = STEP.UNREADABLE;
+        return;
       }
       const runs = store.readers.listRuns(chunk);
       if (runs[0] === undefined) return;
-      const sectors = getChunkSectors(store, snapshot, chunk);
-      if (yield* equalsOrigin(chunk, slot, sectors, [buffer, other])) isEqual[chunk] = 1;
-      else {
-        const hasData = yield* attempt(store.readChunk(chunk, runs[0].sectors, buffer));
-        if (!hasData.ok || hasData.value) copies += runs.length;
-      }
+      const hasData = yield* attempt(
+        store.readChunk(chunk, Math.max(sectors, runs[0].sectors), buffer),
+      );
+      if (hasData.ok && buffer.equals(preserved, sectors * SECTOR_SIZE)) steps[chunk] = STEP.EQUAL;
+      else if (!hasData.ok || hasData.value || store.tables.zeroMap.isLost(chunk))
+        copies += runs.length;
     });
-    checkFreeSpace(store, copies * store.chunkSectors * SECTOR_SIZE);
-    return isEqual;
+    return { steps, copies };
   }
 
   /**
@@ -133,11 +150,9 @@ export class Rollback {
     [buffer, other]: readonly [IoBuffer, IoBuffer],
   ): Task<boolean> {
     const { store } = this;
-    const hasData = yield* attempt(store.readChunk(chunk, sectors, buffer));
-    if (!hasData.ok) return false;
-    if (slot === NO_SLOT) return !hasData.value;
-    const read = yield* attempt(store.io.read(store.tables.getSlotSector(slot), sectors, other));
-    return read.ok && buffer.equals(other, sectors * SECTOR_SIZE);
+    if (!(yield* attempt(store.readChunk(chunk, sectors, buffer))).ok) return false;
+    const isRead = yield* readPreserved(store, { chunk, slot, sectors }, other);
+    return isRead && buffer.equals(other, sectors * SECTOR_SIZE);
   }
 
   private *recordIntent({ id }: Checkpoint): Task {
@@ -151,9 +166,9 @@ export class Rollback {
     snapshot: Checkpoint,
     chunk: number,
     buffer: IoBuffer,
-    isEqual: boolean,
+    isSkipped: boolean,
   ): Task {
-    if (isEqual) return;
+    if (isSkipped) return;
     const { io, tables, chunkSectors, zeroFlags } = this.store;
     const sector = chunk * chunkSectors;
     const sectors = getChunkSectors(this.store, snapshot, chunk);
@@ -167,7 +182,7 @@ export class Rollback {
   }
 
   /** Step 4. */
-  private *freeDuplicates(snapshot: Checkpoint): Task {
+  private *freeDuplicates(snapshot: Checkpoint, steps: Uint8Array): Task {
     const { store } = this;
     // After a crash, a chunk that a snapshot reads from the origin is taken to have its stored era.
     yield* store.saveEraMap(false);
@@ -176,7 +191,7 @@ export class Rollback {
       const found: Duplicates = { slots: [], zeroChunks: [] };
       yield* this.forEachPreserved(
         snapshot,
-        (chunk, ...buffers) => this.findDuplicates(snapshot, chunk, buffers, found),
+        (chunk, ...buffers) => this.findDuplicates(snapshot, chunk, buffers, found, steps),
         first,
         first + CHUNKS_PER_RELEASE,
       );
@@ -194,7 +209,9 @@ export class Rollback {
     chunk: number,
     buffers: readonly [IoBuffer, IoBuffer],
     found: Duplicates,
+    steps: Uint8Array,
   ): Task {
+    if (steps[chunk] === STEP.UNREADABLE) return;
     const { store } = this;
     const { exceptions } = store.tables;
     const restored = exceptions.find(chunk, snapshot.era);
@@ -227,6 +244,40 @@ export class Rollback {
     for (const slot of slots) store.freeException(slot);
     yield* store.repair();
   }
+}
+
+/**
+ * Reads the first `sectors` of a chunk from `slot`, or from the zero map if `slot` is NO_SLOT. Returns
+ * false if the content is lost, corrupt or unreadable.
+ */
+function* readPreserved(
+  { io, tables }: Store,
+  { chunk, slot, sectors }: { chunk: number; slot: number; sectors: number },
+  buffer: IoBuffer,
+): Task<boolean> {
+  if (slot === NO_SLOT) {
+    buffer.bytes.fill(0);
+    return !tables.zeroMap.isLost(chunk);
+  }
+  if (tables.exceptions.kinds[slot] !== SLOT.DATA) return false;
+  return (yield* attempt(io.read(tables.getSlotSector(slot), sectors, buffer))).ok;
+}
+
+function listUnreadable(store: Store, snapshot: Checkpoint, steps: Uint8Array): UnreadableRanges {
+  const ranges: Range[] = [];
+  let totalBytes = 0;
+  let chunk = steps.indexOf(STEP.UNREADABLE);
+  for (; chunk >= 0; chunk = steps.indexOf(STEP.UNREADABLE, chunk + 1)) {
+    const sectors = getChunkSectors(store, snapshot, chunk);
+    if (ranges.length <= MAX_LISTED_RANGES)
+      appendRange(ranges, chunk * store.chunkSectors, sectors);
+    totalBytes += sectors * SECTOR_SIZE;
+  }
+  const listed = ranges.slice(0, MAX_LISTED_RANGES).map(({ sector, sectors }) => ({
+    offsetBytes: sector * SECTOR_SIZE,
+    lengthBytes: sectors * SECTOR_SIZE,
+  }));
+  return { ranges: listed, totalBytes };
 }
 
 /** Returns the slots with data whose chunk and write era are those of `slot`, including `slot`. */

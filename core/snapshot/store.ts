@@ -181,7 +181,8 @@ export class Store {
     const { tables } = this;
     if (tables.zeroMap.getEra(chunk) <= era) return;
     this.onReverted(chunk, tables.getZeroBlock(chunk));
-    tables.zeroMap.set(chunk, era, false);
+    if (tables.zeroMap.isLost(chunk)) tables.zeroMap.setLost(chunk, era);
+    else tables.zeroMap.set(chunk, era, false);
   }
 
   private onReverted(chunk: number, block: number): void {
@@ -263,24 +264,23 @@ export class Store {
   }
 
   /**
-   * Makes the disk agree with memory. The header comes first, because a rewritten table block hides
-   * the damage for which the header must drop the snapshots. Needs `lock`.
+   * Makes the disk agree with memory. A damaged block of the exception table comes last, because
+   * rewriting it hides the damage, whose effect the zero map must have recorded by then. Needs `lock`.
    */
   *repair(): Task {
     yield* this.repairHeader();
-    const { tables } = this;
-    yield* tables.write(tables.unsavedBlocks, this.buffer);
-    tables.unsavedBlocks.clear();
+    const { unsavedBlocks, lostExceptionBlocks } = this.tables;
+    const others = [...unsavedBlocks].filter((block) => !lostExceptionBlocks.has(block));
+    yield* this.tables.write(others, this.buffer);
+    yield* this.tables.write(lostExceptionBlocks, this.buffer);
+    unsavedBlocks.clear();
+    lostExceptionBlocks.clear();
   }
 
   /** Turns snapshots into bookmarks against the user's wish, and reports that. Needs `lock`. */
   *dropSnapshots(snapshots: readonly Checkpoint[], cause: SnapshotDropCause): Task {
     const checkpoints = convertToBookmarks(this.header.checkpoints, snapshots, cause);
     yield* this.commit({ checkpoints });
-    this.reportDropped(snapshots, cause);
-  }
-
-  reportDropped(snapshots: readonly Checkpoint[], cause: SnapshotDropCause): void {
     for (const { id, name } of snapshots) {
       this.options.onEvent({ kind: 'snapshot-dropped', id, name, cause });
     }

@@ -8,10 +8,19 @@
  */
 
 import { crc32c } from '../base/crc32c.ts';
+import { ERRNO } from '../base/errno.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import { EraMap, FLAG } from './era-map.ts';
 import { Exceptions, SLOT } from './exceptions.ts';
-import { appendRange, DURABLE, type DeviceIo, type IoBuffer, type Range } from './io.ts';
+import {
+  appendRange,
+  DURABLE,
+  hasErrno,
+  toView,
+  type DeviceIo,
+  type IoBuffer,
+  type Range,
+} from './io.ts';
 import {
   BLOCK_BYTES,
   BLOCK_SECTORS,
@@ -36,8 +45,8 @@ const OFFSET = { OWNER: PAYLOAD_BYTES, INDEX: 500, RESERVED: 504, CHECKSUM: 508 
 /** What `Tables.load` could not use. */
 export interface TableDamage {
   hasBadFlags: boolean;
-  /** True if a sector of the exception table or of the zero map is bad. */
-  hasBadExceptions: boolean;
+  /** The first chunk of each bad sector of the zero map. */
+  readonly badZeroChunks: number[];
   /** The first chunk of each bad sector of the era map. */
   readonly badEraChunks: number[];
 }
@@ -48,8 +57,10 @@ export class Tables {
   readonly eraMap: EraMap;
   readonly exceptions: Exceptions;
   readonly zeroMap: ZeroMap;
-  /** The blocks of the exception table and the zero map that are damaged or outdated on disk. */
+  /** The blocks that are damaged or outdated on disk. The era map tracks its own changes. */
   readonly unsavedBlocks = new Set<number>();
+  /** The unsaved blocks of the exception table that had a bad sector on every leg. */
+  readonly lostExceptionBlocks = new Set<number>();
   private readonly owner: number;
   private readonly io: DeviceIo;
 
@@ -124,7 +135,7 @@ export class Tables {
 
   /** Reads all tables into memory, without indexing the exceptions. Never fails. */
   *load(buffer: IoBuffer): Task<TableDamage> {
-    const damage: TableDamage = { hasBadFlags: false, hasBadExceptions: false, badEraChunks: [] };
+    const damage: TableDamage = { hasBadFlags: false, badZeroChunks: [], badEraChunks: [] };
     const { tableBlocks } = this.layout;
     for (let block = 0; block < tableBlocks; block += BLOCKS_PER_REQUEST) {
       const count = Math.min(BLOCKS_PER_REQUEST, tableBlocks - block);
@@ -136,25 +147,66 @@ export class Tables {
   /** Loads `count` blocks. After a read error, loads them singly in order to limit the damage. */
   private *loadBlocks(first: number, count: number, buffer: IoBuffer, damage: TableDamage): Task {
     const sector = this.layout.tablesSector + first * BLOCK_SECTORS;
-    const { ok } = yield* attempt(this.io.read(sector, count * BLOCK_SECTORS, buffer));
-    if (!ok && count > 1) {
+    const read = yield* attempt(this.io.read(sector, count * BLOCK_SECTORS, buffer));
+    if (!read.ok && count > 1) {
       for (let i = 0; i < count; i += 1) yield* this.loadBlocks(first + i, 1, buffer, damage);
       return;
     }
-    const { bytes } = buffer;
-    const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.length);
+    const bad = new Map<number, number[]>();
     for (let i = 0; i < count * BLOCK_SECTORS; i += 1) {
       const index = first * BLOCK_SECTORS + i;
-      const offset = i * SECTOR_SIZE;
-      const checksum = crc32c(bytes, offset, offset + OFFSET.CHECKSUM);
-      const isIntact =
-        ok &&
-        view.getUint32(offset + OFFSET.CHECKSUM, true) === checksum &&
-        view.getUint32(offset + OFFSET.OWNER, true) === this.owner &&
-        view.getUint32(offset + OFFSET.INDEX, true) === index &&
-        view.getUint32(offset + OFFSET.RESERVED, true) === 0;
-      if (!isIntact || !this.decodePayload(index, view, offset)) this.recordDamage(index, damage);
+      if (read.ok && this.loadSector(index, buffer, i * SECTOR_SIZE)) continue;
+      const block = Math.floor(index / BLOCK_SECTORS);
+      bad.set(block, [...(bad.get(block) ?? []), index]);
     }
+    for (const [block, indexes] of bad) {
+      const lost = yield* this.salvage(block, indexes, buffer, hasErrno(read, ERRNO.EILSEQ));
+      for (const index of lost) this.recordDamage(index, damage);
+      this.unsavedBlocks.add(block);
+    }
+  }
+
+  /**
+   * Loads the sectors `indexes` of a block from any leg that has them intact, and returns the others.
+   *
+   * `isMismatch` says that the block fails the mirror's checksum on every leg. If all sectors of a leg
+   * look intact anyway, that leg has lost a write, so its sectors may be outdated and are not used.
+   */
+  private *salvage(
+    block: number,
+    indexes: readonly number[],
+    buffer: IoBuffer,
+    isMismatch: boolean,
+  ): Task<readonly number[]> {
+    const getOffset = (index: number): number => (index % BLOCK_SECTORS) * SECTOR_SIZE;
+    const sector = this.layout.tablesSector + block * BLOCK_SECTORS;
+    let missing = indexes;
+    yield* this.io.readCopies(sector, BLOCK_SECTORS, buffer, () => {
+      if (isMismatch && indexes.every((index) => this.isIntact(index, buffer, getOffset(index))))
+        return false;
+      missing = missing.filter((index) => !this.loadSector(index, buffer, getOffset(index)));
+      return missing.length === 0;
+    });
+    return missing;
+  }
+
+  /** Loads sector `index` of the tables from `offset` in the buffer. Returns false if it is bad. */
+  private loadSector(index: number, buffer: IoBuffer, offset: number): boolean {
+    return (
+      this.isIntact(index, buffer, offset) &&
+      this.decodePayload(index, toView(buffer.bytes), offset)
+    );
+  }
+
+  private isIntact(index: number, { bytes }: IoBuffer, offset: number): boolean {
+    const view = toView(bytes);
+    const checksum = crc32c(bytes, offset, offset + OFFSET.CHECKSUM);
+    return (
+      view.getUint32(offset + OFFSET.CHECKSUM, true) === checksum &&
+      view.getUint32(offset + OFFSET.OWNER, true) === this.owner &&
+      view.getUint32(offset + OFFSET.INDEX, true) === index &&
+      view.getUint32(offset + OFFSET.RESERVED, true) === 0
+    );
   }
 
   /** Returns the first chunk that sector `index` of the tables describes. */
@@ -259,9 +311,10 @@ export class Tables {
     const firstSlot = this.getFirstSlot(index);
     const firstZero = this.getFirstZeroChunk(index);
     if (firstZero >= 0 ? firstZero >= this.layout.chunks : firstSlot >= this.layout.slots) return;
-    if (firstSlot >= 0) {
-      damage.hasBadExceptions = true;
-      this.unsavedBlocks.add(Math.floor(index / BLOCK_SECTORS));
+    if (firstZero >= 0) {
+      damage.badZeroChunks.push(firstZero);
+    } else if (firstSlot >= 0) {
+      this.lostExceptionBlocks.add(Math.floor(index / BLOCK_SECTORS));
     } else if (index === 0) {
       damage.hasBadFlags = true;
     } else if (index >= BLOCK_SECTORS && this.getFirstChunk(index) < this.layout.chunks) {

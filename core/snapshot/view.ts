@@ -101,7 +101,7 @@ export class SnapshotView implements BlockDevice {
     const chunk = Math.floor(sector / chunkSectors);
     const slot = findVersion(this.store, chunk, this.checkpoint);
     if (slot === IN_ORIGIN) return sector;
-    if (slot === IN_ZERO_MAP) return ZEROS;
+    if (slot === IN_ZERO_MAP) return tables.zeroMap.isLost(chunk) ? UNREADABLE : ZEROS;
     if (tables.exceptions.kinds[slot] !== SLOT.DATA) return UNREADABLE;
     return tables.getSlotSector(slot) + (sector % chunkSectors);
   }
@@ -138,13 +138,16 @@ class ViewRead implements DmIoOwner, Completion {
     const bio = this.bio!;
     const region = request.regions[0]!;
     const place = this.view.locateRun(bio.sector + this.doneSectors, region.count, this.run);
-    if (region.error !== 0) {
+    const isCurrent = place === region.sector && this.reversions === this.view.store.reversions;
+    // A mismatch in data that has moved meanwhile says nothing about the snapshot.
+    const isOutdated =
+      region.error === ERRNO.EILSEQ && !(isCurrent && this.run.sectors === region.count);
+    if (region.error !== 0 && !isOutdated) {
       bio.error = region.error;
       this.complete();
       return;
     }
-    const isCurrent = place === region.sector && this.reversions === this.view.store.reversions;
-    if (isCurrent) this.doneSectors += this.run.sectors;
+    if (isCurrent && !isOutdated) this.doneSectors += this.run.sectors;
     this.readNextRun();
   }
 
@@ -234,5 +237,6 @@ function hasChanged(store: Store, chunk: number, from: Checkpoint, to: Checkpoin
   const slot = exceptions.findNext(chunk, to.era);
   if (slot !== NO_SLOT && exceptions.writeEras[slot]! < from.era) return false;
   const areSnapshots = store.slotCounts.has(from.era) && store.slotCounts.has(to.era);
+  if (zeroMap.isLost(chunk) && from.era <= zeroMap.getEra(chunk)) return true;
   return !areSnapshots || findVersion(store, chunk, from) !== findVersion(store, chunk, to);
 }

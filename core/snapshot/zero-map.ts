@@ -6,6 +6,9 @@
  * and zeros again in snapshot 3. The zero era rises from 1 to 3, and the exception of snapshot 2
  * takes priority.
  *
+ * The same entry records the chunks whose past was lost with a damaged table sector. The snapshots up
+ * to that era then get EIO instead of zeros. Such a mark needs no slot, so it also fits a full store.
+ *
  * Memory is allocated in pages, and only for the parts of the origin that have an entry.
  */
 
@@ -14,7 +17,9 @@ import { BLOCK_SECTORS, ERAS_PER_SECTOR, MAX_ERA } from './layout.ts';
 /** A page corresponds to one block of the stored map. */
 export const ZERO_PAGE_CHUNKS = ERAS_PER_SECTOR * BLOCK_SECTORS;
 /** The highest bit of an entry, which says that the zeros are older than every checkpoint. */
-const UNCHANGED = ~MAX_ERA;
+const UNCHANGED = 1 << 31;
+/** The bit which says that the content up to the zero era is unknown instead of zeros. */
+const LOST = 1 << 30;
 
 /** Records up to which era each chunk reads as zeros. */
 export class ZeroMap {
@@ -41,6 +46,15 @@ export class ZeroMap {
 
   set(chunk: number, era: number, isUnchanged: boolean): void {
     this.setEntry(chunk, isUnchanged ? era | UNCHANGED : era);
+  }
+
+  /** Returns true if the snapshots up to the zero era that have no exception cannot read the chunk. */
+  isLost(chunk: number): boolean {
+    return (this.getEntry(chunk) & LOST) !== 0;
+  }
+
+  setLost(chunk: number, era: number): void {
+    this.setEntry(chunk, era | LOST);
   }
 
   /** Returns the 32 bits that are stored for the chunk. */

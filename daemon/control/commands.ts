@@ -261,8 +261,8 @@ const COMMANDS: Commands = {
   'snapshot-create': (args, { manager }, signal) => manager.snapshots.create(args, signal),
   'snapshot-ls': ({ name }, { manager }) => manager.snapshots.list(name),
   'snapshot-remove': (args, { manager }) => manager.snapshots.remove(args),
-  'snapshot-rollback': ({ name, snapshot }, { manager }) =>
-    manager.snapshots.rollback(name, snapshot),
+  'snapshot-rollback': ({ name, snapshot, force }, { manager }) =>
+    manager.snapshots.rollback(name, snapshot, force === true),
   'snapshot-abandon': ({ name }, { manager }) => manager.snapshots.abandon(name),
   'snapshot-diff': (args, { manager }) => manager.snapshots.diff(args),
   'transfer-report': async (report, { manager }) => {

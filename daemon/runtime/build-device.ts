@@ -35,6 +35,7 @@ import { assert } from '../../core/base/assert.ts';
 import { RemoteLeg } from '../remote/leg.ts';
 import { tableErrorToControlError, MIRROR_TARGET_TYPE } from '../table/parse.ts';
 import type { DeviceSpec } from '../table/spec.ts';
+import { listLostRanges, repairStore } from './store-repair.ts';
 import { TopDevice, type SnapshotMessage, type StoreStart } from './top-device.ts';
 import { MirrorTarget } from './mirror-target.ts';
 import {
@@ -135,14 +136,22 @@ export interface BuiltDevice extends BuiltTable {
 export function buildDevice(request: BuildRequest, environment: TargetEnvironment): BuiltDevice {
   const { name, readOnly, legs, onExportChange } = request;
   const clientStats = new IoStats();
-  const { table, ...built } = buildDeviceTable(request, environment, clientStats);
+  const onEvent = (event: MirrorEvent): void => {
+    request.onEvent(event);
+    if (event.kind === 'resync-finished') repairStore(parts, event.unreadable);
+    if (event.kind === 'scrub-finished') repairStore(parts, listLostRanges(parts));
+  };
+  const { table, ...built } = buildDeviceTable({ ...request, onEvent }, environment, clientStats);
   const mapped = new MappedDevice(name, table, environment.loop);
   const top = new TopDevice(mapped, chooseStoreStart(request.plan), {
     ...environment,
     getOriginSectors: () => built.mirror?.originSectors ?? 0,
     isPreallocated: request.options.preallocate === true,
     onEvent: request.onSnapshotEvent,
-    onChange: onExportChange,
+    onChange: () => {
+      onExportChange();
+      repairStore(parts);
+    },
   });
   const metrics = { clock: environment.clock, stats: clientStats };
   const exported = new Export({
@@ -168,9 +177,10 @@ export function buildDevice(request: BuildRequest, environment: TargetEnvironmen
 function chooseStoreStart(plan: MirrorPlan | null): StoreStart {
   if (plan === null || plan.isStoreNew === true) return 'none';
   if (plan.assembly.authoritative.originSectors === 0) return 'none';
+  if (plan.inheritedStore !== undefined) return plan.inheritedStore;
   // A write that bypassed the snapshot layer has changed the snapshots, and was not tracked.
   if (keepsChangedContent(plan)) return 'discard';
-  // Touching or enlarging a file looks like a write, and is no reason to destroy the snapshots.
+  // A touched, enlarged or corrupt leg looks like a written one, which is no reason to destroy the snapshots.
   return keepsExternalWrites(plan) ? 'distrust' : 'open';
 }
 

@@ -8,6 +8,7 @@ import type {
   SnapshotResult,
   SnapshotStatus,
   TransferProgress,
+  UnreadableRanges,
 } from '../../core/base/snapshots.ts';
 import { sectorsFloor, sectorsToBytes } from '../../core/base/units.ts';
 import { Extent } from '../../core/block/extent.ts';
@@ -71,7 +72,10 @@ export interface SnapshotCalls {
     Checkpoint
   >;
   /** Refuses a device that has clients. Clients that connect during the rollback wait for it. */
-  'snapshot-rollback': Call<{ readonly ref: string }, Checkpoint>;
+  'snapshot-rollback': Call<
+    { readonly ref: string; readonly force: boolean },
+    { checkpoint: Checkpoint; unreadable: UnreadableRanges }
+  >;
   /** Gives up an unfinished rollback or transfer. */
   'snapshot-abandon': Call<null, void>;
   /** Returns the IDs of the checkpoints since which the device has not been written. */
@@ -149,7 +153,7 @@ export const SNAPSHOT_HANDLERS: Handlers = {
   ),
   'snapshot-rollback': operation(
     (name, { ref }) => `roll back to ${name}@${ref}`,
-    (layer, { ref }, done, parts) => {
+    (layer, { ref, force }, done, parts) => {
       const { top, exported } = parts;
       const checkpoint = requireCheckpoint(parts, ref, 'roll back to');
       if (exported.connections > 0) {
@@ -157,11 +161,15 @@ export const SNAPSHOT_HANDLERS: Handlers = {
         throw new ControlError('busy', `cannot roll back to ${top.name}@${ref}: ${reason}`);
       }
       top.hold();
-      layer.rollback(checkpoint.id, (result) => {
-        top.release();
-        if (result.ok) report(parts, 'snapshot-rolled-back', checkpoint);
-        done(result.ok ? { ok: true, value: checkpoint } : result);
-      });
+      layer.rollback(
+        checkpoint.id,
+        (result) => {
+          top.release();
+          if (result.ok) report(parts, 'snapshot-rolled-back', checkpoint);
+          done(result.ok ? { ok: true, value: { checkpoint, unreadable: result.value } } : result);
+        },
+        force,
+      );
     },
   ),
   'snapshot-abandon': operation(

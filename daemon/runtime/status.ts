@@ -9,6 +9,7 @@ import { getMirrorStatus } from '../../core/mirror/status.ts';
 import { type DeviceSpec, withLegs } from '../table/spec.ts';
 import { formatLiveTable } from '../table/print.ts';
 import { listRemoteDevices, type BuiltDevice } from './build-device.ts';
+import { locateRanges } from './store-repair.ts';
 import { getSnapshotSummary } from './rpc-snapshots.ts';
 import { listAwaitedLegs } from './peer-loss.ts';
 import { legReasonFields } from '../../core/control/leg-text.ts';
@@ -94,11 +95,15 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
       legs: [],
     };
   }
-  const { state, reason, legs, ...rest } = getMirrorStatus(mirror);
+  const { state, reason: found, legs, ...rest } = getMirrorStatus(mirror);
+  const reason =
+    found?.code === 'unrecoverable-corruption'
+      ? { ...found, ranges: locateRanges(parts.top, found.ranges) }
+      : found;
   const all = {
     ...common,
     ...rest,
-    scrub: getScrubStatus(mirror),
+    scrub: withStoreRanges(getScrubStatus(mirror), parts),
     regionMap: cells > 0 ? formatStatusMap(mirror, cells) : null,
     legs: legs.map((leg) => ({
       ...leg,
@@ -112,6 +117,15 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
   if (parts.top.isLoading && suspendedState === null && state !== 'failed')
     return { ...all, state: 'starting', reason: { code: 'snapshot-store-loading' } };
   return { ...all, state: suspendedState ?? state, reason };
+}
+
+/** Says for each mismatch without a correct copy what it holds, if it starts in the snapshot store. */
+function withStoreRanges(scrub: ScrubStatus | null, { top }: BuiltDevice): ScrubStatus | null {
+  const mismatches = scrub?.mismatches.map((mismatch) => {
+    const store = mismatch.noCorrectCopy && top.layer?.findPlace(mismatch.sector);
+    return store === undefined ? mismatch : { ...mismatch, store };
+  });
+  return scrub && { ...scrub, mismatches: mismatches ?? [] };
 }
 
 /** Returns the reason why the snapshot layer rejects all client I/O until an operator acts, or null. */

@@ -137,12 +137,9 @@ export class TopDevice implements BlockDevice {
     });
   }
 
-  /**
-   * Drops or distrusts the checkpoints. A store with an unfinished transfer or rollback always loses
-   * them, because the recorded progress would vouch for the content.
-   */
+  /** Drops or distrusts the checkpoints. */
   private handleExternalWrite(layer: SnapshotLayer): void {
-    const isKept = this.storeStart === 'distrust' && layer.intent === null;
+    const isKept = this.storeStart === 'distrust';
     const done: Done<void> = (result) => {
       if (!result.ok) {
         layer.close(() => this.finishLoading(null, result.failure));

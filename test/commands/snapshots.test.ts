@@ -92,6 +92,10 @@ async function expectSnapshotIntact(changes = [[1, 1]]): Promise<void> {
   await expectIo('data@mon', 'read -P 1 0 2M', 'read -P 0 2M 14M');
 }
 
+/** Returns the offset in a.img of the first block of the store that is filled with `value`. */
+const findInStore = (value: number): number =>
+  readFileSync('a.img').indexOf(Buffer.alloc(4096, value), DEVICE_BYTES);
+
 /** Reads one sector on an open connection, and returns the NBD error. */
 async function readSector(client: RawClient): Promise<number> {
   client.send(encodeRequest({ type: COMMAND.READ, length: 512 }));
@@ -465,11 +469,59 @@ describe('with the default engine', () => {
     await expectPattern(1, 0, 2);
   });
 
-  it('finishes a rollback if a block of the store is corrupt on all legs', async () => {
+  it('fails reads and rollbacks of a corrupt snapshot, and skips the chunk with --force', async () => {
     await createWithSnapshot();
-    for (const leg of ['a.img', 'b.img']) overwrite(leg, DEVICE_BYTES + MIB, 'corrupt');
-    await ok('snapshot rollback data@mon');
-    await expectIo('data', 'read -P 1 0 1536k', 'read -P 1 1792k 256k');
+    const offset = findInStore(1);
+    for (const leg of ['a.img', 'b.img']) overwrite(leg, offset, 'corrupt');
+    expect(await runIo('data@mon', 'read -P 1 1M 4k', 'read -P 1 1040k 1008k')).toEqual([
+      expect.stringMatching(/^read -P 1 1M 4k.* 5$/),
+    ]);
+    const refused = await dmio('snapshot rollback data@mon');
+    expect([refused.code, refused.stderr]).toEqual([
+      1,
+      expect.stringContaining('bytes 1048576-1064959'),
+    ]);
+    await expectPattern(2, 1, 1);
+    expect(await ok('snapshot rollback data@mon --force')).toContain('bytes 1048576-1064959');
+    await expectIo('data', 'read -P 1 0 1M', 'read -P 2 1M 16k', 'read -P 1 1040k 1008k');
+  });
+
+  it('names the snapshot that keeps a new leg from becoming in-sync, and repairs free slots', async () => {
+    await createWithSnapshot('--preallocate');
+    await ok('leg fail data b.img');
+    overwrite('a.img', findInStore(1), 'corrupt');
+    await ok('leg replace data b.img c.img --create');
+    await waitUntil(async () => (await status()).cause?.code === 'unrecoverable-corruption');
+    expect((await status()).reason).toMatch(/\(sector 2048 of data@mon\).*remove the snapshots/);
+    await ok('snapshot remove data@mon');
+    await waitForSync();
+    await expectPattern(2, 1, 1);
+  });
+
+  it('keeps the snapshots if the head of the only leg is corrupt after a crash', async () => {
+    await createWithSnapshot('--verify-reads');
+    await ok('leg fail data b.img');
+    const corruptAndRestart = async (text: string): Promise<void> => {
+      await ok('suspend data');
+      await kill();
+      overwrite('a.img', MIB, text);
+      await start();
+      await expectIo('data@mon', 'read -P 1 0 2M');
+    };
+    await corruptAndRestart('\x03');
+    expect(await runIo('data', 'read -P 2 1M 4k')).toEqual([expect.stringMatching(/ 5$/)]);
+    await corruptAndRestart('corrupt');
+    expect((await listEvents()).map(({ kind }) => kind)).toContain('checkpoints-suspect');
+  });
+
+  it('keeps the store of a stale leg from which a new mirror is created', async () => {
+    await createWithSnapshot();
+    await ok('leg fail data b.img');
+    await ok('remove data');
+    await ok('create data --mirror b.img c.img --from b.img --force');
+    await waitForSync();
+    expect(await status()).toMatchObject({ sizeBytes: DEVICE_BYTES });
+    await expectSnapshotIntact([[0, 16]]);
   });
 
   it('allocates the store on a leg that is added later', async () => {

@@ -19,7 +19,7 @@ import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import type { Bio } from '../../block/bio.ts';
-import { REQ_OP } from '../../block/op.ts';
+import { getSelectedCopy, REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import { RangeLockRequest, type RangeLockOwner } from '../../block/range-lock.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
 import type { CommitWaiter } from '../superblock/update-queue.ts';
@@ -55,8 +55,6 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
   private unverifiedLeg: Leg | null = null;
   /** True if some chunk was shorter than a checksum block, and therefore could not be verified. */
   private hasPartialBlocks = false;
-  /** True if the current chunk is a block that no leg has a correct copy of (`REQ_FLAG.VERIFY`). */
-  private acceptsCorruptChunk = false;
 
   constructor(mirror: ReadContext) {
     this.mirror = mirror;
@@ -86,7 +84,6 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     this.maxChunkSectors = bio.sectors;
     this.error = 0;
     this.hasPartialBlocks = false;
-    this.acceptsCorruptChunk = false;
     this.resetTried();
   }
 
@@ -126,7 +123,9 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     const bio = this.bio;
     assert(bio !== null, 'a mirror read without a bio');
     const sector = bio.sector + this.doneSectors;
-    const leg = this.planChunk(sector, bio.sectors - this.doneSectors);
+    const copy = getSelectedCopy(bio.flags);
+    const leg =
+      copy < 0 ? this.planChunk(sector, bio.sectors - this.doneSectors) : this.planCopy(bio, copy);
     if (leg === null || leg.device === null) {
       if (this.error === 0) this.error = ERRNO.EIO;
       return false;
@@ -135,7 +134,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     this.trustAtSubmit = this.getChunkTrust(leg, sector);
     leg.latency.pendingReads += 1;
     leg.beginIo();
-    this.request.flags = bio.flags;
+    this.request.flags = bio.flags & ~REQ_FLAG.COPY;
     this.request.bufferRef = bio.bufferRef;
     this.request.clearRegions();
     this.request.addRegion(
@@ -168,11 +167,6 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
         mirror.chooseReadLeg(first, last, this.tried) ??
         (first === last ? mirror.chooseFallbackLeg(this.tried) : null);
       if (leg !== null) return leg;
-      if (this.mayAcceptCorruptChunk) {
-        this.acceptsCorruptChunk = true;
-        this.resetTried();
-        continue;
-      }
       if (this.chunkSectors <= mirror.blockSectors) return null;
       this.resetTried();
       if (first !== last) this.maxChunkSectors = mirror.sectorsToRegionEnd(sector);
@@ -180,13 +174,13 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     }
   }
 
-  /**
-   * True if the chunk, which has failed on all legs, is a single corrupt block that is to be read
-   * once more without verification. The other blocks of the request are still verified.
-   */
-  private get mayAcceptCorruptChunk(): boolean {
-    if (this.acceptsCorruptChunk || this.mirror.verifiesAllReads) return false;
-    return this.error === ERRNO.EILSEQ && this.chunkSectors <= CHECKSUM_BLOCK_SECTORS;
+  /** Like `planChunk`, for a read that has selected a leg (`REQ_FLAG.COPY`) and gets one attempt. */
+  private planCopy({ sectors }: Bio, index: number): Leg | null {
+    const leg = this.mirror.legs[index];
+    this.chunkSectors = sectors;
+    if (leg === undefined) this.error = ERRNO.ENODATA;
+    if (leg === undefined || this.hasTried) return null;
+    return leg.state === 'in-sync' || leg.canRead(this.firstRegion, this.lastRegion) ? leg : null;
   }
 
   /**
@@ -237,8 +231,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     }
     const sector = bio.sector + this.doneSectors;
     const isTrusted = errno === ERRNO.OK && this.getChunkTrust(leg, sector) >= this.trustAtSubmit;
-    const verifier =
-      isTrusted && !this.acceptsCorruptChunk ? this.mirror.getReadVerifier(bio) : null;
+    const verifier = isTrusted ? this.mirror.getReadVerifier(bio) : null;
     const corruptCount =
       verifier?.countCorruptBlocks(
         bio.vecs,
@@ -272,7 +265,6 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
       if (this.chunkSectors < CHECKSUM_BLOCK_SECTORS) this.hasPartialBlocks = true;
       this.doneSectors += this.chunkSectors;
       this.error = 0;
-      this.acceptsCorruptChunk = false;
       this.maxChunkSectors = bio.sectors;
       this.resetTried();
     }
@@ -290,13 +282,12 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
   }
 
   /**
-   * Completes the read. If the mirror verifies all reads and a checksum block was assembled from
+   * Completes the read. If the read is verified and a checksum block was assembled from
    * several smaller chunks, the method first verifies the whole buffer, and a mismatch fails the
    * read with EILSEQ.
    */
   private verifyPartialBlocks(bio: Bio): void {
-    const isNeeded =
-      this.hasPartialBlocks && this.error === ERRNO.OK && this.mirror.verifiesAllReads;
+    const isNeeded = this.hasPartialBlocks && this.error === ERRNO.OK;
     const verifier = isNeeded ? this.mirror.getReadVerifier(bio) : null;
     const corruptCount = verifier?.countCorruptBlocks(bio.vecs, 0, bio.sector, bio.sectors) ?? 0;
     if (corruptCount === CHECKSUMS_NOT_LOADED) {

@@ -20,7 +20,7 @@ import {
   type SnapshotEventData,
   type SnapshotListReport,
   type SnapshotRemoveReport,
-  type SnapshotReport,
+  type SnapshotRollbackReport,
 } from '../../../core/control/snapshots.ts';
 import { BACKUP_LABEL } from '../../../core/control/transfers.ts';
 import { checkCreate, isSnapshot, type CreateRequest } from '../../../core/snapshot/checkpoints.ts';
@@ -220,9 +220,9 @@ export class SnapshotCommands {
   }
 
   /** Restores the content of a snapshot, after enlarging the store if the later snapshots need that. */
-  async rollback(name: string, ref: string): Promise<SnapshotReport> {
-    const checkpoint = await this.withoutClients(name, 'roll back', (device) => {
-      const rollBack = (): Promise<Checkpoint> => device.runner.call('snapshot-rollback', { ref });
+  async rollback(name: string, ref: string, force: boolean): Promise<SnapshotRollbackReport> {
+    const { checkpoint, unreadable } = await this.withoutClients(name, 'roll back', (device) => {
+      const rollBack = () => device.runner.call('snapshot-rollback', { ref, force });
       return rollBack().catch(async (error: unknown) => {
         const refusal = error instanceof ControlError ? error.refusal : undefined;
         if (refusal?.code !== 'snapshot' || refusal.failure.code !== 'no-space') throw error;
@@ -231,7 +231,7 @@ export class SnapshotCommands {
         return rollBack();
       });
     });
-    return { name, snapshot: this.describe(name, checkpoint) };
+    return { name, snapshot: this.describe(name, checkpoint), unreadable };
   }
 
   /** Gives up an unfinished rollback or transfer, and leaves the content as it is. */

@@ -1,9 +1,10 @@
 // The injected bugs for the snapshot layer (core/snapshot). Each omits one rule of its README.md.
 // Except for those of the corruption scenario, the recorded seeds run on a single disk, so changes
 // to the mirror's I/O do not affect them.
+import type { Checkpoint } from '../../../core/base/snapshots.ts';
 import type { Extent } from '../../../core/block/extent.ts';
 import { REQ_FLAG, type ReqOp } from '../../../core/block/op.ts';
-import { MirrorRead } from '../../../core/mirror/io/read.ts';
+import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { EraMap } from '../../../core/snapshot/era-map.ts';
 import { Exceptions } from '../../../core/snapshot/exceptions.ts';
 import { FirstWrites } from '../../../core/snapshot/first-writes.ts';
@@ -20,11 +21,12 @@ import type { Task } from '../../../core/block/task.ts';
 import { SnapshotView } from '../../../core/snapshot/view.ts';
 import { WritePath } from '../../../core/snapshot/write-path.ts';
 import { MirrorTarget } from '../../../daemon/runtime/mirror-target.ts';
-import { runSnapshotCorruption } from '../snapshots/corruption.ts';
+import { runSnapshotCorruption, runSnapshotDamage } from '../snapshots/corruption.ts';
 import { runSnapshots } from '../snapshots/scenario.ts';
 import { mutantFactory, patchMethod, type Mutant } from './inject.ts';
 
 const mutant = mutantFactory(runSnapshots);
+const damageMutant = mutantFactory(runSnapshotDamage);
 const corruptionMutant = mutantFactory(runSnapshotCorruption);
 
 /** A task that does nothing. */
@@ -92,7 +94,7 @@ const ORDERING_MUTANTS: readonly Mutant[] = [
   mutant('write an exception before its slot is durable', 4, () =>
     omitFua(watchTask(FirstWrites.prototype, 'writeSlots')),
   ),
-  mutant('admit a write before its exception is durable', 17, () =>
+  mutant('admit a write before its exception is durable', 1, () =>
     omitFuaOfBlocks((block) => block !== FLAGS_BLOCK),
   ),
   mutant('admit a write before its extent flag is durable', 4, () =>
@@ -102,17 +104,17 @@ const ORDERING_MUTANTS: readonly Mutant[] = [
     omitFlush(SnapshotLayer.prototype, 'createCheckpoint'),
   ),
   mutant('start without a flush', 109, () => omitFlush(StoreLoader.prototype, 'open')),
-  mutant('reuse the slots of a dropped snapshot before the header is durable', 24, () =>
+  mutant('reuse the slots of a dropped snapshot before the header is durable', 23, () =>
     omitFua(watchTask(Store.prototype, 'dropSnapshots')),
   ),
-  mutant('take the current era from the header alone', 13, () =>
+  mutant('take the current era from the header alone', 24, () =>
     patchMethod<StoreLoader, [Store]>(
       StoreLoader.prototype,
       'findCurrentEra',
       (_, _call, [{ header }]) => header.checkpoints.at(-1)?.era ?? 0,
     ),
   ),
-  mutant('roll back without recording the intent', 24, () =>
+  mutant('roll back without recording the intent', 13, () =>
     patchMethod(Rollback.prototype, 'recordIntent', skip),
   ),
   mutant('clear the intent of a rollback without a flush', 24, () =>
@@ -134,7 +136,7 @@ const ERA_MAP_MUTANTS: readonly Mutant[] = [
   mutant('clear an extent flag before the eras are durable', 10, () =>
     omitFua(watchTask(Store.prototype, 'saveEraMap')),
   ),
-  mutant('clear the flag of an extent that was written while it was being saved', 4, () =>
+  mutant('clear the flag of an extent that was written while it was being saved', 1, () =>
     patchMethod<EraMap>(EraMap.prototype, 'clearFlags', (map, call) => {
       map.unsaved.fill(0);
       return call();
@@ -158,13 +160,13 @@ const ERA_MAP_MUTANTS: readonly Mutant[] = [
 
 /** The rules for concurrent requests, I/O errors, damage, growth and transfers. */
 const OTHER_MUTANTS: readonly Mutant[] = [
-  mutant('change the era while writes are in flight', 21, () => {
+  mutant('change the era while writes are in flight', 1, () => {
     const isCreating = watchTask(SnapshotLayer.prototype, 'beginEra');
     patchMethod(SnapshotLayer.prototype, 'drainWrites', (_, call) =>
       isCreating() ? skip() : call(),
     );
   }),
-  mutant('read a snapshot without repeating the lookup', 55, () =>
+  mutant('read a snapshot without repeating the lookup', 4, () =>
     patchMethod<SnapshotView>(SnapshotView.prototype, 'submit', (view, call) => {
       // Answer the lookup that follows each read of the origin with the result of the one before.
       const locateRun = view.locateRun.bind(view);
@@ -198,7 +200,7 @@ const OTHER_MUTANTS: readonly Mutant[] = [
       isDropping() && ranges[0]?.sector === skipped ? skip() : call(),
     );
   }),
-  mutant('grow without copying the slots that changed during the first pass', 4, () => {
+  mutant('grow without copying the slots that changed during the first pass', 5, () => {
     const isSwitching = watchTask(Growth.prototype, 'switchTables');
     patchMethod(Growth.prototype, 'copySlots', (_, call) => (isSwitching() ? skip() : call()));
   }),
@@ -216,7 +218,7 @@ const OTHER_MUTANTS: readonly Mutant[] = [
 
 /** The rule that a slot is used only while it is needed, and the rules that make freeing it safe. */
 const SPACE_MUTANTS: readonly Mutant[] = [
-  mutant('copy a chunk of zeros to a slot', 4, () =>
+  mutant('copy a chunk of zeros to a slot', 1, () =>
     patchMethod(IoBuffer.prototype, 'isZero', () => false),
   ),
   mutant('keep the slots of a snapshot after a rollback', 21, () =>
@@ -229,10 +231,10 @@ const SPACE_MUTANTS: readonly Mutant[] = [
       (_, call, [previousEra, era, nextEra]) => call(previousEra > 0 ? era : 0, era, nextEra),
     ),
   ),
-  mutant('preserve a chunk only for the newest snapshot after a rollback', 17, () =>
+  mutant('preserve a chunk only for the newest snapshot after a rollback', 5, () =>
     patchMethod(Readers.prototype, 'invalidate', () => undefined),
   ),
-  mutant('free the slots of a rollback only in memory', 17, () =>
+  mutant('free the slots of a rollback only in memory', 22, () =>
     patchMethod<Store, [number, number]>(Store.prototype, 'onReverted', (store, call, args) => {
       call();
       store.tables.unsavedBlocks.delete(args[1]);
@@ -242,7 +244,7 @@ const SPACE_MUTANTS: readonly Mutant[] = [
     const isFreeing = watchTask(Rollback.prototype, 'freeDuplicates');
     patchMethod(Store.prototype, 'saveEraMap', (_, call) => (isFreeing() ? skip() : call()));
   }),
-  mutant('free an exception that hides a zero era', 101, () =>
+  mutant('free an exception that hides a zero era', 122, () =>
     patchMethod(Store.prototype, 'lowerZeroEra', () => undefined),
   ),
 ];
@@ -263,7 +265,7 @@ const CORRUPTION_MUTANTS: readonly Mutant[] = [
   corruptionMutant('preserve a chunk without verifying it', 16, () =>
     omitVerify(FirstWrites.prototype, 'readChunk'),
   ),
-  corruptionMutant('roll a chunk back without verifying it', 1, () =>
+  corruptionMutant('roll a chunk back without verifying it', 9, () =>
     omitVerify(Rollback.prototype, 'restoreChunk'),
   ),
   corruptionMutant('move a slot without verifying it', 2, () =>
@@ -283,8 +285,38 @@ const CORRUPTION_MUTANTS: readonly Mutant[] = [
       ({ mirror }, _, args) => mirror.legs[0]?.device?.getAllocation?.(...args),
     ),
   ),
-  corruptionMutant('fail a copy because one block is corrupt on all legs', 2, () =>
-    patchMethod(MirrorRead.prototype, 'mayAcceptCorruptChunk', () => false),
+  corruptionMutant('skip a corrupt chunk in a rollback that is not forced', 5, () =>
+    patchMethod<Rollback, [Checkpoint, boolean]>(Rollback.prototype, 'run', (_, call, [snapshot]) =>
+      call(snapshot, true),
+    ),
+  ),
+  corruptionMutant('serve a corrupt block if no other leg has a copy', 5, () =>
+    patchMethod<MirrorDevice>(MirrorDevice.prototype, 'getReadVerifier', ({ legs }, call) =>
+      legs.filter(({ isActive }) => isActive).length > 1 ? call() : null,
+    ),
+  ),
+];
+
+/** The rule that damage costs only the snapshots that it affects. */
+const DAMAGE_MUTANTS: readonly Mutant[] = [
+  damageMutant('give up a table sector without asking the other legs', 29, () =>
+    patchMethod(DeviceIo.prototype, 'readCopies', () => skip()),
+  ),
+  damageMutant('serve the origin in place of a lost exception', 1, () =>
+    patchMethod(StoreLoader.prototype, 'markLostChunks', () => undefined),
+  ),
+  damageMutant('mark a chunk as lost for snapshots that it does not affect', 1, () =>
+    patchMethod<Readers, [number, number]>(
+      Readers.prototype,
+      'findWithoutException',
+      (_, call, [chunk]) => call(chunk, Infinity),
+    ),
+  ),
+  damageMutant('rewrite a bad exception sector before its effect is recorded', 103, () =>
+    patchMethod<Store>(Store.prototype, 'repair', ({ tables }, call) => {
+      tables.lostExceptionBlocks.clear();
+      return call();
+    }),
   ),
 ];
 
@@ -294,4 +326,5 @@ export const SNAPSHOT_MUTANTS = [
   ...OTHER_MUTANTS,
   ...SPACE_MUTANTS,
   ...CORRUPTION_MUTANTS,
+  ...DAMAGE_MUTANTS,
 ];

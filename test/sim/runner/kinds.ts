@@ -15,6 +15,7 @@ import { Prng } from '../../../core/base/prng.ts';
 import { runSplitBrain } from '../scenarios/split-brain.ts';
 import { genClientOptions, genStalledClientOptions } from '../clients/options.ts';
 import { DOUBLE_EJECTION_CASES, runDoubleEjection } from '../scenarios/double-ejection.ts';
+import { runDegradedCrash } from '../scenarios/degraded-crash.ts';
 import { runDirtyAreas } from '../scenarios/dirty-areas.ts';
 import { runFlapping } from '../scenarios/flapping.ts';
 import { genGrowOptions } from '../harness/grow.ts';
@@ -43,7 +44,7 @@ import { runSlowResync } from '../scenarios/slow-resync.ts';
 import type { SimResult } from '../harness/scenario.ts';
 import { runSyncOutage } from '../scenarios/sync-outage.ts';
 import { runTwoHosts } from '../scenarios/two-hosts.ts';
-import { runSnapshotCorruption } from '../snapshots/corruption.ts';
+import { runSnapshotCorruption, runSnapshotDamage } from '../snapshots/corruption.ts';
 import { runSnapshots } from '../snapshots/scenario.ts';
 import type { Trace } from '../harness/simulation.ts';
 
@@ -111,6 +112,8 @@ export const SCENARIO_KINDS = {
   'two-hosts': scriptedKind(1, 300, runTwoHosts),
   snapshots: scriptedKind(2, 60, runSnapshots),
   'snapshot-rot': scriptedKind(0, 60, runSnapshotCorruption),
+  'snapshot-damage': scriptedKind(0, 40, runSnapshotDamage),
+  'degraded-crash': scriptedKind(0, 10, runDegradedCrash),
   apart: scriptedKind(0, 600, runSplitBrain),
   growth: scriptedKind(0, GROW_CASES, runGrow),
   departures: scriptedKind(0, DOUBLE_EJECTION_CASES, runDoubleEjection),

@@ -8,12 +8,16 @@
  *
  * - One sector holds noise.
  * - The whole chunk has become a hole, as after damage to the filesystem that holds the leg.
- * - One sector holds noise, and the next block is corrupt on all legs. That block is lost, but must
- *   neither fail the operation nor turn off the verification of its neighbor.
+ * - One sector holds noise on all legs, or on the only leg of a degraded mirror. Reads of the chunk and
+ *   the rollback must then fail, and a forced rollback must list the chunk.
+ *
+ * `runSnapshotDamage` corrupts the store's metadata instead. Damage on one leg must cost nothing, even
+ * without checksums. Damage on all legs may cost only chunks that were written after the snapshot.
  */
 
+import { ERRNO } from '../../../core/base/errno.ts';
 import { Prng } from '../../../core/base/prng.ts';
-import type { Checkpoint, SnapshotResult } from '../../../core/base/snapshots.ts';
+import type { Checkpoint, SnapshotResult, UnreadableRanges } from '../../../core/base/snapshots.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { Bio } from '../../../core/block/bio.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
@@ -21,7 +25,8 @@ import { Extent, EXTENT_FLAG } from '../../../core/block/extent.ts';
 import { opName, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import { CHECKSUM_BLOCK_SECTORS } from '../../../core/mirror/checksums/block-checksum.ts';
 import { SnapshotLayer } from '../../../core/snapshot/layer.ts';
-import { findEndSector } from '../../../core/snapshot/layout.ts';
+import { computeLayout, findEndSector, getHeaderSector } from '../../../core/snapshot/layout.ts';
+import type { SnapshotOptions } from '../../../core/snapshot/store.ts';
 import type { Done } from '../../../core/snapshot/task.ts';
 import type { SimDisk } from '../devices/disk.ts';
 import { makeUuid } from '../devices/native-legs.ts';
@@ -37,17 +42,29 @@ const CHUNK_SECTORS = 2 * CHECKSUM_BLOCK_SECTORS;
 const ORIGIN_SECTORS = 512;
 const SLOTS = 4;
 const SNAPSHOT_ID = makeUuid(0);
+const LATER_ID = makeUuid(1);
 /** The content of the first chunk before and after the snapshot. */
 const TAG = { OLD: 1, NEW: 2 } as const;
 const MAX_WAIT_MS = 60_000;
 
 /** Runs the scenario for one seed. Consecutive seeds select the operations in turn. */
 export function runSnapshotCorruption(seed: number, trace: Trace = null): SimResult {
-  const scenario = new CorruptionScenario(seed);
   const operation = at(OPERATIONS, seed % OPERATIONS.length);
   trace?.(`operation: ${operation}`);
+  return play(new CorruptionScenario(seed, true), (scenario) => scenario.run(operation));
+}
+
+/** Runs the scenario for damaged metadata. The seed decides whether the mirror has checksums. */
+export function runSnapshotDamage(seed: number): SimResult {
+  return play(new CorruptionScenario(seed, false), (scenario) => scenario.damageMetadata());
+}
+
+function play(
+  scenario: CorruptionScenario,
+  run: (scenario: CorruptionScenario) => void,
+): SimResult {
   try {
-    scenario.run(operation);
+    run(scenario);
   } catch (error) {
     return { failure: toSimFailure(error), events: scenario.stack.clock.eventCount };
   }
@@ -57,12 +74,12 @@ export function runSnapshotCorruption(seed: number, trace: Trace = null): SimRes
 class CorruptionScenario {
   readonly stack: SimStack;
   private readonly prng: Prng;
-  private readonly lower: LowerDevice;
+  private lower: LowerDevice;
 
-  constructor(seed: number) {
+  constructor(seed: number, needsChecksums: boolean) {
     const prng = new Prng(seed);
     this.prng = prng;
-    this.stack = new SimStack(seed, prng.pick([2, 3]), prng.pick([512, 4096]), true);
+    this.stack = new SimStack(seed, prng.pick([2, 3]), prng.pick([512, 4096]), needsChecksums);
     for (const disk of this.stack.disks) reportHoles(disk);
     const geometry = {
       chunkSectors: CHUNK_SECTORS,
@@ -78,52 +95,135 @@ class CorruptionScenario {
     if (view === undefined) throw new SimFailure('checkpoints', 'the snapshot is missing');
     const isInStore = operation === 'rollback' || operation === 'growth';
     if (isInStore) this.write(layer, TAG.NEW);
-    this.corrupt(view.locateRun(0, CHUNK_SECTORS, new Extent()));
+    const isLost = this.corrupt(view.locateRun(0, CHUNK_SECTORS, new Extent()));
     if (operation === 'copy-on-write') this.write(layer, TAG.NEW);
     if (operation === 'growth') this.grow(layer);
     if (operation === 'rollback') {
-      this.perform(operation, (done: Done<void>) => layer.rollback(SNAPSHOT_ID, done));
+      if (isLost) this.checkRollbackFails(layer);
+      else this.perform(operation, (done) => layer.rollback(SNAPSHOT_ID, done));
+      this.expectChunk(layer, 0, [isLost ? TAG.NEW : TAG.OLD]);
     }
-    const tags = this.read(operation === 'rollback' ? layer : view);
-    const sector = tags.slice(0, CHECKSUM_BLOCK_SECTORS).findIndex((tag) => tag !== TAG.OLD);
-    if (sector >= 0)
-      throw new SimFailure('snapshot', `the ${operation} has copied the corrupt sector ${sector}`);
+    this.expectChunk(view, 0, [isLost ? 'error' : TAG.OLD]);
   }
 
-  private createLayerWithSnapshot(): SnapshotLayer {
-    const options = {
+  private checkRollbackFails(layer: SnapshotLayer): void {
+    const result = this.waitFor<SnapshotResult<unknown>>('rollback', (done) =>
+      layer.rollback(SNAPSHOT_ID, done),
+    );
+    if (result.ok || result.failure.code !== 'unreadable' || layer.intent !== null)
+      throw new SimFailure('rollback', 'the rollback to a corrupt snapshot is not refused');
+    const { totalBytes } = this.perform<UnreadableRanges>('forced rollback', (done) =>
+      layer.rollback(SNAPSHOT_ID, done, true),
+    );
+    if (totalBytes !== CHUNK_SECTORS * SECTOR_SIZE)
+      throw new SimFailure('rollback', `the forced rollback lists ${totalBytes} bytes`);
+  }
+
+  /**
+   * The first snapshot has chunk 0 in a slot, chunk 1 in the zero map and chunk 2 in the origin. Nothing
+   * is written after the second snapshot, so no damage to the tables affects that one.
+   */
+  damageMetadata(): void {
+    const { prng, stack } = this;
+    const before = this.createLayerWithSnapshot();
+    for (const chunk of [0, 1]) this.write(before, TAG.NEW, chunk);
+    this.createSnapshot(before, LATER_ID, 'c1');
+    this.perform('close', (done) => before.close(done));
+    stack.waitUntilClean();
+    stack.crash(false);
+    const geometry = {
+      chunkSectors: CHUNK_SECTORS,
+      maxOriginSectors: ORIGIN_SECTORS,
+      endSector: this.lower.sectors,
+    };
+    const { tablesSector, firstExceptionBlock, firstZeroBlock } = computeLayout(geometry);
+    const tables = [firstExceptionBlock, firstZeroBlock].map(
+      (block) => tablesSector + block * CHECKSUM_BLOCK_SECTORS,
+    );
+    const isEverywhere = prng.ratio(1, 2);
+    const headers = [0, 1].map((copy) => getHeaderSector(ORIGIN_SECTORS, copy));
+    const sectors = !isEverywhere && prng.ratio(1, 3) ? headers : [prng.pick(tables)];
+    const disks = isEverywhere ? stack.disks : [prng.pick(stack.disks)];
+    for (const sector of sectors) stack.corrupt(sector, disks);
+    if (isEverywhere) this.interruptRepair(tablesSector);
+    this.checkAfterRestart(isEverywhere);
+  }
+
+  /** Starts the layer, and cuts the power soon after its first write to the tables. */
+  private interruptRepair(tablesSector: number): void {
+    const { stack, prng } = this;
+    this.lower = stack.start(this.lower.sectors);
+    this.waitFor<null>('repair', (done) => {
+      this.lower.shouldFail = ({ op, sector }): boolean => {
+        if (op === REQ_OP.WRITE && sector >= tablesSector) done(null);
+        return false;
+      };
+      SnapshotLayer.open(this.createOptions(), () => undefined);
+    });
+    for (let left = prng.below(40); left > 0 && stack.clock.pendingEvents > 0; left -= 1)
+      stack.clock.step();
+    stack.crash(true);
+  }
+
+  private checkAfterRestart(isEverywhere: boolean): void {
+    this.lower = this.stack.start(this.lower.sectors);
+    const layer = this.perform<SnapshotLayer>('start', (done) =>
+      SnapshotLayer.open(this.createOptions(), done),
+    );
+    const [first, later] = [SNAPSHOT_ID, LATER_ID].map((id) => layer.openView(id));
+    if (first === undefined || later === undefined)
+      throw new SimFailure('checkpoints', 'the damage has cost a snapshot');
+    const excuse = isEverywhere ? (['error'] as const) : [];
+    this.expectChunk(first, 0, [TAG.OLD, ...excuse]);
+    this.expectChunk(first, 1, [ZEROS, ...excuse]);
+    this.expectChunk(first, 2, [ZEROS]);
+    for (const chunk of [0, 1]) this.expectChunk(later, chunk, [TAG.NEW]);
+  }
+
+  private createOptions(): SnapshotOptions {
+    return {
       lower: this.lower,
       originSectors: ORIGIN_SECTORS,
       clock: this.stack.clock,
-      allocateBytes: (lengthBytes: number) => new Uint8Array(lengthBytes),
+      allocateBytes: (lengthBytes) => new Uint8Array(lengthBytes),
       randomU32: () => this.prng.u32(),
       onEvent: () => undefined,
     };
+  }
+
+  private createLayerWithSnapshot(): SnapshotLayer {
     const format = { chunkBytes: CHUNK_SECTORS * SECTOR_SIZE, preallocate: false };
     const layer = this.perform<SnapshotLayer>('format', (done) => {
-      SnapshotLayer.format(options, format, done);
+      SnapshotLayer.format(this.createOptions(), format, done);
     });
     this.write(layer, TAG.OLD);
-    const request = {
-      id: SNAPSHOT_ID,
-      name: 'c0',
-      label: '',
-      timeMs: 0,
-      kind: 'snapshot',
-    } as const;
-    this.perform<Checkpoint>('snapshot', (done) => layer.create(request, done));
+    this.createSnapshot(layer, SNAPSHOT_ID, 'c0');
     return layer;
   }
 
-  /** Corrupts the chunk that starts at `sector` of the lower device, as the file header describes. */
-  private corrupt(sector: number): void {
+  private createSnapshot(layer: SnapshotLayer, id: string, name: string): void {
+    this.perform<Checkpoint>('snapshot', (done) =>
+      layer.create({ id, name, label: '', timeMs: 0 }, done),
+    );
+  }
+
+  /**
+   * Corrupts the chunk that starts at `sector` of the lower device, as the file header describes.
+   * Returns true if no in-sync leg has a good copy.
+   */
+  private corrupt(sector: number): boolean {
     const { prng, stack } = this;
     const disk = prng.pick(stack.disks);
-    const damage = prng.pick(['noise', 'hole', 'lost neighbor'] as const);
+    const damage = prng.pick(['noise', 'hole', 'all legs', 'degraded'] as const);
+    if (damage === 'degraded') stack.failOtherLegs(disk);
     if (damage === 'hole') {
       for (let i = 0; i < CHUNK_SECTORS; i += 1) disk.medium.corruptSector(sector + i, ZEROS);
-    } else stack.corrupt(sector + prng.below(CHECKSUM_BLOCK_SECTORS), [disk]);
-    if (damage === 'lost neighbor') stack.corrupt(sector + CHECKSUM_BLOCK_SECTORS);
+    } else
+      stack.corrupt(
+        sector + prng.below(CHUNK_SECTORS),
+        damage === 'all legs' ? stack.disks : [disk],
+      );
+    return damage === 'all legs' || damage === 'degraded';
   }
 
   /** Grows the origin over the whole store, so that all slots have to move. */
@@ -140,30 +240,39 @@ class CorruptionScenario {
     );
   }
 
-  private write(device: BlockDevice, tag: number): void {
-    const bio = createChunkBio(REQ_OP.WRITE);
-    forEachSector(bio, (words, offset, sector) => encodeSector(words, offset, tag, sector));
-    this.submit(device, bio);
+  private write(device: BlockDevice, tag: number, chunk = 0): void {
+    const bio = createChunkBio(REQ_OP.WRITE, chunk);
+    forEachSector(bio, (words, offset, i) => encodeSector(words, offset, tag, bio.sector + i));
+    const errno = this.submit(device, bio);
+    if (errno !== 0) throw new SimFailure('errors', `a write failed with errno ${errno}`);
   }
 
-  /** Reads the first chunk as a client does, without asking for verification, and returns its tags. */
-  private read(device: BlockDevice): number[] {
-    const bio = createChunkBio(REQ_OP.READ);
-    this.submit(device, bio);
-    const tags: number[] = [];
-    forEachSector(bio, (words, offset, sector) => {
-      tags.push(decodeSector(words, offset, sector));
-    });
-    return tags;
+  /** Reads a chunk as a client does, without asking for verification. Only `allowed` may come back. */
+  private expectChunk(
+    device: BlockDevice,
+    chunk: number,
+    allowed: readonly (number | 'error')[],
+  ): void {
+    const bio = createChunkBio(REQ_OP.READ, chunk);
+    const found: (number | 'error')[] = [];
+    if (this.submit(device, bio) !== ERRNO.OK) found.push('error');
+    else
+      forEachSector(bio, (words, offset, i) =>
+        found.push(decodeSector(words, offset, bio.sector + i)),
+      );
+    const wrong = found.find((tag) => !allowed.includes(tag));
+    if (wrong === undefined) return;
+    throw new SimFailure(
+      'snapshot',
+      `chunk ${chunk} of ${device.name} yields ${wrong}, not ${allowed.join(' or ')}`,
+    );
   }
 
-  private submit(device: BlockDevice, bio: Bio): void {
-    const name = opName(bio.op);
-    const errno = this.waitFor<number>(name, (done) => {
+  private submit(device: BlockDevice, bio: Bio): number {
+    return this.waitFor<number>(opName(bio.op), (done) => {
       bio.owner = { endIo: ({ error }) => done(error) };
       device.submit(bio);
     });
-    if (errno !== 0) throw new SimFailure('errors', `a ${name} failed with errno ${errno}`);
   }
 
   /** Runs an operation of the snapshot layer, which must succeed, and returns its result. */
@@ -186,9 +295,12 @@ class CorruptionScenario {
   }
 }
 
-/** Returns a request for the first chunk of a device. */
-function createChunkBio(op: ReqOp): Bio {
-  const bio = Object.assign(new Bio(), { op, sector: 0, sectors: CHUNK_SECTORS });
+function createChunkBio(op: ReqOp, chunk: number): Bio {
+  const bio = Object.assign(new Bio(), {
+    op,
+    sector: chunk * CHUNK_SECTORS,
+    sectors: CHUNK_SECTORS,
+  });
   bio.setBuffer(new Uint8Array(CHUNK_SECTORS * SECTOR_SIZE), 0, CHUNK_SECTORS * SECTOR_SIZE);
   return bio;
 }

@@ -62,6 +62,8 @@ export class SnapshotModel {
   rolledBack: Content | null = null;
   /** True once the store has been damaged or has failed, which may cost checkpoints. */
   hasStoreFaults = false;
+  /** True once a damaged table has cost chunks, whose later zeros may then take a slot. */
+  hasLostChunks = false;
   /** What a power cut may leave of the origin. */
   private afterPowerCut = new Content();
   /** Earlier states of the origin that may also include every write started since. Oldest first. */
@@ -134,6 +136,8 @@ export class SnapshotModel {
       if (isRemovalAcknowledged && found?.kind === 'snapshot') {
         throw new SimFailure('checkpoints', `the removed snapshot ${found.name} is back`);
       }
+      if (found?.dropCause === 'store-damaged')
+        throw new SimFailure('checkpoints', `damage has cost the whole snapshot ${found.name}`);
       const isExplained =
         found === undefined
           ? this.hasStoreFaults

@@ -257,7 +257,7 @@ class SnapshotScenario {
     this.pause();
     this.savedProgress = null;
     model.beginRollback(snapshot);
-    const done: Done<void> = this.expect(`roll back to ${snapshot.name}`, (result) => {
+    const done: Done<unknown> = this.expect(`roll back to ${snapshot.name}`, (result) => {
       if (result.ok) {
         model.finishRollback();
         this.space.checkRestored(snapshot);
@@ -447,7 +447,10 @@ class SnapshotScenario {
       clock: this.stack.clock,
       allocateBytes: (lengthBytes) => new Uint8Array(lengthBytes),
       randomU32: () => this.prng.u32(),
-      onEvent: (event) => this.log(JSON.stringify(event)),
+      onEvent: (event) => {
+        this.model.hasLostChunks ||= event.kind === 'snapshot-store-damaged';
+        this.log(JSON.stringify(event));
+      },
       ...(this.isGrowable && { requestSpace: (done) => this.provideSpace(done) }),
     };
   }

@@ -39,6 +39,7 @@ export class SpaceChecker {
     for (const snapshot of layer.checkpoints.filter(isSnapshot)) {
       for (const [start, place] of this.listSlots(snapshot)) {
         places.add(place);
+        if (this.model.hasLostChunks) continue;
         if (start + chunkSectors > snapshot.sectors || !this.isZero(snapshot, start)) continue;
         throw new SimFailure('space', `the zeros at ${start} of ${snapshot.name} take a slot`);
       }

@@ -13,6 +13,7 @@ import { DEFAULT_LIMITS, type QueueLimits } from '../../../core/block/limits.ts'
 import type { Loop } from '../../../core/block/loop.ts';
 import { REQ_FLAG } from '../../../core/block/op.ts';
 import { computeMinLegSectors } from '../../../core/mirror/format/layout.ts';
+import { ejectLegManually } from '../../../core/mirror/legs/membership.ts';
 import { SimDisk } from '../devices/disk.ts';
 import { NativeLegs } from '../devices/native-legs.ts';
 import { createSimLoop, SimClock } from '../harness/clock.ts';
@@ -165,6 +166,18 @@ export class SimStack {
     if (kind === 'hang') faults.stallUs = 2000 * LEG_TIMEOUT_MS;
     else
       faults.add({ kind, first: 0, last: sectors, errno: ERRNO.EIO, remaining: prng.pick([1, 9]) });
+  }
+
+  /** Degrades the mirror to the leg on `disk`. */
+  failOtherLegs(disk: SimDisk): void {
+    const mirror = this.daemon?.mirror;
+    if (mirror === undefined) return;
+    for (const leg of mirror.legs) if (leg.name !== disk.name) ejectLegManually(mirror, leg);
+  }
+
+  /** Lets time pass until no region is dirty, so that a restart compares no legs. */
+  waitUntilClean(): void {
+    while ((this.daemon?.mirror.dirtyLog.dirtyCount ?? 0) > 0) this.clock.step();
   }
 
   /** Overwrites a sector with noise on the given disks. No write to the sector may be in flight. */

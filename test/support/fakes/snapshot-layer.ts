@@ -96,7 +96,7 @@ export class SnapshotFixture {
     );
   }
 
-  run<T = void>(start: (done: Done<T>) => void): T {
+  run<T = unknown>(start: (done: Done<T>) => void): T {
     return unwrap(runOperation(this.loop, start));
   }
 

@@ -79,26 +79,54 @@ describe('a corrupt snapshot store', () => {
     ['a huge era', 8, 2 ** 31],
     ['a range that ends before it starts', 4, 3],
     ['an unknown kind', 16, 3],
-  ])('turns snapshots into bookmarks if an exception sector has %s', (_, offset, value) => {
+  ])('loses only the overwritten chunk if an exception sector has %s', (_, offset, value) => {
     const f = new Populated();
+    f.run((done) => f.layer.close(done));
     f.getTable(2).writeUInt32LE(value, offset);
     if (offset !== 508) sealTable(f.getTable(2));
     f.reopen();
     f.create('tue');
     f.reopen();
-    expect(f.events).toMatchObject([
-      { kind: 'snapshot-dropped', name: 'mon', cause: 'store-damaged' },
+    expect(f.events).toEqual([{ kind: 'snapshot-store-damaged', name: 'mon', lostBytes: 4096 }]);
+    expect(f.names).toEqual(['#mark', 'mon', 'tue']);
+    expect([f.read('mon', 0), f.read('mon', 1, 2), f.read('tue', 0)]).toEqual([
+      ERRNO.EIO,
+      [1, 0],
+      [2],
     ]);
-    expect(f.names).toEqual(['#mark', '#mon', 'tue']);
   });
 
-  it('turns snapshots into bookmarks if a sector of the zero map is bad', () => {
+  it('loses nothing with a bad sector of the zero map in which no snapshot had zeros', () => {
     const f = new Populated();
+    f.run((done) => f.layer.close(done));
     f.getTable(3).fill(0);
     f.reopen();
-    f.create('tue');
+    expect([f.events, f.read('mon', 0, 3)]).toEqual([[], [1, 1, 0]]);
+  });
+
+  it('loses only the chunks of a bad sector of the zero map, even after a crash', () => {
+    const f = new Populated();
+    for (const chunk of [5, 150]) f.write(chunk, 2);
+    f.getTable(3).fill(0);
     f.reopen();
-    expect(f.names).toEqual(['#mark', '#mon', 'tue']);
+    expect([f.read('mon', 0), f.read('mon', 5), f.read('mon', 150, 2)]).toEqual([
+      [1],
+      ERRNO.EIO,
+      [0, 0],
+    ]);
+  });
+
+  it('keeps a lost chunk unreadable when a later snapshot has zeros there', () => {
+    const f = new Populated();
+    f.getTable(2).fill(0);
+    f.reopen();
+    f.write(0, 0);
+    const tue = f.create('tue');
+    f.write(0, 3);
+    f.run((done) => f.layer.rollback('tue', done));
+    f.reopen();
+    expect([f.read('mon', 0), f.read('tue', 0)]).toEqual([ERRNO.EIO, [0]]);
+    expect(f.listChanges(f.layer.find('mon') ?? tue, tue)).toContain(0);
   });
 
   it('counts the chunks of a bad era map sector as changed, and keeps the snapshots', () => {
@@ -114,7 +142,7 @@ describe('a corrupt snapshot store', () => {
     expect(f.read('mon', 0, 2)).toEqual([1, 1]);
   });
 
-  it('keeps the origin closed if the snapshot of an unfinished rollback is lost', () => {
+  it('keeps the origin closed if part of the snapshot of an unfinished rollback is lost', () => {
     const f = new Populated();
     f.disk.fault = ({ op, sector }) => (op === REQ_OP.WRITE && sector === 0 ? ERRNO.EIO : 0);
     f.getFailure((done) => f.layer.rollback('mon', done));
@@ -224,7 +252,36 @@ describe('a failing snapshot store', () => {
     f.reopen();
     expect(f.events).toEqual([{ kind: 'snapshot-chunk-unreadable', sector: 8 }]);
     expect([f.read('mon', 0), f.read('mon', 1)]).toEqual([[1], ERRNO.EIO]);
-    expect(f.getFailure((done) => f.layer.rollback('mon', done))?.code).toBe('unreadable');
+    const unreadable = { ranges: [{ offsetBytes: 4096, lengthBytes: 4096 }], totalBytes: 4096 };
+    expect(f.getFailure((done) => f.layer.rollback('mon', done))).toEqual({
+      code: 'unreadable',
+      checkpoint: 'mon',
+      ...unreadable,
+    });
+    expect(f.read(f.layer, 0, 2)).toEqual([2, 2]);
+    expect(f.run((done) => f.layer.rollback('mon', done, true))).toEqual(unreadable);
+    expect([f.read(f.layer, 0, 2), f.read('mon', 1)]).toEqual([[1, 2], ERRNO.EIO]);
+  });
+
+  it('rewrites bad blocks of metadata and free space, but not those of a snapshot', () => {
+    const f = new Populated();
+    const { slotsSector, tablesSector } = f.layout;
+    const header = getHeaderSector(f.originSectors, 1);
+    const sectors = [0, header, header + 8, slotsSector, slotsSector + 8, tablesSector + 16];
+    expect(sectors.map((sector) => f.layer.findPlace(sector))).toEqual([
+      undefined,
+      { kind: 'metadata' },
+      { kind: 'metadata' },
+      { kind: 'snapshot', snapshots: ['mon'], sector: 0 },
+      { kind: 'free' },
+      { kind: 'metadata' },
+    ]);
+    for (const sector of sectors) f.getSector(sector).fill(7);
+    f.run((done) => f.layer.rewriteBadBlocks([{ sector: 0, sectors: f.disk.sectors }], done));
+    expect(sectors.filter((sector) => f.getSector(sector)[0] === 7)).toEqual([0, slotsSector]);
+    f.getHeader(0).fill(0);
+    f.reopen();
+    expect([f.names, f.events]).toEqual([['#mark', 'mon'], []]);
   });
 
   it('serves its snapshots from a read-only device without writing', () => {
